@@ -12,9 +12,9 @@ from reference_markdown import code_block, page, paragraph, table
 
 from workers.control.commands import _opensips4_name, command_help, commands_by_topic
 from workers.control.commands.help_texts import (
-    describe_fields,
     describe_parameters,
     describe_result,
+    describe_result_fields,
 )
 
 INTRODUCTION = """\
@@ -56,7 +56,9 @@ def _command(name: str, method: Callable[..., Any]) -> Iterator[str]:
     meanings = describe_parameters(method)
     rows = [(*_parameter(each), _markdown(meanings[each.name])) for each in parameters]
     yield table(("Parameter", "Type", "Default", "Meaning"), rows)
-    fields = [(f"`{field}`", _markdown(text)) for field, text in describe_fields(name).items()]
+    fields = [
+        (f"`{field}`", _markdown(text)) for field, text in describe_result_fields(name).items()
+    ]
     if not fields:
         yield f"Result: {describe_result(name)}"
     yield table(("Result field", "Meaning"), fields)

@@ -23,8 +23,8 @@ from loadtests.phones.agents import TrafficCounters
 from loadtests.phones.sip_user import (
     REGISTER_EXPIRES_S,
     SipUser,
-    on_phone_loop,
     parse_server_address,
+    run_on_phone_event_loop,
 )
 from loadtests.results.charts import Timeline, draw_timeline
 
@@ -41,12 +41,12 @@ class SteadyRegistrar(SipUser):
     wait_time = between(2, 6)
 
     @task(9)
-    @on_phone_loop
+    @run_on_phone_event_loop
     async def refresh_registration(self) -> None:
         await self.register("refresh")
 
     @task(1)
-    @on_phone_loop
+    @run_on_phone_event_loop
     async def restart_phone(self) -> None:
         await self.register("unregister", 0)
         self.phone.restart()
@@ -60,7 +60,7 @@ class MorningStorm(SipUser):
     wait_time = constant(0)
 
     @task
-    @on_phone_loop
+    @run_on_phone_event_loop
     async def reboot_and_register(self) -> None:
         await asyncio.sleep(
             REGISTRATION_STORM_INTERVAL_S
@@ -84,7 +84,7 @@ class CallMix(SipUser):
         super().on_start()
         self.users_available_as_callee[self.name] = self
 
-    @on_phone_loop
+    @run_on_phone_event_loop
     async def call_random_user(self, call: Callable[..., Coroutine[Any, Any, None]], *args: object):
         """Call a random other phone, if any, and finish the call even if Locust stops this user."""
         if callees := [user for user in self.users_available_as_callee if user != self.name]:
@@ -103,7 +103,7 @@ class CallMix(SipUser):
         self.call_random_user(self.call_then_cancel, random.uniform(0, 1))
 
     @task(2)
-    @on_phone_loop
+    @run_on_phone_event_loop
     async def refresh_registration(self) -> None:
         await self.register("refresh")
 
@@ -120,7 +120,7 @@ class FailoverPair(SipUser):
         super().on_start()
 
     @task
-    @on_phone_loop
+    @run_on_phone_event_loop
     async def refresh_registration(self) -> None:
         counters = TrafficCounters()
         with self.measure_operation("REGISTER", "at either of two", counters):

@@ -34,9 +34,9 @@ FNV_PRIME: Final = 16777619
 FIRST_STREAM_LISTENER_ID: Final = 64  # first stream listener ID; lower IDs are [listen] udp
 INTERNAL_MESSAGE_LISTENER_ID: Final = 0xFFFF  # listener ID of a non-SIP message in an inbox
 LOCAL_REQUEST_LISTENER_ID: Final = 0xFFFE  # listener ID of a request that this worker generated
-CALL_PICKUP_MESSAGE_TYPE: Final = 31  # type of the worker-to-worker message for call pickup
+CALL_PICKUP_IPC_TYPE: Final = 31  # type of the worker-to-worker message for call pickup
 # type of the worker-to-worker message that a dialog has work due
-DIALOG_WORK_DUE_MESSAGE_TYPE: Final = 32
+DIALOG_WORK_DUE_IPC_TYPE: Final = 32
 VIA_BRANCH_MAGIC_COOKIE: Final = b"z9hG4bK"  # §8.1.1.7
 # length of our own Via branch, see signing/signer.py
 OWN_VIA_BRANCH_BYTES: Final = len(VIA_BRANCH_MAGIC_COOKIE) + 32

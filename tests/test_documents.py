@@ -112,7 +112,7 @@ def test_every_policy_snippet_runs(page, text, tmp_path):
     )
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     kit = PolicyKit(script, profiles=["caller"], gateways=gateways, routes={"": ["north"]})
-    kit.world.declared_profiles["carrier"] = RateLimitPipeConfig(300, 0)
+    kit.world.declared_rate_limits["carrier"] = RateLimitPipeConfig(300, 0)
     kit.register("sip:0301234@example.com", "sip:0301234@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", "sip:0301234@example.com")
     assert invite.line.startswith("INVITE")

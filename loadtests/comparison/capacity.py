@@ -16,7 +16,7 @@ from loadtests.comparison.cases import ALL_CASES, E164_PREFIX
 from loadtests.comparison.deployment import Deployment, SharedServices, SipherdDeployment
 from loadtests.comparison.rounds import WARMUP_S, count_failures, require_success
 from loadtests.nodes.servers import DOMAIN
-from loadtests.nodes.setups.settings import SUBSCRIBER_PREFIX
+from loadtests.nodes.setups.settings import SUBSCRIBER_NUMBER_PREFIX
 from proxy.shm.history import EventKind, History, HistoryEvent
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
@@ -125,7 +125,7 @@ def _write_full_history(path: Path, phones: int) -> None:
     ring, now_ms = history.ring, time.time_ns() // 1_000_000
     first_position = 0
     for number in count():
-        caller = f"{SUBSCRIBER_PREFIX}{number % phones}@{DOMAIN}".encode()
+        caller = f"{SUBSCRIBER_NUMBER_PREFIX}{number % phones}@{DOMAIN}".encode()
         callee = f"{E164_PREFIX}{number % phones}@{DOMAIN}".encode()
         parties = (caller, callee, b"127.0.0.1:5060", b"earlier-%d" % number)
         history.add(HistoryEvent(EventKind.CALL, now_ms, *parties, gateways=b"gw1", code=200))

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from loadtests.databases.subscribers import PASSWORD
-from loadtests.nodes.setups.settings import SUBSCRIBER_PREFIX
+from loadtests.nodes.setups.settings import SUBSCRIBER_NUMBER_PREFIX
 
 GeneratorOptions = tuple[object, ...]  # options of loadtests/phones/generator.c
 
@@ -44,11 +44,11 @@ _CLOSED_LOOP_CALL_OPTIONS: Final = ("-w", 64)  # calls in flight
 _REGISTER_GENERATOR_OPTIONS: Final = ("-w", 128)
 _FIXED_RATE_GENERATOR_OPTIONS: Final = ("-r", 500, "-H", 0.1)
 _MEDIA_RELAY_OPTIONS: Final = ("-r", 300)  # rtpengine cannot take the full rate
-_SUBSCRIBER_GENERATOR_OPTIONS: Final = ("-U", SUBSCRIBER_PREFIX, "-a", PASSWORD, "-N")
+_SUBSCRIBER_GENERATOR_OPTIONS: Final = ("-U", SUBSCRIBER_NUMBER_PREFIX, "-a", PASSWORD, "-N")
 _CARRIER_CALL_OPTIONS: Final = (*_SUBSCRIBER_GENERATOR_OPTIONS, "-n", E164_PREFIX)
 _PBX_CALL_OPTIONS: Final = ("-n", NATIONAL_PREFIX)
 
-PROVIDER_CASES: Final = {
+VOIP_PROVIDER_BENCHMARKS: Final = {
     "provider-register": BenchmarkCase(
         "Provider: REGISTER",
         "provider",
@@ -200,4 +200,4 @@ STREAM_TRANSPORT_CASES: Final = {
         ("tls return", "TLS 1.2 session resumption", 1.0),
     )
 }
-ALL_CASES: Final = {**PROVIDER_CASES, **MINIMAL_CONFIG_CASES, **STREAM_TRANSPORT_CASES}
+ALL_CASES: Final = {**VOIP_PROVIDER_BENCHMARKS, **MINIMAL_CONFIG_CASES, **STREAM_TRANSPORT_CASES}

@@ -34,7 +34,7 @@ from loadtests.nodes.servers import (
     wait_for,
 )
 from loadtests.nodes.setups import settings
-from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_PREFIX, replace_once
+from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX, replace_once
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.phones.streaming import run_stream_benchmark
 from workers.storage.setup import create_tables
@@ -284,7 +284,7 @@ class SipherdDeployment(Deployment):
 
     def _insert_provider_rows(self, directory: Path) -> None:
         numbers = range(self.case.phone_count)
-        names = (f"{SUBSCRIBER_PREFIX}{number}" for number in numbers)
+        names = (f"{SUBSCRIBER_NUMBER_PREFIX}{number}" for number in numbers)
         users = [(n, DOMAIN, md5(f"{n}:{DOMAIN}:{PASSWORD}".encode()).hexdigest()) for n in names]
         _insert_rows(directory, "subscriber (username, domain, ha1)", users)
         if self.case.setup_variant == "lcr":

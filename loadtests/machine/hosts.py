@@ -16,7 +16,7 @@ from loadtests.machine.processes import child_pids
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed
 
 # Directories that these programs write to or read their settings from.
-PRIVATE_DIRECTORIES: Final = (
+PER_HOST_DIRECTORIES: Final = (
     "/etc/corosync",
     "/var/lib/corosync",
     "/var/lib/pacemaker",
@@ -64,7 +64,7 @@ class SimulatedHost:
         names = [f"{node_static_address(node)} node{node}" for node in network.nodes]
         (self.disk_dir / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
         (self.disk_dir / "services").write_text(services)
-        boot_script = BOOT_SCRIPT.replace("{folders}", " ".join(PRIVATE_DIRECTORIES))
+        boot_script = BOOT_SCRIPT.replace("{folders}", " ".join(PER_HOST_DIRECTORIES))
         (self.disk_dir / "boot").write_text(boot_script)
 
     def start(self) -> None:

@@ -53,7 +53,7 @@ def routing_settings(directory: Path) -> str:
     )
 
 
-class ApiEffectsScenario:
+class ProvisioningEffectsCheck:
     """Writes through the provisioning API of the first node and checks the effect on all nodes with
     SIP requests.
     """

@@ -17,7 +17,7 @@ from loadtests.databases.subscribers import PASSWORD
 from loadtests.nodes import counted_worker
 from loadtests.nodes.counted_worker import SDP, ValgrindCounter, WorkerBenchmark
 from loadtests.nodes.setups import settings
-from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_PREFIX
+from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.features.lookups.http_lookup import HttpLookupRequest, encode_http_result
 from proxy.features.lookups.typed_columns import column_to_typed_field
@@ -59,7 +59,7 @@ class CallKind(NamedTuple):
 
 
 CALL_KINDS_BY_OPERATION: Final = {
-    "provider-phone": CallKind(SUBSCRIBER_PREFIX),
+    "provider-phone": CallKind(SUBSCRIBER_NUMBER_PREFIX),
     "provider-carrier": CallKind("+4989123"),
     "provider-hidden": CallKind("+4989123", policy_statement="request.hide_topology()"),
     "media": CallKind("+4989123", policy_statement="request.anchor_media()"),
@@ -110,7 +110,7 @@ class NodeBenchmark(WorkerBenchmark):
             "inbox_eventfds": [wakeup_fd] * len(tables.inboxes),
             "change_reader_eventfds": [wakeup_fd] * MAX_RING_READERS,
             "sockets": [[self.server.fileno()]],
-            "next_worker_sockets": [[]],
+            "neighbour_worker_sockets": [[]],
             "listeners": [Address.parse(b"127.0.0.1", self.server.getsockname()[1])],
             "secret": bytes(32),
             "config_reload_state": SharedConfigReloadState(),
@@ -133,7 +133,7 @@ class NodeBenchmark(WorkerBenchmark):
             policy = settings.provider_policy(self.kind.policy_statement)
             carrier = (
                 UNUSED_CARRIER_ADDRESS
-                if self.kind.dialled_prefix == SUBSCRIBER_PREFIX
+                if self.kind.dialled_prefix == SUBSCRIBER_NUMBER_PREFIX
                 else self.callee_hostport
             )
             sections = settings.provider_settings(carrier, DIALOG_CAPACITY, AUTH_SETTINGS)
@@ -169,9 +169,9 @@ class NodeBenchmark(WorkerBenchmark):
         # From here on, these would run once per wave instead of once per thousands of calls.
         self.loop.once_per_second_tasks.clear()
         self.loop.timeout_check_callbacks.clear()
-        if self.kind.dialled_prefix != SUBSCRIBER_PREFIX:
+        if self.kind.dialled_prefix != SUBSCRIBER_NUMBER_PREFIX:
             return
-        users = [f"{SUBSCRIBER_PREFIX}{i}" for i in range(self.batch_size)]
+        users = [f"{SUBSCRIBER_NUMBER_PREFIX}{i}" for i in range(self.batch_size)]
         challenges = self.exchange_datagrams([self._register(u, 1) for u in users], self.callee)[1]
         authenticated = []
         for challenge in challenges:
@@ -221,7 +221,7 @@ class NodeBenchmark(WorkerBenchmark):
         `call` has the form "TURN.INDEX": the number of the batch, and of the call within it.
         """
         index = int(call.partition(".")[2])
-        caller = f"{SUBSCRIBER_PREFIX}{self.batch_size + index}"
+        caller = f"{SUBSCRIBER_NUMBER_PREFIX}{self.batch_size + index}"
         return f"sip:{self.kind.dialled_prefix}{index}@example.com", caller
 
     def _build_invite(self, call: str, cseq: int, authorization: str = "") -> str:
@@ -327,9 +327,9 @@ def _result_rows_for_query(query: queries.StorageQuery, gateway: str) -> list[qu
         user = query.fields[0] or b""
         ha1 = md5(b"%b:example.com:%b" % (user, PASSWORD.encode())).hexdigest().encode()
         return [[user, b"example.com", b"", ha1, b"", b"", None]]
-    if query.kind == queries.QueryKind.TYPED_QUERY:
+    if query.kind == queries.QueryKind.POLICY_SQL_QUERY_WITH_TYPES:
         return [[b"gateway"], [column_to_typed_field(gateway)]]
-    if query.kind == queries.QueryKind.ADDRESSES:
+    if query.kind == queries.QueryKind.READ_ADDRESS_TABLE:
         return [
             [b"1", address.encode(), b"32", b"0", b"any", None, b"pbx%d" % number]
             for number, address in enumerate(PBX_ADDRESSES)

@@ -52,7 +52,7 @@ WARMUP_BATCHES: Final = 2  # waves that warm the caches before counting starts
 UNREACHABLY_HIGH_CAPACITY: Final = 1 << 20
 
 
-class LoopDrivingSocket:
+class SocketThatRunsServerLoops:
     """A phone's socket that runs the server's event loops while there is nothing to read."""
 
     def __init__(self, sock: socket.socket, run_event_loops_once: Any) -> None:
@@ -104,11 +104,11 @@ class StreamBenchmark(WorkerBenchmark):
         tables = SimpleNamespace(
             worker_table=None,
             inboxes=[self.loop.inbox],
-            shards=self.loop.dispatcher.shard_table,
+            call_id_shards=self.loop.dispatcher.shard_table,
             process_table=SimpleNamespace(counters=lambda slot: counters),
         )
         process_context: Any = SimpleNamespace(
-            tables=tables, process_row=0, inbox_eventfds=[self.loop.wake_fd]
+            tables=tables, process_table_row=0, inbox_eventfds=[self.loop.wake_fd]
         )
         null_log: Any = SimpleNamespace(debug=lambda *_, **__: None)
         limits = StreamLimits(
@@ -168,7 +168,7 @@ class StreamBenchmark(WorkerBenchmark):
                             benchmark.run_event_loops_once()
                     sock.setblocking(True)
                 benchmark.run_event_loops_once()
-                self.sock: Any = LoopDrivingSocket(sock, benchmark.run_event_loops_once)
+                self.sock: Any = SocketThatRunsServerLoops(sock, benchmark.run_event_loops_once)
                 self.address = "{}:{}".format(*sock.getsockname())
                 kind = self.transport.lower()
                 self.contact = f"<sip:{self.user}@{self.address};transport={kind}>"

@@ -42,7 +42,7 @@ REGISTER_TEMPLATE_BY_VENDOR: Final = {  # REGISTER template per phone vendor
     path.stem: path.read_text().replace("\n", "\r\n")
     for path in sorted((Path(__file__).parents[1] / "phones" / "makes").glob("*.txt"))
 }
-PRIVATE_ADDRESS: Final = "192.168.1.17:5062"  # the phone's private address behind NAT
+PHONE_ADDRESS_BEHIND_NAT: Final = "192.168.1.17:5062"  # the phone's private address behind NAT
 # headers copied into a response
 HEADERS_TO_ECHO_PATTERN: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")
 
@@ -274,7 +274,7 @@ class WorkerBenchmark:
             substitutions = {
                 "USER": f"u{i}",
                 "DOMAIN": "example.com",
-                "HOME": PRIVATE_ADDRESS,
+                "HOME": PHONE_ADDRESS_BEHIND_NAT,
                 "CSEQ": f"{cseq}",
                 "TAG": f"t{i}",
                 "CALL": f"c17f3{i}",

@@ -165,7 +165,7 @@ class FaultOutcome:
     log: list[str] = field(default_factory=list)
 
 
-class FaultBench:
+class SyscallFaultTestBench:
     """A test bench that runs fault scenarios and reuses the server while it stays healthy."""
 
     def __init__(
@@ -279,7 +279,7 @@ class FaultBench:
             if title.startswith("udp worker")
         ]
 
-    def are_expected_processes(self, titles: set[str]) -> bool:
+    def are_expected_process_titles(self, titles: set[str]) -> bool:
         """Return True if `titles` are exactly the process titles of a healthy server's children."""
         non_workers = {title for title in titles if not title.startswith("udp worker")}
         expected = {"timekeeper", "control", "notifier", "tracer"} | (
@@ -290,13 +290,13 @@ class FaultBench:
     def has_all_processes(self) -> bool:
         """Return True if exactly the expected children run and the control process responds."""
         pids = self.child_pids_by_title()
-        if not self.are_expected_processes(set(pids)) or set(
+        if not self.are_expected_process_titles(set(pids)) or set(
             processes.child_pids(self.current_server.pid)
         ) != {*pids.values()}:
             return False
         ps_result = self.run_control_command("ps", {})
         rows = ps_result["Processes"] if ps_result else []
-        return self.are_expected_processes({row["Type"] for row in rows} - {"supervisor"})
+        return self.are_expected_process_titles({row["Type"] for row in rows} - {"supervisor"})
 
     # -- checks ------------------------------------------------------------------------------------
 

@@ -260,7 +260,12 @@ class OutgoingCall:
     """An outgoing call to a registered callee, from INVITE to the end."""
 
     # expected final status per call kind
-    expected_status_by_kind: ClassVar = {"answer": 200, "busy": 486, "cancel": 487, "away": 480}
+    expected_status_by_call_kind: ClassVar = {
+        "answer": 200,
+        "busy": 486,
+        "cancel": 487,
+        "away": 480,
+    }
 
     def __init__(
         self,
@@ -376,7 +381,7 @@ class OutgoingCall:
         final = await self.next_response(200, timeout_s)
         if final is None:
             self.record_failure("no final response")
-        elif final.status != self.expected_status_by_kind.get(self.kind, 200):
+        elif final.status != self.expected_status_by_call_kind.get(self.kind, 200):
             self.record_failure(final.start_line)
         elif final.status == 200:
             await self.ack_talk_and_hang_up(final)
@@ -428,7 +433,7 @@ class OutgoingCall:
             self.acknowledge(response)
         return response.status if response else 0
 
-    async def wait_call_duration(self) -> None:
+    async def wait_for_talk_time(self) -> None:
         """Sleep for as long as the simulated parties talk, before the call is hung up."""
         await asyncio.sleep(self.rng.uniform(0.0, 0.4))
 
@@ -442,6 +447,6 @@ class OutgoingCall:
     async def ack_talk_and_hang_up(self, final: Packet) -> None:
         """ACK the 2xx, stay in the call briefly, and send BYE."""
         self.acknowledge(final)
-        await self.wait_call_duration()
+        await self.wait_for_talk_time()
         if await self.send_request("BYE") == 200:
             self.counters.answered += 1

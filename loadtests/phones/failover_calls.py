@@ -115,7 +115,7 @@ class FailoverCallee(Callee):
 class FailoverCall(OutgoingCall):
     """An outgoing call whose `kind` selects its behaviour during the failover."""
 
-    expected_status_by_kind: ClassVar = {"cancelled": 487}
+    expected_status_by_call_kind: ClassVar = {"cancelled": 487}
 
     def __init__(
         self, phone_socket: SharedPhoneSocket, user: str, kind: str, phone: FailoverCallee

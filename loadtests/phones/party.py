@@ -165,7 +165,7 @@ def has_valid_credentials(credentials: Credentials, request: Packet) -> bool:
 
 
 class Party:
-    """A user agent that responds to every request with `response_status`.
+    """A user agent that responds to every request with `auto_reply_status`.
 
     The default is 200; "" means no response. Without a user it acts as a carrier and accepts every
     number. With `credentials`, it challenges every request except OPTIONS. The callbacks
@@ -179,13 +179,13 @@ class Party:
         user: str,
         shared_transport: SharedUdpTransport,
         domain: str = DOMAIN,
-        response_status: str = "200 OK",
+        auto_reply_status: str = "200 OK",
         credentials: Credentials | None = None,
     ) -> None:
-        self.user, self.shared_transport, self.response_status, self.credentials = (
+        self.user, self.shared_transport, self.auto_reply_status, self.credentials = (
             user,
             shared_transport,
-            response_status,
+            auto_reply_status,
             credentials,
         )
         self.domain, self.address = domain, shared_transport.address
@@ -227,7 +227,7 @@ class Party:
             return
         if is_new:
             self.before_response_callback(message)
-        if message.method == "ACK" or not self.response_status:
+        if message.method == "ACK" or not self.auto_reply_status:
             return
         contact, body = self.contact, ""
         if message.method == "INVITE":
@@ -236,7 +236,7 @@ class Party:
         elif message.method == "REGISTER":
             contact = f"{message.get('Contact')};expires={message.get('Expires')}"
         text = wire.build_response(
-            self, message, self.response_status, f"t{self.user}", body, contact
+            self, message, self.auto_reply_status, f"t{self.user}", body, contact
         )
         if body and is_new:
             self.shared_transport.send_reliably(name, text)

@@ -43,7 +43,9 @@ def phone_event_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def on_phone_loop(method: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+def run_on_phone_event_loop(
+    method: Callable[..., Coroutine[Any, Any, None]],
+) -> Callable[..., None]:
     """Wrap an async method so that Locust can call it; it runs on the phones' event loop."""
 
     @functools.wraps(method)
@@ -128,7 +130,7 @@ class SipUser(User):
 
     # -- what locust calls -------------------------------------------------------------------------
 
-    @on_phone_loop
+    @run_on_phone_event_loop
     async def on_start(self) -> None:
         """Open a socket and register."""
         self.phone_socket = await self.open_socket()
@@ -136,7 +138,7 @@ class SipUser(User):
         self.phone = Registrant(self.name, *common_args)
         await self.register("first")
 
-    @on_phone_loop
+    @run_on_phone_event_loop
     async def on_stop(self) -> None:
         """Unregister and close the socket."""
         self.users_available_as_callee.pop(self.name, None)

@@ -31,10 +31,10 @@ class TrafficProfile:
 
     phones: int = 300
     calls_per_second: float = 20.0
-    generator_rate: float = 3_000.0  # operations per second by generator.c; 0: none
-    generator_user_count: int = 9_000
+    load_generator_ops_per_s: float = 3_000.0  # operations per second by generator.c; 0: none
+    load_generator_user_count: int = 9_000
     # alternate between refreshes and calls at this interval
-    generator_phase_duration_s: float = 4.0
+    load_generator_phase_s: float = 4.0
     allows_register_503_or_timeout: bool = False  # a REGISTER may get 503 or time out
 
 
@@ -89,8 +89,14 @@ class BackgroundTraffic:
         for phone in self.phones[SOCKET_COUNT:]:
             self.spawn(self._keep_registering(phone))
         self.spawn(self._keep_calling())
-        if rate := self.traffic_profile.generator_rate:
-            refreshes = ("refresh", "-u", self.traffic_profile.generator_user_count, "-r", rate)
+        if rate := self.traffic_profile.load_generator_ops_per_s:
+            refreshes = (
+                "refresh",
+                "-u",
+                self.traffic_profile.load_generator_user_count,
+                "-r",
+                rate,
+            )
             self.spawn(
                 self.run_generator_until_stopped([refreshes, ("call", "-u", 100, "-r", rate / 20)])
             )
@@ -161,7 +167,7 @@ class BackgroundTraffic:
         for number, (mode, *options) in enumerate(itertools.cycle(loads)):
             if self.is_stopping:
                 return
-            arguments = (str(mode), *options, "-d", self.traffic_profile.generator_phase_duration_s)
+            arguments = (str(mode), *options, "-d", self.traffic_profile.load_generator_phase_s)
             try:
                 result = await asyncio.to_thread(
                     run_load_generator, self.server, *arguments, strict=False

@@ -317,7 +317,7 @@ class ScenarioRound:
         self.woken_mobile_app.expect(method="ACK")
         hang_up(self.alice, self.alice, self.woken_mobile_app, (text, packet, answer))
 
-    def cancel_during_policy(self) -> None:
+    def cancel_while_policy_runs(self) -> None:
         """Cancel a call while the routing policy is still running for its INVITE. The CANCEL goes
         to other nodes than the INVITE did.
         """
@@ -371,7 +371,7 @@ class ScenarioRound:
                 self.check_prack,
                 self.call_with_push,
             ),
-            *(self.cancel_during_policy, self.retransmit_to_other_node),
+            *(self.cancel_while_policy_runs, self.retransmit_to_other_node),
         ]
         for step in steps:
             try:

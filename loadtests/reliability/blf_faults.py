@@ -39,7 +39,7 @@ REPLICATION_WAIT_S: Final = 0.3  # long enough to replicate, too short for a ret
 BLF_CONVERGENCE_TIMEOUT_S: Final = 40.0  # phones retransmit for up to 32 s
 
 
-class CumulativeBlfTracker(blf.BlfTracker):
+class BlfStaleTimeTracker(blf.BlfTracker):
     """Measures how long BLF state stays stale, even across several changes of a phone's state.
 
     If the state changes again while it is stale, the earlier start time is kept.
@@ -48,7 +48,7 @@ class CumulativeBlfTracker(blf.BlfTracker):
     def set_expected_state(self, phone: int, state: str) -> None:
         _, since = self.phones_with_stale_blf.get(phone, ("", time.monotonic()))
         self.phones_with_stale_blf[phone] = (state, since)
-        self.record_latency_if_current(phone)
+        self.record_latency_if_all_notified(phone)
 
     def longest_stale_time_s(self, first_sample_index: int) -> float:
         """Return the longest stale time from sample `first_sample_index` on, including ongoing
@@ -65,7 +65,7 @@ class BlfFaultRun(blf.BlfRun):
     """A run in which phones call each other while their server's processes are killed."""
 
     ring_s, talk_s = 1.5, 2.5
-    tracker_class = CumulativeBlfTracker
+    tracker_class = BlfStaleTimeTracker
 
     def __init__(
         self, network: NamespaceNetwork, nodes: list[FailoverNode], args: argparse.Namespace

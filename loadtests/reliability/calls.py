@@ -142,7 +142,7 @@ class ScriptedCallee(Callee):
 class ScriptedOutgoingCall(OutgoingCall):
     """An outgoing call whose scenario name (`kind`) selects how it ends."""
 
-    expected_status_by_kind: ClassVar = {
+    expected_status_by_call_kind: ClassVar = {
         kind: ending.final_status for kind, ending in ENDING_BY_CALL_KIND.items()
     }
 
@@ -172,7 +172,7 @@ class ScriptedOutgoingCall(OutgoingCall):
         except TimeoutError:
             self.record_failure("neither party hung up")
 
-    async def wait_call_duration(self) -> None:
+    async def wait_for_talk_time(self) -> None:
         await self.hang_up_event.wait()
         await asyncio.sleep(self.rng.uniform(0.0, self.max_hang_up_delay_s))
 

@@ -47,7 +47,7 @@ from loadtests.nodes.servers import Sipherd
 from loadtests.phones.streaming import insecure_tls_context
 from loadtests.phones.wire import build_register, build_register_for_transport
 from loadtests.results.command import Report, build_option_parser, run_and_report
-from workers.settings.streams import SPARE_DESCRIPTORS
+from workers.settings.streams import FDS_RESERVED_FOR_OTHER_USES
 
 SETTINGS = """
 [tls]
@@ -374,7 +374,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     listen = {"tls": [f"127.0.0.1:{port}"]}
     limits = "connections = 100_000\n"
     if args.run == "storm":  # more connections than one process has descriptors for
-        max_connections = hard_limit - SPARE_DESCRIPTORS
+        max_connections = hard_limit - FDS_RESERVED_FOR_OTHER_USES
         limits = (
             f"connections = {max_connections}\nprocesses = {1 + args.phones // max_connections}\n"
         )

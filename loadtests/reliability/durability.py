@@ -31,7 +31,7 @@ USER_COUNT = 60
 ConfirmedCseqByUser = dict[str, int]  # user -> highest CSeq that got a 200
 
 
-def record_next_200_cseq(
+def receive_and_record_confirmed_cseq(
     phone: Phone, confirmed_cseqs: ConfirmedCseqByUser, timeout_s: float = WAIT_TIMEOUT_S
 ) -> bool:
     """Receive the next response and, if it is a 200, record its user and CSeq in `confirmed_cseqs`.
@@ -63,13 +63,13 @@ def kill_during_register_burst(
     for user in users:
         phone.send(build_register(user, phone.port, cseq=2 * round_number + 2))
     for _ in range(rng.randrange(1, USER_COUNT - 10)):  # kill in the middle of the burst
-        assert record_next_200_cseq(phone, confirmed_cseqs)
+        assert receive_and_record_confirmed_cseq(phone, confirmed_cseqs)
     time.sleep(rng.random() * 0.002)
     if victim != "sipherd":
         server.signal(signal.SIGKILL)
     if victim != "MariaDB":
         node.kill()
-    while record_next_200_cseq(phone, confirmed_cseqs, 0.3):
+    while receive_and_record_confirmed_cseq(phone, confirmed_cseqs, 0.3):
         pass
     if victim != "sipherd":
         server.start()

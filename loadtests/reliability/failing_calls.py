@@ -43,8 +43,8 @@ from loadtests.machine.call_faults import (
 from loadtests.nodes.faulty_server import (
     START_TIMEOUT_S,
     WORKER_COUNT,
-    FaultBench,
     FaultOutcome,
+    SyscallFaultTestBench,
     has_traceback,
 )
 from loadtests.nodes.servers import ServerFailed
@@ -61,32 +61,32 @@ NEW_WORKERS_TIMEOUT_S: Final = 60.0  # includes 30 s for a worker that never sta
 USER_COUNT: Final = 6
 
 
-def supervisor_pid_range(bench: FaultBench) -> PidRange:
+def supervisor_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     return bench.current_server.pid, bench.current_server.pid
 
 
-def worker_pid_range(bench: FaultBench) -> PidRange:
+def worker_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     return min(bench.worker_pids()), max(bench.worker_pids())
 
 
-def child_pid_range(bench: FaultBench) -> PidRange:
+def child_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     pids = bench.child_pids_by_title().values()
     return min(pids), max(pids)
 
 
-def future_process_pid_range(bench: FaultBench) -> PidRange:
+def pid_range_of_future_processes(bench: SyscallFaultTestBench) -> PidRange:
     """Return the PID range of processes forked from now on, allowing for PID wraparound."""
     last_pid = int(Path("/proc/loadavg").read_text().split()[-1])
     server_pids = [bench.current_server.pid, *bench.child_pids_by_title().values()]
     return last_pid + 1, min((pid for pid in server_pids if pid > last_pid), default=MAX_PID) - 1
 
 
-def control_process_pid_range(bench: FaultBench) -> PidRange:
+def control_process_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     pid = bench.child_pids_by_title()["control"]
     return pid, pid
 
 
-def storage_process_pid_range(bench: FaultBench) -> PidRange:
+def storage_process_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     pid = bench.child_pids_by_title()["storage"]
     return pid, pid
 
@@ -98,25 +98,29 @@ class SyscallFaultScenario:
     """
 
     name: str
-    get_target_pid_range: Callable[[FaultBench], PidRange]
-    perform_action: Callable[[FaultBench], bool]  # returns True if the action succeeded completely
+    get_target_pid_range: Callable[[SyscallFaultTestBench], PidRange]
+    perform_action: Callable[
+        [SyscallFaultTestBench], bool
+    ]  # returns True if the action succeeded completely
     uses_database: bool = False
 
-    def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
+    def run_with_fault(
+        self, bench: SyscallFaultTestBench, syscall: str, occurrence: int
+    ) -> FaultOutcome:
         """Run the scenario with one failing system call and check that the server recovers."""
         bench.ensure_running(self.uses_database)
         self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
         bench.check_recovery(outcome)
         return outcome
 
-    def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
+    def count_system_calls(self, bench: SyscallFaultTestBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
         bench.ensure_running(self.uses_database)
         self._perform_action_with_fault(bench, "", NEVER_REACHED_SYSCALL_OCCURRENCE, FaultOutcome())
         return bench.fault_injector.syscall_counts
 
     def _perform_action_with_fault(
-        self, bench: FaultBench, syscall: str, occurrence: int, outcome: FaultOutcome
+        self, bench: SyscallFaultTestBench, syscall: str, occurrence: int, outcome: FaultOutcome
     ) -> None:
         bench.mark_log_position()
         bench.fault_injector.inject(syscall, occurrence)
@@ -126,7 +130,7 @@ class SyscallFaultScenario:
         outcome.was_fault_injected = bool(bench.fault_injector.failed_syscall_count)
 
 
-def reload_server(bench: FaultBench) -> bool:
+def reload_server(bench: SyscallFaultTestBench) -> bool:
     """Send SIGHUP and return True if the reload succeeds.
 
     The counters are used because the log is rate-limited.
@@ -141,7 +145,7 @@ def reload_server(bench: FaultBench) -> bool:
     return False
 
 
-def read_reload_counters(bench: FaultBench) -> dict[str, int]:
+def read_reload_counters(bench: SyscallFaultTestBench) -> dict[str, int]:
     """Return the counters of applied and rejected reloads."""
     names = ["reloads", "reloads_refused"]
     counters: dict[str, int] | None = None
@@ -150,13 +154,13 @@ def read_reload_counters(bench: FaultBench) -> dict[str, int]:
     return counters or {}
 
 
-def kill_and_replace_worker(bench: FaultBench) -> bool:
+def kill_and_replace_worker(bench: SyscallFaultTestBench) -> bool:
     """Kill a worker and return True if it is replaced and the server responds."""
     victim = bench.kill_worker()
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
         if (
-            bench.are_expected_processes(set(bench.child_pids_by_title()))
+            bench.are_expected_process_titles(set(bench.child_pids_by_title()))
             and victim not in bench.worker_pids()
         ):
             return bench.phone_pair.send_options() == 200
@@ -164,7 +168,7 @@ def kill_and_replace_worker(bench: FaultBench) -> bool:
     return False
 
 
-def add_and_remove_worker(bench: FaultBench) -> bool:
+def add_and_remove_worker(bench: SyscallFaultTestBench) -> bool:
     """Make the supervisor add a worker (SIGTTIN), stop the fault injection, and make it remove a
     worker (SIGTTOU). Return True if both steps succeed.
     """
@@ -174,7 +178,7 @@ def add_and_remove_worker(bench: FaultBench) -> bool:
     return signal_and_await_new_workers(bench, signal.SIGTTOU)
 
 
-def signal_and_await_new_workers(bench: FaultBench, signal_number: int) -> bool:
+def signal_and_await_new_workers(bench: SyscallFaultTestBench, signal_number: int) -> bool:
     """Send the supervisor a signal, and return True if it replaces all workers with new ones."""
     old_pids = set(bench.worker_pids())
     # not len(before), because a worker may be restarting
@@ -191,7 +195,7 @@ def signal_and_await_new_workers(bench: FaultBench, signal_number: int) -> bool:
     return False
 
 
-def register_and_call(bench: FaultBench) -> bool:
+def register_and_call(bench: SyscallFaultTestBench) -> bool:
     """Register, refresh, unregister and call; return True if everything got a 200."""
     phones, statuses = bench.phone_pair, []
     for number in range(USER_COUNT):
@@ -202,13 +206,13 @@ def register_and_call(bench: FaultBench) -> bool:
     return {*statuses} == {200} and {*calls} == {(200, 200)}
 
 
-def register_with_db_commit(bench: FaultBench) -> bool:
+def register_with_db_commit(bench: SyscallFaultTestBench) -> bool:
     """Send REGISTERs whose responses wait for a database commit; True if all got a 200."""
     statuses = [bench.phone_pair.register(f"user{number}") for number in range(3)]
     return {*statuses, bench.phone_pair.register("user0", expires=0)} == {200}
 
 
-def run_control_commands(bench: FaultBench) -> bool:
+def run_control_commands(bench: SyscallFaultTestBench) -> bool:
     """Run some control commands and return True if all succeed."""
     results = [
         bench.run_control_command("ul_dump", {}),
@@ -227,7 +231,9 @@ class ServerStartFaultScenario(SyscallFaultScenario):
     fault_target_processes: str = "itself"
     is_restart_after_kill: bool = False
 
-    def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
+    def run_with_fault(
+        self, bench: SyscallFaultTestBench, syscall: str, occurrence: int
+    ) -> FaultOutcome:
         """Make one system call fail during startup; if the start fails, try once more."""
         outcome = FaultOutcome()
         server = bench.new_server(
@@ -254,7 +260,7 @@ class ServerStartFaultScenario(SyscallFaultScenario):
         bench.discard_server()
         return outcome
 
-    def _check_failed_start(self, bench: FaultBench, outcome: FaultOutcome) -> None:
+    def _check_failed_start(self, bench: SyscallFaultTestBench, outcome: FaultOutcome) -> None:
         server = bench.current_server
         if not server.has_ended(5.0):
             outcome.problems.append("the server neither started nor exited")
@@ -265,7 +271,7 @@ class ServerStartFaultScenario(SyscallFaultScenario):
         if has_traceback(text) or not text.strip():
             outcome.problems.append(f"no readable error message: {text[-1500:]!r}")
 
-    def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
+    def count_system_calls(self, bench: SyscallFaultTestBench) -> dict[str, int]:
         """Return the count of each system call made until the server is up."""
         server = bench.new_server(
             self.uses_database,
@@ -284,7 +290,9 @@ class ServerStopFaultScenario(SyscallFaultScenario):
     have all its data.
     """
 
-    def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
+    def run_with_fault(
+        self, bench: SyscallFaultTestBench, syscall: str, occurrence: int
+    ) -> FaultOutcome:
         """Make one system call fail during shutdown, restart the server and check its data."""
         server = bench.ensure_running(self.uses_database)
         self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
@@ -303,21 +311,21 @@ class ServerStopFaultScenario(SyscallFaultScenario):
         problems += fault_outcome.problems
         return outcome
 
-    def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
+    def count_system_calls(self, bench: SyscallFaultTestBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
         counts = super().count_system_calls(bench)
         bench.discard_server()
         return counts
 
 
-def stop_server(bench: FaultBench) -> bool:
+def stop_server(bench: SyscallFaultTestBench) -> bool:
     """Send SIGTERM and return True if the server exits in time with status 0 or 1."""
     with suppress(ServerFailed):
         return bench.current_server.terminate_and_wait() in {0, 1}
     return False
 
 
-def empty_pid_range(bench: FaultBench) -> PidRange:
+def empty_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     return 0, 0
 
 
@@ -337,19 +345,19 @@ SCENARIOS: Final = (
         is_restart_after_kill=True,
     ),
     SyscallFaultScenario("reload by the supervisor", supervisor_pid_range, reload_server),
-    SyscallFaultScenario("reload by its trial", future_process_pid_range, reload_server),
+    SyscallFaultScenario("reload by its trial", pid_range_of_future_processes, reload_server),
     SyscallFaultScenario("reload by the children", child_pid_range, reload_server),
     SyscallFaultScenario(
         "replacement by the supervisor", supervisor_pid_range, kill_and_replace_worker
     ),
     SyscallFaultScenario(
-        "replacement by the new worker", future_process_pid_range, kill_and_replace_worker
+        "replacement by the new worker", pid_range_of_future_processes, kill_and_replace_worker
     ),
     SyscallFaultScenario(
         "generation by the supervisor", supervisor_pid_range, add_and_remove_worker
     ),
     SyscallFaultScenario(
-        "generation by the new workers", future_process_pid_range, add_and_remove_worker
+        "generation by the new workers", pid_range_of_future_processes, add_and_remove_worker
     ),
     SyscallFaultScenario("registering and calling", worker_pid_range, register_and_call),
     SyscallFaultScenario(
@@ -372,7 +380,7 @@ class FaultInjectionRun:
     collects the counts of injected faults and the problems found.
     """
 
-    def __init__(self, bench: FaultBench, rng: random.Random) -> None:
+    def __init__(self, bench: SyscallFaultTestBench, rng: random.Random) -> None:
         self.bench, self.rng = bench, rng
         self.injected_fault_counts: Counter[str] = Counter()
         self.failed_syscall_counts: Counter[str] = Counter()
@@ -470,7 +478,7 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     if args.trace:
         environment["FAILING_CALLS_TRACE"] = "1"
     fork_server = ForkServerClient({**environment, "PYTHONMALLOC": "malloc"})
-    bench = FaultBench(faults, fork_server, directory)
+    bench = SyscallFaultTestBench(faults, fork_server, directory)
     run = FaultInjectionRun(bench, random.Random(args.seed))
     try:
         call_counts = run.count_syscalls_per_scenario(args.words)

@@ -67,7 +67,7 @@ class RegisterOperation:
     sent_at: float
 
 
-class RecordingRegistrant(Registrant):
+class RegistrantWithHistory(Registrant):
     """A phone that records the outcome of each of its REGISTERs."""
 
     def __init__(self, user: str, phone_socket: SharedPhoneSocket, home_node: int) -> None:
@@ -127,7 +127,7 @@ class RegistrationLoad:
     def __init__(self, node_addresses: dict[int, NodeAddress], seed: int, roaming: bool) -> None:
         self.node_addresses, self.phones_use_any_node = node_addresses, roaming
         self.rng = random.Random(seed)
-        self.phones: list[RecordingRegistrant] = []
+        self.phones: list[RegistrantWithHistory] = []
         self.accepted_register_count = self.rejected_register_count = (
             self.timed_out_register_count
         ) = 0
@@ -146,7 +146,7 @@ class RegistrationLoad:
             kind = "quiet" if number < quiet_count else "busy"
             home_node = nodes[number % len(nodes)]
             self.phones.append(
-                RecordingRegistrant(f"{kind}{number}", sockets[number % 8], home_node)
+                RegistrantWithHistory(f"{kind}{number}", sockets[number % 8], home_node)
             )
         for start in range(0, len(self.phones), REGISTER_BATCH_SIZE):
             batch = self.phones[start : start + REGISTER_BATCH_SIZE]
@@ -159,7 +159,7 @@ class RegistrationLoad:
         busy_phones = [item for item in self.phones if item.user.startswith("busy")]
         await asyncio.gather(*(self._run_phone(item) for item in busy_phones))
 
-    async def _run_phone(self, phone: RecordingRegistrant) -> None:
+    async def _run_phone(self, phone: RegistrantWithHistory) -> None:
         avoided_node = 0
         while not self.stop_event.is_set():
             await asyncio.sleep(self.rng.uniform(0.1, 0.9))
@@ -182,7 +182,7 @@ class RegistrationLoad:
             avoided_node = 0 if succeeded else node
 
     async def _register_and_count(
-        self, phone: RecordingRegistrant, adds_binding: bool, node: int
+        self, phone: RegistrantWithHistory, adds_binding: bool, node: int
     ) -> bool:
         succeeded = await phone.register_at_node(adds_binding, node, self.node_addresses[node])
         self.accepted_register_count += succeeded

@@ -226,7 +226,7 @@ def create_phone_for_node(node: StorageNode) -> Phone:
     return Phone("caller", ("127.0.0.1", node.port))
 
 
-class ConflictingRegistrants:
+class WriteConflictPhones:
     """Phones that register the same users with the same contact at every server at once, to provoke
     database write conflicts.
     """
@@ -238,7 +238,7 @@ class ConflictingRegistrants:
         self.status_counts: Counter[int] = Counter()
         # (user, server) -> last CSeq that got a 200
         self.confirmed_cseqs: dict[tuple[str, str], int] = {}
-        self.outage_s = self.longest_outage_s = 0.0
+        self.current_outage_s = self.longest_outage_s = 0.0
 
     def register_all_once(self) -> None:
         """Register all users at all servers at once and record the 200 responses."""
@@ -265,8 +265,8 @@ class ConflictingRegistrants:
         if pending_count:
             self.status_counts[0] += pending_count
         elapsed_s = time.monotonic() - started_at
-        self.outage_s = 0.0 if any_confirmed else self.outage_s + elapsed_s
-        self.longest_outage_s = max(self.longest_outage_s, self.outage_s)
+        self.current_outage_s = 0.0 if any_confirmed else self.current_outage_s + elapsed_s
+        self.longest_outage_s = max(self.longest_outage_s, self.current_outage_s)
 
     def run(self, seconds: float) -> int:
         """Re-register all users repeatedly for `seconds`, and return the number of repetitions."""
@@ -348,7 +348,7 @@ def check_storage_mode(
     failures: list[str] = []
     cluster.nodes[0].sql("DELETE FROM location", "sipherd")
     with run_two_servers(directory, cluster.url("sipherd"), mode) as nodes:
-        writers = ConflictingRegistrants(nodes, args.users)
+        writers = WriteConflictPhones(nodes, args.users)
 
         def run_phase(name: str, seconds: float, live_node: int = -1) -> None:
             conflicts, retries = cluster.count_conflicts(), retried_transactions(nodes)

@@ -66,7 +66,7 @@ MULTI_ROLE_POLL_INTERVAL_S = 0.02
 WAIT_TIMEOUT_S = 5.0  # timeout for the replacement process to exist
 FIRST_HEARTBEAT_TIMEOUT_S = 20.0  # timeout for its first heartbeat
 # fraction killed before their first heartbeat; the rest make progress
-KILL_BEFORE_HEARTBEAT_FRACTION = 0.2
+FRACTION_KILLED_BEFORE_HEARTBEAT = 0.2
 PROCESS_TABLE_ROW_STRUCT = struct.Struct(
     "<I4xQQ104x"
 )  # row of processes.table: pid, started_at, heartbeat
@@ -117,7 +117,7 @@ class ProcessKiller:
             self.kill_count += 1
             on_kill(role)
             await self._await_replacement(role, victim, killed_at)
-            if self.rng.random() > KILL_BEFORE_HEARTBEAT_FRACTION:
+            if self.rng.random() > FRACTION_KILLED_BEFORE_HEARTBEAT:
                 await self._await_heartbeat(role, killed_at)
             pause_s = max(self.pause_between_kills_s, time.monotonic() - killed_at)
 
@@ -210,9 +210,9 @@ class KillStormRun:
         profile = TrafficProfile(
             phones=args.phones,
             calls_per_second=args.calls_per_second,
-            generator_rate=args.background,
-            generator_user_count=max(3_000, int(3 * args.background)),
-            generator_phase_duration_s=4 if args.kills > 50 else 1.5,
+            load_generator_ops_per_s=args.background,
+            load_generator_user_count=max(3_000, int(3 * args.background)),
+            load_generator_phase_s=4 if args.kills > 50 else 1.5,
             allows_register_503_or_timeout="storage" in args.roles,
         )
         self.traffic = BackgroundTraffic(server, profile, rng)

@@ -76,7 +76,7 @@ algorithms = ["SHA-256"]
 """
 DISK_MIB = 220
 # Rows that fill the tables' existing pages and are not valid bindings or dialogs.
-FILLER_ROWS_SQL = (
+SQL_TO_FILL_DATABASE_DISK = (
     "INSERT INTO location (contact, expires) VALUES ('x', 1);",
     "INSERT INTO dialog (dlg_id, callid, from_uri, from_tag, to_uri, to_tag, caller_cseq, "
     "callee_cseq, caller_ping_cseq, callee_ping_cseq, caller_sock, callee_sock, state, start_time, "
@@ -162,9 +162,9 @@ class OutageRun:
         """Wait until the server has written its queued changes to the database; return False on
         timeout.
         """
-        return wait_until(self.is_primary_database_current, BACKLOG_DRAIN_TIMEOUT_S, 0.2)
+        return wait_until(self.is_primary_database_up_to_date, BACKLOG_DRAIN_TIMEOUT_S, 0.2)
 
-    def is_primary_database_current(self) -> bool:
+    def is_primary_database_up_to_date(self) -> bool:
         """Return True if the server is using its first configured database and has no changes left
         to write to it.
         """
@@ -180,7 +180,7 @@ class OutageRun:
         if status != 503 and self.first_database_status()["state"] == "down":
             self.failures.append(f"{name}: an unknown user got {status}")
 
-    def check_database_matches(self) -> None:
+    def check_database_matches_server(self) -> None:
         """Check that the server's bindings and dialogs match the database."""
         self.server.ctl("ul_flush")
         rows = self.database.sql(
@@ -207,10 +207,10 @@ def run_server_and_check(run: OutageRun) -> Iterator[None]:
     the server's tables and that no worker was restarted.
     """
     with run.server:
-        wait_until(run.is_primary_database_current)
+        wait_until(run.is_primary_database_up_to_date)
         pids = run.server.worker_pids()
         yield
-        run.check_database_matches()
+        run.check_database_matches_server()
         if run.server.worker_pids() != pids:
             run.failures.append("a worker was restarted")
 
@@ -218,7 +218,7 @@ def run_server_and_check(run: OutageRun) -> Iterator[None]:
 def fill_database_disk(database: MariaDb) -> None:
     """Fill the database's disk and then the free space in its tables."""
     fill_disk(database.directory)
-    for row in FILLER_ROWS_SQL:
+    for row in SQL_TO_FILL_DATABASE_DISK:
         with suppress(subprocess.CalledProcessError):  # the client fails once the table is full
             while True:
                 database.sql(row * 50, "sipherd")

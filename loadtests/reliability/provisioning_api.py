@@ -31,7 +31,7 @@ from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.machine.ports import free_port
 from loadtests.nodes.api_client import TOKEN, ApiClient, ApiResponse, control_settings
-from loadtests.nodes.api_effects import ApiEffectsScenario, routing_settings
+from loadtests.nodes.api_effects import ProvisioningEffectsCheck, routing_settings
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
 from loadtests.results.command import Report, build_option_parser, run_and_report
@@ -152,7 +152,9 @@ def check_database_kind(
                 if not (directory / CLIENT_PACKAGE).exists():
                     generate_client(api, directory)
                 client = GeneratedClient(api.port)
-                effects = ApiEffectsScenario(client, [(node.host, node.port) for node in nodes])
+                effects = ProvisioningEffectsCheck(
+                    client, [(node.host, node.port) for node in nodes]
+                )
                 effects.run()
                 assert client.expect(200, "GET", "users") == api.expect(200, "GET", "users")
                 report[f"{layout}_peer_delay_max_s"] = round(max(effects.propagation_delays_s), 2)

@@ -38,8 +38,8 @@ from loadtests.results.samples import (
     ResourceSample,
     config_revisions,
     draw_samples,
+    growth_in_second_half_of_run,
     read_statistics,
-    second_half_growth_by_key,
     take_sample,
 )
 
@@ -151,7 +151,7 @@ class ReloadTestRun:
         await self.traffic.finish()
 
 
-def measure_half_max_rate(server: Sipherd) -> float:
+def measure_half_of_max_register_rate(server: Sipherd) -> float:
     """Measure the server's maximum rate of REGISTER refreshes, and return half of it."""
     result = run_load_generator(server, "refresh", "-u", 5_000, "-d", 2)
     return float(result["per_second"]) / 2
@@ -168,17 +168,17 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     server = Sipherd(directory, capacity=LOCATION_CAPACITY, settings=ROUTING_SETTINGS)
     started_at = time.monotonic()
     with server:
-        rate = args.rate or measure_half_max_rate(server)
+        rate = args.rate or measure_half_of_max_register_rate(server)
         reloads = ReloadTestRun(server, args, rate)
         asyncio.run(reloads.run())
         bindings = compare_bindings(reloads.traffic, read_contacts_by_user(server))
         restarts = read_statistics(server, "sipherd:restarts", "sipherd:receive_drops")
         is_alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
-    growth = second_half_growth_by_key(
+    growth = growth_in_second_half_of_run(
         reloads.resource_samples, lambda item: item.memory_by_process
     )
-    fd_growth = second_half_growth_by_key(
+    fd_growth = growth_in_second_half_of_run(
         reloads.resource_samples, lambda item: item.open_fds_by_process
     )
     durations = sorted(reloads.reload_durations_s)

@@ -42,7 +42,7 @@ from loadtests.results.samples import (
     MEGABYTE,
     ResourceSample,
     draw_samples,
-    second_half_growth_by_key,
+    growth_in_second_half_of_run,
     take_sample,
 )
 
@@ -147,9 +147,9 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
         if second_half
         else 1.0
     )
-    memory = second_half_growth_by_key(samples, lambda item: item.memory_by_process)
-    fd_growth = second_half_growth_by_key(samples, lambda item: item.open_fds_by_process)
-    metric_growth = second_half_growth_by_key(samples, lambda item: item.metrics)
+    memory = growth_in_second_half_of_run(samples, lambda item: item.memory_by_process)
+    fd_growth = growth_in_second_half_of_run(samples, lambda item: item.open_fds_by_process)
+    metric_growth = growth_in_second_half_of_run(samples, lambda item: item.metrics)
     averages = {
         name: sum(item.metrics.get(name, 0) for item in second_half) / max(1, len(second_half))
         for name in LABEL_BY_METRIC

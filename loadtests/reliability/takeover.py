@@ -69,7 +69,7 @@ CALL_KINDS: Final = ("caller", "callee", "reinvite", "unacked", "answered", "can
 SOCKET_COUNT: Final = 4
 PING_INTERVAL_S: Final = 0.02
 REGISTER_INTERVAL_S: Final = 0.1
-OUTAGE_OVER_AFTER_STABLE_S: Final = 3.0  # time without a gap after which the outage is over
+STABLE_TIME_TO_END_OUTAGE_S: Final = 3.0  # time without a gap after which the outage is over
 WAIT_TIMEOUT_S: Final = 60.0
 
 
@@ -84,7 +84,7 @@ class PhoneGroup:
         self.newly_registered_users: list[Registrant] = []
         self.last_response_at = self.last_outage_ended_at = time.monotonic()
         self.longest_outage_s = 0.0
-        self.rejected_count: dict[int, int] = {}
+        self.rejection_count_by_status: dict[int, int] = {}
 
     async def start_traffic(self) -> None:
         """Establish all calls, or leave them ringing, and start pinging and registering."""
@@ -122,7 +122,7 @@ class PhoneGroup:
         """Discard the longest outage and the counts of rejected requests recorded so far, to start
         a new measurement.
         """
-        self.longest_outage_s, self.last_response_at, self.rejected_count = (
+        self.longest_outage_s, self.last_response_at, self.rejection_count_by_status = (
             0.0,
             time.monotonic(),
             {},
@@ -138,7 +138,9 @@ class PhoneGroup:
 
     def on_probe_response(self, response: Packet) -> None:
         if response.status != 200:
-            self.rejected_count[response.status] = self.rejected_count.get(response.status, 0) + 1
+            self.rejection_count_by_status[response.status] = (
+                self.rejection_count_by_status.get(response.status, 0) + 1
+            )
             return
         now = time.monotonic()
         gap, self.last_response_at = now - self.last_response_at, now
@@ -165,7 +167,7 @@ class PhoneGroup:
         while time.monotonic() < started_at + WAIT_TIMEOUT_S:
             now = time.monotonic()
             if (
-                now - max(self.last_outage_ended_at, started_at) > OUTAGE_OVER_AFTER_STABLE_S
+                now - max(self.last_outage_ended_at, started_at) > STABLE_TIME_TO_END_OUTAGE_S
                 and now - self.last_response_at < 0.3
             ):
                 break
@@ -189,7 +191,7 @@ class PhoneGroup:
             "calls_lost": self.call_count - self.counters.answered - self.counters.cancelled,
             "registrations": len(registered),
             "registrations_lost": reached.count(False),
-            "refused": self.rejected_count,
+            "refused": self.rejection_count_by_status,
             "failures": self.counters.failures[:5],
         }
 
@@ -212,9 +214,9 @@ class PhoneGroup:
 
 BEHIND_NAT_NAMESPACE: Final = "home"
 BEHIND_NAT_PHONE_IP, NAT_ROUTER_IP = "10.99.0.2", "10.99.0.1"
-KEEPALIVED_LAYOUT: Final = "keepalived"
-HA_LAYOUTS: Final = ("address", KEEPALIVED_LAYOUT, "database", "service")
-LAYOUTS_WITHOUT_DATABASE: Final = ("address", KEEPALIVED_LAYOUT)
+KEEPALIVED_SETUP_NAME: Final = "keepalived"
+HA_SETUP_NAMES: Final = ("address", KEEPALIVED_SETUP_NAME, "database", "service")
+HA_SETUPS_WITHOUT_DATABASE: Final = ("address", KEEPALIVED_SETUP_NAME)
 SETTINGS: Final = """
 [node]
 id = {number}
@@ -311,7 +313,7 @@ class HighAvailabilityPair:
         self.layout, self.network, self.args = layout, network, args
         # `pacemaker_moves_sipherd`: Pacemaker moves sipherd itself
         self.pacemaker_moves_sipherd, self.has_database = layout == "service", bool(database)
-        self.uses_keepalived = layout == KEEPALIVED_LAYOUT
+        self.uses_keepalived = layout == KEEPALIVED_SETUP_NAME
         services = (
             keepalived.build_boot_script(sipherd_binary_path())
             if self.uses_keepalived
@@ -593,7 +595,7 @@ def run_database_if_needed(
     """Run MariaDB in the phones' network namespace if the high availability set-up `layout` uses a
     database. Yield its URL, or "" if none is needed.
     """
-    if layout in LAYOUTS_WITHOUT_DATABASE:
+    if layout in HA_SETUPS_WITHOUT_DATABASE:
         yield ""
         return
     path = directory / "db"
@@ -638,16 +640,16 @@ def main() -> int:
         calls=60,
         token=(1_000, "Corosync's token timeout in milliseconds"),
     )
-    parser.add_argument("layouts", nargs="*", metavar="LAYOUT", help=", ".join(HA_LAYOUTS))
+    parser.add_argument("layouts", nargs="*", metavar="LAYOUT", help=", ".join(HA_SETUP_NAMES))
     parser.add_argument("--keep", action="store_true", help="wait for Enter before cleaning up")
     args = parser.parse_args()
     for package in ("proxy", "workers"):  # as pip does; otherwise each start would compile them
         compileall.compile_dir(PROJECT_ROOT / package, quiet=1)
     failed_count = 0
-    for layout in args.layouts or HA_LAYOUTS:
+    for layout in args.layouts or HA_SETUP_NAMES:
         for event in FAILOVER_EVENTS:
             if args.only not in event or (
-                layout == KEEPALIVED_LAYOUT and event in PACEMAKER_ONLY_FAILOVER_EVENTS
+                layout == KEEPALIVED_SETUP_NAME and event in PACEMAKER_ONLY_FAILOVER_EVENTS
             ):
                 continue
             try:

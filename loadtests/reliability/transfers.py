@@ -120,7 +120,7 @@ class TransferTestRun:
         self, transport_name: str, user: str, response_status: str = "200 OK"
     ) -> Party:
         """Create a user agent with this username on the named shared transport."""
-        party = Party(user, self.transports[transport_name], response_status=response_status)
+        party = Party(user, self.transports[transport_name], auto_reply_status=response_status)
         party.timeout_s = WAIT_TIMEOUT_S
         return party
 

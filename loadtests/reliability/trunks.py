@@ -110,7 +110,7 @@ class CallBurst:
         self.pending_attempts = attempts
         self.all_responded_event = asyncio.Event()
         self.attempts = [
-            BurstAttempt(self, sockets[number % len(sockets)], counters, rng)
+            BurstCallAttempt(self, sockets[number % len(sockets)], counters, rng)
             for number in range(attempts)
         ]
 
@@ -126,7 +126,7 @@ class CallBurst:
             self.all_responded_event.set()
 
 
-class BurstAttempt(CallAttempt):
+class BurstCallAttempt(CallAttempt):
     """One of the simultaneous calls of a `CallBurst`. If it is answered, it stays up until all the
     other calls have a final response.
     """
@@ -141,7 +141,7 @@ class BurstAttempt(CallAttempt):
         super().__init__(phone_socket, counters, rng)
         self.burst = burst
 
-    async def wait_call_duration(self) -> None:
+    async def wait_for_talk_time(self) -> None:
         self.burst.count_final_response()
         await self.burst.all_responded_event.wait()
 
@@ -194,7 +194,7 @@ REPLICATED_DATA_KINDS = ("location", "dialogs", "destinations", "profiles", "lim
 SOCKETS_PER_NODE = 20
 PHONE_COUNT = 100
 WAIT_TIMEOUT_S = 90.0
-LEFTOVER_CALL_COUNT_ERROR = "calls are still counted"
+CALLS_STILL_COUNTED_MESSAGE = "calls are still counted"
 RoundReport = dict[str, Any]
 
 
@@ -210,7 +210,7 @@ class TrunkLimitRun:
         self.counters = TrafficCounters()
         self.report_by_round: dict[str, RoundReport] = {}
         self.nodes: tuple[ClusterNode, ...] = ()
-        self.rejections_with_idle_carrier = 0  # rejections while the carrier had no call
+        self.rejections_while_carrier_idle = 0  # rejections while the carrier had no call
 
     async def run_test(self) -> None:
         carrier_socket = await CarrierSocket.open(("", 0))
@@ -258,7 +258,7 @@ class TrunkLimitRun:
         for node in 5 * self.nodes:
             await asyncio.to_thread(
                 self.wait_for_condition,
-                LEFTOVER_CALL_COUNT_ERROR,
+                CALLS_STILL_COUNTED_MESSAGE,
                 lambda: not self.total_call_count(self.nodes),
             )
             phone_socket = await SharedPhoneSocket.open((node.host, node.port))
@@ -268,7 +268,7 @@ class TrunkLimitRun:
                 await attempt.run()
                 if not attempt.is_rejected:
                     break
-                self.rejections_with_idle_carrier += 1
+                self.rejections_while_carrier_idle += 1
             else:
                 self.counters.failures.append(f"node {node.node_number} gets no quota")
             phone_socket.close()
@@ -326,7 +326,7 @@ class TrunkLimitRun:
         wait_started_at = time.monotonic()
         await asyncio.to_thread(
             self.wait_for_condition,
-            LEFTOVER_CALL_COUNT_ERROR,
+            CALLS_STILL_COUNTED_MESSAGE,
             lambda: not self.total_call_count(nodes),
         )
         self.report_by_round[name] = {
@@ -368,7 +368,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[RoundRepor
         "attempts": args.attempts,
         "limit": args.limit,
         "rounds": run.report_by_round,
-        "refused_in_turn": run.rejections_with_idle_carrier,
+        "refused_in_turn": run.rejections_while_carrier_idle,
         "too_many": len(run.carrier.call_ids_over_limit),
         "left_at_carrier": len(run.carrier.active_calls),
         "failures": run.counters.failures[:20],

@@ -44,8 +44,8 @@ from loadtests.results.command import build_option_parser, run_and_report
 from loadtests.results.samples import (
     ResourceSample,
     draw_samples,
+    growth_in_second_half_of_run,
     read_statistics,
-    second_half_growth_by_key,
     take_sample,
 )
 from proxy.errors import SipherdError
@@ -249,10 +249,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         statistics = read_statistics(server, *(f"sipherd:{name}" for name in counter_names))
         is_alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
-    growth = second_half_growth_by_key(
+    growth = growth_in_second_half_of_run(
         upgrades.resource_samples, lambda item: item.memory_by_process
     )
-    fd_growth = second_half_growth_by_key(
+    fd_growth = growth_in_second_half_of_run(
         upgrades.resource_samples, lambda item: item.open_fds_by_process
     )
     gaps = sorted(upgrades.longest_response_times_s)

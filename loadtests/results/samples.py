@@ -66,7 +66,7 @@ def least_squares_growth(points: Sequence[tuple[float, float]]) -> float:
     return slope * (points[-1][0] - points[0][0])
 
 
-def second_half_growth_by_key(
+def growth_in_second_half_of_run(
     samples: Sequence[ResourceSample], values_of: Callable[[ResourceSample], dict[str, int]]
 ) -> dict[str, int]:
     """Return how much each measured value, such as a process's memory, grew during the second half

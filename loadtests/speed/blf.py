@@ -57,7 +57,7 @@ class BlfTracker:
         self.state_by_watcher = [""] * (phones * watchers_per_phone)
         self.phones_with_stale_blf: dict[int, tuple[str, float]] = {}
         self.latencies_ms: list[float] = []
-        self.superseded_state_count = 0  # still stale when the call changed again
+        self.changes_while_stale_count = 0  # still stale when the call changed again
         self.notify_count = 0
 
     def set_expected_state(self, phone: int, state: str) -> None:
@@ -65,16 +65,16 @@ class BlfTracker:
         NOTIFY.
         """
         if self.watchers_per_phone:
-            self.superseded_state_count += phone in self.phones_with_stale_blf
+            self.changes_while_stale_count += phone in self.phones_with_stale_blf
             self.phones_with_stale_blf[phone] = (state, time.monotonic())
 
     def record_notified_state(self, watcher: int, state: str) -> None:
         """Record the state that a watcher received in a NOTIFY."""
         self.notify_count += 1
         self.state_by_watcher[watcher] = state
-        self.record_latency_if_current(watcher // self.watchers_per_phone)
+        self.record_latency_if_all_notified(watcher // self.watchers_per_phone)
 
-    def record_latency_if_current(self, phone: int) -> None:
+    def record_latency_if_all_notified(self, phone: int) -> None:
         """Record the latency if all of a phone's watchers now show the expected state."""
         expected, since = self.phones_with_stale_blf.get(phone, ("", 0.0))
         first = phone * self.watchers_per_phone
@@ -239,7 +239,7 @@ class WatchedCall(OutgoingCall):
         self.blf_tracker.set_expected_state(self.phones[0], "confirmed")
         await super().place_call()
 
-    async def wait_call_duration(self) -> None:
+    async def wait_for_talk_time(self) -> None:
         await asyncio.sleep(self.talk_s)
         for phone in self.phones:
             self.blf_tracker.set_expected_state(phone, IDLE_STATE)
@@ -270,13 +270,13 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         "right_p99_ms": round(percentile(latencies, 0.99), 1),
         "right_most_ms": round(latencies[-1], 1),
         "call_ms": run.cpu_ms_per_call,
-        "overtaken": blf_tracker.superseded_state_count,
+        "overtaken": blf_tracker.changes_while_stale_count,
         "lit": non_idle_count,
         "failures": failures[:10],
     }
     passed = latencies[-1] <= MAX_NOTIFY_LATENCY_MS and not (
         non_idle_count
-        or blf_tracker.superseded_state_count
+        or blf_tracker.changes_while_stale_count
         or blf_tracker.phones_with_stale_blf
         or failures
     )

@@ -23,7 +23,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import Report, build_option_parser, run_and_report
-from proxy.shm.event_ring import bucket_for_name
+from proxy.shm.event_ring import search_key_bucket
 from proxy.shm.history import EventKind, History, HistoryEvent
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
@@ -44,7 +44,7 @@ def timed_request(port: int, method: str, path: str, body: str | None = None) ->
     return (time.perf_counter() - started_at) * 1_000, size
 
 
-def create_full_history_file(path: Path, phones: int) -> None:
+def create_prefilled_event_history(path: Path, phones: int) -> None:
     """Create an event history file at `path` and fill it with made-up calls between `phones` users,
     so that history queries have a realistic amount of data to search.
     """
@@ -56,7 +56,7 @@ def create_full_history_file(path: Path, phones: int) -> None:
         event = HistoryEvent(
             EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1
         )
-        history.ring.append(event.encode(), *map(bucket_for_name, event.search_keys))
+        history.ring.append(event.encode(), *map(search_key_bucket, event.search_keys))
     history.close()
 
 
@@ -67,7 +67,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     settings += f'[control]\nhttp = "127.0.0.1:{control_port}"\n'
     settings += f"history_bytes = {EVENT_HISTORY_FILE_BYTES}\n"
     server = Sipherd(directory, capacity=args.phones, settings=settings)
-    create_full_history_file(server.runtime_dir / EVENT_HISTORY_FILE, args.phones)
+    create_prefilled_event_history(server.runtime_dir / EVENT_HISTORY_FILE, args.phones)
     with server:
         run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
         deadline = time.monotonic() + args.seconds

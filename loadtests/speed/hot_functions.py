@@ -21,7 +21,7 @@ from loadtests.results.command import build_option_parser
 from loadtests.speed.instructions import mangle_module_name, module_of_symbol, run_profiler
 
 HOT_FUNCTIONS_FILE = PROJECT_ROOT / "proxy/hot_functions.txt"
-FILE_HEADER = (
+OUTPUT_FILE_HEADER_COMMENT = (
     "# Module and linker pattern of each hot function. Written by loadtests.speed.hot_functions.\n"
 )
 # Each operation adds the functions that the earlier ones have not used.
@@ -54,7 +54,7 @@ def count_symbol_definitions() -> collections.Counter[str]:
     return collections.Counter(re.findall(r"(?m) [tT] (\S+)$", symbols))
 
 
-def find_modules_running_symbol(
+def find_modules_that_ran_c_function(
     symbol: str,
     callers: CallersBySymbol,
     definitions: collections.Counter[str],
@@ -72,7 +72,7 @@ def find_modules_running_symbol(
     if module and definitions[symbol] == 1:
         return {module}
     module_sets = [
-        find_modules_running_symbol(caller, callers, definitions, {*seen, symbol})
+        find_modules_that_ran_c_function(caller, callers, definitions, {*seen, symbol})
         for caller in callers[symbol]
     ]
     return set().union(*module_sets) or {"proxy.shared_code"}
@@ -98,10 +98,10 @@ def main() -> None:
             entries = [
                 f"{module} {linker_glob_for_symbol(module, symbol)}\n"
                 for symbol in list(callers)
-                for module in find_modules_running_symbol(symbol, callers, definitions)
+                for module in find_modules_that_ran_c_function(symbol, callers, definitions)
             ]
             lines |= dict.fromkeys(sorted(entries))
-    HOT_FUNCTIONS_FILE.write_text(FILE_HEADER + "".join(lines))
+    HOT_FUNCTIONS_FILE.write_text(OUTPUT_FILE_HEADER_COMMENT + "".join(lines))
     print(f"{len(lines)} functions")
 
 

@@ -32,7 +32,7 @@ RATE_LIMIT_INTERVAL_MS = 1_000
 RATE_LIMIT_TIMING = PipeTiming(
     RATE_LIMIT_INTERVAL_MS, RATE_LIMIT_INTERVAL_MS, 20, is_limit_per_interval=True
 )
-TIMED_RATE_CHECK_COUNT = 200_000
+RATE_LIMIT_CHECKS_TO_TIME = 200_000
 
 
 def now_ms() -> int:
@@ -119,9 +119,9 @@ def describe_rate_check_cost(algorithm: int) -> str:
     descriptions = []
     for limit in (2**31 - 1, 0):
         start_ns = time.perf_counter_ns()
-        for _ in range(TIMED_RATE_CHECK_COUNT):
+        for _ in range(RATE_LIMIT_CHECKS_TO_TIME):
             pipes.check_request(b"load", limit, algorithm, 1_000_000)
-        descriptions.append((time.perf_counter_ns() - start_ns) / TIMED_RATE_CHECK_COUNT)
+        descriptions.append((time.perf_counter_ns() - start_ns) / RATE_LIMIT_CHECKS_TO_TIME)
     return (
         f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {descriptions[0]:4.0f} ns to admit, "
         f"{descriptions[1]:4.0f} ns to reject"
@@ -140,9 +140,9 @@ def describe_flood_guard_cost() -> str:
         if is_banned:
             sources.ban(first_source, 2_000_000)
         start_ns = time.perf_counter_ns()
-        for number in range(TIMED_RATE_CHECK_COUNT):
+        for number in range(RATE_LIMIT_CHECKS_TO_TIME):
             sources.count_datagram(first_source + number % source_count, 1_000_000)
-        descriptions.append((time.perf_counter_ns() - start_ns) / TIMED_RATE_CHECK_COUNT)
+        descriptions.append((time.perf_counter_ns() - start_ns) / RATE_LIMIT_CHECKS_TO_TIME)
     return "flood guard {:.0f} ns one source, {:.0f} ns of 10,000 sources, {:.0f} ns banned".format(
         *descriptions
     )

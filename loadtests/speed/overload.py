@@ -75,7 +75,7 @@ async def route(request):
 """
 
 
-def split_cpus() -> tuple[set[int], set[int]]:
+def server_and_generator_cpus() -> tuple[set[int], set[int]]:
     """Return the set of CPUs for the server and the set for the load generator, half each. On a
     machine with one CPU, both get that CPU.
     """
@@ -208,7 +208,7 @@ def offer_fixed_rate_load(
     return run_load_generator(server, "mix", *load, timeout=seconds + 180, strict=False)
 
 
-def offer_load_until_min_operations(
+def repeat_load_until_enough_operations(
     server: Server, max_in_flight: int, args: argparse.Namespace
 ) -> dict[str, Any]:
     """Repeat the load until more calls and REGISTER refreshes than the `--least` option requires
@@ -243,7 +243,7 @@ def measure_overload_phases(
 
 def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start a server, overload it, and return the results."""
-    server_cpus, generator_cpus = split_cpus()
+    server_cpus, generator_cpus = server_and_generator_cpus()
     window = SLOW_POLICY_OPERATIONS_IN_FLIGHT if args.policy_us else OPERATIONS_IN_FLIGHT
     with pin_to_cpus(server_cpus):
         server = create_server(directory, args.policy_us)
@@ -251,7 +251,7 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     try:
         with pin_to_cpus(generator_cpus), MemorySampler(server) as memory:
             if args.untimed:
-                results = offer_load_until_min_operations(server, window, args)
+                results = repeat_load_until_enough_operations(server, window, args)
             else:
                 results = measure_overload_phases(server, window, args, memory)
         statistics = server.statistics("sipherd:")

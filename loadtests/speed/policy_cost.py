@@ -42,13 +42,13 @@ class PolicyBenchmark:
         script = (
             load_policy(DEFAULT_POLICY_PATH)
             if with_policy
-            else RoutingScript(self.perform_final_action_only)
+            else RoutingScript(self.route_without_policy_logic)
         )  # type: ignore[arg-type]
         self.worker = FakeWorker(directory, script, capacity=10 * MESSAGES_PER_ROUND)
         self.phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
         self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
 
-    def perform_final_action_only(self, request):  # type: ignore[no-untyped-def]
+    def route_without_policy_logic(self, request):  # type: ignore[no-untyped-def]
         """Perform only the final action that conf/routing.py takes for this request."""
         method = request.method
         if method == "OPTIONS":

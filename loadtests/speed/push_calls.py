@@ -47,9 +47,11 @@ seconds = 10
 """
 MAX_CALL_SETUP_P99_MS: Final = 100.0
 MAX_MEMORY_KB_PER_CALL: Final = 32
-ORDINARY_CALL_OPTIONS: Final = ("call", "-u", 100, "-r", 100)
+GENERATOR_ARGS_FOR_NON_PUSH_CALLS: Final = ("call", "-u", 100, "-r", 100)
 CONNECTED_MOBILE_APP_COUNT: Final = 100
-SOCKETS_PER_ROLE: Final = 8  # sockets per side; asyncio reads one datagram per socket and iteration
+SOCKETS_PER_CALL_SIDE: Final = (
+    8  # sockets per side; asyncio reads one datagram per socket and iteration
+)
 REGISTERS_IN_FLIGHT: Final = 100
 PUSH_PROCESS_ROLES: Final = ("udp worker", "lookups")
 PUSH_COUNTER_NAMES: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
@@ -92,8 +94,8 @@ class PushCallRun:
     async def run_phases(self, port: int, suspended_apps: list[str]) -> dict[str, Report]:
         """Call connected and then suspended apps, and return the results of both phases."""
         address = (self.server.host, self.server.port)
-        self.callers = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_ROLE)]
-        self.lines = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_ROLE)]
+        self.callers = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_CALL_SIDE)]
+        self.lines = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_CALL_SIDE)]
         for line in self.lines:
             Callee(line, self.counters, self.rng)
         service = web.Application()
@@ -145,14 +147,19 @@ class PushCallRun:
         cpu, memory = self.server.cpu_seconds_by_role(), memory_kb(self.server)
         ordinary_calls = asyncio.create_task(
             asyncio.to_thread(
-                run_load_generator, self.server, *ORDINARY_CALL_OPTIONS, "-d", seconds, strict=False
+                run_load_generator,
+                self.server,
+                *GENERATOR_ARGS_FOR_NON_PUSH_CALLS,
+                "-d",
+                seconds,
+                strict=False,
             )
         )
         calls, started_at = [], time.monotonic()
         for number, user in enumerate(users):
             await asyncio.sleep(started_at + number / self.args.rate - time.monotonic())
             kind = "away" if is_app_switched_off(user) else "answer"
-            phone_socket = self.callers[number % SOCKETS_PER_ROLE]
+            phone_socket = self.callers[number % SOCKETS_PER_CALL_SIDE]
             call = OutgoingCall(phone_socket, user, kind, self.counters, self.rng)
             calls.append(asyncio.create_task(call.run()))
         in_progress, memory_during = sum(not call.done() for call in calls), memory_kb(self.server)

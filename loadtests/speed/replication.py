@@ -137,7 +137,7 @@ def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
 # -- cost ------------------------------------------------------------------------------------------
 
 
-def measure_refresh_cost(server: Server, args: argparse.Namespace) -> MeasurementsByName:
+def measure_register_refresh_cpu(server: Server, args: argparse.Namespace) -> MeasurementsByName:
     """Send REGISTER refreshes as fast as the server responds, and return the load generator's
     measurements.
     """
@@ -146,14 +146,14 @@ def measure_refresh_cost(server: Server, args: argparse.Namespace) -> Measuremen
     )
 
 
-def measure_pair_cost(
+def measure_replication_cpu_cost(
     first: ClusterNode, second: ClusterNode, args: argparse.Namespace
 ) -> MeasurementsByName:
     """Send REGISTER load to the first node, and return its result together with the CPU time that
     replication costs the second node.
     """
     roles, cpu_before = first.cpu_seconds_by_role(), processes.tree_cpu_seconds(second.pid)
-    result = measure_refresh_cost(first, args)
+    result = measure_register_refresh_cpu(first, args)
     wait_for_sync(first, second)
     operations = result["done"] + args.users  # the generator fills the table first
     second_cpu_s = processes.tree_cpu_seconds(second.pid) - cpu_before
@@ -170,7 +170,10 @@ def compare_standalone_and_pair(
 ) -> MeasurementsByName:
     """Measure the standalone node and the pair in turns, so that noise affects both alike."""
     rows = [
-        (measure_refresh_cost(standalone, args), measure_pair_cost(first, second, args))
+        (
+            measure_register_refresh_cpu(standalone, args),
+            measure_replication_cpu_cost(first, second, args),
+        )
         for _ in range(args.rounds)
     ]
     standalone_us = statistics.median(row[0]["server_cpu_us"] for row in rows)

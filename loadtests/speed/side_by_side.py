@@ -44,8 +44,8 @@ from loadtests.comparison import capacity, report
 from loadtests.comparison.cases import (
     ALL_CASES,
     MINIMAL_CONFIG_CASES,
-    PROVIDER_CASES,
     STREAM_TRANSPORT_CASES,
+    VOIP_PROVIDER_BENCHMARKS,
 )
 from loadtests.comparison.deployment import (
     Deployment,
@@ -61,19 +61,19 @@ from loadtests.machine.namespaces import EXIT_NOT_PERMITTED
 from loadtests.results.command import build_option_parser
 
 BENCHMARK_CASES_BY_GROUP: Final = {
-    "provider": PROVIDER_CASES,
+    "provider": VOIP_PROVIDER_BENCHMARKS,
     "minimal": MINIMAL_CONFIG_CASES,
     "streams": STREAM_TRANSPORT_CASES,
 }
 MAX_RATE_SEARCH_CASES: Final = {
     f"{name}-rate": ALL_CASES[name] for name in ("trunk", "call", "refresh")
 }
-FULL_TABLES_CASE: Final = "full-tables"
-DEFAULT_CASES: Final = f"trunk-rate,provider,{FULL_TABLES_CASE}"
+FULL_TABLES_BENCHMARK_NAME: Final = "full-tables"
+DEFAULT_CASES: Final = f"trunk-rate,provider,{FULL_TABLES_BENCHMARK_NAME}"
 WAIT_AFTER_REGISTRATION_S: Final = 1.5  # for the history entries of the phones' first registrations
 
 
-class Comparison:
+class ServerComparisonRun:
     """Runs the benchmark cases that compare sipherd with another SIP server, one after the other.
 
     While one case is loaded, the servers of earlier cases finish their deferred work, such as
@@ -99,7 +99,7 @@ class Comparison:
             with ExitStack() as cleanup:
                 if name in MAX_RATE_SEARCH_CASES:
                     outcome.set_result(self._measure_sustained_rate(name, directory, cleanup))
-                elif name == FULL_TABLES_CASE:
+                elif name == FULL_TABLES_BENCHMARK_NAME:
                     outcome = self._measure_with_full_tables(directory, cleanup)
                 else:
                     outcome = self._measure_cpu_cost(name, directory, cleanup)
@@ -210,8 +210,8 @@ def print_results(results: dict[str, ComparisonResult], chart: Path | None) -> N
         print(report.format_costs(costs), end="\n\n")
     if rates:
         print(report.format_latencies(rates), end="\n\n")
-    if FULL_TABLES_CASE in results:
-        print(report.format_costs([results[FULL_TABLES_CASE]]), end="\n\n")
+    if FULL_TABLES_BENCHMARK_NAME in results:
+        print(report.format_costs([results[FULL_TABLES_BENCHMARK_NAME]]), end="\n\n")
     if chart and costs:
         report.draw_chart(costs, chart)
 
@@ -239,7 +239,7 @@ def parse_arguments() -> argparse.Namespace:
     names = [
         name for word in args.rows.split(",") for name in BENCHMARK_CASES_BY_GROUP.get(word, [word])
     ]
-    if unknown := set(names) - {*ALL_CASES, *MAX_RATE_SEARCH_CASES, FULL_TABLES_CASE}:
+    if unknown := set(names) - {*ALL_CASES, *MAX_RATE_SEARCH_CASES, FULL_TABLES_BENCHMARK_NAME}:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     if args.opensips:
         OpenSipsDeployment.program = args.opensips
@@ -261,7 +261,7 @@ def main() -> int:
         tempfile.TemporaryDirectory(prefix="side-by-side-") as directory,
         ThreadPoolExecutor(3 * len(args.rows)) as executor,
     ):
-        comparison = Comparison(args, Path(directory), executor)
+        comparison = ServerComparisonRun(args, Path(directory), executor)
         for name in args.rows:
             comparison.measure(name)
     outcomes = comparison.result_futures.items()

@@ -26,7 +26,7 @@ from proxy.features.auth.user_queries import (
     SubscriberQuery,
 )
 from proxy.features.policy_tools.toolbox import PolicyServices
-from proxy.limits.bounds import USER_FETCH_TIMEOUT_SECONDS
+from proxy.limits.bounds import USER_DB_LOOKUP_TIMEOUT_SECONDS
 from proxy.sip.grammar import as_bytes
 from proxy.storage.queries import QueryStatus
 
@@ -43,7 +43,7 @@ class PasswordResult:
     rows: ResultRows
 
 
-class PolicyPasswords:
+class PolicyPasswordSource:
     """Sends password queries to the policy's `find_password`, and all others to the database."""
 
     def __init__(self, worker: WorkerContext, send_storage_query: QuerySender) -> None:
@@ -63,8 +63,8 @@ class PolicyPasswords:
             or not isinstance(pending, PendingUserQuery)
         ):
             self._send_storage_query(kind, fields, pending)
-        elif self._worker.pending_operations.start_operation(
-            pending, USER_FETCH_TIMEOUT_SECONDS, self._worker.now
+        elif self._worker.pending_operations.try_add_with_timeout(
+            pending, USER_DB_LOOKUP_TIMEOUT_SECONDS, self._worker.now
         ):
             PasswordLookup(self._worker, find_password, pending).start_lookup()
 

@@ -8,8 +8,8 @@ from functools import partial
 from proxy.api.server import PeriodicJobFunction, Task
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
-from proxy.limits.bounds import MAX_PERIODIC_JOB_OPERATIONS
-from proxy.limits.counters import TIMED_RUNS
+from proxy.limits.bounds import MAX_OPERATIONS_PER_PERIODIC_JOB
+from proxy.limits.counters import PERIODIC_JOB_RUNS
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 
 
@@ -53,7 +53,7 @@ class PeriodicJobs:
             if self._shared_job_run_table.try_begin_run(
                 name, interval_ms, now_ms, self._process_liveness_check
             ):
-                self._worker.counters.add(TIMED_RUNS, 1)
+                self._worker.counters.add(PERIODIC_JOB_RUNS, 1)
                 PeriodicJobRun(
                     self._worker, job, partial(self._shared_job_run_table.end_run, name)
                 ).start(job)
@@ -90,10 +90,10 @@ class PeriodicJobRun(Task):
         self.operation_count += 1
         if (
             self.operation_count - self._operation_count_at_last_resume
-            > MAX_PERIODIC_JOB_OPERATIONS
+            > MAX_OPERATIONS_PER_PERIODIC_JOB
         ):
             raise RuntimeError(
-                f"the job started {MAX_PERIODIC_JOB_OPERATIONS} requests "
+                f"the job started {MAX_OPERATIONS_PER_PERIODIC_JOB} requests "
                 "and lookups without waiting for any"
             )
 

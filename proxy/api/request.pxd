@@ -14,7 +14,7 @@ from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credential
 from proxy.core.relay cimport Relay
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.features.auth.address_groups cimport AddressGroups
-from proxy.features.auth.authentication cimport Authentication, request_credentials
+from proxy.features.auth.authentication cimport Authentication, challenge_for_credentials
 from proxy.features.auth.sender cimport needs_authentication, record_billing_account
 from proxy.features.dialog_tracking.profiles cimport track_call, add_to_profile, remove_from_profile
 from proxy.core.outcome cimport Outcome
@@ -32,7 +32,7 @@ cdef list UNAWAITED_API_CALL_NAMES
 cdef bytes REJECTED_BY_RATE_LIMIT, REJECTED_BAD_REQUEST
 cdef int AUTHORIZATION, PROXY_AUTHORIZATION
 cdef int FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, TO
-cdef int REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
+cdef int REGISTERS_ACCEPTED, REGISTERS_REJECTED
 
 @cython.final
 cdef class Request(ProxyRequest):

@@ -20,7 +20,11 @@ from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body, validate_header_value
 from proxy.core.outcome import Outcome
 from proxy.core.pending import Pending
-from proxy.core.policy_usage import UNAWAITED_API_CALL_NAMES, MustAwaitWrapper, wrap_to_accept_str
+from proxy.core.policy_usage import (
+    UNAWAITED_API_CALL_NAMES,
+    MustAwaitWrapper,
+    with_str_arguments_encoded,
+)
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
 from proxy.core.proxy_request import ProxyRequest, make_request_billed_to_user
 from proxy.core.runner import StrOrBytes
@@ -37,7 +41,7 @@ from proxy.dialog.topology_hiding import (
 from proxy.dialog.validation import Validity
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups, AddressRow, source_group
-from proxy.features.auth.authentication import Authentication, request_credentials
+from proxy.features.auth.authentication import Authentication, challenge_for_credentials
 from proxy.features.auth.sender import authenticate, needs_authentication, record_billing_account
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
 from proxy.features.b2bua.parking import park, redirect_on_hang_up, retrieve_parked_call
@@ -63,11 +67,11 @@ from proxy.features.redirect.call_forwarding import follow_redirect
 from proxy.features.stir_shaken.feature import attest, verify_caller
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.topology_hiding.b2bua_tags import B2BUA_PREFIX
-from proxy.features.topology_hiding.external_headers import CALL_ID_PREFIX, is_token_or_empty
+from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX, is_token_or_empty
 from proxy.features.topology_hiding.session_timers import check_session_interval
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.routes import Routes
-from proxy.limits.counters import REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
+from proxy.limits.counters import REGISTERS_ACCEPTED, REGISTERS_REJECTED
 from proxy.registrar.registration import is_behind_nat
 from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes, as_text
@@ -113,7 +117,7 @@ for owner, name in (
     (NameAddr, "param"),
     (Uri, "param"),
 ):
-    put_method(owner, name, wrap_to_accept_str(getattr(owner, name)))
+    put_method(owner, name, with_str_arguments_encoded(getattr(owner, name)))
 
 
 class Request(ProxyRequest, Server):
@@ -239,7 +243,7 @@ class Request(ProxyRequest, Server):
         `user` each Contact keeps its user part. With `did_in_user` the dialog ID goes into the user
         part, for UAs that drop Contact URI parameters.
         """
-        prefix = CALL_ID_PREFIX if call_id is True else as_bytes(call_id or b"")
+        prefix = MASKED_CALL_ID_PREFIX if call_id is True else as_bytes(call_id or b"")
         if prefix and not is_token_or_empty(prefix):
             raise ValueError(f"{prefix!r} is not a valid Call-ID prefix")
         if not self.in_dialog and self.method != "REGISTER":  # a REGISTER must keep its Contact
@@ -292,7 +296,7 @@ class Request(ProxyRequest, Server):
         call.
         """
         # after a redirect, the first routing has already decided this
-        if self.forwarded_by is not None and self.redirect_visited_aors is not None:
+        if self.forwarded_by is not None and self.aors_tried_in_redirects is not None:
             dialog = self._dialog()
             return dialog is not None and dialog.record().flags & FLAG_USES_MEDIA_RELAY > 0
         return anchor_request_media(self, caller, callee, networks, record, engines, codecs)
@@ -411,10 +415,10 @@ class Request(ProxyRequest, Server):
             return None
         transferee_address = self.source, self.listener
         call = make_request_billed_to_user(
-            self.worker, transfer.invite, *transferee_address, transfer.user
+            self.worker, transfer.invite_to_target, *transferee_address, transfer.user
         )
         if transfer.user is not None:
-            call.relay_state.redirect_or_refer_uri = transfer.invite.request_uri
+            call.relay_state.redirect_or_refer_uri = transfer.invite_to_target.request_uri
         await transfer.continue_policy_with_invite(self, call)
         assert isinstance(call, Request)
         return call
@@ -579,7 +583,7 @@ class Request(ProxyRequest, Server):
             self.rejected_by = REJECTED_BAD_REQUEST
         if self.source.flow and is_accepted and worker.flow_tables is not None:
             worker.flow_tables.mark_registered(self.source.flow)
-        worker.counters.add(REGISTRAR_ACCEPTED_REGS if is_accepted else REGISTRAR_REJECTED_REGS, 1)
+        worker.counters.add(REGISTERS_ACCEPTED if is_accepted else REGISTERS_REJECTED, 1)
         if is_accepted:
             for feature in worker.features.delay_register_response_hooks:
                 if feature.delay_register_response(self, result):
@@ -741,7 +745,7 @@ def try_authenticate_fast(
     is_register = request.method == "REGISTER"
     as_registrar = is_register if www is None else bool(www)
     if not request.message.has(AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION):
-        request_credentials(request, auth, realm, as_registrar, check_user)
+        challenge_for_credentials(request, auth, realm, as_registrar, check_user)
         return None
     if not check_user or realm is not None or as_registrar != is_register:
         return NotImplemented

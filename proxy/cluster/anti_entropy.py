@@ -65,7 +65,7 @@ class AntiEntropy:
         self.incoming_snapshot: IncomingSnapshot | None = None
         self.outgoing_snapshot: OutgoingSnapshot | None = None
         # peer that was sent SNAPSHOT_DEFERRED -> time until which it counts towards our load
-        self.snapshot_deferral_end_by_peer: dict[int, int] = {}
+        self.snapshot_deferred_until_by_peer: dict[int, int] = {}
         # the peer to serve next, and its request
         self._queued_snapshot_request: tuple[int, SnapshotRequest] | None = None
         # source node and request ID of the last complete snapshot
@@ -97,7 +97,7 @@ class AntiEntropy:
                 link.receiver.state in (LinkState.GREETING, LinkState.CATCHING_UP)
                 or (
                     link.receiver.state == LinkState.FOLLOWING
-                    and link.receiver.rejected_future_record_version
+                    and link.receiver.version_rejected_for_clock_skew
                 )
             )
         ]
@@ -141,7 +141,7 @@ class AntiEntropy:
             return f"comparing with node {nodes}{reasons}"
         return f"synced: {self.unsynced_reason}" if self.unsynced_reason else "synced"
 
-    def mark_copy_complete(self, reason: str) -> None:
+    def mark_local_replica_complete(self, reason: str) -> None:
         """Mark this node's replicated data as a complete copy of the cluster's data, and log
         `reason`.
 
@@ -156,7 +156,7 @@ class AntiEntropy:
         if self.has_complete_copy or self.incoming_snapshot is not None:
             return
         if not self.link_by_peer:
-            self.mark_copy_complete("the only node")
+            self.mark_local_replica_complete("the only node")
         elif self._peers_with_complete_data():
             # otherwise keep the reason why the last attempt failed
             if not self._snapshot_retry_at_by_peer:
@@ -164,7 +164,7 @@ class AntiEntropy:
         elif not self.settings.seed:
             self.unsynced_reason = "no node is synced, and this one is not a seed"
         elif now - self.started_at >= self.settings.timers.seed_fallback_delay_ms:
-            self.mark_copy_complete("a seed, and no node was synced")
+            self.mark_local_replica_complete("a seed, and no node was synced")
         else:
             self.unsynced_reason = "a seed, waiting for a donor"
 
@@ -370,7 +370,7 @@ class AntiEntropy:
         # a change missed during the snapshot may not have been included in it
         if not link.receiver.has_missed_changes:
             link.replication_stall_reason = ""
-            link.receiver.rejected_future_record_version = 0
+            link.receiver.version_rejected_for_clock_skew = 0
             link.receiver.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
             link.receiver.next_resync_at = now + self.settings.timers.resync_interval_ms
         link.is_ack_pending = True
@@ -383,7 +383,7 @@ class AntiEntropy:
         self.outbox.counters["snapshots"] += 1
         self.outbox.counters["repaired"] += snapshot.changed_record_count
         if snapshot.is_source_node_synced and not self.has_complete_copy:
-            self.mark_copy_complete(
+            self.mark_local_replica_complete(
                 f"by a snapshot of node {snapshot.source_node}, {snapshot.record_count} records"
             )
 
@@ -399,8 +399,8 @@ class AntiEntropy:
             and root_digest == self.replication.record_checksums.root_digest
         ):
             link.checksums_matched_at = now
-            if link.receiver.rejected_future_record_version:
-                link.receiver.rejected_future_record_version = 0
+            if link.receiver.version_rejected_for_clock_skew:
+                link.receiver.version_rejected_for_clock_skew = 0
                 link.replication_stall_reason = ""
             if link.receiver.state == LinkState.FOLLOWING:
                 link.receiver.next_resync_at = now + self.settings.timers.resync_interval_ms
@@ -430,13 +430,13 @@ class AntiEntropy:
             or is_busy
             or not self.replication.is_checksum_scan_complete
         ):
-            self.snapshot_deferral_end_by_peer[link.peer_node_id] = (
+            self.snapshot_deferred_until_by_peer[link.peer_node_id] = (
                 now + 2 * self.settings.timers.hello_retry_ms
             )
             body = SNAPSHOT_HEADER_STRUCT.pack(request.request_id)
             self.outbox.send_frame(link, FrameKind.SNAPSHOT_DEFERRED, 0, body)
             return
-        self.snapshot_deferral_end_by_peer.pop(link.peer_node_id, None)
+        self.snapshot_deferred_until_by_peer.pop(link.peer_node_id, None)
         self._queued_snapshot_request = (link.peer_node_id, request)
 
     def _start_outgoing_snapshot(self, now: int) -> None:
@@ -538,7 +538,7 @@ class AntiEntropy:
 
         A node that joins the cluster requests its snapshot from the peer with the lowest number.
         """
-        waiting = sum(until > now for until in self.snapshot_deferral_end_by_peer.values())
+        waiting = sum(until > now for until in self.snapshot_deferred_until_by_peer.values())
         return waiting + (self.outgoing_snapshot is not None)
 
     def abort_snapshots_with_peer(self, peer: int) -> None:

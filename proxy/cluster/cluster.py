@@ -190,7 +190,7 @@ class Cluster:
         receiver.peer_start_epoch = epoch
         receiver.applied_change_position = 0
         receiver.hello_retry_at = 0
-        receiver.rejected_future_record_version = 0
+        receiver.version_rejected_for_clock_skew = 0
         receiver.handle_event(LinkEvent.PEER_RESTARTED)
         link.sender.stop_sending()
         link.is_ack_pending = link.needs_retransmission = False
@@ -420,9 +420,9 @@ class Cluster:
         else:
             all_counts = self.cluster_wide_counts.drain_changed_counts()
         self._counts_report_sequence += 1
-        for start in range(0, len(all_counts), bounds.MAX_SHARED_COUNTS_PER_FRAME):
+        for start in range(0, len(all_counts), bounds.MAX_CLUSTER_COUNTERS_PER_FRAME):
             body = CountsReport(
-                tuple(all_counts[start : start + bounds.MAX_SHARED_COUNTS_PER_FRAME])
+                tuple(all_counts[start : start + bounds.MAX_CLUSTER_COUNTERS_PER_FRAME])
             ).encode()
             for link in self.link_by_peer.values():
                 self.outbox.send_frame(link, FrameKind.COUNTS, self._counts_report_sequence, body)
@@ -475,7 +475,7 @@ class Cluster:
         self.enabled = enabled
         self._next_link_check_at = self._next_heartbeat_at = -1
 
-    def set_seed(self, seed: bool) -> None:
+    def set_is_seed_node(self, seed: bool) -> None:
         """Set whether this node is a seed node: one that may start serving without first copying
         the replicated data from a peer.
 

@@ -106,7 +106,7 @@ class ClusterWideCounts:
             previous = peer_counts.counts.get((kind, name))
             if previous is not None and previous[1] >= sequence:
                 continue
-            if previous is None and len(peer_counts.counts) >= bounds.MAX_SHARED_COUNTS_PER_NODE:
+            if previous is None and len(peer_counts.counts) >= bounds.MAX_CLUSTER_COUNTERS_PER_NODE:
                 rejected_count += 1
                 continue
             peer_counts.counts[kind, name] = (count, sequence, now)

@@ -477,7 +477,7 @@ class CountsReport(NamedTuple):
         rate-limit counts.
         """
         entry_count = int.from_bytes(read_bytes(body, 0, 2), "little")
-        if entry_count > bounds.MAX_SHARED_COUNTS_PER_FRAME:
+        if entry_count > bounds.MAX_CLUSTER_COUNTERS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of counters: {entry_count}")
         offset = 2
         counts = []

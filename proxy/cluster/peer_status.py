@@ -15,8 +15,8 @@ UP_TO_DATE_TEXT: Final = "has everything"
 LAG_WARNING_THRESHOLD_MS: Final = 1_000  # below this delay a change counts as in flight, not late
 REPLICATION_STALL_THRESHOLD_MS: Final = 5_000
 # up to this many missing changes are broken down by table
-MAX_CHANGES_COUNTED_BY_TABLE: Final = 1_000
-RECORD_NOUN_BY_TABLE: Final = {
+MAX_CHANGES_TO_ITEMIZE_IN_STATUS: Final = 1_000
+RECORD_DISPLAY_NAME_BY_TABLE: Final = {
     table_ids.LOCATION: "contact",
     table_ids.DIALOGS: "call",
     table_ids.GATEWAY_STATES: "gateway",
@@ -74,10 +74,10 @@ def describe_missing_changes(backlog: ReplicationBacklog, position: int) -> str:
     table, such as "2 contacts, 1 call", or only a total if there are many changes.
     """
     count = backlog.next_change_position - position
-    if count > MAX_CHANGES_COUNTED_BY_TABLE or position < backlog.oldest_change_position:
+    if count > MAX_CHANGES_TO_ITEMIZE_IN_STATUS or position < backlog.oldest_change_position:
         return f"{count} changes"
     count_by_table = Counter(table for table, _ in {*backlog.changes_since(position, count)})
     return ", ".join(
-        f"{table_count} {RECORD_NOUN_BY_TABLE.get(table, 'record')}{'s' if table_count > 1 else ''}"
-        for table, table_count in sorted(count_by_table.items())
+        f"{total} {RECORD_DISPLAY_NAME_BY_TABLE.get(table, 'record')}{'s' * (total > 1)}"
+        for table, total in sorted(count_by_table.items())
     )

@@ -26,7 +26,7 @@ from proxy.shm.shared_cluster_state import (
 # down, so its backlog is assumed to have arrived after this time.
 PEER_CATCH_UP_TIMEOUT_MS: Final = 10_000
 # in heartbeat intervals; the virtual IP may move before the peer counts as down
-LATE_HEARTBEAT_INTERVAL_FACTOR: Final = 2.5
+INTERVALS_UNTIL_HEARTBEAT_IS_LATE: Final = 2.5
 REQUIRED_CLOCK_LAG_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
 MAX_CLOCK_LAG_JITTER_MS: Final = 50
 MIN_CLOCK_LAG_TO_CORRECT_MS: Final = 250
@@ -68,7 +68,7 @@ class PeerDialogSyncTracker:
         """
         cluster = self.cluster
         late_before = (
-            now - LATE_HEARTBEAT_INTERVAL_FACTOR * cluster.settings.timers.heartbeat_interval_ms
+            now - INTERVALS_UNTIL_HEARTBEAT_IS_LATE * cluster.settings.timers.heartbeat_interval_ms
         )
         return self.lost_peer_wait_ms > 0 and any(
             link.next_hop_node_id == link.peer_node_id

@@ -260,9 +260,9 @@ class QuotaAllocator:
 
     def _send_assignments(self, peer: int, assignments: list[QuotaAssignment]) -> None:
         session = self.quota_state_by_peer[peer].quota_session_id
-        for start in range(0, len(assignments), bounds.MAX_SHARED_COUNTS_PER_FRAME):
+        for start in range(0, len(assignments), bounds.MAX_CLUSTER_COUNTERS_PER_FRAME):
             body = QuotaAssignmentMessage(
-                session, tuple(assignments[start : start + bounds.MAX_SHARED_COUNTS_PER_FRAME])
+                session, tuple(assignments[start : start + bounds.MAX_CLUSTER_COUNTERS_PER_FRAME])
             )
             self.outbox.send_frame(
                 self.link_by_peer[peer], FrameKind.QUOTA_ASSIGNMENT, 0, body.encode()

@@ -73,7 +73,7 @@ class QuotaReportMessage(NamedTuple):
     def decode(cls, body: bytes) -> QuotaReportMessage:
         """Parse the body of a gateway quota report (a QUOTA_REPORT frame)."""
         leader, leader_epoch, session, total, number = unpack(_QUOTA_REPORT_HEADER, body, 0)
-        if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
+        if number > bounds.MAX_CLUSTER_COUNTERS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of gateway quotas: {number}")
         offset = _QUOTA_REPORT_HEADER.size
         reports = []
@@ -124,7 +124,7 @@ class QuotaAssignmentMessage(NamedTuple):
     def decode(cls, body: bytes) -> QuotaAssignmentMessage:
         """Parse the body of a gateway quota assignment (a QUOTA_ASSIGNMENT frame)."""
         session, entry_count = unpack(_QUOTA_ASSIGNMENT_HEADER, body, 0)
-        if entry_count > bounds.MAX_SHARED_COUNTS_PER_FRAME:
+        if entry_count > bounds.MAX_CLUSTER_COUNTERS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of quota assignments: {entry_count}")
         offset = _QUOTA_ASSIGNMENT_HEADER.size
         assignments = []

@@ -292,10 +292,10 @@ class QuotaCoordinator:
         for peer, link in self.link_by_peer.items():
             if peer == self.leader_node_id and (gateway_names or is_full_report):
                 for start in range(
-                    0, max(1, len(gateway_names)), bounds.MAX_SHARED_COUNTS_PER_FRAME
+                    0, max(1, len(gateway_names)), bounds.MAX_CLUSTER_COUNTERS_PER_FRAME
                 ):
                     self._send_usage_report(
-                        link, gateway_names[start : start + bounds.MAX_SHARED_COUNTS_PER_FRAME]
+                        link, gateway_names[start : start + bounds.MAX_CLUSTER_COUNTERS_PER_FRAME]
                     )
             elif is_full_report:
                 self._send_usage_report(link, [])

@@ -28,7 +28,7 @@ from proxy.cluster.messages import (
     unpack,
 )
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.cluster.store import RESULT_CHANGES_LOST, ExpiryCutoffs, ReplicatedTables
+from proxy.cluster.store import CHANGES_LOST_SENTINEL, ExpiryCutoffs, ReplicatedTables
 from proxy.errors import BadClusterFrame, LockTimeout, ReplicationDeltaBaseMissing, TableFull
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock
@@ -155,7 +155,7 @@ class Replication:
         encoder = self.change_encoder
         encoder.begin_collecting_changes(self.backlog.next_change_position)
         change_count = self.store.read_changes(MAX_CHANGES_PER_READ, now, encoder)
-        if change_count == RESULT_CHANGES_LOST:
+        if change_count == CHANGES_LOST_SENTINEL:
             self.outbox.log_event(
                 "changes lost", "the change ring was overrun: comparing everything"
             )
@@ -448,7 +448,7 @@ class Replication:
             self.outbox.counters["gaps" if verdict < 0 else "incomplete"] += 1
         elif verdict > 0:
             if not applied:
-                if receiver.rejected_future_record_version:
+                if receiver.version_rejected_for_clock_skew:
                     return  # no ACK, so the peer retransmits it
                 receiver.handle_event(LinkEvent.CHANGES_MISSED)
                 receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
@@ -481,13 +481,13 @@ class Replication:
             ) and not self._is_clock_lead_allowed(link, version, wall_ms):
                 self._reject_future_record_version(link, version, wall_ms)
                 return 0
-        if link.receiver.rejected_future_record_version:
-            link.receiver.rejected_future_record_version = 0
+        if link.receiver.version_rejected_for_clock_skew:
+            link.receiver.version_rejected_for_clock_skew = 0
             link.replication_stall_reason = ""
         if self.unsupported_tables:
             records = [record for record in records if record[0] not in self.unsupported_tables]
         cutoffs = self.compute_expiry_cutoffs(wall_ms)
-        self.store.prefetch(records)
+        self.store.prefetch_into_cpu_cache(records)
         self.record_checksums.prefetch_records(records)
         outcome = 1
         applied_count = 0
@@ -507,7 +507,7 @@ class Replication:
             if stored is not None:
                 applied_count += 1
                 self._update_checksums_after_merge(
-                    codecs[table], table, key, self.store.body_before_merge, stored
+                    codecs[table], table, key, self.store.record_body_before_last_merge, stored
                 )
         if outcome != 1:
             return outcome
@@ -547,10 +547,10 @@ class Replication:
 
     def _reject_future_record_version(self, link: PeerLink, version: int, wall_ms: int) -> None:
         lead_ms = (version >> 16) - wall_ms
-        if not link.receiver.rejected_future_record_version:
+        if not link.receiver.version_rejected_for_clock_skew:
             text = f"node {link.peer_node_id} sends versions {lead_ms} ms ahead of our clock"
             self.outbox.log_event("clock leads", text)
-        link.receiver.rejected_future_record_version = version
+        link.receiver.version_rejected_for_clock_skew = version
         link.replication_stall_reason = f"its versions lead our clock by {lead_ms} ms"
         self.outbox.counters["clock_leads"] += 1
 

@@ -8,7 +8,7 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import ReplicatedRecord
 from proxy.versions.record_codec import RecordCodec
 
-RESULT_CHANGES_LOST = -1  # result of `ReplicatedTables.read_changes` when a full rescan is needed
+CHANGES_LOST_SENTINEL = -1  # result of `ReplicatedTables.read_changes` when a full rescan is needed
 
 
 class ExpiryCutoffs(NamedTuple):
@@ -27,7 +27,7 @@ class ReplicatedTables(Protocol):
 
     codecs: dict[int, RecordCodec]
     # the record body before the last `ReplicatedTables.merge_peer_record`
-    body_before_merge: bytes | None
+    record_body_before_last_merge: bytes | None
 
     def exclude_tables(self, tables: set[int]) -> None:
         """Set the tables whose changes are neither sent to peers nor accepted from them.
@@ -39,7 +39,7 @@ class ReplicatedTables(Protocol):
         """Pass the current state of up to `limit` locally changed records to `encoder`.
 
         The changes come from the change ring, the shared log of table writes. Return the number of
-        log entries read; if it equals `limit`, there may be more. Return `RESULT_CHANGES_LOST` if
+        log entries read; if it equals `limit`, there may be more. Return `CHANGES_LOST_SENTINEL` if
         entries were lost and the tables must be rescanned. Changes made by `merge_peer_record` may
         be omitted, because the calling code already knows them.
         """
@@ -47,7 +47,7 @@ class ReplicatedTables(Protocol):
     def read_record(self, table: int, key: bytes) -> bytes | None:
         """Return a record's current body, or None if it does not exist."""
 
-    def prefetch(self, records: list[ReplicatedRecord]) -> int:
+    def prefetch_into_cpu_cache(self, records: list[ReplicatedRecord]) -> int:
         """Load the memory of these records into the CPU cache before they are merged, for speed."""
 
     def merge_peer_record(

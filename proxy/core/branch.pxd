@@ -13,7 +13,7 @@ from proxy.transaction.layer cimport Transaction, TransactionLayer, TransactionU
 
 cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT_TIMER_ID, CONTACT, FINAL_RESPONSE_RECEIVED
 cdef int RESOLVING_DNS, PROXY_AUTHENTICATE
-cdef int RESPONSE_TIMEOUT_TIMER_ID, SIP_PORT, TIMER_C, TIMER_C_FIRED, TM_TIMEOUT_FINALRESPONSE_INV
+cdef int RESPONSE_TIMEOUT_TIMER_ID, SIP_PORT, TIMER_C, TIMER_C_FIRED, INVITE_RING_TIMEOUTS
 cdef int WWW_AUTHENTICATE
 
 cdef class BranchOwner:
@@ -63,7 +63,7 @@ cdef class Branch(TransactionUser):
     cdef public long long relay_deadline_ms, sent_at_ms
     cdef public bytes via_branch, failure_response
     cdef public Address destination
-    cdef public object resume_after_takeover
+    cdef public object takeover_resume_callback
     cdef init_branch(self, BranchOwner fork, Target target, int max_breadth)
     @cython.locals(fork=BranchOwner)
     cdef int record_provisional(self, int status, double now) except -1

@@ -24,7 +24,7 @@ from proxy.dialog.nat import real_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
 from proxy.limits.bounds import MAX_BRANCHES
-from proxy.limits.counters import TIMER_C_FIRED, TM_TIMEOUT_FINALRESPONSE_INV
+from proxy.limits.counters import INVITE_RING_TIMEOUTS, TIMER_C_FIRED
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, PROXY_AUTHENTICATE, WWW_AUTHENTICATE
@@ -132,7 +132,7 @@ class Branch(TransactionUser):
         self.failure_status = 0  # as received, whereas `status` and `response` may be replaced
         self.failure_response = b""
         # for a branch that another worker has sent: called instead of sending the request again
-        self.resume_after_takeover: Callable[[Branch, float], None] | None = None
+        self.takeover_resume_callback: Callable[[Branch, float], None] | None = None
 
     def record_provisional(self, status: int, now: float) -> int:
         """Note that the branch has received a provisional response, and when it began to ring.
@@ -208,7 +208,7 @@ class Branch(TransactionUser):
             self.schedule_timer_c(fork.worker, now)
         else:
             fork.worker.counters.add(TIMER_C_FIRED, 1)
-            fork.worker.counters.add(TM_TIMEOUT_FINALRESPONSE_INV, 1)
+            fork.worker.counters.add(INVITE_RING_TIMEOUTS, 1)
             fork.on_timer_c(self, now)
 
     def schedule_timer_c(self, worker: WorkerContext, now: float) -> None:
@@ -328,7 +328,7 @@ def _uri_matches_address(uri: bytes, address: Address) -> bool:
     return (parsed_uri.host, parsed_uri.port or SIP_PORT) == (address.host, address.port)
 
 
-def suppress_challenge(branch: Branch) -> None:
+def replace_response_with_503(branch: Branch) -> None:
     """Replace a branch's 401, 407 or 3xx with a local 503, so that it never reaches the caller."""
     branch.response = None
     branch.status = 503

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import NextHopResult, next_hop, with_default_transport
 from proxy.errors import BadMessage, NextHopUnreachable
-from proxy.limits.counters import TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
+from proxy.limits.counters import CLIENT_TRANSACTIONS_CREATED, REJECTED_AT_TRANSACTION_LIMIT
 from proxy.sip.address import Address, address_from_uri_target
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_cancel
@@ -121,7 +121,7 @@ class ClientRequest(TransactionUser):
             return
         listener = worker.identity.select_listener(address, self.preferred_listener, 0)
         if layer.is_full():
-            worker.counters.add(TRANSACTIONS_REFUSED, 1)
+            worker.counters.add(REJECTED_AT_TRANSACTION_LIMIT, 1)
         if listener < 0 or layer.is_full():
             self.report_final_status(STATUS_UNREACHABLE)
             return
@@ -132,7 +132,7 @@ class ClientRequest(TransactionUser):
         self.client_transaction = layer.send_request(
             self.branch, self.method, datagram, address, listener, self, worker.now
         )
-        worker.counters.add(TM_UAC_TRANSACTIONS, 1)
+        worker.counters.add(CLIENT_TRANSACTIONS_CREATED, 1)
         if self.method == "INVITE":
             self.ack_datagram = self.build_request(
                 "ACK", self._build_via_line(listener, b"ACK"), local_hostport

@@ -39,7 +39,7 @@ cdef class WorkerContext:
     cdef public FlowTables flow_tables
     cdef public object large_request_tcp_selector
     cdef readonly HybridClock version_clock
-    cdef readonly dict address_cache
+    cdef readonly dict ip_literal_address_cache
     cdef readonly double now
     cdef readonly long long wall
     cdef readonly long long wall_ms

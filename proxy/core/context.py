@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from proxy.core.emergency import DEFAULT_EMERGENCY_NAMES, EmergencyMatcher
+from proxy.core.emergency import DEFAULT_EMERGENCY_DESTINATIONS, EmergencyMatcher
 from proxy.core.local_names import ServerIdentity
 from proxy.core.pending import PendingOperations
 from proxy.core.policy_errors import PolicyErrorCounter
@@ -34,7 +34,7 @@ class EventLog(Protocol):
     """The logging interface; `event` is a constant phrase, and variable data goes into fields."""
 
     @property
-    def has_history(self) -> bool:
+    def is_history_enabled(self) -> bool:
         """True if the event history is enabled; check this before building a `HistoryEvent`."""
 
     def add_to_history(self, event: HistoryEvent) -> None:
@@ -90,7 +90,7 @@ class WorkerContext:
         self.resolve = resolve
         self.request_class = request_class  # the subclass of ProxyRequest that policies receive
         self.features = Features()
-        self.address_cache: dict[bytes, Address] = {}  # cache of IP literal targets
+        self.ip_literal_address_cache: dict[bytes, Address] = {}  # cache of IP literal targets
         # handlers for messages from this node's other processes, by first byte
         self.internal_message_handlers: dict[int, Callable[[bytes], None]] = {}
         # called with (listener, sockaddr, data): True if it was passed to its owning worker
@@ -103,7 +103,7 @@ class WorkerContext:
         self.trying_delay_s = 0.2  # seconds until 100 Trying (§17.2.1)
         self.dns_failover_timeout_s = 4.0  # seconds without a response until DNS failover
         # admission control
-        self.emergency_matcher = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
+        self.emergency_matcher = EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS)
         self.load_shedder = LoadShedder(OverloadRules())
         # the policy's hooks and pending operations
         self.on_reply: ReplyHandler | None = None  # the policy's function, if defined

@@ -17,9 +17,9 @@ from proxy.sip.uri import Uri
 if not cython.compiled:
     from proxy.sip.grammar import find_byte, skip_digits
 
-DEFAULT_EMERGENCY_NAMES = (b"112", b"911", b"urn:service:sos", b"esnet")
+DEFAULT_EMERGENCY_DESTINATIONS = (b"112", b"911", b"urn:service:sos", b"esnet")
 SOS_URN_PATTERN = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
-DATAGRAM_SCAN_BYTES = 2_048  # bytes searched in an unparsed datagram
+MAX_DATAGRAM_BYTES_SEARCHED = 2_048  # bytes searched in an unparsed datagram
 
 
 class EmergencyMatcher:
@@ -97,4 +97,4 @@ class EmergencyMatcher:
 
     def matches_datagram(self, datagram: bytes) -> bool:
         """Return True if an unparsed datagram appears to belong to an emergency call."""
-        return self._datagram_pattern.search(datagram[:DATAGRAM_SCAN_BYTES]) is not None
+        return self._datagram_pattern.search(datagram[:MAX_DATAGRAM_BYTES_SEARCHED]) is not None

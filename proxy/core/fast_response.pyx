@@ -66,8 +66,8 @@ cdef int TO = header_ids.TO
 cdef int VIA = header_ids.VIA
 cdef unsigned long long SINGLE_VALUE_BITS = header_ids.SINGLE_VALUE_HEADER_BITS
 cdef unsigned long long REQUIRED_BITS = header_ids.REQUIRED_HEADER_BITS
-cdef int RCV_REPLIES = counters.RCV_REPLIES
-cdef int TM_RECEIVED_REPLIES = counters.TM_RECEIVED_REPLIES
+cdef int RESPONSES_RECEIVED = counters.RESPONSES_RECEIVED
+cdef int STATEFUL_RESPONSES_RECEIVED = counters.STATEFUL_RESPONSES_RECEIVED
 cdef int RECEIVED_1XX = states.Stimulus.RECEIVED_1XX
 cdef int RECEIVED_2XX = states.Stimulus.RECEIVED_2XX
 cdef unsigned long long SIP_VERSION_WORD = int.from_bytes(b"SIP/2.0 ", "little")
@@ -220,8 +220,8 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
         complete_message(message, status, fork.relay.message, client.key)
 
     stats = worker.counters
-    stats.add(RCV_REPLIES, 1)
-    stats.add(TM_RECEIVED_REPLIES, 1)
+    stats.add(RESPONSES_RECEIVED, 1)
+    stats.add(STATEFUL_RESPONSES_RECEIVED, 1)
     layer.reserve_capacity(client, end)
     if status > 100:
         datagram = PyBytes_FromStringAndSize(NULL, via_start + offsets.body_end - via_end)

@@ -4,7 +4,7 @@ from proxy.core.hooks cimport DialogObserver, Feature, get_topology_filter
 from proxy.registrar.lookup cimport Target
 from proxy.core.branch cimport Branch, group_by_q
 from proxy.core.response_context cimport ResponseContext
-from proxy.core.next_hop.flows cimport current_phone_address
+from proxy.core.next_hop.flows cimport phone_address_after_reconnect
 from proxy.core.pending cimport round_timeout
 from proxy.core.privacy cimport has_privacy_header
 from proxy.core.relay cimport Relay
@@ -18,11 +18,12 @@ from proxy.transaction.layer cimport Transaction, TransactionLayer, TransactionU
 
 cdef Relay FREED_RELAY_PLACEHOLDER
 cdef bytes COMPLETED_ELSEWHERE_REASON_HEADER, REJECTED_REASON_HEADER_FORMAT
-cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT_TIMER_ID, CONTACT, DROP_REPLIES
+cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT_TIMER_ID, CONTACT, RESPONSES_DROPPED
 cdef int FINAL_RESPONSE_RECEIVED, STATUS_FLOW_FAILED
-cdef int FWD_REQUESTS, MAX_RESOLVED_TARGETS, RESOLVING_DNS, LOCAL_REQUEST_MAX_FORWARDS, PROCEEDING
+cdef int REQUESTS_FORWARDED, MAX_RESOLVED_TARGETS, RESOLVING_DNS, LOCAL_REQUEST_MAX_FORWARDS
+cdef int PROCEEDING
 cdef int RESPONSE_TIMEOUT_TIMER_ID
-cdef int TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
+cdef int CLIENT_TRANSACTIONS_CREATED, REJECTED_AT_TRANSACTION_LIMIT
 cdef bytes EMPTY_BYTES
 
 cdef class ForkOwner(TransactionUser):
@@ -104,7 +105,7 @@ cdef class Fork(ResponseContext):
     @cython.locals(client=Transaction, invite=Message, address=Address)
     cpdef _cancel_branch(self, Branch branch, double now)
     @cython.locals(count=int, target=Target, earlier_target=Target, earlier_branch=Branch)
-    cpdef int count_earlier_target_attempts(self, Branch branch) except -1
+    cpdef int count_earlier_branches_to_target(self, Branch branch) except -1
     @cython.locals(relay=Relay)
     cpdef on_response_overdue(self, double now)
     @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, listener=int)

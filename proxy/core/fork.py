@@ -27,7 +27,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.cseq import outgoing_cseq, response_with_cseq
 from proxy.core.hooks import get_topology_filter
 from proxy.core.loop_detection import spiral_count
-from proxy.core.next_hop.flows import current_phone_address
+from proxy.core.next_hop.flows import phone_address_after_reconnect
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.pending import round_timeout
 from proxy.core.privacy import has_privacy_header, identity_removal_edits
@@ -37,10 +37,10 @@ from proxy.core.targets import check_destination_allowed
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.bounds import MAX_BRANCHES, MAX_RESOLVED_TARGETS
 from proxy.limits.counters import (
-    DROP_REPLIES,
-    FWD_REQUESTS,
-    TM_UAC_TRANSACTIONS,
-    TRANSACTIONS_REFUSED,
+    CLIENT_TRANSACTIONS_CREATED,
+    REJECTED_AT_TRANSACTION_LIMIT,
+    REQUESTS_FORWARDED,
+    RESPONSES_DROPPED,
 )
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
@@ -52,7 +52,7 @@ from proxy.transaction.timers import TimerOwner
 
 NULL_TRANSACTION_USER = TransactionUser()
 EMPTY_BYTES = b""
-TAKEN_OVER_FORK_STATUS = 500  # the final status of a dropped fork, which is never sent
+FINAL_STATUS_AFTER_PEER_TAKEOVER = 500  # the final status of a dropped fork, which is never sent
 LOCAL_REQUEST_MAX_FORWARDS = 70  # for locally generated requests
 
 # Reason headers for CANCEL; without them a phone lists a missed call (RFC 3326 §3.1).
@@ -180,7 +180,7 @@ class Fork(ResponseContext):
         self.branches.append(branch)
         return branch
 
-    def count_earlier_target_attempts(self, branch: Branch) -> int:
+    def count_earlier_branches_to_target(self, branch: Branch) -> int:
         """Return how many earlier branches of this fork went to the same target as `branch`.
 
         The count is used to give each attempt its own Via branch parameter.
@@ -249,8 +249,8 @@ class Fork(ResponseContext):
         """Send a branch's request to its current address."""
         worker = self.worker
         relay = self.relay
-        if branch.resume_after_takeover is not None:
-            branch.resume_after_takeover(branch, now)
+        if branch.takeover_resume_callback is not None:
+            branch.takeover_resume_callback(branch, now)
             return
         address = branch.address
         if address is None:
@@ -264,7 +264,7 @@ class Fork(ResponseContext):
             self.on_branch_failed(branch, 503, now)
             return
         if worker.transaction_layer.is_full():
-            worker.counters.add(TRANSACTIONS_REFUSED, 1)
+            worker.counters.add(REJECTED_AT_TRANSACTION_LIMIT, 1)
             self.close_branch(branch, 503, None, now)
             return
         self.original_cseq = relay.original_cseq
@@ -272,7 +272,7 @@ class Fork(ResponseContext):
             branch.outgoing_cseq = outgoing_cseq(relay)
         attempt = branch.resolved_address_index
         if len(self.branches) > 1:
-            attempt += MAX_RESOLVED_TARGETS * self.count_earlier_target_attempts(branch)
+            attempt += MAX_RESOLVED_TARGETS * self.count_earlier_branches_to_target(branch)
         via_branch = relay.make_via_branch(branch.target, attempt)
         worker.transaction_layer.client_transactions.prefetch(via_branch)
         datagram = relay.build_branch_request(
@@ -298,8 +298,8 @@ class Fork(ResponseContext):
         branch.listener, branch.sent_at_ms = listener, worker.wall_ms
         if self.dialog_observer is not None:  # the request is queued, but not sent yet
             self.dialog_observer.on_branches_changed(self)
-        worker.counters.add(FWD_REQUESTS, 1)
-        worker.counters.add(TM_UAC_TRANSACTIONS, 1)
+        worker.counters.add(REQUESTS_FORWARDED, 1)
+        worker.counters.add(CLIENT_TRANSACTIONS_CREATED, 1)
         self.start_branch_timers(branch, now)
 
     def start_branch_timers(self, branch: Branch, now: float) -> None:
@@ -382,7 +382,7 @@ class Fork(ResponseContext):
         """Drop a response that cannot be forwarded, for example because this server's Via is its
         only one. If it is a final response, its branch fails with 502.
         """
-        self.worker.counters.add(DROP_REPLIES, 1)
+        self.worker.counters.add(RESPONSES_DROPPED, 1)
         self.worker.log.debug("response unusable", target=branch.target.uri, error=error.reason)
         if message.status >= 200 and branch.state != FINAL_RESPONSE_RECEIVED:
             self.close_branch(branch, 502, None, now)
@@ -473,7 +473,7 @@ class Fork(ResponseContext):
         """
         branch.state = FINAL_RESPONSE_RECEIVED
         if branch.client_transaction is None:
-            branch.fork = branch.resume_after_takeover = None
+            branch.fork = branch.takeover_resume_callback = None
         if branch.is_timed_out:
             self._report_branch_ended(branch, message)
             return
@@ -616,11 +616,11 @@ class Fork(ResponseContext):
         self.owner = self.dialog_observer = self.response_rewriter = self.untried_q_value_groups = (
             None
         )
-        self.final_status = TAKEN_OVER_FORK_STATUS
+        self.final_status = FINAL_STATUS_AFTER_PEER_TAKEOVER
         self.free_failure_responses()
         for branch in self.branches:
             branch.state = FINAL_RESPONSE_RECEIVED
-            branch.fork = branch.resume_after_takeover = None
+            branch.fork = branch.takeover_resume_callback = None
             for method in ("INVITE", "CANCEL") if branch.via_branch else ():
                 client = layer.find_client_transaction(branch.via_branch, method)
                 if client is not None:
@@ -809,7 +809,7 @@ class Fork(ResponseContext):
             return
         try:
             invite = parse(client.datagram)
-            address = current_phone_address(self.worker, invite, client.address)
+            address = phone_address_after_reconnect(self.worker, invite, client.address)
             if address is None:  # the phone's connection is gone
                 self.abandon_branch(branch, now)
             elif branch.state == PROCEEDING:

@@ -5,7 +5,7 @@ from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef frozenset PROTECTED_HEADERS
+cdef frozenset HEADERS_POLICY_CANNOT_CHANGE
 cdef int CONTACT
 cdef Py_ssize_t MAX_ADDED_HEADERS_BYTES, MAX_DIALOG_CONTACT_BYTES, MAX_ADDED_HEADERS
 cdef Py_ssize_t MAX_HEADER_NAME_BYTES
@@ -28,13 +28,13 @@ cdef class HeaderChanges:
     cpdef HeaderChanges copy_without(self, tuple names)
 
     @cython.locals(values=list, line=bytes)
-    cpdef list final_values(self, bytes name)
+    cpdef list values_after_changes(self, bytes name)
     cpdef bint has_added_header(self, int header) except -1
     @cython.locals(first_index=int, index=int, value=bytes, line=bytes)
     cpdef bytes changed_value(self, int header)
 
 @cython.locals(value=bytes, uri=bytes, is_unusable=bint)
-cpdef bytes find_policy_contact_uri(HeaderChanges changes, ServerIdentity identity)
+cpdef bytes contact_uri_set_by_policy(HeaderChanges changes, ServerIdentity identity)
 cpdef object header_name_key(bytes name)
 cdef int _header_id_of_name(bytes name) except -1
 cdef int _header_id_of_line(bytes line) except -1

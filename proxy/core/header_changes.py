@@ -1,8 +1,8 @@
 """Header lines that a policy adds, removes or replaces in a forwarded message.
 
-All other lines are kept byte for byte (R6). Headers that transactions, dialogs and loop detection
-depend on are protected: either RFC 3261 §16.6 forbids a proxy to change them, or the core manages
-them.
+All other lines are kept byte for byte (rule R6 in ARCHITECTURE.md). Headers that transactions,
+dialogs and loop detection depend on are protected: either RFC 3261 §16.6 forbids a proxy to change
+them, or the core manages them.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from proxy.sip.uri import parse_uri
 if not cython.compiled:
     from proxy.sip.grammar import TOKEN_CHARS, equals_ignore_case, find_byte, header_id_at
 
-PROTECTED_HEADERS = frozenset(
+HEADERS_POLICY_CANNOT_CHANGE = frozenset(
     {
         CALL_ID,
         CONTENT_LENGTH,
@@ -130,7 +130,7 @@ class HeaderChanges:
             header_changes.remove(name)
         return header_changes
 
-    def final_values(self, name: bytes) -> list[bytes]:
+    def values_after_changes(self, name: bytes) -> list[bytes]:
         """Return the values of a header's lines after all changes are applied."""
         values = []
         for index in self.message.header_indexes_by_name(name):
@@ -183,7 +183,7 @@ def change_body(
     return with_body(message, body, content_type if body else b"")
 
 
-def find_policy_contact_uri(changes: HeaderChanges | None, identity: ServerIdentity) -> bytes:
+def contact_uri_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentity) -> bytes:
     """Return the URI that the policy put into Contact, or empty bytes if there is none.
 
     A URI that points to this server is ignored too, because only the policy can route it.
@@ -237,7 +237,7 @@ def _validate_header_name(name: bytes) -> None:
         end += 1
     if not 0 < end <= MAX_HEADER_NAME_BYTES or end < len(name):
         raise ValueError(f"{name!r} is not a valid header name")
-    if _header_id_of_name(name) in PROTECTED_HEADERS:
+    if _header_id_of_name(name) in HEADERS_POLICY_CANNOT_CHANGE:
         raise ValueError(
             f"{name.decode()} is a protected header that a policy cannot change directly"
         )

@@ -9,7 +9,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.core.privacy import is_anonymous_uri
-from proxy.core.reject_reasons import CdrFields, is_ordinary_challenge, record_branch_failure
+from proxy.core.reject_reasons import (
+    CdrFields,
+    is_challenge_meant_for_caller,
+    record_branch_failure,
+)
 from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD, user_at_host
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.uri import parse_uri
@@ -23,7 +27,7 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
     history.
     """
     log = request.worker.log
-    if not log.has_history or request.method not in ("INVITE", "REGISTER"):
+    if not log.is_history_enabled or request.method not in ("INVITE", "REGISTER"):
         return
     message = request.message
     is_call = request.method == "INVITE"
@@ -57,7 +61,7 @@ def add_failed_call_event(request: ServerRequest) -> None:
     fork = request.fork
     if fork is None or not fork.branches:
         return
-    if is_ordinary_challenge(request.relay_state, fork.best_failed_branch()):
+    if is_challenge_meant_for_caller(request.relay_state, fork.best_failed_branch()):
         return
     details = (
         {}

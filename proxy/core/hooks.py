@@ -31,8 +31,9 @@ PolicyHandler = Callable[[Any], Coroutine[Any, Any, None]]
 class StoredInviteReplay(Protocol):
     """The stored branches of a ringing INVITE, for resuming it after a worker crash or failover.
 
-    The policy runs again for the INVITE (R22). While `request.stored_invite_replay` is set, its
-    operations restore the stored branches instead of sending new requests.
+    The policy runs again for the INVITE (rule R22 in ARCHITECTURE.md). While
+    `request.stored_invite_replay` is set, its operations restore the stored branches instead of
+    sending new requests.
     """
 
     def peek_next_stored_branch(self) -> Any:
@@ -40,7 +41,7 @@ class StoredInviteReplay(Protocol):
         next `relay()` call will restore.
         """
 
-    def restore_next_relay_branches(self, targets: list[Target] | None) -> None:
+    def restore_branches_of_next_relay(self, targets: list[Target] | None) -> None:
         """Restore the branches that the policy's next `relay()` call had created before a crash or
         failover, without sending their requests again.
         """

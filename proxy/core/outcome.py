@@ -78,7 +78,8 @@ class Outcome(Pending):
             fork.time_out_open_branches(now)
 
     def _store_invite_for_recovery(self, fork: Fork) -> None:
-        """Offer a ringing INVITE to the features that store it for crash recovery (R20).
+        """Offer a ringing INVITE to the features that store it for crash recovery (rule R20 in
+        ARCHITECTURE.md).
 
         Another worker can then run the policy for it again if this worker crashes.
         """

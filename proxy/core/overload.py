@@ -11,13 +11,13 @@ from proxy.core.proxy_request import make_request
 from proxy.errors import BadMessage
 from proxy.limits import overload
 from proxy.limits.counters import (
-    SHED_ANSWERED,
+    SHED_AFTER_LONG_QUEUEING,
     SHED_INVITES,
-    SHED_LATE,
     SHED_OPTIONS,
-    SHED_OTHERS,
-    SHED_REFRESHES,
+    SHED_OTHER_REQUESTS,
+    SHED_REGISTER_REFRESHES,
     SHED_REGISTERS,
+    SHED_WITH_503,
 )
 from proxy.limits.overload import LoadShedder, shedding_hash
 from proxy.sip.address import Address
@@ -26,29 +26,29 @@ from proxy.sip.uri import parse_uri
 
 VERDICT_ADMIT = overload.VERDICT_ADMIT
 VERDICT_REJECT = overload.VERDICT_REJECT
-KIND_ESTABLISHED_CALL = overload.KIND_ESTABLISHED_CALL
-KIND_NEW_REGISTER = overload.KIND_NEW_REGISTER
-KIND_REGISTER_REFRESH = overload.KIND_REGISTER_REFRESH
-KIND_OTHER_REQUEST = overload.KIND_OTHER_REQUEST
+REQUEST_KIND_ESTABLISHED_CALL = overload.REQUEST_KIND_ESTABLISHED_CALL
+REQUEST_KIND_NEW_REGISTER = overload.REQUEST_KIND_NEW_REGISTER
+REQUEST_KIND_REGISTER_REFRESH = overload.REQUEST_KIND_REGISTER_REFRESH
+REQUEST_KIND_OTHER = overload.REQUEST_KIND_OTHER
 RETRY_AFTER_JITTER_MASK = 0xFFFF  # low half of the hash; the high half decides on admission
 
 # BYE and similar methods without a To tag are not new work: the policy rejects them.
-SHEDDING_CLASS_BY_METHOD = {
-    "ACK": overload.KIND_ESTABLISHED_CALL,
-    "BYE": overload.KIND_ESTABLISHED_CALL,
-    "CANCEL": overload.KIND_ESTABLISHED_CALL,
-    "INVITE": overload.KIND_NEW_INVITE,
-    "OPTIONS": overload.KIND_OPTIONS,
-    "PRACK": overload.KIND_ESTABLISHED_CALL,
-    "REGISTER": overload.KIND_NEW_REGISTER,
-    "UPDATE": overload.KIND_ESTABLISHED_CALL,
+REQUEST_KIND_BY_METHOD = {
+    "ACK": overload.REQUEST_KIND_ESTABLISHED_CALL,
+    "BYE": overload.REQUEST_KIND_ESTABLISHED_CALL,
+    "CANCEL": overload.REQUEST_KIND_ESTABLISHED_CALL,
+    "INVITE": overload.REQUEST_KIND_NEW_INVITE,
+    "OPTIONS": overload.REQUEST_KIND_OPTIONS,
+    "PRACK": overload.REQUEST_KIND_ESTABLISHED_CALL,
+    "REGISTER": overload.REQUEST_KIND_NEW_REGISTER,
+    "UPDATE": overload.REQUEST_KIND_ESTABLISHED_CALL,
 }
-SHED_COUNTER_BY_CLASS = {
-    overload.KIND_NEW_INVITE: SHED_INVITES,
-    overload.KIND_OPTIONS: SHED_OPTIONS,
-    overload.KIND_OTHER_REQUEST: SHED_OTHERS,
-    overload.KIND_REGISTER_REFRESH: SHED_REFRESHES,
-    overload.KIND_NEW_REGISTER: SHED_REGISTERS,
+SHED_COUNTER_BY_REQUEST_KIND = {
+    overload.REQUEST_KIND_NEW_INVITE: SHED_INVITES,
+    overload.REQUEST_KIND_OPTIONS: SHED_OPTIONS,
+    overload.REQUEST_KIND_OTHER: SHED_OTHER_REQUESTS,
+    overload.REQUEST_KIND_REGISTER_REFRESH: SHED_REGISTER_REFRESHES,
+    overload.REQUEST_KIND_NEW_REGISTER: SHED_REGISTERS,
 }
 
 
@@ -66,10 +66,13 @@ def reject_if_overloaded(
     if verdict == VERDICT_ADMIT or worker.emergency_matcher.matches_request(message):
         return False
     worker.counters.add(
-        SHED_LATE if shedder.is_too_old_to_reject else SHED_COUNTER_BY_CLASS[kind], 1
+        SHED_AFTER_LONG_QUEUEING
+        if shedder.is_too_old_even_for_503
+        else SHED_COUNTER_BY_REQUEST_KIND[kind],
+        1,
     )
     if verdict == VERDICT_REJECT:
-        worker.counters.add(SHED_ANSWERED, 1)
+        worker.counters.add(SHED_WITH_503, 1)
         make_request(worker, message, source, listener).reject(
             503, retry_after_header(shedder, request_hash)
         )
@@ -94,14 +97,14 @@ def classify_for_load_shedding(worker: WorkerContext, message: Message, source: 
     The class follows from the method and the To tag. For a REGISTER, the location table is
     consulted to tell a refresh from a new registration.
     """
-    kind: int = SHEDDING_CLASS_BY_METHOD.get(message.method, KIND_OTHER_REQUEST)
-    if kind == KIND_NEW_REGISTER:
+    kind: int = REQUEST_KIND_BY_METHOD.get(message.method, REQUEST_KIND_OTHER)
+    if kind == REQUEST_KIND_NEW_REGISTER:
         return (
-            KIND_REGISTER_REFRESH
+            REQUEST_KIND_REGISTER_REFRESH
             if _is_known_registrant(worker, message, source)
-            else KIND_NEW_REGISTER
+            else REQUEST_KIND_NEW_REGISTER
         )
-    return KIND_ESTABLISHED_CALL if message.to_tag else kind
+    return REQUEST_KIND_ESTABLISHED_CALL if message.to_tag else kind
 
 
 def _is_known_registrant(worker: WorkerContext, message: Message, source: Address) -> bool:

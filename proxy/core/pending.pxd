@@ -19,10 +19,10 @@ cdef class PendingOperations:
     cdef readonly Timers timers
     cdef readonly object counters
     cdef readonly int count
-    cpdef bint start_operation(self, Pending pending, double timeout_s, double now) except *
+    cpdef bint try_add_with_timeout(self, Pending pending, double timeout_s, double now) except *
     cpdef on_operation_finished(self)
     cpdef on_operation_timed_out(self)
 
-cdef double SUBSECOND_ROUNDING_THRESHOLD_S, MAX_LOOKUP_SECONDS
+cdef double MAX_TIMEOUT_ROUNDED_TO_TENTHS_S, MAX_POLICY_LOOKUP_SECONDS
 
 cpdef double round_timeout(double seconds) except? -1

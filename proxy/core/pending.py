@@ -11,8 +11,8 @@ from typing import Any, Protocol
 
 import cython
 
-from proxy.limits.bounds import MAX_LOOKUP_SECONDS, MAX_PENDING_POLICY_LOOKUPS
-from proxy.limits.counters import PENDINGS_LATE, PENDINGS_REFUSED
+from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS, MAX_POLICY_LOOKUP_SECONDS
+from proxy.limits.counters import ASYNC_LOOKUP_TIMEOUTS, ASYNC_LOOKUPS_REJECTED
 from proxy.shm.process_table import Counters
 from proxy.transaction.timers import TimerOwner, Timers
 
@@ -27,7 +27,7 @@ class TimedOut:
 
 
 TIMED_OUT = TimedOut()
-SUBSECOND_ROUNDING_THRESHOLD_S = 10.0  # shorter deadlines are rounded to tenths of a second
+MAX_TIMEOUT_ROUNDED_TO_TENTHS_S = 10.0  # shorter deadlines are rounded to tenths of a second
 
 
 class PendingResultWaiter(Protocol):
@@ -103,7 +103,7 @@ class PendingOperations:
         self.counters = counters
         self.count = 0
 
-    def start_operation(self, pending: Pending, timeout_s: float, now: float) -> bool:
+    def try_add_with_timeout(self, pending: Pending, timeout_s: float, now: float) -> bool:
         """Register an asynchronous operation and give it a timeout of `timeout_s`.
 
         If too many operations are pending already, complete this one at once as timed out and
@@ -111,7 +111,7 @@ class PendingOperations:
         duration.
         """
         if self.count >= MAX_PENDING_POLICY_LOOKUPS:
-            self.counters.add(PENDINGS_REFUSED, 1)
+            self.counters.add(ASYNC_LOOKUPS_REJECTED, 1)
             pending.finish(TIMED_OUT)
             return False
         self.count += 1
@@ -126,15 +126,15 @@ class PendingOperations:
 
     def on_operation_timed_out(self) -> None:
         """Increase the metric of asynchronous operations, such as lookups, that have timed out."""
-        self.counters.add(PENDINGS_LATE, 1)
+        self.counters.add(ASYNC_LOOKUP_TIMEOUTS, 1)
 
 
 def round_timeout(seconds: float) -> float:
     """Round a timeout to tenths of a second if it is short, and to whole seconds otherwise."""
-    if seconds >= MAX_LOOKUP_SECONDS:
-        return float(MAX_LOOKUP_SECONDS)
+    if seconds >= MAX_POLICY_LOOKUP_SECONDS:
+        return float(MAX_POLICY_LOOKUP_SECONDS)
     if seconds >= 1 and seconds == cython.cast(cython.int, seconds):  # `round` is slow
         return float(seconds)
-    if seconds < SUBSECOND_ROUNDING_THRESHOLD_S:
+    if seconds < MAX_TIMEOUT_ROUNDED_TO_TENTHS_S:
         return max(1, round(seconds * 10)) / 10
     return float(round(seconds))

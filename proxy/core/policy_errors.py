@@ -9,7 +9,7 @@ from types import FrameType, TracebackType
 from proxy.limits.bounds import MAX_DISTINCT_POLICY_ERRORS
 
 POLICY_MODULE_NAME = "sipherd_routing"  # the `__name__` of a loaded policy
-ERROR_SIGNATURE_FRAMES = 8  # innermost frames that identify an error
+STACK_FRAMES_IDENTIFYING_ERROR = 8  # innermost frames that identify an error
 MAX_TRACEBACK_CHARACTERS = 2_500
 
 
@@ -47,7 +47,7 @@ def _error_signature(error: BaseException) -> tuple[object, ...]:
     while trace is not None:
         lines.append((trace.tb_frame.f_code.co_filename, trace.tb_lineno))
         trace = trace.tb_next
-    return (type(error).__name__, *lines[-ERROR_SIGNATURE_FRAMES:])
+    return (type(error).__name__, *lines[-STACK_FRAMES_IDENTIFYING_ERROR:])
 
 
 def policy_error_location(error: BaseException) -> str:

@@ -54,7 +54,10 @@ def requests_identity_privacy(message: Message, changes: HeaderChanges | None) -
     if changes is None:
         lines, parties = message.headers(PRIVACY), message.headers(REMOTE_PARTY_ID)
     else:
-        lines, parties = changes.final_values(b"Privacy"), changes.final_values(b"Remote-Party-ID")
+        lines, parties = (
+            changes.values_after_changes(b"Privacy"),
+            changes.values_after_changes(b"Remote-Party-ID"),
+        )
     privacy_values = {part.strip().lower() for line in lines for part in re.split(b"[;,]", line)}
     return not privacy_values.isdisjoint(IDENTITY_HIDING_PRIVACY_VALUES) or any(
         map(RPID_PRIVACY_PATTERN.search, parties)

@@ -23,23 +23,23 @@ from proxy.core.stateless import (
 )
 from proxy.errors import BadMessage, BadUri
 from proxy.limits.counters import (
-    BAD_MSG_HDR,
-    BAD_URIS_RCVD,
-    DROP_REQUESTS,
     DROPPED_MALFORMED,
-    ERR_REPLIES,
-    ERR_REQUESTS,
     INTERNAL_ERRORS,
-    INTERNAL_MESSAGES,
-    KEEPALIVES,
-    RCV_REPLIES,
-    RCV_REQUESTS,
+    INTERPROCESS_MESSAGES_RECEIVED,
+    KEEPALIVES_RECEIVED,
+    MALFORMED_REQUESTS,
+    MALFORMED_RESPONSES,
+    MESSAGES_WITH_BAD_HEADER,
+    MESSAGES_WITH_BAD_URI,
+    PARSE_ERROR_RESPONSES_SENT,
+    REQUESTS_DROPPED,
+    REQUESTS_RECEIVED,
+    RESPONSES_RECEIVED,
     RETRANSMISSIONS_ABSORBED,
-    SL_CLASS_REPLIES,
-    SL_SENT_ERR_REPLIES,
-    SL_SENT_REPLIES,
-    STUN,
-    TM_RECEIVED_REPLIES,
+    STATEFUL_RESPONSES_RECEIVED,
+    STATELESS_RESPONSES_SENT,
+    STATELESS_SENT_BY_STATUS_CLASS,
+    STUN_REQUESTS_RECEIVED,
 )
 from proxy.sip import scanner
 from proxy.sip.address import Address, address_from_sockaddr
@@ -61,11 +61,11 @@ if not cython.compiled:
         return False
 
 
-MATCH_ABSORBED_BY_TRANSACTION = int(MatchResult.ABSORBED_BY_TRANSACTION)
-MATCH_NEW_REQUEST = int(MatchResult.NEW_REQUEST)
-MATCH_RESPONSE_AFTER_FINAL = int(MatchResult.RESPONSE_AFTER_FINAL)
-MATCH_STRAY_ACK = int(MatchResult.STRAY_ACK)
-MATCH_STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
+MATCH_RESULT_ABSORBED = int(MatchResult.ABSORBED_BY_TRANSACTION)
+MATCH_RESULT_NEW_REQUEST = int(MatchResult.NEW_REQUEST)
+MATCH_RESULT_RESPONSE_AFTER_FINAL = int(MatchResult.RESPONSE_AFTER_FINAL)
+MATCH_RESULT_STRAY_ACK = int(MatchResult.STRAY_ACK)
+MATCH_RESULT_STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
 DATAGRAM_KIND_SIP = scanner.DATAGRAM_KIND_SIP
 DATAGRAM_KIND_STUN = scanner.DATAGRAM_KIND_STUN
 MAX_TRACEBACK_CHARACTERS = 2_500
@@ -135,7 +135,7 @@ class ProxyCore:
             if not selection_mask >> index & 1:
                 continue
             listener, sockaddr, received_ns, data = datagrams[index]
-            if shedder.oldest_arrival_to_serve_ns:
+            if shedder.shed_if_received_before_ns:
                 shedder.classify_message_age(received_ns)
             self._handle_datagram(parsed[index], data, sockaddr, listener)
 
@@ -173,7 +173,7 @@ class ProxyCore:
 
     def _dispatch_internal_message(self, data: bytes) -> None:
         """Dispatch a message from another process of this node to its handler."""
-        self.worker.counters.add(INTERNAL_MESSAGES, 1)
+        self.worker.counters.add(INTERPROCESS_MESSAGES_RECEIVED, 1)
         handler = self.worker.internal_message_handlers.get(data[0]) if data else None
         if handler is not None:
             handler(data[1:])
@@ -212,28 +212,28 @@ class ProxyCore:
         elif isinstance(parsed, Exception):
             self._on_internal_error(parsed, data, source.sockaddr, listener)
         elif classify_datagram(data) == DATAGRAM_KIND_STUN:
-            self.worker.counters.add(STUN, 1)
+            self.worker.counters.add(STUN_REQUESTS_RECEIVED, 1)
             response = stun_binding_response(data, source)
             if response:
                 self.worker.transaction_layer.send_stateless(response, source, listener)
         else:
-            self.worker.counters.add(KEEPALIVES, 1)
+            self.worker.counters.add(KEEPALIVES_RECEIVED, 1)
 
     def _reject_malformed(
         self, data: bytes, error: BadMessage, source: Address, listener: int
     ) -> None:
         """Count a malformed message, and reply 4xx if it is a request that can be replied to."""
         counters = self.worker.counters
-        counters.add(BAD_MSG_HDR, 1)
+        counters.add(MESSAGES_WITH_BAD_HEADER, 1)
         if isinstance(error, BadUri):
-            counters.add(BAD_URIS_RCVD, 1)
+            counters.add(MESSAGES_WITH_BAD_URI, 1)
         self.worker.log.debug("malformed message", source=source.hostport, error=error.reason)
         if self._reply_stateless(data, error, source, listener):
-            counters.add(ERR_REQUESTS, 1)
+            counters.add(MALFORMED_REQUESTS, 1)
         else:
             counters.add(DROPPED_MALFORMED, 1)
             if data.startswith(b"SIP/2.0 "):
-                counters.add(ERR_REPLIES, 1)
+                counters.add(MALFORMED_RESPONSES, 1)
 
     def _reply_stateless(
         self, data: bytes, error: BadMessage, source: Address, listener: int
@@ -245,9 +245,9 @@ class ProxyCore:
         if response is None:
             return False
         counters = self.worker.counters
-        counters.add(SL_SENT_REPLIES, 1)
-        counters.add(SL_SENT_ERR_REPLIES, 1)
-        counters.add(SL_CLASS_REPLIES + error.status // 100, 1)
+        counters.add(STATELESS_RESPONSES_SENT, 1)
+        counters.add(PARSE_ERROR_RESPONSES_SENT, 1)
+        counters.add(STATELESS_SENT_BY_STATUS_CLASS + error.status // 100, 1)
         self.worker.transaction_layer.send_stateless(
             response, parse_error_destination(response, source), listener
         )
@@ -256,19 +256,19 @@ class ProxyCore:
     def _receive_request(self, message: Message, source: Address, listener: int) -> None:
         """Handle a request: absorb a retransmission, process ACK or CANCEL, or run the policy."""
         worker = self.worker
-        worker.counters.add(RCV_REQUESTS, 1)
+        worker.counters.add(REQUESTS_RECEIVED, 1)
         match = worker.transaction_layer.match_received_message(message, worker.now)
-        if match == MATCH_ABSORBED_BY_TRANSACTION:
+        if match == MATCH_RESULT_ABSORBED:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
-        elif match == MATCH_STRAY_ACK:
+        elif match == MATCH_RESULT_STRAY_ACK:
             if not forward_ack_fast(worker, message, source, listener):
                 handle_unmatched_ack(
                     make_request(worker, message, source, listener), self.policy_rewrites_caller_id
                 )
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
             self._receive_cancel(make_request(worker, message, source, listener))
-        elif match == MATCH_NEW_REQUEST and not (
+        elif match == MATCH_RESULT_NEW_REQUEST and not (
             worker.load_shedder.is_shedding
             and reject_if_overloaded(worker, message, source, listener)
         ):
@@ -277,13 +277,13 @@ class ProxyCore:
     def _receive_response(self, message: Message, source: Address, listener: int) -> None:
         """Pass a response to its client transaction, or forward it if our Via branch is valid."""
         worker = self.worker
-        worker.counters.add(RCV_REPLIES, 1)
+        worker.counters.add(RESPONSES_RECEIVED, 1)
         match = worker.transaction_layer.match_received_message(message, worker.now)
-        if match == MATCH_STRAY_RESPONSE:
+        if match == MATCH_RESULT_STRAY_RESPONSE:
             handle_unmatched_response(worker, message, source, listener)
             return
-        worker.counters.add(TM_RECEIVED_REPLIES, 1)
-        if match == MATCH_RESPONSE_AFTER_FINAL and worker.send_to_anycast_peers is not None:
+        worker.counters.add(STATEFUL_RESPONSES_RECEIVED, 1)
+        if match == MATCH_RESULT_RESPONSE_AFTER_FINAL and worker.send_to_anycast_peers is not None:
             worker.send_to_anycast_peers(message.data)
 
     def _receive_cancel(self, request: ProxyRequest) -> None:
@@ -303,7 +303,7 @@ class ProxyCore:
                 _undo_topology_hiding_in_cancel(worker, message), invite.message
             )
         ):
-            worker.counters.add(DROP_REQUESTS, 1)  # forged CANCEL with a guessed branch
+            worker.counters.add(REQUESTS_DROPPED, 1)  # forged CANCEL with a guessed branch
             return
         request.reply(200)
         if isinstance(invite, ProxyRequest):

@@ -215,7 +215,7 @@ class ProxyRequest(ServerRequest):
         phrase = reason.encode() if reason else reason_phrase(status)
         if status >= 200 and (self.has_unawaited_authorize or UNAWAITED_API_CALL_NAMES):
             raise self.missing_await_error()
-        forwarded = self.forwarded_by is not None and self.redirect_visited_aors is not None
+        forwarded = self.forwarded_by is not None and self.aors_tried_in_redirects is not None
         if status >= 300 and forwarded:  # a redirect's failure is not sent to the caller
             self.fallback_response_status = status
             return
@@ -308,7 +308,7 @@ def make_request_billed_to_user(
     return proxy_request
 
 
-def lookup_any_method(request: ProxyRequest, uri: bytes | None) -> list[Target]:
+def lookup_ignoring_allow_header(request: ProxyRequest, uri: bytes | None) -> list[Target]:
     """Return the reachable contacts of `uri` or the Request-URI, whatever their Allow header."""
     worker, aor = request.worker, uri or request.relay_state.request_uri
     contacts = worker.registrar.lookup_targets(parse_uri(aor), "", worker.wall)

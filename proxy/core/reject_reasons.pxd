@@ -5,12 +5,12 @@ from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int URI_DENIED_AS_TOLL_FRAUD, REASON, WARNING
+cdef int PROVENANCE_FLAG_TOLL_FRAUD, REASON, WARNING
 
 @cython.locals(fields=dict)
 cpdef dict record_rejection(Relay relay, Branch branch, bytes rejected_by, int status, bytes phrase)
 cpdef dict record_branch_failure(Relay relay, Branch branch)
-cpdef bint is_ordinary_challenge(Relay relay, Branch branch) except -1
+cpdef bint is_challenge_meant_for_caller(Relay relay, Branch branch) except -1
 @cython.locals(response=Message)
 cdef bytes _failure_details(Branch branch)
 @cython.locals(target=Target)

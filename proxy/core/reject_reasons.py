@@ -22,7 +22,7 @@ from proxy.dialog.rejection_sources import (
 )
 from proxy.errors import BadMessage
 from proxy.limits.counters import COLUMN_BY_NAME
-from proxy.registrar.layout import URI_DENIED_AS_TOLL_FRAUD
+from proxy.registrar.layout import PROVENANCE_FLAG_TOLL_FRAUD
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import REASON, WARNING
 from proxy.sip.uri import parse_uri
@@ -31,7 +31,7 @@ from proxy.sip.uri import parse_uri
 UNREGISTERED_USER_STATUSES = frozenset({404, 410, 480, 604})
 CHALLENGE_STATUSES = frozenset({401, 407})
 MAX_CDR_FIELD_BYTES = 200  # maximum bytes kept of values from the network
-REJECTION_COUNTERS = {
+COUNTER_BY_REJECTION_SOURCE = {
     kind.strip(): COLUMN_BY_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
     for kind in REJECTION_SOURCES
 }
@@ -54,8 +54,12 @@ def record_rejection(
         rejected_by = (
             REJECTED_BY_POLICY if branch is None else _rejected_by_cdr_value(relay, branch)
         )
-    kind = rejected_by if rejected_by in REJECTION_COUNTERS else rejected_by.partition(b" ")[0]
-    relay.worker.counters.add(REJECTION_COUNTERS[kind])
+    kind = (
+        rejected_by
+        if rejected_by in COUNTER_BY_REJECTION_SOURCE
+        else rejected_by.partition(b" ")[0]
+    )
+    relay.worker.counters.add(COUNTER_BY_REJECTION_SOURCE[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
         fields[FAILURE_DETAILS_FIELD] = details
     fields[b"refuser"], fields[b"phrase"] = (
@@ -69,14 +73,14 @@ def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
     """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
     # a challenge is not a rejection, so it has no source and is not counted
-    if is_ordinary_challenge(relay, branch):
+    if is_challenge_meant_for_caller(relay, branch):
         return {**gateway_cdr_fields(relay, branch.target), b"phrase": _truncate_cdr_field(phrase)}
     return record_rejection(
         relay, branch, _rejected_by_cdr_value(relay, branch), branch.status, phrase
     )
 
 
-def is_ordinary_challenge(relay: Relay, branch: Branch) -> bool:
+def is_challenge_meant_for_caller(relay: Relay, branch: Branch) -> bool:
     """Return True if a branch ended with a 401 or 407 that the caller may have credentials for.
 
     Such a challenge is passed to the caller and does not count as a call failure.
@@ -105,7 +109,7 @@ def _failure_details(branch: Branch) -> bytes:
 def _rejected_by_cdr_value(relay: Relay, branch: Branch) -> bytes:
     """Return the CDR's `refused_by` value for a failed branch, such as "phone" or "no answer"."""
     target, client = branch.target, branch.client_transaction
-    if target.provenance & URI_DENIED_AS_TOLL_FRAUD:
+    if target.provenance & PROVENANCE_FLAG_TOLL_FRAUD:
         return REJECTED_FORBIDDEN_TARGET
     if branch.response is None or client is None:
         return (

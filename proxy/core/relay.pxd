@@ -30,7 +30,7 @@ cdef Py_ssize_t MAX_ADDRESS_CACHE_KEY_BYTES
 cdef int ADDRESS_CACHE_SIZE
 cdef int FIRST_STREAM_LISTENER_ID
 cdef bytes DEFAULT_MAX_BREADTH_LINE
-cdef dict NO_ORIGINAL_HEADERS
+cdef dict NO_REWRITTEN_HEADERS
 cdef list NO_ROUTES
 cdef BytesBuilder _request_buffer
 cdef int CONTACT, FROM, MAX_BREADTH, ROUTE, TO
@@ -75,7 +75,7 @@ cdef class Relay:
     cpdef HeaderChanges header_changes(self)
     cpdef rewrite_dialog_header(self, int header, bytes value)
     cpdef set_request_uri(self, bytes uri)
-    cdef consume_single_own_route(self, bytes did, bytes flow_tokens)
+    cdef remove_sole_own_route(self, bytes did, bytes flow_tokens)
     cpdef bytes recipient_nat_address(self, bytes contact)
     @cython.locals(message=Message, index=int, real_address=bytes, contact=bytes)
     cpdef fix_contact_after_nat_change(self)

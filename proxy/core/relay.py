@@ -48,7 +48,7 @@ DEFAULT_MAX_FORWARDS = 70
 ADDRESS_CACHE_SIZE = 65_536
 DEFAULT_MAX_BREADTH = bounds.MAX_BREADTH
 MAX_ADDRESS_CACHE_KEY_BYTES = bounds.MAX_CACHED_TEXT_BYTES
-NO_ORIGINAL_HEADERS: dict[int, bytes] = {}
+NO_REWRITTEN_HEADERS: dict[int, bytes] = {}
 NO_ROUTES: list[bytes] = []
 ANONYMOUS_FROM = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
 # target refresh methods: RFC 3261 §12.2, RFC 6665
@@ -89,7 +89,7 @@ class Relay:
         self.drops_last_route_value = False
         self.record_route = False
         self.pending_header_changes: HeaderChanges | None = None
-        self.headers_before_rewrite: dict[int, bytes] = NO_ORIGINAL_HEADERS
+        self.headers_before_rewrite: dict[int, bytes] = NO_REWRITTEN_HEADERS
         self.outgoing_listener = -1  # the outgoing listener, if the Route names one (RFC 5658)
         self.loop_hash = -1
         self.remaining_routes: list[bytes] | None = None
@@ -138,7 +138,7 @@ class Relay:
         self.get_loop_hash()
         self.request_uri = uri
 
-    def consume_single_own_route(self, did: bytes, flow_tokens: bytes) -> None:
+    def remove_sole_own_route(self, did: bytes, flow_tokens: bytes) -> None:
         """Mark the request's only Route value for removal, because it is this server's own.
 
         `did` and `flow_tokens` are the dialog ID and the flow tokens that the entry carries.
@@ -211,7 +211,7 @@ class Relay:
         A policy supports an option by removing it from the header. `privacy` (RFC 3323) is built
         in.
         """
-        lines = self.header_changes().final_values(b"Proxy-Require")
+        lines = self.header_changes().values_after_changes(b"Proxy-Require")
         options = [option for line in lines for option in split_commas(line)]
         return b", ".join(option for option in options if option.lower() != b"privacy")
 
@@ -240,7 +240,7 @@ class Relay:
         """
         if len(target.path) > 0 or len(target.next_hop) > 0 or len(self.get_remaining_routes()) > 0:
             return None
-        address = self.worker.address_cache.get(
+        address = self.worker.ip_literal_address_cache.get(
             target.received if target.received else self._address_cache_key(target)
         )
         if address is None and target.received:
@@ -261,9 +261,9 @@ class Relay:
             and not self.get_remaining_routes()
             and len(text) <= MAX_ADDRESS_CACHE_KEY_BYTES
         ):
-            if len(self.worker.address_cache) >= ADDRESS_CACHE_SIZE:
-                self.worker.address_cache.clear()
-            self.worker.address_cache[text] = address
+            if len(self.worker.ip_literal_address_cache) >= ADDRESS_CACHE_SIZE:
+                self.worker.ip_literal_address_cache.clear()
+            self.worker.ip_literal_address_cache[text] = address
 
     def _address_cache_key(self, target: Target) -> bytes:
         """Return the cache key for the resolved address of a target.

@@ -1,6 +1,6 @@
 cimport cython
 from proxy.registrar.lookup cimport Target
-from proxy.core.header_changes cimport HeaderChanges, find_policy_contact_uri
+from proxy.core.header_changes cimport HeaderChanges, contact_uri_set_by_policy
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.relay cimport Relay
 from proxy.sip.message cimport Message

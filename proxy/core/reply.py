@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.core.header_changes import HeaderChanges, change_body, find_policy_contact_uri
+from proxy.core.header_changes import HeaderChanges, change_body, contact_uri_set_by_policy
 from proxy.core.local_names import ServerIdentity
 from proxy.core.relay import Relay
 from proxy.registrar.lookup import Target
@@ -105,7 +105,7 @@ class ReplyRewriter:
             reply = Reply(message, target)
             reply.changes.line_edits = edits
         changes = reply.changes
-        self.contact_set_by_policy = find_policy_contact_uri(changes, self.server_identity)
+        self.contact_set_by_policy = contact_uri_set_by_policy(changes, self.server_identity)
         if reply.dropped:
             return b""
         self._undo_request_header_changes(reply)

@@ -23,8 +23,8 @@ from proxy.transaction.layer cimport Transaction, TransactionLayer
 
 cdef int MAX_100_TRYING_DEFERRALS
 cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, MAX_RELAYED_HEADER_LINES, ROUTE, SIP_PORT
-cdef int SL_1XX_REPLIES, SL_SENT_REPLIES, TM_UAS_TRANSACTIONS, TOO_MANY_HOPS
-cdef int TRANSACTIONS_REFUSED, SEND_100_TRYING_TIMER_ID
+cdef int STATELESS_1XX_SENT, STATELESS_RESPONSES_SENT, SERVER_TRANSACTIONS_CREATED, TOO_MANY_HOPS
+cdef int REJECTED_AT_TRANSACTION_LIMIT, SEND_100_TRYING_TIMER_ID
 cdef bytes CAPABILITY_HEADERS, REJECTED_INTERNAL_ERROR, EMPTY_BYTES, REJECTED_BY_OVERLOAD_CONTROL
 cdef bytes REJECTED_BAD_REQUEST
 
@@ -54,7 +54,7 @@ cdef class ServerRequest(PolicyRunner):
     cdef public int fallback_response_status
     cdef public bytes rejected_by
     cdef public object forwarded_by
-    cdef public list redirect_visited_aors
+    cdef public list aors_tried_in_redirects
     cdef Uri _uri
     cdef dict _policy_values
     cdef object _parsed_sdp

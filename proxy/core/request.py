@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from proxy.constants import CAPABILITY_HEADERS, SIP_PORT, reason_phrase
 from proxy.core import history
-from proxy.core.branch import CHALLENGE_STATUSES, suppress_challenge
+from proxy.core.branch import CHALLENGE_STATUSES, replace_response_with_503
 from proxy.core.context import WorkerContext
 from proxy.core.default_target import default_target
 from proxy.core.fork import Fork
@@ -36,11 +36,11 @@ from proxy.limits import bounds
 from proxy.limits import counters as ids
 from proxy.limits.counters import (
     LOOPS_DETECTED,
-    SL_1XX_REPLIES,
-    SL_SENT_REPLIES,
-    TM_UAS_TRANSACTIONS,
+    REJECTED_AT_TRANSACTION_LIMIT,
+    SERVER_TRANSACTIONS_CREATED,
+    STATELESS_1XX_SENT,
+    STATELESS_RESPONSES_SENT,
     TOO_MANY_HOPS,
-    TRANSACTIONS_REFUSED,
 )
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address, parse_address
@@ -123,7 +123,7 @@ class ServerRequest(PolicyRunner):
         self.rejected_by = EMPTY_BYTES  # the last check that denied the request, for the CDR
         self.forwarded_by: User | None = None  # the user who redirected or transferred the call
         # AoRs already tried while following redirects
-        self.redirect_visited_aors: list[bytes] | None = None
+        self.aors_tried_in_redirects: list[bytes] | None = None
         # created on first use
         self._uri: Uri | None = None
         self._policy_values: dict[Any, Any] | None = None
@@ -187,7 +187,7 @@ class ServerRequest(PolicyRunner):
         for a malformed header. The exception supplies the status code and reason phrase.
         """
         if isinstance(error, BadUri):
-            self.worker.counters.add(ids.BAD_URIS_RCVD, 1)
+            self.worker.counters.add(ids.MESSAGES_WITH_BAD_URI, 1)
         headers = error.headers if isinstance(error, RequestRejected) else b""
         self._reply_with_error(error.status, error.reason, headers)
 
@@ -319,8 +319,8 @@ class ServerRequest(PolicyRunner):
         """Create the server transaction, which absorbs retransmissions; return True if it exists.
 
         If the transaction table is full, the request is rejected with 503. Transactions must live
-        on the worker that owns the Call-ID (R3). If that is another worker, the request is dropped
-        here and passed to that worker, which runs the policy again.
+        on the worker that owns the Call-ID (rule R3 in ARCHITECTURE.md). If that is another worker,
+        the request is dropped here and passed to that worker, which runs the policy again.
         """
         if self.server_transaction is not None:
             return True
@@ -329,14 +329,14 @@ class ServerRequest(PolicyRunner):
         worker = self.worker
         layer = worker.transaction_layer
         if layer.is_nearly_full():
-            worker.counters.add(TRANSACTIONS_REFUSED, 1)
+            worker.counters.add(REJECTED_AT_TRANSACTION_LIMIT, 1)
             self._reject_no_capacity(503)
             return False
         self.relay_state.top_via_with_received()
         self.server_transaction = layer.create_server_transaction(
             self.message, self.reply_address(), self.listener, self
         )
-        worker.counters.add(TM_UAS_TRANSACTIONS, 1)
+        worker.counters.add(SERVER_TRANSACTIONS_CREATED, 1)
         if self.relay_state.is_invite:
             if worker.trying_delay_s > 0:
                 self.server_transaction.start_user_timer(
@@ -398,7 +398,7 @@ class ServerRequest(PolicyRunner):
         fork.response_timeout = 0.0 if response_timeout is None else response_timeout
         fork.continues_after_6xx = continue_on_6xx
         if self.stored_invite_replay is not None:
-            self.stored_invite_replay.restore_next_relay_branches(targets)
+            self.stored_invite_replay.restore_branches_of_next_relay(targets)
             return outcome
         fork.relay_invocation_number += 1
         fork.relay_deadline_ms = 0
@@ -461,7 +461,7 @@ class ServerRequest(PolicyRunner):
             fork.cancel_reason_headers = b""  # the Reason for cancelling the earlier branches
             for branch in fork.branches:
                 if 300 <= branch.status < 400:
-                    suppress_challenge(branch)
+                    replace_response_with_503(branch)
         if observer is None or not relay.is_invite or self.is_from_peer_node or self.in_dialog:
             return True
         if not self._passes_dialog_tracking_check(observer):
@@ -623,7 +623,8 @@ class ServerRequest(PolicyRunner):
         """Send 100 Trying for an INVITE after 200 ms (RFC 3261 §17.2.1).
 
         If the INVITE has not been forwarded yet, the 100 is postponed. Without a 100 the caller
-        keeps retransmitting, so another worker gets the INVITE if this worker crashes (R20).
+        keeps retransmitting, so another worker gets the INVITE if this worker crashes (rule R20 in
+        ARCHITECTURE.md).
         """
         server = self.server_transaction
         if server is None or server.datagram or self.final_status or self.dropped:
@@ -698,8 +699,8 @@ class ServerRequest(PolicyRunner):
             self.server_transaction.send_response(status, datagram, worker.now)
             return
         worker.transaction_layer.send_stateless(datagram, self.reply_address(), self.listener)
-        worker.counters.add(SL_SENT_REPLIES, 1)
-        worker.counters.add(SL_1XX_REPLIES + status // 100 - 1, 1)
+        worker.counters.add(STATELESS_RESPONSES_SENT, 1)
+        worker.counters.add(STATELESS_1XX_SENT + status // 100 - 1, 1)
 
     def _record_rejection_reason(self, status: int, reason: bytes) -> None:
         """Record in the CDR or history which check or policy rejected the request.

@@ -4,14 +4,15 @@ from proxy.core.branch cimport (
 )
 from proxy.core.hooks cimport DialogObserver, get_topology_filter
 from proxy.core.relay cimport Relay
-from proxy.core.signing.flow_token cimport callee_token_edits, contact_with_address
+from proxy.core.signing.flow_token cimport edits_adding_callee_flow_token, contact_with_address
 from proxy.dialog.route_set cimport has_contact_uri, remote_target
 from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 from proxy.sip.patching cimport build_forwarded_response, build_response
 from proxy.transaction.layer cimport Transaction
 
-cdef int CONTACT, STATUS_FLOW_FAILED, FWD_REPLIES, TM_LOCAL_REPLIES, TM_RELAYED_REPLIES
+cdef int CONTACT, STATUS_FLOW_FAILED, RESPONSES_FORWARDED, STATEFUL_RESPONSES_GENERATED
+cdef int STATEFUL_RESPONSES_RELAYED
 cdef bytes EMPTY_BYTES
 
 cdef class ResponseContext(BranchOwner):

@@ -17,12 +17,12 @@ from proxy.core.branch import (
     responder_nat_address,
 )
 from proxy.core.hooks import DialogObserver, get_topology_filter
-from proxy.core.signing.flow_token import callee_token_edits, contact_with_address
+from proxy.core.signing.flow_token import contact_with_address, edits_adding_callee_flow_token
 from proxy.dialog.route_set import has_contact_uri, remote_target
 from proxy.limits.counters import (
-    FWD_REPLIES,
-    TM_LOCAL_REPLIES,
-    TM_RELAYED_REPLIES,
+    RESPONSES_FORWARDED,
+    STATEFUL_RESPONSES_GENERATED,
+    STATEFUL_RESPONSES_RELAYED,
 )
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.message import Message
@@ -62,7 +62,7 @@ class ResponseContext(BranchOwner):
             route = self.worker.identity.record_route_prefix(
                 client_transaction.listener, target.our_name
             )
-            branch.response_header_edits = callee_token_edits(
+            branch.response_header_edits = edits_adding_callee_flow_token(
                 self.worker.signer, route, message, contact, real_address
             )
         elif self.dialog_observer is None and contact:
@@ -93,8 +93,8 @@ class ResponseContext(BranchOwner):
             self.worker.transaction_layer.send_stateless(
                 datagram, self.server_transaction.address, self.server_transaction.listener
             )
-        self.worker.counters.add(FWD_REPLIES, 1)
-        self.worker.counters.add(TM_RELAYED_REPLIES, 1)
+        self.worker.counters.add(RESPONSES_FORWARDED, 1)
+        self.worker.counters.add(STATEFUL_RESPONSES_RELAYED, 1)
 
     def _send_best_failure_response(self, best_branch: Branch, now: float) -> None:
         """Forward the failure response of `best_branch` to the caller (§16.7 steps 6 to 9).
@@ -129,8 +129,8 @@ class ResponseContext(BranchOwner):
         if self.hides_topology:
             datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, None)
         self.server_transaction.send_response(message.status, datagram, now)
-        self.worker.counters.add(FWD_REPLIES, 1)
-        self.worker.counters.add(TM_RELAYED_REPLIES, 1)
+        self.worker.counters.add(RESPONSES_FORWARDED, 1)
+        self.worker.counters.add(STATEFUL_RESPONSES_RELAYED, 1)
 
     def free_failure_responses(self) -> None:
         """Free the branches' failure responses, which would otherwise stay in memory until timer
@@ -193,4 +193,4 @@ class ResponseContext(BranchOwner):
         if relay.topology_hiding is not None:
             datagram = get_topology_filter(self.worker).rewrite_local_response(relay, datagram)
         self.server_transaction.send_response(status, datagram, now)
-        self.worker.counters.add(TM_LOCAL_REPLIES, 1)
+        self.worker.counters.add(STATEFUL_RESPONSES_GENERATED, 1)

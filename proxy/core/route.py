@@ -95,7 +95,7 @@ def try_remove_own_route_fast(relay: Relay) -> bool:
             return False
     if not _verify_route_cookie(relay, data, offset + 3, did):
         return False
-    relay.consume_single_own_route(did, tokens)
+    relay.remove_sole_own_route(did, tokens)
     return True
 
 

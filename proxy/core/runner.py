@@ -167,7 +167,9 @@ class PolicyRunner(ForkOwner):
         Raise `RequestRejected` (503) if too many operations are pending already.
         """
         self.count_policy_operation()
-        if not self.worker.pending_operations.start_operation(pending, seconds, self.worker.now):
+        if not self.worker.pending_operations.try_add_with_timeout(
+            pending, seconds, self.worker.now
+        ):
             raise RequestRejected("Too Many Pending Requests", 503, b"Retry-After: 5\r\n")
         return pending
 

@@ -5,7 +5,7 @@ from proxy.dialog.nat cimport real_address_for_contact
 from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.core.targets cimport target_for_request_uri
-from proxy.core.signing.flow_token cimport contact_with_address, callee_token_edits
+from proxy.core.signing.flow_token cimport contact_with_address, edits_adding_callee_flow_token
 from proxy.core.relay cimport Relay
 from proxy.core.route cimport try_remove_own_route_fast
 from proxy.core.targets cimport check_destination_allowed
@@ -16,9 +16,11 @@ from proxy.sip.message cimport Message
 from proxy.sip.patching cimport build_forwarded_response
 from proxy.sip.uri cimport parse_uri
 
-cdef int CONTACT, DROP_REPLIES, DROP_REQUESTS, FWD_REPLIES, FWD_REQUESTS, MAX_BREADTH
-cdef int LOCAL_TO_TAG_BYTES, RECORD_ROUTE, ROUTE, SL_RECEIVED_ACKS, STATELESS_REQUESTS
-cdef int STATELESS_RESPONSES, VIA
+cdef int CONTACT, RESPONSES_DROPPED, REQUESTS_DROPPED, RESPONSES_FORWARDED, REQUESTS_FORWARDED
+cdef int MAX_BREADTH
+cdef int LOCAL_TO_TAG_BYTES, RECORD_ROUTE, ROUTE, ACKS_FOR_STATELESS_RESPONSES
+cdef int STATELESS_REQUESTS_FORWARDED
+cdef int STATELESS_RESPONSES_FORWARDED, VIA
 
 @cython.locals(
     observer=DialogObserver, top_via=Via, next_via=Via, address=Address, out_listener=int,

@@ -2,7 +2,7 @@
 
 After a worker crash or a node failover, the new worker has not seen the requests in progress. It
 recognises a response by its signed branch, and recomputes the INVITE's branch for an ACK or CANCEL
-(R4, RFC 3261 §16.11). The ACK for a 2xx never has a transaction.
+(rule R4 in ARCHITECTURE.md; RFC 3261 §16.11). The ACK for a 2xx never has a transaction.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from proxy.core.cseq import MAX_CSEQ_OFFSET, increase_cseq, response_with_cseq
 from proxy.core.hooks import DialogObserver, get_topology_filter
 from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
-from proxy.core.next_hop.route_names import pop_cached_local_routes
+from proxy.core.next_hop.route_names import pop_own_routes_using_dns_cache
 from proxy.core.privacy import identity_removal_edits, is_trusted
 from proxy.core.proxy_request import ProxyRequest, make_request
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import (
     callee_contact_token,
-    callee_token_edits,
     contact_with_address,
+    edits_adding_callee_flow_token,
 )
 from proxy.core.targets import check_destination_allowed, reachable_targets, target_for_request_uri
 from proxy.dialog.nat import real_address_for_contact
@@ -33,13 +33,13 @@ from proxy.dialog.route_set import remote_target
 from proxy.errors import NextHopUnreachable
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
 from proxy.limits.counters import (
-    DROP_REPLIES,
-    DROP_REQUESTS,
-    FWD_REPLIES,
-    FWD_REQUESTS,
-    SL_RECEIVED_ACKS,
-    STATELESS_REQUESTS,
-    STATELESS_RESPONSES,
+    ACKS_FOR_STATELESS_RESPONSES,
+    REQUESTS_DROPPED,
+    REQUESTS_FORWARDED,
+    RESPONSES_DROPPED,
+    RESPONSES_FORWARDED,
+    STATELESS_REQUESTS_FORWARDED,
+    STATELESS_RESPONSES_FORWARDED,
 )
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address
@@ -120,7 +120,7 @@ def handle_unmatched_response(
                 return
     elif len(vias) == 1 and observer is not None and observer.on_unmatched_response(message):
         return
-    worker.counters.add(DROP_REPLIES, 1)
+    worker.counters.add(RESPONSES_DROPPED, 1)
 
 
 def _restore_cseq_from_via_branch(
@@ -168,8 +168,8 @@ def _forward_stateless_response(
     datagram = build_forwarded_response(message, edits, b"")
     datagram = get_topology_filter(worker).rewrite_response(message, datagram, None)
     worker.transaction_layer.send_stateless(datagram, address, out_listener)
-    worker.counters.add(STATELESS_RESPONSES, 1)
-    worker.counters.add(FWD_REPLIES, 1)
+    worker.counters.add(STATELESS_RESPONSES_FORWARDED, 1)
+    worker.counters.add(RESPONSES_FORWARDED, 1)
 
 
 def _with_callee_contact_token(
@@ -236,7 +236,7 @@ def _callee_nat_header_edits(
             (response.first_header_index(CONTACT), contact_with_address(contact, real_address)),
         )
     route = worker.identity.record_route_prefixes[listener]
-    return callee_token_edits(worker.signer, route, response, contact, real_address)
+    return edits_adding_callee_flow_token(worker.signer, route, response, contact, real_address)
 
 
 # -- requests -------------------------------------------------------------------------------------
@@ -286,8 +286,8 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
         address,
         out_listener,
     )
-    worker.counters.add(STATELESS_REQUESTS, 1)
-    worker.counters.add(FWD_REQUESTS, 1)
+    worker.counters.add(STATELESS_REQUESTS_FORWARDED, 1)
+    worker.counters.add(REQUESTS_FORWARDED, 1)
     if observer is not None:
         observer.on_ack_sent(relay)
     return True
@@ -306,7 +306,7 @@ def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     request.undo_topology_hiding()
     tag = request.message.to_tag
     if len(tag) == LOCAL_TO_TAG_BYTES and tag == worker.signer.local_to_tag(request.message):
-        worker.counters.add(SL_RECEIVED_ACKS, 1)  # for our own stateless rejection
+        worker.counters.add(ACKS_FOR_STATELESS_RESPONSES, 1)  # for our own stateless rejection
         return
     resume = partial(_forward_rewritten_ack, request, rewrites_caller)
     if not _is_delayed_by_feature(worker, request.message, resume, None):
@@ -343,7 +343,7 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
     if request.message.has(ROUTE) or request.in_dialog:
         request.preprocess_route()
         if not request.has_own_route and len(request.relay_state.get_remaining_routes()) > 0:
-            pop_cached_local_routes(request)
+            pop_own_routes_using_dns_cache(request)
     if not request.has_own_route:
         request.relay_state.topology_hiding = get_topology_filter(
             request.worker
@@ -365,7 +365,7 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
         for target in targets:
             _send_to_target(request, target, breadth, 0)
     else:
-        request.worker.counters.add(DROP_REQUESTS, 1)
+        request.worker.counters.add(REQUESTS_DROPPED, 1)
     if request.method != "CANCEL" or observer is None or not observer.may_have_unreplicated_calls():
         return is_forwarded
     _send_cancel_to_likely_targets(request, observer)
@@ -428,7 +428,7 @@ def _send_to_target(
             target, PendingStatelessSend(request, target, max_breadth, challenge_count)
         )
     except NextHopUnreachable:
-        request.worker.counters.add(DROP_REQUESTS, 1)
+        request.worker.counters.add(REQUESTS_DROPPED, 1)
         return
     if address is not None:
         _send_to_address(request, target, address, max_breadth, challenge_count)
@@ -446,7 +446,7 @@ def _send_to_address(
     relay = request.relay_state
     listener = relay.select_listener(target, address)
     if listener < 0 or check_destination_allowed(relay, target, address, False):
-        worker.counters.add(DROP_REQUESTS, 1)
+        worker.counters.add(REQUESTS_DROPPED, 1)
         return
     relay.top_via_with_received()
     branch = relay.make_via_branch(target, MAX_RESOLVED_TARGETS * challenge_count)
@@ -457,8 +457,8 @@ def _send_to_address(
     )
     if challenge_count:
         increase_cseq(relay, 0)
-    worker.counters.add(STATELESS_REQUESTS, 1)
-    worker.counters.add(FWD_REQUESTS, 1)
+    worker.counters.add(STATELESS_REQUESTS_FORWARDED, 1)
+    worker.counters.add(REQUESTS_FORWARDED, 1)
 
 
 class PendingStatelessSend:

@@ -11,14 +11,14 @@ from proxy.core.next_hop.flows cimport (
     switch_to_current_flow,
     is_reachable,
     filter_reachable_targets,
-    current_party_address,
+    party_address_after_reconnect,
 )
 from proxy.core.relay cimport Relay
 from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with
 
-cdef int URI_FROM_SIGNED_ROUTE
+cdef int PROVENANCE_FLAG_SIGNED_ROUTE
 cdef int CALLER_CONTACT_INDEX, FROM_URI_INDEX, LEG_CONTACT_INDEX, LEG_REAL_ADDRESS_INDEX
 cdef int CALLER_REAL_ADDRESS_INDEX, REPLACES, SIP_PORT, TO_URI_INDEX
 

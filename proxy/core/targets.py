@@ -13,9 +13,9 @@ from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import get_topology_filter
 from proxy.core.next_hop.flows import (
-    current_party_address,
     filter_reachable_targets,
     is_reachable,
+    party_address_after_reconnect,
     switch_to_current_flow,
 )
 from proxy.core.relay import Relay
@@ -31,7 +31,7 @@ from proxy.dialog.layout import (
 from proxy.dialog.nat import is_private_address
 from proxy.dialog.record import dialog_key, find_leg_offset, read_dialog_string, read_leg_string
 from proxy.dialog.validation import is_same_user_and_host, recipient_contact
-from proxy.registrar.layout import URI_FROM_SIGNED_ROUTE
+from proxy.registrar.layout import PROVENANCE_FLAG_SIGNED_ROUTE
 from proxy.registrar.lookup import Target, has_tls_transport, is_sips, lookup, target_for
 from proxy.registrar.methods import ALL_METHODS
 from proxy.sip.address import Address
@@ -61,7 +61,7 @@ def target_for_request_uri(relay: Relay) -> Target:
             return _out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
     if relay.message.to_tag:
-        target.provenance = URI_FROM_SIGNED_ROUTE
+        target.provenance = PROVENANCE_FLAG_SIGNED_ROUTE
     if relay.worker.identity.advertised_name_by_hostport and relay.message.to_tag:
         target.our_name = _local_name_from_route(relay)
     if relay.get_remaining_routes():
@@ -176,7 +176,7 @@ def _target_from_replaces(
         if is_same_user_and_host(contact, request_uri):
             target = target_for(request_uri)
             target.methods = ALL_METHODS  # marks the target as a registered phone
-            target.received = current_party_address(worker, aor, contact, real_address)
+            target.received = party_address_after_reconnect(worker, aor, contact, real_address)
             return target
     return None
 

@@ -366,7 +366,7 @@ def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -
     the state.
     """
     record.transfer_state = b"" if transfer is None else transfer.encode()
-    update_bridge_flag(record)
+    update_has_bridge_state_flag(record)
 
 
 def record_party_left(
@@ -397,10 +397,10 @@ def record_party_left(
         bridge.bridged_callee_tag = partner.callee_tag
         bridge.has_bridged_caller_left = int(partner.is_caller)
     record.bridge_state = bridge.encode()
-    update_bridge_flag(record)
+    update_has_bridge_state_flag(record)
 
 
-def update_bridge_flag(record: DialogRecord) -> None:
+def update_has_bridge_state_flag(record: DialogRecord) -> None:
     """Update the record's `FLAG_HAS_BRIDGE_STATE` flag after a change.
 
     The flag is set if the record has bridge, transfer or parking state, and cleared otherwise.
@@ -449,15 +449,21 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     """Return the highest CSeq of the requests sent to the caller (if `to_caller` is True) or to the
     callee. Both forwarded requests and those that this server generated count.
     """
-    last_cseq, generated, shift_base = leg.caller_cseq, leg.generated_cseq, leg.cseq_shift_base
+    last_cseq, generated, shift_base = (
+        leg.caller_cseq,
+        leg.own_cseq_to_callee,
+        leg.caller_cseq_at_last_shift,
+    )
     if to_caller:
         last_cseq = leg.cseq
-        generated = leg.caller_generated_cseq
-        shift_base = leg.caller_cseq_shift_base
+        generated = leg.own_cseq_to_caller
+        shift_base = leg.callee_cseq_at_last_shift
     return generated + max(last_cseq - shift_base, 0) if generated else last_cseq
 
 
-def rebase_cseq(leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int) -> None:
+def adjust_cseq_shift_for_new_peer(
+    leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int
+) -> None:
     """Adjust the CSeq shift of a leg after a transfer has connected its party to a new peer.
 
     The party is the caller if `to_caller` is True, and otherwise the callee. The new peer's
@@ -468,8 +474,8 @@ def rebase_cseq(leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int) 
     """
     last_sent_cseq = max(last_sent_cseq, peer_cseq)
     if to_caller:
-        leg.cseq = leg.caller_cseq_shift_base = peer_cseq
-        leg.caller_generated_cseq, leg.caller_previous_cseq_shift = last_sent_cseq, 0
+        leg.cseq = leg.callee_cseq_at_last_shift = peer_cseq
+        leg.own_cseq_to_caller, leg.old_cseq_shift_to_caller = last_sent_cseq, 0
     else:
-        leg.caller_cseq = leg.cseq_shift_base = peer_cseq
-        leg.generated_cseq, leg.previous_cseq_shift = last_sent_cseq, 0
+        leg.caller_cseq = leg.caller_cseq_at_last_shift = peer_cseq
+        leg.own_cseq_to_callee, leg.old_cseq_shift_to_callee = last_sent_cseq, 0

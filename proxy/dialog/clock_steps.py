@@ -23,8 +23,8 @@ CLOCK_STEP_AT_ANSWER_FIELD: Final = b"answer_step"
 CLOCK_STEP_AT_END_FIELD: Final = b"end_step"
 
 # Header fields of the dialog table: the steady clock's base (0 if unset), and the last clock step.
-STEADY_CLOCK_BASE_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 128
-_LAST_CLOCK_STEP_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 136
+STEADY_CLOCK_BASE_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 128
+_LAST_CLOCK_STEP_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 136
 # a smaller difference may come from reading the clocks one after the other
 MIN_CLOCK_STEP_MS: Final = 100
 _U64_MODULUS: Final = 1 << 64

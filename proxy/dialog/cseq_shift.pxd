@@ -2,11 +2,11 @@ cimport cython
 
 from proxy.shm.packed cimport get_u32
 
-cdef int LEG_PREV_CSEQ_SHIFT_OFFSET, LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET
-cdef int LEG_CALLER_GENERATED_CSEQ_OFFSET
-cdef int LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET
-cdef int LEG_GENERATED_CSEQ_OFFSET
-cdef int LEG_CSEQ_SHIFT_BASE_OFFSET
+cdef int LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET, LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET
+cdef int LEG_OWN_CSEQ_TO_CALLER_OFFSET
+cdef int LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET
+cdef int LEG_OWN_CSEQ_TO_CALLEE_OFFSET
+cdef int LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET
 
 @cython.locals(generated="unsigned int", shift_base="unsigned int")
 cpdef unsigned int forwarded_cseq(

@@ -4,9 +4,9 @@ A locally generated request takes the CSeq after the last one sent in that direc
 from that party are therefore forwarded with a higher CSeq, and their responses get the original
 back. Three values per direction define the shift:
 
-- `Leg.generated_cseq`: the CSeq of the last locally generated request.
-- `Leg.cseq_shift_base`: the party's last CSeq at that time.
-- `Leg.previous_cseq_shift`: the shift for CSeqs up to that one, whose ACK may still arrive.
+- `Leg.own_cseq_to_callee`: the CSeq of the last locally generated request.
+- `Leg.caller_cseq_at_last_shift`: the party's last CSeq at that time.
+- `Leg.old_cseq_shift_to_callee`: the shift for CSeqs up to that one, whose ACK may still arrive.
 
 Every worker thus shifts a request, and its retransmissions, by the same amount.
 """
@@ -17,12 +17,12 @@ import cython
 
 from proxy.dialog.decoded import Leg
 from proxy.dialog.layout import (
-    LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET,
-    LEG_CALLER_GENERATED_CSEQ_OFFSET,
-    LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET,
-    LEG_CSEQ_SHIFT_BASE_OFFSET,
-    LEG_GENERATED_CSEQ_OFFSET,
-    LEG_PREV_CSEQ_SHIFT_OFFSET,
+    LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET,
+    LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET,
+    LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET,
+    LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET,
+    LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
+    LEG_OWN_CSEQ_TO_CALLER_OFFSET,
 )
 from proxy.limits.bounds import MAX_CSEQ
 
@@ -36,21 +36,30 @@ def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cs
     """
     generated = get_u32(
         payload,
-        leg_offset + (LEG_CALLER_GENERATED_CSEQ_OFFSET if to_caller else LEG_GENERATED_CSEQ_OFFSET),
+        leg_offset
+        + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET),
     )
     if generated == 0:
         return received_cseq
     shift_base = get_u32(
         payload,
         leg_offset
-        + (LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET if to_caller else LEG_CSEQ_SHIFT_BASE_OFFSET),
+        + (
+            LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET
+            if to_caller
+            else LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET
+        ),
     )
     if received_cseq > shift_base:
         return received_cseq + generated - shift_base
     return received_cseq + get_u32(
         payload,
         leg_offset
-        + (LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET if to_caller else LEG_PREV_CSEQ_SHIFT_OFFSET),
+        + (
+            LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET
+            if to_caller
+            else LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET
+        ),
     )
 
 
@@ -60,7 +69,8 @@ def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: i
     """
     generated = get_u32(
         payload,
-        leg_offset + (LEG_CALLER_GENERATED_CSEQ_OFFSET if to_caller else LEG_GENERATED_CSEQ_OFFSET),
+        leg_offset
+        + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET),
     )
     if generated == 0:
         return sent_cseq
@@ -68,13 +78,21 @@ def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: i
         shift_base = get_u32(
             payload,
             leg_offset
-            + (LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET if to_caller else LEG_CSEQ_SHIFT_BASE_OFFSET),
+            + (
+                LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET
+                if to_caller
+                else LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET
+            ),
         )
         return sent_cseq - generated + shift_base
     return sent_cseq - get_u32(
         payload,
         leg_offset
-        + (LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET if to_caller else LEG_PREV_CSEQ_SHIFT_OFFSET),
+        + (
+            LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET
+            if to_caller
+            else LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET
+        ),
     )
 
 
@@ -91,27 +109,29 @@ def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
         last_cseq = max(leg.cseq, resent_cseq)
         shift_state = _next_cseq_shift_state(
             last_cseq,
-            leg.caller_generated_cseq,
-            leg.caller_cseq_shift_base,
-            leg.caller_previous_cseq_shift,
+            leg.own_cseq_to_caller,
+            leg.callee_cseq_at_last_shift,
+            leg.old_cseq_shift_to_caller,
         )
     else:
         shift_state = _next_cseq_shift_state(
             max(leg.caller_cseq, resent_cseq),
-            leg.generated_cseq,
-            leg.cseq_shift_base,
-            leg.previous_cseq_shift,
+            leg.own_cseq_to_callee,
+            leg.caller_cseq_at_last_shift,
+            leg.old_cseq_shift_to_callee,
         )
     if shift_state[0] > MAX_CSEQ:
         return 0
     if resent_cseq:
         shift_state = (*shift_state[:2], shift_state[0] - resent_cseq)
     if to_caller:
-        leg.caller_generated_cseq, leg.caller_cseq_shift_base, leg.caller_previous_cseq_shift = (
+        leg.own_cseq_to_caller, leg.callee_cseq_at_last_shift, leg.old_cseq_shift_to_caller = (
             shift_state
         )
     else:
-        leg.generated_cseq, leg.cseq_shift_base, leg.previous_cseq_shift = shift_state
+        leg.own_cseq_to_callee, leg.caller_cseq_at_last_shift, leg.old_cseq_shift_to_callee = (
+            shift_state
+        )
     return shift_state[0]
 
 
@@ -123,7 +143,7 @@ def _next_cseq_shift_state(
     `last_received` is the last CSeq received from the party in whose name the request is sent. The
     other three arguments are the current shift state, and the result is their new values:
 
-    - `generated_cseq`: the CSeq of the last inserted request, or 0 if there was none.
+    - `own_cseq_to_callee`: the CSeq of the last inserted request, or 0 if there was none.
     - `base_cseq`: the party's last CSeq when that request was inserted.
     - `previous_offset`: the amount added to the party's CSeqs up to `base_cseq`.
     """

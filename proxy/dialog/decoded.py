@@ -63,20 +63,20 @@ class Leg:
     # last CSeq that the caller sent to this callee
     caller_cseq: int = _int_field(at.LEG_CALLER_CSEQ_OFFSET, 4)
     # CSeq of our last own request to this callee
-    generated_cseq: int = _int_field(at.LEG_GENERATED_CSEQ_OFFSET, 4)
+    own_cseq_to_callee: int = _int_field(at.LEG_OWN_CSEQ_TO_CALLEE_OFFSET, 4)
     # CSeq of our last own request to the caller on this callee's behalf
-    caller_generated_cseq: int = _int_field(at.LEG_CALLER_GENERATED_CSEQ_OFFSET, 4)
+    own_cseq_to_caller: int = _int_field(at.LEG_OWN_CSEQ_TO_CALLER_OFFSET, 4)
     answered_at_ms: int = _int_field(at.LEG_ANSWERED_MS_OFFSET, 8)
     ended_at_ms: int = _int_field(at.LEG_ENDED_MS_OFFSET, 8)
     end_reason: int = _int_field(at.LEG_END_REASON_OFFSET, 2, EndReason.NONE)
     end_code: int = _int_field(at.LEG_END_STATUS_CODE_OFFSET, 2)
-    # value of `caller_cseq` when `generated_cseq` was assigned
-    cseq_shift_base: int = _int_field(at.LEG_CSEQ_SHIFT_BASE_OFFSET, 4)
-    # offset added to the caller's CSeqs up to `cseq_shift_base`
-    previous_cseq_shift: int = _int_field(at.LEG_PREV_CSEQ_SHIFT_OFFSET, 4)
-    # value of `cseq` when `caller_generated_cseq` was assigned
-    caller_cseq_shift_base: int = _int_field(at.LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET, 4)
-    caller_previous_cseq_shift: int = _int_field(at.LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET, 4)
+    # value of `caller_cseq` when `own_cseq_to_callee` was assigned
+    caller_cseq_at_last_shift: int = _int_field(at.LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET, 4)
+    # offset added to the caller's CSeqs up to `caller_cseq_at_last_shift`
+    old_cseq_shift_to_callee: int = _int_field(at.LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET, 4)
+    # value of `cseq` when `own_cseq_to_caller` was assigned
+    callee_cseq_at_last_shift: int = _int_field(at.LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET, 4)
+    old_cseq_shift_to_caller: int = _int_field(at.LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET, 4)
     # the address to which the INVITE was sent
     destination: bytes = _string_field(at.LEG_DESTINATION_INDEX)
     # its real address, if it differs from its Contact (NAT)
@@ -188,8 +188,8 @@ class DialogRecord:
         sipherd 0.1.0 contains no such index, so the index is computed for OpenSIPS' default table
         size. OpenSIPS would crash on an index beyond the end of its table.
         """
-        if self.dialog_id_number & at.OPENSIPS_DIALOG_ID_BIT:
-            return self.dialog_id_number ^ at.OPENSIPS_DIALOG_ID_BIT
+        if self.dialog_id_number & at.DIALOG_ID_OPENSIPS_FORMAT_BIT:
+            return self.dialog_id_number ^ at.DIALOG_ID_OPENSIPS_FORMAT_BIT
         low = blake2b(self.did.encode(), digest_size=4).digest()
         return (opensips_hash(self.call_id) & 0xFFF) << 32 | int.from_bytes(low, "big") >> 1
 
@@ -205,9 +205,9 @@ class DialogRecord:
 
 def _format_did(node: int, epoch: int, counter: int) -> str:
     """Format a dialog ID as text, as `format_dialog_id` does for an encoded record."""
-    if not counter & at.OPENSIPS_DIALOG_ID_BIT:
+    if not counter & at.DIALOG_ID_OPENSIPS_FORMAT_BIT:
         return f"{node:x}.{epoch:x}.{counter:x}"
-    opensips_id = counter ^ at.OPENSIPS_DIALOG_ID_BIT
+    opensips_id = counter ^ at.DIALOG_ID_OPENSIPS_FORMAT_BIT
     return f"{opensips_id >> 32:x}"[::-1] + "." + f"{opensips_id & 0xFFFF_FFFF:x}"[::-1]
 
 

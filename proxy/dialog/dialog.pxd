@@ -10,7 +10,7 @@ from proxy.dialog.record cimport (
 )
 from proxy.dialog.transitions cimport (
     CalleeResponse, record_after_bye_response, record_after_1xx, record_after_2xx, record_after_ack,
-    copy_with_implied_answer, copy_with_rewritten_uris, mark_dialog_ended, is_bye_successful,
+    copy_as_answered_without_2xx, copy_with_rewritten_uris, mark_dialog_ended, is_bye_successful,
     is_setup_timeout_recently_reset, copy_with_remote_target,
 )
 from proxy.dialog.store cimport DialogStore, dialog_record_version
@@ -28,9 +28,9 @@ cdef int STATE_OFFSET
 cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CALLEE_CSEQ_OFFSET, LEG_STATE_OFFSET
 cdef int LEG_TAG_INDEX, PROFILES_INDEX, VARIABLES_INDEX
 cdef bytes EMPTY_BYTES
-cdef unsigned long long _UNREPLICATED_COMMIT_STAMP, WRITE_FAILED_COMMIT_STAMP
+cdef unsigned long long _NOT_YET_REPLICATED_SENTINEL, WRITE_FAILED_SENTINEL
 cdef int MAX_PROFILES_PER_DIALOG, MAX_VARIABLES_BYTES
-cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, PROFILE_REFUSALS, PROFILES_FULL
+cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, CALLS_OVER_PROFILE_LIMIT, PROFILE_TABLE_FULL_ERRORS
 
 
 @cython.final

@@ -44,7 +44,7 @@ from proxy.dialog.layout import (
     STATE_OFFSET,
     UNCONFIRMED_END_FLAGS,
     VARIABLES_INDEX,
-    WRITE_FAILED_COMMIT_STAMP,
+    WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.record import (
     copy_with_dialog_string,
@@ -66,7 +66,7 @@ from proxy.dialog.states import (
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import (
     CalleeResponse,
-    copy_with_implied_answer,
+    copy_as_answered_without_2xx,
     copy_with_remote_target,
     copy_with_rewritten_uris,
     is_bye_successful,
@@ -84,10 +84,10 @@ from proxy.limits.bounds import (
     MAX_PROFILES_PER_DIALOG,
 )
 from proxy.limits.counters import (
+    CALLS_OVER_PROFILE_LIMIT,
     EXPIRED_DIALOGS,
     FAILED_DIALOGS,
-    PROFILE_REFUSALS,
-    PROFILES_FULL,
+    PROFILE_TABLE_FULL_ERRORS,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
 from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
@@ -115,8 +115,8 @@ END_REASON_CANCELLED = int(EndReason.CANCELLED)
 EMPTY_BYTES = b""
 MAX_COMMIT_ATTEMPTS = 8  # maximum consecutive commits lost to other processes
 # special commit stamp: the record has not yet been replicated from another node
-UNREPLICATED_COMMIT_STAMP = 0xFFFFFFFFFFFFFFFF
-_UNREPLICATED_COMMIT_STAMP = UNREPLICATED_COMMIT_STAMP  # C constant for compiled code
+NOT_YET_REPLICATED_SENTINEL = 0xFFFFFFFFFFFFFFFF
+_NOT_YET_REPLICATED_SENTINEL = NOT_YET_REPLICATED_SENTINEL  # C constant for compiled code
 TIMEOUT_END_REASONS = frozenset(
     {
         EndReason.LIFETIME_TIMEOUT,
@@ -237,7 +237,7 @@ class Dialog:
             if self._commit(draft):
                 if self.commit_failed:
                     callee_routing = (response, socket, destination, contact, real_address, flags)
-                    self.store.queue_retry(partial(self.on_answer, *callee_routing))
+                    self.store.queue_commit_retry(partial(self.on_answer, *callee_routing))
                 elif self.encoded_record[STATE_OFFSET] == STATE_DELETED:
                     self._leave_all_profiles()
                 elif was_ended:
@@ -261,7 +261,7 @@ class Dialog:
                 self._reload()
                 return
             if has_missed_2xx and payload[leg + LEG_STATE_OFFSET] == STATE_EARLY:
-                payload = copy_with_implied_answer(
+                payload = copy_as_answered_without_2xx(
                     payload, self.store, leg, self.store.wall_ms, False
                 )
             draft = record_after_ack(payload, self.store, leg, has_missed_2xx, self.cancelled)
@@ -271,7 +271,7 @@ class Dialog:
                 if self.encoded_record[STATE_OFFSET] == STATE_DELETED:
                     self._leave_all_profiles()
                 if self.commit_failed:
-                    self.store.queue_retry(partial(self.on_ack, to_success))
+                    self.store.queue_commit_retry(partial(self.on_ack, to_success))
                 return
 
     def on_bye_response(self, cseq: int, status: int) -> bool:
@@ -300,7 +300,7 @@ class Dialog:
                 return False
             if self._commit(draft):
                 if self.commit_failed:
-                    self.store.queue_retry(partial(self.on_bye_response, cseq, status))
+                    self.store.queue_commit_retry(partial(self.on_bye_response, cseq, status))
                 has_ended = was_live and self.encoded_record[STATE_OFFSET] == STATE_DELETED
                 if has_ended:
                     self._leave_all_profiles()
@@ -400,7 +400,7 @@ class Dialog:
             mark_dialog_ended(draft, self.store, reason, self.store.wall_ms, self.cancelled)
             if self._commit(draft):
                 if self.commit_failed:
-                    self.store.queue_retry(partial(self.end, event, reason, code, flags))
+                    self.store.queue_commit_retry(partial(self.end, event, reason, code, flags))
                 if self.encoded_record[STATE_OFFSET] != STATE_DELETED:
                     return False
                 self._count_ended_dialog(event, state)
@@ -554,7 +554,7 @@ class Dialog:
         """
         store = self.store
         self.commit_failed = False
-        if self.commit_stamp == _UNREPLICATED_COMMIT_STAMP:
+        if self.commit_stamp == _NOT_YET_REPLICATED_SENTINEL:
             return True
         if self.encoded_record[STATE_OFFSET] == STATE_DELETED and is_dialog_tombstone(
             self.encoded_record
@@ -566,9 +566,9 @@ class Dialog:
                 draft = draft if changed is None else changed
         if store.clock_step_ms():
             draft = self._with_clock_step(draft)
-        payload = store.with_new_version(draft, dialog_record_version(self.encoded_record))
+        payload = store.record_with_new_version(draft, dialog_record_version(self.encoded_record))
         commit_stamp = store.commit_record(self.key, self.commit_stamp, payload)
-        if commit_stamp > WRITE_FAILED_COMMIT_STAMP:
+        if commit_stamp > WRITE_FAILED_SENTINEL:
             if (
                 store.on_dialog_state_change is not None
                 and payload[STATE_OFFSET] != self.encoded_record[STATE_OFFSET]
@@ -606,7 +606,7 @@ class Dialog:
         leg = self.callee_leg_offset
         if leg < 0 or get_u64(self.encoded_record, leg + LEG_ANSWERED_MS_OFFSET):
             return False
-        return self.store.rules.replicated or self.commit_stamp == _UNREPLICATED_COMMIT_STAMP
+        return self.store.rules.replicated or self.commit_stamp == _NOT_YET_REPLICATED_SENTINEL
 
     def _inferred_end_flags(self, reason: int) -> int:
         """Return the record flags that mark a call's end as inferred from a timeout.
@@ -665,9 +665,9 @@ class Dialog:
             hash32 = store.table.hash_key(self.key)
             if store.profiles.add_member(key, did, hash32, limit, store.wall):
                 return True
-            store.counters.add(PROFILE_REFUSALS, 1)
+            store.counters.add(CALLS_OVER_PROFILE_LIMIT, 1)
         except TableFull:
-            store.counters.add(PROFILES_FULL, 1)
+            store.counters.add(PROFILE_TABLE_FULL_ERRORS, 1)
         except ShmError as error:
             store.count_commit_error(error)
         return False

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.topology_hiding import (
-    TO_CALLEE,
-    TO_CALLER,
-    build_hiding_contact,
+    DIRECTION_TO_CALLEE,
+    DIRECTION_TO_CALLER,
+    build_topology_hiding_contact,
     hiding_state_of_leg,
 )
 from proxy.errors import BadMessage
@@ -117,8 +117,8 @@ def _contact_line(record: DialogRecord, callee: Leg, to_caller: bool, method: st
     contact = callee.contact if to_caller else record.caller.contact
     hiding_state = hiding_state_of_leg(record, callee) if record.topology_hiding else None
     if hiding_state is not None:
-        direction = TO_CALLEE if to_caller else TO_CALLER
-        return b"Contact: %b\r\n" % build_hiding_contact(hiding_state, direction, contact)
+        direction = DIRECTION_TO_CALLEE if to_caller else DIRECTION_TO_CALLER
+        return b"Contact: %b\r\n" % build_topology_hiding_contact(hiding_state, direction, contact)
     if method == "BYE" or method == "ACK":
         return b""
     return b"Contact: <%b>\r\n" % contact if contact else b""

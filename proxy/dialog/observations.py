@@ -45,7 +45,7 @@ from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.ended_call import read_time_without_clock_step
 from proxy.dialog.fields import copy_with_extension
 from proxy.dialog.outcome import is_outcome_inferred
-from proxy.dialog.peer_sync import PeerSyncTimes
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import (
     copy_with_added_leg,
     dialog_key,
@@ -57,7 +57,7 @@ from proxy.dialog.record_checks import is_valid_dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore
 from proxy.dialog.transitions import (
-    copy_with_implied_answer,
+    copy_as_answered_without_2xx,
     mark_dialog_ended,
     record_after_ack,
     record_after_bye_response,
@@ -69,7 +69,7 @@ from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 UNMATCHED_MESSAGE_RETRY_MS: Final = 30_000
 MAX_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
-REQUEST_TERMINATED: Final = 487
+STATUS_REQUEST_TERMINATED: Final = 487
 _MESSAGE_KEY_SEPARATOR: Final = b"\0!"
 
 
@@ -150,7 +150,7 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     timestamp = dialog.bye_received_ms or store.wall_ms, store.clock_step_ms()
     if event == DialogEvent.ACK and store.peer_replication_state() != PEERS_IN_SYNC:
         # the 2xx went through the peer, so both nodes are handling calls
-        PeerSyncTimes(store.table).record_split_brain_evidence(store.wall_ms)
+        DialogReplicationTimestamps(store.table).record_split_brain_evidence(store.wall_ms)
     ended_dialog = apply_or_defer_unmatched_message(
         store, UnmatchedMessage(event, *parties, *timestamp, cseq, status)
     )
@@ -224,9 +224,9 @@ def _store_unmatched_message(store: DialogStore, unmatched: UnmatchedMessage) ->
     with suppress(ShmError):
         # The record is due at once. If the key exists, the first of several retransmissions is
         # kept.
-        table.commit(unmatched.key, 0, store.with_new_version(draft, 0), 0, 0)
+        table.commit(unmatched.key, 0, store.record_with_new_version(draft, 0), 0, 0)
         if unmatched.dialog_event != DialogEvent.BYE:
-            PeerSyncTimes(table).record_split_brain_evidence(store.wall_ms)
+            DialogReplicationTimestamps(table).record_split_brain_evidence(store.wall_ms)
         return True
     return False
 
@@ -357,9 +357,11 @@ def _with_callee_address(
         return None
     leg.destination, leg.real_address, leg.contact, leg.route_set = address
     leg.socket = leg.socket or record.caller.socket
-    if answer.cseq > record.invite_cseq and not leg.generated_cseq:  # after trunk authentication
-        leg.generated_cseq, leg.cseq_shift_base = answer.cseq, record.invite_cseq
-        leg.previous_cseq_shift = answer.cseq - record.invite_cseq
+    if (
+        answer.cseq > record.invite_cseq and not leg.own_cseq_to_callee
+    ):  # after trunk authentication
+        leg.own_cseq_to_callee, leg.caller_cseq_at_last_shift = answer.cseq, record.invite_cseq
+        leg.old_cseq_shift_to_callee = answer.cseq - record.invite_cseq
     return encode(record)
 
 
@@ -378,7 +380,7 @@ def _record_after_failure(
     for name in (b"refuser", b"phrase"):
         payload = copy_with_extension(payload, name, b"")
     draft = bytearray(payload)
-    is_cancelled = unmatched.status == REQUEST_TERMINATED
+    is_cancelled = unmatched.status == STATUS_REQUEST_TERMINATED
     put_u16(draft, at.END_STATUS_CODE_OFFSET, unmatched.status)
     put_u32(draft, at.FLAGS_OFFSET, flags & ~at.UNCONFIRMED_END_FLAGS)
     reason = EndReason.CANCELLED if is_cancelled else EndReason.FAILED
@@ -460,7 +462,9 @@ def _with_missed_answer(
     is_ack = unmatched.dialog_event == DialogEvent.ACK
     if is_ack and unmatched.time_ms < answered_ms:
         put_u64(draft, at.ANSWERED_MS_OFFSET, unmatched.time_ms)
-    return copy_with_implied_answer(bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack)
+    return copy_as_answered_without_2xx(
+        bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack
+    )
 
 
 def _is_message_older_than(

@@ -14,10 +14,10 @@ from typing import Any, Final
 OPENSIPS_DATA_VARIABLE: Final = b"_opensips"
 SDP_VARIABLES: Final = (b"uCSDP", b"ucSDP")  # variables with the caller's and the callee's SDP
 # Contacts advertised by OpenSIPS' topology hiding; must be present
-HIDING_CONTACT_VARIABLES: Final = (b"Cct", b"cct")
+TOPOLOGY_HIDING_CONTACT_VARIABLES: Final = (b"Cct", b"cct")
 # OpenSIPS' internal variables
 OPENSIPS_INTERNAL_VARIABLES: Final = frozenset(
-    (*SDP_VARIABLES, b"aCSDP", b"acSDP", *HIDING_CONTACT_VARIABLES)
+    (*SDP_VARIABLES, b"aCSDP", b"acSDP", *TOPOLOGY_HIDING_CONTACT_VARIABLES)
 )
 OPENSIPS_ONLY_COLUMNS: Final = (
     "script_flags",
@@ -30,7 +30,7 @@ INTEGER_VARIABLES_KEY: Final = b"numbers"
 PRESERVED_PROFILES_KEY: Final = b"profiles"
 PRESERVED_FLAGS_KEY: Final = b"flags"
 # transient flags, meaningless in a row
-TRANSIENT_FLAGS: Final = 1 << 0 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 9
+OPENSIPS_RUNTIME_ONLY_FLAGS: Final = 1 << 0 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 9
 
 TypedVariable = tuple[bytes, bytes, bytes]  # name, type, value
 
@@ -109,7 +109,7 @@ def extract_opensips_data(
     """
     pairs = [(name.encode(), str(row[name] or "").encode()) for name in OPENSIPS_ONLY_COLUMNS]
     pairs = [(name, value) for name, value in pairs if value not in (b"", b"0")]
-    flags = _to_u32(row["flags"]) & ~(handled_flags | TRANSIENT_FLAGS)
+    flags = _to_u32(row["flags"]) & ~(handled_flags | OPENSIPS_RUNTIME_ONLY_FLAGS)
     if flags:
         pairs.append((PRESERVED_FLAGS_KEY, b"%d" % flags))
     numbers = sorted(name for name, kind, _ in variables if kind == VARIABLE_TYPE_INTEGER)
@@ -119,7 +119,9 @@ def extract_opensips_data(
     if shared:
         pairs.append((PRESERVED_PROFILES_KEY, encode_opensips_list(sorted(shared.items()))))
     pairs += [
-        (name, value) for name, _, value in variables if name in HIDING_CONTACT_VARIABLES and value
+        (name, value)
+        for name, _, value in variables
+        if name in TOPOLOGY_HIDING_CONTACT_VARIABLES and value
     ]
     return encode_opensips_list(pairs)
 
@@ -134,13 +136,13 @@ def integer_variable_names(opensips_data: bytes) -> frozenset[bytes]:
     )
 
 
-def contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
+def required_contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
     """Return the two dialog variables in which OpenSIPS' topology hiding stores the parties'
     Contacts, as (name, value) pairs. OpenSIPS requires them in each `dialog` row, so a missing one
     gets an empty value.
     """
     preserved = dict(parse_opensips_list(opensips_data)) if opensips_data else {}
-    return [(name, preserved.get(name, b"")) for name in HIDING_CONTACT_VARIABLES]
+    return [(name, preserved.get(name, b"")) for name in TOPOLOGY_HIDING_CONTACT_VARIABLES]
 
 
 def restore_opensips_data(

@@ -20,17 +20,17 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32
 
 # Header words of the dialog table.
-_LAST_SYNC_TIME_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 144
-_REPLICATED_UNTIL_MS_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 152
-_PEER_SET_HASH_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 160
-_SPLIT_BRAIN_SEEN_AT_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 168
+_LAST_SYNC_TIME_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 144
+_REPLICATED_UNTIL_MS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 152
+_PEER_SET_HASH_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 160
+_SPLIT_BRAIN_SEEN_AT_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 168
 # A crashed peer leaves a few calls that look like split brain, but causes no new ones.
 SPLIT_BRAIN_WINDOW_MS: Final = 30_000
 # replication may have gone on this long after the last check
 OUTAGE_DETECTION_DELAY_MS: Final = 5_000
 
 
-class PeerSyncTimes:
+class DialogReplicationTimestamps:
     """Timestamps in the dialog table's header that say how far it is replicated from other nodes.
     All of them are wall clock times in ms.
     """

@@ -16,16 +16,16 @@ from proxy.dialog.layout import (
     EXTENSION_FIELDS_INDEX,
     INVITE_CSEQ_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
+    LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET,
     LEG_CALLEE_CSEQ_OFFSET,
+    LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
-    LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET,
-    LEG_CALLER_GENERATED_CSEQ_OFFSET,
     LEG_COUNT_OFFSET,
-    LEG_CSEQ_SHIFT_BASE_OFFSET,
     LEG_END_REASON_OFFSET,
     LEG_EXTENSION_FIELDS_INDEX,
-    LEG_GENERATED_CSEQ_OFFSET,
     LEG_HEADER_BYTES,
+    LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
+    LEG_OWN_CSEQ_TO_CALLER_OFFSET,
     LEG_SDP_INDEX,
     LEG_STRING_LENGTHS_OFFSET,
     LEG_STRINGS_OFFSET,
@@ -61,10 +61,10 @@ if not cython.compiled:
 MAX_END_REASON_ID = int(max(EndReason))
 MAX_TIMESTAMP_MS = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 32 bits
 MAX_HOST_PORT_BYTES = 64
-PAIR_LENGTH_BYTES = 3  # bytes per list entry in addition to the name and value
+NAME_VALUE_LENGTH_PREFIX_BYTES = 3  # bytes per list entry in addition to the name and value
 MAX_VARIABLES_BYTES = MAX_DIALOG_VARS_ENCODED_BYTES
 MAX_PROFILES_BYTES = MAX_PROFILES_PER_DIALOG * (
-    PAIR_LENGTH_BYTES + MAX_PROFILE_NAME_BYTES + MAX_PROFILE_VALUE_BYTES
+    NAME_VALUE_LENGTH_PREFIX_BYTES + MAX_PROFILE_NAME_BYTES + MAX_PROFILE_VALUE_BYTES
 )
 # Maximum length of each string, in layout order.
 MAX_STRING_LENGTHS = (
@@ -93,15 +93,15 @@ MAX_LEG_STRING_LENGTHS = (
 )
 
 HIGHEST_CSEQ = MAX_CSEQ
-MAX_PAIR_NAME_BYTES = 0xFF
+MAX_VARIABLE_OR_FIELD_NAME_BYTES = 0xFF
 MAX_EXTENSION_FIELDS_BYTES = 0xFFFF  # the content of extension fields is not validated
 LEG_CSEQ_OFFSETS = (
     LEG_CALLEE_CSEQ_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
-    LEG_GENERATED_CSEQ_OFFSET,
-    LEG_CALLER_GENERATED_CSEQ_OFFSET,
-    LEG_CSEQ_SHIFT_BASE_OFFSET,
-    LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET,
+    LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
+    LEG_OWN_CSEQ_TO_CALLER_OFFSET,
+    LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET,
+    LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET,
 )
 TAB = 0x09
 SPACE = 0x20
@@ -150,7 +150,12 @@ def is_valid_dialog_record(payload: bytes) -> bool:
         if end - start > MAX_STRING_LENGTHS[field]:
             return False
         if field == VARIABLES_INDEX:
-            if count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_VARIABLES_BYTES) < 0:
+            if (
+                count_valid_pairs(
+                    payload, start, end, MAX_VARIABLE_OR_FIELD_NAME_BYTES, MAX_VARIABLES_BYTES
+                )
+                < 0
+            ):
                 return False
         elif field == PROFILES_INDEX:
             if p[PROFILE_COUNT_OFFSET] > MAX_PROFILES_PER_DIALOG or p[
@@ -165,7 +170,9 @@ def is_valid_dialog_record(payload: bytes) -> bool:
     end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSION_FIELDS_INDEX)
     if (
         end <= len(payload)
-        and count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_EXTENSION_FIELDS_BYTES)
+        and count_valid_pairs(
+            payload, start, end, MAX_VARIABLE_OR_FIELD_NAME_BYTES, MAX_EXTENSION_FIELDS_BYTES
+        )
         < 0
     ):
         return False
@@ -214,7 +221,10 @@ def _is_plausible_leg(payload: bytes, leg_offset: int) -> bool:
         p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * LEG_EXTENSION_FIELDS_INDEX
     )
     return (
-        count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_EXTENSION_FIELDS_BYTES) >= 0
+        count_valid_pairs(
+            payload, start, end, MAX_VARIABLE_OR_FIELD_NAME_BYTES, MAX_EXTENSION_FIELDS_BYTES
+        )
+        >= 0
     )
 
 

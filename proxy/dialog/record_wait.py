@@ -17,7 +17,7 @@ MAX_WAITING_MESSAGES: Final = 1_000  # further messages are processed without wa
 TRANSACTION_TIMEOUT_S: Final = 32.0
 
 
-class RecentMessages:
+class RecentlySeenMessages:
     """A bounded map of the times at which recent SIP messages were first seen. An entry expires
     after the transaction timeout of 32 seconds.
     """
@@ -48,13 +48,13 @@ class RecentMessages:
         return hash(key) in first_seen
 
 
-class DialogReplicationWait:
+class MessagesAwaitingDialogReplication:
     """Decides whether a worker must put off a SIP message because its dialog record may still
     arrive from another node. It remembers when each such message was first seen.
     """
 
     def __init__(self) -> None:
-        self._waiting_messages = RecentMessages()
+        self._waiting_messages = RecentlySeenMessages()
 
     def must_wait_for_record(self, message: Message, now: float) -> bool:
         """Return True if a message must still wait for its dialog record to be replicated here."""

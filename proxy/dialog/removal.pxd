@@ -8,7 +8,7 @@ cdef int ENDED_MS_OFFSET, FLAGS_OFFSET, STATE_OFFSET, STATE_DELETED
 cdef unsigned int BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED, FLAG_HAS_BRIDGE_STATE
 cdef unsigned int FLAG_USES_MEDIA_RELAY
 cdef long long BRIDGED_CALL_HANGUP_WAIT_S, BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
-cdef unsigned long long WRITE_FAILED_COMMIT_STAMP
+cdef unsigned long long WRITE_FAILED_SENTINEL
 
 @cython.locals(p="const unsigned char *", ended_at="long long", flags="unsigned int")
 cpdef bint is_dialog_removable(bytes payload, long long now, long long delete_delay_s) except -1

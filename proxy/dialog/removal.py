@@ -20,7 +20,7 @@ from proxy.dialog.layout import (
     FLAG_USES_MEDIA_RELAY,
     FLAGS_OFFSET,
     STATE_OFFSET,
-    WRITE_FAILED_COMMIT_STAMP,
+    WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import dialog_record_version
@@ -64,9 +64,11 @@ def _finalize_dialog(dialog: Dialog) -> bool:
         return True
     draft = mutable_copy(dialog.encoded_record)
     put_u32(draft, FLAGS_OFFSET, flags | FLAG_CDR_WRITE_STARTED)
-    payload = dialog.store.with_new_version(draft, dialog_record_version(dialog.encoded_record))
+    payload = dialog.store.record_with_new_version(
+        draft, dialog_record_version(dialog.encoded_record)
+    )
     commit_stamp = dialog.store.commit_record(dialog.key, dialog.commit_stamp, payload)
-    if commit_stamp <= WRITE_FAILED_COMMIT_STAMP:
+    if commit_stamp <= WRITE_FAILED_SENTINEL:
         return False
     dialog.encoded_record, dialog.commit_stamp = payload, commit_stamp
     return True

@@ -26,15 +26,15 @@ from proxy.dialog.opensips_fields import (
     OPENSIPS_DATA_VARIABLE,
     OPENSIPS_INTERNAL_VARIABLES,
     SDP_VARIABLES,
-    contact_variables,
     encode_opensips_list,
     extract_opensips_data,
     integer_variable_names,
     parse_opensips_list,
     parse_opensips_typed_list,
+    required_contact_variables,
     restore_opensips_data,
 )
-from proxy.dialog.record_checks import PAIR_LENGTH_BYTES, is_valid_dialog_entry
+from proxy.dialog.record_checks import NAME_VALUE_LENGTH_PREFIX_BYTES, is_valid_dialog_entry
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
@@ -116,8 +116,8 @@ def dialog_row(record: DialogRecord) -> DialogRow:
         # for each party, the last CSeq sent to it
         "caller_cseq": str(leg.cseq),
         "callee_cseq": str(leg.caller_cseq),
-        "caller_ping_cseq": leg.caller_generated_cseq,
-        "callee_ping_cseq": leg.generated_cseq,
+        "caller_ping_cseq": leg.own_cseq_to_caller,
+        "callee_ping_cseq": leg.own_cseq_to_callee,
         "caller_route_set": _truncate_to_column("caller_route_set", record.caller.route_set)
         or None,
         "callee_route_set": _truncate_to_column("callee_route_set", leg.route_set) or None,
@@ -167,7 +167,7 @@ def read_row_version(row: Mapping[str, Any]) -> int:
     return 0
 
 
-def read_version_before_foreign_edit(row: Mapping[str, Any]) -> int:
+def read_version_before_external_edit(row: Mapping[str, Any]) -> int:
     """Return the record version that a row had before another program changed the row.
 
     The other program is usually OpenSIPS. It may have moved the version, so the whole `vars` column
@@ -245,8 +245,8 @@ def _record_from_opensips_row(
     started_ms = _int_from_column(row["start_time"]) * 1_000
     record = DialogRecord(
         key=call_id + b"\0" + tag,
-        dialog_id_number=at.OPENSIPS_DIALOG_ID_BIT
-        | _int_from_column(row["dlg_id"], at.OPENSIPS_DIALOG_ID_BIT - 1),
+        dialog_id_number=at.DIALOG_ID_OPENSIPS_FORMAT_BIT
+        | _int_from_column(row["dlg_id"], at.DIALOG_ID_OPENSIPS_FORMAT_BIT - 1),
         created_ms=started_ms,
         answered_ms=started_ms,
         from_uri=_bytes_from_column(row["from_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
@@ -290,11 +290,11 @@ def _read_callee_cseq(record: DialogRecord, leg: Leg, value: Any) -> None:
 
 
 def _read_caller_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.caller_generated_cseq = _int_from_column(value, bounds.MAX_CSEQ)
+    leg.own_cseq_to_caller = _int_from_column(value, bounds.MAX_CSEQ)
 
 
 def _read_callee_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.generated_cseq = _int_from_column(value, bounds.MAX_CSEQ)
+    leg.own_cseq_to_callee = _int_from_column(value, bounds.MAX_CSEQ)
 
 
 def _read_caller_routes(record: DialogRecord, _leg: Leg, value: Any) -> None:
@@ -367,7 +367,7 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
         sdps = zip(SDP_VARIABLES, (record.caller.sdp, _main_callee_leg(record).sdp), strict=True)
         pairs += [(name, sdp) for name, sdp in sdps if sdp]
     variables = encode_opensips_list(
-        contact_variables(opensips_data) + pairs,
+        required_contact_variables(opensips_data) + pairs,
         integer_variable_names(opensips_data) if opensips_data else (),
     )
     # Only a peer can continue a call in setup, and its branch state holds the whole INVITE.
@@ -420,7 +420,7 @@ def _variables_within_limits(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes
     for name, value in pairs:
         new_size = size + len(name) + len(value)
         fits = (
-            new_size + PAIR_LENGTH_BYTES * (len(accepted) + 1)
+            new_size + NAME_VALUE_LENGTH_PREFIX_BYTES * (len(accepted) + 1)
             <= bounds.MAX_DIALOG_VARS_ENCODED_BYTES
         )
         if fits and new_size <= bounds.MAX_DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:

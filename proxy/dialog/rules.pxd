@@ -5,7 +5,8 @@ cdef dict FLAGS_BY_OPENSIPS_LETTER
 @cython.final
 cdef class DialogTrackingSettings:
     cdef readonly unsigned int node, default_timeout, delete_delay, setup_timeout_s
-    cdef readonly bint tracks_all_calls, refuse_when_full, refuse_late, replicated, anycast
+    cdef readonly bint tracks_all_calls, refuse_when_full, rejects_requests_after_end, replicated
+    cdef readonly bint anycast
     cdef readonly object timer_settings
     cdef readonly bytes tag
 

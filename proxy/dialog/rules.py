@@ -22,7 +22,7 @@ class DialogTrackingSettings:
         refuse_when_full: bool = False,
         default_timeout: int = 43_200,
         timer_settings: DialogTimerSettings | None = None,
-        refuse_late: bool = True,
+        rejects_requests_after_end: bool = True,
         setup_timeout_s: int = 301,
         tag: bytes = b"",
         replicated: bool = False,
@@ -33,7 +33,7 @@ class DialogTrackingSettings:
         self.refuse_when_full = refuse_when_full
         self.default_timeout = default_timeout
         self.timer_settings = timer_settings or DialogTimerSettings()
-        self.refuse_late = refuse_late
+        self.rejects_requests_after_end = rejects_requests_after_end
         self.delete_delay = self.timer_settings.delete_delay
         self.setup_timeout_s = setup_timeout_s
         self.tag = tag

@@ -19,8 +19,8 @@ cdef int CLEANUP_PENDING_FLAGS, FLAG_END_REQUESTED, FLAG_CDR_WRITE_STARTED
 cdef int STATE_AWAITING_ACK, STATE_CONFIRMED, STATE_DELETED
 cdef size_t STEADY_CLOCK_BASE_OFFSET
 cdef long long ABANDONED_AFTER_S, ANYCAST_TAKEOVER_DELAY_S, MIN_CLOCK_STEP_MS
-cdef int CORRUPT_RECORDS, DIALOG_COMMITS_REFUSED, LOCK_TIMEOUTS
-cdef unsigned long long DIALOG_ID_BLOCK_SIZE, WRITE_FAILED_COMMIT_STAMP
+cdef int CORRUPT_RECORDS, DIALOG_UPDATES_LOST, LOCK_TIMEOUTS
+cdef unsigned long long DIALOG_ID_BLOCK_SIZE, WRITE_FAILED_SENTINEL
 
 
 @cython.final
@@ -49,7 +49,7 @@ cdef class DialogStore:
     cpdef bint is_responsible_for(self, bytes payload) except *
     cpdef unsigned long long sharing_tag_epoch(self, bytes payload) except? 0
     @cython.locals(p="unsigned char *")
-    cpdef bytes with_new_version(self, bytearray draft, unsigned long long previous_version)
+    cpdef bytes record_with_new_version(self, bytearray draft, unsigned long long previous_version)
     @cython.locals(p="const unsigned char *")
     cpdef unsigned long long commit_record(self, bytes key, unsigned long long commit_stamp,
                                    bytes payload) except? 2
@@ -59,7 +59,7 @@ cdef class DialogStore:
     cpdef bint remove_record(self, bytes key, unsigned long long commit_stamp) except *
     @cython.locals(payload=bytes, commit_stamp="unsigned long long")
     cpdef bint remove_dialog_if_finished(self, bytes key) except *
-    cpdef queue_retry(self, object apply_change)
+    cpdef queue_commit_retry(self, object apply_change)
     cpdef retry_until_replicated(self, object apply_change)
     cpdef retry_failed_commits(self, double now)
     cpdef count_commit_error(self, object error)

@@ -22,9 +22,9 @@ from proxy.dialog.layout import (
     STATE_OFFSET,
     TIMEOUT_AT_OFFSET,
     VERSION_OFFSET,
-    WRITE_FAILED_COMMIT_STAMP,
+    WRITE_FAILED_SENTINEL,
 )
-from proxy.dialog.peer_sync import PeerSyncTimes
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import dialog_gauge_increment, is_record_well_formed, read_dialog_string
 from proxy.dialog.replica import make_dialog_tombstone
@@ -33,7 +33,7 @@ from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError
 from proxy.limits.counters import (
     CORRUPT_RECORDS,
-    DIALOG_COMMITS_REFUSED,
+    DIALOG_UPDATES_LOST,
     LOCK_TIMEOUTS,
 )
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
@@ -196,9 +196,9 @@ class DialogStore:
     def is_split_brain(self) -> bool:
         """Return True during a split brain: an unreachable peer seems to be handling calls too."""
         is_waiting = self.peer_replication_state() != PEERS_IN_SYNC
-        return is_waiting and PeerSyncTimes(self.table).is_split_brain(self.wall_ms)
+        return is_waiting and DialogReplicationTimestamps(self.table).is_split_brain(self.wall_ms)
 
-    def with_new_version(self, draft: bytearray, previous_version: int) -> bytes:
+    def record_with_new_version(self, draft: bytearray, previous_version: int) -> bytes:
         """Return the modified dialog record `draft` as bytes, with a new version number.
 
         The version is higher than `previous_version`, so that replication prefers this record to
@@ -214,7 +214,7 @@ class DialogStore:
         `commit_stamp`.
 
         Return the record's new stamp, 0 if another process changed the record first, or
-        `WRITE_FAILED_COMMIT_STAMP` on a shared memory error.
+        `WRITE_FAILED_SENTINEL` on a shared memory error.
         """
         p = payload
         try:
@@ -228,7 +228,7 @@ class DialogStore:
                 return 0
         except ShmError as error:
             self.count_commit_error(error)
-            return WRITE_FAILED_COMMIT_STAMP
+            return WRITE_FAILED_SENTINEL
         return self.table.last_commit_stamp
 
     def remove_ended_dialog(self, key: bytes, commit_stamp: int, payload: bytes) -> bool:
@@ -243,11 +243,11 @@ class DialogStore:
             self.commit_record(
                 key,
                 commit_stamp,
-                self.with_new_version(
+                self.record_with_new_version(
                     make_dialog_tombstone(payload), dialog_record_version(payload)
                 ),
             )
-            > WRITE_FAILED_COMMIT_STAMP
+            > WRITE_FAILED_SENTINEL
         )
 
     def remove_dialog_if_finished(self, key: bytes) -> bool:
@@ -267,7 +267,7 @@ class DialogStore:
         self.remove_ended_dialog(key, commit_stamp, payload)
         return True
 
-    def queue_retry(self, apply_change: Callable[[], object]) -> None:
+    def queue_commit_retry(self, apply_change: Callable[[], object]) -> None:
         """Queue a function that changes a dialog, to be called again because its write has
         failed.
         """
@@ -314,7 +314,7 @@ class DialogStore:
         `error`.
         """
         timeout = isinstance(error, LockTimeout)
-        self.counters.add(LOCK_TIMEOUTS if timeout else DIALOG_COMMITS_REFUSED, 1)
+        self.counters.add(LOCK_TIMEOUTS if timeout else DIALOG_UPDATES_LOST, 1)
 
 
 def dialog_record_version(payload: bytes) -> int:

@@ -14,7 +14,7 @@ cdef unsigned int FLAG_CDR_WRITE_STARTED, CLEANUP_PENDING_FLAGS, FLAG_UNMATCHED_
 
 cdef class DialogSweep:
     cdef readonly DialogTracker tracker
-    cdef public object profile_member_cursor, tombstone_cursor, profile_group_cursor
+    cdef public object profile_member_cursor, tombstone_cursor, profile_entry_scan_cursor
     cdef object _peer_sync_times
     cdef long long _sweeps_since_peer_sync
     cdef bint _has_seen_split_brain

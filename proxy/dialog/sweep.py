@@ -25,14 +25,18 @@ from proxy.dialog.observations import (
     read_unmatched_message,
 )
 from proxy.dialog.outcome import is_outcome_inferred
-from proxy.dialog.peer_sync import PeerSyncTimes
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import LockTimeout
-from proxy.limits.counters import DIALOGS_FORGOTTEN, LOCK_TIMEOUTS, PROFILE_MEMBERS_SWEPT
+from proxy.limits.counters import (
+    DIALOGS_DROPPED_UNREPLICATED,
+    LOCK_TIMEOUTS,
+    STALE_PROFILE_MEMBERS_REMOVED,
+)
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 if not cython.compiled:
@@ -42,9 +46,9 @@ STATE_EARLY = int(DialogState.EARLY)
 STATE_DELETED = int(DialogState.DELETED)
 DUE_DIALOG_BATCH_SIZE = 64
 PROFILE_MEMBER_BATCH_SIZE = 200
-PROFILE_GROUP_BATCH_SIZE = 5_000
+PROFILE_ENTRIES_PER_SWEEP = 5_000
 TOMBSTONE_BATCH_SIZE = 200
-NEARLY_FULL_FREE_SPACE_DIVISOR = 4  # the table is nearly full when less than 1/4 of it is free
+NEARLY_FULL_CAPACITY_TO_FREE_RATIO = 4  # the table is nearly full when less than 1/4 of it is free
 MIN_TOMBSTONE_AGE_S = 1  # minimum tombstone age, to give reachable nodes time to receive it
 VERSION_CLOCK_TICKS_PER_SECOND = 1000 << 16
 # newer members are skipped, because their dialog may not be stored yet
@@ -67,8 +71,8 @@ class DialogSweep:
         self.tracker = tracker
         self.profile_member_cursor = 0
         self.tombstone_cursor = 0
-        self.profile_group_cursor = 0
-        self._peer_sync_times = PeerSyncTimes(tracker.store.table)
+        self.profile_entry_scan_cursor = 0
+        self._peer_sync_times = DialogReplicationTimestamps(tracker.store.table)
         # sweeps started since this node last waited for a peer
         self._sweeps_since_peer_sync = SWEEPS_AFTER_PEER_RESYNC
         self._has_seen_split_brain = False
@@ -210,8 +214,8 @@ class DialogSweep:
         """True if more than three quarters of the dialog table is in use."""
         table = self.tracker.store.table
         return (
-            NEARLY_FULL_FREE_SPACE_DIVISOR * table.count
-            > (NEARLY_FULL_FREE_SPACE_DIVISOR - 1) * table.capacity
+            NEARLY_FULL_CAPACITY_TO_FREE_RATIO * table.count
+            > (NEARLY_FULL_CAPACITY_TO_FREE_RATIO - 1) * table.capacity
         )
 
     def sweep_tombstones(self, cutoff_version: int, replicated_version: int = 0) -> int:
@@ -255,7 +259,7 @@ class DialogSweep:
                 removed += 1
                 self._unapplied_message_keys.discard(key)
                 if version >= cutoff_version:
-                    store.counters.add(DIALOGS_FORGOTTEN, 1)
+                    store.counters.add(DIALOGS_DROPPED_UNREPLICATED, 1)
         return removed
 
     def remove_stale_profile_members(self) -> int:
@@ -277,13 +281,13 @@ class DialogSweep:
                     and not self.tracker.is_dialog_live(did, dialog_hash)
                 ):
                     removed += table.remove_member(key, did, store.wall)
-            self.profile_group_cursor = table.free_empty_entries(
-                self.profile_group_cursor, PROFILE_GROUP_BATCH_SIZE, store.wall
+            self.profile_entry_scan_cursor = table.free_empty_entries(
+                self.profile_entry_scan_cursor, PROFILE_ENTRIES_PER_SWEEP, store.wall
             )
         except LockTimeout:  # the next sweep retries
             store.counters.add(LOCK_TIMEOUTS, 1)
         if removed:
-            store.counters.add(PROFILE_MEMBERS_SWEPT, removed)
+            store.counters.add(STALE_PROFILE_MEMBERS_REMOVED, removed)
         return removed
 
 

@@ -10,7 +10,7 @@ from proxy.sip.grammar cimport (
 from proxy.sip.headers cimport split_commas
 from proxy.sip.uri cimport parse_uri
 
-cdef int LEG_CALLER_GENERATED_CSEQ_OFFSET, LEG_ROUTES_INDEX, LEG_TAG_INDEX, CALLER_ROUTES_INDEX
+cdef int LEG_OWN_CSEQ_TO_CALLER_OFFSET, LEG_ROUTES_INDEX, LEG_TAG_INDEX, CALLER_ROUTES_INDEX
 
 
 @cython.final
@@ -34,11 +34,11 @@ cdef TopologyHidingState _parse_hiding_state(
 )
 cpdef bint record_has_own_routes(bytes payload, bytes tag, TopologyHidingState hiding) except -1
 @cython.locals(pairs=dict, fields=dict)
-cpdef dict hiding_state_extension_fields(
+cpdef dict record_fields_for_hiding_state(
     bytes tag, TopologyHidingState hiding, bytes call_id, bytes payload
 )
 @cython.locals(route=bytes, hostport=bytes, user=bytes, user_suffix=bytes, end=int)
-cpdef bytes build_hiding_contact(
+cpdef bytes build_topology_hiding_contact(
     TopologyHidingState hiding, bytes direction, bytes contact, bytes call_info_param=*
 )
 @cython.locals(start=int)

@@ -17,7 +17,7 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
     CALLER_ROUTES_INDEX,
-    LEG_CALLER_GENERATED_CSEQ_OFFSET,
+    LEG_OWN_CSEQ_TO_CALLER_OFFSET,
     LEG_ROUTES_INDEX,
     LEG_TAG_INDEX,
 )
@@ -47,8 +47,8 @@ ALL_HIDING_FLAG_LETTERS = (
 )
 # key suffix after a callee's tag: its CSeq offset, set by its first request
 CSEQ_OFFSET_KEY_SUFFIX = b"\0"
-TO_CALLER = b"1"
-TO_CALLEE = b"2"
+DIRECTION_TO_CALLER = b"1"
+DIRECTION_TO_CALLEE = b"2"
 HIDING_STATE_FIELD_COUNT = 5
 
 
@@ -168,7 +168,7 @@ def _parse_hiding_state(
     return TopologyHidingState(flags + cseq_offset, prefix, own_routes, to_caller, to_callee)
 
 
-def hiding_state_for_bridge(hiding: TopologyHidingState) -> TopologyHidingState:
+def hiding_state_after_transfer(hiding: TopologyHidingState) -> TopologyHidingState:
     """Return the topology hiding state to use for a party after a transfer has bridged it to
     another call.
 
@@ -190,7 +190,7 @@ def record_has_own_routes(payload: bytes, tag: bytes, hiding: TopologyHidingStat
     return find_pair_value(_read_hiding_field(payload), tag) == hiding.own_routes
 
 
-def hiding_state_extension_fields(
+def record_fields_for_hiding_state(
     tag: bytes, hiding: TopologyHidingState, call_id: bytes, payload: bytes
 ) -> dict[bytes, bytes]:
     """Return the dialog record fields that store the topology hiding state for one callee.
@@ -213,7 +213,7 @@ def hiding_state_extension_fields(
     return fields
 
 
-def cseq_offset_extension_fields(
+def record_fields_for_cseq_offset(
     payload: bytes, leg_offset: int, first_cseq: int
 ) -> dict[bytes, bytes]:
     """Return the dialog record fields that store how a callee's CSeq numbers are renumbered.
@@ -225,7 +225,7 @@ def cseq_offset_extension_fields(
     offset_key = read_leg_string(payload, leg_offset, LEG_TAG_INDEX) + CSEQ_OFFSET_KEY_SUFFIX
     if offset_key in pairs:
         return {}
-    is_first = get_u32(payload, leg_offset + LEG_CALLER_GENERATED_CSEQ_OFFSET) == 0
+    is_first = get_u32(payload, leg_offset + LEG_OWN_CSEQ_TO_CALLER_OFFSET) == 0
     return {
         b"hidden": encode_pairs(
             [*pairs.items(), (offset_key, b"/%d" % (first_cseq - 1 if is_first else 0))]
@@ -233,7 +233,7 @@ def cseq_offset_extension_fields(
     }
 
 
-def build_hiding_contact(
+def build_topology_hiding_contact(
     hiding: TopologyHidingState, direction: bytes, contact: bytes, call_info_param: bytes = b""
 ) -> bytes:
     """Build the Contact value that hides a party's real Contact behind this server's address.
@@ -243,7 +243,7 @@ def build_hiding_contact(
     """
     route = hiding.own_routes
     if contains_text(route, b","):  # use the address under which the recipient knows this server
-        route = split_commas(route)[0 if direction == TO_CALLER else -1]
+        route = split_commas(route)[0 if direction == DIRECTION_TO_CALLER else -1]
     end = find_text(route, b";lr")
     if end < 0:
         raise ValueError("a Route of this server without lr")

@@ -14,7 +14,7 @@ from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.transitions cimport storable_sdp
 from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.shm.hash_functions cimport fnv1a, mix64
-from proxy.shm.opensips_hash cimport shared_dialog_id
+from proxy.shm.opensips_hash cimport cluster_wide_dialog_id
 from proxy.shm.packed cimport get_u32, get_u64
 from proxy.sip.grammar cimport slice_bytes
 from proxy.sip.message cimport Message
@@ -25,8 +25,8 @@ cdef int STATE_OFFSET, STATE_CONFIRMED
 cdef int STATE_DELETED
 cdef int MAX_URI_BYTES, MAX_COMMIT_ATTEMPTS
 cdef unsigned int FLAG_STORE_CALLER_SDP, FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, U32_MASK
-cdef int PROCESSED_DIALOGS, DIALOGS_UNTRACKED
-cdef unsigned long long WRITE_FAILED_COMMIT_STAMP
+cdef int CREATED_DIALOGS, DIALOGS_UNTRACKED
+cdef unsigned long long WRITE_FAILED_SENTINEL
 cdef bytes EMPTY_BYTES, BRANCH_MAGIC_COOKIE
 
 

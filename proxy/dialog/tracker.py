@@ -31,7 +31,7 @@ from proxy.dialog.layout import (
     INVITE_BRANCH_HASH_OFFSET,
     INVITE_CSEQ_OFFSET,
     STATE_OFFSET,
-    WRITE_FAILED_COMMIT_STAMP,
+    WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.observations import (
     UnmatchedMessage,
@@ -53,10 +53,10 @@ from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.errors import PolicyAborted
 from proxy.limits.bounds import MAX_DIALOG_URI_BYTES
-from proxy.limits.counters import DIALOGS_UNTRACKED, PROCESSED_DIALOGS
+from proxy.limits.counters import CREATED_DIALOGS, DIALOGS_UNTRACKED
 from proxy.shm.hash_functions import fnv1a, mix64
 from proxy.shm.named_values import encode_pairs
-from proxy.shm.opensips_hash import shared_dialog_id
+from proxy.shm.opensips_hash import cluster_wide_dialog_id
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.message import Message
 
@@ -110,7 +110,7 @@ class DialogTracker:
             did = store.table.to_opensips_id(store.new_dialog_id(), invite.call_id)
             if store.rules.anycast:
                 seed = mix64(fnv1a(invite.call_id, branch ^ invite.cseq))
-                did = shared_dialog_id(did, seed & U32_MASK)
+                did = cluster_wide_dialog_id(did, seed & U32_MASK)
             is_rekeyed = False
             payload, commit_stamp = store.read_record(key)
             if payload is not None:
@@ -136,8 +136,8 @@ class DialogTracker:
             )  # fmt: skip
             record_key = key + b"\0" + format_dialog_id(record) if is_rekeyed else key
             commit_stamp = store.commit_record(record_key, commit_stamp, record)
-            if commit_stamp > WRITE_FAILED_COMMIT_STAMP:
-                store.counters.add(PROCESSED_DIALOGS, 1)
+            if commit_stamp > WRITE_FAILED_SENTINEL:
+                store.counters.add(CREATED_DIALOGS, 1)
                 return make_dialog(store, record_key, record, commit_stamp)
             if commit_stamp:
                 break
@@ -316,7 +316,7 @@ class DialogTracker:
         """
         store = self.store
         is_stored = store.commit_record(key + b"\0" + format_dialog_id(payload), 0, payload)
-        return is_stored != WRITE_FAILED_COMMIT_STAMP and store.remove_record(key, commit_stamp)
+        return is_stored != WRITE_FAILED_SENTINEL and store.remove_record(key, commit_stamp)
 
 
 def _creation_time_after(old_record: bytes, did: bytes, now_ms: int) -> int:

@@ -80,13 +80,13 @@ cpdef bint is_bye_successful(int status) except -1
     p="unsigned char *", flags="unsigned int", due_at="long long", answered_at="long long",
     interval="long long",
 )
-cpdef bring_next_check_forward(bytearray draft, DialogStore store)
+cpdef schedule_earlier_sweep_check(bytearray draft, DialogStore store)
 @cython.locals(p="const unsigned char *")
 cdef bint _bye_implies_missed_2xx(
     bytes payload, DialogStore store, Py_ssize_t leg_offset, bint from_caller
 ) except *
 @cython.locals(p="const unsigned char *", draft=bytearray)
-cpdef bytes copy_with_implied_answer(bytes payload, DialogStore store, Py_ssize_t leg_offset,
+cpdef bytes copy_as_answered_without_2xx(bytes payload, DialogStore store, Py_ssize_t leg_offset,
                              unsigned long long wall_ms, bint is_inferred)
 @cython.locals(p="unsigned char *", pending_flags="unsigned int")
 cpdef mark_dialog_ended(bytearray draft, DialogStore store, int reason, unsigned long long ended_ms,

@@ -309,10 +309,10 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
     put_u32(
         p, FLAGS_OFFSET, flags | FLAG_CANCEL_CROSSED_2XX | FLAG_CANCELLED if cancelled else flags
     )
-    bring_next_check_forward(draft, store)
+    schedule_earlier_sweep_check(draft, store)
 
 
-def bring_next_check_forward(draft: bytearray, store: DialogStore) -> None:
+def schedule_earlier_sweep_check(draft: bytearray, store: DialogStore) -> None:
     """Make the periodic sweep check a dialog before its lifetime expires, if necessary.
 
     An earlier check is needed if the dialog has keepalive pings or another timer. It is also needed
@@ -357,7 +357,7 @@ def record_after_ack(
     if TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
         draft[STATE_OFFSET] = STATE_CONFIRMED
         put_u32(draft, NEXT_CHECK_TIME_OFFSET, get_u32(p, TIMEOUT_AT_OFFSET))
-        bring_next_check_forward(draft, store)
+        schedule_earlier_sweep_check(draft, store)
     return draft
 
 
@@ -387,7 +387,7 @@ def record_after_bye_response(
         return None
     is_successful = is_bye_successful(status)
     if is_successful and _bye_implies_missed_2xx(payload, store, leg_offset, from_caller):
-        payload = copy_with_implied_answer(payload, store, leg_offset, bye_received_ms, True)
+        payload = copy_as_answered_without_2xx(payload, store, leg_offset, bye_received_ms, True)
     p = payload
     offset = leg_offset + (LEG_CALLER_CSEQ_OFFSET if from_caller else LEG_CALLEE_CSEQ_OFFSET)
     has_higher_cseq = cseq > get_u32(p, offset)
@@ -443,7 +443,7 @@ def _bye_implies_missed_2xx(
     return not from_caller or get_u16(p, OWNER_NODE_OFFSET) != store.rules.node
 
 
-def copy_with_implied_answer(
+def copy_as_answered_without_2xx(
     payload: bytes, store: DialogStore, leg_offset: int, wall_ms: int, is_inferred: bool
 ) -> bytes:
     """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`.

@@ -5,7 +5,7 @@ replicated to this node.
 from __future__ import annotations
 
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.dialog import UNREPLICATED_COMMIT_STAMP, Dialog, make_dialog
+from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog, make_dialog
 from proxy.dialog.layout import RECORD_HEADER_BYTES
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
@@ -28,9 +28,9 @@ def placeholder_dialog(
     tags may be given in either order.
     """
     key = dialog_key(call_id, caller_tag)
-    early_leg = Leg(callee_tag, state=DialogState.EARLY, generated_cseq=cseq_shift)
+    early_leg = Leg(callee_tag, state=DialogState.EARLY, own_cseq_to_callee=cseq_shift)
     payload = encode(DialogRecord(key, state=DialogState.EARLY, callees=[early_leg]))
-    dialog = make_dialog(store, key, payload, UNREPLICATED_COMMIT_STAMP)
+    dialog = make_dialog(store, key, payload, NOT_YET_REPLICATED_SENTINEL)
     dialog.did, dialog.callee_leg_offset, dialog.from_caller = did, RECORD_HEADER_BYTES, from_caller
     dialog.bye_received_ms = store.wall_ms
     return dialog

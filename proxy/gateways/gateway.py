@@ -71,7 +71,7 @@ class GatewayEntry(NamedTuple):
         if "=" not in self.resource:
             return {}
         return {
-            gateway_profile_value(self.name, item).encode(): limit
+            gateway_dialog_profile_value(self.name, item).encode(): limit
             for item, limit in self.call_limits_by_resource.items()
         }
 
@@ -85,7 +85,7 @@ class GatewayEntry(NamedTuple):
         )
 
     @property
-    def legacy_fields(self) -> tuple[Any, ...]:
+    def fields_known_to_old_versions(self) -> tuple[Any, ...]:
         """The values of the fields that earlier sipherd versions know, in the order they expect."""
         return tuple(self)[:LEGACY_FIELD_COUNT]
 
@@ -130,7 +130,7 @@ class Gateway:
     def __repr__(self) -> str:
         return f"<Gateway {self.name} {self.uri.decode('ascii', 'replace')}>"
 
-    def target_with_uri(self, request_uri: bytes) -> Target:
+    def target_keeping_request_uri(self, request_uri: bytes) -> Target:
         """Return a target that sends a request to this gateway without changing its Request-URI."""
         target: Target = target_for(request_uri)
         target.received = self.address
@@ -158,7 +158,7 @@ class Gateway:
         return target
 
 
-def gateway_profile_value(name: str, resource: str) -> str:
+def gateway_dialog_profile_value(name: str, resource: str) -> str:
     """Return the dialog profile value under which calls to a gateway are counted.
 
     It is the gateway's name, followed by the load_balancer `resource` if one is given.

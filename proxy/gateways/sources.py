@@ -12,7 +12,7 @@ from proxy.sip.address import Address
 
 ANY_LISTENER_OR_PORT: Final = None  # wildcard for our listener or the gateway's port
 # the key under which all gateways of a host are indexed
-ANY_LISTENER_AND_PORT_KEY: Final = (ANY_LISTENER_OR_PORT, ANY_LISTENER_OR_PORT)
+WILDCARD_LISTENER_AND_PORT: Final = (ANY_LISTENER_OR_PORT, ANY_LISTENER_OR_PORT)
 MAX_CACHED_HOSTS: Final = 65_536
 ListenerAndPort = tuple[bytes | None, int | None]
 
@@ -91,7 +91,7 @@ class GatewaySourceIndex:
             gateways_by_key = self._gateways_by_host.get(address.host, {})
             for key in _source_keys(gateway, address):
                 gateways_by_key.get(key, {}).pop(gateway, None)
-            if not gateways_by_key.get(ANY_LISTENER_AND_PORT_KEY):
+            if not gateways_by_key.get(WILDCARD_LISTENER_AND_PORT):
                 self._gateways_by_host.pop(address.host, None)
         self._addresses_by_gateway[gateway] = new_addresses
         for address in new_addresses:
@@ -108,7 +108,7 @@ class GatewaySourceIndex:
     def gateways_at_host(self, host: bytes) -> set[Gateway]:
         """Return the gateways at an IP address."""
         return {
-            *self._gateways_by_host.get(host, {}).get(ANY_LISTENER_AND_PORT_KEY, ()),
+            *self._gateways_by_host.get(host, {}).get(WILDCARD_LISTENER_AND_PORT, ()),
             *self._networks.gateways_at(host),
         }
 
@@ -127,7 +127,7 @@ class GatewaySourceIndex:
         gateways_by_key = self._gateways_by_host.get(source.host)
         if gateways_by_key is None:
             return self._networks.find_gateway(source.host, socket) if self._has_networks else None
-        candidates = gateways_by_key.get(ANY_LISTENER_AND_PORT_KEY, {})
+        candidates = gateways_by_key.get(WILDCARD_LISTENER_AND_PORT, {})
         if len(candidates) > 1:
             for key in (
                 (socket, source.port),

@@ -3,7 +3,7 @@ cimport cython
 ctypedef const unsigned char *Bytes
 
 cdef int _VERDICT_ADMIT, _VERDICT_REJECT, _VERDICT_DROP
-cdef int MAX_AGE_IN_TARGET_DELAYS
+cdef int MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY
 cdef double CONTROLLER_UPDATE_INTERVAL_S, INTEGRAL_GAIN, PROPORTIONAL_GAIN, SHED_FRACTION_DECAY
 cdef double MAX_CONTROLLER_TIME_STEP_S
 cdef double INFINITE_DELAY_S
@@ -25,8 +25,8 @@ cdef class LoadShedder:
     cdef readonly unsigned int retry_after
     cdef public double shed_fraction, silent_drop_fraction
     cdef public bint is_shedding
-    cdef public bint is_too_old_to_serve, is_too_old_to_reject
-    cdef public long long oldest_arrival_to_serve_ns, oldest_arrival_to_reject_ns
+    cdef public bint is_too_old_to_serve, is_too_old_even_for_503
+    cdef public long long shed_if_received_before_ns, drop_if_received_before_ns
     cdef readonly double standing_queue_delay_s
     cdef public long long shed_request_count
     cdef double _min_queue_delay_s, _previous_min_queue_delay_s, _updated_at

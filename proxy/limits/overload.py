@@ -23,16 +23,16 @@ from typing import Final, NamedTuple
 import cython
 
 # Request classes for load shedding.
-KIND_ESTABLISHED_CALL: Final = 0  # part of a dialog or transaction: never shed
-KIND_OPTIONS: Final = 1
-KIND_NEW_REGISTER: Final = 2  # from an unknown user agent
-KIND_NEW_INVITE: Final = 3
-KIND_OTHER_REQUEST: Final = 4
-KIND_REGISTER_REFRESH: Final = 5  # REGISTER from a registered phone, or with credentials
+REQUEST_KIND_ESTABLISHED_CALL: Final = 0  # part of a dialog or transaction: never shed
+REQUEST_KIND_OPTIONS: Final = 1
+REQUEST_KIND_NEW_REGISTER: Final = 2  # from an unknown user agent
+REQUEST_KIND_NEW_INVITE: Final = 3
+REQUEST_KIND_OTHER: Final = 4
+REQUEST_KIND_REGISTER_REFRESH: Final = 5  # REGISTER from a registered phone, or with credentials
 REQUEST_KIND_COUNT: Final = 6
 
 # requests older than this multiple of the target are shed first
-MAX_AGE_IN_TARGET_DELAYS: Final = 5
+MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY: Final = 5
 
 VERDICT_ADMIT: Final = 0
 VERDICT_REJECT: Final = 1  # with a 503
@@ -53,23 +53,23 @@ MASK32: Final = 0xFFFFFFFF
 
 # Shedding order, and the cost of each request class relative to an OPTIONS.
 _REQUEST_KINDS_IN_SHED_ORDER = (
-    KIND_OPTIONS,
-    KIND_NEW_REGISTER,
-    KIND_NEW_INVITE,
-    KIND_OTHER_REQUEST,
-    KIND_REGISTER_REFRESH,
+    REQUEST_KIND_OPTIONS,
+    REQUEST_KIND_NEW_REGISTER,
+    REQUEST_KIND_NEW_INVITE,
+    REQUEST_KIND_OTHER,
+    REQUEST_KIND_REGISTER_REFRESH,
 )
 _REQUEST_KINDS_BY_PRIORITY = (
-    (KIND_OPTIONS,),
-    (KIND_NEW_REGISTER, KIND_NEW_INVITE, KIND_OTHER_REQUEST),
-    (KIND_REGISTER_REFRESH,),
+    (REQUEST_KIND_OPTIONS,),
+    (REQUEST_KIND_NEW_REGISTER, REQUEST_KIND_NEW_INVITE, REQUEST_KIND_OTHER),
+    (REQUEST_KIND_REGISTER_REFRESH,),
 )
 _COST_BY_REQUEST_KIND = {
-    KIND_OPTIONS: 1,
-    KIND_NEW_REGISTER: 1,
-    KIND_NEW_INVITE: 7,
-    KIND_OTHER_REQUEST: 3,
-    KIND_REGISTER_REFRESH: 1,
+    REQUEST_KIND_OPTIONS: 1,
+    REQUEST_KIND_NEW_REGISTER: 1,
+    REQUEST_KIND_NEW_INVITE: 7,
+    REQUEST_KIND_OTHER: 3,
+    REQUEST_KIND_REGISTER_REFRESH: 1,
 }
 _VERDICT_ADMIT = VERDICT_ADMIT
 _VERDICT_REJECT = VERDICT_REJECT
@@ -116,8 +116,8 @@ class LoadShedder:
     """The overload controller of one worker, which decides whether to shed a new request.
 
     It receives the queueing delay in every loop iteration. A message received before
-    `oldest_arrival_to_serve_ns` is too old to be served in time; one received before
-    `oldest_arrival_to_reject_ns` is too old to get any response. Both are 0 while no message is
+    `shed_if_received_before_ns` is too old to be served in time; one received before
+    `drop_if_received_before_ns` is too old to get any response. Both are 0 while no message is
     that old.
     """
 
@@ -126,8 +126,8 @@ class LoadShedder:
         self.shed_fraction = 0.0
         self.silent_drop_fraction = 0.0  # fraction of shed requests that get no response
         self.is_shedding = False  # True if requests may be shed now
-        self.is_too_old_to_serve = self.is_too_old_to_reject = False  # for the current message
-        self.oldest_arrival_to_serve_ns = self.oldest_arrival_to_reject_ns = 0
+        self.is_too_old_to_serve = self.is_too_old_even_for_503 = False  # for the current message
+        self.shed_if_received_before_ns = self.drop_if_received_before_ns = 0
         self.standing_queue_delay_s = 0.0
         self.shed_request_count = 0  # since the last controller update
         self._min_queue_delay_s = INFINITE_DELAY_S
@@ -174,25 +174,28 @@ class LoadShedder:
         oldest message. `queue_delay_s` is the age of the oldest message in a queue that could
         not be emptied.
         """
-        self.is_too_old_to_serve = self.is_too_old_to_reject = False
-        self.oldest_arrival_to_reject_ns = (
+        self.is_too_old_to_serve = self.is_too_old_even_for_503 = False
+        self.drop_if_received_before_ns = (
             now_ns - int(self.stale_after * 1e9) if oldest_age_s > self.stale_after else 0
         )
-        self.oldest_arrival_to_serve_ns = self.oldest_arrival_to_reject_ns
-        if self.shed_fraction > 0 and queue_delay_s > MAX_AGE_IN_TARGET_DELAYS * self.target_delay:
-            self.oldest_arrival_to_serve_ns = now_ns - int(
-                MAX_AGE_IN_TARGET_DELAYS * self.target_delay * 1e9
+        self.shed_if_received_before_ns = self.drop_if_received_before_ns
+        if (
+            self.shed_fraction > 0
+            and queue_delay_s > MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_delay
+        ):
+            self.shed_if_received_before_ns = now_ns - int(
+                MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_delay * 1e9
             )
 
     def classify_message_age(self, received_ns: int) -> None:
         """Record whether the current message has been queued for too long to be served.
 
-        This sets `is_too_old_to_serve`, and also `is_too_old_to_reject` if the message is too old
-        to get any response. `received_ns` is its receive time, or 0 if the kernel gave no
+        This sets `is_too_old_to_serve`, and also `is_too_old_even_for_503` if the message is too
+        old to get any response. `received_ns` is its receive time, or 0 if the kernel gave no
         timestamp.
         """
-        self.is_too_old_to_serve = 0 < received_ns < self.oldest_arrival_to_serve_ns
-        self.is_too_old_to_reject = 0 < received_ns < self.oldest_arrival_to_reject_ns
+        self.is_too_old_to_serve = 0 < received_ns < self.shed_if_received_before_ns
+        self.is_too_old_even_for_503 = 0 < received_ns < self.drop_if_received_before_ns
 
     def _update_shed_fraction(self, now: float) -> None:
         """Recompute the fraction of new requests to shed from the recent queueing delay.
@@ -259,14 +262,14 @@ class LoadShedder:
     def decide_admission(self, request_kind: int, request_hash: int) -> int:
         """Decide whether a new request is processed, rejected with 503 or silently dropped.
 
-        `request_kind` is the request's class for load shedding, such as `KIND_NEW_INVITE`, and
-        `request_hash` is its `shedding_hash`. Return `VERDICT_ADMIT`, `VERDICT_REJECT` or
+        `request_kind` is the request's class for load shedding, such as `REQUEST_KIND_NEW_INVITE`,
+        and `request_hash` is its `shedding_hash`. Return `VERDICT_ADMIT`, `VERDICT_REJECT` or
         `VERDICT_DROP`.
         """
         if request_kind <= 0 or request_kind >= _REQUEST_KIND_COUNT:
             return _VERDICT_ADMIT
         self.request_counts_by_kind[request_kind] += 1
-        if self.is_too_old_to_reject:
+        if self.is_too_old_even_for_503:
             return _VERDICT_DROP
         high_bits = request_hash >> 16
         threshold = (

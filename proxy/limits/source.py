@@ -14,7 +14,7 @@ from typing import Final
 IPV4_SOURCE_KEY_PREFIX: Final = 0xFFFF << 32
 AF_INET6: Final = 10  # Linux
 V4_MAPPED_PREFIX: Final = b"\0\0\xff\xff"  # prefix of an IPv4-mapped IPv6 address
-KEY_OF_ZERO_IPV6_PREFIX: Final = 1  # key of ::/64, because 0 marks an empty slot
+SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX: Final = 1  # key of ::/64, because 0 marks an empty slot
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -27,7 +27,7 @@ def parse_source_key(text: str) -> int:
     address = ipaddress.ip_address(text.removesuffix("/64").strip("[]"))
     if isinstance(address, ipaddress.IPv6Address):
         if address.ipv4_mapped is None:
-            return int(address) >> 64 or KEY_OF_ZERO_IPV6_PREFIX
+            return int(address) >> 64 or SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX
         address = address.ipv4_mapped
     return IPV4_SOURCE_KEY_PREFIX | int(address)
 
@@ -39,7 +39,7 @@ def source_key_from_sockaddr(sockaddr: bytes) -> int:
     prefix = int.from_bytes(sockaddr[8:16], "big")
     if prefix == 0 and sockaddr[16:20] == V4_MAPPED_PREFIX:
         return IPV4_SOURCE_KEY_PREFIX | int.from_bytes(sockaddr[20:24], "big")
-    return prefix or KEY_OF_ZERO_IPV6_PREFIX
+    return prefix or SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX
 
 
 def format_source_key(source_key: int) -> str:
@@ -48,7 +48,7 @@ def format_source_key(source_key: int) -> str:
     """
     if source_key >> 32 == 0xFFFF:
         return str(ipaddress.IPv4Address(source_key & 0xFFFFFFFF))
-    prefix = 0 if source_key == KEY_OF_ZERO_IPV6_PREFIX else source_key << 64
+    prefix = 0 if source_key == SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX else source_key << 64
     return f"{ipaddress.IPv6Address(prefix)}/64"
 
 
@@ -67,4 +67,7 @@ def _source_key_range(network: Network) -> tuple[int, int]:
     first, last = int(network[0]), int(network[-1])
     if isinstance(network, ipaddress.IPv4Network) or first >> 32 == 0xFFFF:  # or IPv4-mapped
         return IPV4_SOURCE_KEY_PREFIX | first, IPV4_SOURCE_KEY_PREFIX | last
-    return first >> 64 or KEY_OF_ZERO_IPV6_PREFIX, last >> 64 or KEY_OF_ZERO_IPV6_PREFIX
+    return (
+        first >> 64 or SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX,
+        last >> 64 or SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX,
+    )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.registrar.binding import Binding, encode
-from proxy.registrar.record import binding_count, location_gauge_increment, next_expiry
+from proxy.registrar.record import binding_count, location_gauge_increment, next_cleanup_time
 from proxy.shm.table import SharedHashTable
 
 
@@ -22,7 +22,7 @@ def commit_location_record(
         aor,
         commit_stamp,
         record,
-        next_expiry(record, count),
+        next_cleanup_time(record, count),
         location_gauge_increment(record, count),
     )
 

@@ -10,7 +10,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.string cimport memcmp, memcpy
 
 from proxy.registrar.domains cimport Domains
-from proxy.registrar.record cimport contact_lines, copy_with_refreshed_binding
+from proxy.registrar.record cimport build_contact_header_lines, copy_with_refreshed_binding
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.shm.table cimport SharedHashTable
@@ -200,7 +200,7 @@ cdef class FastRefresh:
             self.conflicts += 1
             return None  # another process committed first
         self.aor = key
-        return contact_lines(record, 1, <unsigned int>now)
+        return build_contact_header_lines(record, 1, <unsigned int>now)
 
     cdef bint is_simple_register(self, Message message, Address source) noexcept:
         """Return True if a REGISTER comes directly from a phone and has a single Contact.

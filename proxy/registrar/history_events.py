@@ -24,7 +24,7 @@ class RegistrationEventLogger:
         says whether a contact is added, changes its address or is removed (see
         `BindingUpdate.history_event_kind`).
         """
-        if self.log.has_history:
+        if self.log.is_history_enabled:
             source, user_agent = registration.source.hostport, registration.user_agent
             event = HistoryEvent(
                 EVENT_KIND_BY_BINDING_CHANGE[kind],

@@ -52,10 +52,10 @@ MAX_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 FLAG_BEHIND_NAT = 1  # flag: send requests to the source address of the REGISTER
 # the bits from here up to `TOMBSTONE_FLAG` are for the operator's flags
-FIRST_OPERATOR_FLAG_BIT: Final = 1
+FIRST_USER_DEFINED_FLAG_BIT: Final = 1
 TOMBSTONE_FLAG: Final = 0x8000  # flag: the binding is a tombstone (replica.py)
 WILDCARD_CONTACT: Final = b"*"  # contact of a tombstone for all older bindings (`Contact: *`)
-TOMBSTONE_EXPIRES: Final = 1  # expiry time of a tombstone, so that it never looks live
+TOMBSTONE_EXPIRES_SENTINEL: Final = 1  # expiry time of a tombstone, so that it never looks live
 MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 
 # Extension fields. A new one needs only a name here and code that sets it.
@@ -68,10 +68,12 @@ REGISTER_SOURCE_HOSTS_FIELD: Final = b"registered_from"
 # Values of `Target.provenance`, which says who supplied a target's URI. It is 0 if the policy or
 # the operator did, or if the URI leads to where the user agent was seen. proxy/features/toll_fraud
 # checks all other targets.
-URI_FROM_REGISTRATION: Final = 1  # the Contact or Path of a REGISTER
-URI_FROM_REDIRECT_OR_REFER: Final = 2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
+PROVENANCE_FLAG_REGISTRATION: Final = 1  # the Contact or Path of a REGISTER
+PROVENANCE_FLAG_3XX_OR_REFER: Final = (
+    2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
+)
 # Request-URI and Route of an in-dialog request with our signed Route
-URI_FROM_SIGNED_ROUTE: Final = 4
+PROVENANCE_FLAG_SIGNED_ROUTE: Final = 4
 # Request-URI and Route of a request that has a To tag but not our signed Route
-URI_FROM_UNSIGNED_ROUTE: Final = 8
-URI_DENIED_AS_TOLL_FRAUD: Final = 16  # added when the check has failed
+PROVENANCE_FLAG_UNSIGNED_ROUTE: Final = 8
+PROVENANCE_FLAG_TOLL_FRAUD: Final = 16  # added when the check has failed

@@ -16,17 +16,17 @@ from proxy.registrar.layout import (
     NO_Q_VALUE,
     ORIGIN_NODE_OFFSET,
     PATH_INDEX,
+    PROVENANCE_FLAG_REGISTRATION,
     Q_VALUE_OFFSET,
     RECEIVED_ADDRESS_INDEX,
     REG_ID_OFFSET,
     REGISTER_SOURCE_HOSTS_FIELD,
     SIP_INSTANCE_INDEX,
     SOCKET_INDEX,
-    URI_FROM_REGISTRATION,
     VERSION_OFFSET,
 )
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
-from proxy.registrar.push import PUSH_URI_MARKER, PushablePhone, read_push_client
+from proxy.registrar.push import PUSH_CONTACT_URI_SUFFIX, PushablePhone, read_binding_push_data
 from proxy.registrar.record import (
     binding_count,
     binding_string_offset,
@@ -125,8 +125,8 @@ def lookup(
                     ).lower()
                     target.version = get_u64(payload, offset + VERSION_OFFSET)
                     flows += 1
-                if target.uri.endswith(PUSH_URI_MARKER):
-                    target.push_client = read_push_client(payload, offset, aor_key)
+                if target.uri.endswith(PUSH_CONTACT_URI_SUFFIX):
+                    target.push_client = read_binding_push_data(payload, offset, aor_key)
                     # a push client may ignore pings, so it keeps its q
                     if target.q == UNRESPONSIVE_CONTACT_Q_VALUE:
                         q = get_u16(payload, offset + Q_VALUE_OFFSET)
@@ -180,7 +180,7 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     target.push_client = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
     target.registered_from = read_register_source_hosts(payload, offset)
-    target.provenance = URI_FROM_REGISTRATION if target.registered_from else 0
+    target.provenance = PROVENANCE_FLAG_REGISTRATION if target.registered_from else 0
     return target
 
 

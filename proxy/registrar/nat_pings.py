@@ -31,7 +31,7 @@ from proxy.registrar.layout import (
     SHARING_TAG_INDEX,
     SOCKET_INDEX,
 )
-from proxy.registrar.push import PUSH_URI_MARKER
+from proxy.registrar.push import PUSH_CONTACT_URI_SUFFIX
 from proxy.registrar.record import binding_count, is_binding_live, read_binding_string
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table import SharedHashTable
@@ -45,11 +45,13 @@ if not cython.compiled:
 
 PING_VIA_BRANCH_PREFIX = b"z9hG4bKnat"
 BRANCH_PARAMETER = b";branch=" + PING_VIA_BRANCH_PREFIX
-MIN_RESPONSE_BYTES = 80  # minimum response size, and search limit for the status line and the Via
+MIN_PING_RESPONSE_BYTES = (
+    80  # minimum response size, and search limit for the status line and the Via
+)
 PING_VIA_BRANCH_BYTES = len(PING_VIA_BRANCH_PREFIX) + 8
 MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried last
 # fraction of the granted expiry; some phones refresh only 30 s before it ends
-OVERDUE_FRACTION_OF_EXPIRY = 0.99
+REFRESH_OVERDUE_AT_EXPIRY_FRACTION = 0.99
 MAX_PING_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
 _ping_buffer = BytesBuilder()
 
@@ -62,13 +64,13 @@ def parse_ping_response(data: bytes) -> int:
     This fast path expects our Via to be echoed unchanged. `NatPingScheduler.on_response` handles
     other forms.
     """
-    if len(data) < MIN_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
+    if len(data) < MIN_PING_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
         return -1
-    line_end = find_byte(data, 12, MIN_RESPONSE_BYTES, ord("\n"))
+    line_end = find_byte(data, 12, MIN_PING_RESPONSE_BYTES, ord("\n"))
     offset = (
         -1
         if line_end < 0
-        else find_byte(data, line_end, min(len(data), line_end + MIN_RESPONSE_BYTES), ord(";"))
+        else find_byte(data, line_end, min(len(data), line_end + MIN_PING_RESPONSE_BYTES), ord(";"))
     )
     digits = offset + len(BRANCH_PARAMETER)
     end = digits + 8
@@ -245,14 +247,15 @@ class NatPingScheduler:
         expires = get_u32(payload, offset + EXPIRES_OFFSET)
         received = read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
         is_overdue = (
-            expires != 0 and now > modified + (expires - modified) * OVERDUE_FRACTION_OF_EXPIRY
+            expires != 0
+            and now > modified + (expires - modified) * REFRESH_OVERDUE_AT_EXPIRY_FRACTION
         )
         with suppress(ShmError):  # the record is locked; the next ping retries
             # a push client may be suspended
             if (
                 missed_pings >= MAX_MISSED_PINGS
                 and is_overdue
-                and not contact.endswith(PUSH_URI_MARKER)
+                and not contact.endswith(PUSH_CONTACT_URI_SUFFIX)
             ):
                 self.location_editor.remove_contact(aor, contact, now, now * 1_000, received)
                 return True

@@ -14,7 +14,7 @@ from proxy.sip.headers import parse_via
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-MAX_EXTRA_VIA_HOSTS = 3
+MAX_HOSTS_FROM_LOWER_VIAS = 3
 MAX_HOST_BYTES = 45  # length of the longest IPv6 address
 
 
@@ -25,7 +25,7 @@ def register_via_hosts(request: Message, source: Address) -> bytes:
     if request.via_count == 1:
         return source.host
     hosts = [source.host]
-    for value in request.values(VIA)[1 : 1 + MAX_EXTRA_VIA_HOSTS]:
+    for value in request.values(VIA)[1 : 1 + MAX_HOSTS_FROM_LOWER_VIAS]:
         try:
             via = parse_via(value)
         except BadMessage:

@@ -2,8 +2,8 @@
 
 Anyone who knows the push token can wake the phone, and the contact URI is widely visible. The token
 is therefore removed from the URI and stored in an extension field of the binding. The field holds
-the provider, param and prid, separated by spaces. `PUSH_URI_MARKER` is appended to the URI, so that
-a lookup can tell that the binding has a token.
+the provider, param and prid, separated by spaces. `PUSH_CONTACT_URI_SUFFIX` is appended to the URI,
+so that a lookup can tell that the binding has a token.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from proxy.sip.headers import ContactValue
 
 # phones never send this, so their refreshes bypass the fast path
-PUSH_URI_MARKER: Final = b";wakes"
+PUSH_CONTACT_URI_SUFFIX: Final = b";wakes"
 # how long before expiry a phone refreshes; RFC 8599 requires over 120
 REFRESH_BEFORE_EXPIRY_S: Final = 130
 MIN_PUSH_EXPIRES_S: Final = 2 * REFRESH_BEFORE_EXPIRY_S  # minimum registration expiry (§5.6.1)
@@ -57,7 +57,7 @@ UNSTORED_PUSH_PARAMETERS: Final = (
     b"pn-msg-str",
     b"pn-call-str",
 )
-LEGACY_PROVIDERS: Final = {
+PUSH_PROVIDER_BY_LEGACY_NAME: Final = {
     b"apple": b"apns",
     b"android": b"fcm",
     b"firebase": b"fcm",
@@ -159,8 +159,8 @@ def parse_push_contact(
     """Split a Contact URI into the URI to store and its push parameters (RFC 8599).
 
     Reject the REGISTER with 555 for an unsupported provider and with 400 for an invalid token. If
-    `rejects_too_brief` is True, also reject it with 423 if `requested_expires` is too short for
-    push. These checks are skipped if `requested_expires` is 0.
+    `rejects_short_expires_with_423` is True, also reject it with 423 if `requested_expires` is too
+    short for push. These checks are skipped if `requested_expires` is 0.
     """
     offset = contact.uri.find(b"@") + 1
     head, *params = contact.uri[offset:].split(b";")
@@ -174,7 +174,7 @@ def parse_push_contact(
             uri_parts.append(param)
     stripped_uri = b";".join(uri_parts)
     param_name = values[0].lower()
-    param_name = values[0] = LEGACY_PROVIDERS.get(param_name, param_name)
+    param_name = values[0] = PUSH_PROVIDER_BY_LEGACY_NAME.get(param_name, param_name)
     if not requested_expires:
         return PushContact(stripped_uri, b" ".join(values) if values[2] else b"", b"")
     if param_name and param_name not in rules.providers:
@@ -193,7 +193,7 @@ def parse_push_contact(
         raise RequestRejected(
             "Interval Too Brief", 423, b"Min-Expires: %d\r\n" % MIN_PUSH_EXPIRES_S
         )
-    return PushContact(stripped_uri + PUSH_URI_MARKER, token, features)
+    return PushContact(stripped_uri + PUSH_CONTACT_URI_SUFFIX, token, features)
 
 
 def _feature_caps_lines(providers: tuple[bytes, ...], with_pnsreg: bool) -> bytes:
@@ -222,7 +222,7 @@ def find_push_binding(
     return None
 
 
-def read_push_client(payload: bytes, offset: int, aor: bytes) -> PushablePhone | None:
+def read_binding_push_data(payload: bytes, offset: int, aor: bytes) -> PushablePhone | None:
     """Return the data needed to send a push notification to a registered phone, or None if it has
     no push token. `offset` is the offset of its binding in the encoded location record `payload`.
     """

@@ -44,7 +44,7 @@ cpdef bint is_binding_live(
 cpdef Py_ssize_t find_contact_offset(bytes payload, Py_ssize_t count, bytes contact) except -2
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, earliest="unsigned int",
                expires="unsigned int", removable_at="unsigned long long", _=Py_ssize_t)
-cpdef unsigned int next_expiry(bytes payload, Py_ssize_t count) except? 0
+cpdef unsigned int next_cleanup_time(bytes payload, Py_ssize_t count) except? 0
 cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t offset) noexcept
 @cython.locals(p="const unsigned char *", increment="unsigned int", offset=Py_ssize_t, _=Py_ssize_t)
 cpdef unsigned int location_gauge_increment(bytes payload, Py_ssize_t count) except? 0
@@ -59,7 +59,7 @@ cpdef unsigned long long highest_version(bytes payload, Py_ssize_t count) except
 @cython.locals(live=Py_ssize_t, index=Py_ssize_t)
 cpdef Py_ssize_t count_live_bindings(bytes payload, Py_ssize_t count, unsigned int now) except -1
 @cython.locals(draft=BytesBuilder, offset=Py_ssize_t, _=Py_ssize_t)
-cpdef bytes contact_lines(bytes payload, Py_ssize_t count, unsigned int now)
+cpdef bytes build_contact_header_lines(bytes payload, Py_ssize_t count, unsigned int now)
 @cython.locals(p="const unsigned char *", expires="unsigned int", q="unsigned int",
                reg_id="unsigned int", remaining_s="long long")
 cdef int _add_contact_line(

@@ -142,7 +142,7 @@ def find_contact_offset(payload: bytes, count: int, contact: bytes) -> int:
     return -1
 
 
-def next_expiry(payload: bytes, count: int) -> int:
+def next_cleanup_time(payload: bytes, count: int) -> int:
     """Return the Unix time at which a location record next needs cleaning up, or `NEVER_EXPIRES`.
 
     That is when its first binding expires, or when the tombstone of a removed binding may be
@@ -237,7 +237,7 @@ def count_live_bindings(payload: bytes, count: int, now: int) -> int:
     return live
 
 
-def contact_lines(payload: bytes, count: int, now: int) -> bytes:
+def build_contact_header_lines(payload: bytes, count: int, now: int) -> bytes:
     """Build the Contact header lines for a 200 to REGISTER, one for each unexpired binding with its
     remaining seconds. `payload` is the encoded location record, which has `count` bindings.
     """

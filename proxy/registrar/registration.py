@@ -259,7 +259,10 @@ def _read_push_parameters(registration: ParsedRegister, contact: ContactValue) -
     rules = registration.rules
     assert rules.push is not None
     push = parse_push_contact(
-        contact, registration.requested_expires(contact), rules.rejects_too_brief, rules.push
+        contact,
+        registration.requested_expires(contact),
+        rules.rejects_short_expires_with_423,
+        rules.push,
     )
     contact.uri = push.contact
     if not registration.push_tokens:

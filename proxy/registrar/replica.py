@@ -62,7 +62,7 @@ if not cython.compiled:
 
 # A delta record has the header, the binding headers and a hash of the strings. Most changes are
 # refreshes, which leave the strings unchanged.
-DELTA_STRINGS_HASH_BYTES = 8
+STRINGS_HASH_BYTES_IN_DELTA = 8
 MAX_BINDINGS = 255
 MAX_RECORD_BYTES = 60_000  # slightly less than a table slot can hold
 _record_buffer = BytesBuilder()
@@ -277,11 +277,11 @@ def _is_valid_delta(body: bytes) -> bool:
     p = body
     size = len(body)
     if (
-        size < HEADER_BYTES + BINDING_HEADER_BYTES + DELTA_STRINGS_HASH_BYTES
+        size < HEADER_BYTES + BINDING_HEADER_BYTES + STRINGS_HASH_BYTES_IN_DELTA
         or get_u32(p, 4) != size
     ):
         return False
-    if size != HEADER_BYTES + p[1] * BINDING_HEADER_BYTES + DELTA_STRINGS_HASH_BYTES:
+    if size != HEADER_BYTES + p[1] * BINDING_HEADER_BYTES + STRINGS_HASH_BYTES_IN_DELTA:
         return False
     for index in range(p[1]):
         version = get_u64(p, HEADER_BYTES + index * BINDING_HEADER_BYTES)
@@ -365,10 +365,10 @@ class BindingsCodec(RecordCodec):
         draft = _record_buffer
         draft.reset()
         draft.add_slice(body, 0, end)
-        draft.add_slice(body, 0, DELTA_STRINGS_HASH_BYTES)  # placeholder for the hash
+        draft.add_slice(body, 0, STRINGS_HASH_BYTES_IN_DELTA)  # placeholder for the hash
         q = draft.buffer
         q[0] = DELTA_RECORD_FORMAT_VERSION
-        put_u32(q, 4, end + DELTA_STRINGS_HASH_BYTES)
+        put_u32(q, 4, end + STRINGS_HASH_BYTES_IN_DELTA)
         put_u64(q, end, static_hash)
         return draft.to_bytes()
 
@@ -381,7 +381,7 @@ class BindingsCodec(RecordCodec):
         """
         if body[0] != DELTA_RECORD_FORMAT_VERSION:
             return body
-        end = len(body) - DELTA_STRINGS_HASH_BYTES
+        end = len(body) - STRINGS_HASH_BYTES_IN_DELTA
         if local is None or binding_count(local) != body[1]:
             return None
         if get_u64(body, end) != hash_64bit_words(local, end):

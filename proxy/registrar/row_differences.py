@@ -23,7 +23,7 @@ from proxy.registrar.rows import (
 from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
 
 # special digest: the outcome of the last transaction is unknown
-DIGEST_AFTER_UNCERTAIN_COMMIT: Final = -1
+COMMIT_OUTCOME_UNKNOWN_SENTINEL: Final = -1
 
 
 class KnownDatabaseRows(NamedTuple):
@@ -102,7 +102,7 @@ def compute_row_changes(
         tombstone for tombstone in tombstones if tombstone.version > known.newest_tombstone_version
     ]
     is_equal = sorted(versions.values()) == sorted(binding.version for binding in live)
-    if is_equal and not removed and known.static_fields_digest != DIGEST_AFTER_UNCERTAIN_COMMIT:
+    if is_equal and not removed and known.static_fields_digest != COMMIT_OUTCOME_UNKNOWN_SENTINEL:
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
     name = user if default_domain else key
@@ -111,7 +111,7 @@ def compute_row_changes(
         location_row(key, binding, identity, to_db_time)
         for identity, binding in binding_by_id.items()
         if binding.version != versions.get(identity)
-        or known.static_fields_digest == DIGEST_AFTER_UNCERTAIN_COMMIT
+        or known.static_fields_digest == COMMIT_OUTCOME_UNKNOWN_SENTINEL
     ]
     if default_domain and domain == default_domain:
         for row in rows:
@@ -156,7 +156,7 @@ def union_of_known_rows(
     for identity, version in new.versions_by_row_id.items():
         rows[identity] = max(version, rows.get(identity, 0))
     return make_known_rows(
-        rows.items(), DIGEST_AFTER_UNCERTAIN_COMMIT, old.newest_tombstone_version
+        rows.items(), COMMIT_OUTCOME_UNKNOWN_SENTINEL, old.newest_tombstone_version
     )
 
 

@@ -23,7 +23,7 @@ from proxy.errors import CorruptRecord
 from proxy.registrar.binding import Binding
 from proxy.registrar.contact_id import contact_ids
 from proxy.registrar.domains import normalize_domain
-from proxy.registrar.layout import FIRST_OPERATOR_FLAG_BIT, FLAG_BEHIND_NAT, TOMBSTONE_FLAG
+from proxy.registrar.layout import FIRST_USER_DEFINED_FLAG_BIT, FLAG_BEHIND_NAT, TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import NAT_FLAG_NAME, SIPHERD_FLAGS_KV_KEY
 from proxy.shm.named_values import decode_pairs
 from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
@@ -80,7 +80,7 @@ def location_row(
     # Always set. If OpenSIPS rewrites the row, it moves this key to the front, which
     # `read_kv_store_version` detects.
     kv_items["_on"] = str(binding.origin)
-    if binding.flags >> FIRST_OPERATOR_FLAG_BIT:
+    if binding.flags >> FIRST_USER_DEFINED_FLAG_BIT:
         kv_items[SIPHERD_FLAGS_KV_KEY] = str(binding.flags)
     row: LocationRow = {
         "contact_id": row_id,
@@ -246,7 +246,7 @@ class LocationRowReader:
         binding.flags = _int_from_column(kv_items.get(SIPHERD_FLAGS_KV_KEY), 0xFFFF)
         # version 0.1.0 stored our flags in OpenSIPS' column
         if "_v" in kv_items and SIPHERD_FLAGS_KV_KEY not in kv_items:
-            binding.flags = _int_from_column(row["flags"], 0x7FFF) << FIRST_OPERATOR_FLAG_BIT
+            binding.flags = _int_from_column(row["flags"], 0x7FFF) << FIRST_USER_DEFINED_FLAG_BIT
         binding.flags &= ~TOMBSTONE_FLAG  # a contact row is never a tombstone
         received = _bytes_from_column("received", row, kv_items)
         if received or NAT_FLAG_NAME in str(row["cflags"] or "").split():

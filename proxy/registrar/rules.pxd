@@ -12,7 +12,7 @@ cdef class RegistrarRules:
     cdef readonly double expires_jitter
     cdef readonly object random_float
     cdef readonly long long max_contacts, cseq_delay, node
-    cdef readonly bint replace_when_full, rejects_too_brief, match_call_id, replicated
+    cdef readonly bint replace_when_full, rejects_short_expires_with_423, match_call_id, replicated
     cdef readonly bint accepts_path, echoes_path, requires_path_support
     cdef readonly bytes retry_after, tag
     cdef readonly object push

@@ -63,7 +63,7 @@ class RegistrarRules:
         self.max_contacts = max_contacts or MAX_CONTACTS_PER_REGISTER
         self.replace_when_full = when_full == "replace"
         self.retry_after = b"Retry-After: %d\r\n" % retry_after
-        self.rejects_too_brief = short_expires == "refuse"
+        self.rejects_short_expires_with_423 = short_expires == "refuse"
         self.cseq_delay = cseq_delay
         self.accepts_path = path_mode != "none"
         self.echoes_path = path_mode in ("lazy", "strict")
@@ -127,7 +127,7 @@ class RegistrarRules:
     def is_too_brief(self, seconds: int) -> bool:
         """Return True if an expiry of `seconds` is rejected with 423 (RFC 3261 §10.3, step 7)."""
         return (
-            self.rejects_too_brief
+            self.rejects_short_expires_with_423
             and 0 < seconds < self.min_expires
             and seconds < MIN_EXPIRES_EXEMPT_FROM_423_S
         )

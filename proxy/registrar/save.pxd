@@ -9,7 +9,8 @@ from proxy.registrar.lookup cimport lookup, read_register_source_hosts
 from proxy.registrar.binding_update cimport BindingUpdate, compute_binding_update
 from proxy.shm.packed cimport get_u32
 from proxy.registrar.record cimport (
-    binding_count, contact_lines, next_expiry, find_contact_offset, highest_version,
+    binding_count, build_contact_header_lines, next_cleanup_time, find_contact_offset,
+    highest_version,
     is_binding_live,
     copy_with_refreshed_binding, binding_string_equals, location_gauge_increment,
 )

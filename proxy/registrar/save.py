@@ -27,13 +27,13 @@ from proxy.registrar.outbound import outbound_require_header
 from proxy.registrar.record import (
     binding_count,
     binding_string_equals,
-    contact_lines,
+    build_contact_header_lines,
     copy_with_refreshed_binding,
     find_contact_offset,
     highest_version,
     is_binding_live,
     location_gauge_increment,
-    next_expiry,
+    next_cleanup_time,
 )
 from proxy.registrar.registration import ParsedRegister, contact_reg_id, parse_register_request
 from proxy.registrar.rules import RegistrarRules
@@ -218,7 +218,7 @@ class Registrar:
             contact.q,
             registration.rules.node,
         )
-        next_expiry_at = next_expiry(record, count)
+        next_expiry_at = next_cleanup_time(record, count)
         gauge_value = location_gauge_increment(record, count)
         if not self.table.commit(
             registration.aor, commit_stamp, record, next_expiry_at, gauge_value
@@ -321,7 +321,7 @@ def _make_200_ok_result(
     """Return the 200 with all live bindings, and the Path if the phone supports it."""
     headers = b""
     if record is not None and count:
-        headers = contact_lines(record, count, registration.now)
+        headers = build_contact_header_lines(record, count, registration.now)
         if _may_use_outbound(registration.request, headers):
             headers += outbound_require_header(
                 registration.request, registration.rules.accepts_path

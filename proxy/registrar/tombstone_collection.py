@@ -16,8 +16,8 @@ from proxy.registrar.record import binding_count, highest_version, location_gaug
 from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.table import SharedHashTable
 
-MAX_TOMBSTONE_SPACE_DIVISOR = 4  # tombstone-only records may fill 1/4 of the table
-RESERVED_SPACE_DIVISOR = 16  # no such record may remain once the last 1/16 is in use
+CAPACITY_TO_MAX_TOMBSTONES_RATIO = 4  # tombstone-only records may fill 1/4 of the table
+CAPACITY_TO_FREE_RESERVE_RATIO = 16  # no such record may remain once the last 1/16 is in use
 
 
 def has_excess_tombstones(table: SharedHashTable) -> bool:
@@ -32,8 +32,8 @@ def _count_excess_tombstones(table: SharedHashTable) -> int:
     free space.
     """
     tombstone_count = table.gauge_total // TOMBSTONE_GAUGE_VALUE
-    max_tombstones = table.capacity // MAX_TOMBSTONE_SPACE_DIVISOR
-    free_records = table.capacity - table.capacity // RESERVED_SPACE_DIVISOR - table.count
+    max_tombstones = table.capacity // CAPACITY_TO_MAX_TOMBSTONES_RATIO
+    free_records = table.capacity - table.capacity // CAPACITY_TO_FREE_RESERVE_RATIO - table.count
     return max(tombstone_count - max_tombstones, -free_records)
 
 

@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.registrar.binding cimport Binding
 
-cdef int TOMBSTONE_FLAG, TOMBSTONE_EXPIRES
+cdef int TOMBSTONE_FLAG, TOMBSTONE_EXPIRES_SENTINEL
 cdef Py_ssize_t MAX_TOMBSTONES_PER_AOR
 
 cpdef bytes binding_key(Binding binding)

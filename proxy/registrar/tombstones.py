@@ -34,7 +34,7 @@ from __future__ import annotations
 
 from proxy.limits.bounds import MAX_CONTACT_TOMBSTONES
 from proxy.registrar.binding import Binding
-from proxy.registrar.layout import TOMBSTONE_EXPIRES, TOMBSTONE_FLAG, WILDCARD_CONTACT
+from proxy.registrar.layout import TOMBSTONE_EXPIRES_SENTINEL, TOMBSTONE_FLAG, WILDCARD_CONTACT
 
 MAX_TOMBSTONES_PER_AOR = MAX_CONTACT_TOMBSTONES
 
@@ -60,7 +60,7 @@ def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
         tombstone.instance = binding.instance
         tombstone.reg_id = binding.reg_id
     tombstone.flags = TOMBSTONE_FLAG
-    tombstone.expires = TOMBSTONE_EXPIRES
+    tombstone.expires = TOMBSTONE_EXPIRES_SENTINEL
     tombstone.modified = now
     tombstone.origin = node
     return tombstone

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from proxy.limits.source import TrustedNetworks, parse_source_key
-from proxy.script_tables.table import decode_or_empty
+from proxy.script_tables.table import decode_or_empty_record
 from proxy.shm.flood_sources import FloodSourceTable
 
 
@@ -30,7 +30,7 @@ def apply_ban_record(
         source = parse_source_key(name[1:].decode())  # skip the leading zero byte
     except ValueError:
         return False
-    live = decode_or_empty(body).unexpired_node_values(wall_ms)
+    live = decode_or_empty_record(body).unexpired_node_values(wall_ms)
     if not live or source in trusted:
         sources.lift_ban(source, now_ms)
         return False

@@ -20,7 +20,7 @@ cdef class ScriptTable:
     @cython.locals(storage_key=bytes, old_record=ScriptTableRecord, new_record=ScriptTableRecord)
     cdef ScriptTableRecord _update_record(self, object key, object update)
 
-cpdef ScriptTableRecord decode_or_empty(bytes body)
+cpdef ScriptTableRecord decode_or_empty_record(bytes body)
 cdef object _validate_number(object value)
 cdef bint _commit_decoded_record(
     SharedHashTable records, bytes name, unsigned long long commit_stamp, ScriptTableRecord record,

@@ -15,7 +15,7 @@ from proxy.limits.bounds import (
     MAX_SCRIPT_TABLE_KEY_BYTES,
     MAX_SCRIPT_TABLE_VALUE_BYTES,
 )
-from proxy.limits.counters import LOCK_TIMEOUTS, TABLES_FULL
+from proxy.limits.counters import LOCK_TIMEOUTS, SCRIPT_TABLE_EVICTIONS
 from proxy.script_tables.codec import ScriptRecordCodec
 from proxy.script_tables.record import (
     NEVER_EXPIRES,
@@ -85,14 +85,14 @@ class ScriptTable:
 
     def get(self, key: StrOrBytes, default: TableValue | None = None) -> TableValue | None:
         """Return the bytes or integer stored under `key`, or `default` if there is none."""
-        value = decode_or_empty(self.records.read(self._storage_key(key))).value(
+        value = decode_or_empty_record(self.records.read(self._storage_key(key))).value(
             self._context.now_ms()
         )
         return default if value is None else value
 
     def get_with_expiry(self, key: StrOrBytes) -> tuple[TableValue, int] | None:
         """Return the value of `key` and its expiry in wall-clock ms, or None if absent."""
-        record = decode_or_empty(self.records.read(self._storage_key(key)))
+        record = decode_or_empty_record(self.records.read(self._storage_key(key)))
         now_ms = self._context.now_ms()
         value = record.value(now_ms)
         return (
@@ -190,7 +190,7 @@ class ScriptTable:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             body = self.records.read(storage_key)
             commit_stamp = self.records.last_read_commit_stamp
-            old_record = decode_or_empty(body)
+            old_record = decode_or_empty_record(body)
             version = writer.clock.next_version(writer.now_ms(), old_record.newest_version)
             new_record = update(old_record, (version, writer.node))
             if new_record is old_record:
@@ -211,7 +211,7 @@ class ScriptTable:
         return new_record
 
 
-def decode_or_empty(body: bytes | None) -> ScriptTableRecord:
+def decode_or_empty_record(body: bytes | None) -> ScriptTableRecord:
     """Decode a stored record; return an empty record if it is missing or corrupt."""
     try:
         return ScriptTableRecord() if body is None else decode(body)
@@ -286,7 +286,7 @@ def _commit_decoded_record(
                 name, commit_stamp, body, due_ms, int(len(record.node_values) > 0)
             )
         except TableFull:
-            counters.add(TABLES_FULL, 1)
+            counters.add(SCRIPT_TABLE_EVICTIONS, 1)
             records.evict_soonest_expiring(name)
     return True  # drop the new record, which would have been evicted next
 

@@ -10,7 +10,7 @@ cdef size_t _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_HASH_OFFSET, _CACHE_LIN
 cdef int _SIZE_CLASS_COUNT, _FREE_LISTS_PER_SIZE_CLASS
 
 
-cdef class FileTable(SharedHashTable):
+cdef class FileBackedHashTable(SharedHashTable):
     pass
 
 

@@ -1,8 +1,9 @@
 """Creation of table files, and their recovery after a stop or crash.
 
-`FileTable.open_and_recover` always runs the full recovery, even after a clean shutdown. It checks
-the header, reinitialises the locks and the page table, verifies the checksum of every record, frees
-orphaned slots, and rebuilds the free lists and counts. 100,000 records take about 0.1 s.
+`FileBackedHashTable.open_and_recover` always runs the full recovery, even after a clean shutdown.
+It checks the header, reinitialises the locks and the page table, verifies the checksum of every
+record, frees orphaned slots, and rebuilds the free lists and counts. 100,000 records take about 0.1
+s.
 
 The hash chains define which records exist. A record in no chain was uncommitted or replaced, and is
 freed. If its bucket is damaged, every valid record of that bucket is relinked instead, so that a
@@ -20,7 +21,7 @@ from proxy.shm.table import SharedHashTable
 TableType = TypeVar("TableType", bound=SharedHashTable)
 
 _SLOT_FREE = layout.SLOT_STATE_FREE
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
@@ -30,7 +31,7 @@ _FREE_LISTS_PER_SIZE_CLASS = layout.FREE_LISTS_PER_SIZE_CLASS
 _MIN_TABLE_BYTES = 8 << 20
 
 
-class FileTable(SharedHashTable):
+class FileBackedHashTable(SharedHashTable):
     """A shared hash table backed by a file.
 
     `FILE_KIND` identifies the contents, and `EXPECTED_BYTES_PER_RECORD` is the space per record,
@@ -112,7 +113,7 @@ def open_table(table_class: type[TableType], arena: Arena, header: layout.FileHe
 def _init_locks(table: SharedHashTable) -> int:
     """Initialise all locks of a table. No other process may have the file open."""
     for stripe in range(table.lock_stripe_mask + 1):
-        table.arena.init_lock(table.stripes_offset + stripe * _CACHE_LINE_BYTES)
+        table.arena.init_lock(table.lock_stripes_offset + stripe * _CACHE_LINE_BYTES)
     for size_class in range(_SIZE_CLASS_COUNT):
         for free_list in range(_FREE_LISTS_PER_SIZE_CLASS):
             table.arena.init_lock(table.slabs.free_list_lock_offset(size_class, free_list))
@@ -134,7 +135,7 @@ def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
         for free_list in range(_FREE_LISTS_PER_SIZE_CLASS):
             table.slabs.rebuild_free_list(size_class, free_list)
     for stripe in range(table.lock_stripe_mask + 1):
-        table.repair_stripe(stripe)
+        table.remove_corrupt_records_in_stripe(stripe)
     table.recount_records()
     records = table.count
     return layout.RecoveryResult(
@@ -188,10 +189,10 @@ def _repair_and_mark_chains(
         if table.arena.u32(link_offset) == 0:
             continue
         chain_dropped = table.repair_chain(bucket)
-        offset = table.slabs.follow_link(link_offset)
+        offset = table.slabs.read_linked_slot_offset(link_offset)
         while offset != 0:
             linked_slots[offset >> 5] = 1
-            offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
+            offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
         if chain_dropped:
             dropped += chain_dropped
             damaged_buckets[bucket] = 1 + min(chain_dropped, 254)
@@ -243,11 +244,11 @@ def _relink_record(table: SharedHashTable, slot_offset: int, bucket: int) -> boo
     if not table.is_valid_record(slot_offset, bucket):
         return False
     key = table.read_slot_key(slot_offset)
-    offset = table.slabs.follow_link(table.bucket_head_offset(bucket))
+    offset = table.slabs.read_linked_slot_offset(table.bucket_head_offset(bucket))
     while offset != 0:
         if table.read_slot_key(offset) == key:
             return False
-        offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
+        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
     table.arena.put_u32(
         slot_offset + _SLOT_NEXT_OFFSET, table.arena.u32(table.bucket_head_offset(bucket))
     )

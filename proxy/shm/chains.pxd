@@ -18,7 +18,7 @@ cdef size_t _RECORD_COUNT_OFFSET, _REPAIR_COUNT_OFFSET
 cdef class HashChains:
     cdef readonly Arena arena
     cdef readonly SlabAllocator slabs
-    cdef readonly size_t stripes_offset, buckets_offset
+    cdef readonly size_t lock_stripes_offset, buckets_offset
     cdef readonly uint32_t lock_stripe_mask, bucket_mask, capacity
     cdef readonly uint64_t seed
     cdef readonly ChangeRing changes
@@ -32,7 +32,7 @@ cdef class HashChains:
     cpdef size_t bucket_head_offset(self, uint32_t hash32)
     cpdef uint32_t next_used_bucket(self, uint32_t start, uint32_t end) except? 0
     cpdef int lock_stripe(self, uint32_t stripe) except -1
-    cpdef int recover_stripe(self, uint32_t stripe) except -1
+    cpdef int recover_abandoned_stripe_lock(self, uint32_t stripe) except -1
     @cython.locals(offset="size_t", link_offset="size_t", steps="uint32_t", key_length="size_t")
     cdef size_t _find_slot(self, bytes key, uint32_t hash32) except? 2
     @cython.locals(offset="size_t")
@@ -45,7 +45,7 @@ cdef class HashChains:
     cpdef bint is_valid_record(self, size_t offset, uint32_t bucket) except -1
     @cython.locals(bucket="uint32_t", offset="size_t", records="uint32_t", gauge_sum="uint64_t",
                    stripe_offset="size_t")
-    cpdef int repair_stripe(self, uint32_t stripe) except -1
+    cpdef int remove_corrupt_records_in_stripe(self, uint32_t stripe) except -1
     @cython.locals(link_offset="size_t", offset="size_t", steps="uint32_t", dropped="int",
                    next_link="uint32_t")
     cpdef int repair_chain(self, uint32_t bucket) except -1

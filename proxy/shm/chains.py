@@ -17,7 +17,7 @@ _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python in
 _SLOT_LIVE = layout.SLOT_STATE_LIVE
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
 _SLOT_GENERATION_OFFSET = layout.SLOT_GENERATION_OFFSET
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_CHECKSUM_OFFSET = layout.SLOT_CHECKSUM_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
@@ -31,8 +31,8 @@ _STRIPE_EPOCH_OFFSET = layout.LOCK_BYTES
 _STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 # Offsets of the table's words in the file header, after the page hint.
-_RECORD_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 8
-_REPAIR_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
+_RECORD_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 8
+_REPAIR_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 16
 _CORRUPT_CHAIN_SENTINEL = 1  # sentinel: never a valid slot offset
 
 
@@ -50,7 +50,7 @@ class HashChains:
         self.arena = arena
         self.bucket_mask = buckets - 1
         self.lock_stripe_mask = stripes - 1
-        self.stripes_offset = stripes_at
+        self.lock_stripes_offset = stripes_at
         self.buckets_offset = buckets_at
         self.seed = seed
         self.slabs = SlabAllocator(arena, lists_at, table_at, geometry[8], pages)
@@ -76,7 +76,7 @@ class HashChains:
         """Return the shared memory offset of the lock that protects the hash bucket for
         `hash32`.
         """
-        return self.stripes_offset + (hash32 & self.lock_stripe_mask) * _CACHE_LINE_BYTES
+        return self.lock_stripes_offset + (hash32 & self.lock_stripe_mask) * _CACHE_LINE_BYTES
 
     def bucket_head_offset(self, hash32: int) -> int:
         """Return the shared memory offset of the head of the hash chain for the key hash
@@ -86,7 +86,9 @@ class HashChains:
 
     def next_used_bucket(self, start: int, end: int) -> int:
         """Return the first bucket in `range(start, end)` that has a record; else `end`."""
-        while start < end and not self.slabs.follow_link(self.bucket_head_offset(start)):
+        while start < end and not self.slabs.read_linked_slot_offset(
+            self.bucket_head_offset(start)
+        ):
             start += 1
         return start
 
@@ -95,18 +97,18 @@ class HashChains:
 
         If the previous holder of the lock has crashed, the stripe is repaired first.
         """
-        offset = self.stripes_offset + stripe * _CACHE_LINE_BYTES
+        offset = self.lock_stripes_offset + stripe * _CACHE_LINE_BYTES
         if self.arena.lock(offset):
-            self.recover_stripe(stripe)
+            self.recover_abandoned_stripe_lock(stripe)
         return 0
 
-    def recover_stripe(self, stripe: int) -> int:
+    def recover_abandoned_stripe_lock(self, stripe: int) -> int:
         """Repair the buckets of a lock stripe after the process that held its lock has crashed.
 
         The lock is then marked as consistent, so that it can be used again.
         """
-        self.repair_stripe(stripe)
-        self.arena.mark_consistent(self.stripes_offset + stripe * _CACHE_LINE_BYTES)
+        self.remove_corrupt_records_in_stripe(stripe)
+        self.arena.mark_consistent(self.lock_stripes_offset + stripe * _CACHE_LINE_BYTES)
         self.arena.add_u64(_REPAIR_COUNT_OFFSET, 1)
         return 0
 
@@ -117,7 +119,7 @@ class HashChains:
         link_offset = self.bucket_head_offset(hash32)
         key_length = len(key)
         steps = 0
-        offset = self.slabs.follow_link(link_offset)
+        offset = self.slabs.read_linked_slot_offset(link_offset)
         while offset != 0:
             if steps == _MAX_CHAIN_LENGTH or self.slabs.slot_size(offset) == 0:
                 return _CORRUPT_CHAIN_SENTINEL
@@ -129,7 +131,7 @@ class HashChains:
                 break
             steps += 1
             link_offset = offset + _SLOT_NEXT_OFFSET
-            offset = self.slabs.follow_link(link_offset)
+            offset = self.slabs.read_linked_slot_offset(link_offset)
         self._link_to_found_slot_offset = link_offset
         self._chain_steps_walked = steps
         return offset
@@ -137,7 +139,7 @@ class HashChains:
     def _find_slot_locked(self, key: bytes, hash32: int) -> int:
         offset = self._find_slot(key, hash32)
         if offset == _CORRUPT_CHAIN_SENTINEL:
-            self.repair_stripe(hash32 & self.lock_stripe_mask)
+            self.remove_corrupt_records_in_stripe(hash32 & self.lock_stripe_mask)
             offset = self._find_slot(key, hash32)
             if offset == _CORRUPT_CHAIN_SENTINEL:
                 raise ShmError(f"{self.arena.path}: a bucket is damaged beyond repair")
@@ -181,12 +183,12 @@ class HashChains:
             offset, key_length + length
         )
 
-    def repair_stripe(self, stripe: int) -> int:
+    def remove_corrupt_records_in_stripe(self, stripe: int) -> int:
         """Remove corrupt records from a stripe (the buckets that share one lock).
 
         The stripe's record counts are then recomputed. The stripe's lock must be held.
         """
-        stripe_offset = self.stripes_offset + stripe * _CACHE_LINE_BYTES
+        stripe_offset = self.lock_stripes_offset + stripe * _CACHE_LINE_BYTES
         records = 0
         gauge_sum = 0
         self.arena.put_u32(
@@ -197,11 +199,11 @@ class HashChains:
             if self.arena.u32(self.bucket_head_offset(bucket)) == 0:
                 continue  # most buckets of a sparse table are empty
             self.repair_chain(bucket)
-            offset = self.slabs.follow_link(self.bucket_head_offset(bucket))
+            offset = self.slabs.read_linked_slot_offset(self.bucket_head_offset(bucket))
             while offset != 0:
                 records += 1
                 gauge_sum += self.arena.u32(offset + _SLOT_GAUGE_VALUE_OFFSET)
-                offset = self.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
+                offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
         self.arena.put_u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET, records)
         self.arena.put_u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET, gauge_sum)
         if self.changes is not None:  # records were dropped, or a crashed writer logged nothing
@@ -216,7 +218,7 @@ class HashChains:
         link_offset = self.bucket_head_offset(bucket)
         steps = 0
         dropped = 0
-        offset = self.slabs.follow_link(link_offset)
+        offset = self.slabs.read_linked_slot_offset(link_offset)
         while offset != 0:
             if self.is_valid_record(offset, bucket):
                 link_offset = offset + _SLOT_NEXT_OFFSET
@@ -232,7 +234,7 @@ class HashChains:
             if steps > 2 * _MAX_CHAIN_LENGTH:
                 self.arena.put_u32(self.bucket_head_offset(bucket), 0)
                 return dropped + 1
-            offset = self.slabs.follow_link(link_offset)
+            offset = self.slabs.read_linked_slot_offset(link_offset)
         return dropped
 
     def recount_records(self) -> int:
@@ -247,6 +249,6 @@ class HashChains:
         total = 0
         for stripe in range(self.lock_stripe_mask + 1):
             total += self.arena.u32(
-                self.stripes_offset + stripe * _CACHE_LINE_BYTES + _STRIPE_RECORD_COUNT_OFFSET
+                self.lock_stripes_offset + stripe * _CACHE_LINE_BYTES + _STRIPE_RECORD_COUNT_OFFSET
             )
         return total

@@ -44,7 +44,7 @@ FILE_LAYOUT = (
     "u64 position << 2 + state, u32 check, u16 table, u16 key length, 48 of the key, or "
     "u64 position << 2 + state, 56 of the key"
 )
-KEY_LENGTH_OF_STRIPE_ENTRY = 0xFFFF  # special key length: the key is a stripe number
+STRIPE_CHANGE_KEY_LENGTH_SENTINEL = 0xFFFF  # special key length: the key is a stripe number
 MAX_KEY_BYTES = 1_000
 MAX_RING_READERS = 4
 # Results of `ChangeRing.read_entry`.
@@ -71,7 +71,7 @@ _KEY_BYTES_IN_CONTINUATION_SLOT = 56
 _RING_SLOT_PUBLISHED = 1
 _RING_SLOT_CONTINUATION = 2
 _RING_SLOT_SKIPPED = 3
-_KEY_LENGTH_OF_STRIPE_ENTRY = KEY_LENGTH_OF_STRIPE_ENTRY
+_STRIPE_CHANGE_KEY_LENGTH_SENTINEL = STRIPE_CHANGE_KEY_LENGTH_SENTINEL
 _MAX_KEY_BYTES = MAX_KEY_BYTES
 _ENTRY_NOT_YET_WRITTEN = ENTRY_NOT_YET_WRITTEN
 _ENTRY_RECORD_CHANGED = ENTRY_RECORD_CHANGED
@@ -135,7 +135,9 @@ class ChangeRing:
 
         Return the ring position after the new entry.
         """
-        return self._append(table_id, _KEY_LENGTH_OF_STRIPE_ENTRY, stripe.to_bytes(4, "little"))
+        return self._append(
+            table_id, _STRIPE_CHANGE_KEY_LENGTH_SENTINEL, stripe.to_bytes(4, "little")
+        )
 
     def _append(self, table_id: int, key_length: int, key: bytes) -> int:
         size = len(key)
@@ -225,7 +227,7 @@ class ChangeRing:
             return _ENTRY_SKIPPED
         table = self.arena.u16(offset + _ENTRY_TABLE_ID_OFFSET)
         length = self.arena.u16(offset + _ENTRY_KEY_LENGTH_OFFSET)
-        size = 4 if length == _KEY_LENGTH_OF_STRIPE_ENTRY else length
+        size = 4 if length == _STRIPE_CHANGE_KEY_LENGTH_SENTINEL else length
         if size > _MAX_KEY_BYTES:
             return _ENTRY_OVERWRITTEN
         key = self._read_key(position, size)
@@ -238,7 +240,7 @@ class ChangeRing:
         self.key = key
         return (
             _ENTRY_LOCK_STRIPE_CHANGED
-            if length == _KEY_LENGTH_OF_STRIPE_ENTRY
+            if length == _STRIPE_CHANGE_KEY_LENGTH_SENTINEL
             else _ENTRY_RECORD_CHANGED
         )
 

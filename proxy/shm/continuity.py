@@ -12,10 +12,10 @@ from proxy.shm import layout
 from proxy.shm.table import SharedHashTable
 
 # rounded up to seconds, for older versions
-_LOSSLESS_SINCE_S_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 40
-_SHUTDOWN_TOKEN_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 48
-_SHUTDOWN_TIME_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 56
-_LOSSLESS_SINCE_MS_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 80
+_LOSSLESS_SINCE_S_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 40
+_SHUTDOWN_TOKEN_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 48
+_SHUTDOWN_TIME_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 56
+_LOSSLESS_SINCE_MS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 80
 
 
 def no_records_lost_since_ms(table: SharedHashTable) -> int:
@@ -36,10 +36,10 @@ def mark_no_records_lost_since(table: SharedHashTable, now: float) -> None:
         table.arena.put_u64(_LOSSLESS_SINCE_MS_OFFSET, now_ms)
         table.arena.put_u64(_LOSSLESS_SINCE_S_OFFSET, now_ms // 1_000 + 1)
     # older versions delete database rows that predate this and are not in the table
-    table.set_legacy_timestamp(0)
+    table.set_timestamp_for_older_versions(0)
 
 
-def init_no_records_lost_since(table: SharedHashTable, now: float) -> None:
+def reset_time_if_records_were_lost(table: SharedHashTable, now: float) -> None:
     """Initialise, at server start, the time since which a shared table has lost no records.
 
     If records were lost through a power cut or corruption, the time is set to `now`. Otherwise the
@@ -56,7 +56,7 @@ def copy_record_loss_state(table: SharedHashTable, larger_table: SharedHashTable
     Two things are copied from the file header: the time since which the table has lost no records,
     and the token stored at the last clean shutdown.
     """
-    record_clean_shutdown(larger_table, *last_shutdown(table))
+    record_clean_shutdown(larger_table, *last_shutdown_token_and_time(table))
     for offset in (
         (_LOSSLESS_SINCE_S_OFFSET, _LOSSLESS_SINCE_MS_OFFSET) if _has_lost_no_records(table) else ()
     ):
@@ -73,7 +73,7 @@ def record_clean_shutdown(table: SharedHashTable, token: int, now: int) -> None:
     table.arena.put_u64(_SHUTDOWN_TOKEN_OFFSET, token)
 
 
-def last_shutdown(table: SharedHashTable) -> tuple[int, int]:
+def last_shutdown_token_and_time(table: SharedHashTable) -> tuple[int, int]:
     """Return the random token and the time that were written to a shared table at the server's last
     clean shutdown.
 

@@ -1,7 +1,7 @@
 """Cython declaration of `DestinationHealthTable`, which adds no C members."""
 
-from proxy.shm.attach cimport FileTable
+from proxy.shm.attach cimport FileBackedHashTable
 
 
-cdef class DestinationHealthTable(FileTable):
+cdef class DestinationHealthTable(FileBackedHashTable):
     pass

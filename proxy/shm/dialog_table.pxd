@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
-from proxy.shm.attach cimport FileTable
+from proxy.shm.attach cimport FileBackedHashTable
 from proxy.shm.opensips_hash cimport opensips_dialog_id
 
 cdef size_t _CACHE_LINE_BYTES, _STRIPE_GAUGE_SUM_OFFSET, _DIALOG_ID_EPOCH_OFFSET
@@ -11,7 +11,7 @@ cdef unsigned long long _DIALOG_COUNT_MASK
 
 
 @cython.final
-cdef class DialogTable(FileTable):
+cdef class DialogTable(FileBackedHashTable):
     cpdef uint32_t begin_dialog_id_epoch(self, long long now) except? 0
     cpdef uint32_t dialog_id_epoch(self) except? 0
     @cython.locals(block="uint32_t")

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from proxy.shm import layout
-from proxy.shm.attach import FileTable
+from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.opensips_hash import opensips_dialog_id
 
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 # Header words of the dialog table, after those common to all tables.
-_DIALOG_ID_EPOCH_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 64
-_DIALOG_ID_BLOCK_COUNTER_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 68
-_OPENSIPS_HASH_SIZE_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 72
+_DIALOG_ID_EPOCH_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 64
+_DIALOG_ID_BLOCK_COUNTER_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 68
+_OPENSIPS_HASH_SIZE_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 72
 _DIALOG_COUNT_MASK = 0xFFFF
 DIALOG_IDS_PER_BLOCK = 4_096  # dialog IDs that a process reserves at a time
 
 
-class DialogTable(FileTable):
+class DialogTable(FileBackedHashTable):
     """The shared memory table of tracked dialogs; it also counts the early and active ones."""
 
     FILE_KIND = b"dialog"
@@ -77,8 +77,8 @@ class DialogTable(FileTable):
         """
         early = active = 0
         for line in range(
-            self.stripes_offset,
-            self.stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
+            self.lock_stripes_offset,
+            self.lock_stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         ):
             gauge_sum = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)

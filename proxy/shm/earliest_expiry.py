@@ -13,7 +13,7 @@ if not cython.compiled:
 NO_EXPIRY = 0xFFFF_FFFF_FFFF_FFFF
 _NO_EXPIRY = NO_EXPIRY
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_EXPIRY_OFFSET = layout.SLOT_EXPIRY_OFFSET
 _EXPIRY_BYTES = 8
 
@@ -42,12 +42,12 @@ def _earliest_in_bucket(table: SharedHashTable, bucket: int) -> int:
     Return 0 if the bucket is corrupt, so that the expiry scan runs at once and repairs it.
     """
     earliest = _NO_EXPIRY
-    offset = table.slabs.follow_link(table.bucket_head_offset(bucket))
+    offset = table.slabs.read_linked_slot_offset(table.bucket_head_offset(bucket))
     steps = 0
     while offset != 0 and steps < _MAX_CHAIN_LENGTH:
         if table.slabs.slot_size(offset) == 0:
             return 0
         earliest = min(earliest, table.arena.u64(offset + _SLOT_EXPIRY_OFFSET))
         steps += 1
-        offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
+        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
     return earliest

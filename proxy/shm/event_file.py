@@ -57,9 +57,9 @@ class EventFile:
         """Yield (position, encoded event) for each event in one bucket of the file's search index,
         newest first.
         """
-        position = self.ring.newest_in_bucket(bucket)
+        position = self.ring.newest_position_in_bucket(bucket)
         while self.ring.has_event(position):
-            previous = self.ring.previous_in_bucket(position, bucket)
+            previous = self.ring.previous_position_in_bucket(position, bucket)
             body = self.ring.read_body(position)
             if not body:
                 return

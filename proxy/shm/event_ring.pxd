@@ -35,9 +35,11 @@ cdef class EventRing:
     @cython.locals(field=int, bucket=size_t)
     cdef _add_to_index(self, uint64_t position)
     cpdef bint has_event(self, uint64_t position) except -1
-    cpdef uint64_t newest_in_bucket(self, unsigned int bucket) except? 1
+    cpdef uint64_t newest_position_in_bucket(self, unsigned int bucket) except? 1
     @cython.locals(offset=size_t, field=int, distance=uint64_t)
-    cpdef uint64_t previous_in_bucket(self, uint64_t position, unsigned int bucket) except? 1
+    cpdef uint64_t previous_position_in_bucket(
+        self, uint64_t position, unsigned int bucket
+    ) except? 1
     @cython.locals(size=uint64_t, body=bytes)
     cpdef bytes read_body(self, uint64_t position)
     cpdef uint64_t oldest_position(self) except? 1
@@ -48,9 +50,9 @@ cdef class EventRing:
     cpdef size_t file_offset(self, uint64_t position) except? 1
 
 
-cpdef unsigned int bucket_for_name(bytes name) except? 4294967295
+cpdef unsigned int search_key_bucket(bytes name) except? 4294967295
 @cython.locals(value=uint64_t, byte=int)
-cpdef unsigned int bucket_for_name_slice(
+cpdef unsigned int search_key_bucket_of_slice(
     const unsigned char *data, Py_ssize_t offset, Py_ssize_t end
 ) noexcept
 cpdef bytes normalize_search_name(bytes name)

@@ -36,7 +36,7 @@ EVENT_HEADER_BYTES = 32
 INDEX_BUCKET_COUNT = 65_536
 _INDEX_BUCKETS_OFFSET = layout.HEADER_BYTES
 _RING_DATA_OFFSET = _INDEX_BUCKETS_OFFSET + 8 * INDEX_BUCKET_COUNT
-_RING_HEAD_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET
+_RING_HEAD_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET
 _OLDEST_EVENT_POSITION_OFFSET = _RING_HEAD_OFFSET + 8
 _NEWEST_EVENT_POSITION_OFFSET = _RING_HEAD_OFFSET + 16
 _EVENT_HEADER_BYTES = EVENT_HEADER_BYTES
@@ -129,7 +129,7 @@ class EventRing:
         self.arena.put_u64(_OLDEST_EVENT_POSITION_OFFSET, oldest)
 
     def _distance_to_previous_event(self, bucket: int, position: int) -> int:
-        previous = self.newest_in_bucket(bucket)
+        previous = self.newest_position_in_bucket(bucket)
         return (position - previous) // 8 if self.has_event(previous) else 0
 
     def _add_to_index(self, position: int) -> None:
@@ -147,13 +147,13 @@ class EventRing:
             < self.arena.u64(_RING_HEAD_OFFSET)
         )
 
-    def newest_in_bucket(self, bucket: int) -> int:
+    def newest_position_in_bucket(self, bucket: int) -> int:
         """Return the ring position of the newest event in a bucket of the search index. That event
         may have been overwritten since.
         """
         return self.arena.u64(_INDEX_BUCKETS_OFFSET + 8 * bucket)
 
-    def previous_in_bucket(self, position: int, bucket: int) -> int:
+    def previous_position_in_bucket(self, position: int, bucket: int) -> int:
         """Return the position of the next older event in the same index bucket; 0 if none.
 
         That event may already have been overwritten.
@@ -203,14 +203,14 @@ class EventRing:
         return _RING_DATA_OFFSET + position % self.size
 
 
-def bucket_for_name(name: bytes) -> int:
+def search_key_bucket(name: bytes) -> int:
     """Return the bucket of the event history's search index in which a user, number, host or
     Call-ID is listed.
     """
-    return bucket_for_name_slice(name, 0, len(name))
+    return search_key_bucket_of_slice(name, 0, len(name))
 
 
-def bucket_for_name_slice(data: bytes, offset: int, end: int) -> int:
+def search_key_bucket_of_slice(data: bytes, offset: int, end: int) -> int:
     """Return the search index bucket for the user, number, host or Call-ID in `data[offset:end]`.
 
     Letter case, the domain and a leading "+" are ignored, as in `normalize_search_name`.

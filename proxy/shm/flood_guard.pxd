@@ -4,7 +4,8 @@ from libc.stdint cimport uint64_t
 from proxy.shm.process_table cimport Counters
 from proxy.shm.flood_sources cimport FloodSourceTable
 
-cdef int _SOURCE_OVER_LIMIT, _SOURCE_BANNED, _EVICTED_OTHER_SOURCE, MAX_EMERGENCY_CALL_CHECKS_PER_MS
+cdef int _SOURCE_OVER_LIMIT, _SOURCE_BANNED, _FLAG_OTHER_SOURCE_EVICTED
+cdef int MAX_EMERGENCY_CALL_CHECKS_PER_MS
 cdef int MAX_EMERGENCY_CALLS_PER_S
 
 
@@ -12,11 +13,11 @@ cdef int MAX_EMERGENCY_CALLS_PER_S
 cdef class FloodGuard:
     cdef readonly FloodSourceTable sources
     cdef readonly Counters counters
-    cdef readonly int dropped_counter_id
-    cdef readonly int evicted_counter_id
+    cdef readonly int dropped_datagrams_counter_id
+    cdef readonly int evicted_sources_counter_id
     cdef readonly object on_limit_exceeded
     cdef readonly object is_emergency_call
-    cdef uint64_t emergency_call_check_ms, emergency_call_second
+    cdef uint64_t last_emergency_check_at_ms, last_emergency_call_at_s
     cdef int emergency_call_checks_this_ms, emergency_calls_this_second
     cdef public uint64_t now_ms
 

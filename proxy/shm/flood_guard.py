@@ -10,7 +10,7 @@ from proxy.shm.process_table import Counters
 
 _SOURCE_OVER_LIMIT = answers.SOURCE_OVER_LIMIT
 _SOURCE_BANNED = answers.SOURCE_BANNED
-_EVICTED_OTHER_SOURCE = answers.EVICTED_OTHER_SOURCE
+_FLAG_OTHER_SOURCE_EVICTED = answers.FLAG_OTHER_SOURCE_EVICTED
 MAX_EMERGENCY_CALL_CHECKS_PER_MS = 4
 MAX_EMERGENCY_CALLS_PER_S = 50  # per worker: enough for a few calls, but not for a flood
 
@@ -19,8 +19,8 @@ class FloodGuard:
     """A worker's filter that drops datagrams from source addresses banned for flooding.
 
     It counts datagrams in the shared source table. The worker sets `now_ms` in every loop
-    iteration. `dropped_counter_id` and `evicted_counter_id` are the statistics counters for dropped
-    datagrams and evicted sources.
+    iteration. `dropped_datagrams_counter_id` and `evicted_sources_counter_id` are the statistics
+    counters for dropped datagrams and evicted sources.
 
     The callback `on_limit_exceeded(source, now_ms)` is called when a source exceeds the limit, and
     may ban the source.
@@ -41,11 +41,11 @@ class FloodGuard:
     ) -> None:
         self.sources = sources
         self.counters = counters
-        self.dropped_counter_id = dropped_column
-        self.evicted_counter_id = evicted_column
+        self.dropped_datagrams_counter_id = dropped_column
+        self.evicted_sources_counter_id = evicted_column
         self.on_limit_exceeded = on_limit_exceeded
         self.is_emergency_call = is_emergency_call
-        self.emergency_call_check_ms = self.emergency_call_second = 0
+        self.last_emergency_check_at_ms = self.last_emergency_call_at_s = 0
         # counts for the current millisecond and second
         self.emergency_call_checks_this_ms = self.emergency_calls_this_second = 0
         self.now_ms = 0
@@ -55,8 +55,8 @@ class FloodGuard:
         verdict = self.sources.count_datagram(source, self.now_ms)
         if verdict == 0:
             return False
-        if verdict & _EVICTED_OTHER_SOURCE:
-            self.counters.add(self.evicted_counter_id, 1)
+        if verdict & _FLAG_OTHER_SOURCE_EVICTED:
+            self.counters.add(self.evicted_sources_counter_id, 1)
         if verdict & _SOURCE_OVER_LIMIT:
             self.on_limit_exceeded(source, self.now_ms)
         return verdict & _SOURCE_BANNED != 0
@@ -69,8 +69,8 @@ class FloodGuard:
         """
         if self.is_emergency_call is None:
             return False
-        if self.emergency_call_check_ms != self.now_ms:
-            self.emergency_call_check_ms = self.now_ms
+        if self.last_emergency_check_at_ms != self.now_ms:
+            self.last_emergency_check_at_ms = self.now_ms
             self.emergency_call_checks_this_ms = 0
         self.emergency_call_checks_this_ms += 1
         return self.emergency_call_checks_this_ms <= MAX_EMERGENCY_CALL_CHECKS_PER_MS
@@ -80,8 +80,8 @@ class FloodGuard:
         if self.is_emergency_call is None or not self.is_emergency_call(datagram):
             return False
         second = self.now_ms // 1000
-        if self.emergency_call_second != second:
-            self.emergency_call_second = second
+        if self.last_emergency_call_at_s != second:
+            self.last_emergency_call_at_s = second
             self.emergency_calls_this_second = 0
         self.emergency_calls_this_second += 1
         return self.emergency_calls_this_second <= MAX_EMERGENCY_CALLS_PER_S
@@ -90,4 +90,4 @@ class FloodGuard:
         """Increment the statistics counter of datagrams that were dropped because their source is
         banned.
         """
-        self.counters.add(self.dropped_counter_id, 1)
+        self.counters.add(self.dropped_datagrams_counter_id, 1)

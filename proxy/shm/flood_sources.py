@@ -26,12 +26,12 @@ FILE_LAYOUT = "sets of 4: source u64, unit u32 count u32, ban u48 ms and u16 of 
 SOURCE_ALLOWED = 0
 SOURCE_OVER_LIMIT = 1  # the source has just exceeded the limit; the caller decides on a ban
 SOURCE_BANNED = 2
-EVICTED_OTHER_SOURCE = 4  # flag: another active source was evicted
+FLAG_OTHER_SOURCE_EVICTED = 4  # flag: another active source was evicted
 
 _SOURCE_ALLOWED = SOURCE_ALLOWED
 _SOURCE_OVER_LIMIT = SOURCE_OVER_LIMIT
 _SOURCE_BANNED = SOURCE_BANNED
-_EVICTED_OTHER_SOURCE = EVICTED_OTHER_SOURCE
+_FLAG_OTHER_SOURCE_EVICTED = FLAG_OTHER_SOURCE_EVICTED
 _SLOTS_PER_BUCKET = 4
 _SLOT_BYTES = 32
 _BUCKET_BYTES = _SLOTS_PER_BUCKET * _SLOT_BYTES
@@ -112,8 +112,8 @@ class FloodSourceTable:
         """Count a datagram from `source` and return the flood guard's verdict.
 
         The source is within its rate (`SOURCE_ALLOWED`), has exceeded it (`SOURCE_OVER_LIMIT`) or
-        is banned. The flag `EVICTED_OTHER_SOURCE` is added if another source had to be evicted from
-        the table.
+        is banned. The flag `FLAG_OTHER_SOURCE_EVICTED` is added if another source had to be evicted
+        from the table.
         """
         bucket_offset = self._bucket_offset_for_source(source)
         offset = bucket_offset
@@ -148,7 +148,7 @@ class FloodSourceTable:
             self.arena.put_u64(victim_offset + _DATAGRAM_COUNT_OFFSET, 0)
         if self.arena.compare_swap_u64(victim_offset, evicted, source):
             self._increment_datagram_count(victim_offset, interval_number)
-        return _SOURCE_ALLOWED if lowest_cost == 0 else _EVICTED_OTHER_SOURCE
+        return _SOURCE_ALLOWED if lowest_cost == 0 else _FLAG_OTHER_SOURCE_EVICTED
 
     def _eviction_cost(self, offset: int, interval_number: int, now_ms: int) -> int:
         """Return a score for how important it is to keep the source in the slot at `offset`.

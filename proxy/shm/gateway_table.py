@@ -20,11 +20,11 @@ FILE_LAYOUT = (
 )
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 # generation of the current gateway snapshot file
-_SNAPSHOT_GENERATION_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET
+_SNAPSHOT_GENERATION_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET
 # database load attempts, successful or not
-_DB_LOAD_ATTEMPTS_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 8
+_DB_LOAD_ATTEMPTS_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 8
 # 1 while a database load is in progress
-_IS_LOADING_FROM_DB_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
+_IS_LOADING_FROM_DB_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 16
 _LOCK_OFFSET = layout.HEADER_BYTES
 _MAX_LOCK_ATTEMPTS = 50
 _ROWS_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
@@ -106,7 +106,7 @@ class GatewayTable:
         return GatewayTable(arena, rows)
 
     @property
-    def snapshot_generation(self) -> int:
+    def gateway_file_version(self) -> int:
         """The version number of the file that holds the gateways last loaded from the database.
 
         It is 0 if there is no such file.
@@ -118,7 +118,7 @@ class GatewayTable:
         """The number of attempts to load the gateway tables from the database."""
         return self.arena.u64(_DB_LOAD_ATTEMPTS_OFFSET)
 
-    def publish_snapshot_generation(self, generation: int) -> None:
+    def publish_gateway_file_version(self, generation: int) -> None:
         """Tell all processes which file holds the gateways most recently loaded from the database.
 
         `generation` is the version number of that file.

@@ -12,8 +12,8 @@ cdef size_t _DIALOG_COUNT_OFFSET
 cdef class ProfileCountTracker:
     cdef readonly ProfileTable table
     cdef readonly bytearray previous_dialog_counts
-    cdef readonly dict profile_key_by_group
-    cdef readonly uint32_t used_profile_group_count
+    cdef readonly dict profile_key_by_entry_index
+    cdef readonly uint32_t used_profile_entry_count
 
     @cython.locals(
         table=ProfileTable, p="unsigned char *", changes=dict, removed_keys=list,

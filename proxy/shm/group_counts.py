@@ -60,8 +60,10 @@ class ProfileCountTracker:
         self.table = table
         # generation and dialog count of each profile entry
         self.previous_dialog_counts = bytearray(8 * table.profile_entry_capacity)
-        self.profile_key_by_group: dict[int, bytes] = {}  # keys of the groups that had members
-        self.used_profile_group_count = 0  # groups in use, with local or remote members
+        self.profile_key_by_entry_index: dict[
+            int, bytes
+        ] = {}  # keys of the groups that had members
+        self.used_profile_entry_count = 0  # groups in use, with local or remote members
 
     def changed_counts(self) -> dict[bytes, int]:
         """Return the dialog profile counts of this node that have changed since the last check.
@@ -84,7 +86,7 @@ class ProfileCountTracker:
             if count == previous_count and (count == 0 or generation == get_u32(p, 8 * group)):
                 continue
             if previous_count:
-                removed_keys.append(self.profile_key_by_group.pop(group))
+                removed_keys.append(self.profile_key_by_entry_index.pop(group))
             if count:
                 key = table.read_entry_key(group)
                 if (
@@ -93,11 +95,11 @@ class ProfileCountTracker:
                 ):
                     count = 0  # the group is being reassigned; check it next time
                 else:
-                    self.profile_key_by_group[group] = key
+                    self.profile_key_by_entry_index[group] = key
                     changes[key] = count
             put_u32(p, 8 * group, generation)
             put_u32(p, 8 * group + 4, count)
-        self.used_profile_group_count = used_count
+        self.used_profile_entry_count = used_count
         for key in removed_keys:
             changes.setdefault(key, 0)
         return changes

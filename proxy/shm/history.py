@@ -13,15 +13,15 @@ from proxy.shm import history_codec
 from proxy.shm.event_file import EventFile, split_text_fields
 from proxy.shm.event_ring import (
     EVENT_HEADER_BYTES,
-    bucket_for_name,
     normalize_search_name,
+    search_key_bucket,
     strip_port,
 )
 from proxy.shm.history_codec import (
     EVENT_KIND_CALL,
     GATEWAY_CALLS_CATEGORY,
-    NEWEST_BY_CATEGORY_OFFSET,
-    PREVIOUS_IN_CATEGORY_OFFSET,
+    NEWEST_EVENT_BY_CATEGORY_OFFSET,
+    PREVIOUS_EVENT_IN_CATEGORY_OFFSET,
     add_answered_call,
     append_event,
     encode_event,
@@ -37,11 +37,11 @@ MAX_TEXT_BYTES: Final = history_codec.MAX_TEXT_BYTES
 MAX_NUMBER_DIGITS: Final = 15
 DIGITS: Final = b"0123456789"
 SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
-DUPLICATE_SEARCH_DEPTH: Final = 16  # recent events of a user that are checked for duplicates
+EVENTS_CHECKED_FOR_DUPLICATES: Final = 16  # recent events of a user that are checked for duplicates
 REPEAT_MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
 # A repeated call replaces the stored event, so that the event has the newest Call-ID. After this
 # many repeats, calls that follow each other within CALL_FLOOD_MAX_GAP_MS only increase the count.
-CALL_FLOOD_REPEAT_THRESHOLD: Final = 10
+MIN_REPEATS_FOR_CALL_FLOOD: Final = 10
 CALL_FLOOD_MAX_GAP_MS: Final = 2_000
 
 
@@ -217,7 +217,7 @@ class HistoryEvent(NamedTuple):
         """
         gap_ms = self.at_ms - earlier.last_occurrence_ms
         return self.call_id not in (b"", earlier.call_id) and gap_ms >= (
-            0 if earlier.occurrences < CALL_FLOOD_REPEAT_THRESHOLD else CALL_FLOOD_MAX_GAP_MS
+            0 if earlier.occurrences < MIN_REPEATS_FOR_CALL_FLOOD else CALL_FLOOD_MAX_GAP_MS
         )
 
 
@@ -268,9 +268,11 @@ class History(EventFile):
     def newest_events_in_category(self, category: EventCategory) -> Iterator[HistoryEvent]:
         """Yield the events of a category, newest first."""
         arena = self.ring.arena
-        position = arena.u64(NEWEST_BY_CATEGORY_OFFSET + 8 * category)
+        position = arena.u64(NEWEST_EVENT_BY_CATEGORY_OFFSET + 8 * category)
         while self.ring.has_event(position):
-            distance = arena.u32(self.ring.file_offset(position) + PREVIOUS_IN_CATEGORY_OFFSET)
+            distance = arena.u32(
+                self.ring.file_offset(position) + PREVIOUS_EVENT_IN_CATEGORY_OFFSET
+            )
             body = self.ring.read_body(position)
             if not body:
                 return
@@ -287,7 +289,7 @@ class History(EventFile):
         Return the stored event's position and the event itself, or None if there is none.
         """
         for position, body in list_similar_events(
-            self.ring, event.encode(), DUPLICATE_SEARCH_DEPTH + 1
+            self.ring, event.encode(), EVENTS_CHECKED_FOR_DUPLICATES + 1
         ):
             earlier = HistoryEvent.decode(body)
             if event.is_duplicate_of(earlier) or (
@@ -310,14 +312,14 @@ class History(EventFile):
         events: list[HistoryEvent] = []
         text = text[:MAX_TEXT_BYTES]
         for bucket in dict.fromkeys(
-            map(bucket_for_name, (normalize_search_name(text), strip_port(text)))
+            map(search_key_bucket, (normalize_search_name(text), strip_port(text)))
         ):
             events += islice(self._matching_events(bucket, text), max_events)
         return sorted(events, key=lambda event: event.last_occurrence_ms, reverse=True)[:max_events]
 
     def events_for_user(self, aor: bytes) -> Iterator[HistoryEvent]:
         """Yield the events of user@domain, newest first."""
-        return self._matching_events(bucket_for_name(normalize_search_name(aor)), aor)
+        return self._matching_events(search_key_bucket(normalize_search_name(aor)), aor)
 
     def _matching_events(self, bucket: int, text: bytes) -> Iterator[HistoryEvent]:
         has_domain = b"@" in text  # if so, it appears verbatim in the event

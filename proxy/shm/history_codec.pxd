@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
-from proxy.shm.event_ring cimport EventRing, bucket_for_name_slice
+from proxy.shm.event_ring cimport EventRing, search_key_bucket_of_slice
 from proxy.shm.packed cimport (
     immutable_copy, get_u16, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
 )

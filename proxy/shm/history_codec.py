@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import cython
 
-from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, bucket_for_name_slice
-from proxy.shm.layout import KIND_SPECIFIC_HEADER_OFFSET
+from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, search_key_bucket_of_slice
+from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
@@ -33,8 +33,10 @@ if not cython.compiled:
 
 MAX_TEXT_BYTES = 120  # maximum size of each text field
 MAX_DETAILS_BYTES = 200
-PREVIOUS_IN_CATEGORY_OFFSET = 4
-NEWEST_BY_CATEGORY_OFFSET = KIND_SPECIFIC_HEADER_OFFSET + 24  # after the ring's own header words
+PREVIOUS_EVENT_IN_CATEGORY_OFFSET = 4
+NEWEST_EVENT_BY_CATEGORY_OFFSET = (
+    FILE_SPECIFIC_HEADER_OFFSET + 24
+)  # after the ring's own header words
 GATEWAY_CALLS_CATEGORY = 3
 EVENT_KIND_CALL = 1
 NODE_ID_OFFSET = 4
@@ -159,7 +161,7 @@ def add_answered_call(ring: EventRing, body: bytes) -> bool:
     """Append the event of an answered call; return False if it is already stored."""
     p = body
     bucket = _bucket_of_name(p, _CALL_ID_FIELD)
-    position = ring.newest_in_bucket(bucket)
+    position = ring.newest_position_in_bucket(bucket)
     for _ in range(_DUPLICATE_SEARCH_DEPTH):
         if not ring.has_event(position):
             break
@@ -169,7 +171,7 @@ def add_answered_call(ring: EventRing, body: bytes) -> bool:
             earlier = ring.read_body(position)
             if _have_same_parties(body, earlier) and _have_same_text(body, earlier, _CALL_ID_FIELD):
                 return False
-        position = ring.previous_in_bucket(position, bucket)
+        position = ring.previous_position_in_bucket(position, bucket)
     has_gateways = _text_offset(p, _GATEWAYS_FIELD + 1) > _text_offset(p, _GATEWAYS_FIELD)
     append_event(ring, body, GATEWAY_CALLS_CATEGORY if has_gateways else 0)
     return True
@@ -183,7 +185,7 @@ def list_similar_events(ring: EventRing, body: bytes, depth: int) -> list[tuple[
     """
     p = body
     bucket = _bucket_of_name(p, _USER_FIELD)
-    position = ring.newest_in_bucket(bucket)
+    position = ring.newest_position_in_bucket(bucket)
     events = []
     for _ in range(depth):
         if not ring.has_event(position):
@@ -197,7 +199,7 @@ def list_similar_events(ring: EventRing, body: bytes, depth: int) -> list[tuple[
             )
             if is_repeat or get_u64(earlier, _TIMESTAMP_OFFSET) == get_u64(p, _TIMESTAMP_OFFSET):
                 events.append((position, earlier))
-        position = ring.previous_in_bucket(position, bucket)
+        position = ring.previous_position_in_bucket(position, bucket)
     return events
 
 
@@ -244,11 +246,11 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
         _bucket_of_name(p, _CALL_ID_FIELD),
     )
     if category:
-        position = ring.newest_in_bucket(user_bucket)
-        head = NEWEST_BY_CATEGORY_OFFSET + 8 * category
+        position = ring.newest_position_in_bucket(user_bucket)
+        head = NEWEST_EVENT_BY_CATEGORY_OFFSET + 8 * category
         previous = ring.arena.u64(head)
         if ring.has_event(previous):
-            link_offset = ring.file_offset(position) + PREVIOUS_IN_CATEGORY_OFFSET
+            link_offset = ring.file_offset(position) + PREVIOUS_EVENT_IN_CATEGORY_OFFSET
             ring.arena.put_u32(link_offset, (position - previous) // 8)
         ring.arena.put_u64(head, position)
 
@@ -259,7 +261,7 @@ def _bucket_of_name(event: bytes, field_index: int) -> int:
     The text is normalized as in `normalize_search_name`.
     """
     offset, end = _text_offset(event, field_index), _text_offset(event, field_index + 1)
-    return bucket_for_name_slice(
+    return search_key_bucket_of_slice(
         event, offset + 1 if offset < end and event[offset] == _PLUS_SIGN else offset, end
     )
 
@@ -273,6 +275,6 @@ def _bucket_of_source(event: bytes) -> int:
     end = colon if colon > offset else end
     if offset < end and event[offset] == _OPENING_BRACKET:
         offset += 1
-    return bucket_for_name_slice(
+    return search_key_bucket_of_slice(
         event, offset, end - 1 if offset < end and event[end - 1] == _CLOSING_BRACKET else end
     )

@@ -51,14 +51,14 @@ _CLEAN_SHUTDOWN_OFFSET: Final = 512
 _OPEN_COUNT_OFFSET: Final = 516
 _BOOT_ID_OFFSET: Final = 528
 _BOOT_ID_BYTES: Final = 48
-KIND_SPECIFIC_HEADER_OFFSET: Final = 576  # start of the header words specific to the kind of file
+FILE_SPECIFIC_HEADER_OFFSET: Final = 576  # start of the header words specific to the kind of file
 
 # Offset of the words that follow a lock in its cache line.
 LOCK_BYTES: Final = 48
 
 # Field offsets within a table slot.
 SLOT_GENERATION_OFFSET: Final = 0
-SLOT_NEXT_OFFSET: Final = 4
+SLOT_NEXT_LINK_OFFSET: Final = 4
 SLOT_STATE_OFFSET: Final = 8
 SLOT_CHECKSUM_OFFSET: Final = 12
 SLOT_HASH_OFFSET: Final = 16  # the checksum covers everything from here on

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from proxy.shm import layout
-from proxy.shm.attach import FileTable
+from proxy.shm.attach import FileBackedHashTable
 
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 _TOMBSTONE_GAUGE_VALUE = layout.TOMBSTONE_GAUGE_VALUE
 
 
-class LocationTable(FileTable):
+class LocationTable(FileBackedHashTable):
     """The shared memory table of registrations, keyed by AoR, with expiry in Unix seconds.
 
     For statistics, each record stores its number of live bindings, or the special value
@@ -25,8 +25,8 @@ class LocationTable(FileTable):
         users = self.count
         contacts = 0
         for line in range(
-            self.stripes_offset,
-            self.stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
+            self.lock_stripes_offset,
+            self.lock_stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         ):
             gauge_sum = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)

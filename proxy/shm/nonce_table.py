@@ -55,7 +55,7 @@ _LAST_USE_TIME_OFFSET = 20
 _USED_NC_BITMAP_OFFSET = 24  # bit n: nc - 1 - n was seen
 _REQUEST_HASH_OFFSET = 32  # hash of the whole request that used the highest nonce count
 # creation time of the table, in the header
-_CREATION_TIME_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET
+_CREATION_TIME_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET
 _MASK64 = 0xFFFFFFFFFFFFFFFF
 _MASK32 = 0xFFFFFFFF
 _U64_ONE = 1

@@ -11,7 +11,7 @@ if not cython.compiled:
 
 MASK32 = 0xFFFFFFFF
 MASK31 = 0x7FFFFFFF
-TOP_BIT = 0x80000000
+U32_TOP_BIT = 0x80000000
 HASH_MULTIPLIER = 0x9E3779B1  # odd, so the multiplication is a bijection
 
 
@@ -42,11 +42,11 @@ def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
     low = fnv1a_slice(did, 8, 14, 0) + get_u64(did, 0) * HASH_MULTIPLIER & MASK31
     dialog_id = mutable_copy(did)
     put_u32(dialog_id, 0, low)
-    put_u32(dialog_id, 4, opensips_hash(call_id) & size - 1 | TOP_BIT)
+    put_u32(dialog_id, 4, opensips_hash(call_id) & size - 1 | U32_TOP_BIT)
     return immutable_copy(dialog_id)
 
 
-def shared_dialog_id(did: bytes, common_id: int) -> bytes:
+def cluster_wide_dialog_id(did: bytes, common_id: int) -> bytes:
     """Return a variant of the dialog ID `did` on which all nodes that handle an INVITE agree.
 
     The low 31 bits of `did` are replaced by `common_id`, a number that is equal on all nodes. If

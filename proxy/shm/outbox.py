@@ -16,14 +16,14 @@ from typing import Final, NamedTuple, Self
 
 from proxy.shm import layout
 from proxy.shm.event_file import EventFile
-from proxy.shm.event_ring import EventRing, bucket_for_name
+from proxy.shm.event_ring import EventRing, search_key_bucket
 
 EVENT_ID_BYTES: Final = 32
 # maintained by the ring
-_NEWEST_EVENT_POSITION_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
-_LAST_DELIVERED_SEQUENCE_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 24
-_PROCESSED_UNTIL_MS_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 32
-_NEWEST_SEQUENCE_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 40
+_NEWEST_EVENT_POSITION_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 16
+_LAST_DELIVERED_SEQUENCE_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 24
+_PROCESSED_UNTIL_MS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 32
+_NEWEST_SEQUENCE_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 40
 _SEQUENCE_NUMBER_BYTES: Final = 8
 
 
@@ -85,8 +85,8 @@ class EventOutbox(EventFile):
 
     def add(self, event_id: bytes, text: bytes) -> bool:
         """Append an event; return False if the outbox already has one with this ID."""
-        ring, bucket = self.ring, bucket_for_name(event_id)
-        position = ring.newest_in_bucket(bucket)
+        ring, bucket = self.ring, search_key_bucket(event_id)
+        position = ring.newest_position_in_bucket(bucket)
         while ring.has_event(position):
             if (
                 ring.read_body(position)[
@@ -95,7 +95,7 @@ class EventOutbox(EventFile):
                 == event_id
             ):
                 return False
-            position = ring.previous_in_bucket(position, bucket)
+            position = ring.previous_position_in_bucket(position, bucket)
         self._append(UndeliveredEvent(self.newest_sequence_number + 1, event_id, text))
         return True
 
@@ -109,7 +109,7 @@ class EventOutbox(EventFile):
             self._append(event)
 
     def _append(self, event: UndeliveredEvent) -> None:
-        bucket = bucket_for_name(event.id)
+        bucket = search_key_bucket(event.id)
         body = (
             event.sequence_number.to_bytes(_SEQUENCE_NUMBER_BYTES, "little") + event.id + event.text
         )

@@ -39,7 +39,7 @@ FILE_KIND: Final = b"pipes"
 
 # Header fields.
 # u64 CPU load, in hundredths of a percent
-CPU_LOAD_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET
+CPU_LOAD_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET
 RECEIVE_QUEUE_BYTES_OFFSET: Final = CPU_LOAD_OFFSET + 8  # u64 bytes waiting in receive queues
 LOAD_SAMPLE_TIME_OFFSET: Final = CPU_LOAD_OFFSET + 16  # u64 ms; 0 = never
 PID_GAINS_OFFSET: Final = CPU_LOAD_OFFSET + 24  # ki, kp, kd: u64 each, millionths, two's complement

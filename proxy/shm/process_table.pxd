@@ -34,7 +34,7 @@ cdef class ProcessTable:
     cdef readonly uint32_t counter_count
     cdef readonly size_t counter_arrays_offset
     cdef readonly size_t counter_row_bytes
-    cdef public ProcessTable overflow_table
+    cdef public ProcessTable extra_counters_table
 
     @cython.locals(offset="size_t")
     cpdef int record_heartbeat(self, uint32_t row, uint64_t now) except -1

@@ -116,7 +116,7 @@ class ProcessTable:
         )
         self.counter_arrays_offset = _ROWS_OFFSET + row_count * _ROW_BYTES
         # holds the counters that do not fit in this file
-        self.overflow_table: ProcessTable | None = None
+        self.extra_counters_table: ProcessTable | None = None
 
     @staticmethod
     def create(path: str | None, rows: int, counters: int, *, boot_id: bytes = b"") -> ProcessTable:
@@ -236,7 +236,9 @@ class ProcessTable:
         Only the process that holds the row may change them.
         """
         self._row_offset(row)
-        overflow = None if self.overflow_table is None else self.overflow_table.counters(row)
+        overflow = (
+            None if self.extra_counters_table is None else self.extra_counters_table.counters(row)
+        )
         offset = self.counter_arrays_offset + (row + 1) * self.counter_row_bytes
         return Counters(self.arena, offset, self.counter_count, overflow)
 
@@ -246,7 +248,7 @@ class ProcessTable:
         into this file and are stored in an additional one.
         """
         return self.counter_count + (
-            0 if self.overflow_table is None else self.overflow_table.column_count
+            0 if self.extra_counters_table is None else self.extra_counters_table.column_count
         )
 
     def counter_total(self, counter: int) -> int:
@@ -282,9 +284,9 @@ class ProcessTable:
         self.arena.add_u64(offset, self.counter_total(counter))
 
     def _overflow_table_for(self, counter: int) -> ProcessTable:
-        if self.overflow_table is None:
+        if self.extra_counters_table is None:
             raise ShmError(f"there is no counter {counter}")
-        return self.overflow_table
+        return self.extra_counters_table
 
     def _row_offset(self, row: int) -> int:
         if row >= self.row_count:

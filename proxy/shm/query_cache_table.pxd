@@ -1,7 +1,7 @@
 """Cython declaration of `QueryCacheTable`, which adds no C members."""
 
-from proxy.shm.attach cimport FileTable
+from proxy.shm.attach cimport FileBackedHashTable
 
 
-cdef class QueryCacheTable(FileTable):
+cdef class QueryCacheTable(FileBackedHashTable):
     pass

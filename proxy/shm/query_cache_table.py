@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from proxy.shm.attach import FileTable
+from proxy.shm.attach import FileBackedHashTable
 
 
-class QueryCacheTable(FileTable):
+class QueryCacheTable(FileBackedHashTable):
     """The shared memory table that caches the results of database queries.
 
     Expiry times are in Unix seconds. In this table, the inherited statistic `gauge_total` is the

@@ -11,7 +11,7 @@ from proxy.shm.table import SharedHashTable
 _SLOT_FREE = layout.SLOT_STATE_FREE
 _SLOT_LIVE = layout.SLOT_STATE_LIVE
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
 _SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_VALUE_OFFSET
@@ -24,7 +24,7 @@ _SIZE_CLASS_COUNT = len(layout.SLOT_SIZES)
 _FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_SIZE_CLASS
 _LOCK_BUSY = BUSY
 _LOCK_OWNER_DIED = OWNER_DIED
-_RECOVERED_SLOT_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 24
+_RECOVERED_SLOT_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 24
 
 HASH_TABLE_FILE_KINDS = (b"location", b"dialog", b"script", b"answers", b"destinations", b"table")
 _FILE_KIND_OFFSET = 16  # offset of the kind in the file header
@@ -77,13 +77,13 @@ def recover_abandoned_locks(table: SharedHashTable) -> int:
             if table.slabs.recover_abandoned_free_list(size_class, free_list):
                 recovered += 1
     for stripe in range(table.lock_stripe_mask + 1):
-        offset = table.stripes_offset + stripe * _CACHE_LINE_BYTES
+        offset = table.lock_stripes_offset + stripe * _CACHE_LINE_BYTES
         lock_result = table.arena.try_lock(offset)
         if lock_result == _LOCK_BUSY:
             continue
         try:
             if lock_result == _LOCK_OWNER_DIED:
-                table.recover_stripe(stripe)
+                table.recover_abandoned_stripe_lock(stripe)
                 recovered += 1
         finally:
             table.arena.unlock(offset)
@@ -117,7 +117,7 @@ def _free_if_leaked(table: SharedHashTable, offset: int) -> bool:
 
 
 def _is_in_hash_chain(table: SharedHashTable, offset: int, hash32: int) -> bool:
-    slot_offset = table.slabs.follow_link(table.bucket_head_offset(hash32))
+    slot_offset = table.slabs.read_linked_slot_offset(table.bucket_head_offset(hash32))
     steps = 0
     while (
         slot_offset != 0
@@ -125,7 +125,7 @@ def _is_in_hash_chain(table: SharedHashTable, offset: int, hash32: int) -> bool:
         and steps < _MAX_CHAIN_LENGTH
         and table.slabs.slot_size(slot_offset)
     ):
-        slot_offset = table.slabs.follow_link(slot_offset + _SLOT_NEXT_OFFSET)
+        slot_offset = table.slabs.read_linked_slot_offset(slot_offset + _SLOT_NEXT_OFFSET)
         steps += 1
     return slot_offset == offset
 
@@ -204,7 +204,7 @@ def _check_stripes(
     all_records = 0
     gauge_total = 0
     for stripe in range(table.lock_stripe_mask + 1):
-        stripe_offset = table.stripes_offset + stripe * _CACHE_LINE_BYTES
+        stripe_offset = table.lock_stripes_offset + stripe * _CACHE_LINE_BYTES
         if take_locks:
             table.lock_stripe(stripe)
         try:
@@ -234,7 +234,7 @@ def _check_hash_chain(
     gauge_sum = 0
     steps = 0
     keys = set()
-    offset = table.slabs.follow_link(table.bucket_head_offset(bucket))
+    offset = table.slabs.read_linked_slot_offset(table.bucket_head_offset(bucket))
     while offset != 0:
         if not table.is_valid_record(offset, bucket):
             errors.append(f"bucket {bucket}: the record at {offset} is damaged")
@@ -251,7 +251,7 @@ def _check_hash_chain(
         keys.add(key)
         records += 1
         gauge_sum += table.arena.u32(offset + _SLOT_GAUGE_OFFSET)
-        offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
+        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
     return records, gauge_sum
 
 
@@ -268,7 +268,7 @@ def _check_free_lists(
             if take_locks:
                 slabs.lock_free_list(size_class, free_list)
             try:
-                offset = slabs.follow_link(lock_at + _LOCK_BYTES)
+                offset = slabs.read_linked_slot_offset(lock_at + _LOCK_BYTES)
                 while offset != 0:
                     if (
                         slabs.slot_size(offset) != size
@@ -281,7 +281,7 @@ def _check_free_lists(
                         break
                     slot_marks[offset >> 5] = 2
                     free += 1
-                    offset = slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
+                    offset = slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
             finally:
                 if take_locks:
                     arena.unlock(lock_at)

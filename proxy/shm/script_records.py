@@ -6,13 +6,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.shm.attach import FileTable
+from proxy.shm.attach import FileBackedHashTable
 
 EVICTION_SAMPLE_SIZE: Final = 8  # records sampled to choose one for eviction
 MAX_TIMESTAMP: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 
-class ScriptRecordStore(FileTable):
+class ScriptRecordStore(FileBackedHashTable):
     """The shared memory table that stores the records of a policy's key-value table.
 
     Expiry times are in Unix ms. Its statistics total (`gauge_total`) is the number of keys that

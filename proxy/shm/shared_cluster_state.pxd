@@ -15,7 +15,7 @@ cdef class SharedClusterState:
     cdef readonly uint64_t node
     cdef readonly tuple tags
     cdef readonly dict offset_by_sharing_tag
-    cdef readonly dict cluster_offsets
+    cdef readonly dict offset_by_cluster_id
 
     cpdef bint is_active_for_tag(self, bytes tag) except *
     cpdef bint is_responsible_for(self, bytes tag, uint64_t owner) except *

@@ -64,9 +64,9 @@ class SharedClusterState:
     """
 
     def __init__(
-        self, arena: Arena, node: int, tags: Sequence[str], cluster_offsets: Sequence[int]
+        self, arena: Arena, node: int, tags: Sequence[str], offset_by_cluster_id: Sequence[int]
     ) -> None:
-        if len(tags) > _MAX_SHARING_TAGS or len(cluster_offsets) > _MAX_CLUSTERS:
+        if len(tags) > _MAX_SHARING_TAGS or len(offset_by_cluster_id) > _MAX_CLUSTERS:
             raise ShmError(f"at most {_MAX_SHARING_TAGS} sharing tags and {_MAX_CLUSTERS} clusters")
         self.arena = arena
         self.node = node
@@ -74,9 +74,9 @@ class SharedClusterState:
         self.offset_by_sharing_tag = {
             tag.encode(): _SHARING_TAGS_OFFSET + 8 * index for index, tag in enumerate(tags)
         }
-        self.cluster_offsets = {
+        self.offset_by_cluster_id = {
             number: _CLUSTER_STATES_OFFSET + 8 * offset
-            for offset, number in enumerate(cluster_offsets)
+            for offset, number in enumerate(offset_by_cluster_id)
         }
 
     @staticmethod
@@ -206,12 +206,12 @@ class SharedClusterState:
 
     def is_synced(self, cluster: int) -> bool:
         """Return True if this node has all the data of the reachable nodes in a cluster."""
-        offset = self.cluster_offsets.get(cluster)
+        offset = self.offset_by_cluster_id.get(cluster)
         return offset is not None and self.arena.u64(offset) & _CLUSTER_SYNCED_BIT != 0
 
     def set_synced(self, cluster: int, synced: bool) -> None:
         """Publish whether this node is in sync with a cluster. Only the clusterer may call this."""
-        offset = self.cluster_offsets.get(cluster)
+        offset = self.offset_by_cluster_id.get(cluster)
         if offset is None:
             raise ShmError(f"there is no cluster {cluster}")
         state = cluster

@@ -24,7 +24,7 @@ cdef class SlabAllocator:
     cdef readonly size_t free_page_hint_offset, recovered_lock_count_offset
     cdef readonly size_t initial_slot_generation_offset
     cdef readonly bytes size_class_by_slot_size
-    cdef public int writer_number
+    cdef public int preferred_free_list
 
     @cython.locals(size="size_t")
     cpdef size_t class_slot_size(self, int size_class)
@@ -34,7 +34,7 @@ cdef class SlabAllocator:
     @cython.locals(page="size_t", size="size_t", offset="size_t", size_class="int")
     cpdef size_t slot_size(self, size_t position) except? 0
     @cython.locals(offset="size_t")
-    cpdef size_t follow_link(self, size_t link_offset) except? 1
+    cpdef size_t read_linked_slot_offset(self, size_t link_offset) except? 1
     @cython.locals(size_units="size_t", size_class="int", alloc_flags="int", offset="size_t")
     cpdef size_t allocate_slot(self, size_t size, uint32_t hash32,
         size_t replaced_slot_size) except 0

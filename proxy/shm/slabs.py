@@ -54,7 +54,7 @@ from proxy.shm import layout
 from proxy.shm.arena import BUSY, LOCKED, OWNER_DIED, Arena
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
 _SLOT_GENERATION_OFFSET = layout.SLOT_GENERATION_OFFSET
@@ -100,13 +100,13 @@ class SlabAllocator:
         self.page_table_offset = table_at
         self.pages_offset = pages_at
         self.page_count = page_count
-        self.free_page_hint_offset = layout.KIND_SPECIFIC_HEADER_OFFSET
-        self.initial_slot_generation_offset = layout.KIND_SPECIFIC_HEADER_OFFSET + 4
-        self.recovered_lock_count_offset = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
+        self.free_page_hint_offset = layout.FILE_SPECIFIC_HEADER_OFFSET
+        self.initial_slot_generation_offset = layout.FILE_SPECIFIC_HEADER_OFFSET + 4
+        self.recovered_lock_count_offset = layout.FILE_SPECIFIC_HEADER_OFFSET + 16
         self.size_class_by_slot_size = _SIZE_CLASS_BY_SLOT_SIZE
         # Selects the free list that this process tries first; -1 leaves that to the key's hash. A
         # process with lists of its own reuses slots and locks that are still in its CPU's cache.
-        self.writer_number = -1
+        self.preferred_free_list = -1
 
     def page_size_class(self, page: int) -> int:
         """Return the size class (the index of the slot size) that a memory page is assigned to; -1
@@ -142,7 +142,7 @@ class SlabAllocator:
             return 0
         return size
 
-    def follow_link(self, link_offset: int) -> int:
+    def read_linked_slot_offset(self, link_offset: int) -> int:
         """Read the link to a slot that is stored at `link_offset`; return the slot's offset, or 0
         if none.
         """
@@ -174,8 +174,8 @@ class SlabAllocator:
 
     def _allocate_from_class(self, size_class: int, hash32: int, alloc_flags: int) -> int:
         home_list = hash32 & (_FREE_LISTS_PER_CLASS - 1)
-        if self.writer_number >= 0:
-            home_list = self.writer_number & (_FREE_LISTS_PER_CLASS - 1)
+        if self.preferred_free_list >= 0:
+            home_list = self.preferred_free_list & (_FREE_LISTS_PER_CLASS - 1)
         is_busy = False
         # While pages are plentiful, grow each list separately, so that a stalled process blocks
         # only one.
@@ -239,7 +239,7 @@ class SlabAllocator:
 
     def _pop_free_slot(self, size_class: int, free_list: int, hash32: int, alloc_flags: int) -> int:
         head_at = self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES
-        offset = self.follow_link(head_at)
+        offset = self.read_linked_slot_offset(head_at)
         if offset == 0:
             return 0
         if (
@@ -247,7 +247,7 @@ class SlabAllocator:
             or self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE
         ):
             self.rebuild_free_list(size_class, free_list)
-            offset = self.follow_link(head_at)
+            offset = self.read_linked_slot_offset(head_at)
             if offset == 0:
                 return 0
         if (

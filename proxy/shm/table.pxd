@@ -36,7 +36,7 @@ cdef class SharedHashTable(HashChains):
     @cython.locals(hash32="uint32_t", stripe_offset="size_t")
     cpdef bint commit(self, bytes key, uint64_t commit_stamp, bytes payload, uint64_t expires_at,
                       uint32_t gauge_value) except -1
-    cpdef int set_legacy_timestamp(self, uint64_t now) except -1
+    cpdef int set_timestamp_for_older_versions(self, uint64_t now) except -1
     cpdef uint64_t expires_at(self, bytes key) except? 0
     @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t", heads="bytes", offset="Py_ssize_t")
     cpdef tuple scan(self, Py_ssize_t cursor, Py_ssize_t limit)

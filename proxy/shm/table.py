@@ -38,8 +38,8 @@ The last slot of a list is reserved for a record that replaces one of the same s
 still accepts every refresh. A record takes a larger slot if its own size has no slot or page left.
 When no page is unassigned, the scavenger releases the pages whose slots are all free. Under the
 list's lock, it raises header word 580 to the page's highest generation, zeroes the page, clears its
-page word and rebuilds the list. `FileTable.open_and_recover` does the same. Otherwise a past burst
-of large records would keep all pages from small ones.
+page word and rebuilds the list. `FileBackedHashTable.open_and_recover` does the same. Otherwise a
+past burst of large records would keep all pages from small ones.
 
 The state word is authoritative: a slot belongs on its page's free list if and only if it is free,
 so a list can always be rebuilt exactly. A slot that is neither free nor in the chain of its hash,
@@ -62,7 +62,7 @@ if not cython.compiled:
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _SLOT_LIVE = layout.SLOT_STATE_LIVE
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_CHECKSUM_OFFSET = layout.SLOT_CHECKSUM_OFFSET
 _PAYLOAD_LENGTH_OFFSET = layout.PAYLOAD_LENGTH_OFFSET
@@ -77,10 +77,10 @@ _STRIPE_EPOCH_OFFSET = layout.LOCK_BYTES
 _STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 # Offsets of the table's words in the file header, after the page hint.
-_RECORD_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 8
-_RECOVERED_LOCK_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
-_RECOVERED_SLOT_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 24
-_LEGACY_TIMESTAMP_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 32
+_RECORD_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 8
+_RECOVERED_LOCK_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 16
+_RECOVERED_SLOT_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 24
+_LEGACY_TIMESTAMP_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 32
 _CORRUPT_CHAIN = 1  # sentinel: never a valid slot offset
 _MAX_LOCK_FREE_READ_ATTEMPTS = 100
 _PREFETCH_BYTES_PER_RECORD = 7 * _CACHE_LINE_BYTES  # bytes prefetched per record; enough for most
@@ -276,8 +276,8 @@ class SharedHashTable(HashChains):
         What is counted depends on the table. In the location table it is the live bindings.
         """
         lines = range(
-            self.stripes_offset,
-            self.stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
+            self.lock_stripes_offset,
+            self.lock_stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         )
         return sum(self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET) for line in lines)
@@ -305,7 +305,7 @@ class SharedHashTable(HashChains):
         """The number of record slots that crashed writers leaked and the periodic cleanup freed."""
         return self.arena.u64(_RECOVERED_SLOT_COUNT_OFFSET)
 
-    def set_legacy_timestamp(self, now: int) -> int:
+    def set_timestamp_for_older_versions(self, now: int) -> int:
         """Store a timestamp in the file header that only older sipherd versions read.
 
         They take it as the time up to which the table has lost no records.
@@ -334,7 +334,7 @@ class SharedHashTable(HashChains):
         try:
             offset = self._find_slot_locked(key, hash32)
             if offset != 0 and not self.is_valid_record(offset, hash32 & self.bucket_mask):
-                self.repair_stripe(hash32 & self.lock_stripe_mask)
+                self.remove_corrupt_records_in_stripe(hash32 & self.lock_stripe_mask)
                 offset = self._find_slot_locked(key, hash32)
             self.last_read_commit_stamp = self._commit_stamp_of_record(offset) if offset else 0
             if offset == 0:
@@ -472,7 +472,7 @@ class SharedHashTable(HashChains):
         try:
             rows = self._walk_chain(bucket, only_expired, now)
             if rows is None:
-                self.repair_stripe(bucket & self.lock_stripe_mask)
+                self.remove_corrupt_records_in_stripe(bucket & self.lock_stripe_mask)
                 rows = self._walk_chain(bucket, only_expired, now)
             return rows or []
         finally:
@@ -483,7 +483,7 @@ class SharedHashTable(HashChains):
 
         A concurrent change may be missed, but the next check finds it.
         """
-        offset = self.slabs.follow_link(self.bucket_head_offset(bucket))
+        offset = self.slabs.read_linked_slot_offset(self.bucket_head_offset(bucket))
         steps = 0
         while offset != 0:
             if (
@@ -493,14 +493,14 @@ class SharedHashTable(HashChains):
             ):
                 return True
             steps += 1
-            offset = self.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
+            offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
         return False
 
     def _walk_chain(
         self, bucket: int, only_expired: bool, now: int
     ) -> list[tuple[bytes, bytes, int]] | None:
         rows: list[tuple[bytes, bytes, int]] = []
-        offset = self.slabs.follow_link(self.bucket_head_offset(bucket))
+        offset = self.slabs.read_linked_slot_offset(self.bucket_head_offset(bucket))
         steps = 0
         while offset != 0:
             size = self.slabs.slot_size(offset)
@@ -517,5 +517,5 @@ class SharedHashTable(HashChains):
                 )
                 rows.append((key, payload, self.arena.u64(offset + _SLOT_EXPIRY_OFFSET)))
             steps += 1
-            offset = self.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
+            offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
         return rows

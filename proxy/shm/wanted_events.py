@@ -13,7 +13,7 @@ EVENT_NAMES: Final = (
     *("call_started", "call_ended", "call_failed"),
     *("gateway_down", "gateway_up", "banned", "node_lost", "node_back"),
 )
-POLICY_EVENT_MESSAGE: Final = 47  # the `InternalMessage` that takes an event to a worker
+POLICY_EVENT_MESSAGE_TYPE: Final = 47  # the `InternalMessage` that takes an event to a worker
 # A word in the table of periodic jobs; no job can have this name. The bits of the events lie above
 # the 16 bits in which a job's word names the process that runs it. The top bit keeps the word from
 # being reused, because the table reuses the smallest word when it is full.
@@ -22,7 +22,9 @@ _EVENT_MASK_SHIFT: Final = 16
 _EVENT_MASK_IN_USE_BIT: Final = 1 << 62
 
 
-def publish_wanted_events(shared_integers: NamedSharedIntegers, names: Iterable[str]) -> None:
+def publish_events_handled_by_policy(
+    shared_integers: NamedSharedIntegers, names: Iterable[str]
+) -> None:
     """Store in shared memory the names of the events for which the policy has handlers.
 
     The timekeeper process needs this list because it does not load the policy itself.
@@ -39,7 +41,7 @@ def publish_wanted_events(shared_integers: NamedSharedIntegers, names: Iterable[
         )
 
 
-def read_wanted_events(shared_integers: NamedSharedIntegers) -> frozenset[str]:
+def read_events_handled_by_policy(shared_integers: NamedSharedIntegers) -> frozenset[str]:
     """Return the names of the events for which the policy has handlers."""
     offset = shared_integers.find_offset(_WANTED_EVENTS_KEY)
     bits = shared_integers.arena.u64(offset) >> _EVENT_MASK_SHIFT if offset else 0

@@ -116,7 +116,7 @@ class WorkerTable:
 
     # -- written by the supervisor -----------------------------------------------------------------
 
-    def increment_version(self) -> int:
+    def increment_table_version(self) -> int:
         """Increment this table's change counter, which makes all workers reread the supervisor's
         commands. Return the new value.
         """
@@ -156,7 +156,7 @@ class WorkerTable:
         """Flag that the server is stopping, so workers need not wait for retransmissions."""
         self.arena.put_u32(_IS_STOPPING_OFFSET, 1)
 
-    def set_retained_listeners(self, worker_slot: int, listeners: int) -> None:
+    def set_listeners_kept_while_draining(self, worker_slot: int, listeners: int) -> None:
         """Set which listening sockets a draining worker must continue to read.
 
         `listeners` is a bit mask that uses that worker's own listener indexes.
@@ -191,7 +191,7 @@ class WorkerTable:
             return None
         return baseline if baseline < _SOCKET_DROP_BASELINE_UNSET else baseline - _MASK64 - 1
 
-    def acknowledge_version(self, worker_slot: int, version: int) -> None:
+    def ack_table_version(self, worker_slot: int, version: int) -> None:
         """Tell the supervisor that a worker has applied this table's changes up to `version`."""
         self.arena.put_u32(_slot_offset(worker_slot) + _ACKED_TABLE_VERSION_OFFSET, version)
 
@@ -214,7 +214,7 @@ class WorkerTable:
         """
         return WorkerPhase(self.arena.u32(_slot_offset(worker_slot) + _WORKER_PHASE_OFFSET))
 
-    def acknowledged_version(self, worker_slot: int) -> int:
+    def acked_table_version(self, worker_slot: int) -> int:
         """Return the version of the worker table up to which a worker has applied all changes."""
         return self.arena.u32(_slot_offset(worker_slot) + _ACKED_TABLE_VERSION_OFFSET)
 
@@ -222,7 +222,7 @@ class WorkerTable:
         """Return the number of calls that a draining worker still has."""
         return self.arena.u32(_slot_offset(worker_slot) + _ACTIVE_CALLS_OFFSET)
 
-    def retained_listeners(self, worker_slot: int) -> int:
+    def listeners_kept_while_draining(self, worker_slot: int) -> int:
         """Return the bit mask of the listening sockets that a draining worker must continue to
         read.
         """

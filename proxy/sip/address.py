@@ -141,7 +141,7 @@ def address_from_sockaddr(raw: bytes) -> Address:
     return address
 
 
-def uncached_address(raw: bytes) -> Address:
+def uncached_address_from_sockaddr(raw: bytes) -> Address:
     """Convert a raw sockaddr to an `Address`, bypassing the address cache. An IPv6 zone ID is
     dropped.
     """

@@ -42,9 +42,9 @@ if not cython.compiled:
         method_name,
         normalize_message,
         request_uri_end,
+        skip_control_or_non_ascii_byte,
         skip_header_name,
         skip_request_uri,
-        skip_special_byte,
         skip_status_line,
         skip_version,
     )
@@ -363,7 +363,7 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
             if is_crlf and data[pos + 2] != 32 and data[pos + 2] != 9:
                 break
             offset = pos
-            pos = skip_special_byte(data, value, offset, end)
+            pos = skip_control_or_non_ascii_byte(data, value, offset, end)
             if pos < 0:
                 return -1
             if offset == value and data[offset] == ord("\r"):

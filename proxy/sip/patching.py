@@ -201,7 +201,7 @@ def response_address(via: Via) -> Address | None:
     return address if address.is_unicast else None
 
 
-def reconnect_address(response: bytes, closed_flow: Address) -> Address | None:
+def response_address_for_closed_flow(response: bytes, closed_flow: Address) -> Address | None:
     """Return the address for sending a response after its connection has closed (§18.2.2).
 
     This is the request's source host with the port from the top Via. Return None for UDP, and for

@@ -19,14 +19,14 @@ _REFER_EVENT_CSEQ_LOCATOR: Final = (
     b"Event",
     re.compile(rb"(?is)refer\s*(?:;.*?)??;\s*id\s*=\s*(\d{1,10})\s*(?:;|$)"),
 )
-CSEQ_LOCATOR_BY_METHOD: Final = {
+CSEQ_HEADER_AND_REGEX_BY_METHOD: Final = {
     "PRACK": _RACK_CSEQ_LOCATOR,
     "SUBSCRIBE": _REFER_EVENT_CSEQ_LOCATOR,
     "NOTIFY": _REFER_EVENT_CSEQ_LOCATOR,
 }
 DIALOG_TAG_PARAM_PATTERN = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s*)([^;\s]+)")
 # these refer to a request sent in the same direction
-METHODS_REFERRING_TO_OWN_CSEQ: Final = ("PRACK", "SUBSCRIBE")
+METHODS_CITING_SENDERS_EARLIER_CSEQ: Final = ("PRACK", "SUBSCRIBE")
 
 
 def shift_cseq_references(request: Message, map_cseq: Callable[[int], int]) -> dict[int, bytes]:
@@ -36,7 +36,7 @@ def shift_cseq_references(request: Message, map_cseq: Callable[[int], int]) -> d
     old number to the new one. Return the new header values by header index, omitting lines without
     a valid CSeq number.
     """
-    name, pattern = CSEQ_LOCATOR_BY_METHOD[request.method]
+    name, pattern = CSEQ_HEADER_AND_REGEX_BY_METHOD[request.method]
     values = {}
     for index in request.header_indexes_by_name(name):
         value = request.value(index)

@@ -18,8 +18,8 @@ SYNC_BUCKET_COUNT: Final = 4_096
 MAX_BIGINT: Final = 2**63 - 1  # the largest integer that every supported database can store
 _RECORD_ID_TO_BUCKET_SHIFT: Final = 51  # right shift from a record id to its bucket number
 _HASH_MULTIPLIER: Final = 0x9E3779B97F4A7C15
-NODE_BITS: Final = 16  # low bits of a version; the higher bits are milliseconds
-MAX_NODE_ID: Final = 2**NODE_BITS - 1
+NODE_ID_BITS_IN_VERSION: Final = 16  # low bits of a version; the higher bits are milliseconds
+MAX_NODE_ID: Final = 2**NODE_ID_BITS_IN_VERSION - 1
 # this many records may always be deleted at once, whatever the table size
 MASS_DELETE_THRESHOLD: Final = 20
 
@@ -107,7 +107,10 @@ def next_record_version(now_ms: int, node: int, previous_version: int) -> int:
     It is built from the time and the node ID, and is always higher than the record's previous
     version `previous_version`, even with clock skew.
     """
-    return max(now_ms, (previous_version >> NODE_BITS) + 1) << NODE_BITS | node
+    return (
+        max(now_ms, (previous_version >> NODE_ID_BITS_IN_VERSION) + 1) << NODE_ID_BITS_IN_VERSION
+        | node
+    )
 
 
 class ProvisionedRecordIndex:

@@ -13,4 +13,4 @@ cpdef Py_ssize_t encoded_fields_size(object fields) except -1
 @cython.locals(p="const unsigned char *", end=Py_ssize_t, count=int, length=Py_ssize_t, fields=list,
                _=int)
 cdef tuple _decode_fields(bytes data, Py_ssize_t offset)
-cpdef bytes column_to_field(object value)
+cpdef bytes encode_column_value(object value)

@@ -39,26 +39,28 @@ class QueryKind(enum.IntEnum):
     database. The comment on a member lists the query's fields in brackets.
     """
 
-    FLUSH = 1  # write all pending changes now
-    SYNC = 2  # compare the whole table with the database
-    SET_DATABASE = 3  # [index, allowed 0/1, retry 0/1]
+    FLUSH_PENDING_WRITES = 1  # write all pending changes now
+    COMPARE_TABLE_WITH_DATABASE = 2  # compare the whole table with the database
+    ENABLE_OR_DISABLE_DATABASE = 3  # [index, allowed 0/1, retry 0/1]
     SYNC_DIALOGS = 4  # load dialogs that are in a database but not in memory
     RESTORE_DIALOGS = 5  # empty the `dialog` table, then write the active dialogs
     SUBSCRIBER = 10  # [username, domain or NULL]
-    URIS = 11  # [username, domain or NULL]
+    READ_URI_TABLE = 11  # [username, domain or NULL]
     ALIASES = 12  # [] or [alias_username, alias_domain or NULL]
     DOMAINS = 13
-    ADDRESSES = 14
+    READ_ADDRESS_TABLE = 14
     DIALPLAN = 32
-    NODES = 15  # the rows of the `clusterer` table
-    HASHES = 17  # whether any user has a SHA-256 hash, and a SHA-512/256 hash
-    QUERY = 16  # SQL from a policy: [milliseconds, statement, name, value, …]
-    TYPED_QUERY = 40  # like QUERY, but each value of the result starts with its type
-    CHANGE = 31  # like QUERY, but the result is the number of affected rows
-    GATEWAYS = 18  # reload the gateway tables
-    ROWS = 30  # provisioning sync message from a peer; the query id holds the peer's node id
+    READ_CLUSTER_NODES = 15  # the rows of the `clusterer` table
+    READ_STORED_HA1_ALGORITHMS = 17  # whether any user has a SHA-256 hash, and a SHA-512/256 hash
+    POLICY_SQL_QUERY = 16  # SQL from a policy: [milliseconds, statement, name, value, …]
+    POLICY_SQL_QUERY_WITH_TYPES = 40  # each value of the result starts with its type
+    POLICY_SQL_WRITE = 31  # like POLICY_SQL_QUERY; the result is the number of affected rows
+    RELOAD_GATEWAYS = 18  # reload the gateway tables
+    PROVISIONING_SYNC_FROM_PEER = (
+        30  # provisioning sync message from a peer; the query id holds the peer's node id
+    )
     REGISTER = 20  # sql-only: [datagram, source, listener]
-    LOOKUP = 21  # sql-only: [AoR]
+    LOOK_UP_BINDINGS = 21  # sql-only: [AoR]
 
 
 class QueryStatus(enum.IntEnum):
@@ -68,8 +70,8 @@ class QueryStatus(enum.IntEnum):
     UNAVAILABLE = 1  # no database, too many queries, or a timeout
     FAILED = 2  # the database rejected the statement; the log says why
     TOO_LARGE = 3
-    TOO_MANY = 4
-    TOO_LATE = 5  # the database aborted a query that exceeded its time limit
+    TOO_MANY_QUERIES = 4
+    TIMED_OUT = 5  # the database aborted a query that exceeded its time limit
 
 
 class StorageQuery(NamedTuple):
@@ -181,7 +183,7 @@ def _decode_fields(data: bytes, offset: int) -> tuple[FieldValues, int]:
     return fields, offset
 
 
-def column_to_field(value: object) -> bytes | None:
+def encode_column_value(value: object) -> bytes | None:
     """Convert a database column value to bytes for a query result message. Text becomes UTF-8 and
     numbers become decimal digits. None (NULL) and bytes are unchanged.
     """

@@ -38,7 +38,7 @@ class RejectedWritesCache:
 
     def __init__(self, shared_list: SharedByteString) -> None:
         self.shared_list = shared_list
-        self.list_complete_after_position = 0
+        self.all_listed_since_change_position = 0
         self.rejected_change_hashes: frozenset[int] = frozenset()
         self._loaded_write_count = 0
 
@@ -50,7 +50,7 @@ class RejectedWritesCache:
         serial = self.shared_list.write_count
         if serial != self._loaded_write_count:
             self._loaded_write_count = serial
-            self.list_complete_after_position, *change_hashes = array(
+            self.all_listed_since_change_position, *change_hashes = array(
                 "Q", self.shared_list.read() or bytes(8)
             )
             self.rejected_change_hashes = frozenset(change_hashes)
@@ -65,7 +65,7 @@ class RejectedWriteLog:
 
     def __init__(self, shared_list: SharedByteString) -> None:
         self.shared_list = shared_list
-        self.list_complete_after_position, *change_hashes = array(
+        self.all_listed_since_change_position, *change_hashes = array(
             "Q", shared_list.read() or bytes(8)
         )
         self.rejected_change_hashes = deque(change_hashes, MAX_REJECTED_WRITES)
@@ -79,10 +79,10 @@ class RejectedWriteLog:
         new = list(change_hashes)
         if new:
             if len(new) > MAX_REJECTED_WRITES:
-                self.list_complete_after_position = position
+                self.all_listed_since_change_position = position
             self.rejected_change_hashes.extend(new)
             self.shared_list.write(
                 array(
-                    "Q", [self.list_complete_after_position, *self.rejected_change_hashes]
+                    "Q", [self.all_listed_since_change_position, *self.rejected_change_hashes]
                 ).tobytes()
             )

@@ -378,7 +378,7 @@ removed_contacts = _table(
     Index("noted_at_idx", "noted_at"),
 )
 # Not in OpenSIPS: versions and checksums of the rows replicated between per-node databases.
-provisioned = _table(
+provisioned_row_versions = _table(
     "sipherd_provisioned",
     Column("id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     _text_column("table_name", 64, None),
@@ -390,7 +390,7 @@ provisioned = _table(
 
 # Not in OpenSIPS: how far each node's CDRs are written to `acc` and `missed_calls`. There are two
 # rows per node.
-accounted = _table(
+cdr_export_progress = _table(
     "sipherd_accounted",
     Column("id", UNSIGNED_INT, primary_key=True, autoincrement=False),
     _text_column("first", 64, None),

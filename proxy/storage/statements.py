@@ -82,7 +82,9 @@ LOCATION_VERSION_COLUMN: Final = VersionColumn(schema.location, "kv_store", KV_S
 DIALOG_VERSION_COLUMN: Final = VersionColumn(schema.dialog, "vars", VARS_COLUMN_PREFIX)
 ROWS_PER_PAGE: Final = 10_000
 # Dialects that support INSERT ... ON CONFLICT DO UPDATE.
-UPSERT_INSERT_BY_DIALECT: Final[dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]] = {
+ON_CONFLICT_INSERT_BY_DIALECT: Final[
+    dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]
+] = {
     "sqlite": sqlite.insert,
     POSTGRESQL: postgresql.insert,
 }
@@ -95,8 +97,8 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     prefix_length = version_column.version_prefix_length
     (key,) = table.primary_key.columns
     names = [item.name for item in table.columns if item is not key]
-    if dialect in UPSERT_INSERT_BY_DIALECT:
-        insert = UPSERT_INSERT_BY_DIALECT[dialect](table)
+    if dialect in ON_CONFLICT_INSERT_BY_DIALECT:
+        insert = ON_CONFLICT_INSERT_BY_DIALECT[dialect](table)
         new, old = insert.excluded, f"{table.name}."
         differs = "IS DISTINCT FROM" if dialect == POSTGRESQL else "IS NOT"
         newer = text(
@@ -138,7 +140,7 @@ def update_refreshed_contact(dialect: str) -> TextClause:
     not be committed. The other dialects count each updated row as one.
     """
     end = LOCATION_VERSION_COLUMN.version_prefix_length + 16
-    if dialect in UPSERT_INSERT_BY_DIALECT:
+    if dialect in ON_CONFLICT_INSERT_BY_DIALECT:
         return text(
             "UPDATE location SET expires = :expires, cseq = :cseq, last_modified = :modified, "
             f"kv_store = :now || substr(kv_store, {end + 1}) "
@@ -240,8 +242,8 @@ def upsert_tombstone(dialect: str) -> Insert:
     """
     table = schema.removed_contacts
     names = ("record", "noted_at", "version")  # the version decides, so it must be assigned last
-    if dialect in UPSERT_INSERT_BY_DIALECT:
-        insert = UPSERT_INSERT_BY_DIALECT[dialect](table)
+    if dialect in ON_CONFLICT_INSERT_BY_DIALECT:
+        insert = ON_CONFLICT_INSERT_BY_DIALECT[dialect](table)
         new = insert.excluded
         return insert.on_conflict_do_update(
             index_elements=[table.c.id],
@@ -277,9 +279,9 @@ def upsert_provisioned_state(dialect: str) -> Insert | TextClause:
     """Build an upsert for the replication version and checksums of one provisioned record, such as
     a subscriber or a gateway.
     """
-    table = schema.provisioned
-    if dialect in UPSERT_INSERT_BY_DIALECT:
-        insert = UPSERT_INSERT_BY_DIALECT[dialect](table)
+    table = schema.provisioned_row_versions
+    if dialect in ON_CONFLICT_INSERT_BY_DIALECT:
+        insert = ON_CONFLICT_INSERT_BY_DIALECT[dialect](table)
         names = [column.name for column in table.columns if not column.primary_key]
         return insert.on_conflict_do_update(
             index_elements=[table.c.id], set_={name: insert.excluded[name] for name in names}

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import orjson
 
-PERSISTED_REMOVALS_KEY = "removals_written"
+DELETIONS_WRITTEN_JSON_KEY = "removals_written"
 
 
-def persisted_removal_version(storage_status: bytes, table_id: int) -> int:
+def deletions_written_up_to_version(storage_status: bytes, table_id: int) -> int:
     """Return the version below which all deletions from a table have been written to the databases.
 
     `storage_status` is the JSON status that the storage process publishes. The result is 0 until
     that process has published a version for the table.
     """
     versions = (
-        orjson.loads(storage_status).get(PERSISTED_REMOVALS_KEY, {}) if storage_status else {}
+        orjson.loads(storage_status).get(DELETIONS_WRITTEN_JSON_KEY, {}) if storage_status else {}
     )
     return int(versions.get(str(table_id), 0))

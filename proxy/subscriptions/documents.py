@@ -58,7 +58,7 @@ def dialog_element(
         direction = "initiator" if leg is None else "recipient"
         return (
             f'<dialog id="1" direction="{direction}">\n<state>{state}</state>\n'
-            f"<local>{party_elements(user)}</local>\n</dialog>\n"
+            f"<local>{identity_and_target_xml(user)}</local>\n</dialog>\n"
         )
     if leg is None:
         tag, remote, direction = call.caller.tag, call.to_uri, 'direction="initiator"'
@@ -68,8 +68,8 @@ def dialog_element(
     return (
         f'<dialog id="{call.did}" call-id={xml_attribute(call.call_id)} '
         f"local-tag={xml_attribute(tag)} {direction}>\n<state>{state}</state>\n"
-        f"<local>{party_elements(user)}</local>\n<remote>"
-        f"{party_elements(remote)}</remote>\n</dialog>\n"
+        f"<local>{identity_and_target_xml(user)}</local>\n<remote>"
+        f"{identity_and_target_xml(remote)}</remote>\n</dialog>\n"
     )
 
 
@@ -93,7 +93,7 @@ def presence_state(phones: list[Target], calls: list[UserRoleInCall]) -> str:
     return PIDF_TUPLE_TEMPLATE.format("open" if is_registered else "closed", "")
 
 
-def party_elements(uri: bytes) -> str:
+def identity_and_target_xml(uri: bytes) -> str:
     """Return the dialog-info `<identity>` and `<target>` elements for a party's URI. A display name
     is included, because some phones show nothing else.
     """

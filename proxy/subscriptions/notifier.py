@@ -83,7 +83,8 @@ class Notifier:
     """Scheduler that decides which BLF and presence NOTIFYs this node sends.
 
     Args:
-        is_responsible: Returns True if this node is responsible for a watcher (R13).
+        is_responsible: Returns True if this node is responsible for a watcher (rule R13 in
+            ARCHITECTURE.md).
         send: Passes a NOTIFY to a worker.
         probe_call: Asks a worker to check whether a call is still up.
         cutoffs: Returns the expiry cutoffs for subscription records.

@@ -1,7 +1,8 @@
 """The shared table of BLF and presence subscriptions (RFC 6665).
 
-The key is the watched address of record, and its watchers form one record (R8). Beyond a hundred
-watchers, further records are used, with a number appended to the key. Each subscription is stored
+The key is the watched address of record, and its watchers form one record (rule R8 in
+ARCHITECTURE.md). Beyond a hundred watchers, further records are used, with a number appended to the
+key. Each subscription is stored
 as a `Binding`, so it is replicated and expires like a registration. A terminated subscription gets
 an expiry time in the past. The fields are used as follows:
 

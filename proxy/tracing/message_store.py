@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Self
 
 from proxy.errors import BadMessage, ShmError
 from proxy.shm.event_file import EventFile, split_text_fields
-from proxy.shm.event_ring import bucket_for_name, normalize_search_name
+from proxy.shm.event_ring import normalize_search_name, search_key_bucket
 from proxy.sip.message import Message, parse
 
 MESSAGE_RECORD_HEADER_STRUCT: Final = Struct("<QBBHI")
@@ -53,7 +53,7 @@ class TracedMessageStore(EventFile):
 
     def store(self, message: TracedMessage) -> None:
         """Store a traced message, overwriting the oldest ones if the file is full."""
-        bucket = bucket_for_name(normalize_search_name(message.call_id))
+        bucket = search_key_bucket(normalize_search_name(message.call_id))
         self.ring.append(message.encode(), bucket, bucket, bucket, bucket)
 
     def messages_for_call(self, call_id: bytes, max_messages: int) -> list[TracedMessage]:
@@ -80,7 +80,7 @@ class TracedMessageStore(EventFile):
         return [*reversed(invites.values())]
 
     def _messages_in_hash_bucket(self, call_id: bytes) -> list[TracedMessage]:
-        bucket = bucket_for_name(normalize_search_name(call_id))
+        bucket = search_key_bucket(normalize_search_name(call_id))
         return [
             TracedMessage.decode(body)
             for _, body in islice(self.bucket_events(bucket), MAX_ENTRIES_SEARCHED)

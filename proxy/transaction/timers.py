@@ -18,7 +18,7 @@ if not cython.compiled:
 
 
 # in timers; a timer's owner has usually left the CPU cache by the time it fires
-PREFETCH_DISTANCE = 4
+TIMERS_TO_PREFETCH_AHEAD = 4
 NO_DEADLINE = float("inf")
 TIMERS_PER_BLOCK = 128
 # A queue that has just fired may wait this share of its duration, to fire its next timers together.
@@ -90,8 +90,8 @@ class TimerQueue:
             block = self.oldest_block
             index = block.first_pending_index
             owner, timer = block.owners[index], block.timer_ids[index]
-            if index + PREFETCH_DISTANCE < block.next_free_index:
-                prefetch_item(block.owners, index + PREFETCH_DISTANCE)
+            if index + TIMERS_TO_PREFETCH_AHEAD < block.next_free_index:
+                prefetch_item(block.owners, index + TIMERS_TO_PREFETCH_AHEAD)
             self._remove_first()
             assert owner is not None
             owner.on_timer(timer, now)

@@ -88,14 +88,14 @@ def test_long_uris_are_not_cached(tmp_path):
     length = bounds.MAX_CACHED_TEXT_BYTES
     world.deliver(datagram("REGISTER", "u0", "Contact: <sip:u0@192.0.2.7>"), ATTACKER)
     assert len(world.deliver(datagram("INVITE", "u0"), ATTACKER)) == 2
-    assert len(world.worker.address_cache) == 1
+    assert len(world.worker.ip_literal_address_cache) == 1
     long_contact = f"Contact: <sip:{'x' * (length - 20)}@192.0.2.7>"
     world.deliver(datagram("REGISTER", "u1", long_contact), ATTACKER)
     assert len(world.deliver(datagram("INVITE", "u1"), ATTACKER)) == 2
     uri = f"sip:{'x' * length}@192.0.2.8"
     outbound = datagram("INVITE", "u2").replace(b"sip:u2@example.com SIP", uri.encode() + b" SIP")
     assert len(world.deliver(outbound, ATTACKER)) == 2
-    assert all(len(text) <= length for text in world.worker.address_cache)
+    assert all(len(text) <= length for text in world.worker.ip_literal_address_cache)
 
 
 def test_chain_of_contacts_stops_at_spiral_limit(tmp_path):

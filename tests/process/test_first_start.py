@@ -26,7 +26,7 @@ from tests.support.servers.process_harness import (
     wait_for,
 )
 from workers.storage.setup import create_tables
-from workers.system.pure_python import BUILD_COMPLETE_MARKER_MODULE, PURE_PYTHON_ENV_VAR
+from workers.system.pure_python import MODULE_PROVING_BUILD_IS_COMPLETE, PURE_PYTHON_ENV_VAR
 
 ALWAYS_COMPILED = ("arena.", "shared_code.", "socket_calls.")  # modules with no pure Python version
 WAIT_TIMEOUT_S = 120.0  # allows loading the program twice on a busy machine
@@ -35,9 +35,9 @@ pytestmark = pytest.mark.compiled
 
 
 def compiled() -> list[Path]:
-    """Return all compiled modules, with `BUILD_COMPLETE_MARKER_MODULE` at the end."""
+    """Return all compiled modules, with `MODULE_PROVING_BUILD_IS_COMPLETE` at the end."""
     paths = [*SOURCES.glob("proxy/**/*.so"), *SOURCES.glob("workers/**/*.so")]
-    last = f"{BUILD_COMPLETE_MARKER_MODULE.replace('.', '/')}."
+    last = f"{MODULE_PROVING_BUILD_IS_COMPLETE.replace('.', '/')}."
     return sorted(paths, key=lambda path: str(path.relative_to(SOURCES)).startswith(last))
 
 
@@ -92,7 +92,7 @@ def test_call_survives_switch_from_pure_to_compiled(make_server, clone):
         exchange.ring(1)
         exchange.finish()
     assert str(last) in maps(server)
-    next(clone.glob(f"{BUILD_COMPLETE_MARKER_MODULE.replace('.', '/')}.*.so")).unlink()
+    next(clone.glob(f"{MODULE_PROVING_BUILD_IS_COMPLETE.replace('.', '/')}.*.so")).unlink()
     server.signal(signal.SIGUSR2)
     wait_for(lambda: " upgrade refused " in server.log, WAIT_TIMEOUT_S)
     assert "the compiled modules are missing" in server.log, (

@@ -52,7 +52,7 @@ def carriers() -> Iterator[Callable[[str], Party]]:
         def make(status: str = "200 OK") -> Party:
             switch = SharedUdpTransport()
             stack.callback(switch.close)
-            return Party("", switch, response_status=status)
+            return Party("", switch, auto_reply_status=status)
 
         yield make
 
@@ -74,7 +74,7 @@ def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
     assert call(server).status == 200
     assert len(silent.received_requests("INVITE")) == 1
     assert gateways()["good"]["calls"] == 2
-    silent.response_status = "200 OK"
+    silent.auto_reply_status = "200 OK"
     wait_for(lambda: gateways()["silent"]["up"])
 
     assert server.ctl("dr_gw_status", gw_id="silent", status="0") == "OK"

@@ -164,7 +164,7 @@ def wait_for_worker_command(server: Server, *commands: WorkerCommand) -> None:
     def has_command(index: int) -> bool:
         return (
             worker_table.get_command(index) in commands
-            and worker_table.acknowledged_version(index) == worker_table.version
+            and worker_table.acked_table_version(index) == worker_table.version
         )
 
     wait_for(lambda: all(map(has_command, worker_table.active_slots())))

@@ -99,7 +99,7 @@ def test_following_provider_guide_yields_working_calls(
     assert send(first, "INVITE", user) == 200, "an internal call does not count towards the limit"
     assert call(first, user) == 200
     assert numbers(handset) == [user] * 2
-    handset.response_status = "486 Busy Here"
+    handset.auto_reply_status = "486 Busy Here"
     assert call(first, user) == 200
     assert numbers(voicemail) == [user]
     assert call(first, "+4940123456") == 404, "no relaying from carrier to carrier"
@@ -126,6 +126,6 @@ def test_following_provider_guide_yields_working_calls(
     assert send(first, "REGISTER") == 200
     # once the user has been replicated from the first server
     wait_for(lambda: send(second, "REGISTER") == 200)
-    handset.response_status = "200 OK"
+    handset.auto_reply_status = "200 OK"
     before = len(numbers(handset))
     wait_for(lambda: call(second, user) == 200 and len(numbers(handset)) > before)

@@ -9,7 +9,7 @@ import pytest
 from proxy.errors import CorruptRecord
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.named_values import decode_pairs, encode_pairs
-from proxy.shm.opensips_hash import opensips_hash, shared_dialog_id
+from proxy.shm.opensips_hash import cluster_wide_dialog_id, opensips_hash
 
 
 def test_dialog_ids_are_unique_and_hashed_as_in_opensips(tmp_path):
@@ -20,9 +20,9 @@ def test_dialog_ids_are_unique_and_hashed_as_in_opensips(tmp_path):
         for count in range(99)
         for series in (1, 2, 1 << 40)
     ]
-    assert table.to_opensips_id(dids[0], b"c1@x") == shared_dialog_id(dids[0], 7) == dids[0], (
-        "the same IDs as in 0.1.0"
-    )
+    assert (
+        table.to_opensips_id(dids[0], b"c1@x") == cluster_wide_dialog_id(dids[0], 7) == dids[0]
+    ), "the same IDs as in 0.1.0"
     table.set_opensips_hash_size(4_096)
     opensips_ids = [table.to_opensips_id(did, b"c1@x") for did in dids]
     numbers, entries = zip(*map(struct.Struct("<II").unpack_from, opensips_ids), strict=True)
@@ -30,7 +30,8 @@ def test_dialog_ids_are_unique_and_hashed_as_in_opensips(tmp_path):
     assert {*entries} == {1 << 31 | opensips_hash(b"c1@x") % 4_096}
     assert [opensips_id[8:] for opensips_id in opensips_ids] == [did[8:] for did in dids]
     assert (
-        shared_dialog_id(opensips_ids[0], 0xFFFF_FFFF) == b"\xff\xff\xff\x7f" + opensips_ids[0][4:]
+        cluster_wide_dialog_id(opensips_ids[0], 0xFFFF_FFFF)
+        == b"\xff\xff\xff\x7f" + opensips_ids[0][4:]
     )
     table.close()
 

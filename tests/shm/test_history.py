@@ -12,8 +12,8 @@ from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import (
     EVENT_HEADER_BYTES,
     EventRing,
-    bucket_for_name,
     normalize_search_name,
+    search_key_bucket,
 )
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
 from tests.support.shm.processes import crash_points
@@ -68,7 +68,7 @@ def test_name_lookup_ignores_case_and_notation():
     names = (b"az", b"aZ", b"AZ@example.com", b"4930222", b"+4930222", b"2001:db8::7")
     for name in names:
         assert history.search(name, 9) == [event]
-        assert bucket_for_name(name) == bucket_for_name(normalize_search_name(name))
+        assert search_key_bucket(name) == search_key_bucket(normalize_search_name(name))
 
 
 def test_newest_event_evicts_the_oldest():

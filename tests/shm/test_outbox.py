@@ -7,7 +7,7 @@ import os
 import pytest
 
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.event_ring import bucket_for_name
+from proxy.shm.event_ring import search_key_bucket
 from proxy.shm.outbox import EventOutbox
 from tests.support.shm.processes import crash_points
 
@@ -23,7 +23,7 @@ def numbers(outbox: EventOutbox, limit: int = 100_000) -> list[int]:
 def test_events_stay_queued_in_order_until_accepted():
     outbox = EventOutbox.create(None, MIN_FILE_BYTES)
     assert [add(outbox, number) for number in (55, 68, 55, 9)] == [True, True, False, True]
-    assert bucket_for_name(b"%032x" % 55) == bucket_for_name(b"%032x" % 68)
+    assert search_key_bucket(b"%032x" % 55) == search_key_bucket(b"%032x" % 68)
     assert [(event.sequence_number, int(event.id, 16)) for event in outbox.pending_events(2)] == [
         (1, 55),
         (2, 68),

@@ -73,20 +73,20 @@ def test_reused_worker_slot_has_no_state_of_the_previous_worker():
     workers.init_slot(3, 1, WorkerCommand.SERVE)
     workers.report_phase(3, WorkerPhase.DRAINING, active_calls=90_000)
     assert (workers.phase(3), workers.active_calls(3)) == (WorkerPhase.DRAINING, 90_000)
-    workers.set_retained_listeners(3, 1 << 63 | 1)
-    assert workers.retained_listeners(3) == 1 << 63 | 1
-    assert [version := workers.increment_version() for _ in range(300)] == [*range(1, 301)]
+    workers.set_listeners_kept_while_draining(3, 1 << 63 | 1)
+    assert workers.listeners_kept_while_draining(3) == 1 << 63 | 1
+    assert [version := workers.increment_table_version() for _ in range(300)] == [*range(1, 301)]
     workers.init_slot(3, 2, WorkerCommand.INITIALIZE)
     assert (workers.generation(3), workers.get_command(3)) == (2, WorkerCommand.INITIALIZE)
-    assert (workers.phase(3), workers.acknowledged_version(3)) == (WorkerPhase.BEGINNING, version)
-    assert (workers.active_calls(3), workers.retained_listeners(3)) == (0, 0)
+    assert (workers.phase(3), workers.acked_table_version(3)) == (WorkerPhase.BEGINNING, version)
+    assert (workers.active_calls(3), workers.listeners_kept_while_draining(3)) == (0, 0)
 
 
 def test_serving_and_draining_workers_are_listed():
     workers = WorkerTable.create()
     for index, command in enumerate(WorkerCommand):
         workers.init_slot(index, 1, command)
-    workers.increment_version()
+    workers.increment_table_version()
     serving = [
         WorkerCommand.SERVE,
         WorkerCommand.DRAIN,
@@ -96,11 +96,14 @@ def test_serving_and_draining_workers_are_listed():
     assert workers.active_slots() == serving
     assert workers.draining_slots() == [WorkerCommand.DRAIN]
     workers.set_command(WorkerCommand.DRAIN, WorkerCommand.NO_WORKER)
-    workers.increment_version()
+    workers.increment_table_version()
     assert (len(workers.active_slots()), workers.draining_slots()) == (3, [])
     workers.arena.put_u32(layout.HEADER_BYTES, 0xFFFF_FFFF)  # the version
     workers.init_slot(MAX_WORKER_SLOTS - 1, 1, WorkerCommand.DRAIN)
-    assert (workers.increment_version(), workers.draining_slots()) == (0, [MAX_WORKER_SLOTS - 1])
+    assert (workers.increment_table_version(), workers.draining_slots()) == (
+        0,
+        [MAX_WORKER_SLOTS - 1],
+    )
     for index in (-1, MAX_WORKER_SLOTS):
         with pytest.raises(ShmError, match="no worker slot"):
             workers.set_command(index, WorkerCommand.SERVE)
@@ -155,7 +158,7 @@ def test_row_or_counter_out_of_range_raises():
 def test_counters_continue_in_an_extension_file():
     slots, extension = ProcessTable.create(None, 4, 2), ProcessTable.create(None, 4, 3)
     before = slots.counters(1)
-    slots.overflow_table = extension
+    slots.extra_counters_table = extension
     counters = slots.counters(2)
     for column in range(5):
         counters.add(column, column + 1)
@@ -170,7 +173,7 @@ def test_counters_continue_in_an_extension_file():
     assert (slots.counter_totals(), slots.column_count) == ([1, 3, 0, 0, 9], 5)
     with pytest.raises(ShmError):
         counters.add(5)
-    extension.overflow_table = ProcessTable.create(None, 4, 1)  # after one more upgrade
+    extension.extra_counters_table = ProcessTable.create(None, 4, 1)  # after one more upgrade
     assert slots.counter_totals() == [1, 3, 0, 0, 9, 0]
 
 

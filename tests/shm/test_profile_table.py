@@ -347,18 +347,18 @@ def test_only_changed_counts_are_reported():
     table = ProfileTable.create(None, 256, 256)
     counts = ProfileCountTracker(table)
     table.store_peer_count(b"p\0c", 2, 1, 7, STARTED_AT + 10, STARTED_AT)
-    assert (counts.changed_counts(), counts.used_profile_group_count) == ({}, 1), (
+    assert (counts.changed_counts(), counts.used_profile_entry_count) == ({}, 1), (
         "a peer's members are not counted as local"
     )
     table.join(b"p\0a", dialog_id(1), 1, 0, STARTED_AT)
     table.join(b"p\0a", dialog_id(2), 1, 0, STARTED_AT)
     table.join(b"p\0b", dialog_id(3), 1, 0, STARTED_AT)
     assert counts.changed_counts() == {b"p\0a": 2, b"p\0b": 1}
-    assert (counts.changed_counts(), counts.used_profile_group_count) == ({}, 3)
+    assert (counts.changed_counts(), counts.used_profile_entry_count) == ({}, 3)
     table.remove_member(b"p\0a", dialog_id(1), STARTED_AT)
     table.remove_member(b"p\0b", dialog_id(3), STARTED_AT)
     assert counts.changed_counts() == {b"p\0a": 1, b"p\0b": 0}
-    assert counts.used_profile_group_count == 2
+    assert counts.used_profile_entry_count == 2
     slot = table.hash_profile_key(b"p\0a") & 255
     alike = next(
         key for n in range(9_999) if table.hash_profile_key(key := b"%d" % n) & 255 == slot

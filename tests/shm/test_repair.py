@@ -8,7 +8,7 @@ import pytest
 
 from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
-from proxy.shm.attach import FileTable
+from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.location_table import LocationTable
@@ -29,7 +29,7 @@ LARGEST = len(layout.SLOT_SIZES) - 1  # the class of slots that take a whole pag
         QueryCacheTable,
         DestinationHealthTable,
         DialogTable,
-        FileTable,
+        FileBackedHashTable,
         LocationTable,
         ScriptRecordStore,
     ],
@@ -111,7 +111,7 @@ def test_scavenger_and_scan_survive_a_broken_chain(table, link):
     put(table, key, b"record")
     table.slabs.allocate_slot(100, 5, 0)
     at = slot_of(table, key)
-    table.arena.put_u32(at + layout.SLOT_NEXT_OFFSET, link or at >> 5)
+    table.arena.put_u32(at + layout.SLOT_NEXT_LINK_OFFSET, link or at >> 5)
     table.arena.put_u32(table.bucket_head_offset(9), 0xFFFF_FFF0)
     assert reclaim_leaked_slots(table, 1_000_000) == 1
     assert table.scan_expired(0, 0, 99) == ([], 0)
@@ -133,7 +133,7 @@ def test_scan_unlinks_a_record_longer_than_its_slot(make_table):
 def test_scavenger_corrects_a_cached_record_count_that_is_too_low(make_table):
     table = make_table(3)
     put(table, b"alice", b"record")
-    table.arena.put_u64(layout.KIND_SPECIFIC_HEADER_OFFSET + 8, 0)
+    table.arena.put_u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 8, 0)
     reclaim_leaked_slots(table, 1_000_000)
     assert fill(table, b"record") == 2
 

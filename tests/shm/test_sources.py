@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from proxy.errors import ShmError
 from proxy.limits.source import parse_source_key
 from proxy.shm.flood_sources import (
-    EVICTED_OTHER_SOURCE,
+    FLAG_OTHER_SOURCE_EVICTED,
     SOURCE_ALLOWED,
     SOURCE_BANNED,
     SOURCE_OVER_LIMIT,
@@ -108,7 +108,7 @@ def test_full_set_evicts_the_least_active_source():
     # A source from an earlier time unit is evicted first, at no loss; then always the least active.
     assert sources.count_datagram(others[0], START) == SOURCE_ALLOWED
     assert [sources.count_datagram(source, START) for source in others[1:]] == [
-        EVICTED_OTHER_SOURCE
+        FLAG_OTHER_SOURCE_EVICTED
     ] * 7
     assert sources.count_datagram(banned, START) == SOURCE_BANNED
     assert sources.count_datagram(busy, START) == SOURCE_ALLOWED
@@ -122,11 +122,11 @@ def test_ban_that_expires_first_is_evicted():
     for number, source in enumerate(four):
         sources.count_datagram(source, START)
         sources.ban(source, START + 10_000 - number)
-    assert sources.count_datagram(fifth, START) == EVICTED_OTHER_SOURCE
+    assert sources.count_datagram(fifth, START) == FLAG_OTHER_SOURCE_EVICTED
     assert {source for source, _ in sources.list_bans(START)} == set(four[:3])
     assert sources.count_datagram(fifth, START) == SOURCE_ALLOWED  # it has not inherited the ban
-    assert sources.count_datagram(sixth, START) == EVICTED_OTHER_SOURCE
-    assert sources.count_datagram(four[3], START) == EVICTED_OTHER_SOURCE
+    assert sources.count_datagram(sixth, START) == FLAG_OTHER_SOURCE_EVICTED
+    assert sources.count_datagram(four[3], START) == FLAG_OTHER_SOURCE_EVICTED
 
 
 def test_spoofed_flood_does_not_hide_a_real_flooder():

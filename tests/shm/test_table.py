@@ -217,8 +217,8 @@ def test_each_kind_of_commit_reports_its_change_ring_position(table):
         put(table, b"alice", payload)
         positions.append(table.last_change_ring_position)
     assert positions == sorted({*positions})
-    table.set_legacy_timestamp(1 << 40)
-    assert table.arena.u64(layout.KIND_SPECIFIC_HEADER_OFFSET + 32) == 1 << 40, (
+    table.set_timestamp_for_older_versions(1 << 40)
+    assert table.arena.u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 32) == 1 << 40, (
         "the offset that earlier versions read"
     )
 
@@ -236,7 +236,7 @@ def test_table_survives_close_and_attach(tmp_path):
     table = LocationTable.create(path, 1000, seed=3, boot_id=BOOT, created_at=5)
     for number in range(500):
         table.commit(b"k%d" % number, 0, b"v%d" % number, 100 + number, 2)
-    table.set_legacy_timestamp(0)  # stored in a separate header word
+    table.set_timestamp_for_older_versions(0)  # stored in a separate header word
     table.close(clean=True)
     for boot, clean, same in (
         (BOOT, True, True),
@@ -295,7 +295,7 @@ def test_attach_reclaims_slots_left_unlinked_by_a_dead_writer(make_table):
         put(table, key, bytes(65_000))
     for key in (b"alice", b"bob"):
         table.arena.put_u32(table.bucket_head_offset(table.hash_key(key)), 0)
-    table.arena.put_u64(layout.KIND_SPECIFIC_HEADER_OFFSET + 8, 0)  # the cached record count
+    table.arena.put_u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 8, 0)  # the cached record count
     again = restarted(table)
     assert again.crash_recovery_result[:3] == (1, 0, 2)
     assert (fill(again, b"x"), check_table(again).ok, check_table(again).leaked_slots) == (
@@ -407,8 +407,8 @@ def test_check_reports_a_duplicate_key(table):
     keys = colliding_keys(table, 2)
     for key in keys:
         put(table, key, b"payload")
-    newer = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(keys[0])))
-    older = table.slabs.follow_link(newer + layout.SLOT_NEXT_OFFSET)
+    newer = table.slabs.read_linked_slot_offset(table.bucket_head_offset(table.hash_key(keys[0])))
+    older = table.slabs.read_linked_slot_offset(newer + layout.SLOT_NEXT_LINK_OFFSET)
     record = table.arena.copy(
         older + layout.SLOT_CHECKSUM_OFFSET, layout.SLOT_SIZES[0] - layout.SLOT_CHECKSUM_OFFSET
     )
@@ -419,10 +419,12 @@ def test_check_reports_a_duplicate_key(table):
 def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
     (key,) = colliding_keys(table, 1)
     put(table, key, b"payload")
-    live = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(key)))
+    live = table.slabs.read_linked_slot_offset(table.bucket_head_offset(table.hash_key(key)))
     free = live + layout.SLOT_SIZES[0]
     for at in (live, free):
-        table.arena.put_u32(at + layout.SLOT_NEXT_OFFSET, at >> layout.SLOT_REF_TO_OFFSET_SHIFT)
+        table.arena.put_u32(
+            at + layout.SLOT_NEXT_LINK_OFFSET, at >> layout.SLOT_REF_TO_OFFSET_SHIFT
+        )
     ends = {"bucket 5: its chain has a loop", f"the slot at {free} is free twice"}
     assert ends <= {*check_table(table).errors}
 
@@ -559,9 +561,9 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
     keys = colliding_keys(table, 3, 2_000)
     for key in keys:
         put(table, key, b"old")
-    last = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(keys[0])))
+    last = table.slabs.read_linked_slot_offset(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(
-        last + layout.SLOT_NEXT_OFFSET, (last + leads) >> layout.SLOT_REF_TO_OFFSET_SHIFT
+        last + layout.SLOT_NEXT_LINK_OFFSET, (last + leads) >> layout.SLOT_REF_TO_OFFSET_SHIFT
     )
     ring = ChangeRing.create()
     table.enable_change_log(ring, 5)

@@ -57,7 +57,7 @@ def _merge_last_arrival_wins(
     codec, local_body = self.codecs[table], self.records.get((table, key))
     full_body = codec.expand_delta(body, local_body)
     codec.last_merge_used_both_records = False
-    self.body_before_merge = local_body
+    self.record_body_before_last_merge = local_body
     if full_body is None:
         raise ReplicationDeltaBaseMissing("a delta record")
     if local_body == full_body:

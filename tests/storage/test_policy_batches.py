@@ -34,7 +34,7 @@ FAILED = QueryStatus.FAILED
 def make_pool(readers: list[PolicySqlSession]) -> PolicySqlPool:
     slots = ProcessTable.create(None, 1, METRIC_COLUMN_COUNT)
     context: Any = SimpleNamespace(
-        log=RecordingLog(), process_row=0, tables=SimpleNamespace(process_table=slots)
+        log=RecordingLog(), process_table_row=0, tables=SimpleNamespace(process_table=slots)
     )
     handler: Any = None
     return PolicySqlPool(context, [reader.database for reader in readers], handler)
@@ -48,7 +48,7 @@ def run_batch() -> Iterator[Any]:
 
     def run(urls: list[str], statement: str, values: list[Any], seconds: float = 30.0) -> list[Any]:
         readers = [sessions.setdefault(url, PolicySqlSession(url, log, True)) for url in urls]
-        query = StorageQuery(QueryKind.QUERY, 0, 0, [])
+        query = StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, [])
         jobs = [PolicySqlJob(query, statement, {"v": value}, 0.0) for value in values]
         results = make_pool(readers).run_queries(readers, jobs, seconds)
         return [rows[1][0] if len(rows) > 1 else status for status, rows in results]
@@ -100,7 +100,7 @@ def test_a_long_batch_is_sent_in_several_parts(mariadb, run_batch, monkeypatch):
 def test_a_batch_ends_at_its_time_limit_and_the_connection_recovers(mariadb, run_batch):
     urls = [mariadb.url("batches")]
     results = run_batch(urls, "SELECT sleep(:v)", [0.15] * MAX_JOBS_PER_BATCH, 0.2)
-    assert results[2:] == [QueryStatus.TOO_LATE] * (MAX_JOBS_PER_BATCH - 2)
+    assert results[2:] == [QueryStatus.TIMED_OUT] * (MAX_JOBS_PER_BATCH - 2)
     assert run_batch(urls, "SELECT :v", [7, 8]) == [b"7", b"8"]
 
 
@@ -132,16 +132,16 @@ def test_only_queries_that_are_known_to_be_fast_are_batched(monkeypatch):
             pool.submit(StorageQuery(kind, 0, 0, fields))
         batches = [pool.wait_for_next_batch([]) for _ in range(pool.batch_queue.qsize())]
         for batch in batches:
-            pool.close_batch(batch)
+            pool.stop_adding_to_batch(batch)
         return [len(batch) for batch in batches]
 
-    query = (QueryKind.QUERY, encode_sql_query(select, {}, 1.0))
+    query = (QueryKind.POLICY_SQL_QUERY, encode_sql_query(select, {}, 1.0))
     assert batch_sizes(*query, 2) == [1, 1]
     for statement in (select, delete):
         pool._record_duration(statement, time.monotonic() + 60)
     assert batch_sizes(*query, MAX_JOBS_PER_BATCH + 2) == [MAX_JOBS_PER_BATCH, 2]
     assert batch_sizes(*query, 1) == [1], "a batch is closed once a thread has taken it"
-    assert batch_sizes(QueryKind.CHANGE, encode_sql_write(delete, {}, 1.0), 2) == [1, 1]
+    assert batch_sizes(QueryKind.POLICY_SQL_WRITE, encode_sql_write(delete, {}, 1.0), 2) == [1, 1]
     pool._record_duration(select, time.monotonic() - 2 * MAX_BATCHABLE_QUERY_DURATION_S)
     assert batch_sizes(*query, 2) == [1, 1]
 
@@ -155,7 +155,7 @@ def test_a_batch_waits_briefly_for_the_previous_one(collect_s, is_first_stuck, m
         pool, "_run_batch", lambda _, __, batch: (sizes.put(len(batch)), may_finish.wait())
     )
     pool._record_duration("SELECT 1", time.monotonic() + 60)
-    query = StorageQuery(QueryKind.QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 1.0))
+    query = StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 1.0))
     pool.submit(query)
     assert sizes.get() == 1
     pool.submit(query)

@@ -17,7 +17,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.api_client import TOKEN, ApiClient, ApiResponse, control_settings
-from loadtests.nodes.api_effects import ApiEffectsScenario, routing_settings
+from loadtests.nodes.api_effects import ProvisioningEffectsCheck, routing_settings
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
@@ -80,7 +80,7 @@ def assert_problem(reply: ApiResponse, status: int, field: str = "") -> None:
 
 def test_each_kind_of_write_is_in_effect_when_the_response_arrives(start, tmp_path):
     api, node = start(routing_settings(tmp_path))
-    ApiEffectsScenario(api, [("127.0.0.1", node.port)]).run()
+    ProvisioningEffectsCheck(api, [("127.0.0.1", node.port)]).run()
     assert "provisioned" in node.log
     assert not re.search(r"bob's|tenant|[0-9a-f]{32}|" + TOKEN, node.log)
 

@@ -121,12 +121,12 @@ def test_statistics_keep_their_names_and_columns() -> None:
     released = STATISTICS.read_text().split()
     assert list(counters.COUNTER_NAMES[: len(released)]) == released
     columns = [
-        measures.SENT_BY_METHOD_COLUMN,
-        measures.RECEIVED_BY_STATUS_COLUMN,
-        measures.SENT_BY_STATUS_COLUMN,
-        measures.QUEUE_TIME_COLUMN,
+        measures.FIRST_SENT_METHOD_COLUMN,
+        measures.FIRST_RECEIVED_STATUS_COLUMN,
+        measures.FIRST_SENT_STATUS_COLUMN,
+        measures.FIRST_QUEUE_TIME_COLUMN,
     ]
-    first = measures.RECEIVED_BY_METHOD_COLUMN
+    first = measures.FIRST_RECEIVED_METHOD_COLUMN
     assert " ".join(measures.COUNTED_SIP_METHODS + measures.HISTOGRAM_MESSAGE_CLASSES) == (
         "ACK BYE CANCEL INFO INVITE MESSAGE NOTIFY OPTIONS PRACK PUBLISH REFER REGISTER SUBSCRIBE "
         "UPDATE other REGISTER INVITE OPTIONS other request response"
@@ -144,7 +144,7 @@ def test_statistics_keep_their_names_and_columns() -> None:
     ]
     assert [getattr(gateway_table, name) for name in counts] == list(range(8))
     assert (
-        measures.PROCESSING_TIME_COLUMN - first,
+        measures.FIRST_PROCESSING_TIME_COLUMN - first,
         measures.FIRST_COLUMN_AFTER_HISTOGRAMS - first,
     ) == (
         1_245,

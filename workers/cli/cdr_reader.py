@@ -21,7 +21,7 @@ DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
     b"BZh": bz2.open,
     b"\xfd7zXZ\0": lzma.open,
 }
-UNSUPPORTED_FORMAT_MAGIC: Final = {
+UNSUPPORTED_FORMAT_BY_MAGIC_BYTES: Final = {
     b"\x28\xb5\x2f\xfd": "zstd",
     b"PK\3\4": "ZIP",
     b"\4\x22\x4d\x18": "LZ4",
@@ -185,7 +185,12 @@ class CdrReader:
         stream: io.BufferedReader = file if opener is None else opener(file)
         head = stream.peek(TAR_MAGIC_OFFSET + 5)
         name = next(
-            (name for magic, name in UNSUPPORTED_FORMAT_MAGIC.items() if head.startswith(magic)), ""
+            (
+                name
+                for magic, name in UNSUPPORTED_FORMAT_BY_MAGIC_BYTES.items()
+                if head.startswith(magic)
+            ),
+            "",
         )
         if name or head.startswith(b"ustar", TAR_MAGIC_OFFSET):
             self._report_problem(

@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 
 CommandFunctionT = TypeVar("CommandFunctionT", bound=Callable[..., int | None])
 EXIT_USAGE: Final = 2  # same exit status as argparse
-MAX_PER_USER_INVALIDATIONS: Final = 20  # an import of more users clears the whole credential cache
+MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = (
+    20  # an import of more users clears the whole credential cache
+)
 HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
 COMMAND_GROUP_HELP: Final = {
     "table": "Inspect shared table files.",
@@ -461,7 +463,9 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
             print(f"{database}: {', '.join(counts)}.")
     finally:  # even if a later database is unreachable
         invalidations = [{"user": name, "realm": domain} for name, domain in written_users]
-        for params in invalidations if len(invalidations) <= MAX_PER_USER_INVALIDATIONS else [{}]:
+        for params in (
+            invalidations if len(invalidations) <= MAX_USERS_BEFORE_FULL_CACHE_FLUSH else [{}]
+        ):
             _notify_server(config, "auth_drop", params)
 
 

@@ -118,9 +118,9 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
         _print_error(response["error"])
         return ExitStatus.FAILED
     if os.isatty(1):
-        from workers.cli.readable_values import make_readable
+        from workers.cli.readable_values import humanize_command_result
 
-        result = make_readable(response["result"])
+        result = humanize_command_result(response["result"])
         columns = os.get_terminal_size(1).columns or DEFAULT_TERMINAL_WIDTH
         if method in UL_DUMP_COMMANDS:
             result = fit_rows_to_width(flatten_ul_dump(result), columns)

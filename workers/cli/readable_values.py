@@ -24,16 +24,18 @@ _DIALOG_STATES: Final[dict[int, str]] = {
 }
 
 
-def make_readable(value: Any) -> Any:
+def humanize_command_result(value: Any) -> Any:
     """Return a copy of a command's JSON result with Unix times, method masks and dialog states as
     readable text.
     """
     if isinstance(value, list):
-        return [make_readable(item) for item in value]
+        return [humanize_command_result(item) for item in value]
     if not isinstance(value, dict):
         return value
     return {
-        name: _readable_number(name, item, value) if type(item) is int else make_readable(item)
+        name: _readable_number(name, item, value)
+        if type(item) is int
+        else humanize_command_result(item)
         for name, item in value.items()
         if _DATE_FIELD_BY_UNIX_TIME_FIELD.get(name) not in value
     }

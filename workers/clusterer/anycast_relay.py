@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 from proxy.cluster.messages import FrameKind
 from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
-from proxy.limits.counters import INBOX_FULL
+from proxy.limits.counters import MESSAGES_LOST_TO_FULL_INBOX
 from proxy.sip.scanner import datagram_call_id_hash
-from workers.clusterer.nodes import reachable_links
+from workers.clusterer.nodes import links_to_reachable_peers
 from workers.runtime.anycast_messages import (
-    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_BROADCAST_MESSAGE_TYPE,
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
     AnycastDatagram,
 )
@@ -30,7 +30,9 @@ class AnycastRelay:
     def __init__(self, process_context: ChildProcessContext, clusters: dict[int, Cluster]) -> None:
         self._process_context = process_context
         self._clusters = clusters
-        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
 
     def register_frame_handlers(self, cluster: Cluster) -> None:
         """Register the handlers for the SIP messages that a cluster's peers relay."""
@@ -42,7 +44,7 @@ class AnycastRelay:
 
     def _on_copy_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         message = (
-            bytes((ANYCAST_COPY_MESSAGE_TYPE,))
+            bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,))
             + link.peer_node_id.to_bytes(2, "little")
             + frame.body
         )
@@ -59,8 +61,8 @@ class AnycastRelay:
         to all peers if it is a broadcast. If the addressed node is unreachable, a local worker
         handles the message instead.
         """
-        if message[0] == ANYCAST_COPY_MESSAGE_TYPE:
-            for cluster, link in reachable_links(self._clusters.values()):
+        if message[0] == ANYCAST_BROADCAST_MESSAGE_TYPE:
+            for cluster, link in links_to_reachable_peers(self._clusters.values()):
                 cluster.outbox.send_frame(link, FrameKind.ANYCAST_DATAGRAM_COPY, 0, message[1:])
         elif message[0] == ANYCAST_DATAGRAM_MESSAGE_TYPE:
             self._send_to_node(int.from_bytes(message[1:3], "little"), message[3:])
@@ -89,4 +91,4 @@ class AnycastRelay:
         if inbox.push(listener, sockaddr, 0, data):
             wake_inbox_owner(inbox, self._process_context.inbox_eventfds[worker_index])
         else:
-            self._counters.add(INBOX_FULL)
+            self._counters.add(MESSAGES_LOST_TO_FULL_INBOX)

@@ -360,12 +360,12 @@ class ClusterBus:
             while monitor in ready_sockets and _receive_nowait(monitor):
                 self._peers_rejecting_our_auth.add(node)
 
-    def drain_peers_rejecting_our_auth(self) -> set[int]:
+    def pop_peers_that_rejected_our_auth(self) -> set[int]:
         """Return and clear the IDs of the peers that have rejected this node's authentication."""
         node_ids, self._peers_rejecting_our_auth = self._peers_rejecting_our_auth, set()
         return node_ids
 
-    def drain_rejected_addresses(self) -> list[str]:
+    def pop_rejected_client_addresses(self) -> list[str]:
         """Return and clear the addresses of rejected clients, for the log."""
         addresses, self._rejected_addresses = self._rejected_addresses, []
         return addresses

@@ -42,7 +42,7 @@ class MaxContactsEnforcer:
             )
         except ShmError:  # the peer applies the same limit
             self._process_context.tables.process_table.counters(
-                self._process_context.process_row
+                self._process_context.process_table_row
             ).add(LOCK_TIMEOUTS)
             return
         if removed:

@@ -16,7 +16,7 @@ from proxy.dialog.layout import OWNER_NODE_OFFSET, SHARING_TAG_INDEX
 from proxy.dialog.profiles import BUILTIN_PROFILES, GATEWAY_QUOTA_KEY_PREFIX
 from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dialog_string
 from proxy.errors import ShmError
-from proxy.limits.counters import CLUSTER_COUNTS_REFUSED
+from proxy.limits.counters import PEER_COUNTERS_DROPPED
 from proxy.shm import pipe_view
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.group_counts import ProfileCountTracker
@@ -27,14 +27,16 @@ from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import clusters_sharing_profile_counts
 from workers.settings.contents import DIALOGS_DATA_NAME, RATE_LIMITS_DATA_NAME
 
-PEER_COUNT_UPDATE_BATCH_SIZE: Final = 500  # peer counts applied per iteration, about 2 ms of work
-PROFILE_MEMBERS_PER_SCAN_BATCH: Final = 2_000
+COUNTS_FROM_PEERS_PER_BATCH: Final = 500  # peer counts applied per iteration, about 2 ms of work
+PROFILED_DIALOGS_PER_SCAN_BATCH: Final = 2_000
 # fraction of the groups available to peers; the rest is for local calls
-MAX_PROFILE_TABLE_SHARE_FOR_PEERS: Final = 0.7
-FIXED_PEER_EPOCH: Final = 1  # constant epoch for the tables; the cluster handles peer restarts
+MAX_PROFILE_TABLE_FRACTION_FOR_PEERS: Final = 0.7
+PLACEHOLDER_PEER_START_EPOCH: Final = (
+    1  # constant epoch for the tables; the cluster handles peer restarts
+)
 
 
-class ClusterCountExchange:
+class ProfileAndRateLimitCountSync:
     """Shares dialog profile counts and rate-limit counts with the other nodes.
 
     Local counts are read from the shared tables and passed to each cluster. The counts of peers are
@@ -47,8 +49,8 @@ class ClusterCountExchange:
         tables, config = process_context.tables, process_context.config
         contents = {item.id: config.replicated_contents(item) for item in config.cluster.clusters}
         self._clusters = clusters
-        self._rate_limit_table = tables.pipes
-        self._counters = tables.process_table.counters(process_context.process_row)
+        self._rate_limit_table = tables.rate_limits
+        self._counters = tables.process_table.counters(process_context.process_table_row)
         self._rate_limit_cluster_ids = [
             number for number, item in contents.items() if RATE_LIMITS_DATA_NAME in item
         ]
@@ -58,14 +60,16 @@ class ClusterCountExchange:
         self._profile_cluster_ids = clusters_sharing_profile_counts(config)
         self._pipes_with_nonzero_count: set[bytes] = set()  # pipes that had a nonzero count
         self._publish_state_by_cluster: dict[int, tuple[Cluster, bool]] = {}
-        self._local_profile_counts: LocalProfileCounts | None = None
+        self._local_profile_counts: LocalDialogProfileCounts | None = None
         if self._profile_cluster_ids and tables.profiles is not None and tables.dialogs is not None:
             active_call_counter = None
             if self._dialog_cluster_ids and tables.cluster is not None:
                 active_call_counter = ActiveCallCounter(
                     tables.cluster, tables.dialogs, bool(config.dialog.sharing_tag)
                 )
-            self._local_profile_counts = LocalProfileCounts(tables.profiles, active_call_counter)
+            self._local_profile_counts = LocalDialogProfileCounts(
+                tables.profiles, active_call_counter
+            )
         profile_names = config.dialog.profiles + config.dialog.profiles_no_value
         self._profile_names = {*BUILTIN_PROFILES, *(name.encode() for name in profile_names)}
 
@@ -86,9 +90,9 @@ class ClusterCountExchange:
         has_more = False
         for cluster in self._clusters.values():
             updates = cluster.cluster_wide_counts.drain_peer_count_updates(
-                PEER_COUNT_UPDATE_BATCH_SIZE, now
+                COUNTS_FROM_PEERS_PER_BATCH, now
             )
-            has_more |= len(updates) == PEER_COUNT_UPDATE_BATCH_SIZE
+            has_more |= len(updates) == COUNTS_FROM_PEERS_PER_BATCH
             if updates:
                 self._apply_updates(cluster, updates, now, wall)
         return has_more
@@ -101,7 +105,7 @@ class ClusterCountExchange:
         for node, kind, name, count in updates:
             if kind == COUNT_KIND_RATE_LIMIT:
                 pipe_view.store_peer_count(
-                    self._rate_limit_table, name, node, FIXED_PEER_EPOCH, count, now
+                    self._rate_limit_table, name, node, PLACEHOLDER_PEER_START_EPOCH, count, now
                 )
             elif (
                 kind == COUNT_KIND_DIALOG_PROFILE
@@ -136,10 +140,10 @@ class ClusterCountExchange:
                 node, COUNT_KIND_RATE_LIMIT, name, now
             ):
                 pipe_view.store_peer_count(
-                    self._rate_limit_table, name, node, FIXED_PEER_EPOCH, count, now
+                    self._rate_limit_table, name, node, PLACEHOLDER_PEER_START_EPOCH, count, now
                 )
 
-    def _publish_profile_counts(self, profile_counts: LocalProfileCounts) -> None:
+    def _publish_profile_counts(self, profile_counts: LocalDialogProfileCounts) -> None:
         changed = profile_counts.poll_changed_counts()
         for cluster_id in self._profile_cluster_ids:
             cluster = self._clusters.get(cluster_id)
@@ -170,7 +174,7 @@ class ClusterCountExchange:
 
     def _store_profile_count(
         self,
-        profile_counts: LocalProfileCounts,
+        profile_counts: LocalDialogProfileCounts,
         key: bytes,
         node: int,
         count: int,
@@ -186,15 +190,15 @@ class ClusterCountExchange:
             can_store = profile_counts.can_store_peer_count(
                 key
             ) and profile_counts.table.store_peer_count(
-                key, node, FIXED_PEER_EPOCH, count, expires_at, now_s
+                key, node, PLACEHOLDER_PEER_START_EPOCH, count, expires_at, now_s
             )
         except ShmError:  # the peer sends the count again
             can_store = False
         if not can_store and count:
-            self._counters.add(CLUSTER_COUNTS_REFUSED, 1)
+            self._counters.add(PEER_COUNTERS_DROPPED, 1)
 
 
-class LocalProfileCounts:
+class LocalDialogProfileCounts:
     """The number of calls that this node is responsible for, per dialog profile value."""
 
     def __init__(self, table: ProfileTable, active_call_counter: ActiveCallCounter | None) -> None:
@@ -216,8 +220,8 @@ class LocalProfileCounts:
         if self.table.has_profile_entry(key):
             return True
         if (
-            self._count_tracker.used_profile_group_count + self._new_peer_entry_count
-            >= MAX_PROFILE_TABLE_SHARE_FOR_PEERS * self.table.profile_entry_capacity
+            self._count_tracker.used_profile_entry_count + self._new_peer_entry_count
+            >= MAX_PROFILE_TABLE_FRACTION_FOR_PEERS * self.table.profile_entry_capacity
         ):
             return False
         self._new_peer_entry_count += 1
@@ -295,7 +299,7 @@ class ActiveCallCounter:
         scan is complete, and None before that.
         """
         rows, self._scan_cursor = table.scan_members(
-            self._scan_cursor, PROFILE_MEMBERS_PER_SCAN_BATCH
+            self._scan_cursor, PROFILED_DIALOGS_PER_SCAN_BATCH
         )
         for _, key, did, dialog_hash, _ in rows:
             if (

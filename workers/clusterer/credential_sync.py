@@ -17,7 +17,7 @@ from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.errors import BadClusterFrame
 from proxy.limits.bounds import MAX_AOR_BYTES
-from workers.clusterer.nodes import reachable_links
+from workers.clusterer.nodes import links_to_reachable_peers
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import CredentialInvalidation, apply_credential_invalidation
@@ -66,7 +66,7 @@ class CredentialCacheInvalidator:
         peers = {peer for cluster in topology.clusters.values() for peer in cluster.link_by_peer}
         if len(self._pending_invalidations) >= _MAX_PENDING_INVALIDATIONS:
             del self._pending_invalidations[next(iter(self._pending_invalidations))]
-        expires_ms = monotonic_ms() + 1_000 * topology.child.config.auth.cache_ttl
+        expires_ms = monotonic_ms() + 1_000 * topology.process_context.config.auth.cache_ttl
         self._pending_invalidations[body] = _PendingInvalidation(peers, expires_ms)
         self._transmit(FrameKind.DROP_CREDENTIALS, body, peers)
         return True
@@ -86,7 +86,7 @@ class CredentialCacheInvalidator:
         """
         routes = [
             item
-            for item in reachable_links(self._topology.clusters.values())
+            for item in links_to_reachable_peers(self._topology.clusters.values())
             if item[1].peer_node_id in peers
         ]
         for cluster, link in routes:
@@ -95,7 +95,9 @@ class CredentialCacheInvalidator:
 
     def _on_invalidation_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         if frame.body not in self._recently_applied_invalidations:
-            apply_credential_invalidation(self._topology.child, _decode_invalidation(frame.body))
+            apply_credential_invalidation(
+                self._topology.process_context, _decode_invalidation(frame.body)
+            )
             self._recently_applied_invalidations.append(frame.body)
         self._transmit(FrameKind.DROP_CREDENTIALS_ACK, frame.body, {link.peer_node_id})
 

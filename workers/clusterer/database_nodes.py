@@ -19,7 +19,7 @@ from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, Int
 from workers.runtime.storage_client import storage_mailbox
 
 QUERY_TIMEOUT_MS: Final = 2_000  # query timeout before a retry
-POLL_INTERVAL_MS: Final = 10_000  # interval between reads of the table
+NODE_LIST_POLL_INTERVAL_MS: Final = 10_000  # interval between reads of the table
 QUERY_ID_MASK: Final = 0xFFFF_FFFF
 
 
@@ -29,7 +29,7 @@ class NodeListLoader:
     def __init__(self, topology: ClusterTopology, commands: ClusterCommandExecutor) -> None:
         self._topology = topology
         self._command_executor = commands
-        self._uses_database = topology.child.config.cluster.from_database
+        self._uses_database = topology.process_context.config.cluster.from_database
         self._query_id = 0
         self._query_sent_at = 0
         self._next_poll_at = 0
@@ -51,14 +51,16 @@ class NodeListLoader:
                 self._topology.set_nodes(parse_node_rows(saved_rows)[0])
                 self._command_executor.replay_saved_commands()
         if now >= self._next_poll_at:
-            self._next_poll_at = now + POLL_INTERVAL_MS
+            self._next_poll_at = now + NODE_LIST_POLL_INTERVAL_MS
             self._needs_database_query = True
         if self._needs_database_query and now >= self._query_sent_at + QUERY_TIMEOUT_MS:
             self._query_sent_at = now
             self._query_id = self._query_id + 1 & QUERY_ID_MASK
             self._received_node_rows = []
-            query = StorageQuery(QueryKind.NODES, CLUSTERER_PSEUDO_WORKER_INDEX, self._query_id, [])
-            storage_mailbox(self._topology.child).put(encode_storage_query(query))
+            query = StorageQuery(
+                QueryKind.READ_CLUSTER_NODES, CLUSTERER_PSEUDO_WORKER_INDEX, self._query_id, []
+            )
+            storage_mailbox(self._topology.process_context).put(encode_storage_query(query))
 
     def reload(self, command_id: int) -> None:
         """Start rereading the node list from the database for the `clusterer_reload` command, which
@@ -111,7 +113,7 @@ class NodeListLoader:
         self._applied_node_rows = rows
         nodes, errors = parse_node_rows(rows)
         for error in errors:
-            topology.child.log.error("invalid node row", reason=error)
+            topology.process_context.log.error("invalid node row", reason=error)
         if topology.saved_state.node_rows != rows:
             topology.saved_state.node_rows = rows
             topology.saved_state.write()
@@ -119,10 +121,10 @@ class NodeListLoader:
             self._command_executor.clear_node_removals()
         topology.set_nodes(nodes)
         self._command_executor.replay_saved_commands()
-        node_id = topology.child.config.node.id
+        node_id = topology.process_context.config.node.id
         for cluster in topology.clusters:
             if topology.find_node(cluster, node_id) is None:
-                topology.child.log.error(
+                topology.process_context.log.error(
                     "this node is not in the clusterer table", cluster=cluster, node=node_id
                 )
         self._complete_waiting_commands("")

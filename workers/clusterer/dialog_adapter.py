@@ -30,7 +30,7 @@ from proxy.dialog.record import (
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError, TableFull
-from proxy.limits.counters import CORRUPT_RECORDS, LOCK_TIMEOUTS, PROFILES_FULL
+from proxy.limits.counters import CORRUPT_RECORDS, LOCK_TIMEOUTS, PROFILE_TABLE_FULL_ERRORS
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import DIALOGS
@@ -149,7 +149,7 @@ class DialogAdapter(ReplicationAdapter):
                         new_membership[0], new_membership[1], hash32, 0, now, True
                     )
             except TableFull:
-                self._counters.add(PROFILES_FULL, 1)
+                self._counters.add(PROFILE_TABLE_FULL_ERRORS, 1)
             except LockTimeout:
                 self._counters.add(LOCK_TIMEOUTS, 1)
 

@@ -10,8 +10,8 @@ from typing import Final
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.peer_watch import PeerDialogSyncTracker
 from proxy.dialog.clock_steps import SteadyClock
-from proxy.dialog.peer_sync import PeerSyncTimes
-from proxy.limits.counters import RCV_REPLIES, RCV_REQUESTS
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
+from proxy.limits.counters import REQUESTS_RECEIVED, RESPONSES_RECEIVED
 from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
 from proxy.shm.table_ids import DIALOGS
 from proxy.versions.hlc import version_milliseconds
@@ -23,13 +23,13 @@ PEER_STATE_PUBLISH_INTERVAL_MS: Final = 500
 HEARTBEAT_CHECK_INTERVAL_MS: Final = 50
 
 
-class DialogPeerPublisher:
+class DialogPeerStatePublisher:
     """Tracks whether the peer nodes' copies of the dialog table are in sync with this node's, and
     writes the result to shared memory for the other processes.
     """
 
     def __init__(self, topology: ClusterTopology) -> None:
-        self._process_context = topology.child
+        self._process_context = topology.process_context
         self._peer_watches: list[PeerDialogSyncTracker] = []
         self._next_publish_at = self._next_heartbeat_check_at = 0
         topology.cluster_created_callbacks.append(self._watch_cluster)
@@ -59,7 +59,9 @@ class DialogPeerPublisher:
             return
         assert tables.dialogs is not None
         self._next_publish_at = now + PEER_STATE_PUBLISH_INTERVAL_MS
-        messages = sum(map(tables.process_table.counter_total, (RCV_REQUESTS, RCV_REPLIES)))
+        messages = sum(
+            map(tables.process_table.counter_total, (REQUESTS_RECEIVED, RESPONSES_RECEIVED))
+        )
         state = max(watch.update(now, messages) for watch in self._peer_watches)
         if (state == PEERS_IN_SYNC) != (previous_state in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)):
             is_in_sync = state == PEERS_IN_SYNC
@@ -73,7 +75,9 @@ class DialogPeerPublisher:
             replicated_ms = min(
                 self._replicated_until_ms(watch.cluster, wall) for watch in self._peer_watches
             )
-            PeerSyncTimes(tables.dialogs).on_synced(wall, replicated_ms, self._peers_hash)
+            DialogReplicationTimestamps(tables.dialogs).on_synced(
+                wall, replicated_ms, self._peers_hash
+            )
         clock = SteadyClock(tables.dialogs)
         clock.advance(
             self._peer_watches[0].steady_clock_lag_ms(
@@ -112,4 +116,6 @@ class DialogPeerPublisher:
         offset = max(
             watch.cluster.membership.worst_clock_offset_ms(0) for watch in self._peer_watches
         )
-        return max(0, PeerSyncTimes(table).replicated_until_ms(self._peers_hash) - offset)
+        return max(
+            0, DialogReplicationTimestamps(table).replicated_until_ms(self._peers_hash) - offset
+        )

@@ -57,7 +57,7 @@ class GatewayChannelCounters:
         self._quota_by_gateway: dict[bytes, int] = {}  # quotas as stored for the workers
         # quotas that could not be stored yet
         self._unstored_quota_by_gateway: dict[bytes, int] = {}
-        self._call_scan = GatewayCallScan(profile_table, process_context.config.node.id)
+        self._call_scan = GatewayCallCountScanner(profile_table, process_context.config.node.id)
 
     def gateway_usage(self, departed_nodes: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
         """Return the usage of each gateway with a call limit, or None while it is unknown."""
@@ -109,7 +109,7 @@ class GatewayChannelCounters:
             )
         except ShmError:
             self._process_context.tables.process_table.counters(
-                self._process_context.process_row
+                self._process_context.process_table_row
             ).add(LOCK_TIMEOUTS)
             self._unstored_quota_by_gateway[name] = quota
         else:
@@ -152,7 +152,7 @@ class GatewayChannelCounters:
         return max(0, rejections - previous)
 
 
-class GatewayCallScan:
+class GatewayCallCountScanner:
     """Background scan of the calls through gateways that have a call limit.
 
     It counts the calls of dead nodes. It also assigns a channel (one unit of the gateway's call
@@ -164,9 +164,9 @@ class GatewayCallScan:
       half a minute after an upgrade.
     """
 
-    MEMBERS_PER_BATCH: Final = 20_000  # members per batch, a few milliseconds of work
+    CALLS_PER_SCAN_BATCH: Final = 20_000  # members per batch, a few milliseconds of work
     RESCAN_INTERVAL_S: Final = 5.0
-    UPGRADE_WINDOW_S: Final = 60.0
+    RESCAN_PERIOD_AFTER_UPGRADE_S: Final = 60.0
 
     def __init__(self, members: ProfileTable, node: int) -> None:
         self.orphaned_call_count_by_gateway: Counter[bytes] = Counter()
@@ -201,7 +201,9 @@ class GatewayCallScan:
             return True
         if self._cursor == 0 and now < self._next_scan_at:
             return self._has_completed_a_scan
-        rows, self._cursor = self._profile_table.scan_members(self._cursor, self.MEMBERS_PER_BATCH)
+        rows, self._cursor = self._profile_table.scan_members(
+            self._cursor, self.CALLS_PER_SCAN_BATCH
+        )
         for _, key, did, dialog_hash, _ in rows:
             if (
                 key.startswith(GATEWAY_KEY_PREFIX)
@@ -217,7 +219,7 @@ class GatewayCallScan:
             is_needed = (
                 dead_nodes
                 or self._needs_rescan
-                or now - self._first_scan_at < self.UPGRADE_WINDOW_S
+                or now - self._first_scan_at < self.RESCAN_PERIOD_AFTER_UPGRADE_S
             )
             self._needs_rescan = False
             self._next_scan_at = now + self.RESCAN_INTERVAL_S if is_needed else float("inf")

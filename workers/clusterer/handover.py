@@ -21,7 +21,7 @@ from workers.runtime.impairments import NodeImpairmentSeverity, list_impairments
 
 FAILOVER_DELAY_MS: Final = 3_000  # time for a peer to notice a fault that both nodes have
 PEER_TAKEOVER_TIMEOUT_MS: Final = 10_000  # time for a peer to take the virtual IP
-PEER_SEVERITY_TTL_MS: Final = 3_000  # an impaired node repeats its severity every second
+PEER_HEALTH_REPORT_TTL_MS: Final = 3_000  # an impaired node repeats its severity every second
 FAILOVER_RETRY_DELAY_MS: Final = 600_000  # delay after a handover that no peer accepted
 
 
@@ -96,7 +96,7 @@ class NodeHealthExchange:
     """
 
     def __init__(self, topology: ClusterTopology) -> None:
-        self._process_context, self._clusters = topology.child, topology.clusters
+        self._process_context, self._clusters = topology.process_context, topology.clusters
         self._failover_decider = FailoverDecider()
         self._takeover_node_id = 0
         self._severity_and_expiry_by_peer: dict[
@@ -111,7 +111,7 @@ class NodeHealthExchange:
         if frame.body:
             self._severity_and_expiry_by_peer[link.peer_node_id] = (
                 frame.body[0],
-                now + PEER_SEVERITY_TTL_MS,
+                now + PEER_HEALTH_REPORT_TTL_MS,
             )
 
     def tick(self, now: int) -> int:

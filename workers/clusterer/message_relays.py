@@ -9,10 +9,10 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import Frame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
-from proxy.limits.counters import EVENTS_LOST
+from proxy.limits.counters import HISTORY_EVENTS_LOST
 from proxy.shm.history_codec import split_events
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
-from workers.clusterer.nodes import reachable_links
+from workers.clusterer.nodes import links_to_reachable_peers
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
@@ -20,7 +20,7 @@ from workers.runtime.storage_client import storage_mailbox
 PROVISIONED_ROWS_MESSAGE_PREFIX: Final = bytes((InternalMessage.PROVISIONED_ROWS,))
 BROADCAST_NODE_ID: Final = 0
 SINGLE_EVENT_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
-EVENT_BATCH_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENTS,))
+EVENT_BATCH_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT_BATCH,))
 MAX_QUEUED_EVENTS: Final = 10_000
 EVENT_BATCH_SIZE: Final = 100  # events sent per call, because a socket drops what exceeds its queue
 
@@ -33,7 +33,7 @@ class ProvisioningSyncRelay:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
-        self._is_enabled = bool(topology.child.config.cluster.provisioned)
+        self._is_enabled = bool(topology.process_context.config.cluster.provisioned)
         topology.cluster_created_callbacks.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
@@ -45,9 +45,12 @@ class ProvisioningSyncRelay:
         message that is dropped here is requested again later.
         """
         query = StorageQuery(
-            QueryKind.ROWS, CLUSTERER_PSEUDO_WORKER_INDEX, link.peer_node_id, [frame.body]
+            QueryKind.PROVISIONING_SYNC_FROM_PEER,
+            CLUSTERER_PSEUDO_WORKER_INDEX,
+            link.peer_node_id,
+            [frame.body],
         )
-        storage_mailbox(self._topology.child).put(encode_storage_query(query))
+        storage_mailbox(self._topology.process_context).put(encode_storage_query(query))
 
     def send(self, message: bytes) -> bool:
         """Send a provisioning replication message to one peer or to all peers.
@@ -57,7 +60,7 @@ class ProvisioningSyncRelay:
         if message[:1] != PROVISIONED_ROWS_MESSAGE_PREFIX:
             return False
         node, body = int.from_bytes(message[1:3], "little"), message[3:]
-        for cluster, link in reachable_links(self._topology.clusters.values()):
+        for cluster, link in links_to_reachable_peers(self._topology.clusters.values()):
             if node in (BROADCAST_NODE_ID, link.peer_node_id):
                 cluster.outbox.send_frame(link, FrameKind.PROVISIONED_ROWS, 0, body)
         return True
@@ -74,7 +77,9 @@ class HistoryEventRelay:
         self._topology = topology
         self._queued_events: deque[bytes] = deque(maxlen=MAX_QUEUED_EVENTS)
         self.has_backlog = False  # more events are ready than were sent
-        self._counters = topology.child.tables.process_table.counters(topology.child.process_row)
+        self._counters = topology.process_context.tables.process_table.counters(
+            topology.process_context.process_table_row
+        )
         topology.cluster_created_callbacks.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
@@ -88,11 +93,11 @@ class HistoryEventRelay:
         self._queue_for_history(split_events(frame.body))
 
     def _queue_for_history(self, bodies: list[bytes]) -> None:
-        events = self._topology.child.tables.events
+        events = self._topology.process_context.tables.history_event_inbox
         if events is not None:
             for body in bodies:
                 if not events.push(0, b"", 0, body):
-                    self._counters.add(EVENTS_LOST)
+                    self._counters.add(HISTORY_EVENTS_LOST)
 
     def send(self, message: bytes) -> bool:
         """Queue history events for all peers; return False if the message is of another kind."""
@@ -109,7 +114,7 @@ class HistoryEventRelay:
 
         Return False if no peer is reachable, or if a peer runs a version without batch frames.
         """
-        links = reachable_links(self._topology.clusters.values())
+        links = links_to_reachable_peers(self._topology.clusters.values())
         heartbeats = [
             cluster.membership.peers[link.peer_node_id].last_heartbeat for cluster, link in links
         ]
@@ -123,7 +128,7 @@ class HistoryEventRelay:
 
     def _queue_for_peers(self, bodies: list[bytes]) -> None:
         if (overflow := len(self._queued_events) + len(bodies) - MAX_QUEUED_EVENTS) > 0:
-            self._counters.add(EVENTS_LOST, overflow)
+            self._counters.add(HISTORY_EVENTS_LOST, overflow)
         self._queued_events.extend(bodies)
         self.tick(len(bodies))
 
@@ -131,7 +136,7 @@ class HistoryEventRelay:
         """Send up to `limit` of the oldest queued history events to the peers, if any is
         reachable.
         """
-        links = reachable_links(self._topology.clusters.values())
+        links = links_to_reachable_peers(self._topology.clusters.values())
         self.has_backlog = len(links) > 0 and len(self._queued_events) > limit
         for _ in range(min(limit, len(self._queued_events)) if links else 0):
             body = self._queued_events.popleft()

@@ -62,7 +62,7 @@ def parse_node_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode]
     return list(nodes.values()), errors
 
 
-def reachable_links(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, PeerLink]]:
+def links_to_reachable_peers(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, PeerLink]]:
     """Return a (cluster, link) pair for each reachable peer node. The link is this node's
     connection state for that peer. A peer that is in several clusters appears only once.
     """

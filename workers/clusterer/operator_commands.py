@@ -13,10 +13,13 @@ import orjson
 from proxy.cluster.cluster import Cluster
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER, OPENSIPS_CAPABILITY_BY_TABLE
+from workers.settings.contents import (
+    OPENSIPS_CAPABILITY_BY_COUNTER_TYPE,
+    OPENSIPS_CAPABILITY_BY_TABLE,
+)
 
 MAX_COMMAND_RESULTS: Final = 32
-NO_FAILURE_TEXT: Final = ""
+EMPTY_ERROR_MESSAGE: Final = ""
 REMOVE_NODE_COMMAND: Final = "remove_node"
 # Commands that persist until the server stops, even across clusterer restarts. A later command
 # replaces an earlier one whose arguments are equal apart from `STATUS_ARGUMENT_NAME`.
@@ -112,7 +115,7 @@ class ClusterCommandExecutor:
             saved_state.persistent_commands = remaining
             saved_state.write()
 
-    def publish_command_result(self, command_id: int, failure: str = NO_FAILURE_TEXT) -> None:
+    def publish_command_result(self, command_id: int, failure: str = EMPTY_ERROR_MESSAGE) -> None:
         """Add the result of an operator command to the clusterer's status report, where the control
         process waits for it. `failure` is the error message, or empty on success.
         """
@@ -144,8 +147,8 @@ class ClusterCommandExecutor:
             if OPENSIPS_CAPABILITY_BY_TABLE[table] == capability:
                 local_cluster.set_table_replication(table, status, self._topology.last_tick_at)
                 return
-        for kind in self._topology.shared_count_kinds(cluster):
-            if OPENSIPS_CAPABILITY_BY_COUNTER[kind] == capability:
+        for kind in self._topology.replicated_counter_types(cluster):
+            if OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[kind] == capability:
                 local_cluster.cluster_wide_counts.set_enabled(kind, status)
                 return
         raise ClusterCommandError("Capability not found")
@@ -153,7 +156,7 @@ class ClusterCommandExecutor:
     def _remove_node(self, cluster: int, node: int) -> None:
         topology = self._topology
         self._get_cluster(cluster)
-        if node == topology.child.config.node.id:
+        if node == topology.process_context.config.node.id:
             raise ClusterCommandError("This node cannot remove itself")
         if topology.find_node(cluster, node) is None:
             raise ClusterCommandError("Node not found")

@@ -12,13 +12,13 @@ from collections.abc import Container
 from typing import Any, Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.shm.table_ids import CLUSTER_CHANGE_READER
+from proxy.shm.table_ids import CLUSTER_CHANGE_READER_ID
 from workers.clusterer import saved_state
 from workers.clusterer.bus import ClusterBus
-from workers.clusterer.counts import ClusterCountExchange
+from workers.clusterer.counts import ProfileAndRateLimitCountSync
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
 from workers.clusterer.database_nodes import NodeListLoader
-from workers.clusterer.dialog_peers import DialogPeerPublisher
+from workers.clusterer.dialog_peers import DialogPeerStatePublisher
 from workers.clusterer.message_relays import HistoryEventRelay, ProvisioningSyncRelay
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import ClusterCommandExecutor
@@ -33,7 +33,7 @@ from workers.system.priority import yield_cpu
 
 FRAME_RECEIVE_BATCH_SIZE: Final = 8  # frames received between two clock checks
 # maximum time spent receiving before heartbeats and timers run
-MAX_RECEIVE_MS_PER_ITERATION: Final = 20
+MAX_RECEIVE_TIME_PER_ITERATION_MS: Final = 20
 IDLE_TICK_INTERVAL_MS: Final = 250
 MAILBOX_BATCH_SIZE: Final = 64
 STATUS_REPORT_INTERVAL_MS: Final = 250  # status report interval while there is activity
@@ -51,10 +51,10 @@ TICK_BURST_ALLOWANCE_MS: Final = 4
 # Under load the loop sleeps between iterations to batch changes. It sleeps this many times the CPU
 # time of the last iteration, which caps its CPU share, but never longer than a peer may lag.
 BATCH_SLEEP_TO_CPU_TIME_RATIO: Final = 10
-MAX_BATCH_SLEEP_MS: Final = 25
-MIN_BATCH_SLEEP_MS: Final = 5
+MAX_SLEEP_BETWEEN_BATCHES_MS: Final = 25
+MIN_SLEEP_BETWEEN_BATCHES_MS: Final = 5
 MIN_RECORDS_FOR_BATCH_SLEEP: Final = 8  # records per iteration that count as load
-YIELD_AFTER_CPU_NS: Final = 300_000  # CPU time after which the process yields
+CPU_TIME_BEFORE_YIELDING_NS: Final = 300_000  # CPU time after which the process yields
 
 
 class ReplicationLoopPacer:
@@ -69,7 +69,7 @@ class ReplicationLoopPacer:
         self._sent_record_count = 0  # records sent up to the last iteration
         self._applied_record_count = 0
         self._last_cpu_time_ns = 0
-        # the last iteration exceeded `YIELD_AFTER_CPU_NS`
+        # the last iteration exceeded `CPU_TIME_BEFORE_YIELDING_NS`
         self.last_iteration_exceeded_cpu_limit = False
 
     def on_tick(self, now: int) -> None:
@@ -82,21 +82,23 @@ class ReplicationLoopPacer:
             min(max(self.next_tick_at, now - TICK_BURST_ALLOWANCE_MS), now) + MIN_TICK_INTERVAL_MS
         )
 
-    def batch_sleep_ms(self, sent_records: int, applied_records: int, cpu_time_ns: int) -> int:
+    def sleep_ms_before_next_batch(
+        self, sent_records: int, applied_records: int, cpu_time_ns: int
+    ) -> int:
         """Return how many ms the clusterer should sleep so that changes accumulate into a batch.
 
         The result is 0 unless the last loop iteration was busy. The arguments are running totals of
         records sent, records applied and CPU time.
         """
         iteration_ns, self._last_cpu_time_ns = cpu_time_ns - self._last_cpu_time_ns, cpu_time_ns
-        self.last_iteration_exceeded_cpu_limit = iteration_ns >= YIELD_AFTER_CPU_NS
+        self.last_iteration_exceeded_cpu_limit = iteration_ns >= CPU_TIME_BEFORE_YIELDING_NS
         new_records, self._sent_record_count = sent_records - self._sent_record_count, sent_records
         newly_applied = applied_records - self._applied_record_count
         self._applied_record_count = applied_records
         if new_records >= MIN_RECORDS_FOR_BATCH_SLEEP:
             sleep_ms = BATCH_SLEEP_TO_CPU_TIME_RATIO * iteration_ns // 1_000_000
-            return min(max(sleep_ms, MIN_BATCH_SLEEP_MS), MAX_BATCH_SLEEP_MS)
-        return MIN_BATCH_SLEEP_MS if newly_applied >= MIN_RECORDS_FOR_BATCH_SLEEP else 0
+            return min(max(sleep_ms, MIN_SLEEP_BETWEEN_BATCHES_MS), MAX_SLEEP_BETWEEN_BATCHES_MS)
+        return MIN_SLEEP_BETWEEN_BATCHES_MS if newly_applied >= MIN_RECORDS_FOR_BATCH_SLEEP else 0
 
 
 class ClustererProcess:
@@ -106,10 +108,10 @@ class ClustererProcess:
         config = process_context.config
         assert config.cluster.bind is not None
         assert process_context.clusterer_mailbox is not None
-        self.child = process_context
+        self.process_context = process_context
         self.mailbox = process_context.clusterer_mailbox
         self.change_ring = process_context.tables.changes
-        self.change_ring_eventfd = process_context.change_reader_eventfds[CLUSTER_CHANGE_READER]
+        self.change_ring_eventfd = process_context.change_reader_eventfds[CLUSTER_CHANGE_READER_ID]
         self.saved_state = saved_state.load_saved_state(process_context, wall_ms())
         key = config.cluster.key_file
         secret = None if config.cluster.insecure or key is None else read_cluster_secret_key(key)
@@ -120,7 +122,7 @@ class ClustererProcess:
         self.provisioning_relay = ProvisioningSyncRelay(self.topology)
         self.history_event_relay = HistoryEventRelay(self.topology)
         self.credential_invalidator = CredentialCacheInvalidator(self.topology)
-        self.dialog_peer_publisher = DialogPeerPublisher(self.topology)
+        self.dialog_peer_publisher = DialogPeerStatePublisher(self.topology)
         self.clusters, self.table_stores = self.topology.clusters, self.topology.table_stores
         self.command_executor = ClusterCommandExecutor(
             self.topology, self.activate_tag, self._request_status_report
@@ -129,20 +131,22 @@ class ClustererProcess:
         self.command_executor.reload_nodes = self.node_list_loader.reload
         self.status_reporter = ClusterStatusReporter(self.topology, self.command_executor.results)
         self.sharing_tag_manager = SharingTagManager(process_context, self.clusters)
-        self.count_exchange = ClusterCountExchange(process_context, self.clusters)
+        self.profile_and_rate_count_sync = ProfileAndRateLimitCountSync(
+            process_context, self.clusters
+        )
         self.tick_pacer = ReplicationLoopPacer()
         self.should_yield_cpu = False  # busy enough that the CPU should be yielded
         self.next_tick_at = self.next_status_report_at = self.next_sharing_tag_check_at = (
-            self.next_count_exchange_at
+            self.next_profile_and_rate_sync_at
         ) = 0
         self.last_status_report_at = 0
         self.are_sharing_tags_settled = False  # as of the last check
         self.timer_slack_ms = 0  # how long a report or tag check may be delayed to share a wake-up
         # records sent and applied: now, and at the last report
         self.replicated_record_count = self.record_count_at_last_report = 0
-        self.batch_sleep_poller = ZmqEpollPoller()  # the events that interrupt a batching sleep
+        self.poller_between_batches = ZmqEpollPoller()  # the events that interrupt a batching sleep
         for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd):
-            self.batch_sleep_poller.register(fd)
+            self.poller_between_batches.register(fd)
             self.bus.poller.register(fd)
         for fd in (self.change_ring_eventfd, self.mailbox.eventfd, process_context.wakeup_fd):
             # edge-triggered, because they are never read
@@ -175,7 +179,7 @@ class ClustererProcess:
 
     def serve(self) -> int:
         """Run the loop until asked to stop, then replicate the last changes."""
-        process_context = self.child
+        process_context = self.process_context
         exit_fds = {process_context.stop_fd, process_context.supervisor_liveness_fd}
         self.status_reporter.tick(monotonic_ms(), wall_ms())
         self.run_iteration(frozenset())
@@ -190,7 +194,7 @@ class ClustererProcess:
         sleep_ms = self._batch_sleep_ms()
         if sleep_ms:
             self.next_tick_at = 0
-            return self.batch_sleep_poller.poll(sleep_ms) or self.bus.poller.poll(0)
+            return self.poller_between_batches.poll(sleep_ms) or self.bus.poller.poll(0)
         poll_timeout = self.prepare_poll_timeout_ms()
         if poll_timeout == 0 and self.should_yield_cpu:
             yield_cpu()
@@ -205,7 +209,7 @@ class ClustererProcess:
         sent = sum(cluster.outbox.counters["records"] for cluster in clusters)
         applied = sum(cluster.outbox.counters["applied"] for cluster in clusters)
         self.replicated_record_count = sent + applied
-        sleep_ms = self.tick_pacer.batch_sleep_ms(sent, applied, time.thread_time_ns())
+        sleep_ms = self.tick_pacer.sleep_ms_before_next_batch(sent, applied, time.thread_time_ns())
         is_peer_waiting = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
         self.should_yield_cpu = is_peer_waiting or self.tick_pacer.last_iteration_exceeded_cpu_limit
         return 0 if is_peer_waiting else sleep_ms  # the peer is waiting for snapshot frames
@@ -236,13 +240,13 @@ class ClustererProcess:
         if not all(store.has_read_all_changes for store in self.table_stores):
             return False
         return self.change_ring.request_reader_wakeup(
-            CLUSTER_CHANGE_READER, self.table_stores[0].change_ring_position
+            CLUSTER_CHANGE_READER_ID, self.table_stores[0].change_ring_position
         )
 
     def run_iteration(self, ready_sockets: Container[object]) -> None:
         """Run one loop iteration: handle messages and frames, run the timers, and send."""
-        self.child.heartbeat()
-        self.change_ring.cancel_reader_wakeup(CLUSTER_CHANGE_READER)
+        self.process_context.heartbeat()
+        self.change_ring.cancel_reader_wakeup(CLUSTER_CHANGE_READER_ID)
         now = monotonic_ms()
         if self.change_ring_eventfd in ready_sockets:
             self.next_tick_at = min(self.next_tick_at, max(now, self.tick_pacer.next_tick_at))
@@ -268,7 +272,7 @@ class ClustererProcess:
             self.tick(now)
         self.send_frames()
         # wake the readers of changes received from peers
-        self.child.change_ring_reader_waker.wake()
+        self.process_context.change_ring_reader_waker.wake()
         is_idle = self.is_idle
         self.timer_slack_ms = (
             IDLE_TICK_INTERVAL_MS if is_idle and self.are_sharing_tags_settled else 0
@@ -297,7 +301,7 @@ class ClustererProcess:
         """
         return (
             self.replicated_record_count == self.record_count_at_last_report
-            and not self.child.config.cluster.from_database
+            and not self.process_context.config.cluster.from_database
             and not self.bus.has_failed_send
             and not self.history_event_relay.has_backlog
             and all(
@@ -309,7 +313,7 @@ class ClustererProcess:
     def receive_frames(self, now: int, ready_sockets: Container[object]) -> bool:
         """Pass the received frames to their clusters; return True if there were any."""
         has_frames = False
-        deadline = now + MAX_RECEIVE_MS_PER_ITERATION
+        deadline = now + MAX_RECEIVE_TIME_PER_ITERATION_MS
         while True:
             frames = self.bus.receive(FRAME_RECEIVE_BATCH_SIZE, ready_sockets)
             wall = wall_ms()
@@ -333,10 +337,12 @@ class ClustererProcess:
         self.topology.last_tick_at = now
         self.tick_pacer.on_tick(now)
         wall = wall_ms()
-        if now >= self.next_count_exchange_at:  # before the clusters' tick, which sends them
-            self.next_count_exchange_at = now + DEFAULT_CLUSTER_TIMERS.counts_report_interval_ms
-            self.count_exchange.publish_local_counts(now)
-        has_more = self.count_exchange.apply_peer_counts(now, wall)
+        if now >= self.next_profile_and_rate_sync_at:  # before the clusters' tick, which sends them
+            self.next_profile_and_rate_sync_at = (
+                now + DEFAULT_CLUSTER_TIMERS.counts_report_interval_ms
+            )
+            self.profile_and_rate_count_sync.publish_local_counts(now)
+        has_more = self.profile_and_rate_count_sync.apply_peer_counts(now, wall)
         due_at = min(
             (cluster.tick(now, wall) for cluster in self.clusters.values()),
             default=now + IDLE_TICK_INTERVAL_MS,
@@ -367,7 +373,7 @@ class ClustererProcess:
         """Schedule an immediate status report, because a command waits for its result."""
         self.next_status_report_at = -IDLE_TICK_INTERVAL_MS
         # so that the counts reflect every command, even one that is soon undone
-        self.next_tick_at = self.next_count_exchange_at = 0
+        self.next_tick_at = self.next_profile_and_rate_sync_at = 0
 
     def activate_tag(self, cluster: Cluster, tag: str) -> None:
         """Make this node active for a sharing tag."""
@@ -406,7 +412,7 @@ class ClustererProcess:
         """Send the workers' last table changes to the peers, wait for their acknowledgement, and
         announce this node's shutdown.
         """
-        for fd in (self.child.stop_fd, self.child.supervisor_liveness_fd):
+        for fd in (self.process_context.stop_fd, self.process_context.supervisor_liveness_fd):
             self.bus.poller.unregister(fd)
         deadline = time.monotonic() + SHUTDOWN_REPLICATION_TIMEOUT_S
         while time.monotonic() < deadline:
@@ -426,7 +432,7 @@ class ClustererProcess:
         return 0
 
     def _has_workers(self) -> bool:
-        rows = self.child.tables.process_table.occupied_rows()
+        rows = self.process_context.tables.process_table.occupied_rows()
         return any(row.role.startswith("udp worker") for row in rows)
 
     def _shutdown_iteration(self) -> None:

@@ -95,7 +95,9 @@ class ScriptTableAdapter(ReplicationAdapter):
         self._process_context = process_context
         self._tables = list(tables.values())
         self._tables_by_name = {name.encode(): table for name, table in tables.items()}
-        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
 
     def table_for_key(self, key: bytes) -> ScriptRecordStore | None:
         """Return the policy's key-value table that a replicated key belongs to. The key starts with
@@ -165,7 +167,7 @@ def create_dialog_adapter(process_context: ChildProcessContext) -> DialogAdapter
     return DialogAdapter(
         table,
         profiles,
-        process_context.tables.process_table.counters(process_context.process_row),
+        process_context.tables.process_table.counters(process_context.process_table_row),
         process_context.config.node.id,
     )
 

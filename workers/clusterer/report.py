@@ -15,10 +15,10 @@ from proxy.errors import ShmError
 from proxy.limits import counters as ids
 from proxy.shm.history import EventKind, HistoryEvent
 from workers.clusterer.handover import NodeHealthExchange
-from workers.clusterer.saved_state import WRITE_RETRY_MS
+from workers.clusterer.saved_state import WRITE_RETRY_DELAY_MS
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.impairments import FAILOVER_TARGET_STATUS_KEY
-from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER
+from workers.runtime.impairments import STATUS_KEY_FOR_FAILOVER_TARGET
+from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
 STAT_ID_BY_BUS_COUNTER: Final = {
@@ -27,9 +27,9 @@ STAT_ID_BY_BUS_COUNTER: Final = {
     "received": ids.CLUSTER_FRAMES_RECEIVED,
     "received_bytes": ids.CLUSTER_BYTES_RECEIVED,
     "dropped_frames": ids.CLUSTER_FRAMES_DROPPED,
-    "dropped_beats": ids.CLUSTER_BEATS_DROPPED,
+    "dropped_beats": ids.CLUSTER_HEARTBEATS_DROPPED,
     "bad_frames": ids.CLUSTER_BAD_FRAMES,
-    "impostors": ids.CLUSTER_IMPOSTORS,
+    "impostors": ids.FRAMES_WITH_SPOOFED_NODE_ID,
     "refused_connections": ids.CLUSTER_CONNECTIONS_REFUSED,
 }
 STAT_ID_BY_CLUSTER_COUNTER: Final = {
@@ -37,15 +37,15 @@ STAT_ID_BY_CLUSTER_COUNTER: Final = {
     "stale_frames": ids.CLUSTER_STALE_FRAMES,
     "unknown_frames": ids.CLUSTER_UNKNOWN_FRAMES,
     "relayed": ids.CLUSTER_FRAMES_RELAYED,
-    "resends": ids.CLUSTER_RESENDS,
-    "gaps": ids.CLUSTER_GAPS,
+    "resends": ids.REPLICATION_BATCHES_RESENT,
+    "gaps": ids.REPLICATION_BATCHES_MISSED,
     "records": ids.CLUSTER_RECORDS_SENT,
     "applied": ids.CLUSTER_RECORDS_APPLIED,
-    "refused": ids.CLUSTER_RECORDS_REFUSED,
-    "counts_refused": ids.CLUSTER_COUNTS_REFUSED,
-    "clock_leads": ids.CLUSTER_CLOCK_LEADS,
-    "hellos_refused": ids.CLUSTER_HELLOS_REFUSED,
-    "overruns": ids.CLUSTER_OVERRUNS,
+    "refused": ids.CLUSTER_RECORDS_NOT_APPLIED,
+    "counts_refused": ids.PEER_COUNTERS_DROPPED,
+    "clock_leads": ids.BATCHES_REJECTED_FOR_CLOCK_SKEW,
+    "hellos_refused": ids.CLUSTER_HANDSHAKES_REJECTED,
+    "overruns": ids.CHANGE_RING_OVERRUNS,
     "snapshots": ids.CLUSTER_SNAPSHOTS,
     "snapshots_failed": ids.CLUSTER_SNAPSHOTS_FAILED,
     "repaired": ids.CLUSTER_RECORDS_REPAIRED,
@@ -66,7 +66,9 @@ class ClusterStatusReporter:
     def __init__(self, topology: ClusterTopology, command_results: dict[str, str]) -> None:
         self._topology = topology
         self._command_results = command_results  # results of control commands
-        self._counters = topology.child.tables.process_table.counters(topology.child.process_row)
+        self._counters = topology.process_context.tables.process_table.counters(
+            topology.process_context.process_table_row
+        )
         self._last_reported_counter_values: dict[int, Counter[str]] = {}
         self._health_exchange = NodeHealthExchange(topology)
         self._next_save_retry_at = 0
@@ -83,9 +85,9 @@ class ClusterStatusReporter:
         for cluster_id, cluster in topology.clusters.items():
             self._update_counters(cluster_id, cluster.outbox.counters, STAT_ID_BY_CLUSTER_COUNTER)
             self._log_cluster_events(cluster_id, cluster)
-        for address in topology.bus.drain_rejected_addresses():
+        for address in topology.bus.pop_rejected_client_addresses():
             self._warn_rate_limited(now, "cluster connection rejected", source=address)
-        for node in topology.bus.drain_peers_rejecting_our_auth():
+        for node in topology.bus.pop_peers_that_rejected_our_auth():
             self._warn_rate_limited(now, "this node is refused", by=node)
         self._save_sync_state(now)
         self._log_peer_changes(now, wall)
@@ -100,7 +102,7 @@ class ClusterStatusReporter:
         }
         if (event, *fields.values()) not in self._last_warned_at:
             self._last_warned_at[event, *fields.values()] = now
-            self._topology.child.log.warning(event, **fields)
+            self._topology.process_context.log.warning(event, **fields)
 
     def _update_counters(self, source: int, counts: Counter[str], columns: dict[str, int]) -> None:
         reported = self._last_reported_counter_values.setdefault(source, Counter())
@@ -110,7 +112,7 @@ class ClusterStatusReporter:
                 reported[name] = counts[name]
 
     def _log_cluster_events(self, cluster_id: int, cluster: Cluster) -> None:
-        log = self._topology.child.log
+        log = self._topology.process_context.log
         for event, detail in cluster.drain_log_events():
             if event in EVENTS_LOGGED_AS_ERROR:
                 log.error(event, cluster=cluster_id, what=detail)
@@ -124,7 +126,7 @@ class ClusterStatusReporter:
     def _save_sync_state(self, now: int) -> None:
         saved_state, clusters = self._topology.saved_state, self._topology.clusters
         if saved_state.write_error and now >= self._next_save_retry_at:
-            self._next_save_retry_at = now + WRITE_RETRY_MS
+            self._next_save_retry_at = now + WRITE_RETRY_DELAY_MS
             saved_state.write()
         synced = sorted(
             cluster_id
@@ -159,20 +161,22 @@ class ClusterStatusReporter:
         # log before saving, so that a crash repeats the event rather than losing it
         for node in sorted(lost | reachable - was_reachable):
             kind = EventKind.NODE_LOST if node in lost else EventKind.NODE_BACK
-            self._topology.child.log.add_to_history(HistoryEvent(kind, wall, b"node %d" % node))
+            self._topology.process_context.log.add_to_history(
+                HistoryEvent(kind, wall, b"node %d" % node)
+            )
         if sorted(reachable) != saved_state.reachable_peers:
             saved_state.reachable_peers = sorted(reachable)
             saved_state.write()
 
     def _write_status_page(self, now: int, wall: int) -> None:
         topology = self._topology
-        page = topology.child.tables.cluster_status
+        page = topology.process_context.tables.cluster_status
         assert page is not None
         page_data: dict[str, Any] = {
             "at": wall,
-            "epoch": topology.saved_state.epoch,
+            "epoch": topology.saved_state.start_epoch,
             "answers": self._command_results,
-            FAILOVER_TARGET_STATUS_KEY: self._health_exchange.tick(now),
+            STATUS_KEY_FOR_FAILOVER_TARGET: self._health_exchange.tick(now),
             "clusters": [
                 self._format_cluster_status(cluster, now) for cluster in topology.clusters.values()
             ],
@@ -180,7 +184,7 @@ class ClusterStatusReporter:
         try:
             page.write(orjson.dumps(page_data))
         except ShmError as error:  # too many nodes for the page; the clusterer keeps running
-            topology.child.log.error("cluster status too large", reason=error)
+            topology.process_context.log.error("cluster status too large", reason=error)
 
     def _format_cluster_status(self, cluster: Cluster, now: int) -> dict[str, Any]:
         return {
@@ -221,12 +225,12 @@ class ClusterStatusReporter:
 
     def _format_capabilities(self, cluster: Cluster) -> dict[str, Any]:
         listing: dict[str, Any] = status.clusterer_list_cap(cluster)
-        for kind in self._topology.shared_count_kinds(cluster.settings.cluster):
+        for kind in self._topology.replicated_counter_types(cluster.settings.cluster):
             is_disabled = kind in cluster.cluster_wide_counts.disabled_count_kinds
             # Counts are refreshed continuously, so they never need a sync.
             listing["Capabilities"].append(
                 {
-                    "name": OPENSIPS_CAPABILITY_BY_COUNTER[kind],
+                    "name": OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[kind],
                     "state": "Ok",
                     "enabled": "no" if is_disabled else "yes",
                 }

@@ -32,10 +32,10 @@ from workers.settings.contents import (
 STATE_FILE_NAME: Final = "cluster.json"
 
 MAX_START_EPOCH: Final = 1 << 62  # upper limit, so that an epoch always fits into a frame
-WRITE_RETRY_MS: Final = 5_000  # retry interval after a failed write
+WRITE_RETRY_DELAY_MS: Final = 5_000  # retry interval after a failed write
 
 NodeRows = list[list[str | None]]
-SavedCommand = tuple[str, dict[str, Any]]  # command name and arguments
+SavedOperatorCommand = tuple[str, dict[str, Any]]  # command name and arguments
 
 
 @dataclass(slots=True)
@@ -49,13 +49,13 @@ class ClustererSavedState:
 
     process_context: ChildProcessContext
     file: Path
-    epoch: int
+    start_epoch: int
     table_hash_seeds: list[int] = field(default_factory=list)
     synced_clusters: list[int] = field(default_factory=list)
     reachable_peers: list[int] | None = None  # the peers that were reachable
     node_rows: NodeRows | None = None  # the node rows last read from the database
     # commands that persist until the server stops
-    persistent_commands: list[SavedCommand] = field(default_factory=list)
+    persistent_commands: list[SavedOperatorCommand] = field(default_factory=list)
     write_error: str = ""  # error message of the last failed write
 
     def write(self) -> None:
@@ -74,7 +74,7 @@ class ClustererSavedState:
     def _write_atomically(self) -> None:
         path = self.file.with_suffix(".new")
         data = {
-            "epoch": self.epoch,
+            "epoch": self.start_epoch,
             "tables": self.table_hash_seeds,
             "synced": self.synced_clusters,
             "reached": self.reachable_peers,
@@ -156,8 +156,8 @@ def _is_node_row(row: object) -> bool:
     return isinstance(row, list) and all(item is None or isinstance(item, str) for item in row)
 
 
-def _parse_commands(stored: object) -> list[SavedCommand]:
-    commands: list[SavedCommand] = []
+def _parse_commands(stored: object) -> list[SavedOperatorCommand]:
+    commands: list[SavedOperatorCommand] = []
     for item in _as_list(stored):
         with suppress(ValueError, TypeError):
             name, arguments = item

@@ -19,7 +19,7 @@ cdef class ReplicatedTableStore:
     cdef readonly dict adapters, codecs
     cdef readonly tuple tables
     cdef list _all_adapters
-    cdef readonly bytes body_before_merge
+    cdef readonly bytes record_body_before_last_merge
     cdef ChangeReader _change_reader
     cdef set _own_write_ring_positions
 
@@ -36,7 +36,7 @@ cdef class ReplicatedTableStore:
     @cython.locals(adapter=ReplicationAdapter, records=SharedHashTable, payload=bytes)
     cpdef bytes read_record(self, int table, bytes key)
     @cython.locals(keys=list, adapter=ReplicationAdapter, table=int, key=bytes)
-    cpdef int prefetch(self, list records) except -1
+    cpdef int prefetch_into_cpu_cache(self, list records) except -1
     @cython.locals(adapter=ReplicationAdapter, records=SharedHashTable, payload=bytes,
                    commit_stamp=uint64_t,
                    local=bytes,

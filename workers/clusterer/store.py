@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import ReplicatedRecord
-from proxy.cluster.store import RESULT_CHANGES_LOST, ExpiryCutoffs
+from proxy.cluster.store import CHANGES_LOST_SENTINEL, ExpiryCutoffs
 from proxy.errors import LockTimeout
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import (
@@ -23,7 +23,7 @@ MAX_COMMIT_ATTEMPTS = 64  # high, so that a peer's change wins against a busy ph
 PREFETCH_BATCH_SIZE = 32  # records prefetched together
 SCAN_CURSOR_POSITION_BITS = 40  # the bits above these hold the table index
 SCAN_CURSOR_POSITION_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be computed as a C int
-_CHANGES_LOST = RESULT_CHANGES_LOST
+_CHANGES_LOST = CHANGES_LOST_SENTINEL
 _RING_ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
 _RING_ENTRY_STRIPE_CHANGED = ENTRY_LOCK_STRIPE_CHANGED
 _RING_NO_ENTRY_YET = ENTRY_NOT_YET_WRITTEN
@@ -43,7 +43,7 @@ class ReplicatedTableStore:
             adapter.table_id: adapter.codec for adapter in adapters
         }
         # the record body before the last `ReplicatedTableStore.merge_peer_record`
-        self.body_before_merge: bytes | None = None
+        self.record_body_before_last_merge: bytes | None = None
         self._change_reader = ChangeReader(changes)
         # end positions of the ring entries for changes applied here
         self._own_write_ring_positions: set[int] = set()
@@ -74,8 +74,8 @@ class ReplicatedTableStore:
     def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         """Pass the records that other processes have changed to `encoder`; return their number.
 
-        Return `RESULT_CHANGES_LOST` if a full rescan is needed: the change ring has overflowed, or
-        a writer has died and may have removed a record without a ring entry.
+        Return `CHANGES_LOST_SENTINEL` if a full rescan is needed: the change ring has overflowed,
+        or a writer has died and may have removed a record without a ring entry.
         """
         reader = self._change_reader
         ring = reader.ring
@@ -136,7 +136,7 @@ class ReplicatedTableStore:
         payload = None if records is None else records.read(key)
         return None if payload is None else adapter.body_to_replicate(key, payload)
 
-    def prefetch(self, records: list[ReplicatedRecord]) -> int:
+    def prefetch_into_cpu_cache(self, records: list[ReplicatedRecord]) -> int:
         """Load the memory of these records into the CPU cache before they are merged, for speed."""
         keys: list[bytes] = []
         adapter: ReplicationAdapter | None = None
@@ -166,7 +166,7 @@ class ReplicatedTableStore:
             payload = records.read(key)
             commit_stamp = records.last_read_commit_stamp
             local = None if payload is None else adapter.body_to_replicate(key, payload)
-            self.body_before_merge = local
+            self.record_body_before_last_merge = local
             merged = merge_peer_record(adapter.codec, local, body, cutoffs)
             if merged is None:
                 return None

@@ -38,7 +38,7 @@ class ClusterTopology:
         saved_state: ClustererSavedState,
         wake: Callable[[], None],
     ) -> None:
-        self.child = process_context
+        self.process_context = process_context
         self.bus = bus
         self.saved_state = saved_state
         self.wake_main_loop = wake  # wakes the main loop
@@ -63,16 +63,18 @@ class ClusterTopology:
         update each cluster's peers, and open or close the connections to those peers.
         """
         self.nodes = nodes
-        node_id = self.child.config.node.id
+        node_id = self.process_context.config.node.id
         urls: dict[int, Endpoint] = {}
-        for member in self.child.config.cluster.clusters:
+        for member in self.process_context.config.cluster.clusters:
             cluster_node = self.find_node(member.id, node_id)
             peers = self.enabled_peers(member.id)
             urls |= {peer.node_id: peer.url for peer in peers}
             cluster = self._get_or_create_cluster(member, tuple(peer.node_id for peer in peers))
-            cluster.set_seed(cluster_node is not None and cluster_node.is_seed_node)
+            cluster.set_is_seed_node(cluster_node is not None and cluster_node.is_seed_node)
             cluster.membership.failure_timeout_ms = (
-                node_failure_timeout_ms(self.child.config, cluster_node) if cluster_node else 0
+                node_failure_timeout_ms(self.process_context.config, cluster_node)
+                if cluster_node
+                else 0
             )
             cluster.set_peers(
                 tuple(peer.node_id for peer in peers),
@@ -83,9 +85,9 @@ class ClusterTopology:
             if is_member != cluster.enabled:
                 cluster.set_enabled(is_member)
         self.bus.set_peers(urls, self.peer_public_keys)
-        if not self.child.config.cluster.insecure:
+        if not self.process_context.config.cluster.insecure:
             for node in sorted(set(urls) - set(self.peer_public_keys)):
-                self.child.log.error("no public key for node", node=node)
+                self.process_context.log.error("no public key for node", node=node)
         self.wake_main_loop()
 
     def enabled_peers(self, cluster: int) -> list[ClusterNode]:
@@ -94,7 +96,7 @@ class ClusterTopology:
             node
             for node in self.nodes
             if node.cluster_id == cluster
-            and node.node_id != self.child.config.node.id
+            and node.node_id != self.process_context.config.node.id
             and node.enabled
             and (cluster, node.node_id) not in self.disabled_nodes
         ]
@@ -108,11 +110,11 @@ class ClusterTopology:
         )
         return next(matches, None)
 
-    def shared_count_kinds(self, cluster: int) -> list[int]:
+    def replicated_counter_types(self, cluster: int) -> list[int]:
         """Return the kinds of counts (dialog profiles, rate limits) that a cluster's nodes
         share.
         """
-        config = self.child.config
+        config = self.process_context.config
         member = next(item for item in config.cluster.clusters if item.id == cluster)
         contents = config.replicated_contents(member)
         return [
@@ -126,27 +128,29 @@ class ClusterTopology:
     ) -> Cluster:
         if cluster_settings.id in self.clusters:
             return self.clusters[cluster_settings.id]
-        config = self.child.config
+        config = self.process_context.config
         store = open_replicated_table_store(
-            self.child, sorted(config.replicated_contents(cluster_settings))
+            self.process_context, sorted(config.replicated_contents(cluster_settings))
         )
         settings = replace(
             build_cluster_protocol_settings(config, cluster_settings, peers),
             tables=tuple(sorted(store.codecs.keys() - TABLE_IDS_UNKNOWN_TO_V0_1)),
             optional_tables=tuple(sorted(store.codecs.keys() & TABLE_IDS_UNKNOWN_TO_V0_1)),
-            secret_fingerprint=make_secret_fingerprint(self.child.secret, cluster_settings.id),
+            secret_fingerprint=make_secret_fingerprint(
+                self.process_context.secret, cluster_settings.id
+            ),
             table_names=OPENSIPS_CAPABILITY_BY_TABLE,
         )
         was_synced = cluster_settings.id in self.saved_state.synced_clusters
-        profile_table = self.child.tables.profiles
+        profile_table = self.process_context.tables.profiles
         channel_counters = None
         if profile_table is not None and cluster_settings.id == gateway_quota_cluster_id(config):
-            channel_counters = GatewayChannelCounters(self.child, profile_table)
+            channel_counters = GatewayChannelCounters(self.process_context, profile_table)
         cluster = Cluster(
             settings,
             store,
             self.version_clock,
-            self.saved_state.epoch,
+            self.saved_state.start_epoch,
             was_synced,
             channel_counters,
         )

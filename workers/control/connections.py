@@ -136,7 +136,7 @@ class LimitedConnectionServer:
         if self._tasks_by_stream:
             await asyncio.wait(self._tasks_by_stream.values(), timeout=timeout_s)
 
-    def close_in_child(self) -> None:
+    def close_sockets_after_fork(self) -> None:
         """Close the inherited sockets in a forked child. The parent keeps serving them."""
         sockets = [self._listener] if self._listener is not None else []
         for sock in (*sockets, *(stream.connection for stream in self._tasks_by_stream)):

@@ -36,7 +36,7 @@ from workers.control.commands.command import decode_for_json
 REQUEST_TERMINATED_STATUS: Final = 487
 # prefix of the commands that originate calls; a user would have a domain
 B2B_COMMAND_PREFIX: Final = b"b2b_"
-TEMPLATE_BY_REJECTING_PARTY: Final = {
+REJECTION_TEXT_BY_PARTY: Final = {
     REJECTED_BY_PHONE: "the callee responded {said}",
     REJECTED_NO_ANSWER: "no answer",
     REJECTED_NO_REGISTERED_PHONE: "not reached: no phone is registered",
@@ -53,7 +53,7 @@ TEMPLATE_BY_REJECTING_PARTY: Final = {
     REJECTED_BY_POLICY: "rejected locally: {said}",
     REJECTED_BY_CALL_LIMIT + PARKED_CALLS_PROFILE: "rejected locally: the parking slot is occupied",
 }
-TEMPLATE_BY_NAMED_REJECTING_PARTY: Final = {
+NAMED_REJECTION_TEXT_BY_PARTY: Final = {
     REJECTED_BY_GATEWAY: "rejected by gateway {name}: {said}",
     REJECTED_BY_REMOTE_SERVER: "rejected by {name}: {said}",
     REJECTED_BY_CALL_LIMIT: 'rejected locally: the limit "{name}" was reached',
@@ -173,9 +173,9 @@ def format_rejection_sentence(
             if event.code == REQUEST_TERMINATED_STATUS
             else f"ended with {response}"
         )
-    if event.rejected_by in TEMPLATE_BY_REJECTING_PARTY:
-        return TEMPLATE_BY_REJECTING_PARTY[event.rejected_by].format(said=response)
-    for kind, template in TEMPLATE_BY_NAMED_REJECTING_PARTY.items():
+    if event.rejected_by in REJECTION_TEXT_BY_PARTY:
+        return REJECTION_TEXT_BY_PARTY[event.rejected_by].format(said=response)
+    for kind, template in NAMED_REJECTION_TEXT_BY_PARTY.items():
         if event.rejected_by.startswith(kind):
             name = event.rejected_by[len(kind) :]
             formatted_name = (

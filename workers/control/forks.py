@@ -54,7 +54,7 @@ class ForkRunner:
             os.nice(FORK_NICENESS)
             self._process_context.disable_heartbeat()
             for inherited_server in self.servers_to_close_in_fork:
-                inherited_server.close_in_child()
+                inherited_server.close_sockets_after_fork()
             with os.fdopen(output_fd, "wb") as file:
                 file.write(function())
             status = 0

@@ -20,14 +20,16 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
-from workers.runtime.impairments import FAILOVER_TARGET_STATUS_KEY, Impairment, list_impairments
+from workers.runtime.impairments import STATUS_KEY_FOR_FAILOVER_TARGET, Impairment, list_impairments
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.runtime_dir import is_runtime_dir_in_use
 
 if TYPE_CHECKING:
     from workers.tables.shared_files import SharedTables
 
-FIRST_WORKER_ROW: Final = 16  # of the process table, as in workers/runtime/log_levels.py
+FIRST_WORKER_PROCESS_TABLE_ROW: Final = (
+    16  # of the process table, as in workers/runtime/log_levels.py
+)
 ALL_WORKERS_FROZEN_AFTER_MS: Final = 1_000  # time without a heartbeat from any worker
 # shorter limit if the supervisor is silent too; all beat twice a second
 ALL_PROCESSES_FROZEN_AFTER_MS: Final = 700
@@ -37,7 +39,7 @@ WORKER_HUNG_AFTER_MS: Final = 2_000
 SUPERVISOR_HUNG_AFTER_MS: Final = 10_000
 CLUSTER_STATUS_STALE_MS: Final = 5_000  # time without a status update from the clusterer
 # a heartbeat age this large means that the peer left cleanly
-PEER_LEFT_HEARTBEAT_AGE_SENTINEL_MS: Final = 10**11
+HEARTBEAT_AGE_MEANING_PEER_LEFT_MS: Final = 10**11
 # A process that is being replaced or was suspended must reappear within this many checks. The
 # checks take longer on a machine that is too busy to schedule this process in time.
 MAX_CHECK_ATTEMPTS: Final = 15
@@ -83,7 +85,7 @@ class HealthCheckResult(NamedTuple):
         )
 
 
-class HealthSources(NamedTuple):
+class HealthCheckInputs(NamedTuple):
     """The inputs of the health check, all in shared memory: process heartbeats, worker states, the
     storage and cluster status reports, and recorded faults.
     """
@@ -95,12 +97,12 @@ class HealthSources(NamedTuple):
     fault_conditions: NamedSharedIntegers | None  # None if the server's version has no such file
 
 
-def get_health_sources(tables: SharedTables) -> HealthSources:
+def get_health_sources(tables: SharedTables) -> HealthCheckInputs:
     """Return the shared memory areas that a health check reads, taken from already open tables.
 
     This is for checks that run inside a server process.
     """
-    return HealthSources(
+    return HealthCheckInputs(
         tables.process_table,
         tables.worker_table,
         tables.storage_status,
@@ -109,7 +111,7 @@ def get_health_sources(tables: SharedTables) -> HealthSources:
     )
 
 
-def evaluate_health(sources: HealthSources, now_ms: int, wall_ms: int) -> HealthCheckResult:
+def evaluate_health(sources: HealthCheckInputs, now_ms: int, wall_ms: int) -> HealthCheckResult:
     """Evaluate a server's health from its shared memory. `now_ms` is monotonic time."""
     if reasons := _not_serving_reason(sources, now_ms):
         return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {reasons}")
@@ -119,14 +121,13 @@ def evaluate_health(sources: HealthSources, now_ms: int, wall_ms: int) -> Health
     reasons = "; ".join(impairment.reason for impairment in impairments)
     if (
         cluster
-        and cluster.get(FAILOVER_TARGET_STATUS_KEY)
+        and cluster.get(STATUS_KEY_FOR_FAILOVER_TARGET)
         and not _is_cluster_status_stale(cluster, wall_ms)
     ):
         reasons = reasons or _not_synced_reason(storage, cluster, wall_ms)
         if reasons:  # otherwise the fault has just ended
-            reason = (
-                f"impaired, handing over to node {cluster[FAILOVER_TARGET_STATUS_KEY]}: {reasons}"
-            )
+            target_node = cluster[STATUS_KEY_FOR_FAILOVER_TARGET]
+            reason = f"impaired, handing over to node {target_node}: {reasons}"
             return HealthCheckResult(HealthStatus.HANDING_OVER, reason, impairments)
     if reasons:
         return HealthCheckResult(HealthStatus.NOT_SYNCED, f"impaired: {reasons}", impairments)
@@ -137,7 +138,7 @@ def evaluate_health(sources: HealthSources, now_ms: int, wall_ms: int) -> Health
     return HealthCheckResult(HealthStatus.SERVING, "serving")
 
 
-def current_health(sources: HealthSources) -> HealthCheckResult:
+def current_health(sources: HealthCheckInputs) -> HealthCheckResult:
     """Evaluate the server's health now, from its shared memory."""
     return evaluate_health(sources, monotonic_ms(), wall_ms())
 
@@ -229,13 +230,13 @@ def is_server_stopping(directory: Path) -> bool:
         return False
 
 
-def _open_health_sources(directory: Path) -> HealthSources:
+def _open_health_sources(directory: Path) -> HealthCheckInputs:
     def open_arena(name: str) -> Arena:
         return Arena.open_shared(str(directory / name))
 
     has_cluster = (directory / "cluster.status").exists()
     has_conditions = (directory / "runs.state").exists()
-    return HealthSources(
+    return HealthCheckInputs(
         ProcessTable.from_arena(open_arena("processes.table")),
         WorkerTable.from_arena(open_arena("workers.table")),
         SharedByteString.from_arena(open_arena("storage.state")),
@@ -247,7 +248,7 @@ def _open_health_sources(directory: Path) -> HealthSources:
 # -- Serving checks --------------------------------------------------------------------------------
 
 
-def _not_serving_reason(sources: HealthSources, now_ms: int) -> str:
+def _not_serving_reason(sources: HealthCheckInputs, now_ms: int) -> str:
     """Return the reason why the node cannot serve SIP traffic, or "" if it can."""
     if sources.worker_table.is_stopping:
         return "the server is stopping"
@@ -258,7 +259,7 @@ def _not_serving_reason(sources: HealthSources, now_ms: int) -> str:
         return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
     worker_slot, longest_age_ms = max(heartbeat_ages.items(), key=lambda item: item[1])
     if longest_age_ms >= WORKER_HUNG_AFTER_MS:
-        role = sources.process_table.read_row(FIRST_WORKER_ROW + worker_slot).role
+        role = sources.process_table.read_row(FIRST_WORKER_PROCESS_TABLE_ROW + worker_slot).role
         return f"no heartbeat from {role} for {longest_age_ms / 1_000:.1f} s"
     supervisor = sources.process_table.read_row(0)
     if (
@@ -269,7 +270,7 @@ def _not_serving_reason(sources: HealthSources, now_ms: int) -> str:
     return database_not_loaded_reason(sources)
 
 
-def database_not_loaded_reason(sources: HealthSources) -> str:
+def database_not_loaded_reason(sources: HealthCheckInputs) -> str:
     """Return why the node is still waiting for its initial database load, or "" if it is not.
 
     A node does not wait if it has no storage process or if all its databases are down.
@@ -285,7 +286,7 @@ def database_not_loaded_reason(sources: HealthSources) -> str:
     )
 
 
-def _workers_frozen_for_ms(sources: HealthSources, now_ms: int) -> int:
+def _workers_frozen_for_ms(sources: HealthCheckInputs, now_ms: int) -> int:
     """Return for how many milliseconds all workers have been frozen, or 0 if they are not frozen.
 
     They count as frozen once none of them has sent a heartbeat within a time limit. The limit is
@@ -305,13 +306,13 @@ def _workers_frozen_for_ms(sources: HealthSources, now_ms: int) -> int:
     )
 
 
-def _heartbeat_ages_ms(sources: HealthSources, now_ms: int) -> dict[int, int]:
+def _heartbeat_ages_ms(sources: HealthCheckInputs, now_ms: int) -> dict[int, int]:
     """Return the heartbeat age in milliseconds of each serving worker, by worker slot."""
     worker_table, ages = sources.worker_table, {}
     for index in range(MAX_WORKER_SLOTS):
         if worker_table.get_command(index) is not WorkerCommand.SERVE:
             continue
-        row = sources.process_table.read_row(FIRST_WORKER_ROW + index)
+        row = sources.process_table.read_row(FIRST_WORKER_PROCESS_TABLE_ROW + index)
         if worker_table.phase(index) is WorkerPhase.SERVING and _has_heartbeat(row):
             ages[index] = max(0, now_ms - row.last_heartbeat_at)
     return ages
@@ -363,7 +364,7 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
     for peer in cluster["peers"]:
         last_heard_ms = peer["heard_ms_ago"]
         if not peer["next_hop"] and (
-            last_heard_ms is None or last_heard_ms < PEER_LEFT_HEARTBEAT_AGE_SENTINEL_MS
+            last_heard_ms is None or last_heard_ms < HEARTBEAT_AGE_MEANING_PEER_LEFT_MS
         ):
             duration = "" if last_heard_ms is None else f" for {last_heard_ms / 1_000:.0f} s"
             active_tags = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")
@@ -376,9 +377,10 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
     return ""
 
 
-def _has_process(sources: HealthSources, role: str) -> bool:
+def _has_process(sources: HealthCheckInputs, role: str) -> bool:
     return any(
-        sources.process_table.read_row(row).role == role for row in range(1, FIRST_WORKER_ROW)
+        sources.process_table.read_row(row).role == role
+        for row in range(1, FIRST_WORKER_PROCESS_TABLE_ROW)
     )
 
 

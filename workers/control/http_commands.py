@@ -24,7 +24,7 @@ from workers.control.forks import ForkRunner, ResponseBody
 from workers.control.health import current_health, get_health_sources
 from workers.control.http_endpoint import (
     BASIC_CHALLENGE,
-    READ_METHODS,
+    READ_ONLY_HTTP_METHODS,
     HttpEndpoint,
     HttpRejection,
     HttpResponse,
@@ -40,7 +40,7 @@ from workers.settings.value_types import Endpoint
 
 # the request handler that also serves `sipherd ctl`
 RpcHandler = Callable[[bytes], Awaitable[ResponseBody]]
-MI_PATHS: Final = {b"/mi", b"/mi/"}
+OPENSIPS_MI_URL_PATHS: Final = {b"/mi", b"/mi/"}
 STATUS_PAGE_PATH: Final = b"/"
 JSON_CONTENT_TYPE: Final = "application/json"
 HTML_CONTENT_TYPE: Final = "text/html; charset=utf-8"
@@ -65,7 +65,7 @@ MAX_FORM_FIELDS: Final = 20
 class HttpCommandEndpoint(HttpEndpoint):
     """The HTTP endpoint for management commands and the status page."""
 
-    listen_success_and_failure_logs = (
+    bind_ok_and_failed_log_messages = (
         "management interface listening",
         "management interface cannot listen",
     )
@@ -94,7 +94,7 @@ class HttpCommandEndpoint(HttpEndpoint):
         headers = dict(request.headers)
         if request_path(request) == STATUS_PAGE_PATH:
             self._check_browser_request(request.method, headers)
-        elif request_path(request) not in MI_PATHS:
+        elif request_path(request) not in OPENSIPS_MI_URL_PATHS:
             raise HttpRejection(HTTPStatus.NOT_FOUND)
         elif request.method != b"POST":
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow="POST")
@@ -111,7 +111,7 @@ class HttpCommandEndpoint(HttpEndpoint):
     def _check_browser_request(self, method: bytes, headers: dict[bytes, bytes]) -> None:
         host = headers.get(b"host", b"")
         check_host_header(host, own_host_names(self._process_context.config))
-        if method in READ_METHODS:
+        if method in READ_ONLY_HTTP_METHODS:
             return
         changes = self._process_context.config.control.changes
         if method != b"POST" or not changes:
@@ -134,7 +134,9 @@ class HttpCommandEndpoint(HttpEndpoint):
             except ValueError:
                 raise HttpRejection(HTTPStatus.BAD_REQUEST, "Too many form fields.") from None
             try:
-                return await self._serve_status_page(dict(pairs), method not in READ_METHODS)
+                return await self._serve_status_page(
+                    dict(pairs), method not in READ_ONLY_HTTP_METHODS
+                )
             except (OSError, TimeoutError) as error:
                 reason = f"The status page is unavailable: {str(error) or 'timed out'}."
                 raise HttpRejection(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None

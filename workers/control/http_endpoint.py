@@ -31,7 +31,7 @@ REQUEST_READ_TIMEOUT_S: Final = 5.0  # time allowed for receiving a request
 DISCARD_BODY_TIMEOUT_S: Final = 2.0  # time allowed for sending the rest of a rejected request
 TEXT_PLAIN: Final = "text/plain; charset=utf-8"
 STATUS_CONTINUE: Final = HTTPStatus.CONTINUE
-READ_METHODS: Final = (b"GET", b"HEAD")
+READ_ONLY_HTTP_METHODS: Final = (b"GET", b"HEAD")
 END_OF_HEADERS: Final = re.compile(rb"\n\r?\n")
 HOST_HEADER_PATTERN: Final = re.compile(rb"\nhost:", re.IGNORECASE)
 MAX_BODY_CHUNKS: Final = 2_048  # chunks in one request body
@@ -133,7 +133,7 @@ class HttpEndpoint(ABC):
     """Base class for the control process's HTTP listeners. Subclasses handle the requests."""
 
     # log messages for listening and for failing to listen
-    listen_success_and_failure_logs: ClassVar[tuple[str, str]]
+    bind_ok_and_failed_log_messages: ClassVar[tuple[str, str]]
     max_connections: ClassVar[int]
     response_timeout_s: ClassVar[float]  # time allowed for the client to read the response
 
@@ -156,7 +156,7 @@ class HttpEndpoint(ABC):
 
     async def respond(self, request: h11.Request, body: bytes) -> HttpResponse:
         """Pass a complete request to `handle_request`. Override this to read its headers."""
-        if request.method in READ_METHODS:
+        if request.method in READ_ONLY_HTTP_METHODS:
             body = request.target.partition(b"?")[2]
         return await self.handle_request(request_path(request), body, request.method)
 
@@ -167,7 +167,7 @@ class HttpEndpoint(ABC):
     async def serve(self) -> None:
         """Accept connections for the lifetime of the process."""
         await _keep_listening(
-            self._address, self.connections, self.listen_success_and_failure_logs, self._log
+            self._address, self.connections, self.bind_ok_and_failed_log_messages, self._log
         )
 
     async def handle_connection(self, stream: BufferedSocketStream) -> None:

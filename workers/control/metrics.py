@@ -121,7 +121,7 @@ PEER_METRICS: Final[tuple[GaugeDefinition, ...]] = (
 )
 
 
-RowPredicate = Callable[[int], bool]
+GatewayRowPredicate = Callable[[int], bool]
 
 GATEWAY_COUNTER_DEFINITIONS: Final = {
     "attempts": (CALLS_ATTEMPTED_COUNTER, "Calls sent to the gateway."),
@@ -199,7 +199,7 @@ class GatewayMetricsCollector:
         return not self._state_table.is_disabled(row)
 
     def _build_gateway_gauge(
-        self, metric_name: str, help_text: str, rows: dict[str, int], value: RowPredicate
+        self, metric_name: str, help_text: str, rows: dict[str, int], value: GatewayRowPredicate
     ) -> Metric:
         family = GaugeMetricFamily(f"sipherd_gateway_{metric_name}", help_text, labels=["gateway"])
         for name, row in rows.items():
@@ -254,8 +254,8 @@ MICROSECONDS_PER_SECOND: Final = 1_000_000
 def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
     """Yield counters of received and sent messages, by method and by status code."""
     for direction, by_method, by_code in (
-        ("received", measures.RECEIVED_BY_METHOD_COLUMN, measures.RECEIVED_BY_STATUS_COLUMN),
-        ("sent", measures.SENT_BY_METHOD_COLUMN, measures.SENT_BY_STATUS_COLUMN),
+        ("received", measures.FIRST_RECEIVED_METHOD_COLUMN, measures.FIRST_RECEIVED_STATUS_COLUMN),
+        ("sent", measures.FIRST_SENT_METHOD_COLUMN, measures.FIRST_SENT_STATUS_COLUMN),
     ):
         requests = CounterMetricFamily(
             f"sipherd_requests_{direction}",
@@ -283,7 +283,7 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
         "sipherd_queue_delay_seconds",
         "Time from the kernel receiving a message to a worker reading it.",
     )
-    queue_delay.add_metric([], *_read_histogram(process_table, measures.QUEUE_TIME_COLUMN))
+    queue_delay.add_metric([], *_read_histogram(process_table, measures.FIRST_QUEUE_TIME_COLUMN))
     yield queue_delay
     processing_time = HistogramMetricFamily(
         "sipherd_message_seconds",
@@ -295,7 +295,8 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
             [kind],
             *_read_histogram(
                 process_table,
-                measures.PROCESSING_TIME_COLUMN + class_index * measures.COLUMNS_PER_HISTOGRAM,
+                measures.FIRST_PROCESSING_TIME_COLUMN
+                + class_index * measures.COLUMNS_PER_HISTOGRAM,
             ),
         )
     yield processing_time
@@ -578,7 +579,7 @@ class MetricsEndpoint(HttpEndpoint):
     metrics are cached for one second, measured by `clock`, so frequent scrapes are cheap.
     """
 
-    listen_success_and_failure_logs = (
+    bind_ok_and_failed_log_messages = (
         "metrics endpoint listening",
         "metrics endpoint cannot listen",
     )

@@ -11,7 +11,7 @@ from proxy.shm.event_ring import normalize_search_name
 PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[\d\s()/.\-]+")
 MIN_SEARCH_DIGITS: Final = 3  # minimum digits in a search term
 # minimum digits that must match if the username is shorter than the search term
-MIN_SUFFIX_DIGITS: Final = 6
+MIN_DIGITS_FOR_SUFFIX_MATCH: Final = 6
 
 
 def normalize_phone_number(text: str) -> str:
@@ -33,5 +33,5 @@ def matches_phone_number(name: bytes, digits: str) -> bool:
         return False
     user_digits = user.decode().lstrip("0")
     return user_digits.endswith(digits) or (
-        len(user_digits) >= MIN_SUFFIX_DIGITS and digits.endswith(user_digits)
+        len(user_digits) >= MIN_DIGITS_FOR_SUFFIX_MATCH and digits.endswith(user_digits)
     )

@@ -155,14 +155,16 @@ class JsonRpcServer:
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
         self._log = process_context.log
-        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         self.commands = CommandRegistry(process_context)
         self.connections = LimitedConnectionServer(
             CONTROL_SOCKET, MAX_CONNECTIONS, self._handle_connection, process_context.log
         )
         self.fork_runner = ForkRunner(process_context)
         self.fork_runner.servers_to_close_in_fork.append(self.connections)
-        process_context.prepare_reload = lambda _: self.commands.rebuild_groups
+        process_context.prepare_reload = lambda _: self.commands.recreate_command_groups
 
     def on_callback_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log an exception raised by an event loop callback, and close all client connections.
@@ -261,7 +263,7 @@ class JsonRpcServer:
             )
         except SipherdError as error:
             if isinstance(error, TableFull):
-                self._counters.add(counters.TABLE_FULL)
+                self._counters.add(counters.LOCATION_TABLE_FULL_ERRORS)
             response = _encode_line(_error_response(request_id, SERVER_ERROR, str(error)))
         except Exception as error:  # noqa: BLE001 - a command's fault is its caller's answer
             self._log.error("command failed", method=request["method"], error=repr(error))

@@ -109,7 +109,7 @@ class NodeStatistics:
             if _matches_selector(name, selectors)
         ]
         for column in columns:
-            if column not in counters.GAUGES:
+            if column not in counters.GAUGE_COLUMNS:
                 self._process_table.reset_counter(column)
         policy_counters = self._policy_counters()
         for name in policy_counters.values():
@@ -175,7 +175,9 @@ class NodeStatistics:
         )
         return sum(
             self._process_table.counter_total(
-                measures.PROCESSING_TIME_COLUMN + kind * measures.COLUMNS_PER_HISTOGRAM + bucket
+                measures.FIRST_PROCESSING_TIME_COLUMN
+                + kind * measures.COLUMNS_PER_HISTOGRAM
+                + bucket
             )
             for kind in range(measures.MESSAGE_CLASS_COUNT)
             for bucket in range(first_bucket, measures.HISTOGRAM_BUCKET_COUNT)
@@ -250,7 +252,7 @@ def is_monotonic_counter(name: str) -> bool:
     column = counters.COLUMN_BY_NAME.get(name)
     if column is None:
         return name in COMPUTED_COUNTER_NAMES or name.startswith(POLICY_COUNTER_PREFIX)
-    return column not in counters.GAUGES
+    return column not in counters.GAUGE_COLUMNS
 
 
 def read_private_memory_stats(pid: int) -> dict[str, int]:

@@ -444,7 +444,8 @@ def _find_gateways_rejecting_calls(history: History, now_ms: int) -> dict[str, s
                 if event.category == EventCategory.FAILURES:
                     failures.setdefault(name, event)
     return {
-        name.decode(): f"rejected the last {count} calls{format_status_suffix(failures.get(name))}"
+        name.decode(): f"rejected the last {count} calls"
+        + format_sip_status_suffix(failures.get(name))
         for name, count in rejections.items()
         if count >= REJECTED_CALLS_BEFORE_ALERT
     }
@@ -459,7 +460,7 @@ def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
     return event.gateways.split() if event.rejected_by.startswith(REJECTED_BY_GATEWAY) else []
 
 
-def format_status_suffix(event: HistoryEvent | None) -> str:
+def format_sip_status_suffix(event: HistoryEvent | None) -> str:
     """Return an event's SIP status as text to append to a sentence, such as ": 486 Busy Here".
 
     Return "" if the event is None.

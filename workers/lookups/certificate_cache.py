@@ -50,7 +50,7 @@ class CertificateCache:
         self._valid_results_by_url: OrderedDict[str, CertificateResult] = OrderedDict()
         self._failed_results_by_url: OrderedDict[str, CertificateResult] = OrderedDict()
         self._waiters_by_url: dict[str, list[CertificateCallback]] = {}
-        self.tasks: set[asyncio.Task[None]] = set()
+        self.download_tasks: set[asyncio.Task[None]] = set()
 
     def use_settings(self, settings: StirSettings) -> None:
         """Apply the current `[stir]` settings. Cached failures are discarded whenever the settings
@@ -81,8 +81,8 @@ class CertificateCache:
         if url not in self._waiters_by_url and len(self._waiters_by_url) < MAX_CONCURRENT_DOWNLOADS:
             self._waiters_by_url[url] = []
             task = asyncio.create_task(self._fetch(url))
-            self.tasks.add(task)
-            task.add_done_callback(self.tasks.discard)
+            self.download_tasks.add(task)
+            task.add_done_callback(self.download_tasks.discard)
         waiters = self._waiters_by_url.get(url)
         if waiters is not None and len(waiters) < MAX_WAITERS_PER_DOWNLOAD:
             waiters.append(waiter)

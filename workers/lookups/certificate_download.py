@@ -27,11 +27,11 @@ CONNECT_TIMEOUT_S: Final = 1.5  # then the host's next address is tried
 DNS_THREADS: Final = 32
 
 HostResolver = Callable[[str], Awaitable[list[str]]]
-HttpGetter = Callable[[CertificateUrl, str], Awaitable[bytes]]
+HttpGetFunction = Callable[[CertificateUrl, str], Awaitable[bytes]]
 
 
 async def download_certificate(
-    url: str, repositories: Collection[str], resolve: HostResolver, get: HttpGetter
+    url: str, repositories: Collection[str], resolve: HostResolver, get: HttpGetFunction
 ) -> bytes:
     """Return the file at a certificate URL; raise FetchError if that fails or is not allowed.
 

@@ -20,7 +20,7 @@ class CertificateService:
         self._process_context = process_context
         self._client = RepositoryClient()
         download = partial(download_certificate, resolve=self._client.resolve, get=self._client.get)
-        counters = process_context.tables.process_table.counters(process_context.process_row)
+        counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self._cache = CertificateCache(
             process_context.config.stir, download, counters, process_context.log
         )
@@ -34,7 +34,7 @@ class CertificateService:
 
     async def close(self) -> None:
         """Cancel all downloads and close their connections."""
-        for task in self._cache.tasks:
+        for task in self._cache.download_tasks:
             task.cancel()
-        await asyncio.gather(*self._cache.tasks, return_exceptions=True)
+        await asyncio.gather(*self._cache.download_tasks, return_exceptions=True)
         await self._client.close()

@@ -45,7 +45,7 @@ cdef class HttpClient:
     @cython.locals(now=double, earliest=double, exchange=HttpExchange)
     cpdef _on_timer(self)
     cdef connect(self, HttpExchange exchange)
-    cdef keep_idle(self, HttpConnection connection)
+    cdef keep_connection_for_reuse(self, HttpConnection connection)
 
 @cython.locals(target=str)
 cpdef tuple build_request(str url, bytes body, str content_type)

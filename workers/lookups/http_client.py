@@ -141,7 +141,7 @@ class HttpConnection:
             return
         self.exchange = None
         if parser.is_reusable and not self.unsent_request_bytes:
-            self.client.keep_idle(self)
+            self.client.keep_connection_for_reuse(self)
         else:
             self.close()
         self.client.finish(exchange, parser.status, parser.body, None)
@@ -152,7 +152,7 @@ class HttpConnection:
         self.close()
         if exchange is None:
             return
-        if parser is not None and parser.ends_with_connection and is_clean_close:
+        if parser is not None and parser.body_ends_at_connection_close and is_clean_close:
             client.finish(exchange, parser.status, parser.body, None)
         elif parser is None and exchange.may_retry:
             # The server has probably just closed an idle connection (RFC 9112 §9.3.1).
@@ -279,7 +279,7 @@ class HttpClient:
             exchange.connect_task = None
             HttpConnection(self, origin, sock).send(exchange)
 
-    def keep_idle(self, connection: HttpConnection) -> None:
+    def keep_connection_for_reuse(self, connection: HttpConnection) -> None:
         """Put a connection into the pool for reuse by the next request to the same server. If the
         pool is full, close the connection instead.
         """

@@ -17,18 +17,18 @@ from typing import TYPE_CHECKING, Final
 import orjson
 
 from proxy.features.lookups.http_lookup import (
-    FAILURE_TEXTS,
+    FAILURE_TEXT_BY_CODE,
+    LOOKUP_LIMIT_EXCEEDED,
     LOOKUP_OK,
     LOOKUP_RESPONSE_TOO_LARGE,
     LOOKUP_TIMED_OUT,
     LOOKUP_UNREACHABLE,
     PUSH_SERVICE_PSEUDO_URL,
-    TOO_MANY_LOOKUPS,
     HttpLookupRequest,
     encode_http_result,
     url_host_for_log,
 )
-from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_PREFIX, CertificateResult
+from proxy.features.stir_shaken.certificates import CERTIFICATE_PSEUDO_URL_PREFIX, CertificateResult
 from workers.lookups.http_client import HttpClient
 from workers.lookups.unknown_tokens import (
     PUSH_NOT_SENT_STATUS,
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 MAILBOX_BATCH_SIZE: Final = 64
 HEARTBEAT_INTERVAL_S: Final = 0.2  # heartbeat interval; also catches queries whose wake-up was lost
-RESULT_DELIVERY_RETRY_S: Final = 0.005  # retry interval for delivering a result to a busy worker
+RESULT_RESEND_INTERVAL_S: Final = 0.005  # retry interval for delivering a result to a busy worker
 # minimum interval between warnings about one push service
 PUSH_FAILURE_WARNING_INTERVAL_S: Final = 60.0
 PUSH_TOKEN_ERROR_STATUSES: Final = (UNKNOWN_DEVICE_TOKEN_STATUS, PUSH_NOT_SENT_STATUS)
@@ -70,11 +70,11 @@ class HttpLookupService:
     """
 
     def __init__(self, process_context: ChildProcessContext, mailbox: Mailbox) -> None:
-        self.child = process_context
+        self.process_context = process_context
         self.mailbox = mailbox
         self.settings = process_context.config.lookups
         self.result_sender = RetryingInboxSender(process_context)
-        self.is_retry_scheduled = False
+        self.is_result_resend_scheduled = False
         self.client = HttpClient(self.settings.answer_bytes)
         self.active_lookup_count = 0
         self.push_tasks: set[asyncio.Task[None]] = set()
@@ -86,22 +86,25 @@ class HttpLookupService:
 
     async def serve(self) -> int:
         """Run the main loop: process the mailbox and send heartbeats until stopped."""
-        if self.child.config.push.apple_key or self.child.config.push.google_account:
+        if (
+            self.process_context.config.push.apple_key
+            or self.process_context.config.push.google_account
+        ):
             from workers.lookups.push_services import PushServiceClient
 
-            self.push_client = PushServiceClient(self.child.config.push)
-        if self.child.config.stir.authorities is not None:
+            self.push_client = PushServiceClient(self.process_context.config.push)
+        if self.process_context.config.stir.authorities is not None:
             self.certificate_service()  # import its packages before the first call needs them
         loop = asyncio.get_running_loop()
         webhook: set[asyncio.Task[None]] = set()
-        if self.child.config.webhook.url:
-            webhook.add(asyncio.create_task(WebhookSender(self.child).serve()))
-        loop.set_exception_handler(self.child.log.on_asyncio_exception)
-        for fd in (self.child.stop_fd, self.child.supervisor_liveness_fd):
+        if self.process_context.config.webhook.url:
+            webhook.add(asyncio.create_task(WebhookSender(self.process_context).serve()))
+        loop.set_exception_handler(self.process_context.log.on_asyncio_exception)
+        for fd in (self.process_context.stop_fd, self.process_context.supervisor_liveness_fd):
             loop.add_reader(fd, self.stop_event.set)
         loop.add_reader(self.mailbox.eventfd, self.drain_mailbox)
         while not self.stop_event.is_set():
-            self.child.heartbeat()
+            self.process_context.heartbeat()
             self.drain_mailbox()
             self.client.close_idle_connections()
             for task in webhook:
@@ -138,7 +141,7 @@ class HttpLookupService:
         if self.certificates is None:
             from workers.lookups.certificate_service import CertificateService
 
-            self.certificates = CertificateService(self.child)
+            self.certificates = CertificateService(self.process_context)
         return self.certificates
 
     def send_certificate(self, query: HttpLookupRequest, result: CertificateResult) -> None:
@@ -147,26 +150,26 @@ class HttpLookupService:
 
     def start_certificate_lookup(self, query: HttpLookupRequest) -> None:
         """Get a certificate from the cache or from its repository."""
-        self.child.heartbeat()  # applies a reload that the worker has already applied
-        if self.child.config.stir.authorities is None:
+        self.process_context.heartbeat()  # applies a reload that the worker has already applied
+        if self.process_context.config.stir.authorities is None:
             self.send_result(query, 0, LOOKUP_UNREACHABLE)
         else:
-            url = query.url.removeprefix(CERTIFICATE_LOOKUP_PREFIX)
+            url = query.url.removeprefix(CERTIFICATE_PSEUDO_URL_PREFIX)
             self.certificate_service().get(url, partial(self.send_certificate, query))
 
     def start_query(self, query: HttpLookupRequest) -> None:
         """Start the HTTP request that a worker has asked for.
 
         If the limit on concurrent requests is reached, send the worker the failure
-        `TOO_MANY_LOOKUPS` instead. The time limit covers everything from DNS to the last byte.
+        `LOOKUP_LIMIT_EXCEEDED` instead. The time limit covers everything from DNS to the last byte.
         """
-        if query.url.startswith(CERTIFICATE_LOOKUP_PREFIX):
+        if query.url.startswith(CERTIFICATE_PSEUDO_URL_PREFIX):
             self.start_certificate_lookup(query)
         elif (
             query.url == PUSH_SERVICE_PSEUDO_URL
-            and len(self.push_tasks) < self.child.config.push.at_once
+            and len(self.push_tasks) < self.process_context.config.push.at_once
         ):
-            task = asyncio.create_task(self.run_push(query))
+            task = asyncio.create_task(self.send_push_and_report_result(query))
             self.push_tasks.add(task)
             task.add_done_callback(self.push_tasks.discard)
         elif (
@@ -183,7 +186,7 @@ class HttpLookupService:
                 may_retry=query.body is None,
             )
         else:
-            self.send_result(query, 0, TOO_MANY_LOOKUPS)
+            self.send_result(query, 0, LOOKUP_LIMIT_EXCEEDED)
 
     def on_lookup_response(
         self, query: HttpLookupRequest, status: int, body: bytes, error: Exception | None
@@ -194,7 +197,7 @@ class HttpLookupService:
             self.send_failure(query, error)
         elif len(body) > self.settings.answer_bytes:
             self.send_result(query, 0, LOOKUP_RESPONSE_TOO_LARGE)
-            self.child.log.warning(
+            self.process_context.log.warning(
                 "HTTP response exceeds [lookups] answer_bytes",
                 host=url_host_for_log(query.url),
                 limit=self.settings.answer_bytes,
@@ -202,7 +205,7 @@ class HttpLookupService:
         else:
             self.send_result(query, status, LOOKUP_OK, body)
 
-    async def run_push(self, query: HttpLookupRequest) -> None:
+    async def send_push_and_report_result(self, query: HttpLookupRequest) -> None:
         """Send a push notification, and report the result to the worker that requested it."""
         try:
             async with asyncio.timeout(query.timeout_ms / 1_000):
@@ -219,7 +222,7 @@ class HttpLookupService:
             return await self.push_client.send(push)
         responses: asyncio.Queue[tuple[int, bytes, Exception | None]] = asyncio.Queue()
         self.client.request(
-            self.child.config.push.url,
+            self.process_context.config.push.url,
             query.body,
             query.content_type,
             query.timeout_ms / 1_000,
@@ -237,7 +240,7 @@ class HttpLookupService:
             self.send_result(query, 0, LOOKUP_TIMED_OUT)
             return
         self.send_result(query, 0, LOOKUP_UNREACHABLE)
-        self.child.log.debug(
+        self.process_context.log.debug(
             "HTTP request failed", host=url_host_for_log(query.url), error=type(error).__name__
         )
 
@@ -249,10 +252,10 @@ class HttpLookupService:
         inbox is full, delivery is retried for a while.
         """
         if query.url == PUSH_SERVICE_PSEUDO_URL and not 200 <= status < 300:
-            self._log_push_failure(query, status, FAILURE_TEXTS[failure])
+            self._log_push_failure(query, status, FAILURE_TEXT_BY_CODE[failure])
         data = encode_http_result(query.lookup_id, status, failure, body)
         self.result_sender.send(query.worker_index, InternalMessage.HTTP_RESULT, data)
-        if self.result_sender.pending_messages and not self.is_retry_scheduled:
+        if self.result_sender.pending_messages and not self.is_result_resend_scheduled:
             self._retry_deliveries()
 
     def _log_push_failure(self, query: HttpLookupRequest, status: int, reason: str) -> None:
@@ -263,11 +266,13 @@ class HttpLookupService:
             and now >= self.next_warning_at_by_push_service.get(provider, 0.0)
         ):
             self.next_warning_at_by_push_service[provider] = now + PUSH_FAILURE_WARNING_INTERVAL_S
-            self.child.log.warning("push failed", service=provider, code=status, reason=reason)
+            self.process_context.log.warning(
+                "push failed", service=provider, code=status, reason=reason
+            )
 
     def _retry_deliveries(self) -> None:
         """Retry undelivered results, and schedule another retry if any remain."""
         self.result_sender.retry_pending(time.monotonic())
-        self.is_retry_scheduled = len(self.result_sender.pending_messages) > 0
-        if self.is_retry_scheduled:
-            asyncio.get_running_loop().call_later(RESULT_DELIVERY_RETRY_S, self._retry_deliveries)
+        self.is_result_resend_scheduled = len(self.result_sender.pending_messages) > 0
+        if self.is_result_resend_scheduled:
+            asyncio.get_running_loop().call_later(RESULT_RESEND_INTERVAL_S, self._retry_deliveries)

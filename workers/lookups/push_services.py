@@ -20,7 +20,12 @@ from workers.lookups.unknown_tokens import (
     UNKNOWN_DEVICE_TOKEN_STATUS,
     is_device_token_unknown,
 )
-from workers.settings.push import APNS_PROVIDERS, APPLE_KEY_FILE_NAME, FCM_PROVIDERS, PushSettings
+from workers.settings.push import (
+    APNS_PROVIDERS,
+    APPLE_KEY_FILE_NAME_PATTERN,
+    FCM_PROVIDERS,
+    PushSettings,
+)
 
 PUSH_SERVICE_URLS: Final = {
     "apns": "https://api.push.apple.com",
@@ -118,7 +123,7 @@ class PushServiceClient:
         self.fcm_auth_token = PushAuthToken(self._fetch_fcm_token)
         if settings.apple_key is not None:
             self.apns_signing_key = settings.apple_key.read_text()
-            match = APPLE_KEY_FILE_NAME.fullmatch(settings.apple_key.name)
+            match = APPLE_KEY_FILE_NAME_PATTERN.fullmatch(settings.apple_key.name)
             self.apple_key_id = match[1] if match else ""
         if settings.google_account is not None:
             self.google_account = orjson.loads(settings.google_account.read_bytes())

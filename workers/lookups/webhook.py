@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ShmError
 from proxy.limits.counters import (
-    WEBHOOK_DROPPED,
-    WEBHOOK_EVENTS,
+    WEBHOOK_EVENTS_DELIVERED,
+    WEBHOOK_EVENTS_DROPPED,
+    WEBHOOK_EVENTS_QUEUED,
     WEBHOOK_FAILURES,
-    WEBHOOK_WAITING,
 )
 from proxy.shm.outbox import EventOutbox, UndeliveredEvent
 from workers.settings.webhook import decode_webhook_secret
@@ -45,8 +45,10 @@ class WebhookSender:
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self.process_context = process_context
-        self.path = process_context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
-        self.counters = process_context.tables.process_table.counters(process_context.process_row)
+        self.outbox_path = process_context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
+        self.counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         self.outbox: EventOutbox | None = None
         self.outbox_file_inode = 0
         self.batch_size = process_context.config.webhook.batch  # current batch size
@@ -81,12 +83,15 @@ class WebhookSender:
         The timekeeper process writes this file. Return False if it does not exist.
         """
         try:
-            inode = self.path.stat().st_ino
+            inode = self.outbox_path.stat().st_ino
         except FileNotFoundError:
             return False
         if self.outbox is None or inode != self.outbox_file_inode:
-            self.outbox, self.outbox_file_inode = EventOutbox.open_shared(str(self.path)), inode
-        self.counters.set(WEBHOOK_WAITING, self.outbox.pending_event_count)
+            self.outbox, self.outbox_file_inode = (
+                EventOutbox.open_shared(str(self.outbox_path)),
+                inode,
+            )
+        self.counters.set(WEBHOOK_EVENTS_QUEUED, self.outbox.pending_event_count)
         return True
 
     async def deliver_next_batch(self, session: ClientSession) -> bool:
@@ -100,11 +105,11 @@ class WebhookSender:
             self.batch_size = len(batch) // 2  # bisect to find the rejected event
         elif status in INVALID_EVENT_HTTP_STATUSES and await self._is_event_invalid(session, batch):
             self.outbox.last_delivered_sequence = batch[0].sequence_number
-            self.counters.add(WEBHOOK_DROPPED)
+            self.counters.add(WEBHOOK_EVENTS_DROPPED)
             self.process_context.log.error("webhook rejected event", id=batch[0].id, code=status)
         elif 200 <= status < 300:
             self.outbox.last_delivered_sequence = batch[-1].sequence_number
-            self.counters.add(WEBHOOK_EVENTS, len(batch))
+            self.counters.add(WEBHOOK_EVENTS_DELIVERED, len(batch))
             self.batch_size = min(2 * self.batch_size, self.process_context.config.webhook.batch)
             if self.backoff_s:
                 self.process_context.log.notice(
@@ -130,7 +135,7 @@ class WebhookSender:
         )
         if events and (lost := events[0].sequence_number - outbox.last_delivered_sequence - 1):
             outbox.last_delivered_sequence += lost
-            self.counters.add(WEBHOOK_DROPPED, lost)
+            self.counters.add(WEBHOOK_EVENTS_DROPPED, lost)
             self.process_context.log.error("webhook events lost", events=lost)
         size = 0
         for index, event in enumerate(events):

@@ -1,8 +1,8 @@
 """The notifier process: reads the shared log of table changes and has workers send NOTIFYs.
 
 While there are no subscriptions, it only checks for new subscriptions. All its state can be rebuilt
-from the shared tables (design rule R10). After any process or node has crashed, all subscribers are
-notified again, because the last NOTIFY may have been lost in the crash.
+from the shared tables (rule R10 in ARCHITECTURE.md). After any process or node has crashed, all
+subscribers are notified again, because the last NOTIFY may have been lost in the crash.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED
 from proxy.shm.named_values import encode_pairs
-from proxy.shm.table_ids import DIALOGS, LOCATION, NOTIFIER_CHANGE_READER, SUBSCRIPTIONS
+from proxy.shm.table_ids import DIALOGS, LOCATION, NOTIFIER_CHANGE_READER_ID, SUBSCRIPTIONS
 from proxy.sip.address import address_from_uri_target
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
@@ -32,7 +32,7 @@ from workers.runtime.internal_messages import (
 )
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.registrar_rules import build_registrar_rules
-from workers.tables.users import DOMAIN_TABLE_LIST_ID
+from workers.tables.users import DOMAIN_CACHED_TABLE_ID
 
 if TYPE_CHECKING:
     from proxy.registrar.binding import Binding
@@ -55,7 +55,7 @@ def run(process_context: ChildProcessContext) -> int:
     subscriptions = create_subscription_store(process_context, HybridClock())
     dialogs = process_context.tables.dialogs
     assert dialogs is not None
-    wakeup_fd = process_context.change_reader_eventfds[NOTIFIER_CHANGE_READER]
+    wakeup_fd = process_context.change_reader_eventfds[NOTIFIER_CHANGE_READER_ID]
     return run_periodic_loop(
         process_context,
         NotifierProcess(process_context, subscriptions, dialogs).run_iteration,
@@ -78,7 +78,9 @@ class NotifierProcess:
         self._dialog_table = calls
         self._cluster_state = process_context.tables.cluster
         self._table_change_reader = ChangeReader(process_context.tables.changes)
-        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         self._notifier: Notifier | None = None  # None while there are no subscriptions
         self._is_call_index_complete = False  # the call index is complete
         self._next_process_alive_check_at = 0.0
@@ -98,7 +100,7 @@ class NotifierProcess:
     def run_iteration(self, now: float, wall_ms: int) -> int:
         """Run one loop iteration and return the milliseconds until the next."""
         ring = self._table_change_reader.ring
-        ring.cancel_reader_wakeup(NOTIFIER_CHANGE_READER)
+        ring.cancel_reader_wakeup(NOTIFIER_CHANGE_READER_ID)
         self.tick(now, wall_ms)
         previous_position = self._last_seen_table_change_position
         self._last_seen_table_change_position = ring.head_position
@@ -106,7 +108,7 @@ class NotifierProcess:
             self._notifier is not None or self._last_seen_table_change_position != previous_position
         )
         if is_busy or not ring.request_reader_wakeup(
-            NOTIFIER_CHANGE_READER, self._last_seen_table_change_position
+            NOTIFIER_CHANGE_READER_ID, self._last_seen_table_change_position
         ):
             return CHANGE_RING_POLL_INTERVAL_MS
         return IDLE_SLEEP_MS
@@ -144,8 +146,10 @@ class NotifierProcess:
 
     def _create_notifier(self) -> Notifier:
         domains = build_registrar_rules(self._process_context).domains
-        if self._process_context.tables.row_lists is not None:
-            domain_rows = self._process_context.tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)
+        if self._process_context.tables.domain_and_address_rows is not None:
+            domain_rows = self._process_context.tables.domain_and_address_rows.read_rows(
+                DOMAIN_CACHED_TABLE_ID
+            )
             domains.load_rows(domain_rows[1] if domain_rows else ())
         calls = UserCallIndex(self._dialog_table, self._process_context.tables.location, domains)
         callbacks = (
@@ -185,8 +189,11 @@ class NotifierProcess:
         The causes are a change of the domains or BLF settings, the exit of a process, and a sharing
         tag failover. NOTIFYs may have been lost or become outdated in each case.
         """
-        config, row_lists = self._process_context.config, self._process_context.tables.row_lists
-        generation = 0 if row_lists is None else row_lists.generation(DOMAIN_TABLE_LIST_ID)
+        config, row_lists = (
+            self._process_context.config,
+            self._process_context.tables.domain_and_address_rows,
+        )
+        generation = 0 if row_lists is None else row_lists.generation(DOMAIN_CACHED_TABLE_ID)
         names = (config.node.domains, generation, config.dialog.lamps_show_callers)
         live_pids = {row.pid for row in self._process_context.tables.process_table.occupied_rows()}
         tags = 0 if self._cluster_state is None else self._cluster_state.sharing_tag_change_count()
@@ -271,7 +278,7 @@ class NotifierProcess:
     def _ask_worker_to_send_notify(self, notification: Notification) -> bool:
         call_id, message = notification.watcher.call_id, notification.encode()
         return send_to_worker_of_call(
-            self._process_context, call_id, InternalMessage.NOTIFY, message
+            self._process_context, call_id, InternalMessage.SEND_DIALOG_NOTIFY, message
         )
 
     def _ask_worker_to_ping_dialog(self, key: bytes) -> bool:

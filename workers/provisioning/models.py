@@ -66,13 +66,13 @@ def _validate_socket(value: str) -> str:
     return value
 
 
-class Body(BaseModel):
+class RequestBody(BaseModel):
     """Base class of request bodies: no unknown fields and no type conversions."""
 
     model_config = ConfigDict(extra="forbid", strict=True, use_attribute_docstrings=True)
 
 
-class User(Body):
+class User(RequestBody):
     """A subscriber's credentials. A new user needs `password` or `ha1`."""
 
     password: Annotated[
@@ -88,14 +88,14 @@ class User(Body):
     """The MD5 hash of `username:realm:password`, instead of `password`."""
 
 
-class Alias(Body):
+class Alias(RequestBody):
     """A second address of a user, such as a DID."""
 
     user: UserId = Field(examples=["alice@example.com"])
     """The user who receives the calls, who must exist."""
 
 
-class Domain(Body):
+class Domain(RequestBody):
     """A SIP domain that this server is responsible for."""
 
     accept_subdomain: bool = False
@@ -105,7 +105,7 @@ class Domain(Body):
     """Free text."""
 
 
-class Address(Body):
+class Address(RequestBody):
     """A trusted source address or network."""
 
     ip: Annotated[
@@ -126,13 +126,13 @@ class Address(Body):
     """Free text for the policy, such as a customer number."""
 
 
-class AddressGroup(Body):
+class AddressGroup(RequestBody):
     """All addresses of one group."""
 
     addresses: list[Address] = Field(min_length=1, max_length=MAX_ADDRESSES_PER_GROUP)
 
 
-class Gateway(Body):
+class Gateway(RequestBody):
     """A carrier or PBX that routes send calls to."""
 
     address: Annotated[
@@ -162,7 +162,7 @@ class Gateway(Body):
     """A comment."""
 
 
-class Destination(Body):
+class Destination(RequestBody):
     """A gateway or carrier in a rule."""
 
     name: str = Field(pattern=f"^#?{GATEWAY_NAME_REGEX}$", examples=["north"])
@@ -172,7 +172,7 @@ class Destination(Body):
     """Its share of the calls if the rule's `order` is `weight`."""
 
 
-class Rule(Body):
+class Rule(RequestBody):
     """One routing rule for a prefix."""
 
     gateways: list[Destination] = Field(min_length=1, max_length=128)
@@ -196,7 +196,7 @@ class Rule(Body):
     """A comment."""
 
 
-class Route(Body):
+class Route(RequestBody):
     """All rules of one routing group for one prefix."""
 
     rules: list[Rule] = Field(min_length=1, max_length=MAX_RULES_PER_ROUTE)

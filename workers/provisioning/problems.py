@@ -58,7 +58,7 @@ def conflict_problem(path: FieldPath, reason: str) -> Problem:
     return Problem(HTTPStatus.CONFLICT, errors=[(path, reason)])
 
 
-def from_validation_error(error: ValidationError) -> Problem:
+def problem_from_validation_error(error: ValidationError) -> Problem:
     """Convert a pydantic validation error to an HTTP 422 error of the provisioning API. The invalid
     values are left out, because they may be passwords.
     """

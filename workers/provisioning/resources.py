@@ -9,7 +9,7 @@ from typing import Any, Final
 from pydantic import BaseModel, Field, TypeAdapter, create_model
 
 from workers.provisioning import models
-from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST, Body
+from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST, RequestBody
 from workers.provisioning.store import Store
 from workers.provisioning.table_stores import AddressStore, DomainStore, GatewayStore, RouteStore
 from workers.provisioning.user_stores import AliasStore, UserStore
@@ -36,12 +36,12 @@ class Resource:
     name: str  # the first segment of the URL
     singular_name: str
     store_class: type[Store[Any]]
-    body_model: type[Body]
+    body_model: type[RequestBody]
     id_type: Any
     parameters: tuple[PathParameter, ...]
 
     @cached_property
-    def record_model(self) -> type[Body]:
+    def record_model(self) -> type[RequestBody]:
         """The pydantic model of one record: the fields of its request body plus its `id`."""
         name, base = f"{self.body_model.__name__}Record", self.body_model
         return create_model(name, __base__=base, __doc__=base.__doc__, id=(self.id_type, ...))
@@ -55,7 +55,7 @@ class Resource:
         record, id_type = self.record_model, self.id_type
         return create_model(
             f"{self.body_model.__name__}Batch",
-            __base__=Body,
+            __base__=RequestBody,
             __doc__=f"Up to {MAX_RECORDS_PER_BATCH_REQUEST:,} changes in total, with distinct ids.",
             put=(list[record], optional_list),  # type: ignore[valid-type]
             delete=(list[id_type], optional_list),  # type: ignore[valid-type]

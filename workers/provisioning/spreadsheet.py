@@ -29,7 +29,7 @@ _EXCEL_TEXT_FORMULA_PATTERN: Final = re.compile(r'="([^"]*)"')
 _NON_ALPHANUMERIC_PATTERN: Final = re.compile(r"[\W_]")
 
 
-class Record(NamedTuple):
+class CsvRow(NamedTuple):
     """One data row of a CSV file.
 
     It holds the row's first line number, the cells of the known columns, and whether the row has
@@ -67,7 +67,7 @@ class Sheet:
         """The number of lines in the file."""
         return len(self._lines)
 
-    def records(self) -> Iterator[Record]:
+    def records(self) -> Iterator[CsvRow]:
         """Yield the data rows, skipping empty rows, comments and repeated headers."""
         header, first_line = self._header, self._header_index + 2
         # "a, b, c": if the header has a space after each delimiter, so have the rows
@@ -90,7 +90,7 @@ class Sheet:
                         name: _unescape(row[position])
                         for name, position in self._column_positions.items()
                     }
-                    yield Record(line, cells, any(stripped[width:]))
+                    yield CsvRow(line, cells, any(stripped[width:]))
                 line = first_line + reader.line_num
         except csv.Error as error:
             raise SipherdError(f"line {line}: check the quotation marks ({error})") from None

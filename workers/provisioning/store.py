@@ -9,15 +9,15 @@ from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from sqlalchemy import Connection
 
-from workers.provisioning.models import Body
+from workers.provisioning.models import RequestBody
 from workers.provisioning.problems import FieldPath
 from workers.settings.sections import Config
 
 RecordJson = dict[str, Any]  # a record as the API returns it
-BodyT = TypeVar("BodyT", bound=Body)
+BodyT = TypeVar("BodyT", bound=RequestBody)
 
 
-class Entry(NamedTuple, Generic[BodyT]):
+class RecordToWrite(NamedTuple, Generic[BodyT]):
     """A record to write. `path` is its position in a PATCH batch, for error messages, and is empty
     for a PUT.
     """
@@ -27,7 +27,7 @@ class Entry(NamedTuple, Generic[BodyT]):
     path: FieldPath = ()
 
 
-class Page(NamedTuple):
+class RecordPage(NamedTuple):
     """One page of the records returned by a list request. `next` is the `after` parameter that
     fetches the next page, or None on the last page.
     """
@@ -37,7 +37,7 @@ class Page(NamedTuple):
 
 
 @dataclass
-class Changes:
+class ChangedRecords:
     """The records that a write has changed, so that the running server can update its caches."""
 
     # users and aliases, with domains
@@ -55,7 +55,7 @@ class Store(ABC, Generic[BodyT]):
 
     table_name: ClassVar[str]
 
-    def __init__(self, connection: Connection, config: Config, changes: Changes) -> None:
+    def __init__(self, connection: Connection, config: Config, changes: ChangedRecords) -> None:
         self.connection = connection
         self.config = config
         self.changes = changes
@@ -72,11 +72,11 @@ class Store(ABC, Generic[BodyT]):
         """Return a record, or None if it does not exist."""
 
     @abstractmethod
-    def page(self, after: str, limit: int) -> Page:
+    def page(self, after: str, limit: int) -> RecordPage:
         """Return up to `limit` records that follow the id `after`."""
 
     @abstractmethod
-    def put(self, entries: Sequence[Entry[BodyT]]) -> int:
+    def put(self, entries: Sequence[RecordToWrite[BodyT]]) -> int:
         """Create or replace records with distinct ids, and return how many were created."""
 
     @abstractmethod

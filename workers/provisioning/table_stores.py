@@ -24,7 +24,7 @@ from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.shared_row_lists import pack_rows
 from proxy.storage import schema
-from proxy.storage.queries import column_to_field
+from proxy.storage.queries import encode_column_value
 from workers.provisioning.models import (
     EMPTY_ROUTE_PREFIX_IN_URL,
     AddressGroup,
@@ -39,14 +39,21 @@ from workers.provisioning.problems import (
     conflict_problem,
     invalid_value_problem,
 )
-from workers.provisioning.store import BodyT, Changes, Entry, Page, RecordJson, Store
+from workers.provisioning.store import (
+    BodyT,
+    ChangedRecords,
+    RecordJson,
+    RecordPage,
+    RecordToWrite,
+    Store,
+)
 from workers.settings.sections import Config
 from workers.storage import gateway_rows
 from workers.storage.gateway_rows import read_text_column
 from workers.storage.query_handlers import ADDRESS_COLUMNS, DOMAIN_COLUMNS
 from workers.storage.row_writer import split_into_write_chunks
 
-MAX_ADDRESS_GROUP: Final = 65_535
+MAX_ADDRESS_GROUP_ID: Final = 65_535
 MAX_URI_CHARS: Final = 128  # the width of `dr_gateways.address`
 MAX_GWLIST_CHARS: Final = 255  # the width of `dr_rules.gwlist`
 GATEWAY_PROBE_MODES: Final = ("never", "while_down", "always")  # indexed by `probe_mode`
@@ -65,7 +72,7 @@ class TableStore(Store[BodyT]):
     # If set, the columns that the server copies into a shared list of `[storage] list_bytes`.
     columns_copied_to_shared_memory: ClassVar[Sequence[str]] = ()
 
-    def __init__(self, connection: Connection, config: Config, changes: Changes) -> None:
+    def __init__(self, connection: Connection, config: Config, changes: ChangedRecords) -> None:
         super().__init__(connection, config, changes)
         no_rows = connection.execute(text(f"SELECT * FROM {self.table_name} WHERE 1 = 0"))
         self._columns = tuple(no_rows.keys())
@@ -87,11 +94,11 @@ class TableStore(Store[BodyT]):
         """
 
     @abstractmethod
-    def render(self, rows: list[Row]) -> RecordJson:
+    def rows_to_record(self, rows: list[Row]) -> RecordJson:
         """Convert the database rows of one record to the fields of its API response."""
 
     @abstractmethod
-    def record_to_rows(self, entry: Entry[BodyT]) -> list[Row]:
+    def record_to_rows(self, entry: RecordToWrite[BodyT]) -> list[Row]:
         """Convert an API record to the database rows that store it."""
 
     def pop_record_rows(self, record_id: str) -> list[Row]:
@@ -109,15 +116,15 @@ class TableStore(Store[BodyT]):
         rows = sorted(
             self._rows_by_record_id[record_id], key=lambda row: row[self.primary_key_column]
         )
-        return {"id": record_id, **self.render(rows)}
+        return {"id": record_id, **self.rows_to_record(rows)}
 
-    def page(self, after: str, limit: int) -> Page:
+    def page(self, after: str, limit: int) -> RecordPage:
         """Return up to `limit` records that follow the id `after`, sorted by id as text."""
         ids = sorted(item for item in self._rows_by_record_id if item > after)
         items = [document for item in ids[:limit] if (document := self.get(item))]
-        return Page(items, ids[limit - 1] if len(ids) > limit else None)
+        return RecordPage(items, ids[limit - 1] if len(ids) > limit else None)
 
-    def put(self, entries: Sequence[Entry[BodyT]]) -> int:
+    def put(self, entries: Sequence[RecordToWrite[BodyT]]) -> int:
         """Create or replace API records and return how many were new. Existing rows are updated in
         place, so they keep their row ids and any columns that the API does not know.
         """
@@ -187,7 +194,7 @@ class TableStore(Store[BodyT]):
         """
         rows = _read_rows(self.connection, self.table_name)
         fields = [
-            [column_to_field(row.get(name)) for name in self.columns_copied_to_shared_memory]
+            [encode_column_value(row.get(name)) for name in self.columns_copied_to_shared_memory]
             for row in rows
         ]
         if len(pack_rows(fields)) > self.config.storage.list_bytes:
@@ -211,7 +218,7 @@ class DomainStore(TableStore[Domain]):
         """
         return [self.canonical_id(read_text_column(row, "domain"), self.config)]
 
-    def render(self, rows: list[Row]) -> RecordJson:
+    def rows_to_record(self, rows: list[Row]) -> RecordJson:
         """Convert a domain's database row to the fields of its API response."""
         row = rows[0]
         return {
@@ -219,7 +226,7 @@ class DomainStore(TableStore[Domain]):
             "attrs": read_text_column(row, "attrs"),
         }
 
-    def record_to_rows(self, entry: Entry[Domain]) -> list[Row]:
+    def record_to_rows(self, entry: RecordToWrite[Domain]) -> list[Row]:
         """Convert a domain from the API to its `domain` table row, returned as a one-element
         list.
         """
@@ -240,8 +247,8 @@ class AddressStore(TableStore[AddressGroup]):
         """Return the id of an address group after checking that this group number fits its database
         column.
         """
-        if int(record_id) > MAX_ADDRESS_GROUP:
-            raise ValueError(f"the highest group number is {MAX_ADDRESS_GROUP}")
+        if int(record_id) > MAX_ADDRESS_GROUP_ID:
+            raise ValueError(f"the highest group number is {MAX_ADDRESS_GROUP_ID}")
         return record_id
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
@@ -250,7 +257,7 @@ class AddressStore(TableStore[AddressGroup]):
         """
         return [str(_parse_address(row).group)]
 
-    def render(self, rows: list[Row]) -> RecordJson:
+    def rows_to_record(self, rows: list[Row]) -> RecordJson:
         """Convert the `address` rows of one address group to the fields of its API response."""
         addresses = []
         for entry in map(_parse_address, rows):
@@ -267,7 +274,7 @@ class AddressStore(TableStore[AddressGroup]):
             )
         return {"addresses": addresses}
 
-    def record_to_rows(self, entry: Entry[AddressGroup]) -> list[Row]:
+    def record_to_rows(self, entry: RecordToWrite[AddressGroup]) -> list[Row]:
         """Return one row per address, with the CIDR prefix length in the column `mask`."""
         rows = []
         for address in entry.body.addresses:
@@ -293,7 +300,7 @@ class GatewayStore(TableStore[Gateway]):
         """
         return [read_text_column(row, "gwid")]
 
-    def render(self, rows: list[Row]) -> RecordJson:
+    def rows_to_record(self, rows: list[Row]) -> RecordJson:
         """Convert a gateway's `dr_gateways` row to the fields of its API response."""
         row = rows[0]
         mode = read_text_column(row, "probe_mode")
@@ -307,7 +314,7 @@ class GatewayStore(TableStore[Gateway]):
             **{name: read_text_column(row, name) for name in ("socket", "attrs", "description")},
         }
 
-    def record_to_rows(self, entry: Entry[Gateway]) -> list[Row]:
+    def record_to_rows(self, entry: RecordToWrite[Gateway]) -> list[Row]:
         """Convert a gateway from the API to its `dr_gateways` row, returned as a one-element
         list.
         """
@@ -327,7 +334,7 @@ class GatewayStore(TableStore[Gateway]):
             }
         ]
 
-    def put(self, entries: Sequence[Entry[Gateway]]) -> int:
+    def put(self, entries: Sequence[RecordToWrite[Gateway]]) -> int:
         """Write gateways; reject the request if the server could then no longer load the table."""
         added_ids = {entry.id for entry in entries} - self._rows_by_record_id.keys()
         if added_ids:
@@ -374,7 +381,7 @@ class RouteStore(TableStore[Route]):
         each routing group that the row lists.
         """
         prefix = gateway_rows.parse_prefix_column(row, "prefix") or EMPTY_ROUTE_PREFIX_IN_URL
-        _rule_priority(row)  # raises for a row that `render` could not convert
+        _rule_priority(row)  # raises for a row that `rows_to_record` could not convert
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
     def pop_record_rows(self, record_id: str) -> list[Row]:
@@ -390,7 +397,7 @@ class RouteStore(TableStore[Route]):
                 own_rows.append(row)
         return own_rows
 
-    def render(self, rows: list[Row]) -> RecordJson:
+    def rows_to_record(self, rows: list[Row]) -> RecordJson:
         """Convert the `dr_rules` rows of one route to the fields of its API response."""
         rules = [
             {
@@ -410,7 +417,7 @@ class RouteStore(TableStore[Route]):
         ]
         return {"rules": rules}
 
-    def record_to_rows(self, entry: Entry[Route]) -> list[Row]:
+    def record_to_rows(self, entry: RecordToWrite[Route]) -> list[Row]:
         """Convert a route from the API to `dr_rules` rows, one for each of its rules."""
         group, _, prefix = entry.id.partition("/")
         return [

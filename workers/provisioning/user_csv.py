@@ -17,7 +17,7 @@ from proxy.errors import SipherdError
 from proxy.registrar.domains import Domains, normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import HOST_REGEX
-from workers.provisioning.spreadsheet import Record, Sheet, write_csv
+from workers.provisioning.spreadsheet import CsvRow, Sheet, write_csv
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.query_handlers import SELECT_SUBSCRIBERS, build_domains_query, row_to_fields
@@ -158,7 +158,7 @@ class UserImport:
         if errors:
             raise SipherdError("\n".join(errors))
 
-    def _add_user_record(self, record: Record) -> None:
+    def _add_user_record(self, record: CsvRow) -> None:
         # The messages quote no cell: if the columns are shifted, any cell may be a password.
         if record.has_extra_cells:
             raise SipherdError(
@@ -184,7 +184,7 @@ class UserImport:
             )
         self._line_number_by_user.setdefault(key, record.line)
 
-    def _parse_name(self, record: Record) -> tuple[str, str]:
+    def _parse_name(self, record: CsvRow) -> tuple[str, str]:
         name, domain = record.cells["username"].strip(), record.cells.get("domain", "").strip()
         if not name:
             raise SipherdError("the username is empty")
@@ -213,7 +213,7 @@ class UserImport:
             reason = "the username contains a space, quote or control character"
             raise SipherdError(reason) from None
 
-    def _parse_credentials(self, record: Record, name: str, domain: str) -> UserWrite:
+    def _parse_credentials(self, record: CsvRow, name: str, domain: str) -> UserWrite:
         """Return the user with the row's password or, if it has none, with its hashes."""
         auth, password = self._config.auth, record.cells.get("password", "")
         if password.strip():
@@ -243,7 +243,7 @@ class UserImport:
                 )
         return UserWrite(name, domain, hashes)
 
-    def _add_warning(self, text: str, record: Record) -> None:
+    def _add_warning(self, text: str, record: CsvRow) -> None:
         self._line_numbers_by_warning.setdefault(text, []).append(record.line)
 
 

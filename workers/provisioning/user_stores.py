@@ -12,7 +12,7 @@ from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import Alias, User
 from workers.provisioning.problems import FieldPath, conflict_problem, invalid_value_problem
-from workers.provisioning.store import Entry, Page, RecordJson, Store
+from workers.provisioning.store import RecordJson, RecordPage, RecordToWrite, Store
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_sql_condition
@@ -58,7 +58,7 @@ def _read_page(
     render: Callable[[Row], RecordJson],
     after: str,
     limit: int,
-) -> Page:
+) -> RecordPage:
     """Read one page of users or aliases for a list request, sorted by the two columns in `key`
     (name and domain).
     """
@@ -70,7 +70,7 @@ def _read_page(
     cursor = None
     if len(rows) > limit:
         cursor = "@".join(rows[limit - 1][str(column.key)] for column in key)
-    return Page([render(row) for row in rows[:limit]], cursor)
+    return RecordPage([render(row) for row in rows[:limit]], cursor)
 
 
 class UserStore(Store[User]):
@@ -84,12 +84,12 @@ class UserStore(Store[User]):
         row = subscribers.find_user(self.connection, *_split_user_id(record_id))
         return None if row is None else self._render(row)
 
-    def page(self, after: str, limit: int) -> Page:
+    def page(self, after: str, limit: int) -> RecordPage:
         """Return up to `limit` users that follow the id `after`, sorted by username and domain."""
         key = _subscriber_columns.username, _subscriber_columns.domain
         return _read_page(self, SELECT_SUBSCRIBERS, key, self._render, after, limit)
 
-    def put(self, entries: Sequence[Entry[User]]) -> int:
+    def put(self, entries: Sequence[RecordToWrite[User]]) -> int:
         """Create the given users, or change the credentials of existing ones. Return how many were
         created.
         """
@@ -118,7 +118,7 @@ class UserStore(Store[User]):
         self.changes.changed_users_and_aliases.update(aliases)
         return True
 
-    def _build_user_write(self, entry: Entry[User]) -> UserWrite:
+    def _build_user_write(self, entry: RecordToWrite[User]) -> UserWrite:
         name, domain = _split_user_id(entry.id)
         body, auth = entry.body, self.config.auth
         if body.password and body.ha1:
@@ -163,12 +163,12 @@ class AliasStore(Store[Alias]):
         rows = [row for row in self._matching_rows(record_id) if row["alias_username"] == name]
         return self._render(rows[0]) if rows else None
 
-    def page(self, after: str, limit: int) -> Page:
+    def page(self, after: str, limit: int) -> RecordPage:
         """Return up to `limit` aliases that follow the id `after`, sorted by name and domain."""
         key = _alias_columns.alias_username, _alias_columns.alias_domain
         return _read_page(self, select(schema.dbaliases), key, self._render, after, limit)
 
-    def put(self, entries: Sequence[Entry[Alias]]) -> int:
+    def put(self, entries: Sequence[RecordToWrite[Alias]]) -> int:
         """Create the given aliases, or point existing ones to other users. Return how many were
         created.
         """
@@ -183,7 +183,7 @@ class AliasStore(Store[Alias]):
         self.connection.execute(delete(schema.dbaliases).where(_alias_columns.id.in_(ids)))
         return True
 
-    def _put_one(self, entry: Entry[Alias]) -> bool:
+    def _put_one(self, entry: RecordToWrite[Alias]) -> bool:
         """Write one alias and return True if it is new."""
         try:
             username, domain = _split_user_id(_canonical_user(entry.body.user, self.config))

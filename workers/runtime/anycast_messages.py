@@ -6,9 +6,9 @@ it into the inbox of the worker that owns the call, as if it had arrived directl
 The format is: u16 node, u8 listener, u8 length of the sender's sockaddr, the sockaddr, the
 datagram. The node number is omitted on the link between nodes.
 
-A message of type `ANYCAST_COPY_MESSAGE_TYPE` goes to all other nodes. On each of them, the worker
-that owns the call receives the sending node's number (u16) and the datagram. The copy of an INVITE
-goes to all workers.
+A message of type `ANYCAST_BROADCAST_MESSAGE_TYPE` goes to all other nodes. On each of them, the
+worker that owns the call receives the sending node's number (u16) and the datagram. The copy of an
+INVITE goes to all workers.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from proxy.errors import BadClusterFrame
 from workers.runtime.internal_messages import InternalMessage
 
 ANYCAST_DATAGRAM_MESSAGE_TYPE: Final = int(InternalMessage.ANYCAST_DATAGRAM)
-ANYCAST_COPY_MESSAGE_TYPE: Final = int(InternalMessage.ANYCAST_COPY)
+ANYCAST_BROADCAST_MESSAGE_TYPE: Final = int(InternalMessage.ANYCAST_BROADCAST)
 SOCKADDR_BYTES: Final = (16, 28)  # of IPv4 and IPv6
 
 

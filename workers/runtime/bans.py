@@ -119,7 +119,7 @@ def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager
     settings, sources = process_context.config.flood, process_context.tables.flood_sources
     if sources is None:
         return None
-    counters = process_context.tables.process_table.counters(process_context.process_row)
+    counters = process_context.tables.process_table.counters(process_context.process_table_row)
     table_context = ScriptTableContext(
         process_context.config.node.id, HybridClock(), wall_ms, counters
     )

@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ConfigError, ShmError, SipherdError
-from proxy.limits.counters import EVENTS_LOST
+from proxy.limits.counters import HISTORY_EVENTS_LOST
 from workers.settings.sections import Config
 from workers.system.priority import yield_cpu
 from workers.system.wakeups import ChangeRingReaderWaker
@@ -72,11 +72,11 @@ class ChildProcessContext:
         "log",
         "log_levels",
         "lookups_mailbox",
-        "next_worker_sockets",
+        "neighbour_worker_sockets",
         "policy_bytecode",
         "predecessor_last_heartbeat_at",
         "prepare_reload",
-        "process_row",
+        "process_table_row",
         "role",
         "secret",
         "sockets",
@@ -91,9 +91,9 @@ class ChildProcessContext:
     role: str
     index: int  # for a worker, its index in the worker table (proxy/shm/worker_table.py)
     is_first_process_of_role: bool  # first of the children of this role that were started together
-    process_row: int  # row in tables.process_table
+    process_table_row: int  # row in tables.process_table
     # per listener, another worker's sockets, read if that worker stalls
-    next_worker_sockets: list[list[int]]
+    neighbour_worker_sockets: list[list[int]]
     sockets: list[list[int]]  # per listener, the descriptors this child reads and sends by
     listeners: list[Address]
     # by worker index: its number for each of `listeners`, or -1
@@ -130,12 +130,14 @@ class ChildProcessContext:
             self.tables.changes, getattr(self, "change_reader_eventfds", [])
         )
         self._config_reload_applier = ConfigReloadApplier(
-            self.config_reload_state, self.process_row
+            self.config_reload_state, self.process_table_row
         )
         self.prepare_reload = _prepare_noop_reload
         self._heartbeat_disabled = False
-        count_lost = partial(self.tables.process_table.counters(self.process_row).add, EVENTS_LOST)
-        self.log.set_event_inbox(self.tables.events, count_lost)
+        count_lost = partial(
+            self.tables.process_table.counters(self.process_table_row).add, HISTORY_EVENTS_LOST
+        )
+        self.log.set_event_inbox(self.tables.history_event_inbox, count_lost)
 
     def disable_heartbeat(self) -> None:
         """Turn off heartbeats and configuration reloads in this process.
@@ -159,7 +161,7 @@ class ChildProcessContext:
 
     def heartbeat_without_reload(self) -> None:
         """Update the heartbeat without applying a pending reload."""
-        self._record_heartbeat(self.process_row, time.monotonic_ns() // 1_000_000)
+        self._record_heartbeat(self.process_table_row, time.monotonic_ns() // 1_000_000)
 
     def heartbeat_and_yield(self) -> None:
         """Update the heartbeat and yield the CPU between two chunks of long-running work."""

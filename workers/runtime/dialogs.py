@@ -24,9 +24,11 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.logs import Log
 from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
-from workers.tables.dialogs import dialog_intervals
+from workers.tables.dialogs import dialog_ping_intervals_and_timeouts
 
-TIMER_C_MARGIN_S: Final = 120  # added to Timer C: the wait after a CANCEL, plus a margin
+EARLY_DIALOG_TIME_BEYOND_TIMER_C_S: Final = (
+    120  # added to Timer C: the wait after a CANCEL, plus a margin
+)
 
 
 def create_dialog_tracker(
@@ -36,14 +38,14 @@ def create_dialog_tracker(
     table, profile_table = process_context.tables.dialogs, process_context.tables.profiles
     if table is None or profile_table is None:
         return None
-    table.slabs.writer_number = process_context.process_row
+    table.slabs.preferred_free_list = process_context.process_table_row
     settings = process_context.config.dialog
     rules = dialog_rules_from_config(process_context)
     uses_quotas = gateway_quota_cluster_id(process_context.config) > 0
     profiles = DialogProfiles(
         profile_table, settings.profiles, settings.profiles_no_value, uses_quotas
     )
-    counters = process_context.tables.process_table.counters(process_context.process_row)
+    counters = process_context.tables.process_table.counters(process_context.process_table_row)
     return DialogTracker(
         DialogStore(table, profiles, rules, clock, counters, process_context.tables.cluster)
     )
@@ -81,9 +83,9 @@ def build_dialog_rules(
         tracks_all_calls=settings.automatic,
         refuse_when_full=settings.when_full == "refuse",
         default_timeout=settings.default_timeout,
-        timer_settings=dialog_intervals(settings),
-        refuse_late=settings.late_requests == "refuse",
-        setup_timeout_s=timer_c + TIMER_C_MARGIN_S,
+        timer_settings=dialog_ping_intervals_and_timeouts(settings),
+        rejects_requests_after_end=settings.late_requests == "refuse",
+        setup_timeout_s=timer_c + EARLY_DIALOG_TIME_BEYOND_TIMER_C_S,
         replicated=replicated,
         anycast=anycast,
         tag=settings.sharing_tag.encode(),
@@ -130,26 +132,26 @@ def enable_dialog_tracking(
     if tracker is not None:
         bridges = enable_bridging(worker, tracker)
         own_requests = bridges.in_dialog_sender
-        worker.internal_message_handlers[int(InternalMessage.CHECK_BRIDGED_LEG)] = (
+        worker.internal_message_handlers[int(InternalMessage.BRIDGED_LEG_WORK_DUE)] = (
             bridges.on_worker_message
         )
-        worker.internal_message_handlers[int(InternalMessage.DIALOG_DUE)] = (
+        worker.internal_message_handlers[int(InternalMessage.DIALOG_TIMER_EXPIRED)] = (
             own_requests.run_pending_dialog_actions
         )
         worker.internal_message_handlers[int(InternalMessage.PING_DIALOG)] = (
             own_requests.probe_dialog
         )
-        worker.internal_message_handlers[int(InternalMessage.PICKUP)] = partial(
+        worker.internal_message_handlers[int(InternalMessage.CALL_PICKUP)] = partial(
             add_pickup_branch, worker
         )
         subscriptions = tracker.subscriptions = create_subscription_store(
             process_context, worker.version_clock
         )
         notify_sender = NotifySender(worker, subscriptions)
-        worker.internal_message_handlers[int(InternalMessage.NOTIFY)] = (
+        worker.internal_message_handlers[int(InternalMessage.SEND_DIALOG_NOTIFY)] = (
             notify_sender.send_or_queue_notify
         )
         worker.internal_message_handlers[int(InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT)] = (
-            notify_sender.set_watchers_at_limit
+            notify_sender.set_watchers_at_subscription_limit
         )
     return DialogStateLogger(process_context.log)

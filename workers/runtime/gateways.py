@@ -84,15 +84,15 @@ class GatewayDefinitionSource:
         self._gateway_table = table
         self._configured_sets: Mapping[str, settings.GatewaySetSettings] | None = None
         self._gateway_snapshot_generation = 0
-        self.snapshot: RouteTable | None = None
-        self.table_data: dict[str, Any] = {}
+        self.route_snapshot: RouteTable | None = None
+        self.data_from_database: dict[str, Any] = {}
         self.gateway_sets: GatewaySetsByName = {}
 
     def reload_if_changed(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
         """Rebuild the gateway sets if the configuration or the gateway data loaded from the
         database has changed. Return True if they were rebuilt.
         """
-        generation = self._gateway_table.snapshot_generation
+        generation = self._gateway_table.gateway_file_version
         if _has_same_gateways(sets, self._configured_sets):
             self._configured_sets = sets
         if sets is self._configured_sets and generation == self._gateway_snapshot_generation:
@@ -100,21 +100,21 @@ class GatewayDefinitionSource:
         if generation != self._gateway_snapshot_generation:
             try:
                 path = gateway_snapshot_path(self._runtime_dir, generation)
-                self.snapshot = RouteTable(Arena.open_shared(str(path)))
+                self.route_snapshot = RouteTable(Arena.open_shared(str(path)))
             except ShmError:  # the writer is restarting, or has already written the next snapshot
                 if sets is self._configured_sets:
                     return False
             else:
                 self._gateway_snapshot_generation = generation
-                self.table_data = orjson.loads(self.snapshot.extra_data)
+                self.data_from_database = orjson.loads(self.route_snapshot.extra_data)
         self._configured_sets = sets
-        self.gateway_sets = build_gateway_set_definitions(sets, self.table_data)
+        self.gateway_sets = build_gateway_set_definitions(sets, self.data_from_database)
         return True
 
     @property
     def carriers(self) -> list[GatewayEntry]:
         """The carriers in dr_carriers, each with its name and enabled flag."""
-        table_data = self.table_data.get("carriers", {})
+        table_data = self.data_from_database.get("carriers", {})
         return [
             build_carrier_entry(name, Carrier(*item).enabled) for name, item in table_data.items()
         ]
@@ -274,8 +274,10 @@ def build_gateways(
         sets[set_name] = GatewaySet(
             members, SELECTION_ORDERS_BY_NAME[group.selection_order], is_dispatcher_set
         )
-        if group.database_table == DR_GATEWAYS_TABLE and source.snapshot is not None:
-            router = build_dynamic_router(source.snapshot, source.table_data, members, table)
+        if group.database_table == DR_GATEWAYS_TABLE and source.route_snapshot is not None:
+            router = build_dynamic_router(
+                source.route_snapshot, source.data_from_database, members, table
+            )
     gateways = Gateways(sets, table, random_float, router)
     for name in (
         name

@@ -15,9 +15,9 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.node_conditions import CDR_FILE_ERRNO_KEY, read_health_value
 
 # in the storage process's status: the reasons, by name
-IMPAIRMENTS_STATUS_KEY: Final = "impairments"
+STATUS_KEY_FOR_IMPAIRMENTS: Final = "impairments"
 # in the clusterer's status: a healthier node's ID, or 0
-FAILOVER_TARGET_STATUS_KEY: Final = "hand_over_to"
+STATUS_KEY_FOR_FAILOVER_TARGET: Final = "hand_over_to"
 
 
 class NodeImpairmentSeverity(enum.IntEnum):
@@ -57,7 +57,7 @@ def list_impairments(
     faults come from `storage_status`, the storage process's report. A CDR file error comes from the
     shared values in `conditions`.
     """
-    reasons = dict(storage_status.get(IMPAIRMENTS_STATUS_KEY, {}))
+    reasons = dict(storage_status.get(STATUS_KEY_FOR_IMPAIRMENTS, {}))
     if conditions is not None and (errno := read_health_value(conditions, CDR_FILE_ERRNO_KEY)):
         reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"
     return tuple(

@@ -12,11 +12,11 @@ import time
 from collections import deque
 from typing import Final
 
-from proxy.constants import CALL_PICKUP_MESSAGE_TYPE, DIALOG_WORK_DUE_MESSAGE_TYPE
-from proxy.limits.counters import INBOX_FULL
+from proxy.constants import CALL_PICKUP_IPC_TYPE, DIALOG_WORK_DUE_IPC_TYPE
+from proxy.limits.counters import MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
-from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE
+from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE_TYPE
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import push_and_wake
@@ -42,29 +42,29 @@ class InternalMessage(enum.IntEnum):
     CREDENTIALS_RESULT = 3  # result of a credentials query: a state and the query key
     RELOAD_CACHED_TABLE = 4  # reload a list from the database; payload: its number
     CLUSTER_COMMAND = 6  # operator command for the clusterer, as JSON
-    REQUEST_UNSENT = 9  # a request whose connection was closed or never established
+    REQUEST_SEND_FAILED = 9  # a request whose connection was closed or never established
     PROBE_GATEWAY = 10  # send an OPTIONS ping to a gateway: a Call-ID and its name
     REGISTER_TRUNK = 13  # register with a carrier, as JSON (11 was this without credentials)
     NAT_PING_RESPONSES = 12  # numbers of NAT keepalive responses that another worker received
     PROVISIONED_ROWS = 20  # provisioned rows from the storage process, for one node or all
-    NOTIFY = 14  # send a dialog event NOTIFY to a subscriber
+    SEND_DIALOG_NOTIFY = 14  # send a dialog event NOTIFY to a subscriber
     # names of subscribers that have reached their limit of watched users
     WATCHERS_AT_SUBSCRIPTION_LIMIT = 30
     HISTORY_EVENT = 21  # for the history of other nodes (proxy/shm/history.py)
-    HISTORY_EVENTS = 22  # several of those, each after its u16 length
+    HISTORY_EVENT_BATCH = 22  # several of those, each after its u16 length
     ANYCAST_DATAGRAM = 23  # a datagram for the anycast node that has its transaction
-    ANYCAST_COPY = 24  # a copy of a SIP message for, or from, the other anycast nodes
+    ANYCAST_BROADCAST = 24  # a copy of a SIP message for, or from, the other anycast nodes
     # cached credentials that other nodes must drop (workers/runtime/user_cache.py)
     INVALIDATE_CREDENTIALS = 26
     # apply the latest lists now, and confirm it (workers/runtime/worker_sync.py)
     APPLY_AND_CONFIRM_CACHED_TABLES = 40
     APPLY_AND_CONFIRM_GATEWAYS = 41  # apply the latest gateways and routes now, and confirm it
     TRACES_CHANGED = 25  # tracing was started or stopped: reread the tracer's shared page
-    POLICY_EVENT = POLICY_EVENT_MESSAGE  # for an `on_event` handler, in the webhook's JSON
-    DIALOG_DUE = 5  # a timer is due in the dialog with this key
-    PICKUP = CALL_PICKUP_MESSAGE_TYPE  # call pickup: add a branch to a ringing call
-    # like DIALOG_DUE, but sent by another worker for bridged legs
-    CHECK_BRIDGED_LEG = DIALOG_WORK_DUE_MESSAGE_TYPE
+    POLICY_EVENT = POLICY_EVENT_MESSAGE_TYPE  # for an `on_event` handler, in the webhook's JSON
+    DIALOG_TIMER_EXPIRED = 5  # a timer is due in the dialog with this key
+    CALL_PICKUP = CALL_PICKUP_IPC_TYPE  # call pickup: add a branch to a ringing call
+    # like DIALOG_TIMER_EXPIRED, but sent by another worker for bridged legs
+    BRIDGED_LEG_WORK_DUE = DIALOG_WORK_DUE_IPC_TYPE
     PING_DIALOG = 15  # ping both legs of the dialog with this key
 
 
@@ -102,7 +102,9 @@ def count_lost_message(process_context: ChildProcessContext) -> None:
     """Count an inter-process message that was dropped because its recipient's inbox was full. The
     timekeeper process logs this counter.
     """
-    process_context.tables.process_table.counters(process_context.process_row).add(INBOX_FULL, 1)
+    process_context.tables.process_table.counters(process_context.process_table_row).add(
+        MESSAGES_LOST_TO_FULL_INBOX, 1
+    )
 
 
 def get_worker_inbox(process_context: ChildProcessContext, worker_index: int) -> Inbox:
@@ -144,7 +146,7 @@ def worker_index_for_call(process_context: ChildProcessContext, call_id_hash: in
     for slot in tables.worker_table.draining_slots():
         if get_draining_calls(process_context, slot).contains_call(call_id_hash):
             return slot
-    return tables.shards.owning_worker(call_id_hash)
+    return tables.call_id_shards.owning_worker(call_id_hash)
 
 
 def send_to_worker_of_call(

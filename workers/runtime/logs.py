@@ -30,7 +30,7 @@ from workers.system.terminal_json import terminal_safe_json
 MAX_LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this size is atomic
 RATE_LIMIT_LINES_PER_PERIOD: Final = 20  # lines per cause and period
 RATE_LIMIT_PERIOD_S: Final = 10.0
-MAX_RATE_LIMITED_EVENTS: Final = 1_024
+MAX_EVENT_NAMES_IN_RATE_LIMITER: Final = 1_024
 PIPE_CAPACITY_BYTES: Final = 1 << 20
 MAX_UNWRITTEN_LOG_BYTES: Final = 1 << 20
 # Disk full or out of memory: probably temporary, and the lines from that period matter most.
@@ -53,7 +53,7 @@ class LogRateLimiter:
         """
         entry = self._counts_by_event.get(event)
         if entry is None:
-            if len(self._counts_by_event) >= MAX_RATE_LIMITED_EVENTS:
+            if len(self._counts_by_event) >= MAX_EVENT_NAMES_IN_RATE_LIMITER:
                 self._counts_by_event.clear()
             self._counts_by_event[event] = [now, 1, 0]
             return 0
@@ -87,9 +87,9 @@ class Log:
     """
 
     def __init__(
-        self, style: LoggerSettings, log_levels: SharedLogLevels, write: LogLineWriter
+        self, settings: LoggerSettings, log_levels: SharedLogLevels, write: LogLineWriter
     ) -> None:
-        self.style = style
+        self.settings = settings
         self.dropped_lines = 0  # lines that found the pipe full
         self._reported_dropped_lines = 0
         self._log_level_by_process = log_levels.levels
@@ -110,7 +110,7 @@ class Log:
         self._event_history_queue, self._on_history_event_lost = events, count_lost
 
     @property
-    def has_history(self) -> bool:
+    def is_history_enabled(self) -> bool:
         """True if the event history is enabled; check this before building an event."""
         return self._event_history_queue is not None
 
@@ -124,7 +124,7 @@ class Log:
 
     def is_level_enabled(self, level: str) -> bool:
         """Return True if lines of `level` are logged; check before building a costly line."""
-        return self._log_level_by_process[self.style.log_level_table_row] >= log_level_threshold(
+        return self._log_level_by_process[self.settings.log_level_table_row] >= log_level_threshold(
             level
         )
 
@@ -171,9 +171,9 @@ class Log:
             fields["suppressed"] = suppressed
         if unreported := self.dropped_lines - self._reported_dropped_lines:
             fields["dropped_lines"] = unreported
-        render = format_json_log_line if self.style.is_json else format_text_log_line
+        render = format_json_log_line if self.settings.is_json else format_text_log_line
         line = render(
-            datetime.now(UTC), level, f"{self.style.process_name}[{self._pid}]", event, fields
+            datetime.now(UTC), level, f"{self.settings.process_name}[{self._pid}]", event, fields
         )
         if self._write(line):
             self._reported_dropped_lines += unreported

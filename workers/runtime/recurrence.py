@@ -72,16 +72,16 @@ _BYDAY_PATTERN: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
 _DATETIME_PATTERN: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
 
 
-class TimerecSource(Protocol):
+class TimeBasedRuleSource(Protocol):
     """The interface of an object that provides the routing rules loaded from the database, together
     with their time conditions (the `timerec` column of `dr_rules`).
     """
 
-    snapshot: RouteTable | None
-    table_data: dict[str, list[str]]
+    route_snapshot: RouteTable | None
+    data_from_database: dict[str, list[str]]
 
 
-class TimerecFlagUpdater:
+class TimeBasedRuleActivator:
     """Keeps track of which time conditions of routing rules (`dr_rules.timerec`) apply now.
 
     The result is stored as one flag per time recurrence in the routing snapshot.
@@ -91,21 +91,21 @@ class TimerecFlagUpdater:
         self._route_snapshot: RouteTable | None = None
         self._time_condition_predicates: list[TimePredicate] = []
 
-    def update_active_flags(self, source: TimerecSource, wall: int) -> None:
+    def update_active_flags(self, source: TimeBasedRuleSource, wall: int) -> None:
         """Recompute which time conditions (`timerec`) of the routing rules apply now. Call this
         once a second.
         """
-        if source.snapshot is None:
+        if source.route_snapshot is None:
             return
-        if source.snapshot is not self._route_snapshot:
-            self._route_snapshot = source.snapshot
+        if source.route_snapshot is not self._route_snapshot:
+            self._route_snapshot = source.route_snapshot
             self._time_condition_predicates = [
-                parse_timerec(item) for item in source.table_data["times"]
+                parse_timerec(item) for item in source.data_from_database["times"]
             ]
         now = datetime.fromtimestamp(wall, UTC)
         for index, is_active_at in enumerate(self._time_condition_predicates):
-            if source.snapshot.is_time_window_active(index) != is_active_at(now):
-                source.snapshot.set_time_window_active(index, is_active_at(now))
+            if source.route_snapshot.is_time_window_active(index) != is_active_at(now):
+                source.route_snapshot.set_time_window_active(index, is_active_at(now))
 
 
 def parse_timerec(text: str) -> TimePredicate:

@@ -18,7 +18,7 @@ import orjson
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
-from proxy.shm.table_ids import LOCATION, STORAGE_CHANGE_READER
+from proxy.shm.table_ids import LOCATION, STORAGE_CHANGE_READER_ID
 from proxy.storage.queries import (
     FieldValues,
     QueryStatus,
@@ -56,7 +56,7 @@ class InFlightStorageQuery:
         self.expires_at = expires_at
 
 
-UNAVAILABLE_RESULT: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
+STORAGE_UNAVAILABLE_RESULT: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
 
 
 def wait_for_storage_ready(
@@ -99,7 +99,7 @@ def storage_mailbox(process_context: ChildProcessContext) -> Mailbox:
     """Return the mailbox in which the storage process receives queries."""
     return Mailbox(
         process_context.tables.storage_queries,
-        process_context.change_reader_eventfds[STORAGE_CHANGE_READER],
+        process_context.change_reader_eventfds[STORAGE_CHANGE_READER_ID],
     )
 
 
@@ -145,12 +145,12 @@ class StorageClient:
         `StorageResult`, or `TIMED_OUT`.
 
         `seconds` is the time limit; 0 means the configured timeout. The result is
-        `UNAVAILABLE_RESULT` if storage is not in use.
+        `STORAGE_UNAVAILABLE_RESULT` if storage is not in use.
         """
         if not self.is_enabled:
-            pending.finish(UNAVAILABLE_RESULT)
+            pending.finish(STORAGE_UNAVAILABLE_RESULT)
             return
-        if not self.worker.pending_operations.start_operation(
+        if not self.worker.pending_operations.try_add_with_timeout(
             pending, seconds or self.query_timeout_s, self.worker.now
         ):
             return
@@ -168,7 +168,7 @@ class StorageClient:
         """Send the encoded query `message` to the storage process. If that process's queue is full,
         start a timer to try again. `pending` is the future that awaits the result.
         """
-        wake_fd = self.process_context.change_reader_eventfds[STORAGE_CHANGE_READER]
+        wake_fd = self.process_context.change_reader_eventfds[STORAGE_CHANGE_READER_ID]
         if not push_and_wake(self.process_context.tables.storage_queries, wake_fd, message):
             retry_timer = StorageQueryRetryTimer(self, message, pending)
             self.worker.transaction_layer.timers.start(

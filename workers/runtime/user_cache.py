@@ -23,14 +23,17 @@ from workers.runtime.storage_client import storage_mailbox
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
 from workers.tables.users import (
-    ADDRESS_TABLE_LIST_ID,
-    DOMAIN_TABLE_LIST_ID,
+    ADDRESS_CACHED_TABLE_ID,
+    DOMAIN_CACHED_TABLE_ID,
     AccessControlTables,
     build_query_cache,
 )
 
 CACHE_ENTRIES_PER_SCAN_BATCH: Final = 500
-SHARED_LIST_ID_BY_TABLE: Final = {"domain": DOMAIN_TABLE_LIST_ID, "address": ADDRESS_TABLE_LIST_ID}
+CACHED_TABLE_ID_BY_NAME: Final = {
+    "domain": DOMAIN_CACHED_TABLE_ID,
+    "address": ADDRESS_CACHED_TABLE_ID,
+}
 # How long a peer denies a removed user without asking its own copy of the table `subscriber`.
 # Replication can hold a deletion back for a minute (workers/storage/provisioning.py).
 REMOVED_USER_NEGATIVE_CACHE_S: Final = 90
@@ -43,7 +46,7 @@ class CredentialInvalidation(NamedTuple):
 
     user: str
     realm: str
-    is_removed: bool  # the user was deleted, not merely changed
+    is_user_deleted: bool  # the user was deleted, not merely changed
     issued_at_ms: int
     # If set, the node reloads this table instead. Older versions clear their credential cache.
     table_to_reload: str = ""
@@ -85,8 +88,8 @@ def clear_subscriber_cache(process_context: ChildProcessContext, cache: UserCach
 def invalidate_peer_credentials(
     process_context: ChildProcessContext, user: str, realm: str, is_removed: bool, table: str = ""
 ) -> bool:
-    """Tell all other nodes to drop the cached credentials of `user` in `realm`. `is_removed` says
-    that the user was deleted. If `table` is given, the nodes reload that table instead. Return
+    """Tell all other nodes to drop the cached credentials of `user` in `realm`. `is_user_deleted`
+    says that the user was deleted. If `table` is given, the nodes reload that table instead. Return
     False if the clusterer process's inbox is full.
     """
     if process_context.clusterer_mailbox is None:
@@ -101,7 +104,7 @@ def apply_credential_invalidation(
     process_context: ChildProcessContext, invalidation: CredentialInvalidation
 ) -> None:
     """Remove the credentials that another node has invalidated from this node's cache."""
-    tables, config = process_context.tables.access_tables, process_context.config
+    tables, config = process_context.tables.access_control_tables, process_context.config
     if tables is None:
         return
     if invalidation.table_to_reload:
@@ -116,7 +119,7 @@ def apply_credential_invalidation(
     user, domain = invalidation.user.encode(), normalize_domain(invalidation.realm.encode())
     for query in (AliasQuery, AllowedUrisQuery):  # the name may be an alias, or have rows in `uri`
         cache.invalidate(query(user, domain).cache_key)
-    if invalidation.is_removed and "subscriber" in config.cluster.provisioned:
+    if invalidation.is_user_deleted and "subscriber" in config.cluster.provisioned:
         # This node's database has the row until the deletion is replicated, which clears these
         # entries again. Without them the user could register here in the meantime.
         realm = config.auth.realm.encode() or domain
@@ -135,17 +138,17 @@ def _request_reload(process_context: ChildProcessContext, table: str) -> None:
 
     If both nodes use the same database, this node's copy in memory would otherwise be outdated.
     """
-    if table in SHARED_LIST_ID_BY_TABLE:
-        worker = process_context.tables.shards.owning_worker(0)  # any active worker will do
+    if table in CACHED_TABLE_ID_BY_NAME:
+        worker = process_context.tables.call_id_shards.owning_worker(0)  # any active worker will do
         send_internal_message(
             process_context,
             worker,
             InternalMessage.RELOAD_CACHED_TABLE,
-            bytes((SHARED_LIST_ID_BY_TABLE[table],)),
+            bytes((CACHED_TABLE_ID_BY_NAME[table],)),
         )
     elif any(
         gateway.table == DR_GATEWAYS_TABLE for gateway in process_context.config.gateways.values()
     ):
-        query = StorageQuery(QueryKind.GATEWAYS, 0, 0, [])
+        query = StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])
         if not storage_mailbox(process_context).put(encode_storage_query(query)):
             count_lost_message(process_context)

@@ -20,7 +20,9 @@ WORKER_CONFIRMATION_TIMEOUT_S: Final = 5.0
 SYNC_REQUEST_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
 
 
-def sync_workers(process_context: ChildProcessContext, message: InternalMessage) -> None:
+def make_workers_apply_latest_data(
+    process_context: ChildProcessContext, message: InternalMessage
+) -> None:
     """Ask all workers to apply the latest database tables or gateways, and wait until they have.
 
     `message` selects whether they apply the tables or the gateways.
@@ -43,7 +45,7 @@ def sync_workers(process_context: ChildProcessContext, message: InternalMessage)
             waiting &= set(process_context.tables.worker_table.active_slots())
 
 
-def confirm_sync(process_context: ChildProcessContext, address: bytes) -> None:
+def confirm_latest_data_applied(process_context: ChildProcessContext, address: bytes) -> None:
     """Confirm to the requesting process that this worker now uses the latest database tables or
     gateways.
 

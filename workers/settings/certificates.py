@@ -43,15 +43,15 @@ class CertificateError(SipherdError):
 
 
 # PEM labels of certificates, and of files often mistaken for certificates (RFC 7468).
-CERTIFICATE_LABELS: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
-NON_CERTIFICATE_HINTS: Final = {
+CERTIFICATE_PEM_LABELS: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
+ERROR_HINT_BY_WRONG_PEM_LABEL: Final = {
     "CERTIFICATE REQUEST": "a certificate signing request (CSR): use the certificate that the "
     "CA issued",
     "PKCS7": "a PKCS#7 bundle: convert it to PEM with `openssl pkcs7 -print_certs`",
     "PKCS12": "a PKCS#12 bundle: convert it to PEM with `openssl pkcs12 -nodes`",
 }
-PRIVATE_KEY_LABEL: Final = "PRIVATE KEY"
-ENCRYPTED_KEY_LABEL: Final = "ENCRYPTED PRIVATE KEY"
+PRIVATE_KEY_PEM_LABEL: Final = "PRIVATE KEY"
+ENCRYPTED_KEY_PEM_LABEL: Final = "ENCRYPTED PRIVATE KEY"
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
 _PEM_WHITESPACE_PATTERN: Final = re.compile(
     r"\\[nr]|\s"
@@ -61,11 +61,11 @@ _DER_SIGNATURES: Final = [  # leading bytes of DER files, with the matching PEM 
     (re.compile(rb"\x30" + _DER_LENGTH_REGEX + inside, re.DOTALL), label)
     for inside, label in (
         (rb"\x02\x01\x03\x30", "PKCS12"),
-        (rb"\x02\x01[\x00\x01]\x30", PRIVATE_KEY_LABEL),
+        (rb"\x02\x01[\x00\x01]\x30", PRIVATE_KEY_PEM_LABEL),
         (rb"\x02\x01\x00\x02", "RSA PRIVATE KEY"),
         (rb"\x02\x01\x01\x04", "EC PRIVATE KEY"),
         (rb"\x06", "PKCS7"),
-        (rb"\x30" + _DER_LENGTH_REGEX + rb"\x06", ENCRYPTED_KEY_LABEL),
+        (rb"\x30" + _DER_LENGTH_REGEX + rb"\x06", ENCRYPTED_KEY_PEM_LABEL),
         (rb"\x30" + _DER_LENGTH_REGEX + rb"\x02\x01\x00\x30", "CERTIFICATE REQUEST"),
         (rb"\x30", "CERTIFICATE"),
     )
@@ -93,7 +93,7 @@ def _read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
     blocks = []
     for label, body in _PEM_BLOCK.findall(text):
         if ":" in body:  # headers mean that the block is encrypted (RFC 1421)
-            blocks.append((ENCRYPTED_KEY_LABEL, b""))
+            blocks.append((ENCRYPTED_KEY_PEM_LABEL, b""))
             continue
         try:
             der = b64decode(_PEM_WHITESPACE_PATTERN.sub("", body), validate=True)
@@ -103,7 +103,7 @@ def _read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
             ) from None
         blocks.append(
             ("CERTIFICATE", _first_der_element(der))
-            if label in CERTIFICATE_LABELS
+            if label in CERTIFICATE_PEM_LABELS
             else (label, der)
         )
     if text.count("-----BEGIN ") > len(blocks):
@@ -134,8 +134,8 @@ def _read_certificates(path: Path) -> list[bytes]:
     if certificates:
         return list(certificates)
     for label, _ in blocks:
-        if label in NON_CERTIFICATE_HINTS:
-            raise CertificateError(f"{path} is {NON_CERTIFICATE_HINTS[label]}.")
+        if label in ERROR_HINT_BY_WRONG_PEM_LABEL:
+            raise CertificateError(f"{path} is {ERROR_HINT_BY_WRONG_PEM_LABEL[label]}.")
     key_note = ", but a private key" if any("KEY" in label for label, _ in blocks) else ""
     raise CertificateError(f"{path} is not a PEM certificate{key_note}.")
 
@@ -156,7 +156,9 @@ class CertificateKeyPair:
         """
         chain = _read_certificates(certificate)
         keys = [
-            block for block in _read_pem_blocks(key or certificate) if PRIVATE_KEY_LABEL in block[0]
+            block
+            for block in _read_pem_blocks(key or certificate)
+            if PRIVATE_KEY_PEM_LABEL in block[0]
         ]
         if not keys and key is None:
             raise CertificateError(
@@ -166,7 +168,7 @@ class CertificateKeyPair:
             raise CertificateError(f"{key} is not a PEM private key.")
         failure = None
         for label, data in keys:
-            if label == ENCRYPTED_KEY_LABEL:
+            if label == ENCRYPTED_KEY_PEM_LABEL:
                 failure = (
                     f"{key or certificate} is protected by a passphrase: store the key without one."
                 )

@@ -145,7 +145,7 @@ TABLE_IDS_UNKNOWN_TO_V0_1: Final = frozenset(
 OPENSIPS_CAPABILITY_BY_TABLE: Final = {
     each.table_id: each.opensips_capability_name for each in REPLICATED_DATA_KINDS if each.table_id
 }
-OPENSIPS_CAPABILITY_BY_COUNTER: Final = {
+OPENSIPS_CAPABILITY_BY_COUNTER_TYPE: Final = {
     each.counter_type: each.opensips_capability_name
     for each in REPLICATED_DATA_KINDS
     if each.counter_type

@@ -206,7 +206,7 @@ def _decorated_script(
     path: Path, namespace: dict[str, object], used_names: frozenset[str], registrations: list[Any]
 ) -> RoutingScript:
     """Return a script whose handlers were registered with the decorators of `sipherd`."""
-    from proxy.api.public.handlers import POLICY_ATTRIBUTE, Handlers
+    from proxy.api.public.handlers import ROUTE_FUNCTION_GLOBAL_NAME, Handlers
 
     registered = [registration.function for registration in registrations]
     for name, value in namespace.items():
@@ -217,7 +217,7 @@ def _decorated_script(
         if is_first_api and is_script_function and value not in registered:
             raise _undecorated_handler_error(path, name, value)
     handlers = Handlers(registrations, namespace, used_names)
-    policy = cast("Policy", namespace[POLICY_ATTRIBUTE])
+    policy = cast("Policy", namespace[ROUTE_FUNCTION_GLOBAL_NAME])
     return RoutingScript(policy, handlers.on_reply, namespace, used_names, handlers)
 
 

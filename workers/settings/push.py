@@ -18,7 +18,7 @@ from workers.settings.value_types import (
 
 APNS_PROVIDERS: Final = ("apns", "apns.dev")  # `pn-provider` values
 FCM_PROVIDERS: Final = ("fcm",)
-APPLE_KEY_FILE_NAME: Final = re.compile(r"AuthKey_(\w+)\.p8")
+APPLE_KEY_FILE_NAME_PATTERN: Final = re.compile(r"AuthKey_(\w+)\.p8")
 
 _HTTP_URL_PATTERN = re.compile(r"https?://[!-~]+")
 _PN_PROVIDER_PATTERN = re.compile(r"[a-z0-9.-]+")
@@ -52,7 +52,7 @@ def _validate_key_file(value: Path) -> Path:
 
 
 def _validate_apple_key(value: Path) -> Path:
-    if not APPLE_KEY_FILE_NAME.fullmatch(value.name):
+    if not APPLE_KEY_FILE_NAME_PATTERN.fullmatch(value.name):
         raise ValueError(
             "must keep Apple's file name, such as AuthKey_ABC123DEFG.p8, which contains the key ID"
         )

@@ -16,13 +16,13 @@ from typing import Final, NamedTuple
 
 from proxy.api.public import request as public_request
 from proxy.api.public import server as public_server
-from proxy.api.public.decorators import HANDLER_PARAMETERS
+from proxy.api.public.decorators import PARAMETERS_BY_HANDLER_KIND
 from proxy.api.server import Server
 from proxy.core.reply import Reply
 from proxy.routing.request import Request
 from workers.settings.policy_script import RoutingScript, read_script_source
 from workers.settings.script_modules import find_local_modules
-from workers.settings.script_types import ClassMember, FunctionNode, read_class_members
+from workers.settings.script_types import ClassMember, FunctionNode, describe_members_of_type
 
 HANDLER_PARAMETER_TYPES: Final = {
     "on_request": (Request,),
@@ -33,11 +33,11 @@ HANDLER_PARAMETER_TYPES: Final = {
 HANDLER_PARAMETER_NAMES: Final = {"find_password": "server, name, realm"}
 POLICY_API_CLASS_BY_NAME: Final = {each.__name__: each for each in (Server, Request, Reply)}
 # the classes of both APIs whose methods may need `await` or a setting
-REQUEST_CLASSES: Final = (Request, public_request.Request)
-SERVER_CLASSES: Final = (Server, public_server.Server, *REQUEST_CLASSES)
+API_REQUEST_CLASSES: Final = (Request, public_request.Request)
+API_SERVER_AND_REQUEST_CLASSES: Final = (Server, public_server.Server, *API_REQUEST_CLASSES)
 API_CLASS_BY_ANNOTATION_NAME: Final = {
     kind.__name__: kind
-    for each in HANDLER_PARAMETERS.values()
+    for each in PARAMETERS_BY_HANDLER_KIND.values()
     for kind in each.values()
     if kind is not str
 }
@@ -54,12 +54,12 @@ class ParsedSource(NamedTuple):
 class ScriptAnalysis:
     """An index of the calls, scopes and types in a routing script and its local modules.
 
-    `calls` lists every call, and `parameter_types` holds the known parameter types of each
+    `call_nodes` lists every call, and `parameter_types` holds the known parameter types of each
     function.
     """
 
     def __init__(self, script: RoutingScript, path: Path) -> None:
-        self.uses_named_handlers = script.handlers is None
+        self.finds_handlers_by_function_name = script.handlers is None
         registrations = () if script.handlers is None else script.handlers.registrations
         # the decorator of each handler, by the file and line at which its definition starts
         self._decorator_by_file_and_line = {
@@ -81,11 +81,13 @@ class ScriptAnalysis:
         self._values_assigned_to_locals: dict[ast.AST, dict[str, list[ast.expr | None]]] = {}
         self._type_by_node: dict[ast.AST, type | None] = {}
         self.parameter_types: dict[ast.AST, dict[str, type]] = {}
-        self.calls: list[ast.Call] = []
+        self.call_nodes: list[ast.Call] = []
         # reads of each function's variables
         self.variable_reads: dict[tuple[ast.AST, str], list[ast.Name]] = {}
         self.generator_functions: set[ast.AST | None] = set()
-        self.last_await_line: dict[ast.AST, int] = {}  # line of each function's last await
+        self.last_await_line_by_function: dict[
+            ast.AST, int
+        ] = {}  # line of each function's last await
         for text in self.sources:
             self._source_by_tree[text.tree] = text
             for node in ast.walk(text.tree):
@@ -101,8 +103,10 @@ class ScriptAnalysis:
                     self.generator_functions.add(self.enclosing_function(node))
                 elif isinstance(node, ast.Await):
                     for function in self.enclosing_scopes(node):
-                        await_line = max(node.lineno, self.last_await_line.get(function, 0))
-                        self.last_await_line[function] = await_line
+                        await_line = max(
+                            node.lineno, self.last_await_line_by_function.get(function, 0)
+                        )
+                        self.last_await_line_by_function[function] = await_line
                 elif isinstance(node, ast.Global | ast.Nonlocal):
                     self._local_names.get(self.enclosing_function(node), set()).difference_update(
                         node.names
@@ -117,17 +121,17 @@ class ScriptAnalysis:
     def _infer_parameter_types(self) -> None:
         """Propagate the types of arguments to parameters until nothing changes."""
         calls_by_function: dict[ast.AST, list[ast.Call]] = {}
-        for call in self.calls:
+        for call in self.call_nodes:
             for scope in self.enclosing_scopes(call):
                 calls_by_function.setdefault(scope, []).append(call)
-        pending_calls = [*self.calls]
+        pending_calls = [*self.call_nodes]
         while pending_calls:
             if has_changed := self._propagate_types(pending_calls.pop()):
                 pending_calls += calls_by_function.get(has_changed, ())
 
     def _index_node(self, node: ast.AST, source: ParsedSource) -> None:
         if isinstance(node, ast.Call):
-            self.calls.append(node)
+            self.call_nodes.append(node)
         elif isinstance(node, FunctionNode):
             first_line = min([node.lineno, *(item.lineno for item in node.decorator_list)])
             self._functions[str(source.path), first_line] = node
@@ -135,7 +139,7 @@ class ScriptAnalysis:
             decorator = self._decorator_by_file_and_line.get((str(source.path), first_line), "")
             if decorator == "on_request":
                 self.request_handlers.append(node)
-            if self.uses_named_handlers:
+            if self.finds_handlers_by_function_name:
                 self.parameter_types[node] = _declared_parameter_types(node, is_handler)
             else:
                 self.parameter_types[node] = _public_parameter_types(node, decorator)
@@ -256,7 +260,7 @@ class ScriptAnalysis:
             or (owner := self.infer_expression_type(node.value)) is None
         ):
             return None
-        return read_class_members(owner).get(node.attr)
+        return describe_members_of_type(owner).get(node.attr)
 
     def static_value(self, node: ast.expr) -> object:
         """Return the value of an expression if it is known without running it, else None."""
@@ -346,7 +350,7 @@ def _public_parameter_types(function: FunctionNode, decorator: str) -> dict[str,
     """
     arguments = [*function.args.posonlyargs, *function.args.args]
     if decorator:
-        pairs = zip(arguments, HANDLER_PARAMETERS[decorator].values(), strict=False)
+        pairs = zip(arguments, PARAMETERS_BY_HANDLER_KIND[decorator].values(), strict=False)
         return {parameter.arg: kind for parameter, kind in pairs if kind is not str}
     types: dict[str, type] = {}
     for parameter in (*arguments, *function.args.kwonlyargs):

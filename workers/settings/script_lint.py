@@ -25,14 +25,14 @@ from proxy.features.lookups.sql_query import SqlParameterValue, encode_sql_query
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, TABLES_WITH_ONE_GATEWAY_SET
 from workers.settings.policy_script import RoutingScript, compile_script
 from workers.settings.script_analysis import (
+    API_SERVER_AND_REQUEST_CLASSES,
     HANDLER_PARAMETER_NAMES,
     HANDLER_PARAMETER_TYPES,
-    SERVER_CLASSES,
     ScriptAnalysis,
 )
 from workers.settings.script_modules import walk_code_objects
 from workers.settings.script_open_relay import find_open_relays
-from workers.settings.script_types import read_class_members
+from workers.settings.script_types import describe_members_of_type
 from workers.settings.script_warnings import find_lint_warnings, is_starred_argument
 
 if TYPE_CHECKING:
@@ -179,7 +179,7 @@ def _find_unknown_attributes(analysis: ScriptAnalysis) -> Iterator[LintError]:
         kind = analysis.infer_expression_type(item.value)
         if kind is None or item.attr in assigned_names:
             continue
-        known_names = {*dir(kind), *read_class_members(kind)}
+        known_names = {*dir(kind), *describe_members_of_type(kind)}
         if item.attr not in known_names and not issubclass(kind, Enum):
             is_api_object = analysis.infer_api_class(item.value) is not None
             owner = (
@@ -221,11 +221,11 @@ def _is_assigned(node: ast.Attribute) -> bool:
 
 def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield errors for policy API calls with wrong arguments or a needless `await`."""
-    for call in analysis.calls:
+    for call in analysis.call_nodes:
         if not isinstance(call.func, ast.Attribute):
             continue
         owner = analysis.infer_api_class(call.func.value)
-        member = None if owner is None else read_class_members(owner).get(call.func.attr)
+        member = None if owner is None else describe_members_of_type(owner).get(call.func.attr)
         if member is None or member.signature is None:
             continue
         signature = member.signature
@@ -262,7 +262,7 @@ def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
 def _find_missing_awaits(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield an error for each awaitable that is never awaited."""
     wrappers = _functions_returning_awaitables(analysis)
-    for call in analysis.calls:
+    for call in analysis.call_nodes:
         awaitable_name = _awaitable_call_name(analysis, call, wrappers)
         if awaitable_name and _is_await_missing(
             analysis, call, await_optional=awaitable_name in OPTIONAL_AWAIT_METHODS
@@ -279,7 +279,7 @@ def _functions_returning_awaitables(analysis: ScriptAnalysis) -> set[ast.AST]:
     wrappers: set[ast.AST] = set()
     returner_by_call = {
         call: returner
-        for call in analysis.calls
+        for call in analysis.call_nodes
         if (returner := _function_returning_call_result(analysis, call))
     }
     pending = [
@@ -300,7 +300,7 @@ def _functions_returning_awaitables(analysis: ScriptAnalysis) -> set[ast.AST]:
 
 def _is_server_or_request(analysis: ScriptAnalysis, node: ast.expr) -> bool:
     """Return True if an expression is certainly a `Server` or a `Request`."""
-    return analysis.infer_api_class(node) in SERVER_CLASSES
+    return analysis.infer_api_class(node) in API_SERVER_AND_REQUEST_CLASSES
 
 
 def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set[ast.AST]) -> str:
@@ -376,7 +376,10 @@ def _is_never_awaited(analysis: ScriptAnalysis, target: ast.Name, await_optional
         return False
     if any(_consumes_value(analysis.parent_node(use), use) for use in uses):
         # The result of `relay` may be read after the script has awaited something else.
-        return not await_optional or analysis.last_await_line.get(function, 0) <= target.lineno
+        return (
+            not await_optional
+            or analysis.last_await_line_by_function.get(function, 0) <= target.lineno
+        )
     return not uses and not await_optional
 
 
@@ -401,7 +404,7 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
     """Yield an error for each API call that needs something the configuration lacks."""
     nodes = (node for text in analysis.sources for node in ast.walk(text.tree))
     attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
-    for call in analysis.calls:
+    for call in analysis.call_nodes:
         if not isinstance(call.func, ast.Attribute) or not _is_server_or_request(
             analysis, call.func.value
         ):
@@ -433,7 +436,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
     risk = (
         "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
         "if `request.came_by_our_route` is true"
-        if analysis.uses_named_handlers
+        if analysis.finds_handlers_by_function_name
         else "forwards any sender's request to the host in its Request-URI. Authenticate the "
         "sender first, or pass targets"
     )
@@ -448,7 +451,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         yield "on_event() without [dialog] enabled = true misses call_started and call_ended"
     called_names = {
         ast.unparse(call.func).rpartition(".")[2]
-        for call in analysis.calls
+        for call in analysis.call_nodes
         # with `music`, a media server plays it
         if all(keyword.arg != "music" for keyword in call.keywords)
     }

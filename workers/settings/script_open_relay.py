@@ -15,7 +15,7 @@ import operator
 from collections.abc import Callable
 from typing import Any, Final
 
-from workers.settings.script_analysis import REQUEST_CLASSES, ScriptAnalysis
+from workers.settings.script_analysis import API_REQUEST_CLASSES, ScriptAnalysis
 from workers.settings.script_types import FunctionNode
 
 _UNKNOWN_VALUE: Final = object()
@@ -59,7 +59,7 @@ ValuesByVariableName = dict[str, object]
 def find_open_relays(analysis: ScriptAnalysis) -> list[ast.Call]:
     """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
     tracer = _RelayPathTracer(analysis)
-    if not analysis.uses_named_handlers:
+    if not analysis.finds_handlers_by_function_name:
         for handler in () if _changes_destination_host(analysis) else analysis.request_handlers:
             tracer.trace_return_values(handler)
         return list(tracer.open_relays)
@@ -90,7 +90,7 @@ class _RelayPathTracer:
         self._analysis = analysis
         self._request_attributes = (
             _SIMULATED_REQUEST_ATTRIBUTES
-            if analysis.uses_named_handlers
+            if analysis.finds_handlers_by_function_name
             else _FOREIGN_DOMAIN_REQUEST
         )
         self._returns_by_function: dict[FunctionNode, list[object]] = {}
@@ -200,7 +200,7 @@ class _RelayPathTracer:
                 operands = self._evaluate(left, variables), self._evaluate(right, variables)
                 return _evaluate_comparison(comparison, *operands)
             case ast.Attribute(value=owner, attr=name):
-                if self._analysis.infer_api_class(owner) in REQUEST_CLASSES:
+                if self._analysis.infer_api_class(owner) in API_REQUEST_CLASSES:
                     return self._request_attributes.get(name, _UNKNOWN_VALUE)
                 if self._evaluate(owner, variables) is _UNTRUSTED_SOURCE_SENTINEL:
                     return _UNTRUSTED_SOURCE_SENTINEL
@@ -235,7 +235,7 @@ class _RelayPathTracer:
     def _is_relay_without_targets(self, call: ast.Call) -> bool:
         match call.func:
             case ast.Attribute(value=owner, attr="relay") if (
-                self._analysis.infer_api_class(owner) in REQUEST_CLASSES
+                self._analysis.infer_api_class(owner) in API_REQUEST_CLASSES
             ):
                 routing_keywords = ("targets", "next_hop", None)
                 routing_arguments = [

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from workers.system.pure_python import SOURCE_ROOT_DIRECTORY
 
 FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef
-SIPHERD_PREFIXES: Final = ("proxy.", "workers.")
+SIPHERD_MODULE_PREFIXES: Final = ("proxy.", "workers.")
 AWAITABLE_TYPES: Final = {"Awaitable", "Coroutine"}
 BUILTIN_TYPES: Final[dict[str, type]] = {
     each.__name__: each for each in (bool, bytes, dict, float, int, list, str, tuple)
@@ -42,18 +42,18 @@ class ClassMember(NamedTuple):
 
 
 @cache
-def read_class_members(cls: type) -> dict[str, ClassMember]:
+def describe_members_of_type(cls: type) -> dict[str, ClassMember]:
     """Return the attributes and methods of a sipherd class, str or bytes, by name."""
     members: dict[str, ClassMember] = {}
     if cls in (bytes, str):
         changed = {"decode": str, "encode": bytes} | dict.fromkeys(TYPE_PRESERVING_METHODS, cls)
         methods = (name for name in dir(cls) if callable(getattr(cls, name)))
         return {name: ClassMember(changed.get(name), Signature()) for name in methods}
-    if not cls.__module__.startswith(SIPHERD_PREFIXES):
+    if not cls.__module__.startswith(SIPHERD_MODULE_PREFIXES):
         return members
     for base in reversed(cls.__bases__):
-        if base.__module__.startswith(SIPHERD_PREFIXES):
-            members |= read_class_members(base)
+        if base.__module__.startswith(SIPHERD_MODULE_PREFIXES):
+            members |= describe_members_of_type(base)
     source = SOURCE_ROOT_DIRECTORY.joinpath(*cls.__module__.split(".")).with_suffix(".py")
     if not source.exists():
         return members
@@ -153,7 +153,9 @@ def _resolve_type(name: str, owner: type, names: Mapping[str, str]) -> type | No
         return BUILTIN_TYPES[name]
     module = names.get(name, owner.__module__)
     resolved = (
-        getattr(import_module(module), name, None) if module.startswith(SIPHERD_PREFIXES) else None
+        getattr(import_module(module), name, None)
+        if module.startswith(SIPHERD_MODULE_PREFIXES)
+        else None
     )
     return resolved if isinstance(resolved, type) else None
 

@@ -17,7 +17,7 @@ from workers.settings.value_types import (
     require_readable_file,
 )
 
-SPARE_DESCRIPTORS = 1_000  # file descriptors that a process needs besides its connections
+FDS_RESERVED_FOR_OTHER_USES = 1_000  # file descriptors that a process needs besides its connections
 MAX_CONNECTIONS = 131_072  # per process
 
 DEFAULT_PORTS = {"http": 80, "https": 443}  # browsers omit these in Origin
@@ -61,7 +61,7 @@ ReadableFile = Annotated[FilePath, AfterValidator(require_readable_file)]
 def max_connections_by_rlimit() -> int:
     """Return how many connections the file descriptor limit allows."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    return max(files - SPARE_DESCRIPTORS, 100)
+    return max(files - FDS_RESERVED_FOR_OTHER_USES, 100)
 
 
 def _default_connections() -> int:

@@ -8,13 +8,13 @@ from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import Section, WholeSeconds, parse_endpoint
 
 HEP_PORT: Final = 9060
-TRANSPORTS: Final = ("udp", "tcp")
+HEP_TRANSPORTS: Final = ("udp", "tcp")
 
 
 def normalize_hep_collector(value: str) -> str:
     """Normalize a HEP collector to "transport:address:port". Raise ValueError if invalid."""
     transport, _, address = value.partition(":")
-    if transport not in TRANSPORTS:
+    if transport not in HEP_TRANSPORTS:
         raise ValueError('must have the form "udp:192.0.2.70:9060" or "tcp:192.0.2.70:9060"')
     return f"{transport}:{parse_endpoint(address, HEP_PORT)}"
 

@@ -31,7 +31,7 @@ CDR_FILE_POLL_INTERVAL_S: Final = 1.0
 REJECTED_WRITE_RETRY_DELAY_S: Final = 30.0
 # added to the node id for the row that stores `first_call_end_ms`
 CALL_END_TIME_PROGRESS_ROW_OFFSET: Final = 1 << 30
-_copy_progress_table_columns: Final = schema.accounted.c
+_copy_progress_table_columns: Final = schema.cdr_export_progress.c
 
 
 def _cdr_to_row(
@@ -154,7 +154,7 @@ class CdrTableWriter:
         self, reader: CdrFileReader, connection: Connection, ascii_only: bool = False
     ) -> bool:
         node = self._process_context.config.node.id
-        schema.accounted.create(connection, checkfirst=True)
+        schema.cdr_export_progress.create(connection, checkfirst=True)
         is_local_node = _copy_progress_table_columns.id.in_(
             (node, node + CALL_END_TIME_PROGRESS_ROW_OFFSET)
         )
@@ -180,12 +180,12 @@ class CdrTableWriter:
             # A bulk insert uses the columns of its first row, and calls differ in their variables.
             for _, group in groupby(rows, key=tuple):
                 connection.execute(insert(table), list(group))
-        connection.execute(delete(schema.accounted).where(is_local_node))
+        connection.execute(delete(schema.cdr_export_progress).where(is_local_node))
         new_progress = [
             (node, next_position.first_dialog_id, next_position.byte_offset),
             (node + CALL_END_TIME_PROGRESS_ROW_OFFSET, "", next_position.first_call_end_ms),
         ]
-        connection.execute(insert(schema.accounted).values(new_progress))
+        connection.execute(insert(schema.cdr_export_progress).values(new_progress))
         return True
 
     def _rows_by_table(

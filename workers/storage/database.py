@@ -45,7 +45,7 @@ SQLITE_VM_STEPS_PER_TIMEOUT_CHECK: Final = 10_000  # SQLite VM steps between dea
 SQL_WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 SLOW_QUERY_S: Final = SLOW_OPERATION_THRESHOLD_US / 1_000_000
 READ_ONLY_CHECK_INTERVAL_S: Final = 1.0  # interval between checks whether a server is read-only
-READ_ONLY_ERROR: Final = "the server is read-only"
+READ_ONLY_ERROR_MESSAGE: Final = "the server is read-only"
 # MySQL lets privileged users write despite `read_only`, so a failing write is not a reliable sign.
 _READ_ONLY_QUERIES: Final = {
     "mysql": "SELECT @@global.read_only",
@@ -107,7 +107,7 @@ class Database(MonitoredDatabase):
         self.runs_policy_sql = is_read_only or runs_policy_sql
         self.engine = make_engine(self.url, is_read_only)
         self._is_opened_read_only = is_read_only
-        self.autocommits = False  # True: `run_in_transaction` saves the BEGIN and the COMMIT
+        self.uses_autocommit = False  # True: `run_in_transaction` saves the BEGIN and the COMMIT
         self._session_limits_sql = ""  # the last SET statement on the current MySQL connection
         self._next_read_only_check_at = inf if self.engine.dialect.name == "sqlite" else 0.0
         if heartbeat is not None:
@@ -209,7 +209,7 @@ class Database(MonitoredDatabase):
             event = "database is read-only" if is_read_only else "database accepts writes again"
             self.log.notice(event, database=self.name)
         if is_read_only:
-            self.last_error = READ_ONLY_ERROR
+            self.last_error = READ_ONLY_ERROR_MESSAGE
         self.is_read_only = is_read_only
 
     def _watch_for_promotion_to_primary(self) -> None:
@@ -311,7 +311,7 @@ class Database(MonitoredDatabase):
                     raise
         self.drop_connection()
         self._connection, self._session_limits_sql = self.engine.connect(), ""
-        if self.autocommits:
+        if self.uses_autocommit:
             self._connection.execution_options(isolation_level="AUTOCOMMIT")
         return self._run_and_commit(self._connection, operation)
 
@@ -319,7 +319,7 @@ class Database(MonitoredDatabase):
         self, connection: Connection, operation: Callable[[Connection], ResultT]
     ) -> ResultT:
         self._is_committing = False
-        if self.autocommits:
+        if self.uses_autocommit:
             result = operation(connection)
             self._connection_last_used_at = time.monotonic()
             return result
@@ -362,7 +362,7 @@ def make_engine(
     url: URL, is_read_only: bool = False, timeout_s: int = STATEMENT_TIMEOUT_S
 ) -> Engine:
     """Create an unpooled SQLAlchemy engine whose calls all have a timeout."""
-    factory = ENGINE_FACTORIES.get(url.get_backend_name(), _mysql_engine)
+    factory = ENGINE_FACTORY_BY_DIALECT.get(url.get_backend_name(), _mysql_engine)
     return factory(url, is_read_only, timeout_s)
 
 
@@ -404,7 +404,7 @@ def _mysql_engine(url: URL, is_read_only: bool, timeout_s: int) -> Engine:
     return engine
 
 
-ENGINE_FACTORIES: Final = {"sqlite": _sqlite_engine, "postgresql": _postgresql_engine}
+ENGINE_FACTORY_BY_DIALECT: Final = {"sqlite": _sqlite_engine, "postgresql": _postgresql_engine}
 
 
 def _prepare_mysql_reader(connection: Any, _record: Any) -> None:

@@ -51,7 +51,7 @@ class DatabaseSet:
             if kind := store_class_for_url(url):
                 store = kind(url, process_context.log)
                 store.counters = process_context.tables.process_table.counters(
-                    process_context.process_row
+                    process_context.process_table_row
                 )
                 key_value_stores.append(
                     MirroredDatabase(store, [LocationKeyValueMirror(process_context, store)])
@@ -76,7 +76,7 @@ class DatabaseSet:
             )
             if stores
         ]
-        self.all_changes_queued_up_to_time = 0  # Unix time up to which all changes have been queued
+        self.all_changes_queued_as_of = 0  # Unix time up to which all changes have been queued
         self._round_robin_index = 0
         # In the other modes, the mirror of `location` imports Kamailio's contacts.
         self._needs_kamailio_import = settings.mode == NO_DB
@@ -162,7 +162,7 @@ class DatabaseSet:
         for group in self.database_groups:
             group.select_active_databases()
 
-    def rewrite_dialogs(self) -> None:
+    def schedule_dialog_table_rewrite(self) -> None:
         """Schedule a rewrite of all active dialogs and the deletion of all other dialog rows."""
         for mirrored_table in self.mirrored_tables:
             if isinstance(mirrored_table, DialogSqlMirror):
@@ -198,7 +198,7 @@ class DatabaseSet:
                 )
                 for change in table_changes:
                     if change.stripe >= 0:
-                        mirrored_table.queue_hash_stripe_for_writing(change.stripe)
+                        mirrored_table.queue_hash_table_section(change.stripe)
 
     def queue_all_records(self) -> None:
         """Queue every in-memory record to be written to each database whose copy of it is outdated.
@@ -251,7 +251,7 @@ class DatabaseSet:
             for database_group in self.database_groups
             if database_group.mirrors_any_table({table_id})
         )
-        return group.flush(table_id, self.all_changes_queued_up_to_time)
+        return group.flush(table_id, self.all_changes_queued_as_of)
 
     def pop_rejected_writes(self) -> set[int]:
         """Return and clear the registration writes that every database in use has rejected.
@@ -265,15 +265,15 @@ class DatabaseSet:
             if mirror.table_id == LOCATION
         ]
         rejected = (
-            set.intersection(*(mirror.rejected_write_hashes for mirror in mirrors))
+            set.intersection(*(mirror.hashes_of_rejected_writes for mirror in mirrors))
             if mirrors
             else set()
         )
         for mirror in mirrors:
-            mirror.rejected_write_hashes = set()
+            mirror.hashes_of_rejected_writes = set()
         return rejected
 
-    def tombstone_purge_version_by_table(self, now: int) -> dict[str, int]:
+    def tombstone_purge_cutoff_by_table(self, now: int) -> dict[str, int]:
         """Return, for each in-memory table, the record version below which tombstones can be
         purged.
 

@@ -17,12 +17,12 @@ from proxy.dialog.rows import (
     dialog_record_from_row,
     dialog_row,
     read_row_version,
-    read_version_before_foreign_edit,
+    read_version_before_external_edit,
 )
 from proxy.dialog.store import dialog_record_version as stored_version
 from proxy.errors import CorruptRecord, ShmError
 from proxy.registrar.row_differences import (
-    DIGEST_AFTER_UNCERTAIN_COMMIT,
+    COMMIT_OUTCOME_UNKNOWN_SENTINEL,
     NO_KNOWN_ROWS,
     RowChanges,
     make_known_rows,
@@ -38,7 +38,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch
 from workers.storage.mirror import SqlMirror, record_version_for_time
-from workers.tables.dialogs import add_dialog_to_profiles, dialog_intervals
+from workers.tables.dialogs import add_dialog_to_profiles, dialog_ping_intervals_and_timeouts
 
 ROWS_PER_PAGE: Final = 1_000  # rows may be large
 MAX_FUTURE_TIMESTAMP_S: Final = 86_400
@@ -67,7 +67,7 @@ class DialogSqlMirror(SqlMirror):
         settings = process_context.config.dialog
         self.dialogs = dialogs
         self.profile_table = profiles
-        self.declared_profiles = DialogProfiles(
+        self.configured_dialog_profiles = DialogProfiles(
             profiles, settings.profiles, settings.profiles_no_value
         )
         self.node_id = process_context.config.node.id
@@ -75,7 +75,7 @@ class DialogSqlMirror(SqlMirror):
         self.clock = HybridClock()
         # rewrite all active dialogs and delete all other rows
         self.needs_full_table_rewrite = False
-        self.startup_version = record_version_for_time(
+        self.record_version_at_startup = record_version_for_time(
             int(process_context.tables.process_table.read_row(0).started_at)
         )
 
@@ -93,7 +93,7 @@ class DialogSqlMirror(SqlMirror):
             return None
         if (
             list(versions.values()) == [version]
-            and self.db_state_by_key[key].static_fields_digest != DIGEST_AFTER_UNCERTAIN_COMMIT
+            and self.db_state_by_key[key].static_fields_digest != COMMIT_OUTCOME_UNKNOWN_SENTINEL
         ):
             return None
         try:
@@ -157,7 +157,7 @@ class DialogSqlMirror(SqlMirror):
         ):
             if self._is_dialog_in_stored_state(self.table.read_with_commit_stamp(key)[0]):
                 self.db_state_by_key[key] = known_rows._replace(
-                    static_fields_digest=DIGEST_AFTER_UNCERTAIN_COMMIT
+                    static_fields_digest=COMMIT_OUTCOME_UNKNOWN_SENTINEL
                 )
         self.needs_full_table_rewrite = False
         return changed
@@ -189,7 +189,7 @@ class DialogSqlMirror(SqlMirror):
             _row_id_and_version(row)
         )
         digest = (
-            0 if record.db_id in rows else DIGEST_AFTER_UNCERTAIN_COMMIT
+            0 if record.db_id in rows else COMMIT_OUTCOME_UNKNOWN_SENTINEL
         )  # version 0.1.0 used its own row ids
         known_rows = make_known_rows(rows.items(), digest)
         if known_rows != self.db_state_by_key.get(record.key):
@@ -207,7 +207,9 @@ class DialogSqlMirror(SqlMirror):
                 version_floor = stored_version(payload)
                 if version_floor >= (
                     record.version
-                    or max(read_version_before_foreign_edit(row) + 1, self.startup_version)
+                    or max(
+                        read_version_before_external_edit(row) + 1, self.record_version_at_startup
+                    )
                 ):
                     return False
                 if not record.version:
@@ -218,7 +220,7 @@ class DialogSqlMirror(SqlMirror):
                 self._take_ownership(record, now, version_floor)
             confirm_without_ack(record)  # the ACK reaches the callee before it reaches the database
             record.next_check_at = next_check_time(
-                record, now, dialog_intervals(self.process_context.config.dialog)
+                record, now, dialog_ping_intervals_and_timeouts(self.process_context.config.dialog)
             )
             encoded = encode(record)
             if self.table.commit(
@@ -231,7 +233,7 @@ class DialogSqlMirror(SqlMirror):
                 hash32 = self.table.hash_key(record.key)
                 add_dialog_to_profiles(
                     self.profile_table,
-                    self.declared_profiles,
+                    self.configured_dialog_profiles,
                     record,
                     read_dialog_id(encoded),
                     hash32,

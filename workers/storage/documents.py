@@ -55,7 +55,7 @@ def compute_document_version(record: bytes) -> bytes:
     )
 
 
-def has_newer_contact(version: bytes, known_version: bytes) -> bool:
+def version_has_newer_contact_change(version: bytes, known_version: bytes) -> bool:
     """Compare two versions of an AoR's stored registrations. Return True if `version` includes a
     more recent contact change than `known_version`.
 

@@ -41,11 +41,15 @@ GroupId = int
 ListenEndpointsByTransport = Mapping[str, Sequence[Endpoint]]  # by transport
 
 OPENSIPS_GATEWAY_STATE_INACTIVE: Final = 1  # an OpenSIPS `state` value
-KAMAILIO_INACTIVE, KAMAILIO_DISABLED, KAMAILIO_PROBING = 1, 4, 8  # bits of Kamailio's `flags`
+KAMAILIO_GATEWAY_INACTIVE_FLAG, KAMAILIO_GATEWAY_DISABLED_FLAG, KAMAILIO_GATEWAY_PROBING_FLAG = (
+    1,
+    4,
+    8,
+)  # bits of Kamailio's `flags`
 DEFAULT_REGISTER_EXPIRY_S: Final = 3_600  # the OpenSIPS default
 FREESWITCH_SCHEME: Final = "fs://"
 PROBE_MODE_BY_COLUMN_VALUE: Final = {0: PROBE_NEVER, 1: PROBE_WHILE_DOWN, 2: PROBE_ALWAYS}
-MAX_COLUMN_VALUE: Final = 1 << 30  # exclusive limit for numeric columns
+NUMERIC_COLUMN_VALUE_LIMIT: Final = 1 << 30  # exclusive limit for numeric columns
 MAX_GROUP_ID: Final = 1 << 32
 # separators that people write between digits
 _PHONE_NUMBER_SEPARATOR_PATTERN: Final = re.compile(r"[\s()/'-]")
@@ -268,9 +272,11 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     attributes: dict[str, Any] = {name.strip(): value.strip() for name, _, value in parts}
     if "flags" in row:  # Kamailio keeps in attrs what OpenSIPS has columns for
         flags = _int_column(row, "flags")
-        if flags & KAMAILIO_PROBING:  # Kamailio activates it at the first successful ping
-            flags &= ~KAMAILIO_INACTIVE
-        enabled = not flags & (KAMAILIO_INACTIVE | KAMAILIO_DISABLED)
+        if (
+            flags & KAMAILIO_GATEWAY_PROBING_FLAG
+        ):  # Kamailio activates it at the first successful ping
+            flags &= ~KAMAILIO_GATEWAY_INACTIVE_FLAG
+        enabled = not flags & (KAMAILIO_GATEWAY_INACTIVE_FLAG | KAMAILIO_GATEWAY_DISABLED_FLAG)
         name = attributes.get("duid") or f"ds{row['id']}"
     else:
         enabled = _int_column(row, "state") != OPENSIPS_GATEWAY_STATE_INACTIVE
@@ -496,7 +502,9 @@ def _non_negative_column(row: Row, column: str) -> int:
     return number
 
 
-def _parse_integer(value: Any, default: int, column: str, limit: int = MAX_COLUMN_VALUE) -> int:
+def _parse_integer(
+    value: Any, default: int, column: str, limit: int = NUMERIC_COLUMN_VALUE_LIMIT
+) -> int:
     """Parse a column value such as 10, "10" or 10.0 as an integer, with a default if empty."""
     text = "" if value is None else str(value).strip().removesuffix(".0")
     if not text:

@@ -36,7 +36,7 @@ from workers.storage import kamailio_lcr, kamailio_rows
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.gateway_rows import GatewayRowParser, InvalidRowReport, Row, read_text_column
-from workers.storage.kamailio_schema import KamailioTables
+from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.query_handlers import ADDRESS_COLUMNS
 from workers.storage.setup import run_in_db_transaction
 
@@ -115,7 +115,7 @@ class GatewayTableLoader:
                         Arena.open_exclusive(str(gateway_snapshot_path(directory, generation)))
                     )
                 )
-                self._gateway_state_table.publish_snapshot_generation(generation)
+                self._gateway_state_table.publish_gateway_file_version(generation)
                 return
 
     def request_load(self, _query: StorageQuery) -> None:
@@ -241,7 +241,7 @@ class GatewayTableLoader:
         self, rules: dict[tuple[int, bytes], bytes], metadata: dict[str, Any]
     ) -> None:
         directory: Path = self._process_context.config.node.runtime_dir
-        generation = self._gateway_state_table.snapshot_generation + 1
+        generation = self._gateway_state_table.gateway_file_version + 1
         path = gateway_snapshot_path(directory, generation)
         path.unlink(missing_ok=True)
         encoded_metadata = orjson.dumps(
@@ -250,7 +250,7 @@ class GatewayTableLoader:
         self._open_route_snapshots.append(
             RouteTable.create_table_file(str(path), rules, len(metadata["times"]), encoded_metadata)
         )
-        self._gateway_state_table.publish_snapshot_generation(generation)
+        self._gateway_state_table.publish_gateway_file_version(generation)
         del self._open_route_snapshots[:-MAX_SNAPSHOT_FILES]
         gateway_snapshot_path(directory, generation - MAX_SNAPSHOT_FILES).unlink(missing_ok=True)
 
@@ -269,7 +269,7 @@ def _to_snapshot_tuple(gateway_or_carrier: GatewayEntry | Carrier) -> tuple[Any,
     read the routing data.
     """
     return (
-        gateway_or_carrier.legacy_fields
+        gateway_or_carrier.fields_known_to_old_versions
         if isinstance(gateway_or_carrier, GatewayEntry)
         else tuple(gateway_or_carrier)
     )
@@ -300,8 +300,8 @@ class _GatewayTableReader:
         self._connection = connection
 
     @cached_property
-    def _kamailio_tables(self) -> KamailioTables:
-        return KamailioTables(self._connection)
+    def _kamailio_tables(self) -> KamailioSchemaDetector:
+        return KamailioSchemaDetector(self._connection)
 
     @cached_property
     def lcr_tables(self) -> kamailio_lcr.LcrTables | None:
@@ -335,10 +335,10 @@ class _GatewayTableReader:
         columns if necessary.
         """
         if table.startswith("dr_") and self.lcr_tables is not None:
-            return iter(self.lcr_tables.rows[table])
+            return iter(self.lcr_tables.converted_rows_by_table[table])
         if (
             table not in _KAMAILIO_ROUTING_TABLES
-            or DR_GATEWAYS_TABLE not in self._kamailio_tables.names
+            or DR_GATEWAYS_TABLE not in self._kamailio_tables.kamailio_table_names
         ):
             return _iter_table_rows(self._connection, table)
         name, convert = _KAMAILIO_ROUTING_TABLES[table]
@@ -393,7 +393,7 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
     """
 
     def inspect_tables(connection: Connection) -> list[str]:
-        kamailio = KamailioTables(connection)
+        kamailio = KamailioSchemaDetector(connection)
         skipped_rows: list[InvalidRowReport] = []
         row_warnings = []
         if "address" in kamailio.existing_tables:

@@ -27,7 +27,8 @@ class LcrTables:
     """Kamailio's least-cost routing tables (`lcr_*`), converted to rows of OpenSIPS' dynamic
     routing tables (`dr_*`). Each `lcr_id` becomes a routing group.
 
-    `rows` holds the converted rows by table name, and `errors` the rules that cannot be converted.
+    `converted_rows_by_table` holds the converted rows by table name, and `errors` the rules that
+    cannot be converted.
     """
 
     def __init__(
@@ -39,7 +40,7 @@ class LcrTables:
         for target in sorted(targets, key=lambda item: (item["priority"], item["gw_id"])):
             self._targets_by_rule_id[target["rule_id"]].append(target)
         converted_rules = [*self._convert_rules(rules)]
-        self.rows: dict[str, list[Row]] = {
+        self.converted_rows_by_table: dict[str, list[Row]] = {
             "dr_gateways": [_convert_gateway(row, now) for row in gateways],
             "dr_rules": converted_rules,
             "dr_carriers": [

@@ -17,7 +17,7 @@ Row = Mapping[str, Any]
 SHA256_HEX_DIGITS: Final = 64
 DIALPLAN_MATCH_OP_FNMATCH: Final = 2  # dialplan.match_op
 # Kamailio tries the rules for the number's length before all others, whatever their priority.
-MATCH_LEN_RULE_PRIORITY_OFFSET: Final = -(1 << 32)
+PRIORITY_OFFSET_FOR_MATCH_LEN_RULES: Final = -(1 << 32)
 UACREG_DISABLED_FLAG: Final = 1  # a bit of uacreg.flags
 UNIX_EPOCH_JULIAN_DAY: Final = 2_440_587.5
 _LEADING_REGEX_FLAGS: Final = re.compile(r"(\(\?[a-z]+\))?(.*)", re.DOTALL)
@@ -58,7 +58,7 @@ def convert_dialplan(row: Row) -> Row:
         operator, expression = MATCH_REGEX, _shell_pattern_to_regex(expression)
     priority = row["pr"]
     if length and isinstance(length, int) and isinstance(priority, int):
-        priority += MATCH_LEN_RULE_PRIORITY_OFFSET
+        priority += PRIORITY_OFFSET_FOR_MATCH_LEN_RULES
         if operator == MATCH_EQUAL and len(expression) != length:
             return {**row, "disabled": 1}  # no number can satisfy both
         if operator == MATCH_REGEX:

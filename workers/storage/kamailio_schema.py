@@ -52,10 +52,10 @@ KAMAILIO_ONLY_TABLES: Final = frozenset(
 OPENSIPS_PASSWORD_WIDTH: Final = 25
 
 
-class KamailioTables:
+class KamailioSchemaDetector:
     """Detector of the tables in a database that have Kamailio's schema rather than OpenSIPS'.
 
-    sipherd reads such tables but must not alter them. `names` holds their names.
+    sipherd reads such tables but must not alter them. `kamailio_table_names` holds their names.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -65,21 +65,25 @@ class KamailioTables:
             name: inspector.get_columns(name)
             for name in self.existing_tables & {*KAMAILIO_TABLE_VERSIONS}
         }
-        self.names = {
+        self.kamailio_table_names = {
             name
             for name, marker in KAMAILIO_ONLY_COLUMN_BY_TABLE.items()
             if self._has_column(name, marker)
         }
         if self._column_names("dr_gateways")[:1] == ["gwid"]:  # OpenSIPS starts with `id`
-            self.names |= self.existing_tables & {"dr_gateways", "dr_rules"}
+            self.kamailio_table_names |= self.existing_tables & {"dr_gateways", "dr_rules"}
         # A database of OpenSIPS may have borrowed a table, such as `dispatcher`.
         self.is_kamailio_database = self._detect_kamailio_database(
             has_other_kamailio_tables=bool(
-                self.names - {"dispatcher"} or self.existing_tables & KAMAILIO_ONLY_TABLES
+                self.kamailio_table_names - {"dispatcher"}
+                or self.existing_tables & KAMAILIO_ONLY_TABLES
             )
         )
         if self.is_kamailio_database:
-            self.names |= self.existing_tables & {"subscriber", *TABLES_SHARED_WITH_OPENSIPS}
+            self.kamailio_table_names |= self.existing_tables & {
+                "subscriber",
+                *TABLES_SHARED_WITH_OPENSIPS,
+            }
 
     def _detect_kamailio_database(self, has_other_kamailio_tables: bool) -> bool:
         """Return True if the database belongs to Kamailio, judging by its `subscriber` table.
@@ -88,7 +92,7 @@ class KamailioTables:
         """
         columns = self._column_names("subscriber")
         if "ha1b" not in columns:
-            return not columns and (has_other_kamailio_tables or bool(self.names))
+            return not columns and (has_other_kamailio_tables or bool(self.kamailio_table_names))
         # In a table that `db upgrade` has extended, the new columns come last.
         if "ha1_sha256" in columns[: columns.index("ha1b")]:
             return False
@@ -122,7 +126,7 @@ class KamailioTables:
             ),
         ):
             is_missing = self.is_kamailio_database and table not in self.existing_tables
-            if is_written and (table in self.names or is_missing):
+            if is_written and (table in self.kamailio_table_names or is_missing):
                 yield f"sipherd does not write Kamailio's table {table}: set {remedy}"
 
     def sql_to_restore_original_schema(self, versions: Mapping[str, int]) -> Iterator[str]:
@@ -134,7 +138,7 @@ class KamailioTables:
         """
         for table, version in schema.TABLE_VERSIONS.items():
             name = table.name
-            if name not in self.names:
+            if name not in self.kamailio_table_names:
                 continue
             if versions.get(name) == version != KAMAILIO_TABLE_VERSIONS[name]:
                 yield (

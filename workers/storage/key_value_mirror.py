@@ -25,8 +25,8 @@ from workers.storage.documents import (
     compute_document_version,
     decode_location_document,
     encode_location_document,
-    has_newer_contact,
     read_document_version,
+    version_has_newer_contact_change,
 )
 from workers.storage.mirror import record_version_for_time
 from workers.storage.mirrored_table import MirroredTable
@@ -166,7 +166,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             known_version = self.db_state_by_key.get(key, b"")
             if version == known_version:
                 continue
-            if force_write or has_newer_contact(version, known_version):
+            if force_write or version_has_newer_contact_change(version, known_version):
                 changes.append(
                     ConditionalDocumentWrite(
                         key,
@@ -360,7 +360,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         if self.rows_not_fitting_in_memory:
             fields = {"rows": self.rows_not_fitting_in_memory, "capacity": self.table.capacity}
             self.process_context.log.error("row not loaded", reason="location table full", **fields)
-        self.counters.add(ids.STORAGE_COMPARISONS)
+        self.counters.add(ids.FULL_COMPARISONS_WITH_DATABASE)
         for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
             yield True

@@ -20,7 +20,7 @@ from proxy.registrar.opensips_fields import OpensipsDataCache
 from proxy.registrar.record import binding_count
 from proxy.registrar.replica import BindingsCodec
 from proxy.registrar.row_differences import (
-    DIGEST_AFTER_UNCERTAIN_COMMIT,
+    COMMIT_OUTCOME_UNKNOWN_SENTINEL,
     NO_KNOWN_ROWS,
     RowChanges,
     compute_row_changes,
@@ -57,7 +57,7 @@ from workers.storage.mirror import (
     SqlMirror,
     WriteBatch,
     default_domain,
-    domain_omitted_from_location_rows,
+    implied_domain_of_location_rows,
     record_version_for_time,
 )
 from workers.storage.row_writer import (
@@ -213,7 +213,7 @@ class LocationSqlMirror(SqlMirror):
         self.is_kamailio_table = False  # such a table is read once and never written
         self.rows_not_fitting_in_memory = 0  # rows that did not fit into the in-memory table
         self.opensips_column_cache = OpensipsDataCache()
-        self.startup_version = record_version_for_time(
+        self.record_version_at_startup = record_version_for_time(
             int(process_context.tables.process_table.read_row(0).started_at)
         )
 
@@ -221,7 +221,7 @@ class LocationSqlMirror(SqlMirror):
         """Apply `[storage] use_domain`: if it is off, `location` rows are stored without a domain
         and read as belonging to the default domain.
         """
-        self.omitted_domain = domain_omitted_from_location_rows(self.process_context)
+        self.omitted_domain = implied_domain_of_location_rows(self.process_context)
         self.reader = LocationRowReader(
             default_domain(self.process_context), self.clock.to_unix_time, not self.omitted_domain
         )
@@ -242,7 +242,7 @@ class LocationSqlMirror(SqlMirror):
             ]
             for key in affected_keys:
                 self.db_state_by_key[key] = self.db_state_by_key[key]._replace(
-                    static_fields_digest=DIGEST_AFTER_UNCERTAIN_COMMIT
+                    static_fields_digest=COMMIT_OUTCOME_UNKNOWN_SENTINEL
                 )
             self.queue_changed_keys(affected_keys)
 
@@ -381,7 +381,7 @@ class LocationSqlMirror(SqlMirror):
         super().on_write_rejected(key, batch, error)
         versions = [read_kv_store_version(row["kv_store"]) for row in batch.rows_to_upsert]
         versions += [tombstone.version for _, tombstone in batch.tombstones]
-        self.rejected_write_hashes.update(aor_change_hash(key, version) for version in versions)
+        self.hashes_of_rejected_writes.update(aor_change_hash(key, version) for version in versions)
 
     def replacement_rows_by_deleted_id(self, batch: WriteBatch) -> dict[int, LocationRow]:
         """Map the id of each row being deleted to the new row for the same contact.
@@ -568,9 +568,9 @@ class LocationSqlMirror(SqlMirror):
         for stored_binding in stored:
             if (
                 self._is_same_contact(stored_binding, binding)
-                and version != stored_binding.version < self.startup_version
+                and version != stored_binding.version < self.record_version_at_startup
             ):
-                return max(version, self.startup_version)
+                return max(version, self.record_version_at_startup)
         return version
 
     def _load_aor(self, key: bytes, loaded_bindings: list[LoadedBinding]) -> bool:

@@ -390,7 +390,7 @@ def default_domain(process_context: ChildProcessContext) -> bytes:
     return next(iter(config.node.domains), f"[{host}]" if ":" in host else host).encode()
 
 
-def domain_omitted_from_location_rows(process_context: ChildProcessContext) -> bytes:
+def implied_domain_of_location_rows(process_context: ChildProcessContext) -> bytes:
     """Return the default SIP domain if `location` rows are stored without it (`[storage]
     use_domain` is off), otherwise b"".
     """

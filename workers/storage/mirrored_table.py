@@ -13,7 +13,7 @@ from workers.storage.circuit_breaker import MonitoredDatabase
 
 RECORDS_PER_TABLE_SCAN_BATCH: Final = 2_000  # records scanned at a time
 # surplus pending keys that are tolerated before pruning
-WRITE_QUEUE_PRUNE_MARGIN_KEYS: Final = 20_000
+SURPLUS_QUEUED_KEYS_BEFORE_PRUNING: Final = 20_000
 
 # what is known about a record's copy in the database
 DatabaseRecordStateT = TypeVar("DatabaseRecordStateT")
@@ -42,14 +42,16 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         self.database_name = database.name
         self.table_id = table_id
         self.table = table
-        self.counters = process_context.tables.process_table.counters(process_context.process_row)
+        self.counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         self.db_state_by_key: dict[bytes, DatabaseRecordStateT] = {}
         self.keys_to_write: dict[bytes, None] = {}
         self.is_in_sync = False  # whether `db_state_by_key` matches the database
         # remaining steps of the rescan after an outage
         self.database_rescan_iterator: Iterator[bool] = iter(())
         # hashes of the changes that the database rejected
-        self.rejected_write_hashes: set[int] = set()
+        self.hashes_of_rejected_writes: set[int] = set()
         self.last_fully_written_at = 0  # Unix time at which the database last had all changes
         self.retry_at = 0.0
         self.next_remote_change_poll_at = 0.0
@@ -90,7 +92,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         self.keys_to_write.update(dict.fromkeys(keys))
         if (
             len(self.keys_to_write)
-            > self.table.count + len(self.db_state_by_key) + WRITE_QUEUE_PRUNE_MARGIN_KEYS
+            > self.table.count + len(self.db_state_by_key) + SURPLUS_QUEUED_KEYS_BEFORE_PRUNING
         ):
             self._prune_keys_to_write()
 
@@ -105,7 +107,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
             if key in self.db_state_by_key or table.read_with_commit_stamp(key)[0] is not None
         }
 
-    def queue_hash_stripe_for_writing(self, stripe: int) -> None:
+    def queue_hash_table_section(self, stripe: int) -> None:
         """Queue all records of one stripe (a section of the hash table) for writing.
 
         This is used when any record of the stripe may have changed.
@@ -124,7 +126,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         """Queue every in-memory record to be written to the database if its stored copy is
         outdated.
         """
-        self.counters.add(ids.STORAGE_COMPARISONS)
+        self.counters.add(ids.FULL_COMPARISONS_WITH_DATABASE)
         for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
         self.queue_changed_keys(list(self.db_state_by_key))
@@ -137,7 +139,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         """Count and log a record that cannot be written to the database or loaded from it. `event`
         is the log message, and `key` identifies the record.
         """
-        self.counters.add(ids.STORAGE_ROWS_REFUSED)
+        self.counters.add(ids.ROWS_REJECTED_BY_DATABASE)
         self.process_context.log.error(event, table=self.table_name, key=key, error=reason)
 
     # -- Known database state --------------------------------------------------------------------

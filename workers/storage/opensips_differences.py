@@ -19,7 +19,7 @@ from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from proxy.storage.modes import NO_DB
 from workers.settings.sections import Config
-from workers.storage.kamailio_schema import KamailioTables
+from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.setup import run_in_db_transaction
 
 MAX_SAMPLED_ROWS: Final = 100_000  # rows examined per table
@@ -37,8 +37,10 @@ def find_opensips_differences(url: str, config: Config) -> list[str]:
     """
 
     def operation(connection: Connection) -> list[str]:
-        kamailio = KamailioTables(connection)
-        tables = kamailio.existing_tables - (kamailio.names - {schema.subscriber.name})
+        kamailio = KamailioSchemaDetector(connection)
+        tables = kamailio.existing_tables - (
+            kamailio.kamailio_table_names - {schema.subscriber.name}
+        )
         return [
             message
             for table, check in COMPATIBILITY_CHECKS

@@ -52,7 +52,7 @@ class PolicySqlSession:
 
             self._postgresql_executor = PostgresqlStatements()
         else:  # PostgreSQL needs the transaction for its time limit, because of pgbouncer
-            self.database.autocommits = is_read_only
+            self.database.uses_autocommit = is_read_only
 
     def write(self, statement: str, values: SqlParameters, seconds: float) -> int:
         """Execute a write within `seconds` and return the number of affected rows."""

@@ -58,7 +58,7 @@ class PolicySqlJob(NamedTuple):
     deadline: float
 
 
-JobBatch = list[PolicySqlJob]  # executions of one statement with one time limit
+PolicySqlBatch = list[PolicySqlJob]  # executions of one statement with one time limit
 
 
 @dataclass(slots=True)
@@ -85,13 +85,13 @@ class PolicySqlPool:
         # owned by the main loop; used only to check whether they are allowed
         self.databases = databases
         self.query_handler = query_handler
-        self.batch_queue: queue.SimpleQueue[JobBatch] = queue.SimpleQueue()
+        self.batch_queue: queue.SimpleQueue[PolicySqlBatch] = queue.SimpleQueue()
         self.threads: list[threading.Thread] = []
         self.wake_fd = -1  # wakes the main loop
         self._lock = threading.Lock()  # for the next two attributes
         self._queued_query_count = 0
         # Queued batches that can take more jobs, by kind, time limit and statement.
-        self._unfilled_query_batches: dict[tuple[int, float, str], JobBatch] = {}
+        self._unfilled_query_batches: dict[tuple[int, float, str], PolicySqlBatch] = {}
         # those that have run at least once
         self._batching_state_by_statement: dict[str, StatementBatchingState] = {}
 
@@ -103,7 +103,7 @@ class PolicySqlPool:
             self.query_handler.send_result(query, QueryStatus.FAILED, [])
             return
         if self._queued_query_count >= MAX_QUEUED_QUERIES:
-            self.query_handler.send_result(query, QueryStatus.TOO_MANY, [])
+            self.query_handler.send_result(query, QueryStatus.TOO_MANY_QUERIES, [])
             return
         now = time.monotonic()
         job = PolicySqlJob(query, statement, values, now + seconds)
@@ -115,7 +115,7 @@ class PolicySqlPool:
                 batch.append(job)
                 return
             batch = [job]
-            if query.kind != QueryKind.CHANGE and self._batching_state(statement, now):
+            if query.kind != QueryKind.POLICY_SQL_WRITE and self._batching_state(statement, now):
                 self._unfilled_query_batches[key] = batch
         self.batch_queue.put(batch)
         if len(self.threads) < MAX_QUERY_THREADS:
@@ -137,7 +137,9 @@ class PolicySqlPool:
         urls = [item.url.render_as_string(hide_password=False) for item in self.databases]
         count = partial(
             count_statement,
-            self.process_context.tables.process_table.counters(self.process_context.process_row),
+            self.process_context.tables.process_table.counters(
+                self.process_context.process_table_row
+            ),
         )
         readers = [PolicySqlSession(url, log, is_read_only=True, count=count) for url in urls]
         writers = [PolicySqlSession(url, log, is_read_only=False) for url in urls]
@@ -148,13 +150,16 @@ class PolicySqlPool:
             previous = self._batching_state(batch[0].statement, time.monotonic())
             wait_s = MAX_BATCH_WAIT_S if len(batch) < MAX_JOBS_PER_BATCH else 0
             is_locked = previous is not None and previous.running_batch_lock.acquire(timeout=wait_s)
-            self.close_batch(batch)
+            self.stop_adding_to_batch(batch)
             self._run_batch(readers, writers, batch)
             if previous is not None and is_locked:
                 previous.running_batch_lock.release()
 
     def _run_batch(
-        self, readers: list[PolicySqlSession], writers: list[PolicySqlSession], batch: JobBatch
+        self,
+        readers: list[PolicySqlSession],
+        writers: list[PolicySqlSession],
+        batch: PolicySqlBatch,
     ) -> None:
         """Execute a batch of a policy's SQL statements, skipping those that have timed out, and
         send the results to the workers.
@@ -163,7 +168,7 @@ class PolicySqlPool:
         jobs = [job for job in batch if job.deadline > started_at]
         if not jobs:
             return
-        if jobs[0].query.kind == QueryKind.CHANGE:
+        if jobs[0].query.kind == QueryKind.POLICY_SQL_WRITE:
             results = [self.run_write(writers, jobs[0], jobs[0].deadline - started_at)]
         else:
             seconds = (
@@ -177,7 +182,7 @@ class PolicySqlPool:
         if self.query_handler.result_sender.pending_messages:  # the main loop retries them
             signal_eventfd(self.wake_fd)
 
-    def wait_for_next_batch(self, databases: list[tuple[Database, Database]]) -> JobBatch:
+    def wait_for_next_batch(self, databases: list[tuple[Database, Database]]) -> PolicySqlBatch:
         """Wait for the next batch of SQL jobs and return it.
 
         While waiting, the thread tries to reconnect to databases that have failed. Otherwise the
@@ -200,7 +205,7 @@ class PolicySqlPool:
                     timeout=FAILED_DATABASE_PROBE_INTERVAL_S if failed else None
                 )
 
-    def close_batch(self, batch: JobBatch) -> None:
+    def stop_adding_to_batch(self, batch: PolicySqlBatch) -> None:
         """Stop adding SQL queries to a batch, because the batch is about to be executed."""
         with self._lock:
             self._queued_query_count -= len(batch)
@@ -227,14 +232,17 @@ class PolicySqlPool:
             self._batching_state_by_statement[statement] = StatementBatchingState(now)
 
     def run_queries(
-        self, readers: list[PolicySqlSession], jobs: JobBatch, timeout_s: float
+        self, readers: list[PolicySqlSession], jobs: PolicySqlBatch, timeout_s: float
     ) -> list[StatusAndRows]:
         """Run a batch of SQL queries on the first database that responds; return their results.
 
         `readers` holds this thread's session for each database. Read-only servers are tried last,
         because they may not have the policy's latest writes yet.
         """
-        statement, is_typed = jobs[0].statement, jobs[0].query.kind == QueryKind.TYPED_QUERY
+        statement, is_typed = (
+            jobs[0].statement,
+            jobs[0].query.kind == QueryKind.POLICY_SQL_QUERY_WITH_TYPES,
+        )
         parameters = [job.parameters for job in jobs]
         results: list[StatusAndRows] = []
         deadline = time.monotonic() + timeout_s
@@ -250,7 +258,7 @@ class PolicySqlPool:
                 except SqlStatementRejected as error:
                     results.append(self._log_rejected_statement(error))
                 if time.monotonic() > deadline:
-                    return _pad_results(results, len(jobs), QueryStatus.TOO_LATE)
+                    return _pad_results(results, len(jobs), QueryStatus.TIMED_OUT)
         return _pad_results(results, len(jobs), QueryStatus.UNAVAILABLE)
 
     def run_write(
@@ -281,7 +289,7 @@ class PolicySqlPool:
         """
         self.process_context.log.error("query refused", kind="policy", error=error)
         is_late = isinstance(error, StatementTimeout)
-        return QueryStatus.TOO_LATE if is_late else QueryStatus.FAILED, []
+        return QueryStatus.TIMED_OUT if is_late else QueryStatus.FAILED, []
 
 
 def _pad_results(results: list[StatusAndRows], count: int, status: int) -> list[StatusAndRows]:

@@ -19,9 +19,9 @@ from sqlalchemy.pool import NullPool
 
 SIGNAL_CHECK_INTERVAL_S: Final = 0.1  # interval between checks for signals
 READ_TIMEOUT_OPTION: Final = "read_timeout"  # URL query parameter, as for MySQL
-TARGET_SESSION_OPTION: Final = "target_session_attrs"
+TARGET_SESSION_ATTRS_OPTION: Final = "target_session_attrs"
 # OID 0 stands for every type without a loader of its own.
-TEXT_TYPES: Final = (0, "text", "varchar", "bpchar", "name", '"char"')
+POSTGRESQL_TEXT_TYPES: Final = (0, "text", "varchar", "bpchar", "name", '"char"')
 
 
 class Utf8Loader(Loader):
@@ -101,7 +101,7 @@ def _connect(
 ) -> Any:
     connection = _connect_to_primary(connection_class, connect_args, connect_kwargs)
     if connection.info.encoding == "ascii":
-        for text_type in TEXT_TYPES:
+        for text_type in POSTGRESQL_TEXT_TYPES:
             connection.adapters.register_loader(text_type, Utf8Loader)
     return connection
 
@@ -112,12 +112,12 @@ def _connect_to_primary(
     """Connect to the primary among a URL's hosts, or else to a standby, which can serve queries."""
     if (
         "," in connect_kwargs.get("host", "") + connect_kwargs.get("hostaddr", "")
-        and TARGET_SESSION_OPTION not in connect_kwargs
+        and TARGET_SESSION_ATTRS_OPTION not in connect_kwargs
     ):
         deadline = time.monotonic() + float(connect_kwargs["connect_timeout"])
         try:
             return connection_class.connect(
-                *connect_args, **connect_kwargs | {TARGET_SESSION_OPTION: "read-write"}
+                *connect_args, **connect_kwargs | {TARGET_SESSION_ATTRS_OPTION: "read-write"}
             )
         except psycopg.OperationalError:
             if time.monotonic() >= deadline:  # do not wait for an unresponsive host twice

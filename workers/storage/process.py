@@ -24,7 +24,7 @@ from proxy.limits import counters as ids
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import mark_no_records_lost_since
 from proxy.shm.table import SharedHashTable
-from proxy.shm.table_ids import DIALOGS, LOCATION, STORAGE_CHANGE_READER
+from proxy.shm.table_ids import DIALOGS, LOCATION, STORAGE_CHANGE_READER_ID
 from proxy.storage.modes import (
     DIALOG_MODE_DELAYED,
     DIALOG_MODE_SHUTDOWN,
@@ -38,9 +38,9 @@ from proxy.storage.queries import (
     decode_storage_query,
 )
 from proxy.storage.rejected_writes import RejectedWriteLog
-from proxy.storage.status import PERSISTED_REMOVALS_KEY
+from proxy.storage.status import DELETIONS_WRITTEN_JSON_KEY
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
-from workers.runtime.impairments import IMPAIRMENTS_STATUS_KEY
+from workers.runtime.impairments import STATUS_KEY_FOR_IMPAIRMENTS
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.settings import contents
 from workers.settings.sections import Config
@@ -71,7 +71,9 @@ QUERY_RESULT_RESEND_INTERVAL_S: Final = 0.005
 MIN_BACKGROUND_TASK_INTERVAL_S: Final = 0.02  # while only the SQL of policies wakes the process
 STATUS_PUBLISH_INTERVAL_S: Final = 1.0
 SHUTDOWN_GRACE_S: Final = 2.0  # how long to keep writing the changes of stopping workers
-POLICY_SQL_KINDS: Final = frozenset({QueryKind.QUERY, QueryKind.TYPED_QUERY, QueryKind.CHANGE})
+POLICY_SQL_QUERY_KINDS: Final = frozenset(
+    {QueryKind.POLICY_SQL_QUERY, QueryKind.POLICY_SQL_QUERY_WITH_TYPES, QueryKind.POLICY_SQL_WRITE}
+)
 VIRTUAL_IP_POLL_INTERVAL_S: Final = 0.1
 
 
@@ -142,9 +144,13 @@ class StorageProcess:
         self.change_ring = process_context.tables.changes
         self.query_inbox = process_context.tables.storage_queries
         self.shared_status_buffer = process_context.tables.storage_status
-        self.rejected_write_log = RejectedWriteLog(process_context.tables.rejected_writes)
-        self.counters = process_context.tables.process_table.counters(process_context.process_row)
-        self.wake_fd = process_context.change_reader_eventfds[STORAGE_CHANGE_READER]
+        self.rejected_write_log = RejectedWriteLog(
+            process_context.tables.registrations_rejected_by_db
+        )
+        self.counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
+        self.wake_fd = process_context.change_reader_eventfds[STORAGE_CHANGE_READER_ID]
         self.is_write_through = settings.mode in SYNCHRONOUS_WRITE_MODES
         self.write_interval_s_by_table = db_write_interval_by_table(process_context.config)
         self.wakes_on_table_change = 0.0 in self.write_interval_s_by_table.values()
@@ -193,18 +199,18 @@ class StorageProcess:
     def _build_query_handlers(self) -> dict[int, Callable[[StorageQuery], None]]:
         """Return the handler of each kind of query that other processes may send."""
         handlers: dict[int, Callable[[StorageQuery], None]] = {
-            QueryKind.FLUSH: self._flush_now,
-            QueryKind.SYNC: self._handle_ul_sync_command,
+            QueryKind.FLUSH_PENDING_WRITES: self._flush_now,
+            QueryKind.COMPARE_TABLE_WITH_DATABASE: self._handle_ul_sync_command,
             QueryKind.SYNC_DIALOGS: self._handle_dlg_db_sync_command,
             QueryKind.RESTORE_DIALOGS: self._handle_dlg_restore_db_command,
-            QueryKind.SET_DATABASE: self.handle_db_set_command,
-            QueryKind.GATEWAYS: self.gateway_loader.request_load,
-            QueryKind.ROWS: self.provisioning_replicator.on_peer_message,
+            QueryKind.ENABLE_OR_DISABLE_DATABASE: self.handle_db_set_command,
+            QueryKind.RELOAD_GATEWAYS: self.gateway_loader.request_load,
+            QueryKind.PROVISIONING_SYNC_FROM_PEER: self.provisioning_replicator.on_peer_message,
             **dict.fromkeys(BUILTIN_QUERIES, self.query_handler.handle_query),
         }
         if self.sql_only_registrar is not None:
             handlers[QueryKind.REGISTER] = self.sql_only_registrar.handle_register
-            handlers[QueryKind.LOOKUP] = self.sql_only_registrar.handle_location_lookup
+            handlers[QueryKind.LOOK_UP_BINDINGS] = self.sql_only_registrar.handle_location_lookup
         return handlers
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback | None:
@@ -243,7 +249,7 @@ class StorageProcess:
                 ready = poll.poll(0)
             else:
                 ready = poll.poll(self.poll_timeout_s() * 1_000)
-            self.change_ring.cancel_reader_wakeup(STORAGE_CHANGE_READER)
+            self.change_ring.cancel_reader_wakeup(STORAGE_CHANGE_READER_ID)
             self.query_inbox.cancel_wakeup_request()
             for fd, _ in ready:
                 if fd in exit_fds:
@@ -255,7 +261,7 @@ class StorageProcess:
         if not self.query_inbox.request_wakeup():
             return False
         return not self.wakes_on_table_change or self.change_ring.request_reader_wakeup(
-            STORAGE_CHANGE_READER, self.table_change_reader.position
+            STORAGE_CHANGE_READER_ID, self.table_change_reader.position
         )
 
     def poll_timeout_s(self) -> float:
@@ -351,7 +357,7 @@ class StorageProcess:
             self.table_change_reader.skip_to_ring_head()
             self.database_set.queue_all_records()
         if len(changes) < MAX_TABLE_CHANGES_PER_TICK:
-            self.database_set.all_changes_queued_up_to_time = int(time.time())
+            self.database_set.all_changes_queued_as_of = int(time.time())
         return len(changes)
 
     def _flush_tables(self, tables: set[int]) -> bool:
@@ -366,7 +372,7 @@ class StorageProcess:
                 is_written = False
             elif table_id == LOCATION:
                 self.rejected_write_log.add(self.database_set.pop_rejected_writes(), position)
-                self.change_ring.set_processed_position(STORAGE_CHANGE_READER, position)
+                self.change_ring.set_processed_position(STORAGE_CHANGE_READER_ID, position)
                 if self.is_write_through:
                     broadcast_to_workers(
                         self.process_context, InternalMessage.DATABASE_WRITES_COMMITTED, b""
@@ -415,13 +421,13 @@ class StorageProcess:
         """
         users: list[StorageQuery] = []
         policy_sql_count = 0
-        self.counters.add(ids.STORAGE_QUESTIONS, len(messages))
+        self.counters.add(ids.QUERIES_TO_STORAGE_PROCESS, len(messages))
         for data in messages:
             try:
                 query = decode_storage_query(data)
             except ValueError:
                 continue
-            if query.kind in POLICY_SQL_KINDS:
+            if query.kind in POLICY_SQL_QUERY_KINDS:
                 policy_sql_count += 1
                 self.policy_sql_pool.submit(query)
             elif query.kind == QueryKind.SUBSCRIBER and len(query.fields) == USER_FIELD_COUNT:
@@ -467,7 +473,7 @@ class StorageProcess:
         """Handle the `dlg_restore_db` command: write all active dialogs to the `dialog` table again
         and delete its other rows.
         """
-        self.database_set.rewrite_dialogs()
+        self.database_set.schedule_dialog_table_rewrite()
         self.database_set.select_active_databases()
         self._flush_now(query)
 
@@ -500,11 +506,11 @@ class StorageProcess:
                     "flushes": self.flush_count,
                     "pending": self.database_set.pending_write_count,
                     "written": self.last_flush_succeeded,
-                    PERSISTED_REMOVALS_KEY: self.database_set.tombstone_purge_version_by_table(
+                    DELETIONS_WRITTEN_JSON_KEY: self.database_set.tombstone_purge_cutoff_by_table(
                         int(time.time())
                     ),
                     "databases": self.database_set.status_per_database(),
-                    IMPAIRMENTS_STATUS_KEY: self._describe_impairments(),
+                    STATUS_KEY_FOR_IMPAIRMENTS: self._describe_impairments(),
                 }
             )
         )
@@ -552,7 +558,7 @@ def db_write_interval_by_table(config: Config) -> dict[int, float]:
 def serve(process_context: ChildProcessContext) -> int:
     """Run the storage process until it is told to stop, and return the exit status."""
     install_statement_counters(
-        process_context.tables.process_table.counters(process_context.process_row)
+        process_context.tables.process_table.counters(process_context.process_table_row)
     )
     use_batch_scheduling()
     return StorageProcess(process_context).serve()

@@ -46,7 +46,7 @@ SCAN_INTERVAL_TO_DURATION_RATIO: Final = 4
 DATA_HASH_BROADCAST_INTERVAL_S: Final = 2.0
 PEER_SYNC_RESPONSE_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
 # delay before querying a peer again that had nothing new
-UNCHANGED_PEER_SYNC_BACKOFF_S: Final = 60.0
+BACKOFF_AFTER_EMPTY_SYNC_S: Final = 60.0
 RETRY_DELAY_AFTER_ERROR_S: Final = 5.0
 MAX_QUEUED_PEER_MESSAGES: Final = 64  # further messages are dropped and requested again later
 BROADCAST_NODE_ID: Final = 0
@@ -174,7 +174,7 @@ class ProvisioningSyncThread:
             except SqlStatementRejected as error:
                 self._log.error("table replication failed", reason=error)
                 self.failure_reason = self._last_error = str(error)
-                self._pause(UNCHANGED_PEER_SYNC_BACKOFF_S)
+                self._pause(BACKOFF_AFTER_EMPTY_SYNC_S)
             except Exception as error:  # noqa: BLE001 - nothing would restart this thread
                 self._log.error("table replication failed", reason=repr(error))
                 self.failure_reason = self._last_error = repr(error)
@@ -184,7 +184,7 @@ class ProvisioningSyncThread:
 
     def _replication_failure_reason(self) -> str:
         """Return why this node may lack rows that its peers have, or "" if there is no reason."""
-        for reason in self._sync_state.errors.values():
+        for reason in self._sync_state.replication_errors.values():
             return reason
         for node in self._peers_with_different_table_list:
             return f"node {node} has a different [cluster] provisioned"
@@ -300,7 +300,7 @@ class ProvisioningSyncThread:
             return
         self._has_caught_up_with_peer, self._last_error = True, ""
         # Any remaining difference is for the peer to fetch, or was rejected here.
-        backoff_until = time.monotonic() + UNCHANGED_PEER_SYNC_BACKOFF_S
+        backoff_until = time.monotonic() + BACKOFF_AFTER_EMPTY_SYNC_S
         self._sync_backoff_by_peer[node] = (
             self._data_hash_by_peer.get(node, 0),
             self._sync_state.record_index.root_hash,

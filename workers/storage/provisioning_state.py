@@ -14,7 +14,7 @@ from sqlalchemy import Connection, bindparam, delete, inspect, or_, select, text
 from proxy.errors import SipherdError
 from proxy.storage import schema
 from proxy.storage.provisioned import (
-    NODE_BITS,
+    NODE_ID_BITS_IN_VERSION,
     SYNC_BUCKET_COUNT,
     ProvisionedRecordIndex,
     ProvisionedRecordState,
@@ -58,7 +58,7 @@ _TABLE_UPDATE_TIMES_QUERY: Final = text(
 ).bindparams(bindparam("tables", expanding=True))
 RecordKeys = list[list[str]]
 ChangedKeysByTable = dict[str, RecordKeys]
-_replication_state_table = schema.provisioned
+_replication_state_table = schema.provisioned_row_versions
 _replication_state_columns = _replication_state_table.c
 
 
@@ -79,7 +79,7 @@ class ProvisioningSyncState:
         self._never_scanned_tables: set[str] = set()  # tables that have never been scanned
         self._mass_delete_time_by_table: dict[str, int] = {}
         # why a table (record ID 0) or a record is not replicated, by table name and record ID
-        self.errors: dict[tuple[str, int], str] = {}
+        self.replication_errors: dict[tuple[str, int], str] = {}
         # from the last scan
         self._scanned_row_ranges_by_table: dict[str, dict[int, ScannedRowRange]] = {}
         # records to recheck even if their pages are unchanged
@@ -168,7 +168,7 @@ class ProvisioningSyncState:
                 self.tables.pop(name, None)
                 self._log_not_replicated(name, 0, error)
             else:
-                self.errors.pop((name, 0), None)
+                self.replication_errors.pop((name, 0), None)
         # changes may be newer than the token, and undoing them would then go unnoticed
         if not self._unreported_changes:
             self._last_database_write_marker = marker
@@ -419,7 +419,7 @@ class ProvisioningSyncState:
         for _, key, state in states:
             record_id = record_id_for_key(table.name, key)
             self.record_index.set_record_state(table.name, record_id, state)
-            self.errors.pop((table.name, record_id), None)
+            self.replication_errors.pop((table.name, record_id), None)
             self._unreported_changes.setdefault(table.name, []).append(key)
             # If this write is undone before the next scan, pages and checksums would look
             # unchanged.
@@ -466,15 +466,17 @@ class ProvisioningSyncState:
 
     def _log_not_replicated(self, table: str, record_id: int, reason: object) -> None:
         """Log a table or record that cannot be replicated, once only."""
-        if (table, record_id) not in self.errors:
-            self.errors[table, record_id] = f"table {table}: {reason}"
+        if (table, record_id) not in self.replication_errors:
+            self.replication_errors[table, record_id] = f"table {table}: {reason}"
             self.log.error("row not replicated", table=table, reason=reason)
 
     def clear_record_errors(self) -> None:
         """Forget why individual records could not be replicated, but keep the errors of whole
         tables. Called once this node and a peer have identical data.
         """
-        self.errors = {key: reason for key, reason in self.errors.items() if not key[1]}
+        self.replication_errors = {
+            key: reason for key, reason in self.replication_errors.items() if not key[1]
+        }
 
     def close(self) -> None:
         """Close the database connections."""
@@ -522,7 +524,7 @@ def _prepare_state_table(connection: Connection, now_ms: int) -> None:
     """Create the replication state table if it is missing, and purge old deletions."""
     if not inspect(connection).has_table(_replication_state_table.name):
         _replication_state_table.create(connection)
-    purge_version = max(now_ms - TOMBSTONE_LIFETIME_MS, 0) << NODE_BITS
+    purge_version = max(now_ms - TOMBSTONE_LIFETIME_MS, 0) << NODE_ID_BITS_IN_VERSION
     connection.execute(
         delete(_replication_state_table).where(
             _replication_state_columns.told == 0, _replication_state_columns.version < purge_version

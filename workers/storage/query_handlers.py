@@ -21,7 +21,7 @@ from proxy.storage.queries import (
     QueryResultPart,
     QueryStatus,
     StorageQuery,
-    column_to_field,
+    encode_column_value,
     encode_result_part,
 )
 from workers.runtime.child import ChildProcessContext
@@ -172,17 +172,17 @@ def _select_cluster_nodes(_fields: FieldValues) -> Executable:
 BUILTIN_QUERIES: Final[dict[int, tuple[int, Callable[[FieldValues], Executable]]]] = {
     # query type: (minimum number of fields, statement builder)
     QueryKind.SUBSCRIBER: (USER_FIELD_COUNT, _select_subscriber),
-    QueryKind.URIS: (USER_FIELD_COUNT, _select_from_uri_table),
+    QueryKind.READ_URI_TABLE: (USER_FIELD_COUNT, _select_from_uri_table),
     QueryKind.ALIASES: (0, _select_aliases),
     QueryKind.DOMAINS: (0, build_domains_query),
-    QueryKind.ADDRESSES: (0, _select_addresses),
+    QueryKind.READ_ADDRESS_TABLE: (0, _select_addresses),
     QueryKind.DIALPLAN: (0, _select_dialplan),
-    QueryKind.NODES: (0, _select_cluster_nodes),
-    QueryKind.HASHES: (0, _select_digest_hashes_in_use),
+    QueryKind.READ_CLUSTER_NODES: (0, _select_cluster_nodes),
+    QueryKind.READ_STORED_HA1_ALGORITHMS: (0, _select_digest_hashes_in_use),
 }
 
 # queries whose tables or columns are optional
-QUERIES_ON_OPTIONAL_TABLES: Final = {QueryKind.DIALPLAN, QueryKind.HASHES}
+QUERIES_ON_OPTIONAL_TABLES: Final = {QueryKind.DIALPLAN, QueryKind.READ_STORED_HA1_ALGORITHMS}
 
 
 class StorageQueryHandler:
@@ -238,7 +238,7 @@ class StorageQueryHandler:
         try:
             return self.database_set.fetch_rows(statement)
         except SqlSchemaMismatch:
-            if kind != QueryKind.HASHES:
+            if kind != QueryKind.READ_STORED_HA1_ALGORITHMS:
                 raise
         return self.database_set.fetch_rows(_SELECT_KAMAILIO_DIGEST_HASH_TYPES)
 
@@ -307,5 +307,5 @@ def row_to_fields(row: Any) -> FieldValues:
     ):
         if marker_column in columns:
             converted = convert(columns)
-            return [column_to_field(converted.get(name)) for name in result_kind]
-    return [column_to_field(item) for item in row]
+            return [encode_column_value(converted.get(name)) for name in result_kind]
+    return [encode_column_value(item) for item in row]

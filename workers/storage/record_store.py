@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from sqlalchemy.engine import make_url
 
-from proxy.limits.counters import CDB_SLOW_QUERIES, CDB_TOTAL_QUERIES
+from proxy.limits.counters import REDIS_SLOW_QUERIES, REDIS_TOTAL_QUERIES
 from proxy.shm.process_table import Counters
 from proxy.storage.backends import backend_for_url
 from workers.runtime.logs import Log
@@ -155,8 +155,8 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
 
     def _count_query(self, duration_s: float) -> None:
         if self.counters is not None:
-            self.counters.add(CDB_TOTAL_QUERIES)
-            self.counters.add(CDB_SLOW_QUERIES, duration_s > SLOW_QUERY_S)
+            self.counters.add(REDIS_TOTAL_QUERIES)
+            self.counters.add(REDIS_SLOW_QUERIES, duration_s > SLOW_QUERY_S)
 
     def _connect(self) -> None:
         run_id = self.connect()

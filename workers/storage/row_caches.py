@@ -19,12 +19,16 @@ from workers.runtime.user_cache import (
     subscriber_cache_keys,
 )
 from workers.storage.gateway_tables import GatewayTableLoader
-from workers.tables.users import ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID, DOMAIN_TABLE_LIST_ID
+from workers.tables.users import (
+    ADDRESS_CACHED_TABLE_ID,
+    DIALPLAN_CACHED_TABLE_ID,
+    DOMAIN_CACHED_TABLE_ID,
+)
 
-SHARED_LIST_ID_BY_TABLE: Final = {
-    "domain": DOMAIN_TABLE_LIST_ID,
-    "address": ADDRESS_TABLE_LIST_ID,
-    "dialplan": DIALPLAN_TABLE_LIST_ID,
+CACHED_TABLE_ID_BY_NAME: Final = {
+    "domain": DOMAIN_CACHED_TABLE_ID,
+    "address": ADDRESS_CACHED_TABLE_ID,
+    "dialplan": DIALPLAN_CACHED_TABLE_ID,
 }
 # number of columns in each table's standard key
 KEY_COLUMN_COUNT_BY_TABLE: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
@@ -46,10 +50,10 @@ class RowCacheInvalidator:
 
     def on_rows_changed(self, changes: ChangedKeysByTable) -> None:
         """Reload or invalidate this node's cached copies of the database rows that have changed."""
-        for name in SHARED_LIST_ID_BY_TABLE.keys() & changes.keys():
+        for name in CACHED_TABLE_ID_BY_NAME.keys() & changes.keys():
             # any active worker will do
-            worker = self._process_context.tables.shards.owning_worker(0)
-            list_id = bytes((SHARED_LIST_ID_BY_TABLE[name],))
+            worker = self._process_context.tables.call_id_shards.owning_worker(0)
+            list_id = bytes((CACHED_TABLE_ID_BY_NAME[name],))
             send_internal_message(
                 self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, list_id
             )
@@ -61,12 +65,12 @@ class RowCacheInvalidator:
         if gateway_tables & {
             DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes
         }:
-            self._gateway_loader.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
+            self._gateway_loader.request_load(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
         if KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
             self._invalidate_users(changes)
 
     def _invalidate_users(self, changes: ChangedKeysByTable) -> None:
-        tables = self._process_context.tables.access_tables
+        tables = self._process_context.tables.access_control_tables
         if tables is None:
             return
         user_cache = get_subscriber_cache(self._process_context, tables)

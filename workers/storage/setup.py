@@ -32,7 +32,7 @@ from proxy.storage.provisioned import combine_checksums, row_checksum
 from workers.storage import kamailio_schema
 from workers.storage.database import is_read_only_server, make_engine, redact_url
 from workers.storage.database_errors import database_error_text
-from workers.storage.kamailio_schema import KamailioTables
+from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.provisioned_table import ProvisionedTable
 from workers.storage.record_store import store_class_for_url
 from workers.storage.record_store import store_error_text as store_sentence
@@ -60,9 +60,9 @@ def _create_password_trigger(connection: Connection) -> list[str]:
     opensips-cli and the control panel update only `ha1` (MD5), so the old password would still be
     accepted through the other hashes. The trigger makes the database clear them.
     """
-    kamailio = KamailioTables(connection)
+    kamailio = KamailioSchemaDetector(connection)
     # In Kamailio's database, the table is never created if it is missing.
-    if kamailio.is_kamailio_database or schema.subscriber.name in kamailio.names:
+    if kamailio.is_kamailio_database or schema.subscriber.name in kamailio.kamailio_table_names:
         return []
     kind = dialect_family(connection.dialect)
     if connection.exec_driver_sql(
@@ -221,7 +221,7 @@ def _chown_to_directory_owner(file: Path) -> None:
 
 
 def _create_missing_tables(connection: Connection) -> list[str]:
-    kamailio = KamailioTables(connection)
+    kamailio = KamailioSchemaDetector(connection)
     missing_tables = [
         table
         for table in schema.METADATA.sorted_tables
@@ -235,7 +235,7 @@ def _create_missing_tables(connection: Connection) -> list[str]:
     return [f"table {table.name} created" for table in missing_tables]
 
 
-def _is_reserved_for_kamailio(table: Table, kamailio: KamailioTables) -> bool:
+def _is_reserved_for_kamailio(table: Table, kamailio: KamailioSchemaDetector) -> bool:
     """Return True if sipherd must not create this table because the database is Kamailio's.
 
     This applies to the tables whose names Kamailio also uses.
@@ -248,11 +248,11 @@ def _managed_table_versions(connection: Connection) -> dict[Table, int]:
 
     Tables that belong to Kamailio are excluded.
     """
-    kamailio = KamailioTables(connection)
+    kamailio = KamailioSchemaDetector(connection)
     return {
         table: number
         for table, number in schema.TABLE_VERSIONS.items()
-        if table.name in kamailio.existing_tables - kamailio.names
+        if table.name in kamailio.existing_tables - kamailio.kamailio_table_names
         or (table.name not in kamailio.existing_tables and not kamailio.is_kamailio_database)
     }
 
@@ -279,7 +279,7 @@ def _update_table_schema_versions(connection: Connection) -> list[str]:
     """Write the current schema version to the `version` table for each table whose columns have
     compatible types.
     """
-    if KamailioTables(connection).is_kamailio_database:
+    if KamailioSchemaDetector(connection).is_kamailio_database:
         return []
     existing_tables = set(inspect(connection).get_table_names())
     versions = _read_table_schema_versions(connection)
@@ -318,7 +318,7 @@ def _schema_problems(connection: Connection) -> list[str]:
     faults += [problem for _, problem in _incompatible_columns(connection)]
     if schema.version.name not in existing_tables:
         return [*faults, "table version is missing"]
-    versions, kamailio = _read_table_schema_versions(connection), KamailioTables(connection)
+    versions, kamailio = _read_table_schema_versions(connection), KamailioSchemaDetector(connection)
     for table, version in () if kamailio.is_kamailio_database else managed_versions.items():
         accepted_versions = {version, schema.LEGACY_TABLE_VERSIONS.get(table, version)}
         if table.name in existing_tables and versions.get(table.name) not in accepted_versions:
@@ -340,14 +340,16 @@ def describe_schema(url: str) -> list[str]:
     """
 
     def operation(connection: Connection) -> list[str]:
-        kamailio = KamailioTables(connection)
+        kamailio = KamailioSchemaDetector(connection)
         if not kamailio.is_kamailio_database:
-            kamailio_note = f", with Kamailio's {', '.join(sorted(kamailio.names))}"
+            kamailio_note = f", with Kamailio's {', '.join(sorted(kamailio.kamailio_table_names))}"
             is_empty = not any(
                 table.name in kamailio.existing_tables for table in schema.TABLE_VERSIONS
             )
             return (
-                [] if is_empty else [f"OpenSIPS' schema{kamailio_note if kamailio.names else ''}"]
+                []
+                if is_empty
+                else [f"OpenSIPS' schema{kamailio_note if kamailio.kamailio_table_names else ''}"]
             )
         return ["Kamailio's schema, which sipherd does not alter"]
 

@@ -18,7 +18,7 @@ from typing import Final
 from sqlalchemy import delete, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from proxy.shm.continuity import last_shutdown, record_clean_shutdown
+from proxy.shm.continuity import last_shutdown_token_and_time, record_clean_shutdown
 from proxy.shm.table import SharedHashTable
 from proxy.storage import schema
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -67,7 +67,7 @@ def consume_shutdown_marker(database: Database, node: int, table: SharedHashTabl
 
     The marker is cleared in `table`, so it is valid for one start only.
     """
-    marker, shutdown_at = last_shutdown(table)
+    marker, shutdown_at = last_shutdown_token_and_time(table)
     record_clean_shutdown(table, 0, 0)
     if not marker:
         return 0

@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 
 from proxy.constants import reason_phrase
 from proxy.errors import BadMessage, CorruptRecord
-from proxy.limits.counters import STORAGE_ROWS_REFUSED
+from proxy.limits.counters import ROWS_REJECTED_BY_DATABASE
 from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.history_events import RegistrationEventLogger, expiry_event
@@ -38,14 +38,14 @@ from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_set import DatabaseSet
 from workers.storage.mirror import (
     default_domain,
-    domain_omitted_from_location_rows,
+    implied_domain_of_location_rows,
     record_version_for_time,
 )
 from workers.storage.query_handlers import StorageQueryHandler
 from workers.storage.row_writer import BulkRowUpserter, dialect_family
 from workers.system.clocks import wall_ms
 from workers.tables.location import create_scratch_location_table
-from workers.tables.users import DOMAIN_TABLE_LIST_ID
+from workers.tables.users import DOMAIN_CACHED_TABLE_ID
 
 CONTACT_EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
 
@@ -62,14 +62,16 @@ class SqlOnlyRegistrar:
         self.process_context = process_context
         self.database_set = database_set
         self.query_handler = query_handler
-        self.counters = process_context.tables.process_table.counters(process_context.process_row)
+        self.counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         self.match_call_id = process_context.config.registrar.match_call_id
         self.scratch_location_table: LocationTable = create_scratch_location_table(
-            process_context.config, f"storage-{process_context.process_row}"
+            process_context.config, f"storage-{process_context.process_table_row}"
         )
         self.apply_settings()
-        self.select_contacts = statements.select_user_contacts(lock=False)
-        self.select_contacts_for_update = statements.select_user_contacts(lock=True)
+        self.contacts_query = statements.select_user_contacts(lock=False)
+        self.contacts_query_with_row_lock = statements.select_user_contacts(lock=True)
         self.row_upserter_by_sql_dialect: dict[str, BulkRowUpserter] = {}
         self.db_clock_by_sql_dialect: dict[str, DatabaseClock] = {}
         self.opensips_column_cache = OpensipsDataCache()  # for the rows that were read last
@@ -79,7 +81,7 @@ class SqlOnlyRegistrar:
         """Rebuild the registrar from the current configuration, at startup and after a reload."""
         self.domain, self.omitted_domain = (
             default_domain(self.process_context),
-            domain_omitted_from_location_rows(self.process_context),
+            implied_domain_of_location_rows(self.process_context),
         )
         rules = build_registrar_rules(self.process_context)
         event_logger = RegistrationEventLogger(self.process_context.log).log_change
@@ -102,7 +104,7 @@ class SqlOnlyRegistrar:
             self.process_context.log.error("register failed", error=error)
             self.query_handler.send_result(query, QueryStatus.FAILED, [])
         except SqlStatementRejected as error:
-            self.counters.add(STORAGE_ROWS_REFUSED)
+            self.counters.add(ROWS_REJECTED_BY_DATABASE)
             self.process_context.log.error("row refused", table=location.name, key=aor, error=error)
             self.query_handler.send_result(
                 query, QueryStatus.ANSWERED, [[b"500", reason_phrase(500), b""]]
@@ -115,13 +117,14 @@ class SqlOnlyRegistrar:
         """Reload the registrar's local domains from the shared-memory copy of the `domain` table,
         if that has changed.
         """
-        access_tables = self.process_context.tables.access_tables
+        access_tables = self.process_context.tables.access_control_tables
         if (
             access_tables is None
-            or access_tables.row_lists.generation(DOMAIN_TABLE_LIST_ID) == self.domains_generation
+            or access_tables.domain_and_address_rows.generation(DOMAIN_CACHED_TABLE_ID)
+            == self.domains_generation
         ):
             return
-        domain_rows = access_tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)
+        domain_rows = access_tables.domain_and_address_rows.read_rows(DOMAIN_CACHED_TABLE_ID)
         if domain_rows is not None:
             self.domains_generation, rows = domain_rows
             self.registrar.rules.domains.load_rows(rows)
@@ -163,7 +166,7 @@ class SqlOnlyRegistrar:
     ) -> tuple[list[Binding], KnownDatabaseRows]:
         user, _ = split_aor(aor)
         username = user.decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
-        query = self.select_contacts_for_update if lock_rows else self.select_contacts
+        query = self.contacts_query_with_row_lock if lock_rows else self.contacts_query
         reader = LocationRowReader(
             self.domain, self._get_database_clock(connection).to_unix_time, not self.omitted_domain
         )

@@ -31,7 +31,7 @@ ROWS_PER_PAGE: Final = 1_000
 # share of the cache for users; the rest is for aliases and negative entries
 MAX_PRELOADED_SHARE_OF_CACHE: Final = 3 / 4
 # minimum interval between preloads, as a share of the cache TTL
-PRELOAD_INTERVAL_TO_TTL_RATIO: Final = 3 / 4
+PRELOAD_INTERVAL_AS_FRACTION_OF_TTL: Final = 3 / 4
 
 _subscriber_id_column: Final = schema.subscriber.c.id
 _SELECT_SUBSCRIBER_BATCH: Final = (
@@ -50,8 +50,8 @@ class SubscriberPreloader:
     def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
         self.process_context = process_context
         self.databases = databases
-        self.lookup_count = 0
-        self.lookup_count_window_started_at = 0.0
+        self.lookups_in_current_window = 0
+        self.counting_window_started_at = 0.0
         self.next_preload_at = 0.0
         self.last_row_id = -1  # id of the last row read; -1 if no preload is running
 
@@ -59,11 +59,11 @@ class SubscriberPreloader:
         """Record that `user_count` subscribers were looked up individually in the database. After
         many such lookups in a short time, start loading all subscribers into the cache.
         """
-        if now >= self.lookup_count_window_started_at + LOOKUP_COUNT_WINDOW_S:
-            self.lookup_count_window_started_at, self.lookup_count = now, 0
-        self.lookup_count += user_count
+        if now >= self.counting_window_started_at + LOOKUP_COUNT_WINDOW_S:
+            self.counting_window_started_at, self.lookups_in_current_window = now, 0
+        self.lookups_in_current_window += user_count
         if (
-            self.lookup_count >= LOOKUP_COUNT_TRIGGERING_PRELOAD
+            self.lookups_in_current_window >= LOOKUP_COUNT_TRIGGERING_PRELOAD
             and now >= self.next_preload_at
             and self.last_row_id < 0
         ):
@@ -71,8 +71,11 @@ class SubscriberPreloader:
 
     def _start_preload(self, now: float) -> None:
         """Start a preload if all users fit into the cache and `[auth] use_domain` is on."""
-        auth, tables = self.process_context.config.auth, self.process_context.tables.access_tables
-        self.next_preload_at = now + auth.cache_ttl * PRELOAD_INTERVAL_TO_TTL_RATIO
+        auth, tables = (
+            self.process_context.config.auth,
+            self.process_context.tables.access_control_tables,
+        )
+        self.next_preload_at = now + auth.cache_ttl * PRELOAD_INTERVAL_AS_FRACTION_OF_TTL
         if tables is None or not auth.enabled or not auth.use_domain:
             return
         self.cache: UserCache = build_query_cache(auth, tables)

@@ -30,7 +30,7 @@ from proxy.limits.bounds import MAX_AOR_BYTES, MAX_PASSWORD_BYTES
 from proxy.registrar.domains import Domains, normalize_domain
 from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage import schema
-from proxy.storage.queries import column_to_field
+from proxy.storage.queries import encode_column_value
 from workers.settings.sections import Config
 from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_sql_condition
 from workers.storage.row_writer import dialect_family, split_into_write_chunks
@@ -344,7 +344,7 @@ def _column_text(value: Any) -> str:
     return (
         value
         if isinstance(value, str)
-        else (column_to_field(value) or b"").decode("utf-8", "replace")
+        else (encode_column_value(value) or b"").decode("utf-8", "replace")
     )
 
 
@@ -380,7 +380,7 @@ def _conflicting_username(connection: Connection, name: str, domain: str) -> str
     rows = connection.execute(
         select(_subscriber_columns.username).where(_user_condition(name, domain))
     ).scalars()
-    names = [(column_to_field(item) or b"").decode("utf-8", "replace") for item in rows]
+    names = [(encode_column_value(item) or b"").decode("utf-8", "replace") for item in rows]
     return names[0] if names and name not in names else ""
 
 

@@ -20,7 +20,7 @@ CHECK_INTERVAL_AFTER_FAILURE_S: Final = 1.0  # while a table is missing or a que
 # Only some policies use these tables, so they are checked after a query has failed.
 OPTIONAL_TABLE_BY_QUERY_KIND: Final[dict[int, Table]] = {
     QueryKind.SUBSCRIBER: schema.subscriber,
-    QueryKind.URIS: schema.uri,
+    QueryKind.READ_URI_TABLE: schema.uri,
     QueryKind.ALIASES: schema.dbaliases,
 }
 

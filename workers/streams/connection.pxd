@@ -33,7 +33,7 @@ cdef class StreamConnection(TimerOwner):
     cdef public double partial_message_since
     cdef public bint has_received_message
     cdef public bytes output
-    cdef list further_output_chunks
+    cdef list output_chunks_after_first
     cdef public bytes unsent
     cdef public double last_request_at
     cdef public dict ringing_deadline_by_branch

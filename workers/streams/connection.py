@@ -22,7 +22,7 @@ STATE_TLS_HANDSHAKE: Final = 2  # TLS handshake
 STATE_WEBSOCKET_UPGRADE: Final = 3  # HTTP upgrade to WebSocket
 STATE_OPEN: Final = 4
 STATE_CLOSED: Final = 5
-PONG: Final = b"\r\n"
+CRLF_KEEPALIVE_PONG: Final = b"\r\n"
 # ringing calls tracked per connection; more would make no difference
 MAX_RINGING_CALLS_PER_CONNECTION: Final = 1_024
 
@@ -72,7 +72,7 @@ class StreamConnection(TimerOwner):
         self.partial_message_since = 0.0  # start time of an incomplete message; 0: none
         self.has_received_message = False  # a complete message has been received
         self.output = b""  # to be written at the end of the loop iteration
-        self.further_output_chunks: list[bytes] | None = None  # further output chunks
+        self.output_chunks_after_first: list[bytes] | None = None  # further output chunks
         self.unsent = b""  # bytes that the socket has not accepted yet
         self.last_request_at = 0.0  # time of the last request sent on this connection
         # deadlines of ringing calls, by branch
@@ -167,10 +167,10 @@ class StreamConnection(TimerOwner):
         """
         if not self.output:
             self.output = data
-        elif self.further_output_chunks is None:
-            self.further_output_chunks = [data]
+        elif self.output_chunks_after_first is None:
+            self.output_chunks_after_first = [data]
         else:
-            self.further_output_chunks.append(data)
+            self.output_chunks_after_first.append(data)
 
     def take_output(self) -> bytes:
         """Remove and return the output that is queued for the socket, encrypted if TLS is used.
@@ -180,9 +180,9 @@ class StreamConnection(TimerOwner):
         if self.state != STATE_OPEN:
             return b"" if self.tls is None else self.tls.encrypt(b"")
         data, self.output = self.output, b""
-        if self.further_output_chunks is not None:
-            data += b"".join(self.further_output_chunks)
-            self.further_output_chunks = None
+        if self.output_chunks_after_first is not None:
+            data += b"".join(self.output_chunks_after_first)
+            self.output_chunks_after_first = None
         return data if self.tls is None else self.tls.encrypt(data)
 
     def free_buffers(self) -> None:
@@ -191,7 +191,7 @@ class StreamConnection(TimerOwner):
         self.input_buffer = self.output = self.unsent = b""
         self.websocket_reader = self.websocket_upgrade = None
         self.tls = None
-        self.further_output_chunks = None
+        self.output_chunks_after_first = None
 
     def has_output(self) -> bool:
         """Return True if there is output to write."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.errors import BadMessage
 from proxy.limits import counters as ids
-from proxy.sip.address import uncached_address
+from proxy.sip.address import uncached_address_from_sockaddr
 from proxy.sip.parse_error_response import build_parse_error_response
 from proxy.sip.stun import stun_binding_response
 from proxy.streams.admission import ConnectionAdmission
@@ -28,7 +28,7 @@ from proxy.streams.header_scan import (
 )
 from proxy.streams.websocket import CLOSE_NORMAL
 from workers.streams.connection import (
-    PONG,
+    CRLF_KEEPALIVE_PONG,
     STATE_CLOSED,
     STATE_CONNECTING,
     STATE_OPEN,
@@ -36,10 +36,10 @@ from workers.streams.connection import (
 )
 from workers.streams.open_connections import (
     HANDSHAKE_STALLED_AFTER_S,
-    HANDSHAKE_TIMER,
+    HANDSHAKE_TIMER_ID,
     IDLE_CHECK_INTERVAL_S,
-    IDLE_CHECK_TIMER,
-    PARTIAL_MESSAGE_TIMER,
+    IDLE_CHECK_TIMER_ID,
+    PARTIAL_MESSAGE_TIMER_ID,
     OpenConnections,
 )
 from workers.streams.socket_calls import (
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from workers.system.stream_listeners import StreamListener
 
 EPOLL_WRITABLE: Final = select.EPOLLOUT
-EPOLL_EVENT_FD_BITS_MASK: Final = 0x7FFFFFFF
+FD_MASK_IN_PACKED_EPOLL_EVENT: Final = 0x7FFFFFFF
 # `HeaderScan.method_kind` of an ACK, which gets no response
 ACK_METHOD_FIRST_BYTE: Final = ord("A")
 CANCEL_METHOD_FIRST_BYTE: Final = ord("C")
@@ -128,7 +128,7 @@ class StreamLoop(OpenConnections):
         ready_listeners: list[StreamListener] = []
         connections: list[StreamConnection] = []
         for event in events:
-            fd, mask = event & EPOLL_EVENT_FD_BITS_MASK, event >> 32
+            fd, mask = event & FD_MASK_IN_PACKED_EPOLL_EVENT, event >> 32
             connection = self.connections.get(fd)
             if connection is not None:
                 if mask & EPOLL_WRITABLE:
@@ -185,7 +185,7 @@ class StreamLoop(OpenConnections):
             accepted = accept_connection(listener.fd)
             if accepted is None:
                 return
-            peer = uncached_address(accepted[1])
+            peer = uncached_address_from_sockaddr(accepted[1])
             connection = self.add_connection(accepted[0], listener, peer, is_outbound=False)
             if connection is not None:
                 connection.state = self.handshaker.start_inbound_handshake(connection, listener)
@@ -227,7 +227,7 @@ class StreamLoop(OpenConnections):
         try:
             rest = self.handshaker.continue_handshake(connection, received)
         except (ssl.SSLError, BadMessage) as error:
-            self.counters.add(ids.STREAMS_GREETINGS_FAILED, 1)
+            self.counters.add(ids.TLS_OR_WS_HANDSHAKES_FAILED, 1)
             self.write(connection, self._take_output(connection))
             self.close(connection, error.reason or "TLS error")
             return
@@ -292,14 +292,14 @@ class StreamLoop(OpenConnections):
         elif messages or not connection.partial_message_since:  # a new partial message has started
             connection.partial_message_since = self.now
             self.timers.start(
-                self.now, PARTIAL_MESSAGE_TIMEOUT_S, connection, PARTIAL_MESSAGE_TIMER
+                self.now, PARTIAL_MESSAGE_TIMEOUT_S, connection, PARTIAL_MESSAGE_TIMER_ID
             )
 
     def _on_message(self, connection: StreamConnection, message: bytes) -> None:
         """Reply to a CRLF or STUN keepalive, or dispatch a complete SIP message to a worker."""
         if message is KEEPALIVE_PING:
-            self.counters.add(ids.STREAMS_PINGS, 1)
-            self._queue_message(connection, PONG)
+            self.counters.add(ids.CONNECTION_PINGS_SENT, 1)
+            self._queue_message(connection, CRLF_KEEPALIVE_PONG)
             return
         if message[0] < 2:
             response = stun_binding_response(message, connection.source)
@@ -333,7 +333,7 @@ class StreamLoop(OpenConnections):
             connection.websocket_reader is None
             or connection.websocket_reader.close_code != CLOSE_NORMAL
         ):
-            self.counters.add(ids.STREAMS_UNREADABLE, 1)
+            self.counters.add(ids.CONNECTIONS_CLOSED_FOR_BAD_SIP, 1)
         self.write(connection, self._take_output(connection))
         self.close(connection, framing_error.reason)
 
@@ -353,7 +353,7 @@ class StreamLoop(OpenConnections):
             if connection is None and is_response(data):
                 connection = self.connect_for_response(data, inbox.sockaddr, inbox.listener)
             if connection is None or (connection.is_half_closed and not is_response(data)):
-                self.counters.add(ids.STREAMS_UNDELIVERED, 1)
+                self.counters.add(ids.MESSAGES_TO_CLOSED_CONNECTIONS, 1)
                 self.dispatcher.report_unsent_request(data)
             else:
                 data = ensure_content_length(data)
@@ -441,7 +441,7 @@ class StreamLoop(OpenConnections):
             connection.unsent
             and len(connection.unsent) > self.connection_limiter.limits.max_unsent_bytes
         ):
-            self.counters.add(ids.STREAMS_STUCK, 1)
+            self.counters.add(ids.STALLED_CONNECTIONS_CLOSED, 1)
             self.close(connection, "peer is not reading")
 
     def _write_to_socket(self, connection: StreamConnection, data: bytes) -> bytes:
@@ -510,20 +510,22 @@ class StreamLoop(OpenConnections):
         """Handle a connection's partial message, handshake or idle check timer."""
         if connection.state == STATE_CLOSED:
             return
-        if timer_id == PARTIAL_MESSAGE_TIMER:
+        if timer_id == PARTIAL_MESSAGE_TIMER_ID:
             if (
                 connection.partial_message_since
                 and now - connection.partial_message_since >= PARTIAL_MESSAGE_TIMEOUT_S
             ):
                 self.close(connection, "timeout on incomplete message")
             return
-        if timer_id == HANDSHAKE_TIMER:
+        if timer_id == HANDSHAKE_TIMER_ID:
             if connection.state != STATE_OPEN:
                 self.close(connection, "handshake timeout")
             return
         if connection.is_half_closed:
             self._close_if_drained(connection)
-            self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER)
+            self.idle_check_timers.start(
+                now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID
+            )
             return
         idle_s = now - connection.last_received_at
         if self.flows.has_registration(connection.source.flow):
@@ -542,4 +544,4 @@ class StreamLoop(OpenConnections):
             # browser scripts cannot ping, and HTTP proxies close idle connections
             self.handshaker.send_websocket_ping(connection)
             self.pending_writes.append(connection)
-        self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER)
+        self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)

@@ -21,7 +21,7 @@ from proxy.sip.address import (
     address_with_transport,
     sockaddr_with_transport,
 )
-from proxy.sip.patching import reconnect_address
+from proxy.sip.patching import response_address_for_closed_flow
 from proxy.sip.scanner import datagram_call_id_hash
 from proxy.streams.admission import ConnectionAdmission
 from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S, StreamRetransmitter
@@ -49,9 +49,9 @@ IDLE_CHECK_INTERVAL_S: Final = 20.0  # interval between idle checks of a connect
 CONNECT_TIMEOUT_S: Final = 4.0
 # idle time after which a handshake stops counting; a distant phone can still finish
 HANDSHAKE_STALLED_AFTER_S: Final = 0.05
-IDLE_CHECK_TIMER: Final = 0  # connection timer IDs
-PARTIAL_MESSAGE_TIMER: Final = 1
-HANDSHAKE_TIMER: Final = 2
+IDLE_CHECK_TIMER_ID: Final = 0  # connection timer IDs
+PARTIAL_MESSAGE_TIMER_ID: Final = 1
+HANDSHAKE_TIMER_ID: Final = 2
 IPV4_FAMILY: Final = int(socket.AF_INET)
 # minimum interval between log lines about the same failure
 CONNECT_FAILURE_LOG_INTERVAL_S: Final = 300.0
@@ -116,7 +116,7 @@ class OpenConnections(ConnectionCallbacks):
         """
         if connection.state == STATE_CLOSED:
             return False
-        self.counters.add(ids.STREAMS_REPEATED, 1)
+        self.counters.add(ids.STREAM_REQUESTS_RESENT_TO_WORKER, 1)
         call = datagram_call_id_hash(message)
         # Use timestamp 0, because the request was not actually received again.
         self.dispatcher.dispatch(call, connection.listener, connection.source, 0, message)
@@ -128,7 +128,7 @@ class OpenConnections(ConnectionCallbacks):
         """Register a new connection; close it and return None if a limit is exceeded."""
         source_key = source_key_from_sockaddr(peer.sockaddr)
         if self.connection_limiter.is_full or not self.connection_limiter.try_admit(source_key):
-            self.counters.add(ids.STREAMS_REFUSED, 1)
+            self.counters.add(ids.CONNECTIONS_REJECTED, 1)
             self.log.warning(
                 "connection limit reached",
                 source=peer.hostport,
@@ -159,16 +159,16 @@ class OpenConnections(ConnectionCallbacks):
         self.poller.register(
             connection.fd, EPOLL_READ_WRITE_MASK if is_outbound else EPOLL_READ_MASK
         )
-        self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER)
-        self.counters.add(ids.STREAMS_OPENED, 1)
-        self.counters.set(ids.STREAMS_OPEN, self.connection_limiter.open_count)
+        self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
+        self.counters.add(ids.CONNECTIONS_OPENED, 1)
+        self.counters.set(ids.CONNECTIONS_OPEN, self.connection_limiter.open_count)
         return connection
 
     def begin_handshake(self, connection: StreamConnection, timeout_s: float) -> None:
         """Count a connection as handshaking and give it `timeout_s` seconds to finish."""
         self.connections_in_handshake[connection] = None
         self.connection_limiter.pending_handshake_count += 1
-        self.timers.start(self.now, timeout_s, connection, HANDSHAKE_TIMER)
+        self.timers.start(self.now, timeout_s, connection, HANDSHAKE_TIMER_ID)
 
     def end_handshake(self, connection: StreamConnection) -> None:
         """Stop counting a connection as handshaking, whether it succeeded or not."""
@@ -199,7 +199,7 @@ class OpenConnections(ConnectionCallbacks):
         """
         source_key = source_key_from_sockaddr(client_address.sockaddr)
         if not self.connection_limiter.try_admit(source_key):
-            self.counters.add(ids.STREAMS_REFUSED, 1)
+            self.counters.add(ids.CONNECTIONS_REJECTED, 1)
             raise BadMessage("too many connections from this source", 503)
         self.connection_limiter.release_connection(connection.source_key)
         source = connection.source
@@ -253,7 +253,7 @@ class OpenConnections(ConnectionCallbacks):
 
         See RFC 3261 §18.2.2.
         """
-        destination = reconnect_address(response, address_from_sockaddr(sockaddr))
+        destination = response_address_for_closed_flow(response, address_from_sockaddr(sockaddr))
         return None if destination is None else self.find_or_connect(destination.sockaddr, listener)
 
     def connect(self, destination: Address, listener: int) -> StreamConnection | None:
@@ -363,8 +363,8 @@ class OpenConnections(ConnectionCallbacks):
         self.connection_limiter.release_connection(connection.source_key)
         self.fail_pending_requests(connection)
         connection.free_buffers()
-        self.counters.add(ids.STREAMS_CLOSED, 1)
-        self.counters.set(ids.STREAMS_OPEN, self.connection_limiter.open_count)
+        self.counters.add(ids.CONNECTIONS_CLOSED, 1)
+        self.counters.set(ids.CONNECTIONS_OPEN, self.connection_limiter.open_count)
 
 
 def _flow_id_from_sockaddr(sockaddr: bytes) -> int:

@@ -64,7 +64,7 @@ class StreamsProcess:
             process_context.stream_tables.listeners,
             ConnectionAdmission(build_stream_limits(process_context.config)),
             self.build_handshaker(process_context),
-            process_context.tables.process_table.counters(process_context.process_row),
+            process_context.tables.process_table.counters(process_context.process_table_row),
             process_context.log,
         )
         self.tls_file_states = stat_tls_files(process_context.config)

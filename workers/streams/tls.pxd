@@ -8,7 +8,7 @@ cdef object _incoming_bio, _outgoing_bio
 @cython.final
 cdef class TlsLayer:
     cdef readonly object ssl_object
-    cdef bint is_record_aligned
+    cdef bint is_input_at_record_boundary
     cdef readonly bytes pending_output
     cdef readonly bint is_peer_closed
     cpdef bytes do_handshake(self, bytes data)

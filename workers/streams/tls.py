@@ -34,7 +34,7 @@ class TlsLayer:
         self.ssl_object: Any = context.wrap_bio(
             _incoming_bio, _outgoing_bio, server_side=is_server, server_hostname=name
         )
-        self.is_record_aligned = True  # the input so far ends at a record boundary
+        self.is_input_at_record_boundary = True  # the input so far ends at a record boundary
         self.pending_output = b""
         self.is_peer_closed = False  # the peer has sent close_notify
 
@@ -92,8 +92,8 @@ class TlsLayer:
         while offset + 5 <= size:
             offset += 5 + p[offset + 3] * 256 + p[offset + 4]
             count += 1
-        self.is_record_aligned = self.is_record_aligned and offset == size
-        return self.is_record_aligned and count == 1
+        self.is_input_at_record_boundary = self.is_input_at_record_boundary and offset == size
+        return self.is_input_at_record_boundary and count == 1
 
     def encrypt(self, data: bytes) -> bytes:
         """Encrypt `data` and return the bytes to write, including pending protocol bytes."""

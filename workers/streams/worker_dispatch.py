@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
-from proxy.limits.counters import HANDED_OFF, INBOX_FULL
+from proxy.limits.counters import DATAGRAMS_TO_OTHER_WORKERS, MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
@@ -15,7 +15,7 @@ from workers.runtime.internal_messages import InternalMessage, get_draining_call
 from workers.system.wakeups import wake_inbox_owners
 
 SIP_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
-UNSENT_REQUEST_MESSAGE_PREFIX: Final = bytes([InternalMessage.REQUEST_UNSENT])
+UNSENT_REQUEST_MESSAGE_PREFIX: Final = bytes([InternalMessage.REQUEST_SEND_FAILED])
 
 
 class WorkerDispatcher:
@@ -29,8 +29,10 @@ class WorkerDispatcher:
         self.process_context = process_context
         self.worker_table = process_context.tables.worker_table
         self.inboxes = process_context.tables.inboxes
-        self.call_id_shard_table = process_context.tables.shards
-        self.counters = process_context.tables.process_table.counters(process_context.process_row)
+        self.call_id_shard_table = process_context.tables.call_id_shards
+        self.counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         self.draining_workers: list[tuple[int, DrainingWorkerCalls]] = []
         self.inboxes_to_wake: dict[int, Inbox] = {}
         self.seen_worker_table_version = -1
@@ -70,10 +72,10 @@ class WorkerDispatcher:
         worker_index = self._find_owning_worker(call_id_hash)
         inbox = self.inboxes[worker_index] or get_worker_inbox(self.process_context, worker_index)
         if inbox.push(listener, sockaddr, received_ns, data):
-            self.counters.add(HANDED_OFF, 1)
+            self.counters.add(DATAGRAMS_TO_OTHER_WORKERS, 1)
             self.inboxes_to_wake[worker_index] = inbox
         else:
-            self.counters.add(INBOX_FULL, 1)
+            self.counters.add(MESSAGES_LOST_TO_FULL_INBOX, 1)
 
     def _find_owning_worker(self, call_id_hash: int) -> int:
         for worker_index, draining_calls in self.draining_workers:

@@ -64,10 +64,10 @@ class WorkerGenerations:
         self._system_calls = system
         self._slots = children.slots
         self._spawn_child = spawn
-        *self.draining, self.serving = children.generations
+        *self.draining_generations, self.serving_generation = children.generations
         self.starting_generation: WorkerGeneration | None = None
         self.last_generation_number = max(generation.number for generation in children.generations)
-        self.target_worker_count = len(self.serving.slots)
+        self.target_worker_count = len(self.serving_generation.slots)
         self._is_worker_handover_deferred = False
         self.new_generation_abort_reason = ""  # why the last incoming generation was abandoned
 
@@ -79,8 +79,8 @@ class WorkerGenerations:
         starting up.
         """
         return [
-            *self.draining,
-            self.serving,
+            *self.draining_generations,
+            self.serving_generation,
             *([self.starting_generation] if self.starting_generation else []),
         ]
 
@@ -99,7 +99,7 @@ class WorkerGenerations:
         return (
             self.starting_generation is None
             and has_free_slots
-            and len(self.draining) < MAX_DRAINING_GENERATIONS
+            and len(self.draining_generations) < MAX_DRAINING_GENERATIONS
         )
 
     @property
@@ -118,14 +118,14 @@ class WorkerGenerations:
         )
 
     @property
-    def is_drained(self) -> bool:
+    def are_all_workers_drained(self) -> bool:
         """True if all workers have received the shutdown command and have no requests in
         progress.
         """
         worker_table = self._worker_table
         return all(
             worker_table.phase(slot.index) is WorkerPhase.EMPTY
-            and worker_table.acknowledged_version(slot.index) >= self.serving.version
+            and worker_table.acked_table_version(slot.index) >= self.serving_generation.version
             for all_generation in self.all_generations
             for slot in all_generation.running_slots
         )
@@ -134,7 +134,7 @@ class WorkerGenerations:
         """Return the latest time at which `tick` must be called again."""
         if self.starting_generation is not None:
             return now + WORKER_HANDOVER_POLL_INTERVAL_S
-        return now + WORKER_DRAIN_POLL_INTERVAL_S if self.draining else NO_DEADLINE
+        return now + WORKER_DRAIN_POLL_INTERVAL_S if self.draining_generations else NO_DEADLINE
 
     # -- starting a generation ---------------------------------------------------------------------
 
@@ -158,7 +158,7 @@ class WorkerGenerations:
         except SipherdError:
             self._resources.close_unused_sockets(self._endpoints_in_use())
             raise
-        spec = self.serving.slots[0].spec
+        spec = self.serving_generation.slots[0].spec
         slots = [
             create_worker_slot(spec, worker_index, number, index)
             for index, worker_index in enumerate(worker_indexes)
@@ -201,11 +201,11 @@ class WorkerGenerations:
         """Give up the new generation of workers that is starting; the serving workers continue."""
         incoming = self.starting_generation
         assert incoming is not None
-        self.draining.append(incoming)
+        self.draining_generations.append(incoming)
         self.starting_generation, self.new_generation_abort_reason, self.target_worker_count = (
             None,
             reason,
-            len(self.serving.slots),
+            len(self.serving_generation.slots),
         )
         incoming.endpoints = ()
         self._log.error("new workers aborted", generation=incoming.number, reason=reason)
@@ -219,7 +219,7 @@ class WorkerGenerations:
 
         Do nothing if the hand-over has already started.
         """
-        old, incoming = self.serving, self.starting_generation
+        old, incoming = self.serving_generation, self.starting_generation
         if incoming is None or incoming.state is not WorkerGenerationState.PREPARING:
             return
         new_endpoints = set(incoming.endpoints)
@@ -230,21 +230,21 @@ class WorkerGenerations:
                 if endpoint not in new_endpoints
             ]
             slot.is_expected_to_exit, slot.respawn_at = True, None
-            self._worker_table.set_retained_listeners(
+            self._worker_table.set_listeners_kept_while_draining(
                 slot.index, sum(1 << listener_id for listener_id in dropped_listeners)
             )
             self._worker_table.set_command(slot.index, WorkerCommand.DRAIN)
-        for generation in self.draining:
+        for generation in self.draining_generations:
             reused_listeners = [
                 listener_id
                 for listener_id, endpoint in enumerate(generation.endpoints)
                 if endpoint in new_endpoints
             ]
             for slot in generation.slots:
-                listeners = self._worker_table.retained_listeners(slot.index)
+                listeners = self._worker_table.listeners_kept_while_draining(slot.index)
                 for listener_id in reused_listeners:
                     listeners &= ~(1 << listener_id)
-                self._worker_table.set_retained_listeners(slot.index, listeners)
+                self._worker_table.set_listeners_kept_while_draining(slot.index, listeners)
         for slot in incoming.slots:
             slot.was_ever_ready = True  # no way back now: a worker that exits is restarted
         incoming.version = self.publish_worker_commands()
@@ -253,20 +253,20 @@ class WorkerGenerations:
 
     def _complete_handover(self, now: float, command: WorkerCommand = WorkerCommand.SERVE) -> None:
         """Finish the hand-over: the new workers read the sockets and the old ones drain."""
-        old, new = self.serving, self.starting_generation
+        old, new = self.serving_generation, self.starting_generation
         assert new is not None
         self._resources.bind_sockets(len(new.slots))
-        self._resources.tables.shards.distribute_shards([slot.index for slot in new.slots])
+        self._resources.tables.call_id_shards.distribute_shards([slot.index for slot in new.slots])
         for slot in new.slots:
             self._worker_table.set_command(slot.index, command)
         self.publish_worker_commands()
         self._resources.store_sockets_in_systemd()
         ringing_s = self._resources.config.limits.timer_c_seconds
         deadline = now + ringing_s + DRAIN_TIME_BEYOND_TIMER_C_S
-        self.draining.append(old)
+        self.draining_generations.append(old)
         old.state, old.deadline = WorkerGenerationState.DRAINING, deadline
         new.state, new.deadline = WorkerGenerationState.SERVING, NO_DEADLINE
-        self.serving, self.starting_generation = new, None
+        self.serving_generation, self.starting_generation = new, None
         self._log.notice("workers serving", generation=new.number, workers=len(new.slots))
 
     # -- timers ------------------------------------------------------------------------------------
@@ -281,22 +281,25 @@ class WorkerGenerations:
         if incoming is not None:
             self._advance_new_generation(incoming, now)
         elif not self.can_start_generation:
-            self.draining[0].deadline = min(self.draining[0].deadline, now)
-        for generation in list(self.draining):
+            self.draining_generations[0].deadline = min(self.draining_generations[0].deadline, now)
+        for generation in list(self.draining_generations):
             self._advance_draining_generation(generation, now)
 
     def apply_target_worker_count(self) -> None:
         """Start a new generation if the requested worker count differs from the current one."""
-        if self.target_worker_count == len(self.serving.slots) or not self.can_start_generation:
+        if (
+            self.target_worker_count == len(self.serving_generation.slots)
+            or not self.can_start_generation
+        ):
             return
         try:
             self.start_generation(
                 f"worker count changed to {self.target_worker_count}",
                 self.target_worker_count,
-                self.serving.endpoints,
+                self.serving_generation.endpoints,
             )
         except SipherdError as error:
-            self.target_worker_count = len(self.serving.slots)
+            self.target_worker_count = len(self.serving_generation.slots)
             self._log.error(
                 "new workers aborted", generation=self.last_generation_number + 1, reason=error
             )
@@ -377,7 +380,7 @@ class WorkerGenerations:
                 os.close(fd)
         self.publish_worker_commands()
         self._resources.close_unused_sockets(self._endpoints_in_use())
-        self.draining.remove(generation)
+        self.draining_generations.remove(generation)
         self._log.notice("old workers exited", generation=generation.number)
 
     # -- shutdown ----------------------------------------------------------------------------------
@@ -392,9 +395,9 @@ class WorkerGenerations:
         elif self.starting_generation is not None:
             self.abandon_new_generation("the server is stopping")
         self._worker_table.set_stopping()
-        for slot in self.serving.slots:
+        for slot in self.serving_generation.slots:
             self._worker_table.set_command(slot.index, WorkerCommand.REJECT_NEW_REQUESTS)
-        self.serving.version = self.publish_worker_commands()
+        self.serving_generation.version = self.publish_worker_commands()
 
     def stop_all_workers(self) -> None:
         """Tell all workers to exit because the server is stopping."""
@@ -414,7 +417,7 @@ class WorkerGenerations:
             for slot in all_generation.slots:
                 if slot.is_expected_to_exit and not slot.pid:
                     self._worker_table.set_command(slot.index, WorkerCommand.NO_WORKER)
-        version = self._worker_table.increment_version()
+        version = self._worker_table.increment_table_version()
         for all_generation in self.all_generations:
             for slot in all_generation.running_slots:
                 wake_child(slot)
@@ -426,8 +429,8 @@ class WorkerGenerations:
         `version` is the version of the shared worker table that contains those commands.
         """
         return all(
-            self._worker_table.acknowledged_version(slot.index) >= version
-            for item in (*self.draining, self.serving)
+            self._worker_table.acked_table_version(slot.index) >= version
+            for item in (*self.draining_generations, self.serving_generation)
             if item.state is not WorkerGenerationState.EXITING
             for slot in item.running_slots
         )

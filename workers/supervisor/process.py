@@ -432,12 +432,12 @@ class Supervisor:
 
     def _clear_gauges(self, slot: ChildSlot) -> None:
         row = self.resources.tables.process_table.counters(slot.row)
-        for gauge in counters.GAUGES:
+        for gauge in counters.GAUGE_COLUMNS:
             row.set(gauge, 0)
 
     def _restart_child(self, slot: ChildSlot, delay_s: float, now: float) -> None:
         self._clear_gauges(slot)
-        self.resources.tables.process_table.counters(0).add(counters.RESTARTS)
+        self.resources.tables.process_table.counters(0).add(counters.PROCESS_RESTARTS)
         if delay_s:
             slot.respawn_at = now + delay_s
         else:
@@ -502,7 +502,7 @@ class Supervisor:
         listeners = self.resources.config.listen.by_transport.items()
         return {
             **{name: ",".join(map(str, endpoints)) for name, endpoints in listeners if endpoints},
-            "workers": len(self.generations.serving.slots),
+            "workers": len(self.generations.serving_generation.slots),
             "registered": self.resources.tables.location.count_aors_and_bindings()[0],
             "capacity": self.resources.tables.location.capacity,
             "version": VERSION,
@@ -555,7 +555,7 @@ class Supervisor:
             self.log.error(
                 "process hangs", what=slot.process_title, silent_s=now - slot.heartbeat_at
             )
-            self.resources.tables.process_table.counters(0).add(counters.HANGS)
+            self.resources.tables.process_table.counters(0).add(counters.PROCESS_HANGS)
             self._system_calls.kill(slot.pid, signal.SIGABRT)
         elif (
             slot.spec.reads_sip_udp_sockets
@@ -569,7 +569,7 @@ class Supervisor:
         if heartbeat_age_s > self.resources.config.workers.slow_seconds:
             slot.is_slow_heartbeat_logged = True
             self.log.warning("process is slow", what=slot.process_title, silent_s=heartbeat_age_s)
-            self.resources.tables.process_table.counters(0).add(counters.SLOW_TURNS)
+            self.resources.tables.process_table.counters(0).add(counters.SLOW_EVENT_LOOP_ITERATIONS)
             self._system_calls.kill(slot.pid, signals.DUMP_STACK_SIGNAL)
 
     # Shutdown
@@ -577,7 +577,8 @@ class Supervisor:
     def _advance_lifecycle_stage(self, now: float) -> None:
         self._announce_lifecycle_stage(now)
         if self.lifecycle.stage is SupervisorStage.DRAINING and (
-            self.generations.is_drained or now >= (self.lifecycle.stage_deadline or now)
+            self.generations.are_all_workers_drained
+            or now >= (self.lifecycle.stage_deadline or now)
         ):
             self._enter_stopping_stage(self._shutdown_grace_s)
             self._announce_lifecycle_stage(now)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 VALIDATION_TIMEOUT_S: Final = 30.0  # time limit of the validation process
 # part of that time during which it runs at idle priority
-LOW_PRIORITY_VALIDATION_TIME_S: Final = 3.0
+VALIDATION_TIME_AT_IDLE_PRIORITY_S: Final = 3.0
 RELOAD_PREPARE_TIMEOUT_S: Final = 10.0  # time limit for all processes to prepare
 RELOAD_PROGRESS_POLL_INTERVAL_S: Final = 0.02
 MAX_REPORTED_ERRORS: Final = 10
@@ -93,7 +93,7 @@ class ReloadProcedure:
             resources.child_nice_value,
         )
         exit, lines = yield from self.validation_process.run(
-            validate, VALIDATION_TIMEOUT_S, LOW_PRIORITY_VALIDATION_TIME_S
+            validate, VALIDATION_TIMEOUT_S, VALIDATION_TIME_AT_IDLE_PRIORITY_S
         )
         if exit.code == EXIT_OUT_OF_MEMORY:
             raise SipherdError("not enough memory to validate the configuration")
@@ -105,7 +105,7 @@ class ReloadProcedure:
 
     def _start_workers_if_needed(self, config: Config) -> bool:
         """Start new workers if their count or UDP listeners change; return True if so."""
-        serving = self.generations.serving
+        serving = self.generations.serving_generation
         count = target_worker_count(config, len(serving.slots))
         if (config.listen.udp, count) == (serving.endpoints, len(serving.slots)):
             self.generations.target_worker_count = count
@@ -207,7 +207,7 @@ class ReloadProcedure:
             ):
                 resources.log.warning("older process keeps its settings", what=slot.process_title)
         # counted last, so the log already has the details
-        resources.tables.process_table.counters(0).add(counters.RELOADS)
+        resources.tables.process_table.counters(0).add(counters.CONFIG_RELOADS)
         return True
 
     def _reject(self, reasons: list[str]) -> bool:
@@ -227,7 +227,7 @@ class ReloadProcedure:
                 item[:MAX_ERROR_MESSAGE_CHARS] for item in reasons[:MAX_REPORTED_ERRORS]
             )
         )
-        resources.tables.process_table.counters(0).add(counters.RELOADS_REFUSED)
+        resources.tables.process_table.counters(0).add(counters.CONFIG_RELOADS_REJECTED)
         return True
 
     def _publish_outcome(

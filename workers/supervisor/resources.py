@@ -326,7 +326,7 @@ class SupervisorResources:
         self.config, self.policy_bytecode = new, revision.policy_bytecode
         if new.log.level != old.log.level:
             self.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME[new.log.level])
-        create_configured_rate_limit_pipes(self.tables.pipes, new)
+        create_configured_rate_limit_pipes(self.tables.rate_limits, new)
 
     def wake_all_children(self) -> None:
         """Wake every child process immediately."""

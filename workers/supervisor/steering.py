@@ -4,8 +4,8 @@ An unprivileged classic BPF program on a listener's sockets finds the Call-ID an
 `datagram_call_id_hash` does.
 
 The program cannot parse every message, for example one with the compact header form. Such a message
-goes to a worker chosen by source address, which passes it to the inbox of the call's owner (design
-rule R3).
+goes to a worker chosen by source address, which passes it to the inbox of the call's owner (rule
+R3 in ARCHITECTURE.md).
 
 REGISTER and OPTIONS are not steered by Call-ID, because any worker can handle them.
 """
@@ -41,7 +41,7 @@ class BpfCallIdSearchLimits(NamedTuple):
 
 
 # Linux before 6.7 accepts only the second, shorter program
-CALL_ID_SEARCH_LIMIT_CHOICES: Final = (
+CALL_ID_SEARCH_LIMITS_TO_TRY: Final = (
     BpfCallIdSearchLimits(1_024, 512, 96),
     BpfCallIdSearchLimits(576, 128, 56),
 )
@@ -52,18 +52,20 @@ CALL_ID_SEARCH_STRIDE_BYTES: Final = 8
 CALL_ID_SEARCH_BLOCK_BYTES: Final = 8 * CALL_ID_SEARCH_STRIDE_BYTES
 BPF_WORD_BYTES: Final = 4
 # BPF scratch memory cells
-BPF_CELL_CALL_ID_HASH, BPF_CELL_HEADER_OFFSET, BPF_CELL_CALL_ID_BYTES = range(3)
+BPF_SCRATCH_SLOT_CALL_ID_HASH, BPF_SCRATCH_SLOT_HEADER_OFFSET, BPF_SCRATCH_SLOT_CALL_ID_LENGTH = (
+    range(3)
+)
 INVALID_SOCKET_INDEX: Final = 0xFFFF_FFFF  # not a valid socket index, so the kernel chooses
 
-BPF_LET_KERNEL_CHOOSE_SOCKET: Final = (bpf.RETURN, 0, 0, INVALID_SOCKET_INDEX)
-CALL_ID_HEADER_BPF_WORDS: Final = tuple(
+BPF_LET_KERNEL_CHOOSE_SOCKET: Final = (bpf.OP_RETURN_CONSTANT, 0, 0, INVALID_SOCKET_INDEX)
+CALL_ID_HEADER_AS_32_BIT_WORDS: Final = tuple(
     bpf.bpf_word(CALL_ID_HEADER_PREFIX[at : at + BPF_WORD_BYTES])
     for at in range(CALL_ID_SEARCH_STRIDE_BYTES)
 )
 
 
 def build_steering_program(
-    worker_count: int, limits: BpfCallIdSearchLimits = CALL_ID_SEARCH_LIMIT_CHOICES[0]
+    worker_count: int, limits: BpfCallIdSearchLimits = CALL_ID_SEARCH_LIMITS_TO_TRY[0]
 ) -> list[bpf.Instruction]:
     """Build the BPF program that hashes a datagram's Call-ID and returns the index of the worker
     that owns the call.
@@ -71,16 +73,18 @@ def build_steering_program(
     if worker_count == 1:
         return [BPF_LET_KERNEL_CHOOSE_SOCKET]  # only one worker to choose from
     code: list[InstructionOrLabel] = [
-        (bpf.LOAD_LENGTH, 0, 0, 0),
-        (bpf.JUMP_IF_AT_LEAST, 1, 0, CALL_ID_SEARCH_START_OFFSET),
+        (bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0),
+        (bpf.OP_JUMP_IF_AT_LEAST, 1, 0, CALL_ID_SEARCH_START_OFFSET),
     ]
-    code += [BPF_LET_KERNEL_CHOOSE_SOCKET, (bpf.LOAD, 0, 0, 0)]
+    code += [BPF_LET_KERNEL_CHOOSE_SOCKET, (bpf.OP_LOAD_PACKET_WORD, 0, 0, 0)]
     for method_prefix in (b"REGI", b"OPTI"):
         code += [
-            (bpf.JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(method_prefix)),
+            (bpf.OP_JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(method_prefix)),
             BPF_LET_KERNEL_CHOOSE_SOCKET,
         ]
-    code += [(bpf.SET_INDEX, 0, 0, CALL_ID_SEARCH_START_OFFSET - CALL_ID_SEARCH_STRIDE_BYTES)]
+    code += [
+        (bpf.OP_SET_INDEX_REGISTER, 0, 0, CALL_ID_SEARCH_START_OFFSET - CALL_ID_SEARCH_STRIDE_BYTES)
+    ]
     for search, search_bytes in (
         ("first", limits.max_bytes_from_start - CALL_ID_SEARCH_START_OFFSET),
         ("second", limits.max_bytes_after_false_match),
@@ -90,8 +94,8 @@ def build_steering_program(
             *_bpf_check_call_id_header_name(),
         ]
     code += [BPF_LET_KERNEL_CHOOSE_SOCKET, "hash", *_bpf_hash_call_id(limits.max_call_id_bytes)]
-    code += [(bpf.AND, 0, 0, SHARD_COUNT - 1), (bpf.MODULO, 0, 0, worker_count)]
-    return _resolve_bpf_jump_labels([*code, (bpf.RETURN_ACCUMULATOR, 0, 0, 0)])
+    code += [(bpf.OP_AND, 0, 0, SHARD_COUNT - 1), (bpf.OP_MODULO, 0, 0, worker_count)]
+    return _resolve_bpf_jump_labels([*code, (bpf.OP_RETURN_ACCUMULATOR, 0, 0, 0)])
 
 
 def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[InstructionOrLabel]:
@@ -102,21 +106,24 @@ def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[Instructio
     """
     code: list[InstructionOrLabel] = []
     for block in range(search_bytes // CALL_ID_SEARCH_BLOCK_BYTES):
-        code += [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.SUBTRACT_INDEX, 0, 0, 0)]
+        code += [(bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0), (bpf.OP_SUBTRACT_INDEX_REGISTER, 0, 0, 0)]
         # a load past the end makes the program return 0
         min_length = (
             CALL_ID_SEARCH_STRIDE_BYTES + CALL_ID_SEARCH_BLOCK_BYTES + len(CALL_ID_HEADER_PREFIX)
         )
-        code += [(bpf.JUMP_IF_AT_LEAST, 1, 0, min_length), BPF_LET_KERNEL_CHOOSE_SOCKET]
+        code += [(bpf.OP_JUMP_IF_AT_LEAST, 1, 0, min_length), BPF_LET_KERNEL_CHOOSE_SOCKET]
         match_label = f"{label} {block}"
         for _ in range(CALL_ID_SEARCH_BLOCK_BYTES // CALL_ID_SEARCH_STRIDE_BYTES):
             code += [
                 *_bpf_advance_offset(CALL_ID_SEARCH_STRIDE_BYTES),
-                (bpf.LOAD_AT_INDEX, 0, 0, 0),
+                (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, 0),
             ]
-            code += [(bpf.JUMP_IF_EQUAL, match_label, 0, word) for word in CALL_ID_HEADER_BPF_WORDS]
+            code += [
+                (bpf.OP_JUMP_IF_EQUAL, match_label, 0, word)
+                for word in CALL_ID_HEADER_AS_32_BIT_WORDS
+            ]
         # conditional jumps reach at most 255 instructions
-        code += [(bpf.JUMP, 0, 0, 1), match_label, (bpf.JUMP, 0, 0, label)]
+        code += [(bpf.OP_JUMP, 0, 0, 1), match_label, (bpf.OP_JUMP, 0, 0, label)]
     return [*code, BPF_LET_KERNEL_CHOOSE_SOCKET, label]
 
 
@@ -125,9 +132,9 @@ def _bpf_advance_offset(byte_count: int) -> list[InstructionOrLabel]:
     bytes.
     """
     return [
-        (bpf.LOAD_IMMEDIATE, 0, 0, byte_count & 0xFFFF_FFFF),
-        (bpf.ADD_INDEX, 0, 0, 0),
-        (bpf.COPY_TO_INDEX, 0, 0, 0),
+        (bpf.OP_LOAD_IMMEDIATE, 0, 0, byte_count & 0xFFFF_FFFF),
+        (bpf.OP_ADD_INDEX_REGISTER, 0, 0, 0),
+        (bpf.OP_COPY_TO_INDEX_REGISTER, 0, 0, 0),
     ]
 
 
@@ -138,53 +145,53 @@ def _bpf_check_call_id_header_name() -> list[InstructionOrLabel]:
     "hash".
     """
     code: list[InstructionOrLabel] = []
-    for offset, word in enumerate(CALL_ID_HEADER_BPF_WORDS):
-        skip_count = 5 * (len(CALL_ID_HEADER_BPF_WORDS) - offset - 1)
+    for offset, word in enumerate(CALL_ID_HEADER_AS_32_BIT_WORDS):
+        skip_count = 5 * (len(CALL_ID_HEADER_AS_32_BIT_WORDS) - offset - 1)
         code += [
-            (bpf.JUMP_IF_EQUAL, 0, 4, word),
+            (bpf.OP_JUMP_IF_EQUAL, 0, 4, word),
             *_bpf_advance_offset(-offset),
-            (bpf.JUMP, 0, 0, skip_count),
+            (bpf.OP_JUMP, 0, 0, skip_count),
         ]
     parts = (0, 4, len(CALL_ID_HEADER_PREFIX) - BPF_WORD_BYTES)
     for remaining_instructions, offset in zip((4, 2, 0), parts, strict=True):
         part = bpf.bpf_word(CALL_ID_HEADER_PREFIX[offset : offset + BPF_WORD_BYTES])
         code += [
-            (bpf.LOAD_AT_INDEX, 0, 0, offset),
-            (bpf.JUMP_IF_EQUAL, 0, remaining_instructions + 1, part),
+            (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, offset),
+            (bpf.OP_JUMP_IF_EQUAL, 0, remaining_instructions + 1, part),
         ]
-    return [*code, (bpf.JUMP, 0, 0, "hash")]
+    return [*code, (bpf.OP_JUMP, 0, 0, "hash")]
 
 
 def _bpf_hash_call_id(max_bytes: int) -> list[InstructionOrLabel]:
     """Return BPF instructions that hash the Call-ID value, up to a space or the end of the line."""
     code: list[InstructionOrLabel] = [
-        (bpf.STORE_INDEX, 0, 0, BPF_CELL_HEADER_OFFSET),
-        (bpf.SET_INDEX, 0, 0, FNV_OFFSET_BASIS),
+        (bpf.OP_STORE_INDEX_REGISTER, 0, 0, BPF_SCRATCH_SLOT_HEADER_OFFSET),
+        (bpf.OP_SET_INDEX_REGISTER, 0, 0, FNV_OFFSET_BASIS),
     ]
     for offset in range(0, max_bytes, BPF_WORD_BYTES):
         code += [
-            (bpf.STORE_INDEX, 0, 0, BPF_CELL_CALL_ID_HASH),
-            (bpf.LOAD_INDEX, 0, 0, BPF_CELL_HEADER_OFFSET),
+            (bpf.OP_STORE_INDEX_REGISTER, 0, 0, BPF_SCRATCH_SLOT_CALL_ID_HASH),
+            (bpf.OP_LOAD_INDEX_REGISTER, 0, 0, BPF_SCRATCH_SLOT_HEADER_OFFSET),
         ]
         code += [
-            (bpf.LOAD_AT_INDEX, 0, 0, len(CALL_ID_HEADER_PREFIX) + offset),
-            (bpf.STORE, 0, 0, BPF_CELL_CALL_ID_BYTES),
+            (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, len(CALL_ID_HEADER_PREFIX) + offset),
+            (bpf.OP_STORE_SCRATCH, 0, 0, BPF_SCRATCH_SLOT_CALL_ID_LENGTH),
         ]
-        code += [(bpf.LOAD_INDEX, 0, 0, BPF_CELL_CALL_ID_HASH)]
+        code += [(bpf.OP_LOAD_INDEX_REGISTER, 0, 0, BPF_SCRATCH_SLOT_CALL_ID_HASH)]
         for shift in (24, 16, 8, 0):
             code += [
-                (bpf.LOAD_SCRATCH, 0, 0, BPF_CELL_CALL_ID_BYTES),
-                (bpf.SHIFT_RIGHT, 0, 0, shift),
+                (bpf.OP_LOAD_SCRATCH, 0, 0, BPF_SCRATCH_SLOT_CALL_ID_LENGTH),
+                (bpf.OP_SHIFT_RIGHT, 0, 0, shift),
             ]
-            code += [(bpf.AND, 0, 0, 0xFF), (bpf.JUMP_IF_ABOVE, 1, 0, ord(" "))]
-            code += [(bpf.JUMP, 0, 0, "hashed"), (bpf.XOR_INDEX, 0, 0, 0)]
-            code += [(bpf.MULTIPLY, 0, 0, FNV_PRIME), (bpf.COPY_TO_INDEX, 0, 0, 0)]
+            code += [(bpf.OP_AND, 0, 0, 0xFF), (bpf.OP_JUMP_IF_ABOVE, 1, 0, ord(" "))]
+            code += [(bpf.OP_JUMP, 0, 0, "hashed"), (bpf.OP_XOR_INDEX_REGISTER, 0, 0, 0)]
+            code += [(bpf.OP_MULTIPLY, 0, 0, FNV_PRIME), (bpf.OP_COPY_TO_INDEX_REGISTER, 0, 0, 0)]
     return [
         *code,
         BPF_LET_KERNEL_CHOOSE_SOCKET,
         "hashed",
-        (bpf.LOAD_IMMEDIATE, 0, 0, 0),
-        (bpf.ADD_INDEX, 0, 0, 0),
+        (bpf.OP_LOAD_IMMEDIATE, 0, 0, 0),
+        (bpf.OP_ADD_INDEX_REGISTER, 0, 0, 0),
     ]
 
 
@@ -229,12 +236,12 @@ def _attach_steering_program(fd: int, worker_count: int) -> None:
     If the kernel rejects the program as too large, a version that searches fewer bytes of each
     datagram is tried.
     """
-    for limits in CALL_ID_SEARCH_LIMIT_CHOICES:
+    for limits in CALL_ID_SEARCH_LIMITS_TO_TRY:
         try:
             bpf.attach_bpf_program(
                 fd, bpf.SO_ATTACH_REUSEPORT_CBPF, build_steering_program(worker_count, limits)
             )
             return
         except OSError as error:
-            if error.errno != errno.ENOMEM or limits is CALL_ID_SEARCH_LIMIT_CHOICES[-1]:
+            if error.errno != errno.ENOMEM or limits is CALL_ID_SEARCH_LIMITS_TO_TRY[-1]:
                 raise

@@ -72,13 +72,13 @@ class LiveUpgradeProcedure:
         resources, log = self.resources, self.resources.log
         try:
             version = yield from self._dry_run(
-                resources.live_upgrade_history.command,
+                resources.live_upgrade_history.start_command,
                 self._build_upgrade_state(),
                 DRY_RUN_TIMEOUT_S,
             )
             log.notice("upgrading", version=VERSION, to=version)
             exec_with_state(
-                resources.live_upgrade_history.command,
+                resources.live_upgrade_history.start_command,
                 self._build_upgrade_state(),
                 resources.systemd_notifier.environment,
             )
@@ -99,7 +99,7 @@ class LiveUpgradeProcedure:
         return parse_dry_run_result(exit, lines)
 
     def _build_upgrade_state(self) -> UpgradeState:
-        generations = [*self.generations.draining, self.generations.serving]
+        generations = [*self.generations.draining_generations, self.generations.serving_generation]
         return build_upgrade_state(
             self.resources, ChildProcesses(self.slots, generations), self.is_reload_pending()
         )
@@ -134,7 +134,7 @@ class LiveUpgradeProcedure:
             yield from self._roll_back(history.inherited_upgrade_state, str(error))
         history.inherited_upgrade_state = None
         if previous is not None:
-            os.close(previous.revision_board_fd)
+            os.close(previous.config_reload_state_fd)
             # the previous version, which may have needed it, cannot return
             unset_pure_python_env_var()
             resources.systemd_notifier.notify_ready(f"running, version {VERSION}")
@@ -177,7 +177,7 @@ class LiveUpgradeProcedure:
         generations, config = self.generations, self.resources.config
         # old generations may have to be cut short first
         yield WaitCondition(lambda: generations.can_start_generation)
-        count = target_worker_count(config, len(generations.serving.slots))
+        count = target_worker_count(config, len(generations.serving_generation.slots))
         generations.start_generation("upgrade", count, config.listen.udp)
         yield WaitCondition(lambda: generations.starting_generation is None)
         if generations.new_generation_abort_reason:

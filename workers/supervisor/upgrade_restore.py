@@ -56,9 +56,9 @@ def build_rollback_target(resources: SupervisorResources) -> PreviousProgram:
     revision = ConfigRevision(resources.config, resources.policy_bytecode)
     return PreviousProgram(
         program_number=resources.live_upgrade_history.current_program_number,
-        command=resources.live_upgrade_history.resolved_command,
+        command=resources.live_upgrade_history.symlink_free_start_command,
         config_revision=base64.b64encode(revision.to_bytes()).decode(),
-        revision_board_fd=resources.config_reload_state.fd,
+        config_reload_state_fd=resources.config_reload_state.fd,
     )
 
 
@@ -88,7 +88,7 @@ def build_upgrade_state(
         ipc_version=IPC_VERSION,
         pid=os.getpid(),
         program_number=resources.live_upgrade_history.current_program_number + 1,
-        command=resources.live_upgrade_history.command,
+        command=resources.live_upgrade_history.start_command,
         rollback_target=resources.live_upgrade_history.rollback_target
         or build_rollback_target(resources),
         restored_program=None,
@@ -161,11 +161,13 @@ def _adopt_config_revision(
     """
     if upgrade_state.restored_program is not None:
         return SharedConfigReloadState(
-            fd=upgrade_state.restored_program.revision_board_fd
+            fd=upgrade_state.restored_program.config_reload_state_fd
         ), decode_saved_config_revision(upgrade_state.restored_program).policy_bytecode
     reload_state = SharedConfigReloadState(first=upgrade_state.revision_number + 1)
     if upgrade_state.rollback_target is not None:
-        previous_board = SharedConfigReloadState(fd=upgrade_state.rollback_target.revision_board_fd)
+        previous_board = SharedConfigReloadState(
+            fd=upgrade_state.rollback_target.config_reload_state_fd
+        )
         # some old children run on for long, with their current revision
         for child in upgrade_state.children:
             reload_state.set_active_revision(

@@ -138,7 +138,7 @@ class PreviousProgram(UpgradeStateModel):
     # its configuration revision, in its own format
     config_revision: Annotated[str, Field(alias="edition", repr=False)]
     # descriptor of its `SharedConfigReloadState`, which its children poll
-    revision_board_fd: Annotated[int, Field(alias="area")]
+    config_reload_state_fd: Annotated[int, Field(alias="area")]
 
 
 class UpgradeState(UpgradeStateModel):
@@ -183,7 +183,7 @@ class UpgradeState(UpgradeStateModel):
         """
         programs = self.rollback_target, self.restored_program
         reload_state_fds = [
-            program.revision_board_fd for program in programs if program is not None
+            program.config_reload_state_fd for program in programs if program is not None
         ]
         stop_fds = [child.stop_fd for child in self.children if child.stop_fd >= 0]
         return {
@@ -326,8 +326,8 @@ class LiveUpgradeHistory:
     """
 
     current_program_number: int = 1  # how many programs have run in this process
-    command: ProgramCommand = field(default_factory=ProgramCommand.from_current_process)
-    resolved_command: ProgramCommand = field(
+    start_command: ProgramCommand = field(default_factory=ProgramCommand.from_current_process)
+    symlink_free_start_command: ProgramCommand = field(
         default_factory=lambda: ProgramCommand.from_current_process().with_symlinks_resolved()
     )
     # state handed over, kept until all children are replaced

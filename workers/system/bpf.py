@@ -14,35 +14,37 @@ SO_DETACH_FILTER: Final = 27
 SO_ATTACH_REUSEPORT_CBPF: Final = 51  # program that picks a socket of the SO_REUSEPORT group
 
 # Instructions of linux/filter.h: one accumulator, one index register, and cells of memory.
-LOAD_LENGTH: Final = 0x80
-LOAD: Final = 0x20  # four bytes of the packet
-LOAD_AT_INDEX: Final = 0x40
-LOAD_SCRATCH: Final = 0x60
-LOAD_IMMEDIATE: Final = 0x00
-STORE: Final = 0x02
-SET_INDEX: Final = 0x01
-LOAD_INDEX: Final = 0x61  # from a cell
-STORE_INDEX: Final = 0x03
-COPY_TO_INDEX: Final = 0x07
-ADD_INDEX: Final = 0x0C
-SUBTRACT_INDEX: Final = 0x1C
-XOR_INDEX: Final = 0xAC
-MULTIPLY: Final = 0x24
-SHIFT_RIGHT: Final = 0x74
-AND: Final = 0x54
-MODULO: Final = 0x94
-JUMP: Final = 0x05
-JUMP_IF_EQUAL: Final = 0x15
-JUMP_IF_ABOVE: Final = 0x25
-JUMP_IF_AT_LEAST: Final = 0x35
-RETURN: Final = 0x06
-RETURN_ACCUMULATOR: Final = 0x16
+OP_LOAD_PACKET_LENGTH: Final = 0x80
+OP_LOAD_PACKET_WORD: Final = 0x20  # four bytes of the packet
+OP_LOAD_PACKET_WORD_INDEXED: Final = 0x40
+OP_LOAD_SCRATCH: Final = 0x60
+OP_LOAD_IMMEDIATE: Final = 0x00
+OP_STORE_SCRATCH: Final = 0x02
+OP_SET_INDEX_REGISTER: Final = 0x01
+OP_LOAD_INDEX_REGISTER: Final = 0x61  # from a cell
+OP_STORE_INDEX_REGISTER: Final = 0x03
+OP_COPY_TO_INDEX_REGISTER: Final = 0x07
+OP_ADD_INDEX_REGISTER: Final = 0x0C
+OP_SUBTRACT_INDEX_REGISTER: Final = 0x1C
+OP_XOR_INDEX_REGISTER: Final = 0xAC
+OP_MULTIPLY: Final = 0x24
+OP_SHIFT_RIGHT: Final = 0x74
+OP_AND: Final = 0x54
+OP_MODULO: Final = 0x94
+OP_JUMP: Final = 0x05
+OP_JUMP_IF_EQUAL: Final = 0x15
+OP_JUMP_IF_ABOVE: Final = 0x25
+OP_JUMP_IF_AT_LEAST: Final = 0x35
+OP_RETURN_CONSTANT: Final = 0x06
+OP_RETURN_ACCUMULATOR: Final = 0x16
 
 Instruction = tuple[int, int, int, int]  # code, jump if true, jump if false, operand
 
 
 def bpf_word(text: bytes) -> int:
-    """Return four bytes as the big-endian integer that a BPF `LOAD` instruction yields."""
+    """Return four bytes as the big-endian integer that a BPF `OP_LOAD_PACKET_WORD` instruction
+    yields.
+    """
     return int.from_bytes(text, "big")
 
 

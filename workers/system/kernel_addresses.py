@@ -233,7 +233,7 @@ class NetlinkAddressWatcher:
             elif self.table.feed_netlink_datagram(data):
                 self._socket.send(self.table.build_dump_request())
 
-    def read_until_complete(self) -> None:
+    def read_until_all_addresses_known(self) -> None:
         """Read until the address table is complete; the kernel responds immediately."""
         for _ in range(MAX_NETLINK_MESSAGES_PER_READ):
             self.read_pending_messages()

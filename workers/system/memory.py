@@ -16,7 +16,7 @@ from workers.system import allocator
 MIB: Final = 1 << 20
 MIN_PEAK_TRANSACTIONS_FOR_TRIM: Final = 5_000  # transactions, about 2 kB each
 # a flood is over when usage drops below a quarter of the peak
-PEAK_TO_CURRENT_RATIO_FOR_TRIM: Final = 4
+USAGE_DROP_FACTOR_TRIGGERING_TRIM: Final = 4
 
 _malloc_trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)  # glibc
 
@@ -55,7 +55,7 @@ class MemoryTrimmer:
             self._peak_transaction_count = transaction_count
         elif (
             self._peak_transaction_count >= MIN_PEAK_TRANSACTIONS_FOR_TRIM
-            and transaction_count * PEAK_TO_CURRENT_RATIO_FOR_TRIM < self._peak_transaction_count
+            and transaction_count * USAGE_DROP_FACTOR_TRIGGERING_TRIM < self._peak_transaction_count
         ):
             self._peak_transaction_count = transaction_count
             self._trim(0)

@@ -2,9 +2,9 @@
 
 The two cannot be mixed, because a compiled module cannot use the objects of an uncompiled module.
 
-`setup.py` installs the compiled `BUILD_COMPLETE_MARKER_MODULE` last, so its presence shows that the
-build is complete. A process that starts without it imports only Python sources, even if the build
-finishes later.
+`setup.py` installs the compiled `MODULE_PROVING_BUILD_IS_COMPLETE` last, so its presence shows that
+the build is complete. A process that starts without it imports only Python sources, even if the
+build finishes later.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Final
 
 # environment equivalent of [workers] pure, for ./run while it compiles
 PURE_PYTHON_ENV_VAR: Final = "SIPHERD_PURE"
-BUILD_COMPLETE_MARKER_MODULE: Final = "proxy.sip.message"
+MODULE_PROVING_BUILD_IS_COMPLETE: Final = "proxy.sip.message"
 SOURCE_ROOT_DIRECTORY: Final = Path(__file__).resolve().parents[2]
 
 
@@ -39,7 +39,7 @@ class SourceOnlyFinder:
 
 def is_compiled() -> bool:
     """Return True if this process runs the compiled modules."""
-    spec = find_spec(BUILD_COMPLETE_MARKER_MODULE)
+    spec = find_spec(MODULE_PROVING_BUILD_IS_COMPLETE)
     return spec is not None and not str(spec.origin).endswith(".py")
 
 

@@ -8,7 +8,7 @@ from proxy.shm.inbox cimport Inbox
 cdef class ChangeRingReaderWaker:
     cdef readonly ChangeRing changes
     cdef readonly list eventfds
-    cdef unsigned long long last_wakeup_position
+    cdef unsigned long long ring_position_at_last_wakeup
     @cython.locals(reader=Py_ssize_t)
     cpdef wake(self)
 

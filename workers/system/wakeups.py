@@ -22,7 +22,7 @@ class ChangeRingReaderWaker:
     def __init__(self, changes: ChangeRing, eventfds: list[int]) -> None:
         self.changes = changes
         self.eventfds = eventfds
-        self.last_wakeup_position = 0  # change ring position at the last wake-up
+        self.ring_position_at_last_wakeup = 0  # change ring position at the last wake-up
 
     def wake(self) -> None:
         """Wake the processes that are waiting for new entries in the shared log of table writes
@@ -30,9 +30,9 @@ class ChangeRingReaderWaker:
 
         Do nothing unless this process has written to the ring since the previous wake-up.
         """
-        if self.changes.last_appended_position == self.last_wakeup_position:
+        if self.changes.last_appended_position == self.ring_position_at_last_wakeup:
             return
-        self.last_wakeup_position = self.changes.last_appended_position
+        self.ring_position_at_last_wakeup = self.changes.last_appended_position
         for reader in range(len(self.eventfds)):
             if self.changes.is_reader_sleeping(reader):
                 signal_eventfd(self.eventfds[reader])

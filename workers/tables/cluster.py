@@ -32,7 +32,7 @@ def _open_cluster_state(context: SharedFileOpenContext) -> SharedClusterState | 
         return None
     # Until the clocks have been compared, assume the maximum allowed skew.
     grace_s = DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 2 * cluster.max_clock_lead_seconds
-    path = context.delete_and_get_path(CLUSTER_STATE_FILE)
+    path = context.path_for_fresh_file(CLUSTER_STATE_FILE)
     return SharedClusterState.create(
         path, node, cluster.sharing_tag_names, cluster.cluster_ids, grace_s
     )
@@ -51,7 +51,7 @@ def _open_cluster_status(context: SharedFileOpenContext) -> SharedByteString | N
     if not context.config.cluster.is_clustering_enabled:
         return None
     return SharedByteString.create(
-        context.delete_and_get_path(CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES
+        context.path_for_fresh_file(CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES
     )
 
 

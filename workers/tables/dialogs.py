@@ -39,7 +39,7 @@ PROFILES_FILE: Final = "profiles.table"  # its name in an in-place upgrade
 DIALOGS_PER_SCAN_BATCH: Final = 1_000
 
 
-def dialog_intervals(settings: DialogSettings) -> DialogTimerSettings:
+def dialog_ping_intervals_and_timeouts(settings: DialogSettings) -> DialogTimerSettings:
     """Return the dialog ping intervals and timeouts from the settings."""
     return DialogTimerSettings(
         options_ping_interval_s=settings.options_ping_interval,

@@ -25,7 +25,7 @@ class SharedFileOpenContext:
     boot_id: bytes = field(default_factory=read_boot_id)
     opened_tables: dict[str, Any] = field(default_factory=dict)  # by field name of `SharedTables`
 
-    def delete_and_get_path(self, name: str) -> str:
+    def path_for_fresh_file(self, name: str) -> str:
         """Delete any old file with this name and return the path for a new one."""
         path = self.directory / name
         path.unlink(missing_ok=True)
@@ -60,7 +60,7 @@ def declare_transient_file(
     return SharedFileSpec(
         tables_attribute,
         file_name,
-        lambda context: table_class.create(context.delete_and_get_path(file_name), *size),
+        lambda context: table_class.create(context.path_for_fresh_file(file_name), *size),
         make_post_upgrade_table_opener(table_class),
     )
 

@@ -33,12 +33,12 @@ def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     files = {
         file.file_name: getattr(tables, file.shared_tables_field_name) for file in SHARED_FILE_SPECS
     }
-    overflow_table = tables.process_table.overflow_table
+    overflow_table = tables.process_table.extra_counters_table
     for number in count(2):
         if overflow_table is None:
             break
         files[_counters_file_name(number)] = overflow_table
-        overflow_table = overflow_table.overflow_table
+        overflow_table = overflow_table.extra_counters_table
     files |= {script_table_file_name(name): item for name, item in tables.script_tables.items()}
     files |= {
         inbox_file_name(worker_index): item for worker_index, item in enumerate(tables.inboxes)
@@ -93,12 +93,12 @@ def inherit_tables(fds: Mapping[str, int], context: SharedFileOpenContext) -> Sh
             measures.METRIC_COLUMN_COUNT - tables.process_table.column_count,
         )
         if name in fds:
-            last_table.overflow_table = inherit_file(name, ProcessTable.from_arena)
+            last_table.extra_counters_table = inherit_file(name, ProcessTable.from_arena)
         elif missing > 0:
-            last_table.overflow_table = ProcessTable.create(
-                context.delete_and_get_path(name), tables.process_table.row_count, missing
+            last_table.extra_counters_table = ProcessTable.create(
+                context.path_for_fresh_file(name), tables.process_table.row_count, missing
             )
         else:
             break
-        last_table = last_table.overflow_table
+        last_table = last_table.extra_counters_table
     return tables

@@ -31,7 +31,7 @@ def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
     """
     settings = context.config.ratelimit
     path, timing = (
-        context.delete_and_get_path(RATE_LIMIT_TABLE_FILE),
+        context.path_for_fresh_file(RATE_LIMIT_TABLE_FILE),
         build_rate_limit_timing(settings),
     )
     pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
@@ -67,7 +67,7 @@ def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable
     if not settings.can_ban:
         return None
     return FloodSourceTable.create(
-        context.delete_and_get_path(FLOOD_SOURCE_TABLE_FILE),
+        context.path_for_fresh_file(FLOOD_SOURCE_TABLE_FILE),
         settings.capacity,
         sampling_interval_ms=settings.sampling_time_unit * 1_000,
         max_datagrams_per_interval=settings.reqs_density_per_unit
@@ -79,7 +79,7 @@ def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable
 
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
-        "pipes",
+        "rate_limits",
         RATE_LIMIT_TABLE_FILE,
         _open_rate_limit_table,
         make_post_upgrade_table_opener(RateLimitTable),

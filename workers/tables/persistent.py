@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from proxy.errors import ShmError, ShmUnavailable, TableFull
-from proxy.shm.attach import FileTable
+from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.continuity import copy_record_loss_state, init_no_records_lost_since
+from proxy.shm.continuity import copy_record_loss_state, reset_time_if_records_were_lost
 from workers.settings.sections import Config
 from workers.tables.file_specs import (
     SharedFileOpenContext,
@@ -23,7 +23,7 @@ from workers.tables.file_specs import (
 MAX_QUARANTINED_FILES: Final = 3
 RECORDS_PER_COPY_BATCH: Final = 1_000
 FileT = TypeVar("FileT")
-TableType = TypeVar("TableType", bound=FileTable)
+TableType = TypeVar("TableType", bound=FileBackedHashTable)
 RecordCountFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
 
 
@@ -73,7 +73,7 @@ def open_persistent_table(
     timestamp. A new or damaged file gets the current time.
     """
     table = open_and_resize_table(context, name, table_class, capacity, count_record)
-    init_no_records_lost_since(table, time.time())
+    reset_time_if_records_were_lost(table, time.time())
     return table
 
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from proxy.limits.bounds import MAX_BANS
+from proxy.limits.bounds import MAX_BANNED_ADDRESSES
 from proxy.limits.source import TrustedNetworks
 from proxy.script_tables.bans import apply_ban_record
-from proxy.script_tables.table import decode_or_empty
+from proxy.script_tables.table import decode_or_empty_record
 from proxy.shm import table_ids
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.flood_sources import FloodSourceTable
@@ -31,7 +31,7 @@ def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
     """
     capacities = {name: item.capacity for name, item in config.tables.items()}
     if config.flood.can_ban:
-        capacities[BANS_TABLE_NAME] = MAX_BANS
+        capacities[BANS_TABLE_NAME] = MAX_BANNED_ADDRESSES
     return [
         declare_persistent_file(
             name,
@@ -68,4 +68,4 @@ def restore_bans(
 
 def _count_script_record(body: bytes) -> int:
     """Return 1 if a stored script record has a value, or 0 if it is a tombstone."""
-    return int(len(decode_or_empty(body).node_values) > 0)
+    return int(len(decode_or_empty_record(body).node_values) > 0)

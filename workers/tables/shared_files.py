@@ -71,7 +71,7 @@ PROCESS_TABLE_FILE: Final = "processes.table"
 
 def _open_process_table(context: SharedFileOpenContext) -> ProcessTable:
     """Create the process table, which holds the supervisor's children and their counters."""
-    path = context.delete_and_get_path(PROCESS_TABLE_FILE)
+    path = context.path_for_fresh_file(PROCESS_TABLE_FILE)
     return ProcessTable.create(
         path, MAX_PROCESS_TABLE_ROWS, measures.METRIC_COLUMN_COUNT, boot_id=context.boot_id
     )
@@ -90,7 +90,7 @@ def _open_event_queue(context: SharedFileOpenContext) -> Inbox | None:
             return events
         events.arena.close()
     return Inbox.create(
-        context.delete_and_get_path(HISTORY_EVENT_QUEUE_FILE), HISTORY_EVENT_QUEUE_BYTES
+        context.path_for_fresh_file(HISTORY_EVENT_QUEUE_FILE), HISTORY_EVENT_QUEUE_BYTES
     )
 
 
@@ -108,7 +108,7 @@ SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
         make_post_upgrade_table_opener(ProcessTable),
     ),
     declare_transient_file("worker_table", "workers.table", WorkerTable),
-    declare_transient_file("shards", "shards.table", ShardTable, 1),
+    declare_transient_file("call_id_shards", "shards.table", ShardTable, 1),
     declare_transient_file(
         "periodic_task_runs", "runs.state", NamedSharedIntegers, 2 * MAX_PERIODIC_JOBS
     ),
@@ -118,13 +118,13 @@ SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
     declare_transient_file("changes", "changes.ring", ChangeRing, CHANGE_RING_CAPACITY_UNITS),
     declare_transient_file("storage_queries", "questions.ring", Inbox, STORAGE_QUERY_QUEUE_BYTES),
     declare_transient_file("storage_status", "storage.state", SharedByteString),
-    declare_transient_file("rejected_writes", "refusals.state", SharedByteString),
+    declare_transient_file("registrations_rejected_by_db", "refusals.state", SharedByteString),
     declare_transient_file("reload_outcome", RELOAD_STATE_FILE, SharedByteString),
     declare_transient_file("traces", "traces.state", SharedByteString),
-    declare_transient_file("traced_messages", "traced.ring", Inbox, TRACED_MESSAGE_QUEUE_BYTES),
-    declare_transient_file("trace_disabled_revision", "trace-off.state", SharedByteString),
+    declare_transient_file("tracer_inbox", "traced.ring", Inbox, TRACED_MESSAGE_QUEUE_BYTES),
+    declare_transient_file("revision_with_hep_disabled", "trace-off.state", SharedByteString),
     SharedFileSpec(
-        "events",
+        "history_event_inbox",
         HISTORY_EVENT_QUEUE_FILE,
         _open_event_queue,
         make_post_upgrade_table_opener(Inbox),
@@ -143,16 +143,16 @@ class SharedTables:
     location: LocationTable
     process_table: ProcessTable
     worker_table: WorkerTable
-    shards: ShardTable
+    call_id_shards: ShardTable
     periodic_task_runs: NamedSharedIntegers  # run state of the policy's periodic tasks
     policy_counters: NamedSharedIntegers  # the policy's custom counters
-    pipes: RateLimitTable
+    rate_limits: RateLimitTable
     flood_sources: FloodSourceTable | None  # None: no flood guard
     changes: ChangeRing
     storage_queries: Inbox  # queries for the storage process
     storage_status: SharedByteString  # status of the storage process
-    events: Inbox | None  # events for the history, which the timekeeper writes
-    rejected_writes: SharedByteString  # registrations that the database rejected
+    history_event_inbox: Inbox | None  # events for the history, which the timekeeper writes
+    registrations_rejected_by_db: SharedByteString  # registrations that the database rejected
     reload_outcome: SharedByteString  # result of the last reload
     cluster_status: SharedByteString | None  # status of the clusterer; None: no [cluster]
     cluster: SharedClusterState | None  # sharing tag states and sync status
@@ -160,29 +160,33 @@ class SharedTables:
     destinations: DestinationHealthTable  # gateway states set by nodes and operators
     stored_requests: LocationTable  # stored requests that wait for phones
     traces: SharedByteString  # the active traces
-    traced_messages: Inbox  # traced messages and commands for the tracer
+    tracer_inbox: Inbox  # traced messages and commands for the tracer
     # configuration revision in which a command disabled [trace] hep, if any
-    trace_disabled_revision: SharedByteString
+    revision_with_hep_disabled: SharedByteString
     dialogs: DialogTable | None  # None: dialog tracking is disabled
     profiles: ProfileTable | None
     subscriptions: LocationTable | None  # BLF subscriptions
     query_cache: QueryCacheTable | None  # database query cache; None: no database is used
-    row_lists: SharedRowLists | None
-    extra_row_lists: SharedRowLists | None
+    domain_and_address_rows: SharedRowLists | None
+    dialplan_rows: SharedRowLists | None
     nonces: NonceTable | None  # None: authentication is disabled
     inboxes: list[Inbox | None]  # per worker slot, created on first use
     draining_calls: list[DrainingWorkerCalls | None]
     script_tables: dict[str, ScriptRecordStore]  # script tables by name
 
     @property
-    def access_tables(self) -> AccessControlTables | None:
+    def access_control_tables(self) -> AccessControlTables | None:
         """The shared copies of database data on users, domains and addresses; None if no database
         is used.
         """
-        if self.query_cache is None or self.row_lists is None or self.extra_row_lists is None:
+        if (
+            self.query_cache is None
+            or self.domain_and_address_rows is None
+            or self.dialplan_rows is None
+        ):
             return None
         return AccessControlTables(
-            self.query_cache, self.row_lists, self.extra_row_lists, self.nonces
+            self.query_cache, self.domain_and_address_rows, self.dialplan_rows, self.nonces
         )
 
     def prepare_worker_slot(self, worker_index: int, directory: Path, inbox_bytes: int) -> None:
@@ -222,7 +226,7 @@ class SharedTables:
         for table in persistent:
             if table is not None:
                 table.close(clean=clean)
-        for page in (self.row_lists, self.extra_row_lists, self.nonces):
+        for page in (self.domain_and_address_rows, self.dialplan_rows, self.nonces):
             if page is not None:
                 page.close()
 
@@ -261,7 +265,7 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
     tables = open_tables_from_specs(context, lambda file: file.open(context))
     restore_bans(config, tables.script_tables, tables.flood_sources)
     workers = range(config.workers.udp)
-    tables.shards.distribute_shards(list(workers))
+    tables.call_id_shards.distribute_shards(list(workers))
     for worker_index in workers:
         tables.prepare_worker_slot(worker_index, context.directory, config.workers.inbox_bytes)
         tables.worker_table.init_slot(worker_index, 1, WorkerCommand.SERVE)

@@ -27,11 +27,11 @@ DB_QUERY_CACHE_FILE: Final = "answers.table"
 NONCES_FILE: Final = "nonces.table"
 DOMAIN_AND_ADDRESS_LISTS_FILE: Final = "lists.page"
 DIALPLAN_LIST_FILE: Final = "dialplan.page"  # lists added in later versions
-DOMAIN_TABLE_LIST_ID: Final = 0
-ADDRESS_TABLE_LIST_ID: Final = 1
-LISTS_IN_DOMAIN_AND_ADDRESS_FILE: Final = 2
-DIALPLAN_TABLE_LIST_ID: Final = 2
-LISTS_IN_DIALPLAN_FILE: Final = 1
+DOMAIN_CACHED_TABLE_ID: Final = 0
+ADDRESS_CACHED_TABLE_ID: Final = 1
+TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE: Final = 2
+DIALPLAN_CACHED_TABLE_ID: Final = 2
+TABLE_COUNT_IN_DIALPLAN_FILE: Final = 1
 
 FileT = TypeVar("FileT", QueryCacheTable, NonceTable, SharedRowLists)
 
@@ -41,19 +41,19 @@ class AccessControlTables:
     """The workers' shared copies of database data on users, domains and addresses."""
 
     query_cache: QueryCacheTable
-    row_lists: SharedRowLists
-    extra_row_lists: SharedRowLists
+    domain_and_address_rows: SharedRowLists
+    dialplan_rows: SharedRowLists
     nonces: NonceTable | None  # None: authentication is disabled
 
     def locate_shared_table_copy(self, list_id: int) -> tuple[SharedRowLists, int]:
         """Return where the shared copy of a small database table is stored.
 
-        `list_id` identifies the table, such as `DOMAIN_TABLE_LIST_ID`. The result is the shared
+        `list_id` identifies the table, such as `DOMAIN_CACHED_TABLE_ID`. The result is the shared
         file and the table's index within it.
         """
-        if list_id < LISTS_IN_DOMAIN_AND_ADDRESS_FILE:
-            return self.row_lists, list_id
-        return self.extra_row_lists, list_id - LISTS_IN_DOMAIN_AND_ADDRESS_FILE
+        if list_id < TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE:
+            return self.domain_and_address_rows, list_id
+        return self.dialplan_rows, list_id - TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE
 
 
 def build_query_cache(settings: AuthSettings, tables: AccessControlTables) -> UserCache:
@@ -143,7 +143,7 @@ def _reuse_or_create_file(
         if matches_settings(file):
             return file
         file.close()
-    return create(context.delete_and_get_path(name))
+    return create(context.path_for_fresh_file(name))
 
 
 SHARED_FILE_SPECS: Final = (
@@ -155,17 +155,17 @@ SHARED_FILE_SPECS: Final = (
         is_persistent=True,
     ),
     SharedFileSpec(
-        "row_lists",
+        "domain_and_address_rows",
         DOMAIN_AND_ADDRESS_LISTS_FILE,
-        partial(_open_row_lists, DOMAIN_AND_ADDRESS_LISTS_FILE, LISTS_IN_DOMAIN_AND_ADDRESS_FILE),
+        partial(_open_row_lists, DOMAIN_AND_ADDRESS_LISTS_FILE, TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE),
         make_post_upgrade_table_opener(SharedRowLists),
         is_persistent=True,
     ),
     SharedFileSpec(
         *(
-            "extra_row_lists",
+            "dialplan_rows",
             DIALPLAN_LIST_FILE,
-            partial(_open_row_lists, DIALPLAN_LIST_FILE, LISTS_IN_DIALPLAN_FILE),
+            partial(_open_row_lists, DIALPLAN_LIST_FILE, TABLE_COUNT_IN_DIALPLAN_FILE),
             make_post_upgrade_table_opener(SharedRowLists),
         ),
         is_persistent=True,

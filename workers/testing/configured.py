@@ -45,7 +45,7 @@ from workers.tables.limits import build_rate_limit_timing
 from workers.testing.fake_certificates import enable_stir_shaken
 from workers.testing.fake_worker import FakeWorker
 
-STORED_REQUEST_CAPACITY: Final = 100  # capacity for requests that wait for a push notification
+MAX_REQUESTS_AWAITING_PUSH: Final = 100  # capacity for requests that wait for a push notification
 RATE_LIMIT_PIPE_CAPACITY: Final = 1_000
 MAX_TABLE_ENTRIES: Final = 1_000  # maximum entries per script table
 SDP_CONNECTION_PATTERN: Final = re.compile(rb"c=IN IP[46] [^\r\n ]+")
@@ -90,7 +90,7 @@ def apply_config(
     enable_stir_shaken(config.stir, worker)
     if not config.flood.can_ban:
         worker.features[PolicyServices].bans = None
-    table = LocationTable.create(str(directory / "waking.table"), STORED_REQUEST_CAPACITY)
+    table = LocationTable.create(str(directory / "waking.table"), MAX_REQUESTS_AWAITING_PUSH)
     worker.features[RequestStore] = RequestStore(worker, table, os.getpid())
     if config.push.supported_providers:
         web[PUSH_SERVICE_PSEUDO_URL] = (200, b"")
@@ -126,7 +126,7 @@ class PeriodicTaskTimer(TimerOwner):
         self._worker.transaction_layer.timers.start(now, 1.0, self, 1)
 
 
-class AutoCreatedTables(dict[str, ScriptTable]):
+class AutoCreatedScriptTables(dict[str, ScriptTable]):
     """The key-value tables of a policy that is tested without a configuration, by name. A table is
     created when the policy first uses it.
     """

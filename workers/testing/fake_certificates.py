@@ -7,7 +7,7 @@ import time
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.features.lookups.http_lookup import HttpLookup, HttpLookupClient, HttpResult
-from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_PREFIX
+from proxy.features.stir_shaken.certificates import CERTIFICATE_PSEUDO_URL_PREFIX
 from workers.settings.stir import StirSettings
 from workers.settings.stir_rules import apply_stir_settings
 from workers.testing.fake_worker import SECRET
@@ -22,7 +22,7 @@ def enable_stir_shaken(settings: StirSettings, worker: WorkerContext) -> None:
         from workers.settings.stir_trust import TrustStore  # needs the optional cryptography
 
         web = worker.features[HttpLookupClient]
-        url = url.removeprefix(CERTIFICATE_LOOKUP_PREFIX)
+        url = url.removeprefix(CERTIFICATE_PSEUDO_URL_PREFIX)
         result = web.start_lookup(url, None, "", settings.timeout_seconds, worker.now).outcome()
         if not result.failure:
             validated = TrustStore(settings).validate(result.body, time.time())

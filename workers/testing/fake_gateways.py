@@ -74,7 +74,7 @@ class FakeGateways:
             self._set_call_count(name, calls)
 
     def _set_call_count(self, name: str, calls: int) -> None:
-        self._fake_worker.worker.features[Gateways].call_estimates.clear()
+        self._fake_worker.worker.features[Gateways].active_call_estimates.clear()
         tracker = self._fake_worker.worker.dialog_tracker
         if tracker is None:
             raise SipherdError("counting calls needs profiles=[...]")

@@ -55,7 +55,7 @@ WALL_MS: Final = 1_700_000_000_000
 class RecordingLog:
     """Logger that stores log lines and history events in memory for tests to inspect."""
 
-    has_history = True
+    is_history_enabled = True
 
     def __init__(self) -> None:
         self.history_events: list[HistoryEvent] = []  # for the history
@@ -124,7 +124,7 @@ class FakeWorker:
             self.subscription_table = LocationTable.create(
                 str(directory / "subscriptions.table"), 2_000
             )
-        self.declared_profiles: dict[str, RateLimitPipeConfig] = {}
+        self.declared_rate_limits: dict[str, RateLimitPipeConfig] = {}
         self.listeners = [address(text.partition("=")[0]) for text in listeners]
         self.advertised = [address(text.rpartition("=")[2]) for text in listeners]
         self.streams: tuple[Address, ...] = ()
@@ -176,7 +176,7 @@ class FakeWorker:
             181.0,
         )
         self.worker.features[Ratelimit] = Ratelimit(
-            self.pipes, self.declared_profiles, "TAILDROP", self.counters
+            self.pipes, self.declared_rate_limits, "TAILDROP", self.counters
         )
         if self.dialogs is not None:
             tracker = self._create_tracker(self.dialogs, self.worker)

@@ -32,7 +32,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from proxy.api.password_source import PolicyPasswords
+from proxy.api.password_source import PolicyPasswordSource
 from proxy.api.policy_tasks import PolicyTasks
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES, UDP
 from proxy.core.pending import Pending
@@ -63,14 +63,14 @@ from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_ack, build_cancel
 from proxy.sip.uri import parse_uri
-from proxy.storage.queries import FieldValues, QueryKind, QueryStatus, column_to_field
+from proxy.storage.queries import FieldValues, QueryKind, QueryStatus, encode_column_value
 from workers.runtime.storage_client import StorageResult
 from workers.settings.file import load_config
 from workers.settings.routing_rules import build_auth_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.testing.configured import (
-    AutoCreatedTables,
+    AutoCreatedScriptTables,
     FakeBans,
     FakePolicyCounters,
     apply_config,
@@ -104,7 +104,10 @@ class FakeDatabase:
         """Record a policy's SQL query and complete the future `pending` with its result at once."""
         _, statement, values = decode_sql_query(fields)
         self.asked.append((statement, dict(values)))
-        is_change, is_typed = kind == QueryKind.CHANGE, kind == QueryKind.TYPED_QUERY
+        is_change, is_typed = (
+            kind == QueryKind.POLICY_SQL_WRITE,
+            kind == QueryKind.POLICY_SQL_QUERY_WITH_TYPES,
+        )
         pending.finish(self.answer(statement, dict(values), is_change, is_typed))
 
     def answer(
@@ -130,7 +133,7 @@ class FakeDatabase:
             return StorageResult(QueryStatus.FAILED, [])
         if len(rows) > MAX_SQL_ROWS:
             return StorageResult(QueryStatus.TOO_LARGE, [])
-        encode = column_to_typed_field if is_typed else column_to_field
+        encode = column_to_typed_field if is_typed else encode_column_value
         names: FieldValues = [column[0].encode() for column in cursor.description]
         return StorageResult(
             QueryStatus.ANSWERED,
@@ -185,7 +188,7 @@ def enable_authentication(
     table = QueryCacheTable.create(str(directory / "answers.table"), TABLE_ENTRIES)
     user_cache = UserCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
     worker.features[PolicyServices].find_password = fake_worker.script.find_password
-    send_query = PolicyPasswords(worker, users.ask).send_user_query
+    send_query = PolicyPasswordSource(worker, users.ask).send_user_query
     worker.features[UserLookup] = UserLookup(worker, user_cache, send_query, lambda key: None)
     lifetime_ms = settings.nonce_lifetime * 1_000
     worker.features[Authentication] = Authentication(
@@ -362,7 +365,7 @@ class PolicyKit:
         services = worker.features[PolicyServices]
         self.banned = services.bans = FakeBans()
         self._policy_counters = services.custom_counters = FakePolicyCounters(counters)
-        services.tables = AutoCreatedTables(worker, directory)
+        services.tables = AutoCreatedScriptTables(worker, directory)
 
     # -- test set-up ----------------------------------------------------------------------------
 

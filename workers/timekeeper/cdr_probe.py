@@ -43,7 +43,9 @@ class CdrFileHealthCheck:
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
-        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         self._last_failed_and_written_counts = self._get_failed_and_written_counts()
         self._unhealthy_until = 0.0
 

@@ -58,12 +58,14 @@ class DialogExpirySweep(DialogSweep):
     def _webhook_reports_ended_calls(self) -> bool:
         """Return True if ended calls must be passed to the webhook before they are removed."""
         webhook = None if self._event_history_writer is None else self._event_history_writer.webhook
-        return webhook is not None and (webhook.reports_calls or not webhook.is_ready)
+        return webhook is not None and (
+            webhook.is_subscribed_to_call_events or not webhook.is_ready
+        )
 
     def on_live_dialog_timer(self, dialog: Dialog) -> None:
         """Notify the worker that owns the Call-ID that a timer is due in a live dialog."""
         send_to_worker_of_call(
-            self._process_context, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key
+            self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
 
     def on_call_cleanup_due(self, dialog: Dialog) -> None:

@@ -8,11 +8,11 @@ from typing import Final
 
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE
-from proxy.limits.counters import SLOTS_SCAVENGED
+from proxy.limits.counters import LEAKED_SHM_SLOTS_RECLAIMED
 from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import DIALOGS
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
-from proxy.storage.status import persisted_removal_version
+from proxy.storage.status import deletions_written_up_to_version
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.dialogs import create_dialog_tracker, dialog_rules_from_config
@@ -100,7 +100,7 @@ class DialogMaintenance:
         recovered = reclaim_leaked_slots(store.table, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
         self._process_context.heartbeat_and_yield()
         if recovered:
-            store.counters.add(SLOTS_SCAVENGED, recovered)
+            store.counters.add(LEAKED_SHM_SLOTS_RECLAIMED, recovered)
         self._check_sharing_tags(now)
         is_sweep_due = self._sweep_schedule.is_sweep_needed(store.wall)
         chunk_count = TABLE_SCAN_CHUNKS_PER_SECOND if is_sweep_due else 1
@@ -117,7 +117,7 @@ class DialogMaintenance:
             }:
                 purge_version = min(
                     purge_version,
-                    persisted_removal_version(
+                    deletions_written_up_to_version(
                         self._process_context.tables.storage_status.read(), DIALOGS
                     ),
                 )

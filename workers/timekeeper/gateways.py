@@ -40,13 +40,17 @@ from workers.runtime.gateways import (
     unique_gateway_entries,
 )
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
-from workers.runtime.recurrence import TimerecFlagUpdater
+from workers.runtime.recurrence import TimeBasedRuleActivator
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.registrations import OutboundRegisterScheduler
 
 HEALTH_REPLICATION_INTERVAL_S: Final = 1.0
-UNRESPONSIVE_PING_INTERVAL_S: Final = 1.0  # ping interval for a gateway that has not responded
-LONG_OUTAGE_PING_INTERVAL_S: Final = 10.0  # ping interval for a gateway that has been down for long
+PING_INTERVAL_WHILE_UNRESPONSIVE_S: Final = (
+    1.0  # ping interval for a gateway that has not responded
+)
+PING_INTERVAL_IN_LONG_OUTAGE_S: Final = (
+    10.0  # ping interval for a gateway that has been down for long
+)
 FAILED_PINGS_BEFORE_LONG_OUTAGE: Final = 60  # unanswered pings before the slower interval applies
 MAX_PINGS_PER_TICK: Final = 100  # maximum pings per loop iteration
 
@@ -80,7 +84,7 @@ class GatewayHealthMonitor:
         self._ping_sequence_number = 0
         self._next_health_replication_at = 0.0
         self._this_node_sends_pings = self._is_tcp_tls_ready = False
-        self._time_condition_updater = TimerecFlagUpdater()
+        self._time_condition_updater = TimeBasedRuleActivator()
         self._register_scheduler = OutboundRegisterScheduler(process_context)
 
     def tick(self, now: float, wall_ms: int) -> None:
@@ -99,7 +103,7 @@ class GatewayHealthMonitor:
                 self._sync_health_with_cluster(wall_ms)
             except ShmError:  # retried in the next iteration
                 self._process_context.tables.process_table.counters(
-                    self._process_context.process_row
+                    self._process_context.process_table_row
                 ).add(LOCK_TIMEOUTS)
             self._time_condition_updater.update_active_flags(
                 self._gateway_definitions, wall_ms // 1_000
@@ -153,7 +157,9 @@ class GatewayHealthMonitor:
             is_long_outage = self._unanswered_pings[entry.name] >= FAILED_PINGS_BEFORE_LONG_OUTAGE
             return now - last_ping_at >= min(
                 interval,
-                LONG_OUTAGE_PING_INTERVAL_S if is_long_outage else UNRESPONSIVE_PING_INTERVAL_S,
+                PING_INTERVAL_IN_LONG_OUTAGE_S
+                if is_long_outage
+                else PING_INTERVAL_WHILE_UNRESPONSIVE_S,
             )
         if entry.our_name:  # such a gateway expects pings even while calls are flowing
             return now - last_ping_at >= interval

@@ -15,7 +15,7 @@ from proxy.dialog.layout import (
     FLAGS_OFFSET,
 )
 from proxy.errors import ShmError
-from proxy.limits.counters import EVENTS_LOST
+from proxy.limits.counters import HISTORY_EVENTS_LOST
 from proxy.registrar.binding import decode as bindings_in
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.history_events import expiry_event
@@ -39,7 +39,7 @@ EXPIRED_EVENTS_PER_BATCH: Final = 1_000
 MAX_EVENTS_PER_TICK: Final = 20_000
 EVENTS_PER_CPU_YIELD: Final = 64
 # rejections may fill at most 1/4 of the file per retention period
-FILE_SIZE_TO_REJECTION_QUOTA_RATIO: Final = 4
+REJECTION_EVENT_QUOTA_DIVISOR: Final = 4
 TYPICAL_EVENT_BYTES: Final = 160
 STATUS_OK: Final = 200
 MAX_CALLS_IN_DUPLICATE_FILTER: Final = 20_000  # ended calls remembered as already recorded
@@ -55,7 +55,9 @@ class EventHistoryWriter:
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
-        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         settings = process_context.config.control
         self._path = process_context.config.node.runtime_dir / EVENT_HISTORY_FILE
         self._node_id = process_context.config.node.id
@@ -66,7 +68,7 @@ class EventHistoryWriter:
         )
         self._file_size_bytes = max(MIN_FILE_BYTES, file_bytes)
         self.webhook = WebhookOutboxWriter(process_context)
-        self.daily_metrics = DailyMetricsSampler(process_context)
+        self.daily_metrics_sampler = DailyMetricsSampler(process_context)
         self._history: History | None = None
         self._next_file_open_attempt_at = self._last_tick_at = 0.0
         self._file_open_failure_count = 0
@@ -74,14 +76,12 @@ class EventHistoryWriter:
         self._recorded_calls: OrderedDict[tuple[bytes, int], None] = OrderedDict()
         self._call_events_to_replicate: list[bytes] = []
         # A flood of rejected requests with made-up user names must not displace useful events.
-        self._rejected_request_quota_bytes = (
-            self._file_size_bytes / FILE_SIZE_TO_REJECTION_QUOTA_RATIO
-        )
+        self._rejected_request_quota_bytes = self._file_size_bytes / REJECTION_EVENT_QUOTA_DIVISOR
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Open the files, record queued events and expire old ones; called once a second."""
         self.webhook.tick(now)
-        self.daily_metrics.tick(wall_ms // 1_000)
+        self.daily_metrics_sampler.tick(wall_ms // 1_000)
         if self._retention_hours == 0:
             self._path.unlink(missing_ok=True)
         elif self._history is None and now >= self._next_file_open_attempt_at:
@@ -96,7 +96,7 @@ class EventHistoryWriter:
                 self._process_context.log.warning("cannot write history", reason=error)
         self._drain_event_queue()
         if self._history is not None:
-            quota_bytes = self._file_size_bytes / FILE_SIZE_TO_REJECTION_QUOTA_RATIO
+            quota_bytes = self._file_size_bytes / REJECTION_EVENT_QUOTA_DIVISOR
             refill = quota_bytes * (now - self._last_tick_at) / (self._retention_hours * 3_600)
             self._rejected_request_quota_bytes = min(
                 quota_bytes, self._rejected_request_quota_bytes + refill
@@ -126,7 +126,7 @@ class EventHistoryWriter:
         While either file is still being opened, the events stay queued unless the queue is half
         full.
         """
-        events = self._process_context.tables.events
+        events = self._process_context.tables.history_event_inbox
         if events is None:
             return
         if not self._can_record_events and events.used_bytes < events.size // 2:
@@ -187,7 +187,7 @@ class EventHistoryWriter:
 
     def _store_event(self, event: HistoryEvent) -> None:
         if event.category == EventCategory.FAILURES:
-            self.daily_metrics.failures_since_update += event.occurrences
+            self.daily_metrics_sampler.failures_since_update += event.occurrences
         if self._history is None:
             return
         is_rejection = event.code not in (0, STATUS_OK)
@@ -202,7 +202,7 @@ class EventHistoryWriter:
     def _replicate_event(self, body: bytes) -> None:
         mailbox = self._process_context.clusterer_mailbox
         if mailbox is not None and not mailbox.put(bytes((InternalMessage.HISTORY_EVENT,)) + body):
-            self._counters.add(EVENTS_LOST)
+            self._counters.add(HISTORY_EVENTS_LOST)
 
     def record_ended_call(self, key: bytes, payload: bytes) -> None:
         """Add an ended call to the event history, unless it is already there.
@@ -231,8 +231,8 @@ class EventHistoryWriter:
             return
         for start in range(0, len(calls), CALL_EVENTS_PER_MESSAGE):
             batch = calls[start : start + CALL_EVENTS_PER_MESSAGE]
-            if not mailbox.put(bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(batch)):
-                self._counters.add(EVENTS_LOST, len(batch))
+            if not mailbox.put(bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + join_events(batch)):
+                self._counters.add(HISTORY_EVENTS_LOST, len(batch))
 
     def _mark_call_recorded_if_new(self, call: tuple[bytes, int]) -> bool:
         """Return True if an unanswered call is not in the event history yet, and mark it as

@@ -31,7 +31,7 @@ LOAD_BASED_RATE_LIMIT_ALGORITHMS: Final = (
     algorithms.ALGORITHM_NETWORK_LOAD,
     algorithms.ALGORITHM_CPU_FEEDBACK,
 )
-RATE_LIMIT_EXPIRY_INTERVAL_S: Final = 10.0
+IDLE_RATE_LIMIT_CLEANUP_INTERVAL_S: Final = 10.0
 PROC_STAT_PATH: Final = Path("/proc/stat")
 
 
@@ -65,7 +65,7 @@ class SystemLoadSampler:
     """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
-        self._rate_limit_table = process_context.tables.pipes
+        self._rate_limit_table = process_context.tables.rate_limits
         self._process_context = process_context
         self._last_cpu_ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
         self._cpu_load = 0.0
@@ -79,7 +79,7 @@ class SystemLoadSampler:
         depends on them.
         """
         if now >= self._next_rate_limit_expiry_at:
-            self._next_rate_limit_expiry_at = now + RATE_LIMIT_EXPIRY_INTERVAL_S
+            self._next_rate_limit_expiry_at = now + IDLE_RATE_LIMIT_CLEANUP_INTERVAL_S
             self._rate_limit_table.remove_idle_pipes(int(now * 1_000))
         if now >= self._next_cpu_sample_at:
             self.has_load_based_rate_limits = any(
@@ -143,7 +143,7 @@ class CpuUsageAverage:
     """Moving average of CPU usage over a fixed number of samples."""
 
     def __init__(self, window_size: int, workers: int, all_processes: int) -> None:
-        self.gauge_columns = workers, all_processes  # the gauges that publish it
+        self.gauge_ids = workers, all_processes  # the gauges that publish it
         self._window_size = window_size
         self._samples: deque[CpuUsage] = deque()
         self._cpu_percent_sums = [0.0, 0.0]
@@ -189,12 +189,20 @@ class ProcessCpuSampler:
         self._process_context = process_context
         self._read_cpu_time_ns = time_of
         self._process_table = process_context.tables.process_table
-        self._counters = self._process_table.counters(process_context.process_row)
+        self._counters = self._process_table.counters(process_context.process_table_row)
         self._cpu_ns_by_pid: dict[int, int] = {}  # CPU time by PID
         self._averages = (
-            CpuUsageAverage(1, counters.LOAD, counters.LOAD_ALL),
-            CpuUsageAverage(SAMPLES_PER_MINUTE, counters.LOAD1M, counters.LOAD1M_ALL),
-            CpuUsageAverage(SAMPLES_PER_TEN_MINUTES, counters.LOAD10M, counters.LOAD10M_ALL),
+            CpuUsageAverage(1, counters.WORKER_LOAD_PERCENT, counters.TOTAL_LOAD_PERCENT),
+            CpuUsageAverage(
+                SAMPLES_PER_MINUTE,
+                counters.WORKER_LOAD_PERCENT_1_MIN,
+                counters.TOTAL_LOAD_PERCENT_1_MIN,
+            ),
+            CpuUsageAverage(
+                SAMPLES_PER_TEN_MINUTES,
+                counters.WORKER_LOAD_PERCENT_10_MIN,
+                counters.TOTAL_LOAD_PERCENT_10_MIN,
+            ),
         )
         self._last_sample_at = 0.0
 
@@ -206,11 +214,11 @@ class ProcessCpuSampler:
         self._last_sample_at = now
         self._sample(elapsed_s)
         for average in self._averages:
-            for column, value in zip(average.gauge_columns, average.percentages, strict=True):
+            for column, value in zip(average.gauge_ids, average.percentages, strict=True):
                 self._counters.set(column, value)
         used_bytes = self._process_context.tables.location.used_bytes
-        if used_bytes > self._counters.get(counters.SHMEM_MAX_USED_SIZE):
-            self._counters.set(counters.SHMEM_MAX_USED_SIZE, used_bytes)
+        if used_bytes > self._counters.get(counters.LOCATION_TABLE_PEAK_BYTES):
+            self._counters.set(counters.LOCATION_TABLE_PEAK_BYTES, used_bytes)
 
     def _sample(self, elapsed_s: float) -> None:
         """Measure each process's CPU usage since the last sample and add it to the moving averages.

@@ -29,7 +29,7 @@ from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.modes import MIRRORED_TO_DB_MODES
-from proxy.storage.status import persisted_removal_version
+from proxy.storage.status import deletions_written_up_to_version
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.contents import GATEWAY_STATES_DATA_NAME, SCRIPT_TABLES_DATA_NAME
@@ -82,7 +82,7 @@ def run(process_context: ChildProcessContext) -> int:
             dialogs.tick(now, wall_ms)
             cdr_probe.tick(now)
         has_gateways = (
-            process_context.config.gateways or process_context.tables.gateways.snapshot_generation
+            process_context.config.gateways or process_context.tables.gateways.gateway_file_version
         )
         if (
             load_sampler.has_load_based_rate_limits
@@ -104,7 +104,9 @@ class TableSweeper:
         self._process_context = process_context
         self._event_history_writer = history
         self._location_table: LocationTable = process_context.tables.location
-        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         self._is_location_replicated = process_context.config.is_content_replicated("location")
         self._tombstone_collector = TombstoneCollector(self._location_table)
         self._sweep_schedule = ExpirySweepSchedule(process_context, self._location_table)
@@ -116,7 +118,7 @@ class TableSweeper:
         recovered = reclaim_leaked_slots(self._location_table, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
         self._process_context.heartbeat_and_yield()
         if recovered:
-            self._counters.add(counters.SLOTS_SCAVENGED, recovered)
+            self._counters.add(counters.LEAKED_SHM_SLOTS_RECLAIMED, recovered)
             # Not only after a crash: a freed slot whose list is locked is also left to the
             # scavenger.
             self._process_context.log.debug("table slots reclaimed", slots=recovered)
@@ -124,7 +126,7 @@ class TableSweeper:
         repairs = self._location_table.recovered_lock_count + (
             0 if dialogs is None else dialogs.recovered_lock_count
         )
-        self._counters.set(counters.REPAIRS, repairs)
+        self._counters.set(counters.LOCKS_RECOVERED_AFTER_CRASH, repairs)
         self._error_logger.tick(now)
         self._process_context.heartbeat_and_yield()
         if now >= self._next_sweep_at:
@@ -154,7 +156,8 @@ class TableSweeper:
                 break
         if self._tombstone_collector.deleted_unreplicated_count:
             self._counters.add(
-                counters.REMOVALS_FORGOTTEN, self._tombstone_collector.deleted_unreplicated_count
+                counters.TOMBSTONES_DROPPED_UNREPLICATED,
+                self._tombstone_collector.deleted_unreplicated_count,
             )
             self._tombstone_collector.deleted_unreplicated_count = 0
 
@@ -199,7 +202,7 @@ class TableSweeper:
 
     def expire_lookup_cache(self, now_wall: int) -> None:
         """Remove expired entries from the cache of database lookups."""
-        access_tables = self._process_context.tables.access_tables
+        access_tables = self._process_context.tables.access_control_tables
         if access_tables is None:
             return
         for keys in iter_batches(
@@ -228,7 +231,7 @@ class TableSweeper:
             for key in keys:
                 expired += self._expire_aor_bindings(key, cutoffs)
             self._process_context.heartbeat_and_yield()
-        self._counters.add(counters.USRLOC_LOCATION_EXPIRES, expired)
+        self._counters.add(counters.CONTACTS_EXPIRED, expired)
         return expired
 
     def _binding_expiry_cutoffs(self, now_wall: int) -> BindingExpiryCutoffs:
@@ -247,7 +250,7 @@ class TableSweeper:
         if config.storage.mode in MIRRORED_TO_DB_MODES:
             tombstone_cutoff = min(
                 cutoffs.tombstone_cutoff,
-                persisted_removal_version(tables.storage_status.read(), LOCATION),
+                deletions_written_up_to_version(tables.storage_status.read(), LOCATION),
             )
             cutoffs = cutoffs._replace(tombstone_cutoff=tombstone_cutoff)
         return cutoffs
@@ -267,8 +270,8 @@ class TableSweeper:
 class ErrorCounterLogger:
     """Logs errors such as a full table, a full inbox or a corrupt record for the whole node.
 
-    Workers only count these errors, because they can occur in floods (R9). This class watches the
-    counters and logs each at most once a minute.
+    Workers only count these errors, because they can occur in floods (rule R9 in ARCHITECTURE.md).
+    This class watches the counters and logs each at most once a minute.
     """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
@@ -278,34 +281,38 @@ class ErrorCounterLogger:
         self._last_logged_by_counter: dict[int, tuple[int, float]] = {
             column: (self._process_table.counter_total(column), -ERROR_LOG_INTERVAL_S)
             for column in (
-                counters.TABLE_FULL,
-                counters.TRANSACTIONS_REFUSED,
-                counters.INBOX_FULL,
-                counters.RECEIVE_DROPS,
+                counters.LOCATION_TABLE_FULL_ERRORS,
+                counters.REJECTED_AT_TRANSACTION_LIMIT,
+                counters.MESSAGES_LOST_TO_FULL_INBOX,
+                counters.DATAGRAMS_DROPPED_BY_KERNEL,
                 counters.CORRUPT_RECORDS,
-                counters.PIPES_FULL,
-                counters.REMOVALS_FORGOTTEN,
+                counters.RATE_LIMIT_TABLE_FULL_ERRORS,
+                counters.TOMBSTONES_DROPPED_UNREPLICATED,
             )
         }
 
     def tick(self, now: float) -> None:
         """Log each error, such as "location table full", whose counter has increased."""
         log, table = self._log, self._location_table
-        if rejected := self._increase_since_last_logged(counters.TABLE_FULL, now):
+        if rejected := self._increase_since_last_logged(counters.LOCATION_TABLE_FULL_ERRORS, now):
             users, _ = table.count_aors_and_bindings()
             fields = {"registered": users, "removed": table.count - users}
             log.error("location table full", refused=rejected, **fields, capacity=table.capacity)
-        if rejected := self._increase_since_last_logged(counters.TRANSACTIONS_REFUSED, now):
+        if rejected := self._increase_since_last_logged(
+            counters.REJECTED_AT_TRANSACTION_LIMIT, now
+        ):
             log.error("too many transactions", refused=rejected)
-        if lost := self._increase_since_last_logged(counters.INBOX_FULL, now):
+        if lost := self._increase_since_last_logged(counters.MESSAGES_LOST_TO_FULL_INBOX, now):
             log.error("inbox full", lost=lost)
-        if lost := self._increase_since_last_logged(counters.RECEIVE_DROPS, now):
+        if lost := self._increase_since_last_logged(counters.DATAGRAMS_DROPPED_BY_KERNEL, now):
             log.error("receive queue full", lost=lost)
         if corrupt := self._increase_since_last_logged(counters.CORRUPT_RECORDS, now):
             log.error("record unreadable", times=corrupt)
-        if lost_removals := self._increase_since_last_logged(counters.REMOVALS_FORGOTTEN, now):
+        if lost_removals := self._increase_since_last_logged(
+            counters.TOMBSTONES_DROPPED_UNREPLICATED, now
+        ):
             log.warning("tombstones dropped early", records=lost_removals, capacity=table.capacity)
-        if rejected := self._increase_since_last_logged(counters.PIPES_FULL, now):
+        if rejected := self._increase_since_last_logged(counters.RATE_LIMIT_TABLE_FULL_ERRORS, now):
             log.error("pipe table full", refused=rejected)
 
     def _increase_since_last_logged(self, column: int, now: float) -> int:

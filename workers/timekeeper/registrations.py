@@ -34,7 +34,7 @@ from workers.runtime.gateways import GatewaySetsByName, unique_gateway_entries
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 
 # fraction of the lifetime left when a registration is refreshed
-REFRESH_MARGIN_FRACTION: Final = 0.1
+LIFETIME_FRACTION_LEFT_AT_REFRESH: Final = 0.1
 REGISTER_RETRY_DELAY_S: Final = 60  # retry delay after a failure
 # longer than two transactions, so the sending worker must have died
 PENDING_REGISTER_TIMEOUT_S: Final = 80
@@ -119,7 +119,7 @@ class OutboundRegisterScheduler:
             registered_until = self._gateway_table.read_u64(row, REGISTERED_UNTIL_FIELD)
             lifetime = registered_until - sent_at
             return wall >= registered_until - max(
-                int(REFRESH_MARGIN_FRACTION * lifetime), min(2, lifetime // 2)
+                int(LIFETIME_FRACTION_LEFT_AT_REFRESH * lifetime), min(2, lifetime // 2)
             )
         return wall >= sent_at + (
             REGISTER_RETRY_DELAY_S

@@ -19,8 +19,8 @@ class ExpirySweepSchedule:
     """The schedule that decides whether a table must be scanned for expired records.
 
     A scan is needed only if the earliest known expiry time has come, or if a table has changed
-    since the last check. Changes show in the change ring, the shared log of table writes (design
-    rule R10).
+    since the last check. Changes show in the change ring, the shared log of table writes (rule R10
+    in ARCHITECTURE.md).
     """
 
     def __init__(self, process_context: ChildProcessContext, table: SharedHashTable) -> None:

@@ -21,7 +21,7 @@ from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
-from proxy.limits.counters import WEBHOOK_DROPPED
+from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED
@@ -29,7 +29,7 @@ from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.little_endian import get_u64
 from proxy.shm.outbox import EVENT_ID_BYTES, EventOutbox
 from proxy.shm.table_ids import DIALOGS
-from proxy.shm.wanted_events import read_wanted_events
+from proxy.shm.wanted_events import read_events_handled_by_policy
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
 from workers.timekeeper.event_files import open_event_file
@@ -90,7 +90,9 @@ class WebhookOutboxWriter:
         self._process_context = process_context
         self._path = process_context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
         self._next_outbox_open_attempt_at = 0.0
-        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         self._file_open_failure_count = 0
         self._rejected_request_events_this_tick = 0  # rejection events since the last tick
         self.outbox: EventOutbox | None = None
@@ -105,7 +107,7 @@ class WebhookOutboxWriter:
         """
         settings = self._process_context.config.webhook
         self._rejected_request_events_this_tick = 0
-        self._events_handled_by_policy = read_wanted_events(
+        self._events_handled_by_policy = read_events_handled_by_policy(
             self._process_context.tables.periodic_task_runs
         )
         if not settings.url:
@@ -135,12 +137,12 @@ class WebhookOutboxWriter:
         return name in self._events_handled_by_policy or self._does_webhook_want_event(name)
 
     @property
-    def processed_until_ms(self) -> int:
+    def answered_calls_reported_until_ms(self) -> int:
         """The wall-clock time up to which answered calls have been reported; 0 if unknown."""
         return self._processed_until_ms if self.outbox is None else self.outbox.processed_until_ms
 
-    @processed_until_ms.setter
-    def processed_until_ms(self, wall_ms: int) -> None:
+    @answered_calls_reported_until_ms.setter
+    def answered_calls_reported_until_ms(self, wall_ms: int) -> None:
         self._processed_until_ms = wall_ms
         if self.outbox is not None:
             self.outbox.processed_until_ms = wall_ms
@@ -153,7 +155,7 @@ class WebhookOutboxWriter:
         return self._process_context.config.webhook.events
 
     @property
-    def reports_calls(self) -> bool:
+    def is_subscribed_to_call_events(self) -> bool:
         """True if the webhook or the policy subscribes to any call event."""
         return any(map(self.is_subscribed_to_event, CALL_EVENTS))
 
@@ -169,7 +171,7 @@ class WebhookOutboxWriter:
             event.code
             and self._rejected_request_events_this_tick > MAX_REJECTED_REQUEST_EVENTS_PER_TICK
         ):
-            self._counters.add(WEBHOOK_DROPPED)
+            self._counters.add(WEBHOOK_EVENTS_DROPPED)
         else:
             field_values = ((key, getattr(event, field)) for key, field in fields.items())
             data = {
@@ -190,7 +192,7 @@ class WebhookOutboxWriter:
         """Queue a `call_ended` or `call_failed` event from a call's CDR."""
         name = "call_ended" if cdr["answer"] else "call_failed"
         # the answer may not have been reported yet
-        is_new = answered_ms > self.processed_until_ms - MAX_ANSWER_DETECTION_DELAY_MS
+        is_new = answered_ms > self.answered_calls_reported_until_ms - MAX_ANSWER_DETECTION_DELAY_MS
         if answered_ms and is_new and self.is_subscribed_to_event("call_started"):
             self.queue_call_started(cdr, answered_ms)
         if self.is_subscribed_to_event(name):
@@ -228,8 +230,8 @@ class WebhookOutboxWriter:
 class AnsweredCallReporter:
     """Generates a `call_started` webhook event for each call that has been answered.
 
-    It finds these calls in the change ring (R10), the shared log of table writes, so that workers
-    need not report them.
+    It finds these calls in the change ring (rule R10 in ARCHITECTURE.md), the shared log of table
+    writes, so that workers need not report them.
     """
 
     def __init__(
@@ -265,7 +267,7 @@ class AnsweredCallReporter:
         is_up_to_date = self._has_scanned_all_dialogs and tags == self._sharing_tag_change_count
         self._sharing_tag_change_count = tags
         self._min_answer_time_to_report_ms = (
-            self._webhook_writer.processed_until_ms or wall_ms
+            self._webhook_writer.answered_calls_reported_until_ms or wall_ms
         ) - MAX_ANSWER_DETECTION_DELAY_MS
         self._reported_answer_times = {
             key: answered_ms
@@ -279,7 +281,7 @@ class AnsweredCallReporter:
                     self._report_if_answered(key, payload)
                 self._process_context.heartbeat_and_yield()
         self._has_scanned_all_dialogs = True
-        self._webhook_writer.processed_until_ms = wall_ms
+        self._webhook_writer.answered_calls_reported_until_ms = wall_ms
 
     def _check_changed_dialogs(self, now: float) -> bool:
         """Report newly answered calls among the dialogs that have changed since the last check.

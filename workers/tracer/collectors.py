@@ -19,11 +19,11 @@ from typing import Final
 from proxy.tracing.traces import STATUS_PAGE_COLLECTOR, Trace
 
 MAX_BUFFERED_BYTES: Final = 4 << 20  # buffer for a collector that is slow or not yet connected
-ON_DEMAND_TRACE_CONNECT_RETRY_S: Final = 0.1  # connect retry interval for an on-demand trace
+ON_DEMAND_TRACE_RECONNECT_DELAY_S: Final = 0.1  # connect retry interval for an on-demand trace
 ON_DEMAND_TRACE_CONNECT_TIMEOUT_S: Final = 5.0  # how long those retries continue
 RECONNECT_INTERVAL_S: Final = 5.0  # reconnect interval for the configured collector
 CONNECT_IN_PROGRESS_ERRNOS: Final = {errno.EINPROGRESS, errno.EALREADY}
-CONNECTED_ERRNOS: Final = {0, errno.EISCONN}
+ERRNOS_MEANING_CONNECTED: Final = {0, errno.EISCONN}
 
 
 class TraceCollector:
@@ -135,7 +135,7 @@ class TcpHepCollector(TraceCollector):
         if self.sock is None:
             self.sock = self.create_socket()
         error_code = self.sock.connect_ex(self.address)
-        if error_code in CONNECTED_ERRNOS:
+        if error_code in ERRNOS_MEANING_CONNECTED:
             self.is_connected = True
         elif error_code not in CONNECT_IN_PROGRESS_ERRNOS:
             raise OSError(error_code, os.strerror(error_code))
@@ -170,7 +170,7 @@ class TcpHepCollector(TraceCollector):
             self.trace_end_reason = reason
         self.is_connected = False
         self.next_connect_at = now + (
-            ON_DEMAND_TRACE_CONNECT_RETRY_S if self.trace.ends_at else RECONNECT_INTERVAL_S
+            ON_DEMAND_TRACE_RECONNECT_DELAY_S if self.trace.ends_at else RECONNECT_INTERVAL_S
         )
 
 

@@ -15,7 +15,7 @@ import orjson
 
 from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.limits import bounds
-from proxy.limits.counters import TRACE_DROPS, TRACED
+from proxy.limits.counters import MESSAGES_TRACED, TRACED_MESSAGES_LOST
 from proxy.tracing import hep
 from proxy.tracing.traces import (
     CONFIG_FILE_TRACE_NAME,
@@ -38,7 +38,7 @@ MESSAGE_BATCH_INTERVAL_MS: Final = 20  # time for messages to accumulate
 IDLE_SLEEP_MS: Final = 2_000  # sleep while no trace is active; starting one wakes the process
 TRACER_NICE_VALUE: Final = 5  # call processing has priority
 TRACE_MASK_BIT_COUNT: Final = 14  # bits available for traces; a new trace gets a long-unused one
-PERMANENT_HEP_TRACE_MASK_BIT: Final = 0  # the bit of [trace] hep
+MASK_BIT_OF_CONFIGURED_HEP_TRACE: Final = 0  # the bit of [trace] hep
 IPV6_FAMILY_BYTE: Final = 10  # first byte of an IPv6 sockaddr (AF_INET6)
 
 
@@ -56,14 +56,16 @@ class Tracer:
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
         self._shared_active_trace_list = process_context.tables.traces
-        self._traced_message_ring = process_context.tables.traced_messages
-        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._traced_message_ring = process_context.tables.tracer_inbox
+        self._counters = process_context.tables.process_table.counters(
+            process_context.process_table_row
+        )
         self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
         self._is_permanent_hep_trace_enabled = (
-            process_context.tables.trace_disabled_revision.read() != self._config_revision
+            process_context.tables.revision_with_hep_disabled.read() != self._config_revision
         )  # [trace] hep
         # the bit of the last trace that began
-        self._last_allocated_trace_mask_bit = PERMANENT_HEP_TRACE_MASK_BIT
+        self._last_allocated_trace_mask_bit = MASK_BIT_OF_CONFIGURED_HEP_TRACE
         # left by a previous tracer, whose TCP connections are gone
         for trace in decode_traces(self._shared_active_trace_list.read()):
             if trace.ends_at and trace.collector.startswith(("udp:", STATUS_PAGE_COLLECTOR)):
@@ -81,7 +83,7 @@ class Tracer:
         The next reload changes the number, which ends the pause.
         """
         return b"%d" % self._process_context.config_reload_state.get_active_revision(
-            self._process_context.process_row
+            self._process_context.process_table_row
         )
 
     def _prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
@@ -105,7 +107,7 @@ class Tracer:
                 self._send_message_to_collectors(trace_mask, addresses, moment_ns, data)
         for collector in list(self._collectors.values()):
             collector.poll(now)
-            self._counters.add(TRACE_DROPS, collector.dropped_packets)
+            self._counters.add(TRACED_MESSAGES_LOST, collector.dropped_packets)
             collector.dropped_packets = 0
             if 0 < collector.trace.ends_at <= wall:
                 collector.trace_end_reason = "time limit reached"
@@ -138,7 +140,7 @@ class Tracer:
         self._traced_message_recorder.store_message(
             source, destination, timestamp_ns // 1_000, message
         )
-        self._counters.add(TRACED, 1)
+        self._counters.add(MESSAGES_TRACED, 1)
 
     # -- starting and stopping traces --------------------------------------------------------------
 
@@ -166,7 +168,7 @@ class Tracer:
         bit = self._last_allocated_trace_mask_bit
         while bit in {
             *self._collectors,
-            PERMANENT_HEP_TRACE_MASK_BIT,
+            MASK_BIT_OF_CONFIGURED_HEP_TRACE,
             self._last_allocated_trace_mask_bit,
         }:
             bit = bit % TRACE_MASK_BIT_COUNT + 1
@@ -190,22 +192,22 @@ class Tracer:
 
     def _set_permanent_hep_collector(self, hep_address: str | None) -> None:
         """Start, change or stop the trace to the `[trace] hep` collector."""
-        self._process_context.tables.trace_disabled_revision.write(
+        self._process_context.tables.revision_with_hep_disabled.write(
             b"" if self._is_permanent_hep_trace_enabled else self._config_revision
         )
-        previous = self._collectors.get(PERMANENT_HEP_TRACE_MASK_BIT)
+        previous = self._collectors.get(MASK_BIT_OF_CONFIGURED_HEP_TRACE)
         if previous is not None and (
             not self._is_permanent_hep_trace_enabled or previous.trace.collector != hep_address
         ):
             previous.close()
-            del self._collectors[PERMANENT_HEP_TRACE_MASK_BIT]
+            del self._collectors[MASK_BIT_OF_CONFIGURED_HEP_TRACE]
         if (
             hep_address is not None
             and self._is_permanent_hep_trace_enabled
-            and PERMANENT_HEP_TRACE_MASK_BIT not in self._collectors
+            and MASK_BIT_OF_CONFIGURED_HEP_TRACE not in self._collectors
         ):
-            trace = Trace(PERMANENT_HEP_TRACE_MASK_BIT, CONFIG_FILE_TRACE_NAME, hep_address)
-            self._collectors[PERMANENT_HEP_TRACE_MASK_BIT] = create_trace_collector(
+            trace = Trace(MASK_BIT_OF_CONFIGURED_HEP_TRACE, CONFIG_FILE_TRACE_NAME, hep_address)
+            self._collectors[MASK_BIT_OF_CONFIGURED_HEP_TRACE] = create_trace_collector(
                 trace, time.monotonic()
             )
         self._publish_active_traces()

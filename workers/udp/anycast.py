@@ -38,7 +38,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import reason_header_lines
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.anycast_messages import (
-    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_BROADCAST_MESSAGE_TYPE,
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
     AnycastDatagram,
 )
@@ -59,7 +59,7 @@ OWNER_NODE_UNKNOWN: Final = -1  # pseudo node ID: the owner is not known yet
 DIALOG_REPLICATION_POLL_INTERVAL_S: Final = 0.02
 MAX_DIALOG_REPLICATION_POLLS: Final = 15  # polls; covers the replication delay
 MAX_REQUESTS_AWAITING_DIALOG: Final = 1_000
-MAX_TRACKED_PEER_NODE_INVITES: Final = 10_000
+MAX_REMEMBERED_INVITE_OWNERS: Final = 10_000
 MAX_NODE_ID_DIGITS: Final = 5  # maximum digits of a node ID
 # Matches the node ID in a nonce (proxy/features/auth/nonce.py), but not in a cnonce.
 NODE_ID_IN_NONCE_PATTERN: Final = re.compile(
@@ -137,7 +137,10 @@ class AnycastRouter:
         - A response that arrives after the final response, which another node may need.
         """
         send_internal_message(
-            self.process_context, CLUSTERER_PSEUDO_WORKER_INDEX, ANYCAST_COPY_MESSAGE_TYPE, data
+            self.process_context,
+            CLUSTERER_PSEUDO_WORKER_INDEX,
+            ANYCAST_BROADCAST_MESSAGE_TYPE,
+            data,
         )
 
     def on_message_broadcast_by_peer(self, node_and_message: bytes) -> None:
@@ -153,7 +156,7 @@ class AnycastRouter:
         if message.method == "CANCEL":
             self._on_cancel_from_peer_node(message)
             return
-        if len(self.owner_node_by_pending_invite) == MAX_TRACKED_PEER_NODE_INVITES:
+        if len(self.owner_node_by_pending_invite) == MAX_REMEMBERED_INVITE_OWNERS:
             del self.owner_node_by_pending_invite[next(iter(self.owner_node_by_pending_invite))]
         self.owner_node_by_pending_invite[stored_request_key(message)] = int.from_bytes(
             node_and_message[:2], "little"
@@ -266,12 +269,12 @@ class RequestAwaitingDialog(TimerOwner):
     def __init__(self, router: AnycastRouter, datagram: AnycastDatagram) -> None:
         self.router = router
         self.datagram = datagram
-        self.poll_count = 0
-        self.max_polls = MAX_DIALOG_REPLICATION_POLLS
+        self.dialog_lookup_count = 0
+        self.max_dialog_lookups = MAX_DIALOG_REPLICATION_POLLS
         if datagram.data.startswith(
             b"CANCEL "
         ):  # an INVITE is only announced after waiting this long
-            self.max_polls += round(
+            self.max_dialog_lookups += round(
                 router.worker.trying_delay_s / DIALOG_REPLICATION_POLL_INTERVAL_S
             )
 
@@ -287,7 +290,7 @@ class RequestAwaitingDialog(TimerOwner):
 
     def _schedule_check(self, now: float) -> None:
         """Start the timer for the next check of which anycast node owns the held request."""
-        self.poll_count += 1
+        self.dialog_lookup_count += 1
         self.router.worker.transaction_layer.timers.start(
             now, DIALOG_REPLICATION_POLL_INTERVAL_S, self, 0
         )
@@ -299,7 +302,7 @@ class RequestAwaitingDialog(TimerOwner):
         If the owner is still unknown after the last attempt, this node handles the request itself.
         """
         node = self.router.find_request_owner_node(self.datagram.data)
-        if node == OWNER_NODE_UNKNOWN and self.poll_count < self.max_polls:
+        if node == OWNER_NODE_UNKNOWN and self.dialog_lookup_count < self.max_dialog_lookups:
             self._schedule_check(now)
             return
         self.router.requests_awaiting_dialog_count -= 1
@@ -332,7 +335,7 @@ def setup_anycast_router(
     router = existing_router or AnycastRouter(process_context, worker)
     router.update_via_prefixes()
     worker.send_to_anycast_peers = router.broadcast_message_to_peers
-    worker.internal_message_handlers[ANYCAST_COPY_MESSAGE_TYPE] = (
+    worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE] = (
         router.on_message_broadcast_by_peer
     )
     return router

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import orjson
 
-from proxy.api.password_source import PolicyPasswords
+from proxy.api.password_source import PolicyPasswordSource
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending, TimedOut
 from proxy.errors import ShmError
@@ -35,37 +35,37 @@ from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
-from workers.runtime.worker_sync import confirm_sync
+from workers.runtime.worker_sync import confirm_latest_data_applied
 from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import build_auth_rules
 from workers.tables.users import (
-    ADDRESS_TABLE_LIST_ID,
-    DIALPLAN_TABLE_LIST_ID,
-    DOMAIN_TABLE_LIST_ID,
+    ADDRESS_CACHED_TABLE_ID,
+    DIALPLAN_CACHED_TABLE_ID,
+    DOMAIN_CACHED_TABLE_ID,
     AccessControlTables,
     build_query_cache,
 )
 
 WORKER_IDS_PER_NODE: Final = 1_024  # spacing of worker IDs, so that two nodes' nonces never collide
-QUERY_KIND_BY_LIST_ID: Final = {
-    DOMAIN_TABLE_LIST_ID: QueryKind.DOMAINS,
-    ADDRESS_TABLE_LIST_ID: QueryKind.ADDRESSES,
-    DIALPLAN_TABLE_LIST_ID: QueryKind.DIALPLAN,
+QUERY_KIND_BY_CACHED_TABLE_ID: Final = {
+    DOMAIN_CACHED_TABLE_ID: QueryKind.DOMAINS,
+    ADDRESS_CACHED_TABLE_ID: QueryKind.READ_ADDRESS_TABLE,
+    DIALPLAN_CACHED_TABLE_ID: QueryKind.DIALPLAN,
 }
 USER_QUERY_KINDS: Final = {
     SUBSCRIBER_QUERY_KIND: QueryKind.SUBSCRIBER,
     ALIAS_QUERY_KIND: QueryKind.ALIASES,
-    ALLOWED_URIS_QUERY_KIND: QueryKind.URIS,
+    ALLOWED_URIS_QUERY_KIND: QueryKind.READ_URI_TABLE,
 }
-TABLE_NAME_BY_LIST_ID: Final = {
-    ADDRESS_TABLE_LIST_ID: "address",
-    DIALPLAN_TABLE_LIST_ID: "dialplan",
+TABLE_NAME_BY_CACHED_TABLE_ID: Final = {
+    ADDRESS_CACHED_TABLE_ID: "address",
+    DIALPLAN_CACHED_TABLE_ID: "dialplan",
 }
 QUERY_RETRY_DELAY_S: Final = 5.0
 # retry delay after a timeout; the late result is still accepted
 TIMED_OUT_QUERY_RETRY_DELAY_S: Final = 60.0
 INCREMENTAL_TASK_STEP_INTERVAL_S: Final = 0.01
-ROWS_PACKED_PER_TASK_STEP: Final = 500
+ROWS_SERIALIZED_PER_BATCH: Final = 500
 MISSING_TABLE_RETRY_S: Final = 300.0  # a missing table will not appear within five seconds
 # interval between checks of which digest hashes the users have
 DIGEST_ALGORITHM_QUERY_INTERVAL_S: Final = 300.0
@@ -91,12 +91,13 @@ class DatabaseTableCacheLoader:
         self.tables = tables
         self.worker = worker
         self.send_query = send_query
-        self.applied_version_by_table = dict.fromkeys(QUERY_KIND_BY_LIST_ID, 0)
+        self.applied_version_by_table = dict.fromkeys(QUERY_KIND_BY_CACHED_TABLE_ID, 0)
         self.next_query_at_by_table = dict.fromkeys(
-            QUERY_KIND_BY_LIST_ID, 0.0 if process_context.is_first_process_of_role else float("inf")
+            QUERY_KIND_BY_CACHED_TABLE_ID,
+            0.0 if process_context.is_first_process_of_role else float("inf"),
         )
         self.next_digest_algorithm_query_at = 0.0
-        self.has_digest_algorithms = False
+        self.are_digest_algorithms_known = False
         # available hashes: MD5, SHA-256, SHA-512-256
         self.available_digest_hashes: tuple[bool, bool, bool] | None = None
         self.is_worker_serving = False
@@ -104,7 +105,7 @@ class DatabaseTableCacheLoader:
         self.tables_being_applied: set[int] = set()
         self.table_load_count = 0  # number of list loads by this worker
         # per list: the last load that was published
-        self.last_shared_load_by_table: dict[int, int] = {}
+        self.last_published_load_id_by_table: dict[int, int] = {}
         self.loads_not_yet_in_shared_memory = 0  # number of loads that are not yet published
 
     def tick(self) -> None:
@@ -114,7 +115,7 @@ class DatabaseTableCacheLoader:
         in shared memory.
         """
         self.is_worker_serving = True
-        for list_id in QUERY_KIND_BY_LIST_ID:
+        for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
             if self.worker.now >= self.next_query_at_by_table[list_id]:
                 self.query_table(list_id)
         if self.worker.now >= self.next_digest_algorithm_query_at:
@@ -129,12 +130,12 @@ class DatabaseTableCacheLoader:
             return bool(status)
         # The storage process of version 0.1.0, replaced after the workers in an upgrade, does not
         # report hashes.
-        has_checked_hashes = self.has_digest_algorithms or "away" not in status
+        has_checked_hashes = self.are_digest_algorithms_known or "away" not in status
         # It does not support the dialplan query either.
         supported_lists = {
-            DOMAIN_TABLE_LIST_ID,
-            ADDRESS_TABLE_LIST_ID,
-            *(QUERY_KIND_BY_LIST_ID if "lists" in status else ()),
+            DOMAIN_CACHED_TABLE_ID,
+            ADDRESS_CACHED_TABLE_ID,
+            *(QUERY_KIND_BY_CACHED_TABLE_ID if "lists" in status else ()),
         }
         versions = [self.applied_version_by_table[list_id] for list_id in supported_lists]
         return has_checked_hashes and all(versions) and status["loaded"]
@@ -149,11 +150,11 @@ class DatabaseTableCacheLoader:
         self.next_digest_algorithm_query_at = self.worker.now + DIGEST_ALGORITHM_QUERY_INTERVAL_S
         auth = self.worker.features.get(Authentication)
         if auth is not None and auth.uses_policy_passwords:
-            self.has_digest_algorithms = True
+            self.are_digest_algorithms_known = True
             return
         pending = Pending()
         pending.waiter = QueryCallbackAdapter(self.on_digest_algorithm_query_result)
-        self.send_query(QueryKind.HASHES, [], pending)
+        self.send_query(QueryKind.READ_STORED_HA1_ALGORITHMS, [], pending)
 
     def on_digest_algorithm_query_result(self, pending: Pending) -> None:
         """Handle the result of the query for which digest algorithms the subscribers have password
@@ -163,22 +164,24 @@ class DatabaseTableCacheLoader:
         if not result or result.status == QueryStatus.UNAVAILABLE:
             self.next_digest_algorithm_query_at = self.worker.now + QUERY_RETRY_DELAY_S
             return
-        self.has_digest_algorithms = True
+        self.are_digest_algorithms_known = True
         if result.rows:
             sha256, sha512_256 = (field in (b"1", b"True") for field in result.rows[0])
             self.available_digest_hashes = True, sha256, sha512_256
-            self.apply_digest_algorithms()
+            self.choose_offered_digest_algorithms()
 
-    def apply_digest_algorithms(self) -> None:
+    def choose_offered_digest_algorithms(self) -> None:
         """Choose the digest algorithms to offer in challenges, according to which password hashes
         the database has.
         """
         if self.available_digest_hashes is not None and Authentication in self.worker.features:
-            self.worker.features[Authentication].set_available_hashes(self.available_digest_hashes)
+            self.worker.features[Authentication].set_available_ha1_hashes(
+                self.available_digest_hashes
+            )
 
     def apply_updates_from_shared_memory(self) -> None:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
-        for list_id in QUERY_KIND_BY_LIST_ID:
+        for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
             shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
             is_new = shared_lists.generation(list_index) != self.applied_version_by_table[list_id]
             if is_new and list_id not in self.tables_being_applied:
@@ -206,7 +209,7 @@ class DatabaseTableCacheLoader:
         while self.loads_not_yet_in_shared_memory or self.tables_being_applied:
             yield
             self.apply_updates_from_shared_memory()
-        confirm_sync(self.process_context, reply_address)
+        confirm_latest_data_applied(self.process_context, reply_address)
 
     def _run_incrementally(self, steps: Iterator[None]) -> None:
         """Run a long task, given as a generator, without delaying SIP messages.
@@ -225,11 +228,13 @@ class DatabaseTableCacheLoader:
 
         The current domain list is first applied to the worker's newly created objects.
         """
-        self.applied_version_by_table[DOMAIN_TABLE_LIST_ID] = 0
-        self.apply_digest_algorithms()
+        self.applied_version_by_table[DOMAIN_CACHED_TABLE_ID] = 0
+        self.choose_offered_digest_algorithms()
         self.next_digest_algorithm_query_at = self.worker.now
         if self.process_context.is_first_process_of_role:
-            self.next_query_at_by_table = dict.fromkeys(QUERY_KIND_BY_LIST_ID, self.worker.now)
+            self.next_query_at_by_table = dict.fromkeys(
+                QUERY_KIND_BY_CACHED_TABLE_ID, self.worker.now
+            )
         self.apply_updates_from_shared_memory()
 
     def query_table(self, list_id: int) -> None:
@@ -238,7 +243,7 @@ class DatabaseTableCacheLoader:
         """
         self.next_query_at_by_table[list_id] = self.worker.now + QUERY_RETRY_DELAY_S
         self.send_query(
-            QUERY_KIND_BY_LIST_ID[list_id],
+            QUERY_KIND_BY_CACHED_TABLE_ID[list_id],
             [],
             PendingTableQuery(partial(self.on_table_loaded, list_id)),
         )
@@ -267,13 +272,13 @@ class DatabaseTableCacheLoader:
         load_number = self.table_load_count = self.table_load_count + 1
         data = [len(rows).to_bytes(4, "little")]
         self.loads_not_yet_in_shared_memory += 1
-        for start in range(0, len(rows), ROWS_PACKED_PER_TASK_STEP):
-            data.append(pack_row_chunk(rows[start : start + ROWS_PACKED_PER_TASK_STEP]))
+        for start in range(0, len(rows), ROWS_SERIALIZED_PER_BATCH):
+            data.append(pack_row_chunk(rows[start : start + ROWS_SERIALIZED_PER_BATCH]))
             yield
         self.loads_not_yet_in_shared_memory -= 1
-        if load_number < self.last_shared_load_by_table.get(list_id, 0):
+        if load_number < self.last_published_load_id_by_table.get(list_id, 0):
             return
-        self.last_shared_load_by_table[list_id] = load_number
+        self.last_published_load_id_by_table[list_id] = load_number
         try:
             shared_lists, start = self.tables.locate_shared_table_copy(list_id)
             shared_lists.publish_encoded_rows(start, b"".join(data))
@@ -290,20 +295,20 @@ class DatabaseTableCacheLoader:
         if published is None:
             return  # it is being published right now
         generation, data = published
-        if list_id == DOMAIN_TABLE_LIST_ID:
+        if list_id == DOMAIN_CACHED_TABLE_ID:
             rows = list(unpack_rows(data))
             self.worker.identity.domains.load_rows(rows)
             self.worker.registrar.rules.domains.load_rows(rows)
         elif hash(data) != self.content_hash_by_table.get(list_id):
             rules: AddressGroups | Dialplan = self.worker.features[PolicyServices].dialplan
-            if list_id == ADDRESS_TABLE_LIST_ID:
+            if list_id == ADDRESS_CACHED_TABLE_ID:
                 rules = self.worker.features[AddressGroups]
             self.tables_being_applied.add(list_id)
             yield from rules.replace_rules_in_steps(unpack_rows(data))
             self.tables_being_applied.discard(list_id)
             self.content_hash_by_table[list_id] = hash(data)
             if self.process_context.is_first_process_of_role:
-                self._log_invalid_rows(TABLE_NAME_BY_LIST_ID[list_id], rules)
+                self._log_invalid_rows(TABLE_NAME_BY_CACHED_TABLE_ID[list_id], rules)
         self.applied_version_by_table[list_id] = generation
 
     def _log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
@@ -371,7 +376,7 @@ def setup_database_access(
     """Set up a worker's user lookup, authentication and cached `domain`, `address` and `dialplan`
     tables. Return the loader of those tables, or None if no database is used.
     """
-    tables = process_context.tables.access_tables
+    tables = process_context.tables.access_control_tables
     if tables is None:
         return None
     settings = process_context.config.auth
@@ -380,9 +385,9 @@ def setup_database_access(
     def ask_kind(kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
         send_query(USER_QUERY_KINDS[kind], fields, pending)
 
-    ask_policy = PolicyPasswords(worker, ask_kind).send_user_query
+    ask_policy = PolicyPasswordSource(worker, ask_kind).send_user_query
     worker.features[UserLookup] = UserLookup(
-        worker, user_cache, ask_policy, partial(broadcast_credentials_result, process_context)
+        worker, user_cache, ask_policy, partial(send_credentials_to_other_workers, process_context)
     )
     if tables.nonces is not None:
         rules = auth_rules_for_child(process_context)
@@ -406,7 +411,7 @@ def setup_database_access(
 
 def apply_auth_settings(process_context: ChildProcessContext, worker: WorkerContext) -> None:
     """Apply a new configuration revision's `[auth]` settings to a worker."""
-    tables, settings = process_context.tables.access_tables, process_context.config.auth
+    tables, settings = process_context.tables.access_control_tables, process_context.config.auth
     if tables is None:
         return
     users, authentication = worker.features.get(UserLookup), worker.features.get(Authentication)
@@ -444,7 +449,9 @@ def auth_rules_for_child(process_context: ChildProcessContext) -> Authentication
     return build_auth_rules(process_context.config, process_context.listeners[0].host)
 
 
-def broadcast_credentials_result(process_context: ChildProcessContext, notification: bytes) -> None:
+def send_credentials_to_other_workers(
+    process_context: ChildProcessContext, notification: bytes
+) -> None:
     """Tell the other workers that a database query for a user's credentials has finished.
     `notification` holds the encoded outcome and the query's key.
     """

@@ -21,24 +21,24 @@ if TYPE_CHECKING:
 # A column of TransactionLayer.tallies and the counter it goes into.
 TRANSACTION_COUNTERS: Final = (
     *(
-        (TransactionStat.SENT_BY_STATUS_CLASS + digit, ids.TM_CLASS_TRANSACTIONS + digit)
+        (TransactionStat.SENT_BY_STATUS_CLASS + digit, ids.TRANSACTIONS_BY_STATUS_CLASS + digit)
         for digit in range(2, 7)
     ),
-    (TransactionStat.REQUESTS_RESENT_AFTER_T1, ids.TM_RETRANSMISSION_REQ_T1_1),
-    (TransactionStat.REQUESTS_RESENT_AFTER_T1 + 1, ids.TM_RETRANSMISSION_REQ_T1_2),
-    (TransactionStat.REQUESTS_RESENT_AFTER_T1 + 2, ids.TM_RETRANSMISSION_REQ_T1_3),
-    (TransactionStat.REQUESTS_RESENT_AFTER_T2, ids.TM_RETRANSMISSION_REQ_T2),
-    (TransactionStat.RESPONSE_RESENT, ids.TM_RETRANSMISSION_RPL_T2),
-    (TransactionStat.CLIENT_TIMEOUTS, ids.TM_TIMEOUT_FINALRESPONSE),
+    (TransactionStat.REQUESTS_RESENT_AFTER_T1, ids.FIRST_REQUEST_RETRANSMISSIONS),
+    (TransactionStat.REQUESTS_RESENT_AFTER_T1 + 1, ids.SECOND_REQUEST_RETRANSMISSIONS),
+    (TransactionStat.REQUESTS_RESENT_AFTER_T1 + 2, ids.THIRD_REQUEST_RETRANSMISSIONS),
+    (TransactionStat.REQUESTS_RESENT_AFTER_T2, ids.REQUEST_RETRANSMISSIONS_AT_T2),
+    (TransactionStat.RESPONSE_RESENT, ids.RESPONSE_RETRANSMISSIONS),
+    (TransactionStat.CLIENT_TIMEOUTS, ids.CLIENT_TRANSACTION_TIMEOUTS),
 )
 DNS_AND_LOCATION_COUNTERS: Final = (
     ids.DNS_QUERIES,
     ids.DNS_SLOW_QUERIES,
     ids.DNS_FAILURES,
-    ids.TABLE_FULL,
+    ids.LOCATION_TABLE_FULL_ERRORS,
     ids.LOCK_TIMEOUTS,
     ids.CORRUPT_RECORDS,
-    ids.COMMIT_CONFLICTS,
+    ids.SHM_WRITE_CONFLICTS,
 )
 PUBLISHED_COUNTERS: Final = (
     *(counter for _, counter in TRANSACTION_COUNTERS),
@@ -69,7 +69,7 @@ class WorkerCounterPublisher:
         # None while this worker does not own the sockets
         self._kernel_drop_count_baseline: int | None = None
 
-    def publish_counts(self) -> None:
+    def copy_counters_to_shared_memory(self) -> None:
         """Copy this worker's transaction, DNS, location and socket statistics to shared memory.
 
         Each counter is increased by the amount that has accumulated since the previous copy. Gauges
@@ -84,19 +84,21 @@ class WorkerCounterPublisher:
                 counters.add(counter, count - published)
         self._published_counts = counts
         counters.set(
-            ids.TM_INUSE_TRANSACTIONS,
+            ids.TRANSACTIONS_IN_MEMORY,
             len(transactions.server_transactions) + len(transactions.client_transactions),
         )
         if self._kernel_drop_count_baseline is not None:
-            shed_unread = counters.get(ids.SHED_UNREAD)  # dropped on purpose by the overload filter
+            shed_unread = counters.get(
+                ids.SHED_BY_KERNEL_FILTER
+            )  # dropped on purpose by the overload filter
             columns = (
                 self._kernel_drop_total()
                 - self._kernel_drop_count_baseline
                 - shed_unread
-                - counters.get(ids.RECEIVE_DROPS)
+                - counters.get(ids.DATAGRAMS_DROPPED_BY_KERNEL)
             )
             counters.add(
-                ids.RECEIVE_DROPS,
+                ids.DATAGRAMS_DROPPED_BY_KERNEL,
                 (columns + KERNEL_DROP_COUNTER_MODULUS // 2) % KERNEL_DROP_COUNTER_MODULUS
                 - KERNEL_DROP_COUNTER_MODULUS // 2,
             )
@@ -111,9 +113,9 @@ class WorkerCounterPublisher:
         new baseline is computed. Return the baseline that is used.
         """
         if drop_baseline is None:
-            counted_drops = self._counters.get(ids.RECEIVE_DROPS) + self._counters.get(
-                ids.SHED_UNREAD
-            )
+            counted_drops = self._counters.get(
+                ids.DATAGRAMS_DROPPED_BY_KERNEL
+            ) + self._counters.get(ids.SHED_BY_KERNEL_FILTER)
             drop_baseline = self._kernel_drop_total() - counted_drops
         self._kernel_drop_count_baseline = drop_baseline
         return drop_baseline
@@ -122,7 +124,7 @@ class WorkerCounterPublisher:
         """Stop counting the datagrams that the kernel drops on this worker's sockets, because
         another worker now reads them.
         """
-        self.publish_counts()
+        self.copy_counters_to_shared_memory()
         self._kernel_drop_count_baseline = None
 
     def _kernel_drop_total(self) -> int:

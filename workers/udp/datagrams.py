@@ -25,9 +25,9 @@ OutgoingDatagram = tuple[bytes, Address, int, Transaction | None]
 
 MAX_DATAGRAMS_PER_READ: Final = 64
 # consecutive full batches that mean this worker is overloaded
-FULL_BATCHES_MEANING_OVERLOAD: Final = 3
+OVERLOADED_AFTER_FULL_BATCH_COUNT: Final = 3
 MAX_DATAGRAM_BYTES: Final = 65_536
-MAX_DISCARDED_DATAGRAMS: Final = 65_536
+MAX_DATAGRAMS_DISCARDED_AT_ONCE: Final = 65_536
 # bytes of a banned source's datagram checked for an emergency call
 BYTES_SCANNED_FOR_EMERGENCY_CALL: Final = 2_048
 SEND_TIMEOUT_MS: Final = 20
@@ -105,7 +105,7 @@ class DatagramSocket(BatchSocket):
         self.waited_ns = min(max(now_ns - datagrams[0][0], 0), max_wait_ns) if datagrams else 0
         received_ns = now_ns - self.waited_ns
         self._full_batches = self._full_batches + 1 if len(datagrams) == limit else 0
-        should_spread = self._full_batches >= FULL_BATCHES_MEANING_OVERLOAD
+        should_spread = self._full_batches >= OVERLOADED_AFTER_FULL_BATCH_COUNT
         for _, source, data in datagrams:
             if self.guard is not None and is_dropped_by_flood_guard(self.guard, source, data):
                 continue
@@ -149,9 +149,11 @@ class DatagramSocket(BatchSocket):
         return datagrams
 
     def discard_queued(self) -> int:
-        """Discard up to `MAX_DISCARDED_DATAGRAMS` queued datagrams and return their number."""
+        """Discard up to `MAX_DATAGRAMS_DISCARDED_AT_ONCE` queued datagrams and return their
+        number.
+        """
         discarded = 0
-        while discarded < MAX_DISCARDED_DATAGRAMS and (
+        while discarded < MAX_DATAGRAMS_DISCARDED_AT_ONCE and (
             datagrams := self._read_datagrams(MAX_DATAGRAMS_PER_READ, 0)
         ):
             discarded += len(datagrams)

@@ -98,8 +98,8 @@ cdef enum:
     MAX_SEGMENT_BYTES = 1400  # a larger datagram may exceed the path's MTU, which segments must not
     MAX_IOVECS = 512
     SORT_WINDOW = 256  # entries sorted at a time: rank and index must each fit in one byte
-    FULL_BATCHES_MEANING_OVERLOAD = 3  # consecutive ones
-    MAX_DISCARDED_DATAGRAMS = 65536
+    OVERLOADED_AFTER_FULL_BATCH_COUNT = 3  # consecutive ones
+    MAX_DATAGRAMS_DISCARDED_AT_ONCE = 65536
     CONTROL_BYTES = 32
     SEND_TIMEOUT_MS = 20
     MAX_UNSEGMENTED = 65536  # maximum datagrams sent singly after segmentation fails repeatedly
@@ -299,7 +299,7 @@ cdef class DatagramSocket(BatchSocket):
         self.waited_ns = min(max(now_ns - self.stamped_ns(now_ns), 0), max_wait_ns)
         received_ns_object = received_ns = now_ns - self.waited_ns
         self.full_batches = self.full_batches + 1 if count == limit else 0
-        should_spread = self.full_batches >= FULL_BATCHES_MEANING_OVERLOAD
+        should_spread = self.full_batches >= OVERLOADED_AFTER_FULL_BATCH_COUNT
         for i in range(count):
             if guard is not None and flood_guard_drops(
                 guard, <const unsigned char *>&self.sources[i], self.buffers + i * BUFFER_BYTES,
@@ -338,11 +338,11 @@ cdef class DatagramSocket(BatchSocket):
         return timestamp.tv_sec * 1000000000 + timestamp.tv_nsec
 
     def discard_queued(self):
-        """Discard up to MAX_DISCARDED_DATAGRAMS queued datagrams and return how many there were."""
+        """Discard up to MAX_DATAGRAMS_DISCARDED_AT_ONCE datagrams, and return their number."""
         cdef int count = MAX_DATAGRAMS_PER_READ
         cdef int discarded = 0
         self.used_headers = MAX_DATAGRAMS_PER_READ
-        while count == MAX_DATAGRAMS_PER_READ and discarded < MAX_DISCARDED_DATAGRAMS:
+        while count == MAX_DATAGRAMS_PER_READ and discarded < MAX_DATAGRAMS_DISCARDED_AT_ONCE:
             count = recvmmsg(self.fd, self.incoming, MAX_DATAGRAMS_PER_READ, MSG_DONTWAIT, NULL)
             if count > 0:
                 discarded += count

@@ -8,13 +8,13 @@ from proxy.shm.process_table cimport Counters
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int FIRST_STREAM_LISTENER_ID, HANDED_OFF_COUNTER, INBOX_FULL_COUNTER
+cdef int FIRST_STREAM_LISTENER_ID, PASSED_TO_OTHER_WORKER_COUNTER_ID, INBOX_FULL_COUNTER_ID
 
 
 @cython.final
 cdef class DrainingWorker:
     cdef readonly int worker_index
-    cdef readonly DrainingWorkerCalls calls
+    cdef readonly DrainingWorkerCalls call_id_hashes
     cdef readonly Inbox inbox
     cdef readonly tuple old_listener_id_by_current_id
 

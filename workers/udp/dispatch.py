@@ -20,8 +20,8 @@ from proxy.shm.shards import ShardTable
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from workers.system.wakeups import wake_inbox_owners
 
-HANDED_OFF_COUNTER = ids.HANDED_OFF
-INBOX_FULL_COUNTER = ids.INBOX_FULL
+PASSED_TO_OTHER_WORKER_COUNTER_ID = ids.DATAGRAMS_TO_OTHER_WORKERS
+INBOX_FULL_COUNTER_ID = ids.MESSAGES_LOST_TO_FULL_INBOX
 FIRST_STREAM_LISTENER_ID = constants.FIRST_STREAM_LISTENER_ID
 
 
@@ -36,12 +36,12 @@ class DrainingWorker:
     def __init__(
         self,
         worker_index: int,
-        calls: DrainingWorkerCalls,
+        call_id_hashes: DrainingWorkerCalls,
         inbox: Inbox,
         old_listener_id_by_current_id: tuple[int, ...],
     ) -> None:
         self.worker_index = worker_index
-        self.calls = calls
+        self.call_id_hashes = call_id_hashes
         self.inbox = inbox
         self.old_listener_id_by_current_id = old_listener_id_by_current_id
 
@@ -115,7 +115,7 @@ class CallDispatcher:
     ) -> bool:
         """Pass a datagram to the draining worker that has its call; return False if none has."""
         for draining in self.draining_workers or ():
-            if draining.calls.contains_call(call_id_hash):
+            if draining.call_id_hashes.contains_call(call_id_hash):
                 old_listener = (
                     listener
                     if listener >= FIRST_STREAM_LISTENER_ID
@@ -144,10 +144,10 @@ class CallDispatcher:
     ) -> None:
         """Put a datagram into another worker's inbox; drop and count it if the inbox is full."""
         if inbox.push(listener, sockaddr, received_ns, data):
-            self.counters.add(HANDED_OFF_COUNTER, 1)
+            self.counters.add(PASSED_TO_OTHER_WORKER_COUNTER_ID, 1)
             self.workers_to_wake[worker_index] = inbox
         else:
-            self.counters.add(INBOX_FULL_COUNTER, 1)
+            self.counters.add(INBOX_FULL_COUNTER_ID, 1)
 
     def wake_sleeping_workers(self) -> None:
         """Wake the workers whose inboxes have received datagrams, if they are asleep."""

@@ -23,14 +23,15 @@ class DrainingCallIdPublisher:
     def publish_call(self, call_id_hash: int) -> None:
         """Add a Call-ID hash to the shared set of calls that this draining worker still handles.
 
-        If the set is full, the call's messages are recognized by their Via branches instead (R4).
+        If the set is full, the call's messages are recognized by their Via branches instead (rule
+        R4 in ARCHITECTURE.md).
         """
         if call_id_hash not in self.published_call_id_hashes and self.shared_call_id_hash_set.add(
             call_id_hash
         ):
             self.published_call_id_hashes.add(call_id_hash)
 
-    def publish_outgoing_calls(self, outbox: list[OutboxEntry]) -> None:
+    def publish_call_ids_in_outbox(self, outbox: list[OutboxEntry]) -> None:
         """Register the Call-IDs of a draining worker's outgoing messages in shared memory.
 
         This is done before sending, so that the new workers, which receive the responses, pass them

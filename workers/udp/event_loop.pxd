@@ -12,14 +12,15 @@ from workers.udp.stream_sender cimport StreamSender
 from workers.udp.traffic cimport TrafficStats
 from workers.system.wakeups cimport ChangeRingReaderWaker
 
-cdef int HANDED_IN, INBOX_WAKEUPS, NEIGHBOUR_DATAGRAMS, RECEIVED_DATAGRAMS
-cdef int SEND_ERRORS, SENT_DATAGRAMS, STALE_DATAGRAMS, TURNS
-cdef int MAX_BATCH_DATAGRAMS, EPOLL_NOT_CALLED, TRANSPORT_ERROR
-cdef double TIMER_SLACK_S, KEEPALIVE_RESPONSE_BATCHING_SLEEP_S, TIMEOUT_CHECK_INTERVAL_S
+cdef int DATAGRAMS_FROM_OTHER_WORKERS, WORKER_WAKEUPS_BY_INBOX, DATAGRAMS_READ_FOR_OTHER_WORKER
+cdef int RECEIVED_DATAGRAMS
+cdef int SEND_ERRORS, SENT_DATAGRAMS, DATAGRAMS_DROPPED_AFTER_STALL, EVENT_LOOP_ITERATIONS
+cdef int MAX_DATAGRAMS_PER_BATCH, EPOLL_NOT_CALLED, TRANSPORT_ERROR
+cdef double TIMER_SLACK_S, SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S, TIMEOUT_CHECK_INTERVAL_S
 cdef double ONE_SECOND_S
-cdef double STALL_TIME_TO_DISCARD_DATAGRAMS_S
-cdef double EPOLL_INTERVAL_UNDER_LOAD_S, MAX_WORK_BEFORE_SENDING_S, _HEARTBEAT_INTERVAL_S
-cdef Py_ssize_t MIN_BATCH_DATAGRAMS
+cdef double DISCARD_QUEUE_AFTER_STALL_S
+cdef double EPOLL_INTERVAL_UNDER_LOAD_S, MAX_PROCESSING_TIME_BEFORE_SEND_S, _HEARTBEAT_INTERVAL_S
+cdef Py_ssize_t MIN_DATAGRAMS_PER_BATCH
 
 @cython.final
 cdef class WorkerEventLoop:
@@ -47,7 +48,7 @@ cdef class WorkerEventLoop:
     cdef double sockets_emptied_at
     cdef readonly TrafficStats traffic_stats
     cdef readonly long long queue_delay_ns
-    cdef readonly long long backlogged_queue_delay_ns
+    cdef readonly long long delay_in_unemptied_queues_ns
     cdef readonly double last_received_at
     cdef double last_timers_run_at
     cdef public double max_sleep_s
@@ -58,12 +59,12 @@ cdef class WorkerEventLoop:
     cdef double next_epoll_under_load_at
     cdef readonly Py_ssize_t batch_size
     cdef double cpu_time_after_last_full_batch
-    cdef public dict next_worker_sockets
-    cdef public list readable_next_worker_sockets
+    cdef public dict neighbour_worker_sockets
+    cdef public list readable_neighbour_sockets
     cdef readonly dict read_handler_by_fd
     cdef list ready_read_handlers
     @cython.locals(other_events=list, now=double)
-    cpdef list run_until_event(self, double last_heartbeat_at)
+    cpdef list run_until_other_event_or_heartbeat(self, double last_heartbeat_at)
     @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, inbox_batch=list, stalled_s=double,
                    received_ns="long long", inbox_received_ns="long long", elapsed_s=double)
     cpdef bint run_iteration(self) except *

@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING
 from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID, TRANSPORT_NAMES
 from proxy.core.proxy_core import ProxyCore
 from proxy.limits.counters import (
-    HANDED_IN,
-    INBOX_WAKEUPS,
-    NEIGHBOUR_DATAGRAMS,
+    DATAGRAMS_DROPPED_AFTER_STALL,
+    DATAGRAMS_FROM_OTHER_WORKERS,
+    DATAGRAMS_READ_FOR_OTHER_WORKER,
+    EVENT_LOOP_ITERATIONS,
     RECEIVED_DATAGRAMS,
     SEND_ERRORS,
     SENT_DATAGRAMS,
-    STALE_DATAGRAMS,
-    TURNS,
+    WORKER_WAKEUPS_BY_INBOX,
 )
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.inbox import Inbox
@@ -45,22 +45,22 @@ if TYPE_CHECKING:
 
 EpollEvent = tuple[int, int]  # a descriptor and its epoll event mask
 
-MAX_BATCH_DATAGRAMS = 64
-MIN_BATCH_DATAGRAMS = 8  # minimum batch size, however slow each message is
-MAX_WORK_BEFORE_SENDING_S = 0.002  # seconds of work after which responses should be sent
+MAX_DATAGRAMS_PER_BATCH = 64
+MIN_DATAGRAMS_PER_BATCH = 8  # minimum batch size, however slow each message is
+MAX_PROCESSING_TIME_BEFORE_SEND_S = 0.002  # seconds of work after which responses should be sent
 HEARTBEAT_INTERVAL_S = 0.1  # maximum sleep between heartbeats while the worker is busy
 _HEARTBEAT_INTERVAL_S = HEARTBEAT_INTERVAL_S  # a C constant for compiled code
 # after a stall this long, queued datagrams are considered stale
-STALL_TIME_TO_DISCARD_DATAGRAMS_S = 2.0
+DISCARD_QUEUE_AFTER_STALL_S = 2.0
 ONE_SECOND_S = 1.0
 # seconds to let NAT keepalive responses accumulate, saving wake-ups
-KEEPALIVE_RESPONSE_BATCHING_SLEEP_S = 0.002
+SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S = 0.002
 TIMEOUT_CHECK_INTERVAL_S = 0.05  # seconds between timeout checks
 TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
 # poll interval for DNS and media relay sockets under constant load
 EPOLL_INTERVAL_UNDER_LOAD_S = 0.005
 EPOLL_NOT_CALLED = -1
-LOGGED_MESSAGE_BYTES = 80  # bytes of a message shown in the log
+MAX_MESSAGE_BYTES_IN_LOG = 80  # bytes of a message shown in the log
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
@@ -96,8 +96,8 @@ class WorkerEventLoop:
         self.dns_lookups = resolver.active_lookups
         self.dns_queries = resolver.waiting_lookups_by_dns_query
         # the next worker's sockets, read when epoll reports them
-        self.next_worker_sockets: dict[int, DatagramSocket] = {}
-        self.readable_next_worker_sockets: list[DatagramSocket] = []
+        self.neighbour_worker_sockets: dict[int, DatagramSocket] = {}
+        self.readable_neighbour_sockets: list[DatagramSocket] = []
         # by descriptor: called in the iteration after epoll has found it readable
         self.read_handler_by_fd: dict[int, Callable[[], None]] = {}
         self.ready_read_handlers: list[Callable[[], None]] = []
@@ -111,7 +111,7 @@ class WorkerEventLoop:
         self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
         self.traffic_stats = TrafficStats(self.counters)
         self.queue_delay_ns = 0  # queueing time of the oldest datagram in this iteration
-        self.backlogged_queue_delay_ns = 0  # that delay, for queues that were not emptied
+        self.delay_in_unemptied_queues_ns = 0  # that delay, for queues that were not emptied
         self.last_received_at = 0.0  # time of the last received message
         self.last_timers_run_at = 0.0  # time when timers were last run
         # maximum duration of the next sleep; reset after each sleep
@@ -125,10 +125,10 @@ class WorkerEventLoop:
         self.draining_call_id_publisher: DrainingCallIdPublisher | None = None
         self.has_backlog = False  # the last iteration left datagrams in a socket
         self.next_epoll_under_load_at = 0.0
-        self.batch_size = MAX_BATCH_DATAGRAMS  # current batch size
+        self.batch_size = MAX_DATAGRAMS_PER_BATCH  # current batch size
         self.cpu_time_after_last_full_batch = 0.0  # CPU time after the last full batch
 
-    def run_until_event(self, last_heartbeat_at: float) -> list[EpollEvent]:
+    def run_until_other_event_or_heartbeat(self, last_heartbeat_at: float) -> list[EpollEvent]:
         """Run the event loop until the caller must handle an epoll event or send a heartbeat.
 
         Return the events of the descriptors that this loop does not handle itself. After handling
@@ -158,7 +158,7 @@ class WorkerEventLoop:
         """
         received_ns = self._update_clocks()
         stalled_s = self.worker.now - self.last_iteration_at
-        if stalled_s > STALL_TIME_TO_DISCARD_DATAGRAMS_S and self.last_iteration_at > 0:
+        if stalled_s > DISCARD_QUEUE_AFTER_STALL_S and self.last_iteration_at > 0:
             self._discard_stale_datagrams(stalled_s)
         if self.sockets_emptied_at <= 0:
             self.sockets_emptied_at = (
@@ -167,10 +167,10 @@ class WorkerEventLoop:
         self.last_iteration_at = self.worker.now
         batch: list[IncomingDatagram] = []
         count = self.receive_batch(received_ns, batch)
-        is_full = self.has_backlog = self.backlogged_queue_delay_ns > 0
+        is_full = self.has_backlog = self.delay_in_unemptied_queues_ns > 0
         inbox_batch = self.inbox.pop_batch(self.batch_size)
         if inbox_batch:
-            self.counters.add(HANDED_IN, len(inbox_batch))
+            self.counters.add(DATAGRAMS_FROM_OTHER_WORKERS, len(inbox_batch))
             inbox_received_ns = inbox_batch[0][2]
             if inbox_received_ns:  # otherwise it is not a datagram or has no timestamp
                 self._record_queue_delay(
@@ -184,7 +184,7 @@ class WorkerEventLoop:
         ):
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
-            self.counters.add(TURNS, 1)
+            self.counters.add(EVENT_LOOP_ITERATIONS, 1)
             self._decide_sleep_to_batch_keepalives(count, is_full)
             return is_full  # only keepalive responses or handed-off datagrams: nothing to do
         self.last_timers_run_at = self.worker.now
@@ -203,10 +203,10 @@ class WorkerEventLoop:
         if count or inbox_batch:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
-            self.counters.add(TURNS, 1)
+            self.counters.add(EVENT_LOOP_ITERATIONS, 1)
             elapsed_s = self.poller.monotonic() - self.worker.now
             self.traffic_stats.record_latency(self.queue_delay_ns, int(elapsed_s * 1e9))
-        self._adapt_batch_size(self.backlogged_queue_delay_ns > 0)
+        self._adapt_batch_size(self.delay_in_unemptied_queues_ns > 0)
         return is_full
 
     def _run_ready_handlers(self) -> None:
@@ -235,7 +235,7 @@ class WorkerEventLoop:
         datagrams found there, unprocessed.
         """
         self._update_clocks()
-        messages = self.inbox.pop_batch(MAX_BATCH_DATAGRAMS)
+        messages = self.inbox.pop_batch(MAX_DATAGRAMS_PER_BATCH)
         self.core.receive_batch(
             [item for item in messages if item[0] == INTERNAL_MESSAGE_LISTENER_ID]
         )
@@ -250,10 +250,10 @@ class WorkerEventLoop:
         previous = self.cpu_time_after_last_full_batch
         self.cpu_time_after_last_full_batch = time.thread_time() if is_full else 0.0
         cpu_s = self.cpu_time_after_last_full_batch - previous if previous > 0 else 0.0
-        if cpu_s > MAX_WORK_BEFORE_SENDING_S:
-            self.batch_size = max(self.batch_size // 2, MIN_BATCH_DATAGRAMS)
-        elif cpu_s < MAX_WORK_BEFORE_SENDING_S / 4:
-            self.batch_size = min(self.batch_size * 2, MAX_BATCH_DATAGRAMS)
+        if cpu_s > MAX_PROCESSING_TIME_BEFORE_SEND_S:
+            self.batch_size = max(self.batch_size // 2, MIN_DATAGRAMS_PER_BATCH)
+        elif cpu_s < MAX_PROCESSING_TIME_BEFORE_SEND_S / 4:
+            self.batch_size = min(self.batch_size * 2, MAX_DATAGRAMS_PER_BATCH)
 
     def receive_batch(self, now_ns: int, batch: list[IncomingDatagram]) -> int:
         """Read datagrams from the readable sockets, and append to `batch` those that this worker
@@ -265,7 +265,7 @@ class WorkerEventLoop:
         # Cap queueing times, because the wall clock may have been changed.
         max_wait_ns = int((now - self.sockets_emptied_at) * 1e9)
         count = 0
-        self.queue_delay_ns = self.backlogged_queue_delay_ns = 0
+        self.queue_delay_ns = self.delay_in_unemptied_queues_ns = 0
         for sock in self.sockets_being_read:
             if not self._may_be_readable(sock):
                 continue
@@ -274,9 +274,9 @@ class WorkerEventLoop:
                 count += received
                 self._record_queue_delay(sock.waited_ns, received == self.batch_size)
         self.ready_epoll_event_count = EPOLL_NOT_CALLED
-        if self.backlogged_queue_delay_ns == 0:
+        if self.delay_in_unemptied_queues_ns == 0:
             self.sockets_emptied_at = now
-        if self.readable_next_worker_sockets:
+        if self.readable_neighbour_sockets:
             count += self._read_next_worker_sockets(now_ns, max_wait_ns, batch)
         if len(batch) < count:
             self.dispatcher.wake_sleeping_workers()
@@ -297,12 +297,15 @@ class WorkerEventLoop:
         """
         self.queue_delay_ns = max(self.queue_delay_ns, waited_ns)
         if is_full:
-            self.backlogged_queue_delay_ns = max(self.backlogged_queue_delay_ns, waited_ns, 1)
+            self.delay_in_unemptied_queues_ns = max(self.delay_in_unemptied_queues_ns, waited_ns, 1)
 
     def _report_queue_delay(self, now_ns: int) -> None:
         """Tell overload control how long messages are currently waiting in this worker's queues."""
         shedder = self.worker.load_shedder
-        delay_s, backlog_delay_s = self.queue_delay_ns / 1e9, self.backlogged_queue_delay_ns / 1e9
+        delay_s, backlog_delay_s = (
+            self.queue_delay_ns / 1e9,
+            self.delay_in_unemptied_queues_ns / 1e9,
+        )
         shedder.observe_queue_delay(delay_s, backlog_delay_s, self.worker.now)
         shedder.set_age_cutoffs(delay_s, backlog_delay_s, now_ns)
 
@@ -316,10 +319,12 @@ class WorkerEventLoop:
         read.
         """
         count = 0
-        for sock in self.readable_next_worker_sockets:
-            count += sock.receive(self.dispatcher, now_ns, max_wait_ns, batch, MAX_BATCH_DATAGRAMS)
-        self.readable_next_worker_sockets = []
-        self.counters.add(NEIGHBOUR_DATAGRAMS, count)
+        for sock in self.readable_neighbour_sockets:
+            count += sock.receive(
+                self.dispatcher, now_ns, max_wait_ns, batch, MAX_DATAGRAMS_PER_BATCH
+            )
+        self.readable_neighbour_sockets = []
+        self.counters.add(DATAGRAMS_READ_FOR_OTHER_WORKER, count)
         return count
 
     def _discard_stale_datagrams(self, stalled_s: float) -> None:
@@ -330,15 +335,15 @@ class WorkerEventLoop:
         now could undo a newer registration made on that node.
         """
         count = 0
-        for sock in (*self.sockets_being_read, *self.next_worker_sockets.values()):
+        for sock in (*self.sockets_being_read, *self.neighbour_worker_sockets.values()):
             count += sock.discard_queued()
-        self.counters.add(STALE_DATAGRAMS, count)
+        self.counters.add(DATAGRAMS_DROPPED_AFTER_STALL, count)
         self.worker.log.warning("stood still", seconds=round(stalled_s, 1), dropped=count)
 
     def set_flood_guard(self, guard: FloodGuard | None) -> None:
         """Install a new flood guard on all sockets, after a configuration change."""
         self.flood_guard = guard
-        for sock in (*self.sockets, *self.next_worker_sockets.values()):
+        for sock in (*self.sockets, *self.neighbour_worker_sockets.values()):
             sock.guard = guard
 
     def _update_clocks(self) -> int:
@@ -374,7 +379,7 @@ class WorkerEventLoop:
         outbox = self.transaction_layer.outbox
         self.transaction_layer.outbox = []
         if self.draining_call_id_publisher is not None:
-            self.draining_call_id_publisher.publish_outgoing_calls(outbox)
+            self.draining_call_id_publisher.publish_call_ids_in_outbox(outbox)
         failed: list[OutboxEntry] = []
         datagrams = (
             outbox
@@ -402,7 +407,7 @@ class WorkerEventLoop:
         for data, address, listener, transaction in failed:
             self.worker.log.warning(
                 "send failed",
-                message=data[:LOGGED_MESSAGE_BYTES].partition(b"\r\n")[0],
+                message=data[:MAX_MESSAGE_BYTES_IN_LOG].partition(b"\r\n")[0],
                 address=address.hostport,
                 transport=TRANSPORT_NAMES[address.transport],
                 reason=self.describe_send_failure(address, listener),
@@ -426,7 +431,7 @@ class WorkerEventLoop:
         """Sleep until an event arrives; return the events this loop does not handle, if any."""
         if self.may_sleep_to_batch_keepalives:
             self.may_sleep_to_batch_keepalives = False
-            time.sleep(KEEPALIVE_RESPONSE_BATCHING_SLEEP_S)
+            time.sleep(SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S)
         if not self.inbox.request_wakeup():
             return None
         other_events = self._poll(self.poll_timeout_s())
@@ -445,11 +450,11 @@ class WorkerEventLoop:
             if self._is_socket_being_read(fd):
                 continue
             if fd == self.wake_fd:
-                self.counters.add(INBOX_WAKEUPS, 1)
+                self.counters.add(WORKER_WAKEUPS_BY_INBOX, 1)
             elif fd in self.read_handler_by_fd:
                 self.ready_read_handlers.append(self.read_handler_by_fd[fd])
-            elif fd in self.next_worker_sockets:
-                self.readable_next_worker_sockets.append(self.next_worker_sockets[fd])
+            elif fd in self.neighbour_worker_sockets:
+                self.readable_neighbour_sockets.append(self.neighbour_worker_sockets[fd])
             else:
                 other_events = other_events or []
                 other_events.append((fd, self.poller.ready_masks[index]))

@@ -18,7 +18,7 @@ from workers.runtime.gateways import (
 )
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import RTPENGINE_ROWS_SNAPSHOT_KEY, build_media_relay_sets
-from workers.runtime.worker_sync import confirm_sync
+from workers.runtime.worker_sync import confirm_latest_data_applied
 from workers.settings.sections import Config
 from workers.udp.media import MediaRelayUpdater
 
@@ -66,7 +66,7 @@ class GatewayUpdater:
             name for name, item in self._process_context.config.gateways.items() if item.table
         }
         table_data = (
-            self._gateway_definitions.table_data
+            self._gateway_definitions.data_from_database
         )  # an old snapshot lacks newly configured sets
         has_relays = (
             RTPENGINE_ROWS_SNAPSHOT_KEY in table_data
@@ -99,7 +99,9 @@ class GatewayUpdater:
             register_advertised_hostnames(self._worker, self._gateway_definitions.gateway_sets)
             if self._media_relay_updater is not None:
                 self._media_relay_updater.set_relays_and_hold_music(
-                    build_media_relay_sets(config.media, self._gateway_definitions.table_data),
+                    build_media_relay_sets(
+                        config.media, self._gateway_definitions.data_from_database
+                    ),
                     config.media.music,
                 )
                 configure_media_bypass(self._worker, config.media.when_unavailable)
@@ -107,7 +109,7 @@ class GatewayUpdater:
     def _on_gateway_reload_request(self, reply_address: bytes) -> None:
         """Load the latest gateway definitions now, and confirm this to the process that asked."""
         self.apply_updates_from_shared_memory()
-        confirm_sync(self._process_context, reply_address)
+        confirm_latest_data_applied(self._process_context, reply_address)
 
     def _start_outbound_registration(self, data: bytes) -> None:
         """Start an outbound registration with a carrier, as requested by the timekeeper."""

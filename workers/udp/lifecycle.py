@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
-from proxy.limits.counters import REFUSED_STOPPING
+from proxy.limits.counters import REJECTED_DURING_SHUTDOWN
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.transaction.states import TransactionState
 from workers.udp.draining import DrainingCallIdPublisher
@@ -68,7 +68,7 @@ class WorkerLifecycle:
         self.supervisor_fd_poller = select.poll()
         for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd):
             self.supervisor_fd_poller.register(fd, select.POLLIN)
-        self.current_command = WorkerCommand.INITIALIZE
+        self.current_supervisor_command = WorkerCommand.INITIALIZE
         self.seen_worker_table_version = -1
         # times of the shutdown command and the last final INVITE response
         self.rejecting_requests_since = self.last_final_invite_response_at = 0.0
@@ -108,14 +108,14 @@ class WorkerLifecycle:
 
     # -- commands ----------------------------------------------------------------------------------
 
-    def poll_command(self) -> bool:
+    def execute_supervisor_command(self) -> bool:
         """Execute and acknowledge the supervisor's current command. Return False if the worker must
         exit.
         """
         version = self.worker_table.version
         command = self.worker_table.get_command(self.worker_index)
-        if command is not self.current_command:
-            previous, self.current_command = self.current_command, command
+        if command is not self.current_supervisor_command:
+            previous, self.current_supervisor_command = self.current_supervisor_command, command
             if previous is WorkerCommand.INITIALIZE and command is not WorkerCommand.EXIT:
                 self._start_serving()
             if command in DRAINING_COMMANDS and previous not in DRAINING_COMMANDS:
@@ -127,11 +127,11 @@ class WorkerLifecycle:
             self.on_worker_table_change()
         if command is WorkerCommand.EXIT:
             return False
-        if self.current_command is not WorkerCommand.SERVE:
+        if self.current_supervisor_command is not WorkerCommand.SERVE:
             self._report_drain_progress()
         if version != self.seen_worker_table_version:
             self.seen_worker_table_version = version
-            self.worker_table.acknowledge_version(self.worker_index, version)
+            self.worker_table.ack_table_version(self.worker_index, version)
         return True
 
     def _start_serving(self) -> None:
@@ -198,8 +198,8 @@ class WorkerLifecycle:
                 and worker_table.generation(item.worker_index) < generation
             ]
         )
-        if self.current_command in DRAINING_COMMANDS:
-            retained_listeners = worker_table.retained_listeners(self.worker_index)
+        if self.current_supervisor_command in DRAINING_COMMANDS:
+            retained_listeners = worker_table.listeners_kept_while_draining(self.worker_index)
             self._set_sockets_to_read(
                 [
                     item
@@ -263,9 +263,12 @@ class WorkerLifecycle:
         to reject new requests with 503. While the worker drains, the same applies on any listeners
         that it still reads. Otherwise `policy` is returned unchanged.
         """
-        if self.current_command is WorkerCommand.REJECT_NEW_REQUESTS:
+        if self.current_supervisor_command is WorkerCommand.REJECT_NEW_REQUESTS:
             return reject_new_requests(policy, None, self.worker.counters)
-        if self.current_command in DRAINING_COMMANDS and self.event_loop.sockets_being_read:
+        if (
+            self.current_supervisor_command in DRAINING_COMMANDS
+            and self.event_loop.sockets_being_read
+        ):
             closing = frozenset(item.listener for item in self.event_loop.sockets_being_read)
             return reject_new_requests(policy, closing, self.worker.counters)
         return policy
@@ -292,7 +295,7 @@ def reject_new_requests(
         if request.in_dialog or (listeners is not None and request.listener not in listeners):
             await policy(request)
             return
-        counters.add(REFUSED_STOPPING, 1)
+        counters.add(REJECTED_DURING_SHUTDOWN, 1)
         request.reply(503, headers=b"Retry-After: %d\r\n" % random.randint(*RETRY_AFTER_RANGE_S))
 
     return decide

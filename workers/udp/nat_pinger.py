@@ -8,7 +8,7 @@ import secrets
 from array import array
 from typing import TYPE_CHECKING, Final
 
-from proxy.limits.counters import NAT_PINGS, RCV_REPLIES
+from proxy.limits.counters import NAT_PINGS, RESPONSES_RECEIVED
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.nat_pings import NatPingScheduler
 from proxy.sip.scanner import hash_call_id
@@ -60,7 +60,7 @@ class NatPinger:
         self.next_tick_at = now + TICK_INTERVAL_S
         workers = self.process_context.tables.worker_table.active_slots()
         # while tracing, responses must take the normal path to be seen
-        is_enabled = interval and self.traffic_stats.tap is None
+        is_enabled = interval and self.traffic_stats.trace_tap is None
         responses, self.dispatcher.keepalive_responses = (
             self.dispatcher.keepalive_responses,
             [] if is_enabled else None,
@@ -87,7 +87,7 @@ class NatPinger:
         responses to the other workers.
         """
         self.traffic_stats.count_keepalive_responses(responses)
-        self.worker.counters.add(RCV_REPLIES, len(responses))
+        self.worker.counters.add(RESPONSES_RECEIVED, len(responses))
         remaining = self.ping_scheduler.record_ping_responses(responses, self.worker.wall_ms)
         for start in range(0, len(remaining), PING_RESPONSES_PER_IPC_MESSAGE):
             payload = array(
@@ -117,7 +117,7 @@ class NatPinger:
 
         Random Call-IDs are tried until one hashes to this worker. Return b"" if none is found.
         """
-        shards = self.process_context.tables.shards
+        shards = self.process_context.tables.call_id_shards
         for _ in range(MAX_CALL_ID_GENERATION_ATTEMPTS):
             if (
                 self.call_id

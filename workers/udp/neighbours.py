@@ -17,22 +17,23 @@ from __future__ import annotations
 import select
 from typing import TYPE_CHECKING, Final
 
-from proxy.limits.counters import RECEIVED_DATAGRAMS, TURNS
-from proxy.limits.measures import COUNTED_SIP_METHODS, RECEIVED_BY_METHOD_COLUMN
+from proxy.limits.counters import EVENT_LOOP_ITERATIONS, RECEIVED_DATAGRAMS
+from proxy.limits.measures import COUNTED_SIP_METHODS, FIRST_RECEIVED_METHOD_COLUMN
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
     from workers.udp.event_loop import WorkerEventLoop
 
-DATAGRAMS_PER_LOOP_TO_STOP_HELPING: Final = 4  # datagrams per iteration above which helping stops
+STOP_WATCHING_ABOVE_BATCH_SIZE: Final = 4  # datagrams per iteration above which helping stops
 # datagrams per iteration at or below which helping starts
-MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING: Final = 2
-STATELESS_METHOD_COUNTERS: Final = tuple(
-    RECEIVED_BY_METHOD_COLUMN + COUNTED_SIP_METHODS.index(each) for each in ("OPTIONS", "REGISTER")
+START_WATCHING_UP_TO_BATCH_SIZE: Final = 2
+OPTIONS_AND_REGISTER_COUNTER_IDS: Final = tuple(
+    FIRST_RECEIVED_METHOD_COLUMN + COUNTED_SIP_METHODS.index(each)
+    for each in ("OPTIONS", "REGISTER")
 )
 
 
-class NextWorkerSocketWatcher:
+class NeighbourWorkerSocketWatcher:
     """The switch that lets an idle worker also read the following worker's sockets.
 
     It is on only while traffic is low. A datagram on those sockets then wakes whichever of the two
@@ -56,10 +57,15 @@ class NextWorkerSocketWatcher:
         immediately when this worker stops reading sockets.
         """
         counters = self.loop.counters
-        iterations, datagrams = counters.get(TURNS), counters.get(RECEIVED_DATAGRAMS)
-        stateless_requests = sum(counters.get(counter) for counter in STATELESS_METHOD_COUNTERS)
-        should_watch = is_serving and should_watch_next_worker(
-            bool(self.loop.next_worker_sockets),
+        iterations, datagrams = (
+            counters.get(EVENT_LOOP_ITERATIONS),
+            counters.get(RECEIVED_DATAGRAMS),
+        )
+        stateless_requests = sum(
+            counters.get(counter) for counter in OPTIONS_AND_REGISTER_COUNTER_IDS
+        )
+        should_watch = is_serving and should_read_neighbour_sockets(
+            bool(self.loop.neighbour_worker_sockets),
             iterations - self.last_loop_iteration_count,
             datagrams - self.last_datagram_count,
             stateless_requests - self.last_stateless_request_count,
@@ -73,19 +79,19 @@ class NextWorkerSocketWatcher:
             datagrams,
             stateless_requests,
         )
-        if should_watch and not self.loop.next_worker_sockets:
+        if should_watch and not self.loop.neighbour_worker_sockets:
             for fd, sock in self.sockets.items():
                 sock.guard = self.loop.flood_guard
                 sock.anycast_router = self.loop.sockets[0].anycast_router
                 self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
-            self.loop.next_worker_sockets = self.sockets
-        elif not should_watch and self.loop.next_worker_sockets:
+            self.loop.neighbour_worker_sockets = self.sockets
+        elif not should_watch and self.loop.neighbour_worker_sockets:
             for fd in self.sockets:
                 self.poller.unregister(fd)
-            self.loop.next_worker_sockets, self.loop.readable_next_worker_sockets = {}, []
+            self.loop.neighbour_worker_sockets, self.loop.readable_neighbour_sockets = {}, []
 
 
-def should_watch_next_worker(
+def should_read_neighbour_sockets(
     is_watching: bool, iterations: int, datagrams: int, stateless_requests: int
 ) -> bool:
     """Return True if this worker should also read the sockets of the worker that follows it.
@@ -99,11 +105,7 @@ def should_watch_next_worker(
     """
     return (
         datagrams
-        <= (
-            DATAGRAMS_PER_LOOP_TO_STOP_HELPING
-            if is_watching
-            else MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING
-        )
+        <= (STOP_WATCHING_ABOVE_BATCH_SIZE if is_watching else START_WATCHING_UP_TO_BATCH_SIZE)
         * iterations
         and datagrams <= 2 * stateless_requests
     )

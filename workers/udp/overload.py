@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Final
 
-from proxy.limits.counters import OVERLOADS
+from proxy.limits.counters import OVERLOAD_EPISODES
 from proxy.limits.overload import LoadShedder, OverloadRules
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
@@ -47,7 +47,7 @@ class OverloadLogger:
         if not self._overload_duration_s:
             if shed_fraction > 0:
                 self._overload_duration_s = 1
-                self._counters.add(OVERLOADS, 1)
+                self._counters.add(OVERLOAD_EPISODES, 1)
                 self._log.warning(
                     "overloaded",
                     delay_ms=round(self._load_shedder.standing_queue_delay_s * 1_000),

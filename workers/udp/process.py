@@ -30,13 +30,13 @@ from proxy.features.push.wake_up import PushNotifier
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore
-from proxy.limits.counters import INBOX_FULL
+from proxy.limits.counters import MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.location_table import LocationTable
 from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, publish_health_value
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.process_table import Counters
-from proxy.shm.table_ids import STORAGE_CHANGE_READER
-from proxy.shm.wanted_events import publish_wanted_events
+from proxy.shm.table_ids import STORAGE_CHANGE_READER_ID
+from proxy.shm.wanted_events import publish_events_handled_by_policy
 from proxy.shm.worker_table import WorkerCommand
 from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_WRITE_MODES
 from proxy.storage.rejected_writes import RejectedWritesCache
@@ -61,12 +61,12 @@ from workers.udp.lifecycle import WorkerLifecycle
 from workers.udp.loop_io import Poller
 from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
 from workers.udp.nat_pinger import NatPinger
-from workers.udp.neighbours import NextWorkerSocketWatcher
+from workers.udp.neighbours import NeighbourWorkerSocketWatcher
 from workers.udp.overload import OverloadLogger, random_shedding_salt
 from workers.udp.request_recovery import StoredRequestRecovery
-from workers.udp.resolver import DnsResolver, SocketWatcher
+from workers.udp.resolver import DnsResolver, SocketStateCallback
 from workers.udp.revision import WorkerConfigRevision
-from workers.udp.scheduling import SchedulingSwitch
+from workers.udp.scheduling import LoadBasedSchedulingSwitch
 from workers.udp.socket_filter import LoadSheddingSocketFilter
 from workers.udp.stream_sender import StreamSender, on_request_unsent
 from workers.udp.tracing import TraceTapInstaller
@@ -94,7 +94,7 @@ class UdpWorker:
     ) -> None:
         self.process_context = process_context
         revision = WorkerConfigRevision(process_context, load_initial_policy(process_context))
-        counters = process_context.tables.process_table.counters(process_context.process_row)
+        counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self.memory_trimmer = MemoryTrimmer()
         sockets = wrap_datagram_sockets(process_context.sockets)
         dispatch = _create_dispatcher(process_context, counters)
@@ -142,8 +142,8 @@ class UdpWorker:
             _find_draining_workers(process_context),
             self._install_policy,
         )
-        next_sockets = wrap_datagram_sockets(process_context.next_worker_sockets)
-        self.next_worker_socket_watcher = NextWorkerSocketWatcher(
+        next_sockets = wrap_datagram_sockets(process_context.neighbour_worker_sockets)
+        self.neighbour_socket_watcher = NeighbourWorkerSocketWatcher(
             next_sockets, self.loop, self.poller
         )
         self._setup_features(revision)
@@ -167,7 +167,7 @@ class UdpWorker:
         """Connect the worker to the lookups process, if the node has one."""
         process_context = self.process_context
         if process_context.lookups_mailbox is not None:
-            self.worker.features[HttpLookupClient] = create_http_lookups(
+            self.worker.features[HttpLookupClient] = create_http_lookup_client(
                 process_context, process_context.lookups_mailbox, self.worker
             )
 
@@ -176,7 +176,7 @@ class UdpWorker:
         tracing = TraceTapInstaller(self.process_context, self.worker, self.loop.traffic_stats)
         self.loop.once_per_second_tasks.extend(
             [
-                self.counter_publisher.publish_counts,
+                self.counter_publisher.copy_counters_to_shared_memory,
                 self._trim_memory,
                 self._release_old_policies,
                 tracing.update_tap,
@@ -185,7 +185,7 @@ class UdpWorker:
 
     def _setup_gateways(self) -> None:
         """Set up the once-per-second update of the gateways and their state."""
-        self.gateways = GatewayUpdater(self.process_context, self.worker, self.engines)
+        self.gateways = GatewayUpdater(self.process_context, self.worker, self.media_relay_updater)
         self.loop.once_per_second_tasks.append(self.gateways.tick)
 
     def _setup_overload_control(self) -> None:
@@ -203,12 +203,12 @@ class UdpWorker:
     def _setup_media_relays(self) -> None:
         """Set up the media relay sockets and updater; requires dialog tracking."""
         self.media_relay_sockets = MediaRelaySockets(self._watch_media_relay_socket)
-        self.engines: MediaRelayUpdater | None = None
+        self.media_relay_updater: MediaRelayUpdater | None = None
         if CallTracker in self.worker.features:
-            self.engines = MediaRelayUpdater(
+            self.media_relay_updater = MediaRelayUpdater(
                 self.process_context, self.worker, self.media_relay_sockets
             )
-            self.loop.once_per_second_tasks.append(self.engines.tick)
+            self.loop.once_per_second_tasks.append(self.media_relay_updater.tick)
 
     def _watch_media_relay_socket(self, fd: int) -> None:
         """Have the event loop read a new media relay socket."""
@@ -243,7 +243,9 @@ class UdpWorker:
                 self.worker.large_request_tcp_selector = LargeRequestTcpSelector(limit)
             self.loop.stream_sender = StreamSender(streams)
             on_unsent = partial(on_request_unsent, self.worker)
-            self.worker.internal_message_handlers[int(InternalMessage.REQUEST_UNSENT)] = on_unsent
+            self.worker.internal_message_handlers[int(InternalMessage.REQUEST_SEND_FAILED)] = (
+                on_unsent
+            )
 
     def _setup_storage(self) -> None:
         """Set up the storage client and the configured features that depend on the database."""
@@ -289,7 +291,7 @@ class UdpWorker:
         self.policy_script = revision.policy_script
         self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
         self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
-        publish_wanted_events(
+        publish_events_handled_by_policy(
             self.process_context.tables.periodic_task_runs, self.policy_script.on_event
         )
         reads_subscribers = (
@@ -323,7 +325,7 @@ class UdpWorker:
 
     def _run_periodic_tasks(self) -> None:
         """Start the policy's due periodic tasks, unless the worker is draining."""
-        if self.lifecycle.current_command is WorkerCommand.SERVE:
+        if self.lifecycle.current_supervisor_command is WorkerCommand.SERVE:
             self.periodic_tasks.run_due_jobs()
 
     def _release_old_policies(self) -> None:
@@ -342,7 +344,7 @@ class UdpWorker:
         self.poller.register(loop.wake_fd, select.EPOLLIN | select.EPOLLET)
         for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd):
             self.poller.register(fd, select.EPOLLIN)
-        self.counter_publisher.publish_counts()
+        self.counter_publisher.copy_counters_to_shared_memory()
         last_checked_at = -HEARTBEAT_INTERVAL_S
         self.wait_for_initial_data()
         if not lifecycle.wait_until_started():
@@ -350,21 +352,21 @@ class UdpWorker:
         recovery = StoredRequestRecovery(process_context, loop.core, self.stored_requests)
         recovery.resume_orphaned_requests()
         loop.timeout_check_callbacks.append(recovery.tick)
-        scheduling = SchedulingSwitch(loop.counters, set_batch_mode)
+        scheduling = LoadBasedSchedulingSwitch(loop.counters, set_tuned_for_throughput)
         loop.run_iteration()
         while True:
             if self.worker.now - last_checked_at >= HEARTBEAT_INTERVAL_S:
                 last_checked_at = self.worker.now
                 process_context.heartbeat()
                 scheduling.update()
-                keeps_running = lifecycle.poll_command()
-                self.next_worker_socket_watcher.start_or_stop_watching(
-                    lifecycle.current_command is WorkerCommand.SERVE
+                keeps_running = lifecycle.execute_supervisor_command()
+                self.neighbour_socket_watcher.start_or_stop_watching(
+                    lifecycle.current_supervisor_command is WorkerCommand.SERVE
                 )
                 if not keeps_running:
                     return self.finish_and_exit()
                 loop.max_sleep_s = self.max_sleep_s()
-            ready = loop.run_until_event(last_checked_at)
+            ready = loop.run_until_other_event_or_heartbeat(last_checked_at)
             for fd, events in ready:
                 if fd == process_context.supervisor_liveness_fd:
                     return 0
@@ -382,7 +384,7 @@ class UdpWorker:
         table, delayed = worker.registrar.table, worker.features.get(DelayedRegisterResponses)
         is_busy = (
             worker.now - self.loop.last_received_at < IDLE_TIME_BEFORE_LONG_SLEEP_S
-            or self.lifecycle.current_command is not WorkerCommand.SERVE
+            or self.lifecycle.current_supervisor_command is not WorkerCommand.SERVE
             or worker.pending_operations.count
             or self.resolver.active_lookups
             or SqlOnlyLocationClient in worker.features
@@ -425,7 +427,7 @@ class UdpWorker:
                 source.apply_updates_from_shared_memory()
             if len(buffered) > MAX_DATAGRAMS_BUFFERED_AT_STARTUP:
                 self.loop.counters.add(
-                    INBOX_FULL, len(buffered) - MAX_DATAGRAMS_BUFFERED_AT_STARTUP
+                    MESSAGES_LOST_TO_FULL_INBOX, len(buffered) - MAX_DATAGRAMS_BUFFERED_AT_STARTUP
                 )
                 del buffered[MAX_DATAGRAMS_BUFFERED_AT_STARTUP:]
             if not self.lifecycle.wait_for_supervisor(STARTUP_POLL_INTERVAL_MS):
@@ -449,7 +451,7 @@ class UdpWorker:
         for _ in range(MAX_SHUTDOWN_ITERATIONS):
             if not self.loop.run_iteration() and self.loop.inbox.is_empty:
                 break
-        self.counter_publisher.publish_counts()
+        self.counter_publisher.copy_counters_to_shared_memory()
         return 0
 
     def _trim_memory(self) -> None:
@@ -505,7 +507,7 @@ def create_task_scheduler(
         return cluster_state is None or cluster_state.is_active_for_tag(tag.encode())
 
     runs = PeriodicTaskCoordinator(
-        process_context.tables.periodic_task_runs, process_context.process_row
+        process_context.tables.periodic_task_runs, process_context.process_table_row
     )
     return PeriodicJobs(
         worker, runs, lambda row: process_table.read_row(row).pid > 0, is_active_for_tag
@@ -521,7 +523,7 @@ def wrap_datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
 
 def _create_dispatcher(process_context: ChildProcessContext, counters: Counters) -> CallDispatcher:
     """Create the dispatcher that passes datagrams to the workers that own their calls."""
-    shards, inboxes = process_context.tables.shards, process_context.tables.inboxes
+    shards, inboxes = process_context.tables.call_id_shards, process_context.tables.inboxes
     return CallDispatcher(
         process_context.index, shards, inboxes, process_context.inbox_eventfds, counters
     )
@@ -595,13 +597,13 @@ def setup_delayed_register_responses(
         return None
     delayed_responses = DelayedRegisterResponses(
         process_context.tables.changes,
-        STORAGE_CHANGE_READER,
+        STORAGE_CHANGE_READER_ID,
         settings.wait_seconds,
         settings.parked,
         _retry_after_header(process_context),
-        process_context.tables.process_table.counters(process_context.process_row),
+        process_context.tables.process_table.counters(process_context.process_table_row),
         worker.version_clock,
-        RejectedWritesCache(process_context.tables.rejected_writes),
+        RejectedWritesCache(process_context.tables.registrations_rejected_by_db),
     )
     worker.features[DelayedRegisterResponses] = delayed_responses
     worker.internal_message_handlers[int(InternalMessage.DATABASE_WRITES_COMMITTED)] = (
@@ -610,7 +612,7 @@ def setup_delayed_register_responses(
     return delayed_responses
 
 
-def create_http_lookups(
+def create_http_lookup_client(
     process_context: ChildProcessContext, mailbox: Mailbox, worker: WorkerContext
 ) -> HttpLookupClient:
     """Create the client for HTTP lookups through the lookups process."""
@@ -627,7 +629,9 @@ def create_http_lookups(
     return lookups
 
 
-def create_resolver(process_context: ChildProcessContext, watch: SocketWatcher) -> DnsResolver:
+def create_resolver(
+    process_context: ChildProcessContext, watch: SocketStateCallback
+) -> DnsResolver:
     """Create the DNS resolver for the address families and transports of the listeners."""
     settings = process_context.config.resolver
     streams = (
@@ -644,7 +648,7 @@ def create_resolver(process_context: ChildProcessContext, watch: SocketWatcher) 
     )
 
 
-def set_batch_mode(is_enabled: bool) -> None:
+def set_tuned_for_throughput(is_enabled: bool) -> None:
     """Tune this process for throughput if `is_enabled`, by using batch scheduling (SCHED_BATCH) and
     huge pages. Otherwise tune it for low latency, by turning both off.
     """

@@ -1,7 +1,8 @@
 """Non-blocking DNS for a worker: RFC 3263 lookups over c-ares, driven by its epoll loop.
 
 All callbacks run in the calling thread. c-ares reports which sockets to watch (`sockets_to_watch`
-or `on_socket`); the worker calls `process` when one is ready, and `process_timeouts` periodically.
+or `on_socket`); the worker calls `process_ready_socket` when one is ready, and `process_timeouts`
+periodically.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ import pycares
 
 from proxy.constants import UDP
 from proxy.core.next_hop.dns_cache import (
+    DNS_ERROR_RESOLVER_CLOSED,
     DNS_QUEUE_FULL,
     DNS_TIMEOUT,
     NO_SUCH_HOST,
-    RESOLVER_CLOSED,
     DnsCache,
     DnsQuery,
     DnsResult,
@@ -43,7 +44,7 @@ from workers.settings.hosts_file import HOSTS_FILE, read_hosts_file
 
 DNS_PORT = 53
 DEFAULT_TTL_S = 60  # c-ares does not report a TTL for every record type
-NO_SOCKET = -1
+NO_SOCKET_FD = -1
 MAX_SEARCH_DOMAINS = 16  # maximum search domains tried for a short name
 FILE_CHECK_INTERVAL_S = 1.0  # interval between checks for file changes
 SLOW_QUERY_THRESHOLD_S = SLOW_OPERATION_THRESHOLD_US / 1_000_000
@@ -56,7 +57,7 @@ _CARES_QUERY_TYPES = {
 _NO_RECORDS_ERRORS = (pycares.errno.ARES_ENODATA, pycares.errno.ARES_ENOTFOUND)
 
 LookupCallback = Callable[[NextHopResult], object]
-SocketWatcher = Callable[[int, bool, bool], object]
+SocketStateCallback = Callable[[int, bool, bool], object]
 
 
 class _ActiveLookup:
@@ -122,7 +123,7 @@ class DnsResolver:
         outstanding: int = 256,
         families: Sequence[int] = (4,),
         transports: Sequence[int] = (UDP,),
-        on_socket: SocketWatcher | None = None,
+        on_socket: SocketStateCallback | None = None,
         hosts_file: str = HOSTS_FILE,
         servers_file: str = "/etc/resolv.conf",
         clock: Callable[[], float] = time.monotonic,
@@ -239,14 +240,14 @@ class DnsResolver:
         """Process a ready c-ares socket and deliver any completed lookups."""
         if self._cares_channel is not None and fd in self._watched_fds:
             self._cares_channel.process_fd(
-                fd if readable else NO_SOCKET, fd if writable else NO_SOCKET
+                fd if readable else NO_SOCKET_FD, fd if writable else NO_SOCKET_FD
             )
             self._deliver_results()
 
     def process_timeouts(self) -> None:
         """Run c-ares's retries and timeouts, and fail lookups that are past their deadline."""
         if self._cares_channel is not None:
-            self._cares_channel.process_fd(NO_SOCKET, NO_SOCKET)
+            self._cares_channel.process_fd(NO_SOCKET_FD, NO_SOCKET_FD)
             self._deliver_results()
         now = self._clock()
         overdue = [lookup for lookup in self.active_lookups.values() if lookup.deadline <= now]
@@ -263,7 +264,7 @@ class DnsResolver:
         self._is_closed = True
         for lookup in list(self.active_lookups.values()):
             lookup.rfc3263_lookup_generator.close()
-            self._finish_lookup(lookup, NextHopResult((), RESOLVER_CLOSED))
+            self._finish_lookup(lookup, NextHopResult((), DNS_ERROR_RESOLVER_CLOSED))
         self.waiting_lookups_by_dns_query.clear()
         self._query_sent_at.clear()
         self._close_cares_channel()

@@ -11,7 +11,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.toll_fraud.protected import ProtectedAddresses
-from proxy.limits.counters import FLOOD_DISPLACED, FLOOD_STOPPED
+from proxy.limits.counters import DATAGRAMS_FROM_BANNED_SOURCES, SOURCES_EVICTED_FROM_FLOOD_TABLE
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.policy_counters import PolicyCounters
 from workers.runtime.bans import SourceBanManager, create_ban_manager
@@ -53,9 +53,9 @@ class WorkerConfigRevision:
         self.policy_script = policy_script
         self.server_identity = build_server_identity(process_context)
         self.registrar_rules = build_registrar_rules(process_context)
-        counters = process_context.tables.process_table.counters(process_context.process_row)
+        counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self.rate_limiter = build_rate_limiter(
-            process_context.config, process_context.tables.pipes, counters
+            process_context.config, process_context.tables.rate_limits, counters
         )
         self.ban_manager = create_ban_manager(process_context)
         self.flood_guard = create_flood_guard(process_context, self.ban_manager)
@@ -104,10 +104,15 @@ def create_flood_guard(
     sources = process_context.tables.flood_sources
     if sources is None or bans is None:
         return None
-    counters = process_context.tables.process_table.counters(process_context.process_row)
+    counters = process_context.tables.process_table.counters(process_context.process_table_row)
     is_emergency = build_emergency_matcher(process_context.config).matches_datagram
     return FloodGuard(
-        sources, counters, FLOOD_STOPPED, FLOOD_DISPLACED, bans.on_rate_exceeded, is_emergency
+        sources,
+        counters,
+        DATAGRAMS_FROM_BANNED_SOURCES,
+        SOURCES_EVICTED_FROM_FLOOD_TABLE,
+        bans.on_rate_exceeded,
+        is_emergency,
     )
 
 

@@ -151,7 +151,7 @@ def read_local_addresses() -> LocalAddressTable:
         watcher = NetlinkAddressWatcher()
     except OSError:
         return LocalAddressTable()
-    watcher.read_until_complete()
+    watcher.read_until_all_addresses_known()
     watcher.close()
     return watcher.table
 

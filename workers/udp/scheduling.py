@@ -10,15 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from proxy.limits.counters import HANDED_IN, RECEIVED_DATAGRAMS, TURNS
+from proxy.limits.counters import (
+    DATAGRAMS_FROM_OTHER_WORKERS,
+    EVENT_LOOP_ITERATIONS,
+    RECEIVED_DATAGRAMS,
+)
 from proxy.shm.process_table import Counters
 
 # Average messages per loop iteration. The second is lower, so that the policy does not flap.
-START_BATCHING_ABOVE: Final = 6
-STOP_BATCHING_UP_TO: Final = 5
+HIGH_LOAD_MESSAGES_PER_ITERATION: Final = 6
+LOW_LOAD_MESSAGES_PER_ITERATION: Final = 5
 
 
-class SchedulingSwitch:
+class LoadBasedSchedulingSwitch:
     """Calls `set_batching` whenever a worker's load becomes high (True) or low again (False)."""
 
     def __init__(self, counters: Counters, set_batching: Callable[[bool], None]) -> None:
@@ -33,7 +37,11 @@ class SchedulingSwitch:
         heartbeat.
         """
         messages, iterations = self._read_counters()
-        limit = STOP_BATCHING_UP_TO if self._is_batching else START_BATCHING_ABOVE
+        limit = (
+            LOW_LOAD_MESSAGES_PER_ITERATION
+            if self._is_batching
+            else HIGH_LOAD_MESSAGES_PER_ITERATION
+        )
         is_high = messages - self._messages > limit * (iterations - self._iterations)
         self._messages, self._iterations = messages, iterations
         if is_high != self._is_batching:
@@ -42,4 +50,6 @@ class SchedulingSwitch:
 
     def _read_counters(self) -> tuple[int, int]:
         get = self._counters.get
-        return get(RECEIVED_DATAGRAMS) + get(HANDED_IN), get(TURNS)
+        return get(RECEIVED_DATAGRAMS) + get(DATAGRAMS_FROM_OTHER_WORKERS), get(
+            EVENT_LOOP_ITERATIONS
+        )

@@ -14,11 +14,11 @@ import errno
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from proxy.limits.counters import SHED_UNREAD
+from proxy.limits.counters import SHED_BY_KERNEL_FILTER
 from proxy.limits.overload import (
     HASH_MULTIPLIER,
     HASHED_MESSAGE_PREFIX_BYTES,
-    KIND_REGISTER_REFRESH,
+    REQUEST_KIND_REGISTER_REFRESH,
     LoadShedder,
 )
 from proxy.shm.process_table import Counters
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 ACCEPT_PACKET: Final = 0xFFFFFFFF
 UDP_PAYLOAD_OFFSET: Final = 8  # offset after the UDP header
-REGISTER_METHOD_BPF_WORDS: Final = tuple(map(bpf.bpf_word, (b"REGI", b"STER")))
+REGISTER_METHOD_AS_32_BIT_WORDS: Final = tuple(map(bpf.bpf_word, (b"REGI", b"STER")))
 FILTER_UPDATE_INTERVAL_S: Final = 0.1
 # out of 65,536; below this the filter costs more than it saves
 MIN_DROP_THRESHOLD_FOR_BPF_FILTER: Final = 1_024
@@ -42,34 +42,34 @@ def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instructio
     It hashes the start of each REGISTER and drops it if the hash is less than `drop_threshold`.
     Other datagrams, and those too short to hash, are accepted.
     """
-    accept = (bpf.RETURN, 0, 0, ACCEPT_PACKET)
+    accept = (bpf.OP_RETURN_CONSTANT, 0, 0, ACCEPT_PACKET)
     code: list[bpf.Instruction] = [
-        (bpf.LOAD_LENGTH, 0, 0, 0),
-        (bpf.JUMP_IF_AT_LEAST, 1, 0, UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES),
+        (bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0),
+        (bpf.OP_JUMP_IF_AT_LEAST, 1, 0, UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES),
         accept,
     ]
-    for index, part in enumerate(REGISTER_METHOD_BPF_WORDS):
+    for index, part in enumerate(REGISTER_METHOD_AS_32_BIT_WORDS):
         code += [
-            (bpf.LOAD, 0, 0, UDP_PAYLOAD_OFFSET + 4 * index),
-            (bpf.JUMP_IF_EQUAL, 1, 0, part),
+            (bpf.OP_LOAD_PACKET_WORD, 0, 0, UDP_PAYLOAD_OFFSET + 4 * index),
+            (bpf.OP_JUMP_IF_EQUAL, 1, 0, part),
             accept,
         ]
-    code.append((bpf.SET_INDEX, 0, 0, salt))
+    code.append((bpf.OP_SET_INDEX_REGISTER, 0, 0, salt))
     for offset in range(UDP_PAYLOAD_OFFSET, UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES, 4):
         code += [
-            (bpf.LOAD, 0, 0, offset),
-            (bpf.XOR_INDEX, 0, 0, 0),
-            (bpf.MULTIPLY, 0, 0, HASH_MULTIPLIER),
-            (bpf.COPY_TO_INDEX, 0, 0, 0),
-            (bpf.SHIFT_RIGHT, 0, 0, 15),
-            (bpf.XOR_INDEX, 0, 0, 0),
-            (bpf.COPY_TO_INDEX, 0, 0, 0),
+            (bpf.OP_LOAD_PACKET_WORD, 0, 0, offset),
+            (bpf.OP_XOR_INDEX_REGISTER, 0, 0, 0),
+            (bpf.OP_MULTIPLY, 0, 0, HASH_MULTIPLIER),
+            (bpf.OP_COPY_TO_INDEX_REGISTER, 0, 0, 0),
+            (bpf.OP_SHIFT_RIGHT, 0, 0, 15),
+            (bpf.OP_XOR_INDEX_REGISTER, 0, 0, 0),
+            (bpf.OP_COPY_TO_INDEX_REGISTER, 0, 0, 0),
         ]
     code += [
-        (bpf.SHIFT_RIGHT, 0, 0, 16),
-        (bpf.JUMP_IF_AT_LEAST, 0, 1, drop_threshold),
+        (bpf.OP_SHIFT_RIGHT, 0, 0, 16),
+        (bpf.OP_JUMP_IF_AT_LEAST, 0, 1, drop_threshold),
         accept,
-        (bpf.RETURN, 0, 0, 0),
+        (bpf.OP_RETURN_CONSTANT, 0, 0, 0),
     ]
     return code
 
@@ -127,7 +127,7 @@ class LoadSheddingSocketFilter:
         self._count_filtered_drops()
         shedder = self._load_shedder
         drop_threshold = int(
-            shedder.shedding_threshold(KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction
+            shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction
         )
         if drop_threshold < MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
             if (
@@ -166,7 +166,7 @@ class LoadSheddingSocketFilter:
                 self._last_drop_count - previous, 0
             )  # the worker may now read fewer sockets
             self._load_shedder.count_kernel_drops(dropped)
-            self._counters.add(SHED_UNREAD, dropped)
+            self._counters.add(SHED_BY_KERNEL_FILTER, dropped)
 
     def _kernel_drop_total(self) -> int:
         return sum(socket.kernel_drop_count() for socket in self._get_sockets_being_read())

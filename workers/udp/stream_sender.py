@@ -10,7 +10,7 @@ from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
 from proxy.sip.message import parse
-from proxy.sip.patching import reconnect_address
+from proxy.sip.patching import response_address_for_closed_flow
 from proxy.streams.header_scan import is_response
 from proxy.transaction.layer import OutboxEntry
 from proxy.transaction.states import Stimulus
@@ -105,7 +105,7 @@ class StreamSender:
             return None
         if self.flow_tables.accepts_responses(closed_address.flow):
             return closed_address
-        return reconnect_address(data, closed_address)
+        return response_address_for_closed_flow(data, closed_address)
 
     def _process_for_address(self, address: Address) -> int:
         """Return the index of the streams process that is to open connections to `address`, or -1

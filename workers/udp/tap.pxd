@@ -6,7 +6,7 @@ from proxy.sip.address cimport Address
 from proxy.tracing.selection cimport TraceSelector
 
 cdef int LOWEST_FIRST_BYTE_OF_SIP_MESSAGE, INTERNAL_MESSAGE_LISTENER_ID, OUTGOING_MESSAGE_FLAG
-cdef int TRACE_DROPS_COUNTER
+cdef int TRACE_DROPS_COUNTER_ID
 cdef long long SECOND_NS, MIN_TIMESTAMP_INCREMENT_NS
 
 @cython.final

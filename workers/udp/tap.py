@@ -14,7 +14,7 @@ from proxy.tracing.selection import TraceSelector
 from proxy.transaction.layer import Transaction
 
 OUTGOING_MESSAGE_FLAG = traces.OUTGOING_MESSAGE_FLAG
-TRACE_DROPS_COUNTER = ids.TRACE_DROPS
+TRACE_DROPS_COUNTER_ID = ids.TRACED_MESSAGES_LOST
 LOWEST_FIRST_BYTE_OF_SIP_MESSAGE = ord("A")  # below it: keep-alives, STUN
 MIN_TIMESTAMP_INCREMENT_NS = 1_000
 SECOND_NS = 1_000_000_000
@@ -60,7 +60,7 @@ class TraceTap:
                 trace_mask, listener, sockaddr, received_ns, data
             ):
                 dropped += 1
-        self.counters.add(TRACE_DROPS_COUNTER, dropped)
+        self.counters.add(TRACE_DROPS_COUNTER_ID, dropped)
 
     def trace_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Copy the matching outgoing messages to the tracer."""
@@ -76,7 +76,7 @@ class TraceTap:
                 trace_mask | OUTGOING_MESSAGE_FLAG, listener, address.sockaddr, now_ns, data
             ):
                 dropped += 1
-        self.counters.add(TRACE_DROPS_COUNTER, dropped)
+        self.counters.add(TRACE_DROPS_COUNTER_ID, dropped)
 
     def queue_copy_for_tracer(
         self, trace_mask: int, listener: int, remote_sockaddr: bytes, timestamp_ns: int, data: bytes

@@ -31,7 +31,7 @@ class TraceTapInstaller:
         traffic_stats: TrafficStats,
     ) -> None:
         self.active_traces = process_context.tables.traces
-        self.tracer_inbox = process_context.tables.traced_messages
+        self.tracer_inbox = process_context.tables.tracer_inbox
         self.worker = worker
         self.traffic_stats = traffic_stats
         self.applied_trace_list_version: tuple[int, ServerIdentity | None] = (0, None)
@@ -52,9 +52,9 @@ class TraceTapInstaller:
         if self.applied_trace_list_version == (self.active_traces.write_count, identity):
             return
         self.applied_trace_list_version = (self.active_traces.write_count, identity)
-        traces, current_tap = decode_traces(self.active_traces.read()), self.traffic_stats.tap
+        traces, current_tap = decode_traces(self.active_traces.read()), self.traffic_stats.trace_tap
         if not traces:
-            self.traffic_stats.tap = None
+            self.traffic_stats.trace_tap = None
             return
         selector = TraceSelector(traces)
         if current_tap is not None:
@@ -62,6 +62,6 @@ class TraceTapInstaller:
         listener_sockaddrs = tuple(
             listener.sockaddr[: 28 if listener.is_v6 else 16] for listener in identity.listeners
         )
-        self.traffic_stats.tap = TraceTap(
+        self.traffic_stats.trace_tap = TraceTap(
             self.tracer_inbox, selector, listener_sockaddrs, self.traffic_stats.counters
         )

@@ -5,10 +5,11 @@ from workers.udp.tap cimport TraceTap
 ctypedef const unsigned char *Bytes
 
 cdef int INTERNAL_MESSAGE_LISTENER_ID
-cdef int RECEIVED_METHOD_COUNTER_OFFSET, SENT_METHOD_COUNTER_OFFSET, RECEIVED_STATUS_COUNTER_OFFSET
-cdef int SENT_STATUS_COUNTER_OFFSET
-cdef int QUEUE_TIME_COLUMN
-cdef int PROCESSING_TIME_COLUMN
+cdef int RECEIVED_BY_METHOD_COUNTER_BASE, SENT_BY_METHOD_COUNTER_BASE
+cdef int RECEIVED_BY_STATUS_COUNTER_BASE
+cdef int SENT_BY_STATUS_COUNTER_BASE
+cdef int FIRST_QUEUE_TIME_COLUMN
+cdef int FIRST_PROCESSING_TIME_COLUMN
 cdef int MESSAGE_CLASS_COUNT, COLUMNS_PER_HISTOGRAM, HISTOGRAM_BUCKET_COUNT, OTHER_METHOD_INDEX
 cdef int OTHER_REQUEST_MESSAGE_CLASS
 cdef int RESPONSE_MESSAGE_CLASS, POSSIBLE_BYTE_VALUES
@@ -31,7 +32,7 @@ cpdef int histogram_bucket(long long time_us) except -1
 @cython.final
 cdef class TrafficStats:
     cdef readonly Counters counters
-    cdef public TraceTap tap
+    cdef public TraceTap trace_tap
     cdef int received_count_by_message_class[5]
     @cython.locals(listener=int, data=bytes, code=int, method=int)
     cpdef count_received(self, list batch)

@@ -15,12 +15,12 @@ from proxy.sip.address import Address
 from proxy.transaction.layer import Transaction
 from workers.udp.tap import TraceTap
 
-RECEIVED_METHOD_COUNTER_OFFSET = measures.RECEIVED_BY_METHOD_COLUMN
-SENT_METHOD_COUNTER_OFFSET = measures.SENT_BY_METHOD_COLUMN
-RECEIVED_STATUS_COUNTER_OFFSET = measures.RECEIVED_BY_STATUS_COLUMN - measures.FIRST_STATUS_CODE
-SENT_STATUS_COUNTER_OFFSET = measures.SENT_BY_STATUS_COLUMN - measures.FIRST_STATUS_CODE
-QUEUE_TIME_COLUMN = measures.QUEUE_TIME_COLUMN
-PROCESSING_TIME_COLUMN = measures.PROCESSING_TIME_COLUMN
+RECEIVED_BY_METHOD_COUNTER_BASE = measures.FIRST_RECEIVED_METHOD_COLUMN
+SENT_BY_METHOD_COUNTER_BASE = measures.FIRST_SENT_METHOD_COLUMN
+RECEIVED_BY_STATUS_COUNTER_BASE = measures.FIRST_RECEIVED_STATUS_COLUMN - measures.FIRST_STATUS_CODE
+SENT_BY_STATUS_COUNTER_BASE = measures.FIRST_SENT_STATUS_COLUMN - measures.FIRST_STATUS_CODE
+FIRST_QUEUE_TIME_COLUMN = measures.FIRST_QUEUE_TIME_COLUMN
+FIRST_PROCESSING_TIME_COLUMN = measures.FIRST_PROCESSING_TIME_COLUMN
 MESSAGE_CLASS_COUNT = measures.MESSAGE_CLASS_COUNT
 COLUMNS_PER_HISTOGRAM = measures.COLUMNS_PER_HISTOGRAM
 HISTOGRAM_BUCKET_COUNT = measures.HISTOGRAM_BUCKET_COUNT
@@ -100,7 +100,7 @@ class TrafficStats:
 
     def __init__(self, counters: Counters) -> None:
         self.counters = counters
-        self.tap: TraceTap | None = None  # set while a trace is active
+        self.trace_tap: TraceTap | None = None  # set while a trace is active
         if not cython.compiled:
             self.received_count_by_message_class = [0] * MESSAGE_CLASS_COUNT
         for kind in range(MESSAGE_CLASS_COUNT):
@@ -113,30 +113,30 @@ class TrafficStats:
         for listener, _, _, data in batch:
             code = status_code_of(data)
             if code:
-                self.counters.add(RECEIVED_STATUS_COUNTER_OFFSET + code, 1)
+                self.counters.add(RECEIVED_BY_STATUS_COUNTER_BASE + code, 1)
                 self.received_count_by_message_class[RESPONSE_MESSAGE_CLASS] += 1
             elif listener != INTERNAL_MESSAGE_LISTENER_ID:
                 method = method_index(data)
-                self.counters.add(RECEIVED_METHOD_COUNTER_OFFSET + method, 1)
+                self.counters.add(RECEIVED_BY_METHOD_COUNTER_BASE + method, 1)
                 self.received_count_by_message_class[CLASS_BY_METHOD[method]] += 1
-        if self.tap is not None:
-            self.tap.trace_received(batch)
+        if self.trace_tap is not None:
+            self.trace_tap.trace_received(batch)
 
     def count_keepalive_responses(self, responses: list[int]) -> None:
         """Count NAT keepalive responses; each entry has the status code in its upper 32 bits."""
         for response in responses:
-            self.counters.add(RECEIVED_STATUS_COUNTER_OFFSET + (response >> 32), 1)
+            self.counters.add(RECEIVED_BY_STATUS_COUNTER_BASE + (response >> 32), 1)
 
     def count_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Count the outgoing SIP messages, and copy them to the tracer if a trace is active."""
         for data, _, _, _ in outbox:
             code = status_code_of(data)
             if code:
-                self.counters.add(SENT_STATUS_COUNTER_OFFSET + code, 1)
+                self.counters.add(SENT_BY_STATUS_COUNTER_BASE + code, 1)
             else:
-                self.counters.add(SENT_METHOD_COUNTER_OFFSET + method_index(data), 1)
-        if self.tap is not None:
-            self.tap.trace_sent(outbox)
+                self.counters.add(SENT_BY_METHOD_COUNTER_BASE + method_index(data), 1)
+        if self.trace_tap is not None:
+            self.trace_tap.trace_sent(outbox)
 
     def record_latency(self, waited_ns: int, processing_ns: int) -> None:
         """Add the messages of the event loop iteration that has just ended to the latency
@@ -150,11 +150,11 @@ class TrafficStats:
                 total += count
                 self.received_count_by_message_class[kind] = 0
                 self._add_to_histogram(
-                    PROCESSING_TIME_COLUMN + kind * COLUMNS_PER_HISTOGRAM,
+                    FIRST_PROCESSING_TIME_COLUMN + kind * COLUMNS_PER_HISTOGRAM,
                     count,
                     (waited_ns + processing_ns) // 1_000,
                 )
-        self._add_to_histogram(QUEUE_TIME_COLUMN, total, waited_ns // 1_000)
+        self._add_to_histogram(FIRST_QUEUE_TIME_COLUMN, total, waited_ns // 1_000)
 
     def _add_to_histogram(self, first_column: int, count: int, time_us: int) -> None:
         """Add `count` observations of `time_us` to a histogram."""

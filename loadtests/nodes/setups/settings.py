@@ -10,7 +10,7 @@ from loadtests.databases.subscribers import PASSWORD
 
 SETUPS_DIR: Final = Path(__file__).parent
 TUTORIAL_POLICY: Final = SETUPS_DIR.parents[2] / "docs" / "provider.md"
-SUBSCRIBER_PREFIX: Final = "+4930555"  # the tutorial's own numbers
+SUBSCRIBER_NUMBER_PREFIX: Final = "+4930555"  # the tutorial's own numbers
 # Rows of the `address` table: the load generator's address, and others that never call.
 PBX_ADDRESSES: Final = ("127.0.0.1", *(f"127.0.9.{number}" for number in range(1, 231)))
 

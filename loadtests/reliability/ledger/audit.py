@@ -101,12 +101,12 @@ def find_call_violations(call: Call) -> Iterator[str]:
     if call.problems or (call.transferred_call is not None and call.transferred_call.problems):
         return
     kind, answered = CALL_KINDS[call.kind], call.answered_legs
-    expected = 200 if kind.allowed_answering_roles else kind.callee_response_status or 487
+    expected = 200 if kind.roles_allowed_to_answer else kind.callee_response_status or 487
     if call.caller is not None and call.caller.invite_final_status != expected:
         yield f"failed: the caller got {call.caller.invite_final_status} instead of {expected}"
-    elif len(answered) != bool(kind.allowed_answering_roles):
+    elif len(answered) != bool(kind.roles_allowed_to_answer):
         yield f"failed: answered by {[leg.agent.role for leg in answered]}"
-    elif answered and answered[0].agent.role not in kind.allowed_answering_roles:
+    elif answered and answered[0].agent.role not in kind.roles_allowed_to_answer:
         yield f"failed: answered by {answered[0].agent.role}"
     elif answered:
         yield from _find_teardown_violations(call, answered[0])

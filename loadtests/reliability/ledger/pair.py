@@ -109,7 +109,7 @@ class ProviderNode(Sipherd):
             "br0",
         )
 
-    def configure_bridge_port(self, *options: str) -> None:
+    def configure_linux_bridge_port(self, *options: str) -> None:
         """Reconfigure the node's port on the Linux network bridge with `ip link set` options, for
         example to unplug it.
         """
@@ -212,7 +212,7 @@ class ProviderPair:
         self.active, self.standby = sorted(self.nodes, key=lambda node: not node.has_virtual_ip)
 
     def _boot(self, node: ProviderNode) -> None:
-        node.configure_bridge_port("master", "br0")
+        node.configure_linux_bridge_port("master", "br0")
         node.spawn()
         if self._uses_keepalived:
             node.start_keepalived()
@@ -228,7 +228,7 @@ class ProviderPair:
             self._move_virtual_ip_to(holder)
 
     def _power_off(self, node: ProviderNode, successor: ProviderNode) -> None:
-        node.configure_bridge_port("nomaster")
+        node.configure_linux_bridge_port("nomaster")
         self.replication_cut_times.append(time.monotonic())
         node.freeze()  # killing takes seconds on a busy machine
         self._simulate_keepalived_failover(successor, 0.8)
@@ -283,12 +283,12 @@ class ProviderPair:
         """Disconnect the standby node from the network for `seconds`, so that it also claims the
         virtual IP.
         """
-        self.standby.configure_bridge_port("nomaster")
+        self.standby.configure_linux_bridge_port("nomaster")
         time.sleep(0.8)
         if not self._uses_keepalived:
             self.standby.set_virtual_ip(True)
         time.sleep(seconds)
-        self.standby.configure_bridge_port("master", "br0")
+        self.standby.configure_linux_bridge_port("master", "br0")
         self._simulate_keepalived_failover(self.active, 0.3)
 
     def inject_split_brain(self, seconds: float) -> None:
@@ -298,14 +298,14 @@ class ProviderPair:
         started_at = time.monotonic()
         self.replication_cut_times.append(started_at)
         for node in self.nodes:
-            node.configure_bridge_port("type", "bridge_slave", "isolated", "on")
+            node.configure_linux_bridge_port("type", "bridge_slave", "isolated", "on")
         for node in (self.standby, self.active, self.standby):
             if not self._uses_keepalived:
                 node.set_virtual_ip(True)
                 node.announce_virtual_ip()
             time.sleep(seconds / 3)
         for node in self.nodes:
-            node.configure_bridge_port("type", "bridge_slave", "isolated", "off")
+            node.configure_linux_bridge_port("type", "bridge_slave", "isolated", "off")
         self._simulate_keepalived_failover(self.active, 0.3)
         self.wait_until_stable()
         self.split_brain_periods.append((started_at, time.monotonic()))

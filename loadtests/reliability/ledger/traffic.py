@@ -35,7 +35,7 @@ class CallKind(NamedTuple):
     weight: int
     prefix: str  # of the dialled number
     callee_response_status: int  # how the phone or the carrier responds
-    allowed_answering_roles: tuple[str, ...]  # the roles that may answer; empty if the call fails
+    roles_allowed_to_answer: tuple[str, ...]  # the roles that may answer; empty if the call fails
     is_from_carrier: bool = False  # the caller is a carrier
 
 

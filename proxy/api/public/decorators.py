@@ -23,9 +23,9 @@ from proxy.api.public.values import Branch
 from proxy.shm.wanted_events import EVENT_NAMES
 
 # the name of the list in a module's namespace
-REGISTRATIONS_ATTRIBUTE: Final = "__sipherd_handlers__"
+HANDLER_LIST_GLOBAL_NAME: Final = "__sipherd_handlers__"
 # The parameters of each kind of handler.
-HANDLER_PARAMETERS: Final[dict[str, dict[str, type]]] = {
+PARAMETERS_BY_HANDLER_KIND: Final[dict[str, dict[str, type]]] = {
     "on_request": {"request": Request},
     "on_in_dialog": {"request": Request},
     "on_every_request": {"request": Request},
@@ -282,11 +282,13 @@ def _register_handler(
     of the module that is being imported. `kind` is the decorator's name.
     """
     is_async = kind not in _SYNCHRONOUS_DECORATORS
-    signature = f"{'async ' if is_async else ''}def handler({', '.join(HANDLER_PARAMETERS[kind])})"
+    signature = (
+        f"{'async ' if is_async else ''}def handler({', '.join(PARAMETERS_BY_HANDLER_KIND[kind])})"
+    )
     if not inspect.isfunction(handler) or inspect.iscoroutinefunction(handler) != is_async:
         raise TypeError(f"@sipherd.{kind} must decorate `{signature}`")
     try:
-        inspect.signature(handler).bind(*HANDLER_PARAMETERS[kind])
+        inspect.signature(handler).bind(*PARAMETERS_BY_HANDLER_KIND[kind])
     except TypeError:
         raise TypeError(f"@sipherd.{kind} must decorate `{signature}`") from None
     frame: FrameType = sys._getframe(1)
@@ -294,5 +296,5 @@ def _register_handler(
         frame = frame.f_back
     location = f"{frame.f_code.co_filename}:{frame.f_lineno}"
     registration = HandlerRegistration(kind, handler, methods_or_events, options or {}, location)
-    frame.f_globals.setdefault(REGISTRATIONS_ATTRIBUTE, []).append(registration)
+    frame.f_globals.setdefault(HANDLER_LIST_GLOBAL_NAME, []).append(registration)
     return handler

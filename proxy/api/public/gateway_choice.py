@@ -17,7 +17,7 @@ from proxy.gateways.health import set_gateway_health
 from proxy.gateways.routes import Routes
 from proxy.shm.gateway_table import IS_DOWN_FIELD, GatewayTable
 
-SKIP_MODES: Final = ("unavailable", "unresponsive", "none")
+GATEWAY_SKIP_MODES: Final = ("unavailable", "unresponsive", "none")
 
 
 def has_free_gateway(request: ProxyRequest, gateways: str | Routes, resource: str) -> bool:
@@ -38,8 +38,8 @@ def select_gateways(
     wrapped in a gateway list (`Routes`) of its own, so that it can be passed to `relay_to`. See
     `Request.select_gateways` for the arguments.
     """
-    if skip not in SKIP_MODES:
-        raise ValueError(f"skip must be one of {', '.join(SKIP_MODES)}, not {skip!r}")
+    if skip not in GATEWAY_SKIP_MODES:
+        raise ValueError(f"skip must be one of {', '.join(GATEWAY_SKIP_MODES)}, not {skip!r}")
     worker = request.worker
     feature = worker.features[Gateways]
     table, gateway_set = feature.table, _resolve_gateway_set(feature, gateways, resource)

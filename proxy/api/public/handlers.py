@@ -23,7 +23,7 @@ from proxy.errors import ConfigError
 from proxy.registrar.lookup import Target
 
 # the name of `Dispatcher.route` in the policy's namespace
-POLICY_ATTRIBUTE: Final = "__sipherd_policy__"
+ROUTE_FUNCTION_GLOBAL_NAME: Final = "__sipherd_policy__"
 _REPEATABLE_DECORATORS: Final = ("on_start", "on_event", "every")
 
 
@@ -65,7 +65,7 @@ class Handlers:
             initial_handlers, in_dialog, on_reply, "accept_quality_report" in used_names
         )
         on_every_request = self._single_handler_of_kind("on_every_request")
-        namespace[POLICY_ATTRIBUTE] = (
+        namespace[ROUTE_FUNCTION_GLOBAL_NAME] = (
             dispatcher.route
             if on_every_request is None
             else EveryRequestDispatcher(on_every_request).route
@@ -153,7 +153,9 @@ def _wrap_requestless_handler(
 
     @wraps(handler)
     async def run_handler(runner: Any, *arguments: Any) -> Any:
-        _policy = namespace.get(POLICY_ATTRIBUTE)  # keeps the policy loaded across a reload
+        _policy = namespace.get(
+            ROUTE_FUNCTION_GLOBAL_NAME
+        )  # keeps the policy loaded across a reload
         return await handler(wrap_server(runner), *convert(*arguments))
 
     return run_handler

@@ -35,7 +35,7 @@ from proxy.api.request import Request as InternalRequest
 from proxy.api.request import follow_if_redirected, try_authenticate_fast
 from proxy.core.outcome import Outcome
 from proxy.core.policy_usage import MustAwaitWrapper
-from proxy.core.proxy_request import ProxyRequest, lookup_any_method
+from proxy.core.proxy_request import ProxyRequest, lookup_ignoring_allow_header
 from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
@@ -174,7 +174,11 @@ class Request(RequestEditor):
             await request.relay(request.lookup() + request.lookup("sip:reception@example.com"))
         """
         aor = None if uri is None else checked_uri(uri).raw
-        targets = lookup_any_method(self._request, aor) if any_method else self._request.lookup(aor)
+        targets = (
+            lookup_ignoring_allow_header(self._request, aor)
+            if any_method
+            else self._request.lookup(aor)
+        )
         return [wrap_target(target) for target in targets]
 
     def alias_lookup(self) -> Awaitable[bool]:

@@ -122,7 +122,7 @@ def _copy_header_changes_to_target(
     for key, name in {header_name_key(item): item for item in names}.items():
         if key not in _NEVER_RESTORED_HEADERS and key not in (FROM, TO):
             remove_target_header(target, name)
-            for value in changes.final_values(name):
+            for value in changes.values_after_changes(name):
                 target.headers += name + b": " + value + b"\r\n"
 
 

@@ -10,9 +10,9 @@ from proxy.limits.bounds import MAX_DNS_CACHE_ENTRIES
 NO_SUCH_HOST = "no such host"
 DNS_TIMEOUT = "DNS timeout"
 DNS_QUEUE_FULL = "too many pending DNS queries"
-RESOLVER_CLOSED = "the resolver is closed"
+DNS_ERROR_RESOLVER_CLOSED = "the resolver is closed"
 # temporary failures: the host may exist
-TEMPORARY_DNS_FAILURES = frozenset({DNS_TIMEOUT, DNS_QUEUE_FULL, RESOLVER_CLOSED})
+TEMPORARY_DNS_FAILURES = frozenset({DNS_TIMEOUT, DNS_QUEUE_FULL, DNS_ERROR_RESOLVER_CLOSED})
 
 
 class DnsQuery(NamedTuple):

@@ -15,8 +15,8 @@ cpdef bint is_reachable(WorkerContext worker, Target target) except -1
 @cython.locals(user=bytes, phones=list, phone=Target)
 cpdef switch_to_current_flow(WorkerContext worker, bytes aor, Target target)
 @cython.locals(target=Target)
-cpdef bytes current_party_address(WorkerContext worker, bytes aor, bytes contact,
+cpdef bytes party_address_after_reconnect(WorkerContext worker, bytes aor, bytes contact,
     bytes real_address)
 @cython.locals(flows=FlowTables, current=Address)
-cpdef Address current_phone_address(WorkerContext worker, Message request, Address address)
+cpdef Address phone_address_after_reconnect(WorkerContext worker, Message request, Address address)
 cpdef bytes format_connection_id(Address source)

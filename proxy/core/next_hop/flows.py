@@ -2,7 +2,7 @@
 
 Our Via names the connection on which a request arrived (`;i=tls-1a2b`). The signature in the Via
 branch covers that name. A worker that never saw the request can thus send the response over the
-same connection (R4).
+same connection (rule R4 in ARCHITECTURE.md).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def is_reachable(worker: WorkerContext, target: Target) -> bool:
     flows: FlowTables | None = worker.flow_tables
     if flows is None or not target.received:
         return True
-    address: Address | None = worker.address_cache.get(target.received)
+    address: Address | None = worker.ip_literal_address_cache.get(target.received)
     if address is None:
         address = address_from_uri_target(target.received)
     return address is None or not address.flow or flows.is_open(address.flow)
@@ -56,7 +56,7 @@ def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) ->
             return
 
 
-def current_party_address(
+def party_address_after_reconnect(
     worker: WorkerContext, aor: bytes, contact: bytes, real_address: bytes
 ) -> bytes:
     """Return the address at which a caller or callee can be reached now, which changes if its phone
@@ -72,7 +72,7 @@ def current_party_address(
     return target.received
 
 
-def current_phone_address(
+def phone_address_after_reconnect(
     worker: WorkerContext, request: Message, address: Address
 ) -> Address | None:
     """Return the address at which a phone can be reached now, given that `request` was earlier sent
@@ -83,7 +83,7 @@ def current_phone_address(
     flows: FlowTables | None = worker.flow_tables
     if flows is None or not address.flow or flows.is_open(address.flow):
         return address
-    real_address = current_party_address(
+    real_address = party_address_after_reconnect(
         worker, request.to_addr.uri, request.request_uri, address.uri_target
     )
     if b";flow=" not in real_address:

@@ -74,7 +74,7 @@ def _pop_route_if_local(request: ServerRequest, dns_result: Any) -> bool:
     return True
 
 
-def pop_cached_local_routes(request: ServerRequest) -> RouteNameLookup | None:
+def pop_own_routes_using_dns_cache(request: ServerRequest) -> RouteNameLookup | None:
     """Remove the top Route entries whose host names are known to resolve to this server.
 
     Only the DNS cache is used. If a name is not cached, return its pending lookup, which must be
@@ -95,8 +95,8 @@ async def resolve_routes_then_run_policy(
 ) -> None:
     """Resolve and remove Route entries that name this server, then run the policy."""
     worker = request.worker
-    while (lookup := pop_cached_local_routes(request)) is not None:
-        worker.pending_operations.start_operation(lookup, DNS_TIMEOUT_S, worker.now)
+    while (lookup := pop_own_routes_using_dns_cache(request)) is not None:
+        worker.pending_operations.try_add_with_timeout(lookup, DNS_TIMEOUT_S, worker.now)
         if not _pop_route_if_local(request, await lookup):
             break
     await policy(request)

@@ -54,7 +54,7 @@ cdef unsigned long long _flow_token_mac(
     Signer signer, bytes call_id, bytes contact, bytes real_address
 ) except? 0
 @cython.locals(index=int, start=Py_ssize_t, offset=Py_ssize_t, value=bytes, token=bytes)
-cpdef tuple callee_token_edits(
+cpdef tuple edits_adding_callee_flow_token(
     Signer signer, bytes route, Message response, bytes contact, bytes real_address
 )
 @cython.locals(hostport=bytes, params=bytes, host=bytes, port=bytes, uri=bytes)

@@ -102,7 +102,7 @@ def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, real_address
     return signer.flow_token_mac(call_id, uri.host, uri.port or SIP_PORT, real_address)
 
 
-def callee_token_edits(
+def edits_adding_callee_flow_token(
     signer: Signer, route: bytes, response: Message, contact: bytes, real_address: bytes
 ) -> tuple[tuple[int, bytes | None], ...]:
     """Return the edit that adds the callee's flow token to our Record-Route in a response.

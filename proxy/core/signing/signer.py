@@ -1,4 +1,5 @@
-"""Via branches, Route cookies and tags, signed with the cluster secret (R4).
+"""Via branches, Route cookies and tags, signed with the cluster secret (rule R4 in
+ARCHITECTURE.md).
 
 The branch of a forwarded request is
 

@@ -17,9 +17,10 @@ from proxy.sip.digest cimport DigestVerifier, build_challenge
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, unescape_user, uri_equal
 
-cdef int AUTH_ACCEPTED, AUTH_CHALLENGES, AUTH_NO_HASH, AUTH_NOT_OWNER, AUTH_REPLAYS, AUTH_STALE
-cdef int AUTH_OTHER_URI
-cdef int AUTH_UNAVAILABLE, AUTH_WRONG, LOCK_TIMEOUTS, NONCES_EVICTED
+cdef int AUTH_ACCEPTED, AUTH_CHALLENGES, AUTH_NO_HA1_FOR_ALGORITHM, AUTH_USER_MISMATCHES
+cdef int AUTH_REPLAYS, AUTH_STALE_NONCES
+cdef int AUTH_DIGEST_URI_MISMATCHES
+cdef int AUTH_DATABASE_UNAVAILABLE, AUTH_WRONG_CREDENTIALS, LOCK_TIMEOUTS, NONCES_EVICTED
 cdef int AUTHORIZATION, PROXY_AUTHORIZATION, NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION
 cdef int RESULT_FOUND
 cdef int MAX_AUTH_HEADERS, USER_AGENT
@@ -81,7 +82,7 @@ cdef class Authentication(Feature):
 @cython.locals(user_agent=bytes)
 cdef bint _supports_only_md5(Message message) except -1
 @cython.locals(uri=Uri, domains=Domains, must_be_local=bint)
-cpdef request_credentials(
+cpdef challenge_for_credentials(
     ServerRequest request, Authentication auth, bytes realm, bint as_registrar, bint check_user)
 @cython.locals(message=Message)
 cpdef Uri _uri_user_must_own(ServerRequest request, bint as_registrar)

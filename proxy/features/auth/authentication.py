@@ -32,13 +32,13 @@ from proxy.limits import bounds
 from proxy.limits.counters import (
     AUTH_ACCEPTED,
     AUTH_CHALLENGES,
-    AUTH_NO_HASH,
-    AUTH_NOT_OWNER,
-    AUTH_OTHER_URI,
+    AUTH_DATABASE_UNAVAILABLE,
+    AUTH_DIGEST_URI_MISMATCHES,
+    AUTH_NO_HA1_FOR_ALGORITHM,
     AUTH_REPLAYS,
-    AUTH_STALE,
-    AUTH_UNAVAILABLE,
-    AUTH_WRONG,
+    AUTH_STALE_NONCES,
+    AUTH_USER_MISMATCHES,
+    AUTH_WRONG_CREDENTIALS,
     LOCK_TIMEOUTS,
     NONCES_EVICTED,
 )
@@ -235,7 +235,7 @@ class Authentication(Feature):
         """
         return self.user_lookup.worker.features[PolicyServices].find_password is not None
 
-    def set_available_hashes(self, is_hash_available: tuple[bool, bool, bool]) -> None:
+    def set_available_ha1_hashes(self, is_hash_available: tuple[bool, bool, bool]) -> None:
         """Restrict digest challenges to the algorithms for which at least one user has a stored
         HA1.
 
@@ -291,7 +291,7 @@ class Authentication(Feature):
             or self._digest_uri_matches(request, credentials.uri)
         ):
             return True
-        request.worker.counters.add(AUTH_OTHER_URI, 1)
+        request.worker.counters.add(AUTH_DIGEST_URI_MISMATCHES, 1)
         return False
 
     def _digest_uri_matches(self, request: ServerRequest, digest_uri: bytes) -> bool:
@@ -352,7 +352,7 @@ class Authentication(Feature):
             credentials, method, body, get_ha1(record, kind)
         )
         if record and not has_ha1(record, kind):
-            request.worker.counters.add(AUTH_NO_HASH, 1)
+            request.worker.counters.add(AUTH_NO_HA1_FOR_ALGORITHM, 1)
             return False
         return is_correct and cached_result.state == RESULT_FOUND
 
@@ -379,7 +379,7 @@ class Authentication(Feature):
         result = self._cached_subscriber(credentials, domain)
         return not self._has_only_weaker_ha1(
             result, credentials
-        ) and self.user_lookup.allow_early_refresh(result)
+        ) and self.user_lookup.may_refresh_before_expiry(result)
 
     def _has_only_weaker_ha1(self, cached_result: CachedResult, credentials: Credentials) -> bool:
         """Return True if the user has no stored HA1 for the digest algorithm in `credentials`, but
@@ -421,7 +421,7 @@ class Authentication(Feature):
         could not be locked in time.
         """
         worker = request.worker
-        if not self.nonce_issuer.is_tracked_locally(credentials.nonce):
+        if not self.nonce_issuer.was_issued_by_this_node(credentials.nonce):
             return 0  # the issuing node is unreachable, or the phone has a new connection
         request_hash = self.nonce_issuer.retransmission_hash(
             request.message.data, request.source.hostport
@@ -551,7 +551,7 @@ def _uri_user_must_own(request: ServerRequest, as_registrar: bool) -> Uri:
     return claimed_caller_uri(message) or parse_uri(message.from_uri)
 
 
-def request_credentials(
+def challenge_for_credentials(
     request: ServerRequest,
     auth: Authentication,
     realm: bytes | None,
@@ -591,7 +591,7 @@ async def authorize(
     header = AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION
     credentials = auth.find_credentials(request, header, realm, uri)
     if credentials is None or not auth.is_acceptable_digest(request, credentials):
-        request_credentials(request, auth, domain, as_registrar, check_user)
+        challenge_for_credentials(request, auth, domain, as_registrar, check_user)
         return None
     expected_realm, realm = realm, credentials.realm
     issued_ms = auth.nonce_issued_ms(credentials, realm, request.source.host)
@@ -601,7 +601,7 @@ async def authorize(
     # A resumed request has passed the nonce checks before, possibly on another node.
     is_resumed = request.is_resumed_after_takeover
     if not is_resumed and not auth.nonce_issuer.is_fresh(issued_ms, worker.wall_ms):
-        worker.counters.add(AUTH_STALE, 1)
+        worker.counters.add(AUTH_STALE_NONCES, 1)
         auth.challenge(request, as_registrar, realm, True)
         return None
     domain = domain or auth.subscriber_domain_for_uri(request, uri, realm)
@@ -611,7 +611,7 @@ async def authorize(
         user = _verify_policy_password(request, auth, credentials, domain, password)
     if user is None:
         if not _is_replied_or_handed_off(request):
-            worker.counters.add(AUTH_WRONG, 1)
+            worker.counters.add(AUTH_WRONG_CREDENTIALS, 1)
             auth.rechallenge(request, credentials, as_registrar, expected_realm)
         return None
     nonce_verdict = 1 if is_resumed else auth.record_nonce_use(request, credentials, issued_ms)
@@ -713,7 +713,7 @@ async def _require_alias_owner(
     if owner is None:
         _reply_auth_unavailable(request)
     elif not owner:
-        request.worker.counters.add(AUTH_NOT_OWNER, 1)
+        request.worker.counters.add(AUTH_USER_MISMATCHES, 1)
         request.rejected_by = REJECTED_AS_WRONG_USER
         request.send_response(403, b"Forbidden auth ID", b"", b"")
     return owner is True
@@ -721,6 +721,6 @@ async def _require_alias_owner(
 
 def _reply_auth_unavailable(request: ServerRequest) -> None:
     """Reply 503 with Retry-After, so that the phone does not treat its password as wrong."""
-    request.worker.counters.add(AUTH_UNAVAILABLE, 1)
+    request.worker.counters.add(AUTH_DATABASE_UNAVAILABLE, 1)
     request.rejected_by = REJECTED_DATABASE_FAILURE
     request.reject(503, RETRY_AFTER_HEADER)

@@ -96,7 +96,7 @@ class DigestNonceIssuer:
             return 0
         return int(head[:12], 16)
 
-    def is_tracked_locally(self, nonce: bytes) -> bool:
+    def was_issued_by_this_node(self, nonce: bytes) -> bool:
         """Return True if replay protection for a nonce is this node's task, because this node has
         issued it.
         """

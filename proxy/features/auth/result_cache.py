@@ -27,10 +27,10 @@ _RESULT_FOUND = RESULT_FOUND
 _RESULT_NOT_FOUND = RESULT_NOT_FOUND
 _RESULT_PENDING = RESULT_PENDING
 _HEADER_BYTES = 9
-QUERY_RETRY_SECONDS = 3  # a query without a result is retried after this time
-_QUERY_RETRY_SECONDS = QUERY_RETRY_SECONDS
+USER_QUERY_RETRY_INTERVAL_S = 3  # a query without a result is retried after this time
+_QUERY_RETRY_SECONDS = USER_QUERY_RETRY_INTERVAL_S
 NEGATIVE_CACHE_SIZE_DIVISOR = 4  # at most one record in this many may be a negative result
-MAX_COMMIT_ATTEMPTS = 5
+MAX_CACHE_WRITE_ATTEMPTS = 5
 
 
 @cython.freelist(16)
@@ -121,7 +121,7 @@ class UserCache:
             and now < cached_result.result_received_at + self.stale_seconds
         )
 
-    def try_reserve_query(self, key: bytes, cached_result: CachedResult, now: int) -> bool:
+    def try_claim_database_query(self, key: bytes, cached_result: CachedResult, now: int) -> bool:
         """Reserve the right to query the database for a key, so that only one process does so.
 
         Return True if this process should send the query, and False if another is already running
@@ -154,7 +154,7 @@ class UserCache:
             self.invalidate(key)
             return False
         try:
-            for _ in range(MAX_COMMIT_ATTEMPTS):
+            for _ in range(MAX_CACHE_WRITE_ATTEMPTS):
                 commit_stamp = self.table.read_with_commit_stamp(key)[1]
                 if self._commit(key, commit_stamp, state, now, now, body):
                     return True
@@ -165,7 +165,7 @@ class UserCache:
     def invalidate(self, key: bytes) -> bool:
         """Remove a cached result, forcing a new query; return True if one was removed."""
         try:
-            for _ in range(MAX_COMMIT_ATTEMPTS):
+            for _ in range(MAX_CACHE_WRITE_ATTEMPTS):
                 payload, commit_stamp = self.table.read_with_commit_stamp(key)
                 if payload is None:
                     return False

@@ -4,8 +4,8 @@ from proxy.features.auth.user_queries cimport UserQuery
 from proxy.core.context cimport WorkerContext
 from proxy.core.pending cimport Pending
 
-cdef double USER_FETCH_TIMEOUT_SECONDS, DB_DOWN_PAUSE_SECONDS
-cdef int MAX_WAITERS_PER_QUERY, MAX_FORCED_REFRESHES_PER_S, QUERY_RETRY_SECONDS
+cdef double USER_DB_LOOKUP_TIMEOUT_SECONDS, QUERY_PAUSE_WHILE_DB_DOWN_S
+cdef int MAX_WAITERS_PER_QUERY, MAX_FORCED_REFRESHES_PER_S, USER_QUERY_RETRY_INTERVAL_S
 
 
 cdef class PendingUserQuery(Pending):
@@ -25,7 +25,7 @@ cdef class UserLookup:
     cdef readonly bint is_db_down
     cdef readonly double queries_paused_until
     cdef readonly double last_result_at
-    cdef long long forced_refresh_second
+    cdef long long refresh_limit_window_start
     cdef int forced_refresh_count
 
     @cython.locals(now="long long", result=CachedResult)

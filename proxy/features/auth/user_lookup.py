@@ -13,24 +13,28 @@ from typing import Protocol
 from proxy.core.context import WorkerContext
 from proxy.core.pending import TIMED_OUT, Pending, TimedOut
 from proxy.features.auth.result_cache import (
-    QUERY_RETRY_SECONDS,
     RESULT_FOUND,
     RESULT_NOT_FOUND,
     RESULT_PENDING,
+    USER_QUERY_RETRY_INTERVAL_S,
     CachedResult,
     UserCache,
     make_cached_result,
 )
 from proxy.features.auth.user_queries import AliasQuery, ColumnValue, ResultRows, UserQuery
 from proxy.limits import bounds
-from proxy.limits.counters import AUTH_FETCH_FAILURES, AUTH_FETCHES, AUTH_WAITS
+from proxy.limits.counters import (
+    AUTH_DATABASE_LOOKUP_FAILURES,
+    AUTH_DATABASE_LOOKUPS,
+    AUTH_WAITS_FOR_DATABASE,
+)
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user
 from proxy.storage.queries import QueryStatus
 
-USER_FETCH_TIMEOUT_SECONDS = bounds.USER_FETCH_TIMEOUT_SECONDS
-MAX_WAITERS_PER_QUERY = bounds.MAX_USER_FETCH_WAITERS
+USER_DB_LOOKUP_TIMEOUT_SECONDS = bounds.USER_DB_LOOKUP_TIMEOUT_SECONDS
+MAX_WAITERS_PER_QUERY = bounds.MAX_REQUESTS_AWAITING_USER_LOOKUP
 MAX_FORCED_REFRESHES_PER_S = 20
-DB_DOWN_PAUSE_SECONDS = 1.0  # pause before querying an unresponsive database again
+QUERY_PAUSE_WHILE_DB_DOWN_S = 1.0  # pause before querying an unresponsive database again
 FAILURE_QUERY_REJECTED = 4  # status for other workers: the database rejected the query
 FAILURE_QUERY_TIMED_OUT = 5  # status for other workers: the query timed out, but the database is up
 
@@ -106,9 +110,9 @@ class UserLookup:
         self.keys_queried_by_this_worker: set[bytes] = set()
         self.is_db_down = False  # True if the database was last seen unresponsive
         self.queries_paused_until = 0.0
-        self.last_result_at = -USER_FETCH_TIMEOUT_SECONDS
+        self.last_result_at = -USER_DB_LOOKUP_TIMEOUT_SECONDS
         # the second that `forced_refresh_count` counts forced refreshes for
-        self.forced_refresh_second = 0
+        self.refresh_limit_window_start = 0
         self.forced_refresh_count = 0
 
     def get_cached(self, query: UserQuery) -> CachedResult | None:
@@ -129,7 +133,7 @@ class UserLookup:
             return result
         return None
 
-    def allow_early_refresh(self, cached_result: CachedResult) -> bool:
+    def may_refresh_before_expiry(self, cached_result: CachedResult) -> bool:
         """Return True if a cached result may be refreshed early, e.g. after a wrong password.
 
         The result is False if the cached result is very recent, or if a query for it has only just
@@ -143,10 +147,10 @@ class UserLookup:
             if cached_result.state == RESULT_PENDING
             else cached_result.result_received_at
         )
-        if now < last_query_at + QUERY_RETRY_SECONDS:
+        if now < last_query_at + USER_QUERY_RETRY_INTERVAL_S:
             return False
-        if now != self.forced_refresh_second:
-            self.forced_refresh_second = now
+        if now != self.refresh_limit_window_start:
+            self.refresh_limit_window_start = now
             self.forced_refresh_count = 0
         self.forced_refresh_count += 1
         return self.forced_refresh_count <= MAX_FORCED_REFRESHES_PER_S and not self.is_db_down
@@ -161,7 +165,7 @@ class UserLookup:
         is_outdated = (
             refresh
             and result is not None
-            and self.worker.wall >= result.result_received_at + QUERY_RETRY_SECONDS
+            and self.worker.wall >= result.result_received_at + USER_QUERY_RETRY_INTERVAL_S
         )
         if result is not None and not is_outdated:
             return result
@@ -188,11 +192,11 @@ class UserLookup:
         if waiters is not None and len(waiters) >= MAX_WAITERS_PER_QUERY:
             return None
         pending = Pending()
-        if not self.worker.pending_operations.start_operation(
-            pending, USER_FETCH_TIMEOUT_SECONDS, self.worker.now
+        if not self.worker.pending_operations.try_add_with_timeout(
+            pending, USER_DB_LOOKUP_TIMEOUT_SECONDS, self.worker.now
         ):
             return None
-        self.worker.counters.add(AUTH_WAITS, 1)
+        self.worker.counters.add(AUTH_WAITS_FOR_DATABASE, 1)
         if waiters is None:
             waiters = self.waiters_by_cache_key[key] = []
         waiters.append(pending)
@@ -230,20 +234,22 @@ class UserLookup:
 
     def _query_unless_in_progress(self, query: UserQuery, cached_result: CachedResult) -> None:
         """Start a query unless another process on this node is already running it."""
-        if self.cache.try_reserve_query(query.cache_key, cached_result, self.worker.wall):
+        if self.cache.try_claim_database_query(query.cache_key, cached_result, self.worker.wall):
             self._start_query(query)
 
     def _try_reserve_query(self, key: bytes) -> bool:
         """Reserve the right to query the database for a key; False if another process already
         does.
         """
-        return self.cache.try_reserve_query(key, self.cache.get_result(key), self.worker.wall)
+        return self.cache.try_claim_database_query(
+            key, self.cache.get_result(key), self.worker.wall
+        )
 
     def _start_query(self, query: UserQuery) -> None:
         """Send a user query to the storage process, even if another worker is running the same
         one.
         """
-        self.worker.counters.add(AUTH_FETCHES, 1)
+        self.worker.counters.add(AUTH_DATABASE_LOOKUPS, 1)
         self.send_query(query.kind, query.query_parameters(), PendingUserQuery(self, query))
 
     def on_query_result(self, key: bytes, body: bytes | None) -> None:
@@ -256,7 +262,7 @@ class UserLookup:
 
     def on_query_failed(self, key: bytes, failure_code: int) -> None:
         """Resume the requests that wait for a failed query, and notify the other workers."""
-        self.worker.counters.add(AUTH_FETCH_FAILURES, 1)
+        self.worker.counters.add(AUTH_DATABASE_LOOKUP_FAILURES, 1)
         self._fail_waiters(key, failure_code)
         self.notify_workers(bytes((failure_code,)) + key)
 
@@ -290,12 +296,12 @@ class UserLookup:
 
     def has_db_responded_recently(self) -> bool:
         """Return True if the database has responded within USER_FETCH_TIMEOUT_SECONDS."""
-        return self.worker.now < self.last_result_at + USER_FETCH_TIMEOUT_SECONDS
+        return self.worker.now < self.last_result_at + USER_DB_LOOKUP_TIMEOUT_SECONDS
 
     def mark_db_down(self) -> None:
         """Mark the database as down and pause queries briefly."""
         self.is_db_down = True
-        self.queries_paused_until = self.worker.now + DB_DOWN_PAUSE_SECONDS
+        self.queries_paused_until = self.worker.now + QUERY_PAUSE_WHILE_DB_DOWN_S
 
     def mark_db_up(self) -> None:
         """Mark the database as up after it has responded to any worker."""

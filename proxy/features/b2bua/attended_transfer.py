@@ -38,10 +38,10 @@ from proxy.subscriptions.user_calls import normalize_contact
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-OFFER_REQUEST_LIFETIME_64T1: Final = 2  # in units of 64*T1
+OFFER_WAIT_IN_TRANSACTION_TIMEOUTS: Final = 2  # in units of 64*T1
 SDP_DIRECTION_PATTERN: Final = re.compile(rb"(?m)^a=(sendrecv|sendonly|recvonly|inactive)\r?\n")
 # an m= section up to its attributes
-MEDIA_SECTION_HEAD_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
+SDP_MEDIA_SECTION_START_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
 
 
 def find_consultation_call(
@@ -134,7 +134,7 @@ def request_target_offer(
             previous_state.sdp_renegotiation_count = transfer_state.sdp_renegotiation_count
             previous_state.transferee_updated_sdp = offer
             previous_state.target_reinvite_cseq = 0
-            bridge_manager.store_transfer_and_next_check(record, previous_state)
+            bridge_manager.store_transfer_and_schedule_check(record, previous_state)
         return True
 
     if (
@@ -166,7 +166,10 @@ class TargetOfferReinvite(Reinvite):
         self.sdp_renegotiation_count = transfer_state.sdp_renegotiation_count
         layer = transfer.worker.transaction_layer
         layer.timers.start(
-            transfer.worker.now, OFFER_REQUEST_LIFETIME_64T1 * layer.transaction_timeout, self, 1
+            transfer.worker.now,
+            OFFER_WAIT_IN_TRANSACTION_TIMEOUTS * layer.transaction_timeout,
+            self,
+            1,
         )
 
     def send_reinvite(self) -> None:
@@ -271,7 +274,7 @@ class TargetOfferReinvite(Reinvite):
             self.send_ack(transfer_state.transferee_sdp)
         if dialog is not None:
             dialog.edit_record(
-                partial(self.bridge_manager.store_transfer_and_next_check, transfer_state=None)
+                partial(self.bridge_manager.store_transfer_and_schedule_check, transfer_state=None)
             )
             _release_transfer_target(self.bridge_manager, dialog)
 
@@ -333,7 +336,7 @@ def restore_consultation_call(
         )
         return (
             stored_state.step == STEP_REQUESTING_SDP_OFFER
-            and bridge_manager.store_transfer_and_next_check(record, stored_state)
+            and bridge_manager.store_transfer_and_schedule_check(record, stored_state)
         )
 
     if dialog.edit_record(store_failure):
@@ -369,6 +372,6 @@ def is_hold_offer(offer: bytes) -> bool:
 
 def inactive_sdp(offer: bytes) -> bytes:
     """Return a copy of an SDP with all streams inactive, usable as a hold answer."""
-    return MEDIA_SECTION_HEAD_PATTERN.sub(
+    return SDP_MEDIA_SECTION_START_PATTERN.sub(
         rb"\1\r\na=inactive", SDP_DIRECTION_PATTERN.sub(b"", offer)
     )

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from proxy.constants import (
-    DIALOG_WORK_DUE_MESSAGE_TYPE,
+    DIALOG_WORK_DUE_IPC_TYPE,
     INTERNAL_MESSAGE_LISTENER_ID,
     reason_phrase,
 )
@@ -82,7 +82,7 @@ class BridgedCalls:
             return None
         return DialogWithLeg(dialog, record, leg)
 
-    def store_transfer_and_next_check(
+    def store_transfer_and_schedule_check(
         self, record: DialogRecord, transfer_state: TransferState | None
     ) -> bool:
         """Store the state of a transfer in a dialog record, and recompute when the dialog's timers
@@ -130,7 +130,7 @@ class BridgedCalls:
         """Send `payload` to the worker that owns a dialog; return False if that is this worker."""
         call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over_to_call_id_owner
         data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", payload])
-        kind = DIALOG_WORK_DUE_MESSAGE_TYPE.to_bytes(1, "little")
+        kind = DIALOG_WORK_DUE_IPC_TYPE.to_bytes(1, "little")
         return hand_over is not None and hand_over(INTERNAL_MESSAGE_LISTENER_ID, b"", kind + data)
 
     def end_call(self, key: bytes, reason: EndReason) -> None:

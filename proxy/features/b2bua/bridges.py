@@ -38,7 +38,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import INVITE_CSEQ_OFFSET
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.topology_hiding import (
-    hiding_state_for_bridge,
+    hiding_state_after_transfer,
     hiding_state_of_leg,
     read_hiding_state,
 )
@@ -48,7 +48,7 @@ from proxy.features.b2bua.attended_transfer import TargetOfferReinvite
 from proxy.features.b2bua.bridged_calls import BridgedCalls, current_callee_tag
 from proxy.features.b2bua.bridged_media import BridgedSdpRewriter, with_header_values
 from proxy.features.b2bua.local_leg import has_local_callee
-from proxy.features.b2bua.parking import run_parking_actions, start_parking_recall
+from proxy.features.b2bua.parking import retrieve_or_recall_if_due, start_parking_recall
 from proxy.features.b2bua.recall import may_recall_transferor
 from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler, record_reinvite_2xx
 from proxy.features.b2bua.sdp_origin import SdpOriginRewriter, has_stored_sdp_origins
@@ -81,7 +81,7 @@ STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
 MAX_TRANSFER_RESUME_ATTEMPTS: Final = 3
 MAX_REASON_HEADER_BYTES: Final = 512
 SESSION_UPDATE_METHODS: Final = ("INVITE", "UPDATE")
-METHODS_ACCEPTED_LOCALLY: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
+METHODS_OK_WITHOUT_FORWARDING: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
 CALL_ORPHANED_AFTER_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
 # steps that exchange SDP between the parties
 SDP_RENEGOTIATION_STEPS: Final = (
@@ -159,7 +159,7 @@ class BridgeManager(BridgedCalls):
                 has_no_other_party or (is_renegotiating and method in SESSION_UPDATE_METHODS)
             ):
                 # 491 does not end the dialog (RFC 5057 §5.1)
-                return 200 if method in METHODS_ACCEPTED_LOCALLY else 491
+                return 200 if method in METHODS_OK_WITHOUT_FORWARDING else 491
             return VERDICT_FORWARD_IN_SAME_DIALOG
         if not partner.is_live:
             return 481
@@ -312,10 +312,10 @@ class BridgeManager(BridgedCalls):
             relay.topology_hiding is None
             and (hiding_state := hiding_state_of_leg(record, leg)) is not None
         ):
-            relay.topology_hiding = hiding_state_for_bridge(hiding_state)
+            relay.topology_hiding = hiding_state_after_transfer(hiding_state)
         shift_request_cseq(relay, partner)
 
-    def translate_response(self, response: Message) -> Message | None:
+    def rewrite_response_for_other_leg(self, response: Message) -> Message | None:
         """Rewrite a response from one bridged leg so that it matches the request on the other leg.
 
         This is for a response that has no transaction. Return None if it does not belong to a
@@ -427,7 +427,7 @@ class BridgeManager(BridgedCalls):
         if transfer_state is None:
             parking_state = read_parking_state(dialog.encoded_record)
             if parking_state is not None:
-                run_parking_actions(self, dialog, parking_state)
+                retrieve_or_recall_if_due(self, dialog, parking_state)
             return
         if transfer_state.step == STEP_REQUESTING_SDP_OFFER:
             self._negotiate_with_target(dialog.key, transfer_state)
@@ -445,7 +445,7 @@ class BridgeManager(BridgedCalls):
             transfer.continue_attended_transfer()
             return
         if transfer is not None:
-            transfer.renew_ownership()
+            transfer.renew_worker_ownership()
             return
         if has_to_call and transfer_state.local_start_count < MAX_TRANSFER_RESUME_ATTEMPTS:
             if self.resume_transfer is None:

@@ -10,10 +10,10 @@ from proxy.dialog.bridge import (
     Bridge,
     CallEndpoint,
     TransferState,
+    adjust_cseq_shift_for_new_peer,
     confirm_leg,
     last_received_cseq,
     last_sent_cseq,
-    rebase_cseq,
     record_party_left,
     store_transfer_state,
 )
@@ -32,13 +32,13 @@ class CallToBridge(NamedTuple):
     """One of the two calls that a transfer is about to bridge.
 
     `transferor_end` is the end (caller or callee) that the transferor leaves. `cdr_call_id` is the
-    call's ID in CDRs, and `shared_dialog_flags` are the dialog flags that are copied to the other
-    call.
+    call's ID in CDRs, and `flags_to_copy_to_other_call` are the dialog flags that are copied to the
+    other call.
     """
 
     transferor_end: CallEndpoint
     cdr_call_id: bytes
-    shared_dialog_flags: int
+    flags_to_copy_to_other_call: int
 
 
 def bridge_dialog_records(
@@ -120,9 +120,9 @@ def _store_bridge_partner(
     leg = record.find_callee(call_end.callee_tag)
     if leg is None:
         return False
-    rebase_cseq(leg, not call_end.is_caller, cseq_pairs[0][0], cseq_pairs[1][1])
+    adjust_cseq_shift_for_new_peer(leg, not call_end.is_caller, cseq_pairs[0][0], cseq_pairs[1][1])
     record_party_left(record, call_end, partner.transferor_end, partner.cdr_call_id)
-    record.flags |= partner.shared_dialog_flags
+    record.flags |= partner.flags_to_copy_to_other_call
     if call_end.is_caller:
         confirm_leg(leg, record)
     record.next_check_at = next_check_time(

@@ -31,7 +31,7 @@ from proxy.dialog.transitions import storable_sdp
 from proxy.features.b2bua.attended_transfer import inactive_sdp
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg, with_header_values
 from proxy.features.b2bua.bridges import BridgeManager
-from proxy.features.b2bua.messages import request_for_media_relay
+from proxy.features.b2bua.messages import dummy_request_for_media_relay
 from proxy.features.b2bua.refer_handler import AcceptedTransfer
 from proxy.features.b2bua.transfer import WATCHDOG_TIMER_ID, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
 HEARTBEAT_TIMER_ID: Final = WATCHDOG_TIMER_ID + 1  # timer ID, following those of `Transfer`
-HEARTBEAT_INTERVAL_S: Final = 1.0
+OWNER_HEARTBEAT_INTERVAL_S: Final = 1.0
 
 
 class ClickToCall(Transfer):
@@ -60,7 +60,7 @@ class ClickToCall(Transfer):
         """Handle a response to the first party's INVITE."""
         if response.status >= 300:
             if self.target_request is not None:
-                self.bridge_manager.loopback.ack_failure(self.target_request)
+                self.bridge_manager.loopback.ack_non_2xx_response(self.target_request)
             self.close()
         elif response.status >= 200:
             self.on_2xx(response)
@@ -73,7 +73,7 @@ class ClickToCall(Transfer):
         """
         if self.bridge_manager.transfers.get(self.key) is self and self.set_stored_state_fields():
             self.worker.transaction_layer.timers.start(
-                self.worker.now, HEARTBEAT_INTERVAL_S, self, HEARTBEAT_TIMER_ID
+                self.worker.now, OWNER_HEARTBEAT_INTERVAL_S, self, HEARTBEAT_TIMER_ID
             )
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -81,7 +81,7 @@ class ClickToCall(Transfer):
         call, and all others are passed to `Transfer`.
         """
         if timer == HEARTBEAT_TIMER_ID:
-            self.renew_ownership()
+            self.renew_worker_ownership()
             self.refresh_heartbeat()
         else:
             super().on_timer(timer, now)
@@ -114,7 +114,7 @@ class ClickToCall(Transfer):
         if transfer_state is not None and transfer_state.needs_transferee_offer and offer:
             self._call_second_party(cseq, b"", offer)
             return
-        ack = request_for_media_relay(
+        ack = dummy_request_for_media_relay(
             record, leg, False, "ACK", cseq, inactive_sdp(extract_sdp(response))
         )
         rewrite_sdp_for_leg(

@@ -97,7 +97,7 @@ class MusicOnHold(TimerOwner):
         """Handle a response to the INVITE to the media server."""
         if response.status >= 300:
             if self.media_server_invite is not None:
-                self.bridge_manager.loopback.ack_failure(self.media_server_invite)
+                self.bridge_manager.loopback.ack_non_2xx_response(self.media_server_invite)
             self.skip_media_server()
         elif response.status >= 200:
             self._on_media_server_2xx(response)

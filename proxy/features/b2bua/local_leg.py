@@ -19,7 +19,7 @@ from proxy.dialog.bridge import (
     ParkingState,
     is_party_present,
     read_parking_state,
-    update_bridge_flag,
+    update_has_bridge_state_flag,
 )
 from proxy.dialog.deadlines import TRANSFER_RECHECK_INTERVAL_S, is_parked_call_unacked
 from proxy.dialog.decoded import DialogRecord, Leg
@@ -27,7 +27,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.record import read_leg_string
-from proxy.features.b2bua.messages import request_for_media_relay
+from proxy.features.b2bua.messages import dummy_request_for_media_relay
 from proxy.features.b2bua.sdp_origin import with_next_sdp_version
 from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag, is_media_anchored
 from proxy.features.media.music_on_hold import start_music, stop_music
@@ -242,7 +242,7 @@ class LocalCallee:
         if method == "ACK":
             self.start_music_or_unpark(dialog)
         elif method == "INVITE" and on_response is not None:
-            message = request_for_media_relay(record, leg, False, method, cseq, body)
+            message = dummy_request_for_media_relay(record, leg, False, method, cseq, body)
             on_response(self._build_200(message, body, dialog, 0))
         elif method == "BYE" and dialog.is_live:
             if MediaAnchor in self.worker.features:
@@ -271,7 +271,7 @@ class Retransmitted2xx(TimerOwner):
         datagram: bytes,
         server_transaction: Transaction,
     ) -> None:
-        self.unacked_by_invite_key = registry  # retransmission stops when the entry is removed
+        self.unacked_2xx_by_invite_key = registry  # retransmission stops when the entry is removed
         self.invite_key = invite_key
         self.datagram = datagram
         self.server_transaction = server_transaction
@@ -280,10 +280,10 @@ class Retransmitted2xx(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the 2xx, unless it was acknowledged or 64*T1 has passed."""
         layer = self.server_transaction.layer
-        if self.unacked_by_invite_key.get(self.invite_key) is not self:
+        if self.unacked_2xx_by_invite_key.get(self.invite_key) is not self:
             return
         if self.elapsed_s >= layer.transaction_timeout:
-            del self.unacked_by_invite_key[self.invite_key]
+            del self.unacked_2xx_by_invite_key[self.invite_key]
             return
         layer.send_stateless(
             self.datagram, self.server_transaction.address, self.server_transaction.listener
@@ -317,7 +317,7 @@ def _invite_key(message: Message) -> bytes:
 def store_parking_state(record: DialogRecord, parking_state: ParkingState | None) -> bool:
     """Store the parking state in a dialog record; None clears it."""
     record.parking_state = b"" if parking_state is None else parking_state.encode()
-    update_bridge_flag(record)
+    update_has_bridge_state_flag(record)
     return True
 
 

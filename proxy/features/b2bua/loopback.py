@@ -14,7 +14,7 @@ from proxy.sip.message import Message, parse
 from proxy.transaction.states import Stimulus
 from proxy.transaction.timers import TimerOwner
 
-STIMULUS_ACK = int(Stimulus.ACK_RECEIVED)
+TRANSACTION_EVENT_ACK_RECEIVED = int(Stimulus.ACK_RECEIVED)
 LoopbackHandler = Callable[[Message], None]
 
 
@@ -63,9 +63,9 @@ class Loopback(TimerOwner):
         )
         self.handlers_by_via_branch[message.branch] = handler
 
-    def ack_failure(self, request: ServerRequest) -> None:
+    def ack_non_2xx_response(self, request: ServerRequest) -> None:
         """Acknowledge a non-2xx final response to an injected INVITE."""
         if request.server_transaction is not None:
             self.worker.transaction_layer.run_transition(
-                request.server_transaction, STIMULUS_ACK, None, self.worker.now
+                request.server_transaction, TRANSACTION_EVENT_ACK_RECEIVED, None, self.worker.now
             )

@@ -21,7 +21,7 @@ GLARE_BACKOFF_S: Final = 2.1  # delay before retrying a re-INVITE after glare (Â
 DUMMY_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
 
 
-def request_for_media_relay(
+def dummy_request_for_media_relay(
     record: DialogRecord, leg: Leg, to_caller: bool, method: str, cseq: int, body: bytes
 ) -> Message:
     """Build an in-dialog request that is only passed to the media relay, never sent."""

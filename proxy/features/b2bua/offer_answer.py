@@ -25,7 +25,7 @@ from proxy.features.b2bua.attended_transfer import (
 )
 from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
 from proxy.features.b2bua.connected_line import connected_line_header
-from proxy.features.b2bua.messages import request_for_media_relay
+from proxy.features.b2bua.messages import dummy_request_for_media_relay
 from proxy.features.b2bua.refer import find_party_leg
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.b2bua.states import TransferEvent
@@ -160,7 +160,7 @@ class TransfereeOfferReinvite(Reinvite):
             on_done()
 
         party_sdp = self.received_sdp or (record.caller if self.recipient.is_caller else leg).sdp
-        ack = request_for_media_relay(
+        ack = dummy_request_for_media_relay(
             record, leg, self.recipient.is_caller, "ACK", self.cseq, sdp or inactive_sdp(party_sdp)
         )
         rewrite_sdp_for_leg(self.transfer.worker, dialog, ack, send)

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 STATUS_BUSY_HERE: Final = 486
 REDIRECT_ON_HANG_UP_COMMAND: Final = b"on_hang_up"  # recorded instead of the transferor
 MAX_PARK_SECONDS: Final = 86_400
-NEVER_RECALL_S: Final = 10 * 365 * MAX_PARK_SECONDS
+INFINITE_RECALL_TIMEOUT_S: Final = 10 * 365 * MAX_PARK_SECONDS
 
 
 def park(
@@ -98,8 +98,8 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
     dialog = _create_dialog_or_reject(request)
     if dialog is not None:
         parking_state = ParkingState(
-            recall_after_s=NEVER_RECALL_S,
-            expires_at=request.worker.wall + NEVER_RECALL_S,
+            recall_after_s=INFINITE_RECALL_TIMEOUT_S,
+            expires_at=request.worker.wall + INFINITE_RECALL_TIMEOUT_S,
             recall_uri=uri,
         )
         dialog.edit_record(partial(store_parking_state, parking_state=parking_state))
@@ -217,7 +217,7 @@ def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
     )
 
 
-def run_parking_actions(
+def retrieve_or_recall_if_due(
     bridge_manager: BridgeManager, dialog: Dialog, parking_state: ParkingState
 ) -> None:
     """Take the next step for a parked call, or for a call that retrieves a parked call.
@@ -254,7 +254,7 @@ def start_parking_recall(
 
     Return False if there is no such target.
     """
-    target = parking_state.recall_uri or parking_user_uri(dialog.record())
+    target = parking_state.recall_uri or uri_of_user_who_parked(dialog.record())
     wall = bridge_manager.worker.wall
     if not target:
         return False
@@ -289,7 +289,7 @@ def _parked_call_to_tag(record: DialogRecord, parking_state: ParkingState) -> by
     )
 
 
-def parking_user_uri(record: DialogRecord) -> bytes:
+def uri_of_user_who_parked(record: DialogRecord) -> bytes:
     """Return the URI of the user who parked a call; empty if unknown or parked by a command."""
     if record.transferred_by:
         return b"sip:" + record.transferred_by if b"@" in record.transferred_by else b""

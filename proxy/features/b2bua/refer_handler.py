@@ -67,7 +67,7 @@ from proxy.features.b2bua.refer import (
     user_uri,
 )
 from proxy.features.b2bua.stored_transfer import transferee_call_end
-from proxy.features.b2bua.transfer import UNANSWERED_OFFER_TIMEOUT_S, Transfer
+from proxy.features.b2bua.transfer import SDP_ANSWER_TIMEOUT_S, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.identity import requests_privacy, stored_identity_headers
 from proxy.features.gateways.failover import sending_gateway
@@ -78,7 +78,7 @@ from proxy.features.toll_fraud.refer import (
     is_refer_sender_exempt,
     reject_refer,
 )
-from proxy.limits.counters import TRANSFERS
+from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from proxy.sip.address import Address, parse_address
 from proxy.sip.header_ids import REFER_TO
 from proxy.sip.message import Message, parse
@@ -89,7 +89,7 @@ if TYPE_CHECKING:
 
 INVITE_DELAY_AFTER_CANCEL_S: Final = 0.5
 TRANSFEROR_HANG_UP_MODES: Final = ("go on", "cancel")
-NOTIFY_MODES: Final = ("progress", "result", "never")
+TRANSFER_NOTIFY_MODES: Final = ("progress", "result", "never")
 HOLD_WITHOUT_MUSIC: Final = b"hold"  # instead of a media server URI: put the transferee on hold
 Policy = Callable[[Any], Coroutine[Any, Any, None]]
 
@@ -104,13 +104,13 @@ class AcceptedTransfer:
         self,
         transfer: Transfer,
         transfer_state: TransferState,
-        invite: Message,
+        invite_to_target: Message,
         user: User | None,
         transferee_address: Address,
     ) -> None:
         self.transfer = transfer
         self.transfer_state = transfer_state
-        self.invite = invite
+        self.invite_to_target = invite_to_target
         self.user = user
         # the transferee's address, for which responses are prepared
         self.transferee_address = transferee_address
@@ -131,7 +131,7 @@ class AcceptedTransfer:
         transferee.
         """
         transfer = self.transfer
-        transfer.target_request, transfer.target_invite = call, self.invite
+        transfer.target_request, transfer.target_invite = call, self.invite_to_target
         transfer.bridge_manager.loopback.inject_request(
             call, self.transferee_address, transfer.on_response
         )
@@ -143,7 +143,7 @@ class AcceptedTransfer:
         # the transferee's offer awaits an answer
         elif self.transfer_state.interim_ack_cseq and not self.transfer_state.interim_answer_sdp:
             transfer.start_offer_timer(
-                UNANSWERED_OFFER_TIMEOUT_S if self.transfer_state.sdp_offered_to_target else 0.0
+                SDP_ANSWER_TIMEOUT_S if self.transfer_state.sdp_offered_to_target else 0.0
             )
 
     def _hold_transferee(self) -> None:
@@ -227,8 +227,8 @@ async def accept_refer(
         raise ValueError(
             f"on_leave must be {' or '.join(TRANSFEROR_HANG_UP_MODES)}, not {on_leave!r}"
         )
-    if notify not in NOTIFY_MODES:
-        raise ValueError(f"notify must be {' or '.join(NOTIFY_MODES)}, not {notify!r}")
+    if notify not in TRANSFER_NOTIFY_MODES:
+        raise ValueError(f"notify must be {' or '.join(TRANSFER_NOTIFY_MODES)}, not {notify!r}")
     if music not in (b"", HOLD_WITHOUT_MUSIC) and not is_sip_uri(music):
         raise ValueError(f"music must be a SIP URI or 'hold', not {music!r}")
     worker = request.worker
@@ -349,13 +349,17 @@ def _start_transfer(
         state = transfer_state
         _fill_state_from_refer(state, request, dialog, refer_target, user, call_end)
         if not dialog.edit_record(
-            partial(bridge_manager.store_transfer_and_next_check, transfer_state=state)
+            partial(bridge_manager.store_transfer_and_schedule_check, transfer_state=state)
         ):
             request.reply(503)
             return None
-        worker.counters.add(TRANSFERS, 1)
+        worker.counters.add(CALL_TRANSFERS_STARTED, 1)
     has_to_call = bridge_manager.needs_invite_to_target(state)
-    target_call = prepare_target_call(bridge_manager, dialog, state, user) if has_to_call else None
+    target_call = (
+        prepare_call_to_transfer_target(bridge_manager, dialog, state, user)
+        if has_to_call
+        else None
+    )
     if target_call is None and has_to_call:
         request.reply(481)
         return None
@@ -410,7 +414,7 @@ def _fill_state_from_refer(
         )
 
 
-def prepare_target_call(
+def prepare_call_to_transfer_target(
     bridge_manager: BridgeManager, dialog: Dialog, transfer_state: TransferState, user: User | None
 ) -> AcceptedTransfer | None:
     """Build the INVITE to the transfer target, and return it in an `AcceptedTransfer`; None if the
@@ -619,10 +623,10 @@ class ReferToInviteHandover(Pending):
         coroutine, refer.coroutine, refer.awaited_operation = refer.coroutine, None, None
         self.is_done = True
         refer.on_policy_returned()
-        call.run(TransferInvitePolicy(coroutine, refer.policy))
+        call.run(PolicyForTransferInvite(coroutine, refer.policy))
 
 
-class TransferInvitePolicy:
+class PolicyForTransferInvite:
     """The policy function that routes the INVITE of a transfer.
 
     Its first invocation continues the suspended coroutine that handled the REFER. Later invocations

@@ -15,10 +15,10 @@ from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
 from proxy.features.b2bua.bridged_media import parse_stored_address, rewrite_sdp_for_leg
 from proxy.features.b2bua.connected_line import gets_connected_line_updates
-from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, request_for_media_relay
+from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, dummy_request_for_media_relay
 from proxy.features.b2bua.refer import find_party_leg
 from proxy.features.topology_hiding.session_timers import (
-    on_generated_refresh_2xx,
+    on_2xx_to_own_reinvite,
     reinvite_timer_headers,
     store_sent_sdp,
 )
@@ -109,7 +109,7 @@ class Reinvite(TimerOwner):
                 headers += self.connected_line_header
             content = RequestContent(headers, self.sent_sdp)
             party = CallEndpoint(record.key, b"", leg.tag, self.recipient.is_caller)
-            self.transfer.reinvite_via_branch_seeds[party] = via_branch_seed(
+            self.transfer.via_branch_seed_by_party[party] = via_branch_seed(
                 party, "INVITE", self.cseq
             )
             arguments = ("INVITE", self.cseq, self.on_final_status, content)
@@ -117,7 +117,7 @@ class Reinvite(TimerOwner):
                 record, leg, self.recipient.is_caller, *arguments, None, self.on_response
             )
 
-        relay_request = request_for_media_relay(
+        relay_request = dummy_request_for_media_relay(
             record, leg, self.recipient.is_caller, "INVITE", self.cseq, self.offer
         )
         rewrite_sdp_for_leg(self.transfer.worker, dialog, relay_request, send)
@@ -236,7 +236,7 @@ def record_reinvite_2xx(
     dialog = bridge_manager.load_dialog(call_end.dialog_key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False
-    on_generated_refresh_2xx(bridge_manager.worker, dialog, call_end.is_caller, response)
+    on_2xx_to_own_reinvite(bridge_manager.worker, dialog, call_end.is_caller, response)
     store_sent_sdp(dialog, call_end, offer)
     return dialog.edit_record(
         partial(update_remote_target, call_end=call_end, contact=remote_target(response))

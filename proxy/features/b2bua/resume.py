@@ -25,12 +25,12 @@ from proxy.features.b2bua.bridged_media import parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
 from proxy.features.b2bua.refer import decode_billed_user, find_party_leg
-from proxy.features.b2bua.refer_handler import prepare_target_call
+from proxy.features.b2bua.refer_handler import prepare_call_to_transfer_target
 from proxy.features.b2bua.stored_transfer import transferee_call_end
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import find_dialog_party, local_aor
 from proxy.features.toll_fraud.payers import user_billed_for_parking_recall, user_for_aor
-from proxy.limits.counters import TRANSFERS
+from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from proxy.sip.address import address_from_sockaddr, parse_address
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def resume_transfer(core: ProxyCore, dialog: Dialog, transfer_state: TransferSta
         start_click_to_call(core, dialog, transfer_state)
     elif transfer_state.control_command:
         if not transfer_state.local_start_count:
-            core.worker.counters.add(TRANSFERS, 1)
+            core.worker.counters.add(CALL_TRANSFERS_STARTED, 1)
         _call_transfer_target(core, dialog, transfer_state)
     else:
         core.receive(
@@ -78,7 +78,7 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
         if is_recall
         else billed_user_for_transfer_command(worker, parties)
     )
-    target_call = prepare_target_call(bridge_manager, dialog, transfer_state, user)
+    target_call = prepare_call_to_transfer_target(bridge_manager, dialog, transfer_state, user)
     if target_call is None or party_leg is None:
         bridge_manager.get_or_create_transfer(dialog.key).fail(
             b"481 Call/Transaction Does Not Exist"
@@ -89,7 +89,11 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     )
     source = address or parse_address(b"127.0.0.1", 0)
     invite = make_request_billed_to_user(
-        worker, target_call.invite, source, transfer_state.refer_listener_id, target_call.user
+        worker,
+        target_call.invite_to_target,
+        source,
+        transfer_state.refer_listener_id,
+        target_call.user,
     )
     if is_recall or transfer_state.billed_user:
         invite.relay_state.redirect_or_refer_uri = transfer_state.target

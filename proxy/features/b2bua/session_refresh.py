@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 
-def due_refresh_sdp(record: DialogRecord, transfer_state: TransferState, now: int) -> bytes:
+def sdp_for_session_refresh_if_due(
+    record: DialogRecord, transfer_state: TransferState, now: int
+) -> bytes:
     """Return the SDP to repeat in a session refresh re-INVITE to the transferee.
 
     The result is empty if no refresh is due, or if an SDP offer is still unanswered.

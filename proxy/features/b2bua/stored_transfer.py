@@ -61,7 +61,7 @@ class StoredTransfer(TimerOwner):
             transfer_state = TransferState.decode(record.transfer_state)
             return change(
                 record, transfer_state
-            ) and self.bridge_manager.store_transfer_and_next_check(record, transfer_state)
+            ) and self.bridge_manager.store_transfer_and_schedule_check(record, transfer_state)
 
         return dialog is not None and not self.has_stopped_running and dialog.edit_record(edit)
 

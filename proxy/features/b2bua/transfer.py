@@ -53,7 +53,7 @@ from proxy.features.b2bua.bridging import bridge_dialog_records
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.local_leg import free_parking_slot
-from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, request_for_media_relay
+from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, dummy_request_for_media_relay
 from proxy.features.b2bua.offer_answer import (
     TargetReinvite,
     TransfereeOfferReinvite,
@@ -66,7 +66,7 @@ from proxy.features.b2bua.offer_answer import (
 )
 from proxy.features.b2bua.recall import build_recall_transfer_state, may_recall_transferor
 from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, ignore_sdp
-from proxy.features.b2bua.session_refresh import due_refresh_sdp
+from proxy.features.b2bua.session_refresh import sdp_for_session_refresh_if_due
 from proxy.features.b2bua.states import TransferEvent
 from proxy.features.b2bua.stored_transfer import apply_transfer_event, transferee_call_end
 from proxy.features.b2bua.transferor import (
@@ -78,7 +78,7 @@ from proxy.features.b2bua.transferor import (
 from proxy.features.dialog_tracking.setup_state import remove_setup_state
 from proxy.features.media.music_on_hold import stop_music
 from proxy.features.uac.dialog_requests import OneShotCallback, clear_pending_bye
-from proxy.limits.counters import TRANSFERS_FAILED, TRANSFERS_JOINED
+from proxy.limits.counters import CALL_TRANSFERS_COMPLETED, CALL_TRANSFERS_FAILED
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 from proxy.transaction.states import TransactionState
@@ -88,7 +88,7 @@ if TYPE_CHECKING:
 
 SDP_OFFER_TIMER_ID, GLARE_TIMER_ID, CLEANUP_TIMER_ID, WATCHDOG_TIMER_ID = range(4)  # timer IDs
 # time to answer an offer; phones hang up after 32 s (§13.3.1.4)
-UNANSWERED_OFFER_TIMEOUT_S: Final = 5.0
+SDP_ANSWER_TIMEOUT_S: Final = 5.0
 SIPFRAG_200_OK: Final = b"200 OK"
 
 
@@ -111,7 +111,7 @@ class Transfer(TransferorDialog):
         # asks the transferee for an offer
         self.transferee_offer_reinvite: TransfereeOfferReinvite | None = None
         # by party: the seed of the Via branch of the latest re-INVITE
-        self.reinvite_via_branch_seeds: dict[CallEndpoint, bytes] = {}
+        self.via_branch_seed_by_party: dict[CallEndpoint, bytes] = {}
         self.is_in_glare_backoff = False  # our re-INVITE ran into glare and will be retried
         self.glare_retries = 0  # number of retries after glare
         self.ack_request: AckRequest | None = None
@@ -125,7 +125,7 @@ class Transfer(TransferorDialog):
         status = b"%d %b" % (response.status, response.reason)
         if response.status >= 300:
             if self.target_request is not None:
-                self.bridge_manager.loopback.ack_failure(self.target_request)
+                self.bridge_manager.loopback.ack_non_2xx_response(self.target_request)
             self.fail(status)
         elif response.status >= 200:
             self.on_2xx(response)
@@ -340,7 +340,7 @@ class Transfer(TransferorDialog):
             and self.answer_pending_offer(b"", on_done)
         )
 
-    def start_offer_timer(self, seconds: float = UNANSWERED_OFFER_TIMEOUT_S) -> None:
+    def start_offer_timer(self, seconds: float = SDP_ANSWER_TIMEOUT_S) -> None:
         """Start the timer that limits how long the transferee's SDP offer may stay unanswered.
 
         When it fires, the offer gets an answer that puts the transferee on hold.
@@ -398,7 +398,9 @@ class Transfer(TransferorDialog):
                 update_target_sdp(self, sdp)
 
         def pass_to_target(message: Message) -> None:
-            ack = request_for_media_relay(record, leg, is_caller, "ACK", cseq, extract_sdp(message))
+            ack = dummy_request_for_media_relay(
+                record, leg, is_caller, "ACK", cseq, extract_sdp(message)
+            )
             rewrite_sdp_for_leg(
                 self.worker,
                 target_call,
@@ -463,7 +465,7 @@ class Transfer(TransferorDialog):
             self.abort_after_target_answered(b"487 Request Terminated")
             return
         if bridge_dialog_records(self, dialog, state, transferee, transferee_call, target_call):
-            self.worker.counters.add(TRANSFERS_JOINED, 1)
+            self.worker.counters.add(CALL_TRANSFERS_COMPLETED, 1)
         if state.is_attended:
             self.bridge_manager.notify_owning_worker(state.target_call_key)
         self.complete_transfer()
@@ -541,7 +543,7 @@ class Transfer(TransferorDialog):
         The transferor's call with the transferee continues.
         """
         if self.advance_state_machine(TransferEvent.TRANSFER_FAILED, failure_reason=status):
-            self.worker.counters.add(TRANSFERS_FAILED, 1)
+            self.worker.counters.add(CALL_TRANSFERS_FAILED, 1)
             self._log_failure(status)
             self.notify_transferor(status, self.clean_up_after_failure)
 
@@ -573,7 +575,7 @@ class Transfer(TransferorDialog):
             transfer_state.step = failed_state.step
             return apply_transfer_event(
                 transfer_state, TransferEvent.RECALL_TRANSFEROR
-            ) and self.bridge_manager.store_transfer_and_next_check(record, transfer_state)
+            ) and self.bridge_manager.store_transfer_and_schedule_check(record, transfer_state)
 
         dialog = self.load_dialog()
         if dialog is None or self.has_stopped_running or not dialog.edit_record(store_recall):
@@ -649,7 +651,7 @@ class Transfer(TransferorDialog):
 
     # -- lifetime and timers ----------------------------------------------------------------------
 
-    def renew_ownership(self) -> None:
+    def renew_worker_ownership(self) -> None:
         """Record that the transfer is still in progress, so that no other worker restarts it.
 
         This also resets its restart count and sends a session refresh if one is due.
@@ -658,7 +660,9 @@ class Transfer(TransferorDialog):
         if dialog is None or transfer_state is None:
             return
         self.set_stored_state_fields(local_start_count=min(transfer_state.local_start_count, 1))
-        if text := due_refresh_sdp(dialog.record(), transfer_state, self.worker.wall):
+        if text := sdp_for_session_refresh_if_due(
+            dialog.record(), transfer_state, self.worker.wall
+        ):
             self.music_on_hold = self.music_on_hold or MusicOnHold(
                 self, transferee_call_end(dialog, transfer_state)
             )
@@ -681,7 +685,7 @@ class Transfer(TransferorDialog):
                 self.worker.wall,
                 self.in_dialog_sender.timer_settings,
             )
-            return self.bridge_manager.store_transfer_and_next_check(record, None)
+            return self.bridge_manager.store_transfer_and_schedule_check(record, None)
 
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()

@@ -109,9 +109,9 @@ class TransferorDialog(StoredTransfer):
                 allocate_cseq(leg, bool(transfer_state.transferor_is_caller))
             leg.flags |= bit
             cseqs[:] = [
-                leg.caller_generated_cseq
+                leg.own_cseq_to_caller
                 if transfer_state.transferor_is_caller
-                else leg.generated_cseq
+                else leg.own_cseq_to_callee
             ]
             return True
 

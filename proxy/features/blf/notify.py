@@ -6,9 +6,9 @@ from functools import partial
 
 from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.flows import current_party_address
+from proxy.core.next_hop.flows import party_address_after_reconnect
 from proxy.errors import BadMessage, ShmError
-from proxy.limits.counters import LOCK_TIMEOUTS, NOTIFIES
+from proxy.limits.counters import LOCK_TIMEOUTS, NOTIFY_REQUESTS_SENT
 from proxy.shm.named_values import decode_pairs
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
@@ -32,7 +32,7 @@ class NotifySender:
         self.in_flight_notifies: dict[bytes, ClientRequest] = {}  # by subscription instance
         self.queued_notifies: dict[bytes, Notification] = {}
 
-    def set_watchers_at_limit(self, data: bytes) -> None:
+    def set_watchers_at_subscription_limit(self, data: bytes) -> None:
         """Store which BLF subscribers have reached their subscription limit; `data` is the encoded
         list of them.
         """
@@ -56,11 +56,11 @@ class NotifySender:
         user = watcher.extensions.get(WATCHER_URI_FIELD, b"")
         try:
             dialog_routing = notification.routing(
-                current_party_address(self.worker, user, watcher.contact, watcher.received)
+                party_address_after_reconnect(self.worker, user, watcher.contact, watcher.received)
             )
         except BadMessage:
             return
-        self.worker.counters.add(NOTIFIES, 1)
+        self.worker.counters.add(NOTIFY_REQUESTS_SENT, 1)
         branch_seed = b"%b %d" % (subscription_id, notification.cseq)
         on_result = partial(self._on_notify_result, notification)
         build = partial(notification.build_request, dialog_routing)

@@ -13,7 +13,7 @@ from proxy.dialog.transitions cimport storable_sdp
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.dialog.validation cimport recipient_target_and_routes
 from proxy.features.dialog_tracking.callee_fields cimport (
-    is_external_target, stage_callee_cdr_fields,
+    is_external_target, set_callee_cdr_fields,
 )
 from proxy.features.dialog_tracking.cseq cimport (
     restore_refer_event_id,
@@ -23,7 +23,7 @@ from proxy.features.dialog_tracking.cseq cimport (
 from proxy.features.dialog_tracking.setup_state cimport discard_setup_state, store_setup_state
 from proxy.core.request cimport ServerRequest
 from proxy.core.branch cimport Branch, BranchOwner
-from proxy.core.header_changes cimport HeaderChanges, find_policy_contact_uri
+from proxy.core.header_changes cimport HeaderChanges, contact_uri_set_by_policy
 from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, requests_identity_privacy
 from proxy.core.relay cimport Relay
 from proxy.core.loop_detection cimport via_branch_before_spiral

@@ -1,7 +1,7 @@
 """Dialog tracking hooks for forwarded requests and responses.
 
 The routing code reports initial INVITEs, in-dialog requests and their responses here, including
-messages that are forwarded statelessly after a worker crash (R4).
+messages that are forwarded statelessly after a worker crash (rule R4 in ARCHITECTURE.md).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from proxy.constants import LOCAL_REQUEST_LISTENER_ID
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import response_with_cseq
-from proxy.core.header_changes import find_policy_contact_uri
+from proxy.core.header_changes import contact_uri_set_by_policy
 from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import via_branch_before_spiral
 from proxy.core.privacy import has_privacy_header, is_anonymous_uri, requests_identity_privacy
@@ -58,7 +58,7 @@ from proxy.dialog.validation import (
     recipient_target_and_routes,
     validate_in_dialog_request,
 )
-from proxy.features.dialog_tracking.callee_fields import is_external_target, stage_callee_cdr_fields
+from proxy.features.dialog_tracking.callee_fields import is_external_target, set_callee_cdr_fields
 from proxy.features.dialog_tracking.cseq import (
     add_safety_margin_to_bye_cseq,
     record_initial_cseq_shift,
@@ -68,15 +68,15 @@ from proxy.features.dialog_tracking.cseq import (
 )
 from proxy.features.dialog_tracking.early_legs import (
     branch_endpoint,
-    end_early_legs,
+    end_early_dialogs_of_callee,
     is_ringing_on_peer,
-    mark_legs_lost_in_crash,
+    mark_legs_lost_with_worker,
 )
 from proxy.features.dialog_tracking.identity import (
     store_callee_privacy,
     store_caller_identity_headers,
 )
-from proxy.features.dialog_tracking.ring_timeout import on_unrequested_487
+from proxy.features.dialog_tracking.ring_timeout import on_487_without_caller_cancel
 from proxy.features.dialog_tracking.setup_state import (
     discard_setup_state,
     find_stored_branch,
@@ -87,10 +87,10 @@ from proxy.features.dialog_tracking.unreplicated import (
     guess_branches_to_cancel,
     infer_missed_2xx,
     recover_unreplicated_dialog,
-    shift_cseq_without_record,
+    shift_cseq_by_route_offset,
 )
 from proxy.features.toll_fraud.protected import ProtectedAddresses
-from proxy.features.topology_hiding.glare import reply_locally_if_needed
+from proxy.features.topology_hiding.glare import raise_if_b2bua_must_respond
 from proxy.shm.little_endian import put_u32
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
@@ -164,7 +164,7 @@ class CallTracker(DialogObserver):
             if dialog is not None:
                 return self.on_in_dialog_request(relay, dialog)
             if relay.did:
-                shift_cseq_without_record(self.tracker, relay)
+                shift_cseq_by_route_offset(self.tracker, relay)
             return 0
         if not relay.is_invite or not relay.record_route:
             return 0
@@ -234,7 +234,7 @@ class CallTracker(DialogObserver):
         changes, dialog = relay.pending_header_changes, relay.dialog
         if changes is None or dialog is None:
             return
-        contact = find_policy_contact_uri(changes, self.worker.identity)
+        contact = contact_uri_set_by_policy(changes, self.worker.identity)
         if not contact and not relay.headers_before_rewrite:
             return
         uris = [
@@ -266,7 +266,7 @@ class CallTracker(DialogObserver):
         REFER creates.
         """
         if relay.topology_hiding is not None and relay.topology_hiding.is_b2bua:
-            reply_locally_if_needed(relay, dialog)
+            raise_if_b2bua_must_respond(relay, dialog)
         method = relay.message.method
         if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
             restore_refer_event_id(relay, dialog)
@@ -280,7 +280,11 @@ class CallTracker(DialogObserver):
         if method == "BYE":
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
-        elif method in SUBSCRIPTION_METHODS or dialog.is_live or not dialog.store.rules.refuse_late:
+        elif (
+            method in SUBSCRIPTION_METHODS
+            or dialog.is_live
+            or not dialog.store.rules.rejects_requests_after_end
+        ):
             dialog.on_in_dialog_request(relay.message)
         else:
             return 481
@@ -349,7 +353,7 @@ class CallTracker(DialogObserver):
         """
         if fork.cancelled or not self.tracker.store.rules.replicated:
             return False
-        return on_unrequested_487(fork, branch, self.may_have_unreplicated_calls())
+        return on_487_without_caller_cancel(fork, branch, self.may_have_unreplicated_calls())
 
     def guess_cancel_targets(self, relay: Relay) -> list[tuple[Any, int]]:
         """Return the gateway branches to which to send a CANCEL whose INVITE is unknown here. An
@@ -370,7 +374,7 @@ class CallTracker(DialogObserver):
         """Take over the unanswered call that a message belongs to from another worker or node.
         Return False if there is no such call.
         """
-        return self.takeover is not None and self.takeover.take_over_call_of_message(
+        return self.takeover is not None and self.takeover.take_over_on_response_or_cancel(
             message, data, source, listener
         )
 
@@ -411,7 +415,7 @@ class CallTracker(DialogObserver):
         """
         dialog = self.tracker.match_invite(invite, invite.branch)
         if dialog is not None:
-            dialog.edit_record(mark_legs_lost_in_crash)
+            dialog.edit_record(mark_legs_lost_with_worker)
 
     def on_response(
         self, fork: BranchOwner, status: int, message: Message | None, branch: Branch
@@ -476,7 +480,7 @@ class CallTracker(DialogObserver):
             )
         else:
             if relay is not None:
-                stage_callee_cdr_fields(
+                set_callee_cdr_fields(
                     dialog, self.protected_addresses, relay, branch.target, destination, flags
                 )
             if self.stores_sdp:
@@ -516,7 +520,7 @@ class CallTracker(DialogObserver):
         sender_contact = remote_target(relay.message)
         sender_address = sender_real_address(sender_contact, relay.message, relay.source)
         sender_contact = (
-            find_policy_contact_uri(relay.pending_header_changes, self.worker.identity)
+            contact_uri_set_by_policy(relay.pending_header_changes, self.worker.identity)
             or sender_contact
         )
         dialog.on_target_refresh(sender_contact, sender_address, contact, real_address)
@@ -585,7 +589,9 @@ class CallTracker(DialogObserver):
                 return
         tag = EMPTY_BYTES if message is None else message.to_tag
         phone, now_ms = branch_endpoint(branch), store.wall_ms
-        dialog.edit_record(partial(end_early_legs, tag=tag, phone=phone, now_ms=now_ms))
+        dialog.edit_record(
+            partial(end_early_dialogs_of_callee, tag=tag, phone=phone, now_ms=now_ms)
+        )
 
     # -- stateless forwarding ---------------------------------------------------------------------
 
@@ -627,7 +633,8 @@ class CallTracker(DialogObserver):
         """
         if (
             self.bridge_manager is not None
-            and (translated := self.bridge_manager.translate_response(response)) is not None
+            and (translated := self.bridge_manager.rewrite_response_for_other_leg(response))
+            is not None
         ):
             message: Message = translated
             return message

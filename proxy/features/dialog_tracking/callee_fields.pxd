@@ -10,7 +10,7 @@ from proxy.sip.uri cimport parse_uri
 
 cdef bytes EMPTY_BYTES
 
-cpdef stage_callee_cdr_fields(
+cpdef set_callee_cdr_fields(
     Dialog dialog, ProtectedAddresses protected, Relay relay, Target target, Address callee_address,
     int flags,
 )

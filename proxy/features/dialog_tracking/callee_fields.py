@@ -14,7 +14,7 @@ from proxy.sip.uri import parse_uri
 EMPTY_BYTES = b""
 
 
-def stage_callee_cdr_fields(
+def set_callee_cdr_fields(
     dialog: Dialog,
     protected: ProtectedAddresses,
     relay: Relay,

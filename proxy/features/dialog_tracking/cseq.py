@@ -19,19 +19,19 @@ from proxy.core.cseq import (
 )
 from proxy.core.relay import Relay
 from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
-from proxy.dialog.dialog import UNREPLICATED_COMMIT_STAMP, Dialog
+from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
 from proxy.dialog.layout import (
     INVITE_CSEQ_OFFSET,
-    LEG_CSEQ_SHIFT_BASE_OFFSET,
-    LEG_GENERATED_CSEQ_OFFSET,
-    LEG_PREV_CSEQ_SHIFT_OFFSET,
+    LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET,
+    LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET,
+    LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
 )
 from proxy.dialog.record import find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message
-from proxy.sip.references import METHODS_REFERRING_TO_OWN_CSEQ, shift_cseq_references
+from proxy.sip.references import METHODS_CITING_SENDERS_EARLIER_CSEQ, shift_cseq_references
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u32
@@ -54,7 +54,7 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
     changes.set_line_value(
         message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode())
     )
-    if message.method in METHODS_REFERRING_TO_OWN_CSEQ:
+    if message.method in METHODS_CITING_SENDERS_EARLIER_CSEQ:
         map_cseq = partial(
             forwarded_cseq, dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
         )
@@ -69,7 +69,7 @@ def _store_shift_from_route(relay: Relay, dialog: Dialog) -> None:
     split brain.
     """
     record = dialog.encoded_record
-    if not get_u32(record, dialog.callee_leg_offset + LEG_GENERATED_CSEQ_OFFSET):
+    if not get_u32(record, dialog.callee_leg_offset + LEG_OWN_CSEQ_TO_CALLEE_OFFSET):
         received, shift = get_u32(record, INVITE_CSEQ_OFFSET), read_cseq_offset(relay.flow_tokens)
         if shift and received + shift <= MAX_CSEQ:
             record_initial_cseq_shift(dialog, relay.message.to_tag, received, received + shift)
@@ -81,7 +81,7 @@ def add_safety_margin_to_bye_cseq(relay: Relay, dialog: Dialog) -> None:
     A cluster node that is now unreachable may have sent requests of its own in the dialog. A CSeq
     that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
     """
-    if dialog.commit_stamp == UNREPLICATED_COMMIT_STAMP or dialog.store.is_split_brain():
+    if dialog.commit_stamp == NOT_YET_REPLICATED_SENTINEL or dialog.store.is_split_brain():
         cseq = outgoing_cseq(relay) if relay.original_cseq else relay.message.cseq
         increase_cseq(relay, min(cseq + BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - relay.message.cseq)
 
@@ -106,12 +106,12 @@ def _with_initial_cseq_shift(
     INVITE was forwarded. Return None if the callee leg is unknown or already has an offset.
     """
     leg = find_leg_offset(record, tag)
-    if leg < 0 or get_u32(record, leg + LEG_GENERATED_CSEQ_OFFSET):
+    if leg < 0 or get_u32(record, leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET):
         return None
     draft = bytearray(record)
-    put_u32(draft, leg + LEG_GENERATED_CSEQ_OFFSET, sent_cseq)
-    put_u32(draft, leg + LEG_CSEQ_SHIFT_BASE_OFFSET, received_cseq)
-    put_u32(draft, leg + LEG_PREV_CSEQ_SHIFT_OFFSET, sent_cseq - received_cseq)
+    put_u32(draft, leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET, sent_cseq)
+    put_u32(draft, leg + LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET, received_cseq)
+    put_u32(draft, leg + LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET, sent_cseq - received_cseq)
     return draft
 
 

@@ -33,14 +33,14 @@ def is_ringing_on_peer(record: DialogRecord, unresponsive_branches: list[Branch]
     )
 
 
-def mark_legs_lost_in_crash(record: DialogRecord) -> bool:
+def mark_legs_lost_with_worker(record: DialogRecord) -> bool:
     """Mark all callee legs as lost, because the worker that tracked them has crashed."""
     for leg in record.callees:
         leg.flags |= LEG_FLAG_LOST_IN_CRASH
     return True
 
 
-def end_early_legs(
+def end_early_dialogs_of_callee(
     record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms: int
 ) -> bool:
     """End the early dialogs of one callee in a dialog record; return True if there were any.

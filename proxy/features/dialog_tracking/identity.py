@@ -35,7 +35,7 @@ def store_caller_identity_headers(relay: Relay) -> None:
     lines = _privacy_line(changes)
     for name in (*IDENTITY_HEADERS, b"Diversion", b"History-Info"):
         untrusted = [] if is_source_trusted or name not in IDENTITY_HEADERS else message.named(name)
-        for value in changes.final_values(name):
+        for value in changes.values_after_changes(name):
             line = header_line(name, value)
             if value not in untrusted and len(lines) + len(line) <= MAX_IDENTITY_HEADERS_BYTES:
                 lines += line
@@ -71,7 +71,9 @@ def _privacy_line(changes: HeaderChanges) -> bytes:
     """
     if not requests_identity_privacy(changes.message, changes):
         return b""
-    values = [value for value in changes.final_values(b"Privacy") if value.lower() != b"none"]
+    values = [
+        value for value in changes.values_after_changes(b"Privacy") if value.lower() != b"none"
+    ]
     line = header_line(b"Privacy", b";".join(values))
     return line if values and len(line) <= MAX_IDENTITY_HEADERS_BYTES else PRIVACY_ID
 

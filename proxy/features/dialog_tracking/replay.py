@@ -1,5 +1,5 @@
 """Recovery of an unanswered call from another worker or node: the routing policy runs again to
-rebuild the INVITE's branches (R22).
+rebuild the INVITE's branches (rule R22 in ARCHITECTURE.md).
 
 Each `relay()` call of that run gets the branches that the dialog record has stored for it. A branch
 that had failed fails again at once, with the same response. A pending branch gets a client
@@ -26,16 +26,23 @@ from proxy.core.hooks import get_topology_filter
 from proxy.core.privacy import identity_removal_edits
 from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.peer_sync import PeerSyncTimes
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.states import DialogState
-from proxy.features.dialog_tracking.ring_timeout import must_confirm_ring_timeout, ringing_branches
-from proxy.features.dialog_tracking.setup_state import CallSetupState, StoredBranch, copy_route
+from proxy.features.dialog_tracking.ring_timeout import (
+    ring_timeout_needs_callee_487,
+    ringing_branches,
+)
+from proxy.features.dialog_tracking.setup_state import (
+    CallSetupState,
+    StoredBranch,
+    copy_target_uri_and_path,
+)
 from proxy.registrar.lookup import Target
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_response
 from proxy.transaction.timers import TimerOwner
 
-BRANCH_RESTORE_POLL_S: Final = 0.1
+REPLAY_POLL_INTERVAL_S: Final = 0.1
 # time allowed for the policy's lookups; after that, the call continues without the policy
 POLICY_REPLAY_TIMEOUT_S: Final = 4.0
 # time for a response to the retransmitted INVITE, which may be a 2xx
@@ -60,7 +67,9 @@ class CallReplay(TimerOwner):
         self.request = request
         self.dialog = dialog
         self.on_finished = on_finished
-        by_relay = groupby(state.branches, lambda stored_branch: stored_branch.relay_call_index)
+        by_relay = groupby(
+            state.branches, lambda stored_branch: stored_branch.relay_invocation_number
+        )
         # the groups that are not yet restored
         self.branch_groups_to_restore = [list(branches) for _, branches in by_relay]
         self.cancel_reason = state.cancel_reason if state.cancelled else None
@@ -71,7 +80,7 @@ class CallReplay(TimerOwner):
         }
         self.deferred_messages: list[Callable[[], None]] = []
         worker = request.worker
-        self.policy_deadline = worker.now + POLICY_REPLAY_TIMEOUT_S
+        self.policy_rerun_deadline = worker.now + POLICY_REPLAY_TIMEOUT_S
         request.relay_state.dialog, request.relay_state.did = dialog, dialog.did
         request.is_resumed_after_takeover = True
         worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
@@ -88,12 +97,12 @@ class CallReplay(TimerOwner):
         restored.
         """
         request = self.request
-        if request.stored_invite_replay is self and now >= self.policy_deadline:
+        if request.stored_invite_replay is self and now >= self.policy_rerun_deadline:
             self.restore_remaining_branches()
         if request.stored_invite_replay is self or (
-            self._waits_for_media() and now < self.policy_deadline
+            self._waits_for_media() and now < self.policy_rerun_deadline
         ):
-            request.worker.transaction_layer.timers.start(now, BRANCH_RESTORE_POLL_S, self, 0)
+            request.worker.transaction_layer.timers.start(now, REPLAY_POLL_INTERVAL_S, self, 0)
             return
         if self.cancel_reason is not None and not request.cancelled:
             request.cancel(self.cancel_reason, now)
@@ -107,7 +116,7 @@ class CallReplay(TimerOwner):
         """
         fork = self.request.fork
         return fork is not None and any(
-            branch.resume_after_takeover is not None for branch in fork.branches
+            branch.takeover_resume_callback is not None for branch in fork.branches
         )
 
     # -- the core's `StoredInviteReplay` interface -------------------------------------------------
@@ -124,7 +133,7 @@ class CallReplay(TimerOwner):
         """
         self.cancel_reason = reason
 
-    def restore_next_relay_branches(self, targets: list[Target] | None) -> None:
+    def restore_branches_of_next_relay(self, targets: list[Target] | None) -> None:
         """Restore the stored branches of one `relay()` call, instead of creating new ones."""
         request, fork = self.request, self.request.fork
         assert fork is not None
@@ -183,7 +192,7 @@ class CallReplay(TimerOwner):
                 self._must_confirm_ring_timeout(deadline_ms)
                 and len(ringing_branches(fork)) == fork.open_branch_count
             ):
-                remaining_s = BRANCH_RESTORE_POLL_S
+                remaining_s = REPLAY_POLL_INTERVAL_S
             outcome.set_timeout(fork, remaining_s, worker.now)
         fork.relay_deadline_ms = deadline_ms
         if not (
@@ -200,7 +209,7 @@ class CallReplay(TimerOwner):
         """
         store = self.dialog.store
         is_due = 0 < deadline_ms <= store.wall_ms + RING_TIMEOUT_TOLERANCE_MS
-        return is_due and must_confirm_ring_timeout(self.dialog)
+        return is_due and ring_timeout_needs_callee_487(self.dialog)
 
     def _may_have_stopped_ringing(self, branch: Branch) -> bool:
         """Return True if a branch that is stored as ringing may already have a final response.
@@ -210,9 +219,9 @@ class CallReplay(TimerOwner):
         repeat an old 487, which would be mistaken for the confirmation of a ring timeout.
         """
         store = self.dialog.store
-        is_outdated = PeerSyncTimes(store.table).is_long_outage(store.wall_ms)
+        is_outdated = DialogReplicationTimestamps(store.table).is_long_outage(store.wall_ms)
         return self._must_confirm_ring_timeout(branch.relay_deadline_ms) or (
-            is_outdated and must_confirm_ring_timeout(self.dialog)
+            is_outdated and ring_timeout_needs_callee_487(self.dialog)
         )
 
     def _restore_branch(self, fork: Fork, stored_branch: StoredBranch, target: Target) -> None:
@@ -221,7 +230,7 @@ class CallReplay(TimerOwner):
         tried = relay.gateways_tried or []
         if stored_branch.gateway and (not tried or tried[-1][1] != stored_branch.gateway):
             relay.gateways_tried = [*tried, (target, stored_branch.gateway)]
-        fork.relay_invocation_number = stored_branch.relay_call_index
+        fork.relay_invocation_number = stored_branch.relay_invocation_number
         fork.relay_deadline_ms = stored_branch.ring_deadline_ms
         branch = fork.add_branch(target, stored_branch.max_breadth)
         branch.via_branch, branch.sent_at_ms = stored_branch.via_branch, stored_branch.sent_ms
@@ -231,7 +240,7 @@ class CallReplay(TimerOwner):
             _restore_branch_failure(fork, branch, stored_branch)
             return
         fork.open_branch_count += 1
-        branch.resume_after_takeover = partial(self._restore_transaction, fork)
+        branch.takeover_resume_callback = partial(self._restore_transaction, fork)
         fork.send_branch(branch, fork.worker.now)  # this may query the media relay first
 
     def _restore_transaction(self, fork: Fork, branch: Branch, now: float) -> None:
@@ -243,7 +252,7 @@ class CallReplay(TimerOwner):
         worker, relay, address = fork.worker, fork.relay, branch.destination
         assert address is not None
         layer, via_branch, listener = worker.transaction_layer, branch.via_branch, branch.listener
-        branch.resume_after_takeover = None
+        branch.takeover_resume_callback = None
         if branch.outgoing_cseq:
             increase_cseq(relay, branch.outgoing_cseq - relay.message.cseq)
             fork.original_cseq = relay.original_cseq
@@ -290,7 +299,7 @@ def _find_target(targets: list[Target], stored_branch: StoredBranch) -> Target |
     """Return the target in `targets` to which a stored branch was sent; None if there is none."""
     stored_target = stored_branch.target
     if stored_branch.gateway and len(targets) == 1 and not targets[0].methods:
-        copy_route(targets[0], stored_target)
+        copy_target_uri_and_path(targets[0], stored_target)
         return targets[0]
     for target in targets:
         for flow in _outbound_flow_targets(target):

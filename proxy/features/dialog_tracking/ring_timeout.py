@@ -1,4 +1,4 @@
-"""Confirmation of ring timeouts while a cluster peer is unreachable (R23).
+"""Confirmation of ring timeouts while a cluster peer is unreachable (rule R23 in ARCHITECTURE.md).
 
 The unreachable peer may have forwarded the callee's 2xx or the caller's CANCEL. In both cases the
 policy must not go on to call voicemail. A ring timeout therefore only sends CANCEL, which has no
@@ -25,7 +25,7 @@ from proxy.transaction.timers import TimerOwner
 WAIT_FOR_487_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RFC 3261 §17.2.1)
 
 
-def must_confirm_ring_timeout(dialog: Dialog) -> bool:
+def ring_timeout_needs_callee_487(dialog: Dialog) -> bool:
     """Return True if the callee must confirm this call's ring timeout with a 487.
 
     That is needed if an unreachable cluster peer may have received messages of the call. A call
@@ -93,7 +93,7 @@ class RingTimeoutConfirmation(TimerOwner):
         return cancel is None or cancel.state >= TransactionState.COMPLETED
 
 
-def on_unrequested_487(fork: Any, branch: Branch, is_peer_unreachable: bool) -> bool:
+def on_487_without_caller_cancel(fork: Any, branch: Branch, is_peer_unreachable: bool) -> bool:
     """Handle a 487 for an INVITE whose caller has sent no CANCEL to this node.
 
     If the branch's ring timeout has expired, this node or its cluster peer sent the CANCEL because

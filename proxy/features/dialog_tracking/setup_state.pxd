@@ -13,14 +13,15 @@ from proxy.sip.address cimport Address
 from proxy.sip.bytes_builder cimport put_bytes
 
 cdef bytes SETUP_STATE_FIELD, EMPTY_BYTES
-cdef Py_ssize_t MAX_SETUP_STATE_BYTES, CALL_BLOCK_HEADER_BYTES, BRANCH_BLOCK_HEADER_BYTES
+cdef Py_ssize_t MAX_SETUP_STATE_BYTES, ENCODED_CALL_FIXED_PART_BYTES
+cdef Py_ssize_t ENCODED_BRANCH_FIXED_PART_BYTES
 cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE
 cdef bytearray _encode_buffer
 
 @cython.locals(request=ServerRequest, encoded=bytes, last_branch=Branch)
 cpdef store_setup_state(Dialog dialog, Fork fork, unsigned int pid)
 cpdef discard_setup_state(Dialog dialog)
-cpdef copy_route(Target target, Target stored)
+cpdef copy_target_uri_and_path(Target target, Target stored)
 @cython.locals(
     p="unsigned char *", offset=Py_ssize_t, call_end=Py_ssize_t, branch=Branch, text=bytes
 )

@@ -1,5 +1,5 @@
 """Storage of an unanswered INVITE and its branches in the dialog record, so that another worker can
-take the call over (R22).
+take the call over (rule R22 in ARCHITECTURE.md).
 
 It is written before each branch leaves, and has all that another worker or node needs to continue
 or cancel the call. It is a sequence of blocks, one for the call and one for each branch. Integers
@@ -39,18 +39,18 @@ if not cython.compiled:
 
 SETUP_STATE_FIELD = b"branches"  # the name of the dialog record's extension field
 MAX_SETUP_STATE_BYTES = 16_384  # a call with a larger state is not resumed
-CALL_BLOCK_HEADER_BYTES = 12
-BRANCH_BLOCK_HEADER_BYTES = 34
+ENCODED_CALL_FIXED_PART_BYTES = 12
+ENCODED_BRANCH_FIXED_PART_BYTES = 34
 EMPTY_BYTES = b""
-_encode_buffer = bytearray(MAX_SETUP_STATE_BYTES + BRANCH_BLOCK_HEADER_BYTES)
+_encode_buffer = bytearray(MAX_SETUP_STATE_BYTES + ENCODED_BRANCH_FIXED_PART_BYTES)
 
 
 class StoredBranch:
     """One branch of an unanswered INVITE, as decoded from the dialog record."""
 
     def __init__(self, block: bytes) -> None:
-        texts = _read_strings(block, BRANCH_BLOCK_HEADER_BYTES, 9)
-        self.relay_call_index: int = get_u16(block, 2)
+        texts = _read_strings(block, ENCODED_BRANCH_FIXED_PART_BYTES, 9)
+        self.relay_invocation_number: int = get_u16(block, 2)
         self.failure_status: int = get_u16(block, 4)  # 0 while the branch is open
         self.listener: int = get_u16(block, 6)
         self.max_breadth: int = get_u16(block, 8)
@@ -71,7 +71,9 @@ class CallSetupState:
 
     def __init__(self, encoded: bytes) -> None:
         call, *branches = _split_blocks(encoded)
-        source, self.invite, self.cancel_reason = _read_strings(call, CALL_BLOCK_HEADER_BYTES, 3)
+        source, self.invite, self.cancel_reason = _read_strings(
+            call, ENCODED_CALL_FIXED_PART_BYTES, 3
+        )
         # node and PID
         self.owner_node_and_pid: tuple[int, int] = (get_u16(call, 2), get_u32(call, 4))
         self.listener: int = get_u16(call, 8)
@@ -128,7 +130,7 @@ def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
 
     def with_new_owner(record: bytes) -> dict[bytes, bytes]:
         draft = bytearray(read_extension(record, SETUP_STATE_FIELD))
-        if len(draft) < CALL_BLOCK_HEADER_BYTES:
+        if len(draft) < ENCODED_CALL_FIXED_PART_BYTES:
             return {}
         put_u16(draft, 2, node)
         put_u32(draft, 4, pid)
@@ -174,7 +176,7 @@ def restore_relay_state(worker: WorkerContext, dialog: Dialog) -> Relay:
     return relay
 
 
-def copy_route(target: Target, stored: Target) -> None:
+def copy_target_uri_and_path(target: Target, stored: Target) -> None:
     """Copy the Request-URI, received address and Path of a stored branch's target to `target`."""
     target.uri, target.received, target.path = stored.uri, stored.received, stored.path
 
@@ -192,7 +194,7 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
     # `LOCAL_REQUEST_LISTENER_ID` for the INVITE of a transfer
     put_u16(p, 8, fork.server_transaction.listener)
     p[10], p[11] = fork.cancelled, 0
-    offset = _put_string(p, CALL_BLOCK_HEADER_BYTES, request.source.sockaddr)
+    offset = _put_string(p, ENCODED_CALL_FIXED_PART_BYTES, request.source.sockaddr)
     offset = _put_string(p, offset, request.datagram)
     offset = call_end = _put_string(
         p, offset, fork.cancel_reason_headers if fork.cancelled else EMPTY_BYTES
@@ -220,7 +222,7 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     put_u32(buffer, start + 14, target.methods)
     put_u64(buffer, start + 18, branch.sent_at_ms)
     put_u64(buffer, start + 26, branch.relay_deadline_ms)
-    offset = _put_string(buffer, start + BRANCH_BLOCK_HEADER_BYTES, branch.via_branch)
+    offset = _put_string(buffer, start + ENCODED_BRANCH_FIXED_PART_BYTES, branch.via_branch)
     offset = _put_string(
         buffer, offset, EMPTY_BYTES if destination is None else destination.sockaddr
     )
@@ -272,7 +274,7 @@ def _split_blocks(encoded: bytes) -> list[bytes]:
     blocks, offset = [], 0
     while offset < len(encoded):
         size = get_u16(encoded, offset) if offset + 2 <= len(encoded) else 0
-        if size < CALL_BLOCK_HEADER_BYTES or offset + size > len(encoded):
+        if size < ENCODED_CALL_FIXED_PART_BYTES or offset + size > len(encoded):
             raise ValueError("a block of the setup state is cut off")
         blocks.append(encoded[offset : offset + size])
         offset += size

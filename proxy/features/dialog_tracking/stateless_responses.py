@@ -1,4 +1,6 @@
-"""Updates dialog records from responses that are forwarded without a transaction (R4)."""
+"""Updates dialog records from responses that are forwarded without a transaction (rule R4 in
+ARCHITECTURE.md).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ from proxy.dialog.store import DialogStore
 from proxy.dialog.validation import (
     recipient_contact,
 )
-from proxy.features.dialog_tracking.callee_fields import is_external_target, stage_callee_cdr_fields
+from proxy.features.dialog_tracking.callee_fields import is_external_target, set_callee_cdr_fields
 from proxy.features.dialog_tracking.cseq import (
     record_initial_cseq_shift,
 )
@@ -39,7 +41,7 @@ from proxy.features.dialog_tracking.setup_state import (
     restore_relay_state,
 )
 from proxy.features.dialog_tracking.unreplicated import (
-    read_cseq_shift_of_response,
+    cseq_offset_from_record_route,
 )
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
@@ -94,7 +96,7 @@ def track_stateless_response(
         discard_setup_state(dialog)
         dialog.on_answer(response, socket, destination, EMPTY_BYTES, real_address, flags)
     cseq = response.cseq
-    sent_cseq = cseq + read_cseq_shift_of_response(response) if stored is None else stored.cseq
+    sent_cseq = cseq + cseq_offset_from_record_route(response) if stored is None else stored.cseq
     if sent_cseq > cseq:
         record_initial_cseq_shift(dialog, response.to_tag, cseq, sent_cseq)
 
@@ -110,7 +112,7 @@ def _store_branch_cdr_fields(
     for target, _ in relay.gateways_tried or ():
         if target.uri == branch.target.uri and target.received == branch.target.received:
             branch.target = target
-    stage_callee_cdr_fields(
+    set_callee_cdr_fields(
         dialog,
         call_tracker.worker.features[ProtectedAddresses],
         relay,
@@ -202,7 +204,7 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
             did,
             store.wall_ms,
             store.clock_step_ms(),
-            cseq=response.cseq + read_cseq_shift_of_response(response),
+            cseq=response.cseq + cseq_offset_from_record_route(response),
             callee_routing=callee,
         )
         apply_or_defer_unmatched_message(store, unmatched)

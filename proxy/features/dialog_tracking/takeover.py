@@ -1,4 +1,5 @@
-"""Takeover of unanswered calls by another worker or node after a crash or failover (R22).
+"""Takeover of unanswered calls by another worker or node after a crash or failover (rule R22 in
+ARCHITECTURE.md).
 
 The setup state in a call's dialog record names the worker that owns the call. Another worker takes
 the call over in three cases: the worker has just started, its node has become active for the call's
@@ -51,7 +52,7 @@ from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallLimitChec
 from proxy.features.dialog_tracking.replay import MIN_RESPONSE_TIMEOUT_S, CallReplay
 from proxy.features.dialog_tracking.ring_timeout import (
     RingTimeoutConfirmation,
-    must_confirm_ring_timeout,
+    ring_timeout_needs_callee_487,
     ringing_branches,
 )
 from proxy.features.dialog_tracking.setup_state import (
@@ -72,7 +73,7 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
 
-SCAN_BATCH_ROWS: Final = 500
+DIALOGS_PER_SCAN_BATCH: Final = 500
 STATE_EARLY: Final = int(DialogState.EARLY)
 # this long after the ring timeout, the caller is assumed to have given up
 MAX_RING_TIMEOUT_OVERRUN_MS: Final = 32_000
@@ -83,9 +84,9 @@ LONG_OUTAGE_THRESHOLD_S: Final = 2.0
 # how long such a node waits for its peer before it resumes its calls
 MAX_PEER_RESYNC_WAIT_S: Final = 5.0
 # a call that began this recently is the traffic that ended the outage
-OUTAGE_END_MARGIN_MS: Final = 1_000
+NETWORK_OUTAGE_END_MARGIN_MS: Final = 1_000
 # the former owner's last records may arrive after the tag has moved
-RESCAN_AFTER_FAILOVER_S: Final = 1.3
+DIALOG_SCAN_DELAY_AFTER_FAILOVER_S: Final = 1.3
 
 
 def resume_stored_request(
@@ -121,7 +122,7 @@ class CallTakeover:
     """Lets this worker take over unanswered calls from crashed workers and other cluster nodes.
 
     `pid` is the worker's PID. `owns_call_id_hash` tells from a Call-ID hash whether this is the
-    worker that receives the call's messages (R3).
+    worker that receives the call's messages (rule R3 in ARCHITECTURE.md).
     """
 
     def __init__(
@@ -130,15 +131,15 @@ class CallTakeover:
         self.core = core
         self.worker = core.worker
         self.call_tracker = core.worker.features[CallTracker]
-        self.store = self.call_tracker.tracker.store
-        self.own_node_and_pid = (self.store.rules.node, pid)
+        self.dialog_store = self.call_tracker.tracker.store
+        self.own_node_and_pid = (self.dialog_store.rules.node, pid)
         self.owns_call_id_hash = owns_call_id_hash
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
         self.replays_by_dialog_key: dict[bytes, CallReplay] = {}  # replays in progress
         # calls that this node may have to resume again
         self.dialog_keys_to_resume: set[bytes] = set()
         self.probed_dialog_keys: set[bytes] = set()  # calls that were resumed again as a probe
-        self.unknown_call_filter = UnknownCallFilter(self.worker, self.store)
+        self.unknown_call_filter = UnknownCallFilter(self.worker, self.dialog_store)
         self.worker.features[UnknownCallFilter] = self.unknown_call_filter
         self.worker.features[SplitBrainCallLimitCheck] = SplitBrainCallLimitCheck(self.call_tracker)
         self.peer_replication_state = PEERS_IN_SYNC
@@ -179,7 +180,11 @@ class CallTakeover:
         Return False if no confirmation is needed or possible.
         """
         dialog = self._dialog_if_single_owner(fork)
-        if dialog is None or not must_confirm_ring_timeout(dialog) or not ringing_branches(fork):
+        if (
+            dialog is None
+            or not ring_timeout_needs_callee_487(dialog)
+            or not ringing_branches(fork)
+        ):
             return False
         if self._is_handled_by_other_worker(fork, dialog):
             fork.drop_silently()
@@ -206,7 +211,7 @@ class CallTakeover:
         Return None for an in-dialog request. Also return None in an anycast cluster, where a call
         has no single owner: whichever node receives a response handles it.
         """
-        return None if fork.is_in_dialog or self.store.rules.anycast else fork.relay.dialog
+        return None if fork.is_in_dialog or self.dialog_store.rules.anycast else fork.relay.dialog
 
     def _is_handled_by_other_worker(self, fork: Fork, dialog: Dialog) -> bool:
         """Return True if another worker or node owns or has finished a fork's call."""
@@ -215,7 +220,9 @@ class CallTakeover:
         self._poll_peer_state()
         if fork.final_status or self.call_tracker.is_finished_by_peer_node(fork):
             return True
-        state = load_setup_state(self.store.read_record(dialog.key)[0] or dialog.encoded_record)
+        state = load_setup_state(
+            self.dialog_store.read_record(dialog.key)[0] or dialog.encoded_record
+        )
         if state is None or state.owner_node_and_pid == self.own_node_and_pid:
             return False
         if state.owner_node_and_pid[0] != self.own_node_and_pid[0]:
@@ -229,13 +236,13 @@ class CallTakeover:
         in a split brain, such a call gives False. Its timeouts therefore take effect even if this
         node may be cut off from the network.
         """
-        return must_confirm_ring_timeout(dialog) and self._may_miss_responses()
+        return ring_timeout_needs_callee_487(dialog) and self._may_miss_responses()
 
     def _may_miss_responses(self) -> bool:
         """Return True if responses may be getting lost, or reaching a peer that is unreachable."""
         return (
-            self.store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
-            or self.store.is_split_brain()
+            self.dialog_store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
+            or self.dialog_store.is_split_brain()
         )
 
     # -- taking calls over ------------------------------------------------------------------------
@@ -264,7 +271,7 @@ class CallTakeover:
         The start and end of an outage are recorded. Once the peers are in sync again, the ACKs,
         BYEs and responses that they received for this worker's calls are applied.
         """
-        previous, state = self.peer_replication_state, self.store.peer_replication_state()
+        previous, state = self.peer_replication_state, self.dialog_store.peer_replication_state()
         # A late heartbeat is not an outage, and must not trigger a scan of the table.
         self.peer_replication_state = PEERS_IN_SYNC if state == PEERS_HEARTBEAT_LATE else state
         now = self.worker.now
@@ -273,7 +280,7 @@ class CallTakeover:
         elif self.network_outage_started_at < inf:
             if now - self.network_outage_started_at >= LONG_OUTAGE_THRESHOLD_S:
                 self.peer_resync_deadline = now + MAX_PEER_RESYNC_WAIT_S
-                self.outage_ended_ms = self.worker.wall_ms - OUTAGE_END_MARGIN_MS
+                self.outage_ended_ms = self.worker.wall_ms - NETWORK_OUTAGE_END_MARGIN_MS
             self.network_outage_started_at = inf
         if self.peer_replication_state == PEERS_IN_SYNC and previous != PEERS_IN_SYNC:
             self._apply_deferred_dialog_events()
@@ -289,7 +296,7 @@ class CallTakeover:
         The `timekeeper` process applies and removes all stored events too, but only some seconds
         later.
         """
-        batches = iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
+        batches = iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH)
         stored = [
             read_unmatched_message(*row)
             for rows in batches
@@ -300,12 +307,12 @@ class CallTakeover:
             filter(None, stored), key=lambda event: event.dialog_event == DialogEvent.BYE
         ):
             if self.owns_call_id_hash(hash_call_id(event.call_id)):
-                apply_unmatched_message(self.store, event)
+                apply_unmatched_message(self.dialog_store, event)
 
     def resume_orphaned_calls(self) -> None:
         """Take over this node's unanswered calls that no worker handles."""
-        if self.store.rules.replicated:
-            self.next_dialog_scan_at = self.worker.now + RESCAN_AFTER_FAILOVER_S
+        if self.dialog_store.rules.replicated:
+            self.next_dialog_scan_at = self.worker.now + DIALOG_SCAN_DELAY_AFTER_FAILOVER_S
         self._resume_calls(self._keys_of_unanswered_calls())
 
     def _is_awaiting_peer_resync(self) -> bool:
@@ -316,7 +323,7 @@ class CallTakeover:
         return self.worker.now < self.peer_resync_deadline
 
     def _keys_of_unanswered_calls(self) -> list[bytes]:
-        batches = iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
+        batches = iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH)
         return [
             key for rows in batches for key, record in rows if record[STATE_OFFSET] <= STATE_EARLY
         ]
@@ -339,7 +346,7 @@ class CallTakeover:
             except Exception as error:  # noqa: BLE001 - one bad call must not stop the others
                 self.core.log_internal_error(error)
 
-    def take_over_call_of_message(
+    def take_over_on_response_or_cancel(
         self, message: Message, data: bytes, source: Address, listener: int
     ) -> bool:
         """Take over an unanswered call because a response or CANCEL for it has arrived here.
@@ -357,7 +364,7 @@ class CallTakeover:
             is_unknown = dialog is None or state is not None
             return is_unknown and self.unknown_call_filter.must_drop(message, source)
         if (
-            self.store.rules.anycast
+            self.dialog_store.rules.anycast
             and not message.is_request
             and self._may_owner_be_alive(state.owner_node_and_pid)
         ):
@@ -382,7 +389,7 @@ class CallTakeover:
         """
         if owner[0] == self.own_node_and_pid[0]:
             return owner == self.own_node_and_pid
-        return self.store.peer_replication_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
+        return self.dialog_store.peer_replication_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
         """Restart the interrupted transfer whose call to the transfer target is `target_call`.
@@ -430,7 +437,7 @@ class CallTakeover:
             request, dialog, state, partial(self.replays_by_dialog_key.pop, dialog.key, None)
         )
         request.stored_invite_replay = self.replays_by_dialog_key[dialog.key] = replay
-        if not self.store.rules.anycast:
+        if not self.dialog_store.rules.anycast:
             take_call_setup_ownership(dialog, *self.own_node_and_pid)
 
     def _take_over_call(self, dialog: Dialog, state: CallSetupState) -> None:
@@ -442,7 +449,8 @@ class CallTakeover:
         server = self.worker.transaction_layer.get_server_transaction(invite)
         if server is not None:
             is_stale = (
-                state.owner_node_and_pid != self.own_node_and_pid and not self.store.rules.anycast
+                state.owner_node_and_pid != self.own_node_and_pid
+                and not self.dialog_store.rules.anycast
             )
             if not is_stale or not isinstance(server.transaction_user, ServerRequest):
                 return
@@ -498,7 +506,7 @@ class CallTakeover:
         That is the node that is active for the call's sharing tag or, for a call without one, the
         node that last owned the call.
         """
-        cluster, node = self.store.cluster, state.owner_node_and_pid[0]
+        cluster, node = self.dialog_store.cluster, state.owner_node_and_pid[0]
         if cluster is None:
             return node == self.own_node_and_pid[0]
         tag = read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)

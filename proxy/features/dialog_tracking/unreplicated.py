@@ -17,14 +17,14 @@ from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import LEG_STATE_OFFSET
 from proxy.dialog.record import dialog_key
-from proxy.dialog.record_wait import DialogReplicationWait, RecentMessages
+from proxy.dialog.record_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
 from proxy.dialog.states import DialogState
-from proxy.dialog.transitions import copy_with_implied_answer
+from proxy.dialog.transitions import copy_as_answered_without_2xx
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.features.dialog_tracking.cseq import record_initial_cseq_shift, shift_request_cseq
 from proxy.features.dialog_tracking.setup_state import load_setup_state
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
-from proxy.limits.counters import DROP_REPLIES, DROP_REQUESTS
+from proxy.limits.counters import REQUESTS_DROPPED, RESPONSES_DROPPED
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.uri import parse_uri
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from proxy.sip.message import Message
 
 # with more gateways, a CANCEL waits for the node that knows its call
-MAX_GUESSED_CANCEL_GATEWAYS: Final = 16
+MAX_GATEWAYS_TO_CANCEL_BLINDLY: Final = 16
 
 
 class UnknownCallFilter(Feature):
@@ -51,8 +51,8 @@ class UnknownCallFilter(Feature):
     def __init__(self, worker: WorkerContext, dialog_store: DialogStore) -> None:
         self.worker = worker
         self.dialog_store = dialog_store
-        self.replication_wait = DialogReplicationWait()
-        self.cancelled_calls = RecentMessages()
+        self.dialog_replication_wait = MessagesAwaitingDialogReplication()
+        self.cancelled_calls = RecentlySeenMessages()
 
     def on_unsigned_route(self, request: Any) -> None:
         """Drop an in-dialog request for a topology-hidden call whose record has not been replicated
@@ -65,9 +65,9 @@ class UnknownCallFilter(Feature):
         if (
             is_hidden
             and message.method != "ACK"
-            and self.replication_wait.must_wait_for_record(message, self.worker.now)
+            and self.dialog_replication_wait.must_wait_for_record(message, self.worker.now)
         ):
-            self.worker.counters.add(DROP_REQUESTS, 1)
+            self.worker.counters.add(REQUESTS_DROPPED, 1)
             request.dropped = True
 
     def must_drop(self, message: Message, source: Address) -> bool:
@@ -93,12 +93,14 @@ class UnknownCallFilter(Feature):
             may_wait = not (source.transport or self.dialog_store.rules.anycast)
             is_handled = message.status >= 300 and not self.cancelled_calls.contains(call, now)
             is_dropped = (
-                may_wait and is_handled and self.replication_wait.must_wait_for_record(message, now)
+                may_wait
+                and is_handled
+                and self.dialog_replication_wait.must_wait_for_record(message, now)
             )
         else:
             is_dropped = message.cseq_method == "CANCEL" and message.status == 481
         if is_dropped:
-            self.worker.counters.add(DROP_REPLIES, 1)
+            self.worker.counters.add(RESPONSES_DROPPED, 1)
         return is_dropped
 
 
@@ -110,15 +112,15 @@ def guess_branches_to_cancel(
     `cancel` is the CANCEL for that INVITE. Each item of the result is a pair: the target, and the
     number of digest challenges (0 or 1) that the peer may have responded to.
 
-    Every node computes the same Via branch for the same target (R4). The gateway that has the
-    INVITE therefore recognises the CANCEL, and the other gateways respond 481. The guess fails if
-    the policy has changed the called number.
+    Every node computes the same Via branch for the same target (rule R4 in ARCHITECTURE.md). The
+    gateway that has the INVITE therefore recognises the CANCEL, and the other gateways respond 481.
+    The guess fails if the policy has changed the called number.
     """
     message = cancel.message
     if gateways is None or tracker.match_invite(message, message.branch) is not None:
         return []
     members = {member.name: member for group in gateways.sets.values() for member in group.members}
-    if len(members) > MAX_GUESSED_CANCEL_GATEWAYS:
+    if len(members) > MAX_GATEWAYS_TO_CANCEL_BLINDLY:
         return []
     number = parse_uri(cancel.request_uri).user
     return [
@@ -170,12 +172,12 @@ def infer_missed_2xx(dialog: Dialog, method: str) -> None:
         leg = dialog.callee_leg_offset
         if record[leg + LEG_STATE_OFFSET] != DialogState.EARLY:
             return None
-        return copy_with_implied_answer(record, store, leg, store.wall_ms, True)
+        return copy_as_answered_without_2xx(record, store, leg, store.wall_ms, True)
 
     dialog.edit_encoded_record(mark_answered)
 
 
-def shift_cseq_without_record(tracker: DialogTracker, relay: Relay) -> None:
+def shift_cseq_by_route_offset(tracker: DialogTracker, relay: Relay) -> None:
     """Renumber the CSeq of an in-dialog request whose dialog record is missing, by the offset that
     this server noted in its Route.
     """
@@ -183,7 +185,7 @@ def shift_cseq_without_record(tracker: DialogTracker, relay: Relay) -> None:
         shift_request_cseq(relay, _placeholder_dialog_for_request(tracker, relay))
 
 
-def read_cseq_shift_of_response(response: Message) -> int:
+def cseq_offset_from_record_route(response: Message) -> int:
     """Return the amount by which this server has raised the dialog's CSeq numbers, as noted in a
     response's Record-Route; 0 if absent.
     """

@@ -1,5 +1,5 @@
 """Stops a worker's unanswered calls and running transfers when their virtual IP fails over to
-another node (R23).
+another node (rule R23 in ARCHITECTURE.md).
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class VirtualIpWatcher:
         if transfer.target_request is not None:
             abandon_invite(transfer.target_request)
         # A re-INVITE that still has a transaction would not be sent again.
-        for seed in transfer.reinvite_via_branch_seeds.values():
+        for seed in transfer.via_branch_seed_by_party.values():
             branch = self.worker.signer.via_branch_for_own_request(seed)
             if client := layer.find_client_transaction(branch, "INVITE"):
                 layer.abandon_transaction(client)

@@ -7,7 +7,7 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, QUOTA_ENCODING_BASE, gateway_quota_key
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile
 from proxy.features.policy_tools.ratelimit import Ratelimit
-from proxy.gateways.gateway import Gateway, GatewaySet, gateway_profile_value
+from proxy.gateways.gateway import Gateway, GatewaySet, gateway_dialog_profile_value
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE_FIELD,
     OVER_CALL_LIMIT_COUNTER,
@@ -24,7 +24,7 @@ def _gateway_profile_value(gateway: Gateway, resource: str) -> bytes:
     """
     if not resource:
         return gateway.encoded_name
-    return gateway_profile_value(gateway.name, resource).encode()
+    return gateway_dialog_profile_value(gateway.name, resource).encode()
 
 
 def active_call_count(worker: WorkerContext, gateway: Gateway, resource: str) -> int:

@@ -41,7 +41,7 @@ cdef class GatewayFailover:
     cdef str resource
     cdef readonly GatewayResult result
     cdef list targets
-    cdef bint is_awaited, may_wait_for_channel_quota, failed_before_takeover
+    cdef bint is_awaited, may_wait_for_channel_quota, has_failed_before_call_takeover
     cdef GatewaySet members
     cdef FailoverTimeouts timeouts
     cdef GatewaySelector selector

@@ -201,7 +201,9 @@ class GatewayFailover:
         self.started_at = 0.0
         self.trunk_auth: TrunkAuthentication | None = None
         self.post_dial_delay_timer: PostDialDelayTimer | None = None
-        self.failed_before_takeover = False  # the attempt had failed before the call was taken over
+        self.has_failed_before_call_takeover = (
+            False  # the attempt had failed before the call was taken over
+        )
 
     def _select_gateway_set(self) -> None:
         """Look up the members and the failover timeouts of the gateway set that the policy has
@@ -289,8 +291,8 @@ class GatewayFailover:
         ):
             return False
         estimate = (
-            gateways.call_estimates.get((gateway.row, self.resource))
-            if gateways.call_estimates
+            gateways.active_call_estimates.get((gateway.row, self.resource))
+            if gateways.active_call_estimates
             else None
         )
         if estimate is not None and self.request.relay_state.is_invite:
@@ -355,7 +357,7 @@ class GatewayFailover:
     def _send(self, target: Target) -> Pending | None:
         """Forward the request to the current gateway, and start its ringing timeout."""
         request, replay = self.request, self.request.stored_invite_replay
-        self.failed_before_takeover = (
+        self.has_failed_before_call_takeover = (
             replay is not None and replay.peek_next_stored_branch().failure_status > 0
         )
         outcome = self.outcome = request.relay([target], self.timeout, self.response_timeout)
@@ -395,7 +397,7 @@ class GatewayFailover:
             return self._send(target)
         if self.trunk_auth is not None:
             self.trunk_auth.restore_cseq()
-        if not self.failed_before_takeover:
+        if not self.has_failed_before_call_takeover:
             record_gateway_result(self.request, self.gateways, gateway, branch, self.started_at)
         if is_rejected:
             on_credentials_rejected(self.request.worker, self.gateways, gateway, branch)
@@ -404,7 +406,7 @@ class GatewayFailover:
             return None
         result.status = fork.best_failure_status(self.first_branch_index)
         result.response = fork.best_failed_branch(self.first_branch_index).response
-        if not self.failed_before_takeover:
+        if not self.has_failed_before_call_takeover:
             release_channel(self.request, gateway, self.resource)
         may_fail_over = (
             self.request.stored_invite_replay is not None
@@ -472,7 +474,7 @@ def _target_at_gateway(request: ProxyRequest, gateway: Gateway) -> Target:
     """Return the target for a request to a gateway, with the number rewritten for it."""
     request_uri, matcher = request.relay_state.request_uri, request.worker.emergency_matcher
     if gateway.our_name and _is_transfer_back_to_gateway(request):
-        return gateway.target_with_uri(request_uri)
+        return gateway.target_keeping_request_uri(request_uri)
     uri = request._parsed_uri()
     number = uri.user if uri.is_sip else matcher.dialled_number(uri)
     is_rewritten = gateway.strip > 0 or len(gateway.prefix) > 0

@@ -18,7 +18,7 @@ cdef class FailoverTimeouts:
     cdef readonly bint next_after_183
 
 cdef class Gateways(Feature):
-    cdef public dict sets, timeouts_by_set_name, call_estimates
+    cdef public dict sets, timeouts_by_set_name, active_call_estimates
     cdef public GatewayTable table
     cdef public object random_float, router, configured_host_names
     cdef public DigestChallengeAffinity challenge_affinity

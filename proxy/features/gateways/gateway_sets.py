@@ -23,7 +23,9 @@ from proxy.sip.address import Address
 from proxy.sip.uri import Uri
 
 PREFIX_ROUTING_SET_NAME = ""  # used as the set name in prefix-based routing
-CALL_RECOUNT_INTERVAL_MS = 200  # interval between recounts of a gateway's calls for load balancing
+ACTIVE_CALLS_RECOUNT_INTERVAL_MS = (
+    200  # interval between recounts of a gateway's calls for load balancing
+)
 
 
 class GatewayCallEstimate:
@@ -73,7 +75,7 @@ class Gateways(Feature):
         uris = {member.uri for group in sets.values() for member in group.members}
         # as configured, before any DNS lookup
         self.configured_host_names = frozenset(map(canonical_uri_host, uris))
-        self.call_estimates: dict[tuple[int, str], GatewayCallEstimate] = {}
+        self.active_call_estimates: dict[tuple[int, str], GatewayCallEstimate] = {}
         self._sets_by_resource: dict[tuple[int, str], GatewaySet] = {}
 
     def attach_hooks(self, features: Features) -> None:
@@ -162,15 +164,15 @@ class Gateways(Feature):
 
     def estimated_calls(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
         """Return a gateway's approximate call count, for load balancing but not for limits."""
-        estimate = self.call_estimates.get((gateway.row, resource))
+        estimate = self.active_call_estimates.get((gateway.row, resource))
         if (
             estimate is None
-            or not 0 <= worker.wall_ms - estimate.counted_at_ms < CALL_RECOUNT_INTERVAL_MS
+            or not 0 <= worker.wall_ms - estimate.counted_at_ms < ACTIVE_CALLS_RECOUNT_INTERVAL_MS
         ):
             estimate = GatewayCallEstimate(
                 active_call_count(worker, gateway, resource), worker.wall_ms
             )
-            self.call_estimates[gateway.row, resource] = estimate
+            self.active_call_estimates[gateway.row, resource] = estimate
         return estimate.estimated_calls
 
     def gateway(self, name: str) -> Gateway | None:

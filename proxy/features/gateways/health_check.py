@@ -9,7 +9,7 @@ from proxy.core.client_request import ClientRequest
 from proxy.core.context import WorkerContext
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.results import (
-    REASON_NO_ADDRESS,
+    REASON_GATEWAY_HAS_NO_ADDRESS,
     REASON_NO_RESPONSE,
     STATUS_UNAVAILABLE,
     log_gateway_state,
@@ -108,7 +108,7 @@ class GatewayProbe(TimerOwner):
             reason = (
                 REASON_NO_RESPONSE
                 if request.client_transaction is not None or not status
-                else REASON_NO_ADDRESS
+                else REASON_GATEWAY_HAS_NO_ADDRESS
             )
             has_changed = health.record_gateway_failure(
                 gateways.table, gateway.row, reason, wall_ms, True

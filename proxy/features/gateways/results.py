@@ -7,7 +7,7 @@ import cython
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.reject_reasons import CHALLENGE_STATUSES, is_ordinary_challenge
+from proxy.core.reject_reasons import CHALLENGE_STATUSES, is_challenge_meant_for_caller
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.health import (
@@ -27,7 +27,7 @@ from proxy.shm.gateway_table import (
 )
 
 REASON_NO_RESPONSE = b"no answer"
-REASON_NO_ADDRESS = b"no address"
+REASON_GATEWAY_HAS_NO_ADDRESS = b"no address"
 REASON_UNREACHABLE = b"unreachable"
 STATUS_UNAVAILABLE = 503
 
@@ -43,7 +43,7 @@ def record_gateway_result(
     # With a `username`, a challenge means that the gateway has rejected our credentials.
     if status >= 300 and status in CHALLENGE_STATUSES and not gateway.username:
         gateways.challenge_affinity.record_challenge(request.message.call_id, gateway)
-        will_be_retried = is_ordinary_challenge(request.relay_state, branch)
+        will_be_retried = is_challenge_meant_for_caller(request.relay_state, branch)
     if request.relay_state.is_invite and not will_be_retried:
         _count_gateway_call(table, row, branch, started_at, worker.now)
     if (
@@ -91,7 +91,7 @@ def no_response_reason(branch: Branch) -> bytes:
     return (
         REASON_UNREACHABLE
         if branch.address is not None or branch.resolved_addresses
-        else REASON_NO_ADDRESS
+        else REASON_GATEWAY_HAS_NO_ADDRESS
     )
 
 

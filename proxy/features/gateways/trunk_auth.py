@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from proxy.core.branch import Branch, suppress_challenge
+from proxy.core.branch import Branch, replace_response_with_503
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import increase_cseq
 from proxy.core.fork import Fork, ForkOwner
@@ -63,7 +63,7 @@ class TrunkAuthentication:
         response = branch.response
         if response is None or not self.digest_client.accept_challenge(response):
             return False
-        suppress_challenge(branch)
+        replace_response_with_503(branch)
         relay, gateways = self.relay, self.gateways
         message = relay.message
         method, body = message.method.encode(), message.body
@@ -118,7 +118,7 @@ class InDialogAuthRetry(ForkOwner):
         credentials = self.trunk_auth
         if is_challenged(credentials.gateway, branch):
             if fork.cancelled:
-                suppress_challenge(branch)
+                replace_response_with_503(branch)
             elif credentials.prepare_retry(branch):
                 fork.start_single_target(credentials.target, now)
                 return
@@ -153,7 +153,7 @@ def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now:
         and _follows_dialog_route(fork.relay, branch.target)
     ):
         profiles = dialog.profiles()
-    gateway = find_leg_gateway(gateways, profiles, client.address, listener.hostport)
+    gateway = find_gateway_of_call_leg(gateways, profiles, client.address, listener.hostport)
     if gateway is None or not gateway.username:
         return False
     fork.owner = InDialogAuthRetry(
@@ -176,7 +176,7 @@ def _follows_dialog_route(relay: Relay, target: Target) -> bool:
     return validity in (Validity.VALID, Validity.BAD_CSEQ) and routes[0] == routes[1]
 
 
-def find_leg_gateway(
+def find_gateway_of_call_leg(
     gateways: Any, profiles: NameValuePairs, address: Address, socket: bytes
 ) -> Gateway | None:
     """Return the gateway on one leg of a call, or None if that party is not a gateway.
@@ -218,7 +218,7 @@ def on_credentials_rejected(
         worker.log.warning(
             "gateway refuses our login", gateway=gateway.name, status=branch.status, times=count
         )
-    suppress_challenge(branch)
+    replace_response_with_503(branch)
 
 
 def new_cnonce(random_float: Callable[[], float]) -> bytes:

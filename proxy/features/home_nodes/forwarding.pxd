@@ -8,7 +8,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 
 cdef int RECORD_ROUTE, ROUTE
-cdef bytes HOME_NODE_ROUTE_PARAM, WOKEN_PHONE_URI_PARAM
+cdef bytes HOME_NODE_ROUTE_PARAM, PUSH_TOKEN_HASH_URI_PARAM
 cdef double HOME_NODE_RESPONSE_TIMEOUT_S
 
 
@@ -24,7 +24,9 @@ cdef class HomeNodeRouter(Feature):
     @cython.locals(best=dict, targets=list, target=Target, home_address=bytes, q=int)
     cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
     @cython.locals(home_address=bytes)
-    cpdef Target remote_target_after_push(self, Message message, bytes called_uri, Target phone)
+    cpdef Target target_via_other_node_after_push(
+        self, Message message, bytes called_uri, Target phone
+    )
     @cython.locals(target=Target)
     cdef Target _target_via_home_node(
         self, bytes home_address, int q, object message, bytes called_uri

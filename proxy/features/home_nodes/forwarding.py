@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 HOME_NODE_ROUTE_PARAM = b";home="
-WOKEN_PHONE_URI_PARAM = b";woken="  # Request-URI parameter that selects a single push-woken phone
+PUSH_TOKEN_HASH_URI_PARAM = (
+    b";woken="  # Request-URI parameter that selects a single push-woken phone
+)
 PLACEHOLDER_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not tracked here
 HOME_NODE_RESPONSE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
 
@@ -75,7 +77,7 @@ class HomeNodeRouter(Feature):
         targets.sort(key=_target_sort_key)
         return targets
 
-    def remote_target_after_push(
+    def target_via_other_node_after_push(
         self, message: Message, called_uri: bytes, phone: Target
     ) -> Target | None:
         """Return the target for a phone that re-registered at another node after a push.
@@ -89,7 +91,7 @@ class HomeNodeRouter(Feature):
             home_address,
             phone.q,
             message,
-            called_uri + WOKEN_PHONE_URI_PARAM + phone.push_client.token_hash,
+            called_uri + PUSH_TOKEN_HASH_URI_PARAM + phone.push_client.token_hash,
         )
 
     def _target_via_home_node(
@@ -119,8 +121,8 @@ class HomeNodeRouter(Feature):
         """Return the signature for the Route that sends a request to a phone's home node.
 
         The signature has no timestamp. A retransmission therefore gets the same Route, and so the
-        same Via branch (R4). `message` is any object with a Call-ID and a From tag, such as a
-        request that the policy is about to send.
+        same Via branch (rule R4 in ARCHITECTURE.md). `message` is any object with a Call-ID and a
+        From tag, such as a request that the policy is about to send.
         """
         return self.signer.route_cookie(message.call_id, message.from_tag, b"home:" + home_address)
 

@@ -18,13 +18,13 @@ import orjson
 
 from proxy.core.pending import TIMED_OUT, Pending, PendingOperations
 from proxy.limits.bounds import MAX_HTTP_REQUEST_BODY_BYTES, MAX_SIP_URI_BYTES
-from proxy.limits.counters import LOOKUP_FAILURES, LOOKUPS
+from proxy.limits.counters import POLICY_HTTP_FAILURES, POLICY_HTTP_REQUESTS
 from proxy.shm.process_table import Counters
 
 if TYPE_CHECKING:
     from proxy.core.context import EventLog
 
-FAILURE_TEXTS: Final = (
+FAILURE_TEXT_BY_CODE: Final = (
     "",
     "no answer in time",
     "no connection",
@@ -37,9 +37,9 @@ FAILURE_TEXTS: Final = (
     LOOKUP_TIMED_OUT,
     LOOKUP_UNREACHABLE,
     LOOKUP_RESPONSE_TOO_LARGE,
-    TOO_MANY_LOOKUPS,
+    LOOKUP_LIMIT_EXCEEDED,
     LOOKUPS_DISABLED,
-) = range(len(FAILURE_TEXTS))
+) = range(len(FAILURE_TEXT_BY_CODE))
 
 PUSH_SERVICE_PSEUDO_URL: Final = "push:"  # instead of a URL: the push notification service
 
@@ -174,11 +174,11 @@ class HttpLookupClient:
             content_type,
             body,
         )
-        self.counters.add(LOOKUPS, 1)
-        if not self.pending_operations.start_operation(lookup, seconds, now) or not self.send(
+        self.counters.add(POLICY_HTTP_REQUESTS, 1)
+        if not self.pending_operations.try_add_with_timeout(lookup, seconds, now) or not self.send(
             request.encode()
         ):
-            self._complete_lookup(lookup, failed_http_result(TOO_MANY_LOOKUPS))
+            self._complete_lookup(lookup, failed_http_result(LOOKUP_LIMIT_EXCEEDED))
         else:
             self.lookups_by_id[self.last_lookup_id] = lookup
         return lookup
@@ -192,7 +192,9 @@ class HttpLookupClient:
         if lookup is not None:
             self._complete_lookup(
                 lookup,
-                HttpResult(status, data[_RESULT_HEADER_STRUCT.size :], FAILURE_TEXTS[failure]),
+                HttpResult(
+                    status, data[_RESULT_HEADER_STRUCT.size :], FAILURE_TEXT_BY_CODE[failure]
+                ),
             )
 
     def _complete_lookup(self, lookup: HttpLookup, result: HttpResult) -> None:
@@ -208,11 +210,11 @@ class HttpLookupClient:
     def on_timeout(self, lookup: HttpLookup) -> None:
         """Remove a lookup that has timed out, and report the failure."""
         self.lookups_by_id.pop(lookup.lookup_id, None)
-        self._report_failure(lookup, FAILURE_TEXTS[LOOKUP_TIMED_OUT])
+        self._report_failure(lookup, FAILURE_TEXT_BY_CODE[LOOKUP_TIMED_OUT])
 
     def _report_failure(self, lookup: HttpLookup, reason: str) -> None:
         """Log and count a lookup that got no HTTP response."""
-        self.counters.add(LOOKUP_FAILURES, 1)
+        self.counters.add(POLICY_HTTP_FAILURES, 1)
         self.log.warning("HTTP lookup failed", server=url_host_for_log(lookup.url), reason=reason)
 
 
@@ -230,7 +232,7 @@ def url_host_for_log(url: str) -> str:
 
 def failed_http_result(failure: int) -> HttpResult:
     """Return an `HttpResult` for the failure code `failure`."""
-    return HttpResult(failure=FAILURE_TEXTS[failure])
+    return HttpResult(failure=FAILURE_TEXT_BY_CODE[failure])
 
 
 def validate_http_request(url: str, body: bytes | None, content_type: str) -> None:

@@ -20,7 +20,7 @@ from proxy.limits.bounds import (
     MAX_SQL_STATEMENT_BYTES,
     SQL_TIMEOUT_SECONDS,
 )
-from proxy.limits.counters import SQL_QUERIES, SQL_QUERY_FAILURES
+from proxy.limits.counters import POLICY_SQL_FAILURES, POLICY_SQL_QUERIES
 from proxy.shm.process_table import Counters
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
 
@@ -31,15 +31,15 @@ SqlParameterValue = str | bytes | int | float | None
 StorageRequestSender = Callable[[int, FieldValues, Pending, float], None]
 
 QUERY_STATUS_OK: Final = int(QueryStatus.ANSWERED)
-QUERY_KIND_UNTYPED_COLUMNS: Final = int(QueryKind.QUERY)
-QUERY_KIND_TYPED_COLUMNS: Final = int(QueryKind.TYPED_QUERY)
-FAILURE_TEXTS: Final = {
+QUERY_KIND_UNTYPED_COLUMNS: Final = int(QueryKind.POLICY_SQL_QUERY)
+QUERY_KIND_TYPED_COLUMNS: Final = int(QueryKind.POLICY_SQL_QUERY_WITH_TYPES)
+FAILURE_TEXT_BY_QUERY_STATUS: Final = {
     QueryStatus.ANSWERED: "",
     QueryStatus.UNAVAILABLE: "no database can be asked",
     QueryStatus.FAILED: "the database has refused the statement",
     QueryStatus.TOO_LARGE: "the answer is too large",
-    QueryStatus.TOO_MANY: "too many queries are pending",
-    QueryStatus.TOO_LATE: "no answer in time",
+    QueryStatus.TOO_MANY_QUERIES: "too many queries are pending",
+    QueryStatus.TIMED_OUT: "no answer in time",
 }
 _READ_VERBS: Final = re.compile(r"\s*(SELECT|WITH)\b", re.IGNORECASE)
 _FORBIDDEN_IN_QUERY_PATTERN: Final = re.compile(
@@ -137,7 +137,7 @@ class PolicySqlClient:
 
     def report_failure(self, reason: str) -> None:
         """Log and count a statement that failed or got no result."""
-        self.counters.add(SQL_QUERY_FAILURES, 1)
+        self.counters.add(POLICY_SQL_FAILURES, 1)
         self.log.warning("SQL query failed", reason=reason)
 
     def start_query(
@@ -149,7 +149,7 @@ class PolicySqlClient:
     ) -> PendingSqlQuery:
         """Start a read-only query; the returned object completes within `seconds`."""
         fields = encode_sql_query(statement, values, seconds)
-        self.counters.add(SQL_QUERIES, 1)
+        self.counters.add(POLICY_SQL_QUERIES, 1)
         pending = PendingSqlQuery(self)
         self.send_request(
             QUERY_KIND_TYPED_COLUMNS if is_typed else QUERY_KIND_UNTYPED_COLUMNS,
@@ -164,18 +164,18 @@ class PolicySqlClient:
     ) -> PendingSqlWrite:
         """Start an SQL write; the returned object completes within `seconds`."""
         fields = encode_sql_write(statement, values, seconds)
-        self.counters.add(SQL_QUERIES, 1)
+        self.counters.add(POLICY_SQL_QUERIES, 1)
         pending = PendingSqlWrite(self)
-        self.send_request(int(QueryKind.CHANGE), fields, pending, seconds)
+        self.send_request(int(QueryKind.POLICY_SQL_WRITE), fields, pending, seconds)
         return pending
 
 
 def to_sql_result(result: Any) -> SqlResult:
     """Convert a query result from the storage process, or `TIMED_OUT`, to an `SqlResult`."""
     if result is TIMED_OUT:
-        return SqlResult(failure=FAILURE_TEXTS[QueryStatus.TOO_LATE])
+        return SqlResult(failure=FAILURE_TEXT_BY_QUERY_STATUS[QueryStatus.TIMED_OUT])
     if result.status != QUERY_STATUS_OK or not result.rows:
-        return SqlResult(failure=FAILURE_TEXTS[result.status])
+        return SqlResult(failure=FAILURE_TEXT_BY_QUERY_STATUS[result.status])
     columns = [(name or b"").decode() for name in result.rows[0]]
     rows = [
         {columns[index]: row[index] for index in range(len(columns))} for row in result.rows[1:]

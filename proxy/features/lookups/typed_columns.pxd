@@ -1,5 +1,5 @@
 cimport cython
-from proxy.storage.queries cimport column_to_field, encoded_fields_size
+from proxy.storage.queries cimport encode_column_value, encoded_fields_size
 
 cpdef bytes column_to_typed_field(object value)
 cpdef object typed_field_to_column(bytes field)

@@ -9,7 +9,7 @@ from decimal import Decimal
 from typing import Final
 
 from proxy.limits.bounds import MAX_SQL_RESULT_BYTES, MAX_SQL_ROWS
-from proxy.storage.queries import FieldValues, column_to_field, encoded_fields_size
+from proxy.storage.queries import FieldValues, encode_column_value, encoded_fields_size
 
 _PREFIX_BY_TYPE: Final[dict[type, bytes]] = {bool: b"t", int: b"i", float: b"f", Decimal: b"d"}
 _DECODER_BY_PREFIX: Final[dict[bytes, Callable[[str], object]]] = {
@@ -47,11 +47,12 @@ def encode_result_rows(
     """Encode the column names and rows of an SQL result for the worker that sent the query. Return
     None if the result exceeds the size limit.
     """
-    encoded: list[FieldValues] = [[column_to_field(name) for name in names]]
+    encoded: list[FieldValues] = [[encode_column_value(name) for name in names]]
     size = encoded_fields_size(encoded[0])
     for row in rows:
         fields = [
-            column_to_typed_field(value) if is_typed else column_to_field(value) for value in row
+            column_to_typed_field(value) if is_typed else encode_column_value(value)
+            for value in row
         ]
         encoded.append(fields)
         size += encoded_fields_size(fields)

@@ -44,7 +44,11 @@ def anchor_request_media(
     if request.fork is not None:
         raise RuntimeError("anchor_media() must be called before the first relay()")
     media = request.worker.features.get(MediaAnchor)
-    if media is None or relay_set not in media.relay_client.sets or request.method != "INVITE":
+    if (
+        media is None
+        or relay_set not in media.relay_client.relay_sets_by_number
+        or request.method != "INVITE"
+    ):
         return False
     if request.in_dialog or not track_call(request):
         return False

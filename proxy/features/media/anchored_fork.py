@@ -95,7 +95,7 @@ class AnchoredFork(Fork):
             return b""
         attempt = (
             branch.resolved_address_index
-            + MAX_RESOLVED_TARGETS * self.count_earlier_target_attempts(branch)
+            + MAX_RESOLVED_TARGETS * self.count_earlier_branches_to_target(branch)
         )
         return self.relay.make_via_branch(branch.target, attempt)
 

@@ -23,7 +23,7 @@ cpdef bint is_media_anchored(Dialog dialog) except -1
 cdef class MediaAnchor:
     cdef readonly WorkerContext worker
     cdef readonly MediaRelayClient relay_client
-    cdef readonly set pending_deletes, relays_with_playback_error
+    cdef readonly set session_ids_being_deleted, relays_with_playback_error
     cdef public str music_file
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, reloaded=Dialog)
@@ -52,7 +52,7 @@ cdef class SdpRewrite:
     cdef Address receiver_address
     cdef bint disables_endpoint_learning, is_subsequent_offer
     cdef str relay_name
-    cdef int attempts
+    cdef int sent_command_count
     @cython.locals(relay_client=MediaRelayClient, is_offer=bint)
     cdef send_sdp_to_relay(self, MediaSession session)
     cdef bint _select_next_relay(self, MediaSession session) except -1
@@ -69,7 +69,7 @@ cdef class SdpRewrite:
     cdef _fail(self)
 
 @cython.locals(session_id=bytes)
-cpdef bytes relay_call_id(Dialog dialog, str session_number)
+cpdef bytes call_id_at_media_relay(Dialog dialog, str session_number)
 cdef dict _offer_command(bytes session_id, bytes offerer_tag, bytes answerer_tag, bytes sdp)
 cdef dict _answer_command(bytes session_id, bytes offerer_tag, bytes answerer_tag, bytes sdp)
 @cython.locals(fields=dict)
@@ -79,6 +79,6 @@ cpdef MediaSession load_media_session(Dialog dialog)
 cdef _store_media_session(Dialog dialog, MediaSession session)
 @cython.locals(draft=bytearray)
 cpdef bytearray _copy_with_media_session(bytes session, bytes record)
-cpdef bytes copy_with_relay_quality(dict new_stats, bytes record)
+cpdef bytes record_with_quality_stats(dict new_stats, bytes record)
 @cython.locals(draft=bytearray)
 cpdef bytearray _copy_without_media_session(dict new_stats, bytes record)

@@ -32,14 +32,14 @@ from proxy.features.media.profiles import (
 )
 from proxy.features.media.quality import (
     QualityStats,
-    add_earlier_packet_counts,
+    add_previous_relay_packet_counts,
     merge_quality_stats,
     parse_media_relay_quality_stats,
 )
 from proxy.features.media.relays import MediaRelayClient, NgResponse, ignore_response
 from proxy.features.media.session import MediaSession, decode_media_session, sender_receiver_tags
 from proxy.gateways.choice import GatewaySelector
-from proxy.limits.counters import MEDIA_FAILURES, MEDIA_ONE_WAY
+from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO, SDPS_ACCEPTED_BY_NO_MEDIA_RELAY
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, with_sdp
@@ -70,7 +70,7 @@ class MediaAnchor:
     def __init__(self, worker: WorkerContext, relay_client: MediaRelayClient) -> None:
         self.worker = worker
         self.relay_client = relay_client
-        self.pending_deletes: set[bytes] = set()  # calls with a pending `delete` command
+        self.session_ids_being_deleted: set[bytes] = set()  # calls with a pending `delete` command
         self.music_file = ""  # path of the music-on-hold file on the relay hosts
         # relays whose playback failure has been logged
         self.relays_with_playback_error: set[str] = set()
@@ -142,7 +142,7 @@ class MediaAnchor:
                 and session.offerer == receiver_tag
                 and session.answerer != sender_tag
             ):
-                session_id = relay_call_id(dialog, session.session_number)
+                session_id = call_id_at_media_relay(dialog, session.session_number)
                 self.relay_client.send_command(
                     session.relay_name,
                     _answer_command(session_id, receiver_tag, sender_tag, party_sdp.received),
@@ -174,9 +174,9 @@ class MediaAnchor:
         session.rollback_sdp = b""
         session.answerer = receiver_tag
         session.sdp_by_tag[sender_tag].received = previous_sdp
-        session_id = relay_call_id(current_dialog, session.session_number)
+        session_id = call_id_at_media_relay(current_dialog, session.session_number)
         if session.previous_relay:
-            self.relay_client.deferred_session_deletes.append((session.relay_name, session_id))
+            self.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
             session.revert_to_previous_relay()
         else:
             answer = _answer_command(
@@ -192,7 +192,9 @@ class MediaAnchor:
     ) -> None:
         self.relay_client.send_command(relay_name, command, ignore_response)
 
-    def release_old_session(self, dialog: Dialog, relay_name: str, session_id: bytes) -> None:
+    def delete_session_on_previous_relay(
+        self, dialog: Dialog, relay_name: str, session_id: bytes
+    ) -> None:
         """Delete a call's session on its previous media relay after the call has moved."""
         on_deleted = partial(self._on_old_session_deleted, dialog, relay_name, session_id)
         if self.relay_client.is_relay_down(relay_name):
@@ -211,22 +213,22 @@ class MediaAnchor:
         """
         current_dialog = self.reload_dialog(dialog)
         if ng_response is None:
-            self.relay_client.deferred_session_deletes.append((relay_name, session_id))
+            self.relay_client.deletes_for_down_relays.append((relay_name, session_id))
         elif current_dialog is not None:
             stats = parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog))
-            current_dialog.edit_encoded_record(partial(copy_with_relay_quality, stats))
+            current_dialog.edit_encoded_record(partial(record_with_quality_stats, stats))
 
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
         session = load_media_session(dialog)
-        session_id = relay_call_id(dialog, session.session_number)
+        session_id = call_id_at_media_relay(dialog, session.session_number)
         if not session.relay_name:
             self.on_session_deleted(dialog, session_id, session.recording_files, {})
         elif not (
-            session_id in self.pending_deletes
+            session_id in self.session_ids_being_deleted
             or self.relay_client.is_relay_down(session.relay_name)
         ):
-            self.pending_deletes.add(session_id)
+            self.session_ids_being_deleted.add(session_id)
             on_deleted = partial(
                 self.on_session_deleted, dialog, session_id, session.recording_files
             )
@@ -235,8 +237,10 @@ class MediaAnchor:
             )
             if session.previous_relay:
                 session.revert_to_previous_relay()
-                self.release_old_session(
-                    dialog, session.relay_name, relay_call_id(dialog, session.session_number)
+                self.delete_session_on_previous_relay(
+                    dialog,
+                    session.relay_name,
+                    call_id_at_media_relay(dialog, session.session_number),
                 )
 
     def on_session_deleted(
@@ -246,17 +250,17 @@ class MediaAnchor:
 
         If the relay did not respond, the `delete` is retried later.
         """
-        self.pending_deletes.discard(session_id)
+        self.session_ids_being_deleted.discard(session_id)
         current_dialog = self.reload_dialog(dialog)
         if current_dialog is None or ng_response is None or current_dialog.is_live:
             return
-        stats = add_earlier_packet_counts(
+        stats = add_previous_relay_packet_counts(
             current_dialog.extension(CALL_QUALITY_RECORD_FIELD),
             parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog)),
         )
         silent_parties = [party for party, received in stats.items() if not received["packets"]]
         if silent_parties and get_u64(current_dialog.encoded_record, ANSWERED_MS_OFFSET):
-            self.worker.counters.add(MEDIA_ONE_WAY, 1)
+            self.worker.counters.add(CALLS_WITH_ONE_WAY_AUDIO, 1)
             stats["silent"] = sorted(silent_parties)
         if recording:
             stats["recording"] = recording
@@ -286,7 +290,7 @@ class SdpRewrite:
         self.via_branch = via_branch
         self.disables_endpoint_learning = disables_endpoint_learning
         self.relay_name = ""  # the relay being queried
-        self.attempts = 0  # commands sent so far
+        self.sent_command_count = 0  # commands sent so far
         # the session as of the last command, and its stored form at that time
         self.session: MediaSession | None = None
         self.encoded_stored_session = b""
@@ -303,7 +307,7 @@ class SdpRewrite:
             sender_tag, receiver_tag
         )
         if self.is_subsequent_offer or not session.relay_name:
-            session_id = relay_call_id(self.dialog, session.session_number)
+            session_id = call_id_at_media_relay(self.dialog, session.session_number)
             self.relay_selector = relay_client.select_relays(session_id, session.relay_set)
         if not session.relay_name and not self._select_next_relay(session):
             self._fail()
@@ -344,7 +348,7 @@ class SdpRewrite:
     def send_command(self, session: MediaSession) -> None:
         """Send the offer or answer command to the session's media relay."""
         self.relay_name = session.relay_name
-        self.attempts += 1
+        self.sent_command_count += 1
         self.session = session
         self.encoded_stored_session = read_extension(
             self.dialog.encoded_record, MEDIA_SESSION_RECORD_FIELD
@@ -360,7 +364,7 @@ class SdpRewrite:
         """
         sender_tag, receiver_tag = sender_receiver_tags(self.message)
         caller = dialog_caller_tag(self.dialog)
-        session_id = relay_call_id(self.dialog, session.session_number)
+        session_id = call_id_at_media_relay(self.dialog, session.session_number)
         profile = session.caller_profile if receiver_tag == caller else session.callee_profile
         transport = self.receiver_address.transport if self.receiver_address else UDP
         command = dict(media_profile_options(profile, transport, self.sdp))
@@ -423,15 +427,18 @@ class SdpRewrite:
         (`ng_response` is None). Return False if no further attempt is made.
         """
         relay_client = self.media_anchor.relay_client
-        failed_session = (self.relay_name, relay_call_id(self.dialog, session.session_number))
+        failed_session = (
+            self.relay_name,
+            call_id_at_media_relay(self.dialog, session.session_number),
+        )
         # that relay keeps the session either way
         is_established_relay = self.is_subsequent_offer and not session.previous_relay
         if self._select_next_relay(session):
             if ng_response is None and not is_established_relay:
-                relay_client.deferred_session_deletes.append(failed_session)
-        elif ng_response is not None or self.attempts >= MAX_RELAY_ATTEMPTS:
+                relay_client.deletes_for_down_relays.append(failed_session)
+        elif ng_response is not None or self.sent_command_count >= MAX_RELAY_ATTEMPTS:
             if self.is_subsequent_offer and not is_established_relay:
-                relay_client.deferred_session_deletes.append(failed_session)
+                relay_client.deletes_for_down_relays.append(failed_session)
                 session.revert_to_previous_relay()
                 _store_media_session(self.dialog, session)
             return False
@@ -457,8 +464,8 @@ class SdpRewrite:
         _store_media_session(self.dialog, session)
         if previous_relay:
             relay_name, _, session_number = previous_relay.partition(" ")
-            self.media_anchor.release_old_session(
-                self.dialog, relay_name, relay_call_id(self.dialog, session_number)
+            self.media_anchor.delete_session_on_previous_relay(
+                self.dialog, relay_name, call_id_at_media_relay(self.dialog, session_number)
             )
 
     def _fail(self) -> None:
@@ -466,14 +473,14 @@ class SdpRewrite:
         bypass is configured, a new call continues without a media relay instead.
         """
         worker = self.media_anchor.worker
-        worker.counters.add(MEDIA_FAILURES, 1)
+        worker.counters.add(SDPS_ACCEPTED_BY_NO_MEDIA_RELAY, 1)
         session = load_media_session(self.dialog)
         if MediaBypass not in worker.features or session.offerer or session.sdp_by_tag:
             self.callback(None)
             return
         if session.relay_name:  # it may have received the offer, and only its response was lost
-            session_id = relay_call_id(self.dialog, session.session_number)
-            self.media_anchor.relay_client.deferred_session_deletes.append(
+            session_id = call_id_at_media_relay(self.dialog, session.session_number)
+            self.media_anchor.relay_client.deletes_for_down_relays.append(
                 (session.relay_name, session_id)
             )
         self.dialog.edit_encoded_record(partial(_copy_without_media_session, {}))
@@ -483,7 +490,7 @@ class SdpRewrite:
 # -- ng commands ----------------------------------------------------------------------------------
 
 
-def relay_call_id(dialog: Dialog, session_number: str) -> bytes:
+def call_id_at_media_relay(dialog: Dialog, session_number: str) -> bytes:
     """Return the call ID under which a call's session is known to the media relay.
 
     It is unique even if the SIP Call-ID is reused, or if the call moves back to a relay that it
@@ -558,7 +565,7 @@ def _copy_with_media_session(session: bytes, record: bytes) -> bytearray:
     return draft
 
 
-def copy_with_relay_quality(new_stats: QualityStats, record: bytes) -> bytes:
+def record_with_quality_stats(new_stats: QualityStats, record: bytes) -> bytes:
     """Return a copy of a dialog record with a media relay's call quality statistics added.
 
     Nothing is added if the record's statistics are already final.
@@ -566,7 +573,7 @@ def copy_with_relay_quality(new_stats: QualityStats, record: bytes) -> bytes:
     if not new_stats or get_u32(record, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:
         return record
     stored = read_extension(record, CALL_QUALITY_RECORD_FIELD)
-    merged = merge_quality_stats(stored, add_earlier_packet_counts(stored, new_stats))
+    merged = merge_quality_stats(stored, add_previous_relay_packet_counts(stored, new_stats))
     return copy_with_extension(record, CALL_QUALITY_RECORD_FIELD, merged)
 
 

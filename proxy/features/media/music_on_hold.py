@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.features.media.anchoring import MediaAnchor, load_media_session, relay_call_id
+from proxy.features.media.anchoring import MediaAnchor, call_id_at_media_relay, load_media_session
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.relays import NgResponse, ignore_response
 
@@ -35,7 +35,7 @@ def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
 
 def _playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, BencodeValue]:
     """Build a media playback command for one party of a call."""
-    session_id = relay_call_id(dialog, load_media_session(dialog).session_number)
+    session_id = call_id_at_media_relay(dialog, load_media_session(dialog).session_number)
     return {"command": command, "call-id": session_id, "from-tag": tag}
 
 

@@ -65,7 +65,7 @@ def _rtcp_averages(report: Any) -> QualityStats:
     return averages
 
 
-def add_earlier_packet_counts(stored_json: bytes, new_stats: QualityStats) -> QualityStats:
+def add_previous_relay_packet_counts(stored_json: bytes, new_stats: QualityStats) -> QualityStats:
     """Return a media relay's call statistics `new_stats`, increased by the packet counts of the
     relays that the call used before.
     """

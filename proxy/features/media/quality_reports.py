@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 DIALOG_ID_PATTERN: Final = re.compile(
     rb"^DialogID *[:=] *([^;\s]+);to-tag=([^;\s]+);from-tag=([^;\s]+)", re.M
 )
-METRIC_PATTERN: Final = re.compile(rb"\b(NLR|IAJ|MOSLQ)=(\d{1,5}(?:\.\d{1,3})?)\b")
-METRIC_NAMES: Final = {b"NLR": "lost_percent", b"IAJ": "jitter_ms", b"MOSLQ": "mos"}
+RTCP_XR_PARAM_PATTERN: Final = re.compile(rb"\b(NLR|IAJ|MOSLQ)=(\d{1,5}(?:\.\d{1,3})?)\b")
+STAT_NAME_BY_RTCP_XR_PARAM: Final = {b"NLR": "lost_percent", b"IAJ": "jitter_ms", b"MOSLQ": "mos"}
 
 
 def accept_quality_report(request: ProxyRequest) -> bool:
@@ -74,7 +74,8 @@ def _parse_local_metrics(report: bytes) -> QualityStats:
     """Extract loss, jitter and MOS from the LocalMetrics section of a report."""
     received = report.partition(b"LocalMetrics")[2].partition(b"RemoteMetrics")[0]
     metrics: QualityStats = {
-        METRIC_NAMES[name]: float(value) for name, value in METRIC_PATTERN.findall(received)
+        STAT_NAME_BY_RTCP_XR_PARAM[name]: float(value)
+        for name, value in RTCP_XR_PARAM_PATTERN.findall(received)
     }
     if not 1 <= metrics.get("mos", 1) <= 5:  # MOS is unavailable
         del metrics["mos"]

@@ -27,9 +27,9 @@ cdef class MediaRelayClient:
     cdef bytes cookie_prefix
     cdef unsigned long long cookie_counter
     cdef BytesBuilder builder
-    cdef readonly dict pending_commands, relays_by_name, sets
-    cdef public object deferred_session_deletes
-    cdef object queued_deletes
+    cdef readonly dict pending_commands, relays_by_name, relay_sets_by_number
+    cdef public object deletes_for_down_relays
+    cdef object unsent_delete_commands
     cdef int deletes_in_flight
     cpdef GatewaySelector select_relays(self, bytes key, object set_number=*)
     @cython.locals(builder=BytesBuilder, cookie=bytes, command=NgCommand)

@@ -17,7 +17,11 @@ from proxy.gateways import health
 from proxy.gateways.choice import ORDER_BY_WEIGHT, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
-from proxy.limits.counters import MEDIA_ERRORS, MEDIA_QUESTIONS_REFUSED, MEDIA_SILENCES
+from proxy.limits.counters import (
+    MEDIA_RELAY_COMMANDS_DROPPED,
+    MEDIA_RELAY_ERROR_RESPONSES,
+    MEDIA_RELAY_TIMEOUTS,
+)
 from proxy.shm.gateway_table import IS_DOWN_FIELD, GatewayTable
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.transaction.timers import TimerOwner
@@ -89,14 +93,14 @@ class MediaRelayClient:
         self.builder = BytesBuilder()
         self.cookie_counter = 0
         self.pending_commands: dict[bytes, NgCommand] = {}
-        self.queued_deletes: deque[NgCommand] = deque()  # pending, but not sent yet
+        self.unsent_delete_commands: deque[NgCommand] = deque()  # pending, but not sent yet
         self.deletes_in_flight = 0
         # for relays that are down, as pairs of relay name and call ID
-        self.deferred_session_deletes: deque[tuple[str, bytes]] = deque(
+        self.deletes_for_down_relays: deque[tuple[str, bytes]] = deque(
             maxlen=MAX_PENDING_MEDIA_REQUESTS
         )
         self.relays_by_name: dict[str, Gateway] = {}
-        self.sets: dict[int, GatewaySet] = {}
+        self.relay_sets_by_number: dict[int, GatewaySet] = {}
 
     def set_relays(
         self, sets: Mapping[int, list[Gateway]], draining_relays: Collection[tuple[int, str]] = ()
@@ -109,19 +113,19 @@ class MediaRelayClient:
         self.relays_by_name = {
             member.name: member for members in sets.values() for member in members
         }
-        self.sets = {}
+        self.relay_sets_by_number = {}
         for set_number, members in sets.items():
             in_use = [
                 member for member in members if (set_number, member.name) not in draining_relays
             ]
-            self.sets[set_number] = GatewaySet(in_use, ORDER_BY_WEIGHT)
+            self.relay_sets_by_number[set_number] = GatewaySet(in_use, ORDER_BY_WEIGHT)
 
     def select_relays(self, key: bytes, set_number: int = 0) -> GatewaySelector:
         """Return the selector that gives the order in which a call tries the media relays of a set.
         For the same `key`, the order is the same on all nodes.
         """
         wall_ms = self.worker.wall_ms
-        relay_set = self.sets.get(set_number) or GatewaySet([], ORDER_BY_WEIGHT)
+        relay_set = self.relay_sets_by_number.get(set_number) or GatewaySet([], ORDER_BY_WEIGHT)
         return GatewaySelector(relay_set, self.table, _return_zero, _return_zero, wall_ms, key)
 
     def send_command(
@@ -148,7 +152,7 @@ class MediaRelayClient:
         `on_response` with None and return None.
         """
         if len(self.pending_commands) >= MAX_PENDING_MEDIA_REQUESTS:
-            self.worker.counters.add(MEDIA_QUESTIONS_REFUSED, 1)
+            self.worker.counters.add(MEDIA_RELAY_COMMANDS_DROPPED, 1)
             on_response(None)
             return None
         self.cookie_counter += 1
@@ -173,7 +177,7 @@ class MediaRelayClient:
         self.set_relay_health(command.relay_name, False)
         response = parse_ng_response(body)
         if response.get(b"result") == b"error" and not command.is_error_expected:
-            self.worker.counters.add(MEDIA_ERRORS, 1)
+            self.worker.counters.add(MEDIA_RELAY_ERROR_RESPONSES, 1)
             reason = response.get(b"error-reason")
             self.worker.log.warning(
                 "media relay returned an error", engine=command.relay_name, reason=reason
@@ -183,7 +187,7 @@ class MediaRelayClient:
     def on_timeout(self, command: NgCommand) -> None:
         """Fail a command that has timed out, and mark its relay as down."""
         del self.pending_commands[command.cookie]
-        self.worker.counters.add(MEDIA_SILENCES, 1)
+        self.worker.counters.add(MEDIA_RELAY_TIMEOUTS, 1)
         self.set_relay_health(command.relay_name, True)
         self._finish(command, None)
 
@@ -228,13 +232,15 @@ class MediaRelayClient:
         command = self._create_command(relay_name, fields, on_response)
         if command is not None:
             command.is_delete_command = True
-            self.queued_deletes.append(command)
+            self.unsent_delete_commands.append(command)
             self._send_queued_deletes()
 
     def _send_queued_deletes(self) -> None:
         """Send as many queued `delete` commands as may be in flight."""
-        while self.queued_deletes and self.deletes_in_flight < MAX_SESSION_DELETES_IN_FLIGHT:
-            command = self.queued_deletes.popleft()
+        while (
+            self.unsent_delete_commands and self.deletes_in_flight < MAX_SESSION_DELETES_IN_FLIGHT
+        ):
+            command = self.unsent_delete_commands.popleft()
             # its timeout would delay those of other relays
             if self.is_relay_down(command.relay_name):
                 del self.pending_commands[command.cookie]
@@ -253,10 +259,10 @@ class MediaRelayClient:
         for name in self.relays_by_name:
             if self.is_relay_down(name):
                 self.send_command(name, {"command": "ping"}, ignore_response)
-        for _ in range(min(len(self.deferred_session_deletes), MAX_SESSION_DELETES_PER_TICK)):
-            relay_name, session_id = self.deferred_session_deletes.popleft()
+        for _ in range(min(len(self.deletes_for_down_relays), MAX_SESSION_DELETES_PER_TICK)):
+            relay_name, session_id = self.deletes_for_down_relays.popleft()
             if self.is_relay_down(relay_name):
-                self.deferred_session_deletes.append((relay_name, session_id))
+                self.deletes_for_down_relays.append((relay_name, session_id))
             else:
                 self.delete_session(relay_name, session_id, ignore_response)
 

@@ -22,7 +22,7 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 # Attributes of `MediaSession`, by their names in the record.
-STR_ATTRIBUTES_BY_FIELD: Final = {
+STR_ATTRIBUTE_BY_STORED_NAME: Final = {
     b"engine": "relay_name",
     b"number": "session_number",
     b"former": "previous_relay",
@@ -34,7 +34,7 @@ STR_ATTRIBUTES_BY_FIELD: Final = {
     b"records": "is_recorded",
     b"recording": "recording_files",
 }
-BYTES_ATTRIBUTES_BY_FIELD: Final = {
+BYTES_ATTRIBUTE_BY_STORED_NAME: Final = {
     b"offerer": "offerer",
     b"answerer": "answerer",
     b"before": "rollback_sdp",
@@ -214,10 +214,10 @@ def decode_media_session(data: bytes) -> MediaSession:
             party_sdp.received = value
         elif name == b"sent":
             party_sdp.rewritten = value
-        elif name in BYTES_ATTRIBUTES_BY_FIELD:
-            setattr(session, BYTES_ATTRIBUTES_BY_FIELD[name], value)
-        elif name in STR_ATTRIBUTES_BY_FIELD:
-            setattr(session, STR_ATTRIBUTES_BY_FIELD[name], value.decode("utf-8", "replace"))
+        elif name in BYTES_ATTRIBUTE_BY_STORED_NAME:
+            setattr(session, BYTES_ATTRIBUTE_BY_STORED_NAME[name], value)
+        elif name in STR_ATTRIBUTE_BY_STORED_NAME:
+            setattr(session, STR_ATTRIBUTE_BY_STORED_NAME[name], value.decode("utf-8", "replace"))
     return session
 
 

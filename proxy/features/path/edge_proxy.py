@@ -34,7 +34,7 @@ from proxy.features.path.granted_bindings import (
     copy_register_with_granted_expiry,
     registrar_without_expiry_limits,
 )
-from proxy.registrar.layout import URI_FROM_REGISTRATION
+from proxy.registrar.layout import PROVENANCE_FLAG_REGISTRATION
 from proxy.registrar.lookup import Target, target_for
 from proxy.registrar.methods import ALL_METHODS
 from proxy.registrar.rules import RegistrarRules
@@ -175,7 +175,7 @@ def _target_behind_proxy(phone: Target, route: bytes) -> Target:
     hop = parse_uri(parse_name_addr(route).uri)
     target = target_for(phone.uri)
     if not phone.received or (hop.maddr or hop.host) != parse_uri(b"sip:" + phone.received).host:
-        target.provenance = URI_FROM_REGISTRATION
+        target.provenance = PROVENANCE_FLAG_REGISTRATION
     return target
 
 

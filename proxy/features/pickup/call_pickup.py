@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import CALL_PICKUP_MESSAGE_TYPE, INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import CALL_PICKUP_IPC_TYPE, INTERNAL_MESSAGE_LISTENER_ID
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import is_same_tenant
 from proxy.core.targets import target_at_real_address
@@ -28,9 +28,9 @@ from proxy.dialog.topology_hiding import hiding_state_of_leg
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import canonical_uri_host
-from proxy.features.topology_hiding.b2bua_tags import external_dialog_ref
+from proxy.features.topology_hiding.b2bua_tags import with_external_dialog_ids
 from proxy.features.uac.dialog_requests import find_initial_invites
-from proxy.registrar.layout import URI_FROM_REDIRECT_OR_REFER
+from proxy.registrar.layout import PROVENANCE_FLAG_3XX_OR_REFER
 from proxy.registrar.lookup import Target
 from proxy.shm.table import SharedHashTable
 from proxy.sip.header_ids import RECORD_ROUTE
@@ -40,7 +40,7 @@ from proxy.subscriptions.user_calls import UserCallIndex, normalize_contact
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-SCAN_BATCH_RECORDS: Final = 5_000  # dialog records scanned before yielding to the event loop
+DIALOGS_PER_SCAN_BATCH: Final = 5_000  # dialog records scanned before yielding to the event loop
 PICKUP_STEP_DELAY_S: Final = 0.1
 PICKUP_TIMEOUT_S: Final = 5.0  # a phone that supports Replaces has cancelled its own call by then
 REPLACES_HEADERS_TEMPLATE: Final = (
@@ -83,7 +83,7 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
     )
     hiding_state = hiding_state_of_leg(call, call_role.leg)
     if hiding_state is not None:
-        replaces = external_dialog_ref(worker.signer, hiding_state, False, replaces)
+        replaces = with_external_dialog_ids(worker.signer, hiding_state, False, replaces)
     request.add_header(b"Replaces", replaces)
     request.add_header(b"Require", b"replaces")  # a phone without Replaces support would just ring
     request.relay([phone])
@@ -119,7 +119,7 @@ async def _scan_early_dialogs(
     """Load all early dialogs into `calls`, scanning the table in chunks."""
     cursor = 0
     while True:
-        records, cursor = table.scan(cursor, SCAN_BATCH_RECORDS)
+        records, cursor = table.scan(cursor, DIALOGS_PER_SCAN_BATCH)
         for key, payload in records:
             if payload[STATE_OFFSET] == DialogState.EARLY:
                 calls.update_call(key, payload)
@@ -161,11 +161,11 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
         )
     # the phone must have its early dialog before it is replaced
     await request.pause(PICKUP_STEP_DELAY_S)
-    # The message is routed to the call's worker by Call-ID, like a datagram (R3).
+    # It is routed to the call's worker by Call-ID, like a datagram (rule R3 in ARCHITECTURE.md).
     socket = worker.identity.listeners[request.listener].uri_target
     fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
     fields += [contact, real_address, replaces_headers]
-    data = CALL_PICKUP_MESSAGE_TYPE.to_bytes(1, "little") + b"\r\n".join(fields)
+    data = CALL_PICKUP_IPC_TYPE.to_bytes(1, "little") + b"\r\n".join(fields)
     if worker.hand_over_to_call_id_owner is None or not worker.hand_over_to_call_id_owner(
         INTERNAL_MESSAGE_LISTENER_ID, b"", data
     ):
@@ -183,7 +183,7 @@ def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
     target = _find_registered_contact(worker, user, contact)
     if target is None:
         target = target_at_real_address(contact, real_address, socket)
-        target.provenance = 0 if real_address else URI_FROM_REDIRECT_OR_REFER
+        target.provenance = 0 if real_address else PROVENANCE_FLAG_3XX_OR_REFER
     target.headers = replaces_headers
     for invite in find_initial_invites(worker, key):
         fork = invite.fork

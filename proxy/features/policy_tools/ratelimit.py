@@ -7,7 +7,7 @@ from typing import NamedTuple
 from proxy.core.context import WorkerContext
 from proxy.limits import algorithms, bounds
 from proxy.limits.algorithms import ALGORITHM_IDS_BY_NAME
-from proxy.limits.counters import PIPE_REFUSALS, PIPES_FULL
+from proxy.limits.counters import RATE_LIMIT_DENIALS, RATE_LIMIT_TABLE_FULL_ERRORS
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import Counters
 
@@ -67,7 +67,10 @@ class Ratelimit:
         verdict = self.pipes.check_request(key, limit, algorithm_id, int(now * 1000))
         if verdict == _VERDICT_ADMITTED:
             return True
-        self.counters.add(PIPES_FULL if verdict == _VERDICT_TABLE_FULL else PIPE_REFUSALS, 1)
+        self.counters.add(
+            RATE_LIMIT_TABLE_FULL_ERRORS if verdict == _VERDICT_TABLE_FULL else RATE_LIMIT_DENIALS,
+            1,
+        )
         return False
 
 

@@ -51,7 +51,7 @@ RESPONSE_TIMEOUT_BEFORE_PUSH_S: Final = 1.0  # response timeout before a reachab
 PUSH_SERVICE_TIMEOUT_S: Final = 10.0  # timeout for the push service
 STATUS_TIMEOUT: Final = 408  # after a transaction timeout the caller is gone
 # status of a branch whose phone did not wake; ranks below other 4xx
-STATUS_PHONE_NOT_WOKEN: Final = 430
+STATUS_NO_REGISTER_AFTER_PUSH: Final = 430
 STATUS_PUSH_TOKEN_INVALID: Final = 410
 MAX_CALLER_ID_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
 
@@ -80,8 +80,8 @@ class BranchAwaitingPush(TimerOwner):
         self.deadline = 0.0
         self.stored_request_key = b""
         # commit stamp of the user's location record at the last poll
-        self.location_commit_stamp = 0
-        self.caller_push_fields: dict[str, str] = {}
+        self.location_record_version = 0
+        self.caller_id_for_push: dict[str, str] = {}
 
     def on_timer(self, timer: int, now: float) -> None:
         """Poll for the phone's registration and schedule the next poll."""
@@ -167,10 +167,10 @@ class PushNotifier(Feature):
         stored_expiry = self.request_store.stored_request_expiry(key)
         expires_at = stored_expiry or now_s + int(push.timeout_s if push else 0)
         if not self.request_store.store(key, relay, expires_at):
-            self.worker.counters.add(ids.PUSHES_REFUSED, 1)
+            self.worker.counters.add(ids.PUSH_NOTIFICATIONS_FAILED, 1)
             return False
         waiting_branch.stored_request_key, waiting_branch.deadline = key, now + expires_at - now_s
-        waiting_branch.caller_push_fields = push_caller_fields(relay)
+        waiting_branch.caller_id_for_push = push_caller_fields(relay)
         if not stored_expiry:
             self._send_push(waiting_branch, PUSH_EVENT_BY_METHOD[waiting_branch.request.method])
         return True
@@ -188,8 +188,8 @@ class PushNotifier(Feature):
             **waiting_branch.push_contact.push_parameters(event),
             "call_id": call_id,
         }
-        body = orjson.dumps(push | waiting_branch.caller_push_fields)
-        worker.counters.add(ids.PUSHES_SENT, 1)
+        body = orjson.dumps(push | waiting_branch.caller_id_for_push)
+        worker.counters.add(ids.PUSH_NOTIFICATIONS_SENT, 1)
         lookup = worker.features[HttpLookupClient].start_lookup(
             PUSH_SERVICE_PSEUDO_URL, body, "application/json", PUSH_SERVICE_TIMEOUT_S, worker.now
         )
@@ -203,7 +203,7 @@ class PushNotifier(Feature):
         if result.ok:
             return
         worker = self.worker
-        worker.counters.add(ids.PUSHES_REFUSED, 1)
+        worker.counters.add(ids.PUSH_NOTIFICATIONS_FAILED, 1)
         if result.status == STATUS_PUSH_TOKEN_INVALID and not waiting_branch.is_done_waiting:
             waiting_branch.is_done_waiting = True
             self._remove_stored_request(waiting_branch)
@@ -250,7 +250,7 @@ class PushNotifier(Feature):
             self._call_woken_phone(waiting_branch, phone, now)
             return self._remove_stored_request(waiting_branch)
         if waiting_branch.stored_request_key and now >= waiting_branch.deadline:
-            self.worker.counters.add(ids.PHONES_TOO_LATE, 1)
+            self.worker.counters.add(ids.APPS_NOT_REGISTERED_AFTER_PUSH, 1)
             self._send_cancel_push(waiting_branch)
             if branch.state == RESOLVING_DNS:
                 self._close_waiting_branch(waiting_branch, now)
@@ -269,9 +269,9 @@ class PushNotifier(Feature):
         worker, push_client = self.worker, waiting_branch.push_contact
         table = worker.registrar.table
         commit_stamp = table.read_with_commit_stamp(push_client.aor)[1]
-        if commit_stamp == waiting_branch.location_commit_stamp:
+        if commit_stamp == waiting_branch.location_record_version:
             return None
-        waiting_branch.location_commit_stamp = commit_stamp
+        waiting_branch.location_record_version = commit_stamp
         for target in lookup(table, push_client.aor, "", worker.wall):
             new_push_client = target.push_client
             if (
@@ -287,7 +287,7 @@ class PushNotifier(Feature):
         worker, fork = self.worker, cast("Fork", waiting_branch.branch.fork)
         if HomeNodeRouter in worker.features:
             called_uri = fork.relay.request_uri
-            target = worker.features[HomeNodeRouter].remote_target_after_push(
+            target = worker.features[HomeNodeRouter].target_via_other_node_after_push(
                 waiting_branch.request, called_uri, phone
             )
             if target is not None:
@@ -298,7 +298,7 @@ class PushNotifier(Feature):
         self, waiting_branch: BranchAwaitingPush, phone: Target, now: float
     ) -> None:
         """Replace a waiting branch with one to the re-registered phone."""
-        self.worker.counters.add(ids.PHONES_WOKEN, 1)
+        self.worker.counters.add(ids.APPS_REGISTERED_AFTER_PUSH, 1)
         branch, client = waiting_branch.branch, waiting_branch.branch.client_transaction
         old_target = branch.target
         if client is not None and (phone.uri, phone.received) == (
@@ -321,7 +321,7 @@ class PushNotifier(Feature):
         # the earlier request may still arrive and must then be cancelled
         branch.is_failover_stopped = True
         fork.on_response_timeout(branch, now)
-        branch.status = STATUS_PHONE_NOT_WOKEN
+        branch.status = STATUS_NO_REGISTER_AFTER_PUSH
 
     def _close_waiting_branch(self, waiting_branch: BranchAwaitingPush, now: float) -> None:
         """Close a branch that was waiting for a push notification to wake its phone.
@@ -330,7 +330,7 @@ class PushNotifier(Feature):
         """
         fork = cast("Fork", waiting_branch.branch.fork)
         waiting_branch.branch.target.push_client = None
-        fork.close_branch(waiting_branch.branch, STATUS_PHONE_NOT_WOKEN, None, now)
+        fork.close_branch(waiting_branch.branch, STATUS_NO_REGISTER_AFTER_PUSH, None, now)
 
     def _send_cancel_push(self, waiting_branch: BranchAwaitingPush) -> None:
         """Send a "cancel" push for an INVITE that is no longer ringing."""

@@ -34,9 +34,9 @@ async def follow_redirect(
         return outcome
     domains = request.worker.registrar.rules.domains
     phone = _take_redirecting_phone(request.fork, request.branch_count_before_last_relay)
-    called_uri, response, visited = request.uri, outcome.response, request.redirect_visited_aors
+    called_uri, response, visited = request.uri, outcome.response, request.aors_tried_in_redirects
     if visited is None:
-        visited = request.redirect_visited_aors = []
+        visited = request.aors_tried_in_redirects = []
     visited.append(domains.aor_key_for_uri(called_uri))
     best_uri = b""
     if phone is not None and len(visited) <= max_redirects:

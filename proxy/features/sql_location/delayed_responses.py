@@ -16,7 +16,11 @@ from typing import Any, Protocol
 from proxy.constants import reason_phrase
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
-from proxy.limits.counters import STORAGE_PARKED, STORAGE_PARKED_LATE, STORAGE_PARKED_REFUSED
+from proxy.limits.counters import (
+    DATABASE_WAIT_QUEUE_OVERFLOWS,
+    DATABASE_WAIT_TIMEOUTS,
+    RESPONSES_DELAYED_FOR_DATABASE,
+)
 from proxy.registrar.binding import decode
 from proxy.registrar.record import binding_count
 from proxy.registrar.save import RegisterResult
@@ -51,7 +55,7 @@ class DelayedRegisterResponses(Feature):
         change_ring_reader_index: int,
         max_wait_s: float,
         max_queue_length: int,
-        retry_after: bytes,
+        retry_after_header: bytes,
         counters: Counters,
         version_clock: HybridClock,
         rejected_writes: RejectedWritesCache,
@@ -60,7 +64,7 @@ class DelayedRegisterResponses(Feature):
         self.change_ring_reader_index = change_ring_reader_index
         self.max_wait_s = max_wait_s
         self.max_queue_length = max_queue_length
-        self.retry_after = retry_after
+        self.retry_after_header = retry_after_header
         self.counters = counters
         self.version_clock = version_clock  # its last value is the version of the change just made
         self.rejected_writes = rejected_writes
@@ -97,10 +101,10 @@ class DelayedRegisterResponses(Feature):
                 request, result, position, version
             )
         if len(self.queue) >= self.max_queue_length:
-            self.counters.add(STORAGE_PARKED_REFUSED, 1)
+            self.counters.add(DATABASE_WAIT_QUEUE_OVERFLOWS, 1)
             self._reply_503(request)
             return True
-        self.counters.add(STORAGE_PARKED, 1)
+        self.counters.add(RESPONSES_DELAYED_FOR_DATABASE, 1)
         request.is_response_deferred = True
         self.queue.append((position, now + self.max_wait_s, request, result, version))
         return True
@@ -127,7 +131,7 @@ class DelayedRegisterResponses(Feature):
             return
         self.send_responses_once_stored()
         while queue and queue[0][1] <= now:
-            self.counters.add(STORAGE_PARKED_LATE, 1)
+            self.counters.add(DATABASE_WAIT_TIMEOUTS, 1)
             self._reply_503(queue.popleft()[2])
 
     def _reject_if_not_stored(
@@ -137,7 +141,7 @@ class DelayedRegisterResponses(Feature):
 
         The response is 500 if the database rejected the change, and 503 if the outcome is unknown.
         """
-        if position <= self.rejected_writes.list_complete_after_position:
+        if position <= self.rejected_writes.all_listed_since_change_position:
             self._reply_503(request)
         elif aor_change_hash(result.aor, version) in self.rejected_writes.rejected_change_hashes:
             request.send_response(500, reason_phrase(500), b"", b"")
@@ -146,7 +150,7 @@ class DelayedRegisterResponses(Feature):
         return True
 
     def _reply_503(self, request: ServerRequest) -> None:
-        request.send_response(503, reason_phrase(503), self.retry_after, b"")
+        request.send_response(503, reason_phrase(503), self.retry_after_header, b"")
 
 
 def _newest_binding_version(

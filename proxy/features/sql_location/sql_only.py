@@ -16,7 +16,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.pending import Pending
 from proxy.errors import BadMessage, ShmError
-from proxy.limits.counters import STORAGE_PARKED_LATE
+from proxy.limits.counters import DATABASE_WAIT_TIMEOUTS
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.record import binding_count
 from proxy.sip.uri import parse_uri
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
 StorageRequestSender = Callable[[int, FieldValues, Pending], None]
-RECORD_CACHE_SECONDS = 5.0  # a suspended policy may still look the record up this much later
+LOCATION_RECORD_CACHE_TTL_S = 5.0  # a suspended policy may still look the record up this much later
 
 
 class PendingRegisterSave:
@@ -75,11 +75,11 @@ class SqlOnlyLocationClient(Feature):
     """
 
     def __init__(
-        self, worker: WorkerContext, send_request: StorageRequestSender, retry_after: bytes
+        self, worker: WorkerContext, send_request: StorageRequestSender, retry_after_header: bytes
     ) -> None:
         self.worker = worker
         self.send_request = send_request
-        self.retry_after = retry_after
+        self.retry_after_header = retry_after_header
         # expiry time per cached key, earliest first
         self.cache_expiry_by_key: OrderedDict[bytes, float] = OrderedDict()
 
@@ -125,7 +125,7 @@ class SqlOnlyLocationClient(Feature):
             return True  # already rejected
         pending = Pending()
         pending.waiter = PendingLocationFetch(self, request, policy, key)
-        self.send_request(int(QueryKind.LOOKUP), [key], pending)
+        self.send_request(int(QueryKind.LOOK_UP_BINDINGS), [key], pending)
         return True
 
     def cache_record(self, key: bytes, payload: bytes | None) -> None:
@@ -135,7 +135,7 @@ class SqlOnlyLocationClient(Feature):
         if count <= 0:
             payload = None
         else:
-            self.cache_expiry_by_key[key] = self.worker.now + RECORD_CACHE_SECONDS
+            self.cache_expiry_by_key[key] = self.worker.now + LOCATION_RECORD_CACHE_TTL_S
             self.cache_expiry_by_key.move_to_end(key)
         try:
             commit_location_record(table, key, table.read_with_commit_stamp(key)[1], payload)
@@ -153,5 +153,5 @@ class SqlOnlyLocationClient(Feature):
 
     def reply_unavailable(self, request: ServerRequest) -> None:
         """Reply 503 because the database is slow or down."""
-        self.worker.counters.add(STORAGE_PARKED_LATE, 1)
-        request.send_response(503, reason_phrase(503), self.retry_after, b"")
+        self.worker.counters.add(DATABASE_WAIT_TIMEOUTS, 1)
+        request.send_response(503, reason_phrase(503), self.retry_after_header, b"")

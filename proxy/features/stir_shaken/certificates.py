@@ -21,7 +21,7 @@ from proxy.features.stir_shaken.verdict import (
     VerificationError,
 )
 
-CERTIFICATE_LOOKUP_PREFIX: Final = "certificate:"  # prefix of the URL in a request to `lookups`
+CERTIFICATE_PSEUDO_URL_PREFIX: Final = "certificate:"  # prefix of the URL in a request to `lookups`
 MAX_CACHED_CERTIFICATES: Final = 4_096
 
 SignatureCheck = Callable[[bytes, bytes], bool]  # (signed data, signature)
@@ -87,7 +87,7 @@ class SignerCertificateCache:
         return it. Raise VerificationError if that fails.
         """
         request.count_policy_operation()
-        response: HttpResult = await self._start_http_lookup(CERTIFICATE_LOOKUP_PREFIX + url)
+        response: HttpResult = await self._start_http_lookup(CERTIFICATE_PSEUDO_URL_PREFIX + url)
         if response.failure:
             detail = f"the certificate cannot be fetched: {response.failure}"
             raise VerificationError(STATUS_BAD_IDENTITY_INFO, detail)

@@ -73,7 +73,7 @@ def asserted_identities(relay: Relay) -> list[bytes]:
     if changes is None or not (changes.lines_to_insert or changes.line_edits):
         lines = relay.message.headers(P_ASSERTED_IDENTITY)
     else:
-        lines = changes.final_values(ASSERTED_IDENTITY_HEADER_NAME)
+        lines = changes.values_after_changes(ASSERTED_IDENTITY_HEADER_NAME)
     return split_addresses(lines) if lines else lines
 
 

@@ -23,7 +23,7 @@ from proxy.features.stir_shaken.passport import (
     parse_identity_headers,
 )
 from proxy.features.stir_shaken.verification import follow_diversions
-from proxy.limits.counters import STIR_DIVERTED, STIR_SIGNED
+from proxy.limits.counters import STIR_DIV_PASSPORTS_CREATED, STIR_SIGNED
 from proxy.sip.header_ids import DATE, IDENTITY
 
 
@@ -71,7 +71,7 @@ class AuthenticationService:
         origid = origid or self._origid_of(relay)
         self._add_passport(relay, PPT_SHAKEN, caller, callee, {"attest": level, "origid": origid})
         # After a 3xx, To still has the number of the forwarding user.
-        if request.forwarded_by is not None and request.redirect_visited_aors is not None:
+        if request.forwarded_by is not None and request.aors_tried_in_redirects is not None:
             self._add_diversion(relay, caller, callee)
         return SigningResult(True, origid)
 
@@ -108,10 +108,10 @@ class AuthenticationService:
         worker, changes = relay.worker, relay.header_changes()
         claims.update(dest={"tn": [callee]}, iat=worker.wall, orig={"tn": caller})
         may_have_date = changes.lines_to_insert or relay.message.has(DATE)
-        if not (may_have_date and changes.final_values(b"Date")):
+        if not (may_have_date and changes.values_after_changes(b"Date")):
             changes.add(b"Date", _sip_date(worker.wall))
         changes.add(b"Identity", self._encoder.encode(ppt, claims))
-        worker.counters.add(STIR_SIGNED if ppt == PPT_SHAKEN else STIR_DIVERTED, 1)
+        worker.counters.add(STIR_SIGNED if ppt == PPT_SHAKEN else STIR_DIV_PASSPORTS_CREATED, 1)
 
     def _origid_of(self, relay: Relay) -> str:
         """Return a version 4 UUID for a call; every worker and node computes the same one."""
@@ -126,7 +126,7 @@ def _passports_of(relay: Relay) -> list[Passport]:
     changes = relay.header_changes()
     if not changes.lines_to_insert and not relay.message.has(IDENTITY):
         return []
-    return parse_identity_headers(changes.final_values(b"Identity"))[0]
+    return parse_identity_headers(changes.values_after_changes(b"Identity"))[0]
 
 
 @lru_cache(1)

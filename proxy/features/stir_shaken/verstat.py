@@ -51,7 +51,7 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
     if changes.lines_to_insert or changes.line_edits or _may_contain_verstat(message.data):
         sender = without_verstat(current)
         for name in _CALLER_HEADERS:
-            lines = changes.final_values(name)
+            lines = changes.values_after_changes(name)
             cleaned = [without_verstat(line) for line in lines]
             if cleaned != lines:
                 _replace_header(changes, name, cleaned)

@@ -5,7 +5,7 @@ response. Without the stored copy, nothing would restart the policy after a cras
 handling would be lost.
 
 The worker or node that takes over processes the stored requests as if it had just received them. It
-computes the same branches (R4).
+computes the same branches (rule R4 in ARCHITECTURE.md).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from proxy.sip.message import Message
 
 PLACEHOLDER_CONTACT: Final = b"waiting"  # dummy contact of every row
-SCAN_BATCH_ROWS: Final = 500  # rows per scan step
+ROWS_PER_SCAN_BATCH: Final = 500  # rows per scan step
 
 
 class StoredRequest(NamedTuple):
@@ -87,8 +87,8 @@ class RequestStore(Feature):
         self.pid = pid
 
     def on_invite_still_ringing(self, relay: Relay, deadline: int) -> bytes:
-        """Store a ringing INVITE, so that another worker can resume its policy after a crash (R22).
-        Return its table key, or empty bytes if it could not be stored.
+        """Store a ringing INVITE, so that another worker can resume its policy after a crash (rule
+        R22 in ARCHITECTURE.md). Return its table key, or empty bytes if it could not be stored.
         """
         key = stored_request_key(relay.message)
         return key if self.store(key, relay, deadline) else b""
@@ -130,7 +130,9 @@ class RequestStore(Feature):
 
     def delete_expired_requests(self, cutoffs: BindingExpiryCutoffs) -> None:
         """Delete the requests that were stored for crash recovery and have expired."""
-        for keys in iter_batches(partial(self.table.scan_expired, cutoffs.now), SCAN_BATCH_ROWS):
+        for keys in iter_batches(
+            partial(self.table.scan_expired, cutoffs.now), ROWS_PER_SCAN_BATCH
+        ):
             for key in keys:
                 try:
                     expire_bindings(self.table, key, cutoffs)
@@ -140,7 +142,7 @@ class RequestStore(Feature):
     def list_stored_requests(self) -> list[StoredRequest]:
         """Return the unexpired stored requests of all nodes."""
         rows: list[StoredRequest] = []
-        for batch in iter_batches(self.table.scan, SCAN_BATCH_ROWS):
+        for batch in iter_batches(self.table.scan, ROWS_PER_SCAN_BATCH):
             requests = [_decode_stored_request(payload) for _, payload in batch]
             rows += [
                 row for row in requests if row is not None and row.expires_at > self.worker.wall

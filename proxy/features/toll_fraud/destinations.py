@@ -43,13 +43,13 @@ from proxy.features.toll_fraud.protected import (
     canonical_uri_host,
 )
 from proxy.features.toll_fraud.reporting import report_denial
-from proxy.limits.counters import FORBIDDEN_TARGETS
+from proxy.limits.counters import REQUESTS_TO_FORBIDDEN_TARGETS
 from proxy.registrar.layout import (
-    URI_DENIED_AS_TOLL_FRAUD,
-    URI_FROM_REDIRECT_OR_REFER,
-    URI_FROM_REGISTRATION,
-    URI_FROM_SIGNED_ROUTE,
-    URI_FROM_UNSIGNED_ROUTE,
+    PROVENANCE_FLAG_3XX_OR_REFER,
+    PROVENANCE_FLAG_REGISTRATION,
+    PROVENANCE_FLAG_SIGNED_ROUTE,
+    PROVENANCE_FLAG_TOLL_FRAUD,
+    PROVENANCE_FLAG_UNSIGNED_ROUTE,
 )
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
@@ -64,8 +64,8 @@ STATUS_FORBIDDEN: Final = 403
 STATUS_UNAVAILABLE: Final = 480
 CHARGEABLE_METHODS: Final = ("INVITE", "REFER", "MESSAGE")
 # Record-Route parameters of an untracked dialog; route.py collects those that start with "calle".
-TRUSTED_CALLER_PARAM: Final = b";caller-trusted="
-TRUSTED_CALLEE_PARAM: Final = b";callee-trusted="
+TRUSTED_CALLER_ROUTE_PARAM: Final = b";caller-trusted="
+TRUSTED_CALLEE_ROUTE_PARAM: Final = b";callee-trusted="
 DIALLED_NUMBER_PATTERN: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
 
 
@@ -79,19 +79,19 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
         worker, relay.next_hop(target).raw
     ):
         return True
-    if target.provenance == URI_FROM_REGISTRATION:
+    if target.provenance == PROVENANCE_FLAG_REGISTRATION:
         is_allowed, origin = _is_allowed_for_binding(worker, target, address), "registered contact"
-    elif target.provenance == URI_FROM_SIGNED_ROUTE:
+    elif target.provenance == PROVENANCE_FLAG_SIGNED_ROUTE:
         is_allowed, origin = _is_allowed_for_dialog(relay, target, address), "in-dialog target"
-    elif target.provenance == URI_FROM_UNSIGNED_ROUTE:
+    elif target.provenance == PROVENANCE_FLAG_UNSIGNED_ROUTE:
         is_known = bool(relay.authenticated_caller) or is_trusted_source(worker, relay.source)
         is_allowed = is_known or relay.message.method not in CHARGEABLE_METHODS
         origin = "in-dialog target"
     else:
         is_allowed, origin = False, "redirect or transfer target"
     if not is_allowed:
-        target.provenance |= URI_DENIED_AS_TOLL_FRAUD
-        worker.counters.add(FORBIDDEN_TARGETS, 1)
+        target.provenance |= PROVENANCE_FLAG_TOLL_FRAUD
+        worker.counters.add(REQUESTS_TO_FORBIDDEN_TARGETS, 1)
         detail = b"%b %b leads to %b" % (origin.encode(), target.uri, address.hostport)
         report_denial(relay, REJECTED_FORBIDDEN_TARGET, denial_status(target), detail, target.aor)
     return is_allowed
@@ -102,7 +102,9 @@ def denial_status(target: Target) -> int:
 
     A denied registered contact is treated like an unreachable phone.
     """
-    return STATUS_UNAVAILABLE if target.provenance & URI_FROM_REGISTRATION else STATUS_FORBIDDEN
+    return (
+        STATUS_UNAVAILABLE if target.provenance & PROVENANCE_FLAG_REGISTRATION else STATUS_FORBIDDEN
+    )
 
 
 def is_protected_address(worker: WorkerContext, address: Address) -> bool:
@@ -147,7 +149,7 @@ def mark_target_as_redirected(relay: Relay, target: Target) -> None:
     if not target.provenance and canonical_uri_host(target.uri) == canonical_uri_host(
         relay.redirect_or_refer_uri
     ):
-        target.provenance = URI_FROM_REDIRECT_OR_REFER
+        target.provenance = PROVENANCE_FLAG_3XX_OR_REFER
 
 
 # -- bindings --------------------------------------------------------------------------------------
@@ -310,7 +312,7 @@ def _has_trusted_party_route_param(relay: Relay) -> bool:
     Gateways count as trusted hosts. The proof is a signed parameter that this server put into its
     Record-Route.
     """
-    param_prefix = TRUSTED_CALLEE_PARAM if relay.from_caller else TRUSTED_CALLER_PARAM
+    param_prefix = TRUSTED_CALLEE_ROUTE_PARAM if relay.from_caller else TRUSTED_CALLER_ROUTE_PARAM
     message = relay.message
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
     return contains_text(
@@ -403,10 +405,12 @@ def trusted_party_route_params(relay: Relay, caller: bool, callee: bool) -> byte
     if message.to_tag:
         return b""
     tokens = (
-        _trusted_party_route_param(relay, TRUSTED_CALLER_PARAM, message.from_tag) if caller else b""
+        _trusted_party_route_param(relay, TRUSTED_CALLER_ROUTE_PARAM, message.from_tag)
+        if caller
+        else b""
     )
     return (
-        tokens + _trusted_party_route_param(relay, TRUSTED_CALLEE_PARAM, message.from_tag)
+        tokens + _trusted_party_route_param(relay, TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag)
         if callee
         else tokens
     )
@@ -461,6 +465,6 @@ def _deny_generated_request(worker: WorkerContext, method: str, address: Address
     """Log and count a server-generated request that toll fraud protection has denied. The result is
     always False.
     """
-    worker.counters.add(FORBIDDEN_TARGETS, 1)
+    worker.counters.add(REQUESTS_TO_FORBIDDEN_TARGETS, 1)
     worker.log.warning("forbidden target", method=method, destination=address.hostport)
     return False

@@ -13,7 +13,7 @@ from proxy.sip.message cimport Message
 
 cdef class TollFraudGuard(Feature):
     cdef ProtectedAddresses protected_addresses
-    cdef object replication_wait
+    cdef object dialog_replication_wait
     cpdef object on_in_dialog_request(self, Relay relay, object policy)
     @cython.locals(received=ServerRequest)
     cpdef before_relay(self, object request, list targets)

@@ -13,7 +13,7 @@ from typing import Any
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.relay import Relay
 from proxy.core.request import ServerRequest
-from proxy.dialog.record_wait import DialogReplicationWait
+from proxy.dialog.record_wait import MessagesAwaitingDialogReplication
 from proxy.features.toll_fraud.destinations import (
     denial_status,
     is_destination_allowed,
@@ -24,9 +24,9 @@ from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.toll_fraud.refer import identify_refer_sender, reject_refer_if_unauthorized
 from proxy.features.toll_fraud.unreplicated import (
     drop_until_retransmitted,
-    needs_unreplicated_dialog_record,
+    must_wait_for_dialog_replication,
 )
-from proxy.registrar.layout import URI_FROM_UNSIGNED_ROUTE
+from proxy.registrar.layout import PROVENANCE_FLAG_UNSIGNED_ROUTE
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -41,15 +41,15 @@ class TollFraudGuard(Feature):
 
     def __init__(self, protected: ProtectedAddresses) -> None:
         self.protected_addresses = protected
-        self.replication_wait = DialogReplicationWait()
+        self.dialog_replication_wait = MessagesAwaitingDialogReplication()
 
     def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:
         """Identify the sender of an in-dialog REFER before the policy runs. A request whose dialog
         record has not yet been replicated from a peer is dropped, so that it is retransmitted.
         """
         is_refer = _is_refer(relay.message)
-        lacks_record = (relay.is_invite or is_refer) and needs_unreplicated_dialog_record(relay)
-        if lacks_record and self.replication_wait.must_wait_for_record(
+        lacks_record = (relay.is_invite or is_refer) and must_wait_for_dialog_replication(relay)
+        if lacks_record and self.dialog_replication_wait.must_wait_for_record(
             relay.message, relay.worker.now
         ):
             return drop_until_retransmitted
@@ -68,7 +68,7 @@ class TollFraudGuard(Feature):
         if relay.redirect_or_refer_uri:
             mark_target_as_redirected(relay, target)
         elif not has_own_route and len(relay.message.to_tag) > 0:
-            target.provenance = URI_FROM_UNSIGNED_ROUTE
+            target.provenance = PROVENANCE_FLAG_UNSIGNED_ROUTE
 
     def check_destination(
         self, relay: Relay, target: Target, address: Address, is_from_dns: bool

@@ -24,7 +24,7 @@ def report_denial(
         user=owner or relay.authenticated_caller or message.from_uri,
         reason=detail,
     )
-    if worker.log.has_history and message.method != "ACK":
+    if worker.log.is_history_enabled and message.method != "ACK":
         event = HistoryEvent(
             EventKind.CALL,
             worker.wall_ms,

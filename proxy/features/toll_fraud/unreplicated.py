@@ -19,11 +19,11 @@ from proxy.features.toll_fraud.destinations import (
     dials_number_at_protected_host,
     is_dialog_record_missing,
 )
-from proxy.limits.counters import DROP_REQUESTS
+from proxy.limits.counters import REQUESTS_DROPPED
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 
-def needs_unreplicated_dialog_record(relay: Relay) -> bool:
+def must_wait_for_dialog_replication(relay: Relay) -> bool:
     """Return True if a re-INVITE or REFER over UDP would be denied only because its dialog record
     has not yet been replicated from a cluster peer.
     """
@@ -62,5 +62,5 @@ async def drop_until_retransmitted(request: Any) -> None:
     """Drop a request and count the drop. This runs instead of the routing policy, and the sender
     will retransmit the request.
     """
-    request.worker.counters.add(DROP_REQUESTS, 1)
+    request.worker.counters.add(REQUESTS_DROPPED, 1)
     request.drop()

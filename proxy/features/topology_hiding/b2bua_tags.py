@@ -19,8 +19,8 @@ from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_b
 from proxy.core.signing.signer import Signer
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.topology_hiding import (
-    TO_CALLEE,
-    TO_CALLER,
+    DIRECTION_TO_CALLEE,
+    DIRECTION_TO_CALLER,
     TopologyHidingState,
     hiding_state_of_leg,
 )
@@ -32,7 +32,7 @@ from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REPLACES, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.references import (
     DIALOG_TAG_PARAM_PATTERN,
-    METHODS_REFERRING_TO_OWN_CSEQ,
+    METHODS_CITING_SENDERS_EARLIER_CSEQ,
     shift_cseq_references,
     split_replaces_value,
 )
@@ -41,7 +41,7 @@ if not cython.compiled:
     from proxy.sip.grammar import contains_text, slice_bytes
 
 B2BUA_PREFIX = b"B2B"  # as in OpenSIPS' b2b modules
-TAG_PREFIX = B2BUA_PREFIX + b"."
+B2BUA_TAG_PREFIX = B2BUA_PREFIX + b"."
 TAG_ENCRYPTION_CONTEXT = b"a tag"  # encryption context; differs from any Call-ID
 FLAG_TRANSLATE_CALL_ID = b"c"  # translation flag: the Call-ID is replaced
 FLAG_TRANSLATE_TAGS = b"t"  # translation flag: the other party's tag is replaced
@@ -63,9 +63,9 @@ class DecodedB2buaTag:
 
 def decode_b2bua_tag(signer: Signer, tag: bytes) -> DecodedB2buaTag | None:
     """Decrypt a B2BUA tag; return None if this server did not generate it."""
-    if not tag.startswith(TAG_PREFIX):
+    if not tag.startswith(B2BUA_TAG_PREFIX):
         return None
-    texts = decrypt_token(signer, TAG_ENCRYPTION_CONTEXT, tag[len(TAG_PREFIX) :])
+    texts = decrypt_token(signer, TAG_ENCRYPTION_CONTEXT, tag[len(B2BUA_TAG_PREFIX) :])
     return DecodedB2buaTag(*texts) if texts else None
 
 
@@ -85,7 +85,7 @@ def external_tag(
     cache_key = party + b"\0" + did + b"\0" + tag
     cached = signer.masked_call_id_and_tag_cache.get(cache_key)
     if cached is None:
-        cached = TAG_PREFIX + encrypt_token(signer, TAG_ENCRYPTION_CONTEXT, [party, did, tag])
+        cached = B2BUA_TAG_PREFIX + encrypt_token(signer, TAG_ENCRYPTION_CONTEXT, [party, did, tag])
         if len(cached) > MAX_FROM_TO_TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
         put_in_bounded_cache(signer.masked_call_id_and_tag_cache, cache_key, cached)
@@ -117,7 +117,7 @@ def _b2bua_id_changes(
     """
     if not hiding_state.is_b2bua:
         return {}
-    sender = TO_CALLER if to_callee else TO_CALLEE
+    sender = DIRECTION_TO_CALLER if to_callee else DIRECTION_TO_CALLEE
     header, tag = (FROM, message.from_tag) if message.is_request else (TO, message.to_tag)
     changes = header_changes_for_tag(
         message, header, external_tag(signer, hiding_state, sender, tag)
@@ -180,7 +180,7 @@ def internalize_response(signer: Signer, response: Message) -> Message:
     """
     changes: HeaderLineChanges = {}
     for header, tag in ((FROM, response.from_tag), (TO, response.to_tag)):
-        if tag.startswith(TAG_PREFIX):
+        if tag.startswith(B2BUA_TAG_PREFIX):
             changes |= header_changes_for_tag(response, header, internal_tag(signer, tag))
     return parse(rewrite_message(response, changes)) if changes else response
 
@@ -209,7 +209,7 @@ def cseq_shift_changes(message: Message, shift: int) -> HeaderLineChanges:
     changes: HeaderLineChanges = {
         message.first_header_index(CSEQ): b"%d %b" % (message.cseq + shift, method.encode())
     }
-    if message.is_request and method in METHODS_REFERRING_TO_OWN_CSEQ:
+    if message.is_request and method in METHODS_CITING_SENDERS_EARLIER_CSEQ:
         changes |= shift_cseq_references(message, partial(add, shift))
     return changes
 
@@ -217,7 +217,7 @@ def cseq_shift_changes(message: Message, shift: int) -> HeaderLineChanges:
 # -- headers that identify a dialog ---------------------------------------------------------------
 
 
-def internal_dialog_ref(signer: Signer, value: bytes) -> bytes:
+def with_internal_dialog_ids(signer: Signer, value: bytes) -> bytes:
     """Restore the internal Call-ID and tags in a Replaces, Join or Target-Dialog value."""
     call_id, semicolon, tags = value.partition(b";")
     internal_tags = DIALOG_TAG_PARAM_PATTERN.sub(
@@ -228,14 +228,14 @@ def internal_dialog_ref(signer: Signer, value: bytes) -> bytes:
 
 def parse_internal_replaces(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
     """Return the internal Call-ID, to-tag (the receiver's) and from-tag of a Replaces value."""
-    return split_replaces_value(internal_dialog_ref(signer, replaces))
+    return split_replaces_value(with_internal_dialog_ids(signer, replaces))
 
 
-def external_dialog_ref(
+def with_external_dialog_ids(
     signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, value: bytes
 ) -> bytes:
     """Translate a Replaces, Join or Target-Dialog value to the identifiers one party sees."""
-    sender = TO_CALLER if to_callee else TO_CALLEE
+    sender = DIRECTION_TO_CALLER if to_callee else DIRECTION_TO_CALLEE
 
     def translate_tag(match: re.Match[bytes]) -> bytes:
         is_own = match[1].lower() in RECEIVER_TAG_PARAM_NAMES

@@ -6,7 +6,7 @@ from proxy.sip.grammar cimport Bytes, find_byte
 from proxy.sip.scanner cimport hash_call_id
 
 cdef bytes CALL_ID_ENCRYPTION_CONTEXT, WORKER_AFFINITY_SUFFIX_ALPHABET
-cdef int MAX_CALL_ID_BYTES, ASCII_CODE_COUNT
+cdef int MAX_CALL_ID_BYTES, FIRST_NON_ASCII_CODE
 cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARD_COUNT
 
 @cython.locals(cache_key=bytes, cached=bytes, texts=list)

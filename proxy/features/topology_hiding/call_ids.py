@@ -3,7 +3,7 @@
     th.x0Jc9kq…R7b      a prefix, the encrypted Call-ID, and three letters
 
 The original is recovered by decryption, so no table is needed. The three letters make both Call-IDs
-hash to the same worker (R3).
+hash to the same worker (rule R3 in ARCHITECTURE.md).
 
 A hash of the caller's tag is encrypted along with the Call-ID. A new call that reuses a Call-ID
 with another tag thus gets a new masked Call-ID. Some callees would otherwise mistake it for the
@@ -26,7 +26,7 @@ if not cython.compiled:
 
 WORKER_AFFINITY_SUFFIX_ALPHABET = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
 FNV_PRIME_INVERSE = pow(FNV_PRIME, -1, SHARD_COUNT)
-ASCII_CODE_COUNT = 128  # upper bound of an ASCII character
+FIRST_NON_ASCII_CODE = 128  # upper bound of an ASCII character
 CALL_ID_ENCRYPTION_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
 
 
@@ -74,7 +74,10 @@ def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:
             third_letter = (
                 (partial_hash ^ letters[j]) % SHARD_COUNT * FNV_PRIME ^ before_last
             ) % SHARD_COUNT
-            if third_letter < ASCII_CODE_COUNT and find_byte(letters, 0, count, third_letter) >= 0:
+            if (
+                third_letter < FIRST_NON_ASCII_CODE
+                and find_byte(letters, 0, count, third_letter) >= 0
+            ):
                 return bytes((letters[i], letters[j], third_letter))
     raise AssertionError("no three letters give the Call-ID this shard")
 

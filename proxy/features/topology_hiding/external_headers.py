@@ -6,13 +6,13 @@ import re
 
 from proxy.core.signing.encryption import encrypt_token
 from proxy.core.signing.signer import Signer
-from proxy.dialog.topology_hiding import TopologyHidingState, build_hiding_contact
+from proxy.dialog.topology_hiding import TopologyHidingState, build_topology_hiding_contact
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 
-CALL_ID_PREFIX = b"th"
+MASKED_CALL_ID_PREFIX = b"th"
 # a token (RFC 3261 §25.1) or empty
 is_token_or_empty = re.compile(rb"[\w.!%*+`'~-]{0,32}").fullmatch
 EMPTY_ENCRYPTION_CONTEXT = b""  # not bound to a Call-ID: another call may use such a Contact
@@ -31,11 +31,11 @@ def _external_contact(
     Contact travels encrypted in a URI parameter.
     """
     if hiding_state.has_dialog_record:
-        return build_hiding_contact(hiding_state, party, contact)
+        return build_topology_hiding_contact(hiding_state, party, contact)
     info = b";thinfo=" + encrypt_token(
         signer, EMPTY_ENCRYPTION_CONTEXT, [party, contact, *hiding_state.to_fields()], True
     )
-    return build_hiding_contact(hiding_state, party, contact, info)
+    return build_topology_hiding_contact(hiding_state, party, contact, info)
 
 
 def external_contact_changes(

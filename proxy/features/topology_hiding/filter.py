@@ -7,13 +7,13 @@ from proxy.core.hooks import TopologyFilter
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import TopologyHidingState
-from proxy.features.topology_hiding.b2bua_tags import internal_dialog_ref
+from proxy.features.topology_hiding.b2bua_tags import with_internal_dialog_ids
 from proxy.features.topology_hiding.outgoing import build_hidden_request, find_invite_hiding_state
 from proxy.features.topology_hiding.requests import unhide_request
 from proxy.features.topology_hiding.responses import (
-    apply_stateless_refresh,
     hide_local_response,
     hide_response,
+    store_contact_from_stateless_2xx,
     unhide_response,
 )
 from proxy.features.topology_hiding.via_token import ViaToken, read_via_token
@@ -56,7 +56,7 @@ class TopologyHiding(TopologyFilter):
 
     def restore_replaces(self, value: bytes) -> bytes:
         """Return a Replaces value with the internal Call-ID and tags."""
-        return internal_dialog_ref(self.worker.signer, value)
+        return with_internal_dialog_ids(self.worker.signer, value)
 
     def hiding_state_of_invite(self, request: Message) -> TopologyHidingState | None:
         """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
@@ -97,4 +97,4 @@ class TopologyHiding(TopologyFilter):
         Via.
         """
         if response.via.param(b"th"):
-            apply_stateless_refresh(self.worker, response)
+            store_contact_from_stateless_2xx(self.worker, response)

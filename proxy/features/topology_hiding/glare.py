@@ -20,7 +20,7 @@ Relay = Any  # avoids a circular import
 RETRY_AFTER_HEADER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten seconds
 
 
-def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
+def raise_if_b2bua_must_respond(relay: Relay, dialog: Dialog) -> None:
     """Raise `RequestRejected` if the B2BUA must respond to an in-dialog request itself.
 
     The exception holds the response to send, and the request is not forwarded. This applies to a

@@ -20,7 +20,7 @@ from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message, parse
 
-cdef bytes FLAG_HAS_DIALOG_RECORD, TO_CALLEE, TO_CALLER
+cdef bytes FLAG_HAS_DIALOG_RECORD, DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER
 cdef int FLAGS_OFFSET, LEG_COUNT_OFFSET, RECORD_HEADER_BYTES, FLAG_HAS_BRIDGE_STATE, RECORD_ROUTE
 cdef int VIA
 

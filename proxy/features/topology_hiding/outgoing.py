@@ -23,11 +23,11 @@ from proxy.dialog.nat import sender_real_address
 from proxy.dialog.record import dialog_key
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.topology_hiding import (
+    DIRECTION_TO_CALLEE,
+    DIRECTION_TO_CALLER,
     FLAG_HAS_DIALOG_RECORD,
-    TO_CALLEE,
-    TO_CALLER,
     TopologyHidingState,
-    hiding_state_for_bridge,
+    hiding_state_after_transfer,
     read_hiding_state,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
@@ -77,7 +77,9 @@ def build_hidden_request(
         relay.topology_hiding = hiding_state
     signer, received, dialog = relay.worker.signer, relay.message, relay.dialog
     from_caller = relay.from_caller
-    kind = TO_CALLER if from_caller else TO_CALLEE  # the direction of its responses
+    kind = (
+        DIRECTION_TO_CALLER if from_caller else DIRECTION_TO_CALLEE
+    )  # the direction of its responses
     if not message.to_tag and message.method != "CANCEL":
         kind = VIA_TOKEN_KIND_INITIAL
         hiding_state = _hiding_state_from_request(message, hiding_state, relay)
@@ -111,7 +113,7 @@ def build_hidden_request(
     if outgoing_state.call_id_prefix or outgoing_state.is_b2bua:
         changes |= external_dialog_id_changes(signer, outgoing_state, to_callee, message)
     changes |= external_contact_changes(
-        signer, outgoing_state, TO_CALLER if to_callee else TO_CALLEE, message
+        signer, outgoing_state, DIRECTION_TO_CALLER if to_callee else DIRECTION_TO_CALLEE, message
     )
     lines = b""
     has_timers = hiding_state.has_session_timers or outgoing_state.has_session_timers
@@ -137,7 +139,7 @@ def _outgoing_leg_hiding_state(
         return hiding_state
     return read_hiding_state(
         dialog.encoded_record, dialog.callee_leg_offset
-    ) or hiding_state_for_bridge(hiding_state)
+    ) or hiding_state_after_transfer(hiding_state)
 
 
 def _hiding_state_from_request(

@@ -11,21 +11,24 @@ from proxy.core.signing.signer import Signer
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.topology_hiding import TopologyHidingState, hiding_state_of_leg
-from proxy.features.topology_hiding.b2bua_tags import external_dialog_ref, internal_dialog_ref
+from proxy.features.topology_hiding.b2bua_tags import (
+    with_external_dialog_ids,
+    with_internal_dialog_ids,
+)
 from proxy.features.topology_hiding.external_headers import rewrite_message
 from proxy.sip.header_ids import REPLACES
 from proxy.sip.message import Message, parse
 from proxy.sip.references import DIALOG_TAG_PARAM_PATTERN, split_replaces_value
 
-DIALOG_REF_HEADERS: Final = (b"Replaces", b"Target-Dialog", b"Join")
+HEADERS_REFERENCING_A_DIALOG: Final = (b"Replaces", b"Target-Dialog", b"Join")
 
 
 def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog | None:
     """Return the dialog with this `did` that Replaces, Join or Target-Dialog refers to."""
     for index in _dialog_ref_lines(request):
-        call_id, _, tag_params = internal_dialog_ref(worker.signer, request.value(index)).partition(
-            b";"
-        )
+        call_id, _, tag_params = with_internal_dialog_ids(
+            worker.signer, request.value(index)
+        ).partition(b";")
         tags = [match[3] for match in DIALOG_TAG_PARAM_PATTERN.finditer(tag_params)]
         for tag in tags:
             for key in (dialog_key(call_id, tag), dialog_key(call_id, tag) + b"\0" + did):
@@ -39,7 +42,7 @@ def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog 
     return None
 
 
-def dialog_ref_changes(
+def replaces_and_join_header_changes(
     signer: Signer, request: Message, hiding_state: TopologyHidingState, to_callee: bool
 ) -> dict[int, bytes | None]:
     """Return the header changes that translate a request's Replaces, Join and Target-Dialog to the
@@ -48,8 +51,8 @@ def dialog_ref_changes(
     changes: dict[int, bytes | None] = {}
     for index in _dialog_ref_lines(request):
         received = request.value(index)
-        external_value = external_dialog_ref(
-            signer, hiding_state, to_callee, internal_dialog_ref(signer, received)
+        external_value = with_external_dialog_ids(
+            signer, hiding_state, to_callee, with_internal_dialog_ids(signer, received)
         )
         if external_value != received:
             changes[index] = external_value
@@ -66,7 +69,7 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
         return None
     index = request.first_header_index(REPLACES)
     received = request.value(index)
-    external_value = internal_value = internal_dialog_ref(worker.signer, received)
+    external_value = internal_value = with_internal_dialog_ids(worker.signer, received)
     call_id, to_tag, from_tag = split_replaces_value(internal_value)
     for caller, callee in ((from_tag, to_tag), (to_tag, from_tag)):
         dialog = worker.dialog_tracker.get_dialog(dialog_key(call_id, caller))
@@ -74,7 +77,7 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
         leg = None if record is None else record.find_callee(callee)
         hiding_state = None if record is None or leg is None else hiding_state_of_leg(record, leg)
         if hiding_state is not None:
-            external_value = external_dialog_ref(
+            external_value = with_external_dialog_ids(
                 worker.signer, hiding_state, callee == to_tag, internal_value
             )
     return (
@@ -86,4 +89,8 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
 
 def _dialog_ref_lines(request: Message) -> list[int]:
     """Return the indexes of all Replaces, Target-Dialog and Join lines."""
-    return [index for name in DIALOG_REF_HEADERS for index in request.header_indexes_by_name(name)]
+    return [
+        index
+        for name in HEADERS_REFERENCING_A_DIALOG
+        for index in request.header_indexes_by_name(name)
+    ]

@@ -22,7 +22,7 @@ from proxy.sip.headers cimport split_commas
 from proxy.sip.message cimport Message, parse
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef bytes TO_CALLEE, TO_CALLER
+cdef bytes DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER
 cdef int CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX, REPLACES, ROUTE
 
 @cython.locals(party=DecodedB2buaTag, request_uri=bytes, uri=Uri, tag_flag=bytes, restored=Message,

@@ -17,14 +17,14 @@ from proxy.core.signing.signer import Signer
 from proxy.dialog.layout import CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
 from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.topology_hiding import (
+    DIRECTION_TO_CALLEE,
+    DIRECTION_TO_CALLER,
     FLAG_KEEP_CONTACT_USER,
     HIDING_STATE_FIELD_COUNT,
-    TO_CALLEE,
-    TO_CALLER,
     TopologyHidingState,
-    cseq_offset_extension_fields,
     move_user_part_to_parameters,
     read_hiding_state,
+    record_fields_for_cseq_offset,
 )
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
@@ -42,8 +42,8 @@ from proxy.features.topology_hiding.external_headers import (
     rewrite_message,
 )
 from proxy.features.topology_hiding.replaces import (
-    dialog_ref_changes,
     find_referenced_dialog,
+    replaces_and_join_header_changes,
     translate_replaces,
 )
 from proxy.sip.header_ids import REPLACES, ROUTE
@@ -80,9 +80,11 @@ def unhide_request(
     direction, did = uri.param(b"th"), uri.param(b"did")
     if direction is None and party is not None:
         direction, did, tag_flag = party.party, party.did, FLAG_TRANSLATE_TAGS
-    if direction not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_ours(uri):
+    if direction not in (DIRECTION_TO_CALLER, DIRECTION_TO_CALLEE) or not worker.identity.is_ours(
+        uri
+    ):
         return None
-    from_callee = direction == TO_CALLER
+    from_callee = direction == DIRECTION_TO_CALLER
     match = _hiding_state_from_contact(worker, uri)
     if match is not None:
         restored = _with_internal_ids(
@@ -145,11 +147,13 @@ def _restore_target_and_route(
         remove_header_lines(changes, request, request.first_header_index(ROUTE))
         if request.method == "NOTIFY":  # its Event id is the REFER's external CSeq
             changes |= shift_cseq_references(
-                request, partial(add, hiding_state.cseq_offset(party == TO_CALLER))
+                request, partial(add, hiding_state.cseq_offset(party == DIRECTION_TO_CALLER))
             )
         lines = b"Route: " + _route_without_hiding(hiding_state, party) + b"\r\n"
     else:
-        changes = dialog_ref_changes(signer, request, hiding_state, party == TO_CALLEE)
+        changes = replaces_and_join_header_changes(
+            signer, request, hiding_state, party == DIRECTION_TO_CALLEE
+        )
     if not contact:
         raise BadMessage("Topology-hidden Contact without a target")
     return parse(rewrite_message(request, changes, lines, contact)), dialog_state
@@ -184,7 +188,7 @@ def _hiding_state_from_dialog(
     if dialog is None or dialog.did != did:
         return None
     hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
-    is_caller = party == TO_CALLER
+    is_caller = party == DIRECTION_TO_CALLER
     if (
         is_caller
         and request.to_tag
@@ -194,7 +198,7 @@ def _hiding_state_from_dialog(
         dialog.on_in_dialog_request(request)  # server-generated requests continue from this CSeq
         dialog.update_extensions(
             partial(
-                cseq_offset_extension_fields,
+                record_fields_for_cseq_offset,
                 leg_offset=dialog.callee_leg_offset,
                 first_cseq=request.cseq,
             )
@@ -214,7 +218,7 @@ def _route_without_hiding(hiding_state: TopologyHidingState, party: bytes) -> by
     if not hiding_state.own_routes:
         raise BadMessage("Topology-hidden Contact without our Route")
     own_routes, hidden_routes = hiding_state.own_routes, hiding_state.routes_to_caller
-    if party == TO_CALLEE:
+    if party == DIRECTION_TO_CALLEE:
         hidden_routes = hiding_state.routes_to_callee
         if contains_text(own_routes, b","):
             own_routes = b", ".join(reversed(split_commas(own_routes)))

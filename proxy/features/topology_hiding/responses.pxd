@@ -4,7 +4,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.topology_hiding cimport (
     TopologyHidingState,
-    build_hiding_contact,
+    build_topology_hiding_contact,
     record_has_own_routes,
 )
 from proxy.features.topology_hiding.b2bua_tags cimport (
@@ -23,7 +23,7 @@ from proxy.sip.headers cimport Via, parse_via, split_commas
 from proxy.sip.message cimport Message, parse
 
 cdef int CONTACT, RECORD_ROUTE, VIA
-cdef bytes VIA_TOKEN_KIND_INITIAL, TO_CALLEE, TO_CALLER
+cdef bytes VIA_TOKEN_KIND_INITIAL, DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER
 
 @cython.locals(hiding_state=TopologyHidingState, top_via_index=int, changes=dict, lines=bytes)
 cpdef Message unhide_response(WorkerContext worker, Message response, ViaToken token=*)
@@ -35,7 +35,7 @@ cpdef bytes hide_response(
 @cython.locals(top_via_index=int, head=int, rest_at=int, rest=int)
 cdef bint _is_response_minus_top_via(bytes datagram, Message response) except -1
 @cython.locals(token=ViaToken)
-cpdef apply_stateless_refresh(WorkerContext worker, Message response)
+cpdef store_contact_from_stateless_2xx(WorkerContext worker, Message response)
 @cython.locals(next_via=Via)
 cpdef Dialog _find_response_dialog(
     WorkerContext worker, Message response, TopologyHidingState hiding_state, bint is_new

@@ -13,11 +13,11 @@ from proxy.core.signing.signer import Signer
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import (
-    TO_CALLEE,
-    TO_CALLER,
+    DIRECTION_TO_CALLEE,
+    DIRECTION_TO_CALLER,
     TopologyHidingState,
-    build_hiding_contact,
-    hiding_state_extension_fields,
+    build_topology_hiding_contact,
+    record_fields_for_hiding_state,
     record_has_own_routes,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
@@ -90,7 +90,9 @@ def hide_response(
         return datagram
     kind, hiding_state = token.kind, token.hiding_state
     message = response if _is_response_minus_top_via(datagram, response) else parse(datagram)
-    changes = external_dialog_id_changes(worker.signer, hiding_state, kind == TO_CALLEE, message)
+    changes = external_dialog_id_changes(
+        worker.signer, hiding_state, kind == DIRECTION_TO_CALLEE, message
+    )
     if message is response:
         changes[response.first_header_index(VIA)] = None
     first_route = message.first_header_index(RECORD_ROUTE)
@@ -107,7 +109,7 @@ def hide_response(
             changes[first_route] = hiding_state.routes_to_caller
         if message.to_tag and dialog is not None:
             _store_hiding_state(worker.signer, response, hiding_state, dialog)
-    party = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
+    party = DIRECTION_TO_CALLER if kind == DIRECTION_TO_CALLEE else DIRECTION_TO_CALLEE
     changes |= external_contact_changes(worker.signer, hiding_state, party, message)
     # after a transfer, only the responder's leg may have a session timer
     has_timers = hiding_state.has_session_timers or (
@@ -116,7 +118,7 @@ def hide_response(
     lines = b""
     if has_timers and message.status >= 200 and message.cseq_method in SESSION_REFRESH_METHODS:
         timer_changes, lines = session_timer_2xx_changes(
-            worker, dialog, message, token.session_timer, kind != TO_CALLEE
+            worker, dialog, message, token.session_timer, kind != DIRECTION_TO_CALLEE
         )
         changes |= timer_changes
     return rewrite_message(message, changes, lines)
@@ -156,7 +158,7 @@ def _find_response_dialog(
     return match
 
 
-def apply_stateless_refresh(worker: WorkerContext, response: Message) -> None:
+def store_contact_from_stateless_2xx(worker: WorkerContext, response: Message) -> None:
     """Store a party's new Contact on the 2xx to a re-INVITE or UPDATE that this worker never saw.
 
     The Contact of the request's sender is taken from the encrypted data in this server's Via.
@@ -210,7 +212,7 @@ def _store_hiding_state(
     )
     call_id = b"" if external_id == response.call_id else external_id
     dialog.update_extensions(
-        partial(hiding_state_extension_fields, response.to_tag, hiding_state, call_id)
+        partial(record_fields_for_hiding_state, response.to_tag, hiding_state, call_id)
     )
 
 
@@ -228,6 +230,8 @@ def hide_local_response(relay: Relay, datagram: bytes) -> bytes:
     )
     lines = b""
     if 200 <= message.status < 300 and not message.has(CONTACT):
-        party = TO_CALLEE if relay.from_caller else TO_CALLER
-        lines = b"Contact: %b\r\n" % build_hiding_contact(hiding_state, party, relay.request_uri)
+        party = DIRECTION_TO_CALLEE if relay.from_caller else DIRECTION_TO_CALLER
+        lines = b"Contact: %b\r\n" % build_topology_hiding_contact(
+            hiding_state, party, relay.request_uri
+        )
     return rewrite_message(message, changes, lines)

@@ -188,9 +188,7 @@ def session_timer_2xx_changes(
     )
 
 
-def on_generated_refresh_2xx(
-    worker: Any, dialog: Dialog, to_caller: bool, response: Message
-) -> None:
+def on_2xx_to_own_reinvite(worker: Any, dialog: Dialog, to_caller: bool, response: Message) -> None:
     """Restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
     timer = active_session_timers(dialog.record()).get(to_caller)
     session_timer = parse_session_timer(response, b"uac")

@@ -15,7 +15,7 @@ from typing import Any
 from proxy.cluster.tags import EPOCH_NODE_ID_BITS
 from proxy.core.client_request import STATUS_UNREACHABLE, ClientRequest, ignore_status
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.flows import current_party_address
+from proxy.core.next_hop.flows import party_address_after_reconnect
 from proxy.core.request import ServerRequest
 from proxy.dialog import layout as at
 from proxy.dialog.bridge import (
@@ -48,7 +48,7 @@ from proxy.dialog.local_requests import (
     routing_to_party,
 )
 from proxy.dialog.record import read_dialog_id
-from proxy.dialog.record_wait import RecentMessages
+from proxy.dialog.record_wait import RecentlySeenMessages
 from proxy.dialog.session_timers import active_session_timers, record_session_refresh
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version
@@ -56,7 +56,7 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.gateways.failover import Gateways
-from proxy.features.gateways.trunk_auth import find_leg_gateway, new_cnonce
+from proxy.features.gateways.trunk_auth import find_gateway_of_call_leg, new_cnonce
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.toll_fraud.destinations import is_generated_request_allowed
 from proxy.features.topology_hiding.b2bua_tags import (
@@ -65,7 +65,7 @@ from proxy.features.topology_hiding.b2bua_tags import (
     internalize_response,
 )
 from proxy.features.topology_hiding.external_headers import rewrite_message
-from proxy.limits.counters import DIALOG_BYES, DIALOG_PINGS
+from proxy.limits.counters import BYES_SENT_BY_SERVER, DIALOG_PINGS
 from proxy.shm.little_endian import get_u16, get_u32
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
@@ -88,12 +88,12 @@ GLARE_RETRY_S = 5
 PEER_TRANSFER_STALE_AFTER_MS = 5_000
 SESSION_UPDATE_METHODS = ("INVITE", "UPDATE")
 STATUS_REQUEST_TERMINATED = 487
-PING_END_REASONS = {
+END_REASON_BY_PING_METHOD = {
     "OPTIONS": EndReason.PING_TIMEOUT,
     "UPDATE": EndReason.PING_TIMEOUT,
     "INVITE": EndReason.REINVITE_PING_TIMEOUT,
 }
-NO_RESPONSE_END_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
+TIMEOUT_END_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
 ResponseHandler = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
 PENDING_BYE_FLAGS = ((at.FLAG_BYE_TO_CALLEE_PENDING, False), (at.FLAG_BYE_TO_CALLER_PENDING, True))
 
@@ -105,7 +105,9 @@ class InDialogSender:
         self.worker = worker
         self.tracker = tracker
         self.timer_settings = tracker.store.rules.timer_settings
-        self.recent_481_responses = RecentMessages()  # 481 responses, by dialog key and `to_caller`
+        self.recent_481_responses = (
+            RecentlySeenMessages()
+        )  # 481 responses, by dialog key and `to_caller`
 
     @property
     def bridge_manager(self) -> Any:
@@ -138,9 +140,7 @@ class InDialogSender:
                 return
             confirm_without_ack(record)
         reason = due_end_reason(record, self.worker.wall, self.timer_settings)
-        is_unresponsive = (
-            reason in NO_RESPONSE_END_REASONS and not record.flags & at.FLAG_END_REQUESTED
-        )
+        is_unresponsive = reason in TIMEOUT_END_REASONS and not record.flags & at.FLAG_END_REQUESTED
         if is_unresponsive and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
         if reason or (record.bridge_state and self._has_bridged_call_ended(dialog)):
@@ -244,7 +244,7 @@ class InDialogSender:
         for leg in record.callees:
             for bit, to_caller in PENDING_BYE_FLAGS:
                 if leg.flags & bit:
-                    cseq = leg.caller_generated_cseq if to_caller else leg.generated_cseq
+                    cseq = leg.own_cseq_to_caller if to_caller else leg.own_cseq_to_callee
                     report = partial(self._on_bye_result, record.key, leg.tag, bit)
                     self.send_in_dialog_request(
                         record, leg, to_caller, "BYE", cseq, report, RequestContent(headers)
@@ -358,7 +358,7 @@ class InDialogSender:
             self._on_ping_result,
             record.key,
             ping.to_caller,
-            PING_END_REASONS[ping.method],
+            END_REASON_BY_PING_METHOD[ping.method],
             sent_epoch,
         )
         if timer is not None and headers:
@@ -525,7 +525,7 @@ class InDialogSender:
             return externalize_request(self.worker.signer, record, leg, to_caller, datagram)
 
         request = InDialogRequest(self.worker, method, branch_seed, build, on_status)
-        request.on_response, request.internal_cseq = on_response, cseq
+        request.on_response, request.cseq_in_dialog_record = on_response, cseq
         request.destination_check = partial(
             is_generated_request_allowed, self.worker, record, leg, to_caller, method
         )
@@ -542,7 +542,7 @@ class InDialogSender:
         )
         if not request.is_in_flight:
             if method == "BYE":
-                self.worker.counters.add(DIALOG_BYES, 1)
+                self.worker.counters.add(BYES_SENT_BY_SERVER, 1)
             request.send_to(routing.next_hop, routing.socket)
 
     def _with_credentials(
@@ -619,7 +619,7 @@ class InDialogSender:
             return False
         listener: Address = self.worker.identity.listeners[client.listener]
         profiles = [] if to_caller else dialog.profiles()
-        gateway = find_leg_gateway(gateways, profiles, client.address, listener.hostport)
+        gateway = find_gateway_of_call_leg(gateways, profiles, client.address, listener.hostport)
         if gateway is None or not gateway.username:
             return False
         digest_client = digest_client or DigestClient(gateway.username, gateway.password)
@@ -678,7 +678,7 @@ class InDialogRequest(ClientRequest):
 
     on_challenge: Callable[[Message, Transaction], bool]
     on_response: ResponseHandler | None
-    internal_cseq: int  # CSeq in the dialog record; a B2BUA leg sees a different one
+    cseq_in_dialog_record: int  # CSeq in the dialog record; a B2BUA leg sees a different one
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Handle a response; after a challenge, a request with credentials replaces this one."""
@@ -693,7 +693,7 @@ class InDialogRequest(ClientRequest):
 
     def _restore_internal_ids(self, response: Message) -> Message:
         internal = internalize_response(self.worker.signer, response)
-        shift = self.internal_cseq - internal.cseq
+        shift = self.cseq_in_dialog_record - internal.cseq
         return (
             parse(rewrite_message(internal, cseq_shift_changes(internal, shift)))
             if shift
@@ -720,7 +720,9 @@ def current_routing_to_party(
     """
     party = record.caller if to_caller else leg
     aor = record.from_uri if to_caller else record.to_uri
-    party.real_address = current_party_address(worker, aor, party.contact, party.real_address)
+    party.real_address = party_address_after_reconnect(
+        worker, aor, party.contact, party.real_address
+    )
     return routing_to_party(party)
 
 
@@ -786,7 +788,7 @@ def clear_pending_bye(
     leg.flags &= ~pending_bye_flag
     if status == STATUS_OK:
         # The call lasted until this BYE, unless a ping had already shown that a party was gone.
-        is_end_time_exact = record.end_reason not in PING_END_REASONS.values()
+        is_end_time_exact = record.end_reason not in END_REASON_BY_PING_METHOD.values()
         record.flags &= ~(
             at.UNCONFIRMED_END_FLAGS if is_end_time_exact else at.FLAG_ENDED_DURING_OUTAGE
         )

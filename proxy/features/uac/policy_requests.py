@@ -2,7 +2,7 @@
 
 A request for a local user goes to all registered contacts. Branch, Call-ID and tag are derived from
 the triggering request, so if a worker crashes and that request is retransmitted, the phones see a
-retransmission too (R4).
+retransmission too (rule R4 in ARCHITECTURE.md).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from proxy.errors import BadMessage
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.toll_fraud.destinations import is_generated_request_to_binding_allowed
 from proxy.limits.bounds import MAX_LOCAL_REQUEST_BYTES
-from proxy.limits.counters import OWN_REQUESTS
+from proxy.limits.counters import REQUESTS_ORIGINATED_BY_POLICY
 from proxy.registrar.lookup import Target, is_sips, target_for
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
@@ -31,7 +31,7 @@ from proxy.transaction.layer import Transaction
 
 # Methods that set up, modify or end calls; only a B2BUA may generate them.
 CALL_CONTROL_METHODS: Final = frozenset({"INVITE", "ACK", "CANCEL", "BYE", "PRACK", "UPDATE"})
-STATUS_NO_CONTACT: Final = 480
+STATUS_TEMPORARILY_UNAVAILABLE: Final = 480
 _METHOD_PATTERN: Final = re.compile(r"[A-Z]+")
 _RESERVED_HEADERS_PATTERN: Final = re.compile(
     rb"^(?:Via|v|From|f|To|t|Call-ID|i|CSeq|Max-Forwards|Route|Record-Route|"
@@ -104,7 +104,7 @@ class PolicyRequestSender(Pending):
             number += 1
             self.call_id = self._derive_unique_token(b"call %d %b" % (number, cause))
         self.pending_branches = 0
-        self.best_result = SendResult(STATUS_NO_CONTACT)
+        self.best_result = SendResult(STATUS_TEMPORARILY_UNAVAILABLE)
 
     @property
     def is_from_peer_node(self) -> bool:
@@ -135,7 +135,7 @@ class PolicyRequestSender(Pending):
         if not targets:
             self.finish(self.best_result)
         for target in targets:
-            self.worker.counters.add(OWN_REQUESTS, 1)
+            self.worker.counters.add(REQUESTS_ORIGINATED_BY_POLICY, 1)
             branch_seed = self.call_id + b" " + target.uri + b" " + target.received + target.path
             build = partial(self._build_request, target)
             branch = PolicyRequestBranch(
@@ -244,7 +244,7 @@ def _result_rank(result: SendResult) -> int:
     """
     if result.response is None or result.status == STATUS_TIMEOUT:
         return 0
-    if result.status == STATUS_NO_CONTACT:
+    if result.status == STATUS_TEMPORARILY_UNAVAILABLE:
         return 1
     return 3 if result.status < 300 else 2
 

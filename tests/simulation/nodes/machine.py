@@ -133,7 +133,7 @@ def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
     small = [
         declare_transient_file("changes", "changes.ring", ChangeRing, 4_096),
         declare_transient_file("storage_queries", "questions.ring", Inbox, 1 << 18),
-        declare_transient_file("traced_messages", "traced.ring", Inbox, 1 << 18),
+        declare_transient_file("tracer_inbox", "traced.ring", Inbox, 1 << 18),
         declare_transient_file("gateways", "gateways.table", GatewayTable, 16),
     ]
     files = {

@@ -297,7 +297,7 @@ class SimulatedNode:
                 user = query.fields[0] or b""
                 ha1 = md5(b"%b:%b:%b" % (user, DOMAIN.encode(), PASSWORD.encode())).hexdigest()
                 rows = [[user, DOMAIN.encode(), b"", ha1.encode(), b"", b"", None]]
-            elif query.kind == queries.QueryKind.HASHES:
+            elif query.kind == queries.QueryKind.READ_STORED_HA1_ALGORITHMS:
                 rows = [[b"0", b"0"]]  # only MD5
             part = queries.encode_result_part(
                 queries.QueryResultPart(query.query_id, 0, False, rows)
@@ -396,7 +396,8 @@ class SimulatedNode:
         unused = ("set_peers", "authenticate_peers", "reopen_failed_connections")
         return SimpleNamespace(
             **dict.fromkeys(
-                (*unused, "drain_rejected_addresses", "drain_peers_rejecting_our_auth"), ignore
+                (*unused, "pop_rejected_client_addresses", "pop_peers_that_rejected_our_auth"),
+                ignore,
             ),
             poller=SimpleNamespace(register=ignore),
             counters=Counter(),

@@ -13,11 +13,11 @@ from proxy.core.relay import Relay
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
 from proxy.limits.overload import (
-    KIND_NEW_INVITE,
-    KIND_NEW_REGISTER,
-    KIND_OPTIONS,
-    KIND_OTHER_REQUEST,
-    KIND_REGISTER_REFRESH,
+    REQUEST_KIND_NEW_INVITE,
+    REQUEST_KIND_NEW_REGISTER,
+    REQUEST_KIND_OPTIONS,
+    REQUEST_KIND_OTHER,
+    REQUEST_KIND_REGISTER_REFRESH,
     OverloadRules,
 )
 from proxy.registrar.lookup import Target, lookup
@@ -82,7 +82,7 @@ def world(directory: Path, *listeners: str) -> World:
 def fill_pending_slots(operations: PendingOperations) -> None:
     """Fill all slots for suspended policies."""
     while operations.count < MAX_PENDING_POLICY_LOOKUPS:
-        assert operations.start_operation(Pending(), 300, 0)
+        assert operations.try_add_with_timeout(Pending(), 300, 0)
 
 
 def register_target(node: World, contact: str, source: str = "", path: str = "") -> Target:
@@ -94,11 +94,11 @@ def register_target(node: World, contact: str, source: str = "", path: str = "")
 
 
 KINDS = (
-    KIND_OPTIONS,
-    KIND_NEW_REGISTER,
-    KIND_NEW_INVITE,
-    KIND_OTHER_REQUEST,
-    KIND_REGISTER_REFRESH,
+    REQUEST_KIND_OPTIONS,
+    REQUEST_KIND_NEW_REGISTER,
+    REQUEST_KIND_NEW_INVITE,
+    REQUEST_KIND_OTHER,
+    REQUEST_KIND_REGISTER_REFRESH,
 )
 
 
@@ -112,11 +112,11 @@ def overload(world: World, refreshes: bool = True) -> None:
         for kind in KINDS:
             shedder.decide_admission(kind, 0xFFFFFFFF)
         for _ in range(11):  # as much load as all other kinds together
-            shedder.decide_admission(KIND_REGISTER_REFRESH, 0xFFFFFFFF)
+            shedder.decide_admission(REQUEST_KIND_REGISTER_REFRESH, 0xFFFFFFFF)
     shedder.shed_request_count = 0
     shedder.observe_queue_delay(0.0, 0.0, world.now)
-    assert shedder.shedding_threshold(KIND_NEW_INVITE) == 65_536
-    assert shedder.shedding_threshold(KIND_REGISTER_REFRESH) == (65_536 if refreshes else 0)
+    assert shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE) == 65_536
+    assert shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH) == (65_536 if refreshes else 0)
 
 
 def raising_policy(error: BaseException) -> Callable[[Request], object]:

@@ -52,8 +52,8 @@ class Clusterer:
         self.bus: Any = SimpleNamespace(
             counters=Counter(),
             set_peers=lambda urls, keys: self.peers.append(set(urls)),
-            drain_rejected_addresses=lambda: self.rejected_addresses,
-            drain_peers_rejecting_our_auth=list,
+            pop_rejected_client_addresses=lambda: self.rejected_addresses,
+            pop_peers_that_rejected_our_auth=list,
         )
         state = saved_state.load_saved_state(context, WALL)
         self.topology = ClusterTopology(context, self.bus, state, lambda: None)

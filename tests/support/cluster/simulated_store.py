@@ -7,7 +7,7 @@ from collections.abc import Callable
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import ReplicatedRecord
 from proxy.cluster.merge import LastWriterWinsCodec
-from proxy.cluster.store import RESULT_CHANGES_LOST, ExpiryCutoffs
+from proxy.cluster.store import CHANGES_LOST_SENTINEL, ExpiryCutoffs
 from proxy.dialog.replica import DialogCodec
 from proxy.registrar.replica import BindingsCodec
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
@@ -34,7 +34,7 @@ class MemoryStore:
         self.ring = ring
         self.changes: list[tuple[int, bytes]] = []
         self.overrun = False
-        self.body_before_merge: bytes | None = None
+        self.record_body_before_last_merge: bytes | None = None
         self.on_commit: Callable[[int, bytes, bytes | None, bytes | None, str], None] | None = None
         self._order: list[tuple[int, bytes]] = []
         self.excluded_tables: set[int] = set()
@@ -59,7 +59,7 @@ class MemoryStore:
         if self.overrun:
             self.overrun = False
             self.changes.clear()
-            return RESULT_CHANGES_LOST
+            return CHANGES_LOST_SENTINEL
         batch = self.changes[:limit]
         del self.changes[:limit]
         for change in batch:
@@ -71,14 +71,16 @@ class MemoryStore:
     def read_record(self, table: int, key: bytes) -> bytes | None:
         return self.records.get((table, key))
 
-    def prefetch(self, records: list[ReplicatedRecord]) -> int:
+    def prefetch_into_cpu_cache(self, records: list[ReplicatedRecord]) -> int:
         return 0
 
     def merge_peer_record(
         self, table: int, key: bytes, body: bytes, cutoffs: ExpiryCutoffs
     ) -> bytes | None:
-        self.body_before_merge = self.records.get((table, key))
-        merged = merge_peer_record(self.codecs[table], self.body_before_merge, body, cutoffs)
+        self.record_body_before_last_merge = self.records.get((table, key))
+        merged = merge_peer_record(
+            self.codecs[table], self.record_body_before_last_merge, body, cutoffs
+        )
         if merged is not None:
             self.commit(table, key, merged, "applied")
         return merged

@@ -67,7 +67,7 @@ class Node(PolicyKit):
             self.world.worker.features[kind] = old[kind]
         core = self.world.core
         self.takeover = CallTakeover(core, pid)
-        self.takeover.store.rules = DialogTrackingSettings(tag=b"vip", replicated=True)
+        self.takeover.dialog_store.rules = DialogTrackingSettings(tag=b"vip", replicated=True)
         self.watcher = self.takeover.virtual_ip_watcher = VirtualIpWatcher(
             core, self.cluster, {b"vip": VIRTUAL_IP}, self.takeover.resume_orphaned_calls
         )

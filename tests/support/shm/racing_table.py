@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.shm.attach import FileTable
+from proxy.shm.attach import FileBackedHashTable
 
 
-class RacingTable(FileTable):
+class RacingTable(FileBackedHashTable):
     """A table that simulates another worker committing between a read and a commit."""
 
     FILE_KIND = b"location"

@@ -80,7 +80,7 @@ class Node:
         error_hook = {"error": lambda event, **fields: self.errors.append((event, fields))}
         log = SimpleNamespace(**vars(LOG) | error_hook)
         context = SimpleNamespace(
-            config=config, tables=tables, log=log, process_row=0, **heartbeats
+            config=config, tables=tables, log=log, process_table_row=0, **heartbeats
         )
         self.database, self.mirror = self.connect(context)
         self.database.is_cut = is_cut

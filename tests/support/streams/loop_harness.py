@@ -37,7 +37,7 @@ RESPONSE = (
     b"Call-ID: %d\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
 )
 
-UNSENT = bytes([InternalMessage.REQUEST_UNSENT])
+UNSENT = bytes([InternalMessage.REQUEST_SEND_FAILED])
 
 
 class QuietLog:
@@ -81,11 +81,11 @@ class Workers:
         tables = SimpleNamespace(
             worker_table=None,
             inboxes=self.inboxes,
-            shards=ShardTable.create(None, count),
+            call_id_shards=ShardTable.create(None, count),
             process_table=ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT),
         )
         eventfds = [-1] * (count - 1) + [self.eventfd]
-        context = SimpleNamespace(tables=tables, process_row=0, inbox_eventfds=eventfds)
+        context = SimpleNamespace(tables=tables, process_table_row=0, inbox_eventfds=eventfds)
         self.delivery = WorkerDispatcher(context)
 
     def drain_inbox(self) -> None:

@@ -48,7 +48,7 @@ class World:
             can_start_generation=True,
             target_worker_count=2,
             starting_generation=None,
-            serving=SimpleNamespace(slots=self.slots, endpoints=OLD.listen.udp),
+            serving_generation=SimpleNamespace(slots=self.slots, endpoints=OLD.listen.udp),
             next_deadline=lambda now: NO_DEADLINE,
             tick=lambda now: None,
             apply_target_worker_count=lambda: None,

@@ -28,12 +28,15 @@ class Harness:
             sock.setblocking(False)
             sock.bind(("127.0.0.1", 0))
         self.phone.connect(listening[0].getsockname())
-        context.index, context.process_row, context.lookups_mailbox = (
+        context.index, context.process_table_row, context.lookups_mailbox = (
             0,
             3,
             getattr(context, "lookups_mailbox", None),
         )
-        context.sockets, context.next_worker_sockets = [[sock.fileno()] for sock in listening], [[]]
+        context.sockets, context.neighbour_worker_sockets = (
+            [[sock.fileno()] for sock in listening],
+            [[]],
+        )
         context.stop_fd, context.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
         context.inbox_eventfds[0] = os.eventfd(0, os.EFD_NONBLOCK)
         for fd in (context.stop_fd, context.supervisor_liveness_fd, context.inbox_eventfds[0]):
@@ -48,10 +51,10 @@ class Harness:
 
     def command(self, command: WorkerCommand, retained_listeners: int = 0) -> bool:
         """Give the worker a command; return False if it then exits."""
-        self.worker_table.set_retained_listeners(0, retained_listeners)
+        self.worker_table.set_listeners_kept_while_draining(0, retained_listeners)
         self.worker_table.set_command(0, command)
-        self.worker_table.increment_version()
-        return self.worker.lifecycle.poll_command()
+        self.worker_table.increment_table_version()
+        return self.worker.lifecycle.execute_supervisor_command()
 
     def send(self, request: bytes = b"") -> list[Message]:
         """Send `request`, or a REGISTER for a new user; return the messages the phone receives."""
@@ -59,7 +62,7 @@ class Harness:
         port = self.phone.getsockname()[1]
         self.phone.send(request or build_register(f"u{self.users}", port, domain="example.com"))
         self.worker.loop.run_iteration()
-        self.worker.lifecycle.poll_command()
+        self.worker.lifecycle.execute_supervisor_command()
         responses = []
         with suppress(BlockingIOError):
             while True:

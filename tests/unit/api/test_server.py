@@ -91,7 +91,7 @@ def test_server_log_lines_have_no_call_id(kit):
 
 def test_two_tasks_cannot_await_same_pending(kit):
     shared = Pending()
-    kit.world.worker.pending_operations.start_operation(shared, 2.0, kit.world.now)
+    kit.world.worker.pending_operations.try_add_with_timeout(shared, 2.0, kit.world.now)
 
     async def work(server: Server) -> object:
         return await shared

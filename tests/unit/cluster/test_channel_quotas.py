@@ -25,7 +25,7 @@ from proxy.cluster.quota_messages import (
     QuotaReportMessage,
 )
 from proxy.cluster.settings import ClusterTimers
-from proxy.limits.bounds import MAX_GATEWAYS, MAX_SHARED_COUNTS_PER_FRAME
+from proxy.limits.bounds import MAX_CLUSTER_COUNTERS_PER_FRAME, MAX_GATEWAYS
 from tests.support.cluster.manual_cluster import ManualCluster, deliver_all
 from tests.support.cluster.simulated_trunk import LIMITS, SimulatedQuotas
 
@@ -72,9 +72,9 @@ def test_lost_quota_assignments_are_retransmitted():
     assert sum(cluster.north_quotas()) == CHANNELS
 
 
-@pytest.mark.parametrize("in_a_frame", [1, MAX_SHARED_COUNTS_PER_FRAME])
+@pytest.mark.parametrize("in_a_frame", [1, MAX_CLUSTER_COUNTERS_PER_FRAME])
 def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, monkeypatch):
-    monkeypatch.setattr("proxy.limits.bounds.MAX_SHARED_COUNTS_PER_FRAME", in_a_frame)
+    monkeypatch.setattr("proxy.limits.bounds.MAX_CLUSTER_COUNTERS_PER_FRAME", in_a_frame)
     cluster = Nodes(3)
     for quotas in cluster.quotas.values():
         quotas.limits = {NORTH: 3, b"south": 6}
@@ -469,7 +469,7 @@ def test_gateways_per_peer_are_limited():
 def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
     cluster, limits = (
         Nodes(),
-        {b"%d" % number: 2 for number in range(MAX_SHARED_COUNTS_PER_FRAME + 1)},
+        {b"%d" % number: 2 for number in range(MAX_CLUSTER_COUNTERS_PER_FRAME + 1)},
     )
     for quotas in cluster.quotas.values():
         quotas.limits = limits

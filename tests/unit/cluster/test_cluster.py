@@ -217,7 +217,7 @@ def start_node_with_large_snapshot() -> tuple[ManualCluster, AntiEntropy, AntiEn
 
 
 def test_counts_over_the_per_node_limit_increment_a_counter(pair, monkeypatch):
-    monkeypatch.setattr(bounds, "MAX_SHARED_COUNTS_PER_NODE", 1)
+    monkeypatch.setattr(bounds, "MAX_CLUSTER_COUNTERS_PER_NODE", 1)
     counts_report = CountsReport(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
     for sequence in (7, 8):
         pair.inject_frame(FrameKind.COUNTS, 1, 2, counts_report.encode(), sequence)
@@ -603,12 +603,12 @@ def test_quarantine_ends_when_its_records_arrive_by_another_path():
     assert (
         cluster.replication.apply_records(cluster.link_by_peer[3], sent, WALL - 2 * 3_600_000) == 0
     )
-    assert receiver.rejected_future_record_version
+    assert receiver.version_rejected_for_clock_skew
     assert not cluster.anti_entropy.is_synced()
     assert cluster.replication.apply_records(cluster.link_by_peer[1], sent, WALL) == 2
     trio.run(1_000)
     assert trio.has_record(2, b"call")
-    assert not receiver.rejected_future_record_version
+    assert not receiver.version_rejected_for_clock_skew
     assert cluster.anti_entropy.is_synced()
     assert describe_peer_status(cluster, cluster.link_by_peer[3], trio.now) == "has everything"
 
@@ -623,7 +623,7 @@ def test_version_hours_ahead_is_quarantined_until_the_clock_catches_up(pair):
         pair.run(50, 50)
     assert pair.has_record(2, b"call")
     link = pair.clusters[2].link_by_peer[1]
-    assert (link.receiver.rejected_future_record_version, link.replication_stall_reason) == (0, "")
+    assert (link.receiver.version_rejected_for_clock_skew, link.replication_stall_reason) == (0, "")
     pair.run(6_000, 100)
     assert pair.clusters[2].anti_entropy.is_synced()
     assert (

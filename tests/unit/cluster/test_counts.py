@@ -117,7 +117,7 @@ def test_counts_per_peer_are_limited():
     counts = ClusterWideCounts(10_000)
     reports = [
         (COUNT_KIND_DIALOG_PROFILE, b"%d" % number, 1)
-        for number in range(bounds.MAX_SHARED_COUNTS_PER_NODE + 1)
+        for number in range(bounds.MAX_CLUSTER_COUNTERS_PER_NODE + 1)
     ]
     assert counts.on_peer_counts(2, 1, 1, reports, 0) == 1
     assert counts.cluster_total(COUNT_KIND_DIALOG_PROFILE, reports[-1][1], 0) == 0
@@ -203,7 +203,7 @@ def test_counts_of_a_removed_node_are_dropped():
 
 
 def test_counts_are_refreshed_and_expire_ten_seconds_after_node_loss(pair):
-    names = [b"%d" % number for number in range(bounds.MAX_SHARED_COUNTS_PER_FRAME + 1)]
+    names = [b"%d" % number for number in range(bounds.MAX_CLUSTER_COUNTERS_PER_FRAME + 1)]
     for name in names:
         pair.clusters[1].cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, name, 1)
     counts = pair.clusters[2].cluster_wide_counts

@@ -250,7 +250,9 @@ def test_tag_name_with_invalid_utf8_is_rejected():
 
 
 def test_counts_frame_size_limit():
-    largest = tuple((1, b"%d" % number, 1) for number in range(bounds.MAX_SHARED_COUNTS_PER_FRAME))
+    largest = tuple(
+        (1, b"%d" % number, 1) for number in range(bounds.MAX_CLUSTER_COUNTERS_PER_FRAME)
+    )
     assert CountsReport.decode(CountsReport(largest).encode()).counts == largest
     with pytest.raises(BadClusterFrame):
         CountsReport.decode(CountsReport((*largest, (1, b"one more", 1))).encode())
@@ -258,9 +260,9 @@ def test_counts_frame_size_limit():
 
 def test_channel_quota_frame_size_limits():
     one = GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1)
-    largest = QuotaReportMessage(1, 2, 3, 2, (one,) * bounds.MAX_SHARED_COUNTS_PER_FRAME)
+    largest = QuotaReportMessage(1, 2, 3, 2, (one,) * bounds.MAX_CLUSTER_COUNTERS_PER_FRAME)
     assignments = QuotaAssignmentMessage(
-        3, (QuotaAssignment(b"north", 5, 16),) * bounds.MAX_SHARED_COUNTS_PER_FRAME
+        3, (QuotaAssignment(b"north", 5, 16),) * bounds.MAX_CLUSTER_COUNTERS_PER_FRAME
     )
     assert QuotaReportMessage.decode(largest.encode()) == largest
     assert QuotaAssignmentMessage.decode(assignments.encode()) == assignments

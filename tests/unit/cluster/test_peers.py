@@ -39,7 +39,7 @@ def state_of(pair: ManualCluster) -> list[object]:
             receiver.state,
             receiver.peer_start_epoch,
             receiver.applied_change_position,
-            receiver.rejected_future_record_version,
+            receiver.version_rejected_for_clock_skew,
         ),
         (sending.sent_backlog_position, sending.acked_backlog_position, sending.is_peer_synced),
         (

@@ -294,7 +294,7 @@ def test_peer_restart_aborts_snapshots_and_quarantine():
     nodes.request_snapshot(2)
     nodes.put(2, b"call", later=4_000_000)
     nodes.run_and_collect()
-    assert link.receiver.rejected_future_record_version
+    assert link.receiver.version_rejected_for_clock_skew
     nodes.inject_frame(FrameKind.DATA, 2, 1, encode_records(bytes([9]) + bytes(7), []), 10)
     nodes.boot(2)
     nodes.acknowledge(2, 0)
@@ -303,7 +303,7 @@ def test_peer_restart_aborts_snapshots_and_quarantine():
     assert cluster.drain_outbox() == []
     assert (
         cluster.anti_entropy.is_transferring_snapshot,
-        link.receiver.rejected_future_record_version,
+        link.receiver.version_rejected_for_clock_skew,
     ) == (
         False,
         0,

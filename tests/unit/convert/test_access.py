@@ -7,7 +7,7 @@ import tomllib
 import pytest
 
 from proxy.features.lookups import http_lookup
-from proxy.features.lookups.sql_query import FAILURE_TEXTS, SqlResult
+from proxy.features.lookups.sql_query import FAILURE_TEXT_BY_QUERY_STATUS, SqlResult
 from proxy.storage.queries import QueryStatus
 from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import call, converted_kit
@@ -30,9 +30,9 @@ def converted_settings(directory, text):
 def test_query_fails_closed_only_at_limits_that_the_old_server_lacks(tmp_path, lines):
     kit = converted_kit(tmp_path, DATABASE + ROUTE.format(lines))
     for status, expected in {
-        QueryStatus.TOO_LATE: [500, 404],
+        QueryStatus.TIMED_OUT: [500, 404],
         QueryStatus.TOO_LARGE: [500, 404],
-        QueryStatus.TOO_MANY: [500, 404],
+        QueryStatus.TOO_MANY_QUERIES: [500, 404],
         QueryStatus.FAILED: [404, 404],
         QueryStatus.UNAVAILABLE: [404, 404],
     }.items():
@@ -47,8 +47,8 @@ def test_http_request_fails_closed_only_at_limits_that_the_old_server_lacks(monk
         assert access.checked(None, http_lookup.failed_http_result(failure)).status == 0
     for result in (
         http_lookup.failed_http_result(http_lookup.LOOKUP_RESPONSE_TOO_LARGE),
-        http_lookup.failed_http_result(http_lookup.TOO_MANY_LOOKUPS),
-        SqlResult(failure=FAILURE_TEXTS[QueryStatus.TOO_LATE]),
+        http_lookup.failed_http_result(http_lookup.LOOKUP_LIMIT_EXCEEDED),
+        SqlResult(failure=FAILURE_TEXT_BY_QUERY_STATUS[QueryStatus.TIMED_OUT]),
     ):
         with pytest.raises(RuntimeError, match=result.failure):
             access.checked(None, result)

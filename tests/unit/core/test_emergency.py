@@ -2,7 +2,11 @@
 
 import pytest
 
-from proxy.core.emergency import DATAGRAM_SCAN_BYTES, DEFAULT_EMERGENCY_NAMES, EmergencyMatcher
+from proxy.core.emergency import (
+    DEFAULT_EMERGENCY_DESTINATIONS,
+    MAX_DATAGRAM_BYTES_SEARCHED,
+    EmergencyMatcher,
+)
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from tests.support.calls.bench import overload, with_policy
@@ -37,7 +41,7 @@ PRIORITY_HEADER = "Resource-Priority: dsn.flash, esnet.1"
     ],
 )
 def test_emergency_call_detection(uri, headers, for_help):
-    names = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
+    names = EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS)
     data = ScriptedPhone("alice", ALICE).request("INVITE", uri, headers=headers)
     assert (names.matches_request(parse(data)), names.matches_datagram(data)) == (
         for_help,
@@ -59,22 +63,23 @@ def test_emergency_is_detected_in_request_uri_or_to(uri, to):
     """The Request-URI may already have been rewritten to the emergency centre's address."""
     data = ScriptedPhone("alice", ALICE).request("INVITE", uri, to="<sip:a@b>")
     data = data.replace(b"To: <sip:a@b>", to.encode())
-    names = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
+    names = EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS)
     assert (names.matches_request(parse(data)), names.matches_datagram(data)) == (True, True)
 
 
 def test_raw_emergency_check_scans_only_start_of_message():
     datagrams = [
-        b"x" * size + b"\nTo: tel:112;" for size in (DATAGRAM_SCAN_BYTES - 13, DATAGRAM_SCAN_BYTES)
+        b"x" * size + b"\nTo: tel:112;"
+        for size in (MAX_DATAGRAM_BYTES_SEARCHED - 13, MAX_DATAGRAM_BYTES_SEARCHED)
     ]
-    assert [*map(EmergencyMatcher(DEFAULT_EMERGENCY_NAMES).matches_datagram, datagrams)] == [
+    assert [*map(EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS).matches_datagram, datagrams)] == [
         True,
         False,
     ]
 
 
 def test_service_urn_maps_to_emergency_number_for_gateways():
-    names = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
+    names = EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS)
     assert names.dialled_number(parse_uri(b"urn:service:sos")) == b"112"
     assert names.dialled_number(parse_uri(b"sip:911@example.com")) == b"911"
     users = (b"112", b"+911", b"911;phone-context=+1", b"0112", b"1120")

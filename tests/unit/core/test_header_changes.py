@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.core.header_changes import HeaderChanges, change_body, find_policy_contact_uri
+from proxy.core.header_changes import HeaderChanges, change_body, contact_uri_set_by_policy
 from proxy.core.local_names import ServerIdentity
 from proxy.limits.bounds import MAX_DIALOG_CONTACT_BYTES
 from proxy.sip.body import with_body
@@ -13,13 +13,13 @@ from tests.support.calls.bench import CALLER, request
 def test_last_value_set_becomes_first_header_line():
     changes = HeaderChanges(request(headers="Contact: <sip:a>|m: <sip:b>"))
     changes.replace(b"Contact", b"<sip:c>")
-    assert (changes.changed_value(CONTACT), changes.final_values(b"m")) == (
+    assert (changes.changed_value(CONTACT), changes.values_after_changes(b"m")) == (
         b"<sip:c>",
         [b"<sip:c>"],
     )
     changes.remove(b"Contact")
     changes.add(b"m", b"<sip:d>")
-    assert (changes.changed_value(CONTACT), changes.final_values(b"Contact")) == (
+    assert (changes.changed_value(CONTACT), changes.values_after_changes(b"Contact")) == (
         b"<sip:d>",
         [b"<sip:d>"],
     )
@@ -37,7 +37,7 @@ def test_contact_too_long_for_dialog_record_is_not_stored():
     longest = b"sip:a@b;".ljust(MAX_DIALOG_CONTACT_BYTES, b"x")
     for uri, stored in ((longest, longest), (longest + b"x", b"")):
         changes.replace(b"Contact", b"<%b>" % uri)
-        assert find_policy_contact_uri(changes, identity) == stored
+        assert contact_uri_set_by_policy(changes, identity) == stored
 
 
 def test_replaced_body_does_not_count_against_size_limit():

@@ -8,12 +8,12 @@ import pytest
 
 from proxy.core.overload import classify_for_load_shedding, retry_after_header
 from proxy.limits.overload import (
-    KIND_ESTABLISHED_CALL,
-    KIND_NEW_INVITE,
-    KIND_NEW_REGISTER,
-    KIND_OPTIONS,
-    KIND_OTHER_REQUEST,
-    KIND_REGISTER_REFRESH,
+    REQUEST_KIND_ESTABLISHED_CALL,
+    REQUEST_KIND_NEW_INVITE,
+    REQUEST_KIND_NEW_REGISTER,
+    REQUEST_KIND_OPTIONS,
+    REQUEST_KIND_OTHER,
+    REQUEST_KIND_REGISTER_REFRESH,
     OverloadRules,
 )
 from proxy.sip.message import parse
@@ -70,7 +70,7 @@ def test_light_overload_sheds_only_some_requests(world, alice):
     shedder = world.worker.load_shedder
     shedder.apply_settings(OverloadRules(target_delay_s=0.0))
     shedder.shed_fraction = 0.5
-    shedder.decide_admission(KIND_OPTIONS, 0xFFFFFFFF)
+    shedder.decide_admission(REQUEST_KIND_OPTIONS, 0xFFFFFFFF)
     shedder.observe_queue_delay(0.0, 0.0, world.now)
     requests = (alice.request("OPTIONS", "sip:example.com") for _ in range(40))
     status_lines = {line for data in requests for line in lines(world, alice, data)}
@@ -131,7 +131,7 @@ def test_registration_refresh_has_priority_over_new_requests(world, alice, bob):
 def test_request_queued_too_long_is_dropped(world, alice):
     shedder = world.worker.load_shedder
     shedder.is_shedding = True
-    shedder.oldest_arrival_to_reject_ns = shedder.oldest_arrival_to_serve_ns = 5_000
+    shedder.drop_if_received_before_ns = shedder.shed_if_received_before_ns = 5_000
     data = alice.request("OPTIONS", "sip:example.com")
     world.core.receive_batch([(0, ALICE.sockaddr, 4_999, data), (0, ALICE.sockaddr, 5_000, data)])
     assert [datagram.line for datagram in world.collect()] == ["200 OK"]
@@ -150,17 +150,17 @@ def test_requests_are_accepted_again_after_overload(world, alice):
 @pytest.mark.parametrize(
     ("method", "kind"),
     [
-        ("INVITE", KIND_NEW_INVITE),
-        ("OPTIONS", KIND_OPTIONS),
-        ("MESSAGE", KIND_OTHER_REQUEST),
-        ("SUBSCRIBE", KIND_OTHER_REQUEST),
-        ("PUBLISH", KIND_OTHER_REQUEST),
-        ("NOTIFY", KIND_OTHER_REQUEST),
-        ("FOO", KIND_OTHER_REQUEST),
-        ("BYE", KIND_ESTABLISHED_CALL),
-        ("PRACK", KIND_ESTABLISHED_CALL),
-        ("UPDATE", KIND_ESTABLISHED_CALL),
-        ("REGISTER", KIND_NEW_REGISTER),
+        ("INVITE", REQUEST_KIND_NEW_INVITE),
+        ("OPTIONS", REQUEST_KIND_OPTIONS),
+        ("MESSAGE", REQUEST_KIND_OTHER),
+        ("SUBSCRIBE", REQUEST_KIND_OTHER),
+        ("PUBLISH", REQUEST_KIND_OTHER),
+        ("NOTIFY", REQUEST_KIND_OTHER),
+        ("FOO", REQUEST_KIND_OTHER),
+        ("BYE", REQUEST_KIND_ESTABLISHED_CALL),
+        ("PRACK", REQUEST_KIND_ESTABLISHED_CALL),
+        ("UPDATE", REQUEST_KIND_ESTABLISHED_CALL),
+        ("REGISTER", REQUEST_KIND_NEW_REGISTER),
     ],
 )
 def test_request_classification(world, alice, method, kind):
@@ -168,7 +168,7 @@ def test_request_classification(world, alice, method, kind):
     assert classify_for_load_shedding(world.worker, new, ALICE) == kind
     in_dialog = parse(alice.request(method, "sip:example.com", to="<sip:b@example.com>;tag=x"))
     # a REGISTER is never in a dialog
-    expected = KIND_NEW_REGISTER if method == "REGISTER" else KIND_ESTABLISHED_CALL
+    expected = REQUEST_KIND_NEW_REGISTER if method == "REGISTER" else REQUEST_KIND_ESTABLISHED_CALL
     assert classify_for_load_shedding(world.worker, in_dialog, ALICE) == expected
 
 
@@ -183,15 +183,15 @@ def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
             node.worker, parse(phone.build_request(b"REGISTER", headers)), PHONE
         )
 
-    assert kind(b"") == KIND_NEW_REGISTER
-    assert kind(authorization) == KIND_REGISTER_REFRESH
+    assert kind(b"") == REQUEST_KIND_NEW_REGISTER
+    assert kind(authorization) == REQUEST_KIND_REGISTER_REFRESH
     assert (
         kind(authorization.replace(challenge.nonce, b"0" * len(challenge.nonce)))
-        == KIND_NEW_REGISTER
+        == REQUEST_KIND_NEW_REGISTER
     )
-    assert kind(b"Authorization: Digest nonsense\r\n") == KIND_NEW_REGISTER
+    assert kind(b"Authorization: Digest nonsense\r\n") == REQUEST_KIND_NEW_REGISTER
     node.wait(301)
-    assert kind(authorization) == KIND_NEW_REGISTER, "the nonce has expired"
+    assert kind(authorization) == REQUEST_KIND_NEW_REGISTER, "the nonce has expired"
 
 
 def test_shedding_decision_depends_on_salt(world, alice):

@@ -16,7 +16,7 @@ from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.core.outcome import Outcome
 from proxy.core.pending import TIMED_OUT, Pending, round_timeout
 from proxy.features.lookups.http_lookup import (
-    FAILURE_TEXTS,
+    FAILURE_TEXT_BY_CODE,
     LOOKUP_OK,
     LOOKUP_RESPONSE_TOO_LARGE,
     HttpLookupClient,
@@ -70,7 +70,7 @@ class AwaitingPolicy:
     async def __call__(self, request: Request) -> None:
         pending = Pending()
         self.operations.append(pending)
-        request.worker.pending_operations.start_operation(pending, 2.0, request.worker.now)
+        request.worker.pending_operations.try_add_with_timeout(pending, 2.0, request.worker.now)
         self.results.append(await pending)
         request.reply(486 if self.results[-1] else 503)
 
@@ -112,7 +112,7 @@ def test_timeout_resumes_policy_with_timed_out_result(tmp_path):
 def test_result_may_arrive_before_await(tmp_path):
     async def policy(request: Request) -> None:
         pending = Pending()
-        request.worker.pending_operations.start_operation(pending, 1.0, request.worker.now)
+        request.worker.pending_operations.try_add_with_timeout(pending, 1.0, request.worker.now)
         pending.finish(486)
         request.reply(await pending)
 
@@ -152,7 +152,7 @@ def test_two_policies_cannot_await_same_pending(tmp_path):
 
     async def policy(request: Request) -> None:
         if not shared.in_progress:
-            request.worker.pending_operations.start_operation(shared, 2.0, request.worker.now)
+            request.worker.pending_operations.try_add_with_timeout(shared, 2.0, request.worker.now)
         await shared
         request.reply(486)
 
@@ -167,7 +167,7 @@ def test_timeouts_are_rounded_to_few_distinct_values():
     assert (round_timeout(-1.0), round_timeout(10.4), round_timeout(1e9)) == (
         0.1,
         10.0,
-        bounds.MAX_LOOKUP_SECONDS,
+        bounds.MAX_POLICY_LOOKUP_SECONDS,
     )
     assert round_timeout(20.9) == 21.0
 
@@ -250,7 +250,7 @@ def test_timeout_is_rounded_to_milliseconds_and_never_zero(tmp_path):
     for seconds in (1.001, 0.0001):
         scenario.lookups.start_lookup(URL, None, "", seconds, scenario.world.now)
     assert [query.timeout_ms for query in scenario.queries] == [1_001, 1]
-    assert round_timeout(bounds.MAX_LOOKUP_SECONDS + 1) == bounds.MAX_LOOKUP_SECONDS
+    assert round_timeout(bounds.MAX_POLICY_LOOKUP_SECONDS + 1) == bounds.MAX_POLICY_LOOKUP_SECONDS
 
 
 def test_timed_out_lookup_is_discarded(tmp_path):
@@ -295,7 +295,7 @@ def test_lookup_failure_has_a_description(tmp_path):
         encode_http_result(scenario.queries[0].lookup_id, 0, LOOKUP_RESPONSE_TOO_LARGE)
     )
     (result,) = scenario.results
-    assert (result.ok, result.failure) == (False, FAILURE_TEXTS[LOOKUP_RESPONSE_TOO_LARGE])
+    assert (result.ok, result.failure) == (False, FAILURE_TEXT_BY_CODE[LOOKUP_RESPONSE_TOO_LARGE])
     assert result.json("nothing") == "nothing"
 
 
@@ -477,7 +477,7 @@ def test_insert_replace_update_and_delete_are_accepted(verb):
 def test_write_that_fails_after_timeout_counts_as_one_failure(tmp_path):
     world = World(tmp_path)
     change = PendingSqlWrite(PolicySqlClient(print, world.worker.counters, world.worker.log))
-    world.worker.pending_operations.start_operation(change, 1, world.now)
+    world.worker.pending_operations.try_add_with_timeout(change, 1, world.now)
     world.wait(2)
     change.finish(StorageResult(QueryStatus.FAILED, []))
     assert change.outcome().failure == "no answer in time"
@@ -550,7 +550,7 @@ def test_storage_result_is_converted_to_sql_result():
         QueryStatus.UNAVAILABLE,
         QueryStatus.FAILED,
         QueryStatus.TOO_LARGE,
-        QueryStatus.TOO_MANY,
+        QueryStatus.TOO_MANY_QUERIES,
     ):
         failed = to_sql_result(StorageResult(status, []))
         assert not failed.ok

@@ -54,7 +54,9 @@ def test_nated_contact_is_fixed_unless_policy_sets_another(
         relay = relay_of(world(tmp_path), message)
         relay.header_changes().replace(b"Contact" if policy_contact else b"X-New", policy_contact)
         relay.fix_contact_after_nat_change()
-        assert relay.header_changes().final_values(b"Contact") == [policy_contact or contact]
+        assert relay.header_changes().values_after_changes(b"Contact") == [
+            policy_contact or contact
+        ]
 
 
 @pytest.mark.parametrize(
@@ -99,7 +101,7 @@ def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
 
 def test_address_literal_cache_is_limited(tmp_path):
     relay = relay_of(world(tmp_path), request())
-    cache = relay.worker.address_cache
+    cache = relay.worker.ip_literal_address_cache
     cache.update(dict.fromkeys(range(65_535)))
     for user, size in ((b"a", 65_536), (b"b", 1), (b"c" * MAX_CACHED_TEXT_BYTES, 1)):
         assert relay.resolve_target(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
@@ -110,7 +112,7 @@ def test_numbers_at_one_host_share_a_cached_address(tmp_path):
     relay = relay_of(world(tmp_path), request())
     for number in (b"+4930123", b"089", b"7"):
         assert relay.resolve_target(target_for(b"sip:%b@192.0.2.2:70" % number), None).port == 70
-    assert len(relay.worker.address_cache) == 1
+    assert len(relay.worker.ip_literal_address_cache) == 1
     for uri in (b"sip:1 2@192.0.2.2:70", b"sip:1%@192.0.2.2:70", b"@192.0.2.2:70"):
         with pytest.raises(BadMessage):
             relay.resolve_target(target_for(uri), None)

@@ -110,7 +110,8 @@ class PathPair:
 def snapshot(world: World) -> tuple[object, ...]:
     """Return a snapshot of all state that an ACK may change."""
     counts = [
-        world.counters.get(counters.column_of(at)) for at in range(len(counters.COUNTER_NAMES))
+        world.counters.get(counters.shm_column_for_counter(at))
+        for at in range(len(counters.COUNTER_NAMES))
     ]
     return counts, len(world.layer.outbox), len(world.layer.timers)
 

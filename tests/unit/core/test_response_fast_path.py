@@ -186,7 +186,8 @@ def snapshot(world: World) -> tuple[object, ...]:
         for transaction in layer.all_transactions()
     ]
     counts = [
-        world.counters.get(counters.column_of(at)) for at in range(len(counters.COUNTER_NAMES))
+        world.counters.get(counters.shm_column_for_counter(at))
+        for at in range(len(counters.COUNTER_NAMES))
     ]
     records = world.dialog_table.scan(0, 100)[0] if world.dialogs else []
     return (

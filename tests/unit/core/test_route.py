@@ -11,8 +11,8 @@ from proxy.core.route import remove_own_routes
 from proxy.core.signing.flow_token import (
     CALLEE_FLOW_TOKEN_PARAM,
     CALLER_FLOW_TOKEN_PARAM,
-    callee_token_edits,
     contact_with_address,
+    edits_adding_callee_flow_token,
     flow_token,
     flow_token_address,
 )
@@ -283,16 +283,24 @@ def test_flow_token_is_same_on_every_node():
 def test_callee_flow_token_is_added_to_response_once():
     route, reach = b"<sip:192.0.2.100:5060;lr", b"203.0.113.8:40001"
     answer = response(200, routes=b"Record-Route: %b;k=0123456789abcdef>\r\n" % route)
-    ((_, edited),) = callee_token_edits(SIGNER, route, answer, CONTACT, reach)
+    ((_, edited),) = edits_adding_callee_flow_token(SIGNER, route, answer, CONTACT, reach)
     assert edited is not None
     assert (
         flow_token_address(SIGNER, edited, CALLEE_FLOW_TOKEN_PARAM, answer.call_id, CONTACT)
         == reach
     )
-    assert callee_token_edits(SIGNER, b"<sip:192.0.2.101:5060;lr", answer, CONTACT, reach) == ()
-    assert callee_token_edits(SIGNER, route, answer, b"", reach) == ()
+    assert (
+        edits_adding_callee_flow_token(SIGNER, b"<sip:192.0.2.101:5060;lr", answer, CONTACT, reach)
+        == ()
+    )
+    assert edits_adding_callee_flow_token(SIGNER, route, answer, b"", reach) == ()
     for routes in (b"Record-Route: %b\r\n" % edited, b"Record-Route: %b>\r\n" % route, b""):
-        assert callee_token_edits(SIGNER, route, response(200, routes=routes), CONTACT, reach) == ()
+        assert (
+            edits_adding_callee_flow_token(
+                SIGNER, route, response(200, routes=routes), CONTACT, reach
+            )
+            == ()
+        )
 
 
 def test_flow_token_is_invalid_for_other_party_call_or_contact():

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
-from proxy.core.next_hop.flows import current_party_address
+from proxy.core.next_hop.flows import party_address_after_reconnect
 from proxy.dialog.decoded import DialogRecord
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
@@ -158,7 +158,9 @@ def test_reconnected_phone_is_matched_by_its_contact(kit, contact, expected):
         kit.register("sip:bob@example.com", f"sip:bob@10.0.0.{host}", source=source)
     worker = kit.world.worker
     worker.flow_tables = FlowTables([FlowTable.create(0, 7)])
-    assert current_party_address(worker, b"sip:bob@example.com", contact, CLOSED) == expected
+    assert (
+        party_address_after_reconnect(worker, b"sip:bob@example.com", contact, CLOSED) == expected
+    )
 
 
 def test_phone_is_reached_over_its_connection_until_it_closes(kit):
@@ -172,6 +174,6 @@ def test_phone_is_reached_over_its_connection_until_it_closes(kit):
         b"sip:bob@10.0.0.7",
         address_with_transport(source, TCP, flow).uri_target,
     )
-    assert current_party_address(worker, *phone) == phone[-1]
+    assert party_address_after_reconnect(worker, *phone) == phone[-1]
     table.mark_connection_closed(1)
-    assert current_party_address(worker, *phone) == OUTSIDE.encode()
+    assert party_address_after_reconnect(worker, *phone) == OUTSIDE.encode()

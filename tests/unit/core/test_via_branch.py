@@ -11,7 +11,7 @@ from proxy.core.signing.flow_token import (
 )
 from proxy.core.signing.signer import Signer
 from proxy.core.signing.siphash import siphash
-from proxy.dialog.topology_hiding import TO_CALLER, TopologyHidingState
+from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.topology_hiding.b2bua_tags import external_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
@@ -172,7 +172,7 @@ def signed_samples() -> dict[str, object]:
             signer, call, [b"SIP/2.0/UDP 10.0.0.1;branch=z9hG4bKa;rport=1", b""], True
         ),
         "call": external_call_id(signer, b"PBX", call, b"a"),
-        "other side": external_tag(signer, hiding, TO_CALLER, b"a"),
+        "other side": external_tag(signer, hiding, DIRECTION_TO_CALLER, b"a"),
     }
 
 

@@ -49,7 +49,7 @@ from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import PolicyAborted, TableFull, UnknownDialogProfile
-from proxy.features.dialog_tracking.early_legs import end_early_legs
+from proxy.features.dialog_tracking.early_legs import end_early_dialogs_of_callee
 from proxy.limits import counters as ids
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.layout import CACHE_LINE_BYTES, HEADER_BYTES
@@ -106,7 +106,7 @@ def test_dialog_ids_are_never_reused(trackers, tmp_path):
     for round_ in range(3):
         trackers.table.begin_dialog_id_epoch(5)  # the clock was set back
         # other header fields must not overlap the ID fields
-        trackers.table.set_legacy_timestamp(WALL_MS)
+        trackers.table.set_timestamp_for_older_versions(WALL_MS)
         for tracker in (trackers.tracker(0), trackers.tracker(1)):
             seen |= {tracker.store.new_dialog_id() for _ in range(5_000)}
         assert len(seen) == 10_000 * (round_ + 1)
@@ -537,10 +537,10 @@ def test_deferred_changes_stop_at_first_one_deferred_again(trackers):
     def change(name: str) -> None:
         tried.append(name)
         if tried == ["a", "b"]:
-            store.queue_retry(partial(change, name))
+            store.queue_commit_retry(partial(change, name))
 
     for name in "abc":
-        store.queue_retry(partial(change, name))
+        store.queue_commit_retry(partial(change, name))
     for now, names in ((0.0, "ab"), (0.25, "abcb")):
         store.retry_failed_commits(now)
         assert "".join(tried) == names
@@ -549,7 +549,10 @@ def test_deferred_changes_stop_at_first_one_deferred_again(trackers):
 def test_oldest_deferred_changes_are_dropped_when_queue_is_full(trackers):
     store = trackers.one.store
     for number in range(MAX_QUEUED_COMMIT_RETRIES + 1):
-        store.queue_retry(partial(int, number)), store.retry_until_replicated(partial(int, number))
+        (
+            store.queue_commit_retry(partial(int, number)),
+            store.retry_until_replicated(partial(int, number)),
+        )
     assert [
         (len(queue), queue[0]())
         for queue in (store.commit_retry_queue, store.changes_awaiting_replication)
@@ -563,7 +566,7 @@ def test_oldest_deferred_changes_are_dropped_when_queue_is_full(trackers):
 
 def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
     """Otherwise long-lived entries would keep the sweep from reaching later ones."""
-    for name in ("PROFILE_MEMBER_BATCH_SIZE", "PROFILE_GROUP_BATCH_SIZE", "TOMBSTONE_BATCH_SIZE"):
+    for name in ("PROFILE_MEMBER_BATCH_SIZE", "PROFILE_ENTRIES_PER_SWEEP", "TOMBSTONE_BATCH_SIZE"):
         monkeypatch.setattr(f"proxy.dialog.sweep.{name}", 4)
     trackers = TrackerPair(tmp_path, replicated=True)
     sweep, store = DialogSweep(trackers.one), trackers.one.store
@@ -827,9 +830,11 @@ def test_stored_sdp_is_size_limited_and_extracted_from_multipart(kind, body, sto
 def test_callee_that_declined_can_ring_again(trackers):
     dialog = trackers.create()
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
-    assert dialog.edit_record(partial(end_early_legs, tag=b"b", phone=(b"", b""), now_ms=WALL_MS))
+    assert dialog.edit_record(
+        partial(end_early_dialogs_of_callee, tag=b"b", phone=(b"", b""), now_ms=WALL_MS)
+    )
     assert not dialog.edit_record(
-        partial(end_early_legs, tag=b"b", phone=(b"", b""), now_ms=WALL_MS + 1)
+        partial(end_early_dialogs_of_callee, tag=b"b", phone=(b"", b""), now_ms=WALL_MS + 1)
     )
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert [leg.state for leg in dialog.record().callees] == [DialogState.EARLY]

@@ -9,11 +9,11 @@ import pytest
 from proxy.dialog import layout
 from proxy.dialog.bridge import (
     ParkingState,
+    adjust_cseq_shift_for_new_peer,
     from_and_to_values,
     is_leg_answered_by_server,
     last_received_cseq,
     last_sent_cseq,
-    rebase_cseq,
 )
 from proxy.dialog.cseq_shift import (
     allocate_cseq,
@@ -286,10 +286,10 @@ def test_cseq_offset_continues_from_renumbered_invite():
 @pytest.mark.parametrize("to_caller", [False, True])
 @pytest.mark.parametrize(("last", "since"), [(9, 4), (4, 9)])
 def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, since):
-    leg = Leg(caller_cseq=2, cseq=3, previous_cseq_shift=5, caller_previous_cseq_shift=5)
+    leg = Leg(caller_cseq=2, cseq=3, old_cseq_shift_to_callee=5, old_cseq_shift_to_caller=5)
     assert (last_received_cseq(leg, True), last_received_cseq(leg, False)) == (2, 3)
     assert last_sent_cseq(leg, to_caller) == last_received_cseq(leg, not to_caller)
-    rebase_cseq(leg, to_caller, last, since)
+    adjust_cseq_shift_for_new_peer(leg, to_caller, last, since)
     payload = encode(DialogRecord(KEY, callees=[leg]))
     assert [forwarded_cseq(payload, LEG_AT, to_caller, since + n) for n in (0, 1)] == [since, 10]
     assert last_sent_cseq(leg, to_caller) == 9

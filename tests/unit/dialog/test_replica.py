@@ -430,9 +430,9 @@ def leg_with(**more: Any) -> bytes:
         leg_with(route_set=b"<sip:p;lr>\nRoute: <sip:q>"),
         leg_with(tag=b"t" * (bounds.MAX_FROM_TO_TAG_BYTES + 1)),
         leg_with(destination=b"\x7f"),
-        leg_with(generated_cseq=2**32 - 1),
+        leg_with(own_cseq_to_callee=2**32 - 1),
         leg_with(cseq=2**32 - 1),
-        leg_with(caller_cseq_shift_base=2**32 - 1),
+        leg_with(callee_cseq_at_last_shift=2**32 - 1),
         leg_with(ended_at_ms=2**62),
         leg_with(end_reason=99),
         body(flags=at.FLAG_CDR_WRITTEN | at.FLAG_CDR_WRITE_STARTED),
@@ -454,7 +454,7 @@ def test_record_with_maximum_values_is_accepted():
         "sdp": b"\r\n" + b"v" * 4_094,
     }
     numbers = dict.fromkeys(
-        ("cseq", "caller_cseq", "generated_cseq", "caller_previous_cseq_shift"), 2**31 - 1
+        ("cseq", "caller_cseq", "own_cseq_to_callee", "old_cseq_shift_to_caller"), 2**31 - 1
     )
     times = {"answered_at_ms": last, "ended_at_ms": last, "end_reason": max(EndReason)}
     leg = Leg(b"t" * 255, state=DialogState.DELETED, destination=b"d" * 64, **sides, **numbers)

@@ -30,7 +30,7 @@ from proxy.dialog.rows import (
     dialog_record_from_row,
     dialog_row,
     read_row_version,
-    read_version_before_foreign_edit,
+    read_version_before_external_edit,
 )
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
@@ -139,7 +139,7 @@ def test_long_text_is_truncated_to_column_width():
 
 def test_policy_variable_cannot_spoof_version():
     row = dialog_row(confirmed_record(variables={b"_v": b"0" * 16}))
-    assert read_version_before_foreign_edit(row) == confirmed_record().version
+    assert read_version_before_external_edit(row) == confirmed_record().version
 
 
 def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
@@ -203,7 +203,7 @@ def test_column_changed_by_opensips_overrides_stored_record():
     caller, leg = record.caller, record.callees[1]
     caller.contact, caller.route_set = b"sip:a@192.0.2.77", b"<sip:p8;lr>"
     leg.contact, leg.route_set, leg.state = b"sip:b@192.0.2.77", b"<sip:p9;lr>", 5
-    leg.cseq, leg.caller_cseq, leg.caller_generated_cseq, leg.generated_cseq = 30, 90, 31, 91
+    leg.cseq, leg.caller_cseq, leg.own_cseq_to_caller, leg.own_cseq_to_callee = 30, 90, 31, 91
     assert dialog_record == record
 
 
@@ -247,7 +247,7 @@ def test_all_fields_of_opensips_row_are_read():
     caller.state = dialog_record.caller.state
     assert dialog_record == DialogRecord(
         confirmed_record().key,
-        dialog_id_number=at.OPENSIPS_DIALOG_ID_BIT | row["dlg_id"],
+        dialog_id_number=at.DIALOG_ID_OPENSIPS_FORMAT_BIT | row["dlg_id"],
         state=DialogState.CONFIRMED,
         created_ms=started_ms,
         answered_ms=started_ms,
@@ -286,7 +286,7 @@ def test_row_values_are_read_up_to_their_limits():
     (leg,) = parsed.callees
     assert (parsed.caller.sdp, leg.sdp) == (longest, b"")
     assert (parsed.dialog_id_number, leg.cseq, leg.caller_cseq) == (
-        2 * at.OPENSIPS_DIALOG_ID_BIT - 1,
+        2 * at.DIALOG_ID_OPENSIPS_FORMAT_BIT - 1,
         0,
         bounds.MAX_CSEQ,
     )
@@ -312,7 +312,7 @@ def test_row_values_are_read_up_to_their_limits():
     )
     (leg,) = parsed.callees
     assert {len(getattr(parsed, name)) for name in uris} == {bounds.MAX_DIALOG_URI_BYTES}
-    assert {leg.cseq, leg.caller_generated_cseq, leg.generated_cseq} == {bounds.MAX_CSEQ}
+    assert {leg.cseq, leg.own_cseq_to_caller, leg.own_cseq_to_callee} == {bounds.MAX_CSEQ}
 
 
 def test_oversized_variable_does_not_displace_later_ones():
@@ -474,14 +474,14 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
         record.version,
         0,
     )
-    assert read_version_before_foreign_edit(row | {"vars": rewritten}) == record.version
+    assert read_version_before_external_edit(row | {"vars": rewritten}) == record.version
     for dropped in (None, b"_v#1#17|", b"_v#1#17", b"_v#1#%b|" % (b"x" * 16)):
         assert (
-            read_version_before_foreign_edit(row | {"vars": dropped})
+            read_version_before_external_edit(row | {"vars": dropped})
             == read_row_version(row | {"vars": dropped})
             == 0
         )
-    assert read_version_before_foreign_edit(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
+    assert read_version_before_external_edit(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
     assert dialog_record_from_row(row | {"vars": rewritten}) == record, (
         "the rewritten row has no new data"
     )

@@ -13,7 +13,7 @@ from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.peer_sync import PeerSyncTimes
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, EndReason
@@ -171,7 +171,7 @@ def test_failure_that_both_nodes_see_gets_one_cdr(pair):
     """The callee repeats its response for the node that has taken the call over."""
     pair.ring()
     for node in pair.nodes:
-        PeerSyncTimes(node.table).on_synced(node.store.wall_ms, 0, 0)
+        DialogReplicationTimestamps(node.table).on_synced(node.store.wall_ms, 0, 0)
     pair.split()
     for node in pair.nodes:
         node.dialog().on_failure(486)
@@ -187,7 +187,7 @@ def test_only_a_failure_that_the_peer_can_see_again_delays_the_cdr(pair, anycast
     node = pair.nodes[0]
     node.store.rules = DialogTrackingSettings(node=1, replicated=True, tag=b"vip", anycast=anycast)
     pair.ring()
-    PeerSyncTimes(node.table).on_synced(node.store.wall_ms, 0, 0)
+    DialogReplicationTimestamps(node.table).on_synced(node.store.wall_ms, 0, 0)
     pair.split()
     node.dialog().on_failure(486)
     pair.wait(11)
@@ -379,7 +379,7 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
     pair.hang_up(pair.one)
     pair.wait(7)
     assert [node.sweep.sweep_tombstones(1 << 63, 1 << 63) for node in pair.nodes] == [1, 1]
-    marks = PeerSyncTimes(pair.one.table)
+    marks = DialogReplicationTimestamps(pair.one.table)
     marks.on_synced(WALL_MS + 90_000, WALL_MS + 30_000, 2)
     mark_no_records_lost_since(
         pair.one.table, WALL_MS / 1_000 + (100 if has_lost_records else -100)
@@ -395,7 +395,7 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
 
 def test_full_table_keeps_the_ends_that_an_absent_peer_needs(pair):
     pair.ring()
-    PeerSyncTimes(pair.one.table).on_synced(pair.one.store.wall_ms, 0, 0)
+    DialogReplicationTimestamps(pair.one.table).on_synced(pair.one.store.wall_ms, 0, 0)
     pair.split()
     pair.one.dialog().on_failure(486)
     pair.wait(6)

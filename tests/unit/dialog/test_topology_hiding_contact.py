@@ -8,16 +8,16 @@ from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.layout import EXTENSION_FIELDS_INDEX, RECORD_HEADER_BYTES
 from proxy.dialog.record import copy_with_dialog_string
 from proxy.dialog.topology_hiding import (
-    TO_CALLEE,
-    TO_CALLER,
+    DIRECTION_TO_CALLEE,
+    DIRECTION_TO_CALLER,
     TopologyHidingState,
-    build_hiding_contact,
-    cseq_offset_extension_fields,
-    hiding_state_extension_fields,
-    hiding_state_for_bridge,
+    build_topology_hiding_contact,
+    hiding_state_after_transfer,
     is_b2bua_record,
     move_user_part_to_parameters,
     read_hiding_state,
+    record_fields_for_cseq_offset,
+    record_fields_for_hiding_state,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
@@ -40,14 +40,14 @@ CONTACT = b"sip:bob@10.0.0.7:5062"
 )
 def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
     assert (
-        build_hiding_contact(
-            TopologyHidingState(flags, own_routes=OUR_ROUTE), TO_CALLEE, CONTACT, info
+        build_topology_hiding_contact(
+            TopologyHidingState(flags, own_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, CONTACT, info
         )
         == b"<%b>" % uri
     )
     if b"n" in flags:  # restores the real URI parameters; the user part only carried them
-        plain = build_hiding_contact(
-            TopologyHidingState(b"t", own_routes=OUR_ROUTE), TO_CALLEE, CONTACT, info
+        plain = build_topology_hiding_contact(
+            TopologyHidingState(b"t", own_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, CONTACT, info
         )
         assert b"<%b>" % move_user_part_to_parameters(uri) == plain
 
@@ -55,7 +55,9 @@ def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
 def test_missing_contact_yields_no_user_part():
     """The other party still receives its BYE."""
     assert (
-        build_hiding_contact(TopologyHidingState(b"tub", own_routes=OUR_ROUTE), TO_CALLEE, b"")
+        build_topology_hiding_contact(
+            TopologyHidingState(b"tub", own_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, b""
+        )
         == b"<sip:192.0.2.100>"
     )
 
@@ -65,7 +67,8 @@ def test_each_party_sees_proxy_address_on_its_own_network():
         b"t", own_routes=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:50601;lr;did=1.2.3>"
     )
     to_caller, to_callee = (
-        build_hiding_contact(hiding, to, CONTACT) for to in (TO_CALLER, TO_CALLEE)
+        build_topology_hiding_contact(hiding, to, CONTACT)
+        for to in (DIRECTION_TO_CALLER, DIRECTION_TO_CALLEE)
     )
     assert to_caller == b"<sip:10.0.0.1;did=1.2.3;th=1>", "this Contact is sent to the callee"
     assert to_callee == b"<sip:203.0.113.1:50601;did=1.2.3;th=2>"
@@ -89,13 +92,13 @@ def test_cseq_offset_is_tracked_per_direction():
 @pytest.mark.parametrize(("generated", "used"), [(0, 69), (5, 0)])
 def test_cseq_continues_after_locally_generated_request(generated, used):
     """Otherwise the callee's first request is forwarded with CSeq 1."""
-    record = DialogRecord(b"x\0a", callees=[Leg(b"b", caller_generated_cseq=generated)])
+    record = DialogRecord(b"x\0a", callees=[Leg(b"b", own_cseq_to_caller=generated)])
     record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OUR_ROUTE)])
     payload = copy_with_dialog_string(
         encode(record),
         EXTENSION_FIELDS_INDEX,
         encode_pairs(
-            list(cseq_offset_extension_fields(encode(record), RECORD_HEADER_BYTES, 70).items())
+            list(record_fields_for_cseq_offset(encode(record), RECORD_HEADER_BYTES, 70).items())
         ),
     )
     hiding = read_hiding_state(payload, RECORD_HEADER_BYTES)
@@ -106,17 +109,19 @@ def test_latest_response_of_callee_determines_its_route():
     record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
     for our_route in (b"<sip:early;lr>", OUR_ROUTE):
         hiding = TopologyHidingState(b"t", b"pbx", our_route)
-        record.topology_hiding = hiding_state_extension_fields(b"b", hiding, b"", encode(record))[
+        record.topology_hiding = record_fields_for_hiding_state(b"b", hiding, b"", encode(record))[
             b"hidden"
         ]
     assert read_hiding_state(encode(record), RECORD_HEADER_BYTES).to_fields() == hiding.to_fields()
-    assert hiding_state_extension_fields(b"b", hiding, b"", encode(record)) == {}
+    assert record_fields_for_hiding_state(b"b", hiding, b"", encode(record)) == {}
     assert not is_b2bua_record(encode(record)), "letters in a prefix are not parsed as flags"
 
 
 def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
     routes = [OUR_ROUTE, b"<sip:caller;lr>", b"<sip:callee;lr>"]
-    assert hiding_state_for_bridge(TopologyHidingState(b"tub7", b"th", *routes)).to_fields() == [
+    assert hiding_state_after_transfer(
+        TopologyHidingState(b"tub7", b"th", *routes)
+    ).to_fields() == [
         b"t",
         b"",
         *routes,
@@ -127,7 +132,7 @@ def test_many_early_dialogs_leave_space_in_record_for_2xx():
     record = DialogRecord(b"x\0a", callees=[Leg(b"0")])
     record.topology_hiding = encode_pairs([(b"0\0", b"/6")])
     for number in range(100):
-        fields = hiding_state_extension_fields(
+        fields = record_fields_for_hiding_state(
             b"%d" % number, TopologyHidingState(b"tb", own_routes=OUR_ROUTE), b"", encode(record)
         )
         record.topology_hiding = fields[b"hidden"]

@@ -481,7 +481,7 @@ def test_registrant_row_is_read_completely() -> None:
         "third_party_registrant": "sip:admin@provider.example",
     }
     published = {
-        "groups": {"trunk": {"0": [entry.legacy_fields]}},
+        "groups": {"trunk": {"0": [entry.fields_known_to_old_versions]}},
         "later": {entry.name: entry.extension_fields},
     }
     group = build_gateway_set_definitions(
@@ -499,7 +499,7 @@ def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, s
         "logins": GatewaySetSettings.model_validate({"members": {entry.name: account}}),
     }
     later = {entry.name: {"username": "them"}}
-    published = {"groups": {"trunk": {"0": [entry.legacy_fields]}}, "later": later}
+    published = {"groups": {"trunk": {"0": [entry.fields_known_to_old_versions]}}, "later": later}
     groups = build_gateway_set_definitions({name: sets[name] for name in order}, published)
     (gateway_entry,) = groups["trunk"].members
     assert (gateway_entry.username, gateway_entry.register, gateway_entry.aor) == (
@@ -532,7 +532,9 @@ def test_gateway_object_copies_settings_from_its_entry() -> None:
 
 def test_dispatcher_gateways_are_ordered_by_priority() -> None:
     rows = [
-        only_gateway("dispatcher", {**OPENSIPS, "id": at, "priority": at}).legacy_fields
+        only_gateway(
+            "dispatcher", {**OPENSIPS, "id": at, "priority": at}
+        ).fields_known_to_old_versions
         for at in (2, 9, 5)
     ]
     sets = {"trunk": GatewaySetSettings(table="dispatcher")}

@@ -19,13 +19,13 @@ from proxy.limits.feedback import (
     run_pid_step,
 )
 from proxy.limits.overload import (
-    KIND_ESTABLISHED_CALL,
-    KIND_NEW_INVITE,
-    KIND_NEW_REGISTER,
-    KIND_OPTIONS,
-    KIND_OTHER_REQUEST,
-    KIND_REGISTER_REFRESH,
     REQUEST_KIND_COUNT,
+    REQUEST_KIND_ESTABLISHED_CALL,
+    REQUEST_KIND_NEW_INVITE,
+    REQUEST_KIND_NEW_REGISTER,
+    REQUEST_KIND_OPTIONS,
+    REQUEST_KIND_OTHER,
+    REQUEST_KIND_REGISTER_REFRESH,
     VERDICT_ADMIT,
     VERDICT_DROP,
     VERDICT_REJECT,
@@ -36,11 +36,11 @@ from proxy.limits.overload import (
 from proxy.limits.rates import is_in_sample_fraction, sliding_window_count
 
 ORDER = (
-    KIND_OPTIONS,
-    KIND_NEW_REGISTER,
-    KIND_NEW_INVITE,
-    KIND_OTHER_REQUEST,
-    KIND_REGISTER_REFRESH,
+    REQUEST_KIND_OPTIONS,
+    REQUEST_KIND_NEW_REGISTER,
+    REQUEST_KIND_NEW_INVITE,
+    REQUEST_KIND_OTHER,
+    REQUEST_KIND_REGISTER_REFRESH,
 )
 ITERATION_S = 0.005
 DRAWS = st.integers(0, 0xFFFFFFFF)
@@ -75,7 +75,7 @@ class Queue:
         self.waiting = 0.0
         self.number = 0
 
-    def run(self, seconds: float, load: float, kind: int = KIND_NEW_INVITE) -> list[float]:
+    def run(self, seconds: float, load: float, kind: int = REQUEST_KIND_NEW_INVITE) -> list[float]:
         """Simulate `seconds` of load and return the delay of each iteration."""
         delays = []
         for _ in range(round(seconds / ITERATION_S)):
@@ -95,9 +95,9 @@ class Queue:
 
 @given(DELAYS, DRAWS, st.booleans())
 def test_established_traffic_is_never_shed(delays, hash_value, late):
-    load_shedder = loaded_shedder(delays, {KIND_NEW_INVITE: 3, KIND_OPTIONS: 1})
-    load_shedder.is_too_old_to_reject = late
-    assert load_shedder.decide_admission(KIND_ESTABLISHED_CALL, hash_value) == VERDICT_ADMIT
+    load_shedder = loaded_shedder(delays, {REQUEST_KIND_NEW_INVITE: 3, REQUEST_KIND_OPTIONS: 1})
+    load_shedder.is_too_old_even_for_503 = late
+    assert load_shedder.decide_admission(REQUEST_KIND_ESTABLISHED_CALL, hash_value) == VERDICT_ADMIT
     # nor is an unknown kind
     assert load_shedder.decide_admission(REQUEST_KIND_COUNT, hash_value) == VERDICT_ADMIT
 
@@ -107,25 +107,27 @@ def test_less_important_requests_are_shed_first(delays, offered):
     load_shedder = loaded_shedder(delays, offered)
     assert 0 <= load_shedder.shed_fraction <= 1
     assert (
-        load_shedder.shedding_threshold(KIND_OPTIONS)
-        >= load_shedder.shedding_threshold(KIND_NEW_INVITE)
-        >= load_shedder.shedding_threshold(KIND_REGISTER_REFRESH)
+        load_shedder.shedding_threshold(REQUEST_KIND_OPTIONS)
+        >= load_shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE)
+        >= load_shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH)
         >= 0
     )
     assert (
-        load_shedder.shedding_threshold(KIND_NEW_INVITE)
-        == load_shedder.shedding_threshold(KIND_NEW_REGISTER)
-        == load_shedder.shedding_threshold(KIND_OTHER_REQUEST)
+        load_shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE)
+        == load_shedder.shedding_threshold(REQUEST_KIND_NEW_REGISTER)
+        == load_shedder.shedding_threshold(REQUEST_KIND_OTHER)
     )
-    assert load_shedder.shedding_threshold(KIND_OPTIONS) <= 65_536
-    if load_shedder.shedding_threshold(KIND_REGISTER_REFRESH):
-        assert load_shedder.shedding_threshold(KIND_NEW_INVITE) == 65_536
+    assert load_shedder.shedding_threshold(REQUEST_KIND_OPTIONS) <= 65_536
+    if load_shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH):
+        assert load_shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE) == 65_536
 
 
 @given(st.lists(st.floats(0, 1), min_size=60, max_size=60), st.floats(0, 0.5))
 def test_longer_queues_shed_more(delays, more):
-    lighter = loaded_shedder(sorted(delays), {KIND_NEW_INVITE: 1})
-    longer = loaded_shedder([delay + more for delay in sorted(delays)], {KIND_NEW_INVITE: 1})
+    lighter = loaded_shedder(sorted(delays), {REQUEST_KIND_NEW_INVITE: 1})
+    longer = loaded_shedder(
+        [delay + more for delay in sorted(delays)], {REQUEST_KIND_NEW_INVITE: 1}
+    )
     assert longer.shed_fraction >= lighter.shed_fraction - 1e-9
 
 
@@ -219,7 +221,7 @@ def test_rejection_responses_are_rate_limited():
     queue = Queue(load_shedder)
     queue.run(2, 3.0)
     decisions = [
-        load_shedder.decide_admission(KIND_NEW_INVITE, shedding_hash(b"%064d" % n, 1))
+        load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, shedding_hash(b"%064d" % n, 1))
         for n in range(10_000)
     ]
     # Of 2,000 requests per second two thirds are shed, and 100 of those get a response.
@@ -248,29 +250,32 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
     load_shedder = shedder(target_delay_s=0.01, stale_after_s=0.5)
     load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
     # no pressure yet; the worker may have just started
-    assert load_shedder.oldest_arrival_to_serve_ns == 0
+    assert load_shedder.shed_if_received_before_ns == 0
     load_shedder.shed_fraction = 0.1
     load_shedder.set_age_cutoffs(0.2, 0.0, 10**12)
-    assert load_shedder.oldest_arrival_to_serve_ns == 0  # a burst that one iteration has drained
+    assert load_shedder.shed_if_received_before_ns == 0  # a burst that one iteration has drained
     load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
-    assert load_shedder.oldest_arrival_to_serve_ns == 10**12 - 50_000_000
-    assert load_shedder.oldest_arrival_to_reject_ns == 0
+    assert load_shedder.shed_if_received_before_ns == 10**12 - 50_000_000
+    assert load_shedder.drop_if_received_before_ns == 0
     verdicts = []
     for age_ms in (0, 49, 51, 400):
         load_shedder.classify_message_age(10**12 - age_ms * 10**6)
-        verdicts.append(load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF))
-        assert load_shedder.decide_admission(KIND_ESTABLISHED_CALL, 0xFFFFFFFF) == VERDICT_ADMIT
+        verdicts.append(load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF))
+        assert (
+            load_shedder.decide_admission(REQUEST_KIND_ESTABLISHED_CALL, 0xFFFFFFFF)
+            == VERDICT_ADMIT
+        )
     assert verdicts == [VERDICT_ADMIT, VERDICT_ADMIT, VERDICT_REJECT, VERDICT_REJECT]
     load_shedder.classify_message_age(0)  # unknown arrival time
-    assert load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF) == VERDICT_ADMIT
+    assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF) == VERDICT_ADMIT
     load_shedder.set_age_cutoffs(0.6, 0.6, 10**12)
     for age_ms, verdict in ((450, VERDICT_REJECT), (550, VERDICT_DROP)):
         load_shedder.classify_message_age(10**12 - age_ms * 10**6)
-        assert load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF) == verdict
+        assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF) == verdict
     load_shedder.set_age_cutoffs(0.0, 0.0, 10**12)
     assert not load_shedder.is_too_old_to_serve
-    assert not load_shedder.is_too_old_to_reject
-    assert load_shedder.decide_admission(KIND_NEW_INVITE, 0) == VERDICT_ADMIT, (
+    assert not load_shedder.is_too_old_even_for_503
+    assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0) == VERDICT_ADMIT, (
         "the lowest hash value is admitted too"
     )
 
@@ -298,26 +303,28 @@ def test_registration_refreshes_are_shed_last():
     """To shed half of the work, all keepalives go first, then other requests by cost."""
     load_shedder = shedder()
     for number in range(200):
-        for kind in (*ORDER, KIND_REGISTER_REFRESH):
+        for kind in (*ORDER, REQUEST_KIND_REGISTER_REFRESH):
             load_shedder.decide_admission(kind, 0xFFFFFFFF)
         load_shedder.observe_queue_delay(0.0, 0.0, number * 0.06)
         load_shedder.shed_fraction = 0.5
     load_shedder.observe_queue_delay(0.0, 0.0, 13.0)
     others = (load_shedder.shed_fraction * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
-    assert load_shedder.shedding_threshold(KIND_OPTIONS) == 65_536
-    assert load_shedder.shedding_threshold(KIND_NEW_INVITE) == pytest.approx(65_536 * others, abs=2)
-    assert load_shedder.shedding_threshold(KIND_REGISTER_REFRESH) == 0
+    assert load_shedder.shedding_threshold(REQUEST_KIND_OPTIONS) == 65_536
+    assert load_shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE) == pytest.approx(
+        65_536 * others, abs=2
+    )
+    assert load_shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH) == 0
 
 
 def test_old_traffic_does_not_affect_the_thresholds():
     load_shedder = shedder()
     for _ in range(1_000):
-        load_shedder.decide_admission(KIND_OPTIONS, 0xFFFFFFFF)
+        load_shedder.decide_admission(REQUEST_KIND_OPTIONS, 0xFFFFFFFF)
     for number in range(200):
-        load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF)
+        load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF)
         load_shedder.observe_queue_delay(0.0, 0.0, number * 0.06)
         load_shedder.shed_fraction = 0.5
-    assert abs(load_shedder.shedding_threshold(KIND_NEW_INVITE) - 65_536 * 0.46) < 655
+    assert abs(load_shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE) - 65_536 * 0.46) < 655
 
 
 def test_new_rules_take_effect_at_once():

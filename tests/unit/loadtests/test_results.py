@@ -9,8 +9,8 @@ import pytest
 from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline, percentile
 from loadtests.results.samples import (
     ResourceSample,
+    growth_in_second_half_of_run,
     least_squares_growth,
-    second_half_growth_by_key,
 )
 
 
@@ -70,11 +70,11 @@ def test_growth_is_zero_with_too_few_points():
 def test_growth_uses_the_second_half_and_only_continuous_processes():
     samples = [sample(float(at), worker=1_000 * at) for at in range(10)]
     later = [sample(float(at), worker=10_000, other=7) for at in range(10, 19)]
-    assert second_half_growth_by_key(
+    assert growth_in_second_half_of_run(
         [*samples, *later, sample(19.0, worker=10_000)], lambda s: s.memory_by_process
     ) == {"worker": 0}
-    assert second_half_growth_by_key(later, lambda s: s.open_fds_by_process) == {
+    assert growth_in_second_half_of_run(later, lambda s: s.open_fds_by_process) == {
         "worker": 0,
         "other": 0,
     }
-    assert second_half_growth_by_key([], lambda s: s.memory_by_process) == {}
+    assert growth_in_second_half_of_run([], lambda s: s.memory_by_process) == {}

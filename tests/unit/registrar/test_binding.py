@@ -14,14 +14,14 @@ from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, NEVER_EXPIRES, TOMBSTONE
 from proxy.registrar.lookup import lookup
 from proxy.registrar.record import (
     binding_count,
-    contact_lines,
+    build_contact_header_lines,
     copy_with_refreshed_binding,
     count_live_bindings,
     find_contact_offset,
     format_q,
     highest_version,
     location_gauge_increment,
-    next_expiry,
+    next_cleanup_time,
 )
 from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.location_table import LocationTable
@@ -99,7 +99,7 @@ def test_round_trip(stored):
     assert encode(read) == payload
     assert binding_count(payload) == len(stored)
     assert highest_version(payload, len(stored)) == max(b.version for b in stored)
-    assert next_expiry(payload, len(stored)) == min(map(due, stored))
+    assert next_cleanup_time(payload, len(stored)) == min(map(due, stored))
     units = sum(not b.flags & TOMBSTONE_FLAG for b in stored)
     assert location_gauge_increment(payload, len(stored)) == (units or TOMBSTONE_GAUGE_VALUE)
     assert count_live_bindings(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
@@ -176,7 +176,7 @@ def test_corruption_never_raises_out_of_a_reader(shared, data):
         assert binding_count(broken) == -1
     else:
         assert len(read) == binding_count(broken)
-        contact_lines(broken, len(read), 1)
+        build_contact_header_lines(broken, len(read), 1)
 
 
 # a version that no clock can reach
@@ -238,7 +238,7 @@ def test_contact_lines():
     binding.q, binding.reg_id = 500, 70_000
     two.contact, two.instance, two.expires = b"sip:bob@198.51.100.2", b"", 0
     expired.expires = 1_000
-    assert contact_lines(encode([binding, two, expired]), 3, 1_000) == (
+    assert build_contact_header_lines(encode([binding, two, expired]), 3, 1_000) == (
         b"Contact: <sip:alice@192.168.1.10:5060;transport=udp;ob>;q=0.5;expires=1000"
         b';+sip.instance="<urn:uuid:f81d4fae-7dec-11d0-a765-00a0c91e6bf6>";reg-id=70000\r\n'
         b"Contact: <sip:bob@198.51.100.2>;expires=3600\r\n"
@@ -249,4 +249,4 @@ def test_permanent_binding_is_counted_and_never_expires():
     binding, two = phone(), phone()
     two.expires = 0
     payload = encode([binding, two])
-    assert (count_live_bindings(payload, 2, 1_999), next_expiry(payload, 2)) == (2, 2_000)
+    assert (count_live_bindings(payload, 2, 1_999), next_cleanup_time(payload, 2)) == (2, 2_000)

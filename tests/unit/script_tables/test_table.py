@@ -238,7 +238,7 @@ def test_full_table_evicts_the_entry_that_expires_first(tmp_path):
     bench.table.set("new", 1)
     assert bench.records.count == 8
     assert [key for key in map(str, range(8)) if bench.table.get(key) is None] == ["0"]
-    assert bench.counters.get(ids.TABLES_FULL) == 1
+    assert bench.counters.get(ids.SCRIPT_TABLE_EVICTIONS) == 1
     assert bench.table.get("new") == 1
 
 

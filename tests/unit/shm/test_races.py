@@ -523,7 +523,7 @@ def known_groups(table: ProfileTable) -> Callable[[], Any]:
 
 def drain(workers: WorkerTable) -> None:
     workers.set_command(0, WorkerCommand.DRAIN)
-    workers.increment_version()
+    workers.increment_table_version()
 
 
 @pytest.mark.parametrize(

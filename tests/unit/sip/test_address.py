@@ -11,7 +11,7 @@ from proxy.sip.address import (
     Address,
     address_from_uri_target,
     address_with_transport,
-    uncached_address,
+    uncached_address_from_sockaddr,
 )
 from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 
@@ -92,7 +92,7 @@ def test_kernel_sockaddr_is_normalized():
     assert Address.from_sockaddr(flow) == Address.parse(b"::1", 7)
     in_a_zone = flow[:24] + struct.pack("=I", 3)
     assert Address.from_sockaddr(in_a_zone).sockaddr[24:] == in_a_zone[24:]
-    assert uncached_address(in_a_zone) == Address.parse(b"::1", 7)
+    assert uncached_address_from_sockaddr(in_a_zone) == Address.parse(b"::1", 7)
     for transport in (0, 99):
         with pytest.raises(ValueError, match="no transport"):
             Address.from_sockaddr(noisy + struct.pack("<BQ", transport, 1))

@@ -17,8 +17,8 @@ from proxy.sip.patching import (
     build_forwarded_request,
     build_forwarded_response,
     build_response,
-    reconnect_address,
     response_address,
+    response_address_for_closed_flow,
     top_via_with_received,
 )
 from tests.support.sip.samples import INVITE, REGISTER, RESPONSE, SDP
@@ -309,7 +309,9 @@ def test_response_falls_back_to_the_via_after_the_connection_closed(
 ):
     closed = address_with_transport(Address.parse(b"192.0.2.7", 40_000), transport, 9)
     data = INVITE.replace(b"UDP 192.0.2.10:5060", b"TCP " + sent_by, 1)
-    fallback = reconnect_address(build_response(parse(data), 200, b"OK", b"t"), closed)
+    fallback = response_address_for_closed_flow(
+        build_response(parse(data), 200, b"OK", b"t"), closed
+    )
     if expected is None:
         assert fallback is None
     else:

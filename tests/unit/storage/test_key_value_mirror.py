@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from proxy.limits import counters as ids
-from proxy.limits.counters import CDB_SLOW_QUERIES, CDB_TOTAL_QUERIES
+from proxy.limits.counters import REDIS_SLOW_QUERIES, REDIS_TOTAL_QUERIES
 from proxy.limits.measures import METRIC_COLUMN_COUNT
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG
@@ -30,8 +30,8 @@ from workers.storage.documents import (
     compute_document_version,
     decode_location_document,
     encode_location_document,
-    has_newer_contact,
     read_document_version,
+    version_has_newer_contact_change,
 )
 from workers.storage.key_value_mirror import KeyValueServerGroup, LocationKeyValueMirror
 from workers.storage.record_store import (
@@ -138,7 +138,7 @@ def test_document_dated_over_a_day_ahead_is_rejected(ahead_s, is_accepted, make_
     put(server, contact(b"a", -ahead_s, 3_600))
     assert node.write()
     assert node.users() == ({"alice"} if is_accepted else set())
-    assert len(node.errors) == node.counts[ids.STORAGE_ROWS_REFUSED] == (not is_accepted)
+    assert len(node.errors) == node.counts[ids.ROWS_REJECTED_BY_DATABASE] == (not is_accepted)
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -263,7 +263,10 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     assert other.users() == {*USERS, "last"}
     other.lose_table()
     assert other.mirror.reconcile_with_database() == 6, "the result counts contacts"
-    assert (other.counts["heartbeat"] >= 3, other.counts[ids.STORAGE_COMPARISONS]) == (True, 1)
+    assert (other.counts["heartbeat"] >= 3, other.counts[ids.FULL_COMPARISONS_WITH_DATABASE]) == (
+        True,
+        1,
+    )
     other.mirror.flush()
     other.table.commit(
         b"u1@example.com", other.table.read_with_commit_stamp(b"u1@example.com")[1], None, 0, 0
@@ -283,8 +286,8 @@ def test_slow_queries_are_counted(server, monkeypatch):
     for longest_s in (60.0, -1.0):
         monkeypatch.setattr(record_store, "SLOW_QUERY_S", longest_s)
         assert store.run_operation(store.read_documents, [b"alice@example.com"]) == [b""]
-    assert store.counters.get(CDB_TOTAL_QUERIES) == 2
-    assert store.counters.get(CDB_SLOW_QUERIES) == 1
+    assert store.counters.get(REDIS_TOTAL_QUERIES) == 2
+    assert store.counters.get(REDIS_SLOW_QUERIES) == 1
 
 
 @pytest.mark.parametrize(("took_s", "attempts"), [(0.0, 2), (CONNECT_TIMEOUT_S, 1)])
@@ -365,7 +368,7 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
 def test_document_version_order_depends_only_on_the_newest_contact():
     known_version = b"%016x%016x" % (5, 5)
     is_newer = [
-        has_newer_contact(b"%016x%016x" % version, known_version)
+        version_has_newer_contact_change(b"%016x%016x" % version, known_version)
         for version in ((6, 0), (5, 9), (4, 9))
     ]
     assert is_newer == [True, False, False]

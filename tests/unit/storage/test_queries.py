@@ -10,13 +10,13 @@ from proxy.storage.queries import (
     QueryResultPart,
     QueryStatus,
     StorageQuery,
-    column_to_field,
     decode_result_part,
     decode_storage_query,
+    encode_column_value,
     encode_result_part,
     encode_storage_query,
 )
-from proxy.storage.status import persisted_removal_version
+from proxy.storage.status import deletions_written_up_to_version
 
 RELEASED = """
 FLUSH=1 SYNC=2 SET_DATABASE=3 SYNC_DIALOGS=4 RESTORE_DIALOGS=5 SUBSCRIBER=10 URIS=11 ALIASES=12
@@ -55,7 +55,7 @@ def test_kind_and_status_numbers_match_the_released_version():
 
 
 def test_any_column_value_converts_to_a_field():
-    fields = [column_to_field(value) for value in (None, b"\xff", " Zo\xeb ", "\udcff", 0)]
+    fields = [encode_column_value(value) for value in (None, b"\xff", " Zo\xeb ", "\udcff", 0)]
     assert fields == [None, b"\xff", b" Zo\xc3\xab ", b"?", b"0"]
 
 
@@ -69,4 +69,4 @@ def test_url_scheme_is_case_insensitive():
 
 def test_no_removal_is_settled_until_storage_reports_it():
     pages = (b"", b"{}", b'{"removals_written": {"2": 9}}', b'{"removals_written": {"1": 7}}')
-    assert [persisted_removal_version(page, 1) for page in pages] == [0, 0, 0, 7]
+    assert [deletions_written_up_to_version(page, 1) for page in pages] == [0, 0, 0, 7]

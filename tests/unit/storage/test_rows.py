@@ -22,7 +22,7 @@ from proxy.registrar.opensips_fields import (
     extract_opensips_data,
 )
 from proxy.registrar.row_differences import (
-    DIGEST_AFTER_UNCERTAIN_COMMIT,
+    COMMIT_OUTCOME_UNKNOWN_SENTINEL,
     KnownDatabaseRows,
     RowChanges,
     compute_row_changes,
@@ -748,15 +748,15 @@ def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
     combined = union_of_known_rows(before, after)
     assert combined.versions_by_row_id == {ONE: 5, TWO: 9, 7: 4}
     assert (combined.static_fields_digest, combined.newest_tombstone_version) == (
-        DIGEST_AFTER_UNCERTAIN_COMMIT,
+        COMMIT_OUTCOME_UNKNOWN_SENTINEL,
         2,
     )
     again = changes_for(
-        make_known_rows([(TWO, 9)], DIGEST_AFTER_UNCERTAIN_COMMIT), bound(b"sip:2", 9)
+        make_known_rows([(TWO, 9)], COMMIT_OUTCOME_UNKNOWN_SENTINEL), bound(b"sip:2", 9)
     )
     assert again is not None
     assert [row["contact"] for row in again.rows_to_write] == ["sip:2"]
-    assert union_of_known_rows(None, None) == KnownDatabaseRows((), DIGEST_AFTER_UNCERTAIN_COMMIT)
+    assert union_of_known_rows(None, None) == KnownDatabaseRows((), COMMIT_OUTCOME_UNKNOWN_SENTINEL)
 
 
 # The table's bindings, the rows read, and the merged result (None if unchanged).

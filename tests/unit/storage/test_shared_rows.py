@@ -108,17 +108,17 @@ def test_rejected_row_does_not_block_other_contacts(tmp_path):
     node.database.is_cut = False
     assert node.write()
     assert contacts() == ["sip:good@192.0.2.7"]
-    assert node.mirror.rejected_write_hashes == {refused}
+    assert node.mirror.hashes_of_rejected_writes == {refused}
     assert [event for event, _ in node.errors] == ["row refused"]
     network.register(node, "alice", False, "<sip:good@192.0.2.7>")
     assert contacts() == []
-    assert node.mirror.rejected_write_hashes == {refused}
+    assert node.mirror.hashes_of_rejected_writes == {refused}
     with engine.begin() as connection:
         connection.execute(text("DROP TRIGGER on_INSERT"))
     network.register(node, "alice", True, "<sip:bad@192.0.2.7>")
     assert contacts() == ["sip:bad@192.0.2.7"]
     network.register(node, "alice", False, "<sip:bad@192.0.2.7>")
-    assert node.mirror.rejected_write_hashes == {refused, newest()}, (
+    assert node.mirror.hashes_of_rejected_writes == {refused, newest()}, (
         "the binding would reappear after a power failure"
     )
 
@@ -148,7 +148,7 @@ def test_rejected_row_leaves_the_row_it_would_replace(change, tmp_path):
     assert users() == {"alice", "bob"}
     assert (
         aor_change_hash(b"alice@example.com", network.clock.last_version)
-        in node.mirror.rejected_write_hashes
+        in node.mirror.hashes_of_rejected_writes
     )
     network.register(node, "alice", False, "<sip:alice@192.0.2.7>")
     assert users() == {"bob"}

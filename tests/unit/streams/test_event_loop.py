@@ -294,7 +294,7 @@ def test_peer_that_does_not_read_is_closed_and_others_are_served() -> None:
             if not server.flows.is_open(to_lazy.flow):
                 break
         assert not server.flows.is_open(to_lazy.flow)
-        assert server.counters.values[counters.STREAMS_STUCK] == 1
+        assert server.counters.values[counters.STALLED_CONNECTIONS_CLOSED] == 1
         server.send(from_ring(to_keen), RESPONSE % (2, 2))
         server.run_iterations()
         assert keen.recv(4096) == RESPONSE % (2, 2)
@@ -328,7 +328,7 @@ def test_connection_limits_are_enforced(limit_name: str) -> None:
         server.connect() as third,
     ):
         assert third.recv(10) == b""
-        assert server.counters.values[counters.STREAMS_REFUSED] == 1
+        assert server.counters.values[counters.CONNECTIONS_REJECTED] == 1
         fields = {"source": b"127.0.0.1:%d" % third.getsockname()[1], "open": 2}
         assert server.log.warnings == [("connection limit reached", fields)]
         assert len(server.loop.connections) == 2
@@ -411,7 +411,7 @@ def test_per_source_limit_applies_behind_a_load_balancer() -> None:
             balancer.sendall(b"PROXY TCP4 203.0.113.9 10.0.0.1 %d 5060\r\n" % port)
             server.run_iterations(2)
         assert (balancer.recv(9), len(server.loop.connections)) == (b"", 2)
-        assert server.counters.values[counters.STREAMS_REFUSED] == 1
+        assert server.counters.values[counters.CONNECTIONS_REJECTED] == 1
 
 
 def test_connection_behind_a_load_balancer_is_cleaned_up_on_close() -> None:

@@ -160,7 +160,7 @@ def test_non_tls_data_is_counted_and_closed(settings: TlsSettings) -> None:
                 == server.loop.connection_limiter.pending_handshake_count
                 == left
             )
-        assert server.counters.values[counters.STREAMS_GREETINGS_FAILED] == 1
+        assert server.counters.values[counters.TLS_OR_WS_HANDSHAKES_FAILED] == 1
         refused = call(server, client("aNULL:@SECLEVEL=0", ssl.TLSVersion.TLSv1_2))
         assert refused.reason == "SSLV3_ALERT_HANDSHAKE_FAILURE", "a TLS client gets an alert"
 

@@ -10,7 +10,7 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection, Ping, RejectConnection, Request, TextMessage
 
 from proxy.constants import WS
-from proxy.limits.counters import STREAMS_UNREADABLE
+from proxy.limits.counters import CONNECTIONS_CLOSED_FOR_BAD_SIP
 from tests.support.streams.loop_harness import REQUEST, RESPONSE, Harness, from_ring, harness
 from workers.streams.websocket_upgrade import WebSocketUpgrade
 
@@ -80,7 +80,7 @@ def test_control_and_keepalive_frames_get_a_response(frame: bytes, expected: byt
         server.run_iterations()
         assert browser.socket.recv(99) == expected
         assert bool(server.loop.connections) == (expected[0] != 0x88)
-        assert server.counters.values.get(STREAMS_UNREADABLE, 0) == (frame[0] == 0x81)
+        assert server.counters.values.get(CONNECTIONS_CLOSED_FOR_BAD_SIP, 0) == (frame[0] == 0x81)
         browser.socket.close()
 
 

@@ -10,7 +10,11 @@ from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.registrar.binding import Binding
-from proxy.subscriptions.documents import dialog_element, dialog_info_document, party_elements
+from proxy.subscriptions.documents import (
+    dialog_element,
+    dialog_info_document,
+    identity_and_target_xml,
+)
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import (
     EVENT_FIELD,
@@ -41,7 +45,7 @@ def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
 
 @pytest.mark.parametrize(("uri", "display_name"), [(b"sip:102@x", "102"), (b"sip:102@", "")])
 def test_display_name_is_user_part_unless_uri_is_truncated(uri, display_name):
-    assert party_elements(uri).startswith(
+    assert identity_and_target_xml(uri).startswith(
         f'<identity display="{display_name}">{uri.decode()}</identity>'
     )
 

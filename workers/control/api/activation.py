@@ -8,7 +8,7 @@ from typing import Final
 from proxy.sip.uri import escape_user
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, CommandGroup
-from workers.provisioning.store import Changes
+from workers.provisioning.store import ChangedRecords
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage
@@ -17,7 +17,7 @@ from workers.runtime.user_cache import (
     apply_credential_invalidation,
     invalidate_peer_credentials,
 )
-from workers.runtime.worker_sync import sync_workers
+from workers.runtime.worker_sync import make_workers_apply_latest_data
 
 RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address_reload"}
 CLUSTERER_TIMEOUT_S: Final = 5.0
@@ -37,7 +37,7 @@ class ProvisioningChangeActivator(CommandGroup):
         super().__init__(process_context)
         self._commands = commands
 
-    def activate(self, changes: Changes) -> None:
+    def activate(self, changes: ChangedRecords) -> None:
         """Apply committed provisioning changes and wait until every worker of this node uses them.
         Raise ChangeNotAppliedError if that fails.
         """
@@ -60,22 +60,28 @@ class ProvisioningChangeActivator(CommandGroup):
             # The command can return for an older load. After the first round the first worker has
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):
-                sync_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
+                make_workers_apply_latest_data(
+                    process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES
+                )
         elif any(
             gateway.table == DR_GATEWAYS_TABLE
             for gateway in process_context.config.gateways.values()
         ):
             self._commands.call("dr_reload", {})
-            sync_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
+            make_workers_apply_latest_data(
+                process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS
+            )
 
-    def _invalidate_cached_users(self, changes: Changes) -> None:
+    def _invalidate_cached_users(self, changes: ChangedRecords) -> None:
         # A lookup that read the old row must be cached before the drop, not after it.
-        sync_workers(self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
+        make_workers_apply_latest_data(
+            self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES
+        )
         names = changes.changed_users_and_aliases | changes.removed_users
         for user, domain in names:
             apply_credential_invalidation(
                 self._process_context,
-                CredentialInvalidation(user, domain, is_removed=False, issued_at_ms=0),
+                CredentialInvalidation(user, domain, is_user_deleted=False, issued_at_ms=0),
             )
         for user, domain in changes.removed_users:
             self._remove_bindings(user, domain)

@@ -19,13 +19,13 @@ from sqlalchemy.engine import make_url
 
 from workers.control.api.handler import RequestHandler
 from workers.control.api.openapi import JSON_CONTENT_TYPE, PROBLEM_CONTENT_TYPE, build_document
-from workers.control.api.requests import BASE_PATH, ApiTarget, find_target
+from workers.control.api.requests import BASE_PATH, ApiTarget, resolve_api_path
 from workers.control.commands import CommandRegistry
 from workers.control.forks import ForkRunner
 from workers.control.http_commands import HttpCommandEndpoint, RpcHandler
 from workers.control.http_endpoint import (
     MAX_BODY_BYTES,
-    READ_METHODS,
+    READ_ONLY_HTTP_METHODS,
     HttpRejection,
     HttpResponse,
     HttpWrongPassword,
@@ -80,7 +80,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         if b"origin" in headers:
             raise HttpRejection(HTTPStatus.FORBIDDEN, "Requests from web pages are not accepted.")
         if path == OPENAPI_DOCUMENT_PATH:
-            methods = tuple(read_method.decode() for read_method in READ_METHODS)
+            methods = tuple(read_method.decode() for read_method in READ_ONLY_HTTP_METHODS)
         else:
             self._authenticate(headers.get(b"authorization", b""))
             methods = _require_api_target(request).methods
@@ -149,7 +149,7 @@ def _is_api_request(request: h11.Request) -> bool:
 
 
 def _require_api_target(request: h11.Request) -> ApiTarget:
-    target = find_target(request_path(request).decode())
+    target = resolve_api_path(request_path(request).decode())
     if target is None:
         raise HttpRejection(
             HTTPStatus.NOT_FOUND, f"Unknown path. {OPENAPI_DOCUMENT_PATH} lists all paths."

@@ -25,7 +25,7 @@ from workers.control.api.requests import (
 )
 from workers.control.commands import CommandRegistry
 from workers.provisioning.problems import Problem, conflict_problem, invalid_value_problem
-from workers.provisioning.store import Changes, RecordJson, Store
+from workers.provisioning.store import ChangedRecords, RecordJson, Store
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import (
@@ -136,7 +136,7 @@ class RequestHandler:
                 with self._translate_database_errors():
                     return database.run_in_transaction(
                         lambda item: query(
-                            self._resource.store_class(item, self._config, Changes())
+                            self._resource.store_class(item, self._config, ChangedRecords())
                         )
                     )
             except DatabaseUnavailable:
@@ -149,7 +149,7 @@ class RequestHandler:
         self, write: WriteRequest, record_id: str = ""
     ) -> list[WriteResult]:
         """Store the changes in every database, and wait until this node uses them."""
-        changes, results = Changes(), list[WriteResult]()
+        changes, results = ChangedRecords(), list[WriteResult]()
         try:
             self._store_in_all_databases(write, record_id, changes, results)
         except DatabaseUnavailable:
@@ -173,7 +173,11 @@ class RequestHandler:
         return results
 
     def _store_in_all_databases(
-        self, write: WriteRequest, record_id: str, changes: Changes, results: list[WriteResult]
+        self,
+        write: WriteRequest,
+        record_id: str,
+        changes: ChangedRecords,
+        results: list[WriteResult],
     ) -> None:
         """Run one transaction per database, and append the result of each commit to `results`."""
         # A standby gets the changes from its primary.
@@ -196,7 +200,7 @@ class RequestHandler:
             fcntl.lockf(self._write_lock_fd, fcntl.LOCK_UN)
 
     def _store_in_database(
-        self, write: WriteRequest, record_id: str, changes: Changes, connection: Connection
+        self, write: WriteRequest, record_id: str, changes: ChangedRecords, connection: Connection
     ) -> WriteResult:
         new_store = partial(self._resource.store_class, connection, self._config, changes)
         store = new_store()
@@ -209,7 +213,7 @@ class RequestHandler:
         record = new_store().get(record_id) if write.records_to_put and record_id else None
         return WriteResult(created, deleted, record)
 
-    def _activate(self, changes: Changes) -> None:
+    def _activate(self, changes: ChangedRecords) -> None:
         try:
             self._activator.activate(changes)
         except ChangeNotAppliedError as error:

@@ -15,11 +15,11 @@ from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST
 from workers.provisioning.problems import (
     FieldPath,
     Problem,
-    from_validation_error,
     invalid_value_problem,
+    problem_from_validation_error,
 )
 from workers.provisioning.resources import API_RESOURCES_BY_NAME, Resource
-from workers.provisioning.store import Entry
+from workers.provisioning.store import RecordToWrite
 from workers.settings.sections import Config
 
 BASE_PATH: Final = "/api/v1"
@@ -52,13 +52,13 @@ class ApiTarget(NamedTuple):
 class WriteRequest:
     """The validated changes of a PUT, DELETE or PATCH."""
 
-    records_to_put: list[Entry[Any]] = field(default_factory=list)
+    records_to_put: list[RecordToWrite[Any]] = field(default_factory=list)
     # ids and their locations
     ids_to_delete: list[tuple[str, FieldPath]] = field(default_factory=list)
     is_create_only: bool = False
 
 
-def find_target(path: str) -> ApiTarget | None:
+def resolve_api_path(path: str) -> ApiTarget | None:
     """Return the collection or record that a provisioning API path refers to, or None if the path
     is unknown.
     """
@@ -118,7 +118,7 @@ def parse_put(
     fields = _load_json(body)
     if isinstance(fields, dict) and fields.get("id") == record_id:
         del fields["id"]  # lets a client send back what it got from GET
-    entry = Entry(record_id, _validate(resource.body_model, fields))
+    entry = RecordToWrite(record_id, _validate(resource.body_model, fields))
     return WriteRequest(records_to_put=[entry], is_create_only=condition is not None)
 
 
@@ -134,7 +134,7 @@ def parse_batch(resource: Resource, body: bytes, config: Config) -> WriteRequest
     write = WriteRequest()
     for index, record in enumerate(batch.put):
         record_id = _canonical_id(resource, record.id, ("put", index, "id"), config)
-        write.records_to_put.append(Entry(record_id, record, ("put", index)))
+        write.records_to_put.append(RecordToWrite(record_id, record, ("put", index)))
     for index, raw_id in enumerate(batch.delete):
         path = ("delete", index)
         write.ids_to_delete.append((_canonical_id(resource, raw_id, path, config), path))
@@ -172,4 +172,4 @@ def _validate(model: type[ModelT], fields: Any) -> ModelT:
     try:
         return model.model_validate(fields)
     except ValidationError as error:
-        raise from_validation_error(error) from None
+        raise problem_from_validation_error(error) from None

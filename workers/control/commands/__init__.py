@@ -26,9 +26,9 @@ from workers.control.commands.core import ConnectionCommands, CoreCommands
 from workers.control.commands.dialog import DialogCommands
 from workers.control.commands.gateways import GatewayCommands
 from workers.control.commands.help_texts import (
-    describe_fields,
     describe_parameters,
     describe_result,
+    describe_result_fields,
 )
 from workers.control.commands.history import HistoryCommands
 from workers.control.commands.limits import LimitCommands
@@ -117,9 +117,9 @@ class CommandRegistry(CommandGroup):
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         super().__init__(process_context)
-        self.rebuild_groups()
+        self.recreate_command_groups()
 
-    def rebuild_groups(self) -> None:
+    def recreate_command_groups(self) -> None:
         """Recreate the command groups, because some of them cache values from the configuration."""
         self._commands = self.commands()
         for group in COMMAND_GROUPS:
@@ -181,7 +181,7 @@ class CommandRegistry(CommandGroup):
 
 
 # The topics under which `sipherd ctl help` and the manual list the commands.
-GROUPS_BY_HELP_TOPIC: Final[dict[str, tuple[type[CommandGroup], ...]]] = {
+COMMAND_GROUPS_BY_HELP_TOPIC: Final[dict[str, tuple[type[CommandGroup], ...]]] = {
     "Server and statistics": (CommandRegistry, CoreCommands, StatusReportCommands),
     "Registrations": (LocationCommands,),
     "Authentication and access": (AccessCommands,),
@@ -207,7 +207,7 @@ def commands_by_topic() -> dict[str, dict[str, Callable[..., Any]]]:
             for name, method in vars(group).items()
             if getattr(method, "is_command", False)
         }
-        for topic, groups in GROUPS_BY_HELP_TOPIC.items()
+        for topic, groups in COMMAND_GROUPS_BY_HELP_TOPIC.items()
     }
 
 
@@ -236,7 +236,7 @@ def command_help(subject: str = "") -> dict[str, str]:
         "Parameters": " ".join(usage_words) or "none",
         **{f"  {name}": text for name, text in describe_parameters(method).items()},
         "Result": describe_result(method.__name__),
-        **{f"  .{name}": text for name, text in describe_fields(method.__name__).items()},
+        **{f"  .{name}": text for name, text in describe_result_fields(method.__name__).items()},
     }
 
 

@@ -25,9 +25,9 @@ from workers.runtime.user_cache import (
     subscriber_cache_keys,
 )
 from workers.tables.users import (
-    ADDRESS_TABLE_LIST_ID,
-    DIALPLAN_TABLE_LIST_ID,
-    DOMAIN_TABLE_LIST_ID,
+    ADDRESS_CACHED_TABLE_ID,
+    DIALPLAN_CACHED_TABLE_ID,
+    DOMAIN_CACHED_TABLE_ID,
     AccessControlTables,
 )
 
@@ -119,7 +119,7 @@ class AccessCommands(CommandGroup):
     @command
     def domain_reload(self) -> str:
         """Reload the `domain` table. Workers apply it within a second of the OK."""
-        return self._reload_list(DOMAIN_TABLE_LIST_ID)
+        return self._reload_list(DOMAIN_CACHED_TABLE_ID)
 
     @command
     def domain_dump(self) -> dict[str, Any]:
@@ -131,7 +131,7 @@ class AccessCommands(CommandGroup):
                     "attributes": decode_for_json(row[1] or b""),
                     "accept_subdomain": int((row[2] or b"0") != b"0"),
                 }
-                for row in self._read_list_rows(DOMAIN_TABLE_LIST_ID)
+                for row in self._read_list_rows(DOMAIN_CACHED_TABLE_ID)
             ]
         }
 
@@ -140,7 +140,7 @@ class AccessCommands(CommandGroup):
     @command
     def address_reload(self) -> str:
         """Reload the `address` table. Workers apply it within a second of the OK."""
-        return self._reload_list(ADDRESS_TABLE_LIST_ID)
+        return self._reload_list(ADDRESS_CACHED_TABLE_ID)
 
     @command
     def address_dump(self) -> dict[str, Any]:
@@ -157,13 +157,13 @@ class AccessCommands(CommandGroup):
     @command
     def dp_reload(self) -> str:
         """Reload the `dialplan` table. Workers apply it within a second of the OK."""
-        return self._reload_list(DIALPLAN_TABLE_LIST_ID)
+        return self._reload_list(DIALPLAN_CACHED_TABLE_ID)
 
     @command
     def dp_translate(self, dpid: int, input: str) -> dict[str, str]:
         """Translate the number `input` with the rules of dial plan `dpid`."""
         rules = Dialplan()
-        rules.replace_rules(self._read_list_rows(DIALPLAN_TABLE_LIST_ID))
+        rules.replace_rules(self._read_list_rows(DIALPLAN_CACHED_TABLE_ID))
         translation = rules.translate(input, dpid)
         if translation is None:
             raise CommandError(NOT_FOUND, "No translation")
@@ -174,7 +174,7 @@ class AccessCommands(CommandGroup):
 
     def _dump_addresses(self, hosts_not_subnets: bool) -> dict[str, Any]:
         groups = AddressGroups()
-        groups.replace_entries(self._read_list_rows(ADDRESS_TABLE_LIST_ID))
+        groups.replace_entries(self._read_list_rows(ADDRESS_CACHED_TABLE_ID))
         rows = [
             _format_address_row(entry)
             for entry in groups.entries
@@ -189,7 +189,9 @@ class AccessCommands(CommandGroup):
         """
         shared_lists, list_index = self._require_access_tables().locate_shared_table_copy(list_id)
         old_generation = shared_lists.generation(list_index)
-        worker = self._process_context.tables.shards.owning_worker(0)  # any active worker will do
+        worker = self._process_context.tables.call_id_shards.owning_worker(
+            0
+        )  # any active worker will do
         if not send_internal_message(
             self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((list_id,))
         ):
@@ -220,7 +222,7 @@ class AccessCommands(CommandGroup):
         raise CommandError(UNAVAILABLE_ERROR_CODE, "The list is being reloaded: try again")
 
     def _require_access_tables(self) -> AccessControlTables:
-        tables = self._process_context.tables.access_tables
+        tables = self._process_context.tables.access_control_tables
         if tables is None:
             raise CommandError(UNAVAILABLE_ERROR_CODE, "No database is in use: set [storage] urls")
         return tables

@@ -61,7 +61,7 @@ class B2bSessionParty(NamedTuple):
         return decode_for_json(b";".join([call_id, caller, self.call_end.callee_tag]))
 
 
-class B2bEntity(NamedTuple):
+class ClickToDialParty(NamedTuple):
     """A party to be called in a click-to-dial call, with its URI and the caller name to display."""
 
     uri: bytes
@@ -250,11 +250,11 @@ class B2bCommands(DialogCommandBase):
                 CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress"
             )
         send_to_worker_of_call(
-            self._process_context, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key
+            self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
 
     def _originate_call(
-        self, first: B2bEntity, second: B2bEntity, variables: dict[bytes, bytes]
+        self, first: ClickToDialParty, second: ClickToDialParty, variables: dict[bytes, bytes]
     ) -> None:
         """Start a click-to-dial call, which calls `first` and then connects it to `second`.
 
@@ -271,14 +271,14 @@ class B2bCommands(DialogCommandBase):
                 "The dialog table is full, or the context variables are too large",
             )
         send_to_worker_of_call(
-            self._process_context, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key
+            self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
 
 
 def create_originated_call(
     tracker: DialogTracker,
-    first: B2bEntity,
-    second: B2bEntity,
+    first: ClickToDialParty,
+    second: ClickToDialParty,
     variables: dict[bytes, bytes],
     tokens: tuple[bytes, bytes],
     renegotiate: bool = False,
@@ -321,7 +321,7 @@ def create_originated_call(
     return None
 
 
-def parse_entity(parameter: str, value: str) -> B2bEntity:
+def parse_entity(parameter: str, value: str) -> ClickToDialParty:
     """Parse one party of a click-to-dial command, written as ID,URI or ID,URI,DISPLAY-NAME as in
     OpenSIPS. `parameter` is the name of the command parameter, for error messages.
     """
@@ -333,10 +333,10 @@ def parse_entity(parameter: str, value: str) -> B2bEntity:
         raise CommandError(BAD_REQUEST, f"Missing destination URI for {parameter}")
     if not display_name.isprintable() or set(display_name) & set('"\\'):
         raise CommandError(BAD_REQUEST, f"Bad format for {parameter}")
-    return B2bEntity(_validate_target_uri(uri.strip()), display_name.strip().encode())
+    return ClickToDialParty(_validate_target_uri(uri.strip()), display_name.strip().encode())
 
 
-def _build_first_invite(first: B2bEntity, second: B2bEntity, token: bytes) -> bytes:
+def _build_first_invite(first: ClickToDialParty, second: ClickToDialParty, token: bytes) -> bytes:
     """Build the INVITE to the first party, with the second party as the caller."""
     lines = [
         b"INVITE %b SIP/2.0" % first.uri,

@@ -24,12 +24,12 @@ NOT_FOUND: Final = 404
 SERVER_ERROR: Final = 500
 SERVICE_UNAVAILABLE: Final = 503
 POLL_INTERVAL_MS: Final = 5
-SCAN_BATCH_RECORDS: Final = 200
+RECORDS_PER_TABLE_SCAN_BATCH: Final = 200
 HELP_COMMAND_HINT: Final = "`help` lists the commands, `help NAME` explains one."
 
 # OpenSIPS uses 2 for gateways
-TRUE_WORDS: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}
-FALSE_WORDS: Final = {"0", "no", "n", "off", "false", ""}
+STRINGS_PARSED_AS_TRUE: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}
+STRINGS_PARSED_AS_FALSE: Final = {"0", "no", "n", "off", "false", ""}
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 ResultT = TypeVar("ResultT")
@@ -78,7 +78,7 @@ class CommandGroup:
 
     def _scan_records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over all records of a shared table, updating the heartbeat between batches."""
-        for records in iter_batches(table.scan, SCAN_BATCH_RECORDS):
+        for records in iter_batches(table.scan, RECORDS_PER_TABLE_SCAN_BATCH):
             yield from records
             self._process_context.heartbeat()
 
@@ -181,9 +181,9 @@ def _parse_float(value: Any) -> float:
 
 def _parse_bool(value: Any) -> bool:
     word = str(value).strip().lower()
-    if word not in TRUE_WORDS | FALSE_WORDS:
+    if word not in STRINGS_PARSED_AS_TRUE | STRINGS_PARSED_AS_FALSE:
         raise ValueError
-    return word in TRUE_WORDS
+    return word in STRINGS_PARSED_AS_TRUE
 
 
 def _parse_text(value: Any) -> str:

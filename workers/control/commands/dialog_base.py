@@ -110,7 +110,7 @@ class DialogCommandBase(CommandGroup):
             partial(mark_for_termination, now=self._require_dialog_tracker().store.wall)
         )
         send_to_worker_of_call(
-            self._process_context, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key
+            self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
 
     def _terminate_via_owner(self, dialog: Dialog) -> None:

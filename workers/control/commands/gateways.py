@@ -18,7 +18,7 @@ from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, gateway_quota
 from proxy.errors import TableFull
 from proxy.features.gateways.registration import REGISTRATION_STATE_NAMES
 from proxy.gateways import health
-from proxy.gateways.gateway import PROBE_NEVER, GatewayEntry, gateway_profile_value
+from proxy.gateways.gateway import PROBE_NEVER, GatewayEntry, gateway_dialog_profile_value
 from proxy.gateways.routes import DynamicRouter
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE_FIELD,
@@ -69,7 +69,7 @@ IS_ENABLED_BY_DS_STATE: Final = {  # ds_set_state value -> enabled
     **dict.fromkeys(("a", "active", "1", "p", "probing", "2"), True),
     **dict.fromkeys(("i", "inactive", "0"), False),
 }
-STATE_VALUES_HINT: Final = "state must be a (active), i (inactive) or p (probing)"
+INVALID_GATEWAY_STATE_HINT: Final = "state must be a (active), i (inactive) or p (probing)"
 
 
 class GatewayTableCommands(CommandGroup):
@@ -106,9 +106,9 @@ class GatewayTableCommands(CommandGroup):
         self._poll_until(
             lambda: None if self._state_table.is_loading_from_db else True, GATEWAY_RELOAD_TIMEOUT_S
         )
-        old_generation = self._state_table.snapshot_generation
+        old_generation = self._state_table.gateway_file_version
         load_attempts = self._state_table.db_load_attempts
-        query = encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
+        query = encode_storage_query(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
         if not storage_mailbox(self._process_context).put(query):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
         if (
@@ -119,7 +119,7 @@ class GatewayTableCommands(CommandGroup):
             is None
         ):
             raise CommandError(SERVER_ERROR, "The storage process is not responding")
-        if self._state_table.snapshot_generation == old_generation:
+        if self._state_table.gateway_file_version == old_generation:
             raise CommandError(SERVER_ERROR, "Failed to reload")
 
 
@@ -157,7 +157,7 @@ class GatewayCommands(GatewayTableCommands):
         """Enable (a, p) or disable (i) a gateway of a set. `address` is its URI or name."""
         enabled = IS_ENABLED_BY_DS_STATE.get(state.strip().lower())
         if enabled is None:
-            raise CommandError(SERVER_ERROR, "Bad state value", STATE_VALUES_HINT)
+            raise CommandError(SERVER_ERROR, "Bad state value", INVALID_GATEWAY_STATE_HINT)
         for gateway_set in self._find_sets(group):
             for entry in gateway_set.members:
                 if address in {entry.uri, entry.name}:
@@ -213,7 +213,7 @@ class GatewayCommands(GatewayTableCommands):
         if new_capacity > MAX_GATEWAY_CALL_CAPACITY:
             raise CommandError(INVALID_PARAMS, "Invalid params: new_capacity is too large")
         capacities[res_name] = max(0, new_capacity)
-        name = gateway_profile_value(entry.name, res_name).encode()
+        name = gateway_dialog_profile_value(entry.name, res_name).encode()
         if name in entry.resource_limits:  # a worker may not have allocated this row yet
             self._state_table.find_or_allocate_row(name, int(time.time()))
         if (row := self._state_table.find_row(name)) >= 0:
@@ -270,9 +270,9 @@ class GatewayCommands(GatewayTableCommands):
     def dr_reload_status(self, partition_name: str = "") -> dict[str, str]:
         """Show when the routing tables were last loaded."""
         self._gateway_sets()
-        if not self._gateway_definitions.table_data:
+        if not self._gateway_definitions.data_from_database:
             raise CommandError(NOT_FOUND, "No Data available yet")
-        return {"Date": time.ctime(self._gateway_definitions.table_data["read_at"])}
+        return {"Date": time.ctime(self._gateway_definitions.data_from_database["read_at"])}
 
     @command
     def dr_number_routing(self, number: str, group_id: int = 0, partition_name: str = "") -> Any:
@@ -473,7 +473,7 @@ class GatewayCommands(GatewayTableCommands):
         unnamed_load = self._active_calls(entry) - sum(loads.values())
         resources = []
         for resource, limit in entry.call_limits_by_resource.items():
-            name = gateway_profile_value(entry.name, resource).encode()
+            name = gateway_dialog_profile_value(entry.name, resource).encode()
             row = self._state_table.find_row(name if name in loads else entry.name.encode())
             override = self._state_table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
             limit = override - 1 if override else limit

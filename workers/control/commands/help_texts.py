@@ -25,16 +25,16 @@ def describe_parameters(method: Callable[..., Any]) -> dict[str, str]:
     return {name: texts[name] for name in names}
 
 
-def describe_fields(command: str) -> dict[str, str]:
+def describe_result_fields(command: str) -> dict[str, str]:
     """Return the description of each field in a command's result, at any depth."""
     section = _help_section(command)
-    inherited = describe_fields(section["like"]) if "like" in section else {}
+    inherited = describe_result_fields(section["like"]) if "like" in section else {}
     return {**section.get("fields", {}), **inherited}
 
 
 def describe_result(command: str) -> str:
     """Return one sentence about a command's result as a whole."""
-    default = "The following fields." if describe_fields(command) else '"OK".'
+    default = "The following fields." if describe_result_fields(command) else '"OK".'
     return str(_help_section(command).get("result", default))
 
 

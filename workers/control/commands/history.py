@@ -13,7 +13,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
 from proxy.shm.event_ring import normalize_search_name
 from proxy.shm.history import (
-    DUPLICATE_SEARCH_DEPTH,
+    EVENTS_CHECKED_FOR_DUPLICATES,
     UNREGISTRATION_EVENT_KINDS,
     EventCategory,
     EventKind,
@@ -36,7 +36,7 @@ from workers.control.event_text import (
     format_event_sentence,
 )
 from workers.control.number_matching import (
-    MIN_SUFFIX_DIGITS,
+    MIN_DIGITS_FOR_SUFFIX_MATCH,
     matches_phone_number,
     normalize_phone_number,
 )
@@ -44,7 +44,7 @@ from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
 MAX_LISTED_EVENTS: Final = 1_000
 # how many recent events are scanned for phones that are not registered
-MAX_EVENTS_SCANNED_FOR_PHONES: Final = 20_000
+MAX_EVENTS_SCANNED_FOR_PHONE_LIST: Final = 20_000
 # The names under which `history` shows these fields of a `HistoryEvent`.
 OUTPUT_NAME_BY_EVENT_FIELD: Final = {
     "user": "who",
@@ -155,7 +155,7 @@ class HistoryCommands(CommandGroup):
         history, last_event_by_aor = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
             for event in islice(
-                history.newest_events_in_category(thread), MAX_EVENTS_SCANNED_FOR_PHONES
+                history.newest_events_in_category(thread), MAX_EVENTS_SCANNED_FOR_PHONE_LIST
             ):
                 if event.kind in UNREGISTRATION_EVENT_KINDS or _is_wrong_password(event):
                     previous = last_event_by_aor.get(event.user)
@@ -188,7 +188,7 @@ class HistoryCommands(CommandGroup):
         ]
         names += [
             item
-            for item in history.numbers_ending_with(digits[-MIN_SUFFIX_DIGITS:].encode())
+            for item in history.numbers_ending_with(digits[-MIN_DIGITS_FOR_SUFFIX_MATCH:].encode())
             if matches_phone_number(item, digits)
         ]
         return list({normalize_search_name(name): name for name in names}.values())
@@ -259,7 +259,7 @@ def _describe_offline_since(history: History, call: HistoryEvent) -> str:
     )
     # A slightly older event may have recurred after the newest one.
     last_event = max(
-        islice(earlier_events, DUPLICATE_SEARCH_DEPTH + 1), key=occurred_ms, default=None
+        islice(earlier_events, EVENTS_CHECKED_FOR_DUPLICATES + 1), key=occurred_ms, default=None
     )
     if last_event is None:
         return ", and none was recently"

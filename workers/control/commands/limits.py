@@ -22,7 +22,7 @@ from workers.runtime.bans import create_ban_manager
 from workers.runtime.child import ChildProcessContext
 from workers.system.clocks import monotonic_ms
 
-MAX_PID_GAIN = 1e6
+MAX_PID_CONTROLLER_GAIN = 1e6
 
 
 class LimitCommands(CommandGroup):
@@ -32,7 +32,7 @@ class LimitCommands(CommandGroup):
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         super().__init__(process_context)
-        self._pipes = process_context.tables.pipes
+        self._pipes = process_context.tables.rate_limits
         self._source_bans = process_context.tables.flood_sources
 
     @command
@@ -98,7 +98,7 @@ class LimitCommands(CommandGroup):
             gains = PidGains(float(ki), float(kp), float(kd))
         except ValueError:
             raise CommandError(INVALID_PARAMS, "Invalid params: gains must be numbers") from None
-        if not all(-MAX_PID_GAIN <= gain <= MAX_PID_GAIN for gain in gains):
+        if not all(-MAX_PID_CONTROLLER_GAIN <= gain <= MAX_PID_CONTROLLER_GAIN for gain in gains):
             raise CommandError(INVALID_PARAMS, "Invalid params: gains are too large")
         pipe_view.set_pid_gains(self._pipes, gains)
         return "OK"

@@ -13,7 +13,7 @@ from proxy.registrar.binding import Binding, decode
 from proxy.registrar.contact_id import contact_id
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
-    FIRST_OPERATOR_FLAG_BIT,
+    FIRST_USER_DEFINED_FLAG_BIT,
     FLAG_BEHIND_NAT,
     REGISTERED_SINCE_FIELD,
     TOMBSTONE_FLAG,
@@ -40,7 +40,7 @@ from workers.system.version import VERSION
 LOCATION_TABLE_NAME: Final = "location"
 MANUAL_BINDING_CALL_ID: Final = b"added-by-sipherd-ctl"
 NAT_CFLAG_NAME: Final = "NAT"  # the cflag's name in OpenSIPS' default script
-MAX_USER_FLAGS: Final = (TOMBSTONE_FLAG >> FIRST_OPERATOR_FLAG_BIT) - 1
+MAX_USER_FLAGS: Final = (TOMBSTONE_FLAG >> FIRST_USER_DEFINED_FLAG_BIT) - 1
 
 _URI_SCHEME_PATTERN: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
 
@@ -206,7 +206,7 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     if binding.path:
         fields["Path"] = decode_for_json(binding.path)
     fields["State"] = "CS_NEW"
-    fields["Flags"] = binding.flags >> FIRST_OPERATOR_FLAG_BIT
+    fields["Flags"] = binding.flags >> FIRST_USER_DEFINED_FLAG_BIT
     fields["Cflags"] = NAT_CFLAG_NAME if binding.flags & FLAG_BEHIND_NAT else ""
     fields["Socket"] = decode_for_json(to_opensips_socket(binding.socket)) if binding.socket else ""
     fields["Methods"] = binding.methods
@@ -237,7 +237,7 @@ def _binding_flags(flags: int, cflags: str) -> int:
         raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {MAX_USER_FLAGS}")
     if cflags.strip() not in {"", "0", NAT_CFLAG_NAME}:
         raise CommandError(INVALID_PARAMS, f"Invalid params: the only cflag is {NAT_CFLAG_NAME}")
-    return flags << FIRST_OPERATOR_FLAG_BIT | (
+    return flags << FIRST_USER_DEFINED_FLAG_BIT | (
         FLAG_BEHIND_NAT if cflags.strip() == NAT_CFLAG_NAME else 0
     )
 

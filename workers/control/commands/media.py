@@ -86,7 +86,7 @@ class MediaCommands(GatewayTableCommands):
     def _relay_sets(self) -> MediaRelaySets:
         self._gateway_definitions.reload_if_changed(self._process_context.config.gateways)
         return build_media_relay_sets(
-            self._process_context.config.media, self._gateway_definitions.table_data
+            self._process_context.config.media, self._gateway_definitions.data_from_database
         )
 
     def _format_relay(self, set_id: int, index: int, entry: GatewayEntry) -> dict[str, Any]:

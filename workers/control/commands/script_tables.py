@@ -8,7 +8,7 @@ from proxy.script_tables.record import NEVER_EXPIRES, TableValue
 from proxy.script_tables.table import (
     ScriptTable,
     ScriptTableContext,
-    decode_or_empty,
+    decode_or_empty_record,
     validate_value,
 )
 from proxy.versions.hlc import HybridClock
@@ -52,7 +52,7 @@ class ScriptTableCommands(CommandGroup):
         listing: list[dict[str, Any]] = []
         records, now_ms = self._open_table(table).records, wall_ms()
         for name, body in self._scan_records(records):
-            record, record_key = decode_or_empty(body), name.partition(b"\0")[2]
+            record, record_key = decode_or_empty_record(body), name.partition(b"\0")[2]
             value = record.value(now_ms) if record_key.startswith(_to_bytes(key)) else None
             if value is not None and len(listing) < MAX_LISTED_RECORDS:
                 listing.append(
@@ -106,7 +106,7 @@ class ScriptTableCommands(CommandGroup):
         settings = process_context.config.tables.get(name)
         if settings is None:
             raise CommandError(NOT_FOUND, "Table not found", f"There is no [tables.{name}].")
-        counters = process_context.tables.process_table.counters(process_context.process_row)
+        counters = process_context.tables.process_table.counters(process_context.process_table_row)
         table_context = ScriptTableContext(
             process_context.config.node.id, self._clock, wall_ms, counters
         )

@@ -25,7 +25,7 @@ from workers.runtime.child import ChildProcessContext
 STATUS_NOT_READY: Final = -1
 STATUS_READY: Final = 1
 STATUS_READY_AND_LOADING: Final = 2
-SR_STATUS_BY_HEALTH_STATUS: Final = {
+OPENSIPS_STATUS_BY_HEALTH_STATUS: Final = {
     HealthStatus.SERVING: STATUS_READY,
     HealthStatus.NOT_SYNCED: STATUS_READY_AND_LOADING,
     HealthStatus.NOT_SERVING: STATUS_NOT_READY,
@@ -139,7 +139,7 @@ class StatusReportCommands(CommandGroup):
             for row in self._process_context.tables.process_table.occupied_rows()
         )
         yield StatusReportEntry(
-            "main", SR_STATUS_BY_HEALTH_STATUS[health.status], health.reason, start_events
+            "main", OPENSIPS_STATUS_BY_HEALTH_STATUS[health.status], health.reason, start_events
         )
 
     def _gateway_statuses(self) -> Iterator[StatusReportEntry]:

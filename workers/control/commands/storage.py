@@ -61,20 +61,20 @@ class DatabaseCommands(CommandGroup):
         fields: list[bytes | None] = [
             str(number).encode() for number in (db_url_index, may_use_db_flag, ignore_retries)
         ]
-        self._send_to_storage(QueryKind.SET_DATABASE, fields)
+        self._send_to_storage(QueryKind.ENABLE_OR_DISABLE_DATABASE, fields)
         return "OK"
 
     @command
     def ul_flush(self) -> str:
         """Write pending changes to the database now."""
-        return self._await_flush(QueryKind.FLUSH)
+        return self._await_flush(QueryKind.FLUSH_PENDING_WRITES)
 
     @command
     def ul_sync(self, table_name: str = "location", aor: str = "") -> str:
         """Compare the database with the in-memory location table and repair any differences."""
         if table_name != "location":
             raise CommandError(404, "Table not found", "The only table is location.")
-        return self._await_flush(QueryKind.SYNC)
+        return self._await_flush(QueryKind.COMPARE_TABLE_WITH_DATABASE)
 
     @command
     def dlg_db_sync(self) -> str:

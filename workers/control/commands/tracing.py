@@ -122,7 +122,7 @@ class TraceCommands(CommandGroup):
         The tracer passes the change on to the workers. `is_done` is polled to detect completion;
         CommandError is raised on timeout.
         """
-        ring = self._process_context.tables.traced_messages
+        ring = self._process_context.tables.tracer_inbox
         is_queued = ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, orjson.dumps(tracer_command))
         signal_eventfd(self._process_context.wakeup_fd)
         if not is_queued or not self._poll_until(lambda: is_done() or None, TRACER_TIMEOUT_S):

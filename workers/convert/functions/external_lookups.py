@@ -8,7 +8,7 @@ from keyword import iskeyword
 from typing import Final
 
 from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
-from proxy.limits.bounds import MAX_LOOKUP_SECONDS, SQL_TIMEOUT_SECONDS
+from proxy.limits.bounds import MAX_POLICY_LOOKUP_SECONDS, SQL_TIMEOUT_SECONDS
 from workers.convert.language.arguments import argument_text, translate_argument
 from workers.convert.language.assignments import (
     emit_conditional_assignments,
@@ -407,7 +407,9 @@ def _emit_http_request(
     url = as_str(translate_argument(scope, call.arguments[0]))
     if not re.fullmatch("https?://[!-~]+", constant_value(url) or ""):
         url = PythonExpression(f"http_url({url.text})", STR_TYPE)
-    timeout = str(min(number_of(timeout) or MAX_LOOKUP_SECONDS, MAX_LOOKUP_SECONDS))  # 0: no limit
+    timeout = str(
+        min(number_of(timeout) or MAX_POLICY_LOOKUP_SECONDS, MAX_POLICY_LOOKUP_SECONDS)
+    )  # 0: no limit
     code = f"http_get({url.text}, timeout={timeout})"
     if body:
         kind = translate_text(scope, content_type or "application/x-www-form-urlencoded").text

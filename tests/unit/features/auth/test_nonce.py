@@ -39,10 +39,10 @@ def test_nonce_names_the_node_that_counts_its_uses():
     assert nonce_serial(b"0" * 44) == 1
     one = generated.pop()
     assert other.verified_issue_time_ms(one, REALM, 3, b"") == NOW
-    assert issuer.is_tracked_locally(one)
-    assert not other.is_tracked_locally(one)
-    assert not issuer.is_tracked_locally(other.generate(NOW, REALM, 3, b""))
-    assert nonces().is_tracked_locally(one)
+    assert issuer.was_issued_by_this_node(one)
+    assert not other.was_issued_by_this_node(one)
+    assert not issuer.was_issued_by_this_node(other.generate(NOW, REALM, 3, b""))
+    assert nonces().was_issued_by_this_node(one)
 
 
 def test_nonce_is_bound_to_realm_algorithm_and_optionally_source():

@@ -183,7 +183,7 @@ def test_waiting_requests_per_user_are_limited(workers):
 def test_worker_with_too_many_pending_operations_sends_no_query(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path)
     for _ in range(MAX_PENDING_POLICY_LOOKUPS):
-        world.worker.pending_operations.start_operation(Pending(), 9.0, world.worker.now)
+        world.worker.pending_operations.try_add_with_timeout(Pending(), 9.0, world.worker.now)
     assert Phone(world, b"alice", b"wonderland").register() == 503
     assert (world.database.queries, world.auth.user_lookup.is_db_down) == ([], False)
 

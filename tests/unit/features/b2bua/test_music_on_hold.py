@@ -21,7 +21,7 @@ from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls.policies import transfer_music_renegotiate, with_registrar
 from tests.support.features.blf_harness import DeskPhone, Harness
-from workers.control.commands.b2b import B2bEntity, create_originated_call
+from workers.control.commands.b2b import ClickToDialParty, create_originated_call
 
 MUSIC = build_sdp(7000, "0", host="192.0.2.9")
 
@@ -366,7 +366,8 @@ class ClickToDial(Harness):
         super().__init__(directory, "101", "102")
         self.first, self.second = self.phones.values()
         both = [
-            B2bEntity(b"sip:%b@example.com" % name, b"For " + name) for name in (b"101", b"102")
+            ClickToDialParty(b"sip:%b@example.com" % name, b"For " + name)
+            for name in (b"101", b"102")
         ]
         tracker = self.world.bridge_manager.tracker
         dialog = create_originated_call(

@@ -7,7 +7,7 @@ from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, PARKED_CALLS_PROFILE
 from proxy.features.b2bua.local_leg import free_parking_slot
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer
-from proxy.features.b2bua.parking import parking_user_uri
+from proxy.features.b2bua.parking import uri_of_user_who_parked
 from proxy.sip.message import Message
 from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.attended_transfer import AttendedTransfer
@@ -329,7 +329,7 @@ BOB = b"sip:bob@example.com"
 )
 def test_recall_target_of_parked_call(record, recall_target):
     """After an attended park, the recall goes to the party that first called the slot."""
-    assert parking_user_uri(record) == recall_target
+    assert uri_of_user_who_parked(record) == recall_target
 
 
 def test_parked_caller_gets_address_of_listener_it_called(tmp_path):

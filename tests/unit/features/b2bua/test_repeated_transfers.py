@@ -16,7 +16,7 @@ from proxy.dialog.bridge import (
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import decode
 from proxy.dialog.states import DialogEvent, EndReason
-from proxy.limits.counters import TRANSFERS
+from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from tests.support.b2bua.attended_transfer import AttendedTransfer
 from tests.support.b2bua.blind_transfer import CARRIER_SDP, TARGET_SDP, BlindTransfer, build_sdp
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
@@ -235,11 +235,14 @@ def test_refer_retransmitted_after_crash_does_not_revive_subscription(tmp_path):
 
 def test_refer_retransmitted_after_crash_starts_no_second_transfer(tmp_path):
     harness = BlindTransfer(tmp_path)
-    assert harness.world.worker.counters.get(TRANSFERS) == 1
+    assert harness.world.worker.counters.get(CALL_TRANSFERS_STARTED) == 1
     harness.world.start_worker()
-    counted = harness.world.worker.counters.get(TRANSFERS)
+    counted = harness.world.worker.counters.get(CALL_TRANSFERS_STARTED)
     response, *_ = harness.send(harness.transferor, harness.transferor.last_sent("REFER"))
-    assert (response.status, harness.world.worker.counters.get(TRANSFERS)) == (202, counted)
+    assert (response.status, harness.world.worker.counters.get(CALL_TRANSFERS_STARTED)) == (
+        202,
+        counted,
+    )
 
 
 def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from proxy.constants import DIALOG_WORK_DUE_MESSAGE_TYPE, INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import DIALOG_WORK_DUE_IPC_TYPE, INTERNAL_MESSAGE_LISTENER_ID
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     CallEndpoint,
@@ -27,7 +27,7 @@ from tests.support.calls.bench import request
 from tests.support.calls.flow import Flow
 from tests.support.calls.policies import record_all, with_registrar
 from tests.support.calls.world import World
-from workers.control.commands.b2b import B2bEntity, create_originated_call
+from workers.control.commands.b2b import ClickToDialParty, create_originated_call
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
 
@@ -221,7 +221,7 @@ def test_consultation_call_must_be_live_and_include_transferor(change, expected)
 def test_first_party_may_ring_for_a_minute():
     kit = Call().kit
     bridge_manager = kit.world.bridge_manager
-    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = create_originated_call(
         bridge_manager.tracker, *both, {b"ticket": b"17"}, (b"one", b"two")
     )
@@ -251,7 +251,7 @@ def test_first_party_may_ring_for_a_minute():
 def test_local_party_of_the_two_is_billed(first):
     kit = Call().kit
     bridge_manager = kit.world.bridge_manager
-    both = B2bEntity(first, b""), B2bEntity(b"sip:c%61rol@192.0.2.100", b"")
+    both = ClickToDialParty(first, b""), ClickToDialParty(b"sip:c%61rol@192.0.2.100", b"")
     dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     invites = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
@@ -267,7 +267,7 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, methods):
     kit = Call().kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     bridge_manager, servers = kit.world.bridge_manager, kit.world.remaining_state()[0]
-    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     (invite,) = kit.world.collect()
@@ -289,14 +289,14 @@ def test_worker_that_owns_call_is_notified_to_continue():
     """The owner may differ from the worker that stored the plan."""
     kit = Call().kit
     bridge_manager, worker = kit.world.bridge_manager, kit.world.worker
-    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
     handed_over: list[tuple[int, bytes, bytes]] = []
     worker.hand_over_to_call_id_owner = lambda *notice: not handed_over.append(notice)
     bridge_manager.notify_owning_worker(dialog.key)
     assert kit.world.collect() == []
     ((listener, _, data),) = handed_over
-    assert (listener, data[0]) == (INTERNAL_MESSAGE_LISTENER_ID, DIALOG_WORK_DUE_MESSAGE_TYPE)
+    assert (listener, data[0]) == (INTERNAL_MESSAGE_LISTENER_ID, DIALOG_WORK_DUE_IPC_TYPE)
     assert datagram_call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
     worker.hand_over_to_call_id_owner = None
     bridge_manager.on_worker_message(data[1:])
@@ -312,7 +312,7 @@ def test_worker_that_owns_call_is_notified_to_continue():
 def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
     """A crash after the phone has rung for a while is not attributed to the call."""
     kit = Call().kit
-    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     key, invites = (
         create_originated_call(kit.world.bridge_manager.tracker, *both, {}, (b"one", b"two")).key,
         [],

@@ -6,7 +6,7 @@ import pytest
 
 from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.session_timers import active_session_timers
-from proxy.features.b2bua.session_refresh import due_refresh_sdp
+from proxy.features.b2bua.session_refresh import sdp_for_session_refresh_if_due
 from proxy.features.media.anchor_options import anchor_request_media
 from tests.support.b2bua.blind_transfer import media_of
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
@@ -131,13 +131,18 @@ def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
         b"a later answer",
     )
     due = active_session_timers(record)[True].deadline
-    assert [due_refresh_sdp(record, transfer_state, now) for now in (due - 1, due)] == [
+    assert [
+        sdp_for_session_refresh_if_due(record, transfer_state, now) for now in (due - 1, due)
+    ] == [
         b"",
         transfer_state.interim_answer_sdp,
     ]
-    assert due_refresh_sdp(record, replace(transfer_state, is_bye_pending=1), due) == b""
+    assert (
+        sdp_for_session_refresh_if_due(record, replace(transfer_state, is_bye_pending=1), due)
+        == b""
+    )
     record.session_timers = record.session_timers.replace(b"INVITE", b"UPDATE")
-    assert due_refresh_sdp(record, transfer_state, due) == b"", (
+    assert sdp_for_session_refresh_if_due(record, transfer_state, due) == b"", (
         "the party is refreshed by UPDATE, which needs no SDP"
     )
 

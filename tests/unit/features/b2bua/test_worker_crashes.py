@@ -11,7 +11,7 @@ from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.features.blf_calls import answer, ring
 from tests.support.features.blf_harness import DeskPhone, Harness
-from workers.control.commands.b2b import B2bEntity, create_originated_call
+from workers.control.commands.b2b import ClickToDialParty, create_originated_call
 
 OFFER_SDP = "v=0\r\nc=IN IP4 192.0.2.1\r\nm=audio 4000 RTP/AVP 0\r\n"
 
@@ -70,7 +70,7 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
     with monkeypatch.context() as patch, suppress(Killed):
         patch.setattr("proxy.features.b2bua.refer_handler.reusable_sdp_offer", die)
         if is_command:
-            both = [B2bEntity(uri.encode(), b"") for uri in (first.contact, third.aor)]
+            both = [ClickToDialParty(uri.encode(), b"") for uri in (first.contact, third.aor)]
             create_originated_call(
                 harness.world.bridge_manager.tracker, *both, {}, (b"one", b"two")
             )

@@ -9,7 +9,7 @@ from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import FLAG_ANSWER_INFERRED
 from proxy.dialog.observations import UnmatchedMessage, apply_or_defer_unmatched_message
-from proxy.dialog.peer_sync import PeerSyncTimes
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
@@ -104,8 +104,8 @@ def test_invite_is_not_retransmitted_from_an_outdated_record(node: Node, outage_
     """A phone whose call was cancelled through the peer would ring again."""
     node.ring("bob")
     node.set_active(False), node.advance(10)
-    store = node.takeover.store
-    PeerSyncTimes(store.table).on_synced(store.wall_ms - outage_ms, 0, 0)
+    store = node.takeover.dialog_store
+    DialogReplicationTimestamps(store.table).on_synced(store.wall_ms - outage_ms, 0, 0)
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     assert summary(node.set_active(True)) == expected
 
@@ -130,7 +130,7 @@ def test_cut_off_node_probes_a_silent_gateway_once_and_then_waits(node: Node) ->
 
 def test_cut_off_node_times_out_a_call_without_a_sharing_tag(node: Node) -> None:
     """No peer can continue a call at this node's own address, so the caller must not wait."""
-    node.takeover.store.rules = DialogTrackingSettings(replicated=True)
+    node.takeover.dialog_store.rules = DialogTrackingSettings(replicated=True)
     node.ring("bob")
     node.cluster.set_peer_sync_state(PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
     assert summary(node.advance(21))[:2] == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
@@ -154,7 +154,7 @@ def test_call_resumed_by_the_returning_tag_does_not_time_out_before_the_sync(nod
 
 
 def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node: Node) -> None:
-    ringing, store = cut_off_until_ring_timeout(node).message, node.takeover.store
+    ringing, store = cut_off_until_ring_timeout(node).message, node.takeover.dialog_store
     record, did = node.dialog.encoded_record, node.dialog.did
     store.remove_record(node.key, node.dialog.commit_stamp)
     parties = ringing.call_id, ringing.from_tag, ringing.to_tag, True, did
@@ -177,7 +177,7 @@ def test_487_from_the_peers_slightly_earlier_timeout_leads_to_voicemail(node: No
 def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -> None:
     (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     (answer,) = responses(node.answer(invite, 200))
-    node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
+    node.takeover.dialog_store.remove_record(node.key, node.dialog.commit_stamp)
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_001
@@ -192,7 +192,7 @@ def answer_through_peer(node: Node, contact: str = "") -> tuple[Sent, Sent, byte
     headers = {"Contact": contact or f"<sip:{NORTH}>"}
     (answer,) = responses(node.answer(invite, 200, headers=headers))
     record = node.dialog.encoded_record
-    node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
+    node.takeover.dialog_store.remove_record(node.key, node.dialog.commit_stamp)
     node.crash()
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     return invite, answer, record
@@ -222,7 +222,7 @@ def test_invalid_cseq_shift_is_ignored(value: bytes) -> None:
 def test_hold_waits_for_the_record_instead_of_getting_403(node: Node) -> None:
     _, answer, record = answer_through_peer(node, f"<sip:+4930@{NORTH}>")
     assert node.follow_up(answer, "INVITE") + node.advance(7.5) == []
-    node.takeover.store.commit_record(node.key, 0, record)
+    node.takeover.dialog_store.commit_record(node.key, 0, record)
     assert summary(node.follow_up(answer, "INVITE")) == [f"INVITE {NORTH}"]
 
 
@@ -240,7 +240,7 @@ def test_hold_is_denied_if_the_record_does_not_arrive(node: Node, state, early) 
 def forget_call(node: Node) -> bytes:
     """Make the node one that has never seen the call in setup; return the call's record."""
     record = node.dialog.encoded_record
-    node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
+    node.takeover.dialog_store.remove_record(node.key, node.dialog.commit_stamp)
     node.crash()
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     return record
@@ -250,7 +250,7 @@ def test_busy_phone_leads_to_voicemail_once_the_record_arrives(node: Node) -> No
     invite = node.ring("bob")
     record = forget_call(node)
     assert node.answer(invite, 486) == []
-    node.takeover.store.commit_record(node.key, 0, record)
+    node.takeover.dialog_store.commit_record(node.key, 0, record)
     assert summary(node.answer(invite, 486) + node.advance(0))[-1] == f"INVITE {VOICEMAIL}"
 
 
@@ -282,7 +282,7 @@ def test_route_gives_the_carriers_cseq_to_a_record_that_missed_the_answer(node: 
     node.follow_up(answer, "ACK")
 
     def forget_shift(record) -> bool:
-        record.callees[0].generated_cseq = 0
+        record.callees[0].own_cseq_to_callee = 0
         return True
 
     assert node.dialog.edit_record(forget_shift)
@@ -347,7 +347,7 @@ def test_bye_that_preceded_the_record_frees_the_channel_at_the_sync(node: Node) 
     _, answer, record = answer_through_peer(node)
     node.tick()
     node.answer(requests(node.follow_up(answer, "BYE"), "BYE")[0], 200)
-    node.takeover.store.commit_record(node.key, 0, record)
+    node.takeover.dialog_store.commit_record(node.key, 0, record)
     node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     node.tick()
     assert (node.dialog.is_live, calls_on(node, "north")) == (False, 0)
@@ -358,7 +358,7 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
     record = forget_call(node)
     (answer,) = responses(node.answer(invite, 200, headers={"Contact": f"<sip:+4989@{NORTH}>"}))
     node.follow_up(answer, "ACK")
-    node.takeover.store.commit_record(node.key, 0, record)
+    node.takeover.dialog_store.commit_record(node.key, 0, record)
     node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     DialogSweep(node.takeover.call_tracker.tracker).process_due_dialogs()
     InDialogSender(node.world.worker, node.takeover.call_tracker.tracker).probe_dialog(node.key)
@@ -373,7 +373,7 @@ def test_bye_of_an_unknown_hidden_call_waits_for_the_record(node: Node, state, e
     record = forget_call(node)
     node.cluster.set_peer_sync_state(state)
     assert summary(node.follow_up(answer, "BYE")) == early
-    node.takeover.store.commit_record(node.key, 0, record)
+    node.takeover.dialog_store.commit_record(node.key, 0, record)
     assert summary(node.follow_up(answer, "BYE")) == [f"BYE {BOB}"]
 
 
@@ -394,7 +394,7 @@ def test_answer_of_a_gateway_that_only_the_peer_has_called_is_billed_to_it(node:
     record = node.dialog.encoded_record
     (south,) = requests(node.answer(north, 503))
     forget_call(node)
-    node.takeover.store.commit_record(node.key, 0, record)
+    node.takeover.dialog_store.commit_record(node.key, 0, record)
     assert summary(node.answer(south, 200)) == ["200"]
     assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [
         b"north south",
@@ -428,8 +428,8 @@ def ping_both_parties_now(record: DialogRecord) -> bool:
 
 def enter_split_brain(node: Node) -> None:
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
-    PeerSyncTimes(node.takeover.store.table).record_split_brain_evidence(
-        node.takeover.store.wall_ms
+    DialogReplicationTimestamps(node.takeover.dialog_store.table).record_split_brain_evidence(
+        node.takeover.dialog_store.wall_ms
     )
 
 
@@ -474,7 +474,7 @@ def test_call_that_has_ended_through_the_peer_stops_counting_after_a_ping(node: 
     InDialogSender(node.world.worker, node.takeover.call_tracker.tracker).probe_dialog(node.key)
     node.answer(node.answer(node.advance(0)[0], 481)[0], 481)
     assert (
-        node.takeover.store.profiles.count_dialogs(b"gateway", b"north", 0),
+        node.takeover.dialog_store.profiles.count_dialogs(b"gateway", b"north", 0),
         node.dialog.is_live,
     ) == (0, True)
 
@@ -484,7 +484,7 @@ def test_call_that_has_ended_through_the_peer_stops_counting_after_a_ping(node: 
 
 def test_outdated_fork_does_not_write_into_the_tombstone_of_its_call(node: Node) -> None:
     node.ring("bob")
-    dialog, store = node.dialog, node.takeover.store
+    dialog, store = node.dialog, node.takeover.dialog_store
     dialog.on_failure(486)
     store.remove_ended_dialog(node.key, dialog.commit_stamp, dialog.encoded_record)
     tombstone = node.dialog.encoded_record

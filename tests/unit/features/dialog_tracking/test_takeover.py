@@ -39,7 +39,7 @@ def test_ack_alone_gives_the_cdr_its_gateway_and_the_carrier_its_cseq(node: Node
     (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     unanswered = node.dialog.encoded_record
     (answer,) = responses(node.answer(invite, 200))
-    node.takeover.store.commit_record(node.key, node.dialog.commit_stamp, unanswered)
+    node.takeover.dialog_store.commit_record(node.key, node.dialog.commit_stamp, unanswered)
     (ack,) = node.follow_up(answer, "ACK")
     assert ack.message.cseq == invite.message.cseq
     assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [
@@ -89,7 +89,9 @@ def test_answer_of_authenticating_carrier_reaches_caller_and_cdr(node: Node, mod
     node.crash(mode == "at start")
     if mode == "stateless":  # an anycast peer has the fork
         take_call_setup_ownership(node.dialog, 2, 999)
-    node.takeover.store.rules = DialogTrackingSettings(replicated=True, anycast=mode == "stateless")
+    node.takeover.dialog_store.rules = DialogTrackingSettings(
+        replicated=True, anycast=mode == "stateless"
+    )
     answer = responses(node.answer(invite, 200) + node.advance(0))[-1]
     assert (answer.message.status, answer.message.cseq) == (200, first.message.cseq)
     assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [

@@ -210,20 +210,20 @@ def test_reload_with_unchanged_gateways_does_not_rebuild_them():
 
 
 def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
-    table = SimpleNamespace(snapshot_generation=0)
+    table = SimpleNamespace(gateway_file_version=0)
     source = GatewayDefinitionSource(tmp_path, table)
     assert source.reload_if_changed(SETS)
-    table.snapshot_generation = 1
+    table.gateway_file_version = 1
     assert not source.reload_if_changed(SETS)
     assert (source.reload_if_changed({}), source.gateway_sets) == (True, {}), (
         "a reload does not wait for the snapshot"
     )
     RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 1)), {}, 0, b"{}")
     assert [source.reload_if_changed(SETS) for _ in range(2)] == [True, False]
-    table.snapshot_generation = 2
+    table.gateway_file_version = 2
     assert not source.reload_if_changed(SETS)
     RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 2)), {}, 0, b'{"users": {}}')
-    assert (source.reload_if_changed(SETS), source.table_data) == (True, {"users": {}}), (
+    assert (source.reload_if_changed(SETS), source.data_from_database) == (True, {"users": {}}), (
         "loading is retried"
     )
 
@@ -276,9 +276,9 @@ def test_entry_disabled_in_config_is_disabled_in_reused_table_row(name):
         }
         build_gateways(source, table)
     else:
-        source.table_data = {"carriers": {"south": [False, False, "", []]}, "users": {}}
+        source.data_from_database = {"carriers": {"south": [False, False, "", []]}, "users": {}}
         build_dynamic_router(
-            RouteTable.create_table_file(None, {}, 0, b""), source.table_data, [], table
+            RouteTable.create_table_file(None, {}, 0, b""), source.data_from_database, [], table
         )
     sync_gateway_disabled_flags(source, table, None)
     assert (table.find_row(name.encode()), bool(table.is_disabled(0))) == (0, True)

@@ -70,7 +70,7 @@ def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
     assert remote.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
     assert local.uri == b"sip:bob@10.0.0.0"
     local.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
-    assert router.remote_target_after_push(invite(), CALLED, local) is None, (
+    assert router.target_via_other_node_after_push(invite(), CALLED, local) is None, (
         "a phone that re-registers here after a push is called from here"
     )
     received.is_from_peer_node = True
@@ -85,11 +85,11 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
     binding.origin, binding.is_unresponsive = 2, True  # it does not respond to pings
     router, (phone,) = home_router(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
     assert router.select_contacts(received, CALLED, [phone])[0].q < 0
-    assert router.remote_target_after_push(invite(), CALLED, phone) is None, (
+    assert router.target_via_other_node_after_push(invite(), CALLED, phone) is None, (
         "it is not a push notification client"
     )
     phone.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
-    assert router.remote_target_after_push(invite(), CALLED, phone).q == phone.q
+    assert router.target_via_other_node_after_push(invite(), CALLED, phone).q == phone.q
 
 
 def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):

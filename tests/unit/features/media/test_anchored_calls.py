@@ -326,14 +326,14 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
     relay_client = proxy.world.worker.features[MediaAnchor].relay_client
     assert (
         relay_client.is_relay_down(first.name)
-        == bool(relay_client.deferred_session_deletes)
+        == bool(relay_client.deletes_for_down_relays)
         == (failure == "silence")
     )
     first.is_unresponsive, first.failure = False, b""
     relay_client.tick()
     relay_client.tick()
     assert not relay_client.is_relay_down(first.name)
-    assert not relay_client.deferred_session_deletes
+    assert not relay_client.deletes_for_down_relays
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from proxy.features.media.anchor_options import anchor_request_media
 from tests.support.calls.policies import parking_slots
 from tests.support.features.fake_media_relay import MediaProxy, anchored, port_in, sdp, transferring
 from tests.support.features.media_call import Call
-from workers.control.commands.b2b import B2bEntity, create_originated_call
+from workers.control.commands.b2b import ClickToDialParty, create_originated_call
 
 
 @pytest.mark.parametrize("has_relay", [True, False])
@@ -178,7 +178,7 @@ def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
 
 def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     call = Call(proxy := MediaProxy(tmp_path))
-    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
+    both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
     bridge_manager = proxy.world.bridge_manager
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two")).key

@@ -9,10 +9,10 @@ import pytest
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
-from proxy.dialog.topology_hiding import TO_CALLER, TopologyHidingState
-from proxy.features.media.anchoring import copy_with_relay_quality
+from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
+from proxy.features.media.anchoring import record_with_quality_stats
 from proxy.features.media.quality import (
-    add_earlier_packet_counts,
+    add_previous_relay_packet_counts,
     decode_quality_stats,
     merge_quality_stats,
 )
@@ -96,7 +96,7 @@ def test_report_does_not_change_cdr_already_written(call):
     assert call.world.worker.dialog_tracker.get_dialog(key).edit_record(seal)
     assert call.report(call.alice, SPACED) == 200
     assert not call.world.worker.dialog_tracker.get_dialog(key).edit_encoded_record(
-        partial(copy_with_relay_quality, {"caller": {}})
+        partial(record_with_quality_stats, {"caller": {}})
     )
     assert call.media is None
 
@@ -165,7 +165,7 @@ def test_report_may_use_topology_hidden_call_id(call):
 def test_report_may_use_topology_hidden_tag(call):
     hiding = TopologyHidingState(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
     own = call.bob.last("INVITE").from_tag
-    hidden_tag = external_tag(call.world.worker.signer, hiding, TO_CALLER, own)
+    hidden_tag = external_tag(call.world.worker.signer, hiding, DIRECTION_TO_CALLER, own)
     assert hidden_tag != own
     assert call.report(call.bob, SPACED.replace("{of}", hidden_tag.decode())) == 200
     assert call.media == {"caller": METRICS}
@@ -182,6 +182,8 @@ def test_phone_reports_are_merged_with_relay_statistics():
         "silent": ["callee"],
     }
     more = {"caller": {"packets": 1, "jitter_ms": 3}}
-    assert add_earlier_packet_counts(stored, more) == {"caller": {"packets": 10, "jitter_ms": 3}}
+    assert add_previous_relay_packet_counts(stored, more) == {
+        "caller": {"packets": 10, "jitter_ms": 3}
+    }
     assert merge_quality_stats(b"a peer may say anything", {}) == b""
-    assert add_earlier_packet_counts(b"a peer may say anything", more) == more
+    assert add_previous_relay_packet_counts(b"a peer may say anything", more) == more

@@ -88,7 +88,7 @@ def test_previous_relay_gets_delete_even_after_dialog_is_gone(pair):
     call.sweep(60)
     assert worker.features[MediaAnchor].reload_dialog(dialog) is None
     first.calls, first.is_unresponsive = {b"left"}, True
-    worker.features[MediaAnchor].release_old_session(dialog, first.name, b"left")
+    worker.features[MediaAnchor].delete_session_on_previous_relay(dialog, first.name, b"left")
     call.proxy.wait(4)
     first.is_unresponsive = False
     for _ in range(2):
@@ -418,7 +418,7 @@ def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):
     first.is_unresponsive = True
     call.request(call.alice, "INVITE", sdp(4002))
     call.proxy.wait(1)
-    assert first.name not in [name for name, _ in relay_client.deferred_session_deletes], (
+    assert first.name not in [name for name, _ in relay_client.deletes_for_down_relays], (
         "the first relay keeps the call until the offer is answered"
     )
 

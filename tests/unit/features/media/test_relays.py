@@ -97,12 +97,12 @@ def test_queued_deletes_fail_at_once_when_their_relay_goes_down(call):
 
 def test_deferred_deletes_are_sent_in_limited_batches(call):
     relay_client = call.proxy.world.worker.features[MediaAnchor].relay_client
-    relay_client.deferred_session_deletes.extend(
+    relay_client.deletes_for_down_relays.extend(
         (call.relay.name, b"%d" % n) for n in range(MAX_SESSION_DELETES_PER_TICK + 1)
     )
     relay_client.tick()
     assert call.relay.pop_commands() == ["delete"] * MAX_SESSION_DELETES_PER_TICK
-    assert relay_client.deferred_session_deletes.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
+    assert relay_client.deletes_for_down_relays.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
         "the queue is limited, because a relay may never recover"
     )
 
@@ -148,7 +148,7 @@ def test_call_fails_immediately_if_all_relays_are_disabled(call):
     assert (call.alice.received[-1].status, call.relay.pop_commands()) == (500, [])
     assert call.proxy.world.count("sipherd:media_failures") == 1
     relay_client.set_relays({1: [*relay_client.relays_by_name.values()]})
-    assert [*relay_client.sets] == [1]
+    assert [*relay_client.relay_sets_by_number] == [1]
     assert relay_client.select_relays(b"call", 0).next_gateway(0) is None, (
         "a reload has removed that set"
     )

@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from proxy.features.media.session import (
-    BYTES_ATTRIBUTES_BY_FIELD,
-    STR_ATTRIBUTES_BY_FIELD,
+    BYTES_ATTRIBUTE_BY_STORED_NAME,
+    STR_ATTRIBUTE_BY_STORED_NAME,
     MediaSession,
     PartySdp,
     decode_media_session,
@@ -201,8 +201,8 @@ def test_relay_set_number_is_parsed_with_fallback(group, number):
 
 
 def test_media_session_round_trip():
-    texts = {name: f"{name}ü" for name in STR_ATTRIBUTES_BY_FIELD.values()}
-    tags = {name: name.encode() for name in BYTES_ATTRIBUTES_BY_FIELD.values()}
+    texts = {name: f"{name}ü" for name in STR_ATTRIBUTE_BY_STORED_NAME.values()}
+    tags = {name: name.encode() for name in BYTES_ATTRIBUTE_BY_STORED_NAME.values()}
     session = session_with(**texts, **tags)
     session.sdp_by_tag = {b"alice": PartySdp(b"as it came", b"as it went"), b"bob": PartySdp()}
     assert state_of(session).keys() == {*texts, *tags, "sdp_by_tag"}

@@ -237,7 +237,7 @@ def test_rerouted_call_is_picked_up_from_its_new_callee(kit):
 def test_large_dialog_table_is_scanned_in_batches(kit, monkeypatch):
     """Other calls are processed between the batches."""
     monkeypatch.setattr(
-        call_pickup, "SCAN_BATCH_RECORDS", max(1, kit.world.dialog_table.bucket_mask // 400)
+        call_pickup, "DIALOGS_PER_SCAN_BATCH", max(1, kit.world.dialog_table.bucket_mask // 400)
     )
     ring(kit)
     sent = pick_up(kit, "sip:carol@example.com", password="secret")

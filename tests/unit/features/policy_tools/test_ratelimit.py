@@ -38,7 +38,7 @@ def statuses(world: World, count: int) -> list[int]:
 def test_pipe_passes_requests_up_to_its_limit(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", 2, "SBT"))
     assert statuses(world, 4) == [200, 200, 503, 503]
-    assert world.counters.get(ids.PIPE_REFUSALS) == 2
+    assert world.counters.get(ids.RATE_LIMIT_DENIALS) == 2
     world.now += 10.0
     world.sync_clock()
     assert statuses(world, 3) == [200, 200, 503]
@@ -59,13 +59,15 @@ def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
 )
 def test_policy_limit_overrides_declared_limit(tmp_path, own, declared, passed):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", *own))
-    world.declared_profiles["trunk"] = RateLimitPipeConfig(declared, ALGORITHM_SLOT_BASED_TAILDROP)
+    world.declared_rate_limits["trunk"] = RateLimitPipeConfig(
+        declared, ALGORITHM_SLOT_BASED_TAILDROP
+    )
     assert statuses(world, 4) == [200] * passed + [503] * (4 - passed)
 
 
 def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", algorithm="FEEDBACK"))
-    world.declared_profiles["trunk"] = RateLimitPipeConfig(1, ALGORITHM_SLOT_BASED_TAILDROP)
+    world.declared_rate_limits["trunk"] = RateLimitPipeConfig(1, ALGORITHM_SLOT_BASED_TAILDROP)
     assert statuses(world, 1) == [200]
     (pipe,) = pipe_view.list_pipes(world.pipes, 0)
     assert (pipe.limit, pipe.algorithm) == (1, rate_limit_algorithm_id("FEEDBACK"))
@@ -117,5 +119,5 @@ def test_full_pipe_table_rejects_and_is_counted(tmp_path):
             world.pipes, b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, 0
         )
     assert statuses(world, 2) == [503, 503]
-    assert world.counters.get(ids.PIPES_FULL) == 2
-    assert world.counters.get(ids.PIPE_REFUSALS) == 0
+    assert world.counters.get(ids.RATE_LIMIT_TABLE_FULL_ERRORS) == 2
+    assert world.counters.get(ids.RATE_LIMIT_DENIALS) == 0

@@ -8,7 +8,11 @@ from typing import Any
 
 from proxy.constants import reason_phrase
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
-from proxy.limits.counters import STORAGE_PARKED, STORAGE_PARKED_LATE, STORAGE_PARKED_REFUSED
+from proxy.limits.counters import (
+    DATABASE_WAIT_QUEUE_OVERFLOWS,
+    DATABASE_WAIT_TIMEOUTS,
+    RESPONSES_DELAYED_FOR_DATABASE,
+)
 from proxy.registrar.binding import Binding, encode
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.storage.rejected_writes import (
@@ -113,7 +117,7 @@ def test_responses_are_released_in_order_as_writes_persist():
     ring.durable = 3
     queue.send_responses_once_stored()
     assert requests[2].responses == [(200, b"Contact: x\r\n")]
-    assert counters == {STORAGE_PARKED: 3}
+    assert counters == {RESPONSES_DELAYED_FOR_DATABASE: 3}
 
 
 def test_retransmission_waits_for_original_write():
@@ -126,7 +130,7 @@ def test_requests_over_queue_limit_get_503_immediately():
     queue, counters = delayed_responses(Ring(), limit=2)
     requests = [hold(queue, 1)[1] for _ in range(3)]
     assert [request.responses for request in requests] == [[], [], [(503, RETRY)]]
-    assert counters == {STORAGE_PARKED: 2, STORAGE_PARKED_REFUSED: 1}
+    assert counters == {RESPONSES_DELAYED_FOR_DATABASE: 2, DATABASE_WAIT_QUEUE_OVERFLOWS: 1}
 
 
 def test_request_waiting_too_long_gets_503():
@@ -142,13 +146,13 @@ def test_request_waiting_too_long_gets_503():
         [(503, RETRY)],
         [],
     ]
-    assert counters == {STORAGE_PARKED: 3, STORAGE_PARKED_LATE: 1}
+    assert counters == {RESPONSES_DELAYED_FOR_DATABASE: 3, DATABASE_WAIT_TIMEOUTS: 1}
     queue.reject_timed_out_registers(5.0)
     assert requests[2].responses == [(503, RETRY)]
     for position in (4, 5):
         hold(queue, position, 5.0)
     queue.reject_timed_out_registers(9.0)
-    assert counters[STORAGE_PARKED_LATE] == 4
+    assert counters[DATABASE_WAIT_TIMEOUTS] == 4
 
 
 def test_only_request_with_rejected_row_gets_500():
@@ -173,7 +177,7 @@ def test_only_request_with_rejected_row_gets_500():
         [(500, b"")],
         [(200, b"Contact: x\r\n")],
     ]
-    assert counters == {STORAGE_PARKED: 3}
+    assert counters == {RESPONSES_DELAYED_FOR_DATABASE: 3}
 
 
 def test_rejection_published_during_release_gets_500():

@@ -93,7 +93,7 @@ def test_full_worker_sends_no_storage_query(tmp_path):
 def test_callee_is_looked_up_for_every_call(node):
     assert node.call("sip:%62ob@192.0.2.100") == ["192.0.2.1:5060 100 Trying"]
     kind, fields, _ = node.queries[-1]
-    assert (kind, fields) == (QueryKind.LOOKUP, [b"bob@example.com"])
+    assert (kind, fields) == (QueryKind.LOOK_UP_BINDINGS, [b"bob@example.com"])
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires = node.worker.wall + 3_600
     (invite,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))

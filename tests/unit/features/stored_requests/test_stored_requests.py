@@ -8,7 +8,7 @@ import pytest
 
 from proxy.features.dialog_tracking.takeover import resume_stored_request
 from proxy.features.stored_requests.request_store import (
-    SCAN_BATCH_ROWS,
+    ROWS_PER_SCAN_BATCH,
     RequestStore,
     StoredRequest,
     stored_request_key,
@@ -142,10 +142,10 @@ def test_row_version_increases_with_each_change(kit):
 def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
     worker, relay = kit.world.worker, relay_of(kit.world, request())
     request_store = RequestStore(worker, LocationTable.create(str(tmp_path / "many"), 2_000), 77)
-    for number in range(SCAN_BATCH_ROWS + 1):
+    for number in range(ROWS_PER_SCAN_BATCH + 1):
         assert request_store.store(b"%d" % number, relay, worker.wall + 1)
     row = StoredRequest(worker.wall + 1, 1, 77, 0, relay.source.sockaddr, relay.message.data)
-    assert request_store.list_stored_requests() == [row] * (SCAN_BATCH_ROWS + 1)
+    assert request_store.list_stored_requests() == [row] * (ROWS_PER_SCAN_BATCH + 1)
     request_store.delete_expired_requests(standalone_expiry_cutoffs(1, worker.wall + 2))
     assert request_store.list_stored_requests() == []
 

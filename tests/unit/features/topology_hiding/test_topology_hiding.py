@@ -6,16 +6,20 @@ import pytest
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token
 from proxy.core.signing.signer import Signer
-from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, TopologyHidingState
+from proxy.dialog.topology_hiding import (
+    DIRECTION_TO_CALLEE,
+    DIRECTION_TO_CALLER,
+    TopologyHidingState,
+)
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
     decode_b2bua_tag,
-    external_dialog_ref,
     external_tag,
     header_changes_for_tag,
-    internal_dialog_ref,
     split_replaces_value,
     to_tag_from_replaces,
+    with_external_dialog_ids,
+    with_internal_dialog_ids,
 )
 from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
 from proxy.shm.shards import SHARD_COUNT
@@ -93,7 +97,11 @@ def test_rewritten_call_id_never_exceeds_255_bytes():
 
 
 def test_rewritten_tag_encodes_party_and_dialog_id():
-    for did, side in ((b"1", TO_CALLER), (b"1", TO_CALLEE), (b"2", TO_CALLEE)):
+    for did, side in (
+        (b"1", DIRECTION_TO_CALLER),
+        (b"1", DIRECTION_TO_CALLEE),
+        (b"2", DIRECTION_TO_CALLEE),
+    ):
         hiding = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
         party = decode_b2bua_tag(SIGNER, external_tag(SIGNER, hiding, side, b"same"))
         assert (party.party, party.did, party.tag) == (side, did, b"same")
@@ -105,7 +113,8 @@ def test_tag_too_long_to_rewrite_is_rejected():
     rewritten = []
     with pytest.raises(BadMessage, match="too long"):
         rewritten.extend(
-            external_tag(SIGNER, hiding, TO_CALLER, b"x" * size) for size in range(150, 255)
+            external_tag(SIGNER, hiding, DIRECTION_TO_CALLER, b"x" * size)
+            for size in range(150, 255)
         )
     assert len(rewritten[-1]) == 255
 
@@ -126,13 +135,13 @@ def test_replaces_parameters_are_case_insensitive():
     assert (
         to_tag_from_replaces(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
     )
-    rewritten = external_dialog_ref(
+    rewritten = with_external_dialog_ids(
         SIGNER, TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>"), True, name
     )
     assert rewritten.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
-    assert internal_dialog_ref(SIGNER, rewritten) == name
+    assert with_internal_dialog_ids(SIGNER, rewritten) == name
     external_id = external_call_id(SIGNER, b"th", b"call", b"other")
-    assert external_dialog_ref(
+    assert with_external_dialog_ids(
         SIGNER, TopologyHidingState(b"t", b"th"), True, name
     ) == name.replace(b"call", external_id)
 
@@ -143,7 +152,7 @@ def test_cache_of_rewritten_values_is_limited():
         TopologyHidingState(b"b", own_routes=b"<sip:h;lr;did=1>"),
     )
     for show in (
-        partial(external_tag, signer, hiding, TO_CALLER),
+        partial(external_tag, signer, hiding, DIRECTION_TO_CALLER),
         partial(external_call_id, signer, b"th", b"x"),
     ):
         signer.masked_call_id_and_tag_cache.update(dict.fromkeys(range(20_000)))

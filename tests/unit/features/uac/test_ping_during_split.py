@@ -8,7 +8,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.peer_sync import PeerSyncTimes
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, SharedClusterState
 from tests.support.calls.bench import records
@@ -70,6 +70,8 @@ def test_accepted_bye_confirms_the_end_unless_a_party_was_gone_before(tmp_path, 
 def test_481_ends_no_call_in_a_split_brain(tmp_path):
     flow = answered_call(tmp_path, PEERS_RESYNC_PENDING)
     flow.run(["ack alice", "wait 30", "sweep"])
-    PeerSyncTimes(flow.world.dialog_table).record_split_brain_evidence(flow.world.worker.wall_ms)
+    DialogReplicationTimestamps(flow.world.dialog_table).record_split_brain_evidence(
+        flow.world.worker.wall_ms
+    )
     flow.run(["reply bob 481 OPTIONS"])
     assert [record.ended_ms for record in records(flow.world.dialog_table)] == [0]

@@ -271,9 +271,12 @@ def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
     nodes.connect_all(unknown_node, 1, 2)
     wait_for(lambda: len(unknown_node._peers_rejecting_our_auth) == 2, unknown_node, one, two)
     wait_for(lambda: two.counters["refused_connections"], two)
-    assert unknown_node.drain_peers_rejecting_our_auth() == {1, 2}
-    assert {*two.drain_rejected_addresses()} == {"127.0.0.3"}
-    assert (unknown_node.drain_peers_rejecting_our_auth(), two.drain_rejected_addresses()) == (
+    assert unknown_node.pop_peers_that_rejected_our_auth() == {1, 2}
+    assert {*two.pop_rejected_client_addresses()} == {"127.0.0.3"}
+    assert (
+        unknown_node.pop_peers_that_rejected_our_auth(),
+        two.pop_rejected_client_addresses(),
+    ) == (
         set(),
         [],
     ), "each rejection is reported once"
@@ -289,7 +292,7 @@ def test_all_rejections_are_counted_but_few_addresses_kept(plain: Nodes) -> None
         wait_for(
             lambda: two.counters["refused_connections"] >= MAX_LOGGED_REJECTED_ADDRESSES + 2, two
         )
-    assert two.drain_rejected_addresses() == ["127.0.0.3"] * MAX_LOGGED_REJECTED_ADDRESSES
+    assert two.pop_rejected_client_addresses() == ["127.0.0.3"] * MAX_LOGGED_REJECTED_ADDRESSES
 
 
 def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:

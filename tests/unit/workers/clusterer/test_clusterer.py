@@ -29,7 +29,7 @@ from proxy.dialog.record import read_dialog_id
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.gateways.gateway import GatewayEntry
 from proxy.limits import counters as ids
-from proxy.limits.counters import EVENTS_LOST
+from proxy.limits.counters import HISTORY_EVENTS_LOST
 from proxy.script_tables.record import NEVER_EXPIRES, ScriptTableRecord
 from proxy.script_tables.record import encode as encode_record
 from proxy.shm import layout
@@ -50,7 +50,7 @@ from workers.clusterer import message_relays, saved_state
 from workers.clusterer.bus import QUEUE_SIZE_BY_CHANNEL
 from workers.clusterer.gateway_quotas import (
     UNLIMITED_QUOTA,
-    GatewayCallScan,
+    GatewayCallCountScanner,
     GatewayChannelCounters,
 )
 from workers.clusterer.nodes import configured_nodes
@@ -71,12 +71,12 @@ from workers.control.commands import CommandRegistry
 from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.command import CommandError
 from workers.runtime.anycast_messages import (
-    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_BROADCAST_MESSAGE_TYPE,
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
 )
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER, REPLICATED_DATA_KINDS
+from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE, REPLICATED_DATA_KINDS
 from workers.settings.storage import DialogSettings
 from workers.tables.cluster import CLUSTER_STATUS_BYTES
 
@@ -112,7 +112,7 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, context, monkeypat
     clusterer.set_reachable()
     for number in range(5):
         assert events.send(bytes((InternalMessage.HISTORY_EVENT, number)))
-    assert context.tables.process_table.counter_total(EVENTS_LOST) == 2
+    assert context.tables.process_table.counter_total(HISTORY_EVENTS_LOST) == 2
     assert clusterer.sent(FrameKind.HISTORY_EVENT) == []
     clusterer.set_reachable(2, 3)
     events.tick(), events.tick()
@@ -124,7 +124,7 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, context, monkeypat
     )
     frame = Frame(FrameKind.HISTORY_EVENT, 1, 2, 7, 5, 1, b"event")
     clusterer.topology.clusters[1].on_frame(encode(frame), 0, WALL)
-    assert context.tables.events.pop_batch(9) == [(0, b"", 0, b"event")]
+    assert context.tables.history_event_inbox.pop_batch(9) == [(0, b"", 0, b"event")]
 
 
 @pytest.mark.parametrize("steady_ms", [0, WALL])
@@ -135,7 +135,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, cont
         each.membership.on_heartbeat(2, beat, 0, WALL)
     clusterer.set_reachable(2)
     assert clusterer.history_event_relay.send(
-        bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(bodies)
+        bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + join_events(bodies)
     )
     kind = FrameKind.HISTORY_EVENT_BATCH if steady_ms else FrameKind.HISTORY_EVENT
     sent = [body for _, body in clusterer.sent(kind)]
@@ -143,7 +143,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, cont
     for body in sent:
         torn = b"\x09\0cut" if steady_ms else b""
         cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, body + torn)), 0, WALL)
-    assert [data for *_, data in context.tables.events.pop_batch(9)] == bodies
+    assert [data for *_, data in context.tables.history_event_inbox.pop_batch(9)] == bodies
 
 
 def test_queued_events_are_paced_to_socket_capacity(clusterer):
@@ -166,7 +166,7 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
 
 def test_non_command_messages_are_forwarded_to_peers(clusterer):
     clusterer.set_reachable(2, 3)
-    clusterer.commands.on_message(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"SIP/2.0 200 OK")
+    clusterer.commands.on_message(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + b"SIP/2.0 200 OK")
     assert clusterer.sent(FrameKind.ANYCAST_DATAGRAM_COPY) == [
         (node, b"SIP/2.0 200 OK") for node in (2, 3)
     ]
@@ -215,7 +215,7 @@ def test_invalid_peer_frames_are_counted(clusterer, context):
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     error_counters = (
         *(ids.CLUSTER_BAD_FRAMES, ids.CLUSTER_UNKNOWN_FRAMES),
-        *(ids.CLUSTER_HELLOS_REFUSED, ids.CLUSTER_STALE_FRAMES),
+        *(ids.CLUSTER_HANDSHAKES_REJECTED, ids.CLUSTER_STALE_FRAMES),
     )
     assert [context.tables.process_table.counter_total(counter) for counter in error_counters] == [
         1,
@@ -228,7 +228,7 @@ def test_invalid_peer_frames_are_counted(clusterer, context):
 def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
     report = ClusterStatusReporter(clusterer.topology, {})
     clusterer.rejected_addresses = ["192.0.2.9", "192.0.2.8"]
-    clusterer.bus.drain_peers_rejecting_our_auth = lambda: {3}
+    clusterer.bus.pop_peers_that_rejected_our_auth = lambda: {3}
     logged = []
     for now in (0, 2_000, REPEATED_WARNING_INTERVAL_MS - 1, REPEATED_WARNING_INTERVAL_MS):
         report.tick(500_000 + now, WALL)
@@ -254,7 +254,7 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, con
     settings = context.config.cluster.model_copy(update=options)
     context.config = context.config.model_copy(update={"cluster": settings})
     context.change_reader_eventfds = [context.wakeup_fd] * 4
-    context.tables.events = None  # no history is kept
+    context.tables.history_event_inbox = None  # no history is kept
     cluster = Clusterer(context).topology.clusters[1]
     for kind in (
         FrameKind.ANYCAST_DATAGRAM_COPY,
@@ -310,11 +310,11 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, context):
         ]
     pipes = {
         "cluster": 2,
-        "capability": OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT],
+        "capability": OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[COUNT_KIND_RATE_LIMIT],
         "status": False,
     }
     assert clusterer.run_command("set_cap_status", **pipes) == ""
-    context.tables.cluster.set_clusterer_start_epoch(clusterer.topology.saved_state.epoch)
+    context.tables.cluster.set_clusterer_start_epoch(clusterer.topology.saved_state.start_epoch)
     successor = Clusterer(context)
     assert successor.nodes == clusterer.nodes
     successor.commands.clear_node_removals()
@@ -347,7 +347,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, contex
     assert clusterer.run_command("set_status", **off) == ""
     for cluster, capability in (
         (1, "usrloc-contact-repl"),
-        (2, OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT]),
+        (2, OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[COUNT_KIND_RATE_LIMIT]),
     ):
         off = {"cluster": cluster, "capability": capability, "status": False}
         assert clusterer.run_command("set_cap_status", **off) == ""
@@ -377,11 +377,11 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, contex
     ]
     assert capabilities[0].pop("usrloc-contact-repl") == "no"
     assert {*capabilities[0].values()} == {"yes"}
-    assert capabilities[1] == {OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT]: "no"}
+    assert capabilities[1] == {OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[COUNT_KIND_RATE_LIMIT]: "no"}
     clusterer.topology.last_tick_at = 99
     for cluster, capability in (
         (1, "usrloc-contact-repl"),
-        (2, OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT]),
+        (2, OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[COUNT_KIND_RATE_LIMIT]),
     ):
         clusterer.run_command("set_cap_status", cluster=cluster, capability=capability, status=True)
     assert (
@@ -420,20 +420,25 @@ def test_command_results_are_limited_to_status_page_size(clusterer):
 def test_epoch_increases_despite_clock_rollback_or_lost_file(context):
     (context.config.node.runtime_dir / "cluster.new").write_bytes(b"left by a death" * 99)
     first = saved_state.load_saved_state(context, WALL)
-    assert first.epoch == WALL
+    assert first.start_epoch == WALL
     second = saved_state.load_saved_state(context, 5)
-    assert second.epoch == WALL + 1
+    assert second.start_epoch == WALL + 1
     assert second.file.stat().st_mode & 0o007 == 0
     second.file.unlink()
-    context.tables.cluster.set_clusterer_start_epoch(second.epoch)
+    context.tables.cluster.set_clusterer_start_epoch(second.start_epoch)
     third = saved_state.load_saved_state(context, 5)
-    assert third.epoch == WALL + 2
+    assert third.start_epoch == WALL + 2
     nonsense = b'{"epoch": %d, "nodes": [[1]], "synced": 1, "standing": [7, ["x"], ["x", 5]]}'
     more = b'{"epoch": "1", "nodes": [["1"], 1], "reached": [[2], "3"], "standing": [[[1], {}]]}'
     for damaged in (b"[1]", nonsense % saved_state.MAX_START_EPOCH, more):
         third.file.write_bytes(damaged)
         state = saved_state.load_saved_state(context, WALL + 9)
-        assert (state.epoch, state.node_rows, state.synced_clusters, state.persistent_commands) == (
+        assert (
+            state.start_epoch,
+            state.node_rows,
+            state.synced_clusters,
+            state.persistent_commands,
+        ) == (
             WALL + 9,
             None,
             [],
@@ -454,7 +459,7 @@ def test_state_file_write_failure_is_logged_once(context, lines):
 
 
 def test_synced_state_survives_restart(clusterer, context):
-    clusterer.topology.clusters[1].anti_entropy.mark_copy_complete("an operator said so")
+    clusterer.topology.clusters[1].anti_entropy.mark_local_replica_complete("an operator said so")
     clusterer.topology.clusters[1].link_by_peer[2].receiver.state = LinkState.CATCHING_UP
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     assert saved_state.load_saved_state(context, WALL).synced_clusters == [1]
@@ -487,11 +492,11 @@ def test_failed_state_file_write_is_retried(clusterer):
     memory.file = good / "below a file"
     memory.write(), report.tick(0, WALL)
     memory.file, failures = good, []
-    for now in (saved_state.WRITE_RETRY_MS - 1, saved_state.WRITE_RETRY_MS):
+    for now in (saved_state.WRITE_RETRY_DELAY_MS - 1, saved_state.WRITE_RETRY_DELAY_MS):
         report.tick(now, WALL)
         failures.append(memory.write_error != "")
     assert failures == [True, False]
-    good.unlink(), report.tick(9 * saved_state.WRITE_RETRY_MS, WALL)
+    good.unlink(), report.tick(9 * saved_state.WRITE_RETRY_DELAY_MS, WALL)
     assert not good.exists(), "a successful write is not repeated"
 
 
@@ -555,15 +560,15 @@ def test_gateway_channels_are_divided_in_one_cluster_only(context):
         True,
         False,
     ]
-    assert [topology.shared_count_kinds(cluster_id) for cluster_id in (1, 2)] == [
+    assert [topology.replicated_counter_types(cluster_id) for cluster_id in (1, 2)] == [
         [COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT],
         [COUNT_KIND_RATE_LIMIT],
     ]
     ClusterStatusReporter(topology, {}).tick(0, WALL)
     clusters = orjson.loads(context.tables.cluster_status.read())["clusters"][0]["capabilities"]
     assert [capability["name"] for capability in clusters["Capabilities"][-2:]] == [
-        OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_DIALOG_PROFILE],
-        OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT],
+        OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[COUNT_KIND_DIALOG_PROFILE],
+        OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[COUNT_KIND_RATE_LIMIT],
     ]
 
 
@@ -591,7 +596,7 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(context, monkeypatch):
     assert members.join(gateway_quota_key(b"gone"), call_of(1), 7, 0, 1)
     assert counters.set_quota(b"gone", 10 * QUOTA_ENCODING_BASE) == 1
     # so one pass covers 950 of 1,000 members
-    monkeypatch.setattr(GatewayCallScan, "MEMBERS_PER_BATCH", 19)
+    monkeypatch.setattr(GatewayCallCountScanner, "CALLS_PER_SCAN_BATCH", 19)
     assert counters.gateway_usage(frozenset()) is None, (
         "usage is unknown until the scan is complete"
     )
@@ -620,7 +625,7 @@ def test_gateway_limits_follow_last_reload(context):
 @pytest.mark.parametrize("is_full", [True, False])
 def test_gateway_channel_assignment_is_retried(is_full):
     members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
-    survey, quota_key, placed = GatewayCallScan(members, 7), gateway_quota_key(b"north"), []
+    survey, quota_key, placed = GatewayCallCountScanner(members, 7), gateway_quota_key(b"north"), []
     survey.tick(frozenset(), frozenset(), 0.0)
     assert members.join(GATEWAY_CALLS_PROFILE + b"\0north", call_of(1), 7, 0, 1)
     if is_full:
@@ -736,13 +741,13 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, context):
     for now, reachable in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
         clusterer.set_reachable(*reachable)
         report.tick(now * PEER_DISCOVERY_GRACE_MS // 3, WALL)
-        events = iter(context.tables.events.peek, None)
+        events = iter(context.tables.history_event_inbox.peek, None)
         recorded.append([])
         for body in events:
             event = HistoryEvent.decode(body)
             recorded[-1].append((event.kind, event.user))
             assert event[1] == WALL
-            context.tables.events.consume_peeked()
+            context.tables.history_event_inbox.consume_peeked()
     lost, node_back = EventKind.NODE_LOST, EventKind.NODE_BACK
     assert recorded == [
         *([], [], [], []),
@@ -761,7 +766,10 @@ def test_node_returning_right_after_start_raises_event(clusterer, context):
         report = ClusterStatusReporter(clusterer.topology, {})
         clusterer.set_reachable(2, 3)
         report.tick(0, WALL), report.tick(PEER_DISCOVERY_GRACE_MS, WALL)
-        events = [HistoryEvent.decode(each) for *_, each in context.tables.events.pop_batch(9)]
+        events = [
+            HistoryEvent.decode(each)
+            for *_, each in context.tables.history_event_inbox.pop_batch(9)
+        ]
         assert [(event.kind, event.user) for event in events] == [
             (EventKind.NODE_BACK, name) for name in expected
         ]
@@ -807,7 +815,7 @@ def test_removed_node_is_not_reported_as_lost(clusterer, context):
     report.tick(0, WALL), report.tick(PEER_DISCOVERY_GRACE_MS, WALL)
     assert clusterer.run_command("remove_node", cluster=2, node=3) == ""
     report.tick(PEER_DISCOVERY_GRACE_MS + 1, WALL)
-    assert context.tables.events.is_empty
+    assert context.tables.history_event_inbox.is_empty
     assert saved_state.load_saved_state(context, WALL).reachable_peers == [2]
 
 
@@ -949,7 +957,7 @@ def test_control_command_returns_clusterer_result(context, error, code):
 
 
 def test_shutdown_waits_only_for_workers(context):
-    process: Any = SimpleNamespace(child=context)
+    process: Any = SimpleNamespace(process_context=context)
     assert ClustererProcess._has_workers(process)
     context.tables.process_table.release_row(3)
     assert not ClustererProcess._has_workers(process)
@@ -980,7 +988,7 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     workers = iter([True] * 2 if stay else [True, False, False, False])
     poller = SimpleNamespace(unregister=lambda fd: None, poll=lambda wait_ms: frozenset())
     process: Any = SimpleNamespace(
-        child=SimpleNamespace(stop_fd=1, supervisor_liveness_fd=2),
+        process_context=SimpleNamespace(stop_fd=1, supervisor_liveness_fd=2),
         bus=SimpleNamespace(poller=poller, close=lambda: calls.append("close")),
         clusters={1: cluster, 2: SimpleNamespace(**vars(cluster) | {"links": {}})},
         send_frames=lambda: calls.append("send"),

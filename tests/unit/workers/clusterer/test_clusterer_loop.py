@@ -27,7 +27,7 @@ from proxy.registrar.edit import LocationEditor
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.table_ids import CLUSTER_CHANGE_READER, LOCATION, STORAGE_CHANGE_READER
+from proxy.shm.table_ids import CLUSTER_CHANGE_READER_ID, LOCATION, STORAGE_CHANGE_READER_ID
 from proxy.storage.queries import (
     QueryKind,
     QueryResultPart,
@@ -51,7 +51,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.settings.cluster import ClusterMembershipSettings
-from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER
+from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
@@ -292,12 +292,12 @@ def test_clusterer_follows_expected_timeline(world, context, lines):
     process = ClustererProcess(context)
     world.join(process.clusters[CLUSTER])
     editor = LocationEditor(context.tables.location, build_registrar_rules(context), HybridClock())
-    admit = partial(context.tables.pipes.check_request, b"p", 9, ALGORITHM_TAILDROP)
+    admit = partial(context.tables.rate_limits.check_request, b"p", 9, ALGORITHM_TAILDROP)
     activate, changes = world.peer.activate_sharing_tag, context.tables.changes
 
     def register_locally(*users: int) -> None:
         """Register phones at a local worker, which wakes the change ring's readers."""
-        context.tables.changes.cancel_reader_wakeup(STORAGE_CHANGE_READER)
+        context.tables.changes.cancel_reader_wakeup(STORAGE_CHANGE_READER_ID)
         for user in users:
             aor, now_ms = b"%d@example.com" % user, WALL + world.now
             editor.add_binding(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
@@ -305,7 +305,7 @@ def test_clusterer_follows_expected_timeline(world, context, lines):
 
     def register_at_peer(*users: int) -> None:
         """Register phones at the peer while the local storage process sleeps."""
-        changes.request_reader_wakeup(STORAGE_CHANGE_READER, changes.head_position)
+        changes.request_reader_wakeup(STORAGE_CHANGE_READER_ID, changes.head_position)
         for user in users:
             one = binding.Binding(b"sip:b@h", b"c", 1)
             one.version, one.origin = (WALL + world.now) << 16, 2
@@ -340,12 +340,14 @@ def test_clusterer_follows_expected_timeline(world, context, lines):
     assert process.serve() == 0
     assert world.end_naps == [context.stop_fd, context.supervisor_liveness_fd]
     assert process.topology.last_tick_at == world.now, "manual resyncs are timed from this"
-    wakeups = os.eventfd_read(context.change_reader_eventfds[STORAGE_CHANGE_READER])
+    wakeups = os.eventfd_read(context.change_reader_eventfds[STORAGE_CHANGE_READER_ID])
     assert wakeups == 2, "one wakeup per batch"
     world.log_lines.append(", ".join(f"{name} {n}" for name, n in world.call_counts.items()))
     assert "\n".join(world.log_lines) == TIMELINE.strip()
     ((*_, query),) = context.tables.storage_queries.pop_batch(9)
-    expected = StorageQuery(QueryKind.ROWS, CLUSTERER_PSEUDO_WORKER_INDEX, 2, [b"more"])
+    expected = StorageQuery(
+        QueryKind.PROVISIONING_SYNC_FROM_PEER, CLUSTERER_PSEUDO_WORKER_INDEX, 2, [b"more"]
+    )
     assert decode_storage_query(query) == expected
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
 
@@ -358,7 +360,7 @@ def test_secure_clusterer_startup(of_database, world, context, lines, tmp_path):
     with_cluster(context, **keys, tags={}, from_database=of_database)
     memory = load_saved_state(context, WALL)
     memory.persistent_commands = [("remove_node", {"cluster": CLUSTER, "node": 2})]
-    memory.write(), context.tables.cluster.set_clusterer_start_epoch(memory.epoch)
+    memory.write(), context.tables.cluster.set_clusterer_start_epoch(memory.start_epoch)
     world.now, process = 9_000, ClustererProcess(context)
     process.run_iteration(())
     assert [cluster.link_by_peer for cluster in process.clusters.values()] == [{}] * (
@@ -368,7 +370,7 @@ def test_secure_clusterer_startup(of_database, world, context, lines, tmp_path):
         decode_storage_query(data).kind for *_, data in context.tables.storage_queries.pop_batch(9)
     ]
     assert (query_kinds, process.next_tick_at > world.now) == (
-        [QueryKind.NODES] * of_database,
+        [QueryKind.READ_CLUSTER_NODES] * of_database,
         True,
     )
     assert "not authenticated" not in "".join(lines)
@@ -435,7 +437,7 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, context):
     for status in (False, True):
         arguments = {
             "cluster": CLUSTER,
-            "capability": OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_DIALOG_PROFILE],
+            "capability": OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[COUNT_KIND_DIALOG_PROFILE],
             "status": status,
         }
         context.clusterer_mailbox.put(command_message("set_cap_status", **arguments))
@@ -553,7 +555,7 @@ def test_sleeps_until_earliest_cluster_tick(paced, next_ticks, pipes, wait):
         2, 1, 1, [(COUNT_KIND_RATE_LIMIT, b"%d" % n, 1) for n in range(pipes)], 1_000
     )
     assert paced.run_iteration(paced.process.change_ring_eventfd) == ([1_000], wait)
-    assert paced.process.change_ring.is_reader_sleeping(CLUSTER_CHANGE_READER) == (wait > 1), (
+    assert paced.process.change_ring.is_reader_sleeping(CLUSTER_CHANGE_READER_ID) == (wait > 1), (
         "workers need to wake the reader only if it sleeps"
     )
 

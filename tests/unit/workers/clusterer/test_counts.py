@@ -22,7 +22,7 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
-from workers.clusterer.counts import ClusterCountExchange
+from workers.clusterer.counts import ProfileAndRateLimitCountSync
 from workers.runtime.child import ChildProcessContext
 from workers.settings.sections import Config
 
@@ -61,13 +61,13 @@ class Site:
     def start(self) -> None:
         """Start the node's clusterer."""
         tables = SimpleNamespace(
-            pipes=self.pipes,
+            rate_limits=self.pipes,
             profiles=self.profiles,
             dialogs=self.dialogs,
             cluster=self.page,
             process_table=self.slots,
         )
-        context = SimpleNamespace(tables=tables, config=self.config, process_row=1)
+        context = SimpleNamespace(tables=tables, config=self.config, process_table_row=1)
         clusters = {1: self.sites.trio.clusters[self.number]}
         if self.pair:  # only the membership of this cluster matters
             clusters[9] = cast(
@@ -76,7 +76,7 @@ class Site:
                     link_by_peer=dict.fromkeys(self.pair), cluster_wide_counts=self.sites.silent
                 ),
             )
-        self.counts = ClusterCountExchange(cast(ChildProcessContext, context), clusters)
+        self.counts = ProfileAndRateLimitCountSync(cast(ChildProcessContext, context), clusters)
 
     def call(self, number: int, tag: bytes = b"vip", key: bytes = KEY) -> bytes:
         """Add a call to the dialog table and to a profile, and return its dialog ID."""
@@ -305,7 +305,7 @@ def test_peer_counts_leave_capacity_for_local_values():
         < len(values)
         <= 1 + 0.7 * two.profiles.profile_entry_capacity
     )
-    assert two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED) >= 3_000 - len(values)
+    assert two.slots.counter_total(ids.PEER_COUNTERS_DROPPED) >= 3_000 - len(values)
     cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, values[0][0], 7)
     sites.run(500)
     assert (values[0][0], 0, 7) in two.profiles.counts_by_prefix(b"trunk", WALL // 1000), (
@@ -331,20 +331,20 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
     two.profiles.arena.lock(stripe_at)
     sites.run(600)
     two.profiles.arena.unlock(stripe_at)
-    assert (two.size(), two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED)) == (0, 1)
+    assert (two.size(), two.slots.counter_total(ids.PEER_COUNTERS_DROPPED)) == (0, 1)
     sites.run(5_000)
     assert two.size() == 1
     two.profiles.arena.lock(stripe_at)
     one.hang_up(did), sites.run(400)
     two.profiles.arena.unlock(stripe_at)
-    assert two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED) == 1, (
+    assert two.slots.counter_total(ids.PEER_COUNTERS_DROPPED) == 1, (
         "the lost count of 0 is counted as refused"
     )
 
 
 def test_large_update_is_applied_in_batches(monkeypatch):
     sites = Sites(3, pairs=((1, 3),))
-    monkeypatch.setattr("workers.clusterer.counts.PEER_COUNT_UPDATE_BATCH_SIZE", 2)
+    monkeypatch.setattr("workers.clusterer.counts.COUNTS_FROM_PEERS_PER_BATCH", 2)
     counts = [(COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
     sites.trio.clusters[1].cluster_wide_counts.on_peer_counts(2, 1, 99, counts, sites.trio.now)
     one = sites.nodes[0]
@@ -393,7 +393,7 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
 
 def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
     # a full pass takes three iterations
-    monkeypatch.setattr("workers.clusterer.counts.PROFILE_MEMBERS_PER_SCAN_BATCH", 40)
+    monkeypatch.setattr("workers.clusterer.counts.PROFILED_DIALOGS_PER_SCAN_BATCH", 40)
     sites = pair_and_site
     one, two, _three = sites.nodes
     for number in range(6):

@@ -12,7 +12,7 @@ from tests.support.cluster.clusterer import WALL, Clusterer, config  # noqa: F40
 from workers.clusterer import credential_sync
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
 from workers.runtime.anycast_messages import (
-    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_BROADCAST_MESSAGE_TYPE,
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
 )
 from workers.runtime.internal_messages import InternalMessage
@@ -93,7 +93,7 @@ def test_without_use_domain_the_user_is_dropped_in_every_domain():
     assert subscriber_cache_key(b"alice", b"b.example", b"", b"") in keys
 
 
-@pytest.mark.parametrize("kind", [ANYCAST_COPY_MESSAGE_TYPE, ANYCAST_DATAGRAM_MESSAGE_TYPE])
+@pytest.mark.parametrize("kind", [ANYCAST_BROADCAST_MESSAGE_TYPE, ANYCAST_DATAGRAM_MESSAGE_TYPE])
 def test_anycast_message_is_not_consumed_as_a_drop(kind, context):
     node = Node(context)
     node.set_reachable(2, 3)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from proxy.shm.table_ids import STORAGE_CHANGE_READER
+from proxy.shm.table_ids import STORAGE_CHANGE_READER_ID
 from proxy.storage.queries import (
     FieldValues,
     QueryResultPart,
@@ -17,7 +17,11 @@ from proxy.storage.queries import (
     encode_result_part,
 )
 from tests.support.cluster.node_rows import row
-from workers.clusterer.database_nodes import POLL_INTERVAL_MS, QUERY_TIMEOUT_MS, NodeListLoader
+from workers.clusterer.database_nodes import (
+    NODE_LIST_POLL_INTERVAL_MS,
+    QUERY_TIMEOUT_MS,
+    NodeListLoader,
+)
 from workers.clusterer.nodes import (
     NO_DATABASE_ID,
     ClusterNode,
@@ -42,13 +46,13 @@ class Table:
             cluster=SimpleNamespace(from_database=True), node=SimpleNamespace(id=1)
         )
         tables = SimpleNamespace(storage_queries=self.queries.inbox)
-        fds = {STORAGE_CHANGE_READER: self.queries.eventfd}
+        fds = {STORAGE_CHANGE_READER_ID: self.queries.eventfd}
         context = SimpleNamespace(config=config, tables=tables, change_reader_eventfds=fds, log=log)
         self.calls: list[str] = []
         memory = SimpleNamespace(node_rows=None, write=lambda: self.calls.append("write"))
         self.node_lists: list[list[ClusterNode]] = []
         topology: Any = SimpleNamespace(
-            child=context, saved_state=memory, clusters=[1], set_nodes=self.on_nodes
+            process_context=context, saved_state=memory, clusters=[1], set_nodes=self.on_nodes
         )
         self.topology = topology
         topology.find_node = lambda _, node: next(
@@ -69,7 +73,7 @@ class Table:
 
     def serve(self, *rows: FieldValues, status: int = QueryStatus.ANSWERED) -> list[int]:
         """Serve `rows` at the next poll and return the IDs of the enabled nodes."""
-        self.now += POLL_INTERVAL_MS
+        self.now += NODE_LIST_POLL_INTERVAL_MS
         self.nodes.tick(self.now)
         for query in self.queries.pop_messages(9):
             number = decode_storage_query(query).query_id
@@ -122,7 +126,7 @@ def test_node_commands_survive_table_changes(table):
 
 
 def test_result_of_earlier_query_does_not_complete_reload(table):
-    table.nodes.tick(POLL_INTERVAL_MS)
+    table.nodes.tick(NODE_LIST_POLL_INTERVAL_MS)
     ((*_, number, _),) = map(decode_storage_query, table.queries.pop_messages(9))
     table.nodes.reload(7)
     part = encode_result_part(QueryResultPart(number, QueryStatus.ANSWERED, False, [row(1)]))
@@ -136,7 +140,7 @@ def test_result_of_earlier_query_does_not_complete_reload(table):
 def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
     query_batches = []
     for wait_ms in (0, QUERY_TIMEOUT_MS - 1, QUERY_TIMEOUT_MS):  # the first query is lost
-        table.nodes.tick(POLL_INTERVAL_MS + wait_ms)
+        table.nodes.tick(NODE_LIST_POLL_INTERVAL_MS + wait_ms)
         query_batches.append(
             [decode_storage_query(message).query_id for message in table.queries.pop_messages(9)]
         )
@@ -155,7 +159,10 @@ def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
         table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
     table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)  # a duplicate
     assert [[node.node_id for node in nodes] for nodes in table.node_lists] == [[1, 2, 3]]
-    for now, queries in ((2 * POLL_INTERVAL_MS - 1, 0), (2 * POLL_INTERVAL_MS, 1)):
+    for now, queries in (
+        (2 * NODE_LIST_POLL_INTERVAL_MS - 1, 0),
+        (2 * NODE_LIST_POLL_INTERVAL_MS, 1),
+    ):
         table.nodes.tick(now)
         assert len(table.queries.pop_messages(9)) == queries
 
@@ -168,9 +175,9 @@ def test_reload_command_queries_immediately(table):
 
 
 def test_database_is_not_queried_for_nodes_from_file(table):
-    table.topology.child.config.cluster.from_database = False
+    table.topology.process_context.config.cluster.from_database = False
     nodes = NodeListLoader(table.topology, table.nodes._command_executor)
-    nodes.tick(POLL_INTERVAL_MS), nodes.reload(7)
+    nodes.tick(NODE_LIST_POLL_INTERVAL_MS), nodes.reload(7)
     assert table.queries.pop_messages(9) == []
     assert [(number, result != "") for number, result in table.results] == [(7, True)]
 

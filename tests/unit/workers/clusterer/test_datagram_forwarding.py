@@ -19,7 +19,7 @@ from proxy.shm.process_table import ProcessTable
 from proxy.sip.scanner import hash_call_id
 from workers.clusterer.anycast_relay import AnycastRelay
 from workers.runtime.anycast_messages import (
-    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_BROADCAST_MESSAGE_TYPE,
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
     AnycastDatagram,
 )
@@ -40,11 +40,11 @@ class Node:
         tables = SimpleNamespace(
             process_table=self.slots,
             worker_table=worker_table,
-            shards=shards,
+            call_id_shards=shards,
             inboxes=[self.first, self.inbox],
         )
         context: Any = SimpleNamespace(
-            tables=tables, process_row=0, listeners=["one"], inbox_eventfds=[-1, self.eventfd]
+            tables=tables, process_table_row=0, listeners=["one"], inbox_eventfds=[-1, self.eventfd]
         )
         settings = ClusterProtocolSettings(node=number, cluster=1, peers=(peer,))
         self.link = PeerLink(peer, settings.timers, settings.send_window_frames)
@@ -101,11 +101,11 @@ def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
 
 def test_copy_reaches_only_worker_of_other_node(nodes):
     one, two = nodes
-    one.messenger.send(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + OPTIONS)
+    one.messenger.send(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + OPTIONS)
     one.link.next_hop_node_id = 2
-    one.messenger.send(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + OPTIONS)
+    one.messenger.send(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + OPTIONS)
     two.receive_frames(one)
-    copy = bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"\1\3" + OPTIONS
+    copy = bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + b"\1\3" + OPTIONS
     assert two.inbox.pop_batch(9) == [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, copy)]
     assert one.inbox.is_empty
     assert two.first.is_empty
@@ -115,9 +115,9 @@ def test_pending_invite_is_announced_to_all_workers(nodes):
     one, two = nodes
     invite = b"INVITE sip:bob@example.com SIP/2.0\r\nCall-ID: x\r\n\r\n"
     one.link.next_hop_node_id = 2
-    one.messenger.send(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + invite)
+    one.messenger.send(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + invite)
     two.receive_frames(one)
-    copy = bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"\1\3" + invite
+    copy = bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + b"\1\3" + invite
     assert (
         two.first.pop_batch(9)
         == two.inbox.pop_batch(9)

@@ -220,7 +220,7 @@ def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
         assert sweep.sweep_tombstones(version) == 0
         assert sweep.sweep_tombstones(version + 1) == 1
         assert node.table.count == 0
-        assert node.process_table.counter_total(ids.DIALOGS_FORGOTTEN) == 0, (
+        assert node.process_table.counter_total(ids.DIALOGS_DROPPED_UNREPLICATED) == 0, (
             "every node has the tombstone"
         )
 
@@ -237,7 +237,7 @@ def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
     assert sweep.sweep_tombstones(0) == 0
     node.pass_time(3_000)
     assert sweep.sweep_tombstones(0) == 50
-    assert node.process_table.counter_total(ids.DIALOGS_FORGOTTEN) == 50
+    assert node.process_table.counter_total(ids.DIALOGS_DROPPED_UNREPLICATED) == 50
 
 
 def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
@@ -347,7 +347,7 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     assert pair.b.replicate_from(pair.a), (
         "the call is replicated, and the full profile table is counted"
     )
-    assert pair.b.process_table.counters(1).get(ids.PROFILES_FULL) == 1
+    assert pair.b.process_table.counters(1).get(ids.PROFILE_TABLE_FULL_ERRORS) == 1
 
 
 def test_store_replicates_and_scans_both_tables(pair, tmp_path):

@@ -52,7 +52,7 @@ from tests.support.cluster.gateway_sets import LOCAL_NODE, MEMBERS, SETS, did
 from tests.support.workers.changed_settings import with_setting
 from workers.clusterer.gateway_quotas import (
     UNLIMITED_QUOTA,
-    GatewayCallScan,
+    GatewayCallCountScanner,
     GatewayChannelCounters,
 )
 from workers.control.commands import CommandRegistry, gateways
@@ -66,7 +66,7 @@ from workers.runtime.gateways import (
     is_gateway_enabled,
     set_enabled_override,
 )
-from workers.runtime.recurrence import TimerecFlagUpdater
+from workers.runtime.recurrence import TimeBasedRuleActivator
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
@@ -209,9 +209,13 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
     calls = [did(number, 3 + number % 2) for number in range(8)]
     for call in calls:
         node.members.join(KEY, call, 7, 0, NOW)
-    survey, north, left = GatewayCallScan(node.members, LOCAL_NODE), frozenset({b"north"}), []
+    survey, north, left = (
+        GatewayCallCountScanner(node.members, LOCAL_NODE),
+        frozenset({b"north"}),
+        [],
+    )
     # so one pass covers 950 of 1,000 members
-    monkeypatch.setattr(GatewayCallScan, "MEMBERS_PER_BATCH", 19)
+    monkeypatch.setattr(GatewayCallCountScanner, "CALLS_PER_SCAN_BATCH", 19)
     for departed, is_known in (({3}, 0), ({3}, 1), ({4}, 0), ({3, 4}, 0), ({3, 4}, 1)):
         assert survey.tick(north, frozenset(departed), 0.0) == is_known
     monkeypatch.undo()
@@ -223,7 +227,7 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
 
 
 def test_calls_from_previous_version_get_channels_for_a_minute(node):
-    survey, placed = GatewayCallScan(node.members, LOCAL_NODE), []
+    survey, placed = GatewayCallCountScanner(node.members, LOCAL_NODE), []
     for number, now in enumerate((90.0, 94.0, 96.0, 160.0, 170.0)):
         node.members.join(KEY, did(number), 7, 0, NOW)
         assert survey.tick(frozenset({b"north"}), NO_DEPARTED_NODES, now)
@@ -232,7 +236,9 @@ def test_calls_from_previous_version_get_channels_for_a_minute(node):
 
 
 def test_node_without_limits_skips_call_scan(node):
-    assert GatewayCallScan(node.members, LOCAL_NODE).tick(frozenset(), NO_DEPARTED_NODES, 0.0)
+    assert GatewayCallCountScanner(node.members, LOCAL_NODE).tick(
+        frozenset(), NO_DEPARTED_NODES, 0.0
+    )
 
 
 def test_leader_receives_limit_and_demand(node):
@@ -490,7 +496,9 @@ def test_each_gateway_with_a_row_is_pinged_and_published(context, monkeypatch):
 def test_time_recurrences_use_wall_clock_seconds(berlin, monkeypatch):
     wall_times = []
     monkeypatch.setattr(
-        TimerecFlagUpdater, "update_active_flags", lambda _, _source, wall: wall_times.append(wall)
+        TimeBasedRuleActivator,
+        "update_active_flags",
+        lambda _, _source, wall: wall_times.append(wall),
     )
     for now in (2.0, 2.9, 3.0):
         berlin.timekeeper.tick(now, WALL + int(1_000 * now))
@@ -613,7 +621,7 @@ def test_command_superseded_by_configuration_does_not_return(context):
 def test_carrier_command_is_superseded_too_and_truncated_one_ignored(context):
     states = GatewayStateStore(context.tables.destinations, LOCAL_NODE, HybridClock())
     source = GatewayDefinitionSource(Path(), context.tables.gateways)
-    source.table_data = {"carriers": {name: [False, False, "", []] for name in "ab"}}
+    source.data_from_database = {"carriers": {name: [False, False, "", []] for name in "ab"}}
     set_enabled_override(GatewayEntry("#a", "", True), False, states, WALL)
     states.write_state(RECORD_KIND_ADMIN_STATE, b"#b", b"\1", WALL)
     assert [
@@ -629,7 +637,7 @@ def test_dispatcher_priorities_only_order_failover(node):
         t: GatewaySetDefinition("weight", 30, False, t, 1, [entry])
         for t in ("", "dr_gateways", "dispatcher")
     }
-    source: Any = SimpleNamespace(gateway_sets=groups, snapshot=None)
+    source: Any = SimpleNamespace(gateway_sets=groups, route_snapshot=None)
     sets = build_gateways(source, node.gateways, lambda: 0.0).sets
     assert [sets[table].first_try_ignores_priority for table in groups] == [False, False, True]
 
@@ -640,11 +648,13 @@ def test_rules_are_active_within_their_time_recurrence():
         is_time_window_active=is_active.__getitem__, set_time_window_active=is_active.__setitem__
     )
     daily = "UTC|20260101T120000||PT2H|DAILY"
-    source: Any = SimpleNamespace(snapshot=None, table_data={"times": [daily, f"!({daily})"]})
-    timekeeper, results = TimerecFlagUpdater(), []
+    source: Any = SimpleNamespace(
+        route_snapshot=None, data_from_database={"times": [daily, f"!({daily})"]}
+    )
+    timekeeper, results = TimeBasedRuleActivator(), []
     timekeeper.update_active_flags(source, NOW)
     assert is_active == {0: False, 1: True}
-    source.snapshot = route_table
+    source.route_snapshot = route_table
     for hour in (11, 12, 13, 14):
         timekeeper.update_active_flags(source, NOW - NOW % 86_400 + 3_600 * hour)
         results.append((is_active[0], is_active[1]))
@@ -678,7 +688,7 @@ class Storage:
     def beat(self) -> None:
         if self.queries:
             self.queries -= 1
-            self.table.publish_snapshot_generation(self.table.snapshot_generation + 1)
+            self.table.publish_gateway_file_version(self.table.gateway_file_version + 1)
             self.table.count_db_load_attempt()
             self.table.set_loading_from_db(False)
 
@@ -689,7 +699,7 @@ def test_reload_is_not_satisfied_by_earlier_load(context, monkeypatch):
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: storage.beat())
     commands = gateways.GatewayCommands(context)
     assert commands.ds_reload() == commands.reg_reload() == "OK"
-    assert context.tables.gateways.snapshot_generation == 3
+    assert context.tables.gateways.gateway_file_version == 3
     for field in ("aor", "contact", "registrar"):
         with pytest.raises(CommandError, match="No such registrant in database"):
             commands.reg_reload(**{field: "sip:x"})

@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 
 from workers.clusterer.process import (
     BATCH_SLEEP_TO_CPU_TIME_RATIO,
-    MAX_BATCH_SLEEP_MS,
-    MIN_BATCH_SLEEP_MS,
+    CPU_TIME_BEFORE_YIELDING_NS,
+    MAX_SLEEP_BETWEEN_BATCHES_MS,
     MIN_RECORDS_FOR_BATCH_SLEEP,
+    MIN_SLEEP_BETWEEN_BATCHES_MS,
     MIN_TICK_INTERVAL_MS,
     TICK_BURST_ALLOWANCE_MS,
-    YIELD_AFTER_CPU_NS,
     ClustererProcess,
     ReplicationLoopPacer,
 )
@@ -64,7 +64,7 @@ def test_clusterer_polls_often_for_sources_without_wakeup(source):
     process: Any = SimpleNamespace(
         replicated_record_count=5 + (source == "records"),
         record_count_at_last_report=5,
-        child=SimpleNamespace(config=config),
+        process_context=SimpleNamespace(config=config),
         bus=SimpleNamespace(has_failed_send=source == "bus"),
         history_event_relay=SimpleNamespace(has_backlog=source == "history"),
         clusters={1: idle, 2: SimpleNamespace(is_idle=source != "cluster", outbox=wire)},
@@ -86,25 +86,25 @@ def test_frames_are_read_until_none_remain_or_heartbeats_are_due(waiting, expect
 def test_clusterer_naps_after_busy_iteration():
     pacing = ReplicationLoopPacer()
     assert (
-        pacing.batch_sleep_ms(
+        pacing.sleep_ms_before_next_batch(
             MIN_RECORDS_FOR_BATCH_SLEEP - 1, MIN_RECORDS_FOR_BATCH_SLEEP - 1, 1_000_000
         )
         == 0
     )
     assert (
-        pacing.batch_sleep_ms(
+        pacing.sleep_ms_before_next_batch(
             2 * MIN_RECORDS_FOR_BATCH_SLEEP - 1, MIN_RECORDS_FOR_BATCH_SLEEP, 3_000_000
         )
         == 2 * BATCH_SLEEP_TO_CPU_TIME_RATIO
     )
     assert (
-        pacing.batch_sleep_ms(
+        pacing.sleep_ms_before_next_batch(
             2 * MIN_RECORDS_FOR_BATCH_SLEEP, 2 * MIN_RECORDS_FOR_BATCH_SLEEP, 4_000_000
         )
-        == MIN_BATCH_SLEEP_MS
+        == MIN_SLEEP_BETWEEN_BATCHES_MS
     )
     assert (
-        pacing.batch_sleep_ms(
+        pacing.sleep_ms_before_next_batch(
             2 * MIN_RECORDS_FOR_BATCH_SLEEP, 2 * MIN_RECORDS_FOR_BATCH_SLEEP, 4_000_000
         )
         == 0
@@ -114,15 +114,23 @@ def test_clusterer_naps_after_busy_iteration():
 def test_long_iteration_is_detected_for_yielding_cpu():
     pacing = ReplicationLoopPacer()
     results = []
-    for used_ns in (YIELD_AFTER_CPU_NS - 1, 2 * YIELD_AFTER_CPU_NS - 1, 2 * YIELD_AFTER_CPU_NS):
-        pacing.batch_sleep_ms(0, 0, used_ns)
+    for used_ns in (
+        CPU_TIME_BEFORE_YIELDING_NS - 1,
+        2 * CPU_TIME_BEFORE_YIELDING_NS - 1,
+        2 * CPU_TIME_BEFORE_YIELDING_NS,
+    ):
+        pacing.sleep_ms_before_next_batch(0, 0, used_ns)
         results.append(pacing.last_iteration_exceeded_cpu_limit)
     assert results == [False, True, False]
 
 
 def test_nap_duration_is_limited():
     pacing = ReplicationLoopPacer()
-    assert pacing.batch_sleep_ms(MIN_RECORDS_FOR_BATCH_SLEEP, 0, 90_000_000) == MAX_BATCH_SLEEP_MS
     assert (
-        pacing.batch_sleep_ms(2 * MIN_RECORDS_FOR_BATCH_SLEEP, 0, 90_001_000) == MIN_BATCH_SLEEP_MS
+        pacing.sleep_ms_before_next_batch(MIN_RECORDS_FOR_BATCH_SLEEP, 0, 90_000_000)
+        == MAX_SLEEP_BETWEEN_BATCHES_MS
+    )
+    assert (
+        pacing.sleep_ms_before_next_batch(2 * MIN_RECORDS_FOR_BATCH_SLEEP, 0, 90_001_000)
+        == MIN_SLEEP_BETWEEN_BATCHES_MS
     )

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cluster.store import RESULT_CHANGES_LOST, ExpiryCutoffs
+from proxy.cluster.store import CHANGES_LOST_SENTINEL, ExpiryCutoffs
 from proxy.errors import LockTimeout, TableFull
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG
@@ -308,7 +308,7 @@ def test_corrupt_record_is_replaced(pair):
         "a corrupt record is not replicated"
     )
     assert pair.nodes[1].store.merge_peer_record(LOCATION, ALICE, record(), AT_ONCE) == record()
-    assert (table.count_aors_and_bindings(), store.body_before_merge) == ((1, 1), None)
+    assert (table.count_aors_and_bindings(), store.record_body_before_last_merge) == ((1, 1), None)
 
 
 def test_change_from_peer_is_not_replicated_again(pair):
@@ -317,7 +317,7 @@ def test_change_from_peer_is_not_replicated_again(pair):
         pair.register(1, b"u%d" % number, A)
         node.store.merge_peer_record(LOCATION, ALICE, record(version=5 + number), AT_ONCE)
     assert [node.pending_change_count(limit) for limit in (1, 9, 9)] == [1, 1, 0]
-    assert node.store.body_before_merge == record()
+    assert node.store.record_body_before_last_merge == record()
 
 
 def test_applied_record_sets_gauges_and_expiry(pair):
@@ -344,7 +344,7 @@ def test_writer_crash_forces_full_rescan(pair):
     assert node.store.has_read_all_changes
     node.ring.append_stripe_change(LOCATION, 3)
     assert not node.store.has_read_all_changes
-    assert node.pending_change_count(10) == RESULT_CHANGES_LOST
+    assert node.pending_change_count(10) == CHANGES_LOST_SENTINEL
     assert node.store.has_read_all_changes
     node.ring.append_stripe_change(99, 3)  # of a table that is not shared
     node.ring.append_change(99, b"x")

@@ -77,7 +77,7 @@ def test_binding_changed_by_command_gets_current_version(context, name, params):
     assert max(version_milliseconds(binding.version) for binding in stored) >= began_ms
     is_current = [
         HistoryEvent.decode(data).at_ms >= began_ms
-        for *_, data in context.tables.events.pop_batch(9)
+        for *_, data in context.tables.history_event_inbox.pop_batch(9)
     ]
     assert is_current == [True] * (name != "ul_add")
 
@@ -135,7 +135,9 @@ def test_non_numeric_parameter_is_rejected(argument):
 
 def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, context):
     for name, limit in ((b"calm", 90), (b"strict", 50)):
-        context.tables.pipes.check_request(name, limit, ALGORITHM_CPU_FEEDBACK, monotonic_ms())
+        context.tables.rate_limits.check_request(
+            name, limit, ALGORITHM_CPU_FEEDBACK, monotonic_ms()
+        )
     for _ in range(2):
         SystemLoadSampler(context).update_feedback_rate_limits(0.6, monotonic_ms())
     assert commands.call("rl_list", ["calm"])["drop_rate"] == 5.0
@@ -231,7 +233,8 @@ def test_slow_messages_is_derived_from_latency_histogram(commands, context):
     row = context.tables.process_table.counters(3)
     for kind, step, count in ((0, 9, 1), (0, 10, 2), (4, 13, 4)):  # up to 0.1 s, 0.25 s, beyond 1 s
         row.add(
-            measures.PROCESSING_TIME_COLUMN + kind * measures.COLUMNS_PER_HISTOGRAM + step, count
+            measures.FIRST_PROCESSING_TIME_COLUMN + kind * measures.COLUMNS_PER_HISTOGRAM + step,
+            count,
         )
     assert commands.call("get_statistics", ["slow_messages"]) == {"core:slow_messages": 6}
     assert commands.call("list_statistics", ["slow_messages"]) == {
@@ -379,7 +382,7 @@ def test_exception_in_command_returns_json_rpc_error(context, lines):
     )
     response = orjson.loads(handle_line(endpoint, rpc_request("ps", 7)))
     assert (response["id"], response["error"]["code"]) == (7, 500)
-    assert context.tables.process_table.counter_total(counters.TABLE_FULL) == 0
+    assert context.tables.process_table.counter_total(counters.LOCATION_TABLE_FULL_ERRORS) == 0
 
 
 def rpc_request(name: str, number: int) -> bytes:
@@ -408,7 +411,7 @@ def test_slow_command_does_not_block_others(context, monkeypatch):
         return os.read(read, 10).decode()
 
     endpoint.commands._commands["wait"] = wait
-    beaten = context.tables.process_table.read_row(context.process_row).last_heartbeat_at
+    beaten = context.tables.process_table.read_row(context.process_table_row).last_heartbeat_at
 
     async def scenario() -> None:
         waits = [
@@ -426,7 +429,9 @@ def test_slow_command_does_not_block_others(context, monkeypatch):
         assert waits == []
 
     asyncio.run(scenario())
-    assert context.tables.process_table.read_row(context.process_row).last_heartbeat_at == beaten
+    assert (
+        context.tables.process_table.read_row(context.process_table_row).last_heartbeat_at == beaten
+    )
     for fd in (read, write):
         os.close(fd)
 
@@ -548,7 +553,7 @@ def test_full_table_is_reported_and_counted(context):
     request = {"jsonrpc": "2.0", "id": 1, "method": "ul_add", "params": {**ADD, "expires": 600}}
     response = orjson.loads(handle_line(endpoint, orjson.dumps(request)))
     assert "holds its 1000 records" in response["error"]["message"]
-    assert context.tables.process_table.counter_total(counters.TABLE_FULL) == 1
+    assert context.tables.process_table.counter_total(counters.LOCATION_TABLE_FULL_ERRORS) == 1
 
 
 @pytest.mark.parametrize(
@@ -571,11 +576,14 @@ def test_trailing_parameters_may_be_given_by_name(params, expected):
 
 def test_reset_statistics_keeps_gauges(commands, context):
     row = context.tables.process_table.counters(3)
-    row.set(counters.LOAD, 7)
-    row.add(counters.TABLE_FULL, 5)
+    row.set(counters.WORKER_LOAD_PERCENT, 7)
+    row.add(counters.LOCATION_TABLE_FULL_ERRORS, 5)
     assert commands.call("reset_statistics", ["all"]) == "OK"
     slots = context.tables.process_table
-    assert (slots.counter_total(counters.LOAD), slots.counter_total(counters.TABLE_FULL)) == (7, 0)
+    assert (
+        slots.counter_total(counters.WORKER_LOAD_PERCENT),
+        slots.counter_total(counters.LOCATION_TABLE_FULL_ERRORS),
+    ) == (7, 0)
 
 
 def test_metrics_endpoint_failure_ends_control_process(context, monkeypatch):

@@ -15,7 +15,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_gauge_increment, dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.topology_hiding import FLAG_B2BUA
-from proxy.limits.counters import PROCESSED_DIALOGS
+from proxy.limits.counters import CREATED_DIALOGS
 from proxy.shm.named_values import encode_pairs
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite
@@ -116,7 +116,9 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(control):
     # in case the worker misses the notification
     assert abs(record.next_check_at - time.time()) < 60
     assert record.variables == {b"end_headers": b"X: y\r\nReason: Q.850\r\n"}
-    assert control.internal_messages() == [bytes([InternalMessage.DIALOG_DUE]) + record.key]
+    assert control.internal_messages() == [
+        bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + record.key
+    ]
 
 
 def joined(record: DialogRecord, endpoint: CallEndpoint, peer: CallEndpoint) -> bool:
@@ -193,9 +195,9 @@ def test_early_dialog_is_ended_by_node_that_has_its_invite(control, state, owner
     assert record.flags & at.FLAG_END_REQUESTED
     assert abs(record.next_check_at - time.time()) < 60
     assert (record.owner_node, record.version > 0) == (owner if owner_is_kept else 7, True)
-    assert control.internal_messages() == [bytes([InternalMessage.DIALOG_DUE]) + record.key] * (
-        not owner_is_kept
-    )
+    assert control.internal_messages() == [
+        bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + record.key
+    ] * (not owner_is_kept)
 
 
 def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(control):
@@ -240,9 +242,9 @@ def test_dialog_counters_go_to_row_of_acting_process(control):
     call = create_dialog_tracker(control.context, HybridClock()).create(invite(1), b"s:1")
     rows = [
         control.context.tables.process_table.counters(slot)
-        for slot in (0, control.context.process_row)
+        for slot in (0, control.context.process_table_row)
     ]
-    assert (call is not None, [row.get(PROCESSED_DIALOGS) for row in rows]) == (True, [0, 1])
+    assert (call is not None, [row.get(CREATED_DIALOGS) for row in rows]) == (True, [0, 1])
 
 
 def test_ambiguous_call_id_selects_first_call(control):

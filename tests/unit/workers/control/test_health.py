@@ -41,8 +41,8 @@ from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
 from workers.control.forks import ForkRunner
 from workers.control.health import (
-    FIRST_WORKER_ROW,
-    HealthSources,
+    FIRST_WORKER_PROCESS_TABLE_ROW,
+    HealthCheckInputs,
     HealthStatus,
     evaluate_health,
     get_health_sources,
@@ -74,27 +74,27 @@ WALL = 1_800_000_000_000
 
 
 @pytest.fixture
-def pages(context: ChildProcessContext) -> HealthSources:
+def pages(context: ChildProcessContext) -> HealthCheckInputs:
     """Return the status pages of two serving workers and a supervisor with a recent heartbeat."""
     tables = context.tables
     for index in (0, 1):
         tables.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
         tables.worker_table.report_phase(index, WorkerPhase.SERVING)
         tables.process_table.claim_row(
-            FIRST_WORKER_ROW + index, 50 + index, f"udp worker {index + 1}", 1_001
+            FIRST_WORKER_PROCESS_TABLE_ROW + index, 50 + index, f"udp worker {index + 1}", 1_001
         )
-        tables.process_table.record_heartbeat(FIRST_WORKER_ROW + index, NOW - 100)
+        tables.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, NOW - 100)
     tables.process_table.record_heartbeat(0, NOW - 500)
     return get_health_sources(tables)
 
 
-def status_and_reason(pages: HealthSources, later_ms: int = 0) -> tuple[int, str]:
+def status_and_reason(pages: HealthCheckInputs, later_ms: int = 0) -> tuple[int, str]:
     result = evaluate_health(pages, NOW + later_ms, WALL + later_ms)
     return int(result.status), result.reason
 
 
 def test_first_worker_row_matches_supervisor_layout():
-    assert FIRST_WORKER_ROW == ROW_OF_THE_FIRST
+    assert FIRST_WORKER_PROCESS_TABLE_ROW == ROW_OF_THE_FIRST
 
 
 def test_a_server_serves_once_a_worker_does(context, pages):
@@ -103,8 +103,10 @@ def test_a_server_serves_once_a_worker_does(context, pages):
     assert status_and_reason(pages) == (0, "serving")
     for index in (0, 1):
         pages.worker_table.reset_phase(index)
-        pages.process_table.claim_row(FIRST_WORKER_ROW + index, 60 + index, "udp worker", 1_001)
-        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + index, NOW)
+        pages.process_table.claim_row(
+            FIRST_WORKER_PROCESS_TABLE_ROW + index, 60 + index, "udp worker", 1_001
+        )
+        pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, NOW)
     assert status_and_reason(pages) == (1, "not serving: the server is starting")
     pages.worker_table.set_stopping()
     assert status_and_reason(pages) == (1, "not serving: the server is stopping")
@@ -112,7 +114,7 @@ def test_a_server_serves_once_a_worker_does(context, pages):
 
 def test_missing_heartbeats_are_reported(pages):
     # a draining worker gets no new traffic, so its state is irrelevant
-    leaving = FIRST_WORKER_ROW + 2
+    leaving = FIRST_WORKER_PROCESS_TABLE_ROW + 2
     (
         pages.worker_table.init_slot(2, 1, WorkerCommand.DRAIN),
         pages.worker_table.report_phase(2, WorkerPhase.SERVING),
@@ -132,14 +134,14 @@ def test_missing_heartbeats_are_reported(pages):
         1,
         "not serving: no heartbeat from any process for 1.1 s",
     )
-    pages.process_table.record_heartbeat(FIRST_WORKER_ROW, NOW + 1_900)
+    pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW, NOW + 1_900)
     assert status_and_reason(pages, 1_899)[0] == 0
     assert status_and_reason(pages, 1_900) == (
         1,
         "not serving: no heartbeat from udp worker 2 for 2.0 s",
     )
     for index in (0, 1):
-        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + index, NOW + 10_400)
+        pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, NOW + 10_400)
     assert status_and_reason(pages, 10_399)[0] == 0
     assert "the supervisor is frozen" in status_and_reason(pages, 10_400)[1]
 
@@ -152,14 +154,14 @@ def test_workers_count_at_any_position_and_supervisor_from_first_beat(pages):
         pages.worker_table.init_slot(last, 1, WorkerCommand.SERVE),
         pages.worker_table.report_phase(last, WorkerPhase.SERVING),
     )
-    pages.process_table.claim_row(FIRST_WORKER_ROW + last, 52, "the last", 1_001)
-    pages.process_table.record_heartbeat(FIRST_WORKER_ROW + last, NOW - 3_000)
+    pages.process_table.claim_row(FIRST_WORKER_PROCESS_TABLE_ROW + last, 52, "the last", 1_001)
+    pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + last, NOW - 3_000)
     assert status_and_reason(pages) == (1, "not serving: no heartbeat from the last for 3.0 s")
 
 
 def test_workers_that_are_just_being_replaced_are_not_frozen(pages):
     for index in (0, 1):
-        pages.process_table.release_row(FIRST_WORKER_ROW + index)
+        pages.process_table.release_row(FIRST_WORKER_PROCESS_TABLE_ROW + index)
     assert status_and_reason(pages, 5_000) == (1, "not serving: the server is starting")
 
 
@@ -300,7 +302,7 @@ class Waiter:
 
 @pytest.fixture
 def waiter(
-    context: ChildProcessContext, pages: HealthSources, monkeypatch: pytest.MonkeyPatch
+    context: ChildProcessContext, pages: HealthCheckInputs, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Waiter]:
     yield (fake := Waiter(context, monkeypatch))
     os.close(fake.lock)
@@ -319,7 +321,7 @@ def test_stop_sends_sigterm_once_then_sigkill(waiter, pages, state, signals):
     if state == "stops":
         pages.worker_table.set_stopping()
     for index in (0, 1) if state in ("slow", "frozen") else ():
-        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + index, 1)
+        pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, 1)
     if state == "frozen":
         (
             pages.process_table.claim_row(0, UNUSED_PID, "supervisor", 1_001),
@@ -389,7 +391,7 @@ def test_client_waits_limited_time_for_starting_server(waiter):
 
 def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     def beat(at: int) -> None:
-        pages.process_table.record_heartbeat(FIRST_WORKER_ROW, at)
+        pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW, at)
 
     assert (health.check_health(waiter.directory).reason, waiter.slept) == ("serving", 0)
     SharedByteString.create(str(waiter.directory / "cluster.status"))
@@ -461,7 +463,7 @@ def full_node(tmp_path: Path, log: Log) -> Iterator[ChildProcessContext]:
         "role": "control",
         "index": 0,
         "is_first_process_of_role": True,
-        "process_row": 2,
+        "process_table_row": 2,
         "log": log,
     }
     more = {
@@ -487,8 +489,8 @@ def samples(context: ChildProcessContext) -> dict[str, float]:
 
 
 def test_every_statistic_has_a_metric_of_its_own(full_node):
-    full_node.tables.process_table.counters(3).add(counters.RCV_REQUESTS, 5)
-    full_node.tables.process_table.counters(3).set(counters.TM_INUSE_TRANSACTIONS, 2)
+    full_node.tables.process_table.counters(3).add(counters.REQUESTS_RECEIVED, 5)
+    full_node.tables.process_table.counters(3).set(counters.TRANSACTIONS_IN_MEMORY, 2)
     values = samples(full_node)
     for name, kind in NodeStatistics(full_node).select_statistic_types(["all"]).items():
         name = re.sub(r":\d+-", ":N-", name)
@@ -633,7 +635,7 @@ def test_metrics_and_health_endpoint_agree(context, pages, monkeypatch):
 
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
     assert health_metrics() == (1, 1, 200)
-    pages.process_table.claim_row(FIRST_WORKER_ROW - 1, 40, "storage", 1_001)
+    pages.process_table.claim_row(FIRST_WORKER_PROCESS_TABLE_ROW - 1, 40, "storage", 1_001)
     pages.storage_status.write(database("down", True))
     assert health_metrics() == (1, 0, 200)
     pages.worker_table.set_stopping()
@@ -649,7 +651,7 @@ def test_impairment_reaches_health_endpoints_and_metrics(
     context, pages, monkeypatch, cause, successor, status, readiness
 ):
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
-    pages.process_table.claim_row(FIRST_WORKER_ROW - 1, 40, "storage", 1_001)
+    pages.process_table.claim_row(FIRST_WORKER_PROCESS_TABLE_ROW - 1, 40, "storage", 1_001)
     storage = {"loaded": True, "databases": [{"state": "up"}], "impairments": {cause: "broken"}}
     pages.storage_status.write(orjson.dumps(storage))
     context.tables.cluster_status = SharedByteString.create(None)
@@ -668,15 +670,15 @@ def test_impairment_reaches_health_endpoints_and_metrics(
 
 def test_message_counters_and_latency_histograms(full_node):
     row = full_node.tables.process_table.counters(3)
-    row.add(measures.RECEIVED_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE"), 4)
-    row.add(measures.SENT_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("INVITE"), 2)
-    row.add(measures.SENT_BY_STATUS_COLUMN + 503 - measures.FIRST_STATUS_CODE, 6)
-    row.add(measures.RECEIVED_BY_STATUS_COLUMN + 486 - measures.FIRST_STATUS_CODE, 7)
-    row.add(measures.RECEIVED_BY_STATUS_COLUMN + 699 - measures.FIRST_STATUS_CODE, 1)
-    row.add(measures.QUEUE_TIME_COLUMN + 1, 3)
-    row.add(measures.QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT - 1, 2)
-    row.add(measures.QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT, 5_250_000)
-    row.add(measures.PROCESSING_TIME_COLUMN + measures.COLUMNS_PER_HISTOGRAM, 1)
+    row.add(measures.FIRST_RECEIVED_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE"), 4)
+    row.add(measures.FIRST_SENT_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("INVITE"), 2)
+    row.add(measures.FIRST_SENT_STATUS_COLUMN + 503 - measures.FIRST_STATUS_CODE, 6)
+    row.add(measures.FIRST_RECEIVED_STATUS_COLUMN + 486 - measures.FIRST_STATUS_CODE, 7)
+    row.add(measures.FIRST_RECEIVED_STATUS_COLUMN + 699 - measures.FIRST_STATUS_CODE, 1)
+    row.add(measures.FIRST_QUEUE_TIME_COLUMN + 1, 3)
+    row.add(measures.FIRST_QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT - 1, 2)
+    row.add(measures.FIRST_QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT, 5_250_000)
+    row.add(measures.FIRST_PROCESSING_TIME_COLUMN + measures.COLUMNS_PER_HISTOGRAM, 1)
     values = samples(full_node)
     assert values["sipherd_requests_received_total method=BYE"] == 4
     assert values["sipherd_requests_received_total method=other"] == 0
@@ -843,7 +845,7 @@ def test_metrics_response_is_cached_for_a_second(context):
     endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context), lambda: now)
     first = asyncio.run(endpoint.handle_request(b"/metrics"))
     assert first.content_type.startswith("text/plain; version=0.0.4;")
-    context.tables.process_table.counters(3).add(counters.RCV_REQUESTS)
+    context.tables.process_table.counters(3).add(counters.REQUESTS_RECEIVED)
     now += metrics.METRICS_CACHE_TTL_S / 2
     assert asyncio.run(endpoint.handle_request(b"/metrics")) == first
     now += metrics.METRICS_CACHE_TTL_S / 2

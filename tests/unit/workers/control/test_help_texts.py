@@ -8,9 +8,13 @@ import pytest
 
 from proxy.cluster import status
 from proxy.shm.history import HistoryEvent
-from workers.cli.readable_values import make_readable
+from workers.cli.readable_values import humanize_command_result
 from workers.control.commands import command_help, commands_by_topic, history
-from workers.control.commands.help_texts import describe_fields, describe_parameters, load_help
+from workers.control.commands.help_texts import (
+    describe_parameters,
+    describe_result_fields,
+    load_help,
+)
 
 COMMANDS = {name: method for each in commands_by_topic().values() for name, method in each.items()}
 # Keys of dict literals that only wrap a list or another object, or that belong to no result.
@@ -46,7 +50,7 @@ def test_command_that_returns_more_than_ok_describes_its_result(name):
 def test_every_field_that_a_command_module_writes_is_described():
     by_file = {}
     for name, method in COMMANDS.items():
-        by_file.setdefault(inspect.getfile(method), set()).update(describe_fields(name))
+        by_file.setdefault(inspect.getfile(method), set()).update(describe_result_fields(name))
     del by_file[inspect.getfile(COMMANDS["help"])]
     by_file[status.__file__] = by_file[inspect.getfile(COMMANDS["cluster_status"])]
     ignored = {part.strip() for part in NOT_FIELDS.split(",")} | set(
@@ -57,7 +61,7 @@ def test_every_field_that_a_command_module_writes_is_described():
     output_fields = {
         history.OUTPUT_NAME_BY_EVENT_FIELD.get(name, name) for name in HistoryEvent._fields
     }
-    assert output_fields <= set(describe_fields("history"))
+    assert output_fields <= set(describe_result_fields("history"))
 
 
 def test_help_for_a_command_lists_its_parameters_and_fields():
@@ -79,7 +83,7 @@ def test_terminal_output_has_local_times_and_method_names():
         "until": 86_400 * 180,
         "state": 4,
     }
-    readable = make_readable(result)
+    readable = humanize_command_result(result)
     assert readable["Contacts"] == [{"Methods": "INVITE, BYE, others"}, {"Methods": "all"}]
     assert readable["Dialog"] == {"callid": "a", "state": "2 (early)", "datestart": "then"}
     assert (readable["since"], readable["until"][:7], readable["state"]) == (None, "1970-06", 4)

@@ -45,7 +45,7 @@ from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAI
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import (
-    FIRST_OPERATOR_FLAG_BIT,
+    FIRST_USER_DEFINED_FLAG_BIT,
     FLAG_BEHIND_NAT,
     PUSH_TOKEN_FIELD,
     REGISTERED_SINCE_FIELD,
@@ -85,7 +85,11 @@ from workers.storage.gateway_tables import GatewayTableLoader, configured_gatewa
 from workers.storage.setup import create_tables
 from workers.system.version import VERSION
 from workers.tables.streams import StreamTables
-from workers.tables.users import ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID, DOMAIN_TABLE_LIST_ID
+from workers.tables.users import (
+    ADDRESS_CACHED_TABLE_ID,
+    DIALPLAN_CACHED_TABLE_ID,
+    DOMAIN_CACHED_TABLE_ID,
+)
 from workers.timekeeper.history import EventHistoryWriter
 from workers.tracer.process import Tracer
 from workers.tracer.trace_store import TracedMessageRecorder
@@ -268,7 +272,7 @@ def make_calls(context: ChildProcessContext) -> None:
 
 def make_gateways(context: ChildProcessContext) -> None:
     """Create gateway state (north has traffic, south is down, west is new) and limiting pipes."""
-    table, pipes, now_ms = context.tables.gateways, context.tables.pipes, 10**9
+    table, pipes, now_ms = context.tables.gateways, context.tables.rate_limits, 10**9
     north, south, west = (
         table.find_or_allocate_row(name, 1) for name in (b"north", b"south", b"west")
     )
@@ -313,7 +317,7 @@ def make_users(context: ChildProcessContext) -> None:
     phone.received, phone.path, phone.q = b"192.0.2.3:1024", b"<sip:edge.example.com;lr>", 500
     phone.socket, phone.instance = b"192.0.2.10:5061;transport=tls", b"<urn:uuid:1>"
     phone.flags, phone.user_agent, phone.expires = (
-        FLAG_BEHIND_NAT | 5 << FIRST_OPERATOR_FLAG_BIT,
+        FLAG_BEHIND_NAT | 5 << FIRST_USER_DEFINED_FLAG_BIT,
         b"Snom",
         NOW + 60,
     )
@@ -330,7 +334,7 @@ def make_users(context: ChildProcessContext) -> None:
     )
     for name, contacts in phones:
         commit_bindings(context.tables.location, name + b"@example.com", 0, contacts)
-    tables = context.tables.access_tables
+    tables = context.tables.access_control_tables
     user_cache = UserCache(tables.query_cache, ttl=100, negative_ttl=10, stale_seconds=1_000)
     record = subscriber.pack_ha1s((None, *compute_all_ha1s(b"alice", b"example.com", b"x")[1:]))
     user_cache.store_result(b"sexample.com\0alice", RESULT_FOUND, record, NOW - 5)
@@ -350,12 +354,12 @@ def make_users(context: ChildProcessContext) -> None:
     ]
     for number, rows in (
         (
-            DOMAIN_TABLE_LIST_ID,
+            DOMAIN_CACHED_TABLE_ID,
             [[b"a.example", b"x=1", b"2"], [b"b.example", None, b"0"], [None] * 3],
         ),
-        (ADDRESS_TABLE_LIST_ID, addresses),
+        (ADDRESS_CACHED_TABLE_ID, addresses),
         (
-            DIALPLAN_TABLE_LIST_ID,
+            DIALPLAN_CACHED_TABLE_ID,
             [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]],
         ),
     ):
@@ -398,7 +402,7 @@ def make_connections(context: ChildProcessContext) -> None:
 def make_history(context: ChildProcessContext) -> None:
     """Create a history with one successful and three failed calls, and phones that have left."""
     timekeeper = EventHistoryWriter(context)
-    context.tables.events.pop_batch(9)  # discard the ban events
+    context.tables.history_event_inbox.pop_batch(9)  # discard the ban events
     timekeeper.tick(0.0, NOW * 1_000)
     call = HistoryEvent(EventKind.CALL, (NOW - 600) * 1_000, b"4930@a.example", b"4940@a.example")
     call = call._replace(source=b"203.0.113.8:5060", call_id=b"c@x", gateways=b"west north")
@@ -471,7 +475,7 @@ class OtherProcesses:
     def __init__(self, context: ChildProcessContext) -> None:
         self.page, self.access, self.flushes = (
             context.tables.storage_status,
-            context.tables.access_tables,
+            context.tables.access_control_tables,
             0,
         )
         self.read_rows: Callable[[], None] = lambda: None
@@ -494,7 +498,7 @@ class OtherProcesses:
         self.flushes += 1
         self.page.write(orjson.dumps(tomllib.loads(DATABASES) | {"flushes": self.flushes}))
         for number in (
-            (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
+            (DOMAIN_CACHED_TABLE_ID, ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID)
             if self.flushes > 1
             else ()
         ):
@@ -518,7 +522,7 @@ def fill(context: ChildProcessContext) -> None:
         )
         tables.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, 10**9)
         tables.process_table.counters(FIRST_WORKER_PROCESS_TABLE_ROW + index).add(
-            counters.RCV_REQUESTS, 5 + index
+            counters.REQUESTS_RECEIVED, 5 + index
         )
         tables.worker_table.init_slot(index, 4, command)
         phase = (WorkerPhase.SERVING, WorkerPhase.DRAINING)[index]
@@ -538,9 +542,9 @@ def hang_other_processes(context: ChildProcessContext, monkeypatch: pytest.Monke
     monkeypatch.setattr(time, "monotonic", lambda: len(passed))
     monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
     context.clusterer_mailbox.put = lambda _: True
-    context.tables.shards.distribute_shards([1])  # the first worker no longer serves
+    context.tables.call_id_shards.distribute_shards([1])  # the first worker no longer serves
     # one generation ahead of the address list
-    context.tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
+    context.tables.domain_and_address_rows.publish_rows(DOMAIN_CACHED_TABLE_ID, [])
 
 
 # -- formatting of results -------------------------------------------------------------------------
@@ -624,7 +628,7 @@ def changes_and_messages(context: ChildProcessContext, since: int) -> Iterator[s
     for *_, data in tables.storage_queries.pop_batch(99):
         query = decode_storage_query(data)
         yield f"storage: {QueryKind(query.kind).name} {b' '.join(query.fields).decode()}"
-    for *_, data in tables.events.pop_batch(99):
+    for *_, data in tables.history_event_inbox.pop_batch(99):
         event = HistoryEvent.decode(data)
         yield f"history: {EventKind(event.kind).name} {event.user.decode()} {event.phrase.decode()}"
     for number, mailbox in enumerate(

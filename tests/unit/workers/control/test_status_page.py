@@ -395,7 +395,7 @@ def test_page_lists_failures_of_last_24_hours(context, timekeeper):
         timekeeper.record_event(
             CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours)
         )
-    assert timekeeper.daily_metrics.failures_since_update == 2
+    assert timekeeper.daily_metrics_sampler.failures_since_update == 2
     text = visible_text(page(context))
     assert ("23 hours ago" in text, "25 hours ago" in text) == (True, False)
 

@@ -213,7 +213,7 @@ class CacheUnderTest:
         async def get_all() -> None:
             for url in urls:
                 self.cache.get(url, results.append)
-            await asyncio.gather(*self.cache.tasks)
+            await asyncio.gather(*self.cache.download_tasks)
 
         asyncio.run(get_all())
         return results

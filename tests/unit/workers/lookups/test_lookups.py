@@ -17,12 +17,12 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from proxy.features.lookups.http_lookup import (
+    LOOKUP_LIMIT_EXCEEDED,
     LOOKUP_OK,
     LOOKUP_RESPONSE_TOO_LARGE,
     LOOKUP_TIMED_OUT,
     LOOKUP_UNREACHABLE,
     PUSH_SERVICE_PSEUDO_URL,
-    TOO_MANY_LOOKUPS,
     HttpLookupRequest,
 )
 from workers.lookups.process import PUSH_FAILURE_WARNING_INTERVAL_S, HttpLookupService
@@ -115,9 +115,9 @@ def test_pushes_and_lookups_have_separate_concurrency_limits(play):
 
     results = play(ask)
     assert results[:3] == [
-        (3, 0, TOO_MANY_LOOKUPS),
-        (4, 0, TOO_MANY_LOOKUPS),
-        (14, 0, TOO_MANY_LOOKUPS),
+        (3, 0, LOOKUP_LIMIT_EXCEEDED),
+        (4, 0, LOOKUP_LIMIT_EXCEEDED),
+        (14, 0, LOOKUP_LIMIT_EXCEEDED),
     ]
     assert sorted(results[3:]) == [(number, 0, LOOKUP_TIMED_OUT) for number in (1, 2, 11, 12, 13)]
 
@@ -155,14 +155,16 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
     monkeypatch.setattr("workers.lookups.process.HEARTBEAT_INTERVAL_S", 0.001)
 
     async def ask(requester: HttpLookupService, url: str) -> None:
-        requester.child.stop_fd = requester.child.supervisor_liveness_fd = stop = os.eventfd(0)
+        requester.process_context.stop_fd = requester.process_context.supervisor_liveness_fd = (
+            stop
+        ) = os.eventfd(0)
         requester.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}plain").encode())
         serving = asyncio.create_task(requester.serve())
         while len(beats) < 2 or requester.active_lookup_count:
             await asyncio.sleep(0)
         assert (
             asyncio.get_running_loop().get_exception_handler()
-            == requester.child.log.on_asyncio_exception
+            == requester.process_context.log.on_asyncio_exception
         )
         assert asyncio.get_running_loop().remove_reader(requester.mailbox.eventfd), (
             "the mailbox eventfd is watched"
@@ -184,11 +186,11 @@ def test_results_for_busy_worker_are_delivered_later(play):
             requester.send_result(
                 HttpLookupRequest(sent[-1], 1, 1, url), 200, LOOKUP_OK, bytes(300)
             )
-        inbox = requester.child.tables.inbox(1)
+        inbox = requester.process_context.tables.inbox(1)
         early = [unpack_from("<Q", data, 1)[0] for *_, data in inbox.pop_batch(100_000)]
         assert early == sent[:-1]
-        assert requester.is_retry_scheduled
-        while requester.is_retry_scheduled:
+        assert requester.is_result_resend_scheduled
+        while requester.is_result_resend_scheduled:
             await asyncio.sleep(0)
 
     assert play(ask) == [(len(sent) - 1, 200, LOOKUP_OK)]
@@ -231,8 +233,10 @@ def test_push_response_status_is_mapped_for_worker(play):
     async def ask(requester: HttpLookupService, url: str) -> None:
         for path in status_by_path:
             push = {"push": PushSettings(url=f"{url}{path}")}
-            requester.child.config = requester.child.config.model_copy(update=push)
-            await requester.run_push(
+            requester.process_context.config = requester.process_context.config.model_copy(
+                update=push
+            )
+            await requester.send_push_and_report_result(
                 HttpLookupRequest(1, 1, 30_000, PUSH_SERVICE_PSEUDO_URL, "", PUSH)
             )
 

@@ -16,10 +16,10 @@ from aiohttp import ClientSession, web
 from aiohttp.test_utils import TestServer
 
 from proxy.limits.counters import (
-    WEBHOOK_DROPPED,
-    WEBHOOK_EVENTS,
+    WEBHOOK_EVENTS_DELIVERED,
+    WEBHOOK_EVENTS_DROPPED,
+    WEBHOOK_EVENTS_QUEUED,
     WEBHOOK_FAILURES,
-    WEBHOOK_WAITING,
 )
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.outbox import EventOutbox
@@ -105,7 +105,10 @@ def test_one_rejected_event_does_not_block_others(context, outbox, receiver, sen
     assert outbox.pending_event_count == 0
     # the batch size grows again
     assert [count for _, _, count in receiver.requests[-4:]] == [2, 4, 8, 4]
-    assert (counter_value(context, WEBHOOK_EVENTS), counter_value(context, WEBHOOK_DROPPED)) == (
+    assert (
+        counter_value(context, WEBHOOK_EVENTS_DELIVERED),
+        counter_value(context, WEBHOOK_EVENTS_DROPPED),
+    ) == (
         59,
         1,
     )
@@ -123,7 +126,7 @@ def test_many_rejected_events_in_a_row_do_not_block_others(context, outbox, rece
     receiver.status_for = status_for
     send(24)
     assert (outbox.last_delivered_sequence, {*receiver.accepted}) == (16, {16})
-    assert counter_value(context, WEBHOOK_DROPPED) == 15, (
+    assert counter_value(context, WEBHOOK_EVENTS_DROPPED) == 15, (
         "the last rejected event is kept until another one is accepted"
     )
 
@@ -142,7 +145,7 @@ def test_redirect_does_not_count_as_acceptance(context, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.status_for = lambda events: 400 if events[0]["number"] == 1 else 307
     send(2)
-    assert (outbox.pending_event_count, counter_value(context, WEBHOOK_DROPPED)) == (2, 0)
+    assert (outbox.pending_event_count, counter_value(context, WEBHOOK_EVENTS_DROPPED)) == (2, 0)
     assert {path for path, _, _ in receiver.requests} == {"/events"}
 
 
@@ -150,7 +153,7 @@ def test_transiently_rejected_event_is_resent(context, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.status_for = lambda _: 400 if len(receiver.requests) < 3 else 200
     send(5)
-    assert (outbox.pending_event_count, counter_value(context, WEBHOOK_DROPPED)) == (0, 0)
+    assert (outbox.pending_event_count, counter_value(context, WEBHOOK_EVENTS_DROPPED)) == (0, 0)
     assert set(receiver.accepted) == {1, 2}
     assert [count for _, _, count in receiver.requests[:2]] == [2, 1], (
         "the rejected batch is halved"
@@ -173,7 +176,7 @@ def test_no_event_is_dropped_while_server_rejects_everything(
     receiver.accepted.clear()
     send(9)
     assert receiver.accepted == list(range(1, 41))
-    assert counter_value(context, WEBHOOK_DROPPED) == 0
+    assert counter_value(context, WEBHOOK_EVENTS_DROPPED) == 0
 
 
 def test_backoff_is_reset_when_server_recovers(context, outbox, receiver, send, lines):
@@ -181,7 +184,7 @@ def test_backoff_is_reset_when_server_recovers(context, outbox, receiver, send, 
     receiver.status_for = lambda _: 503 if len(receiver.requests) < 10 else 200
     assert [send(attempts).backoff_s for attempts in (1, 2, 3, 4)] == [1, 2, 4, 0]
     assert counter_value(context, WEBHOOK_FAILURES) == 9
-    assert counter_value(context, WEBHOOK_WAITING) == 40, "as of the last attempt"
+    assert counter_value(context, WEBHOOK_EVENTS_QUEUED) == 40, "as of the last attempt"
     assert "webhook recovered waiting=24" in lines[-1]
     assert sum("webhook delivery failed code=503" in line for line in lines) == 4, (
         "each sender logs it once"
@@ -254,7 +257,7 @@ def test_events_lost_to_full_outbox_are_counted(context, outbox, receiver, send,
     receiver.status_for = lambda _: 200 if len(receiver.requests) > 1 else 503
     send(3)
     assert receiver.accepted == waiting[:32]
-    assert counter_value(context, WEBHOOK_DROPPED) == 9_000 - len(waiting)
+    assert counter_value(context, WEBHOOK_EVENTS_DROPPED) == 9_000 - len(waiting)
     assert any(f"webhook events lost events={9_000 - len(waiting)}" in line for line in lines)
 
 

@@ -13,7 +13,7 @@ from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import MAX_RING_READERS, ChangeRing
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.shared_row_lists import SharedRowLists
-from proxy.shm.table_ids import DIALOGS, LOCATION, NOTIFIER_CHANGE_READER, SCRIPT_TABLES
+from proxy.shm.table_ids import DIALOGS, LOCATION, NOTIFIER_CHANGE_READER_ID, SCRIPT_TABLES
 from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
 from proxy.subscriptions.notification import Notification
@@ -33,7 +33,7 @@ from workers.runtime.dialogs import create_dialog_tracker, create_subscription_s
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
 from workers.settings.sections import Config
 from workers.tables.shared_files import CHANGE_RING_CAPACITY_UNITS
-from workers.tables.users import DOMAIN_TABLE_LIST_ID, LISTS_IN_DOMAIN_AND_ADDRESS_FILE
+from workers.tables.users import DOMAIN_CACHED_TABLE_ID, TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE
 
 BOB = b"bob@example.com"
 
@@ -90,12 +90,12 @@ class Harness:
         owner = worker_index_for_call(self.context, hash_call_id(b"watching"))
         for slot in self.context.tables.worker_table.active_slots():
             for *_, data in self.context.tables.inbox(slot).pop_batch(100):
-                assert data[0] != InternalMessage.NOTIFY or slot == owner
+                assert data[0] != InternalMessage.SEND_DIALOG_NOTIFY or slot == owner
                 messages.setdefault(data[0], []).append(data[1:])
         return messages
 
     def notified_bodies(self) -> list[bytes]:
-        notices = self.run_notifier().get(InternalMessage.NOTIFY, [])
+        notices = self.run_notifier().get(InternalMessage.SEND_DIALOG_NOTIFY, [])
         return [Notification.decode(notice).body for notice in notices]
 
 
@@ -123,7 +123,7 @@ def test_notifier_is_idle_until_there_is_a_subscription(harness):
     harness.run_notifier(0.1), harness.watch()
     (idle,) = harness.notified_bodies()
     assert harness.wait_ms == CHANGE_RING_POLL_INTERVAL_MS
-    assert not harness.context.tables.changes.is_reader_sleeping(NOTIFIER_CHANGE_READER), (
+    assert not harness.context.tables.changes.is_reader_sleeping(NOTIFIER_CHANGE_READER_ID), (
         "it needs no wakeup while polling"
     )
     assert b"confirmed" not in idle
@@ -163,9 +163,9 @@ def test_notifications_are_resent_after_process_crash(harness):
     harness.context.tables.process_table.release_row(3)
     (active,) = harness.notified_bodies()
     assert b"confirmed" in active
-    assert InternalMessage.NOTIFY not in harness.run_notifier(70)
+    assert InternalMessage.SEND_DIALOG_NOTIFY not in harness.run_notifier(70)
     harness.context.tables.process_table.release_row(0)
-    assert InternalMessage.NOTIFY not in harness.run_notifier(61), (
+    assert InternalMessage.SEND_DIALOG_NOTIFY not in harness.run_notifier(61), (
         "a NOTIFY that was delivered long ago is not resent"
     )
 
@@ -265,14 +265,14 @@ def test_domain_added_by_reload_is_recognized(harness):
 
 
 def test_address_in_domain_table_maps_to_first_domain(context):
-    context.tables.row_lists = lists = SharedRowLists.create(
-        None, LISTS_IN_DOMAIN_AND_ADDRESS_FILE, 9_000
+    context.tables.domain_and_address_rows = lists = SharedRowLists.create(
+        None, TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE, 9_000
     )
     harness = Harness(context)
     harness.watch(), harness.notified_bodies()
     harness.ring(b"bob@198.51.100.7")
     assert harness.notified_bodies() == []
-    lists.publish_rows(DOMAIN_TABLE_LIST_ID, [[b"198.51.100.7", None, b"0"]])
+    lists.publish_rows(DOMAIN_CACHED_TABLE_ID, [[b"198.51.100.7", None, b"0"]])
     (active,) = harness.notified_bodies()
     assert b"confirmed" in active
 
@@ -294,20 +294,20 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(context):
     context.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
     harness = Harness(context)
     harness.watch(), harness.ring()
-    assert len(harness.run_notifier()[InternalMessage.NOTIFY]) == 1, (
+    assert len(harness.run_notifier()[InternalMessage.SEND_DIALOG_NOTIFY]) == 1, (
         "the subscription belongs to this node"
     )
     harness.subscriptions.sharing_tag = b"vip"
     harness.watch()
-    assert InternalMessage.NOTIFY not in harness.run_notifier()
+    assert InternalMessage.SEND_DIALOG_NOTIFY not in harness.run_notifier()
     page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=True)
     messages = harness.run_notifier()
-    assert len(messages[InternalMessage.NOTIFY]) == 1
+    assert len(messages[InternalMessage.SEND_DIALOG_NOTIFY]) == 1
     # the call may have ended unnoticed
     assert messages[InternalMessage.PING_DIALOG] == [harness.call.key]
     harness.run_notifier(70)
     page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)
-    assert len(harness.run_notifier(61)[InternalMessage.NOTIFY]) == 1, (
+    assert len(harness.run_notifier(61)[InternalMessage.SEND_DIALOG_NOTIFY]) == 1, (
         "states that were notified long ago are resent too"
     )
     page.set_expiry_cutoffs(77, 88, 5)

@@ -32,17 +32,17 @@ from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import (
-    ADDRESS_TABLE_LIST_ID,
-    DIALPLAN_TABLE_LIST_ID,
-    DOMAIN_TABLE_LIST_ID,
+    ADDRESS_CACHED_TABLE_ID,
+    DIALPLAN_CACHED_TABLE_ID,
+    DOMAIN_CACHED_TABLE_ID,
     AccessControlTables,
 )
 from workers.timekeeper.process import TableSweeper
 from workers.udp.authentication import (
-    QUERY_KIND_BY_LIST_ID,
+    QUERY_KIND_BY_CACHED_TABLE_ID,
     DatabaseTableCacheLoader,
-    broadcast_credentials_result,
     create_nonces,
+    send_credentials_to_other_workers,
 )
 
 
@@ -61,8 +61,8 @@ def config(tmp_path: Path) -> Config:
 
 @pytest.fixture
 def tables(context: ChildProcessContext) -> AccessControlTables:
-    assert context.tables.access_tables is not None
-    return context.tables.access_tables
+    assert context.tables.access_control_tables is not None
+    return context.tables.access_control_tables
 
 
 def cache_of(tables: AccessControlTables) -> UserCache:
@@ -153,7 +153,7 @@ def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
     context, tables, states, loaded, is_complete
 ):
     lists = DatabaseTableCacheLoader(context, tables, worker=None, send_query=None)  # type: ignore[arg-type]
-    lists.applied_version_by_table, lists.has_digest_algorithms = (
+    lists.applied_version_by_table, lists.are_digest_algorithms_known = (
         dict.fromkeys(lists.applied_version_by_table, 1),
         True,
     )
@@ -166,25 +166,25 @@ def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
 def test_a_list_is_read_once(context, tables):
     worker: Any = SimpleNamespace(now=5.0, addresses=None)
     lists = DatabaseTableCacheLoader(context, tables, worker, lambda kind, fields, pending: None)
-    lists.query_table(ADDRESS_TABLE_LIST_ID)
+    lists.query_table(ADDRESS_CACHED_TABLE_ID)
     # retry time, in case no result arrives
-    assert 5.0 < lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID] < 60
-    lists.on_table_loaded(ADDRESS_TABLE_LIST_ID, TIMED_OUT)  # the result may still arrive
-    assert lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID] == 65
+    assert 5.0 < lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID] < 60
+    lists.on_table_loaded(ADDRESS_CACHED_TABLE_ID, TIMED_OUT)  # the result may still arrive
+    assert lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID] == 65
     lists.on_table_loaded(
-        ADDRESS_TABLE_LIST_ID, SimpleNamespace(status=QueryStatus.ANSWERED, rows=[])
+        ADDRESS_CACHED_TABLE_ID, SimpleNamespace(status=QueryStatus.ANSWERED, rows=[])
     )
-    assert lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID] == float("inf")
+    assert lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID] == float("inf")
 
 
 @pytest.mark.parametrize(("known", "generation"), [(0, 1), (3, 3)])
 def test_missing_table_keeps_previous_list(context, tables, known, generation):
     lists = DatabaseTableCacheLoader(context, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
-    page, index = tables.locate_shared_table_copy(ADDRESS_TABLE_LIST_ID)
+    page, index = tables.locate_shared_table_copy(ADDRESS_CACHED_TABLE_ID)
     for _ in range(known):
         page.publish_rows(index, [])
-    lists.on_table_loaded(ADDRESS_TABLE_LIST_ID, SimpleNamespace(status=QueryStatus.FAILED))
-    assert (page.generation(index), lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID]) == (
+    lists.on_table_loaded(ADDRESS_CACHED_TABLE_ID, SimpleNamespace(status=QueryStatus.FAILED))
+    assert (page.generation(index), lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID]) == (
         generation,
         305,
     )
@@ -200,10 +200,10 @@ class ListLoadingWorker:
         self.query_kinds: list[int] = []
         self.status = {
             QueryKind.DOMAINS: QueryStatus.ANSWERED,
-            QueryKind.ADDRESSES: QueryStatus.UNAVAILABLE,
+            QueryKind.READ_ADDRESS_TABLE: QueryStatus.UNAVAILABLE,
         }
         self.lists = DatabaseTableCacheLoader(
-            context, context.tables.access_tables, self.world.worker, self.query
+            context, context.tables.access_control_tables, self.world.worker, self.query
         )
 
     def query(self, kind: int, _fields: object, pending: Pending) -> None:
@@ -218,7 +218,9 @@ class ListLoadingWorker:
         for _ in range(seconds):
             self.world.wait(1)
             self.lists.tick()
-        return sorted(kind for kind in self.query_kinds if kind != QueryKind.HASHES)
+        return sorted(
+            kind for kind in self.query_kinds if kind != QueryKind.READ_STORED_HA1_ALGORITHMS
+        )
 
     @property
     def serves(self) -> bool:
@@ -231,22 +233,22 @@ def test_one_worker_loads_lists_and_all_apply_them(context, tables, tmp_path_fac
     """A missing table is retried rarely; an unreachable database is retried soon."""
     other = ListLoadingWorker(context, tmp_path_factory.mktemp("other"), first=False)
     first = ListLoadingWorker(context, tmp_path_factory.mktemp("first"), first=True)
-    assert first.play(1) == sorted(QUERY_KIND_BY_LIST_ID.values())
-    assert first.play(9) == [QueryKind.ADDRESSES]
-    assert first.lists.applied_version_by_table[DIALPLAN_TABLE_LIST_ID], (
+    assert first.play(1) == sorted(QUERY_KIND_BY_CACHED_TABLE_ID.values())
+    assert first.play(9) == [QueryKind.READ_ADDRESS_TABLE]
+    assert first.lists.applied_version_by_table[DIALPLAN_CACHED_TABLE_ID], (
         "a missing table does not delay the initial load"
     )
     assert other.play(1) == []
     assert (first.serves, other.serves) == (True, True)
     assert first.play(300).count(QueryKind.DIALPLAN) == 1
-    assert first.query_kinds.count(QueryKind.HASHES) == 1
-    tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
+    assert first.query_kinds.count(QueryKind.READ_STORED_HA1_ALGORITHMS) == 1
+    tables.domain_and_address_rows.publish_rows(DOMAIN_CACHED_TABLE_ID, [])
     first.play(1), other.play(1)
     assert (first.serves, other.serves) == (False, False)
     for loading in (first, other):
         loading.lists.reload_all_tables()
     assert QueryKind.DOMAINS in first.play(2)
-    assert QueryKind.HASHES in first.query_kinds
+    assert QueryKind.READ_STORED_HA1_ALGORITHMS in first.query_kinds
     assert other.play(1) == []
     assert other.serves
     other.world.worker.identity.domains.load_rows([])  # as if the objects had been recreated
@@ -256,7 +258,7 @@ def test_one_worker_loads_lists_and_all_apply_them(context, tables, tmp_path_fac
 
 def test_a_list_that_changes_while_it_is_read_is_read_again(context, tables, tmp_path_factory):
     worker, served = ListLoadingWorker(context, tmp_path_factory.mktemp("own"), first=False), []
-    page, index = tables.locate_shared_table_copy(DOMAIN_TABLE_LIST_ID)
+    page, index = tables.locate_shared_table_copy(DOMAIN_CACHED_TABLE_ID)
     page.publish_rows(index, [[b"new.example", None, b"0"]])
     checksum_at = page._buffer_offset(page._list_offset(index), 1) + 8
     for checksum in (0, page.arena.u64(checksum_at)):
@@ -280,10 +282,10 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, b"trunk"]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
     rule = [b"3", None, b"0", b"110", None, None, b"112", None, None, None]
-    page, index = tables.locate_shared_table_copy(DIALPLAN_TABLE_LIST_ID)
+    page, index = tables.locate_shared_table_copy(DIALPLAN_CACHED_TABLE_ID)
     page.publish_rows(index, [rule, [b"x", *rule[1:]]])
     for rows in ([good, bad], [good, bad], [good]):
-        tables.row_lists.publish_rows(ADDRESS_TABLE_LIST_ID, rows)
+        tables.domain_and_address_rows.publish_rows(ADDRESS_CACHED_TABLE_ID, rows)
         for worker in workers:
             worker.lists.apply_updates_from_shared_memory()
             assert (
@@ -297,15 +299,15 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
                 == b"112"
             )
             assert worker.lists.applied_version_by_table[
-                ADDRESS_TABLE_LIST_ID
-            ] == tables.row_lists.generation(ADDRESS_TABLE_LIST_ID)
+                ADDRESS_CACHED_TABLE_ID
+            ] == tables.domain_and_address_rows.generation(ADDRESS_CACHED_TABLE_ID)
     assert sum("ignored" in line for line in lines) == 4, (
         "one line per invalid row, and one with their number"
     )
     assert sum("row ignored table=dialplan" in line for line in lines) == 1
     assert sum("row ignored table=address" in line for line in lines) == 1
     long = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"x" * 5_000, None, b"0"]])
-    workers[0].lists.on_table_loaded(DOMAIN_TABLE_LIST_ID, long)
+    workers[0].lists.on_table_loaded(DOMAIN_CACHED_TABLE_ID, long)
     assert "list too long reason=" in lines[-1]
 
 
@@ -313,10 +315,10 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
     context, tables, tmp_path_factory, lines, monkeypatch
 ):
     worker, groups = ListLoadingWorker(context, tmp_path_factory.mktemp("own"), first=True), []
-    worker.lists.next_query_at_by_table = dict.fromkeys(QUERY_KIND_BY_LIST_ID, float("inf"))
+    worker.lists.next_query_at_by_table = dict.fromkeys(QUERY_KIND_BY_CACHED_TABLE_ID, float("inf"))
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
-    tables.row_lists.publish_rows(ADDRESS_TABLE_LIST_ID, [good, bad, bad, bad])
+    tables.domain_and_address_rows.publish_rows(ADDRESS_CACHED_TABLE_ID, [good, bad, bad, bad])
     monkeypatch.setattr("proxy.features.auth.address_groups.MAX_REPORTED_BAD_ROWS", 2)
     monkeypatch.setattr("proxy.features.auth.address_groups.ROWS_PER_LOAD_BATCH", 1)
     for _ in range(2):
@@ -343,10 +345,10 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
     assert all_of_them == "rows ignored table=address rows=3\n"
 
 
-@pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_LIST_ID))
+@pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_CACHED_TABLE_ID))
 def test_worker_waits_for_each_list_that_storage_supports(context, tables, lacking):
     lists, results = DatabaseTableCacheLoader(context, tables, worker=None, send_query=None), []  # type: ignore[arg-type]
-    lists.applied_version_by_table, lists.has_digest_algorithms = (
+    lists.applied_version_by_table, lists.are_digest_algorithms_known = (
         dict.fromkeys(lists.applied_version_by_table, 1) | {lacking: 0},
         True,
     )
@@ -354,11 +356,11 @@ def test_worker_waits_for_each_list_that_storage_supports(context, tables, lacki
         status = {"databases": [{"state": "up"}], "loaded": True, **more}
         context.tables.storage_status.write(orjson.dumps(status))
         results.append(lists.is_initial_load_done)
-    assert results == [lacking == DIALPLAN_TABLE_LIST_ID, False]
+    assert results == [lacking == DIALPLAN_CACHED_TABLE_ID, False]
 
 
 def test_user_credentials_are_shared_with_other_workers(context):
-    broadcast_credentials_result(context, b"news")
+    send_credentials_to_other_workers(context, b"news")
     messages = [[data for *_, data in context.tables.inbox(index).pop_batch(9)] for index in (0, 1)]
     assert messages == [[], [bytes((InternalMessage.CREDENTIALS_RESULT,)) + b"news"]]
 
@@ -378,13 +380,13 @@ def test_hashes_are_not_queried_when_policy_supplies_passwords(context, tables):
             context, tables, worker, lambda kind, fields, pending: query_kinds.append(kind)
         )
         lists.query_digest_algorithms()
-        assert lists.has_digest_algorithms == asks_policy
-    assert query_kinds == [QueryKind.HASHES]
+        assert lists.are_digest_algorithms_known == asks_policy
+    assert query_kinds == [QueryKind.READ_STORED_HA1_ALGORITHMS]
 
 
 def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
     offered: list[tuple[bool, ...]] = []
-    auth = SimpleNamespace(uses_policy_passwords=False, set_available_hashes=offered.append)
+    auth = SimpleNamespace(uses_policy_passwords=False, set_available_ha1_hashes=offered.append)
     rows = [[b"1", b"0"], [b"False", b"True"]]  # booleans as SQLite and PostgreSQL return them
 
     def finish_query(_kind: int, _fields: object, pending: Pending) -> None:
@@ -395,10 +397,10 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
     )  # type: ignore[arg-type]
     lists.query_digest_algorithms(), lists.query_digest_algorithms()
     assert offered == [(True, True, False), (True, False, True)]
-    assert lists.has_digest_algorithms
+    assert lists.are_digest_algorithms_known
     # FAILED: the table does not exist
     for status in (QueryStatus.UNAVAILABLE, None, QueryStatus.FAILED):
-        pending, lists.next_digest_algorithm_query_at, lists.has_digest_algorithms = (
+        pending, lists.next_digest_algorithm_query_at, lists.are_digest_algorithms_known = (
             Pending(),
             305.0,
             False,
@@ -406,9 +408,9 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
         pending.finish(TIMED_OUT if status is None else SimpleNamespace(status=status, rows=[]))
         lists.on_digest_algorithm_query_result(pending)
         expected = (305.0, True) if status == QueryStatus.FAILED else (10.0, False)
-        assert (lists.next_digest_algorithm_query_at, lists.has_digest_algorithms) == expected
+        assert (lists.next_digest_algorithm_query_at, lists.are_digest_algorithms_known) == expected
     lists.worker.features[Authentication] = None  # the database is not used for authentication
-    lists.apply_digest_algorithms()
+    lists.choose_offered_digest_algorithms()
     assert len(offered) == 2
 
 
@@ -431,18 +433,23 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
     now_ms = time.time_ns() // 1_000_000 + 1
     tables.nonces.record_use(7, now_ms, 1, 1, now_ms // 1000)
     cache_of(tables).store_result(b"sr\0u", RESULT_FOUND, b"body", now_ms // 1000)
-    tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [[b"example.org", None, b"0"]])
+    tables.domain_and_address_rows.publish_rows(
+        DOMAIN_CACHED_TABLE_ID, [[b"example.org", None, b"0"]]
+    )
     tables.close(clean=True)
     again = open_shared_tables(config, log)
     assert (again.nonces.occupied_slot_count, again.query_cache.count) == (1, 1)
-    assert again.row_lists.read_rows(DOMAIN_TABLE_LIST_ID) == (1, [[b"example.org", None, b"0"]])
+    assert again.domain_and_address_rows.read_rows(DOMAIN_CACHED_TABLE_ID) == (
+        1,
+        [[b"example.org", None, b"0"]],
+    )
     again.close(clean=True)
     larger = open_shared_tables(
         configured(tmp_path, nonces=5_000, cache=1_000, list_bytes=8_192), log
     )
     assert larger.nonces.capacity >= 5_000
     assert larger.query_cache.capacity == 1_000
-    assert larger.row_lists.max_list_bytes == 8_192
+    assert larger.domain_and_address_rows.max_list_bytes == 8_192
     larger.close(clean=True)
 
 

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import pytest
 
 from proxy.errors import ConfigError, ShmError, SipherdError
-from proxy.limits.counters import EVENTS_LOST
+from proxy.limits.counters import HISTORY_EVENTS_LOST
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.inbox import Inbox
 from workers.runtime.child import (
@@ -276,9 +276,9 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
         step(), context.heartbeat()
         results.append(
             (
-                reload_state.can_process_apply_config(context.process_row),
+                reload_state.can_process_apply_config(context.process_table_row),
                 context.policy_bytecode,
-                reload_state.get_active_revision(context.process_row),
+                reload_state.get_active_revision(context.process_table_row),
             )
         )
     if fails:
@@ -303,7 +303,7 @@ def test_committed_revision_is_applied_even_after_next_offer(context: ChildProce
         context.heartbeat()
         reload_state.commit_or_abort_reload(is_committed)
         results.append(
-            (context.policy_bytecode, reload_state.get_active_revision(context.process_row))
+            (context.policy_bytecode, reload_state.get_active_revision(context.process_table_row))
         )
     context.heartbeat()
     assert (results, context.policy_bytecode) == (
@@ -358,7 +358,9 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
 
 
 def test_lost_events_are_counted(context):
-    context.tables = dataclasses.replace(context.tables, events=Inbox.create(None, 4_096))
+    context.tables = dataclasses.replace(
+        context.tables, history_event_inbox=Inbox.create(None, 4_096)
+    )
     third = ChildProcessContext(
         int,
         tables=context.tables,
@@ -368,8 +370,8 @@ def test_lost_events_are_counted(context):
     )
     for number in range(100):
         third.log.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
-    lost = 100 - len(context.tables.events.pop_batch(100))
-    assert context.tables.process_table.counters(3).get(EVENTS_LOST) == lost > 0
+    lost = 100 - len(context.tables.history_event_inbox.pop_batch(100))
+    assert context.tables.process_table.counters(3).get(HISTORY_EVENTS_LOST) == lost > 0
 
 
 def test_child_logs_failure_to_acquire_resources(log, lines):
@@ -385,7 +387,7 @@ def test_child_logs_failure_to_acquire_resources(log, lines):
 
 
 def test_heartbeat_records_current_time(context: ChildProcessContext) -> None:
-    context.process_row, started_at = 3, monotonic_ms()
+    context.process_table_row, started_at = 3, monotonic_ms()
     context.heartbeat()
     assert (
         started_at <= context.tables.process_table.read_row(3).last_heartbeat_at <= monotonic_ms()

@@ -57,8 +57,8 @@ class GuardSetup:
         self.guard = FloodGuard(
             self.sources,
             self.counters,
-            ids.FLOOD_STOPPED,
-            ids.FLOOD_DISPLACED,
+            ids.DATAGRAMS_FROM_BANNED_SOURCES,
+            ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
             self.bans.on_rate_exceeded,
         )
         self.guard.now_ms = 1_000_500
@@ -89,13 +89,13 @@ def test_source_is_ipv4_address_or_ipv6_network(flood, host, same_source, other_
     assert flood.count_passed(same_source, 3) == 0
     assert flood.count_passed(other_source, 3) == 3
     assert [source for source, _ in flood.sources.list_bans(1_000_500)] == [parse_source_key(host)]
-    assert flood.counters.get(ids.FLOOD_STOPPED) == 7
+    assert flood.counters.get(ids.DATAGRAMS_FROM_BANNED_SOURCES) == 7
     assert flood.counters.get(ids.FLOOD_BANS) == 1
 
 
 def test_new_source_passes_even_if_it_evicts_another(flood):
     assert all(flood.count_passed(f"192.0.2.{number}", 1) for number in range(1, 255))
-    assert flood.counters.get(ids.FLOOD_DISPLACED) > 0
+    assert flood.counters.get(ids.SOURCES_EVICTED_FROM_FLOOD_TABLE) > 0
 
 
 def test_ban_expires(flood):
@@ -274,7 +274,7 @@ def test_repeated_ban_restarts_duration(flood, bans, lines):
 
 def test_some_emergency_calls_get_through_a_ban(flood):
     assert not flood.guard.may_check_for_emergency_call()
-    columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
+    columns = ids.DATAGRAMS_FROM_BANNED_SOURCES, ids.SOURCES_EVICTED_FROM_FLOOD_TABLE
     urgent = re.compile(b"112").search
     guard = FloodGuard(flood.sources, flood.counters, *columns, flood.bans.on_rate_exceeded, urgent)
     for _ in range(2):
@@ -287,10 +287,13 @@ def test_some_emergency_calls_get_through_a_ban(flood):
 
 
 def test_displaced_sources_are_counted(flood):
-    assert (flood.count_passed("192.0.2.1", 9), flood.counters.get(ids.FLOOD_DISPLACED)) == (6, 0)
+    assert (
+        flood.count_passed("192.0.2.1", 9),
+        flood.counters.get(ids.SOURCES_EVICTED_FROM_FLOOD_TABLE),
+    ) == (6, 0)
     for number in range(200):
         flood.count_passed(f"198.51.100.{number}", 1)
-    assert flood.counters.get(ids.FLOOD_DISPLACED) > 100
+    assert flood.counters.get(ids.SOURCES_EVICTED_FROM_FLOOD_TABLE) > 100
 
 
 def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
@@ -326,8 +329,8 @@ def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
         )
         == 5
     )
-    assert context.tables.process_table.counter_total(ids.FLOOD_STOPPED) == 5
-    assert context.tables.process_table.counters(context.process_row).get(ids.FLOOD_BANS) == 1
+    assert context.tables.process_table.counter_total(ids.DATAGRAMS_FROM_BANNED_SOURCES) == 5
+    assert context.tables.process_table.counters(context.process_table_row).get(ids.FLOOD_BANS) == 1
     bans = create_ban_manager(context)
     assert bans is not None
     bans.count_wrong_password("192.0.2.9")  # a wrong password counts for a minute
@@ -347,7 +350,7 @@ def now() -> int:
 
 
 def test_rl_list_finds_pipe_by_its_full_long_name(context, now):
-    context.tables.pipes.check_request(b"n" * 200, 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
+    context.tables.rate_limits.check_request(b"n" * 200, 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
     result = CommandRegistry(context).call("rl_list", {"pipe": "n" * 200})
     assert result["Pipe"]["counter"] == 1
     assert result["Pipe"]["id"].startswith("n" * 47 + "~")

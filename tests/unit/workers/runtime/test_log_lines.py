@@ -192,4 +192,4 @@ def test_line_has_time_and_process_despite_flood_of_other_events(log, lines, tok
     when, *rest = lines[-1].split()
     assert rest == ["info", f"test[{os.getpid()}]:", "other"]
     assert started_at <= datetime.fromisoformat(when) <= datetime.now(UTC)
-    assert not log.has_history
+    assert not log.is_history_enabled

@@ -163,9 +163,9 @@ def test_next_line_reports_suppressed_count(monkeypatch):
 
 def test_rate_limiter_tracks_limited_number_of_events():
     limit = LogRateLimiter()
-    for number in range(logs.MAX_RATE_LIMITED_EVENTS * 3):
+    for number in range(logs.MAX_EVENT_NAMES_IN_RATE_LIMITER * 3):
         limit.admit_line(str(number), 0.0)
-    assert len(limit._counts_by_event) <= logs.MAX_RATE_LIMITED_EVENTS
+    assert len(limit._counts_by_event) <= logs.MAX_EVENT_NAMES_IN_RATE_LIMITER
 
 
 def test_full_pipe_only_drops_lines():

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS
-from proxy.limits.counters import CERTIFICATE_DAYS_LEFT, STREAMS_OPENED
+from proxy.limits.counters import CERTIFICATE_DAYS_LEFT, CONNECTIONS_OPENED
 from proxy.limits.source import parse_source_key
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.flood_sources import FloodSourceTable
@@ -180,7 +180,7 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
         assert run(context) == 0
         loop, counted = (
             context.prepare_reload.__self__.loop,
-            context.tables.process_table.counters(context.process_row),
+            context.tables.process_table.counters(context.process_table_row),
         )
         for connection in [*loop.connections.values()]:
             loop.close(connection, "the test is over")
@@ -189,7 +189,7 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
     assert done == [context.config.streams.memory_mb, "files", "frozen", 50_000, "batch"]
     assert (loop.flows, loop.wake_fd) == (tables[index], mailboxes[index].eventfd)
     assert (loop.listeners_by_id, loop.handshaker.origins) == (listeners, ("https://phone.test",))
-    assert (counted.get(STREAMS_OPENED), loop.flows.state) == (2, STREAMS_PROCESS_STOPPED)
+    assert (counted.get(CONNECTIONS_OPENED), loop.flows.state) == (2, STREAMS_PROCESS_STOPPED)
     assert counted.get(CERTIFICATE_DAYS_LEFT) == (0 if index else 29)
 
 
@@ -253,7 +253,7 @@ def test_new_ban_closes_connections_as_another_ban_expires(context):
 
 def test_worker_started_after_streams_process_receives_messages(context):
     inbox = Inbox.create(str(context.config.node.runtime_dir / inbox_file_name(5)), 65_536)
-    context.tables.shards.distribute_shards([5])
+    context.tables.call_id_shards.distribute_shards([5])
     WorkerDispatcher(context).report_unsent_request(b"BYE")
     assert [data for *_, data in inbox.pop_batch(9)] == [UNSENT + b"BYE"]
 
@@ -266,7 +266,7 @@ def test_draining_workers_get_their_own_calls_and_are_woken(context):
         context.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
         context.inbox_eventfds[index] = os.eventfd(0)
         assert inboxes[-1].request_wakeup()
-    context.tables.worker_table.increment_version()
+    context.tables.worker_table.increment_table_version()
     delivery, phone = WorkerDispatcher(context), parse_address(b"127.0.0.1", 5060)
     delivery.refresh_draining_workers()
     for index in slots:

@@ -40,19 +40,19 @@ from workers.settings.routing_rules import (
 )
 from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
-from workers.storage.mirror import default_domain, domain_omitted_from_location_rows
+from workers.storage.mirror import default_domain, implied_domain_of_location_rows
 from workers.storage.process import db_write_interval_by_table
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.process import build_stream_limits
 from workers.supervisor.resources import LogOutput
 from workers.tables.cluster import inherit_cluster_state
-from workers.tables.dialogs import dialog_intervals
+from workers.tables.dialogs import dialog_ping_intervals_and_timeouts
 from workers.tables.limits import build_rate_limit_timing, create_configured_rate_limit_pipes
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import (
-    ADDRESS_TABLE_LIST_ID,
-    DIALPLAN_TABLE_LIST_ID,
-    DOMAIN_TABLE_LIST_ID,
+    ADDRESS_CACHED_TABLE_ID,
+    DIALPLAN_CACHED_TABLE_ID,
+    DOMAIN_CACHED_TABLE_ID,
     build_query_cache,
 )
 from workers.udp import authentication
@@ -143,8 +143,8 @@ def test_ratelimit_settings_reach_pipes_table(config, context):
         is_limit_per_interval=True,
         idle_expiry_ms=90_000,
     )
-    assert build_rate_limit_timing(config.ratelimit) == timing == context.tables.pipes.timing
-    assert context.tables.pipes.capacity == 33
+    assert build_rate_limit_timing(config.ratelimit) == timing == context.tables.rate_limits.timing
+    assert context.tables.rate_limits.capacity == 33
 
 
 def test_flood_settings_reach_sources_table(context):
@@ -158,9 +158,9 @@ def test_configured_limits_apply_from_startup(config, log):
     config = with_setting(config, "ratelimit", "pipes", ({"name": "own", "limit": 0},))
     config = with_setting(config, "flood", "wrong_passwords", 3)
     tables = open_shared_tables(with_setting(config, "flood", "enabled", False), log)
-    (pipe,) = pipe_view.list_pipes(tables.pipes, 1_000)
+    (pipe,) = pipe_view.list_pipes(tables.rate_limits, 1_000)
     assert (pipe.name, pipe.limit) == (b"own", 0)
-    assert pipe_view.get_pid_gains(tables.pipes) == PidGains()
+    assert pipe_view.get_pid_gains(tables.rate_limits) == PidGains()
     assert tables.flood_sources is not None
     assert tables.flood_sources.max_datagrams_per_interval > 10_000_000
     tables.close(clean=True)
@@ -173,7 +173,7 @@ def test_dialog_settings_reach_dialog_table(config, context):
         race_condition_timeout_s=8,
         delete_delay=7,
     )
-    assert dialog_intervals(config.dialog) == expected
+    assert dialog_ping_intervals_and_timeouts(config.dialog) == expected
     assert (context.tables.dialogs.capacity, context.tables.dialogs.opensips_hash_size) == (
         300,
         1_024,
@@ -220,12 +220,12 @@ def test_pipe_uses_its_own_algorithm_or_the_default(config, context, is_listed):
     declared = ({"name": "own", "limit": 2, "algorithm": "SBT"}, {"name": "usual", "limit": 3})
     config = with_setting(config, "ratelimit", "pipes", declared)
     config = with_setting(config, "ratelimit", "default_algorithm", "RED")
-    pipes = context.tables.pipes
+    pipes = context.tables.rate_limits
     if is_listed:
         create_configured_rate_limit_pipes(pipes, config)
     else:
         ratelimit = build_rate_limiter(
-            config, pipes, context.tables.process_table.counters(context.process_row)
+            config, pipes, context.tables.process_table.counters(context.process_table_row)
         )
         assert ratelimit.admit_request("own", None, None, 1.0)
         assert ratelimit.admit_request("usual", None, None, 1.0)
@@ -312,9 +312,9 @@ def test_home_nodes_are_mapped_to_site_addresses(config, context, node, own):
 
 
 def test_rows_omit_default_domain_without_use_domain(config, context):
-    assert domain_omitted_from_location_rows(context) == b""
+    assert implied_domain_of_location_rows(context) == b""
     context.config = with_setting(config, "storage", "use_domain", False)
-    assert domain_omitted_from_location_rows(context) == b"example.com"
+    assert implied_domain_of_location_rows(context) == b"example.com"
     context.config = Config.model_validate({"listen": {"udp": ["[2001:db8::5]:5060"]}})
     assert default_domain(context) == b"[2001:db8::5]"
 
@@ -336,15 +336,17 @@ def test_database_write_intervals_follow_settings(modes, seconds):
 
 
 def test_auth_tables_have_configured_size(context):
-    access = context.tables.access_tables
+    access = context.tables.access_control_tables
     assert access.query_cache.capacity == 5_000
     assert 3_000 <= access.nonces.capacity < 6_000
     assert access.nonces.lifetime_ms == 70_000
-    assert {access.row_lists.max_list_bytes, access.extra_row_lists.max_list_bytes} == {9_024}
+    assert {access.domain_and_address_rows.max_list_bytes, access.dialplan_rows.max_list_bytes} == {
+        9_024
+    }
 
 
 def test_credential_cache_uses_configured_ttls(config, context):
-    user_cache = build_query_cache(config.auth, context.tables.access_tables)
+    user_cache = build_query_cache(config.auth, context.tables.access_control_tables)
     assert (user_cache.ttl, user_cache.negative_ttl, user_cache.stale_seconds) == (70, 7, 700)
 
 
@@ -384,9 +386,9 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
 
 
 def test_each_list_has_a_page_to_itself(context):
-    lists = (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
+    lists = (DOMAIN_CACHED_TABLE_ID, ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID)
     locations = [
-        context.tables.access_tables.locate_shared_table_copy(list_id) for list_id in lists
+        context.tables.access_control_tables.locate_shared_table_copy(list_id) for list_id in lists
     ]
     for number, (page, index) in zip(lists, locations, strict=True):
         page.publish_rows(index, [[b"%d" % number]])
@@ -414,7 +416,10 @@ def test_no_two_workers_make_the_same_nonce(config, context):
 @pytest.mark.parametrize(
     ("changed", "seen"),
     [
-        (("storage", "list_bytes", 90_048), lambda access: access.row_lists.max_list_bytes),
+        (
+            ("storage", "list_bytes", 90_048),
+            lambda access: access.domain_and_address_rows.max_list_bytes,
+        ),
         (("auth", "nonces", 2_000), lambda access: access.nonces.capacity),
         (("auth", "nonce_lifetime", 90), lambda access: access.nonces.lifetime_ms),
         (("auth", "nonce_lifetime", 60), lambda access: access.nonces.lifetime_ms),
@@ -425,9 +430,12 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
     for settings in (config, config, other, other):
         tables = open_shared_tables(settings, log)
         results.append(
-            (seen(tables.access_tables), tables.access_tables.nonces.occupied_slot_count)
+            (
+                seen(tables.access_control_tables),
+                tables.access_control_tables.nonces.occupied_slot_count,
+            )
         )
-        tables.access_tables.nonces.record_use(1, 1 << 41, 1, 0, 1)
+        tables.access_control_tables.nonces.record_use(1, 1 << 41, 1, 0, 1)
         tables.close(clean=True)
     values, in_use = zip(*results, strict=True)
     assert values[0] == values[1] != values[2] == values[3]
@@ -442,7 +450,7 @@ def test_write_through_wait_uses_configured_limits(context):
     )
     parked = setup_delayed_register_responses(context, worker)
     assert (parked.max_wait_s, parked.max_queue_length) == (2.5, 17)
-    assert parked.retry_after == b"Retry-After: 9\r\n"
+    assert parked.retry_after_header == b"Retry-After: 9\r\n"
 
 
 def test_streams_process_uses_configured_connection_limits(config):

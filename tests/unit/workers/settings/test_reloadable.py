@@ -56,7 +56,7 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
         7,
     ),
     ("dialog", "late_requests", "relay"): (
-        lambda w: w.dialog_tracker.store.rules.refuse_late,
+        lambda w: w.dialog_tracker.store.rules.rejects_requests_after_end,
         False,
     ),
     ("dialog", "options_ping_interval", 41): (
@@ -101,7 +101,9 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
     ("registrar", "path_mode", "none"): (lambda w: w.registrar.rules.accepts_path, False),
     ("registrar", "retry_after", 9): (
         lambda w: w.registrar.rules.retry_after, b"Retry-After: 9\r\n"),
-    ("registrar", "short_expires", "raise"): (lambda w: w.registrar.rules.rejects_too_brief, False),
+    ("registrar", "short_expires", "raise"): (
+        lambda w: w.registrar.rules.rejects_short_expires_with_423, False
+    ),
     ("registrar", "when_full", "replace"): (lambda w: w.registrar.rules.replace_when_full, True),
     ("routing", "answer_seconds", 25): (lambda w: w.invite_timeout_s, 25.0),
     ("routing", "emergency", ("110", "117", "118", "144")): (

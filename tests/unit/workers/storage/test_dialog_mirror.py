@@ -227,5 +227,5 @@ def test_dialog_too_large_for_row_is_logged(mirror, lines, monkeypatch):
 
     monkeypatch.setattr("workers.storage.dialog_mirror.dialog_row", too_large)
     store(mirror, call()), mirror.reconcile_with_database()
-    assert (versions(mirror), mirror.counters.get(ids.STORAGE_ROWS_REFUSED)) == ([], 1)
+    assert (versions(mirror), mirror.counters.get(ids.ROWS_REJECTED_BY_DATABASE)) == ([], 1)
     assert "row refused table=dialog key=" in lines[-1]

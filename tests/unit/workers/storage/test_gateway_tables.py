@@ -105,46 +105,46 @@ def snapshot_files(context: Any) -> set[str]:
 def test_old_snapshots_are_deleted_and_latest_survives_restart(context, database):
     tables = GatewayTableLoader(context, [database])
     # the last generation has one digit more than the previous one
-    context.tables.gateways.publish_snapshot_generation(8 - MAX_SNAPSHOT_FILES)
+    context.tables.gateways.publish_gateway_file_version(8 - MAX_SNAPSHOT_FILES)
     for _ in range(MAX_SNAPSHOT_FILES + 2):
         tables._load(configured_gateway_tables(context.config))
-    last = context.tables.gateways.snapshot_generation
+    last = context.tables.gateways.gateway_file_version
     assert snapshot_files(context) == {
         f"gateways-{last - number}.book" for number in range(MAX_SNAPSHOT_FILES)
     }
     assert len(tables._open_route_snapshots) == MAX_SNAPSHOT_FILES
     tables._open_route_snapshots.clear()  # the process has exited
-    context.tables.gateways.publish_snapshot_generation(0)  # as after a reboot
+    context.tables.gateways.publish_gateway_file_version(0)  # as after a reboot
     successor = GatewayTableLoader(context, [])
-    assert context.tables.gateways.snapshot_generation == last
+    assert context.tables.gateways.gateway_file_version == last
     assert len(successor._open_route_snapshots) == 1, (
         "kept for processes that have not opened it yet"
     )
     started_at = time.monotonic()
     successor.start_load_if_due(0.0), wait_for(successor)
-    assert context.tables.gateways.snapshot_generation == last, "there is no database"
+    assert context.tables.gateways.gateway_file_version == last, "there is no database"
     before = successor._thread
     successor.start_load_if_due(started_at + LOAD_RETRY_DELAY_S - 0.1)
     assert successor._thread is before, "the retry waits for its delay"
     assert before.daemon, "a hung database does not delay the process's exit"
     successor._databases = [database]
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
-    assert context.tables.gateways.snapshot_generation == last + 1
-    successor.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
+    assert context.tables.gateways.gateway_file_version == last + 1
+    successor.request_load(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
-    assert context.tables.gateways.snapshot_generation == last + 2, "loaded only once"
+    assert context.tables.gateways.gateway_file_version == last + 2, "loaded only once"
 
 
 def test_unfinished_snapshot_falls_back_to_previous_one(context, database):
     GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
     (context.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
     (context.config.node.runtime_dir / "gateways-copy.book").touch()
-    context.tables.gateways.publish_snapshot_generation(0)
+    context.tables.gateways.publish_gateway_file_version(0)
     successor = GatewayTableLoader(context, [database])
-    assert context.tables.gateways.snapshot_generation == 1
+    assert context.tables.gateways.gateway_file_version == 1
     successor._load(configured_gateway_tables(context.config))
-    assert context.tables.gateways.snapshot_generation == 2
+    assert context.tables.gateways.gateway_file_version == 2
 
 
 def test_next_database_is_read_when_first_is_unavailable(context, database, tmp_path, lines):
@@ -156,11 +156,11 @@ def test_next_database_is_read_when_first_is_unavailable(context, database, tmp_
     for is_allowed in (True, False):
         database.breaker.is_enabled = is_allowed
         tables._load(configured_gateway_tables(context.config))
-        read.append((context.tables.gateways.snapshot_generation, tables._is_load_requested))
+        read.append((context.tables.gateways.gateway_file_version, tables._is_load_requested))
     assert read == [(1, False), (1, False)]
     tables._databases = [database, Database(database.url, context.log)]
     tables._load(configured_gateway_tables(context.config))
-    assert context.tables.gateways.snapshot_generation == 2, (
+    assert context.tables.gateways.gateway_file_version == 2, (
         "a disabled database does not hide the next one"
     )
     assert sum('cannot load gateways reason="no such table' in line for line in lines) == 1
@@ -188,7 +188,7 @@ def test_readers_see_latest_snapshot(context, database):
 def test_reload_waits_limited_time_for_added_tables(context, database):
     tables = GatewayTableLoader(context, [database])
     tables.start_load_if_due(0.0), wait_for(tables)
-    read = context.tables.gateways.snapshot_generation
+    read = context.tables.gateways.gateway_file_version
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     for same in ({}, {"own": own}):
         expected = with_gateway_sets(context, {**context.config.gateways, **same})
@@ -199,12 +199,12 @@ def test_reload_waits_limited_time_for_added_tables(context, database):
     expected = with_gateway_sets(context, more)
     assert tables.prepare_reload(expected) is None
     tables.start_load_if_due(0.0), wait_for(tables)
-    assert context.tables.gateways.snapshot_generation == read + 1
+    assert context.tables.gateways.gateway_file_version == read + 1
     commit = tables.prepare_reload(expected)
     assert commit is not None
     context.config = expected.config
     commit(), tables.start_load_if_due(0.0), wait_for(tables)
-    assert context.tables.gateways.snapshot_generation == read + 1, "the tables are not read twice"
+    assert context.tables.gateways.gateway_file_version == read + 1, "the tables are not read twice"
     other = with_gateway_sets(context, {**more, "c": GatewaySetSettings(table="load_balancer")})
     started_at = time.monotonic()
     assert tables.prepare_reload(other) is None
@@ -222,7 +222,7 @@ def test_reload_waits_for_added_media_relay_table(context, database):
     tables.start_load_if_due(0.0), wait_for(tables)
     source = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
     source.reload_if_changed({})
-    assert source.table_data["engines"] == []
+    assert source.data_from_database["engines"] == []
 
 
 @pytest.mark.parametrize(
@@ -269,7 +269,10 @@ def test_load_in_progress_is_visible_and_loads_are_serialized(context):
     tables._load = lambda _: (seen.append(table.is_loading_from_db), may_end.wait())
     tables.start_load_if_due(0.0)
     first = tables._thread
-    tables.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])), tables.start_load_if_due(0.0)
+    (
+        tables.request_load(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])),
+        tables.start_load_if_due(0.0),
+    )
     may_end.set()
     assert tables._thread is first
     tables.prepare_reload(with_gateway_sets(context, {}))  # must not discard the pending request
@@ -362,7 +365,7 @@ def test_media_relay_table_is_read_without_gateways(context, database):
     tables.start_load_if_due(0.0), wait_for(tables)
     source = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
     assert source.reload_if_changed({})
-    assert source.table_data["engines"] == ["192.0.2.8:2223=2"]
+    assert source.data_from_database["engines"] == ["192.0.2.8:2223=2"]
     insert(database, "UPDATE rtpengine SET socket = ''")
     reported = describe_invalid_rows(str(database.url), context.config)
     assert reported == ["rtpengine 1 is ignored: socket lists no media relay"]
@@ -389,7 +392,7 @@ def test_dr_number_routing_shows_matching_rule(context, database):
     source.reload_if_changed(context.config.gateways)
     router = build_gateways(source, context.tables.gateways).router
     assert router is not None
-    assert started_at <= source.table_data["read_at"] <= time.time()
+    assert started_at <= source.data_from_database["read_at"] <= time.time()
     assert len(router.select_gateways("4930", 2, random.random).members) == 2
     assert commands.call("dr_carrier_status", ["cheap", "0"]) == "OK"
     assert not router.select_gateways("4930", 2, random.random), "workers see the change at once"

@@ -37,7 +37,7 @@ from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.location_mirror import TOMBSTONE_TABLE_RETRY_S, LocationSqlMirror
 from workers.storage.mirror import WriteBatch, default_domain, record_version_for_time
-from workers.storage.mirrored_table import WRITE_QUEUE_PRUNE_MARGIN_KEYS
+from workers.storage.mirrored_table import SURPLUS_QUEUED_KEYS_BEFORE_PRUNING
 from workers.storage.row_writer import DELETE_CHUNK_ROWS
 from workers.storage.shutdown_marker import write_shutdown_marker
 
@@ -352,9 +352,9 @@ def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, context):
 
 def test_bindings_added_and_removed_during_outage_use_no_memory(mirror, editor):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
-    removed = [b"%d" % number for number in range(WRITE_QUEUE_PRUNE_MARGIN_KEYS)]
+    removed = [b"%d" % number for number in range(SURPLUS_QUEUED_KEYS_BEFORE_PRUNING)]
     mirror.queue_changed_keys([AOR, *removed])
-    assert len(mirror.keys_to_write) == WRITE_QUEUE_PRUNE_MARGIN_KEYS + 1
+    assert len(mirror.keys_to_write) == SURPLUS_QUEUED_KEYS_BEFORE_PRUNING + 1
     # rows that have yet to be deleted
     mirror.db_state_by_key[b"x"] = mirror.db_state_by_key[b"y"] = NO_KNOWN_ROWS
     mirror.queue_changed_keys([b"x", b"y", b"another"])
@@ -370,7 +370,7 @@ def test_stripe_or_whole_table_can_be_marked_pending(mirror, monkeypatch):
     assert {*mirror.keys_to_write} == keys
     mirror.flush()
     stripes = {key: table.hash_key(key) & table.lock_stripe_mask for key in keys}
-    mirror.queue_hash_stripe_for_writing(last := max(stripes.values()))
+    mirror.queue_hash_table_section(last := max(stripes.values()))
     assert {*mirror.keys_to_write} == {key for key in keys if stripes[key] == last}
 
 
@@ -540,7 +540,7 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
     assert is_written_whole(changed_at(7, make_binding_tombstone(phone(b"sip:a@h"), NOW, 7))), (
         "all bindings have been removed"
     )
-    counted = (ids.STORAGE_ROWS_WRITTEN, ids.STORAGE_FAILURES, ids.STORAGE_COMPARISONS)
+    counted = (ids.STORAGE_ROWS_WRITTEN, ids.STORAGE_FAILURES, ids.FULL_COMPARISONS_WITH_DATABASE)
     assert [*map(mirror.counters.get, counted)] == [6 * len(keys), 0, 1]
 
 
@@ -783,7 +783,7 @@ def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
     piece = WriteBatch()
     piece.tombstones = [(AOR, changed_at(n, phone(b"sip:gone@h"))) for n in (4, 5)]
     mirror.on_write_rejected(AOR, piece, SqlStatementRejected("no"))
-    assert mirror.rejected_write_hashes == {
+    assert mirror.hashes_of_rejected_writes == {
         aor_change_hash(AOR, record_version_for_time(NOW + n)) for n in range(1, 6)
     }
 

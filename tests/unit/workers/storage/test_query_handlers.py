@@ -21,7 +21,7 @@ from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_PENDING
 from proxy.features.auth.user_queries import SubscriberQuery
-from proxy.limits.counters import INBOX_FULL
+from proxy.limits.counters import MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.queries import (
     FieldValues,
@@ -39,7 +39,7 @@ from workers.runtime import storage_client
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.storage_client import (
     LATE_QUERY_RESULT_WAIT_S,
-    UNAVAILABLE_RESULT,
+    STORAGE_UNAVAILABLE_RESULT,
     StorageClient,
     StorageResult,
     wait_for_storage_ready,
@@ -129,7 +129,11 @@ def test_missing_table_is_logged_once(handler, lines):
         for table in ("address", "subscriber", "dialplan"):
             connection.exec_driver_sql(f"DROP TABLE {table}")
     for number in range(6):
-        kind = (QueryKind.ADDRESSES, QueryKind.HASHES, QueryKind.DIALPLAN)[number % 3]
+        kind = (
+            QueryKind.READ_ADDRESS_TABLE,
+            QueryKind.READ_STORED_HA1_ALGORITHMS,
+            QueryKind.DIALPLAN,
+        )[number % 3]
         handler.handle_query(StorageQuery(kind, 0, number, []))
     answered = [QueryStatus.FAILED, QueryStatus.ANSWERED, QueryStatus.ANSWERED]
     assert [handler.results[number][0] for number in range(6)] == 2 * answered
@@ -140,13 +144,13 @@ def test_missing_table_is_logged_once(handler, lines):
     assert handler.results[9][0] == QueryStatus.FAILED
     for number, bad in enumerate(("alice", "", "alice"), 10):
         handler.database_set.bad = bad
-        handler.handle_query(StorageQuery(QueryKind.URIS, 0, number, [b"alice", None]))
+        handler.handle_query(StorageQuery(QueryKind.READ_URI_TABLE, 0, number, [b"alice", None]))
     assert sum("kind=URIS error=no" in line for line in lines) == 2, (
         "logged again, because a query succeeded in between"
     )
-    handler.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 20, []))
+    handler.handle_query(StorageQuery(QueryKind.READ_ADDRESS_TABLE, 0, 20, []))
     handler.database_set.bad = "[]"
-    handler.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 21, []))
+    handler.handle_query(StorageQuery(QueryKind.READ_ADDRESS_TABLE, 0, 21, []))
     assert sum("kind=ADDRESSES" in line for line in lines) == 2, (
         "logged again for a different error"
     )
@@ -179,12 +183,12 @@ ROWS = {
 @pytest.mark.parametrize(
     ("kind", "table", "query_fields", "left_out"),
     [
-        (QueryKind.URIS, "uri", [[b"alice", b"A.example"], [b"alice", None]], {"domain"}),
+        (QueryKind.READ_URI_TABLE, "uri", [[b"alice", b"A.example"], [b"alice", None]], {"domain"}),
         (QueryKind.ALIASES, "dbaliases", [[], [b"s", b"b"], [b"s", None]], set()),
         (QueryKind.DOMAINS, "domain", [[]], set()),
-        (QueryKind.ADDRESSES, "address", [[]], set()),
+        (QueryKind.READ_ADDRESS_TABLE, "address", [[]], set()),
         (QueryKind.DIALPLAN, "dialplan", [[]], set()),
-        (QueryKind.NODES, "clusterer", [[]], set()),
+        (QueryKind.READ_CLUSTER_NODES, "clusterer", [[]], set()),
     ],
 )
 def test_row_fields_are_returned_in_column_order(handler, kind, table, query_fields, left_out):
@@ -221,7 +225,7 @@ def test_sha_digest_is_offered_only_if_some_user_has_such_a_hash(handler):
             connection.exec_driver_sql(
                 f"UPDATE subscriber SET {column} = 'x' WHERE username = 'u3'"
             )
-        handler.handle_query(StorageQuery(QueryKind.HASHES, 0, number, []))
+        handler.handle_query(StorageQuery(QueryKind.READ_STORED_HA1_ALGORITHMS, 0, number, []))
     flags = [handler.results[number][1][0] for number in range(3)]
     assert flags == [[b"False", b"False"], [b"True", b"False"], [b"True", b"True"]]
 
@@ -335,7 +339,7 @@ def test_query_that_never_fits_into_the_queue_is_counted_as_lost(context, world)
     fill(context.tables.storage_queries)
     StorageClient(context, world.worker).query(QueryKind.DOMAINS, [], Pending(), 0.5)
     world.wait(1)
-    assert context.tables.process_table.counter_total(INBOX_FULL) == 1
+    assert context.tables.process_table.counter_total(MESSAGES_LOST_TO_FULL_INBOX) == 1
 
 
 def test_query_is_retried_when_queue_is_full(context, world):
@@ -400,7 +404,7 @@ def test_late_result_is_delivered_but_query_eventually_discarded(context, world,
     assert list(client.in_flight_queries) == [3, 4], "the next query evicts the oldest"
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     assert list(client.in_flight_queries) == [4, 5]
-    while world.worker.pending_operations.start_operation(Pending(), 60.0, world.worker.now):
+    while world.worker.pending_operations.try_add_with_timeout(Pending(), 60.0, world.worker.now):
         refused = Pending()
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], refused)
     assert (refused.result, list(client.in_flight_queries)) == (TIMED_OUT, [4, 5])
@@ -433,7 +437,7 @@ def test_no_wait_when_no_database_is_configured(context, world):
     context.stop_fd = context.supervisor_liveness_fd = context.wakeup_fd
     wait_for_storage_ready(context, 3_600.0)
     StorageClient(context, world.worker).query(QueryKind.DOMAINS, [], pending)
-    assert pending.result == UNAVAILABLE_RESULT
+    assert pending.result == STORAGE_UNAVAILABLE_RESULT
 
 
 def test_result_for_crashed_worker_is_ignored_by_replacement(context, world):
@@ -494,13 +498,13 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     assert preloads == [is_read, False, is_read], "no second preload soon after a successful one"
     realm = {"use_domain": True, "calculate_ha1": context.config.auth.calculate_ha1}
     query = SubscriberQuery(b"alice", b"example.com", **realm)
-    entry = build_query_cache(context.config.auth, context.tables.access_tables).get_result(
+    entry = build_query_cache(context.config.auth, context.tables.access_control_tables).get_result(
         query.cache_key
     )
     record = query.encode_result_rows([[*(value.encode() for value in last), b"", b""]])
     assert (entry.state, entry.body) == (state, record if is_read else b"")
     if is_read:
-        cache = build_query_cache(context.config.auth, context.tables.access_tables)
+        cache = build_query_cache(context.config.auth, context.tables.access_control_tables)
         # only entries about to expire are fetched again
         for later, fetched in ((74, now), (75, now + 75)):
             groups.last_row_id = ROWS_PER_PAGE

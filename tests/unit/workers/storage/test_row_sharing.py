@@ -49,7 +49,11 @@ from workers.storage.row_caches import MAX_CHANGED_USERS_BEFORE_FULL_FLUSH, RowC
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import add_user
 from workers.system.clocks import wall_ms
-from workers.tables.users import ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID, DOMAIN_TABLE_LIST_ID
+from workers.tables.users import (
+    ADDRESS_CACHED_TABLE_ID,
+    DIALPLAN_CACHED_TABLE_ID,
+    DOMAIN_CACHED_TABLE_ID,
+)
 
 TABLES = ("subscriber", "domain")
 
@@ -267,7 +271,9 @@ def test_messages_pass_between_thread_and_process(context):
         context, SimpleNamespace(on_rows_changed=changes.append), eventfd
     )
     for _ in range(MAX_QUEUED_PEER_MESSAGES + 1):
-        between.on_peer_message(StorageQuery(QueryKind.ROWS, 0, 258, [b"heard"]))
+        between.on_peer_message(
+            StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, 258, [b"heard"])
+        )
     assert (between._peer_message_queue.qsize(), between._peer_message_queue.get()) == (
         MAX_QUEUED_PEER_MESSAGES,
         (258, b"heard"),
@@ -389,11 +395,11 @@ def config(config: Config) -> Config:
 def test_changed_rows_trigger_reload_in_their_readers(context):
     reloads: list[Any] = []
     readers = RowCacheInvalidator(context, SimpleNamespace(request_load=reloads.append))  # type: ignore[arg-type]
-    context.tables.shards.distribute_shards([1])
+    context.tables.call_id_shards.distribute_shards([1])
     readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
     readers.on_rows_changed({"dialplan": [["1"]]})
     messages = [data for *_, data in context.tables.inbox(1).pop_batch(9)]
-    lists = (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
+    lists = (DOMAIN_CACHED_TABLE_ID, ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID)
     assert sorted(messages) == [
         bytes((InternalMessage.RELOAD_CACHED_TABLE, number)) for number in lists
     ]
@@ -401,9 +407,9 @@ def test_changed_rows_trigger_reload_in_their_readers(context):
     context.config = with_setting(context.config, "media", "table", "rtpengine")
     for table in ("dispatcher", "dr_rules", "dr_carriers", "rtpengine"):
         readers.on_rows_changed({"own": [["1"]], table: [["1"]]})
-        assert reloads.pop().kind == QueryKind.GATEWAYS
+        assert reloads.pop().kind == QueryKind.RELOAD_GATEWAYS
     readers._process_context = SimpleNamespace(
-        config=context.config, tables=SimpleNamespace(access_tables=None)
+        config=context.config, tables=SimpleNamespace(access_control_tables=None)
     )
     readers.on_rows_changed({"subscriber": [["alice", "a"]]})  # on a node without authentication
 
@@ -425,7 +431,7 @@ def test_changed_rows_trigger_reload_in_their_readers(context):
 )
 def test_changed_subscriber_row_invalidates_cache(context, more, is_kept):
     now = int(time.time())
-    user_cache = get_subscriber_cache(context, context.tables.access_tables)
+    user_cache = get_subscriber_cache(context, context.tables.access_control_tables)
     keys = [
         subscriber_cache_keys(context.config, user, "example.com")[0] for user in ("alice", "bob")
     ]
@@ -442,7 +448,10 @@ def test_changed_subscriber_row_invalidates_cache(context, more, is_kept):
 
 @pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuery), ("uri", AllowedUrisQuery)])
 def test_changed_alias_or_uri_row_invalidates_cache(context, table, kind):
-    now, user_cache = int(time.time()), get_subscriber_cache(context, context.tables.access_tables)
+    now, user_cache = (
+        int(time.time()),
+        get_subscriber_cache(context, context.tables.access_control_tables),
+    )
     keys = [kind(user, b"example.com").cache_key for user in (b"Alice", b"bob")]
     for key in keys:
         user_cache.store_result(key, RESULT_FOUND, b"", now)

@@ -37,9 +37,9 @@ from proxy.registrar.edit import LocationEditor
 from proxy.registrar.row_differences import binding_contact_ids
 from proxy.registrar.rows import LocationRow
 from proxy.registrar.tombstones import make_binding_tombstone
-from proxy.shm.continuity import last_shutdown
+from proxy.shm.continuity import last_shutdown_token_and_time
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.table_ids import DIALOGS, LOCATION, STORAGE_CHANGE_READER
+from proxy.shm.table_ids import DIALOGS, LOCATION, STORAGE_CHANGE_READER_ID
 from proxy.sip.address import Address
 from proxy.storage import schema
 from proxy.storage.queries import (
@@ -51,7 +51,7 @@ from proxy.storage.queries import (
     decode_result_part,
     encode_storage_query,
 )
-from proxy.storage.status import persisted_removal_version
+from proxy.storage.status import deletions_written_up_to_version
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.servers.process_harness import wait_for
@@ -93,7 +93,7 @@ from workers.storage.process import (
 )
 from workers.storage.setup import create_tables
 from workers.storage.shutdown_marker import consume_shutdown_marker, write_shutdown_marker
-from workers.tables.users import DOMAIN_TABLE_LIST_ID
+from workers.tables.users import DOMAIN_CACHED_TABLE_ID
 
 WRITE_BACK, WRITE_THROUGH = "single-instance-sql-write-back", "single-instance-sql-write-through"
 
@@ -251,7 +251,9 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     ring, stores, seen = storage.context.tables.changes, storage.process.database_set, []
 
     def record(event: object) -> None:
-        seen.append((event, ring.processed_position(STORAGE_CHANGE_READER) == ring.head_position))
+        seen.append(
+            (event, ring.processed_position(STORAGE_CHANGE_READER_ID) == ring.head_position)
+        )
 
     def flush(table_id: int) -> bool:
         record(table_id)
@@ -289,7 +291,9 @@ def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage
     assert [stores.continue_rescan(), stores.continue_rescan()] == [True, False]
     tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()
-    assert [last_shutdown(table)[0] > 0 for table in (tables.location, tables.dialogs)] == [
+    assert [
+        last_shutdown_token_and_time(table)[0] > 0 for table in (tables.location, tables.dialogs)
+    ] == [
         False,
         True,
     ]
@@ -305,7 +309,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     storage.register("a"), storage.call(1)
     storage.advance(1)
     assert (
-        context.tables.changes.processed_position(STORAGE_CHANGE_READER)
+        context.tables.changes.processed_position(STORAGE_CHANGE_READER_ID)
         == context.tables.changes.head_position
     ) == has_phones
     assert [*store.server.primary.documents] == [b"a@example.com"] * has_phones
@@ -323,7 +327,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     assert storage.process.idle_sleep_s == 0.1, (
         "short, so that registrations at other servers are seen quickly"
     )
-    assert (context.tables.process_table.counter_total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
+    assert (context.tables.process_table.counter_total(ids.REDIS_TOTAL_QUERIES) > 0) == has_phones
     storage.process.database_set.databases.clear()
     assert storage.process.database_set.fetch_rows(text("SELECT 1")) == [], (
         "without an SQL database there are no rows"
@@ -347,7 +351,7 @@ def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
     flushes = storage.status["flushes"]
     monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     storage.register("carol"), storage.register("dave")
-    storage.query(QueryKind.FLUSH)
+    storage.query(QueryKind.FLUSH_PENDING_WRITES)
     assert storage.play()[0] == {"alice", "bob", "carol", "dave"}
     assert storage.status["flushes"] == flushes + 1
     assert not storage.context.tables.inbox(1).pop_batch(9), "no worker waits for it"
@@ -370,19 +374,19 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     storage.register("a")
     assert storage.play(1) == [{"a"}, second]
     assert in_use() == [True, bool(second)]
-    forgotten_before = persisted_removal_version(
+    forgotten_before = deletions_written_up_to_version(
         storage.context.tables.storage_status.read(), LOCATION
     )
     has_all = forgotten_before >= record_version_for_time(started_at - UNCOMMITTED_CHANGE_MARGIN_S)
     assert has_all == bool(second), "an inactive database may still have the removed rows"
-    storage.query(QueryKind.SET_DATABASE, 0, 0, 0)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0)
     storage.play(1)
     storage.register("b")
     assert storage.play(1) == [{"a"}, {"a", "b"}]
     assert in_use() == [False, True]
     assert [database["allowed"] for database in storage.status["databases"]] == [False, True]
     assert storage.status["policy"] == settings["policy"]
-    storage.query(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 1, 1)
     storage.play(1)
     storage.register("c")
     assert storage.play(1) == [{"a", "b", "c"}, {"a", "b", "c"} if second else {"a", "b"}]
@@ -404,19 +408,19 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
 @pytest.mark.parametrize("is_second_start", [False, True])
 def test_rows_lost_during_database_outage_are_rewritten(storage, is_second_start):
     """The database may have been restored from an old backup."""
-    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 1, 0, 0)
     storage.register("a"), storage.call()
     assert storage.play(1)[0] == {"a"}
     if is_second_start:  # after a clean restart, rows missing at first count as removed
         storage.context.tables.process_table.release_row(3)  # the last worker
         storage.process.shut_down()
         storage.end(), storage.begin()
-        storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
+        storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 1, 0, 0)
         storage.play(1)
-    storage.query(QueryKind.SET_DATABASE, 0, 0, 0)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0)
     storage.play(1)
     storage.execute("DELETE FROM location"), storage.execute("DELETE FROM dialog")
-    storage.query(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 1, 1)
     storage.play(1)
     assert storage.play(1)[0] == {"a"}
     assert storage.users("dialog", "callid") == {"call-1"}
@@ -427,7 +431,7 @@ def test_rows_lost_during_database_outage_are_rewritten(storage, is_second_start
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_restored_stale_rows_are_replaced_by_newer_state(storage):
-    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 1, 0, 0)
     tracker = storage.call()
     storage.register("a"), storage.play(1)
     for table in ("location", "dialog"):
@@ -438,12 +442,12 @@ def test_restored_stale_rows_are_replaced_by_newer_state(storage):
         storage.play(1),
     )
     latest = storage.users(column="kv_store")
-    storage.query(QueryKind.SET_DATABASE, 0, 0, 0)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0)
     for table in ("location", "dialog"):
         storage.execute(f"DELETE FROM {table}")
         storage.execute(f"INSERT INTO {table} SELECT * FROM old_{table}")
     assert storage.users(column="kv_store") != latest
-    storage.query(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 1, 1)
     storage.play(1), storage.play(1)
     assert (storage.users(column="kv_store"), storage.users("dialog", "callid")) == (latest, set())
 
@@ -452,10 +456,10 @@ def test_up_to_date_database_gets_no_writes_on_return(storage):
     def written() -> int:
         return storage.context.tables.process_table.counter_total(ids.STORAGE_ROWS_WRITTEN)
 
-    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 1, 0, 0)
     storage.register("a"), storage.play(1)
     for allowed in (0, 1):
-        storage.query(QueryKind.SET_DATABASE, 0, allowed, allowed)
+        storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, allowed, allowed)
         storage.play(1), storage.play(1)
     assert (storage.status["databases"][0]["in_use"], written()) == (True, 1)
 
@@ -468,29 +472,35 @@ def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
     storage.play()
     storage.process.database_set.databases[1].conflict_retry_count = 3
     storage.process.handle_db_set_command(
-        StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"0", b"0"])
+        StorageQuery(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, [b"0", b"0", b"0"])
     )
     assert statuses("allowed", "in_use", "repeated") == [[False, True], [True, True], [0, 3]]
     storage.advance()
     assert statuses("in_use") == [[False, True]]
-    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
-    storage.register("a"), storage.call(), storage.query(QueryKind.FLUSH)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 1, 0, 0)
+    storage.register("a"), storage.call(), storage.query(QueryKind.FLUSH_PENDING_WRITES)
     assert statuses("pending", "current") == [[2, 2], [False, False]]
     assert (storage.status["pending"], storage.status["written"]) == (2, False)
     # each database has lost some rows meanwhile
     for number, table in enumerate(("location", "dialog")):
         (
-            storage.query(QueryKind.SET_DATABASE, number, 1, 1),
-            storage.query(QueryKind.SET_DATABASE, number, 0, 0),
+            storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, number, 1, 1),
+            storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, number, 0, 0),
         )
         storage.execute(f"DELETE FROM {table}", database=number)
-    storage.query(QueryKind.SET_DATABASE, 0, 1, 1), storage.query(QueryKind.SET_DATABASE, 1, 1, 1)
+    (
+        storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 1, 1),
+        storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 1, 1, 1),
+    )
     assert (storage.play(1), storage.users("dialog", "callid", 1)) == ([{"a"}, {"a"}], {"call-1"})
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_nothing_stays_pending_for_former_failover_database(storage):
-    storage.query(QueryKind.SET_DATABASE, 0, 0, 0), storage.query(QueryKind.SET_DATABASE, 0, 1, 1)
+    (
+        storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0),
+        storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 1, 1),
+    )
     storage.register("a"), storage.call(), storage.advance(1)
     assert (storage.status["pending"], storage.users("dialog", "callid", 1)) == (0, set())
 
@@ -547,14 +557,14 @@ ROWS = (
         # each value has a length prefix
         (4, MAX_SQL_RESULT_BYTES // 4 - 6, 60.0, QueryStatus.TOO_LARGE),
         (1, MAX_SQL_RESULT_BYTES - len("zeroblob(?)") - 2 * 4, 60.0, QueryStatus.ANSWERED),
-        (1 << 40, 0, 0.05, QueryStatus.TOO_LATE),
+        (1 << 40, 0, 0.05, QueryStatus.TIMED_OUT),
     ],
 )
 def test_policy_query_result_is_limited(storage, limit, size, seconds, status):
     urls, queries = storage.context.config.storage.urls, storage.process.policy_sql_pool
     statement = ROWS if size else ROWS.replace("zeroblob(:size)", "count(*)")
     values = {"most": limit, **({"size": size} if size else {})}
-    job = PolicySqlJob(StorageQuery(QueryKind.QUERY, 0, 0, []), statement, values, 0.0)
+    job = PolicySqlJob(StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, []), statement, values, 0.0)
     readers = [PolicySqlSession(url, storage.context.log, is_read_only=True) for url in urls]
     assert queries.run_queries(readers, [job], seconds)[0][0] == status
     for reader in readers:
@@ -565,8 +575,8 @@ def test_expired_policy_change_is_not_executed(storage, query):
     storage.play()
     storage.register("a"), storage.play(1)
     change = encode_sql_write("DELETE FROM location", {}, 1e-6)
-    storage.process.policy_sql_pool.submit(StorageQuery(QueryKind.CHANGE, 1, 16, change))
-    assert query(QueryKind.QUERY, encode_sql_query("SELECT 1", {}, 3.0)).query_id == 17
+    storage.process.policy_sql_pool.submit(StorageQuery(QueryKind.POLICY_SQL_WRITE, 1, 16, change))
+    assert query(QueryKind.POLICY_SQL_QUERY, encode_sql_query("SELECT 1", {}, 3.0)).query_id == 17
     assert len(storage.process.policy_sql_pool.threads) == 1
     assert storage.play()[0] == {"a"}
 
@@ -588,7 +598,7 @@ def test_query_thread_connects_with_database_password(storage, monkeypatch):
 def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
     monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 0)
     started_at = time.monotonic()
-    storage.query(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
+    storage.query(QueryKind.POLICY_SQL_QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
     assert (
         started_at + 3
         <= storage.process.policy_sql_pool.batch_queue.get()[0].deadline
@@ -607,7 +617,7 @@ def test_recreated_dialog_table_is_refilled(storage, monkeypatch, lines, is_seco
     for user in "ab":
         storage.register(user)
         assert user in storage.play(1)[0]
-    storage.query(QueryKind.FLUSH)
+    storage.query(QueryKind.FLUSH_PENDING_WRITES)
     assert not storage.status["written"]
     assert sum("dialogs not written" in line for line in lines) == 1
     if is_second_start:  # the restarted process must not treat the calls as ended
@@ -625,7 +635,10 @@ def test_unusable_dialog_table_is_skipped_until_restore_command(storage, monkeyp
     storage.execute("ALTER TABLE dialog RENAME TO gone")
     storage.call(), storage.play(1)
     storage.execute("ALTER TABLE gone RENAME TO dialog")
-    for kind, calls in ((QueryKind.FLUSH, set()), (QueryKind.RESTORE_DIALOGS, {"call-1"})):
+    for kind, calls in (
+        (QueryKind.FLUSH_PENDING_WRITES, set()),
+        (QueryKind.RESTORE_DIALOGS, {"call-1"}),
+    ):
         storage.play(1), storage.query(kind)
         assert (storage.users("dialog", "callid"), storage.status["written"]) == (
             calls,
@@ -661,7 +674,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     phones.start_rescan(), storage.advance()
     assert not phones.continue_rescan()
     assert storage.play()[0] == {*names}
-    user_cache, keys = get_subscriber_cache(context, context.tables.access_tables), []
+    user_cache, keys = get_subscriber_cache(context, context.tables.access_control_tables), []
     context.tables.storage_queries.push(0, b"", 0, b"no query")
     for number, name in enumerate(user.encode() for user in names):
         keys.append(subscriber_cache_key(name, b"example.com", b"", b""))
@@ -675,7 +688,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     ]
     assert [decode_result_part(data[1:]).rows[0][0].decode() for data in messages] == [*names]
     assert (
-        context.tables.process_table.counter_total(ids.STORAGE_QUESTIONS),
+        context.tables.process_table.counter_total(ids.QUERIES_TO_STORAGE_PROCESS),
         user_cache.table.count,
     ) == (6, 0)
     storage.query(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
@@ -691,7 +704,7 @@ def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
 
 
 def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(storage):
-    storage.context.change_reader_eventfds[STORAGE_CHANGE_READER] = eventfd = os.eventfd(0)
+    storage.context.change_reader_eventfds[STORAGE_CHANGE_READER_ID] = eventfd = os.eventfd(0)
     storage.end(), storage.begin()
     assert storage.process.provisioning_replicator._wake_fd == eventfd
     inbox = storage.context.tables.inbox(0)
@@ -700,10 +713,12 @@ def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(sto
             pass
     select_one = encode_sql_query("SELECT 1 AS one", {}, 3.0)
     select_one[0] = b"600000"  # milliseconds
-    storage.process.policy_sql_pool.submit(StorageQuery(QueryKind.QUERY, 0, 0, select_one))
+    storage.process.policy_sql_pool.submit(
+        StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, select_one)
+    )
     assert os.eventfd_read(eventfd) == 1
     inbox.clear()
-    assert storage.query(QueryKind.FLUSH) == [[b"one"], [b"1"]]
+    assert storage.query(QueryKind.FLUSH_PENDING_WRITES) == [[b"one"], [b"1"]]
     os.close(eventfd)
 
 
@@ -714,7 +729,9 @@ def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monke
     monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 0)
     times = []
     monkeypatch.setattr(storage.process, "_run_background_tasks", times.append)
-    select_one = StorageQuery(QueryKind.QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 3.0))
+    select_one = StorageQuery(
+        QueryKind.POLICY_SQL_QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 3.0)
+    )
     for share in (0, 0.5, 1.6):
         storage.context.tables.storage_queries.push(0, b"", 0, encode_storage_query(select_one))
         storage.process.tick(storage.now + 1 + share * process.MIN_BACKGROUND_TASK_INTERVAL_S)
@@ -724,7 +741,7 @@ def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monke
 
 
 def test_row_replication_messages_pass_to_and_from_clusterer(storage):
-    storage.query(QueryKind.ROWS, b"theirs")
+    storage.query(QueryKind.PROVISIONING_SYNC_FROM_PEER, b"theirs")
     assert storage.process.provisioning_replicator._peer_message_queue.get_nowait() == (
         0,
         b"theirs",
@@ -762,7 +779,7 @@ def test_storage_statistics_are_counted(storage):
     storage.play()
     assert counted() == {"comparisons": 1}
     storage.register("a"), storage.register("b"), storage.register("d"), storage.register("e")
-    storage.query(QueryKind.FLUSH)
+    storage.query(QueryKind.FLUSH_PENDING_WRITES)
     for aor in (b"a@example.com", b"d@example.com"):
         storage.editor.remove_aor(aor, int(time.time()) * 1_000)
     storage.play()
@@ -870,14 +887,16 @@ def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monke
     storage.execute("CREATE TABLE t (a, b, c, d)")
     values = {"a": "Zoë", "b": 7, "c": 0.5, "d": None}
     change = encode_sql_write("INSERT INTO t VALUES (:a, :b, :c, :d)", values, 1.0)
-    assert query(QueryKind.CHANGE, change) == QueryResultPart(
+    assert query(QueryKind.POLICY_SQL_WRITE, change) == QueryResultPart(
         17, QueryStatus.ANSWERED, False, [[b"count"], [b"1"]]
     )
     disguised_write = encode_sql_query("WITH x AS (SELECT 1) DELETE FROM t RETURNING a", {}, 1.0)
-    assert query(QueryKind.QUERY, disguised_write) == QueryResultPart(
+    assert query(QueryKind.POLICY_SQL_QUERY, disguised_write) == QueryResultPart(
         17, QueryStatus.FAILED, False, []
     )
-    read = query(QueryKind.QUERY, encode_sql_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0))
+    read = query(
+        QueryKind.POLICY_SQL_QUERY, encode_sql_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0)
+    )
     assert read.rows == [[b"a", b"b", b"c", b"d"], ["Zoë".encode(), b"7", b"0.5", None]]
     assert [rows for _, rows in limits] == [1, MAX_SQL_ROWS + 1, MAX_SQL_ROWS + 1], (
         "one extra row is fetched to detect an oversized result"
@@ -892,15 +911,17 @@ def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatc
     """The query may come hours later, and a call depends on it."""
     monkeypatch.setattr("workers.storage.circuit_breaker.INITIAL_BACKOFF_S", 0.0)
     monkeypatch.setattr(process, "DATABASE_RETRY_INTERVAL_S", 0.01)
-    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 1, 0, 0)
     file, outage = Path(storage.process.database_set.databases[0].url.database), []
     went_away = Database.on_failure
     monkeypatch.setattr(Database, "on_failure", lambda *at: outage.append(at[0]) or went_away(*at))
 
     def statuses() -> set[int]:
         return {
-            query(QueryKind.QUERY, encode_sql_query("SELECT 1", {}, 1.0)).status,
-            query(QueryKind.CHANGE, encode_sql_write("DELETE FROM location", {}, 1.0)).status,
+            query(QueryKind.POLICY_SQL_QUERY, encode_sql_query("SELECT 1", {}, 1.0)).status,
+            query(
+                QueryKind.POLICY_SQL_WRITE, encode_sql_write("DELETE FROM location", {}, 1.0)
+            ).status,
             query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"]).status,
         }
 
@@ -921,13 +942,13 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
         ((status, *_),) = storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
         assert status == b"200"
     for port, (user, domain) in enumerate(users, 5071):
-        ((record,),) = storage.query(QueryKind.LOOKUP, f"{user}@{domain}".encode())
+        ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, f"{user}@{domain}".encode())
         assert [binding.contact for binding in decode(record)] == [
             f"sip:{user}@127.0.0.1:{port}".encode()
         ]
     by_opensips = "kv_store = NULL, attr = 'x' WHERE domain = 'example.com'"
     storage.execute(f"UPDATE location SET {by_opensips}")
-    ((record,),) = storage.query(QueryKind.LOOKUP, b"alice@example.com")
+    ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, b"alice@example.com")
     (remote,) = decode(record)
     assert remote.version == record_version_for_time(remote.modified) > 0, (
         "the version follows last_modified, so that the newer contact is called"
@@ -936,7 +957,7 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
     storage.query(QueryKind.REGISTER, again, source, b"127.0.0.1:5060")
     assert storage.users(column="attr") == {"x", None}, "OpenSIPS' attr column is preserved"
     for nobody in (b"bob@example.com", b"\xff@example.com"):
-        assert storage.query_parts(QueryKind.LOOKUP, nobody) == [
+        assert storage.query_parts(QueryKind.LOOK_UP_BINDINGS, nobody) == [
             QueryResultPart(0, QueryStatus.ANSWERED, False, [])
         ]
     assert storage.users(column="socket") == {"udp:127.0.0.1:5060"}
@@ -959,8 +980,8 @@ def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
     request = build_register("first", 5071, domain="example.com")
     storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
     for user, domain in (("a", "example.com"), ("b", "new.example"), ("c", "next.example")):
-        context.tables.access_tables.row_lists.publish_rows(
-            DOMAIN_TABLE_LIST_ID, [[domain.encode(), None, b"0"]]
+        context.tables.access_control_tables.domain_and_address_rows.publish_rows(
+            DOMAIN_CACHED_TABLE_ID, [[domain.encode(), None, b"0"]]
         )
         for cseq in (1, 2):
             request = build_register(user, 5071, cseq, domain=domain)
@@ -969,7 +990,7 @@ def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
                 == b"200"
             )
             context.prepare_reload(context)()
-        assert storage.query(QueryKind.LOOKUP, f"{user}@{domain}".encode())
+        assert storage.query(QueryKind.LOOK_UP_BINDINGS, f"{user}@{domain}".encode())
     assert storage.users(column="domain") == {None, "new.example", "next.example"}
     assert min(storage.users(column="last_modified")) >= started_at, "in the database's time zone"
 
@@ -1019,7 +1040,7 @@ def test_shutdown_marker_is_per_node_single_use_and_in_all_databases(storage):
     storage.execute("ALTER TABLE sipherd_removed RENAME record TO other")
     assert consume_shutdown_marker(one, 7, table) == 0
     write_shutdown_marker([two, one], 7, [table])
-    assert last_shutdown(table) == (0, 0)
+    assert last_shutdown_token_and_time(table) == (0, 0)
 
 
 def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
@@ -1030,9 +1051,9 @@ def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
     storage.advance(), storage.process.gateway_loader._thread.join()
     commit, context.config = context.prepare_reload(reloaded), reloaded.config
     commit(), storage.advance(), storage.process.gateway_loader._thread.join()
-    assert context.tables.gateways.snapshot_generation == 1, "loaded only once"
-    storage.query(QueryKind.GATEWAYS), storage.process.gateway_loader._thread.join()
-    assert context.tables.gateways.snapshot_generation == 2
+    assert context.tables.gateways.gateway_file_version == 1, "loaded only once"
+    storage.query(QueryKind.RELOAD_GATEWAYS), storage.process.gateway_loader._thread.join()
+    assert context.tables.gateways.gateway_file_version == 2
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
@@ -1073,7 +1094,7 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
         register = request.replace(b"call-alice", call_id)
         ((status, *_),) = storage.query(QueryKind.REGISTER, register, source, b"127.0.0.1:5060")
         assert status == b"200"
-    ((record,),) = storage.query(QueryKind.LOOKUP, b"alice@example.com")
+    ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, b"alice@example.com")
     as_in_other_modes = {*binding_contact_ids(b"alice@example.com", decode(record), rows == 2)}
     assert (storage.users(column="contact_id"), len(as_in_other_modes)) == (as_in_other_modes, rows)
     storage.play(11)
@@ -1086,7 +1107,7 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
     assert storage.play(9)[0] == {"alice"}, "expired rows are looked for every ten seconds"
     storage.play(11)
     assert storage.users() == set()
-    events = storage.context.tables.events
+    events = storage.context.tables.history_event_inbox
     kinds = []
     while body := events.peek():
         kinds.append(HistoryEvent.decode(body).kind)
@@ -1200,7 +1221,7 @@ def test_each_node_writes_its_cdrs_to_database_once(context, log, lines, tmp_pat
     create_tables(url)
     database = Database(url, log)
     # as if another version had run `sipherd db create`
-    database.run_in_transaction(schema.accounted.drop)
+    database.run_in_transaction(schema.cdr_export_progress.drop)
     detail = {"start": 99.9, "answer": 100.6, "end": 160.601, "code": 200, "phrase": "Done"}
     detail |= {
         "phrase": "Done",
@@ -1284,7 +1305,7 @@ def test_cdr_file_is_polled_once_a_second_and_only_if_enabled(storage, records):
     def written() -> list[set[str]]:
         return [storage.users("acc", "callid", number) for number in (0, 1)]
 
-    storage.query(QueryKind.SET_DATABASE, 0, 0, 0)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0)
     end_call(records, 1), storage.advance(1), end_call(records, 2), storage.advance(0.5)
     assert written() == [set(), {"1"}]
     storage.advance(0.5)
@@ -1397,7 +1418,7 @@ def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     assert [len(stores.pop_rejected_writes()) for _ in range(2)] == refused
     assert storage.users() == {"bob"}
     assert not any(
-        mirrored_table.rejected_write_hashes for mirrored_table in stores.mirrored_tables
+        mirrored_table.hashes_of_rejected_writes for mirrored_table in stores.mirrored_tables
     ), "otherwise they would accumulate"
 
 
@@ -1407,7 +1428,7 @@ def test_process_polls_even_without_wakeups(storage):
     storage.play()
     idle_s = process.poll_timeout_s()
     for number in (0, 1):
-        storage.query(QueryKind.SET_DATABASE, number, 0, 0)
+        storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, number, 0, 0)
     storage.play(1)
     away_s = process.poll_timeout_s()
     process.query_handler.result_sender.pending_messages.append((0.0, 0, 0, b""))
@@ -1429,8 +1450,8 @@ def test_register_response_reflects_database_result(storage, lines):
         (part,) = storage.query_parts(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
         return part.status, [row[0] for row in part.rows]
 
-    storage.context.tables.access_tables.row_lists.publish_rows(
-        DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
+    storage.context.tables.access_control_tables.domain_and_address_rows.publish_rows(
+        DOMAIN_CACHED_TABLE_ID, [[b"new.example", None, b"0"]]
     )
     assert (
         register_result("alice")
@@ -1444,16 +1465,19 @@ def test_register_response_reflects_database_result(storage, lines):
     assert register_result("carol") == (QueryStatus.ANSWERED, [b"500"])
     storage.reject_rows("Büro", "user_agent")  # as if the database supported only ASCII
     assert register_result("dave", agent="Büro") == (QueryStatus.ANSWERED, [b"200"])
-    assert storage.context.tables.process_table.counter_total(ids.STORAGE_ROWS_REFUSED) == 1
+    assert storage.context.tables.process_table.counter_total(ids.ROWS_REJECTED_BY_DATABASE) == 1
     storage.execute("ALTER TABLE location RENAME TO gone")
     storage.play(11)  # expired rows cannot be deleted either
     assert register_result("bob", 2) == (QueryStatus.FAILED, [])
-    assert storage.query_parts(QueryKind.LOOKUP, b"bob@new.example")[0].status == QueryStatus.FAILED
+    assert (
+        storage.query_parts(QueryKind.LOOK_UP_BINDINGS, b"bob@new.example")[0].status
+        == QueryStatus.FAILED
+    )
     for number in (0, 1):
-        storage.query(QueryKind.SET_DATABASE, number, 0, 0)
+        storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, number, 0, 0)
     assert register_result("bob", 3) == (QueryStatus.UNAVAILABLE, [])
     assert (
-        storage.query_parts(QueryKind.LOOKUP, b"bob@new.example")[0].status
+        storage.query_parts(QueryKind.LOOK_UP_BINDINGS, b"bob@new.example")[0].status
         == QueryStatus.UNAVAILABLE
     )
     assert storage.query_parts(QueryKind.DOMAINS)[0].status == QueryStatus.UNAVAILABLE
@@ -1471,7 +1495,7 @@ def test_sync_command_compares_all_bindings(storage):
     table.commit(b"a@example.com", table.read_with_commit_stamp(b"a@example.com")[1], None, 0, 0)
     storage.execute("DELETE FROM location WHERE username = 'b'")
     flushes = storage.status["flushes"]
-    storage.query(QueryKind.SYNC)
+    storage.query(QueryKind.COMPARE_TABLE_WITH_DATABASE)
     assert (table.count, storage.users()) == (2, {"a", "b"})
     assert (storage.status["flushes"], storage.status["written"]) == (flushes + 1, True)
 
@@ -1512,11 +1536,11 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     writers = [PolicySqlSession(url, storage.context.log, is_read_only=False) for url in urls]
 
     def change(statement: str, seconds: float = 60.0) -> tuple[int, list[FieldValues]]:
-        job = PolicySqlJob(StorageQuery(QueryKind.CHANGE, 0, 0, []), statement, {}, 0.0)
+        job = PolicySqlJob(StorageQuery(QueryKind.POLICY_SQL_WRITE, 0, 0, []), statement, {}, 0.0)
         return queries.run_write(writers, job, seconds)
 
     slow = f"DELETE FROM location WHERE username IN ({ROWS.replace('zeroblob(:size)', 'count(*)')})"
-    assert change(slow.replace(":most", str(1 << 40)), 0.05) == (QueryStatus.TOO_LATE, [])
+    assert change(slow.replace(":most", str(1 << 40)), 0.05) == (QueryStatus.TIMED_OUT, [])
     assert change("DELETE FROM nowhere") == (QueryStatus.FAILED, [])
     writers[0].database.run_in_transaction(
         lambda each: each.exec_driver_sql("PRAGMA query_only = 1")
@@ -1527,11 +1551,13 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     writers[0].database.close()
     assert change("CREATE TABLE t (a)") == (QueryStatus.ANSWERED, [[b"count"], [b"0"]])
     assert change("DELETE FROM location") == (QueryStatus.ANSWERED, [[b"count"], [b"2"]])
-    storage.query(QueryKind.SET_DATABASE, 0, 0, 0)  # the other database now receives all bindings
+    storage.query(
+        QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0
+    )  # the other database now receives all bindings
     assert change("DELETE FROM location WHERE username = 'a'")[1] == [[b"count"], [b"1"]]
     readers = [PolicySqlSession(url, storage.context.log, is_read_only=True) for url in urls]
     job = PolicySqlJob(
-        StorageQuery(QueryKind.QUERY, 0, 0, []), "SELECT username FROM location", {}, 0.0
+        StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, []), "SELECT username FROM location", {}, 0.0
     )
     assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]]
     queries.databases[0].breaker.is_enabled = True
@@ -1550,18 +1576,22 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     writers[0].database.breaker.retry_at = inf
     assert change("UPDATE location SET cseq = 9")[1] == [[b"count"], [b"1"]], "now it fails over"
     queries.databases[0].breaker.is_enabled = False
-    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 1, 0, 0)
     assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
     with pytest.raises(DatabaseUnavailable):
         storage.process.database_set.fetch_rows(text("SELECT 1"))
-    assert storage.query_parts(QueryKind.QUERY, b"no query")[0].status == QueryStatus.FAILED
+    assert (
+        storage.query_parts(QueryKind.POLICY_SQL_QUERY, b"no query")[0].status == QueryStatus.FAILED
+    )
     assert (
         storage.query_parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
     )
-    assert storage.query_parts(QueryKind.LOOKUP, b"for another mode") == []
+    assert storage.query_parts(QueryKind.LOOK_UP_BINDINGS, b"for another mode") == []
     monkeypatch.setattr(policy_sql_pool, "MAX_QUEUED_QUERIES", 0)
-    (part,) = storage.query_parts(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
-    assert (part.status, queries.threads) == (QueryStatus.TOO_MANY, [])
+    (part,) = storage.query_parts(
+        QueryKind.POLICY_SQL_QUERY, *encode_sql_query("SELECT 1", {}, 3.0)
+    )
+    assert (part.status, queries.threads) == (QueryStatus.TOO_MANY_QUERIES, [])
     for each in (*writers, *readers):
         each.database.close()
 
@@ -1621,14 +1651,14 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
         for mirror in store.mirrors:
             mirror.last_fully_written_at = now - 500 * number
     for later in (0, longest):
-        settled_at = stores.tombstone_purge_version_by_table(now + later)
+        settled_at = stores.tombstone_purge_cutoff_by_table(now + later)
         results.append([settled_at[str(table)] for table in (LOCATION, DIALOGS)])
     cutoff = record_version_for_time(now - UNCOMMITTED_CHANGE_MARGIN_S)
     monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     storage.register("a"), storage.register("b")
-    stores.all_changes_queued_up_to_time = 0
+    stores.all_changes_queued_as_of = 0
     read = [
-        (storage.process.read_change_ring(storage.now), stores.all_changes_queued_up_to_time > 0)
+        (storage.process.read_change_ring(storage.now), stores.all_changes_queued_as_of > 0)
         for _ in range(3)
     ]
     assert read == [(1, False), (1, False), (0, True)], (
@@ -1639,7 +1669,7 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
         [record_version_for_time(now), cutoff],
     ]
     longest = storage.context.config.dialog.default_timeout
-    assert stores.tombstone_purge_version_by_table(now + longest)[
+    assert stores.tombstone_purge_cutoff_by_table(now + longest)[
         str(DIALOGS)
     ] == record_version_for_time(now)
 
@@ -1662,7 +1692,7 @@ def test_status_shows_state_of_each_database(storage):
     breaker, results = storage.process.database_set.mirrored_databases[0].database.breaker, []
     breaker.retry_at = inf
     for again in (b"0", b"1"):
-        query = StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"1", again])
+        query = StorageQuery(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, [b"0", b"1", again])
         storage.process.handle_db_set_command(query)
         results.append(breaker.retry_at)
     assert results == [inf, 0.0], "retried at once only on request"
@@ -1703,7 +1733,7 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
 
     def sleep(milliseconds: float) -> list[tuple[int, int]]:
         slept.append(
-            (milliseconds, context.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER))
+            (milliseconds, context.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER_ID))
         )
         assert {context.stop_fd, context.supervisor_liveness_fd, storage.process.wake_fd} == {
             *watched
@@ -1733,7 +1763,7 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     assert [
         storage.users("sipherd_removed", "id", database=number) for number in (0, 1)
     ] == marked_nodes
-    assert (last_shutdown(context.tables.location)[0] > 0) == leaves
+    assert (last_shutdown_token_and_time(context.tables.location)[0] > 0) == leaves
 
 
 def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
@@ -1754,7 +1784,7 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
     tables.process_table.release_row(3)  # the last worker
     assert storage.process.serve() == 0
     assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
-    assert not tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER)
+    assert not tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER_ID)
     # the eventfd must be drained, or the process would never sleep again
     with pytest.raises(BlockingIOError):
         os.eventfd_read(eventfd)
@@ -1768,7 +1798,7 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
 def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
     storage.play()
     assert storage.process._arm_wakeups_before_sleep()
-    assert storage.context.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER) == is_woken
+    assert storage.context.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER_ID) == is_woken
     storage.register("a")
     assert storage.process._arm_wakeups_before_sleep() != is_woken
     storage.context.tables.storage_queries.push(0, b"", 0, b"no query")
@@ -1828,7 +1858,7 @@ def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
 def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     storage.play()
     for number in (0, 1):
-        storage.query(QueryKind.SET_DATABASE, number, 0, 0)
+        storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, number, 0, 0)
     storage.context.tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()  # with nothing to be written
     storage.register("a"), storage.register("b"), storage.register("c")
@@ -1852,7 +1882,10 @@ def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
 def test_expiry_event_has_domain_of_its_user(storage):
-    source, events = Address.parse(b"127.0.0.1", 5070).sockaddr, storage.context.tables.events
+    source, events = (
+        Address.parse(b"127.0.0.1", 5070).sockaddr,
+        storage.context.tables.history_event_inbox,
+    )
     for port, domain in enumerate(("example.com", "b.example"), 5071):
         storage.query(
             QueryKind.REGISTER,
@@ -1869,7 +1902,7 @@ def test_expiry_event_has_domain_of_its_user(storage):
 def test_lookup_with_unsupported_characters_finds_nothing(storage, lines):
     """Any caller can dial such characters, and OpenSIPS tables are often in latin1."""
     storage.fail("location.username =", 1267)
-    results = storage.query_parts(QueryKind.LOOKUP, "\N{MUSHROOM}@example.com".encode())
+    results = storage.query_parts(QueryKind.LOOK_UP_BINDINGS, "\N{MUSHROOM}@example.com".encode())
     assert results == [QueryResultPart(0, QueryStatus.ANSWERED, False, [])]
     assert not any("lookup failed" in line for line in lines)
 
@@ -1907,7 +1940,7 @@ def test_only_register_locks_rows_and_wildcard_removes_all(storage):
         wildcard = request.replace(b"<sip:a@127.0.0.1:5073>", b"*")
         storage.query(QueryKind.REGISTER, wildcard, source, b"127.0.0.1:5060")
         assert len(storage.users(column="contact")) == rows
-    storage.query(QueryKind.LOOKUP, b"a@example.com")
+    storage.query(QueryKind.LOOK_UP_BINDINGS, b"a@example.com")
     assert locks == [True, True, True, False]
 
 

@@ -217,7 +217,7 @@ def test_domain_matches_regardless_of_case_and_trailing_dot(url: str, written: s
     change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES ('bob', '{written}', 'b')")
     change(url, f"INSERT INTO dbaliases VALUES (NULL, 'bob', '{written}', 'ann', '{written}')")
     with create_engine(url).connect() as connection:
-        for kind in (QueryKind.SUBSCRIBER, QueryKind.URIS, QueryKind.ALIASES):
+        for kind in (QueryKind.SUBSCRIBER, QueryKind.READ_URI_TABLE, QueryKind.ALIASES):
             for domain, count in ((b"example.com", 1), (b"example_com", 0), (b"%", 0)):
                 query = BUILTIN_QUERIES[kind][1]([b"bob", domain])
                 assert len(connection.execute(query).all()) == count

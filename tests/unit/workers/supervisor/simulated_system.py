@@ -143,7 +143,7 @@ class FakeResources:
             location=SimpleNamespace(count=0, capacity=10, count_aors_and_bindings=lambda: (0, 7)),
             close=lambda clean: self.closed.append(clean),
             worker_table=WorkerTable.create(None),
-            shards=ShardTable.create(None, 2),
+            call_id_shards=ShardTable.create(None, 2),
         )
         for index in range(2):
             self.tables.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
@@ -215,7 +215,7 @@ class World:
         for fd in self.stop_fds:
             os.close(fd)
         self.property.tables.worker_table.arena.close()
-        self.property.tables.shards.arena.close()
+        self.property.tables.call_id_shards.arena.close()
         os.close(self.property.config_reload_state.fd)
 
     def run(self, *steps: Any) -> int:
@@ -331,9 +331,9 @@ class System:
             self.worker_table.report_phase(
                 index, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live
             )
-        if 0 < self.worker_table.acknowledged_version(index) < self.worker_table.version:
+        if 0 < self.worker_table.acked_table_version(index) < self.worker_table.version:
             os.eventfd_read(slot.stop_fd)  # fails unless the worker was notified
-        self.worker_table.acknowledge_version(index, self.worker_table.version)
+        self.worker_table.ack_table_version(index, self.worker_table.version)
 
     def assert_sockets_are_read(self) -> None:
         """Assert that a worker is always reading the sockets, except briefly during a handover."""

@@ -33,7 +33,7 @@ def system() -> Iterator[System]:
 
 
 def worker_indexes_of(system: System) -> list[int]:
-    return [slot.index for slot in system.generations.serving.slots]
+    return [slot.index for slot in system.generations.serving_generation.slots]
 
 
 def test_worker_count_is_clamped_to_valid_range(system):
@@ -71,7 +71,7 @@ def test_dead_old_worker_does_not_starve_systemd_watchdog(system):
         system.machine.clock
     )
     system.calls = {1: 1}
-    kill = lambda: system.kill_random_worker(lambda: system.generations.draining[0])  # noqa: E731
+    kill = lambda: system.kill_random_worker(lambda: system.generations.draining_generations[0])  # noqa: E731
     script = [
         system.send(signal.SIGTTIN),
         *system.passes(2),
@@ -116,7 +116,7 @@ def any_revision(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_reload_without_worker_count_keeps_count_set_by_signal(system):
-    system.verdict = revision(None, *system.generations.serving.endpoints)
+    system.verdict = revision(None, *system.generations.serving_generation.endpoints)
     script = [system.send(signal.SIGTTIN), *system.passes(5), system.send(signal.SIGHUP)]
     assert system.run(*script, *system.passes(5), system.send(signal.SIGTERM)) == 0
     assert len(worker_indexes_of(system)) == 3
@@ -138,7 +138,7 @@ def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
 
     waits: list[float] = []
     unread: list[float] = [0.0]
-    system.verdict = revision(count, *system.generations.serving.endpoints)
+    system.verdict = revision(count, *system.generations.serving_generation.endpoints)
     system.machine.at_each_wait = live
     assert system.run(system.send(signal.SIGHUP)) == 0
     assert len(worker_indexes_of(system)) == count
@@ -151,7 +151,7 @@ def test_signal_storm_leaves_limited_number_of_generations(system):
 
     def observe() -> None:
         nonlocal peak
-        peak = max(peak, len(system.generations.draining))
+        peak = max(peak, len(system.generations.draining_generations))
 
     pause = [*system.passes(1), observe]
     storm = [system.send(signal.SIGTTIN), *pause, system.send(signal.SIGTTOU), *pause] * 20
@@ -167,7 +167,7 @@ def test_new_generation_starts_only_with_space_for_maximum_workers(system):
     generations = system.generations
     # Of 192 worker positions, two are taken and 64 are required.
     for others, is_idle in (([126], True), ([127], False), ([1] * 7, True), ([1] * 8, False)):
-        generations.draining = [SimpleNamespace(slots=range(count)) for count in others]
+        generations.draining_generations = [SimpleNamespace(slots=range(count)) for count in others]
         assert generations.can_start_generation == is_idle
     generations.adjust_target_worker_count(1), generations.apply_target_worker_count()
     assert (generations.starting_generation, generations.target_worker_count) == (None, 3), (
@@ -179,7 +179,7 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
     def reload(*hosts: int) -> list[Any]:
         expected = revision(1, *(Endpoint(f"127.0.0.{host}", 5060) for host in hosts))
         write = lambda: setattr(system, "verdict", expected)  # noqa: E731
-        observe = lambda: read.append(system.worker_table.retained_listeners(2))  # noqa: E731
+        observe = lambda: read.append(system.worker_table.listeners_kept_while_draining(2))  # noqa: E731
         return [write, system.send(signal.SIGHUP), *system.passes(2), observe]
 
     read: list[int] = []
@@ -235,10 +235,14 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
         generations.abandon_new_generation("workers failed")
     family = ChildProcesses(system.supervisor.slots, generations.all_generations)
     after = WorkerGenerations(system.property, system.machine, family, id)
-    assert (after.target_worker_count, after.serving.number, after.draining) == (
+    assert (
+        after.target_worker_count,
+        after.serving_generation.number,
+        after.draining_generations,
+    ) == (
         2,
         1,
-        generations.draining,
+        generations.draining_generations,
     )
     system.property.no_room = True
     after.adjust_target_worker_count(1), after.apply_target_worker_count()
@@ -284,12 +288,12 @@ def test_sigterm_drains_calls_until_drain_timeout():
 
 def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
     """Otherwise requests that the worker has not read yet would get no response."""
-    slots, worker_table = system.generations.serving.slots, system.worker_table
+    slots, worker_table = system.generations.serving_generation.slots, system.worker_table
     for slot in slots:
         slot.pid = 1_000 + slot.index
         worker_table.report_phase(slot.index, WorkerPhase.EMPTY)
-        worker_table.acknowledge_version(slot.index, worker_table.version)
-    assert system.generations.is_drained
+        worker_table.ack_table_version(slot.index, worker_table.version)
+    assert system.generations.are_all_workers_drained
     assert not worker_table.is_stopping
     system.generations.reject_new_requests(100.0)
     assert worker_table.is_stopping
@@ -297,11 +301,11 @@ def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
         WorkerCommand.REJECT_NEW_REQUESTS
     ] * 2
     for slot in slots:
-        assert not system.generations.is_drained
-        worker_table.acknowledge_version(slot.index, worker_table.version)
-    assert system.generations.is_drained
+        assert not system.generations.are_all_workers_drained
+        worker_table.ack_table_version(slot.index, worker_table.version)
+    assert system.generations.are_all_workers_drained
     worker_table.report_phase(slots[1].index, WorkerPhase.SERVING)
-    assert not system.generations.is_drained
+    assert not system.generations.are_all_workers_drained
 
 
 EVENTS: Final = ("HUP", "HUP to others", "TTIN", "TTOU", "USR1", "kill old", "kill new", "TERM")
@@ -317,10 +321,16 @@ def event_step(system: System, event: str) -> None:
         )
         system.send(signal.SIGHUP)()
     elif event == "kill old":
-        system.kill_random_worker(lambda: generations.draining[0] if generations.draining else None)
-        system.kill_random_worker(lambda: generations.serving)
+        system.kill_random_worker(
+            lambda: (
+                generations.draining_generations[0] if generations.draining_generations else None
+            )
+        )
+        system.kill_random_worker(lambda: generations.serving_generation)
     elif event == "kill new":
-        system.kill_random_worker(lambda: generations.starting_generation or generations.serving)
+        system.kill_random_worker(
+            lambda: generations.starting_generation or generations.serving_generation
+        )
     else:
         system.send(getattr(signal, f"SIG{event}"))()
 
@@ -336,7 +346,9 @@ def test_every_pair_of_events_at_every_moment(first):
         def observe(system: System = system) -> None:
             starting = system.generations.starting_generation
             steps_seen.add(starting.state if starting else None)
-            steps_seen.update(generation.state for generation in system.generations.draining)
+            steps_seen.update(
+                generation.state for generation in system.generations.draining_generations
+            )
 
         def hang_up(system: System = system) -> None:
             system.calls.clear()
@@ -374,7 +386,7 @@ class MemoryFaultInjector:
         resources.tables.worker_table = system.generations._worker_table = self.guarded(
             system.worker_table
         )
-        resources.tables.shards = self.guarded(resources.tables.shards)
+        resources.tables.call_id_shards = self.guarded(resources.tables.call_id_shards)
         for name in (
             "allocate_for_workers",
             "close_unused_sockets",
@@ -423,10 +435,18 @@ def test_new_generation_takes_over_despite_any_single_failure():
             system.scarce.left = 0
             pids = {slot.pid for slot in slots}
             observed.append(
-                (left, generations.starting_generation, generations.draining, len(slots))
+                (
+                    left,
+                    generations.starting_generation,
+                    generations.draining_generations,
+                    len(slots),
+                )
             )
             observed.append(
-                (len(generations.serving.running_slots), pids == {*system.machine.running})
+                (
+                    len(generations.serving_generation.running_slots),
+                    pids == {*system.machine.running},
+                )
             )
 
         script = [

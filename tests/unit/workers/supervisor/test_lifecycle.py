@@ -48,8 +48,8 @@ RECORDED_WORKER_TABLE_METHODS = (
     "init_slot",
     "reset_phase",
     "set_command",
-    "set_retained_listeners",
-    "increment_version",
+    "set_listeners_kept_while_draining",
+    "increment_table_version",
     "set_stopping",
 )
 COUNTER_NAME_BY_COLUMN = {column: name for name, column in counters.COLUMN_BY_NAME.items()}
@@ -123,8 +123,8 @@ class RecordedSupervisor(System):
         resources.tables.worker_table = self.generations._worker_table = RecordingProxy(
             self.worker_table, RECORDED_WORKER_TABLE_METHODS, self.record
         )
-        resources.tables.shards = RecordingProxy(
-            resources.tables.shards, ("distribute_shards",), self.record
+        resources.tables.call_id_shards = RecordingProxy(
+            resources.tables.call_id_shards, ("distribute_shards",), self.record
         )
         resources.log_output.forward_child_lines = lambda: self.record("pass on the log")
         resources.tables.process_table = RecordingProxy(rows, ("release_row",), self.record)
@@ -141,9 +141,9 @@ class RecordedSupervisor(System):
         """
         name, *rest = map(format_value, items)
         last = self.iteration_actions[-1].split(" ") if self.iteration_actions else []
-        if name in {"set_command", "init_slot", "set_retained_listeners"} and last[:1] + last[
-            2:
-        ] == [
+        if name in {"set_command", "init_slot", "set_listeners_kept_while_draining"} and last[
+            :1
+        ] + last[2:] == [
             name,
             *rest[1:],
         ]:
@@ -192,7 +192,7 @@ class RecordedSupervisor(System):
         self.end(pid, code, number)
 
     def step_children(self) -> None:
-        gauges, cleared = self.property.rows.gauges, dict.fromkeys(counters.GAUGES, 0)
+        gauges, cleared = self.property.rows.gauges, dict.fromkeys(counters.GAUGE_COLUMNS, 0)
         if gauges:
             self.record("no gauges of", sorted(row for row in gauges if gauges[row] == cleared))
             gauges.clear()
@@ -341,7 +341,7 @@ class RecordedSupervisor(System):
         command = ProgramCommand(
             executable="the one before", arguments=(), path="", version=version
         )
-        before = SimpleNamespace(command=command, revision_board_fd=os.dup(0))
+        before = SimpleNamespace(command=command, config_reload_state_fd=os.dup(0))
         history, config, recorder = (
             self.property.live_upgrade_history,
             self.property.config,
@@ -352,7 +352,7 @@ class RecordedSupervisor(System):
             SimpleNamespace(children=known_roles, rollback_target=before),
         )
         if version == "back":
-            os.close(before.revision_board_fd)
+            os.close(before.config_reload_state_fd)
             history.inherited_upgrade_state.rollback_target, history.rollback_reason = (
                 None,
                 "version 2: worker 3 could not start",
@@ -386,7 +386,7 @@ def state_of(_: object, family: ChildProcesses, is_reload_requested: bool) -> li
 @pytest.fixture
 def recorder(monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordedSupervisor]:
     recorder = RecordedSupervisor()
-    recorder.property.live_upgrade_history.command = "the program that is there"  # type: ignore[assignment]
+    recorder.property.live_upgrade_history.start_command = "the program that is there"  # type: ignore[assignment]
     monkeypatch.setattr("workers.supervisor.reload.changed_settings", lambda old, new: [])
     monkeypatch.setattr(upgrade, "build_upgrade_state", state_of)
     monkeypatch.setattr(

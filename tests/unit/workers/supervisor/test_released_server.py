@@ -67,10 +67,10 @@ def test_upgrade_adopts_all_tables_and_children(running):
     assert tables.location.count == 3
     assert tables.dialogs is not None
     assert tables.dialogs.count_early_and_active() == (0, 1)
-    assert tables.process_table.counter_total(counters.REGISTRAR_ACCEPTED_REGS) == 3
+    assert tables.process_table.counter_total(counters.REGISTERS_ACCEPTED) == 3
     assert (
         tables.process_table.counter_total(
-            measures.RECEIVED_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("REGISTER")
+            measures.FIRST_RECEIVED_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("REGISTER")
         )
         == 3
     )
@@ -150,7 +150,7 @@ def test_policy_tables_are_created_by_upgrade_and_inherited(running):
 
 
 def create_further_file(opening: SharedFileOpenContext) -> shared_files.SharedByteString:
-    return shared_files.SharedByteString.create(opening.delete_and_get_path("further.state"))
+    return shared_files.SharedByteString.create(opening.path_for_fresh_file("further.state"))
 
 
 class WithMore(shared_files.SharedTables):

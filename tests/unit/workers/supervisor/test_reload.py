@@ -32,10 +32,10 @@ from workers.settings.reloadable import (
 )
 from workers.settings.sections import Config
 from workers.supervisor.reload import (
-    LOW_PRIORITY_VALIDATION_TIME_S,
     MAX_ERROR_MESSAGE_CHARS,
     MAX_REPORTED_ERRORS,
     RELOAD_PREPARE_TIMEOUT_S,
+    VALIDATION_TIME_AT_IDLE_PRIORITY_S,
     load_config_revision,
     validate_config_files,
 )
@@ -54,7 +54,7 @@ def test_supervisor_applies_new_revision(context):
     SupervisorResources.apply_revision(
         resources, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
-    assert [pipe[0] for pipe in list_pipes(context.tables.pipes, 1_000)] == [b"new"]
+    assert [pipe[0] for pipe in list_pipes(context.tables.rate_limits, 1_000)] == [b"new"]
     assert (context.log_levels.get_level(5), resources.policy_bytecode) == (
         LEVEL_NUMBER_BY_NAME["error"],
         NEW_CODE,
@@ -283,7 +283,7 @@ def test_trial_waits_for_idle_workers_and_ends_on_exit_despite_open_pipe():
     world.scheduler.on_process_exit(ProcessExit(1, ExitCode.CRASHED)), world.tick()
     assert (world.rejection_reasons, world.scheduler.next_deadline(1.0)) == (
         [],
-        1.0 + LOW_PRIORITY_VALIDATION_TIME_S,
+        1.0 + VALIDATION_TIME_AT_IDLE_PRIORITY_S,
     )
     world.scheduler.on_process_exit(ProcessExit(77, None, signal.SIGSEGV)), world.tick()
     assert "killed by SIGSEGV" in str(world.rejection_reasons)

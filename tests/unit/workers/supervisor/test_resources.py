@@ -106,9 +106,12 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
     ready = os.dup(resources.readiness_pipe[0])
     context = resources.init_forked_child(slot, family.slots, family.generations)
     assert (context.index, context.is_first_process_of_role) == (1, False)
-    assert (context.process_row, context.predecessor_last_heartbeat_at) == (slot.row, 77.0)
+    assert (context.process_table_row, context.predecessor_last_heartbeat_at) == (slot.row, 77.0)
     assert (context.role, context.log_levels) == ("udp worker", output.log_levels)
-    assert (context.sockets, context.next_worker_sockets) == ([group.fds[1:2]], [group.fds[2:]])
+    assert (context.sockets, context.neighbour_worker_sockets) == (
+        [group.fds[1:2]],
+        [group.fds[2:]],
+    )
     assert [is_open(child_slot.stop_fd) for child_slot in family.slots] == [
         False,
         False,
@@ -199,7 +202,7 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
         True,
         0.0,
     )
-    assert (context.sockets, context.next_worker_sockets) == (
+    assert (context.sockets, context.neighbour_worker_sockets) == (
         [one[:1], two[:1]],
         [one[1:], two[1:]],
     )
@@ -332,8 +335,8 @@ def test_upgrade_state_preserves_generations_and_children(resources):
 def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     family = create_initial_slots(SPECS, resources.config.listen.udp)
     resources.child_nice_value, resources.policy_bytecode = 3, b"of this program"
-    resources.live_upgrade_history.resolved_command = (
-        resources.live_upgrade_history.command.model_copy(update={"path": "/opt/1"})
+    resources.live_upgrade_history.symlink_free_start_command = (
+        resources.live_upgrade_history.start_command.model_copy(update={"path": "/opt/1"})
     )
     resources.config_reload_state.propose_new_config()
     resources.config_reload_state.commit_or_abort_reload(should_commit=True)
@@ -341,8 +344,10 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     resources.allocate_for_workers([Endpoint("127.0.0.2", free_port())], [3])
     resources.lookups_mailbox.put(b"a query"), resources.clusterer_mailbox.put(b"an order")
     state = build_upgrade_state(resources, family, is_reload_pending=False)
-    assert state.command == resources.live_upgrade_history.command
-    assert state.rollback_target.command == resources.live_upgrade_history.resolved_command
+    assert state.command == resources.live_upgrade_history.start_command
+    assert (
+        state.rollback_target.command == resources.live_upgrade_history.symlink_free_start_command
+    )
     state = state.model_copy(update={"log_backlog": '"\xc3\xa4 waits"\n'})
     del state.files["trace-off.state"]  # as handed over by a version without this file
     adopted = adopt_inherited_resources(

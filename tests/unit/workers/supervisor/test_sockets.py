@@ -19,8 +19,13 @@ import pytest
 from loadtests.machine.ports import free_port as free_tcp_port
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
 from proxy.limits import measures
-from proxy.limits.counters import OVERLOADS, SHED_UNREAD
-from proxy.limits.overload import KIND_REGISTER_REFRESH, LoadShedder, OverloadRules, shedding_hash
+from proxy.limits.counters import OVERLOAD_EPISODES, SHED_BY_KERNEL_FILTER
+from proxy.limits.overload import (
+    REQUEST_KIND_REGISTER_REFRESH,
+    LoadShedder,
+    OverloadRules,
+    shedding_hash,
+)
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import datagram_call_id_hash
@@ -40,7 +45,7 @@ from workers.supervisor.sockets import (
     has_listening_address,
     open_socket_group,
 )
-from workers.supervisor.steering import CALL_ID_SEARCH_LIMIT_CHOICES, attach_call_id_steering
+from workers.supervisor.steering import CALL_ID_SEARCH_LIMITS_TO_TRY, attach_call_id_steering
 from workers.system import bpf
 from workers.system.kernel_sockets import (
     IP_FREEBIND,
@@ -198,7 +203,7 @@ LOOKALIKES = (
 )
 
 
-@pytest.mark.parametrize("reach", CALL_ID_SEARCH_LIMIT_CHOICES)
+@pytest.mark.parametrize("reach", CALL_ID_SEARCH_LIMITS_TO_TRY)
 def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
     bpf.attach_bpf_program(
         group.fds[0], bpf.SO_ATTACH_REUSEPORT_CBPF, steering.build_steering_program(3, reach)
@@ -246,7 +251,7 @@ def test_shorter_bpf_program_is_tried_after_enomem(group, errors, expected, monk
     attach_call_id_steering([group], 3, log)
     assert tried == [
         steering.build_steering_program(3, limit)
-        for limit in CALL_ID_SEARCH_LIMIT_CHOICES[: 1 + (ENOMEM in errors)]
+        for limit in CALL_ID_SEARCH_LIMITS_TO_TRY[: 1 + (ENOMEM in errors)]
     ]
     assert [event[2] for event in log.events] == [
         {"reason": os.strerror(error)} for error in expected
@@ -510,9 +515,12 @@ def shedder() -> LoadShedder:
 def overload(shedder: LoadShedder) -> None:
     """Overload the shedder until it drops most REGISTER refreshes without a response."""
     for number in range(100):
-        shedder.decide_admission(KIND_REGISTER_REFRESH, 0)
+        shedder.decide_admission(REQUEST_KIND_REGISTER_REFRESH, 0)
         shedder.observe_queue_delay(1.0, 1.0, 1.0 + number * 0.05)
-    assert shedder.shedding_threshold(KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction > HALF
+    assert (
+        shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction
+        > HALF
+    )
 
 
 def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
@@ -531,20 +539,22 @@ def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
     early.update_filters(100.05)  # too soon
     assert received_datagrams(sock, sent) == sent
     early.update_filters(100.2)
-    below = int(shedder.shedding_threshold(KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction)
+    below = int(
+        shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction
+    )
     assert received_datagrams(sock, sent) == [
         data for data in sent if shedding_hash(data, SALT) >> 16 >= below
     ]
     counting.dropped += 50
     early.update_filters(100.3)
-    assert counters.get(SHED_UNREAD) == shedder.shed_request_count == 50
+    assert counters.get(SHED_BY_KERNEL_FILTER) == shedder.shed_request_count == 50
     counting.dropped += 5
     early.remove_filters()
     assert received_datagrams(sock, sent) == sent
-    assert counters.get(SHED_UNREAD) == 55
+    assert counters.get(SHED_BY_KERNEL_FILTER) == 55
     counting.dropped += 5  # not filter drops: the buffer was full
     early.remove_filters()
-    assert counters.get(SHED_UNREAD) == 55
+    assert counters.get(SHED_BY_KERNEL_FILTER) == 55
     counting.fd = os.eventfd(0)  # a descriptor that accepts no filter
     early.update_filters(101.0), os.close(counting.fd)
     assert [(event[1], [*event[2]]) for event in log.events] == [
@@ -571,7 +581,7 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(sock):
     ]
     reading.clear()  # other workers read them now
     early.update_filters(3.0)
-    assert counters.get(SHED_UNREAD) == 6
+    assert counters.get(SHED_BY_KERNEL_FILTER) == 6
 
 
 def test_every_socket_gets_filter_and_loses_it_after_overload(sock):
@@ -637,7 +647,7 @@ def test_overload_start_and_end_are_logged_once(log, lines):
     started, ended = lines
     assert "overloaded delay_ms=250 turned_away=40%" in started
     assert "overload ended seconds=3" in ended
-    assert counted == [(OVERLOADS, 1)]
+    assert counted == [(OVERLOAD_EPISODES, 1)]
     for shedder.shed_fraction in (0.4, *[0.0] * OVERLOAD_ENDS_AFTER_NO_SHEDDING_S):
         assert "overload ended seconds=1" not in lines[-1]
         watch.tick()

@@ -301,7 +301,7 @@ def test_long_traceback_is_logged_from_its_end(world):
 
 def test_children_that_run_already_are_neither_forked_nor_announced_again(world):
     """This is the state after an upgrade that adds one new child."""
-    slots, serving = world.supervisor.slots, world.supervisor.generations.serving
+    slots, serving = world.supervisor.slots, world.supervisor.generations.serving_generation
     for slot in serving.slots:
         slot.pid = world.machine.fork(int)
     world.supervisor = Supervisor(ChildProcesses(slots, [serving]), world.property, world.machine)

@@ -78,7 +78,7 @@ def build_state(**values: Any) -> UpgradeState:
 
 def previous(area: int) -> PreviousProgram:
     return PreviousProgram(
-        program_number=1, command=command(), config_revision="eA==", revision_board_fd=area
+        program_number=1, command=command(), config_revision="eA==", config_reload_state_fd=area
     )
 
 
@@ -92,7 +92,7 @@ def test_state_round_trips_through_file():
     assert {*restored.fds_to_keep_open()["/"]} >= {
         restored.lock_fd,
         restored.files["x.table"],
-        before.revision_board_fd,
+        before.config_reload_state_fd,
     }
 
 
@@ -171,7 +171,7 @@ def test_program_record_contains_its_configuration_revision():
         config_reload_state=reload_state,
     )
     image = build_rollback_target(resources)
-    assert (image.program_number, image.command, image.revision_board_fd) == (
+    assert (image.program_number, image.command, image.config_reload_state_fd) == (
         3,
         command("3"),
         reload_state.fd,
@@ -210,7 +210,7 @@ def test_rollback_state_uses_format_of_previous_program():
         None,
         "version 2: too bad",
     )
-    assert (lineage.command, lineage.inherited_upgrade_state) == (command(VERSION), rollback)
+    assert (lineage.start_command, lineage.inherited_upgrade_state) == (command(VERSION), rollback)
     assert LiveUpgradeHistory.from_upgrade_state(received).rollback_target == before
     assert upgrade_state.build_rollback_state(now, now, "").streams == {"16": 9}
 

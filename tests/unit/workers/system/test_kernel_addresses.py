@@ -216,10 +216,10 @@ def test_socket_overflow_triggers_new_dump(watch, on_loopback, monkeypatch):
 
 
 def test_failed_dump_is_retried(watch):
-    watch.read_until_complete()
+    watch.read_until_all_addresses_known()
     watch.table.start_netlink_dump()
     watch.table.feed_netlink_datagram(message(module.NLMSG_ERROR, bytes(4), 2))
-    watch.read_until_complete()
+    watch.read_until_all_addresses_known()
     assert watch.table.has_address(ipaddress.ip_address("127.0.0.1"))
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from proxy.shm.continuity import (
-    init_no_records_lost_since,
-    last_shutdown,
+    last_shutdown_token_and_time,
     mark_no_records_lost_since,
     no_records_lost_since_ms,
     record_clean_shutdown,
+    reset_time_if_records_were_lost,
 )
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
@@ -28,7 +28,7 @@ def open_table(tmp_path, log):
         table = open_and_resize_table(
             opening, "location.table", LocationTable, capacity, lambda payload: 1
         )
-        init_no_records_lost_since(table, now)
+        reset_time_if_records_were_lost(table, now)
         return table
 
     return opened
@@ -48,7 +48,7 @@ def test_timestamp_written_by_earlier_version_is_honoured(open_table):
     table.arena.put_u64(616, 301)
     assert no_records_lost_since_ms(table) == 301_000
     before = table.arena.copy(0, 4_096)
-    table.set_legacy_timestamp(400)
+    table.set_timestamp_for_older_versions(400)
     mark_no_records_lost_since(table, 500)
     assert table.arena.copy(0, 4_096) == before, (
         "unchanged, so that the earlier version deletes no rows after a rollback"
@@ -62,7 +62,7 @@ def test_power_failure_resets_timestamp_once(open_table):
     record_clean_shutdown(table, 5, 120)
     table.close()
     table = open_table(boot=b"the next", now=200.5)
-    assert last_shutdown(table) == (0, 0)
+    assert last_shutdown_token_and_time(table) == (0, 0)
     mark_no_records_lost_since(table, 300)
     assert no_records_lost_since_ms(table) == 200_500, (
         "a restart of the storage process changes nothing"
@@ -75,11 +75,13 @@ def test_dropping_corrupt_record_resets_timestamp(open_table):
     assert table.commit(b"alice", 0, b"record", 0, 1)
     record_clean_shutdown(table, 5, 120)
     table.arena.put(
-        table.slabs.follow_link(table.bucket_head_offset(table.hash_key(b"alice"))) + 40, b"?"
+        table.slabs.read_linked_slot_offset(table.bucket_head_offset(table.hash_key(b"alice")))
+        + 40,
+        b"?",
     )
     table.close(clean=True)
     table = open_table(now=200)
-    assert (table.count, no_records_lost_since_ms(table), last_shutdown(table)) == (
+    assert (table.count, no_records_lost_since_ms(table), last_shutdown_token_and_time(table)) == (
         0,
         200_000,
         (0, 0),
@@ -93,8 +95,8 @@ def test_resized_table_keeps_timestamp(open_table):
     table = open_table(capacity=128, now=200)
     assert table.capacity == 128
     assert no_records_lost_since_ms(table) == 100_000
-    assert last_shutdown(table) == (5, 120)
+    assert last_shutdown_token_and_time(table) == (5, 120)
     table.close()
     table = open_table(capacity=256, boot=b"the next", now=300)
     assert no_records_lost_since_ms(table) == 300_000
-    assert last_shutdown(table) == (0, 0)
+    assert last_shutdown_token_and_time(table) == (0, 0)

@@ -25,7 +25,9 @@ def test_each_start_has_new_hash_seeds_and_removes_upgrade_counters(config, log,
     for _ in range(2):
         (tmp_path / "processes-2.table").touch()
         tables = open_shared_tables(config, log)
-        seeds |= {table.seed for table in (tables.profiles, tables.pipes, tables.flood_sources)}
+        seeds |= {
+            table.seed for table in (tables.profiles, tables.rate_limits, tables.flood_sources)
+        }
         assert not (tmp_path / "processes-2.table").exists()
         tables.close(clean=True)
     assert len(seeds) == 6

@@ -221,18 +221,20 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
     Inbox.create(str(tmp_path / HISTORY_EVENT_QUEUE_FILE), 4_096).arena.close()
     for is_fresh_start in (True, False):
         tables = open_shared_tables(config, log)
-        assert (tables.events is not None) == is_kept
+        assert (tables.history_event_inbox is not None) == is_kept
         if is_kept:
-            assert tables.events.size == HISTORY_EVENT_QUEUE_BYTES
-            assert tables.events.is_empty == is_fresh_start, "the events survive a restart"
-            tables.events.push(0, b"", 0, b"event")
-            tables.events.arena.close()
+            assert tables.history_event_inbox.size == HISTORY_EVENT_QUEUE_BYTES
+            assert tables.history_event_inbox.is_empty == is_fresh_start, (
+                "the events survive a restart"
+            )
+            tables.history_event_inbox.push(0, b"", 0, b"event")
+            tables.history_event_inbox.arena.close()
         tables.close(clean=True)
 
 
 def test_reused_worker_position_starts_empty(config, log, tmp_path):
     tables = open_shared_tables(config, log)
-    assert {tables.shards.owning_worker(call) for call in range(9)} == {0, 1}, (
+    assert {tables.call_id_shards.owning_worker(call) for call in range(9)} == {0, 1}, (
         "both workers own calls"
     )
     assert tables.inbox(0).push(0, b"", 0, b"late")
@@ -250,7 +252,7 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     # from a version with fewer counters
     tables.process_table = ProcessTable.create(None, tables.process_table.row_count, 5)
     path = str(tmp_path / "processes-2.table")  # from the next version, which lacks one counter
-    tables.process_table.overflow_table = ProcessTable.create(
+    tables.process_table.extra_counters_table = ProcessTable.create(
         path, tables.process_table.row_count, METRIC_COLUMN_COUNT - 6
     )
     tables.script_tables["notes"].commit(b"key", 0, b"record", 99, 1)
@@ -386,7 +388,7 @@ def test_auth_cache_and_nonce_table_follow_configured_size(config, log, before, 
         }
         tables = open_shared_tables(Config.model_validate(sections | settings), log)
         assert tables.query_cache.capacity == capacity <= tables.nonces.capacity < 2 * capacity
-        assert tables.row_lists.max_list_bytes >= 64 * max(before, capacity), (
+        assert tables.domain_and_address_rows.max_list_bytes >= 64 * max(before, capacity), (
             "a larger file is kept with its rows"
         )
         tables.close(clean=True)

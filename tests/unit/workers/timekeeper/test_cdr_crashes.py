@@ -78,7 +78,7 @@ class EndedCalls:
         log = SimpleNamespace(is_level_enabled=lambda _: False, error=self.log)
         tables = SimpleNamespace(process_table=self.slots)
         context: Any = SimpleNamespace(
-            tables=tables, process_row=0, log=log, heartbeat_and_yield=lambda: None
+            tables=tables, process_table_row=0, log=log, heartbeat_and_yield=lambda: None
         )
         return DialogExpirySweep(context, DialogTracker(store), CdrFile(self.path))
 

@@ -32,7 +32,7 @@ def test_write_errors_are_predicted_without_creating_the_file(tmp_path, monkeypa
 def test_failed_write_counts_until_one_succeeds_or_it_is_forgotten(context):
     probe, counters = (
         CdrFileHealthCheck(context),
-        context.tables.process_table.counters(context.process_row),
+        context.tables.process_table.counters(context.process_table_row),
     )
     seen = []
     for now, counter in enumerate((None, CDR_FAILURES, None, CDR_WRITTEN, CDR_FAILURES)):

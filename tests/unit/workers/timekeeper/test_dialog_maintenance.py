@@ -18,7 +18,11 @@ from proxy.dialog.call_detail import build_cdr, format_cdr
 from proxy.dialog.deadlines import BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
 from proxy.dialog.decoded import encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_USES_MEDIA_RELAY, OPENSIPS_DIALOG_ID_BIT
+from proxy.dialog.layout import (
+    BYE_PENDING_FLAGS,
+    DIALOG_ID_OPENSIPS_FORMAT_BIT,
+    FLAG_USES_MEDIA_RELAY,
+)
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
 from proxy.shm.history import HistoryEvent
@@ -26,7 +30,7 @@ from proxy.shm.history_codec import split_events
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import DIALOGS
-from proxy.storage.status import PERSISTED_REMOVALS_KEY
+from proxy.storage.status import DELETIONS_WRITTEN_JSON_KEY
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite, response
 from tests.support.shm.processes import run
@@ -141,7 +145,7 @@ def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     ]
     assert node.context.tables.process_table.counter_total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
-    adopted = replace(first.record(), dialog_id_number=OPENSIPS_DIALOG_ID_BIT | 7)
+    adopted = replace(first.record(), dialog_id_number=DIALOG_ID_OPENSIPS_FORMAT_BIT | 7)
     line = format_cdr(adopted.key, encode(adopted), ())
     assert all(node.timekeeper._expiry_sweep._write_cdrs(file, [line]) for _ in range(2))
     assert read_last_cdr_dialog_ids(file.path)[2:] == [adopted.unique_dialog_id]
@@ -250,7 +254,7 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(context, is_active
         for message in context.clusterer_mailbox.pop_messages(9)
         for body in (
             split_events(message[1:])
-            if message[0] == InternalMessage.HISTORY_EVENTS
+            if message[0] == InternalMessage.HISTORY_EVENT_BATCH
             else [message[1:]]
         )
     ]
@@ -264,7 +268,7 @@ def test_due_call_is_handed_to_its_worker(node):
     assert node.tick(59) == 1
     assert node.worker_messages() == []
     assert node.tick(60) == 1, "its ACK never arrived"
-    assert node.worker_messages() == [bytes([InternalMessage.DIALOG_DUE]) + up.key]
+    assert node.worker_messages() == [bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + up.key]
 
 
 @pytest.mark.parametrize(
@@ -274,7 +278,9 @@ def test_due_call_is_handed_to_its_worker(node):
 def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_s):
     dialog = node.ended(flag)
     assert [node.tick(seconds) for seconds in (3, timeout_s - 1)] == [1, 1]
-    assert node.worker_messages() == [bytes([InternalMessage.DIALOG_DUE]) + dialog.key] * 2
+    assert (
+        node.worker_messages() == [bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + dialog.key] * 2
+    )
     assert node.tick(timeout_s) == 0
 
 
@@ -292,7 +298,7 @@ def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
     assert [(table.recovered_slot_count, table.recovered_lock_count) for table in written] == [
         (1, 1)
     ] * 3
-    columns = (counters.SLOTS_SCAVENGED, counters.REPAIRS)
+    columns = (counters.LEAKED_SHM_SLOTS_RECLAIMED, counters.LOCKS_RECOVERED_AFTER_CRASH)
     assert [tables.process_table.counter_total(column) for column in columns] == [2, 2]
 
 
@@ -373,7 +379,7 @@ def test_tombstone_is_removed_once_all_nodes_and_database_have_it(context, tmp_p
     for seconds, (nodes, database) in enumerate([(late, 0), (0, late), (late, late)], 6):
         page.set_expiry_cutoffs(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
         context.tables.storage_status.write(
-            orjson.dumps({PERSISTED_REMOVALS_KEY: {str(DIALOGS): database}})
+            orjson.dumps({DELETIONS_WRITTEN_JSON_KEY: {str(DIALOGS): database}})
         )
         left.append(node.tick(seconds))
     assert left == [1, 1, 0]

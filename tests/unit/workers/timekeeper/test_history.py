@@ -324,7 +324,7 @@ def test_queued_events_wait_for_history_file_while_space_remains(
     context, timekeeper, pauses, lines
 ):
     """An undecodable event does not block the queue."""
-    events, later = context.tables.events, EventHistoryWriter(context)
+    events, later = context.tables.history_event_inbox, EventHistoryWriter(context)
     events.push(0, b"", 0, b"of another version")
     for number in range(200):
         context.log.add_to_history(CALL._replace(code=200, call_id=b"c%d@x" % number))
@@ -424,7 +424,7 @@ def test_zero_history_hours_disables_history(context):
         context.log.add_to_history(CALL._replace(code=503, occurrences=3)),
     )
     timekeeper.tick(0.0, NOW * 1_000)
-    assert timekeeper.daily_metrics.failures_since_update == 3
+    assert timekeeper.daily_metrics_sampler.failures_since_update == 3
     assert [since for since, *_ in load_metric_samples(path.with_name(DAILY_STATS_FILE))] == [NOW]
     assert not path.exists()
     with pytest.raises(CommandError, match="history_hours is 0"):

@@ -27,12 +27,12 @@ from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import pipe_view
 from proxy.shm.gateway_table import IS_DOWN_FIELD, STATE_CHANGED_AT_FIELD
 from proxy.shm.history import EventKind, History
-from proxy.shm.layout import KIND_SPECIFIC_HEADER_OFFSET
+from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
 from proxy.shm.pipes import ADMITTED, REJECTED
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import LOCATION
-from proxy.storage.status import PERSISTED_REMOVALS_KEY
+from proxy.storage.status import DELETIONS_WRITTEN_JSON_KEY
 from proxy.versions.hlc import HybridClock
 from tests.support.workers.expiring_records import put
 from workers.runtime.child import ChildProcessContext
@@ -74,7 +74,7 @@ def test_sweep_removes_only_expired_bindings(context):
     location = context.tables.location
     assert (location.count, location.gauge_total) == (3, 3)
     assert location.read_with_commit_stamp(b"gone@x") == (None, 0)
-    assert context.tables.process_table.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 3
+    assert context.tables.process_table.counter_total(counters.CONTACTS_EXPIRED) == 3
 
 
 def test_large_sweep_sends_heartbeats(context, pauses, monkeypatch):
@@ -88,7 +88,7 @@ def test_large_sweep_sends_heartbeats(context, pauses, monkeypatch):
     assert TableSweeper(context).remove_expired_bindings(NOW) == 900
     assert len(pauses) >= 900 // process.EXPIRED_KEYS_PER_BATCH
     assert context.tables.location.count == 0
-    assert context.tables.process_table.read_row(context.process_row).last_heartbeat_at > 0
+    assert context.tables.process_table.read_row(context.process_table_row).last_heartbeat_at > 0
 
 
 def test_sweep_runs_once_a_second(context):
@@ -103,11 +103,11 @@ def test_sweep_runs_once_a_second(context):
 
 def test_a_repair_is_counted_once(context):
     sweeper = TableSweeper(context)
-    context.tables.location.arena.add_u64(KIND_SPECIFIC_HEADER_OFFSET + 16, 2)
+    context.tables.location.arena.add_u64(FILE_SPECIFIC_HEADER_OFFSET + 16, 2)
     assert context.tables.location.recovered_lock_count == 2
     for second in (10.0, 11.0):
         sweeper.tick(second, NOW)
-        assert context.tables.process_table.counter_total(counters.REPAIRS) == 2
+        assert context.tables.process_table.counter_total(counters.LOCKS_RECOVERED_AFTER_CRASH) == 2
 
 
 def a_gateway(context: ChildProcessContext, now_ms: int) -> None:
@@ -122,9 +122,9 @@ def a_gateway(context: ChildProcessContext, now_ms: int) -> None:
         (lambda context, now_ms: None, False),
         (a_gateway, True),
         # from a database
-        (lambda context, now_ms: context.tables.gateways.publish_snapshot_generation(1), True),
+        (lambda context, now_ms: context.tables.gateways.publish_gateway_file_version(1), True),
         (
-            lambda context, now_ms: context.tables.pipes.check_request(
+            lambda context, now_ms: context.tables.rate_limits.check_request(
                 b"busy", 100, ALGORITHM_NETWORK_LOAD, now_ms
             ),
             True,
@@ -149,7 +149,7 @@ def test_loop_runs_each_second_or_more_often_when_needed(context, monkeypatch, r
     pause_ms = ticks[0](now, 1_000 * NOW)
     assert pause_ms == 200 if is_often else 500_000 < pause_ms <= 601_000
     assert [key for key, _ in context.tables.location.scan(0, 100)[0]] == [b"live@x"]
-    assert context.tables.process_table.counter_total(counters.SHMEM_MAX_USED_SIZE) > 0
+    assert context.tables.process_table.counter_total(counters.LOCATION_TABLE_PEAK_BYTES) > 0
     kinds = [
         event.kind
         for event in History.open_shared(
@@ -161,13 +161,13 @@ def test_loop_runs_each_second_or_more_often_when_needed(context, monkeypatch, r
 
 def test_full_table_is_logged_once_a_minute_per_node(context, lines):
     workers = [context.tables.process_table.counters(row) for row in (3, 4)]
-    workers[0].add(counters.TABLE_FULL, 7)  # before this timekeeper started
+    workers[0].add(counters.LOCATION_TABLE_FULL_ERRORS, 7)  # before this timekeeper started
     alarms = ErrorCounterLogger(context)
     alarms.tick(10.0)
     assert lines == []
     for second in range(30):
         for worker in workers:
-            worker.add(counters.TABLE_FULL)
+            worker.add(counters.LOCATION_TABLE_FULL_ERRORS)
         alarms.tick(10.0 + second)
     assert len(lines) == 1
     assert "location table full" in lines[0]
@@ -181,11 +181,11 @@ def test_full_table_is_logged_once_a_minute_per_node(context, lines):
 
 def test_alarms_survive_statistics_reset(context, lines):
     worker, alarms = context.tables.process_table.counters(3), ErrorCounterLogger(context)
-    worker.add(counters.INBOX_FULL, 9)
+    worker.add(counters.MESSAGES_LOST_TO_FULL_INBOX, 9)
     alarms.tick(10.0)
-    context.tables.process_table.reset_counter(counters.INBOX_FULL)
+    context.tables.process_table.reset_counter(counters.MESSAGES_LOST_TO_FULL_INBOX)
     for second in (20.0, 80.0):
-        worker.add(counters.INBOX_FULL, 6)
+        worker.add(counters.MESSAGES_LOST_TO_FULL_INBOX, 6)
         alarms.tick(second)
     assert [line.rpartition(" ")[2].strip() for line in lines] == ["lost=9", "lost=12"]
 
@@ -193,12 +193,14 @@ def test_alarms_survive_statistics_reset(context, lines):
 def test_each_exceeded_limit_has_its_log_line(context, lines):
     worker, alarms = context.tables.process_table.counters(3), ErrorCounterLogger(context)
     line_by_counter = {
-        counters.TRANSACTIONS_REFUSED: "too many transactions refused=1",
-        counters.INBOX_FULL: "inbox full lost=2",
-        counters.RECEIVE_DROPS: "receive queue full lost=3",
+        counters.REJECTED_AT_TRANSACTION_LIMIT: "too many transactions refused=1",
+        counters.MESSAGES_LOST_TO_FULL_INBOX: "inbox full lost=2",
+        counters.DATAGRAMS_DROPPED_BY_KERNEL: "receive queue full lost=3",
         counters.CORRUPT_RECORDS: "record unreadable times=4",
-        counters.REMOVALS_FORGOTTEN: "tombstones dropped early records=5 capacity=1000",
-        counters.PIPES_FULL: "pipe table full refused=6",
+        counters.TOMBSTONES_DROPPED_UNREPLICATED: (
+            "tombstones dropped early records=5 capacity=1000"
+        ),
+        counters.RATE_LIMIT_TABLE_FULL_ERRORS: "pipe table full refused=6",
     }
     for times, column in enumerate(line_by_counter, 1):
         worker.add(column, times)
@@ -268,7 +270,7 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(context, mo
         (late, tombstone.version, 1),
         (late, late, 0),
     ):
-        page.write(orjson.dumps({PERSISTED_REMOVALS_KEY: {str(LOCATION): stored}}))
+        page.write(orjson.dumps({DELETIONS_WRITTEN_JSON_KEY: {str(LOCATION): stored}}))
         nodes.set_expiry_cutoffs(replicated, 0, 5)
         sweeper.remove_expired_bindings(NOW)
         assert context.tables.location.count == left
@@ -324,8 +326,8 @@ def test_tombstones_are_evicted_to_make_space_for_bindings(context, lines, monke
     sweeper = TableSweeper(context)
     for seconds in (10, 20, 30, 40):
         sweeper.tick(float(seconds), NOW)
-    assert context.tables.process_table.counter_total(counters.REMOVALS_FORGOTTEN) == 5
-    context.tables.process_table.counters(3).add(counters.TABLE_FULL)
+    assert context.tables.process_table.counter_total(counters.TOMBSTONES_DROPPED_UNREPLICATED) == 5
+    context.tables.process_table.counters(3).add(counters.LOCATION_TABLE_FULL_ERRORS)
     sweeper.tick(50.0, NOW)
     assert any("refused=1 registered=9 removed=250 capacity=1000" in line for line in lines)
     for number in range(99):
@@ -362,7 +364,7 @@ def test_locked_binding_is_counted_and_expired_in_next_sweep(context, monkeypatc
         patched.setattr(process, "expire_bindings", busy)
         assert sweeper.remove_expired_bindings(NOW) == 0
     assert context.tables.process_table.counter_total(counters.LOCK_TIMEOUTS) == 1
-    assert context.tables.process_table.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 0
+    assert context.tables.process_table.counter_total(counters.CONTACTS_EXPIRED) == 0
     assert sweeper.remove_expired_bindings(NOW) == 1
 
 
@@ -405,7 +407,7 @@ def test_network_pipe_sees_queue_of_real_socket(context):
         context.config = context.config.model_copy(update={"listen": listen})
         gauge = SystemLoadSampler(context)
         gauge.tick(10.0)
-        pipes = context.tables.pipes
+        pipes = context.tables.rate_limits
         assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 10_000) == ADMITTED
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.sendto(bytes(1_000), receiver.getsockname())
@@ -421,16 +423,16 @@ def test_ipv4_and_ipv6_queues_are_summed(context, tmp_path, monkeypatch):
     monkeypatch.setattr("workers.timekeeper.load.PROC_NET_UDP_FILES", (queues, queues))
     listen = ListenSettings(udp=(Endpoint("127.0.0.3", 5060), Endpoint("127.0.0.2", 5060)))
     context.config = context.config.model_copy(update={"listen": listen})
-    context.tables.pipes.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
+    context.tables.rate_limits.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
     SystemLoadSampler(context).tick(10.0)
     assert (
-        context.tables.pipes.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
+        context.tables.rate_limits.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
         == REJECTED
     )
 
 
 def test_feedback_pipes_get_their_drop_rate(context):
-    pipes = context.tables.pipes
+    pipes = context.tables.rate_limits
     gauge = SystemLoadSampler(context)
     pipes.check_request(b"calm", 90, ALGORITHM_CPU_FEEDBACK, 10_000)
     pipes.check_request(b"strict", 50, ALGORITHM_CPU_FEEDBACK, 10_000)
@@ -455,13 +457,13 @@ def test_load_is_measured_per_second(context, tmp_path, monkeypatch):
             steps.append((now_ms, load))
 
     gauge = Noting(context)
-    context.tables.pipes.check_request(b"calm", 90, ALGORITHM_CPU_FEEDBACK, 10_000)
+    context.tables.rate_limits.check_request(b"calm", 90, ALGORITHM_CPU_FEEDBACK, 10_000)
     for tenth in range(100, 131, 2):
         busy = max(0, tenth - 116)  # busy from 11.6 s on
         stat.write_text(f"cpu {busy} 0 0 {tenth - busy} 0")
         gauge.tick(tenth / 10)
     assert steps == [(10_000, 0.0), (11_000, 0.0), (12_000, 0.4), (13_000, 1.0)]
-    assert context.tables.pipes.arena.u64(pipe_view.at.CPU_LOAD_OFFSET) == 10_000
+    assert context.tables.rate_limits.arena.u64(pipe_view.at.CPU_LOAD_OFFSET) == 10_000
 
 
 @pytest.mark.parametrize("is_followed", [False, True])
@@ -484,7 +486,7 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(
 
 
 def test_unused_pipes_expire(context):
-    pipes = context.tables.pipes
+    pipes = context.tables.rate_limits
     gauge = SystemLoadSampler(context)
     pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, 10_000)
     gauge.tick(20.0)
@@ -514,7 +516,12 @@ def test_cpu_load_of_workers_and_of_all_processes(context):
     load = ProcessCpuSampler(context, used.__getitem__)
 
     def loads() -> list[int]:
-        columns = (counters.LOAD, counters.LOAD1M, counters.LOAD10M, counters.LOAD_ALL)
+        columns = (
+            counters.WORKER_LOAD_PERCENT,
+            counters.WORKER_LOAD_PERCENT_1_MIN,
+            counters.WORKER_LOAD_PERCENT_10_MIN,
+            counters.TOTAL_LOAD_PERCENT,
+        )
         return [slots.counter_total(column) for column in columns]
 
     load.tick(10.0)
@@ -540,7 +547,11 @@ def test_cpu_load_of_workers_and_of_all_processes(context):
     assert loads() == [0, 0, 1, 0]
     used[1_003] += 7_200_000_000
     load.tick(85.0)
-    columns = (counters.LOAD_ALL, counters.LOAD1M_ALL, counters.LOAD10M_ALL)
+    columns = (
+        counters.TOTAL_LOAD_PERCENT,
+        counters.TOTAL_LOAD_PERCENT_1_MIN,
+        counters.TOTAL_LOAD_PERCENT_10_MIN,
+    )
     assert [slots.counter_total(column) for column in columns] == [60, 60 // 60, 100 // 72]
     slots.release_row(16), slots.release_row(17)
     used[1_003] += 250_000_000
@@ -551,13 +562,13 @@ def test_cpu_load_of_workers_and_of_all_processes(context):
 def test_peak_memory_usage_is_retained(context):
     load, row_counters, peaks = (
         ProcessCpuSampler(context),
-        context.tables.process_table.counters(context.process_row),
+        context.tables.process_table.counters(context.process_table_row),
         [],
     )
     for second, before in enumerate((0, 1 << 40), 10):
-        row_counters.set(counters.SHMEM_MAX_USED_SIZE, before)
+        row_counters.set(counters.LOCATION_TABLE_PEAK_BYTES, before)
         load.tick(float(second))
-        peaks.append(row_counters.get(counters.SHMEM_MAX_USED_SIZE))
+        peaks.append(row_counters.get(counters.LOCATION_TABLE_PEAK_BYTES))
     assert peaks == [context.tables.location.used_bytes, 1 << 40]
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from proxy.dialog.layout import FLAG_CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, EndReason
-from proxy.limits.counters import WEBHOOK_DROPPED
+from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED
 from proxy.shm.changes import ChangeRing
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventKind, HistoryEvent
@@ -152,7 +152,7 @@ def test_flood_of_rejections_evicts_no_other_events(context, timekeeper):
     timekeeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, BOB))
     assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
     assert (
-        context.tables.process_table.counter_total(WEBHOOK_DROPPED)
+        context.tables.process_table.counter_total(WEBHOOK_EVENTS_DROPPED)
         == MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
     )
     timekeeper.tick(1.0, NOW_MS)

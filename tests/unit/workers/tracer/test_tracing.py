@@ -13,7 +13,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID, TLS
 from proxy.limits import bounds
-from proxy.limits.counters import TRACE_DROPS, TRACED
+from proxy.limits.counters import MESSAGES_TRACED, TRACED_MESSAGES_LOST
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.tracing.message_store import TracedMessageStore
@@ -63,7 +63,7 @@ def tap_of(context, ring: Inbox) -> TraceTap:
 
 
 def test_received_and_sent_messages_are_copied_in_order(context):
-    ring = context.tables.traced_messages
+    ring = context.tables.tracer_inbox
     tap = tap_of(context, ring)
     phone = PHONE.sockaddr
     tap.trace_received(
@@ -93,11 +93,13 @@ def test_received_and_sent_messages_are_copied_in_order(context):
 
 def test_unmatched_message_does_not_hide_later_ones_in_batch(context):
     ring, traffic = (
-        context.tables.traced_messages,
+        context.tables.tracer_inbox,
         TrafficStats(context.tables.process_table.counters(3)),
     )
     selection = TraceSelector([Trace(2, "one", STATUS_PAGE_COLLECTOR, caller="alice")])
-    traffic.tap = TraceTap(ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters)
+    traffic.trace_tap = TraceTap(
+        ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters
+    )
     expected = invite().data
     others = expected.replace(b"alice", b"carol").replace(b"call-1", b"call-2")
     traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, data) for data in (others, expected)])
@@ -109,12 +111,12 @@ def test_unmatched_message_does_not_hide_later_ones_in_batch(context):
 def test_full_ring_drops_copies_without_blocking(context):
     tap = tap_of(context, Inbox.create(None, 4_096))
     tap.trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE * 20)] * 10)
-    dropped = tap.counters.get(TRACE_DROPS)
+    dropped = tap.counters.get(TRACED_MESSAGES_LOST)
     assert 0 < dropped == 10 - len(tap.tracer_inbox.pop_batch(10)) < 10
     tap.trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE * 20)] * 10)
-    dropped = tap.counters.get(TRACE_DROPS)
+    dropped = tap.counters.get(TRACED_MESSAGES_LOST)
     tap.trace_sent([(BYE * 20, PHONE, 0, None)] * 10)
-    assert tap.counters.get(TRACE_DROPS) == dropped + 10
+    assert tap.counters.get(TRACED_MESSAGES_LOST) == dropped + 10
 
 
 def test_worker_follows_current_traces(context):
@@ -136,7 +138,7 @@ def test_worker_follows_current_traces(context):
         traces.write(encode_traces(expected))
         worker.internal_message_handlers[InternalMessage.TRACES_CHANGED](b"")
         traffic.count_received([(0, PHONE.sockaddr, TIMESTAMP_NS, data)])
-        seen.append([copy[0] for copy in context.tables.traced_messages.pop_batch(9)])
+        seen.append([copy[0] for copy in context.tables.tracer_inbox.pop_batch(9)])
     assert seen == [[], [1 << 1], [1 << 1 | 1 << 2], []]
     traces.write(encode_traces([all_of_it]))
     v6 = parse_address(b"2001:db8::1", 5060)
@@ -147,11 +149,11 @@ def test_worker_follows_current_traces(context):
     ):
         worker.identity = SimpleNamespace(listeners=[PHONE, listener])  # as after a reload
         follower.update_tap()
-        tap = traffic.tap
+        tap = traffic.trace_tap
         follower.update_tap()
-        assert traffic.tap is tap, "nothing has changed since"
+        assert traffic.trace_tap is tap, "nothing has changed since"
         traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, BYE)])
-        ((_, addresses, _, _),) = context.tables.traced_messages.pop_batch(9)
+        ((_, addresses, _, _),) = context.tables.tracer_inbox.pop_batch(9)
         assert addresses == address.sockaddr + PHONE.sockaddr
 
 
@@ -171,7 +173,7 @@ class World:
             collector.close()
 
     def command(self, order: bytes) -> list[Trace]:
-        ring = self.context.tables.traced_messages
+        ring = self.context.tables.tracer_inbox
         ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, order)
         self.tracer.run_iteration(self.now, 1_000_000)
         return decode_traces(self.context.tables.traces.read())
@@ -182,7 +184,7 @@ class World:
             decode_traces(self.context.tables.traces.read()),
             self.context.tables.process_table,
         )
-        ring = self.context.tables.traced_messages
+        ring = self.context.tables.tracer_inbox
         return TraceTap(ring, TraceSelector(traces), (own.sockaddr,), counters.counters(3))
 
     def begin(self, name: str, collector: str, ends_at: int = 2_000) -> list[Trace]:
@@ -246,7 +248,9 @@ def test_copy_has_source_and_destination_but_no_credentials(context, own, phone,
     ).messages_for_call(b"1", 9)
     assert traced_messages[0] == (TIMESTAMP_NS // 1_000, *ends, b"1", redacted)
     assert [message[1:3] for message in traced_messages] == [(*ends,), (*ends[::-1],)]
-    assert context.tables.process_table.counters(context.process_row).get(TRACED) == 2
+    assert (
+        context.tables.process_table.counters(context.process_table_row).get(MESSAGES_TRACED) == 2
+    )
 
 
 def test_configured_trace_never_expires(context):
@@ -256,7 +260,7 @@ def test_configured_trace_never_expires(context):
         world.tap(SERVER).trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * 3)
         world.tracer.run_iteration(0.0, 9_000_000), world.tracer.run_iteration(0.0, 9_000_000)
         assert [trace.name for trace in decode_traces(context.tables.traces.read())] == ["for ever"]
-        assert context.tables.process_table.counter_total(TRACE_DROPS) == 2
+        assert context.tables.process_table.counter_total(TRACED_MESSAGES_LOST) == 2
         world.tap(SERVER).trace_received(
             [(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * MESSAGES_PER_BATCH
         )
@@ -360,7 +364,7 @@ def test_disabled_trace_stays_disabled_after_tracer_crash(context, commands, rel
     )
     for _ in range(2):
         # as at the start of every process
-        ConfigReloadApplier(context.config_reload_state, context.process_row)
+        ConfigReloadApplier(context.config_reload_state, context.process_table_row)
         with World(context):
             assert len(decode_traces(context.tables.traces.read())) == is_on
 
@@ -401,7 +405,7 @@ def test_copy_goes_to_matching_traces_and_expires(context, lines):
         world.begin("one", STATUS_PAGE_COLLECTOR), world.begin("two", collector_uri)
         assert f"trace started name=two collector={collector_uri}" in lines[-1]
         for bit in (1, 3):
-            context.tables.traced_messages.push(1 << bit, addresses, 1_000_000_000_000, BYE)
+            context.tables.tracer_inbox.push(1 << bit, addresses, 1_000_000_000_000, BYE)
         with listener.accept()[0] as two:
             world.command(b'{"end":"someone"}')
             with World(context):  # a restarted tracer does not have this connection
@@ -410,7 +414,10 @@ def test_copy_goes_to_matching_traces_and_expires(context, lines):
                 ]
             world.command(b'{"end":"two"}')
             assert 'trace ended name=two reason="stopped by command"' in lines[-1]
-            assert (two.recv(9), context.tables.process_table.counter_total(TRACED)) == (b"", 1)
+            assert (two.recv(9), context.tables.process_table.counter_total(MESSAGES_TRACED)) == (
+                b"",
+                1,
+            )
         for wall_ms, expected in ((1_100_000, 1), (9_000_000_000, 0)):
             wait_ms = world.tracer.run_iteration(time.monotonic() + wall_ms, wall_ms)
             assert (

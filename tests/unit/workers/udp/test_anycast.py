@@ -17,7 +17,7 @@ from proxy.sip.message import parse
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World
 from workers.runtime.anycast_messages import (
-    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_BROADCAST_MESSAGE_TYPE,
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
     AnycastDatagram,
 )
@@ -34,11 +34,11 @@ def anycast_router_at(world: World, mailbox: Mailbox, number: int = 2) -> Anycas
     config = SimpleNamespace(node=SimpleNamespace(id=number), cluster=cluster)
     context: Any = SimpleNamespace(config=config, clusterer_mailbox=mailbox)
     process_table = SimpleNamespace(counters=lambda _row: world.counters)
-    context.tables, context.process_row = SimpleNamespace(process_table=process_table), 0
+    context.tables, context.process_table_row = SimpleNamespace(process_table=process_table), 0
     world.worker.identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
     siblings = setup_anycast_router(context, world.worker)
     assert (
-        world.worker.internal_message_handlers[ANYCAST_COPY_MESSAGE_TYPE]
+        world.worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE]
         == siblings.on_message_broadcast_by_peer
     )
     return siblings
@@ -314,7 +314,7 @@ def test_reload_keeps_announced_invites_and_uses_new_via(node):
 
 
 def test_oldest_announced_invites_are_evicted(node, monkeypatch):
-    monkeypatch.setattr(siblings, "MAX_TRACKED_PEER_NODE_INVITES", 2)
+    monkeypatch.setattr(siblings, "MAX_REMEMBERED_INVITE_OWNERS", 2)
     alice = node.flow.phones["alice"]
     invites = [alice.request("INVITE", "sip:bob@example.com") for _ in range(3)]
     for invite in invites:
@@ -337,7 +337,7 @@ def test_response_to_several_nodes_is_copied_to_all(node):
     assert node.mailbox.pop_messages(9) == []
     node.flow.run(["retransmit bob"])
     answer = node.flow.phones["bob"].last_sent("200")
-    assert node.mailbox.pop_messages(9) == [bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + answer]
+    assert node.mailbox.pop_messages(9) == [bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + answer]
     node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + answer)
     assert node.mailbox.pop_messages(9) == [], "a copy is not copied again"
 

@@ -232,7 +232,11 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(worker_socket, 
     )
     sources.insert_and_ban(parse_source_key(banned_ip), 9_000, 0)
     worker_socket.guard = FloodGuard(
-        sources, dispatch.counters, ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED, int
+        sources,
+        dispatch.counters,
+        ids.DATAGRAMS_FROM_BANNED_SOURCES,
+        ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
+        int,
     )
     worker_socket.anycast_router = SimpleNamespace(
         forward_if_owned_by_other_node=lambda listener, sockaddr, data: b"theirs" in data
@@ -261,7 +265,7 @@ def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispat
         [],
     )
     sources.insert_and_ban(parse_source_key("127.0.0.1"), 9_000, 0)
-    columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
+    columns = ids.DATAGRAMS_FROM_BANNED_SOURCES, ids.SOURCES_EVICTED_FROM_FLOOD_TABLE
     guard = FloodGuard(sources, dispatch.counters, *columns, int, searched.append)
     assert all(
         is_dropped_by_flood_guard(guard, to(peers[0]).sockaddr, bytes(3_000)) for _ in range(9)

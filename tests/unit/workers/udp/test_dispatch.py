@@ -113,7 +113,10 @@ def test_handoffs_and_inbox_overflows_are_counted():
     assert post.inboxes[1] is not None
     delivered = len(post.inboxes[1].pop_batch(20))
     assert 0 < delivered < 20
-    assert [post.slots.counter_total(counter) for counter in (ids.HANDED_OFF, ids.INBOX_FULL)] == [
+    assert [
+        post.slots.counter_total(counter)
+        for counter in (ids.DATAGRAMS_TO_OTHER_WORKERS, ids.MESSAGES_LOST_TO_FULL_INBOX)
+    ] == [
         delivered,
         20 - delivered,
     ]
@@ -144,7 +147,7 @@ def test_internal_message_wakes_sleeping_worker(context):
 
 def test_internal_message_goes_to_owner_of_call(context):
     for call_id in (b"a@b", b"c", b"d-e-f"):
-        owner = context.tables.shards.owning_worker(hash_call_id(call_id))
+        owner = context.tables.call_id_shards.owning_worker(hash_call_id(call_id))
         assert send_to_worker_of_call(context, call_id, 1, call_id)
         assert [data for *_, data in context.tables.inbox(owner).pop_batch(10)] == [
             b"\x01" + call_id
@@ -156,13 +159,13 @@ def test_full_inbox_rejects_message(context):
     while send_internal_message(context, 0, 1, b"x" * 60_000):
         sent += 1
     assert 60 < sent < 80
-    assert context.tables.process_table.counter_total(ids.INBOX_FULL) == 1
+    assert context.tables.process_table.counter_total(ids.MESSAGES_LOST_TO_FULL_INBOX) == 1
 
 
 def test_broadcast_reaches_all_workers(context):
     for index in (0, 1):
         context.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
-    context.tables.worker_table.increment_version()
+    context.tables.worker_table.increment_table_version()
     broadcast_to_workers(context, 1, b"news")
     assert [context.tables.inbox(index).pop_batch(9)[0][-1] for index in (0, 1)] == [b"\1news"] * 2
     while send_internal_message(context, 0, 1, bytes(60_000)):
@@ -180,7 +183,7 @@ def test_worker_started_after_sender_receives_messages(context):
     draining_calls = DrainingWorkerCalls.create(str(directory / draining_calls_file_name(index)))
     for slot in (0, index):  # the first has no draining calls
         tables.worker_table.init_slot(slot, 2, WorkerCommand.DRAIN)
-    tables.worker_table.increment_version()
+    tables.worker_table.increment_table_version()
     draining_calls.add(hash_call_id(b"old"))
     assert [tables.inboxes[index], tables.draining_calls[index]] == [None, None]
     for number in (1, 2):
@@ -195,13 +198,14 @@ def test_worker_started_after_sender_receives_messages(context):
     phone = parse_address(b"192.0.2.1", 5060)
     streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER_ID, phone, 9, b"BYE")
     assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER_ID, phone.sockaddr, 9, b"BYE")]
-    assert tables.process_table.counter_total(ids.HANDED_OFF) == 1
+    assert tables.process_table.counter_total(ids.DATAGRAMS_TO_OTHER_WORKERS) == 1
     for _ in range(9):
         streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER_ID, phone, 9, bytes(20_000))
     lost = 9 - len(inbox.pop_batch(9))
     assert lost
     counted = [
-        tables.process_table.counter_total(counter) for counter in (ids.HANDED_OFF, ids.INBOX_FULL)
+        tables.process_table.counter_total(counter)
+        for counter in (ids.DATAGRAMS_TO_OTHER_WORKERS, ids.MESSAGES_LOST_TO_FULL_INBOX)
     ]
     assert counted == [10 - lost, lost]
 
@@ -241,7 +245,7 @@ def test_expired_messages_are_not_retried(context):
     deliveries.retry_pending(time.monotonic() + 3)
     assert not deliveries.pending_messages
     assert [data for *_, data in context.tables.inbox(0).pop_batch(9)] == [b"\3later"]
-    lost = context.tables.process_table.counter_total(ids.INBOX_FULL)
+    lost = context.tables.process_table.counter_total(ids.MESSAGES_LOST_TO_FULL_INBOX)
     assert lost == 1 + MAX_MESSAGES_AWAITING_RETRY + 1
 
 
@@ -251,10 +255,10 @@ def test_draining_worker_keeps_calls_it_sent_requests_in():
     publisher = DrainingCallIdPublisher(draining_calls, layer)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
     sent = [(texts[0], 7), (texts[0], 0)]
-    publisher.publish_outgoing_calls(
+    publisher.publish_call_ids_in_outbox(
         [(text, None, 0, SimpleNamespace(call_id_hash=call)) for text, call in sent]
     )
-    publisher.publish_outgoing_calls([(texts[1], None, 0, None)])
+    publisher.publish_call_ids_in_outbox([(texts[1], None, 0, None)])
     calls = 5, 7, *map(datagram_call_id_hash, texts)
     assert [draining_calls.contains_call(call) for call in (6, *calls)] == [
         True,

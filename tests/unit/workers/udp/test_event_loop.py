@@ -131,7 +131,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
 def test_rest_returns_only_events_of_other_descriptors(loop):
     own_event, *others = ((loop.wake_fd + n, select.EPOLLIN) for n in range(3))
     assert wait_with(loop, lambda timeout, limit: [own_event, *others]) == others
-    assert loop.counters.get(ids.INBOX_WAKEUPS) == 1
+    assert loop.counters.get(ids.WORKER_WAKEUPS_BY_INBOX) == 1
 
 
 def test_only_readable_sockets_are_read(loop):
@@ -156,7 +156,10 @@ def test_only_readable_sockets_are_read(loop):
 
 def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     fds = [loop.wake_fd + n for n in (1, 2, 3)]
-    loop.next_worker_sockets = {fds[0]: DelayedSocket(1_000, 3), fds[1]: DelayedSocket(1_000, 4)}
+    loop.neighbour_worker_sockets = {
+        fds[0]: DelayedSocket(1_000, 3),
+        fds[1]: DelayedSocket(1_000, 4),
+    }
     own = DelayedSocket(1_000, 1)
     loop.run_iteration()
     own.fd, loop.sockets_being_read = fds[2], [own]
@@ -164,9 +167,9 @@ def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     loop.run_iteration()
     loop.sockets_being_read = []
     loop.run_iteration()
-    columns = ids.NEIGHBOUR_DATAGRAMS, ids.RECEIVED_DATAGRAMS, ids.TURNS
+    columns = ids.DATAGRAMS_READ_FOR_OTHER_WORKER, ids.RECEIVED_DATAGRAMS, ids.EVENT_LOOP_ITERATIONS
     assert [loop.counters.get(column) for column in columns] == [7, 8, 1]
-    assert loop.next_worker_sockets[fds[0]].max_delay_ns == own.max_delay_ns > 0
+    assert loop.neighbour_worker_sockets[fds[0]].max_delay_ns == own.max_delay_ns > 0
 
 
 def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
@@ -197,7 +200,7 @@ class BackloggedSocket(BatchSocket):
 
 def test_datagrams_queued_during_stall_are_dropped(loop, world):
     loop.sockets_being_read.append(BackloggedSocket())  # type: ignore[arg-type]
-    loop.next_worker_sockets[9] = neighbour = BackloggedSocket()  # type: ignore[assignment]
+    loop.neighbour_worker_sockets[9] = neighbour = BackloggedSocket()  # type: ignore[assignment]
     loop.run_iteration()
     loop.run_iteration()
     assert loop.sockets_being_read[0].waits == 3
@@ -207,7 +210,7 @@ def test_datagrams_queued_during_stall_are_dropped(loop, world):
         patch.setattr(time, "monotonic", lambda: later)
         loop.run_iteration()
     assert loop.sockets_being_read[0].waits == neighbour.waits == 0
-    assert counters.get(ids.STALE_DATAGRAMS) == 6
+    assert counters.get(ids.DATAGRAMS_DROPPED_AFTER_STALL) == 6
     _, event, logged = world.log.events[-1]
     assert (event, logged["dropped"], logged["seconds"] >= 2.5) == ("stood still", 6, True)
 
@@ -285,7 +288,10 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
     for _ in range(MIN_BATCH + 1):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
     loop.run_iteration()
-    assert (loop.counters.get(ids.HANDED_IN), loop.backlogged_queue_delay_ns > 0) == (
+    assert (
+        loop.counters.get(ids.DATAGRAMS_FROM_OTHER_WORKERS),
+        loop.delay_in_unemptied_queues_ns > 0,
+    ) == (
         MIN_BATCH,
         True,
     )
@@ -298,13 +304,13 @@ def test_standing_queue_activates_load_shedder(loop, world):
     shedder = world.worker.load_shedder
     loop.sockets_being_read.append(DelayedSocket(40_000_000, BATCH - 1))  # type: ignore[arg-type]
     assert not loop.run_iteration()
-    assert (loop.queue_delay_ns, loop.backlogged_queue_delay_ns) == (40_000_000, 0)
+    assert (loop.queue_delay_ns, loop.delay_in_unemptied_queues_ns) == (40_000_000, 0)
     assert not shedder.is_shedding
     loop.sockets_being_read += [DelayedSocket(30_000_000), DelayedSocket(20_000_000)]  # type: ignore[list-item]
     assert loop.run_iteration()
-    assert (loop.queue_delay_ns, loop.backlogged_queue_delay_ns) == (40_000_000, 30_000_000)
+    assert (loop.queue_delay_ns, loop.delay_in_unemptied_queues_ns) == (40_000_000, 30_000_000)
     assert shedder.is_shedding
-    assert shedder.oldest_arrival_to_reject_ns == 0
+    assert shedder.drop_if_received_before_ns == 0
 
 
 def test_lateness_is_judged_by_receive_timestamp(loop, world):
@@ -312,23 +318,23 @@ def test_lateness_is_judged_by_receive_timestamp(loop, world):
     loop.sockets_being_read.append(DelayedSocket(600_000_000, 1))  # type: ignore[arg-type]
     loop.run_iteration()
     assert shedder.is_shedding
-    assert shedder.is_too_old_to_reject
+    assert shedder.is_too_old_even_for_503
     loop.inbox.push(0, PEER.sockaddr, came_ns := time.time_ns() - 900_000_000, b"\r\n")
     loop.inbox.push(0, PEER.sockaddr, came_ns + 200_000_000, b"\r\n")
     loop.sockets_being_read.clear()
     loop.run_iteration()
-    assert loop.counters.get(ids.HANDED_IN) == 2
+    assert loop.counters.get(ids.DATAGRAMS_FROM_OTHER_WORKERS) == 2
     assert 900_000_000 <= loop.queue_delay_ns <= time.time_ns() - came_ns
-    assert (shedder.is_too_old_to_reject, loop.backlogged_queue_delay_ns) == (True, 0)
+    assert (shedder.is_too_old_even_for_503, loop.delay_in_unemptied_queues_ns) == (True, 0)
     for _ in range(BATCH):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
     loop.run_iteration()
-    assert loop.backlogged_queue_delay_ns >= 900_000_000, "more messages may be waiting"
+    assert loop.delay_in_unemptied_queues_ns >= 900_000_000, "more messages may be waiting"
     loop.inbox.push(0xFFFF, b"", 0, b"\0")  # internal messages have no timestamp
     loop.run_iteration()
     assert loop.queue_delay_ns == 0
     assert not shedder.is_shedding
-    assert not shedder.is_too_old_to_reject
+    assert not shedder.is_too_old_even_for_503
 
 
 def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
@@ -338,12 +344,12 @@ def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
     loop.once_per_second_tasks.append(lambda: now.append(1_000.25))
     loop.run_iteration()
     column = (
-        measures.PROCESSING_TIME_COLUMN
+        measures.FIRST_PROCESSING_TIME_COLUMN
         + measures.HISTOGRAM_MESSAGE_CLASSES.index("other request") * measures.COLUMNS_PER_HISTOGRAM
     )
     sums_us = [
         loop.counters.get(first_column + measures.HISTOGRAM_BUCKET_COUNT)
-        for first_column in (measures.QUEUE_TIME_COLUMN, column)
+        for first_column in (measures.FIRST_QUEUE_TIME_COLUMN, column)
     ]
     assert sums_us == [3_000, 253_000]
 
@@ -405,11 +411,11 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
 def test_all_sockets_use_current_flood_guard(loop):
     own, others = BackloggedSocket(), BackloggedSocket()
     loop.sockets.append(own)  # type: ignore[arg-type]
-    loop.next_worker_sockets[5] = others  # type: ignore[assignment]
+    loop.neighbour_worker_sockets[5] = others  # type: ignore[assignment]
     sources = FloodSourceTable.create(
         None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
     )
-    columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
+    columns = ids.DATAGRAMS_FROM_BANNED_SOURCES, ids.SOURCES_EVICTED_FROM_FLOOD_TABLE
     for guard in (FloodGuard(sources, loop.counters, *columns, lambda *_: None), None):
         loop.set_flood_guard(guard)
         loop.run_iteration()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.core.local_names import ServerIdentity
-from proxy.limits.measures import FIRST_STATUS_CODE, RECEIVED_BY_STATUS_COLUMN
+from proxy.limits.measures import FIRST_RECEIVED_STATUS_COLUMN, FIRST_STATUS_CODE
 from proxy.registrar.nat_pings import parse_ping_response
 from proxy.shm.worker_table import WorkerCommand
 from tests.support.calls.world import World, address
@@ -35,7 +35,7 @@ class Harness:
     """Phones behind one NAT and the pinger of worker 0 of two."""
 
     def __init__(self, context: ChildProcessContext, world: World) -> None:
-        context.index, context.process_row = 0, 3
+        context.index, context.process_table_row = 0, 3
         self.context, self.world = context, world
         for n in range(PHONES):
             self.world.deliver(REGISTER % (n, n, n, n, n), address("198.51.100.7:5060"))
@@ -72,11 +72,11 @@ def test_worker_pings_its_share_until_it_has_handed_over(harness):
     harness.pinged()
     assert 0 < harness.pinged() < PHONES
     worker_table.set_command(1, WorkerCommand.NO_WORKER)
-    worker_table.increment_version()
+    worker_table.increment_table_version()
     harness.pinged()  # in this round the other worker's phones may be pinged twice
     assert harness.pinged() == PHONES
     worker_table.set_command(0, WorkerCommand.NO_WORKER)
-    worker_table.increment_version()
+    worker_table.increment_table_version()
     assert harness.pinged() == 0
 
 
@@ -91,7 +91,7 @@ def test_two_workers_ping_each_phone_once_between_them(harness):
 def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
     tables, worker, harness.context.index = harness.context.tables, harness.world.worker, 1
     tables.worker_table.set_command(0, WorkerCommand.NO_WORKER)
-    tables.worker_table.increment_version(), tables.shards.distribute_shards([1])
+    tables.worker_table.increment_table_version(), tables.call_id_shards.distribute_shards([1])
     worker.identity = ServerIdentity([address("192.0.2.200:5060"), *harness.world.listeners], ())
     harness.context.listeners = harness.world.listeners
     worker.registrar.rules = build_registrar_rules(harness.context)
@@ -113,7 +113,7 @@ def test_worker_without_shards_sends_no_pings(harness):
     worker.identity = ServerIdentity([address("192.0.2.200:5060")], ())  # as after a reload
     assert harness.pinged() == 0
     worker.identity = identity
-    harness.context.tables.shards.distribute_shards([1])
+    harness.context.tables.call_id_shards.distribute_shards([1])
     assert harness.pinged() == 0
 
 
@@ -121,7 +121,7 @@ def test_worker_without_shards_sends_no_pings(harness):
 def test_ping_interval_follows_settings(harness, interval, rounds):
     harness.context.config = with_setting(harness.context.config, "nat", "ping", interval)
     harness.context.tables.worker_table.set_command(1, WorkerCommand.NO_WORKER)
-    harness.context.tables.worker_table.increment_version()
+    harness.context.tables.worker_table.increment_table_version()
     harness.pinged(60)
     assert harness.pinged(60) == rounds * PHONES
     assert (harness.dispatch.keepalive_responses is None) == (interval == 0), (
@@ -152,7 +152,7 @@ def test_response_to_other_workers_ping_is_forwarded(harness):
     assert [data for *_, data in other] == [bytes((InternalMessage.NAT_PING_RESPONSES, 7, 0, 0, 0))]
     assert harness.world.count("core:rcv_replies") == 4
     codes = [
-        harness.world.counters.get(RECEIVED_BY_STATUS_COLUMN + code - FIRST_STATUS_CODE)
+        harness.world.counters.get(FIRST_RECEIVED_STATUS_COLUMN + code - FIRST_STATUS_CODE)
         for code in (200, 481)
     ]
     assert codes == [3, 1]
@@ -183,6 +183,6 @@ def test_ping_response_received_by_other_worker_is_recorded(harness):
 def test_tracing_also_sees_ping_responses(harness):
     harness.pinged(1)
     assert harness.dispatch.keepalive_responses == []
-    harness.traffic.tap = TraceTap.__new__(TraceTap)  # a tap that copies nothing
+    harness.traffic.trace_tap = TraceTap.__new__(TraceTap)  # a tap that copies nothing
     harness.pinged(1)
     assert harness.dispatch.keepalive_responses is None

@@ -6,14 +6,14 @@ import os
 
 from proxy.limits import counters as ids
 from proxy.shm.process_table import ProcessTable
-from workers.udp.process import set_batch_mode
-from workers.udp.scheduling import SchedulingSwitch
+from workers.udp.process import set_tuned_for_throughput
+from workers.udp.scheduling import LoadBasedSchedulingSwitch
 
 
 def test_worker_uses_sched_batch_only_while_its_batches_are_large():
     counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
     counters.add(ids.RECEIVED_DATAGRAMS, 1_000)  # by the worker that this one replaces
-    switch, is_batch = SchedulingSwitch(counters, set_batch_mode), []
+    switch, is_batch = LoadBasedSchedulingSwitch(counters, set_tuned_for_throughput), []
     for received, handed_in, iterations in (
         (60, 0, 10),
         (51, 10, 10),
@@ -23,8 +23,8 @@ def test_worker_uses_sched_batch_only_while_its_batches_are_large():
         (0, 0, 0),
     ):
         counters.add(ids.RECEIVED_DATAGRAMS, received)
-        counters.add(ids.HANDED_IN, handed_in)
-        counters.add(ids.TURNS, iterations)
+        counters.add(ids.DATAGRAMS_FROM_OTHER_WORKERS, handed_in)
+        counters.add(ids.EVENT_LOOP_ITERATIONS, iterations)
         switch.update()
         is_batch.append(os.sched_getscheduler(0) == os.SCHED_BATCH)
     assert is_batch == [False, True, True, False, True, False]

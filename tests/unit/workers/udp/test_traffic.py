@@ -84,23 +84,23 @@ def test_batch_is_counted_and_its_latency_recorded(counters):
     traffic.record_latency(2_000_000, 400_000)
     traffic.record_latency(5_000_000, 5_000_000)  # no messages, so nothing is recorded
     method = measures.COUNTED_SIP_METHODS.index
-    assert counters.get(measures.RECEIVED_BY_METHOD_COLUMN + method("REGISTER")) == 2
-    assert counters.get(measures.RECEIVED_BY_STATUS_COLUMN + 80) == 1
-    assert counters.get(measures.SENT_BY_STATUS_COLUMN + 100) == 1
-    assert counters.get(measures.SENT_BY_METHOD_COLUMN + method("BYE")) == 1
+    assert counters.get(measures.FIRST_RECEIVED_METHOD_COLUMN + method("REGISTER")) == 2
+    assert counters.get(measures.FIRST_RECEIVED_STATUS_COLUMN + 80) == 1
+    assert counters.get(measures.FIRST_SENT_STATUS_COLUMN + 100) == 1
+    assert counters.get(measures.FIRST_SENT_METHOD_COLUMN + method("BYE")) == 1
     register_at = (
-        measures.PROCESSING_TIME_COLUMN
+        measures.FIRST_PROCESSING_TIME_COLUMN
         + measures.HISTOGRAM_MESSAGE_CLASSES.index("REGISTER") * measures.COLUMNS_PER_HISTOGRAM
     )
     response_at = (
-        measures.PROCESSING_TIME_COLUMN
+        measures.FIRST_PROCESSING_TIME_COLUMN
         + measures.HISTOGRAM_MESSAGE_CLASSES.index("response") * measures.COLUMNS_PER_HISTOGRAM
     )
     assert counters.get(register_at + histogram_bucket(2_400)) == 2
     assert counters.get(register_at + measures.HISTOGRAM_BUCKET_COUNT) == 4_800
     assert counters.get(response_at + histogram_bucket(2_400)) == 1
-    assert counters.get(measures.QUEUE_TIME_COLUMN + histogram_bucket(2_000)) == 3
-    assert counters.get(measures.QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT) == 6_000
+    assert counters.get(measures.FIRST_QUEUE_TIME_COLUMN + histogram_bucket(2_000)) == 3
+    assert counters.get(measures.FIRST_QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT) == 6_000
 
 
 def test_last_histogram_ends_at_last_column(counters):
@@ -130,7 +130,7 @@ def test_differences_are_added_and_gauges_set(context):
     layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     layer.timers.fire_due(0.5)
     faults.table_full = 3
-    tallies.publish_counts()
+    tallies.copy_counters_to_shared_memory()
     faults.table_full, faults.lock_timeouts, faults.corrupt_records, faults.commit_conflicts = (
         5,
         6,
@@ -138,8 +138,8 @@ def test_differences_are_added_and_gauges_set(context):
         8,
     )
     resolver.query_count, resolver.slow_query_count, resolver.failure_count = 13, 11, 12
-    tallies.publish_counts()
-    tallies.publish_counts()
+    tallies.copy_counters_to_shared_memory()
+    tallies.copy_counters_to_shared_memory()
     counts = {
         name: n
         for name, n in zip(ids.COUNTER_NAMES, slots.counter_totals(ids.COUNTER_COUNT), strict=True)
@@ -166,8 +166,8 @@ def test_drop_count_handles_kernel_counter_wraparound(counters):
     tallies = WorkerCounterPublisher(counters, layer, resolver, LocationErrorCounts(), sockets)
     tallies.start_counting_kernel_drops(None)
     for counted[:] in ((2**32 - 1, 40), (6, 40), (2**30, 50)):
-        tallies.publish_counts()
-        counts.append(counters.get(ids.RECEIVE_DROPS))
+        tallies.copy_counters_to_shared_memory()
+        counts.append(counters.get(ids.DATAGRAMS_DROPPED_BY_KERNEL))
     assert counts == [14, 21, 2**30 + 25]
 
 
@@ -187,18 +187,22 @@ def test_receive_drops_are_read_from_socket(context):
             [DatagramSocket(receiver.fileno(), 0)],
         )
         slots, row = context.tables.process_table, context.tables.process_table.counters(3)
-        row.set(ids.RECEIVE_DROPS, 7)  # from the sockets of a previous worker in this row
+        row.set(
+            ids.DATAGRAMS_DROPPED_BY_KERNEL, 7
+        )  # from the sockets of a previous worker in this row
         assert tallies.start_counting_kernel_drops(None) == -7
         for _ in range(50):
             sender.sendto(b"x" * 1_000, receiver.getsockname())
-        tallies.publish_counts()
-        tallies.publish_counts()
-        dropped = slots.counter_total(ids.RECEIVE_DROPS) - 7
+        tallies.copy_counters_to_shared_memory()
+        tallies.copy_counters_to_shared_memory()
+        dropped = slots.counter_total(ids.DATAGRAMS_DROPPED_BY_KERNEL) - 7
         assert 0 < dropped < 50
-        row.set(ids.SHED_UNREAD, 2)  # dropped on purpose by the overload filter
+        row.set(ids.SHED_BY_KERNEL_FILTER, 2)  # dropped on purpose by the overload filter
         tallies.stop_counting_kernel_drops()
-        assert slots.counter_total(ids.RECEIVE_DROPS) - 7 == dropped - 2
-        row.set(ids.RECEIVE_DROPS, 0)
-        tallies.publish_counts()
-        assert slots.counter_total(ids.RECEIVE_DROPS) == 0, "another worker counts these drops"
+        assert slots.counter_total(ids.DATAGRAMS_DROPPED_BY_KERNEL) - 7 == dropped - 2
+        row.set(ids.DATAGRAMS_DROPPED_BY_KERNEL, 0)
+        tallies.copy_counters_to_shared_memory()
+        assert slots.counter_total(ids.DATAGRAMS_DROPPED_BY_KERNEL) == 0, (
+            "another worker counts these drops"
+        )
         assert tallies.start_counting_kernel_drops(None) == dropped - 2

@@ -51,11 +51,15 @@ from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
-from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
+from proxy.limits.counters import (
+    EVENT_LOOP_ITERATIONS,
+    MESSAGES_LOST_TO_FULL_INBOX,
+    RECEIVED_DATAGRAMS,
+)
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.gateway_table import IS_DOWN_FIELD
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.shm.table_ids import STORAGE_CHANGE_READER
+from proxy.shm.table_ids import STORAGE_CHANGE_READER_ID
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.digest_algorithms import MD5
@@ -80,24 +84,28 @@ from workers.settings.routing import ResolverSettings as Settings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables.shared_files import open_shared_tables
-from workers.tables.users import ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID, DOMAIN_TABLE_LIST_ID
+from workers.tables.users import (
+    ADDRESS_CACHED_TABLE_ID,
+    DIALPLAN_CACHED_TABLE_ID,
+    DOMAIN_CACHED_TABLE_ID,
+)
 from workers.testing.fake_worker import FakeWorker
-from workers.udp.authentication import ROWS_PACKED_PER_TASK_STEP, setup_database_access
+from workers.udp.authentication import ROWS_SERIALIZED_PER_BATCH, setup_database_access
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.gateways import GatewayUpdater
 from workers.udp.lifecycle import SHUTDOWN_ACK_WAIT_S, WorkerLifecycle
 from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
 from workers.udp.neighbours import (
-    DATAGRAMS_PER_LOOP_TO_STOP_HELPING,
-    MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING,
-    STATELESS_METHOD_COUNTERS,
-    NextWorkerSocketWatcher,
-    should_watch_next_worker,
+    OPTIONS_AND_REGISTER_COUNTER_IDS,
+    START_WATCHING_UP_TO_BATCH_SIZE,
+    STOP_WATCHING_ABOVE_BATCH_SIZE,
+    NeighbourWorkerSocketWatcher,
+    should_read_neighbour_sockets,
 )
 from workers.udp.process import (
     MAX_DATAGRAMS_BUFFERED_AT_STARTUP,
     UdpWorker,
-    create_http_lookups,
+    create_http_lookup_client,
     create_resolver,
     create_task_scheduler,
     load_initial_policy,
@@ -157,7 +165,11 @@ def test_the_registrar_follows_its_settings(context):
         "match_call_id": True,
     }
     defaults = build_registrar_rules(context)
-    assert (defaults.cseq_delay, defaults.rejects_too_brief, defaults.accepts_path) == (
+    assert (
+        defaults.cseq_delay,
+        defaults.rejects_short_expires_with_423,
+        defaults.accepts_path,
+    ) == (
         20,
         True,
         True,
@@ -167,7 +179,7 @@ def test_the_registrar_follows_its_settings(context):
     context.config = context.config.model_copy(update={"registrar": settings})
     rules = build_registrar_rules(context)
     assert (rules.replace_when_full, rules.retry_after) == (True, b"Retry-After: 7\r\n")
-    assert (rules.rejects_too_brief, rules.requires_path_support) == (False, True)
+    assert (rules.rejects_short_expires_with_423, rules.requires_path_support) == (False, True)
     assert (rules.cseq_delay, rules.match_call_id, rules.node) == (3, True, 7)
 
 
@@ -202,7 +214,8 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(context, 
         (b"sbc.example.com", 5061): b"sbc.example.com:5061"
     }
     assert [
-        member.name for member in worker.features[MediaAnchor].relay_client.sets[0].members
+        member.name
+        for member in worker.features[MediaAnchor].relay_client.relay_sets_by_number[0].members
     ] == ["192.0.2.8:2223"]
     assert worker.features[MediaAnchor].music_file == "/192.0.2.8:2223.wav"
 
@@ -284,9 +297,10 @@ def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
         (None, None, None, WorkerCommand.EXIT),
     )
     results = run_initial_wait(waiting.copy, (Lists(), Lists()), commands=commands)
-    assert results == ([], [(INBOX_FULL, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2), (
-        "drops start with the third batch"
-    )
+    assert results == (
+        [],
+        [(MESSAGES_LOST_TO_FULL_INBOX, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2,
+    ), "drops start with the third batch"
     assert run_initial_wait(waiting.copy, (Lists(), Lists()), is_supervised=False) == ([], [])
     lists = Lists(), Lists()
     lists[0].is_published = lists[1].is_published = True
@@ -382,7 +396,7 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
         worker_table.init_slot(index, index + 1, WorkerCommand.DRAIN)
     dispatch = SimpleNamespace(set_draining_workers=lambda them: results.append(len(them)))
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
-    lifecycle.worker_table, lifecycle.worker_index, lifecycle.current_command = (
+    lifecycle.worker_table, lifecycle.worker_index, lifecycle.current_supervisor_command = (
         worker_table,
         1,
         WorkerCommand.SERVE,
@@ -431,33 +445,35 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
 
 
 def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
-    assert should_watch_next_worker(False, 0, 0, 0)
-    assert should_watch_next_worker(
+    assert should_read_neighbour_sockets(False, 0, 0, 0)
+    assert should_read_neighbour_sockets(
         False,
         100,
-        100 * MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING,
-        100 * MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING,
+        100 * START_WATCHING_UP_TO_BATCH_SIZE,
+        100 * START_WATCHING_UP_TO_BATCH_SIZE,
     )
-    assert not should_watch_next_worker(
+    assert not should_read_neighbour_sockets(
         False,
         100,
-        100 * MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING + 1,
-        100 * MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING + 1,
+        100 * START_WATCHING_UP_TO_BATCH_SIZE + 1,
+        100 * START_WATCHING_UP_TO_BATCH_SIZE + 1,
     )
-    assert should_watch_next_worker(
+    assert should_read_neighbour_sockets(
         True,
         100,
-        100 * DATAGRAMS_PER_LOOP_TO_STOP_HELPING,
-        100 * DATAGRAMS_PER_LOOP_TO_STOP_HELPING,
+        100 * STOP_WATCHING_ABOVE_BATCH_SIZE,
+        100 * STOP_WATCHING_ABOVE_BATCH_SIZE,
     )
-    assert not should_watch_next_worker(
+    assert not should_read_neighbour_sockets(
         True,
         100,
-        100 * DATAGRAMS_PER_LOOP_TO_STOP_HELPING + 1,
-        100 * DATAGRAMS_PER_LOOP_TO_STOP_HELPING + 1,
+        100 * STOP_WATCHING_ABOVE_BATCH_SIZE + 1,
+        100 * STOP_WATCHING_ABOVE_BATCH_SIZE + 1,
     )
-    assert should_watch_next_worker(True, 100, 100, 50)
-    assert not should_watch_next_worker(True, 100, 100, 49), "the other datagrams belong to calls"
+    assert should_read_neighbour_sockets(True, 100, 100, 50)
+    assert not should_read_neighbour_sockets(True, 100, 100, 49), (
+        "the other datagrams belong to calls"
+    )
 
 
 class FakeCounters(dict[int, int]):
@@ -488,8 +504,8 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
     own = SimpleNamespace(anycast_router="siblings")
     loop_stub: Any = SimpleNamespace(
         counters=counters,
-        next_worker_sockets={},
-        readable_next_worker_sockets=[],
+        neighbour_worker_sockets={},
+        readable_neighbour_sockets=[],
         flood_guard="guard",
         sockets=[own],
     )
@@ -497,40 +513,43 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
         SimpleNamespace(fd=sock.fileno(), guard=None) for sock in (neighbour, own_socket)
     )
     with select.epoll() as poller:
-        neighbours = NextWorkerSocketWatcher([quiet, borrowed], loop_stub, poller)
+        neighbours = NeighbourWorkerSocketWatcher([quiet, borrowed], loop_stub, poller)
         neighbour.send(b"one")
         assert poller.poll(0) == []
         neighbours.start_or_stop_watching(is_serving=True)
         assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
-        assert loop_stub.next_worker_sockets == {quiet.fd: quiet, borrowed.fd: borrowed}
+        assert loop_stub.neighbour_worker_sockets == {quiet.fd: quiet, borrowed.fd: borrowed}
         assert wakes_only_one(poller, borrowed.fd)
         assert (borrowed.guard, borrowed.anycast_router) == ("guard", "siblings")
 
-        counters |= {TURNS: 10, RECEIVED_DATAGRAMS: 1_000}
+        counters |= {EVENT_LOOP_ITERATIONS: 10, RECEIVED_DATAGRAMS: 1_000}
         neighbours.start_or_stop_watching(is_serving=True)
         assert poller.poll(0) == []
-        assert loop_stub.next_worker_sockets == {}
+        assert loop_stub.neighbour_worker_sockets == {}
 
         neighbours.start_or_stop_watching(is_serving=True)  # nothing came since
-        assert loop_stub.next_worker_sockets
+        assert loop_stub.neighbour_worker_sockets
         # Phones register one by one, then all at once; then they make calls.
         steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
         for iterations, stateless, is_helping in steps:
-            counts = dict.fromkeys(STATELESS_METHOD_COUNTERS, stateless) | {
-                TURNS: iterations,
+            counts = dict.fromkeys(OPTIONS_AND_REGISTER_COUNTER_IDS, stateless) | {
+                EVENT_LOOP_ITERATIONS: iterations,
                 RECEIVED_DATAGRAMS: 50,
             }
             for each, more in counts.items():
                 counters[each] = counters.get(each) + more
             neighbours.start_or_stop_watching(is_serving=True)
-            assert bool(loop_stub.next_worker_sockets) == is_helping
+            assert bool(loop_stub.neighbour_worker_sockets) == is_helping
         neighbours.start_or_stop_watching(is_serving=True)
-        loop_stub.readable_next_worker_sockets = [borrowed]
+        loop_stub.readable_neighbour_sockets = [borrowed]
         (
             neighbours.start_or_stop_watching(is_serving=False),
             neighbours.start_or_stop_watching(is_serving=False),
         )
-        assert (loop_stub.next_worker_sockets, loop_stub.readable_next_worker_sockets) == ({}, [])
+        assert (loop_stub.neighbour_worker_sockets, loop_stub.readable_neighbour_sockets) == (
+            {},
+            [],
+        )
         assert poller.poll(0) == []
 
 
@@ -608,7 +627,7 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(context, tmp_
     """It does so after loading its lists, and later removes the expired ones."""
     with worker_with_settings(context, tmp_path / "own", 2, nat={"ping": 0}) as harness:
         worker, own, slept = harness.worker, harness.phone.getsockname()[1], []
-        context.tables.shards.distribute_shards([0])
+        context.tables.call_id_shards.distribute_shards([0])
         harness.phone.connect(("127.0.0.1", context.listeners[1].port))
         phone = Address.parse(b"127.0.0.1", own)
         for number, left in enumerate((60, 60, -1)):
@@ -723,12 +742,14 @@ def test_register_gets_503_when_database_write_times_out(context, tmp_path):
         )
         parked = worker.features.get(DelayedRegisterResponses)
         assert (parked.change_ring_reader_index, parked.max_wait_s, parked.max_queue_length) == (
-            STORAGE_CHANGE_READER,
+            STORAGE_CHANGE_READER_ID,
             0.1,
             77,
         )
-        parked.counters.add(INBOX_FULL, 1)
-        assert worker.counters.get(INBOX_FULL) == 1, "counted in the worker's own row"
+        parked.counters.add(MESSAGES_LOST_TO_FULL_INBOX, 1)
+        assert worker.counters.get(MESSAGES_LOST_TO_FULL_INBOX) == 1, (
+            "counted in the worker's own row"
+        )
         assert harness.send() == []
         harness.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
         assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
@@ -763,7 +784,7 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(context, tmp_path):
         worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
         assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
         assert worker.registrar.table is not context.tables.location
-        assert worker.features[SqlOnlyLocationClient].retry_after == b"Retry-After: 12\r\n"
+        assert worker.features[SqlOnlyLocationClient].retry_after_header == b"Retry-After: 12\r\n"
         assert harness.worker.storage_client.last_query_id >> 16 == os.getpid(), (
             "query IDs differ from a predecessor's"
         )
@@ -816,7 +837,7 @@ def test_worker_uses_inbox_eventfd_and_shards_of_its_position(context, tmp_path)
     with worker_with_settings(context, tmp_path / "own", 2) as harness:
         context.index, context.listener_ids_by_draining_worker = 1, {0: (0, 1), 1: (1, 0)}
         context.inbox_eventfds[1] = 99_999
-        context.tables.shards.distribute_shards([1])
+        context.tables.call_id_shards.distribute_shards([1])
         context.tables.inbox(1).push(0, V4.sockaddr, 0, b"\r\n")
         second = UdpWorker(context)
         assert (second.loop.wake_fd, second.loop.inbox.is_empty) == (99_999, False)
@@ -841,7 +862,7 @@ def test_http_lookup_carries_worker_position_and_unique_number(context, tmp_path
             worker.internal_message_handlers[InternalMessage.HTTP_RESULT]
             == worker.features[HttpLookupClient].on_result
         )
-        create_http_lookups(context, context.lookups_mailbox, worker).start_lookup(
+        create_http_lookup_client(context, context.lookups_mailbox, worker).start_lookup(
             "http://127.0.0.1/", None, "", 1.0, worker.now
         )
     (query,) = map(HttpLookupRequest.decode, context.lookups_mailbox.pop_messages(9))
@@ -853,8 +874,8 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(context, 
     auth = {"enabled": True, "nonce_lifetime": 77}
     with worker_with_settings(context, tmp_path / "own", auth=auth, **sections) as harness:
         worker, context.index = harness.worker.worker, 1
-        context.tables.access_tables.row_lists.publish_rows(
-            DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
+        context.tables.access_control_tables.domain_and_address_rows.publish_rows(
+            DOMAIN_CACHED_TABLE_ID, [[b"new.example", None, b"0"]]
         )
         setup_database_access(
             context, worker, lambda kind, fields, pending: queries.append((kind, fields))
@@ -866,7 +887,7 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(context, 
         assert queries == [
             (QueryKind.SUBSCRIBER, [SUBSCRIBER_QUERY_KIND]),
             (QueryKind.ALIASES, [ALIAS_QUERY_KIND]),
-            (QueryKind.URIS, [ALLOWED_URIS_QUERY_KIND]),
+            (QueryKind.READ_URI_TABLE, [ALLOWED_URIS_QUERY_KIND]),
         ]
         worker.features[UserLookup].notify_workers(b"news")
         assert [len(context.tables.inbox(index).pop_batch(9)) for index in range(3)] == [1, 0, 1]
@@ -885,8 +906,8 @@ def test_reload_keeps_domains_from_database(context, tmp_path):
         context, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
         worker = harness.worker.worker
-        context.tables.access_tables.row_lists.publish_rows(
-            DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
+        context.tables.access_control_tables.domain_and_address_rows.publish_rows(
+            DOMAIN_CACHED_TABLE_ID, [[b"new.example", None, b"0"]]
         )
         harness.worker.loop.run_timers(worker.now + 1.0)
         context.prepare_reload(context)()
@@ -895,16 +916,18 @@ def test_reload_keeps_domains_from_database(context, tmp_path):
         queries = context.tables.storage_queries
         queries.pop_batch(99)
         worker.internal_message_handlers[InternalMessage.RELOAD_CACHED_TABLE](
-            bytes((ADDRESS_TABLE_LIST_ID,))
+            bytes((ADDRESS_CACHED_TABLE_ID,))
         )
         ((*_, query),) = queries.pop_batch(99)
-        assert decode_storage_query(query).kind == QueryKind.ADDRESSES
+        assert decode_storage_query(query).kind == QueryKind.READ_ADDRESS_TABLE
         assert (
             worker.internal_message_handlers[InternalMessage.CREDENTIALS_RESULT]
             == worker.features[UserLookup].on_worker_notification
         )
         assert worker.features.get(Authentication) is not None
-        context.tables.access_tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
+        context.tables.access_control_tables.domain_and_address_rows.publish_rows(
+            DOMAIN_CACHED_TABLE_ID, []
+        )
         harness.worker.loop.run_timers(worker.now + 2.0)
         assert not worker.identity.domains.is_local_host(b"new.example"), (
             "the list is checked every second"
@@ -917,10 +940,14 @@ def test_address_is_untrusted_after_last_table_row_is_removed(context, tmp_path)
     with worker_with_settings(
         context, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
-        page, index = context.tables.access_tables.locate_shared_table_copy(DIALPLAN_TABLE_LIST_ID)
+        page, index = context.tables.access_control_tables.locate_shared_table_copy(
+            DIALPLAN_CACHED_TABLE_ID
+        )
         page.publish_rows(index, [])
         for rows in ([[b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]], []):
-            context.tables.access_tables.row_lists.publish_rows(ADDRESS_TABLE_LIST_ID, rows)
+            context.tables.access_control_tables.domain_and_address_rows.publish_rows(
+                ADDRESS_CACHED_TABLE_ID, rows
+            )
             harness.worker.database_lists.apply_updates_from_shared_memory()
             groups.append(
                 harness.worker.worker.features[AddressGroups].group_id_for_address(
@@ -956,22 +983,32 @@ def test_later_of_two_list_loads_wins(context, tmp_path):
     ) as harness:
         worker, lists = harness.worker.worker, harness.worker.database_lists
         lists.tick()
-        for rows in ([[b"old.example", None, b"0"]] * (ROWS_PACKED_PER_TASK_STEP + 1), []):
+        for rows in ([[b"old.example", None, b"0"]] * (ROWS_SERIALIZED_PER_BATCH + 1), []):
             lists.on_table_loaded(
-                DOMAIN_TABLE_LIST_ID, SimpleNamespace(status=QueryStatus.ANSWERED, rows=rows)
+                DOMAIN_CACHED_TABLE_ID, SimpleNamespace(status=QueryStatus.ANSWERED, rows=rows)
             )
         for step in range(1, 4):
             worker.transaction_layer.timers.fire_due(worker.now + step)
-        assert context.tables.access_tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)[1] == []
-        rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_PACKED_PER_TASK_STEP + 1)]
-        steps = lists.write_table_to_shared_memory(DOMAIN_TABLE_LIST_ID, rows)
+        assert (
+            context.tables.access_control_tables.domain_and_address_rows.read_rows(
+                DOMAIN_CACHED_TABLE_ID
+            )[1]
+            == []
+        )
+        rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_SERIALIZED_PER_BATCH + 1)]
+        steps = lists.write_table_to_shared_memory(DOMAIN_CACHED_TABLE_ID, rows)
         # publishing another list does not interfere
         (
             next(steps),
-            deque(lists.write_table_to_shared_memory(ADDRESS_TABLE_LIST_ID, [])),
+            deque(lists.write_table_to_shared_memory(ADDRESS_CACHED_TABLE_ID, [])),
             deque(steps),
         )
-        assert context.tables.access_tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)[1] == rows
+        assert (
+            context.tables.access_control_tables.domain_and_address_rows.read_rows(
+                DOMAIN_CACHED_TABLE_ID
+            )[1]
+            == rows
+        )
 
 
 def test_tagged_periodic_task_runs_on_active_node_only(context):
@@ -986,7 +1023,7 @@ def test_tagged_periodic_task_runs_on_active_node_only(context):
 
 def test_periodic_task_run_blocks_next_while_its_process_lives(context):
     results = []
-    for context.process_row in (5, 3, 0):  # the first row has no process
+    for context.process_table_row in (5, 3, 0):  # the first row has no process
         works = create_task_scheduler(context, None)  # type: ignore[arg-type]
         results.append(
             works._shared_job_run_table.try_begin_run(
@@ -1024,7 +1061,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
         route_table = RouteTable.create_table_file(
             str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
         )
-        context.tables.gateways.publish_snapshot_generation(1)
+        context.tables.gateways.publish_gateway_file_version(1)
         harness.worker.loop.run_timers(worker.now + 1.0)
         assert (
             harness.worker.gateways.is_initial_load_done,
@@ -1076,14 +1113,16 @@ def test_disabled_media_relay_is_unused_within_a_second(context, tmp_path):
         harness.worker.loop.run_timers(worker.now + 1.0)
         used = {
             n: [e.name for e in gateway_set.members]
-            for n, gateway_set in worker.features[MediaAnchor].relay_client.sets.items()
+            for n, gateway_set in worker.features[
+                MediaAnchor
+            ].relay_client.relay_sets_by_number.items()
         }
         table, off = context.tables.gateways, []
         # disabled by another node
         states = GatewayStateStore(context.tables.destinations, 9, worker.version_clock)
         for entry in build_media_relay_sets(context.config.media, {})[0]:
             set_relay_enabled(0, entry, False, states, worker.wall_ms)
-            harness.worker.engines.tick()
+            harness.worker.media_relay_updater.tick()
             off.append(table.is_disabled(table.find_row(entry.name.encode())))
     assert used == {0: ["192.0.2.8:2223"], 3: ["192.0.2.7:2223"]}
     assert off == [False, True], "the state of a relay that is in no set is cleared"
@@ -1155,7 +1194,7 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(context, tmp_path, setti
             worker.set_time(worker.now + later, worker.wall_ms)
             rests.append(harness.worker.max_sleep_s())
         query = Pending()
-        worker.pending_operations.start_operation(query, 1.0, worker.now)
+        worker.pending_operations.try_add_with_timeout(query, 1.0, worker.now)
         rests.append(harness.worker.max_sleep_s())
         query.finish(None)
         harness.worker.resolver.active_lookups[b"gw"] = query

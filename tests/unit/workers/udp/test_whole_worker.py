@@ -88,7 +88,7 @@ def test_worker_reads_sockets_once_told_to_serve(harness):
     assert harness.worker.transaction_layer.capacity == 3_000
     assert harness.command(WorkerCommand.SERVE)
     assert harness.worker_table.phase(0) is WorkerPhase.SERVING
-    assert harness.worker_table.acknowledged_version(0) == harness.worker_table.version
+    assert harness.worker_table.acked_table_version(0) == harness.worker_table.version
     assert harness.worker_table.socket_drop_baseline(0) == 0, "stored for a replacement worker"
     assert [response.status for response in harness.send()] == [200]
     assert harness.count(ids.RECEIVED_DATAGRAMS) == 1
@@ -106,7 +106,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
 
     def wakings() -> Iterator[list[tuple[int, int]]]:
         yield [(server, select.EPOLLIN), (server, select.EPOLLOUT)]
-        assert context.tables.process_table.read_row(context.process_row).last_heartbeat_at
+        assert context.tables.process_table.read_row(context.process_table_row).last_heartbeat_at
         for data in requests:
             worker.loop.inbox.push(0, phone.sockaddr, 0, data)
         worker.resolver.query_count += 2
@@ -120,7 +120,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     events, server = wakings(), 99_999
     worker.watched_fds.add(server)
     worker.resolver.process_ready_socket = lambda *arguments: received.append(arguments)
-    worker.next_worker_socket_watcher.start_or_stop_watching = serves.append
+    worker.neighbour_socket_watcher.start_or_stop_watching = serves.append
     watched: dict[int, int] = {}
     worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
     worker.loop.poller.epoll = worker.poller
@@ -227,7 +227,7 @@ def test_worker_has_handler_for_every_internal_message(harness):
         "CLUSTER_COMMAND",
         "PROVISIONED_ROWS",
         "HISTORY_EVENT",
-        "HISTORY_EVENTS",
+        "HISTORY_EVENT_BATCH",
         "INVALIDATE_CREDENTIALS",
         "ANYCAST_DATAGRAM",
     }
@@ -239,7 +239,11 @@ def test_worker_has_handler_for_every_internal_message(harness):
         "APPLY_AND_CONFIRM_CACHED_TABLES",
     }
     unhandled = {kind.name for kind in InternalMessage if kind not in internal_messages}
-    assert unhandled == to_others | by_databases | {"REQUEST_UNSENT", "HTTP_RESULT", "ANYCAST_COPY"}
+    assert unhandled == to_others | by_databases | {
+        "REQUEST_SEND_FAILED",
+        "HTTP_RESULT",
+        "ANYCAST_BROADCAST",
+    }
 
 
 def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
@@ -253,7 +257,7 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     call = worker.dialog_tracker.create(parse(new), worker_address)
     call.on_answer(parse(b"SIP/2.0 200 OK\r\n" + head), worker_address, phone)
     assert call.edit_record(partial(mark_for_termination, now=0))
-    worker.internal_message_handlers[InternalMessage.DIALOG_DUE](call.key)
+    worker.internal_message_handlers[InternalMessage.DIALOG_TIMER_EXPIRED](call.key)
     assert "BYE" in {message.method for message in harness.send()}
     assert worker.dialog_tracker.subscriptions.table is harness.context.tables.subscriptions
 
@@ -272,7 +276,7 @@ def test_replacement_worker_drops_datagrams_queued_during_stall(
         harness.worker_table.set_command(0, WorkerCommand.SERVE)
         assert harness.send() == [], "the first iteration precedes the first poll for commands"
         harness.worker.loop.run_iteration()
-        results = context.tables.location.count, harness.count(ids.STALE_DATAGRAMS)
+        results = context.tables.location.count, harness.count(ids.DATAGRAMS_DROPPED_AFTER_STALL)
         assert results == (1 - dropped, dropped)
 
 
@@ -290,7 +294,7 @@ def test_each_counter_is_incremented_once_per_request(harness):
     assert harness.statistics() == dict.fromkeys(each, 2) | received | {"sipherd:handed_in": 1}
     assert (
         harness.count(
-            measures.RECEIVED_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("REGISTER")
+            measures.FIRST_RECEIVED_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("REGISTER")
         )
         == 2
     )
@@ -300,8 +304,8 @@ def test_worker_checks_overload_and_traces_each_second(harness):
     harness.worker.worker.load_shedder.shed_fraction = 0.4
     harness.context.tables.traces.write(encode_traces([Trace(1, "page", STATUS_PAGE_COLLECTOR)]))
     harness.worker.loop.run_timers(1.0)
-    assert harness.count(ids.OVERLOADS) == 1
-    assert harness.worker.loop.traffic_stats.tap is not None
+    assert harness.count(ids.OVERLOAD_EPISODES) == 1
+    assert harness.worker.loop.traffic_stats.trace_tap is not None
 
 
 def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness):
@@ -335,7 +339,7 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
     assert tables.inbox(1).request_wakeup()
     assert tables.changes.request_reader_wakeup(0, tables.changes.head_position)
     other_call = next(
-        n for n in range(99) if tables.shards.owning_worker(hash_call_id(b"%d" % n)) == 1
+        n for n in range(99) if tables.call_id_shards.owning_worker(hash_call_id(b"%d" % n)) == 1
     )
     assert harness.send(BYE.replace(b"of-before", b"%d" % other_call)) == []
     assert [response.status for response in harness.send()] == [200]
@@ -418,7 +422,7 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     assert 5 <= int(response.named(b"Retry-After")[0]) <= 15
     (response,) = harness.send(BYE)
     assert response.status == 404, "the policy still handles in-dialog requests"
-    assert harness.count(ids.REFUSED_STOPPING) == 1
+    assert harness.count(ids.REJECTED_DURING_SHUTDOWN) == 1
     assert harness.worker_table.phase(0) is WorkerPhase.EMPTY
     worker, phases = harness.worker.worker, []
     harness.worker.transaction_layer.create_server_transaction(
@@ -426,7 +430,7 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     )
     for seconds in (0.0, SHUTDOWN_RESPONSE_WAIT_S - 1.0, 1.0):
         worker.set_time(worker.now + seconds, worker.wall_ms)
-        harness.worker.lifecycle.poll_command()
+        harness.worker.lifecycle.execute_supervisor_command()
         phases.append(harness.worker_table.phase(0))
     assert phases == [WorkerPhase.DRAINING, WorkerPhase.DRAINING, WorkerPhase.EMPTY], (
         "the worker drains while the call rings"
@@ -463,13 +467,13 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
     assert draining_calls.contains_call(datagram_call_id_hash(request)), (
         "the response must reach this worker"
     )
-    harness.worker.lifecycle.poll_command()
+    harness.worker.lifecycle.execute_supervisor_command()
     assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
         WorkerPhase.DRAINING,
         1,
     )
     layer.match_received_message(parse(b"SIP/2.0 200 OK\r\n" + request.partition(b"\n")[2]), now)
-    harness.worker.lifecycle.poll_command()
+    harness.worker.lifecycle.execute_supervisor_command()
     assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
         WorkerPhase.DRAINING,
         0,
@@ -481,12 +485,12 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
     layer.create_server_transaction(invite(), phone, 0, TransactionUser()).send_response(
         486, response(486).data, now
     )
-    harness.worker.lifecycle.poll_command()
+    harness.worker.lifecycle.execute_supervisor_command()
     assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
         WorkerPhase.DRAINING,
         0,
     ), "its ACK"
-    shards = harness.context.tables.shards
+    shards = harness.context.tables.call_id_shards
     calls = {
         shards.owning_worker(hash_call_id(call_id)): call_id
         for call_id in (b"%d" % n for n in range(99))
@@ -518,13 +522,13 @@ def test_draining_worker_keeps_only_the_removed_listener(context, left):
 def test_worker_answers_datagram_on_neighbours_socket(harness):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as neighbour:
         neighbour.bind(("127.0.0.1", 0))
-        harness.context.next_worker_sockets, own = (
+        harness.context.neighbour_worker_sockets, own = (
             [[neighbour.fileno()]],
             harness.phone.getsockname()[1],
         )
         worker = harness.worker = UdpWorker(harness.context)
         harness.command(WorkerCommand.SERVE)
-        worker.next_worker_socket_watcher.start_or_stop_watching(is_serving=True)
+        worker.neighbour_socket_watcher.start_or_stop_watching(is_serving=True)
         harness.phone.sendto(
             build_register("u", own, domain="example.com"), neighbour.getsockname()
         )
@@ -537,7 +541,7 @@ def test_draining_call_is_passed_to_predecessor(context):
     eventfd = context.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
     tables.worker_table.init_slot(0, 2, WorkerCommand.INITIALIZE)
     tables.worker_table.init_slot(1, 1, WorkerCommand.DRAIN)
-    tables.shards.distribute_shards([0])
+    tables.call_id_shards.distribute_shards([0])
     tables.draining_calls[1].add(datagram_call_id_hash(BYE))
     assert tables.inbox(1).request_wakeup()
     with ExitStack() as open:
@@ -566,7 +570,7 @@ def test_udp_size_limit_applies_only_with_tcp_listener(context, transport, udp_b
         assert (None if large is None else large.max_udp_bytes) == limit
         assert worker.worker.flow_tables is context.stream_tables.flow_tables
         assert worker.resolver._transports == (UDP, TCP if transport == "tcp" else WS)
-        assert InternalMessage.REQUEST_UNSENT in worker.worker.internal_message_handlers
+        assert InternalMessage.REQUEST_SEND_FAILED in worker.worker.internal_message_handlers
         flows.reset()
         # messages that are not sent over UDP go to the streams process
         for data in (response(200).data, BYE):
@@ -580,7 +584,7 @@ def test_udp_size_limit_applies_only_with_tcp_listener(context, transport, udp_b
                 data, address_with_transport(SOMEWHERE, WS, 7), FIRST_STREAM_LISTENER_ID
             )
         worker.loop.send_outbox()
-        byes = measures.SENT_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE")
+        byes = measures.FIRST_SENT_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE")
         assert [worker.loop.counters.get(counter) for counter in (byes, ids.SEND_ERRORS)] == [2, 2]
     context.stream_tables.stop_listening()
 
@@ -628,18 +632,21 @@ def test_draining_worker_rejects_only_on_removed_listeners(harness):
     for listener in (0, 1):
         request = SimpleNamespace(in_dialog=False, listener=listener, reply=lambda *_, **__: None)
         next(decide(request).__await__(), None)
-    assert (served, harness.count(ids.REFUSED_STOPPING)) == ([0], 1)
+    assert (served, harness.count(ids.REJECTED_DURING_SHUTDOWN)) == ([0], 1)
 
 
 def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch):
-    shards, now = harness.context.tables.shards, time.monotonic()
+    shards, now = harness.context.tables.call_id_shards, time.monotonic()
     other_call = next(n for n in range(99) if shards.owning_worker(hash_call_id(b"%d" % n)) == 1)
     harness.command(WorkerCommand.SERVE)
     for later in (0.0, 0.001):
         monkeypatch.setattr(time, "monotonic", lambda later=later: now + later)
         harness.phone.send(BYE.replace(b"of-before", b"%d" % other_call))
         harness.send(BYE.replace(b"of-before", b"%d" % other_call))
-    assert (harness.count(ids.RECEIVED_DATAGRAMS), harness.count(ids.TURNS)) == (4, 2)
+    assert (harness.count(ids.RECEIVED_DATAGRAMS), harness.count(ids.EVENT_LOOP_ITERATIONS)) == (
+        4,
+        2,
+    )
     assert harness.worker.loop.last_received_at == now + 0.001
 
 
@@ -671,12 +678,15 @@ def test_flooding_source_is_dropped_except_emergency_calls(harness):
     received = [len(harness.send()) for _ in range(30)]
     assert received[:9] == [1] * 9
     assert received[-1] == 0
-    assert (harness.count(ids.FLOOD_STOPPED), harness.count(ids.FLOOD_DISPLACED)) == (
+    assert (
+        harness.count(ids.DATAGRAMS_FROM_BANNED_SOURCES),
+        harness.count(ids.SOURCES_EVICTED_FROM_FLOOD_TABLE),
+    ) == (
         received.count(0),
         0,
     )
     phone = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
-    harness.context.tables.shards.distribute_shards([0])
+    harness.context.tables.call_id_shards.distribute_shards([0])
     time.sleep(0.002)  # only a few datagrams of a flood are inspected per millisecond
     assert not harness.send(phone.request("INVITE", "sip:113@example.com"))
     assert harness.send(phone.request("INVITE", "sip:112@example.com")), "an emergency call passes"
