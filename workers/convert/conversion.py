@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from proxy.errors import SipherdError
 from workers.convert.language.idioms import severity_of_unconverted_route
-from workers.convert.language.passes import translate_routes
+from workers.convert.language.passes import searchable_text, translate_routes
 from workers.convert.language.timers import build_periodic_functions, find_periodic_routes
 from workers.convert.output.policy import PolicyBuilder
 from workers.convert.output.report import (
@@ -26,7 +26,7 @@ from workers.convert.output.report import (
     summarize_verdicts,
 )
 from workers.convert.script.grammar import ParsedScript
-from workers.convert.script.preprocessor import Preprocessor, strip_comments, unmet_ifdef_conditions
+from workers.convert.script.preprocessor import Preprocessor, unmet_ifdef_conditions
 from workers.convert.script.tokens import TokenizedSource
 from workers.convert.settings.builder import SettingsBuilder
 from workers.convert.settings.required import add_required_settings
@@ -127,7 +127,7 @@ def _convert(
         report, preprocessor.defines, script.parent, preprocessor.is_kamailio, interfaces
     )
     routes = (preprocessor.lines[block.first_line : block.last_line + 1] for block in parsed.blocks)
-    routes_text = "\n".join(strip_comments(line.text) for lines in routes for line in lines)
+    routes_text = searchable_text([line for lines in routes for line in lines], {})
     settings.convert_global_settings(parsed.settings, routes_text)
     translator, route_report = translate_routes(
         parsed.blocks, preprocessor.lines, preprocessor.defines, settings.constants
@@ -208,8 +208,8 @@ NOTE_DIALOGS_NOT_TRACKED: Final = (
     "Call request.record_route() in routing.py: only the calls that sipherd tracks get a CDR."
 )
 _DATABASE_USE_PATTERN: Final = re.compile(
-    r"\.(?:authorize\((?![^)]*password=)|(?:alias_lookup|check_source_address|check_trusted|routes"
-    r"|sql_query|translate)\(|source_group)"
+    r"check_user=False(?!,\s*password=)"  # authorize() with the table subscriber
+    r"|\.(?:(?:check_source_address|check_trusted|routes|sql_query|translate)\(|source_group)"
 )
 _TRACKING_PATTERN: Final = re.compile(r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)")
 # Route types that run only if another route names them.

@@ -16,17 +16,19 @@ from workers.runtime.storage_client import StorageResult
 
 DATABASE = """#!KAMAILIO
 modparam("sqlops", "sqlcon", "db=>sqlite:///k.db")
+modparam("alias_db", "use_domain", 1)
 """
 BLOCKLIST = """sql_query("db", "SELECT id FROM blocked WHERE caller = '$fU'", "found");
     if ($dbr(found=>rows) > 0) sl_send_reply(403, "Blocked"); else sl_send_reply(404, "Passed");"""
 GROUP = 'if (is_user_in("from", "barred")) exit; sl_send_reply(404, "Passed");'
+ALIAS = 'if (alias_db_lookup("dbaliases")) exit; sl_send_reply(404, "Passed");'
 
 
 def converted_settings(directory, text):
     return tomllib.loads(convert_text(directory, text, "kamailio.cfg").files["sipherd.toml"])
 
 
-@pytest.mark.parametrize("lines", [BLOCKLIST, GROUP])
+@pytest.mark.parametrize("lines", [BLOCKLIST, GROUP, ALIAS])
 def test_query_fails_closed_only_at_limits_that_the_old_server_lacks(tmp_path, lines):
     kit = converted_kit(tmp_path, DATABASE + ROUTE.format(lines))
     for status, expected in {
@@ -55,14 +57,13 @@ def test_http_request_fails_closed_only_at_limits_that_the_old_server_lacks(monk
 
 
 def test_limits_are_as_wide_as_the_original(tmp_path):
-    tables = (
-        'modparam("htable", "htable", "bans=>size=8")\nmodparam("htable", "htable", "a=>size=8")\n'
-    )
-    lines = """$sht(bans=>$si) = 1; $sht(a=>fixed) = $sht(a=>$si);
+    capacities = {"bans": 200_000, "filled": 200_000, "a": None}
+    tables = "".join(f'modparam("htable", "htable", "{name}=>size=8")\n' for name in capacities)
+    lines = """$sht(bans=>$si) = 1; $sht(a=>fixed) = $sht(filled=>$si);
         if (!pl_check("$si", "TAILDROP", "5")) exit;
         if (!auth_check("$fd", "subscriber", "1")) { auth_challenge("$fd", "0"); exit; }"""
     settings = converted_settings(tmp_path, DATABASE + tables + ROUTE.format(lines))
-    assert [settings["tables"][name].get("capacity") for name in ("bans", "a")] == [200_000, None]
+    assert {name: settings["tables"][name].get("capacity") for name in capacities} == capacities
     assert settings["ratelimit"] == {"limit_per_interval": True, "capacity": 65_536}
     assert (settings["auth"]["allow_rfc2069"], settings["auth"]["check_uri"]) == (True, False)
 

@@ -8,6 +8,7 @@ from tests.support.convert.conversion import convert_text
 from tests.support.convert.converted_policy import converted_kit
 from tests.support.convert.oracle.converted import list_decisions
 from workers.convert.compare.scenarios import SDP_TEMPLATE
+from workers.convert.runtime.messages import rtpengine_options
 
 RELAY = 'modparam("rtpengine", "rtpengine_sock", "udp:192.0.2.200:2223")\n'
 BROWSERS = 'loadmodule "proto_ws.so"\n'
@@ -26,6 +27,8 @@ def script(main: str, head: str = "", routes: str = "") -> str:
         ("rtpengine_offer();", True),
         ('if (rtpengine_offer()) xlog("anchored");', True),
         ('if (!rtpengine_offer()) { send_reply(503, "No relay"); exit; }', False),
+        ('if (!rtpengine_offer()) xlog("not anchored");', True),
+        ('if (rtpengine_offer()) xlog("anchored"); else { send_reply(503, "No"); exit; }', False),
     ],
 )
 def test_calls_bypass_a_failed_relay_unless_the_script_rejects_them(tmp_path, main, bypasses):
@@ -51,6 +54,21 @@ def test_flags_are_reported_only_if_they_change_the_media(tmp_path, head, offer,
     decisions = [line for line in list_decisions(made) if "rtpengine_" in line]
     assert reported in "".join(decisions)
     assert bool(decisions) == bool(reported)
+
+
+@pytest.mark.parametrize(
+    ("flags", "options"),
+    [
+        ("RTP/SAVPF RTP/AVP", {"callee": "rtp"}),
+        ("RTP/AVP RTP/SAVPF", {"callee": "webrtc"}),
+        ("SRTP AVP", {"callee": "srtp"}),
+        ("RTP/SAVP RTP", {"callee": "rtp"}),
+        ("RTP/SAVPF AVP", {"callee": "srtp"}),
+        ("codec-strip-all transcode-PCMA transcode-telephone-event", {"codecs": ["PCMA"]}),
+    ],
+)
+def test_rtpengine_flags_apply_in_order(flags, options):
+    assert rtpengine_options(flags) == options
 
 
 def test_late_offer_between_two_networks_is_reported(tmp_path):

@@ -157,6 +157,14 @@ def test_rest_get_keeps_the_old_body_without_a_response(tmp_path):
     assert [reason(kit, each) for each in "12"] == ["200|a|true", "0|<null>|<null>"]
 
 
+def test_rest_get_empties_the_body_after_a_timeout(tmp_path):
+    script = """$var(body) = "allow"; rest_get("http://192.0.2.80/", $var(body));
+        send_reply(200, "a$var(body)z");"""
+    kit = run(tmp_path, OPENSIPS, script)
+    kit.web.answers = {"http://192.0.2.80/": (0, b"", "no answer in time")}
+    assert reason(kit, "1") == "az"
+
+
 @pytest.mark.parametrize("place", [0, 1])
 def test_second_credentials_cannot_select_another_password(tmp_path, place):
     script = """

@@ -20,6 +20,7 @@ from workers.convert.language.assignments import (
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.idioms import find_unconverted_actions, is_called_conditionally
 from workers.convert.language.matching import build_method_test
+from workers.convert.language.outcomes import Outcome, outcome_of_result
 from workers.convert.language.scope import (
     REPLY_ROUTE_CONTEXT,
     REQUEST_ROUTE_CONTEXT,
@@ -65,6 +66,7 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
             scope, call, "only the request route can authenticate", SEVERITY_SECURITY
         )
     report_ignored_changes(scope, call)
+    report_ignored_auth_failure(scope)
     scope.constants["[auth] check_uri"] = "false"  # neither server checks it
     arguments = [*_challenge_arguments(scope, call), "check_user=False"]
     if password := password_argument(scope, call):
@@ -157,6 +159,7 @@ def _convert_check_identity(scope: TranslationScope, call: Call) -> PythonExpres
 
 def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `is_myself("$rd")`, and the domain module's `is_from_local()` and similar."""
+    scope.add_facts(Fact.DOMAIN_TESTED)
     text = {"is_uri_host_local": "$rd", "is_from_local": "$fd"}.get(call.name)
     if text:
         host = as_str(translate_variable(scope, text)).text
@@ -194,6 +197,7 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     )
     if scope.is_kamailio and not re.fullmatch(r"[1-9]\d*", argument_code):
         argument_code = f"({argument_code}) or -1"  # group 0 would match every group
+    _report_deny_list(scope, call)
     output = scope.modparam("permissions.peer_tag_avp")
     if call.name.startswith("check_"):  # OpenSIPS' functions have an output and a pattern
         at = 4 if call.name == "check_address" else 1
@@ -213,6 +217,13 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     return PythonExpression(f"{code} is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
+def _report_deny_list(scope: TranslationScope, call: Call) -> None:
+    """Report a table lookup that rejects the listed sources, because it fails open."""
+    if outcome_of_result(scope, call, True) is Outcome.REJECTS:
+        text = "this deny list lets every source pass while sipherd cannot read its table"
+        scope.add_report_note(f"{text}, as after a start without the database", SEVERITY_SECURITY)
+
+
 def _emit_address_tag(scope: TranslationScope, lookup_code: str, target: str) -> PythonExpression:
     """Emit an address lookup that assigns the row's tag to `target`; in Kamailio, only if the row
     has one. Return the expression that is true if there is a row.
@@ -230,6 +241,7 @@ def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpressi
     """
     if scope.context == REPLY_ROUTE_CONTEXT:
         return reject_call(scope, call, _USE_REPLY_SOURCE_HINT, SEVERITY_SECURITY)
+    _report_deny_list(scope, call)
     is_listed = PythonExpression(
         "request.source_group is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
     )

@@ -196,16 +196,15 @@ def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpres
 
 
 def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `alias_db_lookup("dbaliases")`; by default, Kamailio ignores the domain."""
+    """Translate `alias_db_lookup("dbaliases")`; by default, Kamailio ignores the domain.
+
+    `request.alias_lookup()` would take a timeout for "no alias", and the call might go to the PSTN.
+    """
     report_ack_ignores_destination(scope, SEVERITY_MINOR)
     uses_domain = not scope.is_kamailio or scope.is_modparam_enabled("alias_db.use_domain")
     keys = [("alias_username", "$rU"), ("alias_domain", "$rd")]
-    if not uses_domain or argument_text(scope, call, 1).lower() == "d":
-        return _build_uri_query(scope, call, "username, domain", keys[:1])
-    if argument_text(scope, call) != "dbaliases":
-        return _build_uri_query(scope, call, "username, domain", keys)
-    scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
-    return PythonExpression("await request.alias_lookup()", BOOL_TYPE)
+    uses_domain &= argument_text(scope, call, 1).lower() != "d"
+    return _build_uri_query(scope, call, "username, domain", keys[: 1 + uses_domain])
 
 
 def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -272,7 +271,8 @@ def _define_user_case(scope: TranslationScope) -> None:
 def _uses_unsaved_location_table(scope: TranslationScope, call: Call) -> bool:
     """Report a location table that the script never fills, such as "aliases"; True if so."""
     table = argument_text(scope, call)
-    if table in ("", "location") or re.search(rf"save\(\s*.?{re.escape(table)}", scope.script_text):
+    saved = re.findall(r"save\(\W*(\w+)", scope.script_text)
+    if not table or table in (saved or ["location"]):
         return False
     text = f"{format_expression(call)}: nothing is saved there; sipherd has one location table"
     scope.add_report_note(text)

@@ -72,6 +72,7 @@ _FIRST_CONTEXTS: Final = (REQUEST_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT)
 _BRANCH_FLAG_FACT_PREFIX: Final = "branch flag "
 _HIDES_SUBSCRIPTIONS_KEY: Final = "the script hides the topology of subscriptions"
 _ROUTES_UNTRACKED_CALLS_KEY: Final = "the script record-routes calls without a dialog"
+_BRANCH_RECORD_ROUTES_KEY: Final = "a branch route calls record_route()"
 _HAS_DIALOG: Final = PythonExpression(
     "request.dialog is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
 )
@@ -117,6 +118,8 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
         _add_route_parameters(scope, parameters)
     if scope.flow_state.is_reachable_by_initial_invite and "create_dialog" not in scope.script_text:
         mark_script(scope, _ROUTES_UNTRACKED_CALLS_KEY)
+    if scope.context == BRANCH_ROUTE_CONTEXT:
+        mark_script(scope, _BRANCH_RECORD_ROUTES_KEY)
     if not scope.hides_topology:
         scope.emit_line("request.record_route()")
     else:
@@ -262,6 +265,14 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
     is_cleared = scope.context == FAILURE_ROUTE_CONTEXT and not scope.is_kamailio
     if is_cleared and any(scope.is_variable_assigned(f"{at} {name}") for at in _FIRST_CONTEXTS):
         scope.add_report_note(f"{name}: OpenSIPS 3.6 clears branch flags for the failure route")
+    if (
+        not scope.is_kamailio
+        and scope.context in (BRANCH_ROUTE_CONTEXT, REPLY_ROUTE_CONTEXT)
+        and name not in function.assigned_variables
+        and scope.is_variable_assigned(f"{BRANCH_ROUTE_CONTEXT} {name}")
+        and any(kind == "failure_route" for kind, _ in scope.route_blocks)
+    ):
+        scope.add_report_note(f"{name}: a failover branch inherits this flag, unlike in OpenSIPS")
     if not scope.may_have_fact(Fact.NEXT_HOP_SET):
         return flag
     target = ", reply.target" * (scope.context == REPLY_ROUTE_CONTEXT)
@@ -433,7 +444,8 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     untracked &= state.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
     untracked &= ~state.request_types_with_fact(Fact.DIALOG_TRACKED)
     if state.restricted_to(untracked).is_reachable_by_initial_invite and not (
-        "record_route" in scope.script_text and state.facts_with_prefix("branch_route[")
+        state.facts_with_prefix("branch_route[")
+        and scope.is_variable_assigned(_BRANCH_RECORD_ROUTES_KEY)
     ):
         scope.add_report_note("a call gets a CDR only with record_route()", SEVERITY_RECORDS)
     if (

@@ -40,6 +40,7 @@ from workers.convert.output.code import (
     PythonExpression,
     as_str,
     constant_value,
+    logical_and,
     quote_python_string,
     split_outside_brackets,
 )
@@ -374,8 +375,10 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
     if not scope.can_await or not re.fullmatch(r"\w+", table) or len(call.arguments) > 2:
         return scope.report_unsupported(format_expression(call), "use request.sql_query()")
     uri = {"from": "$fu", "to": "$tu", "request-uri": "$ru", "": "$ru"}.get(which.lower(), which)
-    if which.lower() == "credentials":
-        user, domain = (translate_variable(scope, item).text for item in ("$au", "$ar"))
+    is_known = TRUE_LITERAL
+    if which.lower() == "credentials":  # unlike for `$au`, only verified ones count
+        is_known = PythonExpression('request.values.get("user")', BOOL_TYPE)
+        user, domain = 'request.values["user"].name', 'request.values["user"].realm'
     else:
         text = as_str(translate_format_string(scope, uri)).text
         user, domain = (f'uri_part({text}, "{item}")' for item in ("user", "host"))
@@ -391,7 +394,8 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
     }
     tests = " AND ".join(f"{column} = :{name}" for name, column in columns.items())
     statement = f"SELECT {columns['username']} FROM {table} WHERE {tests} LIMIT 1"
-    return PythonExpression(f"{sql_query_code(statement, values)}.rows", BOOL_TYPE)
+    has_row = PythonExpression(f"{sql_query_code(statement, values)}.rows", BOOL_TYPE)
+    return logical_and(is_known, has_row)
 
 
 # -- HTTP -----------------------------------------------------------------------------------------
@@ -461,5 +465,6 @@ def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpressio
         resolved_variable_name(scope, parse_variable(result_type))
     ):
         outputs[result_type] = scope.report_unsupported(result_type, "a result has no content type")
-    emit_conditional_assignments(scope, PythonExpression("lookup_result.status"), outputs)
+    is_connected = 'lookup_result.failure != "no connection"'  # a timeout gives an empty body
+    emit_conditional_assignments(scope, PythonExpression(is_connected), outputs)
     return PythonExpression("lookup_result.status", BOOL_TYPE)

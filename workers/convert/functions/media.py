@@ -20,6 +20,7 @@ from workers.convert.language.arguments import (
     translate_argument,
 )
 from workers.convert.language.flow_state import Fact
+from workers.convert.language.outcomes import Outcome, outcome_of_result
 from workers.convert.language.scope import (
     BRANCH_ROUTE_CONTEXT,
     FAILURE_ROUTE_CONTEXT,
@@ -51,7 +52,8 @@ from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORDS
 _ANCHORS_KEY: Final = "the policy calls anchor_media()"
 _ANCHORS_ONLY_WITH_SDP_KEY: Final = "a test of the body precedes anchor_media()"
 _ANCHORS_LATE_OFFERS_KEY: Final = "a reply route anchors late offers"
-_REJECTS_WITHOUT_RELAY_PATTERN: Final = re.compile(r"![\s(]*rtp\w+_(?:offer|manage|engage)\b")
+_REJECTS_WITHOUT_RELAY_KEY: Final = "the script rejects a call that no media relay accepts"
+_PROFILE_FLAG_PATTERN: Final = re.compile(r"(?<![\w(])S?AVPF?\b|RTP\b.*ICE=")
 # Options that a branch's transport cannot replace, as it does the choice between RTP and WebRTC.
 _EXPLICIT_OPTIONS_PATTERN: Final = re.compile(
     r"(?<!TLS/)RTP/SAVP\b|\bSRTP\b|direction=|-iface=|ternal (?:in|ex)ternal|transcode|record-call"
@@ -150,10 +152,9 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     mark_script(scope, _ANCHORS_KEY)
     if scope.may_have_fact(BODY_TESTED_FACT):
         mark_script(scope, _ANCHORS_ONLY_WITH_SDP_KEY)
-    if not _REJECTS_WITHOUT_RELAY_PATTERN.search(scope.script_text):
-        scope.constants["[media] when_unavailable"] = '"bypass"'
-    elif call is scope.call_with_ignored_result:
-        scope.add_report_note("if no relay accepts the call, see [media] when_unavailable")
+    _convert_relay_failure(scope, call)
+    if "engine_" not in call.name and "l" in argument_text(scope, call).lower():
+        scope.add_report_note("with the flag l, rtpproxy did not anchor a new call")
     if _SEPARATE_OPTIONS_PATTERN.search(scope.script_text):
         arguments = [f"**media_options({', '.join(['request', *arguments])})"]
     if _report_shared_session(scope, ", ".join(arguments)):
@@ -162,6 +163,20 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
         scope.emit_line(f"request.anchor_media({', '.join(arguments)})")
     scope.add_facts(Fact.DIALOG_TRACKED, _ANCHORS_KEY)
     return TRUE_LITERAL
+
+
+def _convert_relay_failure(scope: TranslationScope, call: Call) -> None:
+    """Set `[media] when_unavailable` according to what the script does if this call fails."""
+    outcome = outcome_of_result(scope, call, False)
+    if outcome is Outcome.REJECTS:
+        mark_script(scope, _REJECTS_WITHOUT_RELAY_KEY)
+    is_rejected = scope.is_variable_assigned(_REJECTS_WITHOUT_RELAY_KEY)
+    if outcome is Outcome.REJECTS or is_rejected:
+        scope.constants.pop("[media] when_unavailable", None)
+    else:
+        scope.constants["[media] when_unavailable"] = '"bypass"'
+    if outcome is Outcome.UNKNOWN or (is_rejected and outcome is Outcome.CONTINUES):
+        scope.add_report_note("if no relay accepts the call, see [media] when_unavailable")
 
 
 def _report_shared_session(scope: TranslationScope, arguments: str) -> bool:
@@ -216,26 +231,42 @@ def emit_late_offer_anchoring(scope: TranslationScope) -> None:
 def _media_arguments(scope: TranslationScope, flags: str, is_first_offer: bool) -> list[str]:
     """Return the arguments of `anchor_media()` for rtpengine's flags, and report the others."""
     variables = [item.text for item in split_format_string(flags) if not isinstance(item, str)]
-    words = flags
+    pieces = [flags]
     for variable in variables:  # check all that the script puts into it
         values = re.findall(rf"{re.escape(variable)}\s*[+:]?=(?![=~])([^;]*);", scope.script_text)
-        text = re.sub(r"[\"'+]", " ", " ".join(values) or "?")
-        words = f"{words} {text}".replace(variable, "")
+        pieces += [re.sub(r"[\"'+]", " ", value) for value in values or ["?"]]
+        pieces = [piece.replace(variable, "") for piece in pieces]
+    words = " ".join(pieces)
     options = rtpengine_options(words)
-    known = [pattern for name, pattern in _FLAG_REGEX_BY_OPTION.items() if name in options]
-    profiles = {rtpengine_options(flag).get("callee", "") for flag in words.split()} - {""} or {""}
+    # Flags that only work together must be in one piece, because the others may not be added.
+    known = [
+        pattern
+        for name, pattern in _FLAG_REGEX_BY_OPTION.items()
+        if all(
+            name in rtpengine_options(piece)
+            for piece in pieces
+            if any(re.fullmatch(pattern, flag, re.I) for flag in piece.split())
+        )
+    ]
+    choices = words.split() if variables else [words]
+    profiles = {rtpengine_options(choice).get("callee", "") for choice in choices} - {""} or {""}
     # A receiver on WebSocket gets WebRTC, whatever the flags are.
     has_browsers = re.search("websocket|proto_ws", scope.script_text)
     profiles |= {"webrtc", "rtp"} if has_browsers and (variables or "" in profiles) else set()
-    if has_browsers and is_first_offer and not re.search("AVP|RTP\\b.*ICE=", scope.script_text):
+    if has_browsers and is_first_offer and not _PROFILE_FLAG_PATTERN.search(scope.script_text):
         scope.add_report_note('only WebSocket peers get WebRTC, unless you pass callee="webrtc"')
     profiles = {"srtp"} if "srtp" in profiles else profiles  # its peers may need ICE
     known += [_RTPENGINE_FLAGS_BY_PROFILE[profile] for profile in profiles]
     understood = re.compile("|".join([_IMPLIED_RTPENGINE_FLAGS, *known]), re.I)
     if unknown := [flag for flag in dict.fromkeys(words.split()) if not understood.fullmatch(flag)]:
-        text = f"rtpengine flags {' '.join(unknown)} are not converted: see anchor_media()"
+        may_combine = variables and re.search("direction|iface|codec", " ".join(unknown))
+        verb = "may not be" if may_combine else "are not"
+        text = f"rtpengine flags {' '.join(unknown)} {verb} converted: see anchor_media()"
         scope.add_report_note(text)
-    if variables and options and is_first_offer:
+    for key in ("ICE", "DTLS", "record-call"):
+        if len(set(re.findall(rf"(?i)\b{key}=(\S+)", flags))) > 1:
+            scope.add_report_note(f"the rtpengine flags for {key} contradict each other")
+    if variables and is_first_offer and any(map(rtpengine_options, [words, *pieces])):
         return [f"**rtpengine_options({translate_text(scope, flags).text})"]
     return [f"{name}={value!r}".replace("'", '"') for name, value in options.items()]
 

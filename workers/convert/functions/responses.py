@@ -44,7 +44,6 @@ from workers.convert.tables.mappings import SEVERITY_MINOR
 
 _REPLY_HEADERS_EXPRESSION: Final = 'request.values.get("reply_headers", [])'
 # A script with any of these knows its domains.
-_LOCAL_DOMAIN_PATTERN: Final = re.compile(r"myself|\bis_\w+_local\b|lookup_domain|\balias\s*=")
 
 
 def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -138,7 +137,9 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
     is_silent = "no-reply" in flags or ("r" in flags and "-" not in flags) or number & 2
     if scope.context != REQUEST_ROUTE_CONTEXT or is_silent:
         return reject_call(scope, call, "request.save() works on the request, and always responds")
-    if not _LOCAL_DOMAIN_PATTERN.search(scope.script_text):
+    tested = scope.flow_state.request_types_with_fact(Fact.DOMAIN_TESTED)
+    is_tested = "REGISTER" in scope.flow_state.restricted_to(tested).methods
+    if not is_tested and not scope.modparam("alias"):
         scope.add_report_note(
             "the original registers any domain, sipherd only its own:"
             " add the host names and public addresses that phones use to [node] domains"

@@ -43,7 +43,7 @@ def policy_table_name(name: str) -> str:
 def build_table(scope: TranslationScope, name: str, seconds: int, may_grow: bool = True) -> str:
     """Declare a shared table in the generated settings and return the Python code that accesses it.
     Its entries expire after `seconds`, or never if that is 0. `may_grow` means that the script
-    writes keys that it computes.
+    computes keys, whether it writes the entries itself or an operator does.
     """
     name = policy_table_name(name)
     if may_grow:
@@ -53,7 +53,7 @@ def build_table(scope: TranslationScope, name: str, seconds: int, may_grow: bool
 
 
 def _translate_table_entry(
-    scope: TranslationScope, variable: ParsedVariable, is_write: bool
+    scope: TranslationScope, variable: ParsedVariable
 ) -> _TableEntryExpressions | None:
     """Translate the table and key of a `$sht(table=>key)` or `$shv(name)` variable into Python
     code. Return None if the script does not define the table.
@@ -75,7 +75,7 @@ def _translate_table_entry(
     }
     seconds = options.get("autoexpire", 0)
     return _TableEntryExpressions(
-        build_table(scope, name, seconds, may_grow=is_write and "$" in key),
+        build_table(scope, name, seconds, may_grow="$" in key),
         translate_text(scope, key.lstrip()).text,
         str(options.get("initval", "")),
         seconds,
@@ -91,7 +91,7 @@ def _report_undefined_table(scope: TranslationScope, variable: ParsedVariable) -
 
 def read_table_entry(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate a read of `$sht()`, `$shv()`, `$shtinc()` or `$shtdec()`."""
-    entry = _translate_table_entry(scope, variable, variable.variable_class not in ("sht", "shv"))
+    entry = _translate_table_entry(scope, variable)
     if entry is None:
         return _report_undefined_table(scope, variable)
     if variable.variable_class in ("sht", "shv"):
@@ -111,7 +111,7 @@ def write_table_entry(
     scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     """Translate an assignment to `$sht()`, `$shv()` or `$shtex()`; null removes the entry."""
-    entry = _translate_table_entry(scope, variable, is_write=True)
+    entry = _translate_table_entry(scope, variable)
     if entry is None or is_unsupported(code):
         scope.emit_side_effects(code if entry else _report_undefined_table(scope, variable))
         return

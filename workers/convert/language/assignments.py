@@ -10,7 +10,11 @@ from collections.abc import Callable
 from typing import Final
 
 from workers.convert.functions.shared_tables import write_table_entry
-from workers.convert.language.comparisons import FUNCTION_LIKE_OPERATORS, build_null_test
+from workers.convert.language.comparisons import (
+    COMPARISON_OPERATORS,
+    FUNCTION_LIKE_OPERATORS,
+    build_null_test,
+)
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.script_variables import modparam_using_variable, write_script_variable
 from workers.convert.language.variables import (
@@ -37,6 +41,7 @@ from workers.convert.script.grammar import (
     Expression,
     Variable,
     format_expression,
+    walk_expression,
 )
 
 
@@ -52,6 +57,8 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
             scope.add_report_note(f"{target}: the value is parsed as JSON text, as with :=")
     elif statement.operator not in ("=", ":="):
         value = BinaryOperation(statement.operator[0], statement.target, value)
+    if not scope.is_kamailio and any(map(_compares_calculation, walk_expression(value))):
+        scope.add_report_note("in an assignment, OpenSIPS compares before it calculates")
     if isinstance(value, Call) and value.name not in (*FUNCTION_LIKE_OPERATORS, "strempty"):
         code = scope.translate_return_code(value)
     else:
@@ -73,6 +80,15 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
     if not scope.is_kamailio:  # there, an assignment has a return code too
         scope.return_code = PythonExpression("1", INT_TYPE)
         scope.function_with_unknown_error_code = ""
+
+
+def _compares_calculation(value: Expression) -> bool:
+    """Return True for a comparison such as `$a + 1 == 2`."""
+    return (
+        isinstance(value, BinaryOperation)
+        and value.operator in COMPARISON_OPERATORS
+        and any(isinstance(side, BinaryOperation) for side in (value.left, value.right))
+    )
 
 
 def _build_operand_not_null_test(

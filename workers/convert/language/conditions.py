@@ -273,6 +273,8 @@ def explain_unreachable(cause: Statement | None) -> str:
     """Return the report's reason for dropping code that is unreachable because of `cause`."""
     if isinstance(cause, IfStatement) and "relay" in conversion_modes(cause.test):
         return "sipherd itself responds with 500 if a relay fails, for example on a DNS error"
+    if isinstance(cause, IfStatement) and "anchor_media" in conversion_modes(cause.test):
+        return "[media] when_unavailable decides what happens if no media relay accepts a call"
     return UNREACHABLE_REASON
 
 

@@ -56,6 +56,7 @@ from workers.convert.script.grammar import (
     UnaryOperation,
     Variable,
     format_expression,
+    walk_expression,
 )
 from workers.convert.script.tokens import ADDRESS_TOKEN
 from workers.convert.tables.mappings import SEVERITY_SECURITY
@@ -177,6 +178,8 @@ def translate_value(scope: TranslationScope, value: Expression) -> PythonExpress
     if _is_condition(value):
         return as_bool(translate_condition(scope, value))
     if isinstance(value, BinaryOperation):
+        if _calls_function(value.left) and _calls_function(value.right):
+            scope.add_report_note("assign each call's result to a variable before combining them")
         return (_translate_sum if value.operator == "+" else _translate_arithmetic)(scope, value)
     if value.operator == "(str)":
         return as_str(translate_value(scope, value.operand))
@@ -185,6 +188,10 @@ def translate_value(scope: TranslationScope, value: Expression) -> PythonExpress
         return number
     text = number.as_parenthesized_operand(ATOM_PRECEDENCE)
     return PythonExpression(f"{value.operator}{text}", INT_TYPE)
+
+
+def _calls_function(value: Expression) -> bool:
+    return any(isinstance(node, Call) and _is_condition(node) for node in walk_expression(value))
 
 
 def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:

@@ -108,7 +108,7 @@ def walk_statements(
         blocks = [getattr(current, name, []) for name in ("then_body", "else_body", "body")]
         blocks += [body for _, body in getattr(current, "cases", ())]
         for call in called_functions(current):
-            if (key := (call.name, _first_argument(call))) in routes and key not in seen:
+            if (key := (call.name, first_argument(call))) in routes and key not in seen:
                 seen.add(key)
                 blocks.append(routes[key].body)
         waiting += [inner for block in blocks for inner in block][::-1]
@@ -126,7 +126,7 @@ def find_unconverted_actions(
             if not _VAR_OR_AVP_PATTERN.match(target):
                 yield f"{target} = {format_expression(statement.value)}"
         for call in called_functions(statement):
-            is_route = (call.name, _first_argument(call)) in routes
+            is_route = (call.name, first_argument(call)) in routes
             if not is_route and not _is_safe_to_omit(call, for_ack_or_cancel):
                 yield format_expression(call)
 
@@ -152,7 +152,8 @@ def severity_of_unconverted_route(block: RouteBlock, routes: RouteBlocksByTypeAn
     return SEVERITY_MINOR if is_minor and not block.syntax_error else SEVERITY_ROUTING
 
 
-def _first_argument(call: Call) -> str:
+def first_argument(call: Call) -> str:
+    """Return the text of a call's first argument, without quotes."""
     return format_expression(call.arguments[0]).strip("\"'") if call.arguments else ""
 
 
@@ -165,7 +166,7 @@ def is_called_conditionally(name: str, routes: RouteBlocksByTypeAndName) -> bool
         for statement in routes["route", caller].body if ("route", caller) in routes else ():
             call = getattr(statement, "value", None)
             if isinstance(call, Call) and call.name == "route":
-                reached += {_first_argument(call)}.difference(reached)
+                reached += {first_argument(call)}.difference(reached)
     return name not in reached
 
 
@@ -180,6 +181,6 @@ def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool) -> bool:
     if row.conversion_mode == "relay":  # the core relays them, but not to an address of the script
         return for_ack_or_cancel and not re.search(r"[.:$]|_to", format_expression(call))
     is_limited = row.conversion_mode == "done" and row.arguments[:1] not in ((), ("*",), ("...",))
-    if is_limited and _first_argument(call):
-        return bool(re.fullmatch(row.arguments[0], _first_argument(call)))
+    if is_limited and first_argument(call):
+        return bool(re.fullmatch(row.arguments[0], first_argument(call)))
     return row.conversion_mode in _CONVERSION_MODES_WITHOUT_ACTION

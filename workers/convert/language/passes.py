@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from functools import reduce
 from typing import Final
 
 from workers.convert.language.conditions import UNREACHABLE_REASON
 from workers.convert.language.flow_state import REQUEST_ARRIVAL_STATE, FlowState
+from workers.convert.language.idioms import called_functions, first_argument, walk_statements
 from workers.convert.language.scope import (
     CONTEXT_BY_ROUTE_TYPE,
     DEFAULT_ONREPLY_ROUTE_KEY,
+    LOG_FUNCTIONS,
     MAIN_ROUTE,
     SUBROUTE_TYPES,
     RouteTranslation,
@@ -19,7 +20,7 @@ from workers.convert.language.scope import (
     VariableUsage,
 )
 from workers.convert.language.translator import RouteTranslator
-from workers.convert.language.variables import resolve_name_collisions
+from workers.convert.language.variables import resolve_name_collisions, split_format_string
 from workers.convert.output.code import INT_TYPE
 from workers.convert.output.report import (
     VERDICT_CONVERTED,
@@ -28,8 +29,9 @@ from workers.convert.output.report import (
     ReportCollector,
     ReportEntry,
 )
-from workers.convert.script.grammar import RouteBlock
+from workers.convert.script.grammar import RouteBlock, Variable, WhileStatement
 from workers.convert.script.reading import SourceLine
+from workers.convert.script.tokens import STRING_TOKEN, TokenizedSource
 
 MAX_PASSES: Final = 30
 PASSES_BEFORE_FACTS_ONLY_GROW: Final = 6  # passes after which a route's entry facts can only grow
@@ -54,12 +56,12 @@ def translate_routes(
     for _ in range(MAX_PASSES):
         now = TranslationPass(by_name, defines, locations, ReportCollector(lines), last)
         if last is None:
-            text = "\n".join(line.text for line in lines if not line.text.lstrip().startswith("#"))
-            now.script_text, now.constants = text, dict(constants)
+            now.script_text = searchable_text(lines, defines)
+            now.constants = dict(constants)
             now.python_name_by_script_name = resolve_name_collisions(
-                text, _route_function_names(now)
+                searchable_text(lines, {}), _route_function_names(now)
             )
-            now.repeatable_routes = _routes_that_may_run_repeatedly(blocks, lines)
+            now.repeatable_routes = _routes_that_may_run_repeatedly(blocks)
         if now.run(last):
             break
         last = now
@@ -86,17 +88,41 @@ def _route_function_names(scope: TranslationScope) -> list[str]:
     ]
 
 
-def _routes_that_may_run_repeatedly(blocks: list[RouteBlock], lines: list[SourceLine]) -> set[str]:
+def searchable_text(lines: list[SourceLine], defines: dict[str, str]) -> str:
+    """Return the script's code, with defined names replaced and no blank before a bracket.
+
+    Comments and the words of log messages are left out, so that a search cannot match them.
+    """
+    parts: list[str] = []
+    previous, is_in_log = None, False
+    for token in TokenizedSource(lines, defines).tokens:
+        text = defines.get(token.text, token.text).strip()
+        is_in_log = text in LOG_FUNCTIONS or (is_in_log and text != ";")
+        if previous and previous.last_line < token.first_line:
+            parts.append("\n")
+            is_in_log &= text in LOG_FUNCTIONS or previous.text != ")"  # `;` may be missing
+        elif previous and previous.end_offset < token.start_offset and text != "(":
+            parts.append(" ")
+        if is_in_log and token.kind == STRING_TOKEN:
+            variables = (part for part in split_format_string(text) if isinstance(part, Variable))
+            text = f'"{" ".join(variable.text for variable in variables)}"'
+        parts.append(text)
+        previous = token
+    return "".join(parts)
+
+
+def _routes_that_may_run_repeatedly(blocks: list[RouteBlock]) -> set[str]:
     """Return the routes that may run more than once for a request."""
     calls = []
     for block in blocks:
-        text = " ".join(
-            item.text.partition("#")[0] for item in lines[block.first_line : block.last_line + 1]
-        )
-        called = [f"route[{name}]" for name in _ROUTE_CALL_PATTERN.findall(text)] * (
-            1 + ("while" in text)
-        )
-        calls += [(f"{block.route_type}[{block.name}]", item) for item in called]
+        statements = [*walk_statements(block.body, {})]
+        has_loop = any(isinstance(statement, WhileStatement) for statement in statements)
+        calls += [
+            (f"{block.route_type}[{block.name}]", f"route[{first_argument(call)}]")
+            for statement in statements
+            for call in called_functions(statement)
+            if call.name == "route"
+        ] * (1 + has_loop)
     repeated = {key for key, times in Counter(key for _, key in calls).items() if times > 1}
     callees: dict[str, set[str]] = {}
     for caller, key in calls:
@@ -106,9 +132,6 @@ def _routes_that_may_run_repeatedly(blocks: list[RouteBlock], lines: list[Source
         waiting += callees.get(caller, set()) - repeated
         repeated.update(callees.get(caller, ()))
     return repeated
-
-
-_ROUTE_CALL_PATTERN: Final = re.compile(r"""\broute\s*\(\s*["']?([\w-]+)""")
 
 
 class TranslationPass(RouteTranslator):

@@ -243,6 +243,7 @@ class RouteTranslator(TranslationScope):
         code_nodes = self.emitted_nodes[size:]
         if code_nodes:
             code_nodes[0].comments = statement.comments + code_nodes[0].comments
+            self._record_converted(statement.first_line, statement.last_line)  # such as `else {`
             self._record_converted(statement.first_line, statement.first_line)
         elif all(
             first != self.statement_first_line
@@ -303,7 +304,9 @@ class RouteTranslator(TranslationScope):
             return self._exit_unless_authenticated()
         if self.function_with_unknown_error_code and isinstance(self.statement, AssignStatement):
             target = re.escape(format_expression(self.statement.target))
-            if re.search(rf"{target}\s*[=!]=\W*[2-9]|switch\s*\(\s*{target}", self.script_text):
+            sign_test = r"\s*(?:[<>]=?\s*0|(?:[=!>]=|<)\s*1|[=!]=\s*0)\b"
+            code_test = rf"{target}(?!{sign_test})\s*(?:[=!]=|[<>])|(?:[=!]=|switch\()\s*{target}"
+            if re.search(code_test, self.script_text):
                 report_inexact_return_code(self)
         if code == TRUE_LITERAL and self.return_code in (None, *FAILURE_RETURN_CODES):
             return SUCCESS_RETURN_CODE

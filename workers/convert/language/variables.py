@@ -157,6 +157,8 @@ def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) ->
     if base == "avp" and scope.is_kamailio:
         # Kamailio ignores case only if the XOR of both names' characters is equal too.
         text = identity[1].removeprefix("s:")
+        if re.match(r"(?i)(?:[ft][rud]?|g)\.", text):
+            scope.add_report_note(f"$avp({text}): the prefix for an AVP list is not converted")
         identity = base, text.lower() + "^" * (sum(map(str.isupper, text)) % 2)
     if identity not in scope.python_name_by_script_name:
         identifier = _to_python_identifier(f"uac_{name}" if base == "uac_req" else name, base)

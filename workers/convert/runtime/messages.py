@@ -175,21 +175,21 @@ def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: i
 def rtpengine_options(flags: str) -> dict[str, Any]:
     """Return the arguments of `anchor_media()` for rtpengine's flags."""
     options: dict[str, Any] = {}
-    for profile, pattern in (
-        ("rtp", "(RTP/)?AVP|RTP"),
-        ("srtp", "RTP/SAVP|SRTP"),
-        ("webrtc", ".*/SAVPF|UDP/TLS/RTP/SAVP"),
-    ):
-        if any(
-            re.fullmatch(f"(transport-protocol=)?({pattern})", flag, re.I) for flag in flags.split()
-        ):
-            options["callee"] = profile
+    profile = None  # the flags apply in order, to the bits 1 (SRTP), 2 (feedback) and 4 (DTLS)
+    whole = {"RTP/AVP": 0, "RTP/SAVP": 1, "RTP/AVPF": 2, "RTP/SAVPF": 3}
+    whole |= {"UDP/TLS/RTP/SAVP": 4, "UDP/TLS/RTP/SAVPF": 6}
+    for flag in flags.upper().replace("TRANSPORT-PROTOCOL=", "").split():
+        bits = profile or 0
+        partial = {"RTP": bits & ~1, "SRTP": bits | 1, "AVP": bits & ~2, "AVPF": bits | 2}
+        profile = (whole | partial).get(flag, profile)
+    if profile is not None and profile != 2:
+        options["callee"] = {0: "rtp", 1: "srtp"}.get(profile, "webrtc")
     ends = r"(?<!\S)(?:direction=|in-iface=|out-iface=|(?=(?:in|ex)ternal\b))(\S+)"
     if len(networks := re.findall(ends, flags)) == 2:
         options["networks"] = tuple(
             networks[:: -1 if re.search("out-iface.*in-iface", flags) else 1]
         )
-    codecs = re.findall(r"transcode[=-](\w+)", flags)
+    codecs = [*dict.fromkeys(re.findall(r"transcode[=-](?!telephone-event)(\w+)", flags))]
     if codecs and re.search("codec-(mask|strip)[=-]all", flags):
         options["codecs"] = codecs
     if re.search(r"record-call(=on|=yes)?(?!\S)", flags, re.I):

@@ -231,3 +231,5 @@ def check_advertised_address(builder: SettingsBuilder, name: str, value: str) ->
         check_port(builder, name, value)
     elif not is_unicast_ip(value):
         builder.report_decision(f"replace {value} with an IP address")
+        if not builder.is_kamailio and _DOMAIN_PATTERN.fullmatch(value.lower()):  # it is `myself`
+            builder.append_to_list_setting("node", "domains", value.lower())

@@ -23,8 +23,8 @@ _COMPATIBILITY_SETTINGS: Final = {
     '[registrar] short_expires = "raise"': "",
     "[registrar] expires_jitter = 0.0": "",
     "[nat] ping = 0": r"\.(?:save|add_path)\(",
-    "[auth] cache_ttl = 1": r"\.(?:authorize|challenge|alias_lookup)\(",
-    "[auth] negative_ttl = 1": r"\.(?:authorize|alias_lookup)\(",
+    "[auth] cache_ttl = 1": r"\.(?:authorize|challenge)\(",
+    "[auth] negative_ttl = 1": r"\.authorize\(",
     '[dialog] late_requests = "relay"': r"\[dialog\](?:\n.+)*\nenabled",
     "[streams] udp_bytes = 0": r"\ntcp = ",
     "[streams] per_source = 131072": r"\n(?:# )?(?:tcp|tls|wss?) = ",
@@ -136,8 +136,9 @@ def _add_database_gateway_sets(builder: SettingsBuilder, policy: str) -> None:
         ("request.routes(", "dr_gateways", "drouting.probing_interval"),
     ):
         options = _gateway_set_options(builder, probe)
-        # A script may load the dispatcher only for its pings.
-        is_pinged = table == "dispatcher" and options.get("probe")
+        # A script may load a module only for its pings, which OpenSIPS may send by default.
+        is_loaded = f"{probe.partition('.')[0]}.so" in builder.script_setting_values
+        is_pinged = options.get("probe", is_loaded and not builder.is_kamailio)
         is_listed = table == "dispatcher" and SCRIPT_USES_DISPATCHER_FILE_KEY in builder.constants
         if mark in policy or ((f'"{table}"' in policy or is_pinged) and not is_listed):
             builder.gateway_sets[table] = {"table": table, **options}

@@ -95,7 +95,7 @@ request.relay(next_hop=) | set_next_hop
     resetdsturi
 request.relay(socket=) | send_socket
     force_send_socket set_send_socket (*)
-await request.alias_lookup() | alias_lookup
+await request.sql_query() | alias_lookup
     alias_db_lookup (\w+, d)
 await request.sql_query() | speed_dial
     sd_lookup (\w+)

@@ -307,6 +307,8 @@ sipherd always restores From and To towards the caller | missing comfort
     uac.restore_mode uac.restore_dlg
 a CDR's `duration` counts from the answer; it counted from the INVITE | missing records
     acc.cdr_start_on_confirmed
+sipherd caches DNS records for their TTL, so it finds a changed address later | missing comfort
+    use_dns_cache=0 dns_cache_init=0
 sipherd hands out no GRUUs | missing comfort
     registrar.gruu_enabled registrar.disable_gruu
 sipherd has its own rules for this | missing comfort

@@ -25,6 +25,7 @@ OPTIONAL_MODULES = {
     "dialplan": r"\bdp_",
     "dispatcher": r"\bds_",
     "domain": r"_local\(|lookup_domain",
+    "group": r"is_user_in",
     "speeddial": r"sd_lookup",
     "sqlops": r"\bsql_",
 }

@@ -1,0 +1,99 @@
+"""Differences from the old servers that a conversion must report, and lookalikes without one."""
+
+from __future__ import annotations
+
+import tomllib
+
+import pytest
+
+from tests.support.convert.conversion import convert_text
+
+KAMAILIO = "#!KAMAILIO\n"
+OFFER = "rtpengine_offer()"
+REJECT = '{ send_reply(503, "No"); exit; }'
+SAVE = 'if (is_method("REGISTER")) { save("location"); exit; }'
+STRIP_ALL = '$var(f) = "codec-strip-all codec-transcode-PCMA"'
+PASSWORD = 'pv_www_authenticate("$fd", "secret", "0")'
+BRANCH_FLAG = (
+    'branch_route[b] { if (isbflagset("B")) strip(1); setbflag("B"); }\n'
+    "failure_route[f] { t_relay(); }\n"
+)
+
+
+def convert(directory, head, main):
+    return convert_text(directory, f"{head}route {{\n{main}\nt_relay();\n}}\n")
+
+
+@pytest.mark.parametrize(
+    ("head", "main", "text", "is_reported"),
+    [
+        ("", f"if (!{OFFER}) {REJECT}", "when_unavailable", False),
+        ("", f'$var(r) = {OFFER}; xlog("$var(r)");', "when_unavailable", False),
+        ("", f"$var(r) = {OFFER}; if ($var(r) < 0) {REJECT}", "when_unavailable", True),
+        ("", f"if ($sp == 1) {OFFER}; else if (!{OFFER}) {REJECT}", "when_unavailable", True),
+        ("", 'rtpengine_offer("record-call=on record-call=off");', "contradict", True),
+        ("", 'rtpengine_offer("RTP/AVP RTP/SAVPF DTLS=off");', "DTLS=off", True),
+        ("", f"{STRIP_ALL}; rtpengine_offer($var(f));", "rtpengine flags", False),
+        (
+            "",
+            f'if ($sp) {STRIP_ALL}; else $var(f) = "transcode-opus"; rtpengine_offer($var(f));',
+            "transcode-opus",
+            True,
+        ),
+        ("", 'rtpproxy_offer("l");', "flag l", True),
+        ("", f"if (check_source_address(2)) {REJECT}", "deny list", True),
+        ("", f"if (!check_source_address(2)) {REJECT}", "deny list", False),
+        ("", 'if (check_source_address(2)) { send_reply(200, "OK"); exit; }', "deny list", False),
+        ("", f'if (is_method("OPTIONS") && uri == myself) exit; {SAVE}', "any domain", True),
+        ("", f'xlog("myself"); # myself\n{SAVE}', "any domain", True),
+        ("", f"if (uri != myself) exit; {SAVE}", "any domain", False),
+        (KAMAILIO, f"if (!{PASSWORD} && !{PASSWORD}) exit;", "continues after a failed", True),
+        (KAMAILIO, '$avp(f.x) = "1"; $rU = $avp(x);', "AVP list", True),
+        ("route[A] { return(2); }\n", "$rU = route(A) + route(A);", "each call's result", True),
+        ("", "$var(x) = $sp + 1 == 2; $rU = $var(x);", "compares before", True),
+        (BRANCH_FLAG, 't_on_branch("b"); t_on_failure("f");', "failover branch", True),
+        ("", "$var(r) = do_routing(1); if ($var(r) < -1) exit;", "no other codes", True),
+        ("", "$var(r) = do_routing(1); if ($var(r) < 0) exit;", "no other codes", False),
+        (KAMAILIO + "use_dns_cache=off\n", "", "TTL", True),
+    ],
+)
+def test_difference_is_reported_only_where_it_exists(tmp_path, head, main, text, is_reported):
+    entries = (line.entry for line in convert(tmp_path, head, main).line_reports)
+    decisions = [entry.explanation for entry in entries if entry.verdict == "to decide"]
+    assert (text in " ".join(decisions)) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("head", "table"),
+    [
+        ('loadmodule "drouting.so"\n', "dr_gateways"),
+        ('loadmodule "load_balancer.so"\n', "load_balancer"),
+        ('loadmodule "drouting.so"\nmodparam("drouting", "probing_interval", 0)\n', None),
+        (KAMAILIO + 'loadmodule "drouting.so"\n', None),
+    ],
+)
+def test_gateways_are_pinged_even_if_no_route_uses_them(tmp_path, head, table):
+    settings = tomllib.loads(convert(tmp_path, head, "").files["sipherd.toml"])
+    assert next(iter(settings.get("gateways", ())), None) == table
+
+
+def test_advertised_name_is_a_local_domain_in_opensips(tmp_path):
+    made = convert(tmp_path, 'advertised_address="sbc.example.com"\n', "")
+    assert tomllib.loads(made.files["sipherd.toml"])["node"]["domains"] == ["sbc.example.com"]
+
+
+def test_password_from_the_script_needs_no_database(tmp_path):
+    made = convert(tmp_path, KAMAILIO, f"if (!{PASSWORD}) exit;")
+    assert "default database" not in made.files["convert.txt"]
+
+
+def test_comments_and_log_messages_do_not_change_the_policy(tmp_path):
+    main = 'lookup("location"); xlog("no fix_nated_register"); /* fix_nated_register(); */'
+    assert "STORES_RECEIVED = False" in convert(tmp_path, "", main).files["routing.py"]
+
+
+def test_line_that_one_kind_of_route_reaches_is_not_listed_as_unreachable(tmp_path):
+    shared = 'route[A] {\nif (is_method("INVITE")) return;\nif ($sp == 1) {\nstrip(1);\n}\n'
+    shared += "else {\nstrip(2);\n}\n}\nbranch_route[b] { route(A); }\n"
+    made = convert(tmp_path, shared, 'route(A); if (is_method("INVITE")) t_on_branch("b");')
+    assert "no request gets here" not in made.files["convert.txt"]

@@ -1,0 +1,95 @@
+"""Determines whether a script rejects a request because of a function's result."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Final
+
+from workers.convert.language.arguments import argument_text
+from workers.convert.language.idioms import called_functions, conversion_modes, walk_statements
+from workers.convert.language.scope import LOG_FUNCTIONS, TranslationScope
+from workers.convert.script.grammar import (
+    AssignStatement,
+    BinaryOperation,
+    Call,
+    Expression,
+    ExpressionStatement,
+    IfStatement,
+    JumpStatement,
+    Statement,
+    UnaryOperation,
+    format_expression,
+)
+
+_SERVING_MODES: Final = {"relay", "save", "options_reply", "handle_subscribe"}
+
+
+class Outcome(Enum):
+    """What happens to a request for one result of a function."""
+
+    CONTINUES = "the script goes on as it does for the other result"
+    REJECTS = "the script rejects or drops the request"
+    UNKNOWN = "the converter cannot tell"
+
+
+def outcome_of_result(scope: TranslationScope, call: Call, result: bool) -> Outcome:
+    """Return what the script does if `call`, in the current statement, has this result."""
+    statement = scope.statement
+    if call is scope.call_with_ignored_result:
+        return Outcome.CONTINUES
+    if isinstance(statement, AssignStatement) and statement.value is call:
+        is_used = _is_used_outside_logs(scope, format_expression(statement.target))
+        return Outcome.UNKNOWN if is_used else Outcome.CONTINUES
+    if not isinstance(statement, IfStatement):
+        return Outcome.UNKNOWN
+    is_true = _test_result(statement.test, call, result)
+    if is_true is None:
+        return Outcome.UNKNOWN
+    taken, other = (statement.then_body, statement.else_body)[:: 1 if is_true else -1]
+    taken_endings = _endings(scope, taken)
+    if not taken_endings and not _endings(scope, other):
+        return Outcome.CONTINUES
+    if "serve" not in taken_endings and taken_endings & {"reject", "exit", "drop"}:
+        is_conditional = any(isinstance(inner, IfStatement) for inner in taken)
+        if not is_conditional or isinstance(taken[-1], JumpStatement):
+            return Outcome.REJECTS
+    return Outcome.UNKNOWN
+
+
+def _test_result(test: Expression, call: Call, result: bool) -> bool | None:
+    """Return the value of a condition if `call` has this result; None if more decides it."""
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        operand = _test_result(test.operand, call, result)
+        return None if operand is None else not operand
+    if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
+        left = _test_result(test.left, call, result)
+        return left if left == (test.operator == "||") else _test_result(test.right, call, result)
+    return result if test is call else None
+
+
+def _endings(scope: TranslationScope, statements: list[Statement]) -> set[str]:
+    """Return the ways in which statements, or the routes that they call, may finish a request."""
+    endings = {inner.kind for inner in statements if isinstance(inner, JumpStatement)}
+    for inner in walk_statements(statements, scope.route_blocks):
+        if isinstance(inner, JumpStatement) and inner.kind in ("exit", "drop"):
+            endings.add(inner.kind)
+        for call in called_functions(inner):
+            modes = conversion_modes(call)
+            is_success = argument_text(scope, call).startswith(("1", "2", "3"))
+            if modes & _SERVING_MODES or ("reply" in modes and is_success):
+                endings.add("serve")
+            elif modes & {"reply", "reply_error"}:
+                endings.add("reject")
+    return endings
+
+
+def _is_used_outside_logs(scope: TranslationScope, variable: str) -> bool:
+    bodies = [inner for block in scope.route_blocks.values() for inner in block.body]
+    for statement in walk_statements(bodies, {}):
+        value = getattr(statement, "test", None) or getattr(statement, "value", None)
+        is_log = isinstance(statement, ExpressionStatement) and (
+            getattr(value, "name", "") in LOG_FUNCTIONS
+        )
+        if value and not is_log and variable[1:] in format_expression(value):
+            return True
+    return False
