@@ -58,7 +58,7 @@ USED_ELSEWHERE = {
 # fmt: on
 # Statistics that are addressed by index, and tables for the compiled modules.
 USED_BY_INDEX = re.compile(
-    r"(SL|TM)_\dXX_\w+|REFUSALS_\w+|HEADER_(ID_BY_(COMPACT_NAME|HASH)"
+    r"\w+_\dXX(_SENT)?|REJECTIONS_\w+|HEADER_(ID_BY_(COMPACT_NAME|HASH)"
     r"|NAME_(LOWERCASE_BITS|LENGTHS|TEXTS))"
 )
 

@@ -117,11 +117,11 @@ class NodeBenchmark(WorkerBenchmark):
             "policy_bytecode": compile_script(config.routing.script),
         }
         self.process_context = ChildProcessContext(
-            lambda: None, process_row=WORKER_PROCESS_TABLE_INDEX, **common_fields
+            lambda: None, process_table_row=WORKER_PROCESS_TABLE_INDEX, **common_fields
         )
         self.udp = process.UdpWorker(self.process_context)
         timekeeper = ChildProcessContext(
-            lambda: None, process_row=TIMEKEEPER_PROCESS_TABLE_INDEX, **common_fields
+            lambda: None, process_table_row=TIMEKEEPER_PROCESS_TABLE_INDEX, **common_fields
         )
         self.history = EventHistoryWriter(timekeeper)
         self.dialogs = DialogMaintenance(timekeeper, self.history)

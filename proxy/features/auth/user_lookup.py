@@ -295,7 +295,7 @@ class UserLookup:
             )
 
     def has_db_responded_recently(self) -> bool:
-        """Return True if the database has responded within USER_FETCH_TIMEOUT_SECONDS."""
+        """Return True if the database has responded within USER_DB_LOOKUP_TIMEOUT_SECONDS."""
         return self.worker.now < self.last_result_at + USER_DB_LOOKUP_TIMEOUT_SECONDS
 
     def mark_db_down(self) -> None:

@@ -3,10 +3,10 @@ gateway or another trusted address (protected.py).
 
 `Target.provenance` says where the URI came from. A target that the policy built is not checked.
 
-    URI_FROM_REGISTRATION       allowed if the REGISTER came from that host
-    URI_FROM_REDIRECT_OR_REFER  never allowed: the policy must route these itself
-    URI_FROM_SIGNED_ROUTE       allowed if the dialog's receiving party is at a protected address
-    URI_FROM_UNSIGNED_ROUTE     allowed if the sender is trusted or has authenticated
+    PROVENANCE_FLAG_REGISTRATION    allowed if the REGISTER came from that host
+    PROVENANCE_FLAG_3XX_OR_REFER    never allowed: the policy must route these itself
+    PROVENANCE_FLAG_SIGNED_ROUTE    allowed if the dialog's recipient is at a protected address
+    PROVENANCE_FLAG_UNSIGNED_ROUTE  allowed if the sender is trusted or has authenticated
 """
 
 from __future__ import annotations

@@ -70,9 +70,9 @@ def context(config: Config, log: Log) -> Iterator[ChildProcessContext]:
         index=0,
         is_first_process_of_role=True,
         listener_ids_by_draining_worker={},
-        process_row=2,
+        process_table_row=2,
         sockets=[],
-        next_worker_sockets=[],
+        neighbour_worker_sockets=[],
         listeners=[],
         inbox_eventfds=[-1 for _ in tables.inboxes],  # no worker needs a wakeup
         wakeup_fd=wakeup_fd,

@@ -115,7 +115,7 @@ class World:
         self.call_counts = Counter[str]()
         for name in ("set_peers", "authenticate_peers", "reopen_failed_connections", "close"):
             setattr(self, name, lambda *_, name=name: self.call_counts.update([name]))
-        self.drain_rejected_addresses = self.drain_peers_rejecting_our_auth = list
+        self.pop_rejected_client_addresses = self.pop_peers_that_rejected_our_auth = list
 
     def join(self, cluster: Cluster) -> None:
         """Create node 2 as a member of `cluster`."""

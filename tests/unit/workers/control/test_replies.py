@@ -100,7 +100,7 @@ INLINE_RESULT_MARKER = "  =>  "  # precedes a result that fits on its command's 
 TABLES = {
     number: name.lower()
     for name, number in vars(table_ids).items()
-    if name.isupper() and not name.endswith("_READER")
+    if name.isupper() and not name.endswith("_READER_ID")
 }
 NOW = 1_700_000_000  # 2023-11-14 23:13:20 at UTC+1
 SETTINGS = """

@@ -364,7 +364,7 @@ def test_lost_events_are_counted(context):
     third = ChildProcessContext(
         int,
         tables=context.tables,
-        process_row=3,
+        process_table_row=3,
         config_reload_state=context.config_reload_state,
         log=context.log,
     )

@@ -264,13 +264,13 @@ def test_steering_works_with_small_optmem_max():
 import socket
 from pathlib import Path
 from workers.system import bpf
-from {steering.__name__} import CALL_ID_SEARCH_LIMIT_CHOICES, build_steering_program
+from {steering.__name__} import CALL_ID_SEARCH_LIMITS_TO_TRY, build_steering_program
 Path("/proc/sys/net/core/optmem_max").write_text("20480")
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     ours.bind(("127.0.0.1", 0))
     bpf.attach_bpf_program(ours.fileno(), bpf.SO_ATTACH_REUSEPORT_CBPF,
-        build_steering_program(16, CALL_ID_SEARCH_LIMIT_CHOICES[-1]))
+        build_steering_program(16, CALL_ID_SEARCH_LIMITS_TO_TRY[-1]))
 """
     run_in_network_namespace(script)
 
