@@ -54,7 +54,9 @@ class SteadyRegistrar(SipUser):
 
 
 class MorningStorm(SipUser):
-    """A phone in a registration storm: all restart at once every few seconds, on new ports."""
+    """A phone in a registration storm. Every few seconds, all such phones reboot at the same time
+    and register from new ports.
+    """
 
     weight = 1
     wait_time = constant(0)

@@ -1,4 +1,6 @@
-"""sipherd's exception classes. Not compiled, so that each class exists only once."""
+"""sipherd's exception classes. This module is not compiled with Cython, so that compiled and
+interpreted code use the same class objects.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +56,7 @@ class ConfigError(SipherdError):
 
 
 class ShmError(SipherdError):
-    """A shared memory file cannot be created, attached or trusted."""
+    """A shared memory file cannot be created or mapped, or its contents are invalid."""
 
 
 class ShmUnavailable(ShmError):

@@ -55,7 +55,9 @@ async def call(request: sipherd.Request) -> None:
 
 @sipherd.on_in_dialog("REFER")
 async def refer(request: sipherd.Request) -> None:
-    """Never relay a REFER: a carrier would dial its target unchecked."""
+    """Perform a call transfer in this server, so that the spending caps apply to the new call. If
+    the REFER were relayed, a carrier would dial the transfer target without these checks.
+    """
     await request.transfer()
 
 

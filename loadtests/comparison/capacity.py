@@ -1,4 +1,6 @@
-"""The highest sustained call rate, the latency at a given rate, and the cost with full tables."""
+"""Capacity benchmarks. They measure the highest call rate that a server sustains, its latency at a
+given rate, and its CPU cost when it holds many routes, calls and history events.
+"""
 
 from __future__ import annotations
 

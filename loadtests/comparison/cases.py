@@ -1,4 +1,6 @@
-"""The benchmark cases: each has a set-up, a load, and the highest acceptable CPU time ratio."""
+"""The benchmark cases. Each has a server set-up, a load, and the highest acceptable ratio of
+sipherd's CPU time to Kamailio's.
+"""
 
 from __future__ import annotations
 

@@ -13,7 +13,9 @@ ComparisonResult = dict[str, Any]
 
 
 def format_costs(results: Sequence[ComparisonResult]) -> str:
-    """Return a table of CPU times: medians, with the lowest and highest round in brackets."""
+    """Return a table of CPU time per operation. Each value is the median of several test rounds,
+    with the minimum and maximum in brackets.
+    """
     names = [f"{server['server']}, µs" for server in results[0]["servers"]]
     lines = [["Set-up", *names, "Ratio", "Goal", "Failed operations"]]
     for result in results:
@@ -31,7 +33,9 @@ def format_costs(results: Sequence[ComparisonResult]) -> str:
 
 
 def format_latencies(results: Sequence[ComparisonResult]) -> str:
-    """Return a table of each server's highest rate, and its latency at a common lower rate."""
+    """Return a table of the highest request rate that each server handled, and of its latency at a
+    lower rate that is the same for both servers.
+    """
     lines = [["Set-up", "Server", "Highest rate, per s", "At", "Median, ms", "p99, ms", "Failed"]]
     lines += [
         [

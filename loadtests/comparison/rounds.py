@@ -90,8 +90,8 @@ class CpuCostMeter:
         return (self.deployment.cpu_seconds() - cpu_before) / (time.monotonic() - started_at)
 
     def _require_cdrs(self, call_count: int) -> None:
-        """Raise `LoadFailed` if the server has written fewer CDRs than it should have for its
-        calls.
+        """Raise `LoadFailed` if the server has not written a CDR for nearly all of its `call_count`
+        calls. Only the provider and trunk call benchmarks are checked.
         """
         case = self.deployment.case
         if case.load_generator_mode == "call" and case.setup in ("provider", "trunk"):
@@ -112,7 +112,10 @@ class CpuCostMeter:
         ]
 
     def summarize(self) -> dict[str, Any]:
-        """Return the medians, the number of failed operations and the raw results."""
+        """Return this server's results as a dict. It has the median CPU time per operation and the
+        median rate over the load rounds, the number of failed operations, and the load generator's
+        raw results.
+        """
         return {
             "server": self.deployment.title,
             "us": median(self.cpu_us_per_operation),

@@ -98,10 +98,14 @@ class MariaDb(SqlServer):
         self.sql(f"CREATE DATABASE IF NOT EXISTS `{database}` CHARACTER SET utf8mb4")
 
     def make_proxy(self) -> DatabaseProxy:
-        """Return a proxy to the server that can simulate a network cut."""
+        """Return a TCP proxy for the database server, with which a test can simulate a network
+        outage.
+        """
         return DatabaseProxy(self.port)
 
     def stop(self) -> None:
-        """Stop the proxy and kill the server, whatever its state."""
+        """Stop the TCP proxy in front of the database server, if any, and kill the server, whatever
+        its state.
+        """
         self.proxy.close()
         super().stop()

@@ -72,7 +72,9 @@ class PostgreSql(SqlServer):
         )
 
     def _passes_quick_ready_check(self) -> bool:
-        """Check postmaster.pid as pg_ctl does, ignoring a stale file from a killed server."""
+        """Return True if postmaster.pid says that the server is ready, which is how pg_ctl checks.
+        A stale file from a killed server is ignored.
+        """
         assert self.process is not None
         with suppress(FileNotFoundError):
             pid_fields = (self.data_dir / "postmaster.pid").read_text().split()

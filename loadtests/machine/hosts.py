@@ -89,7 +89,9 @@ class SimulatedHost:
             time.sleep(0.05)
 
     def run(self, *argv: str, check: bool = False) -> str:
-        """Run a command on the host and return its output."""
+        """Run a command on the host and return its output. With `raise_on_failure`, raise
+        `ServerFailed` if its exit status is not 0.
+        """
         assert self.process is not None
         namespace_options = ["-m", "-u", "-i", "-n", "-p"]
         (init_pid,) = child_pids(self.process.pid)

@@ -1,4 +1,6 @@
-"""A private network for tests whose messages may name any address, so nothing leaks out."""
+"""Runs a test in a private network namespace, so that no packet leaves the machine, whatever
+addresses its SIP messages contain.
+"""
 
 from __future__ import annotations
 

@@ -124,7 +124,9 @@ def run_ip_command(*arguments: str) -> None:
 
 
 def enter_namespace(descriptor: int) -> None:
-    """Call setns(2), which Python provides only from 3.12."""
+    """Move this thread into the network namespace that the file `descriptor` refers to. This uses
+    ctypes because `os.setns` requires Python 3.12.
+    """
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.setns(descriptor, CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "setns")

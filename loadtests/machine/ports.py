@@ -1,6 +1,6 @@
-"""UDP and TCP ports for everything that tests and load runs start: 21000 to 29999 only.
+"""Allocates UDP and TCP ports between 21000 and 29999 for tests and load tests.
 
-SIPHERD_PORTS=21000-21999 takes a part of them, for several runs at a time.
+To run several tests at once, give each its own range, as in SIPHERD_PORTS=21000-21999.
 """
 
 from __future__ import annotations

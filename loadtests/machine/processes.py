@@ -56,7 +56,9 @@ def process_cpu_seconds(pid: int) -> float:
 
 
 def process_title(pid: int) -> str:
-    """Return a process's command line; for sipherd, the role without the configuration."""
+    """Return a process's command line, or "" if the process is gone. For a sipherd process, return
+    only "sipherd: <role>", without the part in parentheses.
+    """
     try:
         raw = Path(f"/proc/{pid}/cmdline").read_bytes()
     except (FileNotFoundError, ProcessLookupError):

@@ -44,7 +44,9 @@ class CertificateWithKey:
     def sign_identity_header(
         self, url: str, claims: dict[str, Any], ppt: str = "shaken", **header: Any
     ) -> str:
-        """Return an Identity header value; `header` overrides fields of the JOSE header."""
+        """Sign `claims` as a PASSporT and return the SIP Identity header value. Further keyword
+        arguments override fields of the JOSE header.
+        """
         header = {"ppt": ppt, "typ": "passport", "x5u": url} | header
         token = jwt.encode(dict(sorted(claims.items())), self.key, "ES256", header)
         return f"{token};info=<{url}>;alg=ES256;ppt={ppt}"

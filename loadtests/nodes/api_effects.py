@@ -1,6 +1,6 @@
 """Makes each kind of write through the provisioning API and checks its effect with SIP requests.
 
-The node that receives the write must show the effect at the first attempt. Other nodes get time.
+The node that receives the write must show the effect at once. The others are polled until they do.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""A configured worker and timekeeper for instruction counts of whole calls (instructions.py).
+"""A benchmark that counts the CPU instructions of whole calls; instructions.py runs it. It sets up
+a SIP worker and the timekeeper, the process that writes CDRs and call history.
 
 A call is counted from its first INVITE until its CDR and history entry are written. The test
 itself takes the place of the storage and lookups processes, and of rtpengine.
@@ -162,7 +163,9 @@ class NodeBenchmark(WorkerBenchmark):
         return path
 
     def prepare_calls(self) -> None:
-        """Load the database lists, and register the phones that are called."""
+        """Let the worker load the data that it reads from the database at startup. If the benchmark
+        calls subscribers, also register their phones.
+        """
         for _ in range(10):  # the lists are queried, published and applied in steps
             self.exchange_datagrams([], self.phone)
             self.advance_clocks(1.0)
@@ -218,7 +221,7 @@ class NodeBenchmark(WorkerBenchmark):
     def _request_uri_and_caller(self, call: str) -> tuple[str, str]:
         """Return the Request-URI and the caller's user name for a call.
 
-        `call` has the form "TURN.INDEX": the number of the batch, and of the call within it.
+        `call` has the form "BATCH.INDEX": the number of the batch, and of the call within it.
         """
         index = int(call.partition(".")[2])
         caller = f"{SUBSCRIBER_NUMBER_PREFIX}{self.batch_size + index}"
@@ -263,7 +266,9 @@ class NodeBenchmark(WorkerBenchmark):
         return bool(messages)
 
     def _respond_to_http_lookups(self) -> bool:
-        """Answer the worker's HTTP lookups with the gateway; return True if there were any."""
+        """Respond to the worker's pending HTTP routing lookups with the address of the simulated
+        gateway. Return True if there were any.
+        """
         messages = self.lookups.pop_messages(1_000)
         for request in map(HttpLookupRequest.decode, messages):
             result = encode_http_result(request.lookup_id, 200, 0, self.callee_hostport.encode())
@@ -285,8 +290,8 @@ class NodeBenchmark(WorkerBenchmark):
         return has_responded
 
     def advance_clocks(self, seconds: float) -> None:
-        """Advance the simulated clocks. After a long step, also run the timers of the worker and of
-        the timekeeper process.
+        """Advance the simulated clocks by `seconds`. If that is more than one second, also run the
+        worker's timers.
         """
         super().advance_clocks(seconds)
         process.time = event_loop.time  # type: ignore[attr-defined]

@@ -1,4 +1,5 @@
-"""A streams process and a worker in one process, for instruction counts (instructions.py).
+"""Runs the event loops of the TCP/TLS process and of a worker in a single process, so that
+instructions.py can count their CPU instructions.
 
 Loading the code is the slowest part under Valgrind, so each operation runs in a process forked
 after loading.
@@ -72,7 +73,9 @@ class SocketThatRunsServerLoops:
 
 
 class StreamBenchmark(WorkerBenchmark):
-    """Benchmark setup with a worker, a streams process and phones on TCP or TLS."""
+    """A benchmark setup: a worker, the event loop that handles TCP and TLS connections, and phones
+    that connect to it.
+    """
 
     def __init__(self, directory: Path, transport: int, batch_size: int) -> None:
         super().__init__(directory, "register", batch_size)

@@ -167,7 +167,9 @@ class WorkerBenchmark:
         return loop
 
     def advance_clocks(self, seconds: float) -> None:
-        """Advance the worker's fake clocks, which cost about as much to read as real ones."""
+        """Advance the worker's fake clocks by `seconds`. Reading a fake clock takes about as many
+        instructions as reading a real one, so it does not distort the count.
+        """
         self.now += seconds
         clock_values = {
             "monotonic": self.now,

@@ -100,7 +100,9 @@ def freeze_last_node(
 def freeze_clusterer(
     _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
-    """Freeze the last node's clusterer with SIGSTOP; it is replaced if it hangs too long."""
+    """Freeze the last node's cluster replication process with SIGSTOP. The supervisor replaces the
+    process if it hangs too long.
+    """
     pid = nodes[-1].pids_by_role()["clusterer"][0]
     os.kill(pid, signal.SIGSTOP)
     time.sleep(seconds)
@@ -116,8 +118,8 @@ def freeze_worker(_links: LossyNodeLinks, nodes: list[FaultInjectionNode], secon
 
 
 def make_repeated_kill_fault(process_role: str) -> FaultInjectionFunction:
-    """Return a fault injection function that repeatedly kills each node's processes of the role
-    `process_role`, while the links between the nodes lose packets.
+    """Return a function that injects this fault: on every node, the processes with the role
+    `process_role` are killed repeatedly. Meanwhile the links between the nodes lose packets.
     """
 
     def fault(links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
@@ -164,7 +166,9 @@ def kill_nodes_in_turn(
 def restart_node_without_tables(
     _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
-    """Kill the last node with SIGKILL and restart it without its tables."""
+    """Kill the last node with SIGKILL, delete its shared-memory tables and restart it. The node
+    must then get all replicated data from its peers.
+    """
     time.sleep(1.0)  # let it replicate what only this node has
     nodes[-1].kill_all_processes()
     time.sleep(seconds / 2)

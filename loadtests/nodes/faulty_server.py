@@ -39,8 +39,8 @@ _unique_ids = itertools.count(1)
 
 
 class PhonePair:
-    """Two scripted phones: a callee under whose address users are registered, and a caller that
-    calls those users.
+    """Two scripted phones, a caller and a callee. Each test user is registered with the callee's
+    address as its contact, so the callee receives all of the caller's calls.
     """
 
     def __init__(self, server: tuple[str, int]) -> None:
@@ -190,7 +190,9 @@ class SyscallFaultTestBench:
     def new_server(
         self, uses_database: bool = False, old_runtime_dir: Path | None = None
     ) -> PreloadedSipherd:
-        """Create an unstarted server in a new directory, optionally with existing tables."""
+        """Create an unstarted server in a new directory. If `old_runtime_dir` is given, it is
+        copied, so that the server starts with the shared memory tables of an earlier server.
+        """
         self.discard_server()
         self._created_server_count += 1
         directory = self._directory / str(self._created_server_count)

@@ -72,7 +72,9 @@ def make_cluster_pair(
     settings: Sequence[str] = ("", ""),
     contents: Sequence[str] = ("location",),
 ) -> tuple[ClusterNode, ClusterNode]:
-    """Create two configured, unstarted nodes; `settings` has extra settings for each."""
+    """Create two configured nodes without starting them. `settings` holds two strings of extra
+    TOML: one for node 1 and one for node 2.
+    """
     keys = {}
     for number in (1, 2):
         public_key, secret_key = zmq.curve_keypair()

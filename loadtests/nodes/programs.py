@@ -13,8 +13,8 @@ SourceEdits = dict[str, tuple[str, str]]
 
 
 class InstalledVersions:
-    """A directory of sipherd versions. A start or upgrade runs the one `current_symlink` points
-    to.
+    """A directory with several installed sipherd versions, for upgrade tests. A server that starts
+    or upgrades runs the version to which `current_symlink` points.
     """
 
     def __init__(self, directory: Path) -> None:

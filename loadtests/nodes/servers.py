@@ -97,7 +97,9 @@ class Server:
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def count_tracebacks(self) -> int:
-        """Count the exceptions in the log, not including those of a rejected policy."""
+        """Count the tracebacks and internal errors in the server's log. Errors in a policy that the
+        server has refused to load are not counted.
+        """
         return len(re.findall(r"^Traceback|\binternal error\b", self.log, re.MULTILINE))
 
     def command(self) -> list[str]:
@@ -255,7 +257,9 @@ class Sipherd(Server):
         return response["result"]
 
     def statistics(self, *names: str) -> dict[str, int]:
-        """Return counters from `get_statistics`; a name ending in a colon selects a group."""
+        """Return the named counters from the control command `get_statistics`. A name that ends in
+        a colon selects all counters of that group.
+        """
         values: dict[str, int] = self.ctl("get_statistics", statistics=list(names))
         return values
 

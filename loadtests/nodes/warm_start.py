@@ -3,7 +3,7 @@
 `python -m loadtests.nodes.warm_start` reads JSON lines that tell it to load a module, start a
 program or wait for one.
 
-Each program is a fork that continues like `python WORD…`. Faults from `call_faults` apply only from
+Each program is a fork that runs like `python ARGS…`. Injected system call failures apply only from
 that point, so the interpreter's own module loading is not tested.
 """
 

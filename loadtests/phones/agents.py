@@ -215,7 +215,7 @@ class Callee:
     async def answer_or_reject(self, call: IncomingCall) -> None:
         """Answer an incoming call or reject it as busy.
 
-        The caller selects the behaviour through the first word of the Call-ID.
+        The response is 486 if the test caller's Call-ID starts with "busy-", and otherwise 200.
         """
         await asyncio.sleep(self.rng.uniform(0.02, 0.6))
         await self.send_final_response(call, "486 Busy Here" if call.kind == "busy" else "200 OK")
@@ -377,7 +377,9 @@ class OutgoingCall:
         return response.status
 
     async def await_final_response(self, timeout_s: float = 2 * TRANSACTION_TIMEOUT_S) -> None:
-        """Wait for the final response and continue the call accordingly."""
+        """Wait for the final response to the INVITE. If it is the expected one, ACK it and, after a
+        200, talk and hang up. Otherwise record a failure.
+        """
         final = await self.next_response(200, timeout_s)
         if final is None:
             self.record_failure("no final response")

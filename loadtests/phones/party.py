@@ -93,7 +93,9 @@ class SharedUdpTransport:
 
 
 class SharedStreamTransport(SharedUdpTransport):
-    """A `SharedUdpTransport` that accepts TCP or TLS connections and never needs to retransmit."""
+    """The TCP and TLS counterpart of `SharedUdpTransport`: a listening socket shared by several
+    simulated user agents. It never needs to retransmit.
+    """
 
     def __init__(self, host: str, tls_context: ssl.SSLContext | None = None) -> None:
         self.tls_context, self.transport = tls_context, "TLS" if tls_context else "TCP"
@@ -348,7 +350,7 @@ class Party:
     # -- whole calls ------------------------------------------------------------------------------
 
     def register(self) -> None:
-        """Register with the server, retrying after 503 with Retry-After (§20.33)."""
+        """Register with the server, retrying after 503 with Retry-After (RFC 3261 §20.33)."""
         uri = f"sip:{self.domain}"
         while (
             response := self.await_response(self.send_request("REGISTER", uri=uri))

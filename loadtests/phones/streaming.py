@@ -1,4 +1,6 @@
-"""TCP and TLS phones that load a server by all doing the same operation at once."""
+"""Simulated TCP and TLS phones for load tests. All phones perform the same operation, such as
+registering or calling, at the same time.
+"""
 
 from __future__ import annotations
 

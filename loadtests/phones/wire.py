@@ -147,7 +147,7 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
 class RetransmissionTimers:
     """The retransmission and timeout timers of a message sent over UDP.
 
-    With `invite` these are timers A and B (RFC 3261 §17.1.1.2). Otherwise they are E and F for
+    For an INVITE these are timers A and B (RFC 3261 §17.1.1.2). Otherwise they are E and F for
     other requests (§17.1.2.2), or G and H for a final response to an INVITE (§17.2.1, §13.3.1.4).
     """
 

@@ -251,9 +251,9 @@ class AnycastRun:
             phone_socket.close()
 
     def retransmitted_calls(self) -> dict[str, list[str]]:
-        """Return the Call-IDs of the calls that needed retransmissions, in two groups. "for it"
-        holds the calls that had a message routed to the last node, which the test slows down. "for
-        others" holds the rest.
+        """Return the Call-IDs of the calls that needed retransmissions, in a dict with two lists.
+        The key "for it" lists the calls with a message routed to the node that the test slows down.
+        The key "for others" lists the calls that never used that node.
         """
         slow_node = self.nodes[-1].node_number
         groups: dict[str, list[str]] = {"for it": [], "for others": []}

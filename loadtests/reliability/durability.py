@@ -3,8 +3,8 @@
     python -m loadtests.reliability.durability [--deaths 100] [--seed 1] [--idle 2]
 
 With --idle, a proxy in front of the database closes connections that are idle for that many
-seconds. In each round half of the phones are new and half refresh their binding (a different
-statement, on four columns). After each kill, every REGISTER that got a 200 must be in the table;
+seconds. In each round half of the phones are new and half refresh their binding (a separate SQL
+statement for four columns). After each kill, every REGISTER that got a 200 must be in the table;
 otherwise the exit status is 1.
 """
 

@@ -133,7 +133,7 @@ class SyscallFaultScenario:
 def reload_server(bench: SyscallFaultTestBench) -> bool:
     """Send SIGHUP and return True if the reload succeeds.
 
-    The counters are used because the log is rate-limited.
+    The outcome is read from the server's reload counters, because log lines may be suppressed.
     """
     counters_before = read_reload_counters(bench)
     bench.current_server.signal(signal.SIGHUP)

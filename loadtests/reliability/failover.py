@@ -281,7 +281,9 @@ class FailoverRun:
         return {node.node_number: node.dialog_counts() for node in nodes}
 
     def end_calls_by_command(self) -> None:
-        """End the calls of the kind "operator" by running `dlg_end_dlg` on the second node."""
+        """Run `dlg_end_dlg` on the second node for each call whose test scenario is to be ended by
+        an operator.
+        """
         for call in self.calls:
             if call.kind == "operator":
                 self.nodes[1].ctl("dlg_end_dlg", dialog_id=call.call_id)

@@ -118,7 +118,7 @@ class GaleraNode(MariaDb):
 
 
 class GaleraCluster:
-    """A Galera cluster with HAProxy balancing connections on `port`."""
+    """A Galera cluster with HAProxy balancing connections on `haproxy_port`."""
 
     def __init__(self, directory: Path, size: int, idle_s: float = 3_600.0) -> None:
         self.idle_timeout_s = round(idle_s * 1_000)
@@ -172,7 +172,9 @@ class GaleraCluster:
         node.start()
 
     def url(self, database: str) -> str:
-        """Return a database URL via HAProxy that waits for commits made on other nodes."""
+        """Return the URL of a database, reached through HAProxy. Queries on its connections first
+        wait until commits made on other Galera nodes are visible (`wsrep_sync_wait`).
+        """
         node = self.nodes[0]
         direct_url = node.url(database)
         return (

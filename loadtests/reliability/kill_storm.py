@@ -98,9 +98,9 @@ class ProcessKiller:
         await asyncio.gather(*(self._keep_killing(role, on_kill) for role in roles))
 
     async def _keep_killing(self, role: str, on_kill: Callable[[str], object]) -> None:
-        """Kill the processes of one role repeatedly.
+        """Kill random processes of one role, with a random pause before each kill.
 
-        A process that is slow to start is given a correspondingly long time to live.
+        The average pause is at least as long as the previous restart took.
         """
         pause_s = self.pause_between_kills_s
         while True:

@@ -49,7 +49,9 @@ MIN_MESSAGES_FOR_LEAK_CHECK = 1_000_000
 
 
 class FuzzMessageSender:
-    """The socket that sends mutated messages, and the callee that INVITEs are routed to."""
+    """Sends mutated SIP messages to the server over UDP. It also acts as the callee to which the
+    server routes the INVITEs.
+    """
 
     def __init__(self, server: Sipherd, seed: int, is_network_isolated: bool) -> None:
         self.server, self.is_network_isolated = server, is_network_isolated
@@ -111,7 +113,10 @@ class FuzzMessageSender:
         return responses
 
     def respond_as_callee(self, data: bytes) -> None:
-        """Respond to a forwarded request, however malformed, by copying the required headers."""
+        """Respond to a request that the server has forwarded, even a malformed one: 486 for an
+        INVITE, nothing for an ACK, and otherwise 200. Via, From, To, Call-ID and CSeq are copied
+        from the request.
+        """
         if data.startswith((b"ACK", b"SIP/2.0")):
             return
         head = data.partition(b"\r\n\r\n")[0]

@@ -1,9 +1,10 @@
-"""Reload a thousand times under load, a third of the time with broken files.
+"""Test that reloads the server's configuration a thousand times under load. A third of the reloads
+use deliberately invalid files.
 
     python -m loadtests.reliability.reloads [--times 1000] [--rate N] [--picture FILE]
 
 Each SIGHUP loads a changed configuration or policy. Every third is broken, in varying ways, and
-must be rejected. Meanwhile phones register and call, and generator.c offers half the capacity of
+must be rejected. Meanwhile phones register and call, and generator.c sends half the maximum load of
 two workers. No message may be lost or retransmitted and no call affected. After each reload all
 processes must have the same configuration revision, and memory and descriptors must not grow.
 

@@ -98,7 +98,9 @@ SETTLE_TIMEOUT_S: Final = 10.0  # time for each server to learn of the other's r
 
 
 class SharedDatabaseSite:
-    """A database and two servers, with a proxy between each server and each database host."""
+    """Two SIP servers that share one database. Each server reaches each database host through its
+    own TCP proxy, so that the test can cut that link.
+    """
 
     def __init__(self, directory: Path, database: Database, mode: str) -> None:
         self.database, self.database_name = database, mode.replace("-", "_")
@@ -172,7 +174,7 @@ class SharedDatabaseSite:
         return self.database.registered_cseq_by_user(self.database_name)
 
     def stop(self) -> None:
-        """Stop the servers and the proxies."""
+        """Stop the SIP servers and the TCP proxies in front of the database."""
         for node in self.nodes:
             node.cleanup()
         for index in range(2):
@@ -195,7 +197,9 @@ def try_ul_flush(node: StorageNode) -> bool:
 
 
 def try_ul_sync(node: StorageNode) -> bool:
-    """Run `ul_sync` and return True if it succeeds; it can time out."""
+    """Make a server synchronize its bindings with the database, using the control command
+    `ul_sync`. Return False if the command fails or times out.
+    """
     with suppress(AssertionError, SipherdError):
         return bool(node.ctl("ul_sync") == "OK")
     return False

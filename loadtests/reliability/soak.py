@@ -2,7 +2,7 @@
 
     python -m loadtests.reliability.soak [--minutes 30] [--rate 1000] [--picture FILE]
 
-Phones register, refresh, unregister, let bindings expire and call each other. One generator.c
+Phones register, refresh, unregister, let bindings expire and call each other. One load generator
 alternates refreshes and calls, another sends OPTIONS, and about 50 messages per second are mutated.
 Memory, descriptors, registrations, calls and transactions are sampled every few seconds. A line
 fitted to the second half must not rise, no process may be replaced, and no phone may get a wrong

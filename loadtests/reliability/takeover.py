@@ -87,7 +87,10 @@ class PhoneGroup:
         self.rejection_count_by_status: dict[int, int] = {}
 
     async def start_traffic(self) -> None:
-        """Establish all calls, or leave them ringing, and start pinging and registering."""
+        """Start the test calls and wait until each is in the state, such as ringing or answered, in
+        which it is to undergo the failover. Then start sending OPTIONS pings and registering new
+        users.
+        """
         open_socket = lambda: SharedPhoneSocket.open(self.server, self.host)  # noqa: E731
         rng = random.Random(7)
         callers = [await open_socket() for _ in range(SOCKET_COUNT)]
@@ -426,7 +429,9 @@ class HighAvailabilityPair:
 
 
 def build_pacemaker_resources(moves_sipherd: bool) -> str:
-    """Return the shipped Pacemaker resources with the test's IP, paths and longer timeouts."""
+    """Return the Pacemaker resource configuration that ships with sipherd, adapted to this test. It
+    gets the test's virtual IP, its paths and longer timeouts.
+    """
     text = (
         SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves_sipherd else "pacemaker.crm")
     ).read_text()

@@ -277,7 +277,9 @@ class TrunkLimitRun:
         os.kill(self.nodes[0].worker_pids()[0], signal.SIGKILL)
 
     async def kill_node(self) -> None:
-        """Kill node 2 and restart it, so that its calls can finish."""
+        """Kill node 2, and restart it three seconds later. Without the restart, the calls that went
+        through it could not be ended.
+        """
         second = self.nodes[1]
         await asyncio.to_thread(second.kill_all_processes)
         await asyncio.sleep(3)

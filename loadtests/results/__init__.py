@@ -1,1 +1,3 @@
-"""Command lines, reports and charts of the load tests."""
+"""Command-line interfaces of the load tests, and the code that turns their results into reports and
+charts.
+"""

@@ -18,7 +18,8 @@ MeasureFunction = Callable[[argparse.Namespace, Path], tuple[Report, bool]]
 
 
 def build_option_parser(description: str | None, **defaults: Any) -> argparse.ArgumentParser:
-    """Build an argument parser from keyword defaults, or (default, help text) pairs.
+    """Build an argument parser with one option per keyword argument. For example, `rate=50` adds
+    `--rate` with the default 50, and `rate=(50, "calls per second")` also sets its help text.
 
     `description`, usually the module's docstring, is shown by `--help`.
     """

@@ -42,7 +42,9 @@ def take_sample(
 
 
 def read_statistics(server: Sipherd, *names: str) -> dict[str, int]:
-    """Return statistics over the control socket, without starting a process."""
+    """Return the named statistics, read directly from the control socket rather than by running
+    `sipherd ctl`.
+    """
     response = send_command(server.runtime_dir, "get_statistics", {"statistics": list(names)})
     values: dict[str, int] = response["result"]
     return values

@@ -82,13 +82,17 @@ def run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path
 
 
 def read_progress(progress_file: Path) -> list[dict[str, Any]]:
-    """Return the generator's per-second records so far, skipping an incomplete line."""
+    """Return the per-second statistics that avalanche.c has written so far, skipping an incomplete
+    line.
+    """
     lines = progress_file.read_text().splitlines() if progress_file.exists() else []
     return [json.loads(line) for line in lines if line.endswith("}")]
 
 
 def to_timeline(per_second_records: list[dict[str, Any]]) -> Timeline:
-    """Convert the per-second records for charting, counting registrations as operations."""
+    """Convert the per-second statistics of avalanche.c to a `Timeline` for the chart. Completed
+    registrations are shown as the chart's successful operations.
+    """
     return Timeline(
         [
             PerSecondStats(

@@ -210,8 +210,8 @@ def build_subscribe(watcher: int, phone: int, phone_socket: SharedPhoneSocket) -
 
 
 class RingingCallee(Callee):
-    """The simulated callee of the BLF benchmark, which lets each call ring and then answers it. It
-    acts for the second half of the phones.
+    """The simulated callee of the BLF benchmark, which lets each call ring and then answers it.
+    Half of the phones only receive calls, and this one object simulates all of them.
     """
 
     def __init__(self, run: BlfRun, phone_socket: SharedPhoneSocket) -> None:

@@ -180,8 +180,8 @@ class PythonCallCounter(ValgrindCounter):
         self._is_started = self._is_collecting = False
 
     def send_client_request(self, request: int) -> None:
-        """Emulate a Valgrind client request (start, stop or toggle) by turning the counting of
-        Python calls on or off.
+        """Turn the counting of Python calls on or off. `request` is the start, stop or toggle
+        command (a "client request") that the benchmark would otherwise send to Valgrind.
         """
         self._is_collecting ^= request == self.TOGGLE_COLLECT_REQUEST
         if request in (self.START_INSTRUMENTATION_REQUEST, self.STOP_INSTRUMENTATION_REQUEST):

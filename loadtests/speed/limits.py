@@ -59,8 +59,8 @@ def offer_load_to_rate_limiter(
 
 
 def feed_load_samples(pipes: RateLimitTable, load_factor: int, until_ms: int) -> None:
-    """Feed the rate limiter load samples five times per second, as the server's timekeeper process
-    does.
+    """Give the rate limiter a simulated CPU load and receive queue size five times per second. The
+    FEEDBACK and NETWORK algorithms need these samples, which a real server measures.
     """
     state = PidControllerState()
     while (now := now_ms()) < until_ms:

@@ -84,8 +84,8 @@ class PolicyBenchmark:
 
 
 def measure_policy_cost(kind: str) -> tuple[float, float]:
-    """Measure the CPU microseconds per request of the SIP method `kind`, without and with the
-    default policy. Return both values, each from its fastest round.
+    """Measure the CPU microseconds per request of one SIP method, without and with the default
+    policy.
     """
     with tempfile.TemporaryDirectory() as directory:
         pair = []

@@ -30,7 +30,9 @@ def make_dialog_id(number: int) -> bytes:
 def attempt_profile_joins(
     table: ProfileTable, process_index: int, rounds: int, joins_per_round: int, cap: int
 ) -> int:
-    """Make `joins_per_round` join attempts per round and return the number of lock timeouts."""
+    """Try to add `joins_per_round` calls to a dialog profile that is limited to `cap` calls. Repeat
+    this `rounds` times, each with a new profile key, and return the number of lock timeouts.
+    """
     lock_timeouts = 0
     for round_ in range(rounds):
         key = b"trunk\0%d" % round_

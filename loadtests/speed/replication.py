@@ -168,7 +168,9 @@ def measure_replication_cpu_cost(
 def compare_standalone_and_pair(
     standalone: Sipherd, first: ClusterNode, second: ClusterNode, args: argparse.Namespace
 ) -> MeasurementsByName:
-    """Measure the standalone node and the pair in turns, so that noise affects both alike."""
+    """Compare the CPU cost of REGISTERs on a standalone node and on a replicating pair of nodes.
+    The measurements alternate, so that background noise affects both equally.
+    """
     rows = [
         (
             measure_register_refresh_cpu(standalone, args),

@@ -186,8 +186,8 @@ class ServerComparisonRun:
 def _finish_case(
     cleanups: Sequence[Future[None]], result: Callable[[], ComparisonResult], cleanup: ExitStack
 ) -> ComparisonResult:
-    """Wait until both compared servers have finished their cleanup after the load, stop the
-    benchmark case's services, and return its result.
+    """Finish a benchmark case and return its result. First wait until both servers have done their
+    deferred work, such as writing CDRs, and then stop the case's services.
     """
     with cleanup:
         for failure in [future.exception() for future in cleanups]:

@@ -184,7 +184,9 @@ def measure_cpu_us_per_call(server: Server, operation: str, headers: list[str]) 
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
-    """Measure every operation; the goal is met if sipherd needs at most Kamailio's CPU time."""
+    """Measure the CPU time per call of sipherd and Kamailio for plain forwarding, signing and
+    verification. The goal is met if sipherd needs at most as much as Kamailio.
+    """
     root = issue_ca_certificate("Root")
     provider = issue_signer_certificate("1234", issue_ca_certificate("Intermediate", root))
     (directory / "ca.pem").write_bytes(root.chain_pem)

@@ -6,7 +6,7 @@ FOLDER is another sipherd tree, compiled in place. Both servers run at once and 
 turn. Noise affects adjacent runs alike, so the median of their ratios resolves a few percent even
 when single runs differ by a third. Memory layout changes a server's cost by up to 5 %, so both are
 restarted several times. Work that a server defers beyond its run is not counted; `side_by_side`
-describes the rows. The exit status is 1 if this version costs more.
+describes the benchmark cases (`--rows`). The exit status is 1 if this version costs more.
 """
 
 from __future__ import annotations

@@ -13,7 +13,9 @@ BranchHandler = Callable[[Any, Target, str | None], None]
 
 
 class BranchHook(Feature):
-    """A feature that calls the policy's `on_branch` handler for each target of a request."""
+    """A hook that runs before a request is relayed and calls the policy's `on_branch` handler for
+    each target.
+    """
 
     def __init__(self, handler: BranchHandler) -> None:
         self._handler = handler

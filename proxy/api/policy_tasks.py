@@ -34,7 +34,9 @@ class PolicyTasks:
             HandlerRun(self._worker, handler.__name__).start(handler)
 
     def on_event(self, message: bytes) -> None:
-        """Start the policy's `on_event` handlers for an event, given as the webhook's JSON."""
+        """Start the policy's `on_event` handlers for an event. `message` is the event as JSON, in
+        the format in which events are sent to the webhook.
+        """
         for handler in self._handlers_by_event.get(orjson.loads(message)["type"], ()):
             handler_run = HandlerRun(self._worker, handler.__name__)
             # each handler may change its copy

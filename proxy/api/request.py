@@ -271,7 +271,7 @@ class Request(ProxyRequest, Server):
         """Track the dialog that this INVITE creates; return False if the dialog table is full.
 
         `flags` are those of OpenSIPS. `timeout` is the maximum call duration in seconds and
-        overrides `[dialog] default_timeout`. `tag` selects the active node for the call and
+        overrides `[dialog] default_timeout`. `tag` is the call's sharing tag, which
         overrides `[dialog] sharing_tag`.
         """
         return track_call(self, flags, timeout, tag)
@@ -389,8 +389,8 @@ class Request(ProxyRequest, Server):
         music: StrOrBytes = "",
         renegotiate: bool = False,
     ) -> Awaitable[Request | None]:
-        """Perform the call transfer that an in-dialog REFER requests on this server. The awaited
-        result is the INVITE to the transfer target.
+        """Perform a call transfer on this server instead of relaying the in-dialog REFER. Await the
+        result to get the new INVITE to the transfer target.
 
         That INVITE needs no authentication and is billed to the transferor. The result is None if
         the REFER was rejected or needs no new INVITE. With `on_leave="cancel"` the new call is
@@ -505,7 +505,8 @@ class Request(ProxyRequest, Server):
         user: StrOrBytes | None = None,
         host: StrOrBytes | None = None,
     ) -> None:
-        """Change the display name or URI in the forwarded From header; not within a dialog.
+        """Change the display name or URI in the From header of the forwarded request. Raise
+        ValueError for an in-dialog request.
 
         Changes from earlier calls of this method are kept.
         """
@@ -518,7 +519,9 @@ class Request(ProxyRequest, Server):
         user: StrOrBytes | None = None,
         host: StrOrBytes | None = None,
     ) -> None:
-        """Change the display name or URI in the forwarded To header; not within a dialog."""
+        """Change the display name or URI in the To header of the forwarded request. Raise
+        ValueError for an in-dialog request.
+        """
         self._change_name_addr(TO, display, uri, user, host)
 
     def authorize(
@@ -710,7 +713,7 @@ def follow_if_redirected(
 ) -> Pending | Coroutine[Any, Any, Outcome | GatewayResult]:
     """Return an awaitable that follows the redirect if `outcome` is a 3xx response.
 
-    If `outcome` is a 2xx, the awaitable is already complete and gives `outcome`. That saves
+    Any other `outcome` is passed through. For a 2xx the awaitable is already complete, which saves
     creating a coroutine.
     """
     if not 200 <= getattr(outcome, "status", 0) < 300:  # a wrong argument fails when awaited

@@ -1,4 +1,6 @@
-"""Creates the context of a worker with the features that are always on."""
+"""Creates a worker's `WorkerContext`, the state shared by all its requests, with the features that
+are always enabled.
+"""
 
 from __future__ import annotations
 

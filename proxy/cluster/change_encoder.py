@@ -74,7 +74,7 @@ class ChangeEncoder:
     def set_current_record(self, table: int, key: bytes) -> int:
         """Set the table and key of the record that `add_record_if_changed` will encode next.
 
-        The record's digest entry is prefetched into the CPU cache while the calling code reads the
+        Its anti-entropy checksum is prefetched into the CPU cache while the calling code reads the
         record's body.
         """
         if self._current_table_codec is None or table != self._current_table_id:
@@ -89,7 +89,7 @@ class ChangeEncoder:
         """Add the record chosen with `set_current_record` to the outgoing batch if it has changed.
 
         `body` is the record's current content, or None if the record no longer exists. The record's
-        checksum is updated in either case. Expiry is not replicated, because each node expires
+        anti-entropy checksum is always updated. Expiry is not replicated, because each node expires
         records by its own clock.
         """
         codec = self._current_table_codec

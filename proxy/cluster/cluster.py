@@ -270,7 +270,8 @@ class Cluster:
         )
 
     def next_deadline(self) -> int:
-        """Return the time at which `tick` must next run, or -1 if changes can be sent to peers now.
+        """Return the monotonic time in milliseconds at which `tick` must next run. The result is
+        -1, meaning at once, if changes are ready to be sent to peers.
 
         Call this after `on_frame`. A later change to a local record can require an earlier wake-up.
         """

@@ -1,4 +1,5 @@
-"""Replicated gateway state, in a shared table that survives a server restart.
+"""Gateway state, such as health, that is replicated between cluster nodes. It is kept in a shared
+memory table that survives a server restart.
 
 A record's key is the kind of state, a zero byte and the subject; its body has the format of
 merge.py. The last write wins, whichever node made it. Gateway health is stored per site, because a
@@ -49,7 +50,9 @@ class GatewayStateRecord(NamedTuple):
 
 
 class GatewayStateStore:
-    """One process's access to the shared, replicated table of gateway state."""
+    """Reads and writes gateway state, such as health, in a shared memory table that is replicated
+    to the other cluster nodes. Each process has its own instance.
+    """
 
     def __init__(
         self, table: DestinationHealthTable, node: int, version_clock: HybridClock
@@ -140,7 +143,8 @@ def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
 def commit_state_record(
     table: DestinationHealthTable, key: bytes, commit_stamp: int, body: bytes | None
 ) -> bool:
-    """Replace a gateway state record with `body`, or delete it if `body` is None.
+    """Replace a gateway state record with `body`, or delete it if `body` is None. This is a
+    compare-and-swap: `commit_stamp` is the value that the table returned when the record was read.
 
     `commit_stamp` is the commit stamp obtained when the record was read. Return False without
     writing if another process has changed the record since (see `SharedHashTable.commit`).

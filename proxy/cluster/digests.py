@@ -10,7 +10,7 @@ discard tombstones at slightly different times, which briefly causes unnecessary
 
 The hash of a key is the 64-bit FNV-1a of its bytes, started with the offset basis XOR
 `mix64(table)`, and then mixed. Its low 12 bits select the bucket. All arithmetic is modulo 2^64.
-`mix64(x)` is the MurmurHash3 finalizer:
+`mix64(x)`, written `mix` below, is the MurmurHash3 finalizer:
 
     x ^= x >> 33; x *= 0xFF51AFD7ED558CCD; x ^= x >> 33; x *= 0xC4CEB9FE1A85EC53; x ^= x >> 33
 
@@ -25,7 +25,7 @@ Fingerprints and checksums:
     binding       n = FNV-1a of its name (contact, or lower-case instance, 0, decimal reg-id)
                   mix(mix(version ^ n ^ mix(expires << 32 | CSeq)) ^ origin ^ n)
     other body    c = CRC-32 of the body; mix(mix(version ^ c) ^ origin ^ c)
-    live, dead    sums of the fingerprints of a record's live parts and of its tombstones
+    live, dead    sum of the fingerprints of a record's current data; same for its tombstones
     record        mix(hash ^ live ^ mix(dead)); 0 for an absent record
     bucket, root  sum over the bucket's records; sum over all buckets
 """
@@ -104,7 +104,7 @@ class AntiEntropyDigests:
 
         `live_hash` covers the record's live data and `tombstone_hash` its deletion markers; both
         are 0 if the record no longer exists. `static_hash` covers the fields that rarely change.
-        Pass a nonzero value for it only if this state of the record is sent to every peer.
+        While it stays the same, a change can be replicated as a delta. A peer needs the previous
 
         Return 0 if nothing changed, `ONLY_DELTA_FIELDS_CHANGED` if the record changed but
         `static_hash` did not, and `RECORD_CHANGED` otherwise.
@@ -178,7 +178,8 @@ class AntiEntropyDigests:
     def update_records(
         self, codecs: Mapping[int, RecordCodec], records: Sequence[ReplicatedRecord]
     ) -> None:
-        """Add records to the checksums that this node compares with its peers.
+        """Add records to the checksums that this node compares with its peers, without sending the
+        records.
 
         The peers are not assumed to have these records, so the next change to one of them is sent
         as a full record rather than a delta.

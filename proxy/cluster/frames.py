@@ -168,8 +168,8 @@ def decode(data: bytes) -> Frame:
 
 
 def encode_records(body_prefix: bytes, records: list[ReplicatedRecord]) -> bytes:
-    """Encode replicated records, each given as (table, key, body), into a cluster frame body that
-    starts with `body_prefix`.
+    """Return the body of a cluster frame: `body_prefix`, followed by the encoded `records`. Each
+    record is a tuple of table ID, key and record body.
     """
     builder = BytesBuilder()
     builder.add(body_prefix)

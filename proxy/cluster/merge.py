@@ -49,7 +49,9 @@ class LastWriterWinsCodec(RecordCodec):
     """
 
     def is_valid_body(self, body: bytes) -> bool:
-        """Return True if `body` is a well-formed record body."""
+        """Return True if an encoded replicated record has a complete header with a version and an
+        origin node. A tombstone must also have no payload.
+        """
         if len(body) < RECORD_HEADER_BYTES:
             return False
         version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)

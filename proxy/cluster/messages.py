@@ -1,4 +1,6 @@
-"""Cluster protocol messages: encoding and decoding of each frame body, except records.
+"""Encodes and decodes the messages that cluster nodes exchange, and specifies their wire format.
+Each message is the body of one frame. The format of the replicated records that some frames carry
+is defined elsewhere.
 
 Every decoder reads the fields that it knows, validates each number and skips the rest.
 

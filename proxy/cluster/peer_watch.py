@@ -2,8 +2,8 @@
 
 A node cannot tell whether an unreachable peer has crashed or is still handling calls behind a
 broken link. It therefore waits a while for that peer before it relies on its own dialog state. The
-wait starts only when the node receives its next SIP message, because a node that receives no SIP
-traffic may itself be isolated.
+wait does not run out if the node reaches no peer and has since received no SIP message: without SIP
+traffic, the node may itself be the one that is isolated.
 """
 
 from __future__ import annotations
@@ -157,7 +157,8 @@ class PeerDialogSyncTracker:
             del self._reconnect_times_by_peer[link.peer_node_id]
 
     def steady_clock_lag_ms(self, sharing_tag: str, now: int) -> int:
-        """Return how many ms this node's steady clock is behind the cluster's reference node.
+        """Return how many ms to add to this node's steady clock so that it matches that of the
+        cluster's reference node. The result is negative if this node is ahead.
 
         The steady clock drives dialog timers and ignores wall clock steps
         (proxy/dialog/clock_steps.py). The reference node is the active node for `sharing_tag`.

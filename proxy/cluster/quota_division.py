@@ -35,7 +35,7 @@ class ChannelDemand(NamedTuple):
 def compute_desired_quotas(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
     """Divide a gateway's `channels` among the nodes and return each node's target quota.
 
-    Every change costs messages, so the current quotas are kept until a node runs short or a channel
+    Changes cause cluster traffic, so the quotas are kept until a node runs short or a channel
     is unassigned.
     """
     quotas = _split_evenly(channels, demands)
@@ -63,8 +63,9 @@ def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) ->
 
 
 def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
-    """Return True if a new gateway channel quota of `quota` would give a node significantly more
-    free channels than it has now.
+    """Return True if a node's quota of gateway channels should be raised to `quota`. It should if
+    that more than doubles the node's free channels, or if it adds any and the node has recently
+    rejected more calls than it has free channels.
     """
     free = quota - demand.active_calls
     return free > demand.free_channels and (

@@ -46,8 +46,8 @@ class LocalGatewayQuota:
     needs_report_to_leader: bool = True
 
     def to_report(self, gateway_name: bytes) -> GatewayQuotaReport:
-        """Return this node's channel quota and usage for the gateway `gateway_name` as a quota
-        report.
+        """Build the report of this node's concurrent call quota and usage for the gateway
+        `gateway_name`.
 
         The leader node, which divides a gateway's channels, gets the same kind of report from each
         peer.

@@ -55,12 +55,12 @@ class ChannelCounters(Protocol):
         """Return this node's call counts for each gateway that has a concurrent call limit, or None
         if they are not known yet.
 
-        `departed_nodes` are the nodes that route no more calls but may have left active ones.
+        `departed_nodes` are nodes that no longer route calls; their calls may still be active.
         """
 
     def set_quota(self, name: bytes, quota: int) -> int:
-        """Set how many concurrent calls this node may send to a gateway, and return how many it has
-        there now.
+        """Set how many concurrent calls this node may send to the gateway `name`. Return the number
+        of this node's active calls to that gateway.
         """
 
 

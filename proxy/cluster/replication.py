@@ -534,7 +534,9 @@ class Replication:
         )
 
     def _is_clock_lead_allowed(self, link: PeerLink, version: int, wall_ms: int) -> bool:
-        """Return True if a peer's record is acceptable although its timestamp is in the future.
+        """Return True if a peer's record is acceptable although its timestamp is in the future. The
+        timestamp may be further ahead than usual if the peer's clock is correct now, because the
+        record was then written before that clock was corrected.
 
         A larger lead is tolerated if the peer's clock is correct now, because the record was then
         written before the clock was corrected.

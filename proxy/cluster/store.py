@@ -1,4 +1,6 @@
-"""Interface between the cluster logic and the replicated tables."""
+"""The interface through which cluster replication reads a node's tables and merges records from
+peers into them.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,7 @@ class ReplicatedTables(Protocol):
     def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         """Pass the current state of up to `limit` locally changed records to `encoder`.
 
-        The changes come from the change ring, the shared log of table writes. Return the number of
+        The changes come from the shared log of table writes (the change ring). Return the number of
         log entries read; if it equals `limit`, there may be more. Return `CHANGES_LOST_SENTINEL` if
         entries were lost and the tables must be rescanned. Changes made by `merge_peer_record` may
         be omitted, because the calling code already knows them.
@@ -55,7 +57,7 @@ class ReplicatedTables(Protocol):
     ) -> bytes | None:
         """Merge a peer's copy of a record (`body`) into the local one and return the stored result.
 
-        Return None if nothing changed. `cutoffs` holds the cutoffs for expired records and
+        Return None if nothing changed. `cutoffs` decides what counts as expired for records and
         tombstones. `TableFull`, `LockTimeout` and `ReplicationDeltaBaseMissing` leave the record
         unchanged.
         """
@@ -65,5 +67,5 @@ class ReplicatedTables(Protocol):
         the cursor at which to continue.
 
         Cursor 0 marks both the start and the end. A record that changes during the scan may be
-        missed, but the change ring reports it.
+        missed, but `read_changes` reports it.
         """

@@ -107,8 +107,8 @@ class SharingTags:
         Return True if the local state changed.
 
         `epoch` contains a timestamp. The state is ignored if that timestamp is more than
-        `max_clock_lead_ms` ahead of the wall clock time `wall_ms`. If `lead_ms` is larger, it is
-        the limit instead.
+        `max_clock_lead_ms` ahead of the wall clock time `wall_ms`. `lead_ms` is the limit for
+        this particular peer, and applies instead if it is larger.
         """
         tag = self._tags.get(name)
         if tag is None or not self.is_newer_epoch(epoch, tag.activation_epoch):

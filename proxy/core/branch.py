@@ -170,7 +170,9 @@ class Branch(TransactionUser):
             fork.on_response_overdue(now)
 
     def on_transaction_released(self, transaction: Transaction) -> None:
-        """Drop the reference to the fork when the client transaction ends."""
+        """Clear this branch's reference to its `Fork` when its client transaction is removed,
+        because no more responses can arrive.
+        """
         if transaction is self.client_transaction:
             self.fork = None
 
@@ -307,7 +309,8 @@ def responder_nat_address(response: Message, target: Target, destination: Addres
 
 
 def address_after_nat_rebinding(response: Message, target: Target, destination: Address) -> bytes:
-    """Return the called address if the callee's NAT has given the callee a new port; else b"".
+    """Detect that the callee's NAT has assigned a new port to the callee. If so, return
+    `destination`, the address that the request was sent to, as URI text; otherwise return b"".
 
     This is detected when the response's Contact has the same host as `destination`, the called
     address, but a different port. The phone does not know its new port, so its Contact is wrong.

@@ -67,8 +67,8 @@ class ClientRequest(TransactionUser):
 
     @property
     def branch(self) -> bytes:
-        """The branch parameter of the request's Via. It is derived from `via_branch_seed`, so it
-        stays the same if the request is resent after a crash.
+        """The branch parameter of the request's Via header. It is computed from `via_branch_seed`
+        and is not random, so a request that is resent after a crash has the same branch.
         """
         return self.worker.signer.via_branch_for_own_request(self.via_branch_seed)
 

@@ -35,7 +35,9 @@ class EventLog(Protocol):
 
     @property
     def is_history_enabled(self) -> bool:
-        """True if the event history is enabled; check this before building a `HistoryEvent`."""
+        """Return True if registration and call events are recorded in the history that operators
+        can query. Check this before building a `HistoryEvent`.
+        """
 
     def add_to_history(self, event: HistoryEvent) -> None:
         """Add a registration or call event to the event history that operators can query."""

@@ -14,9 +14,10 @@ MAX_CSEQ_OFFSET = MAX_CHALLENGES  # each challenge of a gateway adds 1
 
 
 def increase_cseq(relay: Relay, increment: int) -> None:
-    """Increase a forwarded request's CSeq by `increment`, e.g. to resend it with credentials.
+    """Increase a forwarded request's CSeq by `increment`, e.g. to resend it with credentials. The
+    original CSeq is restored in the responses before they are forwarded.
 
-    An `increment` of 0 undoes an earlier increase. Responses with the higher CSeq still get the
+    An `increment` of 0 undoes an earlier increase. Late responses to that attempt still get the
     original CSeq back.
 
     The initial INVITE of a tracked call also carries the increment in its Record-Route. A node that

@@ -186,7 +186,7 @@ def change_body(
 def contact_uri_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentity) -> bytes:
     """Return the URI that the policy put into Contact, or empty bytes if there is none.
 
-    A URI that points to this server is ignored too, because only the policy can route it.
+    Also empty if the URI points to this server, because routing to it would need the policy.
     """
     value = b"" if changes is None else changes.changed_value(CONTACT)
     if not value:

@@ -37,13 +37,14 @@ class StoredInviteReplay(Protocol):
     """
 
     def peek_next_stored_branch(self) -> Any:
-        """Return the first of the branches, saved before a crash or failover, that the policy's
-        next `relay()` call will restore.
+        """Return the next branch to be restored, without restoring it. The branches were saved
+        before a crash or failover, and the policy's next `relay()` call restores this one first.
         """
 
     def restore_branches_of_next_relay(self, targets: list[Target] | None) -> None:
-        """Restore the branches that the policy's next `relay()` call had created before a crash or
-        failover, without sending their requests again.
+        """Restore saved branches when the policy, running again after a crash or failover, calls
+        `relay()`. These are the branches that the same call created in the first run. Their
+        requests are not sent again.
         """
 
     def restore_remaining_branches(self) -> None:
@@ -55,8 +56,8 @@ class StoredInviteReplay(Protocol):
         """
 
     def defer_cancel_until_restored(self, reason: bytes) -> None:
-        """Remember a CANCEL for an INVITE that is being taken over after a crash or failover, and
-        apply it once its branches are restored.
+        """Postpone a CANCEL that arrives while its INVITE is being recovered after a crash or
+        failover. The CANCEL takes effect once the INVITE's branches are restored.
         """
 
 
@@ -78,8 +79,9 @@ class Feature:
     # -- a request is received --------------------------------------------------------------------
 
     def on_unsigned_route(self, request: Any) -> None:
-        """Handle a request that has a Route header, but no entry that this server has signed for
-        the request's dialog.
+        """Handle a request whose Route header lacks a valid entry of this server. The server signs
+        its Record-Route entries, and none of the request's Route entries has a signature that
+        matches its dialog.
         """
 
     def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:
@@ -259,7 +261,9 @@ class DialogObserver:
         return 0
 
     def on_invite_rejected(self, relay: Relay, status: int) -> None:
-        """Handle a request that was rejected or dropped before any branch was sent."""
+        """Handle a request that was rejected or dropped before any branch was sent. This is meant
+        for initial INVITEs, but is also called for other requests.
+        """
 
     def on_initial_invite(self, request: Any) -> None:
         """Handle an initial INVITE before the policy runs.
@@ -332,7 +336,9 @@ class DialogObserver:
         """Handle an INVITE branch that has ended while the caller has no final response yet."""
 
     def on_fork_succeeded(self, fork: BranchOwner) -> None:
-        """Handle the first 2xx response of a fork, just before the fork frees its request."""
+        """Handle the first 2xx response to a forwarded request. This is the last chance to read the
+        request, because the fork releases it afterwards.
+        """
 
     def on_fork_failed(self, fork: BranchOwner, best_branch: Branch | None) -> None:
         """Handle a fork that has ended without a 2xx response; `best_branch` is its best
@@ -342,9 +348,10 @@ class DialogObserver:
     def is_handled_by_peer_node(
         self, relay: Relay, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
-        """Return True if another anycast node receives the responses to this INVITE. `has_response`
-        says whether any response has arrived on this node, and `unresponsive_branches` are the
-        branches that have had none here.
+        """Return True if the responses to this INVITE arrive at another cluster node, which can
+        happen when the nodes share an anycast address. `has_response` is True if this node has
+        received any response. `unresponsive_branches` are the branches for which this node has
+        received none.
         """
         return False
 

@@ -48,7 +48,7 @@ def has_looped(relay: Relay, source: Address) -> bool:
 def _is_same_sender(earlier_via: Via, current_via: Via, source: Address) -> bool:
     """Return True if a request that returns to this server has the same sender as before.
 
-    `earlier_via` is the sender's Via on that pass, and `current_via` its Via on this one.
+    `earlier_via` is the sender's Via from the earlier arrival, and `current_via` the present one.
     """
     origin = earlier_via.received or earlier_via.host
     return (

@@ -35,7 +35,9 @@ class Outcome(Pending):
         self.stored_invite_key = b""  # key of the stored request, for recovery by another worker
 
     def outcome(self) -> Outcome:
-        """Return this object, which is the value of `await request.relay()`."""
+        """Return the value of `await request.relay()`. This object is both the awaitable and its
+        result, so it returns itself.
+        """
         return self
 
     def end(self, status: int) -> None:
@@ -68,7 +70,7 @@ class Outcome(Pending):
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the expiry of one of the two timers of a `relay()` call.
 
-        When the timeout expires, the open branches are given up. When the other timer expires, the
+        At the timeout, branches without a final response time out. When the other timer fires, the
         INVITE has rung long enough to be stored for crash recovery.
         """
         fork = self.fork
@@ -78,8 +80,8 @@ class Outcome(Pending):
             fork.time_out_open_branches(now)
 
     def _store_invite_for_recovery(self, fork: Fork) -> None:
-        """Offer a ringing INVITE to the features that store it for crash recovery (rule R20 in
-        ARCHITECTURE.md).
+        """Store a ringing INVITE for crash recovery, by calling each feature's
+        `on_invite_still_ringing` hook (rule R20 in ARCHITECTURE.md).
 
         Another worker can then run the policy for it again if this worker crashes.
         """

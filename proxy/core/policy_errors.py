@@ -63,7 +63,9 @@ def policy_error_location(error: BaseException) -> str:
 
 
 def _is_policy_frame(frame: FrameType) -> bool:
-    """Return False for a frame of sipherd, the standard library or an installed package."""
+    """Return True if a stack frame is in the policy's own code, rather than in sipherd, the
+    standard library or an installed package.
+    """
     module, file = str(frame.f_globals.get("__name__")), frame.f_code.co_filename
     if module == POLICY_MODULE_NAME:
         return True

@@ -32,7 +32,9 @@ class MissingAwaitError(RuntimeError):
 
 
 class MustAwaitWrapper:
-    """Wrapper for an awaitable of the policy API that reports if it is never awaited."""
+    """Wraps an awaitable of the policy API to detect a missing `await`. Using the wrapper as if it
+    were the result raises an exception. Discarding it unawaited is recorded as a policy error.
+    """
 
     __slots__ = ("_awaitable", "_caller_code", "_is_awaited", "_method_name")
 

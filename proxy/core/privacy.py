@@ -45,7 +45,9 @@ def has_privacy_header(message: Message) -> bool:
 
 
 def requests_identity_privacy(message: Message, changes: HeaderChanges | None) -> bool:
-    """Return True if a message, with `changes` applied, asks for identity privacy."""
+    """Return True if a message's Privacy or Remote-Party-ID header asks to withhold the sender's
+    identity. Pending header edits in `changes` are taken into account.
+    """
     is_added = changes is not None and (
         changes.has_added_header(PRIVACY) or changes.has_added_header(REMOTE_PARTY_ID)
     )
@@ -65,7 +67,9 @@ def requests_identity_privacy(message: Message, changes: HeaderChanges | None) -
 
 
 def strip_identity_headers(lines: bytes) -> bytes:
-    """Return a target's added header lines without any identity headers."""
+    """Return the header lines `lines` without P-Asserted-Identity and the other identity headers.
+    `lines` are the headers to be added to a request for one target.
+    """
     name_keys = [header_name_key(name) for name in IDENTITY_HEADERS]
     header_lines = lines.splitlines(keepends=True)
     return b"".join(

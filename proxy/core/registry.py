@@ -13,7 +13,7 @@ FeatureT = TypeVar("FeatureT")
 class Features:
     """The optional features that are installed in a worker, and the hooks that they subscribe to.
 
-    Each attribute `NAME_hooks` lists the features that implement the hook `NAME`.
+    Each attribute `hooks_for_NAME` lists the features that implement the hook method `NAME`.
 
     The core reads only the hook attributes. The policy API and other features look a feature up
     by its class each time they need it, because a reload replaces some of them.

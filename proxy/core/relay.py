@@ -464,7 +464,10 @@ class Relay:
         header_buffer.add(b">\r\n")
 
     def _local_host_name_for_sender(self) -> bytes:
-        """Return the host name by which the sending gateway knows this server, or empty bytes."""
+        """Return the host name under which the request's sender addresses this server. It is the
+        advertised name for the Request-URI's host and port, or else the name configured for that
+        peer. Return empty bytes if there is none.
+        """
         worker = self.worker
         uri = parse_uri(self.message.request_uri)
         name: bytes = (

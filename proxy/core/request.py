@@ -1,6 +1,6 @@
 """The server side of a request: its state and core handling (RFC 3261 §16.3, §18.2).
 
-`Request` adds the policy API but no state, and `Server` runs the policy. A request that the policy
+`Request` adds the policy API but no state; `PolicyRunner` runs the policy. A request the policy
 leaves without a response gets one here. A server transaction is created only when state is needed.
 """
 
@@ -418,8 +418,8 @@ class ServerRequest(PolicyRunner):
         return outcome
 
     def ensure_relay_outcome(self) -> Outcome:
-        """Return the awaitable result of the `relay()` call in progress, or create a new one if no
-        call is in progress.
+        """Return the `Outcome`, the object that a policy awaits for the result of `relay()`. A new
+        one is created if there is none yet, or if the previous one already has its result.
         """
         outcome = self.outcome
         if outcome is None or outcome.status:
@@ -523,7 +523,9 @@ class ServerRequest(PolicyRunner):
             self.reject(487)
 
     def on_policy_returned(self) -> None:
-        """Make sure that the request gets a final response after the policy has returned."""
+        """Handle the end of the policy's routing function, making sure that the request is not left
+        without a final response.
+        """
         if self.stored_invite_replay is not None:
             self.stored_invite_replay.restore_remaining_branches()
         fork = self.fork

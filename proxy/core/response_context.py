@@ -46,7 +46,8 @@ class ResponseContext(BranchOwner):
     def record_callee_address(
         self, message: Message, branch: Branch, client_transaction: Transaction
     ) -> None:
-        """Record the address that a callee's response really came from, for NAT traversal.
+        """Store the public address of a callee behind NAT, which differs from the Contact in its
+        response.
 
         The header edits that pass this address on to the caller are prepared too.
         """

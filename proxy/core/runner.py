@@ -45,7 +45,9 @@ POLICY_FINISHED_SENTINEL = Pending()
 
 
 class PolicyRunner(ForkOwner):
-    """Drives one coroutine of the policy, and reports its errors."""
+    """Runs one coroutine of the routing policy: starts it, resumes it when an awaited result
+    arrives, and reports its errors.
+    """
 
     def __init__(self, worker: WorkerContext) -> None:
         self.init_runner(worker)
@@ -186,7 +188,9 @@ class PolicyRunner(ForkOwner):
         self.on_policy_error(error)
 
     def on_policy_error(self, error: BaseException) -> None:
-        """Log an exception that the policy raised, and reset the check for a missing `await`."""
+        """Log an exception that the policy raised. Also forget the API calls that it has not
+        awaited, so that they are not reported as a missing `await`.
+        """
         self.log_policy_error(error)
         self.has_unawaited_authorize = False
         UNAWAITED_API_CALL_NAMES.clear()

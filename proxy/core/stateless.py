@@ -246,7 +246,7 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     """Forward the ACK for a 2xx along this server's Route by the fast path.
 
     No policy runs, so no `Request` is created. Return False if the fast path does not apply, for
-    example to an ACK without this server's Route or one that has passed a proxy before. Such an ACK
+    example to an ACK without this server's Route or one with more than one Via. Such an ACK
     is left unchanged for `handle_unmatched_ack`.
     """
     if ack.via_count > 1 or ack.max_forwards == 0 or ack.has(MAX_BREADTH):
@@ -299,7 +299,7 @@ def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     Either the ACK is for a 2xx, or its transaction was lost in a worker crash. The ACK for this
     server's own stateless rejection is absorbed.
 
-    `rewrites_caller` is True if the policy may rewrite From. An ACK without this server's Route
+    `may_rewrite_from` is True if the policy may rewrite From. An ACK without this server's Route
     then gets an anonymous From, because the From that the callee saw is no longer known.
     """
     worker = request.worker

@@ -43,7 +43,7 @@ from proxy.sip.uri import aor_key, parse_uri, uri_with
 
 
 def target_for_request_uri(relay: Relay) -> Target:
-    """Return the target of a request that is forwarded to its Request-URI (§16.5).
+    """Return the target of a request that is forwarded to its Request-URI (RFC 3261 §16.5).
 
     The Request-URI may be the Contact of a phone behind NAT, with no proxy in between. The phone's
     real address is then taken from the tracked dialog, or else from the flow token in our Route.

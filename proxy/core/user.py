@@ -1,4 +1,4 @@
-"""The user on whose behalf a request is sent."""
+"""The `User` class: the authenticated sender of a SIP request."""
 
 from __future__ import annotations
 

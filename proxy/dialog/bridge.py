@@ -158,7 +158,7 @@ class TransferState(StoredFields):
     # the follow-up transfer, when connecting two parties that are in no call
     follow_up_transfer: bytes = b""
     interim_answer_sdp: bytes = b""  # interim SDP answer sent to the transferee in an ACK
-    interim_ack_cseq: int = 0  # CSeq of that ACK; 0 while the transferee's offer is unanswered
+    interim_ack_cseq: int = 0  # CSeq of that ACK; set already before the answer is sent
     moh_uri: bytes = b""  # URI of the music on hold source for the transferee
     moh_call_key: bytes = b""  # key of the transferee's music on hold call
     moh_reinvite_cseq: int = 0  # CSeq of the re-INVITE that connected the transferee to the music
@@ -314,12 +314,16 @@ def has_bridge_state(payload: bytes) -> bool:
 
 
 def read_extension_field(payload: bytes, name: bytes) -> bytes:
-    """Return an extension field of an encoded dialog record, or empty bytes."""
+    """Return the optional named field `name` of an encoded dialog record, or empty bytes if it is
+    not set.
+    """
     return read_extension(payload, name)
 
 
 def read_bridge(payload: bytes) -> Bridge | None:
-    """Return the bridge state of an encoded dialog record; None if no party has left the call."""
+    """Return the `Bridge` stored in an encoded dialog record, which says which party has left the
+    call and to which other call it is now bridged. Return None if no party has left.
+    """
     encoded = read_extension_field(payload, b"joined")
     return Bridge.decode(encoded) if encoded else None
 
@@ -380,8 +384,8 @@ def record_party_left(
 
     Args:
         record: The call's dialog record.
-        departed_end: The end of this call whose party has left.
-        partner: The end of the other call whose party has left too, if there is one.
+        departed_end: Identifies the party that has left this call: the caller or a callee.
+        partner: Identifies the call to bridge to, if any, and the party that has left it.
         partner_unique_did: The CDR ID of that call, or of the call that was bridged last.
         transfer_call_key: The key of the call whose transfer involves this call.
     """
@@ -464,7 +468,8 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
 def adjust_cseq_shift_for_new_peer(
     leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int
 ) -> None:
-    """Adjust the CSeq shift of a leg after a transfer has connected its party to a new peer.
+    """Adjust the offset that is added to the CSeq of requests forwarded to a party, after a
+    transfer has connected that party to a new peer.
 
     The party is the caller if `to_caller` is True, and otherwise the callee. The new peer's
     requests must continue the CSeq sequence that the party knows. `peer_cseq` is the new peer's

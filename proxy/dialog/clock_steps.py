@@ -59,8 +59,8 @@ class SteadyClock:
 
     @property
     def offset_from_monotonic_ms(self) -> int:
-        """The offset in ms of this call duration clock from the monotonic clock; 0 before
-        `start`.
+        """The number of ms to add to the monotonic clock to get this clock's time. It is 0 until
+        `start` has been called.
         """
         return self._read_header_word(STEADY_CLOCK_BASE_OFFSET)
 
@@ -74,8 +74,8 @@ class SteadyClock:
         )
 
     def save_clock_step(self, wall_ms: int, monotonic_ms: int) -> None:
-        """Store how far the system clock has been adjusted, so that call durations exclude it after
-        a restart too.
+        """Store how far the system clock has been adjusted, so that call durations still exclude
+        the adjustment after a restart.
 
         After an in-place upgrade the steady clock may not be running yet; it is then started.
         """
@@ -87,8 +87,8 @@ class SteadyClock:
             self.start(wall_ms, monotonic_ms)
 
     def clock_step_ms(self, wall_ms: int, monotonic_ms: int) -> int:
-        """Return the total adjustment of the system clock in ms: the wall clock minus this
-        clock.
+        """Return by how many ms the system clock has been adjusted in total. That is the wall clock
+        time minus the time of this clock, which ignores adjustments.
         """
         base = self._read_header_word(STEADY_CLOCK_BASE_OFFSET)
         step = wall_ms - monotonic_ms - base

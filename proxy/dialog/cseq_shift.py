@@ -143,7 +143,7 @@ def _next_cseq_shift_state(
     `last_received` is the last CSeq received from the party in whose name the request is sent. The
     other three arguments are the current shift state, and the result is their new values:
 
-    - `own_cseq_to_callee`: the CSeq of the last inserted request, or 0 if there was none.
+    - `generated_cseq`: the CSeq of the last inserted request, or 0 if there was none.
     - `base_cseq`: the party's last CSeq when that request was inserted.
     - `previous_offset`: the amount added to the party's CSeqs up to `base_cseq`.
     """

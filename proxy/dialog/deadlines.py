@@ -96,7 +96,7 @@ def _ack_deadline(record: DialogRecord) -> int:
     """Return the deadline for the ACK of an answered call, or 0 if no ACK is outstanding.
 
     See RFC 3261 §13.2.2.4. The deadline also applies to a forked call if the callee that got its
-    ACK has left and the only remaining callee never got an ACK. A callee that has not crashed stops
+    ACK has hung up and the only remaining callee never got one. A callee that has not crashed stops
     waiting for the ACK after 64*T1 (§13.3.1.4).
     """
     states = {leg.state for leg in record.callees}

@@ -204,7 +204,9 @@ class DialogRecord:
 
 
 def _format_did(node: int, epoch: int, counter: int) -> str:
-    """Format a dialog ID as text, as `format_dialog_id` does for an encoded record."""
+    """Return the text form of a dialog ID, as carried in Record-Route, from its three numbers.
+    `format_dialog_id` returns the same text from an encoded record.
+    """
     if not counter & at.DIALOG_ID_OPENSIPS_FORMAT_BIT:
         return f"{node:x}.{epoch:x}.{counter:x}"
     opensips_id = counter ^ at.DIALOG_ID_OPENSIPS_FORMAT_BIT

@@ -278,7 +278,7 @@ class Dialog:
         """Record the final response to the BYE with the CSeq `cseq`, which either party may have
         sent. `status` is 408 if the BYE timed out.
 
-        Return True if it ended the last dialog of the call.
+        Return True if the whole call has now ended; a forked call can have several callee legs.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             if self._may_have_missed_2xx() and is_bye_successful(status):
@@ -347,7 +347,9 @@ class Dialog:
                 return
 
     def store_rewritten_uris(self, contact: bytes, from_uri: bytes, to_uri: bytes) -> None:
-        """Store the Contact, From and To URIs of the forwarded INVITE; empty means unchanged."""
+        """Store the Contact, From and To URIs as this server rewrote them in the forwarded INVITE.
+        An empty argument means that the URI was not rewritten.
+        """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = copy_with_rewritten_uris(self.encoded_record, contact, from_uri, to_uri)
             if payload is self.encoded_record or self._commit(mutable_copy(payload)):
@@ -422,7 +424,8 @@ class Dialog:
         return False
 
     def update_extensions(self, fields: Callable[[bytes], dict[bytes, bytes]]) -> None:
-        """Change named extension fields of the dialog record without decoding all of it.
+        """Change several extension fields, the optional named values in a dialog record, without
+        decoding the whole record.
 
         This is cheaper than `edit_record`. The callback `fields` gets the current encoded record
         and returns the new values by name.
@@ -498,7 +501,7 @@ class Dialog:
         """Add the dialog to a profile unless that already has `limit` members (0 = unlimited).
 
         The check is atomic across workers. Return True if the dialog is a member afterwards. If the
-        worker dies right after joining, the sweep removes the member once the dialog has ended.
+        worker dies right after joining, periodic cleanup removes the member after the dialog ends.
         """
         store = self.store
         key = store.profiles.make_table_key(name, value)
@@ -632,7 +635,8 @@ class Dialog:
         )
 
     def _with_clock_step(self, draft: bytearray) -> bytearray:
-        """Return the modified record `draft` with the clock step stored beside its changed times.
+        """Return the modified record `draft`, with the system clock's total adjustment stored
+        beside its new answer time or end time.
 
         The clock step is the total adjustment of the system clock (clock_steps.py). It is needed to
         correct the call's duration. It is stored for the answer time and for the end time, if

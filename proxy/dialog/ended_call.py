@@ -79,7 +79,8 @@ def call_history_event(record: DialogRecord) -> HistoryEvent:
 
 
 def read_time_without_clock_step(payload: bytes, offset: int, clock_step_field: bytes) -> int:
-    """Return the timestamp at `offset` of a dialog record, minus any system clock adjustment.
+    """Read the wall clock time in ms at `offset` of a dialog record, and subtract how far the
+    system clock had been adjusted by then. The difference of two such times is a true duration.
 
     `clock_step_field` is the extension field that stores the adjustment (clock_steps.py).
     """

@@ -168,8 +168,9 @@ def _splice_name_value_pair(
 
 
 def dialog_string_offset(record: bytes, string_index: int) -> int:
-    """Return the offset in an encoded dialog record of one of the call's own strings, such as the
-    From URI. `string_index` is the string's index in layout.py.
+    """Return the offset of a string in an encoded dialog record. The string is one that belongs to
+    the whole dialog rather than to a callee leg, such as the From URI. `string_index` is its index
+    in layout.py.
     """
     start = RECORD_HEADER_BYTES + record[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     for i in range(string_index):
@@ -201,8 +202,8 @@ def _name_value_pair_end(record: bytes, offset: int, end: int) -> int:
 
 
 def _extension_list_end(record: bytes, size: int, start: int) -> int:
-    """Return the offset at which a dialog record's list of extension fields ends. The list begins
-    at `start`, and the record has `size` bytes.
+    """Return the offset at which a dialog record's optional named fields (extension fields) end.
+    They begin at `start`, and the record has `size` bytes.
     """
     end = start + get_u16(record, STRING_LENGTHS_OFFSET + 2 * EXTENSION_FIELDS_INDEX)
     # a tombstone from version 0.1.0 has the length field but no data

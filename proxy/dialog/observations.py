@@ -391,8 +391,8 @@ def _record_after_failure(
 def _record_after_ack_or_bye(
     store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
 ) -> bytearray | None:
-    """Return the dialog record `payload` updated for an ACK or BYE that is applied late; None if
-    nothing changes.
+    """Apply an ACK or BYE to a copy of the dialog record `payload`, and return the copy; None if
+    nothing changes. The message could not be applied when it arrived.
     """
     is_ack = unmatched.dialog_event == DialogEvent.ACK
     has_ended = payload[at.STATE_OFFSET] == DialogState.DELETED
@@ -436,8 +436,8 @@ def _record_after_ack_or_bye(
 
 
 def _proves_missed_answer(payload: bytes, unmatched: UnmatchedMessage) -> bool:
-    """Return True if an ACK or BYE shows that a call was answered although its ended dialog record
-    lacks that 2xx.
+    """Return True if an ACK or BYE proves that the callee answered. The dialog record `payload`
+    shows the call as ended, and lacks that callee's 2xx.
     """
     if unmatched.dialog_event == DialogEvent.BYE and unmatched.from_caller:
         return False  # it may have ended an early dialog
@@ -451,7 +451,8 @@ def _proves_missed_answer(payload: bytes, unmatched: UnmatchedMessage) -> bool:
 def _with_missed_answer(
     store: DialogStore, unmatched: UnmatchedMessage, payload: bytes, leg_offset: int
 ) -> bytes:
-    """Return a dialog record with a callee leg marked as answered, although its 2xx was not seen.
+    """Return a copy of a dialog record in which a callee's leg is marked as answered. This node did
+    not see the 2xx, but the ACK or BYE `unmatched` proves that there was one.
 
     This applies even if this node has already ended that leg.
     """
@@ -479,9 +480,10 @@ def _is_message_older_than(
 
 
 def _with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
-    """Return a dialog record with a leg's answer time corrected to that of its 2xx or ACK.
+    """Return a copy of a dialog record in which a leg's answer time is `time_ms`, the time of the
+    leg's first 2xx or ACK.
 
-    The old value was taken from a BYE or a retransmitted 2xx.
+    This corrects an answer time that was estimated from a BYE or a retransmitted 2xx.
     """
     draft = bytearray(payload)
     if get_u64(payload, at.ANSWERED_MS_OFFSET) == get_u64(
@@ -496,10 +498,11 @@ def _with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
 def _with_end_from_message(
     payload: bytes, leg_offset: int, unmatched: UnmatchedMessage
 ) -> bytearray | None:
-    """Return a copy of a dialog record with the end time corrected to the time of a BYE.
+    """Return a copy of a dialog record whose end time is moved back to the arrival time of the BYE
+    `unmatched`.
 
-    `unmatched` is a message that is applied some time after it arrived. The result is None unless
-    it is a BYE that is older than the recorded end, and the leg at `leg_offset` was the last leg to
+    This corrects an end that was recorded before the BYE was applied. The result is None unless
+    `unmatched` is a BYE older than the recorded end, and the leg at `leg_offset` was the last to
     end.
     """
     flags = get_u32(payload, at.FLAGS_OFFSET)

@@ -54,7 +54,8 @@ def answer_certainty_rank(payload: bytes) -> int:
 
 
 def end_certainty_rank(payload: bytes) -> int:
-    """Return how certain a call's recorded end is, for choosing between two nodes' records.
+    """Return how reliably a dialog record tells how its call ended. When two nodes' records of a
+    call differ, the one with the higher result is preferred.
 
     An end that a SIP message proves ranks above one inferred from a timeout. A call that has not
     ended ranks as `CERTAINTY_INFERRED`.

@@ -31,8 +31,8 @@ OUTAGE_DETECTION_DELAY_MS: Final = 5_000
 
 
 class DialogReplicationTimestamps:
-    """Timestamps in the dialog table's header that say how far it is replicated from other nodes.
-    All of them are wall clock times in ms.
+    """Timestamps that say up to when this node has received the dialog records of its cluster
+    peers. They are wall clock times in ms, stored in the header of the dialog table.
     """
 
     def __init__(self, table: DialogTable) -> None:
@@ -71,7 +71,8 @@ class DialogReplicationTimestamps:
         return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + OUTAGE_DETECTION_DELAY_MS
 
     def may_be_ringing_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
-        """Return True if a call failed on this node, but a peer may still have it as ringing.
+        """Return True if a call has ended unanswered on this node, but a peer's copy of its dialog
+        record may still say that it is ringing.
 
         That happens if contact with the peer was lost before the failure was replicated. If the
         peer then takes the call over, it receives the callee's failure response again and writes a

@@ -1,7 +1,7 @@
 """Dialog profiles, as in OpenSIPS: named sets of dialogs, optionally grouped by a value.
 
 A profile stores its members rather than a counter, so its size always equals the number of live
-dialogs in it. A peer's members are a reported count that expires unless it is refreshed.
+dialogs in it. Other cluster nodes report only a count, which expires unless they refresh it.
 """
 
 from __future__ import annotations

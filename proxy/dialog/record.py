@@ -134,10 +134,10 @@ def read_dialog_id(payload: bytes) -> bytes:
 
 
 def format_dialog_id(payload: bytes) -> bytes:
-    """Return the dialog ID as it appears in Record-Route.
+    """Return the dialog ID as it appears in this server's Record-Route entry.
 
     It consists of both halves of OpenSIPS' `dlg_id` in hex, lowest digit first, so that OpenSIPS
-    can find the call. For a call created by version 0.1.0 it is the node, epoch and counter.
+    can find the call. If sipherd 0.1.0 created the call, the ID is node, epoch and counter instead.
     """
     half = cython.declare(cython.uint, 0)
     p = payload

@@ -1,4 +1,6 @@
-"""Merging of the copies of a dialog record that two cluster nodes hold.
+"""Merging of the copies of a dialog record that two cluster nodes hold. Both nodes can change the
+same dialog, for example during a network partition. The rules below decide which copy is kept (the
+winner) and what is added to it from the other (the loser).
 
 The copy in which the call has progressed further wins (rule R11 in ARCHITECTURE.md).
 
@@ -444,7 +446,8 @@ def _copy_higher_cseqs(
 
 
 def _add_legs_with_bye(winner: bytes, loser: bytes) -> bytes:
-    """Add to a dialog record the legs that have seen a BYE but exist only in another node's copy.
+    """Copy callee legs from another node's copy of a dialog record if they are missing here and
+    have been ended by a BYE.
 
     `winner` is the copy that replication keeps, and `loser` the one that it discards. The 2xx of
     such a leg may still be on its way to the winner's node.
@@ -609,8 +612,8 @@ class DialogCodec(RecordCodec):
     def merge(self, local: bytes, remote: bytes) -> bytes:
         """Merge the local dialog record `local` with a peer's record `remote` of the same key.
 
-        The record of the later INVITE wins. For the same INVITE, the better known outcome
-        wins, then the progress of the CDR, and then the higher version. If only the losing record
+        The record of the later INVITE wins. For the same INVITE, an outcome seen in a SIP message
+        beats an inferred one; then CDR progress and the version decide. If only the losing record
         has seen an ACK or BYE, that leg state is copied into the result.
         """
         if is_peer_record_newer(remote, local):

@@ -146,7 +146,7 @@ def dialog_row(record: DialogRecord) -> DialogRow:
 def ascii_only_row(row: DialogRow) -> DialogRow:
     """Return an ASCII-only copy of a row, for databases that reject other characters.
 
-    The original text is preserved in `vars`.
+    The original text is preserved in the encoded dialog record in the row's `vars` column.
     """
     return {
         name: value.encode("ascii", "replace").decode() if isinstance(value, str) else value
@@ -168,9 +168,10 @@ def read_row_version(row: Mapping[str, Any]) -> int:
 
 
 def read_version_before_external_edit(row: Mapping[str, Any]) -> int:
-    """Return the record version that a row had before another program changed the row.
+    """Return the version that sipherd last wrote to a `dialog` row, even if another program has
+    changed the row since.
 
-    The other program is usually OpenSIPS. It may have moved the version, so the whole `vars` column
+    The other program is usually OpenSIPS. It may reorder the variables, so the whole `vars` column
     is searched. The result is 0 if the version was removed.
     """
     digits = dict(parse_opensips_list(_bytes_from_column(row["vars"]))).get(
@@ -225,7 +226,9 @@ def dialog_record_from_row(
 
 
 def _decode_embedded_record(text: bytes) -> DialogRecord | None:
-    """Decode the record embedded in `vars`; return None if it is absent or invalid."""
+    """Decode the base64 copy of the whole dialog record that sipherd stores in the `vars` column of
+    a `dialog` row. Return None if it is absent or invalid.
+    """
     try:
         blob = b64decode(text, validate=True)
         size = int.from_bytes(blob[:2], "big")

@@ -114,7 +114,7 @@ class DialogStore:
     def clock_step_ms(self) -> int:
         """Return the total adjustment of the system clock in ms, which call durations must exclude.
 
-        It is the wall clock minus the steady clock (clock_steps.py).
+        It is the wall clock minus a clock that never jumps (`SteadyClock` in clock_steps.py).
         """
         base = self.table.arena.u64(STEADY_CLOCK_BASE_OFFSET)
         if base == 0 or self.monotonic == 0.0:
@@ -155,7 +155,7 @@ class DialogStore:
 
         With anycast, several nodes may each have a copy that names them as the last writer. An
         anycast dialog therefore belongs to the node that created it. The last writer is responsible
-        instead if the dialog's check is several seconds overdue, or if writing of the CDR has
+        instead if the dialog's next timer is several seconds overdue, or if writing of the CDR has
         begun.
         """
         if self.cluster is None:
@@ -274,8 +274,8 @@ class DialogStore:
         self.commit_retry_queue.append(apply_change)
 
     def retry_until_replicated(self, apply_change: Callable[[], object]) -> None:
-        """Queue a function that changes a dialog, to be retried until the dialog reaches this
-        node.
+        """Queue a change to a dialog that has not yet been replicated to this node.
+        `retry_failed_commits` calls `apply_change` later, when the dialog may have arrived.
         """
         self.changes_awaiting_replication.append(apply_change)
 

@@ -46,8 +46,9 @@ def call_key_of_cdr(cdr: CdrFields) -> str:
 
 
 def _outcome_certainty(cdr: CdrFields) -> int:
-    """Return a score from 0 to 7 for choosing between duplicate CDRs of one call. An answered call
-    scores 4, an observed answer time adds 2, and an end that was not a timeout adds 1.
+    """Return how reliable a CDR's account of its call is, as a score from 0 to 7, for choosing
+    between duplicate CDRs. An answered call scores 4, an observed answer time adds 2, and an end
+    that was not a timeout adds 1.
     """
     inferred = cdr.get("inferred") or ()
     is_answered = cdr.get("answer") is not None

@@ -1,4 +1,5 @@
-"""Periodic dialog sweep: end or remove due dialogs and clean up stale profile members.
+"""Periodic scan of the dialog table. It ends calls that have timed out, removes the records of
+ended calls, and removes ended calls from the dialog profiles.
 
 The next sweep finds whatever was left undone, so the process may be killed at any point.
 """
@@ -82,7 +83,7 @@ class DialogSweep:
     def on_live_dialog_timer(self, dialog: Dialog) -> None:
         """Handle an ongoing call whose timer has expired.
 
-        By default the call is ended, because its maximum lifetime is over.
+        Unless a subclass overrides this, the call is ended for exceeding its maximum lifetime.
         """
         dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0)
 
@@ -197,8 +198,8 @@ class DialogSweep:
         The CDR waits in three cases:
 
         - The call's answer or end was inferred, not seen in a SIP message.
-        - The call has failed, but the peer may still have it as ringing. The peer would then
-          receive the failure response again.
+        - The call has failed, but a peer may still record it as ringing. That peer could yet
+          receive a retransmission of the failure response.
         - A split brain was seen, so the peer has been handling calls too.
         """
         is_uncertain = self._has_seen_split_brain or is_outcome_inferred(payload)
@@ -222,11 +223,11 @@ class DialogSweep:
         """Delete one batch of the markers of deleted dialogs (tombstones) whose version is below
         `cutoff_version`. Return how many were deleted.
 
-        If the table is nearly full, newer tombstones are deleted too.
+        If the table is nearly full, any tombstone older than `MIN_TOMBSTONE_AGE_S` may be deleted.
 
-        Tombstones with versions below `replicated_version` have reached every peer. A later
-        tombstone is kept if a peer knows its call, because that peer still needs it. Even such a
-        tombstone is deleted when the table is almost out of space.
+        A tombstone whose version is `replicated_version` or higher may not have reached every peer.
+        It is kept if a peer knows its call, because that peer still needs it. Such a
+        tombstone is deleted only once the table is filled to `MAX_TABLE_FILL_FRACTION`.
         """
         store = self.tracker.store
         table = store.table

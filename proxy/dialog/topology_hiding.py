@@ -148,7 +148,7 @@ def is_b2bua_record(payload: bytes) -> bool:
 def _read_hiding_field(payload: bytes) -> bytes:
     """Return the serialized topology hiding state from the encoded dialog record `payload`.
 
-    It is a list keyed by callee tag; the entry with an empty key applies to all callees.
+    It consists of encoded (callee tag, value) pairs. An empty tag applies to all callees.
     """
     return read_extension(payload, b"hidden")
 
@@ -184,8 +184,8 @@ def hiding_state_after_transfer(hiding: TopologyHidingState) -> TopologyHidingSt
 
 
 def record_has_own_routes(payload: bytes, tag: bytes, hiding: TopologyHidingState) -> bool:
-    """Return True if the encoded dialog record `payload` already stores, for the callee with the To
-    tag `tag`, the same Route values of this server as the topology hiding state `hiding`.
+    """Return True if this server's Route values in `hiding` are already stored for a callee.
+    `payload` is the encoded dialog record, and `tag` is the callee's To tag.
     """
     return find_pair_value(_read_hiding_field(payload), tag) == hiding.own_routes
 
@@ -216,7 +216,8 @@ def record_fields_for_hiding_state(
 def record_fields_for_cseq_offset(
     payload: bytes, leg_offset: int, first_cseq: int
 ) -> dict[bytes, bytes]:
-    """Return the dialog record fields that store how a callee's CSeq numbers are renumbered.
+    """Return the dialog record fields that store a callee's CSeq offset. B2BUA mode subtracts this
+    number from the CSeq of each request that the callee sends.
 
     The offset makes the callee's first request, with CSeq `first_cseq`, reach the caller as CSeq 1.
     If this server has already sent a request on the callee's behalf, the offset is 0.

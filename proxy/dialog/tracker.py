@@ -180,7 +180,8 @@ class DialogTracker:
         return make_dialog(self.store, key, payload, commit_stamp)
 
     def on_failure_of_unknown_call(self, response: Message, branch: bytes) -> None:
-        """Record a failure response to an INVITE whose dialog only an unreachable node may have.
+        """Record a failure response to an INVITE for which this node has no dialog. This is done
+        only while replication is not in sync, because an unreachable node may then have the dialog.
 
         `branch` is the branch parameter of the caller's Via.
         """
@@ -320,9 +321,9 @@ class DialogTracker:
 
 
 def _creation_time_after(old_record: bytes, did: bytes, now_ms: int) -> int:
-    """Return the creation time in ms for a new dialog record that replaces `old_record`. If the
-    dialog ID `did` is unchanged, the old time is kept. Otherwise the result is the current time,
-    but always later than the old one.
+    """Return the creation time in ms for a dialog record that replaces `old_record`. A dialog that
+    keeps its ID `did` also keeps its creation time. A dialog with a new ID gets the current time,
+    but at least 1 ms more than the old record's.
     """
     created_ms = get_u64(old_record, CREATED_MS_OFFSET)
     return created_ms if read_dialog_id(old_record) == did else max(created_ms + 1, now_ms)

@@ -124,8 +124,8 @@ SETUP_TIMEOUT_RESET_INTERVAL_S = 60
 class CalleeResponse:
     """A callee's response to an INVITE, with the socket and destination of its branch.
 
-    `contact` is the callee's Contact if it was rewritten, `real_address` is its real address if
-    that differs from the Contact, and `flags` are the leg's flags.
+    `contact` is the callee's Contact if it was rewritten. The callee's public address is given if
+    it differs from the Contact because of NAT. The flags are `LEG_FLAG_*` bits for the dialog leg.
     """
 
     def __init__(
@@ -313,7 +313,8 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
 
 
 def schedule_earlier_sweep_check(draft: bytearray, store: DialogStore) -> None:
-    """Make the periodic sweep check a dialog before its lifetime expires, if necessary.
+    """Set the time of a dialog's next timer check, if the periodic scan of the dialog table must
+    handle the dialog before its lifetime expires.
 
     An earlier check is needed if the dialog has keepalive pings or another timer. It is also needed
     if the dialog must be ended because a CANCEL has crossed its 2xx. The record `draft` is changed
@@ -446,7 +447,8 @@ def _bye_implies_missed_2xx(
 def copy_as_answered_without_2xx(
     payload: bytes, store: DialogStore, leg_offset: int, wall_ms: int, is_inferred: bool
 ) -> bytes:
-    """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`.
+    """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`, which
+    is the arrival time of the ACK or of a later request.
 
     This is for a leg whose 2xx passed through another node, so that this node never saw it. The
     time of the ACK is a good answer time, because the ACK follows the 2xx at once. Set

@@ -1,5 +1,5 @@
-"""A placeholder `Dialog` for handling a BYE that arrives before the call's record has been
-replicated to this node.
+"""A placeholder `Dialog` for a call whose record has not yet been replicated to this node. It lets
+the node handle an in-dialog request, such as a BYE, that arrives before the record.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 Health is checked again at each step, so a gateway that has gone down since the first choice is
 skipped.
 
-The first choice is fast even with a hundred gateways. A gateway of the top priority is picked
-without regard to health, and only that gateway is checked. The whole set is scanned only if that
+The first choice is fast even with a hundred gateways: one gateway of the top priority is picked
+first, and its health is checked afterwards. The whole set is scanned only if that
 gateway is unavailable.
 """
 

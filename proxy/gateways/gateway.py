@@ -24,7 +24,7 @@ REGISTRATION_FIELDS: Final = (
 class GatewayEntry(NamedTuple):
     """The complete definition of one gateway, from a configuration section or a table row.
 
-    Add new fields at the end. Each also needs a setting declaration or a column reader.
+    Add new fields at the end, with the setting or database column that supplies the value.
     """
 
     name: str

@@ -61,7 +61,7 @@ class Routes(GatewaySet):
 class DynamicRouter:
     """The router that chooses gateways for a dialled number by prefix, like OpenSIPS' drouting.
 
-    The rules are looked up in a `RouteTable`. The callback `decode` parses a stored value into
+    A `RouteTable` maps each prefix to its encoded rules. The callback `decode` parses them into
     rules.
     """
 

@@ -154,8 +154,8 @@ class LoadShedder:
         """Report the queueing delays of one event loop iteration to the overload controller.
 
         The controller periodically uses these delays to recompute how much load to shed.
-        `oldest_age_s` is the age of the oldest message. `queue_delay_s` is the age of the oldest
-        message in a queue that the iteration could not empty.
+        `oldest_age_s` is the age of the oldest message in any queue. `queue_delay_s` is that age
+        for only the queues that the iteration could not empty, which have a standing backlog.
         """
         if queue_delay_s < self._min_queue_delay_s:
             self._min_queue_delay_s = queue_delay_s
@@ -171,8 +171,8 @@ class LoadShedder:
         """Compute the arrival times before which queued messages count as too old to be served.
 
         The cutoffs apply to the current event loop iteration. `oldest_age_s` is the age of the
-        oldest message. `queue_delay_s` is the age of the oldest message in a queue that could
-        not be emptied.
+        oldest message in any queue. `queue_delay_s` is that age for only the queues that could
+        not be emptied, and so have a standing backlog.
         """
         self.is_too_old_to_serve = self.is_too_old_even_for_503 = False
         self.drop_if_received_before_ns = (

@@ -93,7 +93,9 @@ class LocationEditor:
         raise LockTimeout(f"the record of {aor!r} is changing too fast to mark a binding")
 
     def remove_push_token(self, aor: bytes, token: bytes, now_ms: int) -> None:
-        """Remove a push token from an AoR's bindings and cap their expiry at the normal maximum."""
+        """Remove a push notification token from an AoR's bindings. Shorten their expiry to at most
+        `max_expires` from now, the limit for bindings without a token.
+        """
         latest_expiry = now_ms // 1_000 + self.rules.max_expires
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, commit_stamp = self._read_bindings(aor)

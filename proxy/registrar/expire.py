@@ -36,9 +36,7 @@ class BindingExpiryCutoffs(NamedTuple):
 
 
 def standalone_expiry_cutoffs(node: int, now: int) -> BindingExpiryCutoffs:
-    """Return the limits for deleting expired bindings on a server that is not part of a cluster.
-    There is no grace period for clock skew, and no deletion markers (tombstones) are kept.
-    """
+    """Return the rules for deleting expired bindings on a server that is not part of a cluster."""
     return BindingExpiryCutoffs(node, now, 0, MAX_VERSION)
 
 

@@ -19,8 +19,8 @@ MAX_HOST_BYTES = 45  # length of the longest IPv6 address
 
 
 def register_via_hosts(request: Message, source: Address) -> bytes:
-    """Return a REGISTER's source host and the hosts in its lower Via headers, separated by
-    spaces.
+    """Return the hosts that a REGISTER has passed through, separated by spaces: its source address,
+    then the hosts in the Via headers below the top one.
     """
     if request.via_count == 1:
         return source.host

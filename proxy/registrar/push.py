@@ -95,7 +95,10 @@ class PushContact(NamedTuple):
 
 
 class PushablePhone(NamedTuple):
-    """A phone that can be woken by push: its AoR, its token and the ID of its last REGISTER."""
+    """A registered phone to which push notifications can be sent. `last_register_fingerprint`
+    combines the CSeq, time, NAT address and Call-ID of its last REGISTER, so it changes when the
+    phone registers again.
+    """
 
     aor: bytes
     token: bytes

@@ -79,8 +79,9 @@ def binding_strings_end_offset(payload: bytes, offset: int) -> int:
 
 
 def binding_string_offset(record: bytes, offset: int, string_index: int) -> int:
-    """Return the offset in a location record at which one of a binding's strings starts. `offset`
-    is the binding's offset, and `string_index` the string's index in layout.py.
+    """Return the offset in a location record at which a text field of the binding at `offset`
+    starts. `string_index` selects the field and is a constant from layout.py, such as
+    `CONTACT_INDEX`.
     """
     start = get_u32(record, offset + STRINGS_START_OFFSET)
     for i in range(string_index):
@@ -89,8 +90,8 @@ def binding_string_offset(record: bytes, offset: int, string_index: int) -> int:
 
 
 def read_binding_string(payload: bytes, offset: int, string_index: int) -> bytes:
-    """Return one string of a binding, such as its Contact, from an encoded location record.
-    `offset` is the binding's offset, and `string_index` the string's index in layout.py.
+    """Return a text field of the binding at `offset` in an encoded location record. `string_index`
+    selects the field and is a constant from layout.py, such as `CONTACT_INDEX` or `CALL_ID_INDEX`.
     """
     p = payload
     start = binding_string_offset(p, offset, string_index)
@@ -100,8 +101,8 @@ def read_binding_string(payload: bytes, offset: int, string_index: int) -> bytes
 def _append_binding_string(
     draft: BytesBuilder, payload: bytes, offset: int, string_index: int
 ) -> None:
-    """Append one string of the binding at `offset`, selected by `string_index`, to the buffer
-    `draft`.
+    """Append a text field of the binding at `offset` to the buffer `draft`. `string_index` selects
+    the field, for example `CONTACT_INDEX`.
     """
     p = payload
     start = binding_string_offset(p, offset, string_index)
@@ -111,8 +112,8 @@ def _append_binding_string(
 
 
 def binding_string_equals(payload: bytes, offset: int, string_index: int, value: bytes) -> bool:
-    """Return True if one string of the binding at `offset`, selected by `string_index`, equals
-    `value`.
+    """Return True if a text field of the binding at `offset` equals `value`. `string_index` selects
+    the field, for example `CALL_ID_INDEX`.
     """
     p = payload
     length = get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)
@@ -168,7 +169,8 @@ def _is_tombstone(payload: bytes, offset: int) -> bool:
 
 
 def location_gauge_increment(payload: bytes, count: int) -> int:
-    """Return the amount that a location record contributes to the table's `gauge_total`.
+    """Return the amount that a location record adds to `gauge_total`, the running sum from which
+    the location table's number of bindings is read.
 
     This is the record's number of bindings, not counting tombstones. A record that holds only
     tombstones contributes the large constant `TOMBSTONE_GAUGE_VALUE` instead. Both the number of

@@ -27,7 +27,8 @@ COMMIT_OUTCOME_UNKNOWN_SENTINEL: Final = -1
 
 
 class KnownDatabaseRows(NamedTuple):
-    """The database rows of one AoR, as far as this node has read or written them.
+    """This node's record of which rows the database holds for one AoR. It is based on what this
+    node has read from the database or written to it.
 
     `row_ids_and_versions` alternates row IDs and versions, in one flat tuple to save memory per
     phone. If the AoR has a single row, `static_fields_digest` is a digest of the fields that a

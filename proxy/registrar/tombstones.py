@@ -67,7 +67,9 @@ def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
 
 
 def wildcard_contact_bindings() -> list[Binding]:
-    """Return a list with one `Contact: *` binding, which stands for all of an AoR's bindings."""
+    """Return a list whose only element is a placeholder binding with the contact `*`. As in a
+    REGISTER with `Contact: *`, it stands for all bindings of an AoR.
+    """
     return [Binding(WILDCARD_CONTACT)]
 
 

@@ -1,4 +1,4 @@
-"""Released import path of `Reply`; policies rely on it."""
+"""Re-exports `Reply`, because policies written for earlier releases import it from this module."""
 
 from proxy.core.reply import Reply
 

@@ -14,7 +14,9 @@ class ScriptRecordCodec(RecordCodec):
     """
 
     def is_valid_body(self, body: bytes) -> bool:
-        """Return True if `body` decodes as a valid record."""
+        """Return True if `body` is a valid encoded record of a script table (a policy's key-value
+        table).
+        """
         try:
             decode(body)
         except CorruptRecord:
@@ -38,7 +40,9 @@ class ScriptRecordCodec(RecordCodec):
         return 0
 
     def merge(self, local: bytes, remote: bytes) -> bytes:
-        """Merge two encoded records; return `local` itself if `remote` has nothing newer."""
+        """Merge this node's and a peer's encoded copies of one script table record. Return `local`
+        itself if `remote` has nothing newer.
+        """
         if local == remote:
             return local
         merged = encode(decode(local).merged_with(decode(remote)))
@@ -50,7 +54,7 @@ class ScriptRecordCodec(RecordCodec):
         """Return the encoded script table record `body` unchanged, or None if it expired at least
         `grace_s` seconds ago.
 
-        The tombstone of a removed or replaced permanent value can be dropped once every node has
+        A removed or replaced permanent value leaves a deletion marker, kept until every node has
         it.
         """
         record = decode(body)

@@ -150,7 +150,7 @@ class ScriptTableRecord:
 
     def latest_expiry_ms(self, latest_ms: int) -> int:
         """Return the latest expiry time in ms among the values that nodes have written to this
-        record, or `latest_ms` if that is later.
+        record, or `at_least_ms` if that is later.
         """
         for part in self.node_values:
             latest_ms = max(latest_ms, part.expires_at_ms)
@@ -248,10 +248,11 @@ class ScriptTableRecord:
     def _with_node_value(
         self, new_part: PerNodeValue, live_parts: list[PerNodeValue]
     ) -> ScriptTableRecord:
-        """Return a copy of the record in which one node's value, `new_part`, is added or updated.
+        """Return a copy of the record in which one node's share of a counter is added or replaced
+        by `new_value`.
 
-        `live_parts` are the record's unexpired values. An expired value is dropped if it was
-        created before all of those and before `new_part`.
+        `deleted_up_to_version` advances to drop expired values. It can only cover those that were
+        created before `new_value` and before all `unexpired_values`.
         """
         first_version, deleted_up_to = new_part.created_version, self.deleted_up_to_version
         for part in live_parts:
@@ -335,7 +336,7 @@ def encode(record: ScriptTableRecord) -> bytes:
 
 
 def decode(body: bytes) -> ScriptTableRecord:
-    """Parse a serialized record; raise CorruptRecord if it is invalid."""
+    """Parse a serialized script table record; raise CorruptRecord if it is invalid."""
     if len(body) < _RECORD_HEADER_BYTES:
         raise CorruptRecord("a table record is too short")
     p = body

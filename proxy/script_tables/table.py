@@ -133,7 +133,7 @@ class ScriptTable:
     def increment(self, key: StrOrBytes, by: int = 1, seconds: float | None = None) -> int:
         """Add `by` to a counter and return the result.
 
-        An existing counter keeps its expiry, unless `seconds` restarts it for this node's count.
+        An existing counter keeps its expiry. `seconds` sets a new one for this node's increments.
         """
         by, reset_expiry = _validate_number(by), seconds is not None
         now_ms = self._context.now_ms()
@@ -182,7 +182,7 @@ class ScriptTable:
         """Atomically replace the record of `key` with the result of the callback `update`, and
         return the new record.
 
-        On a lock timeout the update is lost and counted.
+        If the table's lock times out, the update is dropped and an error counter is incremented.
         """
         writer, storage_key = self._context, self._storage_key(key)
         if self._before_write_hook is not None:
@@ -234,7 +234,10 @@ def validate_value(value: StrOrBytes | int) -> TableValue:
 
 
 def _validate_number(value: int) -> int:
-    """Return `value` if it is an integer in range; raise TypeError or ValueError if not."""
+    """Return `value` if it is an integer between -`MAX_SCRIPT_TABLE_INTEGER` and
+    `MAX_SCRIPT_TABLE_INTEGER`. Raise TypeError for another type and ValueError for an integer
+    outside that range.
+    """
     if not isinstance(value, int):
         raise TypeError(f"a table increment must be an integer, not {value!r}")
     if abs(value) > MAX_SCRIPT_TABLE_INTEGER:

@@ -52,15 +52,16 @@ class DialogTable(FileBackedHashTable):
     def opensips_hash_size(self) -> int:
         """The size of OpenSIPS' dialog hash table, used to make compatible dialog IDs.
 
-        It is 0 while dialogs are replicated to a 0.1.0 node, which understands only its own ID
+        It is 0 while a replication peer runs sipherd 0.1.0, which understands only its own ID
         format.
         """
         return self.arena.u32(_OPENSIPS_HASH_SIZE_OFFSET)
 
     def set_opensips_hash_size(self, size: int) -> None:
-        """Set the size of OpenSIPS' dialog hash table, for generating dialog IDs in its format.
+        """Set the size of OpenSIPS' dialog hash table, which is needed to generate dialog IDs that
+        OpenSIPS accepts.
 
-        0 selects the format of sipherd 0.1.0. Called at startup and by the clusterer.
+        With size 0, IDs keep the format of sipherd 0.1.0. Called at startup and by the clusterer.
         """
         self.arena.put_u32(_OPENSIPS_HASH_SIZE_OFFSET, size)
 

@@ -55,7 +55,9 @@ class DrainingWorkerCalls:
 
     @staticmethod
     def from_arena(arena: Arena) -> DrainingWorkerCalls:
-        """Return the set of draining calls in an existing memory mapping, without modifying it."""
+        """Open the set of a draining worker's Call-ID hashes in shared memory that is already
+        mapped. The file header is checked, and nothing is written.
+        """
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
             arena,

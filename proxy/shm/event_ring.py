@@ -4,8 +4,8 @@ One process writes and holds the file lock. All other processes read without a l
 
 Layout, by byte offset:
 
-- 576: u64 head, the position of the next event
-- 584: u64 floor, the position of the oldest intact event
+- 576: u64 write position, where the next event will be stored
+- 584: u64 position of the oldest event that has not been overwritten
 - 592: u64 position of the newest event
 - 4096: one u64 per hash bucket, the position of its newest event
 - then the ring itself
@@ -14,8 +14,8 @@ An event has u32 size (0: continue at the start of the ring), u32 0, four u16 bu
 party, source, Call-ID), four u32 distances to the previous event in each bucket (in units of 8
 bytes; 0: none), and the body.
 
-Positions count bytes and never wrap. Storing the head commits an event. A new writer links the last
-event again, in case the previous writer died before doing so. A link below the floor is invalid.
+Positions count bytes and never wrap. Advancing the write position commits an event. A new writer
+indexes the newest event again, in case of a crash. Positions before the oldest event are invalid.
 """
 
 from __future__ import annotations

@@ -97,7 +97,9 @@ class FloodSourceTable:
 
     @staticmethod
     def from_arena(arena: Arena) -> FloodSourceTable:
-        """Return the source table in an existing mapping, without modifying it."""
+        """Open the flood table that already exists in the shared memory `arena`, without modifying
+        it.
+        """
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         bucket_count, interval_ms, limit = header.geometry[:3]
         layout.raise_if_header_mismatch(

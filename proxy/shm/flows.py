@@ -86,7 +86,9 @@ class FlowTable:
     # -- used by the owning process ------------------------------------------------------------
 
     def reset(self) -> None:
-        """Empty the connection table for a newly started streams process and mark it as running."""
+        """Empty the connection table when its streams process starts, and record that the process
+        accepts connections.
+        """
         self.set_process_state(STREAMS_PROCESS_STOPPED)
         self.arena.zero(
             _FLOW_SLOTS_OFFSET, self.arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET) * _FLOW_SLOT_BYTES
@@ -215,8 +217,8 @@ class FlowTable:
 
 
 class FlowTables:
-    """The tables of open TCP, TLS and WebSocket connections of all processes on this node that
-    handle such connections.
+    """This node's tables of open TCP, TLS and WebSocket connections: one `FlowTable` for each
+    process that handles such connections.
     """
 
     def __init__(self, tables: list[FlowTable]) -> None:

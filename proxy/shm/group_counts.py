@@ -13,7 +13,7 @@ groups of 256 bytes and members of 32 bytes:
 - Member: u32 group + 1 (0: free; bit 31: being reassigned), u32 join time, u32 hash of the dialog
   key; at 16, the dialog ID.
 
-A group is a profile with one value. Its hash determines its possible slots and its stripe lock. A
+A group (or entry) is one profile value. Its hash determines its possible slots and stripe lock. A
 member can be in any of 128 slots, chosen by the hash of its dialog ID. The first word of the member
 slot is authoritative, and the group's count is derived from it. Before changing either, the lock
 holder records the slot and the previous count.

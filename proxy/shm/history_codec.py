@@ -1,10 +1,12 @@
-"""Encoded history events (history.py): building, indexing and comparing them without decoding.
+"""The binary format of call and registration history events (history.py). The functions here build,
+index and compare events without decoding them. An event is a 36-byte header followed by eleven text
+fields. The table gives each field's byte offset, type and meaning.
 
     0   u8  kind            1   u8  length of the account           2   u16 status code
     4   u16 node            6   u8  length of the transferor        7   u8  length of the details
     8   u64 time in ms      16  u32 duration in ms      20  u32 occurrences 24  u32 repeat span in s
     28  u8  lengths of: user, callee, source, Call-ID, rejecter, phrase, gateways, number
-    36  those eight texts, and then account, transferor and details, which 0.1.0 does not know
+    36  those eight texts, and then account, transferor and details (added after sipherd 0.1.0)
 
 Some events are also linked into a list per category. The second u32 of the ring's event header is
 the distance to the previous event of the category, in units of 8 bytes (0: none). The file header
@@ -178,8 +180,9 @@ def add_answered_call(ring: EventRing, body: bytes) -> bool:
 
 
 def list_similar_events(ring: EventRing, body: bytes, depth: int) -> list[tuple[int, bytes]]:
-    """Return (position, encoded event) for each recent history event with the same kind and parties
-    as the encoded event `body`.
+    """Return (position, encoded event) for recent history events that the encoded event `body`
+    repeats or duplicates. They have the same kind and parties, and either the same timestamp or the
+    same status code other than 200.
 
     The newest `depth` events of the user's index bucket are searched.
     """
@@ -267,7 +270,9 @@ def _bucket_of_name(event: bytes, field_index: int) -> int:
 
 
 def _bucket_of_source(event: bytes) -> int:
-    """Return the search index bucket for the source host of an encoded history event."""
+    """Return the hash bucket in which a search of the history by source host finds this encoded
+    event. The port and any IPv6 brackets are ignored.
+    """
     offset, end = _text_offset(event, _SOURCE_FIELD), _text_offset(event, _SOURCE_FIELD + 1)
     colon = end - 1
     while colon > offset and event[colon] != _COLON:

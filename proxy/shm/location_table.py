@@ -11,7 +11,10 @@ _TOMBSTONE_GAUGE_VALUE = layout.TOMBSTONE_GAUGE_VALUE
 
 
 class LocationTable(FileBackedHashTable):
-    """The shared memory table of registrations, keyed by AoR, with expiry in Unix seconds.
+    """The shared memory table of registrations, keyed by AoR, with expiry in Unix seconds. For
+    statistics, each record stores its number of live bindings. A record whose bindings were all
+    removed stores a large constant instead, so that one sum yields both the number of bindings and
+    the number of such AoRs.
 
     For statistics, each record stores its number of live bindings, or the special value
     `layout.TOMBSTONE_GAUGE_VALUE` if all its bindings were removed.

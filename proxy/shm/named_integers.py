@@ -43,7 +43,9 @@ class NamedSharedIntegers:
         return NamedSharedIntegers(arena, capacity)
 
     def integer_offsets(self) -> list[int]:
-        """Return the memory offsets of all integers in the table, even unnamed ones."""
+        """Return the memory offset of the integer in every slot of the table, including slots that
+        are not in use.
+        """
         return [offset + 8 for offset in self._slot_offsets]
 
     def find_offset(self, name: bytes) -> int:

@@ -4,7 +4,7 @@ The writer numbers the events. The delivering process stores the last accepted n
 file, so either process can be killed at any time. An event that is overwritten before it is
 accepted is lost, and the gap in the numbers shows how many were lost.
 
-Header words: at 600, the last accepted number; at 608, a timestamp for the writer; at 616, the
+Header fields: at byte 600, the last accepted number; at 608, `events_queued_until_ms`; at 616, the
 newest number (all u64). An event consists of its u64 number, its ID and its text.
 """
 
@@ -48,7 +48,9 @@ class EventOutbox(EventFile):
 
     @classmethod
     def open_exclusive(cls, path: str) -> Self:
-        """Open the outbox for writing; raise ShmError if it is invalid or has a writer."""
+        """Open the outbox as its only writer. Raise ShmError if the file is invalid or another
+        process has it open for writing.
+        """
         outbox = super().open_exclusive(path)
         outbox.newest_sequence_number = outbox.last_delivered_sequence
         for _, event in outbox._iter_events_from(outbox.ring.oldest_position()):

@@ -21,7 +21,7 @@ _RUNNING_PROCESS_MASK: Final = 0xFFFF
 class PeriodicTaskCoordinator:
     """Coordinator that lets only one process of a node run each periodic policy task at a time.
 
-    `row` is the current process's row in the process table. Times are monotonic ms.
+    `row` is this process's index in the shared process table. Times are monotonic milliseconds.
     """
 
     def __init__(self, task_states: NamedSharedIntegers, row: int) -> None:

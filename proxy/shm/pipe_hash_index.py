@@ -1,4 +1,6 @@
-"""Cleanup of deletion markers in the hash index of rate limit pipes, to keep lookups short."""
+"""Maintenance of the hash index that finds a rate limit counter (a "pipe") by name. Deleted pipes
+leave markers (tombstones) in the index, and removing those keeps lookups fast.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +16,8 @@ _NAME_OFFSET = pipe_layout.PIPE_NAME_OFFSET
 
 
 class RateLimitHashIndex:
-    """The hash index by which rate limit pipes are found by name. The calling code must hold the
-    lock of the pipe table.
+    """The hash index that finds a rate limit counter (a "pipe") by its name. The calling code must
+    hold the lock of the pipe table.
     """
 
     def __init__(self, arena: Arena, tags: int, entries_at: int, stride: int, seed: int) -> None:

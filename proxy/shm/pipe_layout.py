@@ -1,4 +1,6 @@
-"""The layout of the shared file of rate limit pipes.
+"""The layout of the shared memory file that holds the named rate limits, which OpenSIPS calls
+pipes. The file has a header, a mutex, a hash index by pipe name and one entry per pipe. A "tag"
+below is one slot of that index.
 
 By byte offset:
 
@@ -79,7 +81,9 @@ FILE_LAYOUT: Final = (
 
 
 class PipeTiming(NamedTuple):
-    """Timing parameters common to all rate limit pipes, named as in OpenSIPS, in ms."""
+    """The lengths of the counting interval, the sliding window and its time slots, and the idle
+    time after which a rate limit (pipe) expires. All are in milliseconds and apply to all pipes.
+    """
 
     timer_interval_ms: int = 10_000
     window_size_ms: int = 10_000
@@ -89,12 +93,15 @@ class PipeTiming(NamedTuple):
 
     @property
     def window_slot_count(self) -> int:
-        """The number of time slots in the sliding window of the SBT rate limit algorithm."""
+        """The number of time slots in the sliding window of the slot-based taildrop (SBT) rate
+        limit algorithm.
+        """
         return self.window_size_ms // self.slot_period_ms
 
     @property
     def stored_slot_count(self) -> int:
-        """The number of time slots that each rate limit pipe stores counts for.
+        """The number of request counters that each rate limit (pipe) stores for its sliding window.
+        The window is divided into short time slots, each with one counter.
 
         It exceeds the sliding window by a few slots, so that a process that stalled briefly still
         finds its whole window.

@@ -61,8 +61,8 @@ def _read_pipe_snapshot(pipes: RateLimitTable, entry: int, now_ms: int) -> PipeS
 def declare_pipe(
     pipes: RateLimitTable, name: bytes, limit: int, algorithm: int, now_ms: int
 ) -> bool:
-    """Create a rate limit pipe from the configuration, which never expires. Return False if the
-    table is full.
+    """Create a rate limit pipe that the configuration defines. Such a pipe never expires. Return
+    False if the table is full.
     """
     entry = pipes.find_or_create_pipe(name, limit, algorithm, now_ms)
     if entry:

@@ -1,4 +1,5 @@
-"""Rate limit pipes whose counts are shared by all processes.
+"""Rate limiters whose request counts are in shared memory, so that all processes share them. As in
+OpenSIPS, a named rate limiter is called a pipe.
 
 A counter is one word that holds a u32 count and a u32 epoch, the number of the time interval that
 the count belongs to. A word from an earlier interval counts as zero. The word changes only by
@@ -159,7 +160,8 @@ class RateLimitTable:
         return ADMITTED
 
     def limit_for_interval(self, limit: int) -> int:
-        """Return the number of requests that a rate limit allows in one timer interval.
+        """Return the number of requests that a rate limit allows in one counting interval, whose
+        length is the setting `timer_interval`.
 
         `limit` is per second, unless the setting `limit_per_interval` makes it per interval
         already.
@@ -290,7 +292,8 @@ class RateLimitTable:
         return self._increment_counter(counters_offset + 8 * (epoch & 1), epoch & _MASK32)
 
     def _sliding_window_count(self, counters_offset: int, now_ms: int) -> int:
-        """Estimate a rate limit pipe's request count over the last timer interval.
+        """Estimate a rate limit pipe's request count in a sliding window that ends now and is one
+        counting interval long (the setting `timer_interval`).
 
         `counters_offset` is the offset of the two counters for the current and the previous fixed
         interval.
@@ -487,8 +490,8 @@ class RateLimitTable:
         return 0
 
     def remove_idle_pipes(self, now_ms: int) -> int:
-        """Remove the rate limit pipes that have been unused for `expire_time`, and return how many
-        were removed. The timekeeper process calls this.
+        """Remove the rate limit pipes that have been unused for longer than the setting
+        `expire_time`, and return how many were removed. The timekeeper process calls this.
         """
         removed = 0
         if not self._lock():  # also repairs the table if the last holder died

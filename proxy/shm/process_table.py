@@ -63,8 +63,8 @@ class ProcessRow(NamedTuple):
 class Counters:
     """The statistics counters of one process, in shared memory. Only that process may change them.
 
-    Counters that do not fit in the main file are stored in a second file and accessed through
-    `extension`.
+    Counters that do not fit in the main file are stored in a second file. The constructor gets
+    those as `extension`.
     """
 
     def __init__(

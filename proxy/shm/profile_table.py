@@ -443,7 +443,7 @@ class ProfileTable:
         recovery.
 
         If this process crashes midway, the next holder of the lock uses the record to correct the
-        group's count. The operation code is written last, because it marks the record as valid.
+        dialog count. The operation code is written last, because it marks the record as valid.
         """
         self.arena.put_u32(stripe_offset + _PENDING_OP_ENTRY_OFFSET, entry_index)
         self.arena.put_u32(stripe_offset + _PENDING_OP_MEMBER_SLOT_OFFSET, member)
@@ -605,7 +605,7 @@ class ProfileTable:
     def _find_peer_slot(self, entry_offset: int, node: int, now: int) -> int:
         """Return the offset of the slot for a peer node's dialog count in a profile entry.
 
-        Return 0 if all seven slots hold unexpired counts of other nodes.
+        An entry has seven such slots. Return 0 if all hold unexpired counts of other nodes.
         """
         free_offset = 0
         for offset in range(

@@ -15,7 +15,7 @@ MAX_TIMESTAMP: Final = 0xFFFF_FFFF_FFFF_FFFF
 class ScriptRecordStore(FileBackedHashTable):
     """The shared memory table that stores the records of a policy's key-value table.
 
-    Expiry times are in Unix ms. Its statistics total (`gauge_total`) is the number of keys that
+    Expiry times are in Unix ms. For this table, `gauge_total` reports the number of keys that
     have a value.
     """
 

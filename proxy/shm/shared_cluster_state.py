@@ -162,7 +162,8 @@ class SharedClusterState:
     # -- expiry horizon ----------------------------------------------------------------------------
 
     def expiry_cutoffs(self, tag: bytes = b"") -> tuple[int, int, int]:
-        """Return the values that decide when replicated records may be deleted.
+        """Return the values that decide when expired records and tombstones (markers of deleted
+        records) may be removed from a replicated table.
 
         The result is (this node's ID, grace period in seconds, tombstone cutoff). A record created
         by another node is kept for the grace period after it expires, because its expiry time
@@ -238,14 +239,15 @@ class SharedClusterState:
         self.arena.put_u64(_PEER_SYNC_STATE_OFFSET, state)
 
     def clusterer_start_epoch(self) -> int:
-        """Return the number (epoch) that identifies the latest run of the clusterer process.
+        """Return the ID of the latest run of the clusterer process. It changes whenever that
+        process restarts.
 
         Return 0 if the clusterer has not been started since the supervisor started.
         """
         return self.arena.u64(_CLUSTERER_START_EPOCH_OFFSET)
 
     def set_clusterer_start_epoch(self, epoch: int) -> None:
-        """Store the number (epoch) that identifies the current run of the clusterer process.
+        """Store the ID of the current run of the clusterer process.
 
         Only the clusterer may call this.
         """

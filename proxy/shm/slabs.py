@@ -1,4 +1,6 @@
-"""A crash-safe slab allocator: about thirty slot sizes, 64 KiB pages, O(1) free lists.
+"""A crash-safe slab allocator for the records of a shared hash table. Memory is divided into 64 KiB
+pages, and each page into slots of one of about thirty sizes. Free slots are kept in lists, so
+allocation is O(1). A stripe, below, is a group of hash buckets that share one lock.
 
 A slot's state word is authoritative: the slot belongs on its page's free list if and only if it is
 FREE. If a process dies holding a list's lock, the list is rebuilt from the states, so no slot is

@@ -7,7 +7,7 @@ in place, except for its `next` link.
 list; never two locks of the same kind. No memory is allocated and nothing is logged or awaited
 under these locks. Slot allocation skips a locked list and tries the next of the four; only as a
 last resort does it wait, for at most 20 ms. Freeing tries the lock 200 times and then leaves the
-slot to the scavenger.
+slot to the scavenger, the periodic task that frees leaked slots.
 
 **Readers** take no lock. They load the stripe's epoch, walk the chain, copy the record and load the
 epoch again. An unchanged epoch means that no slot of the stripe was freed meanwhile, so the copy is
@@ -102,7 +102,8 @@ class SharedHashTable(HashChains):
     # -- records ---------------------------------------------------------------------------------
 
     def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-        """Return the payload stored under a key and its stamp, or (None, 0) if it is absent.
+        """Return a record's payload and commit stamp, or (None, 0) if the key is absent. The commit
+        stamp is a number that changes whenever the record is written.
 
         The stamp identifies this state of the record. `commit` uses it to detect a concurrent
         change.
@@ -201,7 +202,9 @@ class SharedHashTable(HashChains):
             self.arena.unlock(stripe_offset)
 
     def expires_at(self, key: bytes) -> int:
-        """Return a record's expiry time in the unit its writer uses, or 0 if it is absent."""
+        """Return a record's expiry time, or 0 if the key is absent. The unit depends on the table,
+        for example Unix seconds or milliseconds.
+        """
         for row in self._read_bucket(self.hash_key(key) & self.bucket_mask, False, 0):
             if row[0] == key:
                 expires_at: int = row[2]
@@ -306,7 +309,8 @@ class SharedHashTable(HashChains):
         return self.arena.u64(_RECOVERED_SLOT_COUNT_OFFSET)
 
     def set_timestamp_for_older_versions(self, now: int) -> int:
-        """Store a timestamp in the file header that only older sipherd versions read.
+        """Record in the file header that the table has lost no records up to the time `now`. Only
+        older sipherd releases read this timestamp.
 
         They take it as the time up to which the table has lost no records.
         """

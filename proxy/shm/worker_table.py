@@ -2,7 +2,7 @@
 
 Each worker has a slot, which also selects its inbox, wake-up channel, set of draining calls and
 process table row. Every word has one writer: the supervisor writes commands and the worker writes
-its phase. The table's `version` increases with every change that workers must see, and each worker
+its phase. `commands_version` increases with every change that workers must see, and each worker
 acknowledges it.
 
 Layout of `workers.table`: u32 version and u32 stopping flag at 4096, then 192 slots of 64 bytes
@@ -15,8 +15,8 @@ draining calls (draining_calls.py). It then reports that it is draining. From th
 pass messages for those calls to its inbox. Hashes 0 and 1 are stored as 2 and 3, because 0 and 1
 mark free and removed entries.
 
-The set has one writer and each change is one store, so a crash leaves it readable. The supervisor
-then tells the other workers to stop consulting it.
+A crash leaves the set readable: it has one writer and each change is one store. The supervisor
+tells the other workers to stop consulting the set of a worker that has crashed.
 """
 
 from __future__ import annotations
@@ -153,7 +153,9 @@ class WorkerTable:
         self.arena.put_u32(_slot_offset(worker_slot) + _WORKER_COMMAND_OFFSET, command)
 
     def set_stopping(self) -> None:
-        """Flag that the server is stopping, so workers need not wait for retransmissions."""
+        """Flag that the whole server is shutting down. Workers may then exit without waiting for
+        retransmissions.
+        """
         self.arena.put_u32(_IS_STOPPING_OFFSET, 1)
 
     def set_listeners_kept_while_draining(self, worker_slot: int, listeners: int) -> None:

@@ -198,7 +198,8 @@ def skip_quoted(data: bytes, pos: int, end: int) -> int:
 
 
 def scan_param(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
-    """Scan the header parameter that follows a ';' and return the index after it.
+    """Scan the header parameter that follows a ';' and return the index after it. Its position is
+    written into the calling code's array `offsets`.
 
     Trailing white space is skipped too. `offsets[20:24]` receives the offsets of the name start,
     name end, value start (-1 if there is no value) and value end. The name is empty if nothing

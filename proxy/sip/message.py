@@ -261,12 +261,12 @@ class Message:
 
     @property
     def from_addr(self) -> NameAddr:
-        """The From header."""
+        """The parsed From header."""
         return parse_name_addr(self.value(self._first_line_by_header_id[FROM] - 1))
 
     @property
     def to_addr(self) -> NameAddr:
-        """The To header."""
+        """The parsed To header."""
         return parse_name_addr(self.value(self._first_line_by_header_id[TO] - 1))
 
     def __repr__(self) -> str:

@@ -1,13 +1,14 @@
-"""Messages with which nodes replicate provisioned rows. Lost data is requested again.
+"""Messages with which nodes replicate provisioned rows. Lost data is requested again. The rows are
+divided into buckets, each with a checksum, so that nodes exchange only the buckets that differ.
 
-The first byte is the message type. It is followed by a `u64` mark, a hash of the names of the
+The first byte is the message type. It is followed by a `u64` hash of the names of the
 shared tables. Nodes that share different tables do not synchronize.
 
-`ROOT_HASH_ANNOUNCEMENT` (1): `u64` root hash of all checksums. Sent every two seconds and after a
+`ROOT_HASH_ANNOUNCEMENT` (1): `u64` hash of all checksums. Sent every two seconds and after a
 change.
 
 `ROW_SYNC_REQUEST` (2): `u16` first bucket, then the 4,096 `u64` bucket checksums. Sent to a node
-whose root hash differs.
+whose announced hash differs.
 
 `ROW_SYNC_RESPONSE` (3): the response, in JSON. It holds the records of the differing buckets,
 starting at the requested bucket, each as [table, key, version, checksum, rows]. A record without
@@ -57,7 +58,7 @@ class ProvisionedRecord(NamedTuple):
 class RowSyncResponse(NamedTuple):
     """A node's response to a peer's request to synchronize provisioned database rows.
 
-    It holds the records of the buckets whose checksums differ between the two nodes.
+    Records are compared in groups (buckets). The response holds those of the buckets that differ.
     `next_bucket_index` is where the next request should continue, or 0 at the end.
     """
 
@@ -83,7 +84,8 @@ def encode_root_hash_announcement(tables_hash: int, root_hash: int) -> bytes:
 
 
 def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: array[int]) -> bytes:
-    """Serialize a request for the provisioned rows in which a peer differs from this node.
+    """Serialize a request that asks a peer for its provisioned rows, from the buckets whose
+    checksums differ from this node's.
 
     `bucket_checksums` holds this node's checksum for each bucket of records, and `first_bucket` is
     the bucket at which the peer starts comparing.
@@ -96,7 +98,9 @@ def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: a
 
 
 def encode_sync_response(tables_hash: int, response: RowSyncResponse) -> bytes:
-    """Serialize the response that sends a peer the provisioned rows in which it differs."""
+    """Serialize the response to a sync request. It carries this node's provisioned rows from the
+    buckets whose checksums differ from the peer's.
+    """
     records = [tuple(record) for record in response.records]
     document = {"columns": response.columns, "rows": records, "next": response.next_bucket_index}
     return _MESSAGE_HEADER_STRUCT.pack(ROW_SYNC_RESPONSE, tables_hash) + _encode_json(document)

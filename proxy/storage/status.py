@@ -8,7 +8,8 @@ DELETIONS_WRITTEN_JSON_KEY = "removals_written"
 
 
 def deletions_written_up_to_version(storage_status: bytes, table_id: int) -> int:
-    """Return the version below which all deletions from a table have been written to the databases.
+    """Return how far the deletions from a shared table have been written to the databases. The
+    result is a record version: all deletions with a lower version are written.
 
     `storage_status` is the JSON status that the storage process publishes. The result is 0 until
     that process has published a version for the table.

@@ -137,8 +137,8 @@ class SipStreamFramer:
         return size
 
     def _set_error(self, reason: str, status: int) -> int:
-        """Record a framing error, after which no further message can be read from the stream;
-        return 0.
+        """Record a framing error, after which no further message can be read from the stream.
+        Always return 0, which the calling method returns in place of a message size.
         """
         self.error = BadMessage(reason, status)
         return 0

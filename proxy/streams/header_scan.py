@@ -229,7 +229,7 @@ def scan_branch_and_method(message: bytes, with_method: bool) -> HeaderScan:
 def ensure_content_length(message: bytes) -> bytes:
     """Add Content-Length if it is missing, because streams require it (RFC 3261 §20.14).
 
-    UDP and WebSocket senders may omit the header. As a shortcut, a message that ends with a
+    UDP and WebSocket senders may omit the header. To skip the header scan, a message that ends in a
     Content-Length line is returned unchanged. This is safe even if that text is really the end of
     the body, because the parser has then already added a real header.
     """

@@ -33,7 +33,7 @@ ON_THE_PHONE_ACTIVITY: Final = (
 
 def dialog_info_document(watched_uri: bytes, version: int, dialog: str) -> bytes:
     """Build the `application/dialog-info+xml` body of a BLF NOTIFY, with a user's full dialog
-    state. `watched` is the user's URI, `version` is the document's version, and `dialog` is its
+    state. `watched_uri` is the user's URI, `version` is the document's version, and `dialog` is its
     `<dialog>` element.
     """
     return DIALOG_INFO_TEMPLATE.format(version, xml_attribute(watched_uri), dialog).encode()
@@ -74,8 +74,8 @@ def dialog_element(
 
 
 def presence_document(watched_uri: bytes, state: str) -> bytes:
-    """Build the `application/pidf+xml` body of a presence NOTIFY, with RPID (RFC 4480). `watched`
-    is the user's URI, and `state` is the XML fragment from `presence_state`.
+    """Build the `application/pidf+xml` body of a presence NOTIFY, with RPID (RFC 4480).
+    `watched_uri` is the user's URI, and `state` is the XML fragment from `presence_state`.
     """
     return PIDF_TEMPLATE.format(xml_attribute(watched_uri), state).encode()
 

@@ -80,7 +80,8 @@ class WatchedUser:
 
 
 class Notifier:
-    """Scheduler that decides which BLF and presence NOTIFYs this node sends.
+    """The scheduler of BLF and presence NOTIFYs. It decides which watchers (subscribers) this node
+    must notify, and when. The workers do the sending.
 
     Args:
         is_responsible: Returns True if this node is responsible for a watcher (rule R13 in

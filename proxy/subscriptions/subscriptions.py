@@ -85,7 +85,9 @@ def decode_watchers(payload: bytes | None) -> list[Binding]:
 
 
 def _has_subscription(payload: bytes | None, subscription_id: bytes) -> bool:
-    """Return True if a record contains a subscription, avoiding a full decode if possible."""
+    """Return True if `payload`, an encoded record of the subscription table, contains the
+    subscription with this ID. The record is decoded only if the ID occurs in its bytes.
+    """
     if payload is None or subscription_id not in payload:
         return False
     return any(watcher.instance == subscription_id for watcher in decode_watchers(payload))
@@ -151,7 +153,7 @@ class Subscriptions:
     def save_subscription(self, aor: bytes, watcher: Binding, now_ms: int) -> bool:
         """Add or update a subscription; return False if the user has too many watchers.
 
-        `TableFull` and `LockTimeout` leave the table unchanged.
+        May raise `TableFull` or `LockTimeout`, in which case the table is unchanged.
         """
         watcher.reg_id = 1  # identify it by its instance field, not by its contact
         watcher.origin, watcher.tag, watcher.modified = self.node, self.sharing_tag, now_ms // 1_000

@@ -66,7 +66,9 @@ class TracedMessageStore(EventFile):
         return traced_messages[:max_messages][::-1]
 
     def initial_invites(self) -> list[tuple[TracedMessage, Message]]:
-        """Return the first INVITE of each traced call, newest first, as (stored, parsed) pairs."""
+        """Return the first INVITE of each traced call, newest first. Each item is a pair of the
+        stored `TracedMessage` and the SIP `Message` parsed from it.
+        """
         invites: dict[bytes, tuple[TracedMessage, Message]] = {}
         position = self.ring.oldest_position()
         while position and (body := self.ring.read_body(position)):

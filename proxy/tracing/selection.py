@@ -80,7 +80,9 @@ class TraceFilter:
         self.host = parse_address(trace.ip.encode(), 0).host if trace.ip else b""
 
     def may_match(self, data: bytes, host: bytes) -> bool:
-        """Return True if the raw message could match, so that it is worth parsing."""
+        """Return False if the unparsed message `data` cannot match this trace filter. This quick
+        check avoids parsing most messages; True means that the message must be parsed to decide.
+        """
         return (
             (self.host == b"" or self.host == host)
             and (self.caller is None or contains_text(data, self.caller.user))

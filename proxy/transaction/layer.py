@@ -136,7 +136,9 @@ class TransactionUser(TimerOwner):
 
 
 class Transaction(TransactionEntry):
-    """A SIP server or client transaction; `machine` selects one of the four state machines.
+    """A SIP server or client transaction. `transaction_type` selects one of the four state machines
+    of RFC 3261 §17: client or server, INVITE or non-INVITE. `address` is the remote address to
+    which its messages are sent.
 
     `datagram` is the message to retransmit: a server's last response, or a client's request or,
     after a non-2xx final response, its ACK. `call_id_hash` is the Call-ID hash, or 0 if it was not
@@ -207,7 +209,8 @@ class Transaction(TransactionEntry):
 
 
 class TransactionLayer:
-    """All SIP transactions of one worker.
+    """All SIP transactions of one worker. Their memory is limited by counting slots of
+    `BYTES_PER_TRANSACTION_SLOT` bytes; each transaction takes at least one.
 
     `capacity` limits their total number of slots (see `is_full`). A large message takes several
     slots, because it is kept as long as its transaction. `outbox` collects (datagram, address,
@@ -248,7 +251,9 @@ class TransactionLayer:
         return self.capacity_slots_used + 1 >= self.capacity
 
     def reserve_capacity(self, transaction: Transaction, size: int) -> None:
-        """Count a stored message of `size` bytes against the transaction layer's capacity.
+        """Count a stored message of `size` bytes against the transaction layer's capacity. Capacity
+        is measured in slots: a transaction takes one, plus one for every
+        `BYTES_PER_TRANSACTION_SLOT` bytes of its largest message.
 
         A large message makes its transaction occupy several slots.
         """
@@ -307,7 +312,9 @@ class TransactionLayer:
         return self.find_server_transaction(cancel, "INVITE")
 
     def find_server_transaction(self, request: Message, method: str) -> Transaction | None:
-        """Return the server transaction with this method and the request's key, or None."""
+        """Return the server transaction for `method` that matches `request` by the rules of RFC
+        3261 §17.2.3, or None.
+        """
         if not self.server_transactions.count:
             return None  # avoids computing the key
         transaction: Transaction | None = self.server_transactions.find(
@@ -407,8 +414,8 @@ class TransactionLayer:
             self.outbox.append((datagram, address, listener, None))
 
     def _deliver_locally(self, datagram: bytes) -> None:
-        """Pass a response to `on_response_to_local_request`, because this worker itself originated
-        the request.
+        """Deliver the response to a request that this worker generated itself. It goes to the
+        `on_response_to_local_request` callback instead of the network.
         """
         if datagram and self.on_response_to_local_request is not None:
             self.on_response_to_local_request(datagram)
@@ -416,7 +423,9 @@ class TransactionLayer:
     def run_transition(
         self, transaction: Transaction, stimulus: int, message: Message | None, now: float
     ) -> bool:
-        """Run one state machine transition; return False if the stimulus is ignored."""
+        """Apply an event (`stimulus`), such as a received message or an expired timer, to a
+        transaction's state machine. Return False if the current state ignores that event.
+        """
         row = (transaction.machine * STATE_COUNT + transaction.state) * STIMULUS_COUNT + stimulus
         state = NEXT_STATE[row]
         if state == STIMULUS_IGNORED:
@@ -485,7 +494,10 @@ class TransactionLayer:
             )
 
     def _start_retransmit(self, transaction: Transaction, now: float) -> None:
-        """Start timer A, E or G: T1, then doubling; E and G stop at T2 (§17.1.2.2, §17.2.1)."""
+        """Start the retransmission timer (timer A, E or G of RFC 3261). The first interval is T1,
+        and each later one is twice as long. The intervals of timers E and G never exceed T2
+        (§17.1.2.2, §17.2.1).
+        """
         if transaction.address.transport and transaction.machine != CLIENT_NON_INVITE:
             return  # reliable transport; timer E still runs, to detect slow responses
         if not transaction.retransmit_interval_s:
@@ -550,7 +562,9 @@ class TransactionLayer:
             user.on_transport_error(transaction, now)
 
     def abandon_transaction(self, transaction: Transaction) -> None:
-        """Terminate a transaction that will get no response (RFC 4320 §4.2, RFC 3261 §9.1)."""
+        """Terminate a transaction at once, without sending anything. This is for a request that
+        will never get a final response (RFC 4320 §4.2, RFC 3261 §9.1).
+        """
         transaction.state = STATE_TERMINATED
         self._clean_up(transaction)
 

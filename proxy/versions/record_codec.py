@@ -80,7 +80,8 @@ class RecordCodec:
     def remove_expired_parts(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
-        """Return a record without its expired parts, or None if nothing is left.
+        """Return a copy of a record without its expired entries, such as the expired bindings of an
+        AoR. Return None if no entry is left.
 
         Tombstones with versions below `tombstone_cutoff` are removed too.
         """
@@ -90,7 +91,8 @@ class RecordCodec:
 def merge_peer_record(
     codec: RecordCodec, local: bytes | None, remote: bytes, cutoffs: tuple[int, int, int, int]
 ) -> bytes | None:
-    """Merge a peer's record into the local one; return the result, or None if unchanged.
+    """Merge the record `remote`, received from a peer, into the local record `local`. Return the
+    record to store, or None if there is nothing to store.
 
     If there is no local record, the expired parts of the peer's record are dropped, according to
     `cutoffs` (see `SharedClusterState.expiry_cutoffs`). If there is one, even expired data from the

@@ -1,4 +1,6 @@
-"""Reads CDR files as they reach a billing system: compressed, cut off, joined or reformatted."""
+"""Reads CDRs from files, including files that were compressed, truncated, concatenated or
+reformatted on their way to a billing system.
+"""
 
 from __future__ import annotations
 

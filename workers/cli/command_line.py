@@ -561,7 +561,9 @@ def db_diff(file: Path | None, config: Path) -> None:
 
 
 def _list_provisioned_rows(config: Config) -> list[str]:
-    """List the provisioned rows that nodes replicate, or would replicate by default."""
+    """List the rows, with checksums, of the tables named in `[cluster] provisioned`. If that
+    setting is empty, use the tables that are replicated by default.
+    """
     from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
     from workers.storage import setup
 
@@ -584,7 +586,7 @@ def _first_sql_url(config: Config) -> str:
 
 
 def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -> int:
-    """Run `operation` on each database, print its messages and return how many there were."""
+    """Run `operation` on each database and print its messages. Return the number of messages."""
     message_count = 0
     for number, url in enumerate(_load_config_file(config).storage.urls):
         messages = operation(url)

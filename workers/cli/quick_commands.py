@@ -24,7 +24,7 @@ DEFAULT_CONFIG_PATH: Final = next(
 
 
 def run(config: Path) -> NoReturn:
-    """Run the server in the foreground; the process ends with it."""
+    """Run the server in the foreground. Never return: the process exits when the server stops."""
     if UPGRADE_STATE_FD_ENV_VAR not in os.environ:
         _check_toml_syntax(config.absolute())
         raise_priority()  # also during imports, because phones are waiting
@@ -69,7 +69,7 @@ def reload(config: Path) -> int:
 
 
 def health(config: Path, watch: bool = False) -> int:
-    """Print the server's health as one line and return the status code.
+    """Print the server's health as one line, and return its `HealthStatus` as the exit status.
 
     With `watch`, print a line prefixed with the status code whenever the code changes.
     """

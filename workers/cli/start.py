@@ -55,7 +55,9 @@ def start_server(config: Config) -> int:
 
 
 def serve(config: Config, specs: list[ChildSpec]) -> int:
-    """Run the supervisor with the given child process specs and return the exit status."""
+    """Run the supervisor and return its exit status. `specs` describes the child processes that it
+    must start.
+    """
     set_process_title("supervisor", config.path)
     signals.block_signals()
     systemd_notifier = SystemdNotifier.from_environment(os.environ)

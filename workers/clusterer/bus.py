@@ -93,7 +93,7 @@ class ZapAuthenticator:
     def handle_zap_request(self, request: list[bytes]) -> tuple[list[bytes], str]:
         """Decide whether a connecting client is an allowed peer (ZeroMQ ZAP authentication).
 
-        Return the ZAP reply and a string, which is the client's address if the client was rejected
+        Return (ZAP reply, address). The address is that of the client if it was rejected,
         and empty otherwise.
         """
         envelope = request[: request.index(b"") + 1] if b"" in request else []

@@ -1,6 +1,6 @@
 """Exchange of dialog profile counts and rate-limit pipe counts with the cluster.
 
-This node's absolute counts go to its clusters. The peers' counts go into the shared tables that
+This node sends its totals, not increments. The peers' counts go into the shared tables that
 workers check when they enforce a limit.
 """
 
@@ -199,7 +199,9 @@ class ProfileAndRateLimitCountSync:
 
 
 class LocalDialogProfileCounts:
-    """The number of calls that this node is responsible for, per dialog profile value."""
+    """The number of calls per dialog profile value that this node reports to its peers. If dialogs
+    are replicated, only the calls for which this node is active are counted.
+    """
 
     def __init__(self, table: ProfileTable, active_call_counter: ActiveCallCounter | None) -> None:
         self.table = table

@@ -80,7 +80,7 @@ class DialogAdapter(ReplicationAdapter):
         """Store a replicated dialog record and update the dialog's profile memberships.
 
         New profiles are joined before the record is committed, and old ones are left afterwards. A
-        crash in between thus leaves an extra member, which the sweep removes, and never a missing
+        crash in between thus leaves an extra member, which is cleaned up later, and never a missing
         one.
         """
         next_check_at = get_u32(body, NEXT_CHECK_TIME_OFFSET)
@@ -106,8 +106,8 @@ class DialogAdapter(ReplicationAdapter):
         return is_done
 
     def _is_stale_call(self, key: bytes, body: bytes) -> bool:
-        """Return True if a dialog received from a peer is unknown here because the call has already
-        ended.
+        """Return True if a dialog that a peer has sent, and that has no record on this node,
+        belongs to a call that has already ended. This is inferred from the dialog's creation time.
         """
         is_new = get_u64(body, CREATED_MS_OFFSET) + MIN_STALE_CALL_AGE_MS > wall_ms()
         return not is_new and is_stale_peer_call(key, body, self.get_stale_call_cutoff_ms())

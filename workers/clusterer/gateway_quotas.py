@@ -60,7 +60,9 @@ class GatewayChannelCounters:
         self._call_scan = GatewayCallCountScanner(profile_table, process_context.config.node.id)
 
     def gateway_usage(self, departed_nodes: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
-        """Return the usage of each gateway with a call limit, or None while it is unknown."""
+        """Return the usage of each gateway that has a call limit. Return None until the calls have
+        been scanned once for the current gateways and `departed_nodes`.
+        """
         if self._gateway_definitions.reload_if_changed(self._process_context.config.gateways):
             gateway_entries = list(unique_gateway_entries(self._gateway_definitions.gateway_sets))
             self._call_limit_by_gateway = {
@@ -120,8 +122,8 @@ class GatewayChannelCounters:
     def _channels_in_use(self, name: bytes) -> int:
         """Return the number of a gateway's channels that this node's calls occupy.
 
-        If storing a new quota in shared memory has failed, workers can still use all of the old
-        quota. The old quota is then returned in place of the actual number.
+        If a new quota could not be stored in shared memory, workers may still use up the whole old
+        quota. To be safe, all channels of the old quota are then reported as occupied.
         """
         quota = self._quota_by_gateway.get(name, 0)
         if name in self._unstored_quota_by_gateway:
@@ -184,7 +186,8 @@ class GatewayCallCountScanner:
         self._needs_rescan = False  # a call could not be assigned a channel in this scan
 
     def tick(self, gateway_names: frozenset[bytes], dead_nodes: frozenset[int], now: float) -> bool:
-        """Scan the next batch of calls through gateways that have a call limit, if a scan is due.
+        """Continue the background scan with the next batch of calls, if a scan is due. Only calls
+        through gateways that have a call limit are examined.
 
         `gateway_names` are those gateways, and `dead_nodes` are the nodes that no longer route
         calls. The scan restarts when either argument changes. Return True if a scan has been

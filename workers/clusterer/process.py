@@ -203,7 +203,7 @@ class ClustererProcess:
     def _batch_sleep_ms(self) -> int:
         """Return how many ms to sleep so that record changes accumulate and are sent as a batch.
 
-        Return 0 if the load is low, or while a snapshot is being transferred and a peer is waiting.
+        Return 0 if the load is low, or while a peer waits for a full copy (snapshot) of a table.
         """
         clusters = self.clusters.values()
         sent = sum(cluster.outbox.counters["records"] for cluster in clusters)
@@ -244,7 +244,9 @@ class ClustererProcess:
         )
 
     def run_iteration(self, ready_sockets: Container[object]) -> None:
-        """Run one loop iteration: handle messages and frames, run the timers, and send."""
+        """Run one iteration of the main loop. Handle messages from this node's other processes and
+        frames from peer nodes, run the timers, and send the queued frames.
+        """
         self.process_context.heartbeat()
         self.change_ring.cancel_reader_wakeup(CLUSTER_CHANGE_READER_ID)
         now = monotonic_ms()
@@ -296,8 +298,8 @@ class ClustererProcess:
 
     @property
     def is_idle(self) -> bool:
-        """True if nothing has happened in the clusterer, so that its next status report can be
-        postponed.
+        """True if no record has been replicated since the last status report and no work is
+        pending, so that the next report can be postponed.
         """
         return (
             self.replicated_record_count == self.record_count_at_last_report
@@ -370,7 +372,9 @@ class ClustererProcess:
         self.next_tick_at = self.next_sharing_tag_check_at = 0
 
     def _request_status_report(self) -> None:
-        """Schedule an immediate status report, because a command waits for its result."""
+        """Make the main loop publish the clusterer's status at once. A control command is waiting
+        for its result, which is part of that status.
+        """
         self.next_status_report_at = -IDLE_TICK_INTERVAL_MS
         # so that the counts reflect every command, even one that is soon undone
         self.next_tick_at = self.next_profile_and_rate_sync_at = 0

@@ -79,7 +79,8 @@ class GatewayStateAdapter(ReplicationAdapter):
         self._gateway_state_table = table
 
     def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Write a gateway state record from a peer into the table; return False on a conflict.
+        """Write a gateway state record from a peer into the table. Return False if another process
+        has changed the local record since it was read.
 
         A tombstone (deletion marker) is stored with the time at which it may be dropped.
         """
@@ -87,7 +88,9 @@ class GatewayStateAdapter(ReplicationAdapter):
 
 
 class ScriptTableAdapter(ReplicationAdapter):
-    """Replication adapter for the policy's script tables and for flood bans."""
+    """Gives cluster replication access to the policy's key-value tables (script tables) and to the
+    bans of source addresses by flood protection.
+    """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         tables = process_context.tables.script_tables

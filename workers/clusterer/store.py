@@ -72,7 +72,8 @@ class ReplicatedTableStore:
         return self._change_reader.position == self._change_reader.ring.head_position
 
     def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
-        """Pass the records that other processes have changed to `encoder`; return their number.
+        """Read the shared log of table writes (the change ring), and pass the records that other
+        processes have changed to `encoder`. Return the number of those records.
 
         Return `CHANGES_LOST_SENTINEL` if a full rescan is needed: the change ring has overflowed,
         or a writer has died and may have removed a record without a ring entry.

@@ -215,7 +215,8 @@ class SharingTagManager:
         return changed
 
     def _publish_expiry_cutoffs(self, wall: int) -> None:
-        """Tell the other processes, through shared memory, when replicated records may be deleted.
+        """Write to shared memory the time limits (expiry cutoffs) from which the other processes
+        decide whether a replicated record may be deleted.
 
         The most conservative expiry cutoffs of all clusters are used. The dialog ID format is also
         updated, because OpenSIPS-style IDs can be used only while all reachable peers support them.

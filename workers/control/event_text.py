@@ -78,7 +78,9 @@ class HistoryEventFormatter:
     """
 
     def format_text(self, text: bytes) -> str:
-        """Format text from a SIP message, such as a reason phrase or User-Agent."""
+        """Decode text from a SIP message, such as a reason phrase or User-Agent, for use in a
+        sentence.
+        """
         return decode_for_json(text)
 
     def format_name(self, name: bytes) -> str:

@@ -1,4 +1,6 @@
-"""Runs slow commands in forks of the control process, so that they block no others."""
+"""Runs slow control commands in forked child processes, so that they do not delay other
+commands.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +32,9 @@ class ForkRunner:
         self._fork_semaphore = asyncio.Semaphore(MAX_FORKS)
 
     async def run_in_fork(self, function: Callable[[], bytes]) -> ResponseBody:
-        """Run `function` in a fork and return its output.
+        """Run `function` in a forked child process and return the bytes that it returns.
 
-        Raise OSError if the fork dies and TimeoutError if it takes too long.
+        Raise OSError if the child crashes and TimeoutError if it takes too long.
         """
         async with self._fork_semaphore:
             output_fd = os.memfd_create("answer")

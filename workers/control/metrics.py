@@ -603,7 +603,9 @@ class MetricsEndpoint(HttpEndpoint):
         self._rendered_at = float("-inf")
 
     def check_request(self, request: h11.Request) -> None:
-        """Accept only read requests for the metrics and health paths."""
+        """Raise `HttpRejection` unless the HTTP request is for the metrics or health paths and uses
+        a read-only method that its path allows.
+        """
         if request.method not in ALLOWED_METHODS.get(request_path(request), ()):
             raise HttpRejection(
                 HTTPStatus.NOT_FOUND, "Only GET /metrics, /health and /live are available here."

@@ -1,6 +1,6 @@
 """The control process: JSON-RPC 2.0 over a Unix stream socket, one message per line.
 
-It shares only the tables with the SIP workers, so a slow or hostile script can at worst keep this
+It shares only shared memory with the SIP workers, so a slow or hostile client at worst keeps this
 process busy.
 """
 

@@ -43,7 +43,9 @@ def run(script: Path, directory: Path, names: list[str], program: str | None = N
 
 
 def read_interface_addresses() -> dict[str, list[str]]:
-    """Return this machine's IP addresses by interface, except link-local ones; {} without `ip`."""
+    """Return this machine's IP addresses by interface name, except link-local ones. The result is
+    empty if the `ip` command is missing or fails.
+    """
     try:
         output = subprocess.check_output(["ip", "-json", "address", "show", "up"], timeout=10)
         return {

@@ -1,4 +1,6 @@
-"""Downloads signers' certificates, connecting only to addresses that the URL rules allow."""
+"""Downloads STIR/SHAKEN certificates. The caller chooses the URL, so only the hosts of configured
+repositories may have private IP addresses.
+"""
 
 from __future__ import annotations
 

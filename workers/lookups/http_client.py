@@ -337,7 +337,9 @@ def _percent_encode(match: re.Match[str]) -> str:
 
 @lru_cache(maxsize=MAX_CACHED_ADDRESSES)
 def _parse_origin(text: str) -> Origin:
-    """Parse a URL that ends before its path. A user and password become Basic authentication."""
+    """Parse the part of a URL before the path, such as `https://user:password@host:8443`. A user
+    and password become an Authorization header for Basic authentication.
+    """
     url = urlsplit(text)
     if not url.hostname or not text.isprintable():
         raise ValueError("the URL has no valid host")

@@ -65,7 +65,7 @@ def run(process_context: ChildProcessContext) -> int:
 class HttpLookupService:
     """Performs HTTP requests on behalf of the SIP workers, so that they never block on them.
 
-    Requests arrive in this process's mailbox. Each result is sent to the inbox of the worker that
+    Workers put their requests into `query_queue`. Each result is sent back to the worker that
     asked.
     """
 
@@ -124,7 +124,7 @@ class HttpLookupService:
         return 0
 
     def drain_mailbox(self) -> None:
-        """Start an HTTP request for every query in the mailbox."""
+        """Start an HTTP request for every query that the workers have queued for this process."""
         self.mailbox.clear_wakeup()
         while True:
             for data in self.mailbox.pop_messages(MAILBOX_BATCH_SIZE):

@@ -1,4 +1,6 @@
-"""Status codes for push failures that are caused by the device token."""
+"""Recognizes push service responses that reject a device token, and defines the HTTP status codes
+that report token problems to the workers.
+"""
 
 from __future__ import annotations
 

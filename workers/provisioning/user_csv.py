@@ -89,7 +89,9 @@ class UserImport:
             self._progress.clear()
 
     def warnings(self) -> list[str]:
-        """Return what the operator should check, although the file can be imported."""
+        """Return warnings about CSV rows that can be imported but may contain an error, such as an
+        empty domain.
+        """
         warnings = [*self._sheet.warnings]
         if not self._users:
             warnings.append("the file has a header but no users")

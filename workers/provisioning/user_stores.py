@@ -1,4 +1,6 @@
-"""Users and aliases. These tables can be large, so the database searches and sorts them."""
+"""Database access for the provisioning API's users and aliases. These tables can be large, so
+searching and sorting are done in SQL instead of in memory.
+"""
 
 from __future__ import annotations
 
@@ -211,7 +213,9 @@ class AliasStore(Store[Alias]):
         return not rows
 
     def _matching_rows(self, record_id: str) -> Sequence[Row]:
-        """Return the rows for an alias. MySQL also returns one that differs in letter case."""
+        """Return the `dbaliases` rows for the alias `record_id`. On MySQL, this includes rows whose
+        alias differs from it only in letter case.
+        """
         name, domain = _split_user_id(record_id)
         match = and_(
             _alias_columns.alias_username == name,

@@ -1,1 +1,3 @@
-"""Building blocks that several processes share: logs, mailboxes, revisions, gateway state."""
+"""Code that several server processes share, such as logging, message queues between processes,
+configuration reloads and gateway state.
+"""

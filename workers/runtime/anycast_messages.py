@@ -1,6 +1,6 @@
 """Anycast: passes a SIP message to the node that has its transaction.
 
-A worker gives the message to its clusterer, which sends it to that node. The clusterer there puts
+A worker hands it to the inter-node process (clusterer), which sends it on. The remote one puts
 it into the inbox of the worker that owns the call, as if it had arrived directly.
 
 The format is: u16 node, u8 listener, u8 length of the sender's sockaddr, the sockaddr, the

@@ -1,4 +1,6 @@
-"""Metric samples of the last 24 hours, stored by the timekeeper for the status page."""
+"""Metric samples of the last 24 hours. The timekeeper process, which runs the periodic maintenance,
+saves them to a file, and the status page displays them.
+"""
 
 from __future__ import annotations
 

@@ -295,8 +295,8 @@ def build_dynamic_router(
     members: list[Gateway],
     table: GatewayTable,
 ) -> DynamicRouter:
-    """Build the dynamic router, which selects gateways from `dr_gateways` by the rules in
-    `dr_rules`.
+    """Build the `DynamicRouter`, the equivalent of OpenSIPS' drouting module. It selects gateways
+    from the `dr_gateways` table by the number prefix rules in `dr_rules`.
     """
     carriers = {name: Carrier(*item) for name, item in table_data["carriers"].items()}
     now, rows = int(time.time()), {}

@@ -54,7 +54,8 @@ def create_memfd(size: int) -> int:
 
 
 def log_level_threshold(level: str) -> int:
-    """Convert a log level name, such as "debug", to the byte value used in shared memory.
+    """Convert a log level name, such as "debug", to the byte value that represents it in shared
+    memory. A higher value means more verbose logging.
 
     A process writes a log line of that level if its own log level byte is at least this value.
     """

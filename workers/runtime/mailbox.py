@@ -50,7 +50,7 @@ class Mailbox:
     def clear_wakeup(self) -> None:
         """Reset the eventfd after it has woken the mailbox's reader.
 
-        A reader that uses edge-triggered polling does not call this.
+        Otherwise level-triggered polling would fire again. Edge-triggered polling needs no reset.
         """
         with suppress(BlockingIOError):
             os.eventfd_read(self.eventfd)

@@ -44,8 +44,9 @@ def iter_media_relays(sets: MediaRelaySets) -> Iterator[GatewayEntry]:
 
 
 def build_relay_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int, list[Gateway]]:
-    """Build a `Gateway` object for each media relay and return them by relay set. Each object
-    refers to the relay's state in shared memory.
+    """Build a `Gateway` object for each media relay and return them by relay set. Relays are
+    modelled as gateways so that they can be disabled in the same way. Each object refers to the
+    relay's state in shared memory.
     """
     members: dict[int, list[Gateway]] = {}
     for set_id, entries in sets.items():

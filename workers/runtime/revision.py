@@ -57,7 +57,7 @@ class SharedConfigReloadState:
     """Shared memory that coordinates a configuration reload among all processes.
 
     The supervisor offers a new configuration revision here, and each process votes on whether it
-    can apply it. Revision numbers count up from `first`, the revision at start-up.
+    can apply it. Revision numbers count up from the constructor's `first` argument.
     """
 
     def __init__(self, first: int = 1, fd: int | None = None) -> None:
@@ -104,7 +104,7 @@ class SharedConfigReloadState:
 
     def can_process_apply_config(self, row: int) -> bool | None:
         """Return True if a process can apply the new configuration, False if it cannot, or None if
-        it has not responded yet. `row` is the process's row in the process table.
+        it has not responded yet.
         """
         revision_number, ready = divmod(self._header_u32s[_PROCESS_VOTES_HEADER_INDEX + row], 2)
         return bool(ready) if revision_number == self.proposed_revision_number else None
@@ -140,21 +140,17 @@ class SharedConfigReloadState:
         return self._header_u32s[_COMMITTED_REVISION_HEADER_INDEX]
 
     def get_active_revision(self, row: int) -> int:
-        """Return the number of the configuration revision that a process is running. `row` is the
-        process's row in the process table.
-        """
+        """Return the number of the configuration revision that a process is running."""
         return self._header_u32s[_PROCESS_REVISIONS_HEADER_INDEX + row]
 
     def set_active_revision(self, row: int, revision_number: int) -> None:
-        """Record which configuration revision a process is running. `row` is the process's row in
-        the process table.
-        """
+        """Record which configuration revision a process is running."""
         self._header_u32s[_PROCESS_REVISIONS_HEADER_INDEX + row] = revision_number
 
     def report_prepare_result(self, row: int, revision_number: int, ready: bool) -> None:
         """Report to the supervisor whether a process can apply a new configuration revision.
 
-        `row` is the process's row in the process table, and `revision_number` identifies the
+        `process_table_row` identifies the process, and `revision_number` identifies the
         revision.
         """
         self._header_u32s[_PROCESS_VOTES_HEADER_INDEX + row] = 2 * revision_number + ready

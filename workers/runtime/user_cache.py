@@ -88,9 +88,9 @@ def clear_subscriber_cache(process_context: ChildProcessContext, cache: UserCach
 def invalidate_peer_credentials(
     process_context: ChildProcessContext, user: str, realm: str, is_removed: bool, table: str = ""
 ) -> bool:
-    """Tell all other nodes to drop the cached credentials of `user` in `realm`. `is_user_deleted`
-    says that the user was deleted. If `table` is given, the nodes reload that table instead. Return
-    False if the clusterer process's inbox is full.
+    """Tell all other nodes to drop the cached credentials of `user` in `realm`. `is_removed` is
+    True if the user was deleted. If `table` is given, the nodes reload that table instead. Return
+    False if the inbox of the cluster replication process is full.
     """
     if process_context.clusterer_mailbox is None:
         return True

@@ -60,7 +60,7 @@ def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
     """Return how many seconds a replicated registration or dialog can stay valid without being
     updated.
 
-    For that long, a stale copy could bring a removed record back.
+    During that time, a peer that missed a record's deletion could replicate the record again.
     """
     lifetimes = [config.max_registration_seconds]
     if DIALOGS_DATA_NAME in contents:

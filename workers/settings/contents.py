@@ -39,7 +39,9 @@ class ReplicationConfig(Protocol):
 
     @property
     def location(self) -> LocationSettings:
-        """The `[location]` section, which names the sharing tag for failover."""
+        """The `[location]` section. If it names a sharing tag for failover, stored requests are
+        replicated by default.
+        """
 
     @property
     def push(self) -> PushSettings:

@@ -1,6 +1,6 @@
 """Annotations that a setting's declaration carries besides its type and default.
 
-A setting is a field of a section class and the docstring below it. Everything else is derived from
+Each setting is declared once, as a documented field of a section class. The rest is derived from
 that: validation, what a reload applies, the manual (docs/tables.py) and conf/sipherd.toml.
 """
 
@@ -19,6 +19,8 @@ RELOADABLE: Final = ReloadableSettingMarker()
 
 @dataclass(frozen=True, slots=True)
 class SettingUnitAnnotation:
-    """An annotation that describes a setting's value in the manual: a unit or a noun."""
+    """An annotation with the text by which the manual describes a setting's value, such as its
+    unit, "tcp URL" or "up to 63 nodes".
+    """
 
     text: str

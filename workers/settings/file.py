@@ -64,7 +64,10 @@ def _drop_redundant_length_errors(errors: list[ErrorDetails]) -> list[ErrorDetai
 def _error_line(
     text: str, lines: dict[tuple[str, ...], int], path: tuple[str, ...], error: ErrorDetails
 ) -> int:
-    """Return the line number of an error's key or, in an array, of the element itself."""
+    """Return the number of the line in the configuration file that a validation error refers to.
+    This is the line of the setting's key or, for an invalid string in an array, the line of that
+    string.
+    """
     line = line_of_key(lines, path) or 1
     value = error["input"]
     if path[-1:] and path[-1].isdigit() and isinstance(value, str):

@@ -60,7 +60,9 @@ def missing_hold_music_warnings(config: Config) -> Iterator[str]:
 
 
 def _files_unreadable_by(files: list[Path], user: pwd.struct_passwd) -> list[Path]:
-    """Return the files that `user` cannot read. Root switches to that user for the test."""
+    """Return the files that `user` cannot read. The caller must be root, because the check runs
+    with that user's permissions.
+    """
     groups, group = os.getgroups(), os.getegid()
     try:
         os.setgroups(os.getgrouplist(user.pw_name, user.pw_gid))

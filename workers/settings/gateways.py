@@ -188,7 +188,10 @@ class GatewaySettings(Section):
 
     @property
     def needs_dialog_tracking(self) -> bool:
-        """True if the gateway needs dialog tracking, for its call limit or for CSeq adjustment."""
+        """True if calls through this gateway need dialog tracking. That is so if it has a call
+        limit, or if it has credentials, because resending an INVITE with credentials shifts the
+        dialog's CSeq numbers.
+        """
         return self.calls > 0 or self.username != ""
 
 

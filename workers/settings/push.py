@@ -45,7 +45,9 @@ def _validate_team_id(value: str) -> str:
 
 
 def _validate_key_file(value: Path) -> Path:
-    """Validate an APNs or FCM credentials file, and that the push packages are installed."""
+    """Return the path of an APNs or FCM credentials file. Raise ValueError if the file is
+    unreadable, or if the Python packages needed for push notifications are not installed.
+    """
     if hint := missing_packages_hint("push", httpx2="httpx2", jwt="PyJWT"):
         raise ValueError(hint)
     return require_readable_file(value)

@@ -75,7 +75,7 @@ def _value_changed(old: Any, new: Any, new_unserialized: Any) -> bool:
     """Return True if a setting's serialized values `old` and `new` differ. `new_unserialized` is
     the object from which `new` was serialized.
 
-    A field that only one version knows is ignored, but an added or removed table key counts as a
+    A field that only one sipherd version has is ignored, but an added or removed dict key is a
     change.
     """
     if old is None:

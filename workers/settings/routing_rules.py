@@ -1,4 +1,6 @@
-"""Builds a worker's routing state from the configuration."""
+"""Builds the objects that a worker needs for routing from the settings: script tables, rate limits,
+authentication rules and the matcher for emergency numbers.
+"""
 
 from __future__ import annotations
 

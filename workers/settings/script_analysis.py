@@ -280,7 +280,10 @@ class ScriptAnalysis:
         return None
 
     def _resolve_local(self, function: ast.AST, name: str) -> object:
-        """Resolve a local name to a nested function or, for `self`, to the method's class."""
+        """Return what the local variable `name` of the analysed `function` refers to. That is a
+        nested function's definition, or the enclosing class if `name` is "self". Return None for
+        anything else.
+        """
         if nested := self._nested_functions.get((function, name)):
             return nested
         parent = self._parents[function]

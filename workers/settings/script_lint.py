@@ -97,7 +97,8 @@ def lint_script(
 
 
 def reject_missing_awaits(code: bytes, script: RoutingScript, path: Path) -> None:
-    """Raise ConfigError if a script omits an `await`, which could bypass authentication.
+    """Raise ConfigError if a script omits an `await`. An authentication check that is not awaited
+    could let every request through.
 
     The check is skipped if the file has changed since it was compiled.
     """
@@ -207,8 +208,8 @@ def _find_read_only_assignments(analysis: ScriptAnalysis) -> Iterator[LintError]
 
 
 def _property_with_setter(node: ast.Attribute) -> str:
-    """Return the first name in an attribute chain such as `a.b.c` that is a read-only property of
-    the policy API for which a separate setter method exists.
+    """Return the first read-only policy API property in an attribute chain, such as "uri" in
+    `request.uri.user`. Only properties that a method such as `change_uri` can change count.
 
     Return "" if there is none.
     """
@@ -431,7 +432,9 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
 
 
 def script_config_warnings(script: RoutingScript, path: Path, config: Config) -> Iterator[str]:
-    """Yield warnings about media features that the script uses but are not configured."""
+    """Yield warnings about a script: possible open relays, and event handlers or media functions
+    that need settings which the configuration lacks.
+    """
     analysis = ScriptAnalysis(script, path)
     risk = (
         "forwards a request with a forged To tag to any host. Relay in-dialog requests only "

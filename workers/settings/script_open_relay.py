@@ -4,7 +4,7 @@ A request is in-dialog as soon as its To header has a tag, which any sender can 
 follows the policy's control flow for such a request from an unauthenticated, unknown source.
 Where a condition cannot be evaluated, both branches are followed.
 
-Decorated handlers never get such a request. For them, the check follows an initial request from
+Handlers registered by decorator never get such a request. There it follows an initial request from
 the same source, whose From and Request-URI are both foreign.
 """
 

@@ -43,7 +43,9 @@ class ClassMember(NamedTuple):
 
 @cache
 def describe_members_of_type(cls: type) -> dict[str, ClassMember]:
-    """Return the attributes and methods of a sipherd class, str or bytes, by name."""
+    """Return the attributes and methods of `cls` by name. The result is empty unless `cls` is
+    `str`, `bytes` or one of sipherd's classes.
+    """
     members: dict[str, ClassMember] = {}
     if cls in (bytes, str):
         changed = {"decode": str, "encode": bytes} | dict.fromkeys(TYPE_PRESERVING_METHODS, cls)

@@ -80,7 +80,9 @@ def _check_formatting(analysis: ScriptAnalysis, node: ast.expr) -> Iterator[Lint
 
 
 def _formatted_values(analysis: ScriptAnalysis, node: ast.expr) -> list[ast.expr]:
-    """Return the expressions that `node` converts to str, unless it asks for their repr."""
+    """Return the expressions that `node` formats as text, with an f-string, `%`, `str.format` or
+    `str()`. Return [] if the format asks for `repr()`, as `!r` and `%r` do.
+    """
     match node:
         case ast.FormattedValue(value=value) if node.conversion not in (ord("r"), ord("a")):
             return [value]
@@ -119,8 +121,8 @@ def _static_values(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
 
 
 def _is_collection_never_modified(analysis: ScriptAnalysis, node: ast.expr) -> bool:
-    """Return True if the collection in a variable is only searched, iterated and indexed, and so
-    cannot change.
+    """Return True if `node` is a variable whose list, set or dict the script never modifies. That
+    is assumed if the script only compares, searches, iterates or indexes it.
     """
     if not isinstance(node, ast.Name):
         return False

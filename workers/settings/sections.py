@@ -105,10 +105,10 @@ class Config(Section):
 
     @model_validator(mode="after")
     def _inherit_sharing_tag(self) -> Self:
-        """Apply a sharing tag that only `[dialog]` or `[location]` names to the other section too.
+        """If only one of `[dialog]` and `[location]` sets a sharing tag, copy it to the other.
 
         Calls and registrations use the same virtual IP, so they must fail over together. An anycast
-        cluster has no such address, and there a missing tag means that every node does its share.
+        cluster has no such address, so nothing is copied: without a tag, the nodes share the work.
         """
         tag = self.dialog.sharing_tag or self.location.sharing_tag
         if tag in self.cluster.sharing_tag_names and not self.cluster.anycast:
@@ -157,7 +157,8 @@ class Config(Section):
         )
 
     def replicated_contents(self, member: ClusterMembershipSettings) -> frozenset[str]:
-        """Return the names of the kinds of data that a cluster replicates.
+        """Return the kinds of data that the cluster `member` replicates, such as "location" and
+        "dialogs".
 
         These are the cluster's `contents` setting or, if that is omitted, all enabled features.
         """

@@ -78,7 +78,9 @@ CertificateId = tuple[frozenset[tuple[str, str]], int]
 
 
 def certificate_id(issuer: x509.Name, serial_number: int) -> CertificateId:
-    """Identify a certificate, ignoring the order, case and spacing of its issuer's attributes."""
+    """Return a key that identifies a certificate by its issuer and serial number. The order, case
+    and spacing of the issuer's attributes do not affect the key.
+    """
     name = frozenset(
         (item.oid.dotted_string, " ".join(str(item.value).casefold().split())) for item in issuer
     )

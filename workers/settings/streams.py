@@ -47,7 +47,9 @@ def _normalize_origin(value: str) -> str:
 
 
 def _normalize_origin_leniently(value: str) -> str:
-    """Normalize an origin, but keep an invalid one: only `sipherd check` reports it."""
+    """Normalize an allowed WebSocket Origin URL from the configuration. An invalid value is
+    returned unchanged; only `sipherd check` reports it as an error.
+    """
     try:
         return _normalize_origin(value)
     except ValueError:

@@ -52,7 +52,10 @@ def find_key_lines(text: str) -> KeyLineNumbers:
 
 
 def line_of_key(key_lines: KeyLineNumbers, path: tuple[str, ...]) -> int | None:
-    """Return the line of `path` or of its nearest known parent, or None."""
+    """Return the line number of a TOML key. `path` holds the parts of its dotted name. If the key
+    is not in the file, return the line of the nearest enclosing table or key, or None if there is
+    none.
+    """
     while path:
         if path in key_lines:
             return key_lines[path]

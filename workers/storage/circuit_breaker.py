@@ -21,7 +21,9 @@ class DatabaseUnavailable(Exception):
 
 
 class ReadOnlyDatabase(DatabaseUnavailable):
-    """The server is a standby or is set to read-only. Nothing was written; queries still work."""
+    """A write failed because the database server is a standby or is set to read-only. Nothing was
+    written; queries still work.
+    """
 
 
 class CircuitBreaker:

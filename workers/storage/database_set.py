@@ -333,7 +333,9 @@ class DatabaseSet:
         ]
 
     def _is_down_or_no_writable_database(self, store: MirroredDatabase) -> bool:
-        """Return True if a database is down, or is read-only while no other accepts writes."""
+        """Return True if the last operation on a database failed, or if no database of its failover
+        group accepts writes.
+        """
         is_group_down = any(
             store in group.mirrored_databases and group.is_down for group in self.database_groups
         )

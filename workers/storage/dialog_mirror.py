@@ -254,7 +254,8 @@ class DialogSqlMirror(SqlMirror):
         )
 
     def _take_ownership(self, record: DialogRecord, now: int, version_floor: int) -> None:
-        """Make this node the owner of a dialog loaded from a row that OpenSIPS wrote.
+        """Make this node the owner of a dialog that was loaded from a database row written by
+        OpenSIPS rather than by sipherd.
 
         The record gets a new version that is higher than `version_floor`.
         """
@@ -264,5 +265,7 @@ class DialogSqlMirror(SqlMirror):
 
 
 def _row_id_and_version(row: LocationRow) -> list[tuple[int, int]]:
-    """Return a row's (dlg_id, version) as a one-element list."""
+    """Return `[(dlg_id, version)]` for a row. It is a list because the callers need the pairs of
+    all rows of a record, and a dialog has only one row.
+    """
     return [(int(row["dlg_id"]), read_row_version(row))]

@@ -76,7 +76,7 @@ class GatewayRowParser:
 
     Args:
         listeners: The sockets that gateways may use. None allows any socket.
-        names: The gateway names that already count toward the gateway limit.
+        names: The names of gateways defined elsewhere, which count toward `MAX_GATEWAYS`.
         contact_address: The host and port for the Contact of a `uacreg` row that
             specifies no contact address.
     """
@@ -301,7 +301,9 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
 
 
 def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
-    """Parse a `load_balancer` row. The call limit is the smallest resource capacity."""
+    """Parse a `load_balancer` row into (group ID, gateway). The `resources` column lists
+    capacities, such as "pstn=30;transc=10". The smallest becomes the gateway's call limit.
+    """
     resources = read_text_column(row, "resources")
     if FREESWITCH_SCHEME in resources:
         raise ValueError(
@@ -325,8 +327,8 @@ def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
 
 
 def _parse_dr_gateways_row(row: Row) -> tuple[GroupId, GatewayEntry]:
-    """Parse a `dr_gateways` row into (set id, gateway). The set id is always 0, because the table
-    has no sets.
+    """Parse a `dr_gateways` row into (gateway set ID, gateway). Unlike `dispatcher`, this table
+    does not group its gateways into sets, so the ID is always 0.
     """
     return 0, GatewayEntry(
         _validate_gateway_name(read_text_column(row, "gwid")),
@@ -426,7 +428,9 @@ def _split_list(text: Any) -> Iterator[str]:
 
 
 def parse_prefix_column(row: Row, column: str) -> str:
-    """Parse a prefix column: digits without separators ("33 1" gives 331), or a name prefix."""
+    """Return the prefix in a row's column. A number prefix loses its separators ("33 1" gives
+    "331"), and an alphanumeric prefix is returned unchanged. Raise ValueError for anything else.
+    """
     text = read_text_column(row, column)
     digits = _PHONE_NUMBER_SEPARATOR_PATTERN.sub("", text)
     if _DIGIT_PREFIX_PATTERN.fullmatch(digits) and ("(0)" not in text or digits == "0"):

@@ -77,7 +77,9 @@ class LcrTables:
             }
 
     def _gateway_list(self, rules: list[Row]) -> list[str]:
-        """Return the gateways and carriers of the rules for one prefix, in failover order."""
+        """Return the names of the gateways that the `lcr` rules of one prefix route to, in failover
+        order. Gateways with equal priority are combined into one carrier, listed as "#NAME".
+        """
         targets = [target for rule in rules for target in self._targets_by_rule_id[rule["id"]]]
         targets.sort(key=lambda item: item["priority"])
         names = []

@@ -111,7 +111,9 @@ def convert_dr_gateway(row: Row) -> Row:
 
 
 def convert_dr_gateway_list(row: Row) -> Row:
-    """Convert a `dr_gw_lists` row to a `dr_carriers` row. Rules refer to it as #ID."""
+    """Convert a row of Kamailio's `dr_gw_lists` table to a row of OpenSIPS' `dr_carriers` table.
+    The row's `id` becomes the carrier ID, because routing rules refer to the list as `#ID`.
+    """
     return {**row, "carrierid": row["id"]}
 
 

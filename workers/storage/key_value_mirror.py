@@ -143,7 +143,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     def _plan_writes(
         self, keys: list[bytes], force_write: bool, unmerged_records: dict[bytes, bytes]
     ) -> tuple[list[ConditionalDocumentWrite], list[bytes]]:
-        """Decide which location records must be written to the key-value store.
+        """Decide which location records must be written to the key-value store, which holds one
+        document per AoR.
 
         Return the documents to write, and the AoRs whose stored documents must be read first.
 
@@ -303,7 +304,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     def reconcile_with_database(self) -> int:
         """Load all registrations from the key-value store; return the change in the contact count.
 
-        If this store was on standby and now takes over from another store, the call returns at once
+        On a failover from another key-value store to this standby one, the method returns at once
         and the load continues in the background.
         """
         was_standby = self.is_standby

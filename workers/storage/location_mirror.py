@@ -229,7 +229,7 @@ class LocationSqlMirror(SqlMirror):
     def on_reload(self) -> None:
         """Apply a reloaded configuration.
 
-        If the domain that is omitted from `location` rows has changed, the affected rows are
+        With `use_domain` off, rows omit the default domain. If that changes, the affected rows are
         rewritten.
         """
         old_domain = self.omitted_domain
@@ -384,7 +384,8 @@ class LocationSqlMirror(SqlMirror):
         self.hashes_of_rejected_writes.update(aor_change_hash(key, version) for version in versions)
 
     def replacement_rows_by_deleted_id(self, batch: WriteBatch) -> dict[int, LocationRow]:
-        """Map the id of each row being deleted to the new row for the same contact.
+        """Find the `location` rows that `batch` deletes and writes again under another ID. Return
+        the new rows, keyed by the ID of the deleted row for the same contact.
 
         The rows are compared by content, because OpenSIPS assigns ids differently.
         """
@@ -488,7 +489,9 @@ class LocationSqlMirror(SqlMirror):
             super().start_rescan()
 
     def on_all_rows_read(self) -> None:
-        """Log how many rows did not fit into the in-memory location table."""
+        """After the whole SQL `location` table has been read, log how many rows did not fit into
+        the in-memory table, if any.
+        """
         if self.rows_not_fitting_in_memory:
             fields = {"rows": self.rows_not_fitting_in_memory, "capacity": self.table.capacity}
             self.process_context.log.error("row not loaded", reason="location table full", **fields)
@@ -553,7 +556,9 @@ class LocationSqlMirror(SqlMirror):
         return sum(self._load_aor(key, loaded) for key, loaded in bindings_by_aor.items())
 
     def _version_for_opensips_row(self, key: bytes, binding: Binding) -> int:
-        """Return the record version to assign to a `location` row that OpenSIPS wrote.
+        """Return a replication version for a `location` row that OpenSIPS wrote and that therefore
+        has none. The version decides whether the row or the contact in memory is kept: the higher
+        one wins.
 
         The version is normally derived from the row's modification time. That time may be too
         early, because OpenSIPS may use another time zone.

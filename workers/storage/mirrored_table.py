@@ -20,7 +20,7 @@ DatabaseRecordStateT = TypeVar("DatabaseRecordStateT")
 
 
 class MirroredTable(Generic[DatabaseRecordStateT]):
-    """Base class that keeps one database's copy of a shared-memory table up to date.
+    """Base class that writes the changes of a shared-memory table to one database.
 
     It holds the changes that have yet to be written, and what this node knows about the database's
     contents.
@@ -76,7 +76,9 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         """
 
     def start_rescan(self) -> None:
-        """Start an incremental rescan of the database after an outage."""
+        """Start rereading the database's copy of the table after an outage. `continue_rescan` does
+        the work in small steps.
+        """
 
     def on_reload(self) -> None:
         """Hook that is called after a configuration reload, so that a subclass can apply new
@@ -153,8 +155,8 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         self.db_state_by_key, self.keys_to_write, self.database_rescan_iterator = {}, {}, iter(())
 
     def enter_standby(self) -> None:
-        """Stop tracking this database's copy of the table, because another database now receives
-        the writes. Pending writes and the cached knowledge of its rows are discarded.
+        """Stop writing the table to this database, because another database now receives the
+        writes. Discard the pending writes and the cached state of this database's rows.
         """
         self.discard_cached_database_state()
 

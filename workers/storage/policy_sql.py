@@ -55,7 +55,7 @@ class PolicySqlSession:
             self.database.uses_autocommit = is_read_only
 
     def write(self, statement: str, values: SqlParameters, seconds: float) -> int:
-        """Execute a write within `seconds` and return the number of affected rows."""
+        """Execute a write within `timeout_s` and return the number of affected rows."""
 
         def operation(connection: Connection) -> int:
             self.database.set_query_limits(connection, seconds, 1)
@@ -81,7 +81,7 @@ class PolicySqlSession:
         Each call appends at least one result or raises an exception. An exception belongs to the
         first set that has no result yet.
 
-        `seconds` is the time limit. Column values are encoded as text, or with their type if
+        `timeout_s` is the time limit. Column values are encoded as text, or with their type if
         `is_typed` is set.
         """
         deadline = time.monotonic() + seconds

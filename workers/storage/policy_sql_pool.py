@@ -293,7 +293,7 @@ class PolicySqlPool:
 
 
 def _pad_results(results: list[StatusAndRows], count: int, status: int) -> list[StatusAndRows]:
-    """Return the SQL results cut or padded to `count` entries; each added entry has the given
-    status and no rows.
+    """Return exactly `count` SQL results, one for each job of a batch. Extra results are dropped,
+    and each missing one is filled in with `status` and no rows.
     """
     return results[:count] + [(status, [])] * (count - len(results))

@@ -103,7 +103,7 @@ class PostgresqlStatements:
     ) -> Generator[Sequence[Any], None, None]:
         """Run a query, and yield first its column names and then each row as it arrives.
 
-        If the query has no rows, only [] is yielded. Values are in PostgreSQL's text format, except
+        With no rows, even the column names are []. Values are in PostgreSQL's text format, except
         that booleans and bytea are converted. With `is_typed`, numbers are converted too.
         """
         converters = _PYTHON_TYPE_RESULT_CONVERTERS if is_typed else _TEXT_RESULT_CONVERTERS

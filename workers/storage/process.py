@@ -83,8 +83,8 @@ class VirtualIpTakeoverWatcher:
     Two servers may share a database without having a cluster link. Each then learns the other's
     registrations only from the database.
 
-    After a split brain, the server that takes over has not restarted, so it has not loaded the
-    registrations that were made on the other server.
+    Those are normally loaded at startup. A server that takes over after a split brain lacks the
+    registrations that were made on the other server, because it has not restarted.
     """
 
     def __init__(self, process_context: ChildProcessContext, database_set: DatabaseSet) -> None:
@@ -380,7 +380,9 @@ class StorageProcess:
         return is_written
 
     def shut_down(self) -> int:
-        """Shut down: keep writing until the workers have exited, then flush the rest."""
+        """Shut down the storage process. It keeps writing table changes to the databases until the
+        workers have exited or the grace period ends, and then writes all remaining changes.
+        """
         deadline = time.monotonic() + SHUTDOWN_GRACE_S
         process_table = self.process_context.tables.process_table
         have_workers_exited = False

@@ -1,4 +1,6 @@
-"""Reads and writes one table of provisioned rows, using the columns it actually has."""
+"""Reads and writes one database table of provisioned data, such as users or gateways. The columns
+are found by inspecting the database, not taken from a fixed schema.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +112,9 @@ class ProvisionedTable:
         )
 
     def record_key_of_row(self, values: Sequence[Any]) -> list[str]:
-        """Return a row's key values, which identify it on every node for replication."""
+        """Return the values of a row's key columns as strings. They identify the record that the
+        row belongs to, and are the same on all cluster nodes.
+        """
         return [str(values[index]) for index in self._key_column_indexes]
 
     def scan_for_changed_records(
@@ -277,7 +281,9 @@ class ProvisionedTable:
 
 
 def _canonical_column_name(name: str) -> str:
-    """Return a column name as all nodes spell it, undoing PostgreSQL's case folding."""
+    """Return a column name in the spelling that all cluster nodes use. PostgreSQL reports names in
+    lower case, so the one mixed-case name is restored here.
+    """
     return BINDING_URI_COLUMN_NAME if name == BINDING_URI_COLUMN_NAME.lower() else name
 
 

@@ -263,9 +263,9 @@ class ProvisioningSyncThread:
             self._on_sync_response(node, content)
 
     def _sync_if_different(self, node: int) -> None:
-        """Request a peer's provisioned rows if its overall checksum differs from this node's.
+        """Request a peer's provisioned rows if its checksum over all rows differs from this node's.
 
-        A peer that recently had nothing new is skipped.
+        No request is sent if a recent sync with that peer brought no new rows.
         """
         now = time.monotonic()
         root_hashes = (self._data_hash_by_peer[node], self._sync_state.record_index.root_hash)

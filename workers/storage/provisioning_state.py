@@ -239,7 +239,8 @@ class ProvisioningSyncState:
     def _update_record_replication_states(
         self, table: str, record_ids: Sequence[int], scan_result: TableScanResult, now_ms: int
     ) -> RecordKeys:
-        """Update the replication state of records whose rows changed, and return their keys.
+        """Store the version and checksums of provisioned records whose rows have changed in the
+        local database. Return the values of each record's key columns.
 
         A record whose key is unknown has the key [] in the result.
 

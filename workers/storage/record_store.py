@@ -126,7 +126,8 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
     # -- Shared by all backends ------------------------------------------------------------------
 
     def run_operation(self, operation: Callable[..., ResultT], *values: Any) -> ResultT:
-        """Call the store's method `operation` with `values`, connecting first if needed.
+        """Call `operation(*values)`, where `operation` is a method of this store. Connect first if
+        needed.
 
         Raise `DatabaseUnavailable` on failure.
 

@@ -1,6 +1,6 @@
 """Stores registrations in Redis or a compatible server (Valkey, KeyDB).
 
-`sipherd:location:alice@example.com` holds an AoR's document and expires with its contacts.
+`sipherd:location:alice@example.com` holds an AoR's bindings as JSON, and expires with them.
 
 `sipherd:changes` is a stream of the AoRs that were written, for the other nodes.
 
@@ -92,7 +92,8 @@ class Store(KeyValueLocationStore):
         return ""
 
     def compare_and_set(self, changes: Sequence[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
-        """Write each AoR's document to Redis if the stored version is the expected one.
+        """Write each AoR's bindings to Redis as a JSON document, provided that the stored document
+        has the expected version.
 
         One Lua script call handles all writes atomically. Return the stored documents of the AoRs
         whose version differed.
@@ -109,7 +110,9 @@ class Store(KeyValueLocationStore):
         }
 
     def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
-        """Return each AoR's document, or b"" if its key is missing or not a string."""
+        """Return the bindings of each AoR, as the JSON document stored in Redis. The document is
+        b"" if the AoR's key is missing or does not hold a string.
+        """
         return [
             item or b"" for item in self._client.mget([LOCATION_KEY_PREFIX + aor for aor in aors])
         ]

@@ -70,7 +70,9 @@ class SubscriberPreloader:
             self._start_preload(now)
 
     def _start_preload(self, now: float) -> None:
-        """Start a preload if all users fit into the cache and `[auth] use_domain` is on."""
+        """Start loading all subscribers into the credential cache. Do nothing if they do not all
+        fit, or if authentication or `[auth] use_domain` is off.
+        """
         auth, tables = (
             self.process_context.config.auth,
             self.process_context.tables.access_control_tables,

@@ -45,7 +45,8 @@ _subscriber_columns = schema.subscriber.c
 
 
 class UserWrite(NamedTuple):
-    """The credentials to store for one user in the `subscriber` table, by column name.
+    """A user to write to the `subscriber` table: name, domain, and the credentials (password or HA1
+    hashes) by column name.
 
     If the given columns already have these values, the row is left alone. Otherwise they are
     written and the other credential columns are cleared.
@@ -110,7 +111,8 @@ def _canonical_domain(domain: str, domains: tuple[str, ...]) -> str:
 def add_user(
     url: str, name: str, domain: str, realm: str, password: str, store_plaintext: bool = False
 ) -> str:
-    """Add a user or change the password, and return a message that says which.
+    """Add a user, or change the password if the user exists. Return a message for the operator that
+    says which of the two was done.
 
     With `store_plaintext`, the plaintext password is stored too.
     """

@@ -41,8 +41,8 @@ class ConnectionCallbacks:
 
 
 class StreamConnection(TimerOwner):
-    """One TCP, TLS or WebSocket connection, with its handshake state and buffers. `source` is the
-    peer's address, which includes the flow ID that identifies this connection to the workers.
+    """One TCP, TLS or WebSocket connection, with its handshake state and buffers. `peer_address`
+    includes the flow ID that identifies this connection to the workers.
     """
 
     def __init__(

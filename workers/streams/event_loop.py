@@ -275,8 +275,8 @@ class StreamLoop(OpenConnections):
             self.pending_writes.append(connection)
 
     def _process_fragments(self, connection: StreamConnection, data: bytes) -> None:
-        """Handle received data that does not consist only of complete SIP messages, such as part of
-        a message or a keepalive.
+        """Reassemble SIP messages from received data and dispatch them. This is the slow path, for
+        data that is not simply a sequence of complete SIP messages.
 
         Partial messages, keepalives and WebSocket frames go through the connection's framer, and
         any messages that result are dispatched.
@@ -368,11 +368,12 @@ class StreamLoop(OpenConnections):
             self.close(connection, "closed by an operator")
 
     def _track_sent_message(self, connection: StreamConnection, data: bytes) -> None:
-        """Update the connection's record of open transactions for a SIP message being sent.
+        """Update the connection's pending transactions for a SIP message that is about to be sent
+        on it.
 
         An outgoing request is recorded as awaiting a response.
 
-        This process passes an inbound request to its worker repeatedly until the worker responds.
+        This process retransmits each inbound request to a worker until the worker responds.
         An outgoing response ends these retransmissions for the matching request.
         """
         scan = scan_branch_and_method(data, self.pending_inbound_requests.pending_cancel_count > 0)
@@ -428,7 +429,9 @@ class StreamLoop(OpenConnections):
             return b""
 
     def write(self, connection: StreamConnection, data: bytes) -> None:
-        """Write to the socket and buffer the rest; close the connection on buffer overflow."""
+        """Write `data` to the socket and buffer whatever the socket does not accept. Close the
+        connection if the buffer exceeds `max_unsent_bytes`.
+        """
         if connection.state == STATE_CLOSED:
             return
         if connection.unsent:
@@ -507,7 +510,9 @@ class StreamLoop(OpenConnections):
             self.close(connection, "closed by the peer")
 
     def on_connection_timer(self, connection: StreamConnection, timer_id: int, now: float) -> None:
-        """Handle a connection's partial message, handshake or idle check timer."""
+        """Handle the expiry of one of a connection's three timers: the timeout for an incomplete
+        message, the handshake timeout, or the periodic check for idleness.
+        """
         if connection.state == STATE_CLOSED:
             return
         if timer_id == PARTIAL_MESSAGE_TIMER_ID:

@@ -117,7 +117,10 @@ class ConnectionHandshaker:
         return data[size:]
 
     def _store_peer_certificate_names(self, connection: StreamConnection, tls: TlsLayer) -> None:
-        """Attach the names in a client's certificate to the connection's source address."""
+        """Store the names from a TLS client's certificate, separated by commas, in
+        `connection.source`. Messages received on the connection carry that address object, and
+        therefore the names.
+        """
         source, names = connection.source, tls.peer_names
         if names and not connection.is_outbound:
             name = ",".join(names).encode()

@@ -352,8 +352,8 @@ class SupervisorResources:
         """Return the UDP socket descriptors of a worker, as one list per listener.
 
         With `worker_offset` 0, return the sockets of the worker in `slot`. With 1, return the
-        sockets of the following worker in `generation`. The worker in `slot` reads those too when
-        their own worker is slow to do so.
+        sockets of the next worker in `generation`, which the worker in `slot` also reads when
+        that next worker falls behind.
         """
         if not slot.generation or worker_offset >= len(generation.slots):
             return []

@@ -173,7 +173,9 @@ class LiveUpgradeProcedure:
         return is_done or slot.is_expected_to_exit
 
     def _replace_workers(self) -> ProcedureGenerator[None]:
-        """Replace the workers with a new generation of the configured size."""
+        """Start a new set (generation) of workers, as many as configured, to replace the running
+        ones.
+        """
         generations, config = self.generations, self.resources.config
         # old generations may have to be cut short first
         yield WaitCondition(lambda: generations.can_start_generation)

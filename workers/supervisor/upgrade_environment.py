@@ -1,4 +1,6 @@
-"""Environment variables that tell a new program to take over from a running server."""
+"""Environment variables for an upgrade, which tell the new sipherd version to take over from the
+running server.
+"""
 
 from __future__ import annotations
 

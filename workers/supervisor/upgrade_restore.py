@@ -153,8 +153,8 @@ def adopt_inherited_resources(
 def _adopt_config_revision(
     config: Config, upgrade_state: UpgradeState
 ) -> tuple[SharedConfigReloadState, bytes]:
-    """Return the shared memory that coordinates reloads, and the compiled policy, after an upgrade
-    or rollback.
+    """Return the reload state and the policy's bytecode to use after an upgrade or rollback. The
+    reload state is shared memory that records which configuration revision each child runs.
 
     Each program version has its own `SharedConfigReloadState`, so a reload does not affect the
     children that still run the other version.

@@ -234,7 +234,9 @@ class NetlinkAddressWatcher:
                 self._socket.send(self.table.build_dump_request())
 
     def read_until_all_addresses_known(self) -> None:
-        """Read until the address table is complete; the kernel responds immediately."""
+        """Read netlink messages until the table has all local addresses. This does not take long,
+        because the kernel responds immediately.
+        """
         for _ in range(MAX_NETLINK_MESSAGES_PER_READ):
             self.read_pending_messages()
             if self.table.is_complete:

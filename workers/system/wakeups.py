@@ -1,4 +1,4 @@
-"""Wakes sleeping processes through eventfds.
+"""Wakes this server's processes when they are blocked waiting for work, by writing to eventfds.
 
 A process that writes to the change ring (the shared log of table writes) wakes the ring's readers.
 Other notifications use one shared eventfd, which wakes all processes that sleep for long periods.

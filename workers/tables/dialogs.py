@@ -40,7 +40,9 @@ DIALOGS_PER_SCAN_BATCH: Final = 1_000
 
 
 def dialog_ping_intervals_and_timeouts(settings: DialogSettings) -> DialogTimerSettings:
-    """Return the dialog ping intervals and timeouts from the settings."""
+    """Return the timer values of the `[dialog]` settings: the OPTIONS and re-INVITE ping intervals,
+    the race condition timeout and the delete delay.
+    """
     return DialogTimerSettings(
         options_ping_interval_s=settings.options_ping_interval,
         reinvite_ping_interval_s=settings.reinvite_ping_interval,
@@ -70,8 +72,8 @@ def opensips_hash_size(settings: DialogSettings) -> int:
 
 
 def _pack_early_and_active_counts(payload: bytes) -> int:
-    """Return an integer that encodes whether a serialized dialog counts as early, as active or as
-    neither.
+    """Return what a serialized dialog adds to the counts of early and active dialogs. Both counts
+    are packed into one integer.
 
     The dialog table sums these integers to count its early and active dialogs.
     """

@@ -36,8 +36,8 @@ class SharedFileOpenContext:
 class SharedFileSpec:
     """The declaration of one shared memory file, which says how to obtain its table object.
 
-    `open` opens or creates the file at startup, and returns None if the configuration does not need
-    it. `open_after_upgrade` is used in an in-place upgrade instead, and wraps the running server's
+    `startup_opener` opens or creates the file, and returns None if the configuration does not need
+    it. `upgrade_opener` is used in an in-place upgrade instead, and wraps the running server's
     mapping without modifying it.
     """
 

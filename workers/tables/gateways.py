@@ -14,7 +14,9 @@ from workers.tables.persistent import declare_persistent_file
 
 
 def _count_undeleted_gateway_state(body: bytes) -> int:
-    """Return 1 for a serialized gateway state, or 0 if the record marks a deleted one."""
+    """Return how many gateway states a stored record counts as: 1, or 0 if it only marks a
+    deletion.
+    """
     return int(extract_record_payload(body) is not None)
 
 

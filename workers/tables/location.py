@@ -1,4 +1,6 @@
-"""The shared tables keyed by user: registrations, BLF subscriptions and stored requests."""
+"""The shared-memory tables keyed by user: registrations, BLF subscriptions, and the SIP requests
+that are kept while a phone rings or is being woken by a push notification.
+"""
 
 from __future__ import annotations
 

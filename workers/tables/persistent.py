@@ -37,9 +37,9 @@ def declare_persistent_file(
 ) -> SharedFileSpec:
     """Return the `SharedFileSpec` for a shared-memory table file that survives a restart. The table
     is stored in the `SharedTables` field named `tables_attribute`. `capacity` is a number or a
-    function of the configuration; if it is 0, the table is not opened. `count_record` returns how
-    much a record adds to the table's count, and `change_table_id` identifies the table in the
-    shared log of table writes.
+    function of the configuration; if it is 0, the table is not opened. The table keeps a running
+    total, to which each record adds `units_per_record(record)`. `change_table_id` identifies the
+    table in the shared log of table writes.
     """
 
     def open_table(context: SharedFileOpenContext) -> TableType | None:
@@ -69,7 +69,7 @@ def open_persistent_table(
 ) -> TableType:
     """Open or create a shared table that survives a server restart.
 
-    The table stores the time since which it has lost no records. An intact file keeps that
+    A timestamp in the table says since when its contents are complete. An intact file keeps that
     timestamp. A new or damaged file gets the current time.
     """
     table = open_and_resize_table(context, name, table_class, capacity, count_record)

@@ -1,6 +1,6 @@
 """The persistent shared files of the policy's script tables, one file per table.
 
-The flood guard has its own script table, which holds the cluster-wide bans.
+Flood protection has its own script table, which lists the source addresses banned cluster-wide.
 """
 
 from __future__ import annotations

@@ -193,7 +193,7 @@ class SharedTables:
         """Create or reset the per-worker shared files for a new worker with the index
         `worker_index`.
 
-        The slot's inbox and its set of Call-IDs that are kept while draining are created, or
+        There are two: its inbox, and the set of Call-IDs it still handles once replaced. They are
         emptied if they exist.
         """
         inbox, draining_calls = self.inboxes[worker_index], self.draining_calls[worker_index]
@@ -278,7 +278,7 @@ def open_tables_from_specs(
     """Open each declared shared-memory file by calling `open_file`, and return the resulting
     `SharedTables`.
 
-    Tables that are replicated or stored in a database are set to log their writes in the change
+    Tables that are replicated or stored in a database announce their writes in the shared change
     ring.
     """
     opened = context.opened_tables

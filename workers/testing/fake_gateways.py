@@ -90,7 +90,9 @@ class FakeGateways:
 
 
 def _build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> DynamicRouter:
-    """Build the router behind `request.routes()` from ordered gateway names per prefix."""
+    """Build the router that `request.routes()` uses in a policy test. `routes` maps each number
+    prefix to gateway names in failover order.
+    """
     rules = {}
     for index, (prefix, names) in enumerate(routes.items()):
         for name in names:

@@ -151,8 +151,9 @@ class FakeWorker:
 
     @property
     def core(self) -> ProxyCore:
-        """The `ProxyCore` of the simulated worker that is currently running. Those of earlier
-        workers stay in `cores`, because a killed process runs no cleanup code either.
+        """The `ProxyCore` of the simulated worker that is currently running. The cores of earlier
+        workers are kept in `proxy_cores`, so that no cleanup code runs for them, just as in a
+        killed process.
         """
         return self.cores[-1]
 

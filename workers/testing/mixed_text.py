@@ -115,8 +115,9 @@ def _build_checker_call(
 
 
 def load_checked_policy(path: Path) -> tuple[RoutingScript, MixedTextChecker]:
-    """Load a policy for a test. If it defines an undecorated `on_request`, add run-time checks that
-    report where it mixes bytes with str.
+    """Load a policy for a test. A policy for the first version of the API, recognised by an
+    `on_request` function without a decorator, gets run-time checks that report where it mixes bytes
+    with str.
     """
     compile_script(path)  # raises ConfigError for an unreadable file or a syntax error
     checker = MixedTextChecker(path)

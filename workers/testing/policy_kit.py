@@ -270,7 +270,10 @@ class FakeWebServers(HttpLookupClient):
 def _dialog_settings_for_test(
     settings: DialogSettings, profiles: Sequence[str] | None, is_needed: bool
 ) -> DialogSettings | None:
-    """Return the dialog settings for a test, or None if dialog tracking is off."""
+    """Return the dialog settings for a test, or None if dialog tracking is off. Tracking is on if
+    `settings` enable it, if `profiles` is given, or if `is_needed` is True because another feature
+    depends on it.
+    """
     options: dict[str, object] = {"capacity": DIALOG_CAPACITY}
     if profiles is not None:
         options["profiles"] = tuple(profiles)
@@ -313,7 +316,7 @@ class PolicyKit:
 
         `settings` is a configuration file; the other arguments add to it or override it. `names`
         maps DNS host names to addresses with ports. `users` maps user names to passwords and
-        enables authentication. `profiles` lists dialog profiles with a value and enables dialog
+        enables authentication. `profiles` names per-value dialog profiles and enables dialog
         tracking. `gateways` defines gateway sets by name, as in [gateways], and also enables dialog
         tracking. `routes` lists the gateway names for each prefix, in order, as dr_rules does.
         """
@@ -466,7 +469,9 @@ class PolicyKit:
         headers: Headers | None = None,
         body: bytes | str = b"",
     ) -> list[Sent]:
-        """Respond to the forwarded request `sent` and return what the proxy sends."""
+        """Act as the callee: respond to `sent`, a request that the proxy has forwarded. Return the
+        messages that the proxy sends as a result.
+        """
         request = sent.message
         to = (request.header(TO) or b"").decode()
         if not request.to_tag and status > 100:

@@ -1,5 +1,5 @@
-"""Checks for the health check whether the CDR file is writable, even on a standby node that writes
-no CDRs.
+"""Tests whether the CDR file is writable, and reports the result to the node's health check. The
+test also runs on a standby node, which writes no CDRs.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ def predict_write_error(path: Path) -> int:
 
 
 class CdrFileHealthCheck:
-    """Publishes once a second whether the CDR file is writable."""
+    """Tests once a second whether the CDR file is writable, and publishes the result for the node's
+    health check.
+    """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context

@@ -1,4 +1,6 @@
-"""Opens the event files that the timekeeper writes."""
+"""Opens the event history file and the webhook outbox, and recreates them if their configured size
+has changed.
+"""
 
 from __future__ import annotations
 

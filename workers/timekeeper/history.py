@@ -1,4 +1,6 @@
-"""Writes the event history: the timekeeper's own events and those of other processes."""
+"""Writes the event history. This runs in the timekeeper, the process for periodic tasks, which
+records both the events it detects and those that other processes queue.
+"""
 
 from __future__ import annotations
 
@@ -207,7 +209,7 @@ class EventHistoryWriter:
     def record_ended_call(self, key: bytes, payload: bytes) -> None:
         """Add an ended call to the event history, unless it is already there.
 
-        A call is recorded once its BYEs are done, and before its CDR is written.
+        Nothing is done while a BYE is pending for the call, or once writing its CDR has started.
         """
         if self._history is None or get_u32(payload, FLAGS_OFFSET) & (
             BYE_PENDING_FLAGS | FLAG_CDR_WRITE_STARTED
@@ -235,10 +237,10 @@ class EventHistoryWriter:
                 self._counters.add(HISTORY_EVENTS_LOST, len(batch))
 
     def _mark_call_recorded_if_new(self, call: tuple[bytes, int]) -> bool:
-        """Return True if an unanswered call is not in the event history yet, and mark it as
-        recorded.
+        """Mark an unanswered call as recorded in the event history, and return True if it was not
+        marked before.
 
-        The sweep reports the same call repeatedly until its dialog is removed.
+        The periodic scan of the dialog table reports the same call until its dialog is removed.
         """
         if call in self._recorded_calls:
             return False

@@ -162,7 +162,9 @@ class CpuUsageAverage:
 
     @property
     def percentages(self) -> list[int]:
-        """The current averages in whole percent: workers, then all processes."""
+        """Two averages of CPU usage, rounded to whole percent: that of the workers and that of all
+        processes.
+        """
         return [round(item / max(len(self._samples), 1)) for item in self._cpu_percent_sums]
 
 

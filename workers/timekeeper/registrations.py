@@ -171,7 +171,7 @@ class OutboundRegisterScheduler:
     ) -> None:
         """Ask a worker to send an outbound REGISTER.
 
-        The registration state is set first, so that it cannot overwrite the worker's result.
+        `state` is stored before asking, because a later write could overwrite the worker's result.
         """
         table = self._gateway_table
         old_state = table.read_u32(row, REGISTRATION_STATE_FIELD)

@@ -1,6 +1,6 @@
 """The tracer: sends copies of SIP messages to Homer, sngrep and opensips-cli as HEP 3.
 
-Workers put copies into its ring, each with one bit per matching trace. Operator commands arrive
+Workers queue copies in a ring buffer, with a bit mask of matching traces. Operator commands arrive
 through the same ring. The active traces are published on a shared page that only this process
 writes.
 """
@@ -96,8 +96,9 @@ class Tracer:
         return commit
 
     def run_iteration(self, now: float, wall_ms: int) -> int:
-        """Send the SIP messages that workers have copied to the trace collectors, and run any
-        queued trace commands. Return the milliseconds until the next iteration.
+        """Take the SIP messages that workers have queued for tracing, and send them to the trace
+        collectors. Also run any queued trace commands. Return the milliseconds until the next
+        iteration.
         """
         messages, wall = self._traced_message_ring.pop_batch(MESSAGES_PER_BATCH), wall_ms // 1_000
         for trace_mask, addresses, moment_ns, data in messages:

@@ -226,7 +226,7 @@ class DatabaseTableCacheLoader:
     def reload_all_tables(self) -> None:
         """Schedule new database queries for the `domain`, `address` and `dialplan` tables.
 
-        The current domain list is first applied to the worker's newly created objects.
+        The domain list in shared memory is loaded again at once, without waiting for the query.
         """
         self.applied_version_by_table[DOMAIN_CACHED_TABLE_ID] = 0
         self.choose_offered_digest_algorithms()

@@ -65,7 +65,9 @@ TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
 class WorkerEventLoop:
-    """A UDP worker's event loop: receives from sockets and inbox, runs the core, sends."""
+    """The event loop of a UDP worker. It receives datagrams from the sockets and from other
+    processes, passes them to the proxy core, and sends the resulting messages.
+    """
 
     def __init__(
         self,
@@ -231,8 +233,8 @@ class WorkerEventLoop:
         self.pending_keepalive_response_count = response_count
 
     def process_internal_messages(self) -> list[IncomingDatagram]:
-        """Process the inter-process messages in this worker's inbox during start-up. Return the SIP
-        datagrams found there, unprocessed.
+        """Process the control messages that other processes have queued for this worker while it
+        starts. SIP datagrams in the same queue are not processed, but returned to the caller.
         """
         self._update_clocks()
         messages = self.inbox.pop_batch(MAX_DATAGRAMS_PER_BATCH)
@@ -283,7 +285,9 @@ class WorkerEventLoop:
         return count
 
     def _may_be_readable(self, sock: BatchSocket) -> bool:
-        """Return False if epoll has just been polled and has not reported this socket."""
+        """Return True if a socket is worth reading: epoll has reported it as readable, or epoll was
+        not called before this iteration.
+        """
         for index in range(self.ready_epoll_event_count):
             if self.poller.ready_fds[index] == sock.fd:
                 return True
@@ -312,7 +316,8 @@ class WorkerEventLoop:
     def _read_next_worker_sockets(
         self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]
     ) -> int:
-        """Read datagrams from the sockets of the worker that follows this one.
+        """Read datagrams from the sockets of another worker, namely the next one in the sequence of
+        workers.
 
         At low traffic, each worker also watches those sockets to reduce latency (neighbours.py).
         Append the datagrams that this worker must process to `batch`, and return the total number

@@ -239,8 +239,8 @@ class WorkerLifecycle:
         )
 
     def expects_more_messages(self) -> bool:
-        """Return True if retransmissions or ACKs may still arrive that only this worker can
-        handle.
+        """Return True if this worker should not exit yet, because retransmissions or ACKs for its
+        transactions may still arrive. No other worker could handle them.
         """
         worker, layer = self.worker, self.worker.transaction_layer
         if not self.worker_table.is_stopping:
@@ -259,9 +259,10 @@ class WorkerLifecycle:
         )
 
     def wrap_policy_for_draining(self, policy: Policy) -> Policy:
-        """Return the routing policy that this worker should run now. During shutdown, it is wrapped
-        to reject new requests with 503. While the worker drains, the same applies on any listeners
-        that it still reads. Otherwise `policy` is returned unchanged.
+        """Return `policy`, wrapped to reject new requests with 503 if this worker is about to exit.
+        During a server shutdown, that applies to all listeners. While the worker drains, it applies
+        only to the listeners that the worker still reads. In all other cases `policy` is returned
+        unchanged.
         """
         if self.current_supervisor_command is WorkerCommand.REJECT_NEW_REQUESTS:
             return reject_new_requests(policy, None, self.worker.counters)

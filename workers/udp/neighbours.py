@@ -34,7 +34,9 @@ OPTIONS_AND_REGISTER_COUNTER_IDS: Final = tuple(
 
 
 class NeighbourWorkerSocketWatcher:
-    """The switch that lets an idle worker also read the following worker's sockets.
+    """Makes an idle worker also read the sockets of the next worker, while traffic is low. A
+    datagram on those sockets then wakes whichever of the two workers is asleep. This lowers latency
+    if the other worker's CPU is busy.
 
     It is on only while traffic is low. A datagram on those sockets then wakes whichever of the two
     workers is asleep. This lowers latency if the other worker's CPU is busy.

@@ -164,7 +164,9 @@ class UdpWorker:
         self._setup_gateways()
 
     def _setup_http_lookups(self) -> None:
-        """Connect the worker to the lookups process, if the node has one."""
+        """Connect the worker to the `lookups` child process, which performs HTTP requests for it.
+        Do nothing if the node has no such process.
+        """
         process_context = self.process_context
         if process_context.lookups_mailbox is not None:
             self.worker.features[HttpLookupClient] = create_http_lookup_client(
@@ -530,7 +532,9 @@ def _create_dispatcher(process_context: ChildProcessContext, counters: Counters)
 
 
 def _select_location_table(process_context: ChildProcessContext) -> LocationTable:
-    """Return the location table: the shared one, or a private cache in sql-only mode."""
+    """Return the location table in shared memory. In the sql-only storage mode, where bindings are
+    stored only in the database, return a scratch table private to this worker.
+    """
     if process_context.config.storage.mode == SQL_ONLY:
         return create_scratch_location_table(
             process_context.config, f"worker-{process_context.index + 1}"
@@ -575,7 +579,9 @@ def _retry_after_header(process_context: ChildProcessContext) -> bytes:
 def _setup_sql_only_client(
     process_context: ChildProcessContext, worker: WorkerContext, storage_client: StorageClient
 ) -> SqlOnlyLocationClient | None:
-    """Set up the database client for sql-only mode; return None in other modes."""
+    """Set up the client that accesses bindings directly in the database. Return None unless the
+    storage mode is sql-only.
+    """
     if process_context.config.storage.mode != SQL_ONLY:
         return None
     client = SqlOnlyLocationClient(
@@ -615,7 +621,9 @@ def setup_delayed_register_responses(
 def create_http_lookup_client(
     process_context: ChildProcessContext, mailbox: Mailbox, worker: WorkerContext
 ) -> HttpLookupClient:
-    """Create the client for HTTP lookups through the lookups process."""
+    """Create the client that passes the policy's HTTP requests to the `lookups` child process,
+    which performs them.
+    """
     first_id = os.getpid() << 32
     lookups = HttpLookupClient(
         process_context.index,

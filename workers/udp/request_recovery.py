@@ -94,7 +94,8 @@ class StoredRequestRecovery:
         self._on_sharing_tag_change()
 
     def _on_sharing_tag_change(self) -> None:
-        """Resume the requests left by a failed node, because a sharing tag has changed state.
+        """Handle a sharing tag that has changed between active and backup. This node may now be
+        responsible for the requests that a failed node left behind, so resume them.
 
         If this node has just restarted, they are resumed only once its replicated data is in sync.
         """

@@ -48,7 +48,7 @@ class KernelRoute(NamedTuple):
 
 
 class ListenerSelector:
-    """The selector of the listeners from which a multihomed server can send to a destination.
+    """Finds the listeners (local sockets) from which a multihomed server can reach a destination.
 
     Calling it returns a bitmask of listener numbers, or 0 if the route is unknown.
 

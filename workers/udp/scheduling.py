@@ -23,7 +23,9 @@ LOW_LOAD_MESSAGES_PER_ITERATION: Final = 5
 
 
 class LoadBasedSchedulingSwitch:
-    """Calls `set_batching` whenever a worker's load becomes high (True) or low again (False)."""
+    """Switches a worker to the kernel's SCHED_BATCH policy while its load is high. It calls
+    `sched_batch_setter` with True when the load becomes high, and with False when it is low again.
+    """
 
     def __init__(self, counters: Counters, set_batching: Callable[[bool], None]) -> None:
         self._counters = counters

@@ -43,7 +43,7 @@ class TraceTap:
         """Send the tracer process a copy of each received SIP message in `batch` that matches an
         active trace.
 
-        Messages without a timestamp were already received once and are skipped.
+        A message with timestamp 0 is being processed a second time, and is not traced again.
         """
         dropped = 0
         for listener, sockaddr, received_ns, data in batch:

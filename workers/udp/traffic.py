@@ -123,7 +123,9 @@ class TrafficStats:
             self.trace_tap.trace_received(batch)
 
     def count_keepalive_responses(self, responses: list[int]) -> None:
-        """Count NAT keepalive responses; each entry has the status code in its upper 32 bits."""
+        """Count the responses to NAT keepalive pings by status code. Each item of `responses` is
+        `status << 32 | ping ID`.
+        """
         for response in responses:
             self.counters.add(RECEIVED_BY_STATUS_COUNTER_BASE + (response >> 32), 1)
 
@@ -157,6 +159,8 @@ class TrafficStats:
         self._add_to_histogram(FIRST_QUEUE_TIME_COLUMN, total, waited_ns // 1_000)
 
     def _add_to_histogram(self, first_column: int, count: int, time_us: int) -> None:
-        """Add `count` observations of `time_us` to a histogram."""
+        """Add `count` observations of `time_us` to the histogram whose first bucket is the counter
+        with index `first_column`.
+        """
         self.counters.add(first_column + histogram_bucket(time_us), count)
         self.counters.add(first_column + HISTOGRAM_BUCKET_COUNT, count * time_us)

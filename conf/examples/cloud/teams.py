@@ -5,7 +5,7 @@ import sipherd
 
 @sipherd.on_request("OPTIONS")
 async def ping(request: sipherd.Request) -> None:
-    """Respond only to the OPTIONS pings of Teams and the carrier."""
+    """Reply 200 to an OPTIONS ping from Teams or the carrier, and 403 to any other OPTIONS."""
     request.reply(200 if request.gateway and not is_spoofable(request) else 403)
 
 
@@ -28,7 +28,9 @@ async def call(request: sipherd.Request) -> None:
 
 @sipherd.on_in_dialog()
 async def in_dialog(request: sipherd.Request) -> None:
-    """Accept a REFER only from Teams. The server relays the other in-dialog requests."""
+    """Transfer the call on a REFER from Teams, and reject any other REFER. The server relays the
+    other in-dialog requests by itself, unless they are rejected here as spoofable.
+    """
     if is_spoofable(request):
         request.reply(403)
     elif request.method == "REFER":
@@ -44,10 +46,14 @@ def is_from_teams(request: sipherd.Request) -> bool:
 
 
 def is_spoofable(request: sipherd.Request) -> bool:
-    """Return True for a Teams address without TLS, because a UDP source address can be forged."""
+    """Return True if a request comes from a Teams IP address but not over TLS. Such a request is
+    not trusted, because a UDP source address can be forged.
+    """
     return is_from_teams(request) and request.transport != "tls"
 
 
 def is_transfer(request: sipherd.Request) -> bool:
-    """Return True for the INVITE of a call transfer, the only kind that already has a dialog."""
+    """Return True if an initial INVITE belongs to a call transfer. Only such an INVITE already has
+    a dialog when the policy receives it.
+    """
     return request.dialog is not None

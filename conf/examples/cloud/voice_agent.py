@@ -14,7 +14,9 @@ async def ping(request: sipherd.Request) -> None:
 
 @sipherd.on_request("INVITE")
 async def call(request: sipherd.Request) -> None:
-    """Route the carrier's calls to the agent, and the agent's transfers to the staff."""
+    """Route a carrier's INVITE to the AI voice agent. If the voice agent transfers the call, route
+    the INVITE of the transfer to a staff number.
+    """
     sender = request.gateway.name if request.gateway else ""
     if sender == "carrier":
         request.anchor_media(caller="rtp", callee="srtp")
@@ -37,5 +39,7 @@ async def refer(request: sipherd.Request) -> None:
 
 
 def is_transfer(request: sipherd.Request) -> bool:
-    """Return True for the INVITE of a call transfer, the only kind that already has a dialog."""
+    """Return True if this server generated the INVITE to carry out a call transfer. Such an INVITE
+    already has a dialog when the handler runs; a new call has none yet.
+    """
     return request.dialog is not None

@@ -21,7 +21,9 @@ USERNAME_PATTERN = re.compile(r"(\d{1,12}):([\w.+-]+)", re.ASCII)
 
 
 def user_of(username: str) -> str | None:
-    """Return the user in an ephemeral username; None if it is malformed or has expired."""
+    """Return the SIP user from a username of the form "<expiry time>:<user>". Return None if the
+    username is malformed or has expired.
+    """
     match = USERNAME_PATTERN.fullmatch(username)
     return match[2] if match and int(match[1]) > time.time() else None
 

@@ -1,1 +1,3 @@
-"""The set-ups that providers run, for the speed comparison and for instruction counts."""
+"""Routing policies that model typical provider deployments. The load tests use them to compare
+speed and to count CPU instructions.
+"""

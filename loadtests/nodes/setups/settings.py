@@ -62,7 +62,8 @@ def trunk_settings(carrier: str, dialogs: int) -> str:
 
 
 def provider_settings(carrier: str, dialogs: int, auth: str = "") -> str:
-    """Return the tutorial's TOML sections, plus CDRs; `auth` has further lines for `[auth]`.
+    """Return the TOML configuration for the provider benchmark: the tutorial's settings, with CDRs
+    enabled. The lines in `auth` are appended to the `[auth]` section.
 
     Both carriers are at the `host:port` in `carrier`. `dialogs` is the dialog table's capacity.
     """

@@ -9,7 +9,7 @@ calls. At the end, what they saw is compared with both nodes' CDRs, dialogs and 
 
 Faults: calm, move, kill, workers, drain, wipe, isolate, split and spool; see pair.py. A call may
 fail only in a split brain, or if it changed in the last moment before its node was cut off. The
-report counts those calls as excused.
+report lists those calls as "excused": they do not fail the test.
 
 Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """
@@ -172,7 +172,9 @@ def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
 
 
 def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namespace) -> None:
-    """Place calls for as long as the faults last, and wait until all have ended and have CDRs."""
+    """Keep placing calls until the last fault has been injected and is over. Then wait until all
+    calls have ended and their CDRs are written.
+    """
     rng = random.Random(args.seed)
 
     def place_call() -> None:

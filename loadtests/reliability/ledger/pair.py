@@ -71,7 +71,9 @@ class ProviderNode(Sipherd):
         return self.network.command_in_namespace(self.node_number, super().command())
 
     def wait_until_healthy(self) -> None:
-        """Wait until the node serves and is synchronised."""
+        """Wait until the node's health check reports that it handles requests and is
+        synchronised.
+        """
         if not wait_until(lambda: self._health() is HealthStatus.SERVING, WAIT_TIMEOUT_S, 0.2):
             raise ServerFailed(f"node {self.node_number}: {check_health(self.runtime_dir).reason}")
 

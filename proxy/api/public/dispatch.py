@@ -44,7 +44,7 @@ class UnhandledRequestAction:
     """The awaitable that handles a request for which the policy has no handler. It replies with
     `status`, or relays the request if that is 0.
 
-    It acts when it is run and not when it is created, so that the runner handles its exceptions.
+    It acts only when awaited, so that its exceptions are handled like those of a policy's handler.
     """
 
     request: InternalRequest
@@ -64,7 +64,9 @@ class UnhandledRequestAction:
 
 
 class Dispatcher:
-    """The table of one policy's handlers, which selects the handler for each request."""
+    """Holds the handlers that a policy has registered, and selects the one to run for each
+    request.
+    """
 
     def __init__(
         self,
@@ -160,8 +162,9 @@ def _is_local_register_or_options(request: InternalRequest) -> bool:
 
 
 def _default_in_dialog_action(request: InternalRequest) -> Any:
-    """Return the awaitable that handles an in-dialog request by default. The server performs the
-    transfer for a REFER that the other party cannot handle. Any other request is relayed.
+    """Return the awaitable that handles an in-dialog request by default. The request is relayed,
+    unless it is a REFER and its recipient does not support REFER. The server then performs the
+    transfer itself.
     """
     may_be_refer = request.message.data[request.message.start] == ord("R")  # cheaper than a str
     if may_be_refer and request.method == "REFER" and not request.other_side.takes("REFER"):
@@ -188,8 +191,9 @@ async def _handle_missing_own_route(
 
 
 async def _raise_parse_error_on_await(errors: list[BadMessage]) -> None:
-    """Raise the parse error of a malformed request when awaited, so that the request is rejected
-    with that error's status code. The error is passed in a list to avoid a reference cycle.
+    """Raise the `BadMessage` of a malformed request. This coroutine runs in place of the policy's
+    handler, so that the request is rejected with the error's status code. The error is passed in a
+    list to avoid a reference cycle.
     """
     raise errors.pop()
 

@@ -31,8 +31,8 @@ class Handlers:
     """The handlers that one policy has registered with decorators, wrapped so that a worker can
     call them with its internal objects.
 
-    The loader frees a replaced policy once nothing refers to its route function any more. Requests
-    refer to it anyway, and each task does so while it runs.
+    After a reload, the old policy is freed once nothing refers to its route function. Requests in
+    progress and running tasks hold such a reference, which keeps their policy alive.
     """
 
     def __init__(

@@ -246,8 +246,8 @@ class Request(RequestEditor):
             gateways: The name of a `[gateways.NAME]` section, or the result of `routes()`.
             key: Requests with the same key get the same first gateway while it is up.
             resource: Count only this load_balancer resource.
-            turn: A counter for round robin, which replaces `key` and the set's order and
-                priorities. Each gateway is first for as many counts as its weight.
+            turn: A round-robin counter. If given, it overrides `key` and the set's order and
+                priorities. A gateway of weight N comes first for N values of the counter.
             skip: Which gateways that are down or suspended to leave out: all that are
                 "unavailable", only "unresponsive" ones until pings succeed, or "none". The others
                 come last, such as one that has responded to calls with 503.
@@ -443,7 +443,7 @@ class Request(RequestEditor):
             max_redirects: The maximum number of redirects per call.
 
         Returns:
-            The result at the new destination, or that of `result` if it was not a 3xx.
+            The result at the new destination, or the original result if it was not a 3xx.
 
         Example:
             result = await request.follow_redirect(await request.relay(request.lookup()))
@@ -457,7 +457,9 @@ class Request(RequestEditor):
 
     @property
     def in_dialog(self) -> bool:
-        """True for an in-dialog request, which `on_request` handlers never see."""
+        """True for an in-dialog request. Such requests go to `on_in_dialog` handlers, so this is
+        always False in an `on_request` handler.
+        """
         return self._request.in_dialog
 
     @property
@@ -482,7 +484,7 @@ class Request(RequestEditor):
         """Start tracking the call now and set its options. Call this before `relay`.
 
         Args:
-            flags: OpenSIPS' dialog flags: B, P, p, R, r and E.
+            flags: OpenSIPS' dialog flags: B, P, p, R, r and E. docs/dialogs.md explains each.
             timeout: The maximum call duration in seconds; by default `[dialog] default_timeout`.
             tag: The sharing tag; by default `[dialog] sharing_tag`.
 

@@ -237,7 +237,7 @@ class RequestFields(Server):
     def refused_by(self) -> str:
         """Why the server has rejected the request, as in the CDR field `refused_by`; else "".
 
-        After `authorize` it is "password", "other user" or "database", and "" for a mere challenge.
+        A failed `authorize` sets "password", "other user" or "database". A challenge leaves it "".
         """
         return decode_text(self._request.rejected_by or b"")
 
@@ -255,7 +255,9 @@ class RequestFields(Server):
 
     @property
     def is_method_unsupported(self) -> bool:
-        """True if the Request-URI has contacts, but none of them supports this method."""
+        """True if the user in the Request-URI has registered contacts, but none of them supports
+        this request's method.
+        """
         return self._request.is_unsupported
 
     @property

@@ -76,7 +76,7 @@ def undo_changes(
     """Undo the policy's header and body changes made after the checkpoint `saved`, and return the
     Request-URI as it was at that checkpoint.
 
-    With `target`, the undone header changes apply to that target instead. From, To and the body
+    With `target`, later header changes are kept, but for that target only. From, To and the body
     cannot differ between targets, so they then stay as they are.
     """
     if saved._received_message is not received:

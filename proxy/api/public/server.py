@@ -1,5 +1,7 @@
 # cython: embedsignature=True, embedsignature.format=clinic
-"""The part of the policy API that needs no request."""
+"""The `Server` class: policy operations that do not depend on a SIP request, such as HTTP and SQL
+queries, logging and rate limits.
+"""
 
 from __future__ import annotations
 

@@ -504,8 +504,9 @@ def wrap_gateway(gateway: Any) -> Gateway:
 
 
 def wrap_selected_gateway(routes: Any) -> Gateway:
-    """Wrap a gateway that `select_gateways` has chosen in a `sipherd.Gateway`; `routes` is the
-    internal gateway list with only that member.
+    """Return the `sipherd.Gateway` for one result of `select_gateways`. `routes` is an internal
+    gateway list that contains only this gateway. It is kept in the object so that `relay_to` can
+    use it.
     """
     view = wrap_gateway(routes.members[0])
     view._single_gateway_routes = routes

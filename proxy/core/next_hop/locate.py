@@ -137,7 +137,7 @@ def _address_with_transport(
 
 
 def address_if_ip_literal(host: bytes, port: int) -> Address | None:
-    """Return the address if `host` is an IP literal (§4.2), else None.
+    """Return the address if `host` is an IP literal (RFC 3263 §4.2), else None.
 
     Broadcast and multicast addresses give None too, so that a request cannot target a whole
     network.

@@ -1,3 +1,3 @@
-"""Via branches, Route cookies and tokens that are signed with the cluster secret (rule R4 in
-ARCHITECTURE.md).
+"""Via branches, Route cookies and tokens that are signed with the cluster secret. Any worker or
+node that has the secret can verify them (rule R4, "Branches are computed", in ARCHITECTURE.md).
 """

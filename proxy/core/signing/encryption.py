@@ -1,7 +1,7 @@
 """Authenticated encryption of tokens that travel in SIP messages; only the cluster can read them.
 
 A token is the URL-safe base64 of an 8-byte MAC followed by the ciphertext. The MAC of the plaintext
-selects the keystream.
+also serves as the nonce from which the keystream is derived.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Flow tokens (RFC 5626 §5.2): each party's real address, carried in our Record-Route.
 
 Requests to a phone behind NAT must go to its source address, whatever its Contact says. The
-Record-Route travels with the dialog, so each party's requests bring the other's address:
+Route header of each party's in-dialog requests therefore carries the other party's address:
 
     <sip:192.0.2.100:5060;lr;callee=203.0.113.8:5062~0123456789abcdef;k=0123456789abcdef>
 
@@ -85,7 +85,9 @@ def flow_token_address(
 
 
 def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, real_address: bytes) -> int:
-    """Return the MAC of a flow token, over Call-ID, Contact host and port, and address."""
+    """Return the message authentication code (MAC) of a flow token. It covers the Call-ID, the host
+    and port of the Contact, and the party's NAT address `real_address`.
+    """
     p = contact
     size = len(contact)
     start = end = find_byte(p, 0, size, ord("@")) + 1
@@ -126,7 +128,9 @@ def edits_adding_callee_flow_token(
 
 
 def callee_contact_token(signer: Signer, message: Message, contact: bytes, host: bytes) -> bytes:
-    """Return a signed Record-Route parameter that vouches for the callee's Contact.
+    """Return a signed Record-Route parameter which proves that a Contact came from the callee. It
+    lets a node without the dialog record check that the Request-URI of an in-dialog request is that
+    Contact, and not a new number that the caller dials.
 
     `contact` is the Contact URI in the callee's 2xx, and `host` is the host that sent the 2xx. The
     signature covers `host` and the user part of `contact`. `message` supplies the Call-ID and From

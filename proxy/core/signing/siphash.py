@@ -112,7 +112,9 @@ _shared_hasher = SipHash()
 
 
 def siphash(key0: int, key1: int, number: int, data: bytes) -> int:
-    """Return SipHash-2-4 of `number` as eight little-endian bytes, followed by `data`."""
+    """Return the SipHash-2-4 of a message that consists of `number` (eight little-endian bytes) and
+    then `data`.
+    """
     _shared_hasher.reset_with_key(key0, key1, False)
     _shared_hasher.add_number(number)
     _shared_hasher.add_bytes(data)

@@ -57,7 +57,8 @@ class AddressGroups(Feature):
         return self.group_id_for_address(address) >= 0
 
     def replace_entries(self, rows: Iterable[DatabaseRow]) -> None:
-        """Replace all entries with `rows`, counting and skipping invalid rows.
+        """Replace all entries with `rows` from the `address` table. Invalid rows are skipped, and
+        their number is stored in `bad_rows`.
 
         The columns are grp, ip, mask, port, proto, pattern and context_info.
         """
@@ -223,7 +224,7 @@ def _parse_int_column(text: str, default: int, column: str, maximum: int) -> int
 
 
 def source_group(request: ServerRequest) -> int:
-    """Return the `address` table group that contains a request's source address.
+    """Return the ID of the group in the `address` table that contains a request's source address.
 
     The result is -1 if there is no such group, or if the request is a call that a user has
     forwarded.

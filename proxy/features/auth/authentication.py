@@ -155,7 +155,8 @@ class Authentication(Feature):
         return credentials
 
     def _is_legacy_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
-        """Return True if the URI's host is a domain alias that sipherd 0.1.0 used as the realm.
+        """Return True if the URI's host is an alias of the domain `realm`, and may therefore be
+        accepted as a digest realm for compatibility with sipherd 0.1.0.
 
         In that version, a user who registered at a local IP address was challenged with that
         address as the realm. Such a user's stored HA1 values still depend on it. The host must be
@@ -295,7 +296,8 @@ class Authentication(Feature):
         return False
 
     def _digest_uri_matches(self, request: ServerRequest, digest_uri: bytes) -> bool:
-        """Return True if the digest `uri` matches the Request-URI, ignoring port and parameters.
+        """Return True if the `uri` parameter of the digest credentials matches the Request-URI. The
+        port and URI parameters are ignored.
 
         Many phones omit the port and parameters from the digest. User and domain are still
         compared, so the credentials cannot be used for another callee or registrar than the phone
@@ -634,7 +636,9 @@ async def authorize(
 
 
 def _is_replied_or_handed_off(request: ServerRequest) -> bool:
-    """Return True if the request has a final response or was handed to another worker."""
+    """Return True if this worker has nothing more to do for a request. Either a final response was
+    sent, or the request was dropped here, as happens when it is passed to another worker.
+    """
     return request.final_status > 0 or request.dropped
 
 

@@ -97,8 +97,8 @@ class DigestNonceIssuer:
         return int(head[:12], 16)
 
     def was_issued_by_this_node(self, nonce: bytes) -> bool:
-        """Return True if replay protection for a nonce is this node's task, because this node has
-        issued it.
+        """Return True if this node issued the nonce, or if this node's nonces carry no node ID.
+        Only then does this node check the nonce for replay.
         """
         return self.node == 0 or int(nonce[12:16], 16) == self.node
 

@@ -1,4 +1,4 @@
-"""Authenticates the sender of a request, and records the account in its dialog."""
+"""Digest authentication of a request's sender, who is then recorded as the account to bill."""
 
 from __future__ import annotations
 

@@ -88,7 +88,7 @@ class PendingUserQuery(Pending):
 
 
 class UserLookup:
-    """One worker's lookup of users in the database, through the shared cache.
+    """Looks up users for one worker, first in the shared cache and then in the database.
 
     The callback `send_query` sends a query to the storage process. `notify_workers` tells the other
     workers that a result has arrived.
@@ -295,7 +295,7 @@ class UserLookup:
             )
 
     def has_db_responded_recently(self) -> bool:
-        """Return True if the database has responded within USER_DB_LOOKUP_TIMEOUT_SECONDS."""
+        """Return True if the database has responded within `USER_DB_LOOKUP_TIMEOUT_SECONDS`."""
         return self.worker.now < self.last_result_at + USER_DB_LOOKUP_TIMEOUT_SECONDS
 
     def mark_db_down(self) -> None:

@@ -106,7 +106,7 @@ def request_target_offer(
     """Ask the consultation call's worker to get the SDP of the transfer target.
 
     `offer` is the transferee's SDP, for a target that makes no usable offer itself.
-    Return False if that call has ended or is used by another transfer.
+    Return False if the consultation call has ended or is used by another transfer.
     """
     target_call = bridge_manager.load_dialog(transfer_state.target_call_key)
 
@@ -151,7 +151,7 @@ class TargetOfferReinvite(Reinvite):
     """The re-INVITE that asks the transfer target of an attended transfer for its SDP, in the
     consultation call.
 
-    It has no SDP, and so asks for an offer. If the target rejects that, or offers to stay on hold,
+    It is sent without SDP, to get an offer. If the target rejects that, or offers to stay on hold,
     a second re-INVITE offers the transferee's SDP, and the transfer continues with the answer.
     """
 
@@ -175,7 +175,7 @@ class TargetOfferReinvite(Reinvite):
     def send_reinvite(self) -> None:
         """Send the re-INVITE that gets the transfer target's SDP.
 
-        The result callback is set only now, to avoid a reference cycle if the request is never
+        `on_sdp` is set here, not in `__init__`, to avoid a reference cycle if the request is never
         sent.
         """
         if not self.glare_retries:
@@ -195,7 +195,8 @@ class TargetOfferReinvite(Reinvite):
             del self.bridge_manager.target_offer_reinvites[self.recipient.dialog_key]
 
     def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
-        """Handle the result of the re-INVITE that asked the transfer target for its SDP.
+        """Handle the transfer target's final response to the re-INVITE that asked for its SDP, or
+        the lack of a response.
 
         The SDP, as rewritten by any media relay, or the failure is passed to the worker that runs
         the transfer.

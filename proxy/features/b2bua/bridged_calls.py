@@ -110,15 +110,15 @@ class BridgedCalls:
         )
 
     def find_bridged_dialog(self, dialog: Dialog) -> Dialog | None:
-        """Return the other call that `dialog` is bridged with, or None.
+        """Return the dialog of the other leg that the B2BUA has bridged with `dialog`, or None.
 
         The result's `from_caller` is set as if the message being handled had arrived in that call.
         """
         return bridged_dialog(self.tracker, dialog)
 
     def notify_owning_worker(self, key: bytes) -> None:
-        """Tell the worker that owns the dialog `key` to run the actions pending in its dialog
-        record.
+        """Tell the worker that owns the dialog `key` to carry out the pending actions that are
+        stored in the dialog record.
 
         Examples are the next transfer step or a BYE. If this worker is the owner, it runs them at
         once.
@@ -191,8 +191,8 @@ class BridgedCalls:
         return ack_request
 
     def send_ack(self, call_end: CallEndpoint, cseq: int, body: bytes) -> AckRequest | None:
-        """Send the ACK for the 2xx of the party `call_end`. The ACK is returned, so that it can be
-        sent again if the 2xx is retransmitted.
+        """Send an ACK for a 2xx to the caller or callee that `call_end` identifies. Return the ACK,
+        so that it can be sent again if the 2xx is retransmitted, or None if none was sent.
         """
         ack = self.build_ack(call_end, cseq, body)
         if ack is not None:
@@ -233,5 +233,7 @@ class BridgedCalls:
 
 
 def current_callee_tag(dialog: Dialog) -> bytes:
-    """Return the To tag of the callee leg for which `dialog` was looked up."""
+    """Return the To tag of the callee leg that `dialog` refers to. A forked call can have several
+    legs, and a `Dialog` object refers to one of them.
+    """
     return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)

@@ -50,7 +50,8 @@ MessageCallback = Callable[[Message], None]
 def rewrite_sdp_for_leg(
     worker: WorkerContext, dialog: Dialog, message: Message, callback: MessageCallback
 ) -> None:
-    """Pass a message through the call's media relay, if any, then call `callback` with it.
+    """Rewrite a message's SDP at the media relay of `dialog`, then call `callback` with the
+    resulting message. If the call has no media relay, `callback` gets the message unchanged.
 
     If `message` is a request, this server has generated it, and its SDP comes from a party in
     another call.
@@ -124,7 +125,7 @@ def _pass_through_relay(
 def has_media_relay(dialog: Dialog) -> bool:
     """Return True if this dialog itself has a session on a media relay.
 
-    The record's MEDIA flag alone does not show that, because it covers both of two bridged calls.
+    FLAG_USES_MEDIA_RELAY is not enough: it is also set if only the call bridged to it has one.
     """
     return is_media_anchored(dialog) and load_media_session(dialog).relay_name != ""
 
@@ -133,8 +134,8 @@ class BridgedSdpRewriter:
     """The SDP rewriter for two bridged calls, which passes SDP through the media relays of both.
 
     It has the interface of `MediaAnchor`, the rewriter for a single call. `sender_dialog` is the
-    call of the request's sender and `receiver_dialog` that of its receiver. In both, `from_caller`
-    is set as if the request had arrived in that call.
+    call of the request's sender and `receiver_dialog` that of its receiver. Each one's
+    `from_caller` gives the direction in which the request travels within that call.
     """
 
     def __init__(
@@ -152,7 +153,10 @@ class BridgedSdpRewriter:
         receiver: Address | None = None,
         branch: bytes = b"",
     ) -> bool:
-        """Pass a message's SDP through both media relays in turn; see `MediaAnchor.rewrite_sdp`."""
+        """Pass a message's SDP through the media relay of each of the two bridged calls, starting
+        on the side of the message's sender. For arguments and result, see
+        `MediaAnchor.rewrite_sdp`.
+        """
         if not extract_sdp(message):
             # the response will carry the offer
             if message.is_request and message.method == "INVITE":
@@ -198,7 +202,9 @@ class BridgedSdpRewriter:
 
 
 def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
-    """Return a message with the From and To tags of `dialog`, for that call's media relay."""
+    """Return a copy of a message whose From and To headers carry the tags of `dialog`. That call's
+    media relay identifies the parties by these tags.
+    """
     caller = dialog_caller_tag(dialog)
     callee = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
     tags = (caller, callee) if dialog.from_caller else (callee, caller)

@@ -237,7 +237,8 @@ class BridgeManager(BridgedCalls):
     def _mark_other_leg_ended(
         self, dialog: Dialog, reason: EndReason | None = None, headers: bytes = b""
     ) -> Dialog | None:
-        """Mark the dialog that is bridged with `dialog` as due for a BYE, and return that dialog.
+        """Record in the dialog that is bridged with `dialog` that it has ended and that a BYE must
+        still be sent in it. Return that other dialog.
 
         The result is None if there is no such live dialog. If no `reason` is given, the call is
         recorded as ended by a party's BYE. `headers` are extra header lines for the BYE that is to
@@ -354,8 +355,8 @@ class BridgeManager(BridgedCalls):
         return message
 
     def sdp_rewriter_for(self, dialog: Dialog, may_be_transferred: bool) -> Any:
-        """Return the object that rewrites the SDP of a call's in-dialog messages, or None if none
-        does.
+        """Return the SDP rewriter for a call's in-dialog messages, or None if their SDP needs no
+        change.
 
         It has the interface of `MediaAnchor`, and covers the media relays and the o= line. `dialog`
         is the sender's leg, or the receiving leg as returned by `find_bridged_dialog`.
@@ -400,9 +401,10 @@ class BridgeManager(BridgedCalls):
                 store_sent_sdp(call, end, extract_sdp(message))
 
     def is_being_transferred(self, key: bytes) -> bool:
-        """Return True if a transfer is renegotiating the SDP of the party in the dialog `key`.
+        """Return True if the dialog `key` is bridged to another dialog in which a transfer is
+        currently renegotiating SDP.
 
-        Only a transfer that was requested in the other of the two bridged calls counts.
+        A transfer that was requested in the dialog `key` itself does not count.
         """
         dialog = self.load_dialog(key)
         partner = None if dialog is None else self.find_bridged_dialog(dialog)
@@ -412,8 +414,9 @@ class BridgeManager(BridgedCalls):
     # -- server-initiated actions -----------------------------------------------------------------
 
     def session_refresh_handler(self, call_end: CallEndpoint) -> ResponseHandler:
-        """Return the callback for the response to a keepalive or session refresh (re-INVITE or
-        UPDATE) that is sent to the party `call_end`.
+        """Return the callback that handles the response to a keepalive or session refresh
+        (re-INVITE or UPDATE). `call_end` is the party, caller or callee, to which the server sends
+        that request.
         """
         return SessionRefreshResponseHandler(self, call_end).on_response
 
@@ -488,7 +491,7 @@ class BridgeManager(BridgedCalls):
             TargetOfferReinvite(self.get_or_create_transfer(key), transfer_state).send_reinvite()
 
     def needs_invite_to_target(self, transfer_state: TransferState) -> bool:
-        """Return True if a transfer still has to call its target.
+        """Return True if a blind transfer still has to send an INVITE to the transfer target.
 
         That includes sending the INVITE again after a worker crash.
         """
@@ -606,8 +609,10 @@ class BridgeManager(BridgedCalls):
         return is_waiting and 200 <= response.status < 300
 
     def is_transfer_active(self, key: bytes, transfer_call_key: bytes) -> bool:
-        """Return True if the call with the dialog key `key` takes part in a running transfer.
-        `transfer_call_key` is the key of the dialog in which that transfer was requested.
+        """Return True if a transfer is still running and the dialog `key` takes part in it.
+        `transfer_call_key` identifies the transfer: it is the key of the dialog in which the
+        transfer was requested. That dialog, the call to the transfer target and the music on hold
+        call take part.
         """
         dialog = self.load_dialog(transfer_call_key) if transfer_call_key else None
         transfer_state = (
@@ -633,8 +638,8 @@ class BridgeManager(BridgedCalls):
 
 
 def _is_bye_of_recallable_transferor(dialog: Dialog, transfer_state: TransferState) -> bool:
-    """Return True if the transferor hangs up just as its transfer has failed, and may be called
-    back.
+    """Return True if this BYE comes from the transferor, the transfer has just failed, and the
+    server may call the transferor back.
 
     Its BYE has then crossed the NOTIFY that reports the failure.
     """

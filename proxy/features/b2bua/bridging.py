@@ -31,7 +31,7 @@ LastCseqsOfBothCalls = tuple[tuple[int, int], tuple[int, int]]  # two results of
 class CallToBridge(NamedTuple):
     """One of the two calls that a transfer is about to bridge.
 
-    `transferor_end` is the end (caller or callee) that the transferor leaves. `cdr_call_id` is the
+    `transferor_end` is the transferor's side of the call: caller or callee. `cdr_call_id` is the
     call's ID in CDRs, and `flags_to_copy_to_other_call` are the dialog flags that are copied to the
     other call.
     """
@@ -111,7 +111,7 @@ def _store_bridge_partner(
 ) -> bool:
     """Store in one call's dialog `record` that a transfer has bridged it to the call `partner`.
 
-    `call_end` is the end of this call (caller or callee) that the transferor leaves. `cseq_pairs`
+    `call_end` is the transferor's side of this call: caller or callee. `cseq_pairs`
     has two entries. The first holds the last CSeq numbers of the party that stays in this call. The
     second holds the same numbers for the party in the other call.
 
@@ -134,7 +134,7 @@ def _store_bridge_partner(
 def _finish_consultation_transfer(record: DialogRecord, transfer_state: TransferState) -> bool:
     """Record in the consultation call's dialog record that its attended transfer has succeeded.
 
-    That call's worker then sends the ACK to the transfer target and releases the transferor.
+    That call's worker then sends the ACK to the transfer target and ends the transferor's leg.
     """
     bridged_state = TransferState(
         STEP_CALLS_BRIDGED,

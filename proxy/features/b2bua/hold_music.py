@@ -1,4 +1,5 @@
-"""Music on hold for the transferee until the transfer target answers: `transfer(music=…)`.
+"""Music on hold for the transferee until the transfer target answers. A policy asks for it with
+`transfer(music=…)`.
 
 The call to the media server is a separate dialog without a real caller; the transfer itself is
 unaffected. The steps are:
@@ -213,8 +214,8 @@ class MusicOnHold(TimerOwner):
         )
 
     def send_hold_offer(self, offer: bytes, on_sdp: SdpCallback) -> None:
-        """Send the transferee a re-INVITE with an SDP offer that puts it on hold or connects the
-        music.
+        """Send the transferee a re-INVITE with the SDP `offer`, which puts the transferee on hold
+        or connects the transferee to the music.
 
         The offer is stored in the transfer state if it is accepted. The callback `on_sdp` gets the
         result.
@@ -271,8 +272,9 @@ class MusicOnHold(TimerOwner):
         return resume
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Send a hold re-INVITE to a transferor who has not hung up shortly after starting the
-        transfer.
+        """Put the transferor on hold with a re-INVITE, `TRANSFEROR_HOLD_DELAY_S` after the music
+        has been connected. Do nothing if the transferor has hung up or the transfer target is no
+        longer being called.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
         if (
@@ -344,7 +346,9 @@ class MusicOnHold(TimerOwner):
         return True
 
     def _on_transferor_sdp_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
-        """After a failed transfer, send the transferor's SDP answer to the transferee as an offer.
+        """Continue reconnecting transferor and transferee after a failed transfer. The transferor
+        made no offer and was sent one instead; its SDP answer now serves as the offer in the
+        re-INVITE to the transferee.
 
         The call is ended if the transferor gave no answer.
         """

@@ -1,6 +1,7 @@
-"""SDP offer/answer in a transfer: the target is offered the transferee's latest SDP.
+"""SDP offer/answer during a call transfer. The INVITE to the transfer target normally carries the
+transferee's latest SDP as its offer.
 
-Every carrier accepts an INVITE with an offer. The transferee gets a re-INVITE only after the target
+Some carriers require an offer in the INVITE. The transferee gets a re-INVITE only after the target
 has answered. The transferee may then choose another port or other codecs, and the target gets a
 re-INVITE with those changes. If the target changes its port too, the transferee is asked for an
 offer, which the target answers. The policy can also request this last method from the start.
@@ -131,7 +132,8 @@ def has_transferee_accepted_target_sdp(transfer_state: TransferState) -> bool:
 
 
 class TransfereeOfferReinvite(Reinvite):
-    """A re-INVITE without SDP that asks the transferee for an offer; the ACK has the answer.
+    """A re-INVITE without SDP, which makes the transferee send an SDP offer in its 2xx. This server
+    delays the ACK until it has the SDP answer to put in it.
 
     While the offer is unanswered, `TransferState.interim_ack_cseq` is set and
     `TransferState.interim_answer_sdp` is empty. The answer comes from the transfer target or the
@@ -234,7 +236,9 @@ class TransfereeReinvite(Reinvite):
 
 
 def _on_transferee_hung_up(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
-    """Fail the transfer with 481 because the transferee has hung up."""
+    """Fail the transfer with 481 because the transferee has hung up. The SDP arguments are unused;
+    they are there because this function is an `SdpCallback`.
+    """
     transfer.abort_after_target_answered(b"481 Call/Transaction Does Not Exist")
 
 

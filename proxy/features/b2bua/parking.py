@@ -283,7 +283,9 @@ def start_parking_recall(
 
 
 def _parked_call_to_tag(record: DialogRecord, parking_state: ParkingState) -> bytes:
-    """Return the To tag of a parked call's callee: this server or the music-on-hold server."""
+    """Return the To tag of a parked call. The tag is this server's if it answered the call itself,
+    and otherwise that of the music-on-hold server.
+    """
     return parking_state.local_to_tag or next(
         (leg.tag for leg in record.callees if leg.is_confirmed), b""
     )

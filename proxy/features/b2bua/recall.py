@@ -1,7 +1,7 @@
 """Calling back (recalling) a transferor who has already hung up when a blind transfer fails.
 
-The recall is another transfer of the same transferee, with the transferor as its target and payer.
-It replaces the failed one in a single write, so a worker crash cannot lose the transferee.
+The recall is a second transfer of the transferee, back to the transferor, who is billed for it. Its
+state replaces the failed transfer's atomically, so a worker crash cannot strand the transferee.
 """
 
 from __future__ import annotations

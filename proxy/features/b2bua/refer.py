@@ -271,6 +271,8 @@ def refer_notify_content(cseq: int, status: bytes, is_last: bool) -> tuple[bytes
 
 
 def find_party_leg(record: DialogRecord, call_end: CallEndpoint) -> Leg | None:
-    """Return the leg of the party that `call_end` identifies, or None if it no longer exists."""
+    """Return the dialog's caller leg or callee leg, whichever `call_end` refers to. Return None if
+    the callee leg with that To tag no longer exists.
+    """
     leg = record.find_callee(call_end.callee_tag)
     return record.caller if leg is not None and call_end.is_caller else leg

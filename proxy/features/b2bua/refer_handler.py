@@ -160,8 +160,8 @@ class AcceptedTransfer:
             )
 
     def _start_music_on_hold(self, request_class: type[ServerRequest]) -> None:
-        """Call the music-on-hold server on behalf of the transferee. Nothing happens if this
-        transfer's call to that server has already ended.
+        """Call the music-on-hold server on behalf of the transferee. If an earlier call to that
+        server for the same transfer has ended, no new one is made.
         """
         bridge_manager = self.transfer.bridge_manager
         transfer_state = self.transfer_state
@@ -298,7 +298,9 @@ async def billed_user(request: ProxyRequest) -> User | None:
 
 
 def _registered_user_of_sender(request: ProxyRequest) -> User | None:
-    """Return the user whose registered phone is the sender's end of the dialog, or None."""
+    """Return the local user whose registered phone sent this in-dialog request, according to the
+    dialog record. Return None if there is no such user.
+    """
     dialog = request.dialog
     if dialog is None or dialog.callee_leg_offset < 0:
         return None
@@ -527,7 +529,10 @@ def _build_transfer_invite(
 def _inherited_topology_hiding(
     record: DialogRecord, call_end: CallEndpoint
 ) -> TopologyHidingState | None:
-    """Return the topology hiding settings that a party's new call inherits, or None."""
+    """Return the topology hiding state for the call to a transfer target, or None if the existing
+    call in `record` has no topology hiding. The Call-ID prefix and the B2BUA and keep-Contact-user
+    flags are copied from that call.
+    """
     hiding_state = hiding_state_of_leg(record, record.find_callee(call_end.callee_tag) or Leg())
     if hiding_state is None:
         return None

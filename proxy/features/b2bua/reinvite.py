@@ -123,8 +123,8 @@ class Reinvite(TimerOwner):
         rewrite_sdp_for_leg(self.transfer.worker, dialog, relay_request, send)
 
     def allocate_cseq(self) -> int:
-        """Return a new CSeq for this re-INVITE, and store it in the transfer state; 0 if the call
-        is over.
+        """Allocate a new CSeq for this re-INVITE, store it in the transfer state and return it.
+        Return 0 if the call has ended or the CSeq could not be stored.
         """
         allocated_cseq = [0]
 

@@ -30,7 +30,9 @@ class OtherSide:
         self.relay = relay
 
     def takes(self, method: str) -> bool:
-        """Return True if the recipient of an in-dialog request supports `method`.
+        """Return True if an in-dialog request with `method` should be relayed, because its
+        recipient supports that method. False means that the server should handle the request
+        itself.
 
         The Allow header of the recipient's REGISTER decides. An unregistered party, such as a
         carrier, gives False, because it may advertise a method and then ignore it. Without dialog
@@ -64,7 +66,8 @@ class OtherSide:
         return receiver.binding is not None and receiver.binding.methods & method_bit > 0
 
     def _is_transfer_by_phone(self, dialog: Dialog) -> bool:
-        """Return True for a phone's REFER in an answered call that the server can transfer.
+        """Return True if this request is a REFER that a phone sent in an answered call, and the
+        server is able to carry out the transfer itself.
 
         The result is False for a REFER from a gateway or a PBX. The server would route the call to
         the transfer target with the permissions of that sender's address. Those permissions seldom

@@ -166,7 +166,8 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
 
 
 class SdpOriginRewriter:
-    """The SDP rewriter that keeps the o= line consistent for each party in in-dialog messages.
+    """Rewrites the SDP o= line of an in-dialog request and its responses, so that each party keeps
+    seeing the same origin with a rising version (RFC 3264 §8).
 
     It is used in place of `MediaAnchor`. If the call has a media relay, `media_anchor` rewrites the
     SDP first. `sender_dialog` is the dialog of the request's sender, and `receiver_dialog` is the

@@ -42,7 +42,9 @@ def sdp_for_session_refresh_if_due(
 
 
 class SessionRefreshReinvite(Reinvite):
-    """The re-INVITE that refreshes a waiting transferee's session."""
+    """The re-INVITE that keeps a transferee's session from expiring (RFC 4028) while the transferee
+    waits for the transfer target to answer.
+    """
 
     def __init__(
         self,
@@ -60,7 +62,9 @@ class SessionRefreshReinvite(Reinvite):
         )
 
     def send_reinvite(self) -> None:
-        """Send the refresh; after a worker crash, resend it with the stored CSeq."""
+        """Send the re-INVITE that refreshes the transferee's session. After a worker crash, it is
+        sent again with the stored CSeq.
+        """
         if self.uses_media_relay:
             super().send_reinvite()
             return

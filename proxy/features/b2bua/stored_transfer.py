@@ -21,9 +21,10 @@ TransferStateUpdate = Callable[[DialogRecord, TransferState], bool]
 
 
 class StoredTransfer(TimerOwner):
-    """Base class of `Transfer` that reads and updates its `TransferState`.
+    """Base class of `Transfer` with the methods that read and update the state of a call transfer.
+    That `TransferState` is stored in the dialog record, in shared memory.
 
-    `key` identifies the dialog in which the transfer was requested.
+    `dialog_key` identifies the dialog in which the transfer was requested.
     """
 
     def __init__(self, bridge_manager: BridgedCalls, key: bytes) -> None:
@@ -68,7 +69,7 @@ class StoredTransfer(TimerOwner):
     def set_stored_state_fields(self, **values: bytes | int) -> bool:
         """Set fields of the `TransferState` that is stored in the dialog record.
 
-        Without arguments, only record that a worker is still handling the transfer.
+        With no `values`, the state is stored again to show that a worker still handles it.
         """
 
         def set_fields(record: DialogRecord, transfer_state: TransferState) -> bool:
@@ -79,9 +80,10 @@ class StoredTransfer(TimerOwner):
         return self.update_stored_state(set_fields)
 
     def advance_state_machine(self, event: TransferEvent, **values: bytes | int) -> bool:
-        """Apply an event to the transfer's state machine and store the new step.
+        """Apply an event to the transfer's state machine, and store the resulting state (its
+        `step`) in the dialog record.
 
-        `values` are `TransferState` fields to store with it. Return False if the event is ignored
+        `values` are other `TransferState` fields to set too. Return False if the event is ignored
         at the current step.
         """
 

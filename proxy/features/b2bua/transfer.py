@@ -256,7 +256,10 @@ class Transfer(TransferorDialog):
     # -- the transferee ---------------------------------------------------------------------------
 
     def _reinvite_transferee(self) -> None:
-        """Send the transfer target's SDP to the transferee, or ask the transferee for an offer."""
+        """Negotiate media between the transferee and the transfer target. Normally the transferee
+        gets the target's SDP in a re-INVITE, or as the answer to its pending offer. If the stored
+        state has `needs_transferee_offer` set, the transferee is asked for an offer instead.
+        """
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
@@ -372,7 +375,10 @@ class Transfer(TransferorDialog):
             self._reinvite_transferee()
 
     def pass_sdp_to_target(self, response: Message) -> None:
-        """Pass the transferee's SDP through both calls' media relays to the transfer target."""
+        """Pass the SDP in the transferee's response on to the transfer target. The transferee and
+        the target are in separate calls, so the media relay of each call rewrites the SDP on the
+        way.
+        """
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
@@ -471,7 +477,9 @@ class Transfer(TransferorDialog):
         self.complete_transfer()
 
     def complete_transfer(self) -> None:
-        """Complete a bridged transfer: stop the music, ACK the target and notify the transferor."""
+        """Finish a transfer whose calls are bridged. Stop the transferee's music on hold, ACK the
+        transfer target's 2xx and send the final NOTIFY to the transferor.
+        """
         self.end_music_on_hold()
         if self.ack_request is None:  # otherwise the target already has its ACK
             self._ack_target()
@@ -585,10 +593,10 @@ class Transfer(TransferorDialog):
         return True
 
     def clean_up_after_failure(self) -> None:
-        """Reconnect or release the transferee once the transferor has been notified that the
+        """Reconnect or release the transferee after the transferor has been notified that the
         transfer failed.
 
-        The original call continues. If the transferor has hung up, it is called back or the call is
+        The original call continues. A transferor that has hung up is called back, or the call is
         ended.
         """
         if self.music_on_hold is not None and self.music_on_hold.defer_if_reinvite_pending(
@@ -654,7 +662,7 @@ class Transfer(TransferorDialog):
     def renew_worker_ownership(self) -> None:
         """Record that the transfer is still in progress, so that no other worker restarts it.
 
-        This also resets its restart count and sends a session refresh if one is due.
+        This also resets the count of times it was restarted, and sends a session refresh if due.
         """
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
@@ -699,7 +707,9 @@ class Transfer(TransferorDialog):
         self._start_timer(WATCHDOG_TIMER_ID)
 
     def _stop_if_state_is_gone(self) -> None:
-        """Stop running the transfer if its stored state is gone and no INVITE is pending."""
+        """Stop running the transfer if the dialog record no longer holds its `TransferState` and
+        the INVITE to the transfer target is not pending.
+        """
         if self.bridge_manager.transfers.get(self.key) is not self:
             return
         _, transfer_state = self.load_dialog_and_state()

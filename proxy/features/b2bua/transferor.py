@@ -170,7 +170,9 @@ class TransferorDialog(StoredTransfer):
 
 
 def mark_leg_ended(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
-    """Mark a leg as ended so that it gets no BYE; return False if it does not exist."""
+    """Mark the callee leg with the To tag `tag` as ended, so that the server sends it no BYE later.
+    Return False if the dialog record has no such leg.
+    """
     leg = record.find_callee(tag)
     if leg is not None:
         leg.state, leg.ended_at_ms = DialogState.DELETED, now_ms

@@ -1,1 +1,3 @@
-"""Dialog tracking as seen from routing: applies forwarded messages to dialog records."""
+"""Dialog tracking: creates and updates dialog records from the SIP messages that the proxy
+forwards.
+"""

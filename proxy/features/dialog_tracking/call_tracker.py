@@ -247,7 +247,9 @@ class CallTracker(DialogObserver):
             dialog.store_rewritten_uris(contact, uris[0], uris[1])
 
     def find_dialog(self, relay: Relay) -> Dialog | None:
-        """Return a request's dialog; None if it is unknown or the dialog ID does not match."""
+        """Return the dialog that a request belongs to, or None if there is none. If the request
+        carries this server's ID for the dialog (`relay.did`), only the dialog with that ID matches.
+        """
         if relay.dialog is None:
             dialog = self.tracker.match_dialog(relay.message, relay.did)
             if dialog is None and relay.did:
@@ -319,11 +321,15 @@ class CallTracker(DialogObserver):
                 _send_100_trying_now(fork)
 
     def is_call_taken_over(self, fork: BranchOwner) -> bool:
-        """Return True if another worker or node now handles a fork's unanswered call."""
+        """Return True if another worker or node has taken over the unanswered INVITE that `fork`
+        forwards.
+        """
         return self.takeover is not None and self.takeover.is_taken_over(fork)
 
     def is_finished_by_peer_node(self, fork: Any) -> bool:
-        """Return True if a fork's call has got its final response through another node."""
+        """Return True if the INVITE that `fork` forwards has already been answered, rejected or
+        cancelled through another cluster node.
+        """
         dialog, store = fork.relay.dialog, self.tracker.store
         if not store.rules.replicated or store.rules.anycast or fork.is_in_dialog or dialog is None:
             return False
@@ -596,7 +602,10 @@ class CallTracker(DialogObserver):
     # -- stateless forwarding ---------------------------------------------------------------------
 
     def before_stateless_request(self, relay: Relay) -> bool:
-        """Track an ACK or CANCEL before forwarding; return False if it was consumed locally."""
+        """Apply dialog tracking to an ACK or CANCEL that is about to be forwarded statelessly.
+        Return False if it must not be forwarded because this server is itself the callee, as for a
+        parked call.
+        """
         dialog = self.find_dialog(relay)
         if dialog is not None and dialog.callee_leg_offset >= 0:
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:

@@ -53,8 +53,8 @@ def _to_uri_matches_aor(relay: Relay, aor: bytes) -> bool:
 
 
 def _is_route_stored(dialog: Dialog, relay: Relay, target: Target) -> bool:
-    """Return True if the dialog record already names the gateway `target` and the number sent to
-    it, for the CDR.
+    """Return True if the dialog record already has the two CDR fields for the gateway `target`: its
+    name, and the number that was sent to it.
 
     That can only be the case if `target` is the only gateway that was tried.
     """

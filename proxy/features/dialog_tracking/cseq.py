@@ -40,7 +40,9 @@ BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the number of pings in several hours
 
 
 def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
-    """Shift an in-dialog request's CSeq to the number that its receiver expects."""
+    """Translate an in-dialog request's CSeq to the number that its receiver expects. The two differ
+    once this server has sent requests of its own in the dialog.
+    """
     message = relay.message
     if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in relay.flow_tokens:
         _store_shift_from_route(relay, dialog)
@@ -92,7 +94,7 @@ def record_initial_cseq_shift(
     """Record in the dialog that the callee with the To tag `tag` received the INVITE with a higher
     CSeq than the caller sent.
 
-    That happens after trunk authentication. Later requests get the same shift.
+    Resending the INVITE with trunk credentials raises its CSeq. Later requests get the same offset.
     """
     dialog.edit_encoded_record(partial(_with_initial_cseq_shift, tag, received_cseq, sent_cseq))
 
@@ -129,7 +131,9 @@ def restore_refer_event_id(relay: Relay, dialog: Dialog) -> None:
 
 
 def restore_response_cseq(tracker: DialogTracker, response: Message) -> Message:
-    """Return a stateless response with the original CSeq of its request restored."""
+    """Return a response that is forwarded statelessly, with its CSeq translated back to the number
+    that the request's sender used.
+    """
     dialog = tracker.match_dialog(response)
     if dialog is None:
         return response

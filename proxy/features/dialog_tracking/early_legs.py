@@ -23,7 +23,9 @@ def branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
 
 
 def is_ringing_on_peer(record: DialogRecord, unresponsive_branches: list[Branch]) -> bool:
-    """Return True if one of the branches targets a phone that is ringing via another node."""
+    """Return True if the callee of one of `unresponsive_branches` has an early dialog in `record`.
+    That callee is then ringing, and its provisional response went through another cluster node.
+    """
     phones = [branch_endpoint(branch) for branch in unresponsive_branches]
     return any(
         leg.state == DialogState.EARLY

@@ -1,4 +1,5 @@
-"""The identity and privacy headers of a call's parties, stored for calls that the server places.
+"""Storage of caller ID headers, such as P-Asserted-Identity and Privacy, in the dialog record. They
+are needed when the server itself sends an INVITE on behalf of a party.
 
 A call that is forwarded by a 3xx keeps these headers because the INVITE itself is sent on. A
 transfer builds a new INVITE much later, and copies them from the dialog record.
@@ -23,9 +24,10 @@ PRIVACY_ID: Final = b"Privacy: id\r\n"
 
 
 def store_caller_identity_headers(relay: Relay) -> None:
-    """Store the identity headers of an initial INVITE, as the policy has left them.
+    """Store the caller ID headers of an initial INVITE in its dialog record, including the policy's
+    changes to them.
 
-    An identity that the caller asserts itself counts only from a trusted source (RFC 3325 §5).
+    An asserted identity from an untrusted source is not stored (RFC 3325 §5).
     """
     message, dialog = relay.message, relay.dialog
     if dialog is None:
@@ -43,7 +45,9 @@ def store_caller_identity_headers(relay: Relay) -> None:
 
 
 def store_callee_privacy(dialog: Dialog, response: Message) -> None:
-    """Store the Privacy header of a callee's 2xx, which restricts the connected number."""
+    """Store the Privacy header of a callee's 2xx in the dialog record. The header asks that the
+    callee's number is not shown to the other party.
+    """
     _store_identity_lines(
         dialog, response.to_tag[:MAX_TAG_BYTES], _privacy_line(HeaderChanges(response))
     )

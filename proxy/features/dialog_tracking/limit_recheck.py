@@ -29,8 +29,8 @@ MAX_CALLS_PINGED_PER_RECHECK: Final = 100
 
 
 class SplitBrainCallLimitCheck:
-    """One worker's check, during a split brain, of whether the calls that count against a reached
-    call limit are still up.
+    """Rechecks a concurrent call limit that is reached during a split brain. It pings the counted
+    calls to find those that have ended. Each worker has one instance.
     """
 
     def __init__(self, call_tracker: CallTracker) -> None:

@@ -93,8 +93,8 @@ class CallReplay(TimerOwner):
             self.deferred_messages.append(process_message)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Process the postponed responses and CANCELs once all of the INVITE's stored branches are
-        restored.
+        """Check whether the taken-over INVITE's branches have been restored, and restart the timer
+        if not. Once they have, process the responses and CANCELs that arrived in the meantime.
         """
         request = self.request
         if request.stored_invite_replay is self and now >= self.policy_rerun_deadline:
@@ -212,7 +212,8 @@ class CallReplay(TimerOwner):
         return is_due and ring_timeout_needs_callee_487(self.dialog)
 
     def _may_have_stopped_ringing(self, branch: Branch) -> bool:
-        """Return True if a branch that is stored as ringing may already have a final response.
+        """Return True if a branch is stored as ringing, but its callee may already have sent a
+        final response.
 
         That response would have gone to an unreachable cluster peer. The INVITE of such a branch
         must not be retransmitted. The callee could take it for a new call. The callee could also
@@ -322,8 +323,8 @@ def _outbound_flow_targets(target: Target) -> list[Target]:
 
 
 def _add_untried_targets(fork: Fork, targets: list[Target], tried: list[Target]) -> None:
-    """Add to a fork that was taken over from another worker the targets that the previous worker
-    had not tried yet.
+    """Add the remaining targets to a fork that was taken over from another worker. These are the
+    targets that the previous worker had not tried yet.
 
     Those that were still waiting for DNS or a push notification start now. Those with a lower
     q-value are queued.

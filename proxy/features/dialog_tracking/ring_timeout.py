@@ -26,7 +26,8 @@ WAIT_FOR_487_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RF
 
 
 def ring_timeout_needs_callee_487(dialog: Dialog) -> bool:
-    """Return True if the callee must confirm this call's ring timeout with a 487.
+    """Return True if, after a ring timeout, the policy must wait for the callee's 487 before it
+    continues. The 487 proves that the callee has not answered through another node.
 
     That is needed if an unreachable cluster peer may have received messages of the call. A call
     without a sharing tag uses this node's own address, so it needs the confirmation only in a split
@@ -48,7 +49,8 @@ def ringing_branches(fork: Fork) -> list[Branch]:
 
 
 class RingTimeoutConfirmation(TimerOwner):
-    """A check that a call's callees were still ringing at the ring timeout.
+    """A check that no callee has answered through an unreachable cluster peer by the time of the
+    ring timeout.
 
     It sends CANCEL and waits for the 487 responses. If a 487 is missing, that callee is down, or
     its final response went through the cluster peer.
@@ -72,8 +74,8 @@ class RingTimeoutConfirmation(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the end of the wait for 487 responses.
 
-        If a 487 is missing, `should_drop_fork` decides what happens. Either the fork is dropped
-        silently and the call is left to the peer node, or the policy continues with a ring timeout.
+        If a 487 is missing, the callback decides. If it returns True, the fork is dropped
+        silently and the peer node keeps the call. If not, the policy continues with a ring timeout.
         """
         fork = self.fork
         unconfirmed = [
@@ -94,12 +96,13 @@ class RingTimeoutConfirmation(TimerOwner):
 
 
 def on_487_without_caller_cancel(fork: Any, branch: Branch, is_peer_unreachable: bool) -> bool:
-    """Handle a 487 for an INVITE whose caller has sent no CANCEL to this node.
+    """Handle a 487 for an INVITE whose caller has sent no CANCEL to this node. Return True if a
+    ring timeout explains the 487.
 
     If the branch's ring timeout has expired, this node or its cluster peer sent the CANCEL because
     of that timeout. The result is then True.
 
-    Otherwise the result is False. If the peer is unreachable, the earlier 487 means that the peer
+    Otherwise the result is False. If the peer is unreachable, such a 487 means that the peer
     has forwarded the caller's CANCEL, so the call is cancelled here too.
     """
     if fork.final_status or fork.is_in_dialog or branch.is_timed_out:

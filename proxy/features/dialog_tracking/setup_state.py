@@ -109,7 +109,8 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
 
 
 def discard_setup_state(dialog: Dialog) -> None:
-    """Remove the stored INVITE and branches with the next write of the dialog record.
+    """Mark the stored INVITE and branches for removal when the dialog record is next written.
+    Nothing is marked if the dialog has B2BUA bridge state.
 
     They are not needed once the INVITE has its final response. The call to a transfer target keeps
     them until the ACK, because a transfer that is resumed before then replays its INVITE.
@@ -165,7 +166,7 @@ def find_stored_branch(dialog: Dialog, via_branch: bytes) -> StoredBranch | None
 def restore_relay_state(worker: WorkerContext, dialog: Dialog) -> Relay:
     """Rebuild the `Relay` of an unanswered call from the INVITE stored in its dialog record.
 
-    The result also lists the gateways that were tried.
+    Its `gateways_tried` field is rebuilt from the stored branches.
     """
     state = CallSetupState(dialog.extension(SETUP_STATE_FIELD))
     relay = Relay.__new__(Relay)
@@ -298,8 +299,8 @@ def _target_from_stored_strings(strings: list[bytes], methods: int) -> Target:
     """Rebuild the `Target` of an INVITE branch from the strings that the dialog record stores for
     it.
 
-    They are the Request-URI, the received address, the Path, this server's name for the target, and
-    the AoR.
+    They are the Request-URI, the received address, the Path, our host name in Via and Record-Route,
+    and the AoR.
     """
     target = target_for(strings[0])
     target.received, target.path, target.our_name, target.aor = strings[1:]

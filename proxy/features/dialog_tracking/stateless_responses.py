@@ -64,7 +64,9 @@ MAX_DIALOG_IDS_PER_RESPONSE = 4  # limited, because the callee could add any num
 def track_stateless_response(
     call_tracker: CallTracker, response: Message, source: Address, listener: int
 ) -> None:
-    """Update the dialog from a response to INVITE, UPDATE or BYE, other than 100."""
+    """Update the dialog record from a response to INVITE, UPDATE or BYE that is forwarded
+    statelessly. Do not call this for 100 Trying.
+    """
     status, method = response.status, response.cseq_method
     dialog = _find_initial_dialog(call_tracker, response) if method == "INVITE" else None
     if dialog is None:
@@ -104,8 +106,9 @@ def track_stateless_response(
 def _store_branch_cdr_fields(
     call_tracker: CallTracker, dialog: Dialog, branch: StoredBranch, source: Address
 ) -> int:
-    """Store the routing CDR fields, such as the gateway, for a branch that another worker sent.
-    Return the flags for the callee leg in the dialog record.
+    """Store the CDR fields that say where a call was routed, such as the gateway. They come from
+    the stored `branch`, because another worker forwarded the INVITE. Return the flags for the
+    callee leg in the dialog record.
     """
     relay = restore_relay_state(call_tracker.worker, dialog)
     flags = LEG_FLAG_NOT_REGISTERED_PHONE if is_external_target(relay, branch.target) else 0
@@ -176,13 +179,16 @@ def _find_initial_dialog(call_tracker: CallTracker, response: Message) -> Dialog
 
 
 def _dialog_ids(response: Message) -> list[bytes]:
-    """Return the dialog IDs in a response's Record-Route, which other proxies may have set too."""
+    """Return the values of all `did` (dialog ID) parameters in a response's Record-Route headers.
+    There can be several, because other proxies may use the same parameter.
+    """
     uris = [parse_uri(parse_name_addr(value).uri) for value in response.values(RECORD_ROUTE)]
     return [did for uri in uris if (did := uri.param(b"did"))]
 
 
 def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Address) -> None:
-    """Store the callee's address from a 2xx whose INVITE only an unreachable peer knows.
+    """Store the callee's address from a 2xx for a call that this node has no record of. This
+    happens if another cluster node forwarded the INVITE and is now unreachable.
 
     The address is replicated to that cluster peer later. The peer needs it to send its own requests
     to the callee, and to allow re-INVITEs to a callee that is a gateway.

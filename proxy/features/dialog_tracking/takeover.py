@@ -1,5 +1,6 @@
 """Takeover of unanswered calls by another worker or node after a crash or failover (rule R22 in
-ARCHITECTURE.md).
+ARCHITECTURE.md). A call's dialog record stores its INVITE and branches (the "setup state"), from
+which the new owner rebuilds the transactions.
 
 The setup state in a call's dialog record names the worker that owns the call. Another worker takes
 the call over in three cases: the worker has just started, its node has become active for the call's
@@ -92,7 +93,8 @@ DIALOG_SCAN_DELAY_AFTER_FAILOVER_S: Final = 1.3
 def resume_stored_request(
     core: ProxyCore, message: Message, source: Address, listener: int, ring_deadline: int
 ) -> None:
-    """Run the policy for a request from the `RequestStore`, unless this worker has it already.
+    """Resume a request that was saved in the `RequestStore`, by running the policy for it again. Do
+    nothing if this worker already has a server transaction for it.
 
     `ring_deadline` is the wall-clock second at which its ring timeout expires, or 0 if unknown.
     """
@@ -121,7 +123,7 @@ def resume_stored_request(
 class CallTakeover:
     """Lets this worker take over unanswered calls from crashed workers and other cluster nodes.
 
-    `pid` is the worker's PID. `owns_call_id_hash` tells from a Call-ID hash whether this is the
+    `pid` is the worker's PID. `is_call_id_hash_of_this_worker` returns True if this is the
     worker that receives the call's messages (rule R3 in ARCHITECTURE.md).
     """
 
@@ -174,8 +176,9 @@ class CallTakeover:
         return True
 
     def delay_ring_timeout(self, fork: Fork) -> bool:
-        """Postpone a ring timeout until the callees confirm with a 487 that they were still
-        ringing. This is needed if an unreachable peer may have seen the call answered or cancelled.
+        """Postpone the ring timeout of a call until its callees have responded 487 to a CANCEL. The
+        487 proves that they were still ringing. That proof is needed if an unreachable cluster peer
+        may have seen the call answered or cancelled.
 
         Return False if no confirmation is needed or possible.
         """
@@ -194,7 +197,8 @@ class CallTakeover:
         return True
 
     def _may_be_finished_by_peer(self, fork: Fork, dialog: Dialog, is_callee_up: bool) -> bool:
-        """Return True if a cluster peer may have finished a call whose ring timeout got no 487.
+        """Return True if a cluster peer may have seen the call answered or cancelled. This is asked
+        when the CANCEL sent at the ring timeout has not produced a 487.
 
         This worker should then drop its fork. `is_callee_up` is True if the callee has responded to
         the CANCEL itself.
@@ -214,7 +218,9 @@ class CallTakeover:
         return None if fork.is_in_dialog or self.dialog_store.rules.anycast else fork.relay.dialog
 
     def _is_handled_by_other_worker(self, fork: Fork, dialog: Dialog) -> bool:
-        """Return True if another worker or node owns or has finished a fork's call."""
+        """Return True if the call of `fork` is no longer this worker's to handle: another worker or
+        node has taken it over, or it already has a final response.
+        """
         if self.virtual_ip_watcher is not None:
             self.virtual_ip_watcher.poll()
         self._poll_peer_state()
@@ -230,7 +236,8 @@ class CallTakeover:
         return True
 
     def _may_continue_on_peer(self, dialog: Dialog) -> bool:
-        """Return True if an unreachable peer may be receiving the messages of a call.
+        """Return True if the call's SIP messages may be arriving at a cluster peer that this node
+        cannot reach, instead of here.
 
         A call without a sharing tag uses this node's own address, which no peer takes over. Except
         in a split brain, such a call gives False. Its timeouts therefore take effect even if this
@@ -239,7 +246,9 @@ class CallTakeover:
         return ring_timeout_needs_callee_487(dialog) and self._may_miss_responses()
 
     def _may_miss_responses(self) -> bool:
-        """Return True if responses may be getting lost, or reaching a peer that is unreachable."""
+        """Return True if SIP responses may not be reaching this node. That is so in a split brain,
+        or if its cluster peers are unreachable and it receives no SIP traffic.
+        """
         return (
             self.dialog_store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
             or self.dialog_store.is_split_brain()
@@ -392,7 +401,8 @@ class CallTakeover:
         return self.dialog_store.peer_replication_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
-        """Restart the interrupted transfer whose call to the transfer target is `target_call`.
+        """Restart a call transfer that was interrupted while it was calling the transfer target.
+        `target_call` is the dialog of the call to that target.
 
         Return False if that transfer is still running or does not need to resend its INVITE. True
         does not mean that the restart has already happened, because another worker may own the
@@ -486,7 +496,8 @@ class CallTakeover:
         return state if all(branch.listener < listener_count for branch in state.branches) else None
 
     def _resumable_setup_state(self, dialog: Dialog | None) -> CallSetupState | None:
-        """Return the stored INVITE and branches of a call that this worker can take over, or None.
+        """Return the INVITE and branches stored in an unanswered call's dialog record, or None if
+        this worker cannot take the call over.
 
         This node must listen on the address to which the caller sent the INVITE. The result is None
         for a call to a transfer target, because the transfer resends that INVITE itself.

@@ -1,5 +1,5 @@
-"""Handling of messages for calls whose dialog record, or whose answered state, has not yet been
-replicated from another node.
+"""Handles messages of a call that another cluster node has set up or seen answered, when that
+node's dialog record has not been replicated here yet.
 
 An ACK for a 2xx or a BYE proves that the call was answered. It carries a Route that we signed for
 this call, so its sender is a party to the call. If the call is entirely unknown, its events are
@@ -71,10 +71,11 @@ class UnknownCallFilter(Feature):
             request.dropped = True
 
     def must_drop(self, message: Message, source: Address) -> bool:
-        """Return True if a response must be dropped because an unreachable peer handles its call.
+        """Return True if a response must be dropped, because its call is handled by a cluster peer
+        that this node cannot reach.
 
         `message` is a response or CANCEL that matches no known branch. A CANCEL is only remembered,
-        and gives False.
+        and the result for it is False.
 
         A failure response to an INVITE may be dropped, because the peer might not pass it on to the
         caller. The peer might instead authenticate, fail over or call voicemail. It would do none
@@ -107,7 +108,9 @@ class UnknownCallFilter(Feature):
 def guess_branches_to_cancel(
     tracker: DialogTracker, gateways: Any, cancel: Relay
 ) -> list[tuple[Target, int]]:
-    """Return the gateway branches on which an unreachable peer may have sent a cancelled INVITE.
+    """Return the gateways to which to forward a CANCEL whose INVITE this node does not know. An
+    unreachable cluster peer may have sent that INVITE to any gateway. The result is empty if there
+    are too many gateways.
 
     `cancel` is the CANCEL for that INVITE. Each item of the result is a pair: the target, and the
     number of digest challenges (0 or 1) that the peer may have responded to.
@@ -178,22 +181,24 @@ def infer_missed_2xx(dialog: Dialog, method: str) -> None:
 
 
 def shift_cseq_by_route_offset(tracker: DialogTracker, relay: Relay) -> None:
-    """Renumber the CSeq of an in-dialog request whose dialog record is missing, by the offset that
-    this server noted in its Route.
+    """Renumber the CSeq of an in-dialog request whose dialog record is missing. If this server has
+    raised the dialog's CSeq numbers, it noted the amount in its Record-Route. The request's Route
+    header brings that amount back.
     """
     if read_cseq_offset(relay.flow_tokens):
         shift_request_cseq(relay, _placeholder_dialog_for_request(tracker, relay))
 
 
 def cseq_offset_from_record_route(response: Message) -> int:
-    """Return the amount by which this server has raised the dialog's CSeq numbers, as noted in a
-    response's Record-Route; 0 if absent.
+    """Return the amount that this server adds to the dialog's CSeq numbers. It is read from a
+    parameter of the response's Record-Route, and is 0 if that is absent.
     """
     return max(map(read_cseq_offset, response.values(RECORD_ROUTE)), default=0)
 
 
 def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
-    """Store the CSeq offset towards a callee whose leg was missing from the dialog record.
+    """Store the amount that this server adds to the CSeq of requests to a callee. This is needed
+    after the callee's leg was missing from the dialog record and has been rebuilt.
 
     `tag` is the callee's tag, and `shift` is the offset given in the request's Route. If `shift` is
     0 and the INVITE has exactly one pending branch, the offset is derived from the CSeq of that

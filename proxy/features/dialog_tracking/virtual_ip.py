@@ -93,7 +93,8 @@ class VirtualIpWatcher:
                 self._stop_transfer(transfer)
 
     def _stop_transfer(self, transfer: Any) -> None:
-        """Stop a transfer and discard its transactions, so that this worker can restart it later.
+        """Stop running a call transfer on this worker and discard its transactions. Its state stays
+        in the dialog record, so the transfer can be restarted from there later.
 
         The REFER's server transaction is discarded too, because the restart processes that REFER
         again.
@@ -121,7 +122,9 @@ class VirtualIpWatcher:
 
 
 def abandon_invite(request: ServerRequest) -> None:
-    """Stop an unanswered INVITE's policy and transactions without any effect on the call."""
+    """Stop the policy of an unanswered INVITE and discard its transactions. Nothing is sent and the
+    dialog record is unchanged, so another node can continue the call.
+    """
     if request.fork is not None:
         request.fork.drop_silently()
     elif request.server_transaction is not None and not request.final_status:

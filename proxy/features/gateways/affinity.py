@@ -36,7 +36,9 @@ def has_user_affinity(gateway_set: GatewaySet, method: str) -> bool:
 
 
 def sending_user(request: Message) -> bytes:
-    """Return the user that registers or sends a request; empty if the request names none.
+    """Return the user name of a request's sender, or empty bytes if there is none. It is taken from
+    To in a REGISTER and from From otherwise. For an anonymous sender, P-Preferred-Identity,
+    P-Asserted-Identity or Contact is used.
 
     The domain is left out, because phones do not spell it the same way in all requests.
     """

@@ -28,7 +28,9 @@ def _gateway_profile_value(gateway: Gateway, resource: str) -> bytes:
 
 
 def active_call_count(worker: WorkerContext, gateway: Gateway, resource: str) -> int:
-    """Return a gateway's number of active calls, in total or for one resource."""
+    """Return the number of active calls on a gateway. If `resource` names a load_balancer resource,
+    only the calls that use it are counted.
+    """
     if worker.dialog_tracker is None:
         return 0
     value = _gateway_profile_value(gateway, resource)
@@ -55,8 +57,9 @@ def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int:
 def is_channel_free(
     request: ProxyRequest, table: GatewayTable, gateway: Gateway, resource: str
 ) -> bool:
-    """Return True if a gateway is enabled, available and below its concurrent call limit. No
-    channel is reserved, so another call may still take the last one.
+    """Return True if a gateway can take another call: it is not disabled, not considered down, and
+    below its concurrent call limit. No channel is reserved, so another call may still take the last
+    one.
     """
     worker, row = request.worker, gateway.row
     if table.is_disabled(row) or not table.is_gateway_available(row, worker.wall_ms):

@@ -82,7 +82,9 @@ class PostDialDelayTimer(TimerOwner):
         )
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Fail over unless the branch is ringing or final, or no other gateway is available."""
+        """Time out the current branch, so that the next gateway is tried. Leave the branch alone if
+        it is ringing or has a final response, or if no other gateway is available.
+        """
         branch = _branches_to(self.fork, self.target)[-1]
         is_waiting = not (
             branch.state == FINAL_RESPONSE_RECEIVED or branch.is_timed_out or branch.ringing_since
@@ -300,9 +302,10 @@ class GatewayFailover:
         return True
 
     def _reselect_gateway_after_takeover(self) -> Pending | None:
-        """Select the same gateway as the previous worker did, for a call that was taken over.
+        """Select the gateway that the previous worker used, after this worker has taken over a
+        ringing call and is running the policy for it again.
 
-        The next branch that the dialog record stores decides:
+        The dialog record lists the previous worker's branches. The next one in that list decides:
 
         - If it went to an untried gateway of this set, that gateway is used. The call
           already holds a channel there.
@@ -503,7 +506,8 @@ def _branch_with_gateway_result(fork: Fork, target: Target) -> Branch:
 
 
 def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
-    """Return True for a transfer's INVITE whose transferor and target are both at gateways.
+    """Return True if the request is the INVITE of a call transfer in which both the transferor and
+    the transfer target are reached through gateways.
 
     This server has generated the INVITE because of a gateway's REFER. The Request-URI must stay as
     the Refer-To gave it, because Microsoft Teams identifies the transfer target by the parameters

@@ -53,7 +53,9 @@ class FailoverTimeouts:
 
 
 class Gateways(Feature):
-    """One worker's gateway sets, with the shared table of gateway state."""
+    """The gateway sets as one worker process has loaded them, and the selection of a gateway from a
+    set. The state of each gateway is in a table that all workers share.
+    """
 
     def __init__(
         self,
@@ -181,8 +183,8 @@ class Gateways(Feature):
 
 
 def sending_gateway(request: ProxyRequest) -> Gateway | None:
-    """Return the gateway that sent a request. Return None if it did not come from a gateway, or if
-    it is now a call that a local user has forwarded.
+    """Return the gateway that sent a request, or None if it did not come from a gateway. The result
+    is also None after a local user's call forwarding has been applied to the request.
     """
     gateways = request.worker.features.get(Gateways)
     if gateways is None or request.forwarded_by is not None:

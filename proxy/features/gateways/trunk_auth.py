@@ -164,7 +164,9 @@ def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now:
 
 
 def _follows_dialog_route(relay: Relay, target: Target) -> bool:
-    """Return True if a request follows its dialog's route, unchanged by policy or caller."""
+    """Return True if an in-dialog request is sent to the remote target and along the route set
+    stored for its dialog. Return False if its sender or the policy has directed it elsewhere.
+    """
     dialog = relay.dialog
     if dialog is None or not recipient_contact(dialog):
         return False

@@ -47,7 +47,9 @@ class HomeNodeRouter(Feature):
         self.peer_addresses = peer_addresses
 
     def on_unsigned_route(self, request: Any) -> None:
-        """Mark a request that another cluster node has forwarded for delivery to a local phone."""
+        """Set `request.is_from_peer_node` if another cluster node has forwarded the request for
+        delivery to a local phone.
+        """
         request.is_from_peer_node = self.is_from_peer(request.message)
 
     def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:

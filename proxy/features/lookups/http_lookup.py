@@ -219,7 +219,8 @@ class HttpLookupClient:
 
 
 def url_host_for_log(url: str) -> str:
-    """Return a lookup's host for the log, because the rest of its URL may be confidential.
+    """Return only the host of a lookup's URL, for logging, because the rest of the URL may be
+    confidential.
 
     For a push notification or a certificate, return "push" or "certificate".
     """

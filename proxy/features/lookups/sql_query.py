@@ -124,9 +124,7 @@ class PendingSqlQuery(Pending):
 
 
 class PolicySqlClient:
-    """One worker's SQL client for policies; `send_request` sends a request to the storage
-    process.
-    """
+    """The client with which one worker sends its policy's SQL statements to the storage process."""
 
     def __init__(
         self, send_request: StorageRequestSender, counters: Counters, log: EventLog

@@ -1,4 +1,5 @@
-"""Forking for calls with a media relay, which rewrites the SDP of requests and responses.
+"""SIP forking for calls whose media is anchored at a media relay (rtpengine). A branch's request is
+sent, and a response is processed, only after the relay has rewritten its SDP.
 
 A branch that waits for the relay is treated as still resolving its address, and a waiting response
 as not yet received. Everything else works as in any fork.
@@ -40,8 +41,8 @@ class AnchoredFork(Fork):
     """A fork that passes the SDP of its request and responses through the media relay."""
 
     def init_media(self, media: MediaAnchor, message: Message, dialog: Dialog) -> None:
-        """Initialise the fields with which this fork has SDP rewritten by the media relay.
-        `message` is the request before any rewriting.
+        """Initialise the state that this fork needs for SDP rewriting by the media relay. `message`
+        is the request before any rewriting.
         """
         self.media_anchor = media
         self.original_request = message

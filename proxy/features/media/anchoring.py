@@ -334,7 +334,7 @@ class SdpRewrite:
         return True
 
     def _assign_relay(self, relay_name: str, session: MediaSession) -> None:
-        """Record in the dialog which media relay the call is about to use.
+        """Store in the dialog record the name of the media relay that the call is about to use.
 
         This comes before the first command, so that another worker can delete the session after a
         crash.

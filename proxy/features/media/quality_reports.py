@@ -96,5 +96,7 @@ def _add_reported_quality(record: DialogRecord, reporter: bytes, new_stats: Qual
 
 
 def _uri_user_part(uri: bytes) -> bytes:
-    """Return the user part of a URI, which may be truncated after it."""
+    """Return the user part of a URI. The URI need not be complete: the "@" and the host may be
+    missing.
+    """
     return uri.partition(b":")[2].partition(b"@")[0]

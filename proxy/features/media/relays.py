@@ -80,7 +80,7 @@ class NgCommand(TimerOwner):
 class MediaRelayClient:
     """One worker's client for sending rtpengine ng commands to all media relays.
 
-    `name` is the prefix of the commands' cookies, so no other client of these relays may use it.
+    The constructor's `name` starts each ng cookie, so it must be unique among the relays' clients.
     """
 
     def __init__(

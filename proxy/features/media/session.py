@@ -113,8 +113,9 @@ class MediaSession:
         return tag in self.sdp_by_tag and other_tag in self.sdp_by_tag
 
     def media_address_family(self, tag: bytes, receiver: Address | None) -> str:
-        """Return "IP4" or "IP6" for a party's media, from its SDP or else its signalling
-        address.
+        """Return "IP4" or "IP6" for the media of the party with the tag `tag`, from its SDP. If no
+        SDP tells, the party's signalling address `receiver` decides; without that, the result is
+        "".
         """
         match = (
             ADDRESS_FAMILY_PATTERN.search(self.sdp_by_tag[tag].received)
@@ -140,8 +141,8 @@ class MediaSession:
         )
 
     def move_to_relay(self, relay_name: str, session_number: int) -> None:
-        """Move the call to a new session on the media relay `relay_name` when a new SDP offer is
-        made.
+        """Switch the call to a new session on the media relay `relay_name`. This is done while a
+        new SDP offer is processed. `session_number` is appended to the call's ID at the relay.
 
         The previous session is remembered and keeps running until the offer is answered.
         """

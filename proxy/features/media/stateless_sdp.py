@@ -23,7 +23,8 @@ def rewrite_stateless_sdp(
     callback: Callable[[Message], None],
     receiver: Address | None = None,
 ) -> bool:
-    """Pass a stateless message through the media relay, then call `callback` with it.
+    """Have the media relay rewrite the SDP of a message that is forwarded without a transaction. If
+    the result is True, `callback` is called with the message to forward.
 
     Return False if no relay is involved and the message can be forwarded at once.
     """
@@ -46,7 +47,10 @@ def rewrite_stateless_sdp(
 
 
 def get_sdp_rewriter(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | None:
-    """Return the object that rewrites a call's SDP; for bridged calls it covers both relays."""
+    """Return the object that rewrites a call's SDP, or None if there is none. For a bridged
+    (transferred or parked) call, the bridge manager provides it, so that it covers all of the
+    call's media relays.
+    """
     call_tracker = worker.features.get(CallTracker)
     if call_tracker is None or call_tracker.bridge_manager is None or dialog.callee_leg_offset < 0:
         return worker.features.get(MediaAnchor)

@@ -73,7 +73,9 @@ def decompress(data: bytes, max_bytes: int) -> bytes:
 
 
 def _build_stored_block(text: bytes) -> bytearray:
-    """Return the zlib header and `text` as it is, followed by room for the checksum."""
+    """Return a zlib stream that holds `text` uncompressed, in a stored block. Its last bytes are
+    left free for the checksum.
+    """
     size = len(text)
     block = zeroed_buffer(STORED_BLOCK_HEADER_BYTES + size + CHECKSUM_BYTES)
     q = block

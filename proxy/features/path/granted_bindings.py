@@ -44,7 +44,10 @@ REGISTER_HEADERS_NEEDED_FOR_BINDING: Final = (
 
 
 def registrar_without_expiry_limits(local_registrar: Registrar) -> Registrar:
-    """Return a registrar for the same table and domains that grants every requested expiry."""
+    """Return a copy of `local_registrar` without limits on expiry or on the number of contacts. It
+    uses the same location table and domains, and stores bindings as the upstream registrar granted
+    them.
+    """
     rules = local_registrar.rules
     unrestricted = RegistrarRules(
         rules.domains,
@@ -120,8 +123,8 @@ def _expires_header(message: Message) -> int:
 
 
 def _contact_with_expiry(contact: ContactValue, seconds: int) -> bytes:
-    """Build a Contact value with the URI, +sip.instance, reg-id and q of `contact`, and the expiry
-    `seconds` unless that is -1.
+    """Build a Contact header value that expires in `seconds`, or has no expiry if `seconds` is -1.
+    The URI and the +sip.instance, reg-id and q parameters are copied from `contact`.
     """
     if contact.is_wildcard:
         return b"*"

@@ -4,7 +4,7 @@ An early dialog can be replaced only at the UA that initiated it (RFC 3891 §3).
 registered phone, the pickup INVITE is sent to it with Replaces; that phone cancels its call and
 accepts the new one.
 
-A carrier would reject that, and a transferee did not initiate the ringing call. In those cases the
+A carrier rejects Replaces, and a transferee did not initiate the ringing call. For such callers the
 phone that picks up must support Replaces: its own call gets a 180, and it then receives the
 caller's INVITE, which replaces that call.
 """
@@ -103,8 +103,8 @@ def reject_unauthorized_pickup(
 
 
 def _may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
-    """Return True if the user who wants to pick up a call is in the same domain as the ringing
-    user, even if the request's From is anonymous.
+    """Return True if the user who picks up a call is in the same domain as the user being called.
+    If `pickup_user` is given, its domain also counts, so pickup works with an anonymous From.
     """
     if pickup_user is None or request.is_from_colleague:
         return request.is_from_colleague
@@ -175,7 +175,8 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
 
 
 def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
-    """Fork a ringing INVITE of this worker to the phone that picks the call up.
+    """Add a branch to the ringing INVITE, addressed to the phone that is picking up the call. This
+    runs in the worker that handles that INVITE.
 
     `data` is the internal message from the worker that handles the pickup request.
     """

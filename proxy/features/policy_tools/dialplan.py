@@ -160,7 +160,9 @@ class Dialplan:
 
 
 def parse_rule_row(row: DatabaseRow, row_index: int) -> tuple[int, DialplanRule | None]:
-    """Parse a row into (dpid, rule); the rule is None if disabled. Raises ValueError."""
+    """Parse a row of the `dialplan` table into its dial plan ID (`dpid`) and its rule. The rule is
+    None if the row is disabled. Raise ValueError if the row is invalid.
+    """
     fields = [(value or b"").decode("utf-8", "replace") for value in row]
     texts = dict(zip(DIALPLAN_TABLE_COLUMNS, fields, strict=True))
     numbers = {

@@ -10,10 +10,12 @@ from proxy.script_tables.table import ScriptTable
 
 
 class BanList(Protocol):
-    """The interface of the flood guard's list of banned addresses."""
+    """The interface of the list of IP addresses that are banned by flood protection (`[flood]`)."""
 
     def ban(self, address: str, seconds: float) -> bool:
-        """Make all nodes drop an address's traffic for `seconds`; False if it is trusted."""
+        """Make all cluster nodes drop the traffic from an IP address for `seconds`. Return False,
+        without banning it, if the address is trusted.
+        """
 
     def count_wrong_password(self, address: str) -> None:
         """Count a failed authentication from an IP address, and ban the address after too many."""

@@ -199,7 +199,9 @@ class PushNotifier(Feature):
             lookup.waiter = waiting_branch
 
     def on_push_response(self, waiting_branch: BranchAwaitingPush, result: HttpResult) -> None:
-        """Handle the push service's response; on 410, remove the token and end the branch."""
+        """Handle the push service's HTTP response. A 410 means that the device token is no longer
+        valid, so the token is removed and the waiting branch is ended.
+        """
         if result.ok:
             return
         worker = self.worker
@@ -283,7 +285,10 @@ class PushNotifier(Feature):
         return None
 
     def _route_to_phone(self, waiting_branch: BranchAwaitingPush, phone: Target) -> Target | None:
-        """Return the target for a re-registered phone, directly or via its home node, or None."""
+        """Return the target at which a re-registered phone can be reached, or None if it is
+        unreachable. If the phone has registered at another cluster node, the target leads through
+        that node.
+        """
         worker, fork = self.worker, cast("Fork", waiting_branch.branch.fork)
         if HomeNodeRouter in worker.features:
             called_uri = fork.relay.request_uri
@@ -326,7 +331,7 @@ class PushNotifier(Feature):
     def _close_waiting_branch(self, waiting_branch: BranchAwaitingPush, now: float) -> None:
         """Close a branch that was waiting for a push notification to wake its phone.
 
-        Either the phone did not register in time, or it did and is called on a new branch.
+        This happens when the phone has not registered in time, and when a new branch replaces it.
         """
         fork = cast("Fork", waiting_branch.branch.fork)
         waiting_branch.branch.target.push_client = None
@@ -341,7 +346,7 @@ class PushNotifier(Feature):
         """Delete the copy of a request that was stored for crash recovery while it waited for a
         push.
 
-        The result is always False, which `poll_registration` returns to stop polling.
+        Always return False ("stop waiting"), so that `poll_registration` can return the result.
         """
         if waiting_branch.stored_request_key:
             self.request_store.remove(waiting_branch.stored_request_key)

@@ -95,7 +95,9 @@ async def _route_redirected(
 
 
 def _message_before_media_relay(request: ProxyRequest) -> Message:
-    """Return the request with the policy's SDP, before the media relay rewrote it."""
+    """Return the request as it was before the media relay rewrote its SDP. Changes that the policy
+    made to the SDP are included.
+    """
     fork, message = request.fork, request.relay_state.message
     if isinstance(fork, AnchoredFork) and message in fork.rewritten_offers.values():
         return fork.original_request
@@ -154,7 +156,8 @@ def diversion_value(diverter: bytes, reason: bytes) -> bytes:
 
 
 def _take_redirecting_phone(fork: Fork | None, first_branch: int) -> Target | None:
-    """Return the registered phone whose 3xx is to be followed, and turn all 3xx into 480.
+    """Return the registered phone that sent the 3xx to be followed. As a side effect, the status of
+    every branch that got a 3xx is changed to 480.
 
     Changing the status keeps any redirect from reaching the caller. Only branches from index
     `first_branch` on are candidates.
@@ -173,7 +176,9 @@ def _take_redirecting_phone(fork: Fork | None, first_branch: int) -> Target | No
 
 
 def _completed_outcome(status: int) -> Outcome:
-    """Return a completed `Outcome` with `status`, for a request that was not forwarded."""
+    """Return the result of a request that was not forwarded: an `Outcome` that a policy can await
+    and that already has the final status code `status`.
+    """
     outcome = Outcome()
     outcome.end(status)
     return outcome

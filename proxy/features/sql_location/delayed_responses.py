@@ -1,7 +1,7 @@
 """Write-through registration: the 200 to a REGISTER waits until the bindings are stored.
 
 No other response is delayed. Binding changes reach the storage process through a ring buffer, the
-change ring. A 200 is sent once that process has written the ring to the database up to the
+change ring. A 200 is sent once that process has stored all changes up to and including the
 REGISTER's change. The responses leave in order of arrival.
 
 After a timeout the response is 503. If the database rejects the row, a retry would fail too, so the
@@ -31,8 +31,8 @@ from proxy.versions.hlc import HybridClock
 
 
 class LocationTableProtocol(Protocol):
-    """The protocol with those members of the location table that are needed to check whether a
-    REGISTER's change has reached the database.
+    """The part of the location table's interface that is needed to check whether a REGISTER's
+    change has reached the database.
     """
 
     last_change_ring_position: int
@@ -72,7 +72,9 @@ class DelayedRegisterResponses(Feature):
         self.queue: deque[tuple[int, float, ServerRequest, RegisterResult, int]] = deque()
 
     def delay_register_response(self, request: Any, result: RegisterResult) -> bool:
-        """Hold the 200 OK back until the database has stored the bindings."""
+        """The feature hook that delays the 200 to a REGISTER until the database has stored the
+        bindings. Return False if the 200 can be sent at once.
+        """
         worker = request.worker
         return self.delay_response(request, result, worker.registrar.table, worker.now)
 
@@ -111,7 +113,7 @@ class DelayedRegisterResponses(Feature):
 
     def send_responses_once_stored(self, data: bytes = b"") -> None:
         """Send the delayed responses to all REGISTERs whose binding changes have now reached the
-        database. `data` is not used.
+        database. `data` is ignored; it exists only so that this method can be used as a callback.
         """
         stored_position = self.change_ring.processed_position(self.change_ring_reader_index)
         # read after `stored_position`, so it has all rejections up to there

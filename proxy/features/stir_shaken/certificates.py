@@ -53,7 +53,8 @@ class SignerCertificate(NamedTuple):
 
 
 class SignerCertificateCache:
-    """One worker's trusted public keys by certificate URL; the least recently used is evicted.
+    """One worker's cache of validated STIR/SHAKEN certificates, keyed by URL. When it is full, the
+    least recently used certificate is evicted.
 
     Args:
         start_lookup: Sends a URL to the `lookups` process.

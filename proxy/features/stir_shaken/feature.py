@@ -185,7 +185,8 @@ class StirShaken(Feature):
         self.states_by_relay: dict[Relay, StirShakenCallState] = {}
 
     def attach_hooks(self, features: Features) -> None:
-        """Subscribe to the routing hooks, with this feature's `create_fork` hook first.
+        """Register this feature's routing hooks, and move it to the front of
+        `features.create_fork_hooks`.
 
         The `create_fork` hooks are called only until one of them creates a fork. In a later
         position, this feature's hook might never be called.

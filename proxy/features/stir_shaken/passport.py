@@ -39,7 +39,9 @@ _FROM_BASE64URL_TABLE: Final = bytes.maketrans(b"-_+/=", b"+/!!!")  # "!" fails 
 
 
 class Passport(NamedTuple):
-    """A well-formed PASSporT whose signature has not been checked; numbers are canonical."""
+    """A parsed, well-formed PASSporT whose signature has not been verified. Its telephone numbers
+    are in canonical form (RFC 8224 §8.3).
+    """
 
     ppt: str
     certificate_url: str

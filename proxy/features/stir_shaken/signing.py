@@ -1,4 +1,6 @@
-"""The authentication service: adds PASSporTs to an outgoing INVITE (RFC 8224 §6.1)."""
+"""STIR/SHAKEN call signing: adds Identity headers with PASSporTs to an outgoing INVITE. RFC 8224
+§6.1 calls this role the authentication service.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ class SigningResult(NamedTuple):
 class AuthenticationService:
     """The STIR/SHAKEN authentication service, which signs outgoing calls with this provider's key.
 
-    `secret` keys the hash from which each call's origination identifier (`origid`) is derived.
+    Each call's origination identifier (`origid`) is a keyed hash; `secret` provides its key.
     """
 
     def __init__(self, encoder: PassportEncoder, secret: bytes, fresh_seconds: int) -> None:
@@ -48,7 +50,9 @@ class AuthenticationService:
     def sign(
         self, request: ProxyRequest, level: str, origid: str, may_divert: bool
     ) -> SigningResult:
-        """Add a `shaken` PASSporT to an unsigned request, or a `div` PASSporT to a signed one.
+        """Sign a call for STIR/SHAKEN. An unsigned request gets a `shaken` PASSporT with the
+        attestation `level`. An already signed request that is forwarded to another number gets a
+        `div` (diversion) PASSporT.
 
         `may_divert` is False if the received PASSporTs have failed verification.
         """
@@ -122,7 +126,9 @@ class AuthenticationService:
 
 
 def _passports_of(relay: Relay) -> list[Passport]:
-    """Return the well-formed PASSporTs that a request has after the policy's changes."""
+    """Return the PASSporTs in a request's Identity headers, taking into account the headers that
+    the policy has added or removed. Malformed ones are skipped.
+    """
     changes = relay.header_changes()
     if not changes.lines_to_insert and not relay.message.has(IDENTITY):
         return []

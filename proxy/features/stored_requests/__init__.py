@@ -1,1 +1,3 @@
-"""Requests in setup, stored in shared memory so that another worker can resume them."""
+"""Stores requests that have no final response yet in shared memory, so that another worker can
+resume them.
+"""

@@ -100,7 +100,7 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
 def denial_status(target: Target) -> int:
     """Return the status with which a branch fails if toll fraud protection denies it.
 
-    A denied registered contact is treated like an unreachable phone.
+    It is 480 for a registered contact, as if the phone were unreachable, and otherwise 403.
     """
     return (
         STATUS_UNAVAILABLE if target.provenance & PROVENANCE_FLAG_REGISTRATION else STATUS_FORBIDDEN
@@ -141,8 +141,8 @@ def address_in_uri(uri: bytes) -> Address | None:
 
 
 def mark_target_as_redirected(relay: Relay, target: Target) -> None:
-    """Mark a target whose URI came from a 3xx Contact or a Refer-To, so that toll fraud protection
-    checks it.
+    """Record in `target.provenance` that the target's URI came from a 3xx Contact or a Refer-To.
+    Toll fraud protection then denies the target if it leads to a gateway or another trusted host.
 
     A target whose host the policy has replaced is not marked.
     """
@@ -206,7 +206,8 @@ def _is_protected_host(worker: WorkerContext, address: Address) -> bool:
 def _is_protected_host_behind_edge_proxy(
     worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool
 ) -> bool:
-    """Return True if `uri`, a hop beyond the edge proxy `edge`, points to a protected host.
+    """Return True if the edge proxy `edge` would forward a request to a gateway or another trusted
+    host. `uri` is a hop that follows the edge proxy in a binding.
 
     Protected hosts, such as gateways, are those that toll fraud protection guards. A host that is
     merely inside a trusted network does not count, because a phone's private Contact address may
@@ -252,7 +253,7 @@ def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: byt
 def _is_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bool:
     """Return True if toll fraud protection lets an in-dialog request go to `address`.
 
-    That address is a gateway or another trusted host. The dialog's receiving party must really be
+    That address is a gateway or another trusted host. The request's recipient must be known to be
     there.
     """
     dialog, method = relay.dialog, relay.message.method
@@ -285,9 +286,10 @@ def _is_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bo
 
 
 def _dials_unverified_number(relay: Relay, request_uri: bytes, address: Address) -> bool:
-    """Return True if an in-dialog Request-URI contains an unverified phone number.
+    """Return True if the Request-URI of an in-dialog request contains a phone number that the
+    sender may have made up.
 
-    The number is verified if the Request-URI is the callee's Contact. A signed parameter in this
+    The number is genuine if the Request-URI is the callee's Contact. A signed parameter in this
     server's Route entry proves that.
     """
     if not _dials_new_number(request_uri, b"", b""):
@@ -364,8 +366,8 @@ def _is_allowed_for_party(
 
 
 def _may_reach_party_at_host(worker: WorkerContext, party_host: bytes, other_host: bytes) -> bool:
-    """Return True if toll fraud protection allows in-dialog requests for a party at `party_host` to
-    be sent to a different host, `other_host`.
+    """Return True if in-dialog requests may go to `other_host`, although the call with their
+    recipient was set up through `party_host`.
 
     Both hosts are gateways or trusted addresses. A carrier may use several hosts, but a customer's
     PBX must not name the carrier as its Contact.

@@ -1,7 +1,6 @@
-"""The routing hooks through which the proxy core applies toll fraud protection to forwarded
-requests.
+"""The hooks that apply toll fraud protection to each request that the proxy core forwards.
 
-This module decides the ordinary cases. Only a REFER, or a request for a protected
+Most requests are allowed here without further checks. Only a REFER, or a request for a protected
 address that the policy has not chosen, reaches the rules in refer.py and destinations.py.
 """
 
@@ -44,8 +43,10 @@ class TollFraudGuard(Feature):
         self.dialog_replication_wait = MessagesAwaitingDialogReplication()
 
     def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:
-        """Identify the sender of an in-dialog REFER before the policy runs. A request whose dialog
-        record has not yet been replicated from a peer is dropped, so that it is retransmitted.
+        """Return the handler to run for an in-dialog request. For a REFER, it identifies the sender
+        before it runs the policy. A re-INVITE or REFER is dropped if its dialog record has not yet
+        been replicated from a peer, so that the record can arrive before the sender retransmits the
+        request.
         """
         is_refer = _is_refer(relay.message)
         lacks_record = (relay.is_invite or is_refer) and must_wait_for_dialog_replication(relay)

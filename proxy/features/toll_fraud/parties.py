@@ -43,7 +43,9 @@ class DialogParty(NamedTuple):
 def find_sender_and_receiver(
     worker: WorkerContext, dialog: Dialog
 ) -> tuple[DialogParty, DialogParty]:
-    """Return the sender and the receiver of the request for which `dialog` was found."""
+    """Return the two parties of `dialog`: first the one that sent the current in-dialog request,
+    then the one that will receive it.
+    """
     record = dialog.record()
     leg = (
         record.find_callee(
@@ -59,7 +61,9 @@ def find_sender_and_receiver(
 def find_dialog_party(
     worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool
 ) -> DialogParty:
-    """Return the caller of a dialog, or its callee `leg`."""
+    """Return the verified identity of the dialog's caller if `is_caller` is True, or else that of
+    the callee on `leg`.
+    """
     address = record.source if is_caller else leg.destination
     host = canonical_uri_host(b"sip:" + address) if address else b""
     if not is_party_present(record, is_caller):
@@ -114,8 +118,9 @@ def find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target | 
 
 
 def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
-    """Return True if `host` is where a registered contact is: the source of its REGISTER, its next
-    hop, or the cluster node at which it registered.
+    """Return True if `host` belongs to a registered contact. That is the case if it is the source
+    of the contact's REGISTER, the next hop towards the contact, or the cluster node at which the
+    contact registered.
     """
     router = worker.features.get(HomeNodeRouter)
     home_address = b"" if router is None else router.peer_addresses.get(binding.origin, b"")

@@ -25,8 +25,8 @@ IPV4_IN_IPV6_PREFIXES = (bytes(10) + b"\xff\xff", b"\x00\x64\xff\x9b" + bytes(8)
 
 
 class ProtectedAddresses:
-    """One worker's set of the addresses that toll fraud protection guards, such as those of
-    gateways.
+    """One worker's set of the destinations that a user agent must not reach with a URI of its own
+    choice, because that would allow toll fraud.
 
     They are the gateways, the entries of the `address` table and the cluster's own nodes, all of
     which may trust a request because it comes from this server.
@@ -58,7 +58,9 @@ class ProtectedAddresses:
         self.cluster_hosts = frozenset([canonical_host(host) for host in hosts])
 
     def contains(self, identity: ServerIdentity, address: Address) -> bool:
-        """Return True if `address` is a gateway, a trusted address, this node or a cluster peer."""
+        """Return True if `address` is a gateway, a trusted address, this node or a cluster peer.
+        `identity` supplies this node's own listening addresses.
+        """
         host, sources = canonical_address_host(address), self._gateway_sources
         if sources is not None and host in sources.hosts:
             return True

@@ -107,7 +107,9 @@ def _tracked_parties(relay: Relay) -> tuple[DialogParty, DialogParty] | None:
 
 
 def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
-    """Return why a REFER may not be relayed to `targets`, or along its route; empty if it may."""
+    """Return the reason for rejecting a REFER, or b"" if it may be relayed. `targets` are its
+    destinations, or None if it follows its route set.
+    """
     if is_refer_sender_exempt(relay) or _is_checked_by_peer_node(relay):
         return b""
     if not relay.authenticated_caller:

@@ -1,4 +1,5 @@
-"""Toll fraud checks for requests whose dialog record has not been replicated here yet.
+"""Toll fraud checks for in-dialog requests that reach this cluster node before their dialog record
+has been replicated to it.
 
 This concerns REFERs, and re-INVITEs to a gateway. Their Request-URI may contain a phone number.
 Without the record, that looks like an attempt to dial a new call, and the request would be denied
@@ -49,7 +50,9 @@ def must_wait_for_dialog_replication(relay: Relay) -> bool:
 
 
 def _is_receiver_address_known(tracker: DialogTracker, relay: Relay) -> bool:
-    """Return True if the dialog record says where the receiver of an in-dialog request is."""
+    """Return True if the dialog record holds the address to which an in-dialog request must be
+    forwarded.
+    """
     dialog = tracker.match_dialog(relay.message, relay.did)
     if dialog is None or not dialog.from_caller or not dialog.is_live:
         return dialog is not None

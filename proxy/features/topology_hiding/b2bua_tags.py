@@ -1,7 +1,7 @@
 """From and To tags in the B2BUA mode of topology hiding: each party sees a tag that this server
 generates in place of the other party's.
 
-    B2B.kD0x…      a prefix, then encrypted: the party, its dialog ID and its real tag
+    B2B.kD0x…      "B2B." and a token that encrypts the party, its dialog ID and its real tag
 
 The tag identifies the destination party, so the Contact needs only the server's address. Each
 party's first CSeq becomes 1 on the other leg.
@@ -78,7 +78,9 @@ def internal_tag(signer: Signer, tag: bytes) -> bytes:
 def external_tag(
     signer: Signer, hiding_state: TopologyHidingState, party: bytes, tag: bytes
 ) -> bytes:
-    """Return the From or To tag that the other party sees in place of `tag` of party `party`."""
+    """Return the encrypted tag that replaces the From or To tag `tag` in B2BUA mode. `party` says
+    whether `tag` is the caller's or the callee's. In other modes, `tag` is returned unchanged.
+    """
     if not hiding_state.is_b2bua or not tag:
         return tag
     did = hiding_state.dialog_id()
@@ -227,14 +229,19 @@ def with_internal_dialog_ids(signer: Signer, value: bytes) -> bytes:
 
 
 def parse_internal_replaces(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
-    """Return the internal Call-ID, to-tag (the receiver's) and from-tag of a Replaces value."""
+    """Parse a Replaces value and undo topology hiding in it. Return the original Call-ID, to-tag
+    (the receiver's) and from-tag, as the dialog record stores them.
+    """
     return split_replaces_value(with_internal_dialog_ids(signer, replaces))
 
 
 def with_external_dialog_ids(
     signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, value: bytes
 ) -> bytes:
-    """Translate a Replaces, Join or Target-Dialog value to the identifiers one party sees."""
+    """Apply topology hiding to the Call-ID and tags in a Replaces, Join or Target-Dialog value. The
+    result has the identifiers that the callee knows if `to_callee` is True, and otherwise those
+    that the caller knows.
+    """
     sender = DIRECTION_TO_CALLER if to_callee else DIRECTION_TO_CALLEE
 
     def translate_tag(match: re.Match[bytes]) -> bytes:

@@ -43,7 +43,7 @@ def external_contact_changes(
 ) -> HeaderLineChanges:
     """Return the header changes that replace a message's Contacts with this server's.
 
-    If the dialog has no Route entry of this server, the Contacts are removed instead.
+    If this server has no Record-Route entry in the dialog, the Contacts are removed instead.
     """
     changes: HeaderLineChanges = {}
     index = message.first_header_index(CONTACT)

@@ -24,7 +24,7 @@ from proxy.sip.message import Message
 class TopologyHiding(TopologyFilter):
     """The filter that applies topology hiding to outgoing messages and undoes it in incoming ones.
 
-    It is always installed, because calls with hiding outlive a reload to a policy that hides
+    It is always installed, because calls that use hiding go on even if a reloaded policy hides
     nothing.
     """
 
@@ -55,13 +55,15 @@ class TopologyHiding(TopologyFilter):
         return restored
 
     def restore_replaces(self, value: bytes) -> bytes:
-        """Return a Replaces value with the internal Call-ID and tags."""
+        """Undo topology hiding in a Replaces header value: return it with the Call-ID and tags that
+        the dialog had before they were hidden.
+        """
         return with_internal_dialog_ids(self.worker.signer, value)
 
     def hiding_state_of_invite(self, request: Message) -> TopologyHidingState | None:
         """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
 
-        It is read from the dialog record. Without a record, the default state applies if the policy
+        It is read from the dialog record. Without one, default hiding options apply if the policy
         uses topology hiding.
         """
         hiding_state = find_invite_hiding_state(self.worker, request)

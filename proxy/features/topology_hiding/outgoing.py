@@ -128,7 +128,8 @@ def build_hidden_request(
 def _outgoing_leg_hiding_state(
     dialog: Dialog, hiding_state: TopologyHidingState
 ) -> TopologyHidingState:
-    """Return the topology hiding state for the dialog in which a request is forwarded.
+    """Return the topology hiding state of the leg on which a request is sent out. After a transfer,
+    that leg belongs to a different dialog from the one in which the request arrived.
 
     After a transfer, that is another dialog than the one in which the request arrived.
     """

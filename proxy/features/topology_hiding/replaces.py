@@ -24,7 +24,9 @@ HEADERS_REFERENCING_A_DIALOG: Final = (b"Replaces", b"Target-Dialog", b"Join")
 
 
 def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog | None:
-    """Return the dialog with this `did` that Replaces, Join or Target-Dialog refers to."""
+    """Return the dialog that a request's Replaces, Join or Target-Dialog header refers to, or None.
+    The dialog must have the ID `did`, which this proxy assigned to it.
+    """
     for index in _dialog_ref_lines(request):
         call_id, _, tag_params = with_internal_dialog_ids(
             worker.signer, request.value(index)
@@ -60,8 +62,9 @@ def replaces_and_join_header_changes(
 
 
 def translate_replaces(worker: Any, request: Message) -> Message | None:
-    """Return an INVITE whose Replaces header has the Call-ID and tags that its recipient knows
-    under topology hiding.
+    """Translate the Replaces header of an INVITE for topology hiding. Return the INVITE with the
+    Call-ID and tags by which its recipient knows the replaced dialog, or None if the header needs
+    no change.
 
     Return None if the header needs no change.
     """

@@ -62,7 +62,8 @@ if TYPE_CHECKING:
 def unhide_request(
     worker: WorkerContext, request: Message
 ) -> tuple[Message, TopologyHidingState | None] | None:
-    """Undo topology hiding on a request to a masked Contact; return None for other requests.
+    """Undo topology hiding on a request addressed to a Contact that this server substituted for a
+    party's real one. Return None for other requests.
 
     The result is the restored request and, for an in-dialog request, its hiding state.
     """

@@ -249,7 +249,7 @@ def store_session_timers(
 def store_sent_sdp(dialog: Dialog, call_end: CallEndpoint, sdp: bytes) -> None:
     """Store the SDP last sent to a party in B2BUA mode, so that a session refresh can repeat it.
 
-    See RFC 4028 §7.4. The SDP is stored in the dialog record as that of the party's peer.
+    See RFC 4028 §7.4. SDP sent to the caller is stored as the callee's SDP, and vice versa.
     """
     stored_sdp = sdp if len(sdp) <= MAX_DIALOG_SDP_BYTES else b""
 

@@ -1,5 +1,5 @@
-"""The `th` parameter of this server's Via, which holds the encrypted data that topology hiding
-removed from a request. The response brings it back.
+"""The encrypted token in the `th` parameter of this server's Via. It holds the data that topology
+hiding removed from a request. Responses copy the Via, so the data can be restored from them.
 """
 
 from __future__ import annotations

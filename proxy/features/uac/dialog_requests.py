@@ -121,7 +121,7 @@ class InDialogSender:
         An action may be a BYE, a keepalive ping, the release of the media relay, or the next step
         of a transfer. Other processes request this when the dialog's timer expires.
 
-        `has_message` is True if a SIP message of the call has just arrived here. A transfer then
+        `is_triggered_by_message` means that a SIP message of the call just arrived. A transfer then
         continues on this node even if a cluster peer still seems to be handling it.
         """
         dialog = self._load_owned_dialog(key)
@@ -174,7 +174,8 @@ class InDialogSender:
         return partner is None or not partner.is_live
 
     def _is_peer_still_handling_call(self, dialog: Dialog) -> bool:
-        """Return True if a cluster peer still updates a call that has failed over to this node.
+        """Return True if a cluster peer has recently changed a call's dialog record, although this
+        node has already become the active node for that call.
 
         This happens at the end of a split brain. Both nodes then have the virtual IP, but the
         call's messages arrive at the peer. The peer stops handling the call once it learns that
@@ -702,7 +703,9 @@ class InDialogRequest(ClientRequest):
 
 
 def via_branch_seed(call_end: CallEndpoint, method: str, cseq: int) -> bytes:
-    """Return the string from which the Via branch of an in-dialog request is derived."""
+    """Return bytes that identify an in-dialog request by its dialog, party, method and CSeq. The
+    request's Via branch is derived from them, so a resent request has the same branch.
+    """
     return b"%b %b %d %b %d" % (
         call_end.dialog_key,
         call_end.callee_tag,

@@ -202,7 +202,9 @@ class PolicyRequestSender(Pending):
             self.finish(self.best_result)
 
     def outcome(self) -> SendResult:
-        """Return the result of awaiting the request; 408 if it timed out."""
+        """Return the `SendResult` that the policy gets when it awaits this request. Its status is
+        408 if the request timed out.
+        """
         return SendResult(STATUS_TIMEOUT) if self.result is TIMED_OUT else self.result
 
 

@@ -1,1 +1,3 @@
-"""Released import path of `User`."""
+"""Re-exports `User`, so that policies written for earlier releases can still import it from
+here.
+"""

@@ -1,1 +1,3 @@
-"""Released import paths of `Request` and `Reply`."""
+"""Re-exports `Request` and `Reply`, so that policies written for earlier releases can still import
+them from here.
+"""

@@ -1,4 +1,4 @@
-"""Released import path of `Request`; policies rely on it."""
+"""Re-exports `Request` and `Policy`, because existing policies import them from this module."""
 
 from proxy.api.request import Policy, Request
 

@@ -1,4 +1,6 @@
-"""Executes one provisioning request on the databases. This runs in a fork and may block."""
+"""Executes one provisioning API request on the databases. This code runs in a forked child process,
+so it may block.
+"""
 
 from __future__ import annotations
 
@@ -222,7 +224,8 @@ class RequestHandler:
 
     @contextmanager
     def _translate_database_errors(self) -> Iterator[None]:
-        """Convert database errors raised in the `with` block to HTTP error responses (`Problem`).
+        """Convert database errors in the `with` block to `Problem` exceptions, which become HTTP
+        error responses.
 
         A statement timeout is raised as DatabaseUnavailable instead.
         """

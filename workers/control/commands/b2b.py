@@ -337,7 +337,9 @@ def parse_entity(parameter: str, value: str) -> ClickToDialParty:
 
 
 def _build_first_invite(first: ClickToDialParty, second: ClickToDialParty, token: bytes) -> bytes:
-    """Build the INVITE to the first party, with the second party as the caller."""
+    """Build the INVITE that starts a click-to-dial call. It goes to the party `first`, and its From
+    header has the URI of the party `second`.
+    """
     lines = [
         b"INVITE %b SIP/2.0" % first.uri,
         b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % token,

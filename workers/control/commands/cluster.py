@@ -38,7 +38,9 @@ class ClusterCommands(CommandGroup):
     @runs_inline
     @command
     def cluster_status(self, cluster_id: int = 0) -> dict[str, Any]:
-        """Show whether this node is synchronised, why, and each peer's replication lag."""
+        """Show this node's synchronisation state, the reason for that state, and each peer's
+        replication lag.
+        """
         status = self._read_status()
         statuses = [item["status"] for item in status["clusters"]]
         if cluster_id:

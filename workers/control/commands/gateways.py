@@ -567,7 +567,9 @@ class GatewayCommands(GatewayTableCommands):
         return gateway_quota(profiles, entry.name.encode(), int(time.time()))
 
     def _states_at_other_sites(self) -> dict[str, dict[str, str]]:
-        """Return the up/down state that other sites report, by gateway name and site."""
+        """Return whether each gateway is up or down as seen from the cluster's other sites (the
+        `[node] site` setting). The result is keyed by gateway name, then by site.
+        """
         local_site = self._process_context.config.node.site.encode()
         states: defaultdict[str, dict[str, str]] = defaultdict(dict)
         for record in self._replicated_states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH):

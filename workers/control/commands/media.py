@@ -75,7 +75,9 @@ class MediaCommands(GatewayTableCommands):
 
     @command
     def rtpengine_reload(self, type: str = "") -> str:
-        """Reload the `rtpengine` table, keeping calls and states (OpenSIPS' `soft` reload)."""
+        """Reload the rtpengine instances from the `rtpengine` table. Active calls and the state of
+        each instance are kept, as in OpenSIPS' `soft` reload.
+        """
         if not self._process_context.config.media.table:
             raise CommandError(
                 SERVER_ERROR, "[media] table is not set: reload the configuration instead"

@@ -63,7 +63,7 @@ class StatusReportCommands(CommandGroup):
 
     @command
     def sr_get_status(self, group: str, identifier: str = "") -> dict[str, Any]:
-        """Show whether an identifier of a status group is ready; "all" checks every one."""
+        """Show whether a component (`identifier`) of a status group is ready; "all" checks each."""
         parts = self._component_statuses(group)
         if identifier.lower() == WILDCARD_IDENTIFIER or (not identifier and len(parts) != 1):
             is_ready = all(part.status > 0 for part in parts)
@@ -78,14 +78,12 @@ class StatusReportCommands(CommandGroup):
 
     @command
     def sr_list_status(self, group: str = "") -> list[dict[str, Any]]:
-        """List the status of all identifiers, or of those in one group."""
+        """List the status of all components, such as gateways, or of those in one status group."""
         return self._format_group(group, lambda part: {"Name": part.name, **_format_status(part)})
 
     @command
     def sr_list_reports(self, group: str = "", identifier: str = "") -> list[dict[str, Any]]:
-        """List the status reports (events) of all identifiers, of one group or of one
-        identifier.
-        """
+        """List the status events of all components, of one status group or of one component."""
         if identifier:
             return _format_reports(
                 _find_component_status(self._component_statuses(group), identifier)
@@ -96,7 +94,7 @@ class StatusReportCommands(CommandGroup):
 
     @command
     def sr_list_identifiers(self, group: str = "") -> Any:
-        """List the status identifiers of all groups or of one."""
+        """List the component names (identifiers) in all status groups or in one."""
         if group:
             return {
                 "Group": group,

@@ -111,7 +111,10 @@ def compare_servers(script: Path, defines: dict[str, str], program: str) -> bool
 
 
 def find_peer_addresses(text: str) -> list[tuple[str, int]]:
-    """Return the IPv4 addresses in a text, with the ports written after them and port 5060."""
+    """Return (host, port) pairs for the simulated peers: two fixed addresses and the unicast IPv4
+    addresses found in `text`. Each host is listed with port 5060, and also with any port that
+    follows it in the text.
+    """
     found = {
         (host, int(port or SIP_PORT)): None
         for host, written_port in _IPV4_ADDRESS_PATTERN.findall(f"192.0.2.50 192.0.2.51 {text}")
@@ -266,7 +269,9 @@ def _run_on_original_server(
 def _run_on_sipherd(
     files: dict[str, str], directory: Path, plan: ServerComparisonPlan
 ) -> list[list[ScenarioStep]]:
-    """Run the converted policy with the test's listeners and users, and without a media relay."""
+    """Play the comparison scenarios against sipherd with the converted policy. The configuration is
+    changed to use the listen address of `plan`, the test users and no media relay.
+    """
     settings = tomllib.loads(files["sipherd.toml"])
     for section in ("media", "tls", "trace", "push", "log"):
         settings.pop(section, None)

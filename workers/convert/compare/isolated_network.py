@@ -1,4 +1,5 @@
-"""Plays scenarios to a server in a private network namespace.
+"""Runs a SIP server in a private network namespace, and exchanges the SIP messages of test
+scenarios with it.
 
 Every address is local there and no packet can leave, so no carrier is called and no real database
 is written.
@@ -67,7 +68,9 @@ class SocketNetwork:
         self.selector.register(connection, selectors.EVENT_READ, (flow, bytearray()))
 
     def receive(self, wait_s: float) -> list[CapturedMessage]:
-        """Return the SIP messages that arrive until the network is quiet, or for at most 3 s."""
+        """Return the SIP messages that arrive until none has come for `idle_timeout_s`. Wait up to
+        `wait_s` for the first one, and stop collecting after about `wait_s` plus 3 seconds.
+        """
         found: list[CapturedMessage] = []
         start = time.monotonic()
         while time.monotonic() < start + wait_s + 3 and (

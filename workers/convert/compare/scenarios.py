@@ -36,7 +36,9 @@ class Flow(NamedTuple):
 
 
 class CapturedMessage(NamedTuple):
-    """A message that the server sent, and how many seconds after the start of the step."""
+    """A message that the server under test has sent. `delay_s` is the time from the start of the
+    scenario step until it arrived.
+    """
 
     flow: Flow
     data: bytes
@@ -228,7 +230,9 @@ class ScenarioPlayer:
         return _build_message(lines, self.scenario.response_headers, body)
 
     def _on_response(self, captured: CapturedMessage, response: Message) -> None:
-        """Continue as the user agent that received a response."""
+        """Handle a response from the server as the simulated user agent would: send an ACK, retry
+        with credentials, or send the scenario's next in-dialog request.
+        """
         if response.status < 200 or response.cseq_method == "CANCEL":
             return
         is_initial = response.branch == self.request.branch

@@ -1,1 +1,3 @@
-"""Translates the functions of the old servers' modules, one topic per module."""
+"""Translation of OpenSIPS and Kamailio script functions into Python policy code. Each module covers
+one topic.
+"""

@@ -85,8 +85,8 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
-    """Report that sipherd's replacement for this call ignores earlier `append_to_reply()` and
-    `msg_apply_changes()` calls.
+    """Add a note to the conversion report if the script may have called `append_to_reply()` or
+    `msg_apply_changes()` before `call`. The code generated for `call` ignores the effects of both.
     """
     if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED):
         text = f"{call.name}() responds without the headers from append_to_reply()"
@@ -97,8 +97,9 @@ def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
 
 
 def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
-    """Return the code for the realm of a digest challenge, and for `www` unless it is the
-    default.
+    """Return the Python source of the arguments for a digest challenge. The first is the realm.
+    `www=True` (401) or `www=False` (407) follows if the script's choice may differ from the
+    default, which is 401 only for REGISTER.
     """
     arguments = [realm_argument(scope, call).text]
     if "www" in call.name and scope.flow_state.methods != {"REGISTER"}:
@@ -225,8 +226,9 @@ def _report_deny_list(scope: TranslationScope, call: Call) -> None:
 
 
 def _emit_address_tag(scope: TranslationScope, lookup_code: str, target: str) -> PythonExpression:
-    """Emit an address lookup that assigns the row's tag to `target`; in Kamailio, only if the row
-    has one. Return the expression that is true if there is a row.
+    """Emit code that looks up a row of the `address` table and assigns its tag to the script
+    variable `target`. For a Kamailio script, the variable is left unchanged if the tag is empty.
+    Return an expression that is true if a row was found.
     """
     row = emit_lookup_with_outputs(scope, lookup_code, {})
     tag = PythonExpression(f"{row.text}.context_info", STR_TYPE)

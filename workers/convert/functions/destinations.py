@@ -90,13 +90,17 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
 def report_ack_ignores_destination(
     scope: TranslationScope, severity: str = SEVERITY_ROUTING
 ) -> None:
-    """Report a destination change that the original would also apply to the ACK for a 2xx."""
+    """Add a note to the conversion report if the original script would also apply this change of
+    destination to the ACK for a 2xx, which sipherd does not do.
+    """
     if scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.ACK_TAKES_SAME_PATH):
         scope.add_report_note(NOTE_ACK_IGNORES_DESTINATION, severity)
 
 
 def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> PythonExpression:
-    """Emit a change of the Request-URI; `changes_host` also covers the port."""
+    """Emit the statement `text`, which changes the Request-URI. `changes_host` is True if it
+    changes the URI's host or port.
+    """
     if scope.context == REPLY_ROUTE_CONTEXT:
         return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
@@ -218,7 +222,9 @@ def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression
 def _build_uri_query(
     scope: TranslationScope, call: Call, columns: str, keys: list[tuple[str, str]]
 ) -> PythonExpression:
-    """Return code that sets the Request-URI from the table that is the call's first argument."""
+    """Return policy code that looks up a new Request-URI with an SQL query and sets it. The table
+    name is the first argument of the script function `call`.
+    """
     tests = " AND ".join(f"{name} = :{name}" for name, _ in keys)
     values = {name: translate_variable(scope, variable).text for name, variable in keys}
     statement = f"SELECT {columns} FROM {argument_text(scope, call)} WHERE {tests} LIMIT 1"
@@ -263,13 +269,17 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _define_user_case(scope: TranslationScope) -> None:
-    """Define the constant by which `find_contacts()` knows whether user names ignore case."""
+    """Add the constant `IGNORES_USER_CASE` to the generated policy. It tells `find_contacts()`
+    whether to compare user names case-insensitively.
+    """
     is_sensitive = scope.modparam("registrar.case_sensitive") or str(int(not scope.is_kamailio))
     scope.constants["IGNORES_USER_CASE"] = str(is_sensitive == "0")
 
 
 def _uses_unsaved_location_table(scope: TranslationScope, call: Call) -> bool:
-    """Report a location table that the script never fills, such as "aliases"; True if so."""
+    """Return True if `call` reads a location table, such as "aliases", that the script never fills
+    with `save()`. In that case, also add a note to the conversion report.
+    """
     table = argument_text(scope, call)
     saved = re.findall(r"save\(\W*(\w+)", scope.script_text)
     if not table or table in (saved or ["location"]):

@@ -130,7 +130,10 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
 
 
 def _convert_advertised_address(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Report an address for Via or Record-Route, unless all listeners advertise it anyway."""
+    """Handle a script function that sets the address in Via or Record-Route. No code is generated.
+    Unless the listeners already advertise that address, the conversion report asks for it to be
+    added to `[listen]`.
+    """
     texts = (argument_text(scope, call, at) for at in range(len(call.arguments)))
     given = {text.partition(";")[0].removesuffix(":$Rp") for text in texts}
     listeners = scope.constants.get("advertised addresses", "").split()
@@ -159,7 +162,8 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_hiding_match(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `topology_hiding_match()`, which finds hidden dialogs and all tracked calls.
+    """Translate `topology_hiding_match()`, which tests whether a request belongs to a dialog with
+    topology hiding. The translation is also true for tracked calls without topology hiding.
 
     A policy cannot tell a hidden dialog from a record-routed one, but only calls are tracked.
     """
@@ -174,7 +178,9 @@ def _convert_hiding_match(scope: TranslationScope, call: Call) -> PythonExpressi
 
 
 def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `add_path()`, and `mid_registrar_save()` if it forwards every REGISTER."""
+    """Translate `add_path()` or `mid_registrar_save()` into code that adds a Path header.
+    `mid_registrar_save()` is supported only in the mode that forwards every REGISTER.
+    """
     if call.name == "mid_registrar_save":
         if scope.context == REPLY_ROUTE_CONTEXT or scope.is_modparam_enabled("mid_registrar.mode"):
             return reject_call(scope, call, "this mid-registrar feature is not supported")
@@ -245,7 +251,9 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _flag_name(scope: TranslationScope, kind: str, text: str, value: str) -> str:
-    """Return a flag's Python name. With `#!define`, several texts can stand for one value."""
+    """Return the Python variable name for a script flag, written as `text` in the script. Several
+    `#!define` names for the same flag `value` all get the same variable.
+    """
     names = scope.python_name_by_script_name
     if (kind, f"={value}") not in names:
         name = names.get((kind, python_flag_name(text)), python_flag_name(text))
@@ -256,7 +264,9 @@ def _flag_name(scope: TranslationScope, kind: str, text: str, value: str) -> str
 
 
 def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> PythonExpression:
-    """Return the code that tests a flag. `lookup()` adds the flags of the registered contact."""
+    """Return the Python expression that tests the script's flag `name`. If `lookup()` may have run,
+    it also tests the branch flag stored with the registered contact.
+    """
     flag, function = scope.read_variable(name), scope.current_function
     if scope.is_variable_assigned(f"per branch {name}"):
         scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag")
@@ -314,7 +324,9 @@ def _call_if(
 def _create_dialog(
     scope: TranslationScope, flags: str, call: Call | None = None
 ) -> PythonExpression:
-    """Track the call. The result is false for any request but an initial INVITE."""
+    """Generate the code that starts dialog tracking for the call. The returned expression is false
+    for any request other than an initial INVITE.
+    """
     if not scope.flow_state.is_reachable_by_initial_invite:
         scope.skip_statement("only an initial INVITE creates a dialog")
         return FALSE_LITERAL
@@ -328,7 +340,10 @@ def _create_dialog(
 
 
 def _report_timeout(scope: TranslationScope, is_chosen: bool) -> None:
-    """Report a dialog timeout that the script has chosen, unless it too sends BYEs then."""
+    """Note in the conversion report that sipherd sends BYE at the dialog timeout, whereas the
+    original script did not. The note is added only if `is_chosen` is True, which means that the
+    script sets its own timeout.
+    """
     if scope.is_modparam_enabled("dialog.send_bye") or _BYE_ON_TIMEOUT_PATTERN.search(
         scope.script_text
     ):
@@ -437,7 +452,8 @@ def _assign_cdr_field(
 
 def emit_cdr_fields(scope: TranslationScope) -> None:
     """Emit code that stores the acc module's extra CDR fields in the dialog before the INVITE is
-    relayed. Report a call that the script accounts for, but that sipherd does not track.
+    relayed. Add a note to the conversion report if the script enables accounting for a call that
+    sipherd does not track, because that call gets no CDR.
     """
     state = scope.flow_state
     untracked = state.request_types_with_fact(_ACCOUNTED_FACT)

@@ -147,14 +147,18 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _sql_call_code(statement: str, values: dict[str, str]) -> str:
-    """Return the code that starts an SQL statement; `values` has the code for each parameter."""
+    """Return the Python source of the `request.sql_query()` or `request.sql_execute()` call that
+    runs an SQL statement. `values` maps each bound parameter to the Python source of its value.
+    """
     method = "sql_query" if _SQL_READ_PATTERN.match(statement) else "sql_execute"
     arguments = [quote_python_string(statement), *map("=".join, values.items())]
     return f"request.{method}({', '.join(arguments)}, timeout={SQL_TIMEOUT_SECONDS})"
 
 
 def sql_query_code(statement: str, values: dict[str, str]) -> str:
-    """Return the code that awaits an SQL result, and rejects the request at sipherd's limits."""
+    """Return the Python source that runs an SQL statement and awaits its result. That code rejects
+    the request with 500 if the statement fails at a limit that only sipherd has.
+    """
     return f"checked(request, await {_sql_call_code(statement, values)})"
 
 

@@ -76,7 +76,9 @@ _MODULE_BY_FUNCTION_PREFIX: Final = {
 def _build_gateway_selection(
     scope: TranslationScope, call: Call, code: str, *facts: str
 ) -> PythonExpression:
-    """Return the expression `code`, which selects a gateway, and record that it does."""
+    """Wrap `code`, a Python call that selects a gateway, as a boolean expression. Also tell the
+    converter's flow analysis that a gateway and a next hop are set from here on.
+    """
     if scope.context not in (REQUEST_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT):
         return reject_call(scope, call, "gateways are selected before the relay")
     report_ack_ignores_destination(scope)
@@ -85,8 +87,9 @@ def _build_gateway_selection(
 
 
 def _skip_argument(scope: TranslationScope, module: str) -> str:
-    """Return the `skip` argument of `select_gateways()`. Unless the old server's pings decide
-    which gateways are down, every gateway must remain usable.
+    """Return the `skip=` argument of `select_gateways()` as Python code. Unresponsive gateways are
+    skipped only if the Kamailio or OpenSIPS script has them pinged. Otherwise no gateway is
+    skipped.
     """
     if module == "dispatcher":
         is_pinged = scope.is_modparam_enabled("dispatcher.ds_ping_interval") and (
@@ -135,8 +138,9 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _algorithm_argument(scope: TranslationScope, algorithm: str, set_name_code: str) -> str:
-    """Return the argument of `select_gateways()` for a dispatcher algorithm; "" if the order of the
-    set decides.
+    """Return Python code for the `select_gateways()` argument that implements a dispatcher
+    algorithm. Return "" if none is needed, because the set's own order, priorities or weights
+    select the gateway.
     """
     if algorithm == "4":
         build_table(scope, "round_robin", 0, may_grow=False)
@@ -167,8 +171,9 @@ def _algorithm_argument(scope: TranslationScope, algorithm: str, set_name_code: 
 def _dispatcher_outputs(
     scope: TranslationScope, group: PythonExpression, count: PythonExpression
 ) -> dict[str, PythonExpression]:
-    """Return the values of the variables in which the script reads the selected set's ID and its
-    number of gateways.
+    """Return the value for each script variable that the dispatcher module sets after a selection:
+    the ID of the gateway set, or its number of gateways. Variables that the script never reads are
+    left out.
     """
     context = scope.modparam("dispatcher.xavp_ctx") or "_dsctx_"
     outputs = {
@@ -186,7 +191,9 @@ def _is_read(scope: TranslationScope, variable: str) -> bool:
 
 
 def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `lb_start(1, "pstn")`; `load_balance()` continues a selection if there is one."""
+    """Translate `lb_start()` and `load_balance()`. Both select a gateway. If one was already
+    selected for this request, `load_balance()` fails over to the next one instead.
+    """
     name = _gateway_set_name(scope, "load_balancer", text_argument(scope, call))
     if _BYPASSES_RELAY_TO_PATTERN.search(scope.script_text):
         text = "a call with a send socket or disable_6xx_block is not counted as load"

@@ -180,8 +180,9 @@ def _convert_relay_failure(scope: TranslationScope, call: Call) -> None:
 
 
 def _report_shared_session(scope: TranslationScope, arguments: str) -> bool:
-    """Report that the branches of a call share one media session. Return True if an earlier or a
-    parallel branch may have other options than this one.
+    """Note in the conversion report that all branches of a call share one media relay session.
+    Return True if an earlier or parallel branch may use other `anchor_media()` options than this
+    branch.
     """
     is_later = scope.may_have_fact(Fact.REQUEST_RELAYED)
     is_branch = scope.context == BRANCH_ROUTE_CONTEXT
@@ -196,7 +197,10 @@ def _report_shared_session(scope: TranslationScope, arguments: str) -> bool:
 
 
 def _skip_later_sdp(scope: TranslationScope, call: Call, arguments: str) -> PythonExpression:
-    """Translate a media relay function for an answer, an in-dialog offer or a late offer."""
+    """Handle a call of a media relay function for an SDP answer, an in-dialog offer or a late
+    offer. It needs no policy code, because `anchor_media()` on the initial INVITE covers the whole
+    call. Differences in behaviour are noted in the conversion report.
+    """
     if scope.context == REPLY_ROUTE_CONTEXT and scope.flow_state.is_reachable_by_initial_invite:
         is_skipped = scope.is_variable_assigned(_ANCHORS_ONLY_WITH_SDP_KEY)
         if "offer" in call.name or ("manage" in call.name and is_skipped):
@@ -217,7 +221,9 @@ def _skip_later_sdp(scope: TranslationScope, call: Call, arguments: str) -> Pyth
 
 
 def emit_late_offer_anchoring(scope: TranslationScope) -> None:
-    """Emit code that anchors an INVITE without SDP, if a reply route anchors the late offer."""
+    """Emit `anchor_media()` for an initial INVITE without SDP. This is needed if the script engages
+    the media relay in a reply route, when the SDP offer arrives in a response (late offer).
+    """
     if (
         scope.context == REQUEST_ROUTE_CONTEXT
         and scope.flow_state.is_reachable_by_initial_invite
@@ -229,7 +235,9 @@ def emit_late_offer_anchoring(scope: TranslationScope) -> None:
 
 
 def _media_arguments(scope: TranslationScope, flags: str, is_first_offer: bool) -> list[str]:
-    """Return the arguments of `anchor_media()` for rtpengine's flags, and report the others."""
+    """Translate rtpengine flags into arguments of `anchor_media()`. Flags that have no equivalent
+    are noted in the conversion report.
+    """
     variables = [item.text for item in split_format_string(flags) if not isinstance(item, str)]
     pieces = [flags]
     for variable in variables:  # check all that the script puts into it
@@ -278,7 +286,9 @@ def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate the tests of the SDP, and the functions that filter its codecs."""
+    """Translate the script functions that inspect the SDP, such as `sdp_with_media()`, and those
+    that keep or remove codecs.
+    """
     sdp = f"{message_object_name(scope)}.sdp"
     scope.add_facts(BODY_TESTED_FACT)
     if call.name == "is_audio_on_hold":

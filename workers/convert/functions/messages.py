@@ -68,19 +68,24 @@ _HEADER_MANAGED_BY_SIPHERD_NOTE: Final = "sipherd manages this header itself"
 
 
 def build_initial_request_test(scope: TranslationScope) -> PythonExpression:
-    """Return the condition that the request is outside a dialog."""
+    """Return a Python expression for the generated policy that is true for a request outside a
+    dialog.
+    """
     if scope.flow_state.in_dialog is None:
         return PythonExpression("not request.in_dialog", BOOL_TYPE, NOT_PRECEDENCE)
     return FALSE_LITERAL if scope.flow_state.in_dialog else TRUE_LITERAL
 
 
 def build_new_call_test(scope: TranslationScope) -> PythonExpression:
-    """Return the condition that the request is an initial INVITE."""
+    """Return a Python expression for the generated policy that is true for an initial INVITE."""
     return logical_and(build_method_test(scope, {"INVITE"}), build_initial_request_test(scope))
 
 
 def mark_script(scope: TranslationScope, key: str) -> None:
-    """Record a property of the whole script, which `scope.is_variable_assigned(key)` tests."""
+    """Set the converter's flag `key`, which records a finding about the whole script rather than
+    about one path through it. The flag is stored like a script variable, so
+    `scope.is_variable_assigned(key)` tests it.
+    """
     scope.get_variable_usage(key).value_types.add(BOOL_TYPE)
 
 
@@ -127,10 +132,11 @@ def _is_header_managed_by_sipherd(name: str) -> bool:
 def translate_header_lines(
     scope: TranslationScope, call: Call
 ) -> list[str] | str | PythonExpression:
-    """Translate the header lines in a call's first argument.
+    """Translate the SIP header lines in the first argument of a script function call into Python
+    code.
 
     Return the code `name, value` for each line, or the code for a list of pairs if the names are
-    only known at run time. An expression is the result if the call is not converted.
+    only known at run time. If the call cannot be converted, return a `PythonExpression`.
     """
     text = re.sub(r"\r?\n[ \t]+", " ", argument_text(scope, call)).strip()
     lines = [part.partition(":") for part in re.split(r"\r?\n", text)]
@@ -169,7 +175,7 @@ def _build_header_addition(
 ) -> str:
     """Return the code that adds a header line, and record that the header has been added.
 
-    The old servers send the inserted lines first, then the received and the appended ones.
+    OpenSIPS and Kamailio send `insert_hf()` lines first, then received, then `append_hf()` lines.
     `name` is "*" if it is only known at run time.
     """
     message, name = message_object_name(scope), name.lower()
@@ -302,8 +308,9 @@ def _display_name_code(code: PythonExpression) -> str:
 
 
 def _convert_replace_address(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `uac_replace_from(name, uri)`. An empty name removes the display name; an empty URI
-    leaves the URI unchanged. Once the request route has changed the URI, it ignores further calls.
+    """Translate `uac_replace_from(name, uri)` and `uac_replace_to(name, uri)`. An empty name
+    removes the display name; an empty URI leaves the URI unchanged. In the request route, later
+    calls of the function have no effect once one has changed the URI.
     """
     arguments, last, header = [], len(call.arguments) - 1, call.name.rpartition("_")[2]
     if last and call.arguments[0] is not OMITTED_ARGUMENT:
@@ -339,7 +346,9 @@ def _assign_from_to_variable(
 
 
 def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `has_body("application/sdp")`. Only Kamailio's does not search multipart bodies."""
+    """Translate `has_body("application/sdp")` and similar tests. They also search the parts of a
+    multipart body, except for Kamailio's `has_body()`.
+    """
     message, content_type = message_object_name(scope), argument_text(scope, call).lower()
     received = received_message_code(scope)
     scope.add_facts(BODY_TESTED_FACT)

@@ -28,8 +28,8 @@ from workers.convert.tables.mappings import SEVERITY_SECURITY
 
 
 def realm_argument(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate a function's realm. An empty one is the domain in To for a REGISTER that gets 401,
-    and otherwise the domain in From.
+    """Translate the realm argument of an authentication function. An empty realm means the From
+    domain. The exception is a REGISTER challenged with 401, for which it means the To domain.
     """
     if argument_text(scope, call):
         return text_argument(scope, call)

@@ -141,7 +141,10 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) -> str:
-    """Return the simplest call that relays the request in its present state."""
+    """Return the Python code that replaces a `t_relay()`. It is a plain `request.relay()` unless
+    the script needs a helper function, for example to run `t_on_*()` routes or to use a selected
+    gateway.
+    """
     option = next_hop and f", next_hop={next_hop}"
     if scope.context == FAILURE_ROUTE_CONTEXT:
         may_repeat = scope.is_kamailio and scope.may_have_fact(TARGET_UNCHANGED_FACT)
@@ -158,7 +161,7 @@ def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
     """Emit code that removes preloaded Route headers before relaying, if the script has not handled
     them on this code path.
 
-    If no path of the script looks at it, the main route rejects such requests instead.
+    If the script never checks for preloaded routes, the policy rejects such requests instead.
     """
     if SCRIPT_CHECKS_PRELOADED_ROUTE_KEY in scope.constants and scope.may_have_fact(
         Fact.PRELOADED_ROUTE_UNCHECKED
@@ -171,7 +174,8 @@ def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
 
 
 def _build_second_relay_test(scope: TranslationScope) -> PythonExpression:
-    """Return the condition under which Kamailio's request route can relay at this point.
+    """Return the condition under which a `t_relay()` in Kamailio's request route succeeds, given
+    that an earlier statement may already have relayed the request.
 
     A request that is already relayed needs a new destination.
     """
@@ -216,7 +220,9 @@ def _ignores_failure_responses(node: object) -> bool:
 
 
 def _report_missing_route_headers(scope: TranslationScope) -> None:
-    """Report features that need Record-Route or Path in sipherd, if the request may lack it."""
+    """Add report notes if the request may be relayed without Record-Route or Path although the
+    script uses a feature that needs the header in sipherd, such as NAT handling or dialog tracking.
+    """
     path = scope.flow_state
     unrouted = path.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
     later_facts: set[str] = set()
@@ -253,7 +259,9 @@ def _report_missing_route_headers(scope: TranslationScope) -> None:
 
 
 def default_relay_options(scope: TranslationScope) -> dict[str, float]:
-    """Return the `relay()` options for tm's `fr_timer` and `disable_6xx_block`."""
+    """Return the keyword arguments that `relay()` needs by default to match the script's tm module
+    parameters `fr_timer` and `disable_6xx_block`.
+    """
     text = scope.modparam("tm.fr_timer") or scope.modparam("tm.fr_timeout")
     seconds = float(text) if text.isdigit() else 0
     seconds /= 1000 if seconds > 120 else 1  # Kamailio takes small values for seconds
@@ -305,7 +313,8 @@ def _emit_timeout_avps(scope: TranslationScope) -> None:
 
 
 def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
-    """Return the failure and branch routes whose `t_on_*()` setting is cleared by `t_relay()`.
+    """Return the keys of the routes set by `t_on_failure()` or `t_on_branch()` that must be set
+    again after a `t_relay()`, because the relay clears them.
 
     OpenSIPS keeps its branch route.
     """
@@ -314,7 +323,8 @@ def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
 
 
 def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
-    """Record what is known about the request on entry to the routes set by a `t_on_*()` function.
+    """Record the request's state at this relay as an entry state of each route that a `t_on_*()`
+    function has set, for use when that route is translated.
 
     `kind` is the route type, such as "failure_route". Return True if any of the routes has an
     effect.
@@ -368,7 +378,10 @@ def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression
 
 
 def _convert_new_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `t_newtran()`, after which Kamailio's failure routes miss changes of the target."""
+    """Translate `t_newtran()`, which sipherd does not need. In Kamailio, failure routes do not see
+    changes made to the target after this call. For a Kamailio INVITE that may reach a failure
+    route, emit code that saves the current target.
+    """
     is_call = scope.context == REQUEST_ROUTE_CONTEXT and "INVITE" in scope.flow_state.methods
     if scope.is_kamailio and is_call and "t_on_failure" in scope.script_text:
         scope.emit_line("save_first_target(request)")
@@ -392,7 +405,9 @@ def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_route_type_test(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `is_reply()`, `t_is_failure_route()` and similar into a constant."""
+    """Translate `is_reply()`, `t_is_failure_route()` and similar into `True` or `False`. The result
+    depends only on the type of the enclosing route block, which is known during conversion.
+    """
     scope.skip_statement("the type of the route decides this test")
     if call.name == "is_request":
         return FALSE_LITERAL if scope.context == REPLY_ROUTE_CONTEXT else TRUE_LITERAL
@@ -445,7 +460,9 @@ def _read_response(scope: TranslationScope, variable: ParsedVariable) -> PythonE
 
 
 def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `t_set_fr(30000, 2000)`, where 0 keeps the timer, and `t_reset_fr()`."""
+    """Translate `t_set_fr(ring_ms, response_ms)` and `t_reset_fr()` into the timeout options of the
+    next relay. An argument of 0 leaves that timeout unchanged.
+    """
     for at, option in enumerate(("timeout", "response_timeout")):
         if call.name == "t_reset_fr":
             emit_relay_option(scope, option, "None")

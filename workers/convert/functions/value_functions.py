@@ -77,7 +77,9 @@ _STRING_TEST_TEMPLATES: Final = {
 
 
 def _translate_string_arguments(scope: TranslationScope, call: Call) -> list[PythonExpression]:
-    """Translate a call's arguments as strings. Null is "<null>" within quotes, and else ""."""
+    """Translate a call's arguments into string expressions. A null variable becomes "<null>" if it
+    is embedded in a quoted string, and "" if it is the argument itself.
+    """
     return [
         translate_text(scope, literal_text(scope, argument))
         if isinstance(argument, Literal)
@@ -126,7 +128,9 @@ def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_search(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `search()` and `search_body()`, whose anchors match at each line."""
+    """Translate `search()` and `search_body()`. In their regular expressions, `^` and `$` match at
+    the start and end of every line.
+    """
     pattern = translate_pattern(scope, scope.translate_as_value(call.arguments[0]), by_line=True)
     message = received_message_code(scope)
     text = f"{message}.text" if call.name == "search" else f"decode({message}.body)"
@@ -152,7 +156,9 @@ def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression
 
 
 def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `is_present_hf("Name")`, which sees the received headers."""
+    """Translate `is_present_hf("Name")`. It tests the headers of the message as it was received,
+    without the script's changes.
+    """
     name = translate_text(scope, argument_text(scope, call).rstrip(":"))
     if len(call.arguments) != 1 or not re.fullmatch(r"[\w.-]+", constant_value(name) or "variable"):
         return _report_unsupported_arguments(scope, call)
@@ -160,7 +166,9 @@ def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `msg_apply_changes()`, after which the script reads its own changes."""
+    """Translate `msg_apply_changes()`. After this call, the script's reads of the request see the
+    changes made so far, instead of the request as it was received.
+    """
     if scope.context == REPLY_ROUTE_CONTEXT:
         reason = "reads see the received response; use reply.headers for the changed one"
         scope.add_report_note(f"msg_apply_changes(): {reason}")

@@ -31,9 +31,10 @@ def check_arguments(
     supported_patterns: Sequence[str],
     severity: str = SEVERITY_ROUTING,
 ) -> PythonExpression | None:
-    """Report each argument that does not match its regular expression in `supported_patterns`.
+    """Add a note to the conversion report for each argument of a script function call that does not
+    match its regular expression in `supported_patterns`.
 
-    Return the code that rejects the request if the function is a security check; else None.
+    With `SEVERITY_SECURITY`, a mismatch returns code that rejects the request; otherwise None.
     """
     for at in range(len(call.arguments)):
         pattern = supported_patterns[at] if at < len(supported_patterns) else ""
@@ -58,7 +59,9 @@ def reject_call(
 
 
 def text_argument(scope: TranslationScope, call: Call, index: int = 0) -> PythonExpression:
-    """Translate argument number `index` of a call into a str expression."""
+    """Translate argument number `index` of a script function call into a Python expression of type
+    str.
+    """
     return as_str(translate_argument(scope, call.arguments[index]))
 
 

@@ -117,7 +117,7 @@ def _emit_call_with_result(
 def _update_facts_after_call(scope: TranslationScope, summary: TranslatedRouteSummary) -> None:
     """Update the flow analysis state after a `route(X)` call.
 
-    The called route's effects are applied, and the kinds of request for which it exits are removed.
+    The route's effects are applied. Request types for which it exits cannot reach the code below.
     """
     entered, left = summary.flow_state_at_entry, summary.flow_state_after_return
     if entered is None or left is None:

@@ -226,8 +226,9 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
 
 
 def report_mixed_operand_types(scope: TranslationScope, value: Expression) -> None:
-    """Report an expression that mixes strings and numbers, which fails at run time in OpenSIPS and
-    so never had an effect.
+    """Add a note to the conversion report about an expression that mixes strings and numbers.
+    OpenSIPS does not convert a string to a number, so the expression always failed at run time in
+    the original script.
     """
     reason = "OpenSIPS logs an error here, because it does not convert a string to a number"
     scope.add_report_note(f"{format_expression(value)}: {reason}", SEVERITY_SECURITY)
@@ -300,7 +301,10 @@ def _build_python_comparison(
 def build_integer_comparison(
     comparator: str, left: PythonExpression, right: PythonExpression
 ) -> PythonExpression:
-    """Compare two int expressions, folding constants and return codes."""
+    """Return the Python code that compares two integer expressions. If `left` is a return code of
+    the form `A if condition else B` and `right` is a constant, the comparison is simplified to a
+    test of that condition.
+    """
     comparator = comparator.replace("ieq", "==")
     match = RETURN_CODE_PATTERN.fullmatch(left.text)
     if not match or constant_number(right) is None:

@@ -173,7 +173,10 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
 def _report_lost_branches(
     scope: TranslationScope, statement: IfStatement, code: PythonExpression, before: FlowState
 ) -> None:
-    """Report a branch that only ACK and CANCEL take, or only a result that sipherd never has."""
+    """Report the branches of an `if` statement that can never run in sipherd. Such a branch is
+    taken only by ACK and CANCEL, which never reach a policy, or it depends on a function result
+    that cannot occur in sipherd.
+    """
     test, is_true = statement.test, code == TRUE_LITERAL
     if selects_ack_or_cancel(test, False) and not scope.narrow_flow_state(before, test, False):
         _report_ack_and_cancel(scope, _unreachable_statements(scope, statement.else_body))
@@ -352,7 +355,9 @@ def _return_code_in_branch(
 
 
 def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
-    """Translate a `while` loop, which both servers leave after `max_while_loops` iterations."""
+    """Translate a `while` loop. As in OpenSIPS and Kamailio, it ends after at most
+    `max_while_loops` iterations.
+    """
     outer, assigned = scope.flow_states_at_loop_breaks, scope.current_function.assigned_variables
     verdict_count = len(scope.report.verdicts_with_line_ranges)
     rows = (statement.first_line, statement.first_line)

@@ -107,8 +107,8 @@ def _is_condition(value: Expression) -> bool:
 
 
 def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
-    """Translate an operand of `!`, `&&` or `||`. Kamailio treats -1 as true there, although it is
-    false directly in an `if`.
+    """Translate an operand of `!`, `&&` or `||`. Kamailio treats the value -1 as true when it is
+    such an operand, but as false when it is the whole condition of an `if`.
     """
     if _is_condition(value) or not scope.is_kamailio:
         return translate_condition(scope, value)

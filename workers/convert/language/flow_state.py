@@ -1,7 +1,7 @@
 """Flow analysis: what is known about a request at one point of the script.
 
-Facts are kept per method and per in-dialog or out-of-dialog. So `is_method("INVITE")` after `if
-(!is_method("INVITE")) return;` folds to True.
+Facts are kept per SIP method, and separately for initial and in-dialog requests. For example, after
+`if (!is_method("INVITE")) return;`, the converter knows that `is_method("INVITE")` is true.
 """
 
 from __future__ import annotations

@@ -57,8 +57,8 @@ RouteBlocksByTypeAndName = Mapping[tuple[str, str], RouteBlock]
 
 
 def conversion_modes(value: Expression) -> set[str]:
-    """Return the names of the conversion rules that apply to the function calls in an
-    expression.
+    """Return the `conversion_mode` of each OpenSIPS function that an expression calls. The mode
+    comes from `FUNCTION_MAP` and says how the converter translates the function.
     """
     calls = (node.name for node in walk_expression(value) if isinstance(node, Call))
     return {FUNCTION_MAP[name].conversion_mode for name in calls if name in FUNCTION_MAP}
@@ -75,8 +75,9 @@ def _tested_methods(test: Expression) -> set[str] | None:
 
 
 def selects_ack_or_cancel(test: Expression, result: bool = True) -> bool:
-    """Return True if a script condition tests for ACK or CANCEL and may evaluate to `result` for
-    them.
+    """Return True if the script condition `test` checks for ACK or CANCEL and can be true for such
+    a request. With `result=False`, return True if it can be false for one, so that the `else` block
+    runs.
     """
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return selects_ack_or_cancel(test.operand, not result)
@@ -88,7 +89,9 @@ def selects_ack_or_cancel(test: Expression, result: bool = True) -> bool:
 
 
 def called_functions(statement: Statement) -> list[Call]:
-    """Return the calls in a statement's own condition or value, without those in its blocks."""
+    """Return the function calls in a statement's own condition or value. Function calls in its
+    nested blocks are left out.
+    """
     value = getattr(statement, "test", None) or getattr(statement, "value", None)
     return [node for node in walk_expression(value) if isinstance(node, Call)] if value else []
 

@@ -38,7 +38,7 @@ from workers.convert.script.grammar import Expression
 def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpression:
     """Build the simplest Python condition that tests for the SIP methods in `methods`.
 
-    Methods that cannot occur at this point of the script need not be tested.
+    The condition omits methods that no message can have at this point of the converted script.
     """
     possible = scope.flow_state.methods
     odd = sorted(methods - {*TRACKED_SIP_METHODS, "ACK", "CANCEL"}) if "other" in possible else []
@@ -83,7 +83,9 @@ def translate_regex_match(
 def translate_pattern(
     scope: TranslationScope, pattern: PythonExpression, by_line: bool = False
 ) -> PythonExpression:
-    """Convert a POSIX extended regular expression, if possible now and otherwise at run time."""
+    """Return a Python expression for the `re` equivalent of a POSIX extended regular expression. A
+    constant pattern is translated now; any other is translated when the policy runs.
+    """
     source = constant_value(as_str(pattern))
     if source is None:
         option = ", by_line=True" * by_line
@@ -96,7 +98,9 @@ def translate_pattern(
 
 
 def validated_regex_literal(scope: TranslationScope, pattern: str) -> PythonExpression:
-    """Return a Python regular expression as a literal, or report it if it is invalid."""
+    """Return the Python string literal for a regular expression. If `re` cannot compile the
+    pattern, list it as unsupported in the conversion report instead.
+    """
     try:
         with warnings.catch_warnings(action="error"):
             re.compile(pattern)

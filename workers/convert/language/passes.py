@@ -179,8 +179,8 @@ class TranslationPass(RouteTranslator):
         )
 
     def _entry_state(self, key: str) -> FlowState | None:
-        """Return what is known about the request on entry to a route; None if no caller is known
-        yet.
+        """Return what is known about the request on entry to a route. Return None if no call of
+        this route has been translated yet.
         """
         states = [*self.route_entry_states.get(key, {}).values()]
         known = dict.get(self.previous_pass_route_summaries, key)
@@ -259,7 +259,9 @@ class TranslationPass(RouteTranslator):
 
 
 def _callees_first(translations: dict[str, RouteTranslation]) -> list[str]:
-    """Return the reachable routes, callees before callers except in cycles."""
+    """Return the reachable routes, each before the routes that call it, unless they call each other
+    in a cycle.
+    """
     order: dict[str, None] = {}
     visited: set[str] = set()
     for first in sorted(translations.keys() & {MAIN_ROUTE, DEFAULT_ONREPLY_ROUTE_KEY}):

@@ -285,7 +285,9 @@ class TranslationScope:
 
     @property
     def context(self) -> str:
-        """The kind of route that is being translated, such as `REPLY_ROUTE_CONTEXT`."""
+        """The phase of routing in which the current route runs: request, reply, failure or
+        branch.
+        """
         return self.current_function.context
 
     @property
@@ -321,8 +323,8 @@ class TranslationScope:
         self.flow_state = self.flow_state.with_facts(added, removed)
 
     def skip_statement(self, reason: str) -> PythonExpression:
-        """Record for the report why a script statement needs no Python code, and return the code
-        `True`.
+        """Record for the report why a script statement needs no Python code. Return the Python
+        expression `True`, which stands for the statement's successful result.
         """
         self.skip_reasons.append(reason)
         return TRUE_LITERAL
@@ -373,7 +375,9 @@ class TranslationScope:
         return key
 
     def function_name(self, key: str) -> str:
-        """Return the name of the function for a route, such as "route[RELAY]"."""
+        """Return the name of the Python function that is generated for a route. `key` identifies
+        the route, for example "route[RELAY]".
+        """
         kind, _, name = key[:-1].partition("[")
         return self.function_name_by_route[kind, name]
 
@@ -383,7 +387,8 @@ class TranslationScope:
         calls[key] = calls[key].merged_with(state) if key in calls else state
 
     def emit_side_effects(self, code: PythonExpression) -> None:
-        """Emit a Python expression whose value is unused as a statement of the generated policy.
+        """Emit an expression as a statement of the generated policy, because only its side effects
+        are needed.
 
         Nothing is emitted if the expression has no side effects.
         """
@@ -443,8 +448,8 @@ class TranslationScope:
         return f"raise NotImplementedError({self._quote_with_location(construct)})"
 
     def _quote_with_location(self, construct: str) -> str:
-        """Return a Python string literal with the current script file and line, followed by
-        `construct`.
+        """Return a Python string literal that contains the current script file and line, and then
+        the text `construct`.
         """
         return quote_python_string(f"{self.line_locations[self.statement_first_line]} {construct}")
 
@@ -516,8 +521,8 @@ class TranslationScope:
         return is_in_several or (usage.may_read_previous_run_value and bool(writers))
 
     def read_variable(self, name: str, kind: str = BOOL_TYPE) -> PythonExpression:
-        """Return the Python code that reads a script flag or a route's argument, and record the
-        read.
+        """Return the Python code that reads the variable `name`, which stands for a script flag or
+        a route's argument. The read is recorded in the variable's usage.
         """
         usage = self.get_variable_usage(name)
         usage.reading_routes.add(self.current_function.name)

@@ -1,9 +1,9 @@
 """Translation of the variables that a script sets itself: `$var`, `$avp`, `$xavp` and `$json`.
 
 A variable is a Python local if one function uses it, and an entry of `request.values` otherwise.
-Two cases need more. A `$var` that may be read before it is set keeps its value from request to
+There are two exceptions. A `$var` that may be read before it is set keeps its value from request to
 request, as it does in a process of the original server. An AVP whose older values can become
-visible is a stack.
+visible is stored as a list of all its values.
 """
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ def read_script_variable(
 def _may_be_set_outside_converted_code(scope: TranslationScope, variable: ParsedVariable) -> bool:
     """Return True if a script variable may get a value from a module or from unconverted code.
 
-    An unconverted function that could set it is not considered, because it is reported itself.
+    Calls of unconverted functions are ignored, because the conversion report lists them anyway.
     """
     name = script_variable_name(variable)
     if variable.variable_class == "xavp" or (
@@ -248,8 +248,9 @@ def _assigned_variables(script: str) -> set[tuple[str, str]]:
 
 
 def _is_avp_hidden(scope: TranslationScope, name: str) -> bool:
-    """Return True if an AVP is read here and set on the other side of a reply route's boundary,
-    where the original gives the reply route its own AVPs.
+    """Return True if the current route reads an AVP that it cannot see in the original server.
+    Reply routes may have their own list of AVPs there, so they do not see the AVPs that other
+    routes set, and vice versa.
     """
     is_separate = scope.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY or not (
         scope.is_kamailio or scope.is_modparam_enabled("tm.onreply_avp_mode")

@@ -137,7 +137,9 @@ def _can_run_without_request(body: str) -> bool:
 
 
 def _rewrite_for_server(text: str) -> str:
-    """Rewrite a function body to use `server` instead of `request`, without `drop()` calls."""
+    """Adapt a generated function body to run without a SIP request, as a timer function does. The
+    variable `request` becomes `server`, and `request.drop()` becomes `return`.
+    """
     text = re.sub(r"request\.drop\(\)(?:\n *return\b)?", "return", text)
     text = re.sub(r"\n    return\n*$", "\n", text)
     return _REQUEST_IDENTIFIER_PATTERN.sub(lambda match: match[1] or "server", text)

@@ -187,7 +187,10 @@ _BACKSLASH_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
 def translate_transformation(
     scope: TranslationScope, text: str, code: PythonExpression, transformation: str
 ) -> PythonExpression:
-    """Apply one transformation, such as `s.substr,0,2`, to the value of the variable `text`."""
+    """Return code that applies one transformation, such as `s.substr,0,2`, to the expression
+    `code`. `text` is the variable as written in the script, for reporting an unsupported
+    transformation.
+    """
     if is_unsupported(code) or transformation == NULL_AS_EMPTY_TRANSFORMATION:
         return code
     name, _, rest = transformation.partition(",")
@@ -214,7 +217,9 @@ def translate_transformation(
 def _translate_arguments(
     scope: TranslationScope, name: str, text: str, argument_types: str
 ) -> list[str] | None:
-    """Return the Python code for a transformation's arguments, or None if they do not fit."""
+    """Return the Python code for each of a transformation's comma-separated arguments in `text`.
+    Return None if their number or types do not match `argument_types`.
+    """
     raw_arguments = text.split(",", len(argument_types) - 1) if text else []
     if len(raw_arguments) != len(argument_types):
         return None

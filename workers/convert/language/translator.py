@@ -119,7 +119,9 @@ class RouteTranslator(TranslationScope):
     def translate_route(
         self, key: str, block: RouteBlock, entry_state: FlowState | None
     ) -> TranslatedRouteSummary:
-        """Translate a route, given what is known of the request on entry."""
+        """Translate a route block into a Python function. `entry_state` is what static analysis has
+        determined about the request when the route starts; None means a newly received request.
+        """
         kind = key.partition("[")[0]
         context = CONTEXT_BY_ROUTE_TYPE[kind]
         is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
@@ -225,7 +227,9 @@ class RouteTranslator(TranslationScope):
         return code_nodes
 
     def _translate_statement(self, statement: Statement) -> None:
-        """Translate one statement, and record in the report whether it needed code."""
+        """Translate one statement. The conversion report records it as converted, or says why no
+        Python code was generated for it.
+        """
         outer = (
             self.statement,
             self.statement_first_line,

@@ -1,4 +1,5 @@
-"""Translation of the places where a script reads a pseudo-variable.
+"""Translates each read of a pseudo-variable in an OpenSIPS or Kamailio script into a Python
+expression.
 
 Routing variables, such as `$ru` and `$du`, use the handlers in `scope.variable_readers`.
 """
@@ -138,7 +139,9 @@ item(MESSAGE.headers.get_all("Contact", split=True)) | {OPTIONAL_STR_TYPE} | ct
 
 @cache
 def _message_variables(is_reply: bool, is_kamailio: bool) -> dict[str, PythonExpression]:
-    """Return the code for each variable in the tables, whose rows are `code | type | names`."""
+    """Return the Python expression for each pseudo-variable that reads the SIP message, by variable
+    name. Each line of the source tables has the form `Python code | type | variable names`.
+    """
     table = _MESSAGE_VARIABLE_TABLE + _OPENSIPS_VARIABLE_TABLE * (not is_kamailio)
     table += _REPLY_VARIABLE_TABLE if is_reply else _REQUEST_VARIABLE_TABLE
     return {
@@ -163,7 +166,9 @@ def received_message_code(scope: TranslationScope) -> str:
 
 
 def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
-    """Translate a read of a variable, including its transformations."""
+    """Return the Python expression that reads the script's pseudo-variable `text` and applies its
+    transformations, such as `{s.len}`.
+    """
     variable = parse_variable(text)
     code = _read_untransformed(scope, text, variable)
     for change in variable.transformations:
@@ -205,7 +210,9 @@ def _read_untransformed(
 
 
 def _read_header(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
-    """Translate `$hdr(name)`, `$(hdr(name)[index])` and `$hdrc(name)`."""
+    """Return the Python expression for a read of a SIP header: `$hdr(name)`, `$(hdr(name)[index])`
+    or `$hdrc(name)`.
+    """
     name = translate_text(scope, variable.argument)
     headers = f"{received_message_code(scope)}.headers"
     if (
@@ -229,7 +236,9 @@ def _read_header(scope: TranslationScope, variable: ParsedVariable) -> PythonExp
 def _read_formatted_time(
     scope: TranslationScope, variable: ParsedVariable
 ) -> PythonExpression | None:
-    """Translate Kamailio's `$timef(%H)` and OpenSIPS' `$time(%H)`."""
+    """Return the Python expression for the formatted current time: Kamailio's `$timef(%H)` or
+    OpenSIPS' `$time(%H)`.
+    """
     code = PythonExpression(f"time.strftime({quote_python_string(variable.argument)})", STR_TYPE)
     return code if "%" in variable.argument else None
 
@@ -272,7 +281,9 @@ def _read_dialog_variable(scope: TranslationScope, variable: ParsedVariable) -> 
 
 
 def _read_sql_result(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
-    """Translate `$dbr(name=>rows)` and `$dbr(name=>[row,column])`."""
+    """Return the Python expression for a read of an SQL result: `$dbr(name=>rows)` or
+    `$dbr(name=>[row,column])`.
+    """
     name, _, selector = variable.argument.replace(" ", "").partition("=>")
     result = f"request.values.get({sql_result_key(name)})"
     if selector == "rows":
@@ -284,7 +295,7 @@ def _read_sql_result(scope: TranslationScope, variable: ParsedVariable) -> Pytho
 
 
 def _read_avp_count(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
-    """Translate `$cnt($avp(name))`."""
+    """Return the Python expression for `$cnt($avp(name))`, the number of values of an AVP."""
     counted = parse_variable(variable.argument)
     is_stack = counted.variable_class == "avp" and re.fullmatch(r"[\w:-]+", counted.argument)
     return PythonExpression(f"len({avp_stack(scope, counted)})", INT_TYPE) if is_stack else None

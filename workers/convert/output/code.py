@@ -328,7 +328,7 @@ def as_bool(test: PythonExpression) -> PythonExpression:
 
 
 def as_int(value: PythonExpression) -> PythonExpression:
-    """Convert an expression to one that yields an int; null and other text become 0."""
+    """Convert an expression to one that yields an int. Null and non-numeric text become 0."""
     if value.kind == INT_TYPE or is_unsupported(value):
         return value
     if value in (TRUE_LITERAL, FALSE_LITERAL):

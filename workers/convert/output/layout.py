@@ -53,7 +53,7 @@ class IfNode(CodeNode):
 
 @dataclass(slots=True)
 class LoopNode(CodeNode):
-    """A generated `for` loop over the range `test`."""
+    """A generated `for` loop. `test` is the expression that it iterates over."""
 
     test: PythonExpression
     body: list[CodeNode]
@@ -315,7 +315,8 @@ def simplify_nodes(nodes: CodeNodes) -> CodeNodes:
 
 
 def _drop_redundant_return(nodes: CodeNodes, end: CodeNode) -> None:
-    """Remove a redundant `if` around a route call that is followed by the same return anyway.
+    """Replace the last `if` in `nodes` by its condition, if that calls a route function and the
+    `if` body is the same jump as `end`, the statement that follows.
 
     `if done(request): return` followed by `return` becomes `done(request)` followed by `return`.
     """

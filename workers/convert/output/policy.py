@@ -235,13 +235,17 @@ _ROUTE_CALL_PATTERN: Final = re.compile(
 
 
 def _has_needless_escapes(script: str) -> bool:
-    """Return True if a script contains a percent-escape that `Uri.user` would normalize."""
+    """Return True if a script contains a percent-escape that `Uri.user` would write differently,
+    such as `%61` for "a".
+    """
     escapes = re.findall(r"%[2-7][0-9a-fA-F]", script)
     return any(escape_user(bytes.fromhex(escape[1:])) != escape.encode() for escape in escapes)
 
 
 def _identifiers_in_code(code: str) -> set[str]:
-    """Return the names that code uses, but not attributes, keyword arguments or text."""
+    """Return the identifiers in Python code. Attribute names, keyword argument names and words in
+    strings or comments are left out.
+    """
     return set(_IDENTIFIER_PATTERN.findall(code))
 
 

@@ -35,7 +35,9 @@ def select_gateways(
 
 
 def next_turn(request: sipherd.Request, name: str) -> int:
-    """Return the round robin counter of a gateway set, which all workers share."""
+    """Increment the round robin counter of a gateway set and return its previous value. All workers
+    share the counter.
+    """
     return request.table("round_robin").increment(name) - 1
 
 
@@ -68,8 +70,9 @@ def do_routing(request: sipherd.Request, routes: sipherd.Routes, **options: Any)
 
 
 def use_next_gateway(request: sipherd.Request, keeps_params: bool = True) -> bool:
-    """Implement `use_next_gw()` and `next_gw()`: address the Request-URI to the next gateway, and
-    apply its strip and prefix to the number that the first gateway was selected for.
+    """Implement `use_next_gw()` and `next_gw()`: put the next gateway into the Request-URI. That
+    gateway's strip and prefix are applied to the originally dialled number, not to the number sent
+    to the previous gateway.
     """
     dialled = request.values.setdefault("dialled_uri", request.uri)
     if not next_gateway(request, in_uri=True):
@@ -110,8 +113,9 @@ def auth_error(request: sipherd.Request) -> int:
 def check_identity(
     request: sipherd.Request, user: sipherd.User | None, flags: int, use_domain: bool = False
 ) -> sipherd.User | None:
-    """Implement the flags of `auth_check()`. Return the user if the request names no other user as
-    its sender; otherwise challenge it, and return None.
+    """Implement the flags of `auth_check()`. Return the authenticated `user` if From names that
+    user; otherwise challenge the request and return None. For REGISTER and PUBLISH, To must match
+    too, and for PUBLISH also the Request-URI.
     """
     if user is None or request.transferred_by:
         return user
@@ -140,9 +144,10 @@ def consume_credentials(request: sipherd.Request) -> None:
 
 
 def checked(request: sipherd.Server, result: Any) -> Any:
-    """Return the result of an SQL statement or HTTP request, unless it failed at a limit that only
-    sipherd has. The request then gets 500, because "not found" could let it pass a blocklist.
-    A BYE continues, so that its call ends.
+    """Return the result of an SQL statement or HTTP request, or raise RuntimeError if it hit a
+    limit that only sipherd has: result size, number of lookups or SQL timeout. The SIP request then
+    gets 500, because treating the failure as "not found" could let it pass a blocklist. A BYE
+    continues, so that its call ends.
     """
     limits = ["the answer is too large", "too many"]
     if not isinstance(result, sipherd.HttpResult):  # HTTP has the original's timeout

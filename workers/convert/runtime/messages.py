@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 
 
 def set_dialog_timeout(request: sipherd.Request, seconds: int | None) -> None:
-    """Limit the duration of the call. With 0, OpenSIPS ends an existing dialog at once."""
+    """Limit the duration of the call to `seconds`. In a converted OpenSIPS script, 0 ends an
+    existing dialog after one second (OpenSIPS ends it at once). In a Kamailio script, 0 is ignored.
+    """
     if seconds is None or seconds < (1 if IS_KAMAILIO or not request.dialog else 0):
         return
     if request.dialog:
@@ -40,8 +42,8 @@ def insert_header(message: sipherd.Request | sipherd.Reply, name: str, value: st
 
 
 def remove_received(message: Any, original: sipherd.Snapshot, names: list[str]) -> bool:
-    """Implement `remove_hf()`: remove the header lines of `original`, but keep those that the
-    policy added.
+    """Implement `remove_hf()`: remove the headers `names` as they were received. Lines that the
+    policy has added are kept. `original` is the message as it was received.
     """
     headers, received = message.headers, original.headers
     for name in names:
@@ -73,7 +75,9 @@ def substitute_header(
 def substitute_lines(
     message: Any, name: str, pattern: str, replacement: str, count: int = 1
 ) -> bool:
-    """Implement `subst()` for the lines of one header, including its name."""
+    """Implement `subst()` for the header `name`. The pattern is matched against the header's
+    complete lines ("Name: value"). Return False if nothing matches.
+    """
     old = "".join(f"{name}: {value}\r\n" for value in message.headers.get_all(name))
     new = substitute(old, pattern, replacement, count) if re.search(pattern, old) else None
     if new is not None:
@@ -98,7 +102,9 @@ def display_name(text: str) -> str:
 
 
 def with_uri_part(uri: sipherd.Uri, **part: str) -> str:
-    """Return a URI with another user or host. A tel URI has its number as the user, and no host."""
+    """Return `uri` as text, with the part given as `user=` or `host=` replaced. In a tel URI,
+    `user` replaces the number and `host` is ignored.
+    """
     if uri.scheme == "tel":
         return re.sub(r":[^;]*", lambda _: f":{part.get('user', uri.user)}", str(uri), count=1)
     return str(uri.replace(user=part.get("user"), host=part.get("host") or None, port=uri.port))
@@ -111,7 +117,9 @@ def is_first_hop(request: sipherd.Request, reply: sipherd.Reply) -> bool:
 
 
 def save_with_flags(request: sipherd.Request, **flags: Any) -> bool:
-    """Implement `save()` with branch flags, which the table `branch_flags` keeps for a contact."""
+    """Implement the registrar's `save()`, and also store the branch flags that are set. They are
+    kept for the registered contact in the script table `branch_flags`.
+    """
     contact = request.received.contact_uri
     if not request.save():
         return False
@@ -125,7 +133,9 @@ def save_with_flags(request: sipherd.Request, **flags: Any) -> bool:
 
 
 def registered_contact(request: sipherd.Request, target: Any) -> Any:
-    """Return the contact whose flags apply to a target, by default the current one; or None.
+    """Return the registered contact whose branch flags apply to `target`, or None. `target`
+    defaults to the current destination. The contact that `lookup()` found still applies after the
+    script has set `$du`. In a Kamailio script, it also applies after a branch has failed.
 
     The contact from `lookup()` outlasts a new `$du`, and in Kamailio a failure.
     """
@@ -137,7 +147,9 @@ def registered_contact(request: sipherd.Request, target: Any) -> Any:
 
 
 def has_stored_flag(request: sipherd.Request, name: str, target: Any = None) -> bool:
-    """Return True if `save_with_flags()` has stored a flag for the contact from `lookup()`."""
+    """Return True if the branch flag `name` was set when the contact that `lookup()` found was
+    registered. `save_with_flags()` stores these flags.
+    """
     if not (contact := registered_contact(request, target)):
         return False
     key = f"{contact.aor.partition('@')[0].lower()} {contact.uri.host} {contact.uri.port}"
@@ -206,8 +218,9 @@ def media_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:
 
 
 def anchor_branch_media(request: sipherd.Request, **options: Any) -> None:
-    """Anchor the media for one of several branches. If they ask for different media profiles,
-    each one's transport decides between WebRTC and RTP.
+    """Anchor the media for one branch of a forked call. If the branches ask for different media
+    profiles for the callee, no profile is applied, and each branch's transport decides between
+    WebRTC and plain RTP.
     """
     profiles = request.values.setdefault("media profiles", set())
     profiles.add(options.get("callee"))

@@ -1,7 +1,7 @@
-"""Run-time helpers for destinations, branches and relaying.
+"""Helpers that a converted policy uses at run time for destinations, branches and relaying.
 
-The state is in `request.values`: "destination" is `$du`, as a URI, a registered contact or a
-gateway, "socket" is `$fs`, and "branches" holds further targets.
+They keep OpenSIPS' or Kamailio's state in `request.values`. "destination" is the next hop (`$du`):
+a URI, contact or gateway. "socket" is the sending socket (`$fs`). "branches" holds more targets.
 """
 
 from __future__ import annotations
@@ -68,7 +68,9 @@ def lookup(
 
 
 def set_uri_from_row(request: sipherd.Request, result: sipherd.SqlResult) -> bool:
-    """Set the Request-URI from a query for a URI, or for a user and a domain; False if no row."""
+    """Set the Request-URI from the first row of an SQL result. The row holds either a URI, or a
+    user and a domain. Return False if there is no row.
+    """
     uri = "@".join(str(cell(result, 0, index)) for index in range(len(result.first)))
     if uri:
         request.uri = uri if re.match("sips?:", uri, re.I) else f"sip:{uri}"
@@ -94,7 +96,9 @@ def change_host(request: sipherd.Request, text: str, port: int | None = None) ->
 
 
 def has_received(contact: sipherd.Target) -> bool:
-    """Return True if the original has stored a contact's source address, and puts it into `$du`."""
+    """Return True if OpenSIPS or Kamailio would have stored the source address of this contact's
+    REGISTER ("received"). Their `lookup()` then uses that address as the next hop (`$du`).
+    """
     return STORES_RECEIVED and contact.behind_nat and bool(contact.received)
 
 
@@ -111,7 +115,9 @@ def destination_uri(request: sipherd.Request) -> str | None:
 
 
 def set_destination(request: sipherd.Request, next_hop: str | None) -> None:
-    """Implement `$du = next_hop` after `lookup()`: the contact's Path stays in the request."""
+    """Set the request's next hop, as `$du = next_hop` does in OpenSIPS and Kamailio. If `lookup()`
+    has found a contact with a Path, that Path is still used.
+    """
     if next_hop and getattr(request.values.get("destination"), "path", None):
         request.values["destination"].next_hop = next_hop
     else:
@@ -134,7 +140,9 @@ def current_target(request: sipherd.Request) -> sipherd.Target:
 
 
 def append_branch(request: sipherd.Request, uri: str | None = None) -> None:
-    """Implement `append_branch()`: add a target. Without `uri`, it takes over `$du` and `$fs`."""
+    """Implement `append_branch()`: add a target for forking. Without `uri`, the current destination
+    becomes that target, and the request's next hop (`$du`) and sending socket (`$fs`) are reset.
+    """
     target = current_target(request)
     if uri:
         target = sipherd.Target(uri, next_hop=target.next_hop, socket=request.values.get("socket"))
@@ -144,8 +152,9 @@ def append_branch(request: sipherd.Request, uri: str | None = None) -> None:
 
 
 def redirect_contacts(request: sipherd.Request, status: int) -> list[tuple[str, str]]:
-    """Return the Contact header for a 3xx response, listing the rewritten Request-URI and all
-    branches.
+    """Return the Contact header for a 3xx response, as a list of (name, value) pairs. It lists the
+    Request-URI, if the policy has changed it, and all appended branches. The list is empty for any
+    other status, or if there is no such URI.
     """
     uris = [request.uri] if request.uri != request.original_uri else []
     uris += [branch.uri for branch in request.values.get("branches", ())]
@@ -154,8 +163,8 @@ def redirect_contacts(request: sipherd.Request, status: int) -> list[tuple[str, 
 
 
 def set_relay_option(request: sipherd.Request, name: str, value: Any) -> None:
-    """Set an option for later `relay()` calls of this request; an empty value restores the
-    default.
+    """Set a keyword argument, such as `timeout`, for the later `relay()` calls of this request. An
+    empty value restores the default from `RELAY_OPTIONS`.
     """
     options = request.values.get("relay_options", {}) | {name: value}
     request.values["relay_options"] = RELAY_OPTIONS | {k: v for k, v in options.items() if v}
@@ -174,14 +183,19 @@ def set_send_socket(request: sipherd.Request, socket: str) -> None:
 
 
 def save_first_target(request: sipherd.Request) -> None:
-    """Record the target that Kamailio stores with a new transaction, for its failure routes."""
+    """Save the Request-URI and the destination as they are when the transaction is created.
+    Kamailio restores them before each failure_route, and so does `run_failure_route`.
+    """
     destination = request.values.get("destination")
     next_hop = getattr(destination, "next_hop", None)  # of a contact, which may change
     request.values.setdefault("first_target", (request.uri, destination, next_hop))
 
 
 def take_targets(request: sipherd.Request) -> list[sipherd.Target]:
-    """Return the current destination and the appended branches, and clear the list of branches."""
+    """Return all targets to relay to: the current destination, then the branches added by
+    `append_branch()` or `lookup()`. Those branches are removed from the request, so that they are
+    used only once.
+    """
     targets = [current_target(request), *request.values.pop("branches", ())]
     for target in () if request.values.get("is_serial") else targets:
         target.q = 1  # the original forks in parallel, whatever the q values are
@@ -207,7 +221,9 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
 
 
 async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[sipherd.Target]:
-    """Run a branch_route for each target, so that its changes apply to that target only."""
+    """Run the branch_route `on_branch` once for each target, and return the targets that it has not
+    dropped. The changes of each run apply to that target only.
+    """
     values, targets = request.values, []
     for target in take_targets(request):
         saved = request.save_changes()
@@ -244,7 +260,9 @@ def can_relay_again(request: sipherd.Request, needs_new_target: bool) -> bool:
 async def relay_with_routes(
     request: sipherd.Request, next_hop: str | None = None, needs_new_target: bool = False
 ) -> bool:
-    """Implement `t_relay()` with its branch and failure routes. Return False if nothing is sent."""
+    """Implement `t_relay()`, and run the branch_route and the failure_route that the script has set
+    for it. Return False if nothing is sent.
+    """
     values, targets, on_reply = request.values, None, request.values.get("on_reply")
     if values.get("failure") is not None and not can_relay_again(request, needs_new_target):
         return False
@@ -274,7 +292,9 @@ async def relay_with_routes(
 
 
 async def run_failure_route(request: sipherd.Request, route: Any, result: Any) -> None:
-    """Run a failure_route on the request as it was before the first attempt."""
+    """Run the converted failure_route `route` for the failed relay attempt `result`. Changes made
+    to the request since it was first relayed are undone beforehand.
+    """
     values, last_uri = request.values, request.uri
     request.restore_changes(values["first_attempt"])
     if IS_KAMAILIO:
@@ -295,7 +315,9 @@ async def run_failure_route(request: sipherd.Request, route: Any, result: Any) -
 
 
 def is_timeout(result: sipherd.RelayResult) -> bool:
-    """Return True if an attempt timed out. In the original, so does one that cannot connect."""
+    """Return True if a relay attempt timed out. A failure to connect also counts as a timeout, as
+    it does in OpenSIPS and Kamailio.
+    """
     return result.response is None and result.status in (408, 500, 503)
 
 

@@ -12,7 +12,9 @@ from workers.convert.runtime import access, messages, routing, values
 
 
 def helpers_in(module: ModuleType) -> dict[str, Callable[..., object]]:
-    """Return the functions that a module of this package defines, by name."""
+    """Return a dict from name to function with the functions that `module` defines, without those
+    that it imports.
+    """
     members = inspect.getmembers(module, callable)
     return {name: member for name, member in members if member.__module__ == module.__name__}
 

@@ -1,4 +1,6 @@
-"""Run-time helpers for script variables and operators. None stands for `$null`."""
+"""Helpers that a policy converted from an OpenSIPS or Kamailio script calls at run time. They
+implement the script's variables and operators. None stands for `$null`.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,7 @@ def if_null(value: Any, default: Any) -> Any:
 
 
 def fill(template: str, *values: Any) -> str:
-    """Format `values` into a template, printing None as "<null>" as the original server does."""
+    """Format `values` into a template, printing None as "<null>" as OpenSIPS and Kamailio do."""
     return template.format(*(if_null(value, "<null>") for value in values))
 
 
@@ -65,7 +67,9 @@ def equals(left: Any, right: Any) -> bool:
 
 
 def compare(left: Any, sign: str, right: Any) -> bool:
-    """Compare two values by OpenSIPS' rules: strings ignore case, and null equals only null."""
+    """Compare two values with the operator `sign`, such as "==" or "<=", by OpenSIPS' rules:
+    strings ignore case, and null equals only null.
+    """
     if left is None or right is None:
         return sign == "==" and left is right
     if not (isinstance(left, int) and isinstance(right, int)):
@@ -90,7 +94,9 @@ def remainder(number: int, by: int) -> int:
 
 
 def return_code(value: Any) -> int:
-    """Return the code of OpenSIPS' `return($var(x))`: 1 for a string, and -1 for null."""
+    """Convert a variable's value to the return code of a route, as OpenSIPS' `return($var(x))`
+    does. An integer is returned unchanged, a string gives 1, and null gives -1.
+    """
     return 1 if isinstance(value, str) else if_null(value, -1)
 
 
@@ -194,7 +200,10 @@ def set_dialog_variable(
 
 
 def create_dialog(request: sipherd.Request, flags: str = "") -> bool:
-    """Implement `dlg_manage()`: create the dialog and copy earlier `$dlg_var()` values into it."""
+    """Implement `dlg_manage()`: create the dialog, and copy into it the `$dlg_var()` values that
+    were set before it existed. `flags` is passed to `Request.create_dialog`. Return True if the
+    dialog was created.
+    """
     is_created = request.create_dialog(flags)
     for key, value in request.values.items():
         if key.startswith("dlg ") and request.dialog:
@@ -239,15 +248,17 @@ def add_to_entry(
 
 
 def applied(request: sipherd.Request) -> Any:
-    """Return the request as it was received, or as of the last msg_apply_changes()."""
+    """Return the message that the script's variables read from: the request as of the last
+    `msg_apply_changes()`, or as it was received if that was never called.
+    """
     return request.values.get("applied changes") or request.received
 
 
 def credential(request: sipherd.Request, name: str) -> str | None:
     """Return one parameter, such as "username", of the request's digest credentials.
 
-    If they name several users, only the verified ones count. Before authentication, the result is
-    then their whole text, which equals no user, and in which a filter still finds its pattern.
+    After authentication, "user" and "realm" are the verified ones. Otherwise, if the credentials
+    name several users, return their whole text: it equals no user, but filters still match it.
     """
     headers, user = request.received.headers, request.values.get("user")
     lines = headers.get_all("Proxy-Authorization") + headers.get_all("Authorization")
@@ -263,8 +274,8 @@ def credential(request: sipherd.Request, name: str) -> str | None:
 
 
 def ha1_password(value: Any) -> str:
-    """Return an HA1 hash in the form that `authorize()` accepts as a password. Without a hash
-    return "", which never authenticates.
+    """Prefix a hexadecimal HA1 hash with "0x", so that `authorize()` accepts it in place of a
+    password. If `value` is not such a hash, return "", which never authenticates.
     """
     return f"0x{value}" if re.fullmatch("[0-9a-fA-F]{32,}", text_of(value)) else ""
 
@@ -280,7 +291,9 @@ def uri_user(uri: sipherd.Uri) -> str:
 
 
 def uri_host(uri: sipherd.Uri) -> str:
-    """Return `$rd`, `$fd` or `$td`: a URI's host with its case and brackets."""
+    """Return a URI's host as written, keeping upper case and IPv6 brackets. This implements `$rd`,
+    `$fd` and `$td`.
+    """
     text = str(uri)
     is_plain = uri.host and text.islower() and "[" not in text
     return uri.host if is_plain else uri_part(text, "host") or uri.host
@@ -297,7 +310,9 @@ def change_user(request: sipherd.Request, user: str) -> None:
 
 
 def source_uri(address: sipherd.Address, omits_udp: bool) -> str:
-    """Return `$su` or `$sut`: a SIP URI for a request's source address."""
+    """Return a request's source address as a SIP URI with a transport parameter, for `$su` and
+    `$sut`. With `omits_udp`, ";transport=udp" is left out.
+    """
     uri = f"sip:{address};transport={address.transport.replace('wss', 'ws')}"
     return uri.removesuffix(";transport=udp") if omits_udp else uri
 
@@ -314,7 +329,9 @@ def accounting_user(request: sipherd.Request) -> str:
 
 
 def transform(value: Any, function: Any) -> Any:
-    """Return `function(str(value))`, or None if the value is None (the script's null)."""
+    """Apply a script transformation: call `function` with the value as a string. None (the script's
+    null) is returned unchanged.
+    """
     return None if value is None else function(str(value))
 
 
@@ -332,7 +349,9 @@ def field_at(value: Any, index: int, separator: str, default: str | None = None)
 
 
 def index_of(position: int) -> int | None:
-    """Convert a `str.find()` result for `{s.index}` and `{s.rindex}`: -1 becomes None."""
+    """Return the position that `str.find()` has found, or None if it found nothing (-1). This is
+    the result of `{s.index}` and `{s.rindex}`.
+    """
     return None if position < 0 else position
 
 
@@ -342,7 +361,9 @@ def escape(text: str, safe: str) -> str:
 
 
 def from_base64(text: str, needs_padding: bool = True) -> str | None:
-    """Decode Base64; null if it is invalid."""
+    """Decode Base64 text; return None if it is invalid. If `needs_padding` is False, missing
+    padding and characters outside the alphabet are tolerated.
+    """
     try:
         return decode(
             base64.b64decode(text if needs_padding else text + "==", validate=needs_padding)
@@ -451,8 +472,9 @@ def python_regex(pattern: str, by_line: bool = False) -> str:
 
 
 def matches(text: str | None, pattern: str, flags: int | None = None) -> bool:
-    """Search for a regular expression; without `flags` as the script operator `=~` does, which
-    ignores case. Return False if the text is null or the pattern is invalid.
+    """Return True if the regular expression `pattern` matches anywhere in `text`. If `flags` is
+    None, this behaves like the script operator `=~`, which ignores case. Return False if `text` is
+    None or the pattern is invalid.
     """
     if flags is None and text and text.endswith("\n"):  # Python's $ would also match before it
         pattern = re.sub(r"(?<!\\)\$(?=$|[|)])", r"\\Z", pattern)
@@ -463,8 +485,9 @@ def matches(text: str | None, pattern: str, flags: int | None = None) -> bool:
 
 
 def substitute(text: str, pattern: str, replacement: str, count: int = 1) -> str | None:
-    """Implement `{re.subst}`: replace `count` matches in `text`, or all if it is 0. Return None if
-    the text or one of these matches is empty.
+    """Implement `{re.subst}`: replace the first `count` matches of `pattern` in `text`, or all
+    matches if `count` is 0. Return None if `text` is empty, or if a match to be replaced has zero
+    length.
     """
     is_valid = text and all(match[0] for match in [*re.finditer(pattern, text)][: count or None])
     return re.sub(pattern, replacement, text, count=count) if is_valid else None
@@ -502,7 +525,9 @@ def sql_number(value: Any) -> int | float | None:
 
 
 def column(result: sipherd.SqlResult | None, index: int) -> list[Any]:
-    """Return the values of a result's column, as integers, strings and nulls."""
+    """Return the values in column `index` of an SQL result, one per row, each as an int, a str or
+    None.
+    """
     values = [item([*row.values()], index) for row in (result.rows if result else [])]
     values = [decode(value) if isinstance(value, bytes) else value for value in values]
     values = ["ft"[value] if isinstance(value, bool) else value for value in values]  # PostgreSQL's
@@ -523,8 +548,8 @@ def xavp_rows(result: sipherd.SqlResult) -> list[dict[str, list[Any]]]:
 def json_field(text: str, *path: str | int, quoted: bool | None = None) -> list[Any]:
     """Parse JSON text and return the value at `path` as a one-item list, or [] if it is absent.
 
-    With `quoted`, the value is JSON text, as Kamailio's json module gives it; if False, except a
-    string. OpenSIPS gives JSON text for all but strings and integers.
+    For Kamailio's json module, `quoted=True` returns any value as JSON text, and False any but a
+    string. For OpenSIPS, every value except strings and integers is returned as JSON text.
     """
     try:
         value = json.loads(text)

@@ -668,7 +668,9 @@ class ParsedScript:
         self.settings.append(GlobalSetting(token.text, parts, token.first_line, last.last_line))
 
     def _skip_line(self) -> int:
-        """Skip the tokens that start in the current line; return the line in which they end."""
+        """Skip all tokens that start on the current line. Return the number of the line on which
+        the last of them ends, which is a later one if that token spans several lines.
+        """
         parser = self.parser
         last = parser.consume_token()
         row = last.first_line

@@ -63,7 +63,9 @@ class SubstdefRule(NamedTuple):
     definition: str | None  # what replaces `name` as a whole word outside strings
 
     def apply(self, line: str) -> str:
-        """Return `line` with the substitution applied to its strings, variables and names."""
+        """Return a script line with this rule applied. The pattern is replaced in quoted strings
+        and script variables; elsewhere, the rule's macro name is replaced as a whole word.
+        """
         pieces = _STRING_OR_VARIABLE_PATTERN.split(line)
         for at, piece in enumerate(pieces):
             if at % 2:
@@ -175,7 +177,9 @@ class Preprocessor:
         return text
 
     def _flatten_comments(self, text: str) -> str:
-        """Blank out the delimiters of inner comments, because both servers nest comments."""
+        """Replace the `/*` and `*/` of comments inside other comments with blanks. OpenSIPS and
+        Kamailio allow nested comments; afterwards only the outermost comment remains.
+        """
         at = 0
         while match := _COMMENT_SCANNERS[self._comment_depth > 0].search(text, at):
             at, outer_depth = match.end(), self._comment_depth

@@ -56,7 +56,9 @@ def read_script_text(path: Path) -> str:
 
 
 def normalize_value(value: str) -> str:
-    """Return a setting's value with "1" or "0" for yes or no, and a hexadecimal one in decimal."""
+    """Convert a boolean word such as "yes" or "no" to "1" or "0", and a hexadecimal number to
+    decimal. Return any other setting value unchanged.
+    """
     if re.fullmatch(r"0x[\da-fA-F]{1,8}", value):
         return str(int(value, 16))
     return _BOOLEAN_BY_WORD.get(value.lower(), value)

@@ -112,7 +112,9 @@ class SettingsBuilder:
             self.convert_setting(name, value)
 
     def _add_default_values(self) -> None:
-        """Add the parameters that loaded modules have by default, on their `loadmodule` lines."""
+        """Add the original server's defaults for the module parameters that the script does not
+        set. The report attributes each default to its module's `loadmodule` line.
+        """
         values = self.script_setting_values
         defaults = {
             name: pair[not self.is_kamailio] for name, pair in ORIGINAL_MODPARAM_DEFAULTS.items()
@@ -128,11 +130,15 @@ class SettingsBuilder:
                 self.rows.insert(0, (line, name, default))
 
     def list_values(self, name: str) -> list[str]:
-        """Return the values of all lines that have a setting."""
+        """Return every value that the script gives the setting `name`, which may occur on several
+        lines.
+        """
         return [value for _, row_name, value in self.rows if row_name == name]
 
     def _unmet_precondition(self, name: str) -> str:
-        """Return what a script must use for a setting to have an effect; "" if it has one."""
+        """Return "" if the setting `name` has an effect in this script. Otherwise return a list of
+        functions or settings, one of which the script would have to use for it to have an effect.
+        """
         for settings, words in PRECONDITIONS_BY_SETTINGS.items():
             if any(fnmatch.fnmatchcase(name, pattern) for pattern in settings.split()):
                 values = [f"{key}={value}" for key, value in self.script_setting_values.items()]
@@ -144,7 +150,9 @@ class SettingsBuilder:
         return ""
 
     def _names_and_values(self, setting: GlobalSetting) -> list[tuple[str, str]]:
-        """Return the settings on one script line, with the names that tables/settings.py uses."""
+        """Return (name, value) for each setting on one line of the script. Names have the form used
+        in tables/settings.py: "module.parameter" for `modparam`, and "module.so" for `loadmodule`.
+        """
         first, second, third, *_ = map(self.resolve_defines, [*setting.values, "", "", ""])
         if setting.name.startswith("modparam"):
             return [(f"{module}.{second}", third) for module in first.split("|")]

@@ -128,7 +128,9 @@ def _convert_boolean(builder: SettingsBuilder, name: str, value: str) -> None:
 
 
 def _convert_use_domain(builder: SettingsBuilder, name: str, value: str) -> None:
-    """Convert a module's `use_domain`, of which sipherd has one for users and registrations."""
+    """Convert a module's `use_domain` parameter. sipherd cannot set it separately for
+    authentication and registrations, so it is enabled if `auth_db` and `usrloc` disagree.
+    """
     values = builder.script_setting_values
     if name.startswith("usrloc") and values.keys() & {"usrloc.db_url", "db_default_url"}:
         builder.set_setting("[storage] use_domain", value != "0", name)
@@ -179,7 +181,9 @@ def _convert_dialog_profiles(builder: SettingsBuilder, name: str, value: str) ->
 
 
 def _convert_media_relays(builder: SettingsBuilder, name: str, value: str) -> None:
-    """Convert a list such as `1 == udp:10.0.0.1:2223=2 udp:10.0.0.2:2223`."""
+    """Convert a list of media relay sockets into `[media] rtpengine`. In `1 == udp:10.0.0.1:2223=2
+    udp:10.0.0.2:2223`, 1 is the set ID and `=2` is a weight.
+    """
     number, _, sockets = value.rpartition("==")
     prefix = f"{number.strip()} == " if number.strip() not in ("", "0") else ""
     for part in sockets.replace("localhost:", f"{LOOPBACK_ADDRESS}:").split():
@@ -199,7 +203,9 @@ def _convert_media_relay_table(builder: SettingsBuilder, name: str, value: str) 
 
 
 def _convert_rtpproxy(builder: SettingsBuilder, name: str, value: str) -> None:
-    """Report an rtpproxy, and replace one on this machine with rtpengine's usual address."""
+    """Report that rtpproxy is not supported. If the script uses an rtpproxy on localhost and no
+    rtpengine, configure rtpengine at its usual local address instead.
+    """
     builder.report_decision(
         f"{name}: rtpproxy is not supported: install rtpengine and check [media] rtpengine"
     )

@@ -71,9 +71,11 @@ def _default_transports(builder: SettingsBuilder, name: str) -> list[str]:
 
 
 def complete_listeners(builder: SettingsBuilder) -> None:
-    """Add the implied listeners, and apply the global `advertised_address` and `advertised_port`.
+    """Add default listeners, and apply the global `advertised_address` and `advertised_port`. A
+    loopback UDP listener is added if there is no UDP listener. A Kamailio script without any
+    listener gets one for each default transport.
 
-    These apply to each listener of the same IP version that has no advertised address of its own.
+    Both settings apply to each listener of the same IP version without its own advertised address.
     Only one listener of a transport can advertise each address and port.
     """
     advertised = []
@@ -103,7 +105,9 @@ def complete_listeners(builder: SettingsBuilder) -> None:
 
 
 def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
-    """Return the addresses on which the original listens for a wildcard or an interface name."""
+    """Expand a listener's wildcard host or interface name to this machine's addresses, on which
+    OpenSIPS or Kamailio would listen. An ordinary host is returned as the only item.
+    """
     is_any = host in ("*", "0.0.0.0", "[::]")
     names = sorted(builder.interfaces, key=lambda name: name == "lo") if is_any else [host]
     addresses = [
@@ -133,7 +137,9 @@ def _valid_port_or_default(builder: SettingsBuilder, text: str, default: str) ->
 
 
 def check_port(builder: SettingsBuilder, name: str, value: str) -> None:
-    """Report an invalid port. `_default_port` reads a valid one."""
+    """Report the value of a port setting if it is invalid. Nothing is converted here, because
+    `_default_port` reads the setting when a listener needs it.
+    """
     _valid_port_or_default(builder, value, "")
 
 

@@ -118,7 +118,9 @@ def _comment_out_tls_without_certificate(builder: SettingsBuilder) -> None:
 
 
 def _gateway_set_options(builder: SettingsBuilder, probe_parameter: str) -> dict[str, TomlValue]:
-    """Return the ping interval and the response timeout that apply to a module's gateways."""
+    """Return the OPTIONS ping interval and the response timeout for a `[gateways]` section.
+    `probe_parameter` names the script's module parameter that has the ping interval.
+    """
     options: dict[str, TomlValue] = {}
     default = "0" if builder.is_kamailio and probe_parameter.startswith("drouting") else ""
     if (probe := builder.script_setting_values.get(probe_parameter, default)).isdecimal():
@@ -191,7 +193,8 @@ def _add_dispatcher_list_sets(
 
 
 def _list_weights(ranked: list[tuple[int, DispatcherEntry]], is_kamailio: bool) -> dict[int, int]:
-    """Return the weights of a set's gateways by their numbers.
+    """Return the weight of each gateway in a set from dispatcher.list. The keys are the gateway
+    numbers given in `ranked`.
 
     Kamailio's `weight` is a percentage: the last gateway gets the rest up to 100.
     """

@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 def convert_certificate(builder: SettingsBuilder, name: str, value: str) -> None:
-    """Convert the path of a certificate, a key or a CA list."""
+    """Convert a Kamailio or OpenSIPS parameter that names a certificate, key or CA file to the
+    corresponding `[tls]` setting. If the file is missing or the setting already names another file,
+    ask the user to decide in the conversion report.
+    """
     path, key = _split_domain(value)[1], builder.target.split()[1]
     if not (file := builder.find_file(path)):
         builder.report_decision(f"{path} was not found: set it in [tls]")
@@ -25,7 +28,9 @@ def convert_certificate(builder: SettingsBuilder, name: str, value: str) -> None
 
 
 def convert_ca_list(builder: SettingsBuilder, name: str, value: str) -> None:
-    """Convert a CA list, unless it is only for verifying clients."""
+    """Convert the CA file of a TLS client domain, which verifies servers, to a `[tls]` setting. The
+    CA file of a server domain only verifies clients, and is recorded as having no effect.
+    """
     if _split_domain(value)[0] in ("", *_list_domains(builder, "client")):
         convert_certificate(builder, name, value)
     else:

@@ -1,1 +1,1 @@
-"""What the converter knows about each function and setting of the old servers."""
+"""What the converter knows about each function and setting of Kamailio and OpenSIPS."""

@@ -1,4 +1,5 @@
-"""The functions for authentication, access control, gateways and external services.
+"""The script converter's table of OpenSIPS and Kamailio functions for authentication, access
+control, gateways and external services, with their sipherd equivalents.
 
 functions.py describes the format.
 """

@@ -1,14 +1,14 @@
 """Table of the OpenSIPS and Kamailio functions, with their equivalents in sipherd.
 
-A row starts with sipherd's equivalent, or with the reason why none is needed, and a mode:
+Each row gives sipherd's equivalent (or why none is needed) and one of these conversion modes:
 
-`done`: The call needs no code. In a condition it is true.
+`done`: No code is generated for the function call. In a condition it counts as true.
 
-`remark SEVERITY`: The call gets no code, and is reported. SEVERITY says what it affects.
+`remark SEVERITY`: No code is generated; the conversion report lists the call with this severity.
 
 `missing SEVERITY`: The call is reported, and a request that reaches it is rejected.
 
-`bool`, `act`: The equivalent is the code, as a condition or as a statement.
+`bool`, `act`: The equivalent is Python code, emitted as a condition (`bool`) or statement (`act`).
 
 Any other mode is the name of the handler that generates the code (see language/calls.py).
 

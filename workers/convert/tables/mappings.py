@@ -1,4 +1,6 @@
-"""The entries of the tables of functions and settings, and the parser of those tables."""
+"""The format and parser of the tables that map OpenSIPS and Kamailio functions and settings to
+their sipherd equivalents.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ class NameMapping(NamedTuple):
 
 
 def parse_table(table: str) -> dict[str, NameMapping]:
-    """Parse a table in the format that functions.py describes into its entries by name."""
+    """Parse a text table of OpenSIPS or Kamailio names and their sipherd equivalents. Return the
+    entries by original name. functions.py describes the format.
+    """
     entries = {}
     equivalent = mode = severity = ""
     for line in table.strip().splitlines():

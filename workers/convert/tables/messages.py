@@ -1,4 +1,5 @@
-"""The functions for headers, bodies, NAT, media, dialogs and accounting.
+"""The converter's table of OpenSIPS and Kamailio script functions for headers, bodies, NAT, media,
+dialogs and accounting, with their equivalents in sipherd.
 
 functions.py describes the format.
 """

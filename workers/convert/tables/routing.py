@@ -1,6 +1,7 @@
-"""The functions that choose a destination, relay a request or respond to it.
+"""The converter's table of the OpenSIPS and Kamailio script functions that choose a destination,
+relay a request or respond to it.
 
-functions.py describes the format.
+The format of the table is described in workers/convert/tables/functions.py.
 """
 
 from typing import Final

@@ -1,4 +1,6 @@
-"""Table of the core settings, modules and module parameters of OpenSIPS and Kamailio.
+"""The table that tells the script converter what to do with each core setting, module and module
+parameter of OpenSIPS and Kamailio. Each entry has a MODE, which selects the action, and a TEXT,
+whose meaning depends on the mode.
 
 An entry is `TEXT | MODE`, followed by the original names: `NAME` for a core setting, `MODULE.NAME`
 for a parameter and `MODULE.so` for loading a module. `NAME=VALUE` matches only that value, with 1
