@@ -33,7 +33,7 @@ from setuptools.command.build_py import build_py
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from setup_support.source_analysis import Project
 from setup_support.static_binding import bind_statically, find_static_bindings
-from workers.system.version import NEXT_VERSION, git_clone_version
+from workers.system.version import NEXT_RELEASE_VERSION, git_clone_version
 
 PACKAGES = ("proxy", "sipherd", "workers")
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
@@ -184,7 +184,7 @@ def linker_script():
 def copy_atomically(source, target):
     """Copy a module atomically, because a server or another build may be reading `target`."""
     target.parent.mkdir(parents=True, exist_ok=True)
-    part = target.with_name(f"{target.name}.{os.getpid()}")
+    part = target.with_name(f"{target.tls_server_name}.{os.getpid()}")
     shutil.copyfile(source, part)
     part.replace(target)
 
@@ -531,7 +531,7 @@ def version():
     """Return the version from git or, in a source distribution, from PKG-INFO."""
     about = Path("PKG-INFO")
     packed = re.findall(r"(?m)^Version: (.*)", about.read_text()) if about.exists() else []
-    return git_clone_version(Path()) or next(iter(packed), f"{NEXT_VERSION}.dev0")
+    return git_clone_version(Path()) or next(iter(packed), f"{NEXT_RELEASE_VERSION}.dev0")
 
 
 class BuildPy(build_py):

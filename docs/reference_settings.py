@@ -11,7 +11,7 @@ from reference_markdown import code_block, page, paragraph
 
 from workers.settings.gateways import GatewaySettings
 from workers.settings.reloadable import RELOADABLE_SETTINGS, SCRIPT_TABLES_SECTION_NAME
-from workers.settings.value_types import Section
+from workers.settings.value_types import SettingsSection
 
 INTRODUCTION = """\
 This page lists every setting of `sipherd.toml` with its default and the values that it accepts.
@@ -33,7 +33,7 @@ def render_settings() -> str:
     return page("Settings reference", blocks)
 
 
-def _section(title: str, model: type[Section]) -> Iterator[str]:
+def _section(title: str, model: type[SettingsSection]) -> Iterator[str]:
     """Yield the blocks that describe one section and its settings."""
     yield f"## `[{title}]`"
     yield paragraph(tables.summary(model))

@@ -15,13 +15,13 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from workers.convert.tables.differences import load_differences
-from workers.convert.tables.functions import FUNCTION_MAP
-from workers.convert.tables.settings import SETTING_MAP
+from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
+from workers.convert.tables.settings import CONVERSION_RULE_BY_SETTING
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
-from workers.settings.value_types import Section
+from workers.settings.value_types import SettingsSection
 
 COLUMNS = 100
 RELOADABLE_MARK = "↻"
@@ -40,23 +40,26 @@ FILE_HEADER = """\
 # and calls.
 """
 EXAMPLE_GATEWAY = 'north = { uri = "sip:192.0.2.50", weight = 3, calls = 200, per_second = 20 }'
-NAMED_SECTIONS: dict[str, type[Section]] = {"gateways": GatewaySetSettings, "tables": TableSettings}
+NAMED_SECTIONS: dict[str, type[SettingsSection]] = {
+    "gateways": GatewaySetSettings,
+    "tables": TableSettings,
+}
 
 
-def sections() -> Iterator[tuple[str, type[Section]]]:
+def sections() -> Iterator[tuple[str, type[SettingsSection]]]:
     """Yield the name and the settings model of each configuration section."""
     for name, field in Config.model_fields.items():
         if name in NAMED_SECTIONS:
             yield name, NAMED_SECTIONS[name]
-        elif isinstance(field.annotation, type) and issubclass(field.annotation, Section):
+        elif isinstance(field.annotation, type) and issubclass(field.annotation, SettingsSection):
             yield name, field.annotation
 
 
-def field_docstrings(model: type[Section]) -> dict[str, str]:
+def field_docstrings(model: type[SettingsSection]) -> dict[str, str]:
     """Return the docstring of each field of a settings model, by field name."""
     found: dict[str, str] = {}
     for base in reversed(model.__mro__):
-        if not issubclass(base, Section) or base is Section:
+        if not issubclass(base, SettingsSection) or base is SettingsSection:
             continue
         (node,) = ast.parse(textwrap.dedent(inspect.getsource(base))).body
         assert isinstance(node, ast.ClassDef)
@@ -67,7 +70,7 @@ def field_docstrings(model: type[Section]) -> dict[str, str]:
     return found
 
 
-def summary(model: type[Section]) -> str:
+def summary(model: type[SettingsSection]) -> str:
     """Return the docstring of a settings model as a single line."""
     return " ".join((model.__doc__ or "").split())
 
@@ -170,13 +173,13 @@ def comment_out(lines: list[str]) -> str:
 EXAMPLES = {"gateways": render_gateways_example, "tables": render_tables_example}
 
 
-def render_section(section: str, model: type[Section]) -> str:
+def render_section(section: str, model: type[SettingsSection]) -> str:
     """Render one configuration section with all its settings."""
     lines = [*wrap_comment(summary(model)), f"[{section}]", *setting_lines(section, model)]
     return "\n".join(lines) + "\n"
 
 
-def setting_lines(section: str, model: type[Section]) -> Iterator[str]:
+def setting_lines(section: str, model: type[SettingsSection]) -> Iterator[str]:
     """Yield the TOML lines of each setting: description, examples and default."""
     texts = field_docstrings(model)
     for name, field in model.model_fields.items():
@@ -244,10 +247,13 @@ COMMON_SCRIPT_NAMES = {
 def render_equivalents() -> str:
     """Render tables of the converter's equivalents for common OpenSIPS/Kamailio names."""
     out = []
-    for title, known in (("Settings", SETTING_MAP), ("Functions", FUNCTION_MAP)):
+    for title, known in (
+        ("Settings", CONVERSION_RULE_BY_SETTING),
+        ("Functions", CONVERSION_BY_FUNCTION_NAME),
+    ):
         rows: dict[str, list[str]] = {}
         for word in map(known.__getitem__, COMMON_SCRIPT_NAMES[title].split()):
-            rows.setdefault(word.sipherd_equivalent, []).append(f"`{word.name}`")
+            rows.setdefault(word.sipherd_equivalent, []).append(f"`{word.original_name}`")
         out += [f"| {title} | sipherd |", "|---|---|"]
         out += [f"| {' '.join(names)} | {_as_cell(ours)} |" for ours, names in rows.items()]
         out.append("")

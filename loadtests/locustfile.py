@@ -53,7 +53,7 @@ class SteadyRegistrar(SipUser):
         await self.register("first")
 
 
-class MorningStorm(SipUser):
+class RegistrationStormPhone(SipUser):
     """A phone in a registration storm. Every few seconds, all such phones reboot at the same time
     and register from new ports.
     """
@@ -76,7 +76,7 @@ class MorningStorm(SipUser):
         )  # so that bindings for earlier ports expire soon
 
 
-class CallMix(SipUser):
+class PhoneMakingMixedCalls(SipUser):
     """A phone that calls the others: answered, busy, cancelled and re-INVITE scenarios."""
 
     weight = 2
@@ -84,20 +84,20 @@ class CallMix(SipUser):
 
     def on_start(self) -> None:
         super().on_start()
-        self.users_available_as_callee[self.name] = self
+        self.users_available_as_callee[self.username] = self
 
     @run_on_phone_event_loop
     async def call_random_user(self, call: Callable[..., Coroutine[Any, Any, None]], *args: object):
         """Call a random other phone, if any, and finish the call even if Locust stops this user."""
-        if callees := [user for user in self.users_available_as_callee if user != self.name]:
+        if callees := [user for user in self.users_available_as_callee if user != self.username]:
             await asyncio.shield(call(random.choice(callees), *args))
 
     @task(6)
-    def talk(self) -> None:
+    def make_call(self) -> None:
         self.call_random_user(self.call, random.uniform(0.5, 4))
 
     @task(2)
-    def talk_and_hold(self) -> None:
+    def make_call_with_reinvite(self) -> None:
         self.call_random_user(self.call, random.uniform(1, 4), True)
 
     @task(2)
@@ -110,7 +110,7 @@ class CallMix(SipUser):
         await self.register("refresh")
 
 
-class FailoverPair(SipUser):
+class PhoneWithBackupServer(SipUser):
     """A phone with two servers that fails over when one does not respond (RFC 3263 §4.3)."""
 
     weight = 1
@@ -125,7 +125,7 @@ class FailoverPair(SipUser):
     @run_on_phone_event_loop
     async def refresh_registration(self) -> None:
         counters = TrafficCounters()
-        with self.measure_operation("REGISTER", "at either of two", counters):
+        with self.time_and_report_to_locust("REGISTER", "at either of two", counters):
             for _ in range(MAX_REGISTER_ATTEMPTS):
                 response = await self.phone.send_register(REGISTER_EXPIRES_S, FAILOVER_TIMEOUT_S)
                 if response is not None and response.status != 503:
@@ -142,7 +142,7 @@ def _add_command_line_options(parser: object) -> None:
         "--picture", default="", help="PNG file for a chart of rate, latency and failures"
     )
     parser.add_argument(
-        "--sip-second", default="", help="FailoverPair's second server, like --host"
+        "--sip-second", default="", help="PhoneWithBackupServer's second server, like --host"
     )
     parser.add_argument("--sip-domain", default="", help="SIP domain; default: the server's host")
     parser.add_argument(

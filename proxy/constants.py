@@ -32,15 +32,15 @@ UDP, TCP, TLS, WS, WSS = range(len(TRANSPORT_SPECS))  # transport IDs, stored wi
 FNV_OFFSET_BASIS: Final = 2166136261  # FNV-1a with 32 bits, which spreads calls over workers
 FNV_PRIME: Final = 16777619
 FIRST_STREAM_LISTENER_ID: Final = 64  # first stream listener ID; lower IDs are [listen] udp
-INTERNAL_MESSAGE_LISTENER_ID: Final = 0xFFFF  # listener ID of a non-SIP message in an inbox
-LOCAL_REQUEST_LISTENER_ID: Final = 0xFFFE  # listener ID of a request that this worker generated
+LISTENER_ID_FOR_IPC_MESSAGES: Final = 0xFFFF  # listener ID of a non-SIP message in an inbox
+LISTENER_ID_FOR_OWN_REQUESTS: Final = 0xFFFE  # listener ID of a request that this worker generated
 CALL_PICKUP_IPC_TYPE: Final = 31  # type of the worker-to-worker message for call pickup
 # type of the worker-to-worker message that a dialog has work due
-DIALOG_WORK_DUE_IPC_TYPE: Final = 32
+BRIDGED_LEG_ACTION_DUE_IPC_TYPE: Final = 32
 VIA_BRANCH_MAGIC_COOKIE: Final = b"z9hG4bK"  # §8.1.1.7
 # length of our own Via branch, see signing/signer.py
-OWN_VIA_BRANCH_BYTES: Final = len(VIA_BRANCH_MAGIC_COOKIE) + 32
-LOCAL_TO_TAG_BYTES: Final = 16  # length of the To tag in our stateless responses
+OWN_VIA_BRANCH_LENGTH: Final = len(VIA_BRANCH_MAGIC_COOKIE) + 32
+LOCAL_TO_TAG_LENGTH: Final = 16  # length of the To tag in our stateless responses
 
 # REFER is omitted: a UA that sees it would expect us to place the new call of a transfer, which a
 # proxy cannot do.

@@ -25,7 +25,7 @@ from workers.control.statistics import COMPUTED_STATISTICS
 from workers.runtime.child import ExitCode
 from workers.settings.policy_script import load_policy
 from workers.settings.sections import Config
-from workers.settings.value_types import Section
+from workers.settings.value_types import SettingsSection
 from workers.supervisor import signals
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
@@ -49,10 +49,10 @@ def test_generated_documentation_is_up_to_date():
 # -- configuration --------------------------------------------------------------------------------
 
 
-def sections() -> Iterator[tuple[str, type[Section]]]:
+def sections() -> Iterator[tuple[str, type[SettingsSection]]]:
     """Yield the name and model of each configuration section."""
     for name, field in Config.model_fields.items():
-        if isinstance(field.annotation, type) and issubclass(field.annotation, Section):
+        if isinstance(field.annotation, type) and issubclass(field.annotation, SettingsSection):
             yield name, field.annotation
 
 
@@ -126,7 +126,7 @@ def test_every_policy_snippet_runs(page, text, tmp_path):
 
 def test_every_signal_is_documented():
     table = OPERATE.partition("## Signals")[2].partition("## ")[0]
-    for number in signals.STOP_SIGNALS | signals.QUIT_SIGNALS | signals.UPGRADE_SIGNALS:
+    for number in signals.STOP_SIGNALS | signals.IMMEDIATE_STOP_SIGNALS | signals.UPGRADE_SIGNALS:
         assert re.search(rf"\b{number.name.removeprefix('SIG')}\b", table), number.name
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from workers.settings.routing import default_policy_path
-from workers.system.version import NEXT_VERSION, git_clone_version
+from workers.system.version import NEXT_RELEASE_VERSION, git_clone_version
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -191,12 +191,12 @@ def test_each_commit_has_its_own_version(tmp_path, monkeypatch):
     subprocess.run([*git, "init", "-q"], check=True)
     for _ in "12":
         commit_id = commit()
-        assert git_clone_version(tmp_path) == f"{NEXT_VERSION}.dev0+g{commit_id}", (
+        assert git_clone_version(tmp_path) == f"{NEXT_RELEASE_VERSION}.dev0+g{commit_id}", (
             "the clone does not contain the last release"
         )
     monkeypatch.setattr("workers.system.version.LAST_RELEASE_COMMIT", commit_id)
     _, commit_id = commit(), commit()
-    assert git_clone_version(tmp_path) == f"{NEXT_VERSION}.dev2+g{commit_id}"
+    assert git_clone_version(tmp_path) == f"{NEXT_RELEASE_VERSION}.dev2+g{commit_id}"
     monkeypatch.setenv("PATH", "")
     assert git_clone_version(tmp_path) == "", "without git"
 

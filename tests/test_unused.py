@@ -24,7 +24,7 @@ USED_ELSEWHERE = {
         "inherit_cache", "isolation_level", "linger", "model_config", "num_tickets",
     },
     "references that only keep an object alive": {
-        "_policy_gc_guard",
+        "_reference_keeping_policy_loaded",
     },
     "parameters of OpenSIPS commands": {
         "partition_name",
@@ -37,21 +37,22 @@ USED_ELSEWHERE = {
         "billed_to", "hung_up", "setup_time",
     },
     "fields that are set by their names": {
-        "last_reinvite", "transferee_return_reinvite_cseq", "sdp_origins",
+        "last_reinvite", "transferee_reconnect_cseq", "sdp_origins",
         "target_reinvite_cseq", "timerec", "transferor_hold_cseq",
     },
     "fields of a tuple that is unpacked or only built": {
         "all_processes_percent", "argparse_options", "expected_version", "is_preconfigured",
-        "modparam_lines", "other_changed_records", "subscribe_cseq",
+        "modparam_lines", "records_needing_full_write", "subscribe_cseq",
         "priority_and_row_index", "rejected_calls", "workers_percent",
     },
     "only tests use them": {
         "STIMULI_BY_MACHINE", "rejected_lookup_count", "ring_end_position",
-        "COUNTER_COUNT", "check_table", "cluster_total", "corruption_count",
-        "counter_totals", "fingerprints", "from_sockaddr", "get_usage", "highest_nonce_count",
+        "COUNTER_COUNT", "check_hash_table_consistency", "cluster_total", "corruption_count",
+        "counter_totals", "live_and_tombstone_fingerprints",
+        "from_sockaddr", "get_used_nonce_counts", "highest_nonce_count",
         "json_text", "notify_status", "outstanding_query_count", "pipe_count", "read_aor",
-        "recovered_slot_count", "refresh_updates", "remaining_state", "retransmission_count",
-        "secret_hash_count", "set_fingerprint", "sockets_to_watch", "used_nc_bitmap",
+        "recovered_slot_count", "sql_parameters_per_refresh", "transaction_and_timer_counts", "retransmission_count",
+        "hashes_computed_over_secrets", "set_fingerprint", "sockets_to_watch", "used_nc_bitmap",
         "version_counter", "versions_by_aor", "via_span", "written_at_ms",
     },
 }

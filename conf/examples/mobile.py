@@ -13,7 +13,7 @@ import sipherd
 
 MISSED_CALL_URL = "http://127.0.0.1:8080/missed"
 RING_SECONDS = 45  # includes the time an app needs to react to a push
-UNREACHABLE_STATUSES = {404, 408, 480}
+CALLEE_UNREACHABLE_STATUS_CODES = {404, 408, 480}
 
 
 @sipherd.on_request("REGISTER")
@@ -35,7 +35,7 @@ async def route_to_phones(request: sipherd.Request) -> None:
     if not request.is_same_domain:
         request.remove_auto_answer()
     result = await request.relay(request.lookup(), timeout=RING_SECONDS)
-    if (await request.follow_redirect(result)).status not in UNREACHABLE_STATUSES:
+    if (await request.follow_redirect(result)).status not in CALLEE_UNREACHABLE_STATUS_CODES:
         return
     missed_event = {
         "method": request.method,

@@ -15,7 +15,7 @@ from statistics import median
 from typing import Any, Final
 
 from loadtests.comparison.cases import ALL_CASES, E164_PREFIX
-from loadtests.comparison.deployment import Deployment, SharedServices, SipherdDeployment
+from loadtests.comparison.deployment import BenchmarkHelperServices, Deployment, SipherdDeployment
 from loadtests.comparison.rounds import WARMUP_S, count_failures, require_success
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.setups.settings import SUBSCRIBER_NUMBER_PREFIX
@@ -23,7 +23,9 @@ from proxy.shm.history import EventKind, History, HistoryEvent
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 
-ROUNDS_PER_TRIAL: Final = 4  # a trial lasts as long as this many rounds, to include deferred work
+RATE_TRIAL_DURATION_FACTOR: Final = (
+    4  # a trial lasts as long as this many rounds, to include deferred work
+)
 MAX_RATE_SEARCH_TRIALS: Final = 7
 # between trials, until one rate has been sustained and one has not
 RATE_SEARCH_STEP_FACTOR: Final = 1.25
@@ -50,7 +52,9 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
             deployment.stop()
             deployment = start_server()
             deployment.run_load(WARMUP_S)
-        run = deployment.run_load(ROUNDS_PER_TRIAL * seconds, "-r", rate, "-H", CALL_DURATION_S)
+        run = deployment.run_load(
+            RATE_TRIAL_DURATION_FACTOR * seconds, "-r", rate, "-H", CALL_DURATION_S
+        )
         is_sustained = (
             not count_failures(run)
             and run["resent"] <= MAX_RETRANSMITTED_CALL_FRACTION * run["done"]
@@ -90,7 +94,7 @@ def measure_latency(
     runs = [deployment.run_load(seconds, "-r", rate, "-H", CALL_DURATION_S) for _ in range(rounds)]
     for run in runs:
         require_success(deployment, run)
-    prefix = "setup_" if deployment.case.load_generator_mode == "call" else ""
+    prefix = "setup_" if deployment.benchmark_case.load_generator_mode == "call" else ""
     return {
         "server": deployment.title,
         "rate": rate,
@@ -106,25 +110,25 @@ def start_with_full_tables(phones: int, directory: Path, cleanup: ExitStack) -> 
 
     It gets one routing prefix per phone, one established call per two phones, and a full history.
     """
-    case = replace(ALL_CASES["provider-carrier"], setup_variant="lcr", phone_count=phones)
+    case = replace(ALL_CASES["provider-carrier"], server_setup_variant="lcr", phone_count=phones)
     deployment = SipherdDeployment(
-        case, SharedServices(case, directory, cleanup), directory / str(phones)
+        case, BenchmarkHelperServices(case, directory, cleanup), directory / str(phones)
     )
     deployment.title = f"{phones:,} phones"
-    _write_full_history(deployment.directory / "var" / EVENT_HISTORY_FILE, phones)
+    _write_full_call_history_file(deployment.directory / "var" / EVENT_HISTORY_FILE, phones)
     deployment.start(cleanup)
     require_success(deployment, deployment.run_load(0, "-L", "-u", phones // 2))
     return deployment
 
 
-def _write_full_history(path: Path, phones: int) -> None:
+def _write_full_call_history_file(path: Path, phones: int) -> None:
     """Write a call history file that is so full that it already overwrites its oldest events.
 
     Real calls would take minutes to fill it.
     """
     path.parent.mkdir()
     history = History.create(str(path), HISTORY_BYTES_PER_PHONE * phones)
-    ring, now_ms = history.ring, time.time_ns() // 1_000_000
+    ring, now_ms = history.ring_buffer, time.time_ns() // 1_000_000
     first_position = 0
     for number in count():
         caller = f"{SUBSCRIBER_NUMBER_PREFIX}{number % phones}@{DOMAIN}".encode()

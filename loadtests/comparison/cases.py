@@ -22,17 +22,17 @@ class BenchmarkCase:
     """One benchmark case: a server set-up and its load."""
 
     title: str
-    setup: str  # see `Deployment`
-    setup_variant: str  # a variant of the set-up, or ""
+    server_setup: str  # see `Deployment`
+    server_setup_variant: str  # a variant of the set-up, or ""
     load_generator_mode: str  # mode of the load generator, or of `run_stream_benchmark`
     generator_options: GeneratorOptions
     max_cpu_ratio: float  # the highest acceptable ratio to Kamailio
     phone_count: int = PHONE_COUNT
 
     @property
-    def uses_streams(self) -> bool:
+    def uses_tcp_or_tls(self) -> bool:
         """True if the phones use TCP or TLS."""
-        return self.setup_variant == "streams"
+        return self.server_setup_variant == "streams"
 
     @property
     def needs_registrations(self) -> bool:

@@ -51,7 +51,7 @@ MINIMAL_SETTINGS: Final = {
 }
 
 
-class SharedServices:
+class BenchmarkHelperServices:
     """The helper services that both compared servers use in a benchmark: the gateway and, where
     needed, a media relay, database or web service.
     """
@@ -60,13 +60,13 @@ class SharedServices:
         self.load_generator_port = free_port(2)
         self.gateway_address = f"127.0.0.2:{self.load_generator_port + 1}"
         self.media_relay_address = self.database = self.web_service = self.auth_settings = ""
-        if case.setup_variant in ("media", "nat"):
+        if case.server_setup_variant in ("media", "nat"):
             self.media_relay_address = cleanup.enter_context(Rtpengine(directory)).address
-        elif case.setup_variant == "sql":
+        elif case.server_setup_variant == "sql":
             self._start_database(case.phone_count, directory, cleanup)
-        elif case.setup_variant == "http":
+        elif case.server_setup_variant == "http":
             self._start_web_service(cleanup)
-        elif case.setup_variant == "auth":
+        elif case.server_setup_variant == "auth":
             users = cleanup.enter_context(run_subscriber_database(case.phone_count))
             self.auth_settings = users.auth_settings_toml()
 
@@ -78,7 +78,7 @@ class SharedServices:
         rows = ",".join(
             f"('{NATIONAL_PREFIX}{n}', '{self.gateway_address}')" for n in range(number_count)
         )
-        server.sql(
+        server.execute_sql(
             "CREATE TABLE numbers (number VARCHAR(32) PRIMARY KEY, gateway VARCHAR(64));"
             f"INSERT INTO numbers VALUES {rows};"
             # Kamailio does not decode the URL, so the usual password would not work.
@@ -112,9 +112,16 @@ class Deployment:
     state_cleanup_wait_s = 0.0
 
     def __init__(
-        self, case: BenchmarkCase, shared_services: SharedServices, directory: Path
+        self,
+        benchmark_case: BenchmarkCase,
+        helper_services: BenchmarkHelperServices,
+        directory: Path,
     ) -> None:
-        self.case, self.shared_services, self.directory = case, shared_services, directory
+        self.benchmark_case, self.helper_services, self.directory = (
+            benchmark_case,
+            helper_services,
+            directory,
+        )
         self.nodes: list[Server] = []
         directory.mkdir()
 
@@ -131,21 +138,27 @@ class Deployment:
         """Start the nodes, and register the phones if the benchmark case needs them."""
         self.nodes = self.create_nodes()
         for node in self.nodes:
-            node.load_generator_port = self.shared_services.load_generator_port
+            node.load_generator_port = self.helper_services.load_generator_port
             cleanup.callback(node.kill_all_processes)
             node.start()
         self.wait_until_ready()
-        if self.case.needs_registrations and not self.case.uses_streams:
-            options = ("-u", self.case.phone_count, *self.case.generator_options, "-d", 0)
-            run_load_generator(self.nodes[0], self.case.load_generator_mode, *options)
+        if self.benchmark_case.needs_registrations and not self.benchmark_case.uses_tcp_or_tls:
+            options = (
+                "-u",
+                self.benchmark_case.phone_count,
+                *self.benchmark_case.generator_options,
+                "-d",
+                0,
+            )
+            run_load_generator(self.nodes[0], self.benchmark_case.load_generator_mode, *options)
 
     def wait_until_ready(self) -> None:
         """Wait for start-up work that may continue after the server first responds to OPTIONS."""
 
     def run_load(self, seconds: float, *options: object) -> dict[str, Any]:
         """Run the load generator and return its result, whether or not calls failed."""
-        node, case = self.nodes[0], self.case
-        if not case.uses_streams:
+        node, case = self.nodes[0], self.benchmark_case
+        if not case.uses_tcp_or_tls:
             arguments = (
                 "-K",
                 "-u",
@@ -174,9 +187,9 @@ class Deployment:
         for node in self.nodes:
             node.kill_all_processes()
 
-    def _allocate_streams_port(self) -> int:
+    def _allocate_tcp_and_tls_ports(self) -> int:
         """Allocate a TCP port, with the TLS port after it; return 0 if the benchmark uses UDP."""
-        if not self.case.uses_streams:
+        if not self.benchmark_case.uses_tcp_or_tls:
             return 0
         generate_certificate(self.directory)
         return free_port(2)
@@ -184,8 +197,12 @@ class Deployment:
     def _write_debian_kamailio_config(self) -> Path:
         """Write Debian's kamailio.cfg with the changes that every installation needs."""
         text = replace_once(DEBIAN_KAMAILIO_SCRIPT.read_text(), "^children=8$", "children=2")
-        text = text.replace("udp:127.0.0.1:2223", f"udp:{self.shared_services.media_relay_address}")
-        defines = "#!define WITH_NAT\n#!define WITH_RTPENGINE\n" if self.case.setup_variant else ""
+        text = text.replace("udp:127.0.0.1:2223", f"udp:{self.helper_services.media_relay_address}")
+        defines = (
+            "#!define WITH_NAT\n#!define WITH_RTPENGINE\n"
+            if self.benchmark_case.server_setup_variant
+            else ""
+        )
         local_settings = (
             f'#LISTEN#\nalias="{DOMAIN}"\nauto_aliases=no\ndisable_tcp=yes\nshm_force_alloc=yes\n'
         )
@@ -203,17 +220,17 @@ class SipherdDeployment(Deployment):
 
     def create_nodes(self) -> list[Server]:
         nodes: list[Server]
-        capacity = 2 * self.case.phone_count
-        if self.case.setup_variant == "cluster":
+        capacity = 2 * self.benchmark_case.phone_count
+        if self.benchmark_case.server_setup_variant == "cluster":
             directories = [self.directory / f"node-{number}" for number in (1, 2)]
             sections = [self._build_settings_toml(directory) for directory in directories]
             nodes = [
                 *make_cluster_pair(self.directory, capacity, sections, ("dialogs", "profiles"))
             ]
-        elif self.case.setup == "debian":
+        elif self.benchmark_case.server_setup == "debian":
             nodes = [self._convert_debian_kamailio_config()]
         else:
-            port = self._allocate_streams_port()
+            port = self._allocate_tcp_and_tls_ports()
             listen = {"tcp": [f"127.0.0.1:{port}"], "tls": [f"127.0.0.1:{port + 1}"]}
             node = Sipherd(
                 self.directory,
@@ -221,10 +238,10 @@ class SipherdDeployment(Deployment):
                 settings=self._build_settings_toml(self.directory),
                 stream_listen_addresses=listen if port else None,
             )
-            node.streams_port = port
+            node.tcp_port = port
             nodes = [node]
         for directory in nodes:
-            directory.root = self.source_root
+            directory.source_root = self.source_root
             self._write_policy_and_database(directory.directory)
         return nodes
 
@@ -235,26 +252,26 @@ class SipherdDeployment(Deployment):
 
     def _build_settings_toml(self, directory: Path) -> str:
         """Return the TOML sections that this benchmark case adds to the default test settings."""
-        case, services = self.case, self.shared_services
-        if case.setup in ("plain", "minimal"):
+        case, services = self.benchmark_case, self.helper_services
+        if case.server_setup in ("plain", "minimal"):
             return TRANSACTION_LIMIT_TOML + MINIMAL_SETTINGS.get(
-                case.setup_variant, services.auth_settings
+                case.server_setup_variant, services.auth_settings
             )
         sections = (
             TRANSACTION_LIMIT_TOML + NO_KEEPALIVES_TOML + '[routing]\nscript = "routing.py"\n'
         )
-        if case.setup == "lookup":
+        if case.server_setup == "lookup":
             return sections + {
                 "sql": f'[storage]\nurls = ["{services.database}"]\n',
                 "http": "[lookups]\nenabled = true\n",
                 "table": f"[tables.calls]\ncapacity = {2 * case.phone_count}\n",
-            }[case.setup_variant]  # fmt: skip
+            }[case.server_setup_variant]  # fmt: skip
         sections += f'[storage]\nurls = ["sqlite:///{directory}/sipherd.db"]\n'
-        if case.setup == "trunk":
+        if case.server_setup == "trunk":
             return sections + settings.trunk_settings(services.gateway_address, DIALOG_CAPACITY)
-        if case.setup_variant == "media":
+        if case.server_setup_variant == "media":
             sections += f'[media]\nrtpengine = ["{services.media_relay_address}"]\n'
-        if case.setup_variant == "lcr":
+        if case.server_setup_variant == "lcr":
             sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
             sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * case.phone_count}\n"
         auth = f"nonces = 2_000_000\ncache = {2 * case.phone_count}\n"
@@ -263,19 +280,19 @@ class SipherdDeployment(Deployment):
         )
 
     def _write_policy_and_database(self, directory: Path) -> None:
-        case, services = self.case, self.shared_services
-        if case.setup == "lookup":
-            policy = settings.lookup_policy(
-                case.setup_variant, services.web_service, services.gateway_address
+        case, services = self.benchmark_case, self.helper_services
+        if case.server_setup == "lookup":
+            policy = settings.build_gateway_lookup_policy(
+                case.server_setup_variant, services.web_service, services.gateway_address
             )
-        elif case.setup == "trunk":
+        elif case.server_setup == "trunk":
             policy = settings.trunk_policy()
             accounts = [(1, ip, 32, f"pbx{n}") for n, ip in enumerate(PBX_ADDRESSES)]
             _insert_rows(directory, "address (grp, ip, mask, context_info)", accounts)
-        elif case.setup == "provider":
+        elif case.server_setup == "provider":
             statements = {"hiding": "request.hide_topology()", "media": "request.anchor_media()"}
             policy = settings.provider_policy(
-                statements.get(case.setup_variant, ""), case.setup_variant == "lcr"
+                statements.get(case.server_setup_variant, ""), case.server_setup_variant == "lcr"
             )
             self._insert_provider_rows(directory)
         else:
@@ -283,13 +300,13 @@ class SipherdDeployment(Deployment):
         (directory / "routing.py").write_text(policy)
 
     def _insert_provider_rows(self, directory: Path) -> None:
-        numbers = range(self.case.phone_count)
+        numbers = range(self.benchmark_case.phone_count)
         names = (f"{SUBSCRIBER_NUMBER_PREFIX}{number}" for number in numbers)
         users = [(n, DOMAIN, md5(f"{n}:{DOMAIN}:{PASSWORD}".encode()).hexdigest()) for n in names]
         _insert_rows(directory, "subscriber (username, domain, ha1)", users)
-        if self.case.setup_variant == "lcr":
+        if self.benchmark_case.server_setup_variant == "lcr":
             gateways = [
-                (f"gw{n}", f"sip:{self.shared_services.gateway_address};trunk={n}") for n in (1, 2)
+                (f"gw{n}", f"sip:{self.helper_services.gateway_address};trunk={n}") for n in (1, 2)
             ]
             _insert_rows(directory, "dr_gateways (gwid, address)", gateways)
             rules = [("0", f"{E164_PREFIX}{number}", "gw1,gw2") for number in numbers]
@@ -320,40 +337,45 @@ class KamailioDeployment(Deployment):
     state_cleanup_wait_s = 7.0  # `wt_timer` keeps a completed transaction for five seconds
 
     def create_nodes(self) -> list[Server]:
-        case = self.case
+        case = self.benchmark_case
         nodes = [Kamailio(self.directory)]
-        if case.setup_variant == "cluster":
+        if case.server_setup_variant == "cluster":
             nodes.append(Kamailio(self.directory / "second"))
             nodes[1].directory.mkdir()
         for node, peer in zip(nodes, reversed(nodes), strict=True):
-            node.streams_port = self._allocate_streams_port()
-            if not case.uses_streams and (
+            node.tcp_port = self._allocate_tcp_and_tls_ports()
+            if not case.uses_tcp_or_tls and (
                 case.load_generator_mode != "call" or "-r" in case.generator_options
             ):
                 node.memory_mb = 512  # it takes a second per gigabyte to allocate
-            elif case.setup != "minimal":
+            elif case.server_setup != "minimal":
                 node.memory_mb = 2_560
-            node.preprocessor_defines = (case.setup_variant.upper(),) if case.setup_variant else ()
-            node.values = {
+            node.preprocessor_defines = (
+                (case.server_setup_variant.upper(),) if case.server_setup_variant else ()
+            )
+            node.template_substitutions = {
                 "SELF": f"{node.host}:{node.port}",
                 "PEER": f"{peer.host}:{peer.port}",
                 "DIRECTORY": str(node.directory),
                 "PASSWORD": PASSWORD,
-                "GATEWAY": self.shared_services.gateway_address,
-                "RELAY": self.shared_services.media_relay_address,
-                "DATABASE": self.shared_services.database,
-                "WEB_SERVICE": self.shared_services.web_service,
+                "GATEWAY": self.helper_services.gateway_address,
+                "RELAY": self.helper_services.media_relay_address,
+                "DATABASE": self.helper_services.database,
+                "WEB_SERVICE": self.helper_services.web_service,
             }
-            if case.setup == "debian":
-                node.template, node.preprocessor_defines = self._write_debian_kamailio_config(), ()
-            elif case.setup != "minimal":
-                node.template = settings.SETUPS_DIR / "kamailio.cfg"
-                node.preprocessor_defines += (case.setup.upper(),)
+            if case.server_setup == "debian":
+                node.config_template_path, node.preprocessor_defines = (
+                    self._write_debian_kamailio_config(),
+                    (),
+                )
+            elif case.server_setup != "minimal":
+                node.config_template_path = settings.SETUPS_DIR / "kamailio.cfg"
+                node.preprocessor_defines += (case.server_setup.upper(),)
                 self._write_lookup_tables(node.directory)
         return [*nodes]
 
     def _write_lookup_tables(self, directory: Path) -> None:
-        north = f"sip:{self.shared_services.gateway_address}"
+        north = f"sip:{self.helper_services.gateway_address}"
         south = f"{north};trunk=2"
         sets = f"1 {north}\n1 {south}\n2 {south}\n3 sip:127.0.9.250\n"
         (directory / "gateways.list").write_text(sets)
@@ -366,10 +388,10 @@ class OpenSipsDeployment(Deployment):
 
     title = "OpenSIPS"
     state_cleanup_wait_s = 10.0
-    program = "opensips"
+    executable = "opensips"
 
     def create_nodes(self) -> list[Server]:
-        return [OpenSips(self.directory, self.program)]
+        return [OpenSips(self.directory, self.executable)]
 
     def wait_until_ready(self) -> None:
         """Run a warm-up load, because first use of each shared memory page costs OpenSIPS CPU

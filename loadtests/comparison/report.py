@@ -12,7 +12,7 @@ from typing import Any
 ComparisonResult = dict[str, Any]
 
 
-def format_costs(results: Sequence[ComparisonResult]) -> str:
+def format_cpu_time_table(results: Sequence[ComparisonResult]) -> str:
     """Return a table of CPU time per operation. Each value is the median of several test rounds,
     with the minimum and maximum in brackets.
     """

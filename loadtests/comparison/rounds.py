@@ -51,7 +51,9 @@ class CpuCostMeter:
         self._last_round_ended_at = time.monotonic()
         self._seconds_under_load += self._last_round_ended_at - started_at
         self._cpu_seconds_under_load += cpu_s
-        if not deployment.case.uses_streams:  # that benchmark leaves out its own set-up
+        if (
+            not deployment.benchmark_case.uses_tcp_or_tls
+        ):  # that benchmark leaves out its own set-up
             require_success(deployment, run)
             run["server_cpu_us"] = 1e6 * cpu_s / run["done"]
         self.load_results.append(run)
@@ -61,7 +63,7 @@ class CpuCostMeter:
         it.
         """
         deployment = self.deployment
-        if not deployment.case.uses_streams:
+        if not deployment.benchmark_case.uses_tcp_or_tls:
             time.sleep(
                 max(
                     0.0,
@@ -80,7 +82,7 @@ class CpuCostMeter:
             )
             operation_count = sum(run["done"] for run in self.load_results)
             self.cleanup_cpu_us_per_operation = 1e6 * max(0.0, deferred_s) / operation_count
-            self._require_cdrs(operation_count)
+            self._raise_if_cdrs_are_missing(operation_count)
         deployment.stop()
 
     def _sample_cpu_fraction(self) -> float:
@@ -89,12 +91,12 @@ class CpuCostMeter:
         time.sleep(1.0)
         return (self.deployment.cpu_seconds() - cpu_before) / (time.monotonic() - started_at)
 
-    def _require_cdrs(self, call_count: int) -> None:
+    def _raise_if_cdrs_are_missing(self, call_count: int) -> None:
         """Raise `LoadFailed` if the server has not written a CDR for nearly all of its `call_count`
         calls. Only the provider and trunk call benchmarks are checked.
         """
-        case = self.deployment.case
-        if case.load_generator_mode == "call" and case.setup in ("provider", "trunk"):
+        case = self.deployment.benchmark_case
+        if case.load_generator_mode == "call" and case.server_setup in ("provider", "trunk"):
             cdr_count = self.deployment.count_cdrs() - self._cdr_count_at_start
             if cdr_count < call_count * (1 - MAX_TIMED_OUT_OPERATION_FRACTION):
                 raise LoadFailed(
@@ -158,14 +160,14 @@ def run_alternating_rounds(
     meters = [CpuCostMeter(deployment) for deployment in deployments]
     for meter in meters:
         meter.run_round(WARMUP_S)
-    if deployments[0].case.load_generator_mode == "tls memory":
+    if deployments[0].benchmark_case.load_generator_mode == "tls memory":
         rounds, seconds = 1, 1.0  # later rounds would reuse the memory that the first has freed
     for round_number in range(rounds):
         for meter in meters if round_number % 2 == 0 else reversed(meters):
             meter.run_round(seconds)
     for meter in meters:
         costs = " ".join(f"{cost:.0f}" for cost in meter.cpu_us_per_operation)
-        title = f"{meter.deployment.case.title}, {meter.deployment.title}"
+        title = f"{meter.deployment.benchmark_case.title}, {meter.deployment.title}"
         print(f"{title}: {costs} µs, before deferred work", file=sys.stderr, flush=True)
     return meters
 

@@ -16,7 +16,7 @@ SERVER_CLASS_BY_KIND: Final = {"mariadb": MariaDb, "postgresql": PostgreSql}
 
 
 @contextmanager
-def empty_databases(kind: str, directory: Path) -> Iterator[Callable[[str], str]]:
+def empty_database_factory(kind: str, directory: Path) -> Iterator[Callable[[str], str]]:
     """Yield a function that creates a database with empty tables and returns its URL."""
 
     def create_file(name: str) -> str:

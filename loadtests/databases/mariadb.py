@@ -22,9 +22,9 @@ class MariaDb(SqlServer):
         super().__init__(directory, *options)
         self.socket = directory / "s"
         self.idle_timeout_s = 0.0  # idle timeout of a proxy in front of the server; 0 for no proxy
-        self.proxy = ExitStack()
+        self.tcp_proxy_exit_stack = ExitStack()
         as_root = ["--user=root"] if os.geteuid() == 0 else []
-        self.user = as_root
+        self.os_user_options = as_root
         result = subprocess.run(
             [
                 "mariadb-install-db",
@@ -44,13 +44,15 @@ class MariaDb(SqlServer):
     def start(self) -> None:
         """Start the server and wait until it accepts queries."""
         super().start()
-        if self.idle_timeout_s and self.client_port == self.port:
+        if self.idle_timeout_s and self.port_used_by_sipherd == self.port:
             proxy = DatabaseProxy(self.port, self.idle_timeout_s)
-            self.client_port = self.proxy.enter_context(run_proxy_in_thread(proxy)).port
+            self.port_used_by_sipherd = self.tcp_proxy_exit_stack.enter_context(
+                run_proxy_in_thread(proxy)
+            ).port
 
     def create_user(self) -> None:
         """Create sipherd's database user with the password used in the URL."""
-        self.sql(
+        self.execute_sql(
             f"CREATE USER IF NOT EXISTS '{USER}'@'127.0.0.1' IDENTIFIED BY '{PASSWORD}';"
             f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY '{PASSWORD}';"
             f"GRANT ALL ON *.* TO '{USER}'@'127.0.0.1';"
@@ -72,8 +74,8 @@ class MariaDb(SqlServer):
                 "--innodb-log-file-size=32M",
                 "--performance-schema=OFF",
                 "--skip-name-resolve",
-                *self.user,
-                *self.options,
+                *self.os_user_options,
+                *self.command_line_options,
             ],
             stdout=subprocess.DEVNULL,
             stderr=log,
@@ -83,7 +85,7 @@ class MariaDb(SqlServer):
         with socket.socket(socket.AF_UNIX) as probe:
             return probe.connect_ex(str(self.socket)) == 0
 
-    def sql(self, statements: str, database: str = "") -> str:
+    def execute_sql(self, statements: str, database: str = "") -> str:
         """Run statements as the administrator and return the client's output."""
         return subprocess.run(
             ["mariadb", "--no-defaults", "-uroot", f"-S{self.socket}", "-BN", database],
@@ -95,9 +97,9 @@ class MariaDb(SqlServer):
 
     def create_database(self, database: str) -> None:
         """Create a database unless it exists."""
-        self.sql(f"CREATE DATABASE IF NOT EXISTS `{database}` CHARACTER SET utf8mb4")
+        self.execute_sql(f"CREATE DATABASE IF NOT EXISTS `{database}` CHARACTER SET utf8mb4")
 
-    def make_proxy(self) -> DatabaseProxy:
+    def make_tcp_proxy(self) -> DatabaseProxy:
         """Return a TCP proxy for the database server, with which a test can simulate a network
         outage.
         """
@@ -107,5 +109,5 @@ class MariaDb(SqlServer):
         """Stop the TCP proxy in front of the database server, if any, and kill the server, whatever
         its state.
         """
-        self.proxy.close()
+        self.tcp_proxy_exit_stack.close()
         super().stop()

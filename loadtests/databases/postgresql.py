@@ -64,7 +64,13 @@ class PostgreSql(SqlServer):
         }
         options = [word for name, value in settings.items() for word in ("-c", f"{name}={value}")]
         return subprocess.Popen(
-            [postgresql_binary_path("postgres"), "-D", str(self.data_dir), *options, *self.options],
+            [
+                postgresql_binary_path("postgres"),
+                "-D",
+                str(self.data_dir),
+                *options,
+                *self.command_line_options,
+            ],
             stdout=subprocess.DEVNULL,
             stderr=log,
             cwd="/",
@@ -86,8 +92,8 @@ class PostgreSql(SqlServer):
 
     def create_user(self) -> None:
         """Create sipherd's database user with the password used in the URL."""
-        if not self.sql(f"SELECT 1 FROM pg_roles WHERE rolname = '{USER}'"):
-            self.sql(f"CREATE ROLE {USER} LOGIN CREATEDB PASSWORD '{PASSWORD}'")
+        if not self.execute_sql(f"SELECT 1 FROM pg_roles WHERE rolname = '{USER}'"):
+            self.execute_sql(f"CREATE ROLE {USER} LOGIN CREATEDB PASSWORD '{PASSWORD}'")
 
     def signal(self, signal_number: signal.Signals) -> None:
         """Send a signal to the postmaster and then to its backend processes."""
@@ -115,7 +121,7 @@ class PostgreSql(SqlServer):
         if self.is_up:
             self.signal(signal.SIGKILL)
 
-    def sql(self, statements: str, database: str = "") -> str:
+    def execute_sql(self, statements: str, database: str = "") -> str:
         """Run statements as the administrator and return the client's output."""
         return subprocess.run(
             [
@@ -141,7 +147,7 @@ class PostgreSql(SqlServer):
 
     def create_database(self, database: str) -> None:
         """Create a database unless it exists."""
-        self.sql(
+        self.execute_sql(
             f"SELECT 'CREATE DATABASE {database} OWNER {USER}'"
             f" WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '{database}') \\gexec"
         )
@@ -151,12 +157,12 @@ class PostgreSql(SqlServer):
         assert self.process is not None
         self.process.send_signal(signal.SIGINT)
         self.process.wait()
-        standby.sql("SELECT pg_promote()")
+        standby.execute_sql("SELECT pg_promote()")
         (self.data_dir / "standby.signal").touch()
         source = f"primary_conninfo=host={standby.directory} port={standby.port} user=postgres"
-        self.options = (*self.options, "-c", source)
+        self.command_line_options = (*self.command_line_options, "-c", source)
         self.start()
 
-    def make_proxy(self) -> RawTcpProxy:
+    def make_tcp_proxy(self) -> RawTcpProxy:
         """Return a proxy to the server that can simulate a network cut."""
         return RawTcpProxy(self.port)

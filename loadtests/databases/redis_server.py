@@ -25,7 +25,7 @@ LOCATION_KEY_PREFIX = b"sipherd:location:"
 class RedisServer(DatabaseServerProcess):
     """A Redis server process for tests; `database_url()` returns the URL for sipherd."""
 
-    short_timeout_url_suffix = "?socket_timeout=1"  # URL suffix that sets a short timeout
+    url_query_for_short_timeout = "?socket_timeout=1"  # URL suffix that sets a short timeout
 
     def __init__(self, directory: Path, *options: str) -> None:
         self.directory = directory
@@ -94,7 +94,7 @@ class RedisServer(DatabaseServerProcess):
                 cseq_by_user[user] = max(cseq_by_user.get(user, 0), binding.cseq)
         return cseq_by_user
 
-    def make_proxy(self) -> RawTcpProxy:
+    def make_tcp_proxy(self) -> RawTcpProxy:
         """Return a proxy to the server that can simulate a network cut."""
         return RawTcpProxy(self.port)
 

@@ -21,13 +21,15 @@ class SqlServer(DatabaseServerProcess):
 
     scheme = ""  # URL scheme
     start_timeout_s = 60.0
-    short_timeout_url_suffix = "?read_timeout=1"  # URL suffix that sets a short timeout
+    url_query_for_short_timeout = "?read_timeout=1"  # URL suffix that sets a short timeout
 
     def __init__(self, directory: Path, *options: str) -> None:
         self.directory = directory
         self.port = free_port()
-        self.client_port = self.port  # the port that sipherd connects to, possibly a proxy's
-        self.options = options
+        self.port_used_by_sipherd = (
+            self.port
+        )  # the port that sipherd connects to, possibly a proxy's
+        self.command_line_options = options
         self.cluster_members = [self]
 
     def start(self) -> None:
@@ -50,7 +52,7 @@ class SqlServer(DatabaseServerProcess):
 
     def _accepts_queries(self) -> bool:
         try:
-            return self.sql("SELECT 1") == "1\n"
+            return self.execute_sql("SELECT 1") == "1\n"
         except subprocess.CalledProcessError:
             return False
 
@@ -58,7 +60,7 @@ class SqlServer(DatabaseServerProcess):
         """Create sipherd's database user with the password used in the URL."""
         raise NotImplementedError
 
-    def sql(self, statements: str, database: str = "") -> str:
+    def execute_sql(self, statements: str, database: str = "") -> str:
         """Run statements as the administrator and return the client's output."""
         raise NotImplementedError
 
@@ -69,7 +71,7 @@ class SqlServer(DatabaseServerProcess):
     def database_url(self, database: str) -> str:
         """Return the URL of a database without creating the database."""
         return (
-            f"{self.scheme}://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{self.client_port}/"
+            f"{self.scheme}://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{self.port_used_by_sipherd}/"
             f"{database}"
         )
 
@@ -86,5 +88,5 @@ class SqlServer(DatabaseServerProcess):
 
     def registered_cseq_by_user(self, database: str) -> dict[str, int]:
         """Return the CSeq of each user in the location table."""
-        output = self.sql("SELECT username, cseq FROM location", database).split()
+        output = self.execute_sql("SELECT username, cseq FROM location", database).split()
         return dict(zip(output[::2], map(int, output[1::2]), strict=True))

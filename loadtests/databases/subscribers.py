@@ -23,7 +23,7 @@ class SubscriberDatabase:
     """A MariaDB database of subscribers and its URL."""
 
     url: str
-    database: MariaDb
+    mariadb_server: MariaDb
 
     def auth_settings_toml(self) -> str:
         """Return the sipherd settings that enable authentication against this database."""
@@ -64,7 +64,7 @@ def run_subscriber_database(
 def insert_users(database: MariaDb, count: int, database_name: str = "sipherd") -> None:
     """Insert the test users into the `subscriber` table."""
     rows = ",".join(f"('{user}', '{DOMAIN}', '{ha1}')" for user, ha1 in iter_users_with_ha1(count))
-    database.sql(
+    database.execute_sql(
         f"INSERT INTO {database_name}.subscriber (username, domain, ha1_sha256) VALUES {rows}"
     )
 

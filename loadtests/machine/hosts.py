@@ -88,7 +88,7 @@ class SimulatedHost:
                 raise ServerFailed((self.disk_dir / "console").read_text()[-2_000:])
             time.sleep(0.05)
 
-    def run(self, *argv: str, check: bool = False) -> str:
+    def run(self, *argv: str, raise_on_failure: bool = False) -> str:
         """Run a command on the host and return its output. With `raise_on_failure`, raise
         `ServerFailed` if its exit status is not 0.
         """
@@ -101,7 +101,7 @@ class SimulatedHost:
             text=True,
             check=False,
         )
-        if check and result.returncode:
+        if raise_on_failure and result.returncode:
             raise ServerFailed(
                 f"node{self.node_number}: {' '.join(argv)}: {result.stderr or result.stdout}"
             )

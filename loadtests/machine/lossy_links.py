@@ -44,7 +44,7 @@ PERFECT_LINK_QUALITY: Final = LinkQuality()
 TOTAL_LOSS_LINK_QUALITY: Final = LinkQuality(loss_fraction=1.0)
 
 
-def link_address(node_number: int) -> str:
+def node_ip_on_lossy_link(node_number: int) -> str:
     """Return a node's IP address on the inter-node links."""
     return f"10.78.0.{node_number}"
 
@@ -58,7 +58,7 @@ class LossyNodeLinks(NamespaceNetwork):
         self.quality_by_direction: dict[LinkDirection, LinkQuality] = dict.fromkeys(
             self.ordered_node_pairs, PERFECT_LINK_QUALITY
         )
-        self.forwarded_packets = self.dropped_packets = 0
+        self.forwarded_packet_count = self.dropped_packet_count = 0
         self._random = random.Random(seed)
         self._tun_fd_by_node: dict[int, int] = {}
         self._delayed_packets: list[tuple[float, int, int, bytes]] = []
@@ -92,7 +92,9 @@ class LossyNodeLinks(NamespaceNetwork):
             device = os.open(Path("/dev/net/tun"), os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
             ifreq = struct.pack("16sH22x", TUN_DEVICE_NAME.encode(), IFF_TUN | IFF_NO_PI)
             fcntl.ioctl(device, TUNSETIFF, ifreq)
-        self.run_ip_command(node, "addr", "add", f"{link_address(node)}/24", "dev", TUN_DEVICE_NAME)
+        self.run_ip_command(
+            node, "addr", "add", f"{node_ip_on_lossy_link(node)}/24", "dev", TUN_DEVICE_NAME
+        )
         self.run_ip_command(node, "link", "set", TUN_DEVICE_NAME, "up")
         return device
 
@@ -118,7 +120,7 @@ class LossyNodeLinks(NamespaceNetwork):
 
     def _forward_packets(self) -> None:
         source_of = {device: node for node, device in self._tun_fd_by_node.items()}
-        target_of = {bytes(map(int, link_address(n).split("."))): n for n in self.nodes}
+        target_of = {bytes(map(int, node_ip_on_lossy_link(n).split("."))): n for n in self.nodes}
         poller = select.poll()
         for device in source_of:
             poller.register(device, select.POLLIN)
@@ -141,7 +143,7 @@ class LossyNodeLinks(NamespaceNetwork):
     def _on_packet(self, direction: LinkDirection, packet: bytes) -> None:
         quality = self.quality_by_direction.get(direction, TOTAL_LOSS_LINK_QUALITY)
         if self._random.random() < quality.loss_fraction:
-            self.dropped_packets += 1
+            self.dropped_packet_count += 1
         elif quality.delay_ms:
             due_at = time.monotonic() + self._random.uniform(0.5, 1.5) * quality.delay_ms / 1_000
             heapq.heappush(
@@ -153,4 +155,4 @@ class LossyNodeLinks(NamespaceNetwork):
     def _deliver(self, target: int, packet: bytes) -> None:
         with suppress(OSError):  # a full device drops packets too
             os.write(self._tun_fd_by_node[target], packet)
-            self.forwarded_packets += 1
+            self.forwarded_packet_count += 1

@@ -145,7 +145,7 @@ class _RepositoryHandler(BaseHTTPRequestHandler):
     server: CertificateRepository
 
     def do_GET(self) -> None:
-        self.server.requests.append((self.headers["Host"], self.path))
+        self.server.requested_hosts_and_paths.append((self.headers["Host"], self.path))
         self.server.is_responding.wait(30)
         content = self.server.files.get(self.path)
         body = content if isinstance(content, bytes) else b""
@@ -169,7 +169,7 @@ class CertificateRepository(ThreadingHTTPServer):
         if tls is not None:
             self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.files: dict[str, bytes | str] = {}
-        self.requests: list[tuple[str, str]] = []  # (Host, path)
+        self.requested_hosts_and_paths: list[tuple[str, str]] = []  # (Host, path)
         self.is_responding = threading.Event()
         self.is_responding.set()
         self._thread = threading.Thread(target=self.serve_forever, args=(0.01,))

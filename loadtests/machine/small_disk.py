@@ -48,6 +48,6 @@ def fill_disk(directory: Path) -> int:
     return allocated
 
 
-def free_disk_space(directory: Path) -> None:
+def release_filled_disk_space(directory: Path) -> None:
     """Free the space allocated by `fill_disk`."""
     (directory / FILLER_FILE_NAME).unlink()

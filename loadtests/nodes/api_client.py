@@ -7,7 +7,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 from typing import Any, Final, NamedTuple
 
-TOKEN: Final = "token-for-tests"
+API_BEARER_TOKEN: Final = "token-for-tests"
 
 
 class ApiResponse(NamedTuple):
@@ -16,9 +16,9 @@ class ApiResponse(NamedTuple):
     headers: dict[str, str]
 
 
-def control_settings(port: int) -> str:
+def build_control_section_toml(port: int) -> str:
     """Return the `[control]` section that enables the API on a loopback port."""
-    return f'[control]\nhttp = "127.0.0.1:{port}"\napi_token = "{TOKEN}"\n'
+    return f'[control]\nhttp = "127.0.0.1:{port}"\napi_token = "{API_BEARER_TOKEN}"\n'
 
 
 class ApiClient:
@@ -33,7 +33,7 @@ class ApiClient:
         """Send a request for a path below /api/v1. A body that is not `bytes` is sent as JSON."""
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body).encode()
-        all_headers = {"Authorization": f"Bearer {TOKEN}", **(headers or {})}
+        all_headers = {"Authorization": f"Bearer {API_BEARER_TOKEN}", **(headers or {})}
         with closing(HTTPConnection("127.0.0.1", self.port, timeout=60)) as connection:
             connection.request(method, f"/api/v1/{path}", body, all_headers)
             response = connection.getresponse()
@@ -42,7 +42,9 @@ class ApiClient:
             response.status, json.loads(data) if data else None, dict(response.headers)
         )
 
-    def expect(self, status: int, method: str, path: str, body: Any = None) -> Any:
+    def request_and_assert_status(
+        self, status: int, method: str, path: str, body: Any = None
+    ) -> Any:
         """Send a request, assert its status, and return the response body."""
         reply = self.request(method, path, body)
         assert reply.status == status, (method, path, reply)

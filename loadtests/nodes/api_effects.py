@@ -43,7 +43,7 @@ DID_PHONE_NUMBER: Final = "+12125550100"
 Address = tuple[str, int]
 
 
-def routing_settings(directory: Path) -> str:
+def write_policy_and_build_settings(directory: Path) -> str:
     """Write the test policy into a directory and return the settings that it needs."""
     script = directory / "api_policy.py"
     script.write_text(POLICY)
@@ -73,7 +73,7 @@ class ProvisioningEffectsCheck:
         with self._exit_stack:
             self._check_user_provisioning()
             self._check_domain_provisioning()
-            self._check_address_provisioning()
+            self._check_ip_group_provisioning()
             self._check_alias_provisioning()
             self._check_route_provisioning()
             self._check_deleted_user()
@@ -81,77 +81,89 @@ class ProvisioningEffectsCheck:
     def _check_user_provisioning(self) -> None:
         # caches "no such user"
         self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "first")
-        self.api.expect(201, "PUT", f"users/{ALICE_AOR}", {"password": "first"})
+        self.api.request_and_assert_status(201, "PUT", f"users/{ALICE_AOR}", {"password": "first"})
         self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "first")
-        self.api.expect(200, "PUT", f"users/{ALICE_AOR}", {"password": "second"})
+        self.api.request_and_assert_status(200, "PUT", f"users/{ALICE_AOR}", {"password": "second"})
         self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "first")
         self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "second")
-        self.api.expect(200, "PUT", f"users/{ALICE_AOR}", {})
+        self.api.request_and_assert_status(200, "PUT", f"users/{ALICE_AOR}", {})
         self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "second")
         ha1 = hashlib.md5(b"alice:example.com:third").hexdigest()
         users = [{"id": ALICE_AOR, "ha1": ha1}, {"id": "bob@example.com", "password": "bob's"}]
-        self.api.expect(200, "PATCH", "users", {"put": users})
+        self.api.request_and_assert_status(200, "PATCH", "users", {"put": users})
         self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "second")
         self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "third")
         self._expect_on_all_nodes(True, self._can_register, "bob@example.com", "bob's")
 
     def _check_domain_provisioning(self) -> None:
-        self.api.expect(201, "PUT", "users/bob@example.net", {"password": "tenant"})
+        self.api.request_and_assert_status(
+            201, "PUT", "users/bob@example.net", {"password": "tenant"}
+        )
         self._expect_on_all_nodes(421, self._register, "bob@example.net", "tenant")
-        self.api.expect(201, "PUT", "domains/example.net", {})
+        self.api.request_and_assert_status(201, "PUT", "domains/example.net", {})
         self._expect_on_all_nodes(200, self._register, "bob@example.net", "tenant")
-        self.api.expect(204, "DELETE", "domains/example.net")
+        self.api.request_and_assert_status(204, "DELETE", "domains/example.net")
         self._expect_on_all_nodes(421, self._register, "bob@example.net", "tenant")
 
-    def _check_address_provisioning(self) -> None:
-        self._expect_on_all_nodes("403", self._call, "nobody")
-        self.api.expect(201, "PUT", "addresses/7", {"addresses": [{"ip": "127.0.0.0/8"}]})
-        self._expect_on_all_nodes("404", self._call, "nobody")
-        self.api.expect(204, "DELETE", "addresses/7")
-        self._expect_on_all_nodes("403", self._call, "nobody")
+    def _check_ip_group_provisioning(self) -> None:
+        self._expect_on_all_nodes("403", self._dial_and_describe_outcome, "nobody")
+        self.api.request_and_assert_status(
+            201, "PUT", "addresses/7", {"addresses": [{"ip": "127.0.0.0/8"}]}
+        )
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "nobody")
+        self.api.request_and_assert_status(204, "DELETE", "addresses/7")
+        self._expect_on_all_nodes("403", self._dial_and_describe_outcome, "nobody")
         group = {"id": "7", "addresses": [{"ip": "127.0.0.1"}]}
-        self.api.expect(200, "PATCH", "addresses", {"put": [group]})
-        self._expect_on_all_nodes("404", self._call, "nobody")
+        self.api.request_and_assert_status(200, "PATCH", "addresses", {"put": [group]})
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "nobody")
 
     def _check_alias_provisioning(self) -> None:
         path = f"aliases/{DID_PHONE_NUMBER}@example.com"
-        self._expect_on_all_nodes("404", self._call, DID_PHONE_NUMBER)
-        self.api.expect(201, "PUT", path, {"user": "bob@example.com"})
-        self._expect_on_all_nodes("bob got bob", self._call, DID_PHONE_NUMBER)
-        self.api.expect(204, "DELETE", path)
-        self._expect_on_all_nodes("404", self._call, DID_PHONE_NUMBER)
-        self.api.expect(201, "PUT", path, {"user": "bob@example.com"})
-        self._expect_on_all_nodes("bob got bob", self._call, DID_PHONE_NUMBER)
-        self.api.expect(200, "PUT", path, {"user": ALICE_AOR})
-        self._expect_on_all_nodes("alice got alice", self._call, DID_PHONE_NUMBER)
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, DID_PHONE_NUMBER)
+        self.api.request_and_assert_status(201, "PUT", path, {"user": "bob@example.com"})
+        self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, DID_PHONE_NUMBER)
+        self.api.request_and_assert_status(204, "DELETE", path)
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, DID_PHONE_NUMBER)
+        self.api.request_and_assert_status(201, "PUT", path, {"user": "bob@example.com"})
+        self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, DID_PHONE_NUMBER)
+        self.api.request_and_assert_status(200, "PUT", path, {"user": ALICE_AOR})
+        self._expect_on_all_nodes(
+            "alice got alice", self._dial_and_describe_outcome, DID_PHONE_NUMBER
+        )
 
     def _check_route_provisioning(self) -> None:
         north, south = (f"sip:{self.phones[name].address}" for name in ("north", "south"))
         gateways = [{"id": "north", "address": north}, {"id": "south", "address": south}]
-        self.api.expect(200, "PATCH", "gateways", {"put": gateways})
+        self.api.request_and_assert_status(200, "PATCH", "gateways", {"put": gateways})
         rule = {"gateways": [{"name": "north"}, {"name": "south"}]}
-        self.api.expect(201, "PUT", "routes/0/49", {"rules": [rule]})
-        self._expect_on_all_nodes("north got 4930123", self._call, "4930123")
-        self.api.expect(200, "PUT", "gateways/north", {"address": north, "strip": 2, "prefix": "0"})
-        self._expect_on_all_nodes("north got 030123", self._call, "4930123")
-        self.api.expect(200, "PUT", "gateways/north", {"address": north, "enabled": False})
-        self._expect_on_all_nodes("south got 4930123", self._call, "4930123")
-        self.api.expect(409, "DELETE", "gateways/north")
-        self.api.expect(204, "DELETE", "routes/0/49")
-        self._expect_on_all_nodes("404", self._call, "4930123")
-        self.api.expect(204, "DELETE", "gateways/north")
+        self.api.request_and_assert_status(201, "PUT", "routes/0/49", {"rules": [rule]})
+        self._expect_on_all_nodes("north got 4930123", self._dial_and_describe_outcome, "4930123")
+        self.api.request_and_assert_status(
+            200, "PUT", "gateways/north", {"address": north, "strip": 2, "prefix": "0"}
+        )
+        self._expect_on_all_nodes("north got 030123", self._dial_and_describe_outcome, "4930123")
+        self.api.request_and_assert_status(
+            200, "PUT", "gateways/north", {"address": north, "enabled": False}
+        )
+        self._expect_on_all_nodes("south got 4930123", self._dial_and_describe_outcome, "4930123")
+        self.api.request_and_assert_status(409, "DELETE", "gateways/north")
+        self.api.request_and_assert_status(204, "DELETE", "routes/0/49")
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "4930123")
+        self.api.request_and_assert_status(204, "DELETE", "gateways/north")
 
     def _check_deleted_user(self) -> None:
-        self.api.expect(201, "PUT", "domains/example.net", {})
-        self._expect_on_all_nodes("bob got bob", self._call, "sip:bob@example.net")
-        self.api.expect(204, "DELETE", "users/bob@example.net")
-        self._expect_on_all_nodes("404", self._call, "sip:bob@example.net")
-        self._expect_on_all_nodes("bob got bob", self._call, "bob")
-        self._expect_on_all_nodes("alice got alice", self._call, "alice")
-        self.api.expect(204, "DELETE", f"users/{ALICE_AOR}")
+        self.api.request_and_assert_status(201, "PUT", "domains/example.net", {})
+        self._expect_on_all_nodes(
+            "bob got bob", self._dial_and_describe_outcome, "sip:bob@example.net"
+        )
+        self.api.request_and_assert_status(204, "DELETE", "users/bob@example.net")
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "sip:bob@example.net")
+        self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, "bob")
+        self._expect_on_all_nodes("alice got alice", self._dial_and_describe_outcome, "alice")
+        self.api.request_and_assert_status(204, "DELETE", f"users/{ALICE_AOR}")
         self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "third")
-        self._expect_on_all_nodes("404", self._call, "alice")
-        self._expect_on_all_nodes("404", self._call, DID_PHONE_NUMBER)
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "alice")
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, DID_PHONE_NUMBER)
 
     def _expect_on_all_nodes(
         self, expected: object, probe: Callable[..., object], *values: str
@@ -183,19 +195,19 @@ class ProvisioningEffectsCheck:
         for _ in range(3):  # no credentials, the strongest algorithm, MD5
             authorization = credentials.authorization_header("REGISTER", uri, "cnonce")
             headers = f"Contact: {phone.contact}\r\n{authorization}"
-            phone.send(phone.request("REGISTER", uri, headers=headers), node)
+            phone.send(phone.build_request("REGISTER", uri, headers=headers), node)
             response = phone.receive_final_response("REGISTER")
             if not credentials.store_challenge(response):
                 break
         return response.status
 
-    def _call(self, node: Address, number: str) -> str:
+    def _dial_and_describe_outcome(self, node: Address, number: str) -> str:
         """Call a number and describe where the call arrived: the receiving phone and the
         Request-URI user, or else the final status.
         """
         caller = self.phones["caller"]
         caller.server = node
-        invite, outcome = caller.invite(number), ""
+        invite, outcome = caller.build_invite(number), ""
         call_id = Packet(invite.encode()).get("call-id")
         caller.send(invite)
         by_socket = {phone.sock: phone for phone in self.phones.values()}

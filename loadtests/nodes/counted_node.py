@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 
 from loadtests.databases.subscribers import PASSWORD
 from loadtests.nodes import counted_worker
-from loadtests.nodes.counted_worker import SDP, ValgrindCounter, WorkerBenchmark
+from loadtests.nodes.counted_worker import SDP, ValgrindInstructionCounter, WorkerBenchmark
 from loadtests.nodes.setups import settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.features.lookups.http_lookup import HttpLookupRequest, encode_http_result
-from proxy.features.lookups.typed_columns import column_to_typed_field
+from proxy.features.lookups.typed_columns import encode_sql_value_with_type
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.sip.address import Address
@@ -46,27 +46,29 @@ from workers.udp import event_loop, process
 DIALOG_CAPACITY: Final = 256
 AUTH_SETTINGS: Final = "cache_ttl = 86_400\nstale_seconds = 86_400\n"  # outlasts all waves
 UNUSED_CARRIER_ADDRESS: Final = "127.0.9.251:5060"  # for calls to phones
-WORKER_PROCESS_TABLE_INDEX, TIMEKEEPER_PROCESS_TABLE_INDEX = 1, 2  # in the process table
+WORKER_ROW_IN_PROCESS_TABLE, TIMEKEEPER_ROW_IN_PROCESS_TABLE = 1, 2  # in the process table
 
 
-class CallKind(NamedTuple):
+class BenchmarkCallScenario(NamedTuple):
     """A type of call for the instruction count benchmark: the dialled prefix, the server
     configuration and additional policy code.
     """
 
     dialled_prefix: str
-    setup: str = "provider"  # or "trunk", or a source of lookup.py: "sql" or "http"
+    server_config_name: str = "provider"  # or "trunk", or a source of lookup.py: "sql" or "http"
     policy_statement: str = ""  # added to the tutorial's policy
 
 
-CALL_KINDS_BY_OPERATION: Final = {
-    "provider-phone": CallKind(SUBSCRIBER_NUMBER_PREFIX),
-    "provider-carrier": CallKind("+4989123"),
-    "provider-hidden": CallKind("+4989123", policy_statement="request.hide_topology()"),
-    "media": CallKind("+4989123", policy_statement="request.anchor_media()"),
-    "trunk": CallKind("089123", "trunk"),
-    "sql": CallKind("089123", "sql"),
-    "http": CallKind("089123", "http"),
+CALL_SCENARIOS_BY_BENCHMARK_NAME: Final = {
+    "provider-phone": BenchmarkCallScenario(SUBSCRIBER_NUMBER_PREFIX),
+    "provider-carrier": BenchmarkCallScenario("+4989123"),
+    "provider-hidden": BenchmarkCallScenario(
+        "+4989123", policy_statement="request.hide_topology()"
+    ),
+    "media": BenchmarkCallScenario("+4989123", policy_statement="request.anchor_media()"),
+    "trunk": BenchmarkCallScenario("089123", "trunk"),
+    "sql": BenchmarkCallScenario("089123", "sql"),
+    "http": BenchmarkCallScenario("089123", "http"),
 }
 
 
@@ -75,12 +77,18 @@ class NodeBenchmark(WorkerBenchmark):
     timekeeper process, which writes CDRs and history.
     """
 
-    hosts = ("127.0.0.1", "127.0.0.1", "127.0.0.2")  # a gateway is recognized by its IP address
+    server_phone_and_callee_ips = (
+        "127.0.0.1",
+        "127.0.0.1",
+        "127.0.0.2",
+    )  # a gateway is recognized by its IP address
 
-    def create_loop(self, directory: Path, operation: str) -> event_loop.WorkerEventLoop:
+    def create_worker_event_loop(
+        self, directory: Path, operation: str
+    ) -> event_loop.WorkerEventLoop:
         """Create the worker and the timekeeper from a configuration file."""
         self.kind, self.relay = (
-            CALL_KINDS_BY_OPERATION[operation],
+            CALL_SCENARIOS_BY_BENCHMARK_NAME[operation],
             counted_worker.open_socket("127.0.0.1"),
         )
         self.lookups = Mailbox.open(1 << 16)
@@ -94,7 +102,7 @@ class NodeBenchmark(WorkerBenchmark):
         tables = open_shared_tables(config, log)
         # otherwise the fake clocks would look like a step of the real clock
         if tables.dialogs is not None:
-            SteadyClock(tables.dialogs).start(counted_worker.WALL_MS, 0)
+            SteadyClock(tables.dialogs).start(counted_worker.START_UNIX_TIME_MS, 0)
         wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK)
         common_fields = {
             **dict.fromkeys(("stream_tables", "clusterer_mailbox")),
@@ -109,20 +117,20 @@ class NodeBenchmark(WorkerBenchmark):
             "listener_ids_by_draining_worker": {},
             "predecessor_last_heartbeat_at": 1.0,
             "inbox_eventfds": [wakeup_fd] * len(tables.inboxes),
-            "change_reader_eventfds": [wakeup_fd] * MAX_RING_READERS,
-            "sockets": [[self.server.fileno()]],
-            "neighbour_worker_sockets": [[]],
-            "listeners": [Address.parse(b"127.0.0.1", self.server.getsockname()[1])],
+            "eventfds_of_change_readers": [wakeup_fd] * MAX_RING_READERS,
+            "sockets": [[self.server_socket.fileno()]],
+            "other_worker_sockets_by_fd": [[]],
+            "listeners": [Address.parse(b"127.0.0.1", self.server_socket.getsockname()[1])],
             "secret": bytes(32),
             "config_reload_state": SharedConfigReloadState(),
             "policy_bytecode": compile_script(config.routing.script),
         }
         self.process_context = ChildProcessContext(
-            lambda: None, process_table_row=WORKER_PROCESS_TABLE_INDEX, **common_fields
+            lambda: None, process_table_row=WORKER_ROW_IN_PROCESS_TABLE, **common_fields
         )
         self.udp = process.UdpWorker(self.process_context)
         timekeeper = ChildProcessContext(
-            lambda: None, process_table_row=TIMEKEEPER_PROCESS_TABLE_INDEX, **common_fields
+            lambda: None, process_table_row=TIMEKEEPER_ROW_IN_PROCESS_TABLE, **common_fields
         )
         self.history = EventHistoryWriter(timekeeper)
         self.dialogs = DialogMaintenance(timekeeper, self.history)
@@ -130,7 +138,7 @@ class NodeBenchmark(WorkerBenchmark):
         return self.udp.loop
 
     def _write_config(self, directory: Path, has_media: bool) -> Path:
-        if self.kind.setup == "provider":
+        if self.kind.server_config_name == "provider":
             policy = settings.provider_policy(self.kind.policy_statement)
             carrier = (
                 UNUSED_CARRIER_ADDRESS
@@ -138,14 +146,16 @@ class NodeBenchmark(WorkerBenchmark):
                 else self.callee_hostport
             )
             sections = settings.provider_settings(carrier, DIALOG_CAPACITY, AUTH_SETTINGS)
-        elif self.kind.setup == "trunk":
+        elif self.kind.server_config_name == "trunk":
             policy, sections = (
                 settings.trunk_policy(),
                 settings.trunk_settings(self.callee_hostport, DIALOG_CAPACITY),
             )
         else:
             policy, sections = (
-                settings.lookup_policy(self.kind.setup, "127.0.0.1", self.callee_hostport),
+                settings.build_gateway_lookup_policy(
+                    self.kind.server_config_name, "127.0.0.1", self.callee_hostport
+                ),
                 "",
             )
         if has_media:
@@ -162,20 +172,22 @@ class NodeBenchmark(WorkerBenchmark):
         )
         return path
 
-    def prepare_calls(self) -> None:
+    def set_up_before_first_call(self) -> None:
         """Let the worker load the data that it reads from the database at startup. If the benchmark
         calls subscribers, also register their phones.
         """
         for _ in range(10):  # the lists are queried, published and applied in steps
-            self.exchange_datagrams([], self.phone)
+            self.exchange_datagrams([], self.phone_socket)
             self.advance_clocks(1.0)
         # From here on, these would run once per wave instead of once per thousands of calls.
-        self.loop.once_per_second_tasks.clear()
-        self.loop.timeout_check_callbacks.clear()
+        self.worker_event_loop.once_per_second_tasks.clear()
+        self.worker_event_loop.timeout_check_callbacks.clear()
         if self.kind.dialled_prefix != SUBSCRIBER_NUMBER_PREFIX:
             return
         users = [f"{SUBSCRIBER_NUMBER_PREFIX}{i}" for i in range(self.batch_size)]
-        challenges = self.exchange_datagrams([self._register(u, 1) for u in users], self.callee)[1]
+        challenges = self.exchange_datagrams(
+            [self._register(u, 1) for u in users], self.callee_socket
+        )[1]
         authenticated = []
         for challenge in challenges:
             user = re.findall(r"c17f3-([^@]+)", challenge)[0]
@@ -183,7 +195,7 @@ class NodeBenchmark(WorkerBenchmark):
                 parse(challenge.encode()), "REGISTER", "sip:example.com", user, PASSWORD
             )
             authenticated.append(self._register(user, 2, line + "\r\n"))
-        self.exchange_datagrams(authenticated, self.callee)
+        self.exchange_datagrams(authenticated, self.callee_socket)
 
     def _register(self, user: str, cseq: int, authorization: str = "") -> str:
         contact = (
@@ -202,8 +214,8 @@ class NodeBenchmark(WorkerBenchmark):
         receives.
         """
         invites = [self._build_invite(f"{batch_number}.{i}", 1) for i in range(self.batch_size)]
-        challenges, received = self.exchange_datagrams(invites, self.phone)
-        if self.kind.setup != "provider":
+        challenges, received = self.exchange_datagrams(invites, self.phone_socket)
+        if self.kind.server_config_name != "provider":
             return received
         retries = []
         for challenge in challenges:
@@ -216,7 +228,7 @@ class NodeBenchmark(WorkerBenchmark):
                 ack.replace("z9hG4bKA", "z9hG4bKI"),
                 self._build_invite(call, 2, line + "\r\n"),
             ]
-        return self.exchange_datagrams(retries, self.phone)[1]
+        return self.exchange_datagrams(retries, self.phone_socket)[1]
 
     def _request_uri_and_caller(self, call: str) -> tuple[str, str]:
         """Return the Request-URI and the caller's user name for a call.
@@ -247,15 +259,19 @@ class NodeBenchmark(WorkerBenchmark):
         while self._respond_to_queries() or self._respond_to_http_lookups():
             super().run_profiled_loop_iteration()
         while self._respond_to_rtpengine():
-            self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
-            for read_responses in self.loop.read_handler_by_fd.values():
+            self.valgrind_counter.send_request_to_valgrind(
+                ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
+            )
+            for read_responses in self.worker_event_loop.read_handler_by_fd.values():
                 read_responses()
-            self.loop.run_iteration()
-            self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
+            self.worker_event_loop.run_iteration()
+            self.valgrind_counter.send_request_to_valgrind(
+                ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
+            )
 
     def _respond_to_queries(self) -> bool:
         """Answer the worker's database queries; return True if there were any."""
-        messages = self.process_context.tables.storage_queries.pop_batch(1_000)
+        messages = self.process_context.tables.storage_query_inbox.pop_batch(1_000)
         for message in messages:
             query = queries.decode_storage_query(message[3])
             result = queries.QueryResultPart(
@@ -302,20 +318,26 @@ class NodeBenchmark(WorkerBenchmark):
         if not self.process_context.config.dialog.enabled:
             return
         cdrs_before = self._count_cdrs()
-        self._run_timekeeper()
-        if not self.loop.inbox.is_empty:  # the worker is asked to delete the media sessions first
+        self._write_history_and_cdrs()
+        if (
+            not self.worker_event_loop.ipc_inbox.is_empty
+        ):  # the worker is asked to delete the media sessions first
             self.run_profiled_loop_iteration()
             self.advance_clocks(counted_worker.TRANSACTION_EXPIRY_WAIT_S)
-            self._run_timekeeper()
+            self._write_history_and_cdrs()
         if (new_cdrs := self._count_cdrs() - cdrs_before) != self.batch_size:
             raise SystemExit(f"{new_cdrs} CDRs were written for {self.batch_size} calls")
 
-    def _run_timekeeper(self) -> None:
+    def _write_history_and_cdrs(self) -> None:
         wall_ms = event_loop.time.time_ns() // 1_000_000  # type: ignore[attr-defined]
-        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
+        self.valgrind_counter.send_request_to_valgrind(
+            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
+        )
         self.history.tick(self.now, wall_ms)
         self.dialogs.tick(self.now, wall_ms)
-        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
+        self.valgrind_counter.send_request_to_valgrind(
+            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
+        )
 
     def close(self) -> None:
         """Close all sockets."""
@@ -333,7 +355,7 @@ def _result_rows_for_query(query: queries.StorageQuery, gateway: str) -> list[qu
         ha1 = md5(b"%b:example.com:%b" % (user, PASSWORD.encode())).hexdigest().encode()
         return [[user, b"example.com", b"", ha1, b"", b"", None]]
     if query.kind == queries.QueryKind.POLICY_SQL_QUERY_WITH_TYPES:
-        return [[b"gateway"], [column_to_typed_field(gateway)]]
+        return [[b"gateway"], [encode_sql_value_with_type(gateway)]]
     if query.kind == queries.QueryKind.READ_ADDRESS_TABLE:
         return [
             [b"1", address.encode(), b"32", b"0", b"any", None, b"pbx%d" % number]

@@ -20,14 +20,14 @@ from typing import Any, Final
 
 from loadtests.machine.certificates import generate_certificate
 from loadtests.nodes import counted_worker
-from loadtests.nodes.counted_node import CALL_KINDS_BY_OPERATION, NodeBenchmark
+from loadtests.nodes.counted_node import CALL_SCENARIOS_BY_BENCHMARK_NAME, NodeBenchmark
 from loadtests.nodes.counted_worker import (
     TRANSACTION_EXPIRY_WAIT_S,
-    ValgrindCounter,
+    ValgrindInstructionCounter,
     WorkerBenchmark,
 )
 from loadtests.phones.streaming import (
-    OPERATION_BY_MODE,
+    BENCHMARK_OPERATION_BY_NAME,
     StreamPhone,
     insecure_tls_context,
     register_all_phones,
@@ -72,7 +72,7 @@ class SocketThatRunsServerLoops:
                 self.sock.setblocking(True)
 
 
-class StreamBenchmark(WorkerBenchmark):
+class TcpTlsBenchmark(WorkerBenchmark):
     """A benchmark setup: a worker, the event loop that handles TCP and TLS connections, and phones
     that connect to it.
     """
@@ -87,31 +87,35 @@ class StreamBenchmark(WorkerBenchmark):
         self.listener = StreamListener(FIRST_STREAM_LISTENER_ID, transport, endpoint, sock)
         flows, self.mailbox = FlowTable.create(0, 7), Mailbox.open(UNREACHABLY_HIGH_CAPACITY)
         flows.reset()
-        worker = self.loop.worker
-        worker.identity = ServerIdentity(
+        worker = self.worker_event_loop.worker
+        worker.server_identity = ServerIdentity(
             [address(self.server_hostport)], (b"example.com",), (self.listener.address,)
         )
-        worker.flow_tables = FlowTables([flows])
-        streams: Any = SimpleNamespace(flow_tables=worker.flow_tables, mailboxes=[self.mailbox])
-        self.loop.stream_sender = StreamSender(streams)
-        self.streams = self._create_streams_loop(directory, flows)
-        self.streams.set_accepting(True)
-        self.streams.poller.register(self.mailbox.eventfd, select.EPOLLIN)
+        worker.open_connection_tables = FlowTables([flows])
+        streams: Any = SimpleNamespace(
+            flow_tables=worker.open_connection_tables, outgoing_message_queues=[self.mailbox]
+        )
+        self.worker_event_loop.stream_sender = StreamSender(streams)
+        self.tcp_tls_event_loop = self._create_tcp_tls_event_loop(directory, flows)
+        self.tcp_tls_event_loop.set_accepting(True)
+        self.tcp_tls_event_loop.poller.register(self.mailbox.eventfd, select.EPOLLIN)
 
-    def _create_streams_loop(self, directory: Path, flows: FlowTable) -> event_loop.StreamLoop:
-        counters, certificates = self.loop.worker.counters, None
+    def _create_tcp_tls_event_loop(
+        self, directory: Path, flows: FlowTable
+    ) -> event_loop.StreamLoop:
+        counters, certificates = self.worker_event_loop.worker.counters, None
         if self.transport == TLS:
             generate_certificate(directory)
             pair = TlsSettings(certificate=directory / "server.crt", key=directory / "server.key")
             certificates = TlsContexts(pair)
         tables = SimpleNamespace(
             worker_table=None,
-            inboxes=[self.loop.inbox],
-            call_id_shards=self.loop.dispatcher.shard_table,
+            inboxes=[self.worker_event_loop.ipc_inbox],
+            worker_by_call_id_shard=self.worker_event_loop.call_dispatcher.call_id_shard_table,
             process_table=SimpleNamespace(counters=lambda slot: counters),
         )
         process_context: Any = SimpleNamespace(
-            tables=tables, process_table_row=0, inbox_eventfds=[self.loop.wake_fd]
+            tables=tables, process_table_row=0, inbox_eventfds=[self.worker_event_loop.wake_fd]
         )
         null_log: Any = SimpleNamespace(debug=lambda *_, **__: None)
         limits = StreamLimits(
@@ -144,12 +148,16 @@ class StreamBenchmark(WorkerBenchmark):
         """Run one iteration of the event loops of the TCP/TLS process and of the worker, and count
         their instructions.
         """
-        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
-        self.streams.run_iteration(self.streams.wait_for_events(0.0))
-        self.loop.max_sleep_s = 0.0
-        self.loop.wait_for_events()
-        self.loop.run_iteration()
-        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
+        self.valgrind_counter.send_request_to_valgrind(
+            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
+        )
+        self.tcp_tls_event_loop.run_iteration(self.tcp_tls_event_loop.wait_for_events(0.0))
+        self.worker_event_loop.max_next_sleep_s = 0.0
+        self.worker_event_loop.wait_for_events()
+        self.worker_event_loop.run_iteration()
+        self.valgrind_counter.send_request_to_valgrind(
+            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
+        )
 
     def connect_new_phone(self) -> StreamPhone:
         """Return a new connected phone."""
@@ -180,13 +188,13 @@ class StreamBenchmark(WorkerBenchmark):
 
     def close(self) -> None:
         """Close all sockets."""
-        for connection in list(self.streams.connections.values()):
-            self.streams.close(connection, "")
+        for connection in list(self.tcp_tls_event_loop.connections.values()):
+            self.tcp_tls_event_loop.close(connection, "")
         self.listener.sock.close()
         super().close()
 
 
-def run_batches(benchmark: StreamBenchmark, mode: str, batch_count: int) -> None:
+def run_batches(benchmark: TcpTlsBenchmark, mode: str, batch_count: int) -> None:
     """Send the warm-up batches of operations, then the batches whose instructions are counted."""
     phones = [
         benchmark.connect_new_phone()
@@ -195,15 +203,19 @@ def run_batches(benchmark: StreamBenchmark, mode: str, batch_count: int) -> None
     register_all_phones(phones)
     for index in range(batch_count + WARMUP_BATCHES):
         if index == WARMUP_BATCHES:
-            benchmark.valgrind_counter.send_client_request(
-                ValgrindCounter.START_INSTRUMENTATION_REQUEST
+            benchmark.valgrind_counter.send_request_to_valgrind(
+                ValgrindInstructionCounter.START_INSTRUMENTATION_REQUEST
             )
-        OPERATION_BY_MODE[mode](phones)
+        BENCHMARK_OPERATION_BY_NAME[mode](phones)
         for _ in range(3):  # same as in `WorkerBenchmark.run_call_batch`
             benchmark.advance_clocks(TRANSACTION_EXPIRY_WAIT_S if mode == "call" else 0.6)
             benchmark.run_event_loops_once()
-    benchmark.valgrind_counter.send_client_request(ValgrindCounter.DUMP_STATS_REQUEST)
-    benchmark.valgrind_counter.send_client_request(ValgrindCounter.STOP_INSTRUMENTATION_REQUEST)
+    benchmark.valgrind_counter.send_request_to_valgrind(
+        ValgrindInstructionCounter.DUMP_STATS_REQUEST
+    )
+    benchmark.valgrind_counter.send_request_to_valgrind(
+        ValgrindInstructionCounter.STOP_INSTRUMENTATION_REQUEST
+    )
     for phone in phones:
         phone.sock.close()
 
@@ -213,19 +225,21 @@ def count_instructions(operation: str, batch_size: int, batch_count: int) -> Non
     instructions.
     """
     gc.disable()  # as in every worker
-    allocator.install()
+    allocator.install_object_allocator()
     transport, _, mode = operation.partition("-")
     with tempfile.TemporaryDirectory() as name:
         if transport not in ("tcp", "tls"):
             operation, _, batch_suffix = operation.partition("@")
             parts = batch_size // int(batch_suffix or batch_size)
-            kind = NodeBenchmark if operation in CALL_KINDS_BY_OPERATION else WorkerBenchmark
+            kind = (
+                NodeBenchmark if operation in CALL_SCENARIOS_BY_BENCHMARK_NAME else WorkerBenchmark
+            )
             benchmark = kind(Path(name), operation, batch_size // parts)
             counted_worker.run_batches(
                 benchmark, operation, batch_count * parts, WARMUP_BATCHES * parts
             )
             return
-        benchmark = StreamBenchmark(Path(name), {"tcp": TCP, "tls": TLS}[transport], batch_size)
+        benchmark = TcpTlsBenchmark(Path(name), {"tcp": TCP, "tls": TLS}[transport], batch_size)
         run_batches(benchmark, mode, batch_count)
         benchmark.close()
 

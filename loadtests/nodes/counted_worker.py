@@ -15,18 +15,18 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.api.request import Policy
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.inbox import Inbox
 from proxy.shm.shards import ShardTable
-from proxy.shm.table_ids import LOCATION
+from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.sip.message import parse
 from workers.settings.policy_script import RoutingScript, load_policy
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.wakeups import ChangeRingReaderWaker
+from workers.system.wakeups import WakerOfChangeRingReaders
 from workers.testing import policy_kit
-from workers.testing.fake_worker import WALL_MS, FakeWorker
+from workers.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
 from workers.udp import event_loop, loop_io
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import CallDispatcher
@@ -60,7 +60,7 @@ NON_CALL_OPERATIONS: Final = (
 )
 
 
-class ValgrindCounter:
+class ValgrindInstructionCounter:
     """Controls Valgrind's instruction counting from inside the measured process, through Valgrind
     client requests. These do nothing if Valgrind is not running.
     """
@@ -88,20 +88,20 @@ class ValgrindCounter:
             self.STOP_INSTRUMENTATION_REQUEST,
         )
         # Built in advance, because everything after the call that starts counting is counted.
-        self._request_arguments = {
+        self._arguments_by_valgrind_request = {
             request: self._build_request_arguments(request) for request in requests
         }
-        self._argument_addresses = {
+        self._argument_pointer_by_request = {
             request: ctypes.addressof(arguments)
-            for request, arguments in self._request_arguments.items()
+            for request, arguments in self._arguments_by_valgrind_request.items()
         }
 
     def _build_request_arguments(self, request: int) -> ctypes.Array[ctypes.c_long]:
         return (ctypes.c_long * 6)(0x43540000 + request, ctypes.addressof(self._profile_dump_name))
 
-    def send_client_request(self, request: int) -> None:
+    def send_request_to_valgrind(self, request: int) -> None:
         """Send a client request to Valgrind: toggle, dump, start or stop counting."""
-        self._client_request_function(self._argument_addresses[request])
+        self._client_request_function(self._argument_pointer_by_request[request])
 
 
 class StubDnsResolver:
@@ -114,19 +114,34 @@ class StubDnsResolver:
 class WorkerBenchmark:
     """Benchmark setup with a worker, a phone that registers and calls, and a callee."""
 
-    hosts = ("127.0.0.1", "127.0.0.1", "127.0.0.1")  # of the server, the phone and the callee
+    server_phone_and_callee_ips = (
+        "127.0.0.1",
+        "127.0.0.1",
+        "127.0.0.1",
+    )  # of the server, the phone and the callee
 
     def __init__(self, directory: Path, operation: str, batch_size: int) -> None:
-        self.valgrind_counter, self.batch_size, self.now = ValgrindCounter(), batch_size, 1_000.0
-        self.server, self.phone, self.callee = map(open_socket, self.hosts)
-        names = [sock.getsockname() for sock in (self.server, self.phone, self.callee)]
+        self.valgrind_counter, self.batch_size, self.now = (
+            ValgrindInstructionCounter(),
+            batch_size,
+            1_000.0,
+        )
+        self.server_socket, self.phone_socket, self.callee_socket = map(
+            open_socket, self.server_phone_and_callee_ips
+        )
+        names = [
+            sock.getsockname()
+            for sock in (self.server_socket, self.phone_socket, self.callee_socket)
+        ]
         self.server_hostport, self.caller_hostport, self.callee_hostport = (
             f"{host}:{port}" for host, port in names
         )
-        self.loop = self.create_loop(directory, operation)
+        self.worker_event_loop = self.create_worker_event_loop(directory, operation)
         self.advance_clocks(0.001)
 
-    def create_loop(self, directory: Path, operation: str) -> event_loop.WorkerEventLoop:
+    def create_worker_event_loop(
+        self, directory: Path, operation: str
+    ) -> event_loop.WorkerEventLoop:
         """Create a worker with the default policy and the features that `operation` needs."""
         is_tracked = operation in ("tracked", *TOPOLOGY_HIDING_ACTIONS)
         dialogs = DialogSettings(enabled=True, capacity=2_000) if is_tracked else None
@@ -139,20 +154,20 @@ class WorkerBenchmark:
             )
         worker = FakeWorker(
             *(directory, policy, (self.server_hostport,)),
-            capacity=100_000,
+            transaction_capacity=100_000,
             dialogs=dialogs,
             max_expires=REGISTER_EXPIRES_S,
         )
         if operation == "digest" or operation in REGISTER_TEMPLATE_BY_VENDOR:
             users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(self.batch_size)})
             policy_kit.enable_authentication(worker, users, Config(), directory)
-        ring, inbox = ChangeRing.create(), Inbox.create()
+        ring, inbox = TableChangeRing.create(), Inbox.create()
         wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
-        worker.location.enable_change_log(ring, LOCATION)
+        worker.location.enable_change_log(ring, LOCATION_TABLE_ID)
         shards = ShardTable.create(None, 1)
         dispatch = CallDispatcher(0, shards, [inbox], [wake_fd], worker.worker.counters)
-        sockets = [DatagramSocket(self.server.fileno(), 0)]
-        readers = ChangeRingReaderWaker(ring, [])
+        sockets = [DatagramSocket(self.server_socket.fileno(), 0)]
+        readers = WakerOfChangeRingReaders(ring, [])
         loop = event_loop.WorkerEventLoop(
             worker.core,
             sockets,
@@ -173,35 +188,45 @@ class WorkerBenchmark:
         self.now += seconds
         clock_values = {
             "monotonic": self.now,
-            "time_ns": WALL_MS * 1_000_000 + int(self.now * 1e9),
+            "time_ns": START_UNIX_TIME_MS * 1_000_000 + int(self.now * 1e9),
             "thread_time": 0.0,
         }
         clock = {name: itertools.repeat(value).__next__ for name, value in clock_values.items()}
         event_loop.time = loop_io.time = type("Clock", (), clock)  # type: ignore[attr-defined]
         if seconds > 1:
-            self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
-            self.loop.run_timers(self.now)
-            self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
-            self.loop.last_iteration_at = self.now
+            self.valgrind_counter.send_request_to_valgrind(
+                ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
+            )
+            self.worker_event_loop.run_timers(self.now)
+            self.valgrind_counter.send_request_to_valgrind(
+                ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
+            )
+            self.worker_event_loop.last_iteration_at = self.now
 
     def exchange_datagrams(
         self, datagrams: list[str], sender: socket.socket
     ) -> tuple[list[str], list[str]]:
         """Send datagrams, run one loop iteration, and return what caller and callee received."""
         for text in datagrams:
-            sender.sendto(text.encode(), self.server.getsockname())
+            sender.sendto(text.encode(), self.server_socket.getsockname())
         self.run_profiled_loop_iteration()
-        return _read_pending_datagrams(self.phone), _read_pending_datagrams(self.callee)
+        return _read_pending_datagrams(self.phone_socket), _read_pending_datagrams(
+            self.callee_socket
+        )
 
     def run_profiled_loop_iteration(self) -> None:
         """Run one iteration of the worker's event loop, and count its instructions."""
-        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
-        self.loop.run_iteration()
-        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
+        self.valgrind_counter.send_request_to_valgrind(
+            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
+        )
+        self.worker_event_loop.run_iteration()
+        self.valgrind_counter.send_request_to_valgrind(
+            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
+        )
 
     def close(self) -> None:
         """Close all sockets."""
-        for sock in (self.server, self.phone, self.callee):
+        for sock in (self.server_socket, self.phone_socket, self.callee_socket):
             sock.close()
 
     def build_request(
@@ -236,7 +261,7 @@ class WorkerBenchmark:
             self.build_request("OPTIONS", uri, f"{batch_number}.{i}", to)
             for i in range(self.batch_size)
         ]
-        return self.exchange_datagrams(requests, self.phone)[0]
+        return self.exchange_datagrams(requests, self.phone_socket)[0]
 
     def send_register_batch(
         self,
@@ -263,9 +288,9 @@ class WorkerBenchmark:
             )
             for i in range(self.batch_size)
         ]
-        return self.exchange_datagrams(requests, self.phone)[0]
+        return self.exchange_datagrams(requests, self.phone_socket)[0]
 
-    def register_in_vendor_format(
+    def send_registers_like_phone_vendor(
         self, vendor: str, cseq: int, authorization: Callable[[int], str] = lambda i: ""
     ) -> list[str]:
         """Send a batch of REGISTERs from behind NAT in one vendor's format; return the
@@ -286,9 +311,9 @@ class WorkerBenchmark:
             for name, value in substitutions.items():
                 text = text.replace(f"@{name}@", value)
             requests.append(text)
-        return self.exchange_datagrams(requests, self.phone)[0]
+        return self.exchange_datagrams(requests, self.phone_socket)[0]
 
-    def prepare_calls(self) -> None:
+    def set_up_before_first_call(self) -> None:
         """Register the phones that are called."""
         self.send_register_batch(1, self.callee_hostport)
 
@@ -310,7 +335,7 @@ class WorkerBenchmark:
             )
             for i in range(self.batch_size)
         ]
-        return self.exchange_datagrams(invites, self.phone)[1]
+        return self.exchange_datagrams(invites, self.phone_socket)[1]
 
     def run_call_batch(self, batch_number: int) -> list[str]:
         """Run a batch of complete calls, then advance time until all their state has expired."""
@@ -322,16 +347,16 @@ class WorkerBenchmark:
         ]
         answers = [
             message
-            for message in self.exchange_datagrams(responses, self.callee)[0]
+            for message in self.exchange_datagrams(responses, self.callee_socket)[0]
             if " 200 OK" in message
         ]
         for method in ("ACK", "BYE"):
             in_dialog_requests = [
                 self._build_in_dialog_request(message, method) for message in answers
             ]
-            received = self.exchange_datagrams(in_dialog_requests, self.phone)[1]
+            received = self.exchange_datagrams(in_dialog_requests, self.phone_socket)[1]
         bye_oks = [_build_response(message, "200 OK") for message in received]
-        bye_responses = self.exchange_datagrams(bye_oks, self.callee)[0]
+        bye_responses = self.exchange_datagrams(bye_oks, self.callee_socket)[0]
         self.expire_calls()
         return bye_responses
 
@@ -403,9 +428,9 @@ def run_batches(
     uri, register = "sip:example.com", benchmark.send_register_batch
     if operation in REGISTER_TEMPLATE_BY_VENDOR:
         uri = REGISTER_TEMPLATE_BY_VENDOR[operation].split()[1].replace("@DOMAIN@", "example.com")
-        register = partial(benchmark.register_in_vendor_format, operation)
+        register = partial(benchmark.send_registers_like_phone_vendor, operation)
     if calls:
-        benchmark.prepare_calls()
+        benchmark.set_up_before_first_call()
     responses = [] if calls else register(1)
     challenges = {
         int(re.findall(r"sip:u(\d+)@", text)[0]): parse(text.encode()) for text in responses
@@ -421,8 +446,8 @@ def run_batches(
 
     for batch_number in range(batch_count + warmup_batch_count):
         if batch_number == warmup_batch_count:
-            benchmark.valgrind_counter.send_client_request(
-                ValgrindCounter.START_INSTRUMENTATION_REQUEST
+            benchmark.valgrind_counter.send_request_to_valgrind(
+                ValgrindInstructionCounter.START_INSTRUMENTATION_REQUEST
             )
         if calls:
             completed = benchmark.run_call_batch(batch_number)
@@ -440,5 +465,9 @@ def run_batches(
             raise SystemExit(
                 f"{operation}: {success_count} of {benchmark.batch_size} ended correctly"
             )
-    benchmark.valgrind_counter.send_client_request(ValgrindCounter.DUMP_STATS_REQUEST)
-    benchmark.valgrind_counter.send_client_request(ValgrindCounter.STOP_INSTRUMENTATION_REQUEST)
+    benchmark.valgrind_counter.send_request_to_valgrind(
+        ValgrindInstructionCounter.DUMP_STATS_REQUEST
+    )
+    benchmark.valgrind_counter.send_request_to_valgrind(
+        ValgrindInstructionCounter.STOP_INSTRUMENTATION_REQUEST
+    )

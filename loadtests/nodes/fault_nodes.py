@@ -11,15 +11,15 @@ from typing import Any, Final
 import zmq
 
 from loadtests.machine import processes
-from loadtests.machine.lossy_links import LossyNodeLinks, link_address
+from loadtests.machine.lossy_links import LossyNodeLinks, node_ip_on_lossy_link
 from loadtests.machine.namespaces import node_static_address
 from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from proxy.errors import SipherdError
 from workers.control.client import send_command
 
-CLOCK_SHIFT_SOURCE: Final = Path(__file__).with_name("shifted_clock.c")
+CLOCK_SHIFT_C_FILE: Final = Path(__file__).with_name("shifted_clock.c")
 CLUSTER_PORT: Final = 7100
-SETTINGS: Final = """
+NODE_CONFIG_TEMPLATE: Final = """
 [node]
 id = {id}
 domains = ["{domain}"]
@@ -50,7 +50,7 @@ def build_clock_shift_library(directory: Path) -> Path:
     """Compile the library that shifts the wall clock and return its path."""
     library = directory / "shifted_clock.so"
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC"]
-    subprocess.run(["cc", *flags, "-o", str(library), str(CLOCK_SHIFT_SOURCE), "-ldl"], check=True)
+    subprocess.run(["cc", *flags, "-o", str(library), str(CLOCK_SHIFT_C_FILE), "-ldl"], check=True)
     return library
 
 
@@ -83,27 +83,29 @@ class FaultInjectionNode(Sipherd):
         key_file.write_text(keys[self.node_number][1])
         key_file.chmod(0o600)
         peer_ids = [number for number in keys if number != self.node_number]
-        settings = SETTINGS.format(
+        settings = NODE_CONFIG_TEMPLATE.format(
             id=self.node_number,
             domain=DOMAIN,
             address=self.host,
             capacity=capacity,
-            link=link_address(self.node_number),
+            link=node_ip_on_lossy_link(self.node_number),
             port=CLUSTER_PORT,
-            peers=", ".join(f'{n} = "tcp://{link_address(n)}:{CLUSTER_PORT}"' for n in peer_ids),
+            peers=", ".join(
+                f'{n} = "tcp://{node_ip_on_lossy_link(n)}:{CLUSTER_PORT}"' for n in peer_ids
+            ),
             keys=", ".join(f'{n} = "{keys[n][0]}"' for n in peer_ids),
             seed=str(self.node_number == 1).lower(),
             more=extra_settings,
         )
         self.config_path.write_text(settings)
 
-    def command(self) -> list[str]:
+    def server_command_line(self) -> list[str]:
         clock = [
             f"LD_PRELOAD={self.clock_shift_library}",
             f"CLOCK_SHIFT_FILE={self.clock_shift_file}",
         ]
         return self.lossy_links.command_in_namespace(
-            self.node_number, ["env", *clock, *super().command()]
+            self.node_number, ["env", *clock, *super().server_command_line()]
         )
 
     def wait_ready(self, deadline: float) -> None:

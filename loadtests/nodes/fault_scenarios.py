@@ -34,7 +34,7 @@ class ClusterFaultScenario:
     description: str
     inject_fault: FaultInjectionFunction
     phones_use_any_node: bool = True  # phones use any node; if False, each sticks to one node
-    settings: str = ""  # extra [cluster] settings
+    extra_cluster_toml: str = ""  # extra [cluster] settings
     # phones stop sending permanently before the fault ends
     phones_stop_before_fault_ends: bool = False
 
@@ -92,9 +92,9 @@ def freeze_last_node(
     _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Freeze all processes of the last node with SIGSTOP."""
-    nodes[-1].freeze()
+    nodes[-1].suspend_all_processes()
     time.sleep(seconds)
-    nodes[-1].thaw()
+    nodes[-1].resume_all_processes()
 
 
 def freeze_clusterer(
@@ -163,7 +163,7 @@ def kill_nodes_in_turn(
         time.sleep(1.0)
 
 
-def restart_node_without_tables(
+def restart_node_with_empty_state(
     _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Kill the last node with SIGKILL, delete its shared-memory tables and restart it. The node
@@ -289,7 +289,7 @@ ALL_SCENARIOS: Final = (
         "kill-nodes-of-3", 3, "kill -9 of each whole node in turn", kill_nodes_in_turn
     ),
     ClusterFaultScenario(
-        "emptied-node", 2, "a node and its tables are lost", restart_node_without_tables
+        "emptied-node", 2, "a node and its tables are lost", restart_node_with_empty_state
     ),
     ClusterFaultScenario(
         "clock-ahead",

@@ -19,7 +19,7 @@ from loadtests.machine.call_faults import SyscallFaultInjector
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.warm_start import ForkServerClient, PreloadedSipherd
-from loadtests.phones.phone import SDP, Phone
+from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone
 from loadtests.phones.wire import Dialog, Packet, build_request
 from proxy.errors import SipherdError
 from proxy.shm.repair import check_table_file
@@ -35,7 +35,7 @@ from workers.tables.location import LOCATION_FILE
 
 RETRANSMIT_INTERVAL_S: Final = 0.1
 RESPONSE_TIMEOUT_S: Final = 8.0
-_unique_ids = itertools.count(1)
+_unique_id_counter = itertools.count(1)
 
 
 class PhonePair:
@@ -46,7 +46,7 @@ class PhonePair:
     def __init__(self, server: tuple[str, int]) -> None:
         self.caller, self.callee = Phone("caller", server), Phone("callee", server)
         # per user, the state confirmed by the last 200
-        self.is_registered_by_user: dict[str, bool] = {}
+        self.user_to_is_registered: dict[str, bool] = {}
 
     def close(self) -> None:
         """Close both sockets."""
@@ -80,25 +80,27 @@ class PhonePair:
             return
         if packet.method == "INVITE":
             self.callee.respond(packet, 180, "Ringing")
-        self.callee.respond(packet, 200, "OK", body=SDP if packet.method == "INVITE" else "")
+        self.callee.respond(
+            packet, 200, "OK", body=SAMPLE_AUDIO_SDP if packet.method == "INVITE" else ""
+        )
 
     def register(self, user: str, expires: int = 600) -> int:
         """Send a REGISTER and return the response status, or 0 on timeout."""
         address = f"<sip:{user}@{DOMAIN}>"
         names = (f"{address};tag={user}", address)
         contact = f"Contact: <sip:{user}@{self.callee.address}>\r\nExpires: {expires}\r\n"
-        call = (f"register-{user}", next(_unique_ids))
+        call = (f"register-{user}", next(_unique_id_counter))
         text = build_request(self.caller, "REGISTER", f"sip:{DOMAIN}", *call, *names, contact)
         status = self._send_and_get_status(text)
         if status != 200:
-            self.is_registered_by_user.pop(user, None)  # state unknown
+            self.user_to_is_registered.pop(user, None)  # state unknown
         else:
-            self.is_registered_by_user[user] = expires > 0
+            self.user_to_is_registered[user] = expires > 0
         return status
 
     def send_options(self) -> int:
         """Send OPTIONS to the server and return the response status, or 0 on timeout."""
-        return self._send_and_get_status(self.caller.request("OPTIONS"))
+        return self._send_and_get_status(self.caller.build_request("OPTIONS"))
 
     def _send_and_get_status(self, text: str) -> int:
         response = self.send_request(text)
@@ -106,7 +108,7 @@ class PhonePair:
 
     def call(self, user: str) -> tuple[int, int]:
         """Make a call and return the statuses of INVITE and BYE, with 0 for no response."""
-        invite = self.caller.invite(user)
+        invite = self.caller.build_invite(user)
         final = self.send_request(invite)
         if final is None:
             return 0, 0
@@ -114,8 +116,10 @@ class PhonePair:
             self.caller.ack_failure(invite, final)
             return final.status, 0
         dialog = Dialog.for_caller(invite, final)
-        self.caller.send(dialog.request(self.caller, "ACK"))
-        return 200, self._send_and_get_status(dialog.request(self.caller, "BYE", dialog.cseq + 1))
+        self.caller.send(dialog.build_in_dialog_request(self.caller, "ACK"))
+        return 200, self._send_and_get_status(
+            dialog.build_in_dialog_request(self.caller, "BYE", dialog.cseq + 1)
+        )
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -128,8 +132,8 @@ MAX_CRASHES: Final = 3  # crashes per server; with more in quick succession, res
 OPTIONS_PROBE_COUNT: Final = 4
 COMMAND_TIMEOUT_S: Final = 5.0  # control command timeout
 # users registered once and never changed
-INITIAL_USERS: Final = [f"before{number}" for number in range(10)]
-SETTINGS: Final = """
+PREREGISTERED_USER_NAMES: Final = [f"before{number}" for number in range(10)]
+BASE_SERVER_CONFIG_TEMPLATE: Final = """
 [dialog]
 enabled = true
 capacity = 1000
@@ -137,7 +141,7 @@ cdr_file = "{folder}/cdr.jsonl"
 [log]
 level = "info"
 """
-SQLITE_SETTINGS: Final = """
+SQLITE_CONFIG_TEMPLATE: Final = """
 [storage]
 urls = ["sqlite:///{folder}/sipherd.db"]
 mode = "single-instance-sql-write-through"
@@ -171,7 +175,7 @@ class SyscallFaultTestBench:
     def __init__(
         self, fault_injector: SyscallFaultInjector, fork_server: ForkServerClient, directory: Path
     ) -> None:
-        self.fault_injector, self._fork_server, self._directory = (
+        self.fault_injector, self._preloaded_server_launcher, self._directory = (
             fault_injector,
             fork_server,
             directory,
@@ -181,7 +185,7 @@ class SyscallFaultTestBench:
         self.phone_pair = PhonePair(("127.0.0.1", self.port))
         self.uses_database = False
         self._crash_count = 0
-        self._log_offset = 0
+        self._log_offset_at_scenario_start = 0
         self._created_server_count = 0
         self._killed_server_runtime_dir: Path | None = None
 
@@ -197,15 +201,23 @@ class SyscallFaultTestBench:
         self._created_server_count += 1
         directory = self._directory / str(self._created_server_count)
         directory.mkdir()
-        settings = (SETTINGS + (SQLITE_SETTINGS if uses_database else "")).format(folder=directory)
+        settings = (
+            BASE_SERVER_CONFIG_TEMPLATE + (SQLITE_CONFIG_TEMPLATE if uses_database else "")
+        ).format(folder=directory)
         if uses_database:
             create_tables(f"sqlite:///{directory}/sipherd.db")
-        self.server = PreloadedSipherd(self._fork_server, directory, settings, self.port)
+        self.server = PreloadedSipherd(
+            self._preloaded_server_launcher, directory, settings, self.port
+        )
         if old_runtime_dir is not None:
             shutil.copytree(old_runtime_dir, self.server.runtime_dir, dirs_exist_ok=True)
-        self.uses_database, self._crash_count, self._log_offset = uses_database, 0, 0
-        self.phone_pair.is_registered_by_user = (
-            dict.fromkeys(INITIAL_USERS, True) if old_runtime_dir is not None else {}
+        self.uses_database, self._crash_count, self._log_offset_at_scenario_start = (
+            uses_database,
+            0,
+            0,
+        )
+        self.phone_pair.user_to_is_registered = (
+            dict.fromkeys(PREREGISTERED_USER_NAMES, True) if old_runtime_dir is not None else {}
         )
         return self.server
 
@@ -220,7 +232,7 @@ class SyscallFaultTestBench:
         server = self.new_server(uses_database)
         server.start_without_waiting()
         assert server.wait_until_running(START_TIMEOUT_S), server.log
-        for user in INITIAL_USERS:
+        for user in PREREGISTERED_USER_NAMES:
             assert self.phone_pair.register(user) == 200, server.log
         return server
 
@@ -257,13 +269,13 @@ class SyscallFaultTestBench:
         assert self.server is not None
         return self.server
 
-    def mark_log_position(self) -> None:
+    def mark_scenario_start_in_log(self) -> None:
         """Remember the current end of the log as the start of the next scenario."""
-        self._log_offset = len(self.current_server.log)
+        self._log_offset_at_scenario_start = len(self.current_server.log)
 
-    def log_since_mark(self) -> str:
-        """Return the log written since `mark_log_position`."""
-        return self.current_server.log[self._log_offset :]
+    def log_since_scenario_start(self) -> str:
+        """Return the log written since `mark_scenario_start_in_log`."""
+        return self.current_server.log[self._log_offset_at_scenario_start :]
 
     def child_pids_by_title(self) -> dict[str, int]:
         """Return the PIDs of the supervisor's children by process title."""
@@ -304,7 +316,7 @@ class SyscallFaultTestBench:
 
     def check_recovery(self, outcome: FaultOutcome) -> None:
         """Check that the server has recovered from a fault, and record problems in `outcome`."""
-        text = self.log_since_mark()
+        text = self.log_since_scenario_start()
         crashes = len(_CRASH_LINE_PATTERN.findall(text))
         if has_traceback(text):
             outcome.problems.append("the log has a traceback")
@@ -314,7 +326,7 @@ class SyscallFaultTestBench:
             )
         else:
             outcome.problems += self._find_service_problems()
-            crashes = len(_CRASH_LINE_PATTERN.findall(self.log_since_mark()))
+            crashes = len(_CRASH_LINE_PATTERN.findall(self.log_since_scenario_start()))
         # Log messages are rate-limited per cause, so an earlier line also counts.
         if outcome.was_operation_rejected and not _ERROR_OR_WARNING_PATTERN.search(
             self.current_server.log
@@ -322,7 +334,7 @@ class SyscallFaultTestBench:
             outcome.problems.append("an operation failed without a log message")
         outcome.crashes = crashes
         self._crash_count += crashes
-        outcome.log = self.log_since_mark().splitlines()
+        outcome.log = self.log_since_scenario_start().splitlines()
 
     def _find_service_problems(self) -> list[str]:
         deadline = time.monotonic() + RECOVERY_TIMEOUT_S
@@ -350,7 +362,9 @@ class SyscallFaultTestBench:
         if faults := check_table_file(str(table)).errors:
             problems.append(f"{table.name}: {faults}")
         quarantined = [path.name for path in table.parent.glob("*.bad-*")]
-        if quarantined and self.phone_pair.is_registered_by_user.keys() >= {*INITIAL_USERS}:
+        if quarantined and self.phone_pair.user_to_is_registered.keys() >= {
+            *PREREGISTERED_USER_NAMES
+        }:
             problems.append(f"quarantined files: {quarantined}")
         # the control process may crash late
         while (result := self.run_control_command("ul_dump", {})) is None:
@@ -358,7 +372,7 @@ class SyscallFaultTestBench:
                 return [*problems, "no response to ul_dump"]
         dump = result["Domains"][0]["AORs"]
         listed_users = {row["AOR"].partition("@")[0] for row in dump if row["Contacts"]}
-        for user, is_registered in self.phone_pair.is_registered_by_user.items():
+        for user, is_registered in self.phone_pair.user_to_is_registered.items():
             if is_registered != (user in listed_users):
                 problems.append(f"{user}@{DOMAIN} should be {'there' if is_registered else 'gone'}")
         return problems

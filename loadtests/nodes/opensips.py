@@ -8,7 +8,7 @@ from typing import Final
 
 from loadtests.nodes.servers import Server, ServerFailed
 
-REQUIRED_MODULE_FILE: Final = "tm.so"
+TM_MODULE_FILE_NAME: Final = "tm.so"
 # Relative to the binary: the source tree, distribution packages and `make install`.
 MODULE_DIRECTORIES: Final = ("modules", "../lib*/opensips/modules", "../lib/*/opensips/modules")
 
@@ -18,23 +18,23 @@ class OpenSips(Server):
 
     name = "opensips"
 
-    def __init__(self, directory: Path, program: str) -> None:
+    def __init__(self, directory: Path, executable_path: str) -> None:
         super().__init__(directory)
-        binary_path = shutil.which(program)
+        binary_path = shutil.which(executable_path)
         if binary_path is None:
-            raise ServerFailed(f"there is no program {program}")
-        self.program = Path(binary_path).resolve()
+            raise ServerFailed(f"there is no program {executable_path}")
+        self.executable_path = Path(binary_path).resolve()
 
     @property
     def module_directory(self) -> Path:
         """The directory of the OpenSIPS modules."""
         for candidate in MODULE_DIRECTORIES:
-            for directory in sorted(self.program.parent.glob(candidate)):
-                if next(directory.rglob(REQUIRED_MODULE_FILE), None):
+            for directory in sorted(self.executable_path.parent.glob(candidate)):
+                if next(directory.rglob(TM_MODULE_FILE_NAME), None):
                     return directory.resolve()
-        raise ServerFailed(f"no modules were found for {self.program}")
+        raise ServerFailed(f"no modules were found for {self.executable_path}")
 
-    def command(self) -> list[str]:
+    def server_command_line(self) -> list[str]:
         template = Path(__file__).with_name("opensips.cfg").read_text()
         listen = f"socket=udp:{self.host}:{self.port}"
         text = template.replace("#LISTEN#", listen).replace("#MODULES#", str(self.module_directory))
@@ -54,4 +54,4 @@ class OpenSips(Server):
             "-P",
             f"{directory}/pid",
         )
-        return [str(self.program), *map(str, options)]
+        return [str(self.executable_path), *map(str, options)]

@@ -9,7 +9,7 @@ from pathlib import Path
 from loadtests.nodes.servers import PROJECT_ROOT
 
 # module (such as "control/process") -> (old text, new text)
-SourceEdits = dict[str, tuple[str, str]]
+TextReplacementByModule = dict[str, tuple[str, str]]
 
 
 class InstalledVersions:
@@ -21,7 +21,7 @@ class InstalledVersions:
         self.directory = directory
         self.current_symlink = directory / "current"
 
-    def install(self, version: str, edits: SourceEdits | None = None) -> Path:
+    def install(self, version: str, edits: TextReplacementByModule | None = None) -> Path:
         """Install a copy of the current source code as the version `version`, and make it the
         current one. `edits` maps modules in workers/ to an (old, new) text replacement for the
         copy.

@@ -25,7 +25,7 @@ PROJECT_ROOT = Path(__file__).resolve().parents[2]
 DOMAIN = "example.com"
 NO_LOAD_SHEDDING_TOML = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
 SHUTDOWN_DRAIN_S = 1  # do not wait for transactions left over from a run
-RUNNING_LOG_MARKER = " running udp="
+ALL_PROCESSES_UP_LOG_TEXT = " running udp="
 ALL_PROCESSES_UP_TIMEOUT_S = 5.0  # counted from the first worker's response
 _options_ping_id_counter = itertools.count()
 
@@ -72,15 +72,17 @@ class Server:
 
     name = "server"
 
-    def __init__(self, directory: Path, port: int | None = None, ipv6: bool = False) -> None:
+    def __init__(
+        self, directory: Path, port: int | None = None, listens_on_ipv6: bool = False
+    ) -> None:
         self.directory = directory
-        self.root = PROJECT_ROOT  # sipherd's source directory
+        self.source_root = PROJECT_ROOT  # sipherd's source directory
         self.host = "127.0.0.1"
         self.port = port or free_port()
-        self.ipv6 = ipv6
+        self.listens_on_ipv6 = listens_on_ipv6
         self.domain = DOMAIN
         self.load_generator_port = 0
-        self.streams_port = 0  # TCP port, with TLS on the next one; 0 for UDP only
+        self.tcp_port = 0  # TCP port, with TLS on the next one; 0 for UDP only
         self.log_path = directory / f"{self.name}.log"
         self.process: subprocess.Popen[bytes] | None = None
 
@@ -102,17 +104,17 @@ class Server:
         """
         return len(re.findall(r"^Traceback|\binternal error\b", self.log, re.MULTILINE))
 
-    def command(self) -> list[str]:
+    def server_command_line(self) -> list[str]:
         """Return the command line that starts the server in the foreground."""
         raise NotImplementedError
 
     def spawn(self) -> None:
         """Start the process without waiting for it."""
-        environment = dict(os.environ, PYTHONPATH=str(self.root))
+        environment = dict(os.environ, PYTHONPATH=str(self.source_root))
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                self.command(),
-                cwd=self.root,
+                self.server_command_line(),
+                cwd=self.source_root,
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -128,7 +130,7 @@ class Server:
 
     def wait_ready(self, deadline: float) -> None:
         """Wait until every address responds to OPTIONS; raise ServerFailed after `deadline`."""
-        for host in (self.host, "::1") if self.ipv6 else (self.host,):
+        for host in (self.host, "::1") if self.listens_on_ipv6 else (self.host,):
             while not options_ping(host, self.port, 0.1):
                 if self.process is None or self.process.poll() is not None:
                     raise ServerFailed(f"{self.name} ended while starting:\n{self.log[-4000:]}")
@@ -158,11 +160,11 @@ class Server:
             self.process.wait()
             self.process = None
 
-    def freeze(self) -> None:
+    def suspend_all_processes(self) -> None:
         """Send SIGSTOP to all of the server's processes."""
         processes.signal_tree(self.pid, signal.SIGSTOP)
 
-    def thaw(self) -> None:
+    def resume_all_processes(self) -> None:
         """Send SIGCONT to all of the server's processes."""
         processes.signal_tree(self.pid, signal.SIGCONT)
 
@@ -187,7 +189,7 @@ class Sipherd(Server):
         directory: Path,
         port: int | None = None,
         ipv6: bool = False,
-        workers: int = 2,
+        udp_worker_count: int = 2,
         capacity: int = 10_000,
         settings: str = "",
         sheds_load: bool = False,
@@ -198,14 +200,16 @@ class Sipherd(Server):
         self.stream_listen_addresses = stream_listen_addresses or {}
         # load shedding; off by default, or a busy machine would reject test calls
         self.sheds_load = sheds_load
-        self.workers = workers
+        self.udp_worker_count = udp_worker_count
         self.config_path = directory / "sipherd.toml"
         self.runtime_dir = directory / "var"
         self.runtime_dir.mkdir(exist_ok=True)
         self.config_path.write_text(self._build_config_toml(capacity) + settings)
 
     def _build_config_toml(self, capacity: int) -> str:
-        listen = [f"{self.host}:{self.port}"] + ([f"[::1]:{self.port}"] if self.ipv6 else [])
+        listen = [f"{self.host}:{self.port}"] + (
+            [f"[::1]:{self.port}"] if self.listens_on_ipv6 else []
+        )
         streams = "".join(
             f"{name} = {json.dumps(addresses)}\n"
             for name, addresses in self.stream_listen_addresses.items()
@@ -213,20 +217,23 @@ class Sipherd(Server):
         return (
             f'[node]\nid = 1\ndomains = ["{DOMAIN}"]\nsecret = "load-and-end-to-end-tests-0001"\n'
             f"runtime_dir = {json.dumps(str(self.runtime_dir))}\n"
-            f"[listen]\nudp = {json.dumps(listen)}\n{streams}[workers]\nudp = {self.workers}\n"
+            f"[listen]\nudp = {json.dumps(listen)}\n{streams}[workers]\nudp = {self.udp_worker_count}\n"
             f"drain_seconds = {SHUTDOWN_DRAIN_S}\n"
             f"[location]\ncapacity = {capacity}\n"
         ) + ("" if self.sheds_load else NO_LOAD_SHEDDING_TOML)
 
-    def command(self) -> list[str]:
+    def server_command_line(self) -> list[str]:
         return [sys.executable, "-m", "workers", "run", "-c", str(self.config_path)]
 
     def start(self, timeout_s: float = 60.0) -> float:
         """Start the server and also wait until its log reports that all processes are up."""
-        running_count = self.log.count(RUNNING_LOG_MARKER)
+        running_count = self.log.count(ALL_PROCESSES_UP_LOG_TEXT)
         elapsed_s = super().start(timeout_s)
         deadline = time.monotonic() + ALL_PROCESSES_UP_TIMEOUT_S
-        while self.log.count(RUNNING_LOG_MARKER) == running_count and time.monotonic() < deadline:
+        while (
+            self.log.count(ALL_PROCESSES_UP_LOG_TEXT) == running_count
+            and time.monotonic() < deadline
+        ):
             time.sleep(0.005)
         return elapsed_s
 
@@ -291,25 +298,26 @@ class Sipherd(Server):
 class Kamailio(Server):
     """A Kamailio server, by default with the minimal configuration that allows a fair comparison.
 
-    In `template`, `#LISTEN#` becomes the listen lines, and `#NAME#` becomes `values[NAME]`.
+    In `config_template_path`, `#LISTEN#` becomes the listen lines, and `#NAME#` becomes
+    `template_substitutions[NAME]`.
     """
 
     name = "kamailio"
     preprocessor_defines: tuple[str, ...] = ()
-    template = Path(__file__).with_name("kamailio.cfg")
-    values: Mapping[str, str] = {}
+    config_template_path = Path(__file__).with_name("kamailio.cfg")
+    template_substitutions: Mapping[str, str] = {}
     memory_mb = 4_096  # 1,024 are exhausted by about 25,000 calls within five seconds
 
-    def command(self) -> list[str]:
-        template = self.template.read_text()
+    def server_command_line(self) -> list[str]:
+        template = self.config_template_path.read_text()
         listen = f"listen=udp:{self.host}:{self.port}"
-        if self.ipv6:
+        if self.listens_on_ipv6:
             listen += f"\nlisten=udp:[::1]:{self.port}"
-        if self.streams_port:
-            tcp_port, tls_port = self.streams_port, self.streams_port + 1
+        if self.tcp_port:
+            tcp_port, tls_port = self.tcp_port, self.tcp_port + 1
             listen += f"\nlisten=tcp:{self.host}:{tcp_port}\nlisten=tls:{self.host}:{tls_port}"
         config = self.directory / "kamailio.cfg"
-        for name, value in self.values.items():
+        for name, value in self.template_substitutions.items():
             template = template.replace(f"#{name}#", value)
         config.write_text(template.replace("#LISTEN#", listen))
         return [

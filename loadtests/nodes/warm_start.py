@@ -46,11 +46,11 @@ def main() -> None:
     from workers.cli import command_line, start  # noqa: F401
     from workers.settings.policy_script import compile_script, run_script
     from workers.settings.script_lint import reject_missing_awaits
-    from workers.settings.value_types import Section
+    from workers.settings.value_types import SettingsSection
 
     for path in PROJECT_ROOT.glob("workers/*/process.py"):
         import_module(f"workers.{path.parent.name}.process")
-    for section in Section.__subclasses__():  # otherwise validators are built on first use
+    for section in SettingsSection.__subclasses__():  # otherwise validators are built on first use
         section.model_rebuild()
     # checking a policy once loads the API information that checks need
     policy = PROJECT_ROOT / "conf/routing.py"
@@ -326,7 +326,7 @@ class PreloadedSipherd(Sipherd):
     def start_without_waiting(self, fault_target: str = "") -> None:
         """Start the server without waiting for it."""
         self.forked_process = self._fork_server.start(
-            self.command()[1:], self.log_path, fault_target=fault_target
+            self.server_command_line()[1:], self.log_path, fault_target=fault_target
         )
 
     def has_ended(self, timeout_s: float = 0.0) -> bool:

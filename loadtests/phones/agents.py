@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import (
-    SDP,
+    SAMPLE_AUDIO_SDP,
     T2,
     TRANSACTION_TIMEOUT_S,
     Dialog,
@@ -39,11 +39,11 @@ class TrafficCounters:
     and the failures.
     """
 
-    registered: int = 0
-    unregistered: int = 0
-    answered: int = 0
-    busy: int = 0
-    cancelled: int = 0
+    registration_count: int = 0
+    unregistration_count: int = 0
+    answered_call_count: int = 0
+    busy_call_count: int = 0
+    cancelled_call_count: int = 0
     retries_after_503: int = 0
     register_timeouts: int = 0
     retransmissions: int = 0
@@ -52,17 +52,23 @@ class TrafficCounters:
     failures: list[str] = field(default_factory=list)
 
 
-def respond_in_dialog(phone_socket: SharedPhoneSocket, packet: Packet, is_up: bool) -> None:
+def respond_in_dialog(
+    phone_socket: SharedPhoneSocket, packet: Packet, is_call_active: bool
+) -> None:
     """Respond to a request with 200 if its call is up, otherwise with 481."""
     if not packet.status and packet.method != "ACK":
-        status, body = "200 OK" if is_up else "481 No Such Call", SDP * (packet.method == "INVITE")
+        status, body = (
+            "200 OK" if is_call_active else "481 No Such Call",
+            SAMPLE_AUDIO_SDP * (packet.method == "INVITE"),
+        )
         phone_socket.send(build_response(phone_socket, packet, status, packet.get("call-id"), body))
 
 
 class Registrant:
     """A user agent with one AoR and one contact that tracks what the registrar confirmed.
 
-    With `retries_on_timeout` it retries after a 32 s timeout; otherwise the timeout is a failure.
+    With `should_retry_on_timeout` it retries after a 32 s timeout; otherwise the timeout is a
+    failure.
     """
 
     def __init__(
@@ -70,12 +76,12 @@ class Registrant:
         user: str,
         phone_socket: SharedPhoneSocket,
         counters: TrafficCounters,
-        retries_on_timeout: bool = False,
+        should_retry_on_timeout: bool = False,
         credentials: Credentials | None = None,
         domain: str = DOMAIN,
     ) -> None:
-        self.retries_on_timeout, self.credentials = (
-            retries_on_timeout,
+        self.should_retry_on_timeout, self.credentials = (
+            should_retry_on_timeout,
             credentials or Credentials(user, ""),
         )
         self.user, self.phone_socket, self.counters, self.domain = (
@@ -107,7 +113,7 @@ class Registrant:
             if response is not None and response.status == 503:
                 self.counters.retries_after_503 += 1
                 await asyncio.sleep(float(response.get("retry-after") or T2))
-            elif response is None and self.retries_on_timeout:
+            elif response is None and self.should_retry_on_timeout:
                 self.counters.register_timeouts += 1
             else:
                 break
@@ -117,14 +123,14 @@ class Registrant:
             description = response.start_line if response else "no answer"
             self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: {description}")
             return
-        is_listed = any(self.contact in value for value in response.all("contact"))
+        is_listed = any(self.contact in value for value in response.header_values("contact"))
         if is_listed != (expires > 0):
             self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: wrong 200")
         self.has_binding = expires > 0
         if expires:
-            self.counters.registered += 1
+            self.counters.registration_count += 1
         else:
-            self.counters.unregistered += 1
+            self.counters.unregistration_count += 1
 
     async def send_register(
         self,
@@ -156,9 +162,9 @@ class IncomingCall:
 
     def __init__(self, invite: Packet) -> None:
         self.invite, self.id = invite, invite.get("call-id")
-        self.kind = self.id.partition("-")[0]
+        self.scenario_name = self.id.partition("-")[0]
         self.last_response = ""  # response to resend for a retransmitted INVITE
-        self.acked, self.ended = asyncio.Event(), asyncio.Event()
+        self.ack_received_event, self.ended_event = asyncio.Event(), asyncio.Event()
 
     @property
     def is_ringing(self) -> bool:
@@ -185,14 +191,14 @@ class Callee:
         if packet.method == "INVITE" and not (packet.status or packet.tag("to")):
             self.on_invite(packet, call)
             return
-        has_ended = call is not None and call.ended.is_set()
+        has_ended = call is not None and call.ended_event.is_set()
         respond_in_dialog(self.phone_socket, packet, not (packet.method == "OPTIONS" and has_ended))
         if call is None or packet.status:
             return
         if packet.method == "ACK":
-            call.acked.set()
+            call.ack_received_event.set()
         elif packet.method == "BYE":
-            call.ended.set()
+            call.ended_event.set()
         elif packet.method == "CANCEL" and call.is_ringing:
             self.spawn_task(self.send_final_response(call, "487 Request Terminated"))
 
@@ -201,7 +207,7 @@ class Callee:
         if call is None:
             call = self.calls[packet.get("call-id")] = IncomingCall(packet)
             self.ring(call)
-            if call.kind != "cancel":
+            if call.scenario_name != "cancel":
                 self.spawn_task(self.answer_or_reject(call))
         else:
             self.counters.merged_request_count += packet.branch != call.invite.branch
@@ -218,11 +224,13 @@ class Callee:
         The response is 486 if the test caller's Call-ID starts with "busy-", and otherwise 200.
         """
         await asyncio.sleep(self.rng.uniform(0.02, 0.6))
-        await self.send_final_response(call, "486 Busy Here" if call.kind == "busy" else "200 OK")
+        await self.send_final_response(
+            call, "486 Busy Here" if call.scenario_name == "busy" else "200 OK"
+        )
 
     async def send_final_response(self, call: IncomingCall, status: str = "200 OK") -> None:
         """Send a final response and retransmit it until the ACK arrives (timers G and H)."""
-        body = SDP if status.startswith("2") else ""
+        body = SAMPLE_AUDIO_SDP if status.startswith("2") else ""
         call.last_response = final = build_response(
             self.phone_socket, call.invite, status, call.id, body
         )
@@ -231,7 +239,7 @@ class Callee:
         while not timers.has_timed_out(now := time.monotonic()):
             try:
                 async with asyncio.timeout(timers.next_event_time() - now):
-                    await call.acked.wait()
+                    await call.ack_received_event.wait()
                 return
             except TimeoutError:
                 if timers.advance_if_retransmit_due(time.monotonic()):
@@ -246,9 +254,11 @@ class Callee:
 
     async def hang_up(self, call: IncomingCall) -> None:
         """Send the callee's BYE along the route set. It may cross the caller's BYE."""
-        text = Dialog.for_callee(call.invite, call.id).request(self.phone_socket, "BYE")
+        text = Dialog.for_callee(call.invite, call.id).build_in_dialog_request(
+            self.phone_socket, "BYE"
+        )
         response = await UacTransaction(self.phone_socket, text).send_and_await_final()
-        if not call.ended.is_set() and (
+        if not call.ended_event.is_set() and (
             response is None or response.status not in self.accepted_bye_statuses
         ):
             self.counters.failures.append(
@@ -271,21 +281,21 @@ class OutgoingCall:
         self,
         phone_socket: SharedPhoneSocket,
         user: str,
-        kind: str,
+        scenario_name: str,
         counters: TrafficCounters,
         rng: random.Random,
         credentials: Credentials | None = None,
         domain: str = DOMAIN,
     ) -> None:
-        self.phone_socket, self.user, self.kind, self.counters, self.rng = (
+        self.phone_socket, self.user, self.scenario_name, self.counters, self.rng = (
             phone_socket,
             user,
-            kind,
+            scenario_name,
             counters,
             rng,
         )
         self.credentials = credentials or Credentials("caller", "")
-        self.call_id = f"{kind}-{next(_unique_id_counter)}@{phone_socket.address}"
+        self.call_id = f"{scenario_name}-{next(_unique_id_counter)}@{phone_socket.address}"
         uri = f"sip:{user}@{domain}"
         from_header = f"<sip:{self.credentials.user}@{domain}>;tag=c{next(_unique_id_counter)}"
         self.dialog = Dialog(self.call_id, from_header, f"<{uri}>", uri)
@@ -294,7 +304,7 @@ class OutgoingCall:
         self.ack_text = ""
         self.transaction = self.create_invite_transaction()
         # retransmissions of all requests except the latest INVITE
-        self.earlier_request_retransmissions = 0
+        self.other_requests_retransmit_count = 0
         phone_socket.handlers_by_call_id[self.call_id] = self.handle
 
     def create_invite_transaction(self) -> UacTransaction:
@@ -305,7 +315,10 @@ class OutgoingCall:
                 "INVITE", self.dialog.target, self.call_id
             )
         return UacTransaction(
-            self.phone_socket, self.dialog.request(self.phone_socket, "INVITE", 0, extra, SDP)
+            self.phone_socket,
+            self.dialog.build_in_dialog_request(
+                self.phone_socket, "INVITE", 0, extra, SAMPLE_AUDIO_SDP
+            ),
         )
 
     def handle(self, packet: Packet) -> None:
@@ -327,19 +340,21 @@ class OutgoingCall:
         finally:
             self.is_in_setup = False
             self.counters.retransmissions += (
-                self.transaction.retransmissions + self.earlier_request_retransmissions
+                self.transaction.retransmissions + self.other_requests_retransmit_count
             )
             self.counters.calls_with_retransmission += self.has_retransmitted
 
     @property
     def has_retransmitted(self) -> bool:
         """Whether any request of the call had to be retransmitted."""
-        return self.transaction.retransmissions + self.earlier_request_retransmissions > 0
+        return self.transaction.retransmissions + self.other_requests_retransmit_count > 0
 
     async def place_call(self) -> None:
-        """Send the INVITE, then complete or cancel the call as its scenario (`kind`) prescribes."""
+        """Send the INVITE, then complete or cancel the call as its scenario (`scenario_name`)
+        prescribes.
+        """
         self.transaction.send()
-        if self.kind == "cancel" and not await self.cancel():
+        if self.scenario_name == "cancel" and not await self.cancel():
             return
         await self.await_final_response()
 
@@ -354,7 +369,7 @@ class OutgoingCall:
             and self.credentials.store_challenge(response)
         ):
             self.ack_failure(response)
-            self.earlier_request_retransmissions += self.transaction.retransmissions
+            self.other_requests_retransmit_count += self.transaction.retransmissions
             self.dialog.cseq += 1
             self.transaction = self.create_invite_transaction()
             self.transaction.send()
@@ -383,14 +398,14 @@ class OutgoingCall:
         final = await self.next_response(200, timeout_s)
         if final is None:
             self.record_failure("no final response")
-        elif final.status != self.expected_status_by_call_kind.get(self.kind, 200):
+        elif final.status != self.expected_status_by_call_kind.get(self.scenario_name, 200):
             self.record_failure(final.start_line)
         elif final.status == 200:
             await self.ack_talk_and_hang_up(final)
         else:
             self.ack_failure(final)
-            self.counters.busy += self.kind == "busy"
-            self.counters.cancelled += self.kind != "busy"
+            self.counters.busy_call_count += self.scenario_name == "busy"
+            self.counters.cancelled_call_count += self.scenario_name != "busy"
 
     def ack_failure(self, final: Packet) -> None:
         """Send the hop-by-hop ACK for a failure response."""
@@ -425,10 +440,10 @@ class OutgoingCall:
             )
         else:
             transaction = UacTransaction(
-                self.phone_socket, self.dialog.request(self.phone_socket, method)
+                self.phone_socket, self.dialog.build_in_dialog_request(self.phone_socket, method)
             )
         response = await transaction.send_and_await_final()
-        self.earlier_request_retransmissions += transaction.retransmissions
+        self.other_requests_retransmit_count += transaction.retransmissions
         if response is None or response.status not in (200, *tolerated):
             self.record_failure(f"{method}: {response.start_line if response else 'no answer'}")
         elif method == "INVITE" and response.status == 200:
@@ -442,7 +457,7 @@ class OutgoingCall:
     def acknowledge(self, answer: Packet) -> None:
         """ACK a 2xx along the recorded route."""
         self.dialog.confirm(answer)
-        self.ack_text = self.dialog.request(self.phone_socket, "ACK")
+        self.ack_text = self.dialog.build_in_dialog_request(self.phone_socket, "ACK")
         self.phone_socket.send(self.ack_text)
         self.is_in_setup = False
 
@@ -451,4 +466,4 @@ class OutgoingCall:
         self.acknowledge(final)
         await self.wait_for_talk_time()
         if await self.send_request("BYE") == 200:
-            self.counters.answered += 1
+            self.counters.answered_call_count += 1

@@ -27,7 +27,9 @@ class Credentials:
         is_proxy = response.status == 407
         self.header_name = "Proxy-Authorization" if is_proxy else "Authorization"
         supported = []
-        for value in response.all("proxy-authenticate" if is_proxy else "www-authenticate"):
+        for value in response.header_values(
+            "proxy-authenticate" if is_proxy else "www-authenticate"
+        ):
             scheme, _, rest = value.partition(" ")
             params = {
                 key.lower(): quoted or unquoted

@@ -94,19 +94,19 @@ class FailoverCallee(Callee):
         super().handle(packet)
 
     def ring(self, call: IncomingCall) -> None:
-        if call.kind != "unheard" or self.failover_events.virtual_ip_moved.is_set():
+        if call.scenario_name != "unheard" or self.failover_events.virtual_ip_moved.is_set():
             super().ring(call)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
-        if call.kind in CALL_KINDS_RINGING_AT_FAILOVER:
+        if call.scenario_name in CALL_KINDS_RINGING_AT_FAILOVER:
             await self.failover_events.virtual_ip_moved.wait()
-        if call.kind == "unheard":
+        if call.scenario_name == "unheard":
             self.ring(call)
         await asyncio.sleep(self.rng.uniform(0.02, 0.4))
-        if call.kind == "cancelled" or not call.is_ringing:
+        if call.scenario_name == "cancelled" or not call.is_ringing:
             return
         await self.send_final_response(call)
-        if call.kind == "callee":
+        if call.scenario_name == "callee":
             await self.failover_events.hang_up_allowed.wait()
             await asyncio.sleep(self.rng.uniform(0.0, 0.5))
             await self.hang_up(call)
@@ -136,24 +136,24 @@ class FailoverCall(OutgoingCall):
 
     async def place_call(self) -> None:
         self.transaction.send()
-        if self.kind in CALL_KINDS_RINGING_AT_FAILOVER:
-            status = 100 if self.kind == "unheard" else 180
+        if self.scenario_name in CALL_KINDS_RINGING_AT_FAILOVER:
+            status = 100 if self.scenario_name == "unheard" else 180
             ringing = await self.transaction.next_response(status)
             if ringing is None or ringing.status != status:
                 self.record_failure(ringing.start_line if ringing else "does not ring")
                 return
             self.ready_for_failover.set()
             await self.failover_events.virtual_ip_moved.wait()
-            if self.kind == "repeated":
+            if self.scenario_name == "repeated":
                 self.transaction.send()
-            if self.kind == "cancelled":
+            if self.scenario_name == "cancelled":
                 self.transaction.responses.put_nowait(ringing)
                 if not await self.cancel():
                     return
         await self.await_final_response()
 
     async def ack_talk_and_hang_up(self, final: Packet) -> None:
-        if self.kind == "unacked":
+        if self.scenario_name == "unacked":
             self.ready_for_failover.set()
             await self.failover_events.virtual_ip_moved.wait()
         self.acknowledge(final)
@@ -161,18 +161,20 @@ class FailoverCall(OutgoingCall):
         self.ready_for_failover.set()
         await (
             self.failover_events.node_about_to_fail
-            if self.kind in CALL_KINDS_ENDING_AT_FAILOVER
+            if self.scenario_name in CALL_KINDS_ENDING_AT_FAILOVER
             else self.failover_events.hang_up_allowed
         ).wait()
         await asyncio.sleep(
-            self.rng.uniform(0.0, 0.1 if self.kind in CALL_KINDS_ENDING_AT_FAILOVER else 0.5)
+            self.rng.uniform(
+                0.0, 0.1 if self.scenario_name in CALL_KINDS_ENDING_AT_FAILOVER else 0.5
+            )
         )
-        if self.kind == "reinvite" and await self.send_request("INVITE") != 200:
+        if self.scenario_name == "reinvite" and await self.send_request("INVITE") != 200:
             return
-        if self.kind in ("callee", "forever", "operator"):
+        if self.scenario_name in ("callee", "forever", "operator"):
             await self.wait_for_bye()
         elif await self.send_request("BYE") == 200:
-            self.counters.answered += 1
+            self.counters.answered_call_count += 1
         self.is_up = False
 
     async def wait_for_bye(self) -> None:
@@ -182,12 +184,12 @@ class FailoverCall(OutgoingCall):
         except TimeoutError:
             self.record_failure("neither party hung up")
             return
-        if self.kind != "callee":
+        if self.scenario_name != "callee":
             for _ in range(100):
-                if self.phone.calls[self.call_id].ended.is_set():
+                if self.phone.calls[self.call_id].ended_event.is_set():
                     break
                 await asyncio.sleep(0.05)
             else:
                 self.record_failure("the callee got no BYE")
                 return
-        self.counters.answered += 1
+        self.counters.answered_call_count += 1

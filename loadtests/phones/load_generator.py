@@ -34,7 +34,7 @@ def compile_load_generator(name: str = "generator") -> Path:
     return binary
 
 
-def generator_first_port(server: Server) -> int:
+def first_source_port_for_server(server: Server) -> int:
     """Return the first local port that the load generator uses for a server.
 
     The port is fixed per server, so that repeated runs refresh the same contacts instead of adding
@@ -58,7 +58,7 @@ def run_load_generator(
             "-p",
             str(server.pid),
             "-f",
-            str(generator_first_port(server)),
+            str(first_source_port_for_server(server)),
             "-D",
             server.domain,
             *map(str, options),

@@ -234,22 +234,22 @@ class SipMessageFuzzer:
             data[start:end] = self.rng.choice(FUZZ_NUMBERS)
         return data
 
-    def split_lines(self, data: bytearray) -> list[bytes]:
+    def split_message_into_lines(self, data: bytearray) -> list[bytes]:
         return bytes(data).split(b"\r\n")
 
     def drop_line(self, data: bytearray) -> bytes:
-        lines = self.split_lines(data)
+        lines = self.split_message_into_lines(data)
         del lines[self.rng.randrange(len(lines))]
         return b"\r\n".join(lines)
 
     def repeat_line(self, data: bytearray) -> bytes:
-        lines = self.split_lines(data)
+        lines = self.split_message_into_lines(data)
         index = self.rng.randrange(len(lines))
         lines[index:index] = [lines[index]] * self.rng.choice((1, 1, 2, 10, 100))
         return b"\r\n".join(lines)
 
     def swap_lines(self, data: bytearray) -> bytes:
-        lines = self.split_lines(data)
+        lines = self.split_message_into_lines(data)
         a, b = self.rng.randrange(len(lines)), self.rng.randrange(len(lines))
         lines[a], lines[b] = lines[b], lines[a]
         return b"\r\n".join(lines)

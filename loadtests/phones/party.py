@@ -15,11 +15,11 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.phones import wire
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.phone import SDP
+from loadtests.phones.phone import SAMPLE_AUDIO_SDP
 from loadtests.phones.wire import RECEIVE_BUFFER_BYTES, T1, Dialog, Packet
 from proxy.streams.framing import SipStreamFramer
 
-WAIT_TIMEOUT_S = 20.0
+MESSAGE_WAIT_TIMEOUT_S = 20.0
 REALM = "carrier"
 PacketCallback = Callable[[Packet], None]
 SendFunction = Callable[[bytes], object]  # sends data back to a message's source
@@ -39,7 +39,9 @@ class SharedUdpTransport:
     ) -> None:
         self.host, self.port = host, port or free_port()
         self.address = f"{host}:{self.port}"
-        self.send_to_last_sender: SendFunction = lambda data: self.sock.sendto(data, server)
+        self.send_function_for_last_source: SendFunction = lambda data: self.sock.sendto(
+            data, server
+        )
         self.party_by_user: dict[str, Party] = {}
         # messages being retransmitted
         self.pending_retransmissions: dict[tuple[str, ...], tuple[str, SendFunction]] = {}
@@ -63,11 +65,11 @@ class SharedUdpTransport:
 
     def send(self, text: str, send_function: SendFunction | None = None) -> None:
         with suppress(OSError):
-            (send_function or self.send_to_last_sender)(text.encode())
+            (send_function or self.send_function_for_last_source)(text.encode())
 
     def send_reliably(self, transaction_key: tuple[str, ...], text: str) -> None:
         """Send a message and retransmit it until its response or ACK arrives."""
-        self.pending_retransmissions[transaction_key] = text, self.send_to_last_sender
+        self.pending_retransmissions[transaction_key] = text, self.send_function_for_last_source
         self.send(text)
 
     def serve(self) -> None:
@@ -87,7 +89,7 @@ class SharedUdpTransport:
 
     def dispatch(self, data: bytes, send_back: SendFunction) -> None:
         """Deliver a message to the party that it is addressed to."""
-        self.send_to_last_sender, packet = send_back, Packet(data)
+        self.send_function_for_last_source, packet = send_back, Packet(data)
         if party := self.party_by_user.get(addressed_user(packet)) or self.party_by_user.get(""):
             party.on_message(packet)
 
@@ -134,12 +136,12 @@ class SharedStreamTransport(SharedUdpTransport):
             if self.tls_context is not None:
                 connection = self.tls_context.wrap_socket(connection, server_side=True)
                 self.connections.append(connection)
-            while data := self.read(connection):
+            while data := self.receive_bytes(connection):
                 for message in framer.feed(data):
                     with self.lock:
                         self.dispatch(message, connection.sendall)
 
-    def read(self, connection: socket.socket) -> bytes:
+    def receive_bytes(self, connection: socket.socket) -> bytes:
         """Return the next data from a connection, or b"" at EOF."""
         if not (isinstance(connection, ssl.SSLSocket) and connection.pending()):
             select.select([connection], [], [])
@@ -174,7 +176,7 @@ class Party:
     `before_response_callback` and `after_response_callback` are called for each new request.
     """
 
-    timeout_s = WAIT_TIMEOUT_S
+    message_wait_timeout_s = MESSAGE_WAIT_TIMEOUT_S
 
     def __init__(
         self,
@@ -197,11 +199,11 @@ class Party:
         )
         # requests and final responses, without retransmissions
         self.received_messages: list[Packet] = []
-        self.message_arrived = threading.Condition()
+        self.message_arrival_condition = threading.Condition()
         self.before_response_callback: PacketCallback = lambda request: None
         self.after_response_callback: PacketCallback = lambda request: None
         self.cseq_number = 0
-        self.sdp = SDP
+        self.sdp = SAMPLE_AUDIO_SDP
         self.ack_by_transaction: dict[tuple[str, ...], str] = {}
         # transactions that were challenged
         self.challenged_transactions: set[tuple[str, ...]] = set()
@@ -233,7 +235,7 @@ class Party:
             return
         contact, body = self.contact, ""
         if message.method == "INVITE":
-            self.remote_target_by_call_id[message.get("Call-ID")] = message.target
+            self.remote_target_by_call_id[message.get("Call-ID")] = message.contact_uri
             body = self.sdp
         elif message.method == "REGISTER":
             contact = f"{message.get('Contact')};expires={message.get('Expires')}"
@@ -276,19 +278,21 @@ class Party:
 
     def record_message(self, message: Packet) -> bool:
         """Record a message and return True unless it is a retransmission."""
-        with self.message_arrived:
+        with self.message_arrival_condition:
             is_new = all(packet.data != message.data for packet in self.received_messages)
             if is_new:
                 self.received_messages.append(message)
-                self.message_arrived.notify_all()
+                self.message_arrival_condition.notify_all()
         return is_new
 
     def wait_for_messages(
         self, find_messages: Callable[[], list[Packet]], *args: str
     ) -> list[Packet]:
         """Wait until `find_messages` returns some messages, and return them."""
-        with self.message_arrived:
-            assert self.message_arrived.wait_for(find_messages, self.timeout_s), (
+        with self.message_arrival_condition:
+            assert self.message_arrival_condition.wait_for(
+                find_messages, self.message_wait_timeout_s
+            ), (
                 self.user,
                 *args,
                 self.received_messages,
@@ -305,7 +309,7 @@ class Party:
         extra = f"Contact: {self.contact}\r\n{extra}"
         if dialog is not None:
             dialog.target = self.remote_target_by_call_id.get(dialog.call_id, dialog.target)
-            text = dialog.request(self, method, self.cseq_number, extra, via=via)
+            text = dialog.build_in_dialog_request(self, method, self.cseq_number, extra, via=via)
         else:
             to = self.from_address if method == "REGISTER" else f"<{uri}>"
             names = f"{self.from_address};tag=f{self.user}", to
@@ -367,7 +371,7 @@ class Party:
         self.send_request("ACK", dialog)
         return dialog
 
-    def incoming_dialog(self) -> Dialog:
+    def wait_for_incoming_dialog(self) -> Dialog:
         """Return the dialog of the latest incoming call."""
         self.expect("INVITE")
         packets = [request for request in self.received_requests("INVITE") if not request.tag("To")]
@@ -377,7 +381,7 @@ class Party:
         """Call a registered party and return the caller's and the callee's dialog."""
         call = self.call(f"sip:{callee.user}@{callee.domain}")
         callee.expect("ACK")
-        return call, callee.incoming_dialog()
+        return call, callee.wait_for_incoming_dialog()
 
     def refer(
         self,
@@ -415,7 +419,7 @@ class Party:
             self.send_in_dialog(call)
             return len(remote_party.received_requests("INFO")) > info_count
 
-        assert wait_until(has_received_info, self.timeout_s, 0.1), (
+        assert wait_until(has_received_info, self.message_wait_timeout_s, 0.1), (
             self.user,
             remote_party.user,
             remote_party.received_messages,

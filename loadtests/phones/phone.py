@@ -15,7 +15,7 @@ from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import Dialog, Packet
 
 WAIT_TIMEOUT_S = 20.0  # generous, because the machine may be busy
-SDP = wire.SDP.replace("m=audio 9 RTP/AVP 0", "m=audio 23998 RTP/AVP 0 8")
+SAMPLE_AUDIO_SDP = wire.SAMPLE_AUDIO_SDP.replace("m=audio 9 RTP/AVP 0", "m=audio 23998 RTP/AVP 0 8")
 _unique_id_counter = itertools.count(1)
 
 
@@ -110,7 +110,7 @@ class Phone:
         contact = f"Contact: {self.contact}\r\n"
         while True:
             headers = contact + credentials.authorization_header(method, uri, "once")
-            text = self.request(method, uri, to_uri=to, headers=headers, call_id=call_id)
+            text = self.build_request(method, uri, to_uri=to, headers=headers, call_id=call_id)
             self.send(text)
             response = self.receive_final_response(method)
             if method == "INVITE" and response.status >= 300:
@@ -136,7 +136,7 @@ class Phone:
         branch = f"z9hG4bK-e2e-{next(_unique_id_counter)}"
         return f"SIP/2.0/{self.transport} {self.address};branch={branch};rport"
 
-    def request(
+    def build_request(
         self,
         method: str,
         uri: str = "",
@@ -163,7 +163,7 @@ class Phone:
         """Send a REGISTER, expect `status`, and return the response."""
         headers = f"Contact: {contact or self.contact}\r\nExpires: {expires}\r\n"
         call_id = call_id or f"reg-{self.user}@{self.address}"
-        self.send(self.request("REGISTER", headers=headers, call_id=call_id))
+        self.send(self.build_request("REGISTER", headers=headers, call_id=call_id))
         return self.expect(status, "REGISTER")
 
     def try_register(
@@ -176,11 +176,11 @@ class Phone:
         response = self.receive_matching(is_response, timeout)
         return response.status if response else 0
 
-    def invite(self, callee: str, headers: str = "", body: str = SDP) -> str:
+    def build_invite(self, callee: str, headers: str = "", body: str = SAMPLE_AUDIO_SDP) -> str:
         """Build an INVITE with an SDP offer, without sending it."""
         aor = callee if callee.startswith("sip:") else f"sip:{callee}@{DOMAIN}"
         headers = f"Contact: {self.contact}\r\n{headers}"
-        return self.request("INVITE", aor, to_uri=f"<{aor}>", headers=headers, body=body)
+        return self.build_request("INVITE", aor, to_uri=f"<{aor}>", headers=headers, body=body)
 
     def respond(
         self,
@@ -215,14 +215,18 @@ class Phone:
 
     def build_in_dialog_request(self, method: str, invite: str, answer: Packet, cseq: int) -> str:
         """Build the caller's in-dialog request, using the route set from `answer`."""
-        assert answer.target, f"no Contact in {answer.data!r}"
-        return Dialog.for_caller(invite, answer).request(self, method, cseq, via=self.via())
+        assert answer.contact_uri, f"no Contact in {answer.data!r}"
+        return Dialog.for_caller(invite, answer).build_in_dialog_request(
+            self, method, cseq, via=self.via()
+        )
 
 
 # --- whole calls ---
 
 
-Call = tuple[str, Packet, Packet]  # INVITE as sent, INVITE as received, and the 200
+EstablishedCallMessages = tuple[
+    str, Packet, Packet
+]  # INVITE as sent, INVITE as received, and the 200
 
 
 def make_two_calls(caller: Phone, callee: Phone) -> None:
@@ -231,20 +235,20 @@ def make_two_calls(caller: Phone, callee: Phone) -> None:
         hang_up(bye_sender, caller, callee, establish_call(caller, callee))
 
 
-def establish_call(caller: Phone, callee: Phone, invite: str = "") -> Call:
+def establish_call(caller: Phone, callee: Phone, invite: str = "") -> EstablishedCallMessages:
     """Set up a call, up to and including the ACK."""
-    invite = invite or caller.invite(callee.user)
+    invite = invite or caller.build_invite(callee.user)
     caller.send(invite)
     packet = callee.expect(method="INVITE")
     callee.respond(packet, 180, "Ringing")
     caller.expect(180, "INVITE")
-    callee.respond(packet, 200, "OK", body=SDP)
+    callee.respond(packet, 200, "OK", body=SAMPLE_AUDIO_SDP)
     answer = caller.acknowledge(invite)
     callee.expect(method="ACK")
     return invite, packet, answer
 
 
-def hang_up(bye_sender: Phone, caller: Phone, callee: Phone, call: Call) -> None:
+def hang_up(bye_sender: Phone, caller: Phone, callee: Phone, call: EstablishedCallMessages) -> None:
     """End a call with a BYE from `bye_sender`, which is the caller or the callee."""
     invite, packet, answer = call
     if bye_sender is caller:
@@ -253,6 +257,6 @@ def hang_up(bye_sender: Phone, caller: Phone, callee: Phone, call: Call) -> None
         caller.expect(200, "BYE")
     else:
         dialog = Dialog.for_callee(packet, answer.tag("To"))
-        callee.send(dialog.request(callee, "BYE", via=callee.via()))
+        callee.send(dialog.build_in_dialog_request(callee, "BYE", via=callee.via()))
         caller.respond(caller.expect(method="BYE"), 200, "OK")
         callee.expect(200, "BYE")

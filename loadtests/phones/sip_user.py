@@ -83,14 +83,14 @@ class LocustCallee(Callee):
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         is_busy = any(
-            incoming_call is not call and not incoming_call.ended.is_set()
+            incoming_call is not call and not incoming_call.ended_event.is_set()
             for incoming_call in self.calls.values()
         )
         await asyncio.sleep(0 if is_busy else self.rng.uniform(0.1, 1.5))
         if call.is_ringing:
             await self.send_final_response(call, "486 Busy Here" if is_busy else "200 OK")
         if self.counters.failures:
-            with self.user.measure_operation(
+            with self.user.time_and_report_to_locust(
                 "ACK", "of the callee's final response", self.counters
             ):
                 pass
@@ -100,10 +100,10 @@ class LocustCallee(Callee):
                 if self.rng.random() < CALLEE_HANGUP_RATIO
                 else MAX_CALL_DURATION_S
             )
-            if not await wait_for_event(call.ended, talk_s):
-                with self.user.measure_operation("BYE", "call", self.counters):
+            if not await wait_for_event(call.ended_event, talk_s):
+                with self.user.time_and_report_to_locust("BYE", "call", self.counters):
                     await self.hang_up(call)
-        call.ended.set()
+        call.ended_event.set()
         await asyncio.sleep(TRANSACTION_TIMEOUT_S)  # keep the call for late retransmissions
         del self.calls[call.id]
 
@@ -121,12 +121,12 @@ class SipUser(User):
         options = self.environment.parsed_options
         self.server = parse_server_address(self.host or SipUser.host)
         prefix = getattr(options, "sip_user", "") or f"load-{RUN_ID}-"
-        self.name = f"{prefix}{next(_unique_id_counter)}"
+        self.username = f"{prefix}{next(_unique_id_counter)}"
         server_host = f"[{self.server[0]}]" if ":" in self.server[0] else self.server[0]
         self.domain = getattr(options, "sip_domain", "") or server_host
         password = getattr(options, "sip_password", "") or "not-a-secret"
         # for REGISTER and INVITE
-        self.credentials = [Credentials(self.name, password) for _ in range(2)]
+        self.credentials = [Credentials(self.username, password) for _ in range(2)]
 
     # -- what locust calls -------------------------------------------------------------------------
 
@@ -135,18 +135,18 @@ class SipUser(User):
         """Open a socket and register."""
         self.phone_socket = await self.open_socket()
         common_args = self.phone_socket, TrafficCounters(), False, self.credentials[0], self.domain
-        self.phone = Registrant(self.name, *common_args)
+        self.phone = Registrant(self.username, *common_args)
         await self.register("first")
 
     @run_on_phone_event_loop
     async def on_stop(self) -> None:
         """Unregister and close the socket."""
-        self.users_available_as_callee.pop(self.name, None)
+        self.users_available_as_callee.pop(self.username, None)
         await self.register("unregister", 0)
         self.close_socket_later()
 
     @contextlib.contextmanager
-    def measure_operation(
+    def time_and_report_to_locust(
         self, method: str, name: str, counters: TrafficCounters
     ) -> Iterator[Stopwatch]:
         """Time the enclosed operation and report it to Locust, with any failure in `counters`."""
@@ -189,7 +189,7 @@ class SipUser(User):
 
     async def register(self, name: str, expires: int = REGISTER_EXPIRES_S) -> None:
         """Register, authenticating if challenged, and check the contacts in the 200."""
-        with self.measure_operation("REGISTER", name, self.phone.counters):
+        with self.time_and_report_to_locust("REGISTER", name, self.phone.counters):
             await self.phone.register(expires)
 
     # -- calling -----------------------------------------------------------------------------------
@@ -244,7 +244,7 @@ class SipUser(User):
         self, call: OutgoingCall, *tolerated: int, on_ringing: Callable[[], None] = lambda: None
     ) -> int:
         """Send the INVITE and return the final status, which must be 200 or one of `tolerated`."""
-        with self.measure_operation("INVITE", "until it rings", call.counters) as stopwatch:
+        with self.time_and_report_to_locust("INVITE", "until it rings", call.counters) as stopwatch:
 
             def on_first_response() -> None:
                 stopwatch.stop()
@@ -262,7 +262,7 @@ class SipUser(User):
         """Send a BYE, CANCEL or re-INVITE in a call and report its duration to Locust. An error
         response is tolerated if the other party ended the call at the same moment.
         """
-        with self.measure_operation(method, name, call.counters):
+        with self.time_and_report_to_locust(method, name, call.counters):
             status = await call.send_request(
                 method, *(BYE_GLARE_STATUSES if method != "CANCEL" else (481,))
             )

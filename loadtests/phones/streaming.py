@@ -154,7 +154,7 @@ def resume_tls_sessions(phones: list[StreamPhone]) -> int:
     return reconnect_all_phones(phones)
 
 
-OPERATION_BY_MODE = {
+BENCHMARK_OPERATION_BY_NAME = {
     "refresh": register_all_phones,
     "call": call_in_pairs,
     "connect": reconnect_all_phones,
@@ -186,7 +186,7 @@ def measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
 def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str, Any]:
     """Run one benchmark; `mode` is "tls refresh", "tcp call", "tls memory" and so on."""
     transport, operation_name = mode.split()
-    port = server.streams_port + (transport == "tls")
+    port = server.tcp_port + (transport == "tls")
     # not in a warm-up run, because the memory it frees would be reused
     if operation_name == "memory":
         return measure_idle_tls_memory(server, port) if seconds >= 1 else {}
@@ -199,7 +199,7 @@ def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str,
     cpu_before = processes.tree_cpu_seconds(server.pid)
     started_at = time.monotonic()
     while time.monotonic() - started_at < seconds:
-        operation_count += OPERATION_BY_MODE[operation_name](phones)
+        operation_count += BENCHMARK_OPERATION_BY_NAME[operation_name](phones)
     cpu_s = processes.tree_cpu_seconds(server.pid) - cpu_before
     elapsed_s = time.monotonic() - started_at
     for phone in phones:

@@ -19,7 +19,7 @@ from loadtests.phones.agents import Callee, OutgoingCall, Registrant, TrafficCou
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 
-SOCKET_COUNT = 8
+SOCKETS_PER_PHONE_ROLE = 8
 CALL_STATE_RETENTION_S = 2 * TRANSACTION_TIMEOUT_S
 
 
@@ -29,7 +29,7 @@ class TrafficProfile:
     registrations.
     """
 
-    phones: int = 300
+    phone_count: int = 300
     calls_per_second: float = 20.0
     load_generator_ops_per_s: float = 3_000.0  # operations per second by generator.c; 0: none
     load_generator_user_count: int = 9_000
@@ -50,18 +50,22 @@ class BackgroundTraffic:
         self.callee_sockets: list[SharedPhoneSocket] = []
         self.phones: list[Registrant] = []
         self.callees: list[Callee] = []
-        self.calls: set[OutgoingCall] = set()
+        self.calls_in_progress: set[OutgoingCall] = set()
         self.ended_call_ids: list[str] = []  # Call-IDs of finished calls
         self.generator_results: list[dict[str, Any]] = []
         self.failed_generator_starts = 0  # runs of generator.c that failed to start
         self.is_stopping = False
         self.tasks: set[asyncio.Task[None]] = set()
 
-    async def prepare(self) -> None:
+    async def open_sockets_and_register_callees(self) -> None:
         """Open the sockets and register the callees."""
         address = (self.server.host, self.server.port)
-        self.phone_sockets = [await SharedPhoneSocket.open(address) for _ in range(SOCKET_COUNT)]
-        self.callee_sockets = [await SharedPhoneSocket.open(address) for _ in range(SOCKET_COUNT)]
+        self.phone_sockets = [
+            await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_PHONE_ROLE)
+        ]
+        self.callee_sockets = [
+            await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_PHONE_ROLE)
+        ]
         self.callees = [
             Callee(phone_socket, self.counters, self.rng) for phone_socket in self.callee_sockets
         ]
@@ -77,16 +81,16 @@ class BackgroundTraffic:
         self.phones = callees + [
             Registrant(
                 f"phone{i}",
-                self.phone_sockets[i % SOCKET_COUNT],
+                self.phone_sockets[i % SOCKETS_PER_PHONE_ROLE],
                 self.counters,
                 self.traffic_profile.allows_register_503_or_timeout,
             )
-            for i in range(self.traffic_profile.phones)
+            for i in range(self.traffic_profile.phone_count)
         ]
 
     def start(self) -> None:
         """Start the registrations, the calls and the background load."""
-        for phone in self.phones[SOCKET_COUNT:]:
+        for phone in self.phones[SOCKETS_PER_PHONE_ROLE:]:
             self.spawn(self._keep_registering(phone))
         self.spawn(self._keep_calling())
         if rate := self.traffic_profile.load_generator_ops_per_s:
@@ -115,7 +119,7 @@ class BackgroundTraffic:
     @property
     def calls_in_setup_count(self) -> int:
         """The number of calls being set up."""
-        return sum(call.is_in_setup for call in self.calls)
+        return sum(call.is_in_setup for call in self.calls_in_progress)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start a task that `finish` will wait for."""
@@ -137,18 +141,18 @@ class BackgroundTraffic:
         while not self.is_stopping:
             await asyncio.sleep(self.rng.expovariate(1.0) * interval_s)
             kind = self.rng.choices(("answer", "busy", "cancel"), (8, 1, 1))[0]
-            user = f"callee{self.rng.randrange(SOCKET_COUNT)}"
+            user = f"callee{self.rng.randrange(SOCKETS_PER_PHONE_ROLE)}"
             call = OutgoingCall(
                 self.rng.choice(self.phone_sockets), user, kind, self.counters, self.rng
             )
             self.spawn(self._run_call(call))
 
     async def _run_call(self, call: OutgoingCall) -> None:
-        self.calls.add(call)
+        self.calls_in_progress.add(call)
         try:
             await call.run()
         finally:
-            self.calls.discard(call)
+            self.calls_in_progress.discard(call)
             self.ended_call_ids.append(call.call_id)
             asyncio.get_running_loop().call_later(
                 CALL_STATE_RETENTION_S, self._drop_call_state, call
@@ -200,13 +204,13 @@ def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
     """
     counters = traffic.counters
     return {
-        "registrations": counters.registered,
-        "unregistrations": counters.unregistered,
+        "registrations": counters.registration_count,
+        "unregistrations": counters.unregistration_count,
         "told_to_wait": counters.retries_after_503,
         "unanswered": counters.register_timeouts,
-        "calls_answered": counters.answered,
-        "calls_busy": counters.busy,
-        "calls_cancelled": counters.cancelled,
+        "calls_answered": counters.answered_call_count,
+        "calls_busy": counters.busy_call_count,
+        "calls_cancelled": counters.cancelled_call_count,
         "calls_with_repetition": counters.calls_with_retransmission,
         "repetitions": counters.retransmissions,
         "background_done": traffic.sum_generator_counter("done"),

@@ -19,7 +19,7 @@ RINGING_TIMEOUT_S = 180.0  # how long an INVITE may ring after a provisional res
 RECEIVE_BUFFER_BYTES = (
     4 << 20
 )  # receive buffer; many phones share a socket and the machine may be busy
-SDP = (
+SAMPLE_AUDIO_SDP = (
     "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     "m=audio 9 RTP/AVP 0\r\n"
 )
@@ -44,13 +44,13 @@ class Packet:
     def __repr__(self) -> str:
         return f"<{self.start_line}>"
 
-    def all(self, name: str) -> list[str]:
+    def header_values(self, name: str) -> list[str]:
         """Return all values of a header, given by its full name, in order."""
         return [value for header_name, value in self.headers if header_name == name.lower()]
 
     def get(self, name: str) -> str:
         """Return the first value of a header, or "" if it is missing."""
-        return next(iter(self.all(name)), "")
+        return next(iter(self.header_values(name)), "")
 
     def tag(self, name: str) -> str:
         """Return the tag parameter of the header `name`, which is "from" or "to"."""
@@ -67,7 +67,7 @@ class Packet:
         return header_parameter(self.get("via"), "branch")
 
     @property
-    def target(self) -> str:
+    def contact_uri(self) -> str:
         """The URI in the Contact header, or "" if there is none."""
         match = re.search(r"<([^>]+)>", self.get("contact"))
         return match[1] if match else ""
@@ -75,7 +75,9 @@ class Packet:
     @property
     def route(self) -> list[str]:
         """The Record-Route values in message order, which is the callee's route set."""
-        return [part.strip() for row in self.all("record-route") for part in row.split(",")]
+        return [
+            part.strip() for row in self.header_values("record-route") for part in row.split(",")
+        ]
 
 
 def header_parameter(value: str, name: str) -> str:
@@ -333,7 +335,7 @@ def build_cancel_or_failure_ack(
     """Build a CANCEL or non-2xx ACK with the INVITE's branch and URI (§9.1, §17.1.1.3)."""
     request = Packet(invite.encode())
     names = (request.get("from"), to or request.get("to"))
-    route = "".join(f"Route: {value}\r\n" for value in request.all("route"))
+    route = "".join(f"Route: {value}\r\n" for value in request.header_values("route"))
     cseq = int(request.get("cseq").split()[0])
     via = request.get("via")
     return build_request(
@@ -351,8 +353,8 @@ def build_response(
     extra: str = "",
 ) -> str:
     """Build a response as text, copying Via, Record-Route and dialog headers (§8.2.6)."""
-    rows = [f"SIP/2.0 {status}", *(f"Via: {v}" for v in request.all("via"))]
-    rows += [f"Record-Route: {v}" for v in request.all("record-route")]
+    rows = [f"SIP/2.0 {status}", *(f"Via: {v}" for v in request.header_values("via"))]
+    rows += [f"Record-Route: {v}" for v in request.header_values("record-route")]
     target = request.get("to")
     rows += [
         f"From: {request.get('from')}",
@@ -392,16 +394,18 @@ class Dialog:
     def for_callee(cls, invite: Packet, tag: str) -> Dialog:
         """Create the callee's dialog from the received INVITE (§12.1.1)."""
         local_header, routes = f"{invite.get('to')};tag={tag}", format_route_headers(invite.route)
-        return cls(invite.get("call-id"), local_header, invite.get("from"), invite.target, routes)
+        return cls(
+            invite.get("call-id"), local_header, invite.get("from"), invite.contact_uri, routes
+        )
 
     def confirm(self, answer: Packet) -> None:
         """Set up the dialog from a 2xx (§12.1.2); a later 2xx updates the target (§12.2.1.2)."""
-        self.target = answer.target or self.target
+        self.target = answer.contact_uri or self.target
         if "tag=" not in self.to_header:
             self.to_header = answer.get("to")
             self.route_headers = format_route_headers(answer.route[::-1])
 
-    def request(
+    def build_in_dialog_request(
         self,
         phone_socket: HasLocalAddress,
         method: str,

@@ -47,14 +47,22 @@ from loadtests.phones.wire import Packet, SharedPhoneSocket
 from loadtests.reliability import failover
 from loadtests.results.command import build_option_parser, run_and_report
 
-CALL_KINDS: Final = ("caller", "callee", "reinvite", "answered", "cancelled", "repeated", "unheard")
+CALL_SCENARIO_NAMES: Final = (
+    "caller",
+    "callee",
+    "reinvite",
+    "answered",
+    "cancelled",
+    "repeated",
+    "unheard",
+)
 REPLICATION_WAIT_S: Final = 0.5  # time for registrations to reach all nodes
 IP_ROUTING_TABLE_ID_BASE: Final = 100  # routing table base; node N uses this plus N
 SOCKET_COUNT: Final = 4
 # freeze time of a slow node; below the failure detection timeout
 SLOW_NODE_FREEZE_DURATION_S: Final = 0.3
 SLOW_NODE_RUN_DURATION_S: Final = 0.2
-SETTINGS = """
+NODE_CONFIG_TEMPLATE = """
 [node]
 id = {id}
 domains = ["{domain}"]
@@ -116,7 +124,7 @@ class AnycastNode(failover.FailoverNode):
     def __init__(self, network: NamespaceNetwork, directory: Path, number: int, calls: int) -> None:
         super().__init__(network, directory, number, calls, 0)
         peer_ids = [item for item in network.nodes if item != number]
-        settings = SETTINGS.format(
+        settings = NODE_CONFIG_TEMPLATE.format(
             id=number,
             own=node_static_address(number),
             peers=", ".join(
@@ -145,16 +153,16 @@ class RandomNodeRouter:
         return node
 
 
-class RoutedPhoneSocket(SharedPhoneSocket):
+class PhoneSocketBehindRouter(SharedPhoneSocket):
     """A phone's socket whose datagrams go through the `RandomNodeRouter`."""
 
     router: RandomNodeRouter
 
     @classmethod
-    async def open_via_router(cls, router: RandomNodeRouter) -> RoutedPhoneSocket:
+    async def open_via_router(cls, router: RandomNodeRouter) -> PhoneSocketBehindRouter:
         """Open a socket that sends through `router`."""
         phone_socket = await cls.open((VIRTUAL_IP, 5060), PHONES_IP)
-        assert isinstance(phone_socket, RoutedPhoneSocket)
+        assert isinstance(phone_socket, PhoneSocketBehindRouter)
         phone_socket.router = router
         return phone_socket
 
@@ -171,9 +179,9 @@ async def keep_node_slow(node: AnycastNode) -> AsyncIterator[None]:
 
     async def freeze_and_thaw() -> None:
         while True:
-            node.freeze()
+            node.suspend_all_processes()
             await asyncio.sleep(SLOW_NODE_FREEZE_DURATION_S)
-            node.thaw()
+            node.resume_all_processes()
             await asyncio.sleep(SLOW_NODE_RUN_DURATION_S)
 
     task = asyncio.ensure_future(freeze_and_thaw())
@@ -181,7 +189,7 @@ async def keep_node_slow(node: AnycastNode) -> AsyncIterator[None]:
         yield
     finally:
         task.cancel()
-        node.thaw()
+        node.resume_all_processes()
 
 
 class AnycastRun:
@@ -191,7 +199,7 @@ class AnycastRun:
         self.nodes, self.args = nodes, args
         self.rng = random.Random(args.seed)
         self.router = RandomNodeRouter(nodes, self.rng)
-        self.counters = TrafficCounters()
+        self.traffic_counters = TrafficCounters()
         self.failover_events = FailoverEvents()
         self.calls: list[FailoverCall] = []
 
@@ -205,14 +213,15 @@ class AnycastRun:
         ringing when a node fails.
         """
         sockets = [
-            await RoutedPhoneSocket.open_via_router(self.router) for _ in range(2 * SOCKET_COUNT)
+            await PhoneSocketBehindRouter.open_via_router(self.router)
+            for _ in range(2 * SOCKET_COUNT)
         ]
         phones = [
-            FailoverCallee(phone_socket, self.counters, self.rng, self.failover_events)
+            FailoverCallee(phone_socket, self.traffic_counters, self.rng, self.failover_events)
             for phone_socket in sockets[:SOCKET_COUNT]
         ]
         users = [
-            Registrant(f"callee{i}", registrant.phone_socket, self.counters)
+            Registrant(f"callee{i}", registrant.phone_socket, self.traffic_counters)
             for i, registrant in enumerate(phones)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
@@ -221,7 +230,7 @@ class AnycastRun:
         tasks = []
         for number in range(self.args.calls):
             socket_index = number % SOCKET_COUNT
-            kind = CALL_KINDS[number // SOCKET_COUNT % len(CALL_KINDS)]
+            kind = CALL_SCENARIO_NAMES[number // SOCKET_COUNT % len(CALL_SCENARIO_NAMES)]
             self.calls.append(
                 FailoverCall(
                     sockets[SOCKET_COUNT + socket_index],
@@ -282,7 +291,7 @@ class AnycastRun:
             for call in self.calls
             if count[call.call_id] != 1
             or outcomes[call.call_id]
-            != CDR_REASON_BY_CALL_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
+            != CDR_REASON_BY_CALL_KIND.get(call.scenario_name, CDR_REASON_CALLER_BYE)
         ]
 
 
@@ -313,8 +322,10 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         finally:
             for node in nodes:
                 node.kill_all_processes()
-    failures = run.counters.failures
-    ended_count = run.counters.answered + run.counters.cancelled
+    failures = run.traffic_counters.failures
+    ended_count = (
+        run.traffic_counters.answered_call_count + run.traffic_counters.cancelled_call_count
+    )
     report = {
         "seed": args.seed,
         "nodes": args.nodes,

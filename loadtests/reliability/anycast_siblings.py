@@ -30,7 +30,7 @@ from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.phone import SDP, WAIT_TIMEOUT_S, Phone, hang_up
+from loadtests.phones.phone import SAMPLE_AUDIO_SDP, WAIT_TIMEOUT_S, Phone, hang_up
 from loadtests.phones.push_service import FakePushService
 from loadtests.phones.wire import T1, T2, Dialog, Packet
 from loadtests.reliability import anycast
@@ -42,7 +42,7 @@ POLICY_DELAY_S: Final = 0.5  # policy delay for requests with a Subject header
 # half the time that a CANCEL waits to learn which node has its INVITE
 MIN_CANCEL_DELAY_S: Final = 0.15
 POLICY_DELAY_TRIGGER_HEADER: Final = "Subject: think about it\r\n"
-RETRANSMISSION_CHECK_COUNT: Final = 5  # checks for retransmissions; a transaction lives for 32 s
+MAX_WAITS_FOR_RETRANSMISSIONS: Final = 5  # checks for retransmissions; a transaction lives for 32 s
 SETTINGS: Final = """
 [auth]
 enabled = true
@@ -100,16 +100,18 @@ class SimulatedAnycastRouter:
 class AnycastPhone(Phone):
     """A phone with digest credentials whose datagrams go through the `SimulatedAnycastRouter`."""
 
-    def __init__(self, user: str, router: SimulatedAnycastRouter) -> None:
+    def __init__(self, user: str, anycast_router: SimulatedAnycastRouter) -> None:
         super().__init__(user, (VIRTUAL_IP, 5060), PHONES_IP)
-        self.router = router
+        self.anycast_router = anycast_router
         self.credentials = Credentials(user, PASSWORD)
         self.invite_credentials = Credentials(user, PASSWORD)
         self.cancelled_call_id = ""  # Call-ID of an INVITE that must never arrive
         self.cancelled_invite = ""  # this phone's cancelled INVITE, whose 487 it has ACKed
 
     def send(self, data: str | bytes, destination: tuple[str, int] | None = None) -> None:
-        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.pick_next_node())
+        self.sock.setsockopt(
+            socket.SOL_SOCKET, socket.SO_MARK, self.anycast_router.pick_next_node()
+        )
         super().send(data, destination)
 
     def receive_raw(self, timeout: float = 2.0) -> bytes | None:
@@ -137,7 +139,7 @@ class AnycastPhone(Phone):
     def build_register(self, authorization: str) -> str:
         """Build a REGISTER with the given Authorization header."""
         headers = f"Contact: {self.contact}\r\nExpires: 3600\r\n{authorization}"
-        return self.request("REGISTER", headers=headers, call_id=f"reg-{self.address}")
+        return self.build_request("REGISTER", headers=headers, call_id=f"reg-{self.address}")
 
     def register_with_digest(self, times: int = 1) -> str:
         """Register with digest authentication, sending the identical REGISTER `times` times and
@@ -151,13 +153,13 @@ class AnycastPhone(Phone):
         for _ in range(times):
             self.send(text)
             self.seen_datagrams.clear()
-            assert self.address in ",".join(self.expect(200, "REGISTER").all("contact"))
+            assert self.address in ",".join(self.expect(200, "REGISTER").header_values("contact"))
         return credentials
 
     def call(self, user: str, headers: str = "") -> str:
         """Send an authenticated INVITE and return its text."""
         if not self.invite_credentials.challenge:
-            text = self.invite(user)
+            text = self.build_invite(user)
             self.send(text)
             challenge = self.expect(407, "INVITE")
             self.ack_failure(text, challenge)
@@ -165,38 +167,45 @@ class AnycastPhone(Phone):
         headers += self.invite_credentials.authorization_header(
             "INVITE", f"sip:{user}@{DOMAIN}", "once"
         )
-        text = self.invite(user, headers)
+        text = self.build_invite(user, headers)
         self.send(text)
         return text
 
 
-class ScenarioRound:
+class CallScenarioRunner:
     """One execution of each call scenario of the anycast test, with its own set of phones."""
 
     def __init__(
         self, router: SimulatedAnycastRouter, servers: AnycastServers, number: int
     ) -> None:
         self.nodes, self.received_pushes = servers.nodes, servers.received_pushes
-        self.callee = f"bob{number}"
-        self.alice = AnycastPhone(f"alice{number}", router)
-        self.bob, self.bob_desk_phone = (AnycastPhone(self.callee, router) for _ in range(2))
-        self.suspended_mobile_app, self.woken_mobile_app = (
+        self.callee_username = f"bob{number}"
+        self.caller_phone = AnycastPhone(f"alice{number}", router)
+        self.callee_phone, self.second_callee_phone = (
+            AnycastPhone(self.callee_username, router) for _ in range(2)
+        )
+        self.mobile_app_before_push, self.mobile_app_after_push = (
             AnycastPhone(f"app{number}", router) for _ in range(2)
         )
-        self.phones = [self.alice, self.bob, self.bob_desk_phone, self.woken_mobile_app]
+        self.phones = [
+            self.caller_phone,
+            self.callee_phone,
+            self.second_callee_phone,
+            self.mobile_app_after_push,
+        ]
         # expected CDR reason and code, by Call-ID
         self.expected_cdrs: dict[str, tuple[str, int]] = {}
 
     def check_nonce_sharing(self) -> None:
         """Check that a nonce is valid on every node, and each nonce count only once in total."""
-        for phone in (self.alice, self.bob, self.bob_desk_phone):
+        for phone in (self.caller_phone, self.callee_phone, self.second_callee_phone):
             authorization = phone.register_with_digest()
             phone.register_with_digest(times=2)
             for _ in self.nodes:
                 phone.send(phone.build_register(authorization))
                 challenge = phone.expect(401, "REGISTER")
                 assert "stale=true" in challenge.get("www-authenticate"), challenge.data
-        self.wait_for_bindings_replicated(self.callee, 2)
+        self.wait_for_bindings_replicated(self.callee_username, 2)
 
     def wait_for_bindings_replicated(self, user: str, phones: int) -> None:
         """Wait until every node has this many bindings for a user."""
@@ -207,7 +216,7 @@ class ScenarioRound:
         self, *phones: Phone, headers: str = ""
     ) -> tuple[str, list[Packet]]:
         """Call Bob and return Alice's INVITE as sent and as received by each phone."""
-        text = self.alice.call(self.callee, headers)
+        text = self.caller_phone.call(self.callee_username, headers)
         packets = [phone.expect(method="INVITE") for phone in phones]
         self.expected_cdrs[Packet(text.encode()).get("call-id")] = ("Downstream BYE", 200)
         return text, packets
@@ -221,29 +230,41 @@ class ScenarioRound:
     def check_parallel_forking(self) -> None:
         """Fork to two phones, answer on one, and send re-INVITEs in both directions."""
         text, (first_invite, second_invite) = self.call_and_receive_invites(
-            self.bob, self.bob_desk_phone
+            self.callee_phone, self.second_callee_phone
         )
-        for phone, packet in ((self.bob, first_invite), (self.bob_desk_phone, second_invite)):
+        for phone, packet in (
+            (self.callee_phone, first_invite),
+            (self.second_callee_phone, second_invite),
+        ):
             phone.respond(packet, 180, "Ringing", tag=phone.address.replace(":", "-"))
-            self.alice.expect(180, "INVITE")
-        tag = self.bob_desk_phone.address.replace(":", "-")
-        self.bob_desk_phone.respond(second_invite, 200, "OK", tag=tag, body=SDP)
-        answer = self.alice.expect(200, "INVITE")
-        self.expect_cancel(self.bob, first_invite)
+            self.caller_phone.expect(180, "INVITE")
+        tag = self.second_callee_phone.address.replace(":", "-")
+        self.second_callee_phone.respond(second_invite, 200, "OK", tag=tag, body=SAMPLE_AUDIO_SDP)
+        answer = self.caller_phone.expect(200, "INVITE")
+        self.expect_cancel(self.callee_phone, first_invite)
         dialog = Dialog.for_caller(text, answer)
         callee_dialog = Dialog.for_callee(second_invite, tag)
-        self.alice.send(dialog.request(self.alice, "ACK", via=self.alice.via()))
-        self.bob_desk_phone.expect(method="ACK")
-        self.send_reinvites(self.alice, dialog, self.bob_desk_phone)
-        self.send_reinvites(self.bob_desk_phone, callee_dialog, self.alice)
-        hang_up(self.alice, self.alice, self.bob_desk_phone, (text, second_invite, answer))
+        self.caller_phone.send(
+            dialog.build_in_dialog_request(self.caller_phone, "ACK", via=self.caller_phone.via())
+        )
+        self.second_callee_phone.expect(method="ACK")
+        self.send_reinvites(self.caller_phone, dialog, self.second_callee_phone)
+        self.send_reinvites(self.second_callee_phone, callee_dialog, self.caller_phone)
+        hang_up(
+            self.caller_phone,
+            self.caller_phone,
+            self.second_callee_phone,
+            (text, second_invite, answer),
+        )
 
     def send_reinvites(self, sender: Phone, dialog: Dialog, receiver: Phone) -> None:
         """Send three re-INVITEs: one accepted, one rejected and one cancelled."""
         for status, reason in ((200, "OK"), (488, "Not Acceptable Here"), (487, "Terminated")):
             dialog.cseq += 1
             contact = f"Contact: {sender.contact}\r\n"
-            text = dialog.request(sender, "INVITE", extra=contact, body=SDP, via=sender.via())
+            text = dialog.build_in_dialog_request(
+                sender, "INVITE", extra=contact, body=SAMPLE_AUDIO_SDP, via=sender.via()
+            )
             sender.send(text)
             packet = receiver.expect(method="INVITE")
             if status == 487:
@@ -252,86 +273,106 @@ class ScenarioRound:
                 sender.cancel(text)
                 sender.expect(200, "CANCEL")
                 receiver.respond(receiver.expect(method="CANCEL"), 200, "OK")
-            receiver.respond(packet, status, reason, body=SDP if status == 200 else "")
+            receiver.respond(packet, status, reason, body=SAMPLE_AUDIO_SDP if status == 200 else "")
             response = sender.expect(status, "INVITE")
             if status == 200:
-                sender.send(dialog.request(sender, "ACK", via=sender.via()))
+                sender.send(dialog.build_in_dialog_request(sender, "ACK", via=sender.via()))
             else:
                 sender.ack_failure(text, response)
             receiver.expect(method="ACK")
 
     def check_cancel(self) -> None:
         """Cancel a call as soon as it rings."""
-        text, (packet, second_invite) = self.call_and_receive_invites(self.bob, self.bob_desk_phone)
+        text, (packet, second_invite) = self.call_and_receive_invites(
+            self.callee_phone, self.second_callee_phone
+        )
         self.expected_cdrs[packet.get("call-id")] = ("Cancelled", 487)
-        self.bob.respond(packet, 180, "Ringing")
-        self.alice.expect(180, "INVITE")
-        self.alice.cancel(text)
-        self.alice.expect(200, "CANCEL")
-        self.expect_cancel(self.bob, packet)
-        self.bob_desk_phone.respond(second_invite, 180, "Ringing")  # too late
-        self.expect_cancel(self.bob_desk_phone, second_invite)
-        self.alice.ack_failure(text, self.alice.expect(487, "INVITE", skip=(100, 180)))
+        self.callee_phone.respond(packet, 180, "Ringing")
+        self.caller_phone.expect(180, "INVITE")
+        self.caller_phone.cancel(text)
+        self.caller_phone.expect(200, "CANCEL")
+        self.expect_cancel(self.callee_phone, packet)
+        self.second_callee_phone.respond(second_invite, 180, "Ringing")  # too late
+        self.expect_cancel(self.second_callee_phone, second_invite)
+        self.caller_phone.ack_failure(
+            text, self.caller_phone.expect(487, "INVITE", skip=(100, 180))
+        )
 
     def check_prack(self) -> None:
         """Make a call with a reliable provisional response and PRACK."""
         text, (packet, other_packet) = self.call_and_receive_invites(
-            self.bob, self.bob_desk_phone, headers="Supported: 100rel\r\n"
+            self.callee_phone, self.second_callee_phone, headers="Supported: 100rel\r\n"
         )
-        self.bob_desk_phone.respond(other_packet, 180, "Ringing")
-        self.alice.expect(180, "INVITE")
+        self.second_callee_phone.respond(other_packet, 180, "Ringing")
+        self.caller_phone.expect(180, "INVITE")
         reliable_headers = "Require: 100rel\r\nRSeq: 7\r\n"
-        self.bob.respond(packet, 183, "Session Progress", body=SDP, headers=reliable_headers)
-        progress = self.alice.expect(183, "INVITE")
+        self.callee_phone.respond(
+            packet, 183, "Session Progress", body=SAMPLE_AUDIO_SDP, headers=reliable_headers
+        )
+        progress = self.caller_phone.expect(183, "INVITE")
         early_dialog = Dialog.for_caller(text, progress)
         rack = f"RAck: 7 {early_dialog.cseq} INVITE\r\n"
-        via = self.alice.via()
-        self.alice.send(
-            early_dialog.request(self.alice, "PRACK", early_dialog.cseq + 1, rack, via=via)
+        via = self.caller_phone.via()
+        self.caller_phone.send(
+            early_dialog.build_in_dialog_request(
+                self.caller_phone, "PRACK", early_dialog.cseq + 1, rack, via=via
+            )
         )
-        self.bob.respond(self.bob.expect(method="PRACK"), 200, "OK")
-        self.alice.expect(200, "PRACK")
-        self.bob.respond(packet, 200, "OK")
-        answer = self.alice.expect(200, "INVITE")
-        self.expect_cancel(self.bob_desk_phone, other_packet)
-        self.alice.send(early_dialog.request(self.alice, "ACK", via=self.alice.via()))
-        self.bob.expect(method="ACK")
+        self.callee_phone.respond(self.callee_phone.expect(method="PRACK"), 200, "OK")
+        self.caller_phone.expect(200, "PRACK")
+        self.callee_phone.respond(packet, 200, "OK")
+        answer = self.caller_phone.expect(200, "INVITE")
+        self.expect_cancel(self.second_callee_phone, other_packet)
+        self.caller_phone.send(
+            early_dialog.build_in_dialog_request(
+                self.caller_phone, "ACK", via=self.caller_phone.via()
+            )
+        )
+        self.callee_phone.expect(method="ACK")
         self.expected_cdrs[packet.get("call-id")] = ("Upstream BYE", 200)
-        hang_up(self.bob, self.alice, self.bob, (text, packet, answer))
+        hang_up(self.callee_phone, self.caller_phone, self.callee_phone, (text, packet, answer))
 
     def call_with_push(self) -> None:
         """Call a suspended app, which gets a push notification and registers from a new port."""
-        for app in (self.suspended_mobile_app, self.woken_mobile_app):
+        for app in (self.mobile_app_before_push, self.mobile_app_after_push):
             push_params = f"pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid={app.user}"
             app.contact = f"<sip:{app.user}@{app.address};{push_params}>;+sip.pnsreg"
-        self.suspended_mobile_app.register_with_digest()
-        self.wait_for_bindings_replicated(self.suspended_mobile_app.user, 1)
-        self.suspended_mobile_app.sock.close()
-        text = self.alice.call(self.suspended_mobile_app.user)
+        self.mobile_app_before_push.register_with_digest()
+        self.wait_for_bindings_replicated(self.mobile_app_before_push.user, 1)
+        self.mobile_app_before_push.sock.close()
+        text = self.caller_phone.call(self.mobile_app_before_push.user)
         assert self.received_pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
-        self.woken_mobile_app.register_with_digest()
-        packet = self.woken_mobile_app.expect(method="INVITE")
+        self.mobile_app_after_push.register_with_digest()
+        packet = self.mobile_app_after_push.expect(method="INVITE")
         self.expected_cdrs[packet.get("call-id")] = ("Downstream BYE", 200)
-        self.woken_mobile_app.respond(packet, 200, "OK", body=SDP)
-        answer = self.alice.acknowledge(text)
-        self.woken_mobile_app.expect(method="ACK")
-        hang_up(self.alice, self.alice, self.woken_mobile_app, (text, packet, answer))
+        self.mobile_app_after_push.respond(packet, 200, "OK", body=SAMPLE_AUDIO_SDP)
+        answer = self.caller_phone.acknowledge(text)
+        self.mobile_app_after_push.expect(method="ACK")
+        hang_up(
+            self.caller_phone, self.caller_phone, self.mobile_app_after_push, (text, packet, answer)
+        )
 
     def cancel_while_policy_runs(self) -> None:
         """Cancel a call while the routing policy is still running for its INVITE. The CANCEL goes
         to other nodes than the INVITE did.
         """
-        alice, text = self.alice, self.alice.invite(self.callee, POLICY_DELAY_TRIGGER_HEADER)
+        alice, text = (
+            self.caller_phone,
+            self.caller_phone.build_invite(self.callee_username, POLICY_DELAY_TRIGGER_HEADER),
+        )
         call = Packet(text.encode()).get("call-id")
         alice.send(text)
-        alice.router.skipped_node, started_at = alice.router.last_picked_node, time.monotonic()
+        alice.anycast_router.skipped_node, started_at = (
+            alice.anycast_router.last_picked_node,
+            time.monotonic(),
+        )
         alice.cancel(text)
-        if packet := self.bob.receive_matching(
+        if packet := self.callee_phone.receive_matching(
             lambda message: message.get("call-id") == call, MIN_CANCEL_DELAY_S
         ):
             assert packet.method == "CANCEL", packet.data
             assert time.monotonic() - started_at >= MIN_CANCEL_DELAY_S, "the CANCEL came too early"
-        self.bob.cancelled_call_id = self.bob_desk_phone.cancelled_call_id = call
+        self.callee_phone.cancelled_call_id = self.second_callee_phone.cancelled_call_id = call
 
         def is_final(message: Packet) -> bool:
             return message.status >= 200 and message.get("call-id") == call
@@ -341,25 +382,25 @@ class ScenarioRound:
             alice.cancel(text)  # retransmit until a response arrives
         assert (final.status, final.method) == (200, "CANCEL"), final.data
         alice.seen_datagrams.add(final.data)
-        alice.router.skipped_node = 0
+        alice.anycast_router.skipped_node = 0
         alice.ack_failure(text, alice.expect(487, "INVITE"))
         alice.cancelled_invite = text
 
     def retransmit_to_other_node(self) -> None:
         """Send the same MESSAGE to two nodes before either has responded."""
-        text = self.alice.request(
-            "MESSAGE", f"sip:{self.callee}@{DOMAIN}", headers=POLICY_DELAY_TRIGGER_HEADER
+        text = self.caller_phone.build_request(
+            "MESSAGE", f"sip:{self.callee_username}@{DOMAIN}", headers=POLICY_DELAY_TRIGGER_HEADER
         )
-        self.alice.send(text)
-        last_node = self.alice.router.last_picked_node
-        while self.alice.router.last_picked_node == last_node:
-            self.alice.send(text)
-        for phone in (self.bob, self.bob_desk_phone):
+        self.caller_phone.send(text)
+        last_node = self.caller_phone.anycast_router.last_picked_node
+        while self.caller_phone.anycast_router.last_picked_node == last_node:
+            self.caller_phone.send(text)
+        for phone in (self.callee_phone, self.second_callee_phone):
             first_copy = phone.expect(method="MESSAGE")
             phone.respond(first_copy, 200, "OK")
             phone.expect(method="MESSAGE")
             phone.respond(first_copy, 200, "OK")
-        self.alice.expect(200, "MESSAGE")
+        self.caller_phone.expect(200, "MESSAGE")
 
     def run_scenarios(self) -> str:
         """Run all scenarios and return the first failure, or "" if there is none."""
@@ -390,7 +431,7 @@ def count_bindings(node: anycast.AnycastNode, user: str) -> int:
         return 0
 
 
-def find_late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
+def find_late_retransmissions(rounds: list[CallScenarioRunner]) -> list[str]:
     """Return the messages that the nodes still retransmit although the phones have responded.
 
     Retransmissions that have already arrived are discarded, because a busy machine may have caused
@@ -402,7 +443,7 @@ def find_late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
         for scenario_round in rounds
         for anycast_phone in scenario_round.phones
     }
-    for _ in range(RETRANSMISSION_CHECK_COUNT):
+    for _ in range(MAX_WAITS_FOR_RETRANSMISSIONS):
         for phone in phones.values():
             phone.discard_received()
         readable, _, _ = select.select(list(phones), [], [], 1.1 * T2)
@@ -430,31 +471,35 @@ def find_wrong_cdrs(
 class AnycastServers:
     """The servers of a run: the nodes, a push service and, if installed, a media relay."""
 
-    def __init__(self, network: anycast.AnycastNetwork, directory: Path, stack: ExitStack) -> None:
-        self.network = network
-        with network.in_namespace(PHONES_NAMESPACE):
+    def __init__(
+        self, anycast_network: anycast.AnycastNetwork, directory: Path, stack: ExitStack
+    ) -> None:
+        self.anycast_network = anycast_network
+        with anycast_network.in_namespace(PHONES_NAMESPACE):
             service = stack.enter_context(FakePushService(PHONES_IP))
             self.rtpengine = None
             if shutil.which("rtpengine"):
                 self.rtpengine = stack.enter_context(Rtpengine(directory, PHONES_IP))
         self.received_pushes = service.received_pushes
         relays = [self.rtpengine.address] if self.rtpengine else []
-        self.settings = SETTINGS.format(push=service.url, engines=json.dumps(relays))
-        self.policy = POLICY.replace("MEDIA", "request.anchor_media()" if relays else "pass")
-        self.nodes = [self.create_node(directory / str(number), number) for number in network.nodes]
+        self.settings_toml = SETTINGS.format(push=service.url, engines=json.dumps(relays))
+        self.policy_source = POLICY.replace("MEDIA", "request.anchor_media()" if relays else "pass")
+        self.nodes = [
+            self.create_node(directory / str(number), number) for number in anycast_network.nodes
+        ]
 
     def create_node(self, directory: Path, node_number: int) -> anycast.AnycastNode:
         """Create a node with its own empty database."""
         directory.mkdir()
-        node = anycast.AnycastNode(self.network, directory, node_number, DIALOG_CAPACITY)
-        (directory / "policy.py").write_text(self.policy)
-        node.config_path.write_text(node.config_path.read_text() + self.settings)
+        node = anycast.AnycastNode(self.anycast_network, directory, node_number, DIALOG_CAPACITY)
+        (directory / "policy.py").write_text(self.policy_source)
+        node.config_path.write_text(node.config_path.read_text() + self.settings_toml)
         node.run_command("db", "create", "-c", str(node.config_path))
         return node
 
     def is_media_relay_idle(self) -> bool:
         """Return True if the media relay has no calls left."""
-        with self.network.in_namespace(PHONES_NAMESPACE):
+        with self.anycast_network.in_namespace(PHONES_NAMESPACE):
             return self.rtpengine is None or not self.rtpengine.active_call_ids()
 
 
@@ -490,8 +535,8 @@ def run_rounds(servers: AnycastServers, args: argparse.Namespace) -> tuple[list[
     for number in range(args.rounds):
         router = SimulatedAnycastRouter(args.nodes, args.seed and args.seed + number)
         router.last_picked_node = number
-        with servers.network.in_namespace(PHONES_NAMESPACE):
-            rounds.append(ScenarioRound(router, servers, number))
+        with servers.anycast_network.in_namespace(PHONES_NAMESPACE):
+            rounds.append(CallScenarioRunner(router, servers, number))
         if failure := rounds[-1].run_scenarios():
             return [f"round {number}, nodes {router.chosen_nodes}: {failure}"], []
         calls |= rounds[-1].expected_cdrs

@@ -32,7 +32,7 @@ from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, wait_until
 from loadtests.phones.wire import Packet, SharedPhoneSocket
 from loadtests.reliability.failover import FailoverNode
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 from loadtests.speed import blf
 
 REPLICATION_WAIT_S: Final = 0.3  # long enough to replicate, too short for a retransmission
@@ -64,14 +64,17 @@ class BlfStaleTimeTracker(blf.BlfTracker):
 class BlfFaultRun(blf.BlfRun):
     """A run in which phones call each other while their server's processes are killed."""
 
-    ring_s, talk_s = 1.5, 2.5
-    tracker_class = BlfStaleTimeTracker
+    ringing_duration_s, call_duration_s = 1.5, 2.5
+    blf_tracker_class = BlfStaleTimeTracker
 
     def __init__(
-        self, network: NamespaceNetwork, nodes: list[FailoverNode], args: argparse.Namespace
+        self,
+        namespace_network: NamespaceNetwork,
+        nodes: list[FailoverNode],
+        args: argparse.Namespace,
     ) -> None:
         super().__init__(nodes[0], args, VIRTUAL_IP, PHONES_IP)
-        self.network, self.nodes = network, nodes
+        self.namespace_network, self.nodes = namespace_network, nodes
         self.last_cseq_by_subscription: dict[str, int] = {}  # the last CSeq of each subscription
         self.longest_stale_blf_s_by_fault: dict[str, float] = {}  # by the process that was killed
         self.is_finished = False
@@ -87,10 +90,10 @@ class BlfFaultRun(blf.BlfRun):
         ]
         faults += [
             ("supervisor", self.kill_and_restart_first_node),
-            ("node", partial(self.network.move_virtual_ip, 2)),
+            ("node", partial(self.namespace_network.move_virtual_ip, 2)),
         ]
         # until calls are starting and ending steadily
-        await asyncio.sleep(self.ring_s + self.talk_s)
+        await asyncio.sleep(self.ringing_duration_s + self.call_duration_s)
         for name, kill in faults:
             if self.args.only in ("", name):
                 await self.inject_fault(name, kill)
@@ -124,7 +127,7 @@ class BlfFaultRun(blf.BlfRun):
         first.start()
 
 
-def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test on two new nodes and return the report and whether it passed."""
     with NamespaceNetwork() as network:
         nodes = []
@@ -148,10 +151,12 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
                 run = BlfFaultRun(network, nodes, args)
                 asyncio.run(run.run_phases())
             internal_errors = sum(node.log.count("internal error") for node in nodes)
-    non_idle_count = sum(state != blf.IDLE_STATE for state in run.blf_tracker.state_by_watcher)
-    failures = run.counters.failures
+    non_idle_count = sum(
+        state != blf.DIALOG_STATE_OF_IDLE_PHONE for state in run.blf_tracker.state_by_watcher
+    )
+    failures = run.traffic_counters.failures
     report = {
-        "calls": run.counters.answered,
+        "calls": run.traffic_counters.answered_call_count,
         "notified": run.blf_tracker.notify_count,
         "longest_s": run.longest_stale_blf_s_by_fault,
         "lit": non_idle_count,

@@ -32,7 +32,7 @@ from typing import Any, ClassVar
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
-from loadtests.phones.wire import SDP, T1, Packet, SharedPhoneSocket, build_response
+from loadtests.phones.wire import SAMPLE_AUDIO_SDP, T1, Packet, SharedPhoneSocket, build_response
 from loadtests.results.command import build_option_parser, run_and_report
 
 POLICY = """
@@ -77,7 +77,7 @@ class ExpectedCallEnding:
     final_status: int
     cdr_reason: str
     cdr_code: int
-    weight: int
+    relative_frequency: int
 
 
 ENDING_BY_CALL_KIND = {
@@ -117,39 +117,46 @@ class ScriptedCallee(Callee):
 
     def handle(self, packet: Packet) -> None:
         call = self.calls.get(packet.get("call-id"))
-        is_dead = call and call.kind == "crash" and call.acked.is_set() and packet.method != "ACK"
+        is_dead = (
+            call
+            and call.scenario_name == "crash"
+            and call.ack_received_event.is_set()
+            and packet.method != "ACK"
+        )
         if not is_dead and not packet.get("call-id").startswith("silent"):
             super().handle(packet)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         await asyncio.sleep(self.rng.uniform(0.02, 0.4))
-        if call.kind == "noack":
+        if call.scenario_name == "noack":
             call.last_response = build_response(
-                self.phone_socket, call.invite, "200 OK", call.id, SDP
+                self.phone_socket, call.invite, "200 OK", call.id, SAMPLE_AUDIO_SDP
             )
             for _ in range(int(NO_ACK_TIMEOUT_S / T1)):
                 self.phone_socket.send(call.last_response)
                 await asyncio.sleep(T1)
             await self.hang_up(call)
             return
-        await self.send_final_response(call, FAILURE_STATUS_BY_CALL_KIND.get(call.kind, "200 OK"))
-        if call.kind == "callee":
+        await self.send_final_response(
+            call, FAILURE_STATUS_BY_CALL_KIND.get(call.scenario_name, "200 OK")
+        )
+        if call.scenario_name == "callee":
             await self.hang_up_event.wait()
             await asyncio.sleep(self.rng.uniform(0.0, self.max_hang_up_delay_s))
             await self.hang_up(call)
 
 
 class ScriptedOutgoingCall(OutgoingCall):
-    """An outgoing call whose scenario name (`kind`) selects how it ends."""
+    """An outgoing call whose scenario name (`scenario_name`) selects how it ends."""
 
     expected_status_by_call_kind: ClassVar = {
-        kind: ending.final_status for kind, ending in ENDING_BY_CALL_KIND.items()
+        scenario_name: ending.final_status for scenario_name, ending in ENDING_BY_CALL_KIND.items()
     }
 
     def __init__(
-        self, phone_socket: SharedPhoneSocket, user: str, kind: str, callee: ScriptedCallee
+        self, phone_socket: SharedPhoneSocket, user: str, scenario_name: str, callee: ScriptedCallee
     ) -> None:
-        super().__init__(phone_socket, user, kind, callee.counters, callee.rng)
+        super().__init__(phone_socket, user, scenario_name, callee.counters, callee.rng)
         self.hang_up_event, self.max_hang_up_delay_s = (
             callee.hang_up_event,
             callee.max_hang_up_delay_s,
@@ -159,16 +166,16 @@ class ScriptedOutgoingCall(OutgoingCall):
         await super().await_final_response(timeout_s)
 
     async def ack_talk_and_hang_up(self, final: Packet) -> None:
-        if self.kind == "caller":
+        if self.scenario_name == "caller":
             await super().ack_talk_and_hang_up(final)
             return
-        if self.kind != "noack":
+        if self.scenario_name != "noack":
             self.acknowledge(final)
         try:
             await asyncio.wait_for(
-                self.remote_hang_up_event.wait(), 60.0 if self.kind == "noack" else 400.0
+                self.remote_hang_up_event.wait(), 60.0 if self.scenario_name == "noack" else 400.0
             )
-            self.counters.answered += 1
+            self.counters.answered_call_count += 1
         except TimeoutError:
             self.record_failure("neither party hung up")
 
@@ -177,19 +184,19 @@ class ScriptedOutgoingCall(OutgoingCall):
         await asyncio.sleep(self.rng.uniform(0.0, self.max_hang_up_delay_s))
 
 
-class CallEndingsRun:
+class CallTerminationLoadTest:
     """One run of the test that ends calls in every possible way, with its calls and results."""
 
-    def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
-        self.server, self.args = server, args
+    def __init__(self, sipherd_process: Sipherd, args: argparse.Namespace) -> None:
+        self.sipherd_process, self.args = sipherd_process, args
         self.rng = random.Random(args.seed)
         self.counters = TrafficCounters()
         self.calls: list[ScriptedOutgoingCall] = []
         self.peak_dialog_counts: dict[str, Any] = {}
-        self.killed_workers = 0
+        self.killed_worker_count = 0
 
     async def run_calls(self) -> None:
-        address = (self.server.host, self.server.port)
+        address = (self.sipherd_process.host, self.sipherd_process.port)
         sockets = [await SharedPhoneSocket.open(address) for _ in range(16)]
         release = asyncio.Event()
         callees = [
@@ -208,7 +215,7 @@ class CallEndingsRun:
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
         kinds = self.args.endings.split(",")
-        weights = [ENDING_BY_CALL_KIND[kind].weight for kind in kinds]
+        weights = [ENDING_BY_CALL_KIND[kind].relative_frequency for kind in kinds]
         killer = asyncio.ensure_future(self.kill_workers_in_turn())
         tasks = []
         for number in range(self.args.calls):
@@ -235,18 +242,22 @@ class CallEndingsRun:
     def record_peak_dialog_counts(self) -> None:
         """Record the dialog and profile counts while all calls are up."""
         self.peak_dialog_counts = {
-            "dialogs": self.server.statistics("dialog:active_dialogs", "dialog:early_dialogs"),
-            "profile": self.server.ctl("profile_get_size", profile="all")["Profile"]["count"],
+            "dialogs": self.sipherd_process.statistics(
+                "dialog:active_dialogs", "dialog:early_dialogs"
+            ),
+            "profile": self.sipherd_process.ctl("profile_get_size", profile="all")["Profile"][
+                "count"
+            ],
         }
 
     async def kill_workers_in_turn(self) -> None:
         """Kill workers one at a time, each only after the previous one has been replaced."""
-        while self.killed_workers < self.args.kills:
+        while self.killed_worker_count < self.args.kills:
             await asyncio.sleep(self.rng.uniform(0.02, 2 * self.args.pause))
-            worker_pids = self.server.worker_pids()
-            if len(worker_pids) == self.server.workers:
+            worker_pids = self.sipherd_process.worker_pids()
+            if len(worker_pids) == self.sipherd_process.udp_worker_count:
                 os.kill(self.rng.choice(worker_pids), signal.SIGKILL)
-                self.killed_workers += 1
+                self.killed_worker_count += 1
 
 
 def read_cdrs(directory: Path) -> list[dict[str, Any]]:
@@ -256,13 +267,13 @@ def read_cdrs(directory: Path) -> list[dict[str, Any]]:
 
 
 def audit_dialogs_and_cdrs(
-    run: CallEndingsRun, directory: Path, timeout_s: float = 60.0
+    run: CallTerminationLoadTest, directory: Path, timeout_s: float = 60.0
 ) -> dict[str, Any]:
     """After the test, report the dialogs and call counts left on the server, and the calls that do
     not have exactly one correct CDR.
     """
     deadline = time.monotonic() + timeout_s
-    server = run.server
+    server = run.sipherd_process
     while time.monotonic() < deadline and len(read_cdrs(directory)) < len(run.calls):
         time.sleep(0.5)
     time.sleep(1.0)  # give duplicates time to appear
@@ -271,7 +282,7 @@ def audit_dialogs_and_cdrs(
     reasons = {cdr["call_id"]: (cdr["reason"], cdr["code"]) for cdr in cdrs}
     wrong_cdrs = []
     for call in run.calls:
-        ending = ENDING_BY_CALL_KIND[call.kind]
+        ending = ENDING_BY_CALL_KIND[call.scenario_name]
         actual = reasons.get(call.call_id)
         if by_call[call.call_id] != 1 or actual != (ending.cdr_reason, ending.cdr_code):
             wrong_cdrs.append((call.call_id, by_call[call.call_id], actual))
@@ -286,7 +297,7 @@ def audit_dialogs_and_cdrs(
         "dids": len({cdr["did"] for cdr in cdrs}),
         "wrong": wrong_cdrs[:20],
         "wrong_count": len(wrong_cdrs),
-        "endings": Counter(call.kind for call in run.calls),
+        "endings": Counter(call.scenario_name for call in run.calls),
     }
 
 
@@ -300,7 +311,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
             rtpengine = stack.enter_context(Rtpengine(directory))
             settings += f'[media]\nrtpengine = ["{rtpengine.address}"]\n'
         server = stack.enter_context(Sipherd(directory, settings=settings))
-        run = CallEndingsRun(server, args)
+        run = CallTerminationLoadTest(server, args)
         asyncio.run(run.run_calls())
         audit = audit_dialogs_and_cdrs(run, directory)
         if args.media:
@@ -310,7 +321,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     report = {
         "seed": args.seed,
         "calls": args.calls,
-        "kills": run.killed_workers,
+        "kills": run.killed_worker_count,
         "seconds": round(time.monotonic() - started_at, 1),
         "peak": run.peak_dialog_counts,
         "streams_left": len(streams),

@@ -46,8 +46,8 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.streaming import insecure_tls_context
 from loadtests.phones.wire import build_register, build_register_for_transport
-from loadtests.results.command import Report, build_option_parser, run_and_report
-from workers.settings.streams import FDS_RESERVED_FOR_OTHER_USES
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from workers.settings.streams import FDS_RESERVED_BESIDES_CONNECTIONS
 
 SETTINGS = """
 [tls]
@@ -73,10 +73,10 @@ _connection_storm_phones: list[TlsPhone] = []  # this process's phones, connecte
 class TlsPhone:
     """A phone with one TLS connection that can tell when the connection has closed."""
 
-    def __init__(self, number: int, port: int) -> None:
-        self.number, self.port = number, port
-        self.address = f"s{number}.invalid"
-        self.local_address = f"127.0.{1 + number // 10_000}.1"
+    def __init__(self, phone_index: int, port: int) -> None:
+        self.phone_index, self.port = phone_index, port
+        self.address = f"s{phone_index}.invalid"
+        self.local_address = f"127.0.{1 + phone_index // 10_000}.1"
         self.reader: asyncio.StreamReader | None = None
         self.writer: asyncio.StreamWriter | None = None
         self.cseq = 0
@@ -94,7 +94,7 @@ class TlsPhone:
         self.cseq += 1
         started_at = time.perf_counter()
         self.writer.write(
-            build_register_for_transport(self, f"s{self.number}", "TLS", self.cseq).encode()
+            build_register_for_transport(self, f"s{self.phone_index}", "TLS", self.cseq).encode()
         )
         response = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), WAIT_TIMEOUT_S)
         if not response.startswith(b"SIP/2.0 200"):
@@ -154,7 +154,9 @@ async def wait_for_count(server: Sipherd, read_count: Callable[[], int], min_cou
         await asyncio.sleep(0.02)
 
 
-async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
+async def run_reload_test(
+    server: Sipherd, port: int, args: argparse.Namespace
+) -> LoadTestJsonReport:
     phones = [TlsPhone(number, port) for number in range(args.phones)]
     await connect_and_register(phones)
     idle_memory = stream_process_memory_bytes(server)
@@ -220,7 +222,9 @@ def run_connection_storm_phones(port: int, first_phone_number: int, count: int) 
     return sum(phone.connection_reset_count for phone in _connection_storm_phones)
 
 
-async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
+async def run_connection_storm_test(
+    server: Sipherd, port: int, args: argparse.Namespace
+) -> LoadTestJsonReport:
     probe_phones = [TlsPhone(args.phones + number, port) for number in range(500)]
     started_at = time.monotonic()
     await connect_and_register(probe_phones)
@@ -255,7 +259,9 @@ async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.N
     }
 
 
-async def run_slow_client_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
+async def run_slow_client_test(
+    server: Sipherd, port: int, args: argparse.Namespace
+) -> LoadTestJsonReport:
     phones = [TlsPhone(args.phones + number, port) for number in range(200)]
     await connect_and_register(phones)
     quiet_latencies = sorted([await phone.register() for phone in phones])
@@ -282,7 +288,7 @@ async def run_slow_client_test(server: Sipherd, port: int, args: argparse.Namesp
 
 async def run_unresponsive_trunk_test(
     server: Sipherd, port: int, _args: argparse.Namespace
-) -> Report:
+) -> LoadTestJsonReport:
     phones = [TlsPhone(number, port) for number in range(CONCURRENT_HANDSHAKES)]
     await connect_and_register(phones)
     baseline = await measure_register_latency(server, phones)
@@ -365,7 +371,7 @@ TEST_BY_NAME = {
 }
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Start a server, run the selected test, and return the report and whether it passed."""
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
@@ -374,7 +380,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     listen = {"tls": [f"127.0.0.1:{port}"]}
     limits = "connections = 100_000\n"
     if args.run == "storm":  # more connections than one process has descriptors for
-        max_connections = hard_limit - FDS_RESERVED_FOR_OTHER_USES
+        max_connections = hard_limit - FDS_RESERVED_BESIDES_CONNECTIONS
         limits = (
             f"connections = {max_connections}\nprocesses = {1 + args.phones // max_connections}\n"
         )

@@ -97,7 +97,7 @@ def main() -> int:
         phone = Phone("durable", destination)
         for index in range(arguments.deaths):
             victim = kill_during_register_burst(index, rng, server, node, phone, confirmed_cseqs)
-            output = server.sql("SELECT username, cseq FROM location", "durability").split()
+            output = server.execute_sql("SELECT username, cseq FROM location", "durability").split()
             stored_cseqs = dict(zip(output[::2], map(int, output[1::2]), strict=True))
             missing = [
                 user for user, cseq in confirmed_cseqs.items() if stored_cseqs.get(user, 0) < cseq

@@ -94,12 +94,12 @@ def storage_process_pid_range(bench: SyscallFaultTestBench) -> PidRange:
 @dataclass(frozen=True)
 class SyscallFaultScenario:
     """A test scenario that performs an action on a running server while one system call is made to
-    fail. `get_target_pid_range` selects the affected processes.
+    fail. `target_pid_range_getter` selects the affected processes.
     """
 
     name: str
-    get_target_pid_range: Callable[[SyscallFaultTestBench], PidRange]
-    perform_action: Callable[
+    target_pid_range_getter: Callable[[SyscallFaultTestBench], PidRange]
+    action_under_test: Callable[
         [SyscallFaultTestBench], bool
     ]  # returns True if the action succeeded completely
     uses_database: bool = False
@@ -122,10 +122,10 @@ class SyscallFaultScenario:
     def _perform_action_with_fault(
         self, bench: SyscallFaultTestBench, syscall: str, occurrence: int, outcome: FaultOutcome
     ) -> None:
-        bench.mark_log_position()
+        bench.mark_scenario_start_in_log()
         bench.fault_injector.inject(syscall, occurrence)
-        bench.fault_injector.set_target_pids(self.get_target_pid_range(bench))
-        outcome.was_operation_rejected = not self.perform_action(bench)
+        bench.fault_injector.set_target_pids(self.target_pid_range_getter(bench))
+        outcome.was_operation_rejected = not self.action_under_test(bench)
         bench.fault_injector.stop()
         outcome.was_fault_injected = bool(bench.fault_injector.failed_syscall_count)
 
@@ -189,7 +189,7 @@ def signal_and_await_new_workers(bench: SyscallFaultTestBench, signal_number: in
         now = set(bench.worker_pids())
         if len(now) == expected and not now & old_pids:
             return True
-        if ": new workers aborted " in bench.log_since_mark():
+        if ": new workers aborted " in bench.log_since_scenario_start():
             return False
         time.sleep(0.005)
     return False
@@ -228,7 +228,7 @@ class ServerStartFaultScenario(SyscallFaultScenario):
     fresh one or follows a kill. The fault hits either the supervisor or its children.
     """
 
-    fault_target_processes: str = "itself"
+    processes_to_inject_into: str = "itself"
     is_restart_after_kill: bool = False
 
     def run_with_fault(
@@ -241,14 +241,14 @@ class ServerStartFaultScenario(SyscallFaultScenario):
             bench.killed_server_runtime_dir() if self.is_restart_after_kill else None,
         )
         bench.fault_injector.inject(syscall, occurrence)
-        server.start_without_waiting(self.fault_target_processes)
+        server.start_without_waiting(self.processes_to_inject_into)
         is_up = server.wait_until_running(START_TIMEOUT_S)
         bench.fault_injector.stop()
         outcome.was_fault_injected = bool(bench.fault_injector.failed_syscall_count)
         outcome.was_operation_rejected = not is_up
         if not is_up:
             self._check_failed_start(bench, outcome)
-            bench.mark_log_position()
+            bench.mark_scenario_start_in_log()
             server.start_without_waiting()
             if not server.wait_until_running(START_TIMEOUT_S):
                 outcome.problems.append("the next start failed as well")
@@ -278,7 +278,7 @@ class ServerStartFaultScenario(SyscallFaultScenario):
             bench.killed_server_runtime_dir() if self.is_restart_after_kill else None,
         )
         bench.fault_injector.inject("", NEVER_REACHED_SYSCALL_OCCURRENCE)
-        server.start_without_waiting(self.fault_target_processes)
+        server.start_without_waiting(self.processes_to_inject_into)
         server.wait_until_running(START_TIMEOUT_S)
         bench.discard_server()
         return bench.fault_injector.syscall_counts
@@ -299,11 +299,11 @@ class ServerStopFaultScenario(SyscallFaultScenario):
         problems = outcome.problems
         if outcome.was_operation_rejected:
             problems.append(f"the server exited with status {server.exit_status}")
-        text = bench.log_since_mark()
+        text = bench.log_since_scenario_start()
         if has_traceback(text):
             problems.append("the log has a traceback")
         outcome.was_operation_rejected, outcome.log = False, text.splitlines()
-        bench.mark_log_position()
+        bench.mark_scenario_start_in_log()
         server.start_without_waiting()
         if not server.wait_until_running(START_TIMEOUT_S):
             problems.append("the next start failed")
@@ -325,23 +325,29 @@ def stop_server(bench: SyscallFaultTestBench) -> bool:
     return False
 
 
-def empty_pid_range(bench: SyscallFaultTestBench) -> PidRange:
+def pid_range_matching_no_process(bench: SyscallFaultTestBench) -> PidRange:
     return 0, 0
 
 
 SCENARIOS: Final = (
-    ServerStartFaultScenario("start of the supervisor", empty_pid_range, stop_server),
+    ServerStartFaultScenario("start of the supervisor", pid_range_matching_no_process, stop_server),
     ServerStartFaultScenario(
-        "start of the children", empty_pid_range, stop_server, fault_target_processes="children"
+        "start of the children",
+        pid_range_matching_no_process,
+        stop_server,
+        processes_to_inject_into="children",
     ),
     ServerStartFaultScenario(
-        "restart of the supervisor", empty_pid_range, stop_server, is_restart_after_kill=True
+        "restart of the supervisor",
+        pid_range_matching_no_process,
+        stop_server,
+        is_restart_after_kill=True,
     ),
     ServerStartFaultScenario(
         "restart of the children",
-        empty_pid_range,
+        pid_range_matching_no_process,
         stop_server,
-        fault_target_processes="children",
+        processes_to_inject_into="children",
         is_restart_after_kill=True,
     ),
     SyscallFaultScenario("reload by the supervisor", supervisor_pid_range, reload_server),
@@ -380,11 +386,11 @@ class FaultInjectionRun:
     collects the counts of injected faults and the problems found.
     """
 
-    def __init__(self, bench: SyscallFaultTestBench, rng: random.Random) -> None:
-        self.bench, self.rng = bench, rng
+    def __init__(self, server_test_bench: SyscallFaultTestBench, rng: random.Random) -> None:
+        self.server_test_bench, self.rng = server_test_bench, rng
         self.injected_fault_counts: Counter[str] = Counter()
         self.failed_syscall_counts: Counter[str] = Counter()
-        self.rejected_operation_counts: Counter[str] = Counter()
+        self.failed_action_count_by_scenario: Counter[str] = Counter()
         self.crashes: Counter[str] = Counter()
         self.failures: list[dict[str, Any]] = []
 
@@ -392,16 +398,16 @@ class FaultInjectionRun:
         self, scenario: SyscallFaultScenario, syscall: str, occurrence: int
     ) -> bool:
         """Run a scenario with one failing system call; return True if that system call was made."""
-        outcome = scenario.run_with_fault(self.bench, syscall, occurrence)
+        outcome = scenario.run_with_fault(self.server_test_bench, syscall, occurrence)
         self.injected_fault_counts[scenario.name] += 1
         self.failed_syscall_counts[scenario.name] += outcome.was_fault_injected
-        self.rejected_operation_counts[scenario.name] += outcome.was_operation_rejected
+        self.failed_action_count_by_scenario[scenario.name] += outcome.was_operation_rejected
         self.crashes[scenario.name] += outcome.crashes
         if outcome.problems:
             fault = {"scenario": scenario.name, "call": syscall, "number": occurrence}
             self.failures.append({**fault, "problems": outcome.problems, "log": outcome.log[-8:]})
             print(json.dumps(self.failures[-1], indent=1), file=sys.stderr, flush=True)
-            self.bench.discard_server()
+            self.server_test_bench.discard_server()
         return outcome.was_fault_injected
 
     def fail_each_occurrence(
@@ -435,7 +441,7 @@ class FaultInjectionRun:
                 for syscall in ERRNO_BY_SYSCALL
                 if any(word in names[syscall] for word in name_filters or [""])
             ]
-            counts = scenario.count_system_calls(self.bench) if selected else {}
+            counts = scenario.count_system_calls(self.server_test_bench) if selected else {}
             call_counts.update(
                 {(scenario, syscall): counts[syscall] for syscall in selected if counts[syscall]}
             )
@@ -497,7 +503,7 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
             name: {
                 "tried": run.injected_fault_counts[name],
                 "failed_calls": run.failed_syscall_counts[name],
-                "refused": run.rejected_operation_counts[name],
+                "refused": run.failed_action_count_by_scenario[name],
                 "replaced": run.crashes[name],
             }
             for name in run.injected_fault_counts

@@ -127,8 +127,8 @@ class FailoverNode(Sipherd):
         policy = POLICY.replace("LIFETIME", str(life)).replace("CAP", str(calls))
         (directory / "policy.py").write_text(policy)
 
-    def command(self) -> list[str]:
-        return self.network.command_in_namespace(self.node_number, super().command())
+    def server_command_line(self) -> list[str]:
+        return self.network.command_in_namespace(self.node_number, super().server_command_line())
 
     def wait_ready(self, deadline: float) -> None:
         """Wait until the control socket responds."""
@@ -233,7 +233,9 @@ class FailoverRun:
         ready = [asyncio.ensure_future(call.ready_for_failover.wait()) for call in self.calls]
         await asyncio.wait(ready, timeout=TRANSACTION_TIMEOUT_S)
         await asyncio.sleep(self.args.pause)
-        self.report_fields["before"] = await asyncio.to_thread(self.counts_by_node, self.nodes)
+        self.report_fields["before"] = await asyncio.to_thread(
+            self.dialog_counts_by_node, self.nodes
+        )
         self.failover_events.node_about_to_fail.set()
         await asyncio.to_thread(self.end_calls_by_command)
         await asyncio.sleep(0.3)
@@ -244,7 +246,8 @@ class FailoverRun:
         surviving_calls = [
             call
             for call in self.calls
-            if call.kind != "cancelled" and call.kind not in CALL_KINDS_ENDING_AT_FAILOVER
+            if call.scenario_name != "cancelled"
+            and call.scenario_name not in CALL_KINDS_ENDING_AT_FAILOVER
         ]
         for _ in range(400):
             if all(call.is_up for call in surviving_calls):
@@ -268,7 +271,7 @@ class FailoverRun:
             live_count = sum(
                 call.is_up and not call.remote_hang_up_event.is_set() for call in self.calls
             )
-            actual_counts = await asyncio.to_thread(self.counts_by_node, nodes)
+            actual_counts = await asyncio.to_thread(self.dialog_counts_by_node, nodes)
             self.report_fields |= {"live": live_count, "after": actual_counts}
             if all(
                 counts["dialogs"] == counts["profile"] == live_count
@@ -276,7 +279,7 @@ class FailoverRun:
             ):
                 return
 
-    def counts_by_node(self, nodes: list[FailoverNode]) -> dict[int, dict[str, Any]]:
+    def dialog_counts_by_node(self, nodes: list[FailoverNode]) -> dict[int, dict[str, Any]]:
         """Return the dialog counts of each node."""
         return {node.node_number: node.dialog_counts() for node in nodes}
 
@@ -285,7 +288,7 @@ class FailoverRun:
         an operator.
         """
         for call in self.calls:
-            if call.kind == "operator":
+            if call.scenario_name == "operator":
                 self.nodes[1].ctl("dlg_end_dlg", dialog_id=call.call_id)
 
     def fail_over(self) -> None:
@@ -328,7 +331,8 @@ def check_call_endings(run: FailoverRun) -> dict[str, Any]:
         (call.call_id, by_call[call.call_id], outcomes.get(call.call_id))
         for call in run.calls
         if by_call[call.call_id] != 1
-        or outcomes[call.call_id] != CDR_REASON_BY_CALL_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
+        or outcomes[call.call_id]
+        != CDR_REASON_BY_CALL_KIND.get(call.scenario_name, CDR_REASON_CALLER_BYE)
     ]
     return {
         "left": second.dialog_counts(),
@@ -370,8 +374,8 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         "seconds": round(time.monotonic() - started_at, 1),
         **run.report_fields,
         **audit,
-        "answered": run.counters.answered,
-        "cancelled": run.counters.cancelled,
+        "answered": run.counters.answered_call_count,
+        "cancelled": run.counters.cancelled_call_count,
         "merged": run.counters.merged_request_count,
         "internal_errors": logs.count("internal error"),
         "table_clean": table_check.returncode == 0,
@@ -392,7 +396,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         and audit["records"] == args.calls
         and not audit["bad"]
         and not run.counters.failures
-        and run.counters.answered + run.counters.cancelled == args.calls
+        and run.counters.answered_call_count + run.counters.cancelled_call_count == args.calls
         and not run.counters.merged_request_count
         and not report["internal_errors"]
         and table_check.returncode == 0

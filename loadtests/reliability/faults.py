@@ -76,7 +76,7 @@ class RegistrantWithHistory(Registrant):
         self.last_confirmed_operation: RegisterOperation | None = None
         # timed out since the last confirmed one
         self.timed_out_operations: list[RegisterOperation] = []
-        self.history: list[str] = []
+        self.register_outcome_log: list[str] = []
 
     async def register_at_node(self, adds_binding: bool, node: int, address: NodeAddress) -> bool:
         """Register or unregister at a node and return True if the response is 200."""
@@ -89,7 +89,7 @@ class RegistrantWithHistory(Registrant):
         return status == 200
 
     def _record_outcome(self, operation: RegisterOperation, status: int) -> None:
-        self.history.append(
+        self.register_outcome_log.append(
             f"{operation.sent_at % 1000:.3f} "
             f"{'+' if operation.adds_binding else '-'}{operation.cseq}"
             f" at {operation.node}: {status}"
@@ -192,14 +192,14 @@ class RegistrationLoad:
             self.rejected_register_count += 1
         return succeeded
 
-    def classify_bindings(self, contacts: dict[str, int]) -> dict[str, list[str]]:
+    def group_phones_by_binding_correctness(self, contacts: dict[str, int]) -> dict[str, list[str]]:
         """Compare one node's bindings with what was confirmed to the phones. Group the phones into
         those whose binding is correct, missing, or present although it was removed.
         """
         phones_by_verdict: dict[str, list[str]] = {"well": [], "lost": [], "resurrected": []}
         for phone in self.phones:
             cseq = contacts.get(phone.user)
-            description = f"{phone.user} has {cseq}: {'; '.join(phone.history[-5:])}"
+            description = f"{phone.user} has {cseq}: {'; '.join(phone.register_outcome_log[-5:])}"
             phones_by_verdict[phone.check_stored_binding(cseq)].append(description)
         return phones_by_verdict
 
@@ -256,7 +256,7 @@ class ScenarioRun:
     def check_bindings(self) -> ScenarioResult:
         """Compare the nodes' bindings with what was confirmed to the phones."""
         verdicts = [
-            self.registration_load.classify_bindings(node.contact_cseq_by_user())
+            self.registration_load.group_phones_by_binding_correctness(node.contact_cseq_by_user())
             for node in self.nodes
         ]
         lost = {description for verdict in verdicts for description in verdict["lost"]}
@@ -292,7 +292,7 @@ def run_fault_scenario(
     """Run one scenario on fresh nodes and return the results."""
     started_at = time.monotonic()
     with LossyNodeLinks(scenario.node_count, args.seed) as links:
-        nodes = make_nodes(links, directory, extra_settings=scenario.settings)
+        nodes = make_nodes(links, directory, extra_settings=scenario.extra_cluster_toml)
         try:
             for node in nodes:
                 node.start(30.0)
@@ -307,7 +307,7 @@ def run_fault_scenario(
         if args.keep:
             for node in nodes:
                 Path(f"{args.keep}-{scenario.name}-{node.node_number}.log").write_text(node.log)
-        results["packets"] = [links.forwarded_packets, links.dropped_packets]
+        results["packets"] = [links.forwarded_packet_count, links.dropped_packet_count]
     results["seconds"] = round(time.monotonic() - started_at, 1)
     return results
 

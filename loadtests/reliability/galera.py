@@ -48,7 +48,7 @@ FAST_FAILURE_DETECTION_OPTIONS = (
     "evs.keepalive_period=PT0.3S;evs.suspect_timeout=PT1.5S;evs.inactive_check_period=PT0.3S;"
     "evs.inactive_timeout=PT3S;evs.install_timeout=PT3S"
 )
-HAPROXY_CONFIG = """global
+HAPROXY_CONFIG_TEMPLATE = """global
     stats socket {folder}/haproxy.stats
 defaults
     mode tcp
@@ -79,7 +79,7 @@ class GaleraNode(MariaDb):
         if os.geteuid() == 0:  # as root, rsync would write as the unprivileged default user
             for path in (directory, *directory.rglob("*")):
                 shutil.chown(path, "mysql")
-            self.user = ["--user=mysql"]
+            self.os_user_options = ["--user=mysql"]
         self.replication_address = f"{address}:{free_port()}"
         self.snapshot_transfer_address = f"{address}:{free_port()}"
         self.incremental_transfer_address = f"{address}:{free_port()}"
@@ -87,7 +87,7 @@ class GaleraNode(MariaDb):
     def set_cluster_peers(self, peers: list[str]) -> None:
         """Set the peers to join at the next start; with none, bootstrap a new cluster."""
         host = self.replication_address.partition(":")[0]
-        self.options = (
+        self.command_line_options = (
             "--wsrep-on=ON",
             f"--wsrep-provider={galera_library_path()}",
             "--wsrep-cluster-name=loadtest",
@@ -106,7 +106,7 @@ class GaleraNode(MariaDb):
     def wsrep_status(self, name: str) -> str:
         """Return a wsrep status variable, or "" if the server does not respond."""
         try:
-            return self.sql(f"SHOW STATUS LIKE 'wsrep_{name}'").partition("\t")[2].strip()
+            return self.execute_sql(f"SHOW STATUS LIKE 'wsrep_{name}'").partition("\t")[2].strip()
         except subprocess.CalledProcessError:
             return ""
 
@@ -121,12 +121,12 @@ class GaleraCluster:
     """A Galera cluster with HAProxy balancing connections on `haproxy_port`."""
 
     def __init__(self, directory: Path, size: int, idle_s: float = 3_600.0) -> None:
-        self.idle_timeout_s = round(idle_s * 1_000)
+        self.haproxy_idle_timeout_ms = round(idle_s * 1_000)
         directory.chmod(0o755)
         self.directory = directory
-        self.port = free_port()
+        self.haproxy_port = free_port()
         self.nodes: list[GaleraNode] = []
-        self.haproxy: subprocess.Popen[bytes] | None = None
+        self.haproxy_process: subprocess.Popen[bytes] | None = None
         for node_number in range(1, size + 1):
             path = directory / f"node{node_number}"
             path.mkdir()
@@ -143,13 +143,16 @@ class GaleraCluster:
         )
         file = self.directory / "haproxy.cfg"
         file.write_text(
-            HAPROXY_CONFIG.format(
-                folder=self.directory, port=self.port, servers=servers, idle=self.idle_timeout_s
+            HAPROXY_CONFIG_TEMPLATE.format(
+                folder=self.directory,
+                port=self.haproxy_port,
+                servers=servers,
+                idle=self.haproxy_idle_timeout_ms,
             )
         )
         with (self.directory / "haproxy.log").open("ab") as log:
             command = ["haproxy", "-db", "-f", str(file)]
-            self.haproxy = subprocess.Popen(command, stdout=log, stderr=log)
+            self.haproxy_process = subprocess.Popen(command, stdout=log, stderr=log)
         deadline = time.monotonic() + HAPROXY_START_TIMEOUT_S
         while not self._is_haproxy_listening():
             assert time.monotonic() < deadline, "haproxy does not listen"
@@ -157,7 +160,7 @@ class GaleraCluster:
 
     def _is_haproxy_listening(self) -> bool:
         with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self.port)) == 0
+            return probe.connect_ex(("127.0.0.1", self.haproxy_port)) == 0
 
     def kill_node(self, node_number: int) -> None:
         """Kill a node with SIGKILL."""
@@ -178,7 +181,7 @@ class GaleraCluster:
         node = self.nodes[0]
         direct_url = node.url(database)
         return (
-            direct_url.replace(f":{node.port}/", f":{self.port}/")
+            direct_url.replace(f":{node.port}/", f":{self.haproxy_port}/")
             + "?init_command="
             + WSREP_SYNC_WAIT_SQL
         )
@@ -198,9 +201,9 @@ class GaleraCluster:
 
     def stop(self) -> None:
         """Stop HAProxy and all nodes."""
-        if self.haproxy is not None:
-            self.haproxy.kill()
-            self.haproxy.wait()
+        if self.haproxy_process is not None:
+            self.haproxy_process.kill()
+            self.haproxy_process.wait()
         for node in self.nodes:
             node.stop()
 
@@ -209,7 +212,7 @@ class GaleraCluster:
 WSREP_SYNC_WAIT_SQL = "SET%20SESSION%20wsrep_sync_wait=3"
 
 
-def is_installed() -> bool:
+def are_galera_tools_installed() -> bool:
     """Return True if Galera, HAProxy and rsync are installed."""
     return bool(galera_library_path() and shutil.which("haproxy") and shutil.which("rsync"))
 
@@ -219,7 +222,7 @@ def is_installed() -> bool:
 
 SIP_RESPONSE_PATTERN = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq: (\d+)", re.DOTALL)
 STORAGE_MODES = ("single-instance-sql-write-through", "sql-only")
-WAIT_TIMEOUT_S = 3.0  # response timeout of a round; longer than wait_seconds
+REGISTER_RESPONSE_TIMEOUT_S = 3.0  # response timeout of a round; longer than wait_seconds
 RECOVERY_TIMEOUT_S = 60.0
 
 
@@ -228,7 +231,7 @@ def create_phone_for_node(node: StorageNode) -> Phone:
     return Phone("caller", ("127.0.0.1", node.port))
 
 
-class WriteConflictPhones:
+class ConcurrentlyRegisteringPhones:
     """Phones that register the same users with the same contact at every server at once, to provoke
     database write conflicts.
     """
@@ -251,7 +254,10 @@ class WriteConflictPhones:
                 phone.send(register.replace(b"Call-ID: call-", b"Call-ID: server%d-" % node_number))
         pending_count, any_confirmed = len(self.users) * len(self.phones), False
         started_at = time.monotonic()
-        while pending_count and (remaining_s := started_at + WAIT_TIMEOUT_S - time.monotonic()) > 0:
+        while (
+            pending_count
+            and (remaining_s := started_at + REGISTER_RESPONSE_TIMEOUT_S - time.monotonic()) > 0
+        ):
             for sock in select.select([phone.sock for phone in self.phones], [], [], remaining_s)[
                 0
             ]:
@@ -277,13 +283,13 @@ class WriteConflictPhones:
             self.register_all_once()
         return self.cseq - first_cseq
 
-    def lost_registrations(self, cluster: GaleraCluster, live_node: int) -> list[str]:
+    def find_unstored_registrations(self, cluster: GaleraCluster, live_node: int) -> list[str]:
         """Return the registrations that got a 200 but are not up to date in the `location` table of
         the database node `live_node`.
         """
         cluster.wait_synced()
         query = "SELECT username, callid, cseq FROM location"
-        lines = cluster.nodes[live_node].sql(query, "sipherd").splitlines()
+        lines = cluster.nodes[live_node].execute_sql(query, "sipherd").splitlines()
         rows = {user: (call_id, int(cseq)) for user, call_id, cseq in map(str.split, lines)}
         lost = []
         for (user, server), cseq in self.confirmed_cseqs.items():
@@ -300,7 +306,7 @@ class WriteConflictPhones:
 
 
 @contextmanager
-def run_two_servers(directory: Path, url: str, mode: str) -> Iterator[list[StorageNode]]:
+def running_sipherd_pair(directory: Path, url: str, mode: str) -> Iterator[list[StorageNode]]:
     """Run two sipherd servers on one database."""
     nodes = []
     try:
@@ -317,7 +323,7 @@ def run_two_servers(directory: Path, url: str, mode: str) -> Iterator[list[Stora
             node.cleanup()
 
 
-def retried_transactions(nodes: list[StorageNode]) -> int:
+def count_retried_transactions(nodes: list[StorageNode]) -> int:
     """Return the number of database transactions that the servers have retried."""
     return sum(int(node.ctl("db_status")["databases"][0]["repeated"]) for node in nodes)
 
@@ -330,7 +336,7 @@ def count_failed_cross_node_lookups(nodes: list[StorageNode], tries: int) -> int
         callee, caller = phones[attempt % 2], phones[1 - attempt % 2]
         user = f"seen{attempt}"
         assert callee.try_register(user) == 200
-        caller.send(caller.invite(user))
+        caller.send(caller.build_invite(user))
         status = 0
         while status < 200 and not select.select([callee.sock], [], [], 0)[0]:
             if select.select([callee.sock, caller.sock], [], [], 2.0)[0] == [caller.sock]:
@@ -348,20 +354,20 @@ def check_storage_mode(
 ) -> list[str]:
     """Test conflicts, crashes and quorum loss in one storage mode; return the failures."""
     failures: list[str] = []
-    cluster.nodes[0].sql("DELETE FROM location", "sipherd")
-    with run_two_servers(directory, cluster.url("sipherd"), mode) as nodes:
-        writers = WriteConflictPhones(nodes, args.users)
+    cluster.nodes[0].execute_sql("DELETE FROM location", "sipherd")
+    with running_sipherd_pair(directory, cluster.url("sipherd"), mode) as nodes:
+        writers = ConcurrentlyRegisteringPhones(nodes, args.users)
 
         def run_phase(name: str, seconds: float, live_node: int = -1) -> None:
-            conflicts, retries = cluster.count_conflicts(), retried_transactions(nodes)
+            conflicts, retries = cluster.count_conflicts(), count_retried_transactions(nodes)
             writers.status_counts.clear()
             writers.longest_outage_s = 0.0
             rounds = writers.run(seconds)
-            lost = writers.lost_registrations(cluster, live_node) if live_node >= 0 else []
+            lost = writers.find_unstored_registrations(cluster, live_node) if live_node >= 0 else []
             print(
                 f"{mode}, {name}: {rounds} rounds, responses {dict(writers.status_counts)}, "
                 f"Galera conflicts {max(0, cluster.count_conflicts() - conflicts)}, retried "
-                f"{retried_transactions(nodes) - retries}, longest without a 200 "
+                f"{count_retried_transactions(nodes) - retries}, longest without a 200 "
                 f"{writers.longest_outage_s:.1f} s",
                 flush=True,
             )
@@ -384,7 +390,7 @@ def check_storage_mode(
         cluster.kill_node(0)
         cluster.kill_node(1)
         run_phase("no majority", args.seconds / 2)
-        cluster.nodes[2].sql("SET GLOBAL wsrep_provider_options = 'pc.bootstrap=YES'")
+        cluster.nodes[2].execute_sql("SET GLOBAL wsrep_provider_options = 'pc.bootstrap=YES'")
         cluster.restart_node(0)
         cluster.restart_node(1)
         writers.status_counts.clear()
@@ -398,7 +404,7 @@ def main() -> int:
     """Run the test, print the failures and return the exit status."""
     parser = build_option_parser(__doc__, seconds=10.0, users=40, deaths=3, idle=3_600.0)
     args = parser.parse_args()
-    if not is_installed():
+    if not are_galera_tools_installed():
         parser.error("the packages galera-4, haproxy and rsync are needed")
     directory = Path(tempfile.mkdtemp(prefix="sipherd-galera-"))
     cluster = GaleraCluster(directory, 3, args.idle)

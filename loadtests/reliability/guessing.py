@@ -23,8 +23,8 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
 from loadtests.results.command import build_option_parser
 
-PASSWORD = "correct-horse"
-SETTINGS = """
+CORRECT_PASSWORD = "correct-horse"
+SERVER_SETTINGS_TOML = """
 [auth]
 enabled = true
 [storage]
@@ -45,7 +45,7 @@ class PasswordGuesser(Phone):
         """Send a REGISTER with the given Authorization header, if any; return the status."""
         self.last_authorization = authorization
         headers = f"Contact: {self.contact}\r\n{authorization}"
-        self.send(self.request("REGISTER", headers=headers, call_id=f"g-{self.address}"))
+        self.send(self.build_request("REGISTER", headers=headers, call_id=f"g-{self.address}"))
         self.last_response = self.receive_final_response("REGISTER")
         return self.last_response.status
 
@@ -63,14 +63,16 @@ class PasswordGuesser(Phone):
 def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object]:
     """Run the guesses against a new server and return the report."""
     with tempfile.TemporaryDirectory() as directory:
-        server = Sipherd(Path(directory), settings=SETTINGS)
+        server = Sipherd(Path(directory), settings=SERVER_SETTINGS_TOML)
         config = ("-c", str(server.config_path))
         server.run_command("db", "create", *config)
         for number in range(user_count // 2):
-            server.run_command("db", "add-user", f"user{number}@{DOMAIN}", *config, text=PASSWORD)
+            server.run_command(
+                "db", "add-user", f"user{number}@{DOMAIN}", *config, text=CORRECT_PASSWORD
+            )
         with server:
             address = (server.host, server.port)
-            correct_statuses = [PasswordGuesser(address, "user0").guess(PASSWORD, 0)]
+            correct_statuses = [PasswordGuesser(address, "user0").guess(CORRECT_PASSWORD, 0)]
             guessers = [
                 PasswordGuesser(address, f"user{number % user_count}")
                 for number in range(phone_count)
@@ -81,7 +83,7 @@ def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object
                 status = guessers[number % phone_count].guess(f"guess {number}", number)
                 statuses[status] = statuses.get(status, 0) + 1
             seconds = time.monotonic() - started_at
-            correct_statuses.append(PasswordGuesser(address, "user0").guess(PASSWORD, 1))
+            correct_statuses.append(PasswordGuesser(address, "user0").guess(CORRECT_PASSWORD, 1))
             statistics = server.statistics("sipherd:")
             return {
                 "tries": guess_count,

@@ -62,8 +62,8 @@ from workers.tables.shared_files import PROCESS_TABLE_FILE
 
 POLL_INTERVAL_S = 0.002
 # poll interval for several roles; faster polling would use half a CPU
-MULTI_ROLE_POLL_INTERVAL_S = 0.02
-WAIT_TIMEOUT_S = 5.0  # timeout for the replacement process to exist
+POLL_INTERVAL_FOR_SEVERAL_ROLES_S = 0.02
+PROCESS_RESTART_TIMEOUT_S = 5.0  # timeout for the replacement process to exist
 FIRST_HEARTBEAT_TIMEOUT_S = 20.0  # timeout for its first heartbeat
 # fraction killed before their first heartbeat; the rest make progress
 FRACTION_KILLED_BEFORE_HEARTBEAT = 0.2
@@ -81,7 +81,7 @@ class ProcessKiller:
             role: len(pids) for role, pids in processes.child_pids_by_role(server.pid).items()
         }
         self.restart_times_ms_by_role: dict[str, list[float]] = defaultdict(list)  # milliseconds
-        self.first_heartbeat_ms_by_role: dict[str, list[float]] = defaultdict(
+        self.kill_to_heartbeat_ms_by_role: dict[str, list[float]] = defaultdict(
             list
         )  # milliseconds to the first heartbeat
         self.unrestarted_process_count = 0
@@ -94,7 +94,9 @@ class ProcessKiller:
     async def kill(self, roles: list[str], kills: int, on_kill: Callable[[str], object]) -> None:
         """Kill processes of the given roles, `kills` times in total."""
         self._kills_left = kills
-        self.poll_interval_s = POLL_INTERVAL_S if len(roles) == 1 else MULTI_ROLE_POLL_INTERVAL_S
+        self.poll_interval_s = (
+            POLL_INTERVAL_S if len(roles) == 1 else POLL_INTERVAL_FOR_SEVERAL_ROLES_S
+        )
         await asyncio.gather(*(self._keep_killing(role, on_kill) for role in roles))
 
     async def _keep_killing(self, role: str, on_kill: Callable[[str], object]) -> None:
@@ -122,7 +124,7 @@ class ProcessKiller:
             pause_s = max(self.pause_between_kills_s, time.monotonic() - killed_at)
 
     async def _await_replacement(self, role: str, victim: int, killed_at: float) -> None:
-        while time.monotonic() < killed_at + WAIT_TIMEOUT_S:
+        while time.monotonic() < killed_at + PROCESS_RESTART_TIMEOUT_S:
             pids = self._children_by_role().get(role, [])
             if victim not in pids and len(pids) == self.process_count_by_role[role]:
                 self.restart_times_ms_by_role[role].append(1e3 * (time.monotonic() - killed_at))
@@ -136,7 +138,7 @@ class ProcessKiller:
             if len(pids) == self.process_count_by_role[role] and pids <= pids_with_heartbeat(
                 self.server
             ):
-                self.first_heartbeat_ms_by_role[role].append(1e3 * (time.monotonic() - killed_at))
+                self.kill_to_heartbeat_ms_by_role[role].append(1e3 * (time.monotonic() - killed_at))
                 return
             await asyncio.sleep(2 * self.poll_interval_s)
         self.unrestarted_process_count += 1
@@ -208,7 +210,7 @@ class KillStormRun:
         self.server, self.args = server, args
         rng = random.Random(args.seed)
         profile = TrafficProfile(
-            phones=args.phones,
+            phone_count=args.phones,
             calls_per_second=args.calls_per_second,
             load_generator_ops_per_s=args.background,
             load_generator_user_count=max(3_000, int(3 * args.background)),
@@ -266,7 +268,7 @@ class KillStormRun:
         """Kill server processes repeatedly while the phones register and call, and then wait for
         the remaining calls to end.
         """
-        await self.traffic.prepare()
+        await self.traffic.open_sockets_and_register_callees()
         self.traffic.start()
         await asyncio.sleep(1.0)
         await self.killer.kill(self.args.roles, self.args.kills, self.on_kill)
@@ -366,7 +368,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         audit = audit_bindings_cdrs_dialogs(storm, directory, peer)
         table_check = server.run_table_check()
         is_alive = (
-            processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
+            processes.is_process_alive(server.pid)
+            and len(server.worker_pids()) == server.udp_worker_count
         )
     restart_ms = {
         role: latency_summary_ms(values)
@@ -382,7 +385,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "replaced": restart_ms,
         "up": {
             role: latency_summary_ms(values)
-            for role, values in storm.killer.first_heartbeat_ms_by_role.items()
+            for role, values in storm.killer.kill_to_heartbeat_ms_by_role.items()
         },
         "serving": latency_summary_ms(storm.recovery_times_ms),
         "not_replaced": storm.killer.unrestarted_process_count,

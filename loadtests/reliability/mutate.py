@@ -42,7 +42,7 @@ from loadtests.phones.mutations import (
 from loadtests.results.command import build_option_parser
 
 MESSAGES_PER_BATCH = 50  # fewer than the smallest receive buffer holds
-TIMER_EXPIRY_WAIT_S = 190.0  # longer than any timer runs (Timer C: 181 s)
+WAIT_FOR_ALL_SIP_TIMERS_S = 190.0  # longer than any timer runs (Timer C: 181 s)
 MAX_LEAK_BYTES_PER_MILLION_MESSAGES = 1_000_000
 # messages; at 200,000, first use of pages still adds 3 to 8 MB per million
 MIN_MESSAGES_FOR_LEAK_CHECK = 1_000_000
@@ -60,7 +60,7 @@ class FuzzMessageSender:
         self.callee, self.callee_address = self.open()
         self.templates = build_template_corpus(self.local_address, f"{server.host}:{server.port}")
         self.options_template = build_request_template("OPTIONS", "x", self.local_address)
-        self.message_number = self.sent_count = self.skipped_message_count = (
+        self.last_message_number = self.sent_count = self.skipped_message_count = (
             self.unanswered_ping_count
         ) = self.received_count = 0
         self.slowest_response_s = 0.0
@@ -76,11 +76,11 @@ class FuzzMessageSender:
     def register_callee(self) -> None:
         """Register the binding that INVITEs for `callee` are routed to."""
         line = f"Contact: <sip:callee@{self.callee_address}>\r\nExpires: 7200\r\n"
-        self.message_number += 1
+        self.last_message_number += 1
         self.sock.send(
             instantiate_template(
                 build_request_template("REGISTER", "callee", self.local_address, line),
-                self.message_number,
+                self.last_message_number,
             )
         )
 
@@ -89,8 +89,8 @@ class FuzzMessageSender:
         rng = self.mutator.rng
         sent = 0
         while sent < MESSAGES_PER_BATCH:
-            self.message_number += 1
-            valid = instantiate_template(rng.choice(self.templates), self.message_number)
+            self.last_message_number += 1
+            valid = instantiate_template(rng.choice(self.templates), self.last_message_number)
             mutant = self.mutator.mutate(valid, rng.choice(self.templates))
             if not self.is_network_isolated and not contains_only_local_hosts(mutant):
                 self.skipped_message_count += 1
@@ -133,9 +133,9 @@ class FuzzMessageSender:
         """
         names = []
         for _ in range(4):
-            self.message_number += 1
-            text = instantiate_template(self.options_template, self.message_number)
-            names.append((b"mutant-%d@" % (10_000_000 + self.message_number), text))
+            self.last_message_number += 1
+            text = instantiate_template(self.options_template, self.last_message_number)
+            names.append((b"mutant-%d@" % (10_000_000 + self.last_message_number), text))
         started_at, resend_at = time.monotonic(), 0.0
         while names and time.monotonic() < started_at + timeout_s:
             if time.monotonic() >= resend_at:
@@ -162,7 +162,7 @@ class FuzzMessageSender:
             if time.monotonic() > started_at + 20:
                 started_at = time.monotonic()
                 print(f"{self.sent_count} sent", file=sys.stderr, flush=True)
-            if self.message_number % 500 < MESSAGES_PER_BATCH:
+            if self.last_message_number % 500 < MESSAGES_PER_BATCH:
                 self.register_callee()
 
 
@@ -223,7 +223,7 @@ def main() -> int:
     parser.add_argument(
         "--rest",
         type=float,
-        default=TIMER_EXPIRY_WAIT_S,
+        default=WAIT_FOR_ALL_SIP_TIMERS_S,
         help="idle seconds before memory is read; 0: skip the leak check",
     )
     args = parser.parse_args()

@@ -31,14 +31,14 @@ from typing import Any
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.sql_server import USER
 from loadtests.databases.subscribers import PASSWORD, SubscriberDatabase, run_subscriber_database
-from loadtests.machine.small_disk import can_mount_filesystems, fill_disk, free_disk_space
+from loadtests.machine.small_disk import can_mount_filesystems, fill_disk, release_filled_disk_space
 from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.reliability.guessing import PasswordGuesser
 from loadtests.results.command import build_option_parser
 
 REGISTERS_PER_S, CALLS_PER_S = 200, 30
-MIN_MEASUREMENT_S = 1.0
+MIN_LATENCY_MEASUREMENT_S = 1.0
 # allowed ratio of the p99 during an outage to the p99 before it
 MAX_P99_LATENCY_INCREASE_FACTOR = 3.0
 LATENCY_TOLERANCE_MS = 20.0  # allowance for other load on the machine
@@ -74,7 +74,7 @@ wait_seconds = 1.0
 enabled = true
 algorithms = ["SHA-256"]
 """
-DISK_MIB = 220
+DATABASE_DISK_SIZE_MIB = 220
 # Rows that fill the tables' existing pages and are not valid bindings or dialogs.
 SQL_TO_FILL_DATABASE_DISK = (
     "INSERT INTO location (contact, expires) VALUES ('x', 1);",
@@ -104,7 +104,7 @@ class OutageRun:
 
     def measure_traffic_latency(self, name: str, seconds: float) -> dict[str, Any]:
         """Register and then call as known users for `seconds`, and return the latencies."""
-        phase_s = max(MIN_MEASUREMENT_S, seconds / 2)
+        phase_s = max(MIN_LATENCY_MEASUREMENT_S, seconds / 2)
         result: dict[str, Any] = {"seconds": seconds}
         for mode, rate, load_options in (
             ("refresh", REGISTERS_PER_S, ("-a", PASSWORD)),
@@ -153,7 +153,7 @@ class OutageRun:
                     f"{name}: {mode}: p99 {baseline_ms} ms before, {p99_ms} ms during"
                 )
 
-    def first_database_status(self) -> dict[str, Any]:
+    def primary_database_status(self) -> dict[str, Any]:
         """Return what the `db_status` command reports about the first configured database."""
         row: dict[str, Any] = self.server.ctl("db_status")["databases"][0]
         return row
@@ -168,7 +168,7 @@ class OutageRun:
         """Return True if the server is using its first configured database and has no changes left
         to write to it.
         """
-        row = self.first_database_status()
+        row = self.primary_database_status()
         return bool(row["in_use"] and row["current"])
 
     def check_unknown_user(self, name: str) -> None:
@@ -177,13 +177,13 @@ class OutageRun:
         user = f"stranger{self.unknown_user_count}"
         with PasswordGuesser((self.server.host, self.server.port), user) as guesser:
             status = guesser.guess(PASSWORD, 0)
-        if status != 503 and self.first_database_status()["state"] == "down":
+        if status != 503 and self.primary_database_status()["state"] == "down":
             self.failures.append(f"{name}: an unknown user got {status}")
 
     def check_database_matches_server(self) -> None:
         """Check that the server's bindings and dialogs match the database."""
         self.server.ctl("ul_flush")
-        rows = self.database.sql(
+        rows = self.database.execute_sql(
             "SELECT CONCAT(username, '@', domain), contact, cseq FROM location", self.database_name
         )
         stored = {tuple(line.split("\t")) for line in rows.splitlines()}
@@ -197,8 +197,10 @@ class OutageRun:
             self.failures.append(f"rows differ: {sorted(stored ^ listed)[:4]}")
         wait_until(lambda: not self.server.ctl("dlg_list")["Dialogs"], 10)
         count = "SELECT COUNT(*) FROM dialog"
-        if not wait_until(lambda: self.database.sql(count, self.database_name) == "0\n", 5):
-            self.failures.append(f"calls left: {self.database.sql(count, self.database_name)}")
+        if not wait_until(lambda: self.database.execute_sql(count, self.database_name) == "0\n", 5):
+            self.failures.append(
+                f"calls left: {self.database.execute_sql(count, self.database_name)}"
+            )
 
 
 @contextmanager
@@ -221,16 +223,16 @@ def fill_database_disk(database: MariaDb) -> None:
     for row in SQL_TO_FILL_DATABASE_DISK:
         with suppress(subprocess.CalledProcessError):  # the client fails once the table is full
             while True:
-                database.sql(row * 50, "sipherd")
+                database.execute_sql(row * 50, "sipherd")
 
 
 def free_database_disk(database: MariaDb) -> None:
     """Undo `fill_database_disk`: free the disk space, and delete the dummy rows that filled the
     tables.
     """
-    free_disk_space(database.directory)
-    database.sql("DELETE FROM dialog WHERE state = 9", "sipherd")
-    database.sql("DELETE FROM location WHERE contact = 'x'", "sipherd")
+    release_filled_disk_space(database.directory)
+    database.execute_sql("DELETE FROM dialog WHERE state = 9", "sipherd")
+    database.execute_sql("DELETE FROM location WHERE contact = 'x'", "sipherd")
 
 
 def run_outages(run: OutageRun, args: argparse.Namespace) -> None:
@@ -239,7 +241,7 @@ def run_outages(run: OutageRun, args: argparse.Namespace) -> None:
 
     def deny_access() -> None:
         alter_user = f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY 'another'; KILL USER {USER}"
-        database.sql(alter_user)
+        database.execute_sql(alter_user)
 
     run.run_outage("dead", args.dead, lambda: database.signal(signal.SIGKILL), database.start)
     stop, resume = signal.SIGSTOP, signal.SIGCONT
@@ -261,16 +263,18 @@ def measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list[
     from workers.storage.setup import create_tables
 
     with (
-        run_subscriber_database(args.users, disk_mib=DISK_MIB, idle_timeout_s=args.idle) as users,
+        run_subscriber_database(
+            args.users, disk_mib=DATABASE_DISK_SIZE_MIB, idle_timeout_s=args.idle
+        ) as users,
         tempfile.TemporaryDirectory() as directory,
     ):
-        run = OutageRun(Path(directory), users.database, [users.url], args.users)
+        run = OutageRun(Path(directory), users.mariadb_server, [users.url], args.users)
         with run_server_and_check(run):
             run_outages(run, args)
         spare_url = f"sqlite:///{directory}/spare.db"
         create_tables(spare_url)
         failover_run = OutageRun(
-            Path(directory), users.database, [users.url, spare_url], args.users
+            Path(directory), users.mariadb_server, [users.url, spare_url], args.users
         )
         with run_server_and_check(failover_run):
             check_database_failover(failover_run, users, args.other)
@@ -279,7 +283,7 @@ def measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list[
 
 def check_database_failover(run: OutageRun, users: SubscriberDatabase, seconds: float) -> None:
     """Kill the first database, check that the second takes over, and restart the first."""
-    database = users.database
+    database = users.mariadb_server
 
     def end() -> None:
         if not wait_until(lambda: run.server.ctl("db_status")["databases"][1]["in_use"], 5):

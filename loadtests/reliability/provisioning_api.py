@@ -26,15 +26,20 @@ from typing import Any, Final
 
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
-from loadtests.databases.empty_databases import empty_databases
+from loadtests.databases.empty_databases import empty_database_factory
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.machine.ports import free_port
-from loadtests.nodes.api_client import TOKEN, ApiClient, ApiResponse, control_settings
-from loadtests.nodes.api_effects import ProvisioningEffectsCheck, routing_settings
+from loadtests.nodes.api_client import (
+    API_BEARER_TOKEN,
+    ApiClient,
+    ApiResponse,
+    build_control_section_toml,
+)
+from loadtests.nodes.api_effects import ProvisioningEffectsCheck, write_policy_and_build_settings
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 
 CLIENT_PACKAGE: Final = "sipherd_client"
@@ -47,7 +52,7 @@ expected-statuses = ["400", "401", "404", "405", "413", "422"]
 """
 
 
-class GeneratedClient(ApiClient):
+class OpenApiGeneratedClient(ApiClient):
     """Sends requests through the package that openapi-python-client generates."""
 
     def request(
@@ -67,7 +72,11 @@ class GeneratedClient(ApiClient):
         )
         url, no_proxy = f"http://127.0.0.1:{self.port}", {"trust_env": False}
         with package.AuthenticatedClient(
-            url, TOKEN, raise_on_unexpected_status=True, verify_ssl=False, httpx_args=no_proxy
+            url,
+            API_BEARER_TOKEN,
+            raise_on_unexpected_status=True,
+            verify_ssl=False,
+            httpx_args=no_proxy,
         ) as client:
             response = module.sync_detailed(*segments, client=client, **body_arguments)
         parsed = response.parsed and response.parsed.to_dict()
@@ -89,7 +98,7 @@ def run_python_env_tool(
 
 def generate_client(api: ApiClient, directory: Path) -> None:
     """Validate the node's OpenAPI document, and generate an importable client from it."""
-    document = api.expect(200, "GET", "openapi.json")
+    document = api.request_and_assert_status(200, "GET", "openapi.json")
     OpenAPIV31SpecValidator(document).validate()
     (directory / "openapi.json").write_text(json.dumps(document))
     (directory / "generator.json").write_text('{"post_hooks": []}')
@@ -106,7 +115,7 @@ def run_schemathesis(api: ApiClient, directory: Path, args: argparse.Namespace) 
     (directory / "schemathesis.toml").write_text(SCHEMATHESIS_SETTINGS)
     result = run_python_env_tool(
         *(directory, "schemathesis", "run", f"http://127.0.0.1:{api.port}/api/v1/openapi.json"),
-        *("--checks=all", f"--header=Authorization: Bearer {TOKEN}", "--no-color"),
+        *("--checks=all", f"--header=Authorization: Bearer {API_BEARER_TOKEN}", "--no-color"),
         *(f"--max-examples={args.examples}", f"--phases={args.phases}", f"--seed={args.seed}"),
         *(f"--include-path-regex={args.paths}", "--request-timeout=60"),
         "--suppress-health-check=all",
@@ -127,10 +136,11 @@ def run_two_node_cluster(
     api = ApiClient(free_port())
     replication = f"provisioned = {json.dumps(urls[0] != urls[1])}\n"
     settings = [
-        f'{replication}[storage]\nurls = ["{url}"]\n{routing_settings(directory)}' for url in urls
+        f'{replication}[storage]\nurls = ["{url}"]\n{write_policy_and_build_settings(directory)}'
+        for url in urls
     ]
     first, second = make_cluster_pair(
-        directory, 1_000, [settings[0] + control_settings(api.port), settings[1]]
+        directory, 1_000, [settings[0] + build_control_section_toml(api.port), settings[1]]
     )
     with first, second:
         wait_for(api.is_up)
@@ -139,10 +149,10 @@ def run_two_node_cluster(
 
 def check_database_kind(
     kind: str, directory: Path, args: argparse.Namespace
-) -> tuple[Report, bool]:
+) -> tuple[LoadTestJsonReport, bool]:
     """Run all checks on one kind of database."""
-    report: Report = {}
-    with empty_databases(kind, directory) as create_database:
+    report: LoadTestJsonReport = {}
+    with empty_database_factory(kind, directory) as create_database:
         layouts = {
             "shared": [create_database("shared")] * 2,
             "replicated": [create_database("one"), create_database("two")],
@@ -151,12 +161,14 @@ def check_database_kind(
             with run_two_node_cluster(directory / f"{kind}-{layout}", urls) as (api, nodes):
                 if not (directory / CLIENT_PACKAGE).exists():
                     generate_client(api, directory)
-                client = GeneratedClient(api.port)
+                client = OpenApiGeneratedClient(api.port)
                 effects = ProvisioningEffectsCheck(
                     client, [(node.host, node.port) for node in nodes]
                 )
                 effects.run()
-                assert client.expect(200, "GET", "users") == api.expect(200, "GET", "users")
+                assert client.request_and_assert_status(
+                    200, "GET", "users"
+                ) == api.request_and_assert_status(200, "GET", "users")
                 report[f"{layout}_peer_delay_max_s"] = round(max(effects.propagation_delays_s), 2)
                 if layout == "shared":
                     report["requests"], is_conforming = run_schemathesis(api, directory, args)
@@ -170,7 +182,7 @@ def check_database_kind(
     return report, is_conforming and not (report["unusable_rows"] or report["failures_logged"])
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Check each kind of database in turn."""
     if not enter_private_network():
         raise NamespacesNotPermitted("creating a network namespace is not permitted")

@@ -45,7 +45,7 @@ from loadtests.results.samples import (
 )
 
 LOCATION_CAPACITY = 20_000
-ROUTING_SETTINGS = '[routing]\nscript = "policy.py"\n'
+ROUTING_SECTION_TOML = '[routing]\nscript = "policy.py"\n'
 BROKEN_SETTINGS = (  # (old text, new text)
     ("[node]", "this is no TOML\n[node]"),
     ("[workers]", "[registrar]\nnonsense = 1\n[workers]"),
@@ -62,7 +62,7 @@ BROKEN_POLICIES = (
 )
 BREAK_EVERY_NTH_RELOAD = 3  # every nth reload is broken
 RELOAD_COUNTER_NAMES = ("sipherd:reloads", "sipherd:reloads_refused")
-WAIT_TIMEOUT_S = 20.0
+RELOAD_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 0.01
 MAX_MEMORY_GROWTH_BYTES = 1 << 20
 MAX_OPEN_FILE_GROWTH = 5  # allowance for control commands in progress
@@ -80,7 +80,7 @@ class ReloadTestRun:
         self.policy = (PROJECT_ROOT / "conf" / "routing.py").read_text()
         slice_s = 4.0 if args.times > 50 else 1.5
         profile = TrafficProfile(args.phones, args.calls_per_second, rate, 5_000, slice_s)
-        self.traffic = BackgroundTraffic(server, profile, random.Random(args.seed))
+        self.background_traffic = BackgroundTraffic(server, profile, random.Random(args.seed))
         self.broken_config_variants = itertools.cycle(
             [
                 *((self.settings.replace(*pair), "") for pair in BROKEN_SETTINGS),
@@ -111,7 +111,7 @@ class ReloadTestRun:
         started_at = time.monotonic()
         os.kill(self.server.pid, signal.SIGHUP)
         while (after := self.reload_counts()) == before:
-            if time.monotonic() > started_at + WAIT_TIMEOUT_S:
+            if time.monotonic() > started_at + RELOAD_TIMEOUT_S:
                 self.problems.append(f"reload {reload_number}: neither applied nor rejected")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -121,7 +121,7 @@ class ReloadTestRun:
             self.problems.append(f"reload {reload_number}: {applied} taken, {rejected} refused")
         self.config_revision += applied
         while set(config_revisions(self.server).values()) != {self.config_revision}:
-            if time.monotonic() > started_at + WAIT_TIMEOUT_S:
+            if time.monotonic() > started_at + RELOAD_TIMEOUT_S:
                 self.problems.append(
                     f"reload {reload_number}: editions {config_revisions(self.server)}"
                 )
@@ -135,8 +135,8 @@ class ReloadTestRun:
 
     async def run(self) -> None:
         """Run all reloads under load and let the traffic finish."""
-        await self.traffic.prepare()
-        self.traffic.start()
+        await self.background_traffic.open_sockets_and_register_callees()
+        self.background_traffic.start()
         await asyncio.sleep(1.0)
         sample_interval = max(1, self.args.times // RESOURCE_SAMPLE_COUNT)
         for reload_number in range(self.args.times):
@@ -149,7 +149,7 @@ class ReloadTestRun:
             await asyncio.sleep(self.args.pause)
         # leave valid files, because `sipherd ctl` reads them too
         self.write_config_files(self.args.times)
-        await self.traffic.finish()
+        await self.background_traffic.finish()
 
 
 def measure_half_of_max_register_rate(server: Sipherd) -> float:
@@ -166,13 +166,13 @@ def count_retransmissions(report: dict[str, Any]) -> int:
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text((PROJECT_ROOT / "conf" / "routing.py").read_text())
-    server = Sipherd(directory, capacity=LOCATION_CAPACITY, settings=ROUTING_SETTINGS)
+    server = Sipherd(directory, capacity=LOCATION_CAPACITY, settings=ROUTING_SECTION_TOML)
     started_at = time.monotonic()
     with server:
         rate = args.rate or measure_half_of_max_register_rate(server)
         reloads = ReloadTestRun(server, args, rate)
         asyncio.run(reloads.run())
-        bindings = compare_bindings(reloads.traffic, read_contacts_by_user(server))
+        bindings = compare_bindings(reloads.background_traffic, read_contacts_by_user(server))
         restarts = read_statistics(server, "sipherd:restarts", "sipherd:receive_drops")
         is_alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
@@ -192,7 +192,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "reload_p50_s": round(durations[len(durations) // 2], 3) if durations else None,
         "reload_max_s": round(durations[-1], 3) if durations else None,
         "bindings": bindings,
-        **traffic_report(reloads.traffic),
+        **traffic_report(reloads.background_traffic),
         **restarts,
         "memory_growth_bytes": growth,
         "descriptor_growth": fd_growth,
@@ -204,7 +204,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     passed = (
         is_alive
         and not reloads.problems
-        and not reloads.traffic.counters.failures
+        and not reloads.background_traffic.counters.failures
         and not (bindings["missing"] or bindings["surplus"])
         and count_retransmissions(report) <= args.repetitions
         and not any(restarts.values())

@@ -83,36 +83,40 @@ class RedisPair:
 # -- the run --------------------------------------------------------------------------------------
 
 
-Database = MariaDb | RedisServer | RedisPair
+AnyDatabaseServer = MariaDb | RedisServer | RedisPair
 DATABASE_CLASS_BY_NAME: Final = {"mariadb": MariaDb, "redis": RedisServer, "redis-pair": RedisPair}
 STORAGE_MODES: Final = ("write-through", "write-back")
-SETTINGS: Final = """urls = {urls}
+STORAGE_SETTINGS_TOML: Final = """urls = {urls}
 mode = "single-instance-sql-{mode}"
 interval_seconds = 0.3
 wait_seconds = 1.0
 """
-REGISTER_BATCHES_PER_ROUND: Final = 4
+REGISTER_BATCHES_PER_FAULT_ROUND: Final = 4
 RESPONSE_TIMEOUT_S: Final = 15.0  # response timeout; a running server always responds
 RECOVERY_TIMEOUT_S: Final = 240.0  # generous, because the machine may be busy
-SETTLE_TIMEOUT_S: Final = 10.0  # time for each server to learn of the other's removals
+DATABASE_CONSISTENCY_TIMEOUT_S: Final = (
+    10.0  # time for each server to learn of the other's removals
+)
 
 
-class SharedDatabaseSite:
+class SharedDatabaseDeployment:
     """Two SIP servers that share one database. Each server reaches each database host through its
     own TCP proxy, so that the test can cut that link.
     """
 
-    def __init__(self, directory: Path, database: Database, mode: str) -> None:
+    def __init__(self, directory: Path, database: AnyDatabaseServer, mode: str) -> None:
         self.database, self.database_name = database, mode.replace("-", "_")
         members = database.cluster_members
         urls = {
             member.port: member.prepare_empty_database(self.database_name) for member in members
         }
         self.exit_stack = ExitStack()
-        self.proxies = [[member.make_proxy() for member in members] for _ in range(2)]
+        self.database_tcp_proxies = [
+            [member.make_tcp_proxy() for member in members] for _ in range(2)
+        ]
         self.nodes: list[StorageNode] = []
         self.fault_event_counts: Counter[str] = Counter()
-        for number, server_proxies in enumerate(self.proxies, 1):
+        for number, server_proxies in enumerate(self.database_tcp_proxies, 1):
             path = directory / f"{mode}{number}"
             path.mkdir()
             proxy_urls = [
@@ -121,7 +125,9 @@ class SharedDatabaseSite:
                     self.exit_stack.enter_context, map(run_proxy_in_thread, server_proxies)
                 )
             ]
-            node = StorageNode(path, SETTINGS.format(urls=json.dumps(proxy_urls), mode=mode))
+            node = StorageNode(
+                path, STORAGE_SETTINGS_TOML.format(urls=json.dumps(proxy_urls), mode=mode)
+            )
             node.config_path.write_text(
                 node.config_path.read_text().replace("[node]", f"[node]\nid = {number}")
             )
@@ -132,7 +138,7 @@ class SharedDatabaseSite:
         process = self.nodes[index].process
         return process.pid if process is not None and process.poll() is None else 0
 
-    def apply_random_event(self, rng: random.Random) -> None:
+    def inject_or_undo_random_fault(self, rng: random.Random) -> None:
         """Cause or undo one randomly chosen failure of a database link, the database or a
         server.
         """
@@ -144,7 +150,7 @@ class SharedDatabaseSite:
             self.set_database_link_cut(index, event == "cut")
         elif event == "server":
             node.kill() if self.server_pid(index) else node.start()
-        elif event == "storage" and self.server_pid(index) and (pid := storage_pid_of(node)):
+        elif event == "storage" and self.server_pid(index) and (pid := database_writer_pid(node)):
             with suppress(ProcessLookupError):  # just killed, but still listed
                 os.kill(pid, signal.SIGKILL)
         elif event == "database" and self.database.is_up:
@@ -154,10 +160,10 @@ class SharedDatabaseSite:
 
     def set_database_link_cut(self, index: int, is_cut: bool) -> None:
         """Cut or restore a server's links to the database."""
-        for proxy in self.proxies[index]:
+        for proxy in self.database_tcp_proxies[index]:
             proxy.is_link_down = is_cut
 
-    def restore_all(self) -> None:
+    def undo_all_faults(self) -> None:
         """Undo all injected faults, and wait until both servers have written their pending changes
         to the database.
         """
@@ -167,7 +173,7 @@ class SharedDatabaseSite:
             if not self.server_pid(index):
                 self.nodes[index].start()
         for node in self.nodes:
-            wait_for(lambda node=node: try_ul_flush(node), RECOVERY_TIMEOUT_S)
+            wait_for(lambda node=node: try_flush_bindings_to_database(node), RECOVERY_TIMEOUT_S)
 
     def stored_cseq_by_user(self) -> dict[str, int]:
         """Return the CSeq of each user in the database."""
@@ -182,21 +188,21 @@ class SharedDatabaseSite:
         self.exit_stack.close()
 
 
-def storage_pid_of(node: StorageNode) -> int:
+def database_writer_pid(node: StorageNode) -> int:
     """Return the PID of a server's storage process, or 0 if there is none at the moment."""
     with suppress(AssertionError, SipherdError):
         return node.storage_pid()
     return 0
 
 
-def try_ul_flush(node: StorageNode) -> bool:
+def try_flush_bindings_to_database(node: StorageNode) -> bool:
     """Run `ul_flush` and return True if the server has written everything to its database."""
     with suppress(AssertionError, SipherdError):
         return bool(node.ctl("ul_flush") == "OK")
     return False
 
 
-def try_ul_sync(node: StorageNode) -> bool:
+def try_sync_bindings_from_database(node: StorageNode) -> bool:
     """Make a server synchronize its bindings with the database, using the control command
     `ul_sync`. Return False if the command fails or times out.
     """
@@ -216,9 +222,11 @@ class RegisteringPhones:
     REGISTERs were confirmed, for comparison with the database.
     """
 
-    def __init__(self, site: SharedDatabaseSite, users: int, rng: random.Random) -> None:
-        self.site, self.rng = site, rng
-        self.sockets = [Phone("", ("127.0.0.1", node.port)) for node in site.nodes]
+    def __init__(
+        self, deployment: SharedDatabaseDeployment, users: int, rng: random.Random
+    ) -> None:
+        self.deployment, self.rng = deployment, rng
+        self.sockets = [Phone("", ("127.0.0.1", node.port)) for node in deployment.nodes]
         self.users = [f"u{number}" for number in range(users)]
         self.cseq = 0
         self.status_counts: Counter[int] = Counter()
@@ -243,7 +251,7 @@ class RegisteringPhones:
         who got no 200.
         """
         self.cseq += 1
-        pids = [self.site.server_pid(index) for index in range(2)]
+        pids = [self.deployment.server_pid(index) for index in range(2)]
         for user, index in server_by_user.items():
             expires = 3_600 if registers_by_user[user] else 0
             port = self.sockets[0].port
@@ -252,7 +260,7 @@ class RegisteringPhones:
         pending_users, failed_users = set(server_by_user), set[str]()
         deadline = time.monotonic() + RESPONSE_TIMEOUT_S
         while pending_users and time.monotonic() < deadline:
-            while response := self.next_response():
+            while response := self.receive_final_response():
                 status, user = response
                 if status == 200:
                     self.possible_registration_states[user] = {registers_by_user[user]}
@@ -263,16 +271,16 @@ class RegisteringPhones:
             dead_servers = {
                 index
                 for index in range(2)
-                if self.site.server_pid(index) != pids[index] or not pids[index]
+                if self.deployment.server_pid(index) != pids[index] or not pids[index]
             }
             failed_users |= {user for user in pending_users if server_by_user[user] in dead_servers}
             pending_users -= failed_users
             if failures:
                 failures -= 1
-                self.site.apply_random_event(self.rng)
+                self.deployment.inject_or_undo_random_fault(self.rng)
         return failed_users | pending_users
 
-    def next_response(self) -> tuple[int, str] | None:
+    def receive_final_response(self) -> tuple[int, str] | None:
         """Return the status and user of the next final response to the latest batch of REGISTERs,
         or None if none is waiting.
         """
@@ -289,7 +297,7 @@ class RegisteringPhones:
         """Return an error message for each user whose database row does not match the last REGISTER
         that got a 200.
         """
-        rows, errors = self.site.stored_cseq_by_user(), []
+        rows, errors = self.deployment.stored_cseq_by_user(), []
         for user in self.users:
             if (user in rows) not in self.possible_registration_states[user]:
                 errors.append(f"{user} is {'back' if user in rows else 'missing'}")
@@ -303,19 +311,19 @@ class RegisteringPhones:
             phone.sock.close()
 
 
-def run_one_round(phones: RegisteringPhones) -> list[str]:
+def run_fault_round_and_verify(phones: RegisteringPhones) -> list[str]:
     """Send batches of REGISTERs while injecting faults, undo the faults, and return the
     inconsistencies in the database.
     """
-    site = phones.site
-    for _ in range(REGISTER_BATCHES_PER_ROUND):
+    site = phones.deployment
+    for _ in range(REGISTER_BATCHES_PER_FAULT_ROUND):
         phones.send_register_batch()
-    site.restore_all()
-    deadline = time.monotonic() + SETTLE_TIMEOUT_S
+    site.undo_all_faults()
+    deadline = time.monotonic() + DATABASE_CONSISTENCY_TIMEOUT_S
     while (errors := phones.inconsistencies()) and time.monotonic() < deadline:
         time.sleep(0.1)
     for number, node in enumerate(site.nodes, 1):
-        wait_for(lambda node=node: try_ul_sync(node), RECOVERY_TIMEOUT_S)
+        wait_for(lambda node=node: try_sync_bindings_from_database(node), RECOVERY_TIMEOUT_S)
         differing_users = registered_users(node) ^ set(site.stored_cseq_by_user())
         errors += [
             f"server {number} and the rows differ: {user}" for user in sorted(differing_users)
@@ -324,18 +332,18 @@ def run_one_round(phones: RegisteringPhones) -> list[str]:
 
 
 def run(
-    directory: Path, database: Database, mode: str, rounds: int, users: int, seed: int
+    directory: Path, database: AnyDatabaseServer, mode: str, rounds: int, users: int, seed: int
 ) -> list[str]:
     """Run rounds of REGISTERs and random faults until the database disagrees with what was
     confirmed to the phones. Return those inconsistencies, if any.
     """
     rng = random.Random(seed)
-    site = SharedDatabaseSite(directory, database, mode)
+    site = SharedDatabaseDeployment(directory, database, mode)
     phones = RegisteringPhones(site, users, rng)
     try:
-        site.restore_all()
+        site.undo_all_faults()
         for round_number in range(1, rounds + 1):
-            if errors := run_one_round(phones):
+            if errors := run_fault_round_and_verify(phones):
                 return [f"{mode}, round {round_number}: {item}" for item in errors]
         print(
             f"{mode}: {rounds} rounds, {dict(site.fault_event_counts)}, "

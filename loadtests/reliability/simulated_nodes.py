@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.servers import PROJECT_ROOT
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
 RANDOM_SEEDS_PER_PROCESS: Final = 100
 
@@ -43,7 +43,7 @@ def simulate_random_seeds(seeds: range) -> dict[str, int]:
     return dict(json.loads(totals))
 
 
-def run_all_seeds(args: argparse.Namespace, _directory: Path) -> tuple[Report, bool]:
+def run_all_seeds(args: argparse.Namespace, _directory: Path) -> tuple[LoadTestJsonReport, bool]:
     seeds = range(args.first, args.first + args.seeds)
     parts = [
         seeds[start : start + RANDOM_SEEDS_PER_PROCESS]

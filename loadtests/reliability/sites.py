@@ -54,31 +54,31 @@ from workers.storage.setup import create_tables
 
 
 PASSWORD = "not-a-secret"
-WAIT_TIMEOUT_S = 2.0  # timeout before switching sites
+REGISTER_RESPONSE_TIMEOUT_S = 2.0  # timeout before switching sites
 
 
 class CustomerPhone(Callee):
     """A customer's phone, which answers every call at once."""
 
     def __init__(
-        self, user: str, phone_socket: SharedPhoneSocket, sites: list[tuple[str, int]]
+        self, user: str, phone_socket: SharedPhoneSocket, site_failover_cycle: list[tuple[str, int]]
     ) -> None:
         super().__init__(phone_socket, TrafficCounters(), random.Random())
-        self.user, self.sites = user, cycle(sites)
-        self.registrant = Registrant(
+        self.user, self.site_failover_cycle = user, cycle(site_failover_cycle)
+        self.registration_client = Registrant(
             user, phone_socket, self.counters, credentials=Credentials(user, PASSWORD)
         )
         self.invite_credentials = Credentials(user, PASSWORD)  # for INVITEs
-        self.challenged_calls = 0  # outgoing calls that were challenged
+        self.challenged_call_count = 0  # outgoing calls that were challenged
         self.registered_at = 0.0
-        phone_socket.server = next(self.sites)
+        phone_socket.server = next(self.site_failover_cycle)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         await self.send_final_response(call)
 
     async def register(self) -> bool:
         """Register once with digest authentication; return True on 200."""
-        response = await self.registrant.send_register(600, WAIT_TIMEOUT_S)
+        response = await self.registration_client.send_register(600, REGISTER_RESPONSE_TIMEOUT_S)
         if response is None or response.status != 200:
             return False
         self.registered_at = time.monotonic()
@@ -90,8 +90,8 @@ class CustomerPhone(Callee):
             if await self.register():
                 await asyncio.sleep(interval)
             else:
-                self.phone_socket.server = next(self.sites)
-                self.registrant.restart()
+                self.phone_socket.server = next(self.site_failover_cycle)
+                self.registration_client.restart()
 
     async def call(self, user: str) -> tuple[int, OutgoingCall]:
         """Call a user and return the final status (0 on timeout) and the call."""
@@ -99,7 +99,7 @@ class CustomerPhone(Callee):
             self.phone_socket, user, "call", self.counters, self.rng, self.invite_credentials
         )
         status = await call.connect()
-        self.challenged_calls += call.dialog.cseq > 1
+        self.challenged_call_count += call.dialog.cseq > 1
         return status, call
 
 
@@ -358,7 +358,7 @@ async def call_across_sites(
     are_all_counted = lambda: sites.customer_call_counts() == [expected] * len(sites.hosts)  # noqa: E731
     await asyncio.to_thread(wait_until, are_all_counted, 10.0, 0.2)
     sizes = await asyncio.to_thread(sites.customer_call_counts)
-    challenged_once = [phone.challenged_calls for phone in phones].count(1)
+    challenged_once = [phone.challenged_call_count for phone in phones].count(1)
     over_limit_statuses = [
         (await phone.call(phones[0].user))[0] for phone in (phones[0], phones[-1])
     ]

@@ -28,7 +28,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Registrant
 from loadtests.phones.traffic import (
-    SOCKET_COUNT,
+    SOCKETS_PER_PHONE_ROLE,
     BackgroundTraffic,
     TrafficProfile,
     compare_bindings,
@@ -46,7 +46,7 @@ from loadtests.results.samples import (
     take_sample,
 )
 
-SETTINGS = """
+SERVER_SETTINGS_TOML = """
 [registrar]
 min_expires = 1
 [dialog]
@@ -59,8 +59,8 @@ LABEL_BY_METRIC = {
     "dialog:active_dialogs": "calls",
     "tm:inuse_transactions": "transactions",
 }
-ABANDONED_BINDING_EXPIRES_S = 10
-ABANDONED_BINDINGS_PER_S = 5.0
+UNREFRESHED_BINDING_EXPIRES_S = 10
+UNREFRESHED_BINDINGS_PER_S = 5.0
 MAX_LEAK_BYTES_PER_HOUR = 2 * MEGABYTE  # per process, from the fitted line
 MAX_RESOURCE_GROWTH_FRACTION = 0.2  # fraction of the average in use
 HOUR_S = 3_600.0
@@ -80,17 +80,17 @@ class SoakTestRun:
         self.fuzz_sender = FuzzMessageSender(server, args.seed, is_isolated)
         self.resource_samples: list[ResourceSample] = []
         self.cpu_seconds: list[float] = []  # the server's CPU time at each sample
-        self.abandoned_binding_count = 0
+        self.unrefreshed_binding_count = 0
 
     async def run(self) -> None:
         """Run registrations, calls and fuzzed messages concurrently for the requested time, and
         periodically sample the server's resource usage.
         """
         self.fuzz_sender.register_callee()
-        await self.traffic.prepare()
+        await self.traffic.open_sockets_and_register_callees()
         self.traffic.start()
         started_at = time.monotonic()
-        self.traffic.spawn(self._abandon_bindings())
+        self.traffic.spawn(self._register_without_refreshing())
         self.traffic.spawn(self._send_mutated_messages())
         ports = ("-f", free_port(2))  # own ports, because the other generator runs concurrently
         self.traffic.spawn(
@@ -117,17 +117,19 @@ class SoakTestRun:
         line = f"{elapsed_s:6.0f} s: {memory:.1f} MB, {summary}, {failures} failures"
         print(line, file=sys.stderr, flush=True)
 
-    async def _abandon_bindings(self) -> None:
+    async def _register_without_refreshing(self) -> None:
         """Keep registering new phones with a short expiry that never refresh."""
         traffic = self.traffic
         while not traffic.is_stopping:
-            await asyncio.sleep(1 / ABANDONED_BINDINGS_PER_S)
-            self.abandoned_binding_count += 1
-            phone_socket = traffic.phone_sockets[self.abandoned_binding_count % SOCKET_COUNT]
+            await asyncio.sleep(1 / UNREFRESHED_BINDINGS_PER_S)
+            self.unrefreshed_binding_count += 1
+            phone_socket = traffic.phone_sockets[
+                self.unrefreshed_binding_count % SOCKETS_PER_PHONE_ROLE
+            ]
             phone = Registrant(
-                f"ghost{self.abandoned_binding_count}", phone_socket, traffic.counters
+                f"ghost{self.unrefreshed_binding_count}", phone_socket, traffic.counters
             )
-            traffic.spawn(phone.register(ABANDONED_BINDING_EXPIRES_S))
+            traffic.spawn(phone.register(UNREFRESHED_BINDING_EXPIRES_S))
 
     async def _send_mutated_messages(self) -> None:
         """Send 50 mutated messages per second, each batch followed by valid requests."""
@@ -175,7 +177,7 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     is_isolated = enter_private_network()
-    server = Sipherd(directory, capacity=20_000, settings=SETTINGS)
+    server = Sipherd(directory, capacity=20_000, settings=SERVER_SETTINGS_TOML)
     with server:
         soak = SoakTestRun(server, args, is_isolated)
         asyncio.run(soak.run())
@@ -183,7 +185,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         statistics = server.statistics("sipherd:restarts", "sipherd:receive_drops")
         table_check = server.run_table_check()
         is_alive = (
-            processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
+            processes.is_process_alive(server.pid)
+            and len(server.worker_pids()) == server.udp_worker_count
         )
         tracebacks = server.count_tracebacks()
     growth, is_flat = check_growth(soak.resource_samples)
@@ -193,7 +196,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "samples": len(soak.resource_samples),
         **growth,
         **traffic_report(soak.traffic),
-        "forgotten": soak.abandoned_binding_count,
+        "forgotten": soak.unrefreshed_binding_count,
         "spoilt": soak.fuzz_sender.sent_count,
         "good_unanswered": soak.fuzz_sender.unanswered_ping_count,
         **statistics,
@@ -232,7 +235,7 @@ def build_cpu_usage_panel(soak: SoakTestRun) -> ChartPanel:
     return ChartPanel("processors", {"": cpu_percent}, [late.elapsed_s for _, late, _, _ in spans])
 
 
-def print_table(soak: dict[str, Any]) -> None:
+def print_resource_growth_table(soak: dict[str, Any]) -> None:
     """Print the growth per process and per metric as a table."""
     print(f"{soak['minutes']:g} minutes, {soak['date']}")
     print(f"{'process':24} {'grew in the second half, kB':>28} {'descriptors':>12}")
@@ -257,4 +260,4 @@ if __name__ == "__main__":
         seed=int(time.time()),
     )
     parser.add_argument("--picture", type=Path, help="PNG file for a chart of the samples")
-    sys.exit(run_and_report(run, parser.parse_args(), print_table))
+    sys.exit(run_and_report(run, parser.parse_args(), print_resource_growth_table))

@@ -66,7 +66,7 @@ from loadtests.results.command import build_option_parser
 
 
 CALL_KINDS: Final = ("caller", "callee", "reinvite", "unacked", "answered", "cancelled")
-SOCKET_COUNT: Final = 4
+SOCKETS_PER_CALL_SIDE: Final = 4
 PING_INTERVAL_S: Final = 0.02
 REGISTER_INTERVAL_S: Final = 0.1
 STABLE_TIME_TO_END_OUTAGE_S: Final = 3.0  # time without a gap after which the outage is over
@@ -76,11 +76,11 @@ WAIT_TIMEOUT_S: Final = 60.0
 class PhoneGroup:
     """The simulated phones that register and call through one virtual IP during a failover test."""
 
-    def __init__(self, server: tuple[str, int], host: str, calls: int) -> None:
-        self.server, self.host, self.call_count = server, host, calls
-        self.counters, self.failover_events = TrafficCounters(), FailoverEvents()
-        self.calls: list[FailoverCall] = []
-        self.tasks: list[asyncio.Task[Any]] = []
+    def __init__(self, server_address: tuple[str, int], host: str, calls_under_test: int) -> None:
+        self.server_address, self.host, self.call_count = server_address, host, calls_under_test
+        self.traffic_counters, self.failover_events = TrafficCounters(), FailoverEvents()
+        self.calls_under_test: list[FailoverCall] = []
+        self.traffic_tasks: list[asyncio.Task[Any]] = []
         self.newly_registered_users: list[Registrant] = []
         self.last_response_at = self.last_outage_ended_at = time.monotonic()
         self.longest_outage_s = 0.0
@@ -91,30 +91,34 @@ class PhoneGroup:
         which it is to undergo the failover. Then start sending OPTIONS pings and registering new
         users.
         """
-        open_socket = lambda: SharedPhoneSocket.open(self.server, self.host)  # noqa: E731
+        open_socket = lambda: SharedPhoneSocket.open(self.server_address, self.host)  # noqa: E731
         rng = random.Random(7)
-        callers = [await open_socket() for _ in range(SOCKET_COUNT)]
+        callers = [await open_socket() for _ in range(SOCKETS_PER_CALL_SIDE)]
         phones = [
-            FailoverCallee(await open_socket(), self.counters, rng, self.failover_events)
-            for _ in range(SOCKET_COUNT)
+            FailoverCallee(await open_socket(), self.traffic_counters, rng, self.failover_events)
+            for _ in range(SOCKETS_PER_CALL_SIDE)
         ]
         users = [
-            Registrant(f"callee{n}", phone.phone_socket, self.counters)
+            Registrant(f"callee{n}", phone.phone_socket, self.traffic_counters)
             for n, phone in enumerate(phones)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
         for number in range(self.call_count):
-            socket_index, kind = number % SOCKET_COUNT, CALL_KINDS[number % len(CALL_KINDS)]
+            socket_index, kind = (
+                number % SOCKETS_PER_CALL_SIDE,
+                CALL_KINDS[number % len(CALL_KINDS)],
+            )
             call = FailoverCall(
                 callers[socket_index], users[socket_index].user, kind, phones[socket_index]
             )
-            self.calls.append(call)
-            self.tasks.append(asyncio.ensure_future(call.run()))
+            self.calls_under_test.append(call)
+            self.traffic_tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(0.02)
         await asyncio.wait_for(
-            asyncio.gather(*(call.ready_for_failover.wait() for call in self.calls)), WAIT_TIMEOUT_S
+            asyncio.gather(*(call.ready_for_failover.wait() for call in self.calls_under_test)),
+            WAIT_TIMEOUT_S,
         )
-        self.tasks += [
+        self.traffic_tasks += [
             asyncio.ensure_future(self.keep_pinging(await open_socket())),
             asyncio.ensure_future(self.register_new_users(await open_socket())),
         ]
@@ -153,12 +157,12 @@ class PhoneGroup:
 
     async def register_new_users(self, phone_socket: SharedPhoneSocket) -> None:
         """Register new users continuously."""
-        phone_socket.default_handler = partial(respond_in_dialog, phone_socket, is_up=True)
+        phone_socket.default_handler = partial(respond_in_dialog, phone_socket, is_call_active=True)
         pending = set()
         for number in range(1_000_000):
             if self.failover_events.virtual_ip_moved.is_set():
                 break
-            registrant = Registrant(f"new{number}", phone_socket, self.counters)
+            registrant = Registrant(f"new{number}", phone_socket, self.traffic_counters)
             self.newly_registered_users.append(registrant)
             pending.add(asyncio.ensure_future(registrant.register(3600)))
             await asyncio.sleep(REGISTER_INTERVAL_S)
@@ -180,22 +184,24 @@ class PhoneGroup:
         self.failover_events.virtual_ip_moved.set()
         await asyncio.sleep(1.0)
         self.failover_events.hang_up_allowed.set()
-        ping_task, register_task = self.tasks[-2:]
-        await asyncio.wait([*self.tasks[:-2], register_task], timeout=70)
+        ping_task, register_task = self.traffic_tasks[-2:]
+        await asyncio.wait([*self.traffic_tasks[:-2], register_task], timeout=70)
         ping_task.cancel()
         registered = [user for user in self.newly_registered_users if user.has_binding]
-        phone_socket = await SharedPhoneSocket.open(self.server, self.host)
+        phone_socket = await SharedPhoneSocket.open(self.server_address, self.host)
         reached = await asyncio.gather(
             *(self.is_reachable(phone_socket, user.user) for user in registered)
         )
         return {
             "silence_s": round(outage_s, 2),
             "calls": self.call_count,
-            "calls_lost": self.call_count - self.counters.answered - self.counters.cancelled,
+            "calls_lost": self.call_count
+            - self.traffic_counters.answered_call_count
+            - self.traffic_counters.cancelled_call_count,
             "registrations": len(registered),
             "registrations_lost": reached.count(False),
             "refused": self.rejection_count_by_status,
-            "failures": self.counters.failures[:5],
+            "failures": self.traffic_counters.failures[:5],
         }
 
     async def is_reachable(self, phone_socket: SharedPhoneSocket, user: str) -> bool:
@@ -220,7 +226,7 @@ BEHIND_NAT_PHONE_IP, NAT_ROUTER_IP = "10.99.0.2", "10.99.0.1"
 KEEPALIVED_SETUP_NAME: Final = "keepalived"
 HA_SETUP_NAMES: Final = ("address", KEEPALIVED_SETUP_NAME, "database", "service")
 HA_SETUPS_WITHOUT_DATABASE: Final = ("address", KEEPALIVED_SETUP_NAME)
-SETTINGS: Final = """
+NODE_CONFIG_TOML: Final = """
 [node]
 id = {number}
 domains = ["{domain}"]
@@ -234,7 +240,7 @@ capacity = 10_000
 enabled = true
 capacity = 1_000
 """
-CLUSTER_SETTINGS: Final = """
+CLUSTER_CONFIG_TOML: Final = """
 [cluster]
 bind = "tcp://{own}:5555"
 peers = {{ {other_number} = "tcp://{other}:5555" }}
@@ -243,7 +249,7 @@ insecure = true
 seed = true
 seed_fallback_interval = 1
 """
-SHARED_DATABASE_SETTINGS: Final = """db_mode = "realtime"
+SHARED_DATABASE_CONFIG_TOML: Final = """db_mode = "realtime"
 [storage]
 urls = ["{database}"]
 mode = "single-instance-sql-write-through"
@@ -307,16 +313,21 @@ SHIPPED_CONFIG_DIR: Final = PROJECT_ROOT / "conf" / "failover"
 
 class HighAvailabilityPair:
     """Two simulated hosts that run sipherd and share a virtual IP, managed by Pacemaker or
-    keepalived as `layout` selects.
+    keepalived as `ha_setup_name` selects.
     """
 
     def __init__(
-        self, layout: str, network: NamespaceNetwork, directory: Path, args: Any, database: str
+        self,
+        ha_setup_name: str,
+        network: NamespaceNetwork,
+        directory: Path,
+        args: Any,
+        database: str,
     ):
-        self.layout, self.network, self.args = layout, network, args
+        self.ha_setup_name, self.network, self.args = ha_setup_name, network, args
         # `pacemaker_moves_sipherd`: Pacemaker moves sipherd itself
-        self.pacemaker_moves_sipherd, self.has_database = layout == "service", bool(database)
-        self.uses_keepalived = layout == KEEPALIVED_SETUP_NAME
+        self.pacemaker_moves_sipherd, self.has_database = ha_setup_name == "service", bool(database)
+        self.uses_keepalived = ha_setup_name == KEEPALIVED_SETUP_NAME
         services = (
             keepalived.build_boot_script(sipherd_binary_path())
             if self.uses_keepalived
@@ -329,9 +340,9 @@ class HighAvailabilityPair:
         for node_number, host in self.hosts.items():
             peer_id = 3 - node_number
             text = (
-                SETTINGS
-                + (SHARED_DATABASE_SETTINGS if database else "")
-                + ("" if self.pacemaker_moves_sipherd else CLUSTER_SETTINGS)
+                NODE_CONFIG_TOML
+                + (SHARED_DATABASE_CONFIG_TOML if database else "")
+                + ("" if self.pacemaker_moves_sipherd else CLUSTER_CONFIG_TOML)
             )
             substitutions = {
                 "number": node_number,
@@ -370,13 +381,17 @@ class HighAvailabilityPair:
         first = self.hosts[1]
         # Mount each node's own directory at the same path.
         for host in self.hosts.values():
-            host.run("mkdir", "-p", "/run/sipherd", check=True)
-            host.run("mount", "--bind", str(host.disk_dir), "/run/sipherd", check=True)
+            host.run("mkdir", "-p", "/run/sipherd", raise_on_failure=True)
+            host.run("mount", "--bind", str(host.disk_dir), "/run/sipherd", raise_on_failure=True)
         if self.has_database:
             file = "/run/sipherd/sipherd.toml"
-            first.run(str(sipherd_binary_path()), "db", "create", "-c", file, check=True)
-        (first.disk_dir / "crm").write_text(build_pacemaker_resources(self.pacemaker_moves_sipherd))
-        first.run("crm", "-F", "configure", "load", "replace", "/run/sipherd/crm", check=True)
+            first.run(str(sipherd_binary_path()), "db", "create", "-c", file, raise_on_failure=True)
+        (first.disk_dir / "crm").write_text(
+            build_pacemaker_crm_config(self.pacemaker_moves_sipherd)
+        )
+        first.run(
+            "crm", "-F", "configure", "load", "replace", "/run/sipherd/crm", raise_on_failure=True
+        )
         self.wait_for_condition(
             240, self.is_serving, "one holder of the virtual IP, and a healthy sipherd"
         )
@@ -428,7 +443,7 @@ class HighAvailabilityPair:
             host.cut_power()
 
 
-def build_pacemaker_resources(moves_sipherd: bool) -> str:
+def build_pacemaker_crm_config(moves_sipherd: bool) -> str:
     """Return the Pacemaker resource configuration that ships with sipherd, adapted to this test. It
     gets the test's virtual IP, its paths and longer timeouts.
     """
@@ -457,14 +472,16 @@ def sipherd_binary_path() -> Path:
 
 def move_virtual_ip(pair: HighAvailabilityPair, active_node: int) -> None:
     if pair.uses_keepalived:
-        pair.hosts[active_node].run("pkill", "-TERM", "-x", "keepalived", check=True)
+        pair.hosts[active_node].run("pkill", "-TERM", "-x", "keepalived", raise_on_failure=True)
         return
     arguments = ["--resource", "vip", "--node", f"node{3 - active_node}"]
-    pair.hosts[active_node].run("crm_resource", "--move", *arguments, check=True)
+    pair.hosts[active_node].run("crm_resource", "--move", *arguments, raise_on_failure=True)
 
 
 def put_node_on_standby(pair: HighAvailabilityPair, active_node: int) -> None:
-    pair.hosts[active_node].run("crm_standby", "-N", f"node{active_node}", "-v", "on", check=True)
+    pair.hosts[active_node].run(
+        "crm_standby", "-N", f"node{active_node}", "-v", "on", raise_on_failure=True
+    )
 
 
 def kill_active_server(pair: HighAvailabilityPair, active_node: int) -> None:
@@ -538,7 +555,7 @@ async def run_event_and_observe_phones(
     report = await phones.finish_and_report()
     holders_after = await asyncio.to_thread(pair.virtual_ip_holders)
     return {
-        "layout": pair.layout,
+        "layout": pair.ha_setup_name,
         "event": event,
         **report,
         "from": active_node,
@@ -609,10 +626,10 @@ def run_database_if_needed(
         server = MariaDb(path, "--bind-address=0.0.0.0")
         server.start()
     try:
-        server.sql(
+        server.execute_sql(
             f"CREATE USER '{USER}'@'%' IDENTIFIED BY 'lab'; GRANT ALL ON *.* TO '{USER}'@'%';"
         )
-        server.sql("CREATE DATABASE sipherd CHARACTER SET utf8mb4")
+        server.execute_sql("CREATE DATABASE sipherd CHARACTER SET utf8mb4")
         yield f"mysql://{USER}:lab@{PHONES_IP}:{server.port}/sipherd"
     finally:
         server.stop()

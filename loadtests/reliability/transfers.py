@@ -34,7 +34,7 @@ from loadtests.reliability.calls import read_cdrs
 from loadtests.reliability.kill_storm import WORKER_ROLE, ProcessKiller
 from loadtests.results.command import build_option_parser, run_and_report
 
-POLICY_LINE_BY_CALL_MODE: Final = {
+POLICY_STATEMENT_BY_PROXY_MODE: Final = {
     "plain": "pass",
     "hide": "request.hide(call_id=True)",
     "between": "request.stand_between()",
@@ -114,17 +114,17 @@ class TransferTestRun:
         self.transports["carrier"] = SharedUdpTransport(server_address, CARRIER_IP, carrier)
         self.transports["media"] = SharedUdpTransport(server_address, MEDIA_SERVER_IP, carrier)
         self.completed_scenarios: dict[int, str] = {}  # completed scenarios, by number
-        self.failures: list[str] = []
+        self.failure_messages: list[str] = []
 
     def create_party(
         self, transport_name: str, user: str, response_status: str = "200 OK"
     ) -> Party:
         """Create a user agent with this username on the named shared transport."""
         party = Party(user, self.transports[transport_name], auto_reply_status=response_status)
-        party.timeout_s = WAIT_TIMEOUT_S
+        party.message_wait_timeout_s = WAIT_TIMEOUT_S
         return party
 
-    def pause(self) -> None:
+    def sleep_for_think_time(self) -> None:
         """Sleep for a random think time."""
         time.sleep(self.rng.uniform(0.0, 2 * self.args.pause))
 
@@ -141,7 +141,7 @@ class TransferTestRun:
         )
         bob.register()
         caller_dialog, dialog = caller.establish_call_with_party(bob)
-        self.pause()
+        self.sleep_for_think_time()
         return (caller, caller_dialog), (bob, dialog)
 
     def run_blind_transfer(self, scenario_number: int) -> None:
@@ -150,7 +150,7 @@ class TransferTestRun:
         party = self.create_party("carrier", f"far{scenario_number}")
         bob.refer(call, f"{party.user}@{DOMAIN}")
         self.expect_transfer_done(bob, call)
-        self.check_connection_and_hang_up(caller, (party, party.incoming_dialog()))
+        self.exchange_info_and_hang_up(caller, (party, party.wait_for_incoming_dialog()))
 
     def run_transfer_to_busy_target(self, scenario_number: int) -> None:
         """Run a blind transfer to a busy number, after which the original call continues."""
@@ -158,42 +158,42 @@ class TransferTestRun:
         party = self.create_party("carrier", f"far{scenario_number}", "486 Busy Here")
         bob.refer(call, f"{party.user}@{DOMAIN}")
         bob.expect("NOTIFY", "SIP/2.0 486")
-        self.check_connection_and_hang_up(caller, (bob, call))
+        self.exchange_info_and_hang_up(caller, (bob, call))
 
     def run_attended_transfer(self, scenario_number: int) -> None:
         """Run an attended transfer of the caller to a carrier number."""
         caller, (bob, call) = self.establish_initial_call(scenario_number)
         party = self.create_party("carrier", f"far{scenario_number}")
         dialog = bob.call(f"sip:{party.user}@{DOMAIN}")
-        self.pause()
+        self.sleep_for_think_time()
         bob.refer(call, f"{party.user}@{DOMAIN}", replaced_dialog=dialog)
         bob.expect("BYE", dialog.call_id)
         self.expect_transfer_done(bob, call)
-        self.check_connection_and_hang_up(caller, (party, party.incoming_dialog()))
+        self.exchange_info_and_hang_up(caller, (party, party.wait_for_incoming_dialog()))
 
     def run_park_and_retrieve(self, scenario_number: int) -> None:
         """Run a scenario in which Bob parks the caller and Carol retrieves the call."""
         (caller, caller_dialog), (bob, call) = self.establish_initial_call(scenario_number)
         bob.refer(call, f"park{scenario_number}@{DOMAIN}")
         self.expect_transfer_done(bob, call)
-        self.pause()
+        self.sleep_for_think_time()
         carol = self.create_party("colleagues", f"carol{scenario_number}")
         dialog = carol.call(f"sip:park{scenario_number}@{DOMAIN}")
         caller.wait_until_bridged(caller_dialog, carol)
-        self.check_connection_and_hang_up((caller, caller_dialog), (carol, dialog))
+        self.exchange_info_and_hang_up((caller, caller_dialog), (carol, dialog))
 
     def expect_transfer_done(self, party: Party, call: Dialog) -> None:
         """Expect the transferor to get the final NOTIFY and a BYE."""
         party.expect("NOTIFY", "SIP/2.0 200")
         party.expect("BYE", call.call_id)
 
-    def check_connection_and_hang_up(self, *parties: PartyAndDialog) -> None:
+    def exchange_info_and_hang_up(self, *parties: PartyAndDialog) -> None:
         """Check that INFO passes in both directions, then hang up from a random side."""
         for (sender, call), (receiver, _) in (parties, parties[::-1]):
             info_count = len(receiver.received_requests("INFO"))
             sender.send_in_dialog(call)
             receiver.expect("INFO", after=info_count)
-        self.pause()
+        self.sleep_for_think_time()
         (first, call), (second, _) = self.rng.sample(parties, 2)
         first.hang_up(call, second)
 
@@ -209,7 +209,7 @@ class TransferTestRun:
             scenarios[kind](scenario_number)
             self.completed_scenarios[scenario_number] = kind
         except AssertionError as error:
-            self.failures.append(f"{kind} {scenario_number}: {error}")
+            self.failure_messages.append(f"{kind} {scenario_number}: {error}")
 
     async def run_scenarios(self) -> int:
         """Run all scenarios while killing workers, and return the number of kills."""
@@ -241,7 +241,7 @@ def read_cdrs_except_moh(server: Sipherd) -> list[dict[str, Any]]:
     return [cdr for cdr in cdrs if not cdr["callee"].startswith("sip:music")]
 
 
-def audit_final_counts(
+def actual_and_expected_final_counts(
     server: Sipherd, completed_scenarios: dict[int, str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the actual and the expected numbers of CDRs, leftover dialogs, gateway calls and
@@ -278,7 +278,7 @@ def audit_final_counts(
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     carrier_port = free_port()
-    policy = POLICY.replace("WAY", POLICY_LINE_BY_CALL_MODE[args.way])
+    policy = POLICY.replace("WAY", POLICY_STATEMENT_BY_PROXY_MODE[args.way])
     media = f"{MEDIA_SERVER_IP}:{carrier_port}" if args.music else ""
     (directory / "policy.py").write_text(policy.replace("MEDIA", media))
     settings = SETTINGS.format(address=f"{CARRIER_IP}:{carrier_port}")
@@ -286,7 +286,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     with Sipherd(directory, settings=settings) as server:
         test_run = TransferTestRun(args, server, carrier_port)
         kill_count = asyncio.run(test_run.run_scenarios())
-        actual, expected = audit_final_counts(server, test_run.completed_scenarios)
+        actual, expected = actual_and_expected_final_counts(server, test_run.completed_scenarios)
         tracebacks = server.count_tracebacks()
     report = {
         "seed": args.seed,
@@ -296,10 +296,10 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         "told": Counter(test_run.completed_scenarios.values()),
         **actual,
         "tracebacks": tracebacks,
-        "failures": test_run.failures[:20],
-        "failure_count": len(test_run.failures),
+        "failures": test_run.failure_messages[:20],
+        "failure_count": len(test_run.failure_messages),
     }
-    return report, actual == expected and not test_run.failures and not tracebacks
+    return report, actual == expected and not test_run.failure_messages and not tracebacks
 
 
 def parse_arguments(*argv: str) -> argparse.Namespace:
@@ -315,7 +315,7 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
     )
     parser.add_argument(
         "--way",
-        choices=POLICY_LINE_BY_CALL_MODE,
+        choices=POLICY_STATEMENT_BY_PROXY_MODE,
         default="plain",
         help="plain proxy, topology hiding or B2BUA",
     )

@@ -59,7 +59,7 @@ class Carrier(Callee):
 
     def handle(self, packet: Packet) -> None:
         super().handle(packet)
-        self.active_calls = {call for call in self.active_calls if not call.ended.is_set()}
+        self.active_calls = {call for call in self.active_calls if not call.ended_event.is_set()}
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         self.active_calls.add(call)
@@ -68,7 +68,7 @@ class Carrier(Callee):
         if len(self.active_calls) > self.max_concurrent_calls:
             self.call_ids_over_limit.append(call.id)
         await self.send_final_response(call)
-        if not call.acked.is_set():
+        if not call.ack_received_event.is_set():
             self.active_calls.discard(call)
 
 
@@ -193,8 +193,8 @@ north = {{ uri = "sip:{address}", calls = {limit} }}
 REPLICATED_DATA_KINDS = ("location", "dialogs", "destinations", "profiles", "limits")
 SOCKETS_PER_NODE = 20
 PHONE_COUNT = 100
-WAIT_TIMEOUT_S = 90.0
-CALLS_STILL_COUNTED_MESSAGE = "calls are still counted"
+TEST_STEP_TIMEOUT_S = 90.0
+CALL_COUNT_NOT_ZERO_ERROR = "calls are still counted"
 RoundReport = dict[str, Any]
 
 
@@ -242,7 +242,7 @@ class TrunkLimitRun:
         first, second = self.nodes
         await self.run_round("both", self.nodes)
         await self.run_round("worker killed", self.nodes, self.kill_worker)
-        await self.call_at_alternating_nodes()
+        await self.place_calls_via_alternating_nodes()
         if self.args.brief:
             return
         await self.run_round("node killed", self.nodes, self.kill_node)
@@ -251,18 +251,18 @@ class TrunkLimitRun:
         await asyncio.to_thread(second.start)
         await self.run_round("node 2 back", self.nodes)
 
-    async def call_at_alternating_nodes(self) -> None:
+    async def place_calls_via_alternating_nodes(self) -> None:
         """Make single calls at alternating nodes, so that the gateway's call quota has to move
         between them.
         """
         for node in 5 * self.nodes:
             await asyncio.to_thread(
                 self.wait_for_condition,
-                CALLS_STILL_COUNTED_MESSAGE,
+                CALL_COUNT_NOT_ZERO_ERROR,
                 lambda: not self.total_call_count(self.nodes),
             )
             phone_socket = await SharedPhoneSocket.open((node.host, node.port))
-            deadline = time.monotonic() + WAIT_TIMEOUT_S
+            deadline = time.monotonic() + TEST_STEP_TIMEOUT_S
             while time.monotonic() < deadline:
                 attempt = CallAttempt(phone_socket, self.counters, self.rng)
                 await attempt.run()
@@ -328,7 +328,7 @@ class TrunkLimitRun:
         wait_started_at = time.monotonic()
         await asyncio.to_thread(
             self.wait_for_condition,
-            CALLS_STILL_COUNTED_MESSAGE,
+            CALL_COUNT_NOT_ZERO_ERROR,
             lambda: not self.total_call_count(nodes),
         )
         self.report_by_round[name] = {
@@ -347,7 +347,7 @@ class TrunkLimitRun:
         return sum(map(gateway_call_count, nodes))
 
     def wait_for_condition(self, failure_message: str, condition: Callable[[], bool]) -> None:
-        if not wait_until(condition, WAIT_TIMEOUT_S, 0.05):
+        if not wait_until(condition, TEST_STEP_TIMEOUT_S, 0.05):
             raise ServerFailed(f"{failure_message}: {[node.log[-2000:] for node in self.nodes]}")
 
 

@@ -23,8 +23,8 @@ from pathlib import Path
 from loadtests.nodes.servers import wait_until
 from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.wire import Dialog
-from loadtests.reliability.upgrades import WAIT_TIMEOUT_S, UpgradableServer
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.reliability.upgrades import UPGRADE_TIMEOUT_S, UpgradableServer
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
 # Uses only the policy API of the released versions.
 POLICY = """
@@ -58,10 +58,10 @@ PartyFactory = Callable[[str], Party]
 FinishCallCallback = Callable[[], None]  # continues a call after the upgrade and ends it
 
 
-def _check_and_hang_up(caller: Party, dialog: Dialog, callee: Party) -> None:
+def _exchange_requests_and_hang_up(caller: Party, dialog: Dialog, callee: Party) -> None:
     """Send a request in each direction, then BYE."""
     caller.wait_until_bridged(dialog, callee)
-    callee.wait_until_bridged(callee.incoming_dialog(), caller)
+    callee.wait_until_bridged(callee.wait_for_incoming_dialog(), caller)
     caller.hang_up(dialog, callee)
 
 
@@ -70,7 +70,9 @@ def _start_direct_call(party: PartyFactory) -> FinishCallCallback:
     upgrade. The callee's name tells the policy whether to use topology hiding or B2BUA mode.
     """
     caller, callee = party("caller"), party("callee")
-    return partial(_check_and_hang_up, caller, caller.establish_call_with_party(callee)[0], callee)
+    return partial(
+        _exchange_requests_and_hang_up, caller, caller.establish_call_with_party(callee)[0], callee
+    )
 
 
 def _call_and_refer(party: PartyFactory, target_user: str) -> tuple[Party, Dialog]:
@@ -85,7 +87,7 @@ def _call_and_refer(party: PartyFactory, target_user: str) -> tuple[Party, Dialo
 def _start_transferred_call(party: PartyFactory) -> FinishCallCallback:
     """Complete a blind transfer, which leaves two dialogs bridged."""
     target = party("target")
-    return partial(_check_and_hang_up, *_call_and_refer(party, target.user), target)
+    return partial(_exchange_requests_and_hang_up, *_call_and_refer(party, target.user), target)
 
 
 def _start_parked_call(party: PartyFactory) -> FinishCallCallback:
@@ -117,15 +119,17 @@ def _upgrade(server: UpgradableServer) -> bool:
     old_pids = set(server.versions_by_pid())
     server.installed_versions.install("2")
     os.kill(server.pid, signal.SIGUSR2)
-    if not wait_until(lambda: " upgraded version=2 " in server.log, WAIT_TIMEOUT_S, 0.1):
+    if not wait_until(lambda: " upgraded version=2 " in server.log, UPGRADE_TIMEOUT_S, 0.1):
         return False
     for pid in old_pids.intersection(server.worker_pids()):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    return wait_until(lambda: set(server.versions_by_pid().values()) == {"2"}, WAIT_TIMEOUT_S, 0.1)
+    return wait_until(
+        lambda: set(server.versions_by_pid().values()) == {"2"}, UPGRADE_TIMEOUT_S, 0.1
+    )
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text(POLICY)
     server = UpgradableServer(directory, SETTINGS)

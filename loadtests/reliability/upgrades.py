@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine import processes
-from loadtests.nodes.programs import InstalledVersions, SourceEdits
+from loadtests.nodes.programs import InstalledVersions, TextReplacementByModule
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.traffic import (
     BackgroundTraffic,
@@ -52,12 +52,12 @@ from proxy.errors import SipherdError
 from workers.control.client import send_command
 
 LOCATION_CAPACITY = 20_000
-WAIT_TIMEOUT_S = 90.0
+UPGRADE_TIMEOUT_S = 90.0
 OPTIONS_PING_INTERVAL_S = 0.004
 PING_TIMEOUT_S = 3.0
 POLL_INTERVAL_S = 0.02
 MAX_MEMORY_GROWTH_BYTES = 1 << 20
-BROKEN_VERSION_SOURCE_EDITS: SourceEdits = {
+BROKEN_VERSION_SOURCE_EDITS: TextReplacementByModule = {
     "control/process": ("asyncio.run(_serve(process_context))", "1 / 0")
 }
 MAX_OPEN_FILE_GROWTH = 20  # allowance for workers still draining at the end of a short run
@@ -78,7 +78,7 @@ class UpgradableServer(Sipherd):
         """
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                self.command(),
+                self.server_command_line(),
                 cwd=self.directory,
                 env=dict(os.environ, PYTHONPATH=str(self.installed_versions.current_symlink)),
                 stdin=subprocess.DEVNULL,
@@ -147,7 +147,7 @@ class UpgradeTestRun:
         self.server, self.args = server, args
         slice_s = 4.0 if args.times > 5 else 1.5
         profile = TrafficProfile(args.phones, args.calls_per_second, args.rate, 2_000, slice_s)
-        self.traffic = BackgroundTraffic(server, profile, random.Random(args.seed))
+        self.background_traffic = BackgroundTraffic(server, profile, random.Random(args.seed))
         self.pinger = OptionsPinger()
         self.problems: list[str] = []
         # restarts of the process that each failing version breaks on purpose
@@ -156,7 +156,9 @@ class UpgradeTestRun:
         self.longest_response_times_s: list[float] = []
         self.resource_samples: list[ResourceSample] = []
 
-    async def install_and_upgrade(self, version: str, edits: SourceEdits, outcome: str) -> float:
+    async def install_and_upgrade(
+        self, version: str, edits: TextReplacementByModule, outcome: str
+    ) -> float:
         """Install a version, start the upgrade with SIGUSR2, and return the seconds until the text
         `outcome` appears in the server's log.
         """
@@ -165,7 +167,7 @@ class UpgradeTestRun:
         started_at = time.monotonic()
         os.kill(self.server.pid, signal.SIGUSR2)
         while self.server.log.count(outcome) == count_before:
-            if time.monotonic() > started_at + WAIT_TIMEOUT_S:
+            if time.monotonic() > started_at + UPGRADE_TIMEOUT_S:
                 self.problems.append(f"upgrade to {version}: {self.server.log[-600:]}")
                 break
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -178,7 +180,7 @@ class UpgradeTestRun:
         await self.install_and_upgrade(
             f"{upgrade_number + 2}-failing", BROKEN_VERSION_SOURCE_EDITS, "upgrade failed"
         )
-        deadline = time.monotonic() + WAIT_TIMEOUT_S
+        deadline = time.monotonic() + UPGRADE_TIMEOUT_S
         while (
             not (versions := set(self.server.versions_by_pid().values())) or versions - old_versions
         ):
@@ -201,7 +203,7 @@ class UpgradeTestRun:
             await self.install_and_upgrade(version, {}, f" upgraded version={version} ")
         )
         versions = list(self.server.versions_by_pid().values())
-        if versions[0] != version or versions.count(version) < 3 + self.server.workers:
+        if versions[0] != version or versions.count(version) < 3 + self.server.udp_worker_count:
             self.problems.append(f"upgrade to {version}: {versions}")
         await asyncio.sleep(0.5)
         self.longest_response_times_s.append(self.pinger.longest_response_time(started_at))
@@ -214,8 +216,8 @@ class UpgradeTestRun:
 
     async def run(self) -> None:
         """Run all upgrades under load and let the traffic finish."""
-        await self.traffic.prepare()
-        self.traffic.start()
+        await self.background_traffic.open_sockets_and_register_callees()
+        self.background_traffic.start()
         reload_task = asyncio.ensure_future(self.keep_reloading()) if self.args.reloads else None
         ping_task = asyncio.ensure_future(self.pinger.run((self.server.host, self.server.port)))
         await asyncio.sleep(1.0)
@@ -230,7 +232,7 @@ class UpgradeTestRun:
             reload_task.cancel()
         self.pinger.is_stopped = True
         await ping_task
-        await self.traffic.finish()
+        await self.background_traffic.finish()
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
@@ -244,7 +246,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     with server:
         upgrades = UpgradeTestRun(server, args)
         asyncio.run(upgrades.run())
-        bindings = compare_bindings(upgrades.traffic, read_contacts_by_user(server))
+        bindings = compare_bindings(upgrades.background_traffic, read_contacts_by_user(server))
         counter_names = ("upgrades", "reloads", "restarts", "receive_drops")
         statistics = read_statistics(server, *(f"sipherd:{name}" for name in counter_names))
         is_alive = processes.is_process_alive(server.pid)
@@ -268,7 +270,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "probes": len(upgrades.pinger.response_times),
         "probes_lost": len(upgrades.pinger.sent_at_by_call_id),
         "bindings": bindings,
-        **traffic_report(upgrades.traffic),
+        **traffic_report(upgrades.background_traffic),
         **statistics,
         "memory_growth_bytes": growth,
         "descriptor_growth": fd_growth,
@@ -282,7 +284,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         is_alive
         and not upgrades.problems
         and not upgrades.pinger.sent_at_by_call_id
-        and not upgrades.traffic.counters.failures
+        and not upgrades.background_traffic.counters.failures
         and not (bindings["missing"] or bindings["surplus"])
         and statistics["sipherd:upgrades"] == args.times
         and statistics["sipherd:restarts"] == upgrades.expected_restarts

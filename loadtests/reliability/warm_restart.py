@@ -25,7 +25,7 @@ from statistics import median
 from typing import Any
 
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.load_generator import generator_first_port, run_load_generator
+from loadtests.phones.load_generator import first_source_port_for_server, run_load_generator
 from loadtests.results.command import build_option_parser, run_and_report
 
 SYSTEMD_RESTART_DELAY_S = 0.1
@@ -57,7 +57,9 @@ def time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
     return time.monotonic() - killed_at
 
 
-def keep_refreshing(server: Sipherd, args: argparse.Namespace) -> Future[dict[str, Any]] | None:
+def start_register_refreshes(
+    server: Sipherd, args: argparse.Namespace
+) -> Future[dict[str, Any]] | None:
     """Start sending REGISTER refreshes in the background and return a future for the result; return
     None if the test kills the whole server.
     """
@@ -78,8 +80,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     try:
         cold_start_s = server.start()
         fill_result = run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
-        generator_address = f"127.0.0.1:{generator_first_port(server)}"
-        refresh_future = keep_refreshing(server, args)
+        generator_address = f"127.0.0.1:{first_source_port_for_server(server)}"
+        refresh_future = start_register_refreshes(server, args)
         time.sleep(REGISTRATION_WAIT_S if refresh_future else 0.0)
         restart_times = [time_kill_and_restart(server, args.how) for _ in range(args.times)]
         warm_start_s = max(restart_times)

@@ -26,7 +26,7 @@ class PerSecondStats:
     operation_count: int
     failure_count: int
     latency_percentiles_ms: tuple[float, ...]
-    events: Mapping[str, int] = field(default_factory=dict)
+    count_by_event_name: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass
@@ -91,10 +91,12 @@ def draw_timeline(timeline: Timeline, path: Path, title: str) -> None:
             is_bar_chart=True,
         ),
     ]
-    names = sorted({name for second in timeline.stats_per_second for name in second.events})
+    names = sorted(
+        {name for second in timeline.stats_per_second for name in second.count_by_event_name}
+    )
     if names:
         events = {
-            name: [second.events.get(name, 0) for second in timeline.stats_per_second]
+            name: [second.count_by_event_name.get(name, 0) for second in timeline.stats_per_second]
             for name in names
         }
         panels.insert(2, ChartPanel("events / s", events, times, is_logarithmic=True))

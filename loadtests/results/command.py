@@ -13,8 +13,8 @@ from typing import Any
 
 from loadtests.machine.namespaces import EXIT_NOT_PERMITTED, NamespacesNotPermitted
 
-Report = dict[str, Any]
-MeasureFunction = Callable[[argparse.Namespace, Path], tuple[Report, bool]]
+LoadTestJsonReport = dict[str, Any]
+MeasureFunction = Callable[[argparse.Namespace, Path], tuple[LoadTestJsonReport, bool]]
 
 
 def build_option_parser(description: str | None, **defaults: Any) -> argparse.ArgumentParser:
@@ -33,7 +33,9 @@ def build_option_parser(description: str | None, **defaults: Any) -> argparse.Ar
 
 
 def run_and_report(
-    run: MeasureFunction, args: argparse.Namespace, show: Callable[[Report], None] | None = None
+    run: MeasureFunction,
+    args: argparse.Namespace,
+    show: Callable[[LoadTestJsonReport], None] | None = None,
 ) -> int:
     """Run a test in a temporary directory, print its JSON report, and return the exit status."""
     name = Path(inspect.getfile(run)).stem

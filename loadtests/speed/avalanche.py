@@ -29,7 +29,7 @@ from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline
 from loadtests.results.command import build_option_parser, run_and_report
 
 CHARTED_EVENT_NAMES = ("challenged", "resent", "told_to_wait", "timed_out")
-SETTINGS = """
+SERVER_CONFIG_TEMPLATE = """
 [storage]
 urls = ["{url}"]
 mode = "{mode}"
@@ -45,9 +45,13 @@ def create_server_with_users(args: argparse.Namespace, directory: Path) -> Siphe
     """Create a server whose database contains all users."""
     url = create_sqlite_subscribers(directory / "users.db", args.phones)
     capacity = int(args.phones * 1.25) + 1_000
-    settings = SETTINGS.format(url=url, mode=args.mode, room=capacity)
+    settings = SERVER_CONFIG_TEMPLATE.format(url=url, mode=args.mode, room=capacity)
     return Sipherd(
-        directory, capacity=capacity, settings=settings, workers=args.workers, sheds_load=True
+        directory,
+        capacity=capacity,
+        settings=settings,
+        udp_worker_count=args.workers,
+        sheds_load=True,
     )
 
 
@@ -120,7 +124,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         names = ("usrloc:registered_users", "sipherd:restarts", "sipherd:receive_drops")
         statistics = server.statistics(*names)
         is_alive = (
-            processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
+            processes.is_process_alive(server.pid)
+            and len(server.worker_pids()) == server.udp_worker_count
         )
         table_check = server.run_table_check()
     report = {

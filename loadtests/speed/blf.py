@@ -29,7 +29,7 @@ from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registra
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import Packet, SharedPhoneSocket, build_request, build_response
 from loadtests.results.charts import percentile
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
 
 MAX_NOTIFY_LATENCY_MS: Final = 1_000.0
@@ -38,7 +38,7 @@ REGISTER_BATCH_SIZE, SUBSCRIBE_BATCH_SIZE = 100, 1_000
 SUBSCRIBE_RETRY_INTERVAL_S: Final = 2.0
 BLF_CONVERGENCE_TIMEOUT_S: Final = 10.0
 RUN_TIMEOUT_S: Final = 110.0  # timeout of the whole run
-IDLE_STATE: Final = "terminated"
+DIALOG_STATE_OF_IDLE_PHONE: Final = "terminated"
 DIALOG_STATE_PATTERN: Final = re.compile(r"<state>(\w+)<")
 
 
@@ -57,7 +57,7 @@ class BlfTracker:
         self.state_by_watcher = [""] * (phones * watchers_per_phone)
         self.phones_with_stale_blf: dict[int, tuple[str, float]] = {}
         self.latencies_ms: list[float] = []
-        self.changes_while_stale_count = 0  # still stale when the call changed again
+        self.changes_before_all_notified_count = 0  # still stale when the call changed again
         self.notify_count = 0
 
     def set_expected_state(self, phone: int, state: str) -> None:
@@ -65,7 +65,7 @@ class BlfTracker:
         NOTIFY.
         """
         if self.watchers_per_phone:
-            self.changes_while_stale_count += phone in self.phones_with_stale_blf
+            self.changes_before_all_notified_count += phone in self.phones_with_stale_blf
             self.phones_with_stale_blf[phone] = (state, time.monotonic())
 
     def record_notified_state(self, watcher: int, state: str) -> None:
@@ -90,8 +90,8 @@ class BlfRun:
     """One run of the BLF (busy lamp field) benchmark, with its simulated phones and results."""
 
     # both longer than PAUSE_S, by which a notification may be delayed
-    ring_s, talk_s = 2.0, 4.0
-    tracker_class = BlfTracker
+    ringing_duration_s, call_duration_s = 2.0, 4.0
+    blf_tracker_class = BlfTracker
 
     def __init__(
         self,
@@ -101,9 +101,9 @@ class BlfRun:
         local_host: str = "127.0.0.1",
     ) -> None:
         self.server, self.args, self.local_host = server, args, local_host
-        self.address = (host or server.host, server.port)
+        self.server_address = (host or server.host, server.port)
         self.blf_tracker = BlfTracker(args.phones, 0)
-        self.counters = TrafficCounters()
+        self.traffic_counters = TrafficCounters()
         self.rng = random.Random(1)
         self.phone_pair_count = args.phones // 2
         self.idle_phone_pairs = deque(range(self.phone_pair_count))
@@ -122,13 +122,15 @@ class BlfRun:
 
     async def register(self) -> None:
         """Register all phones, with one socket for the callers and one for the callees."""
-        self.phone_socket = await SharedPhoneSocket.open(self.address, self.local_host)
+        self.phone_socket = await SharedPhoneSocket.open(self.server_address, self.local_host)
         self.callee = RingingCallee(
-            self, await SharedPhoneSocket.open(self.address, self.local_host)
+            self, await SharedPhoneSocket.open(self.server_address, self.local_host)
         )
         sockets = (self.phone_socket, self.callee.phone_socket)
         phones = [
-            Registrant(f"u{number}", sockets[number >= self.phone_pair_count], self.counters)
+            Registrant(
+                f"u{number}", sockets[number >= self.phone_pair_count], self.traffic_counters
+            )
             for number in range(2 * self.phone_pair_count)
         ]
         for first in range(0, len(phones), REGISTER_BATCH_SIZE):
@@ -137,10 +139,10 @@ class BlfRun:
 
     async def subscribe(self) -> None:
         """Subscribe all watchers, retransmitting until each has received a NOTIFY."""
-        self.blf_tracker = self.tracker_class(2 * self.phone_pair_count, self.args.watchers)
+        self.blf_tracker = self.blf_tracker_class(2 * self.phone_pair_count, self.args.watchers)
         states = self.blf_tracker.state_by_watcher
         sockets = [
-            await SharedPhoneSocket.open(self.address, self.local_host)
+            await SharedPhoneSocket.open(self.server_address, self.local_host)
             for _ in range(WATCHER_SOCKET_COUNT)
         ]
         for phone_socket in sockets:
@@ -215,13 +217,13 @@ class RingingCallee(Callee):
     """
 
     def __init__(self, run: BlfRun, phone_socket: SharedPhoneSocket) -> None:
-        super().__init__(phone_socket, run.counters, run.rng)
+        super().__init__(phone_socket, run.traffic_counters, run.rng)
         self.blf_run = run  # for its BLF tracker
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         phone = int(call.invite.uri.removeprefix("sip:u").partition("@")[0])
         self.blf_run.blf_tracker.set_expected_state(phone, "early")
-        await asyncio.sleep(self.blf_run.ring_s)
+        await asyncio.sleep(self.blf_run.ringing_duration_s)
         self.blf_run.blf_tracker.set_expected_state(phone, "confirmed")
         await self.send_final_response(call)
 
@@ -231,9 +233,11 @@ class WatchedCall(OutgoingCall):
 
     def __init__(self, run: BlfRun, phone: int) -> None:
         self.blf_tracker, self.phones = run.blf_tracker, (phone, phone + run.phone_pair_count)
-        self.talk_s = run.talk_s
+        self.talk_s = run.call_duration_s
         user, credentials = f"u{phone + run.phone_pair_count}", Credentials(f"u{phone}", "")
-        super().__init__(run.phone_socket, user, "answer", run.counters, run.rng, credentials)
+        super().__init__(
+            run.phone_socket, user, "answer", run.traffic_counters, run.rng, credentials
+        )
 
     async def place_call(self) -> None:
         self.blf_tracker.set_expected_state(self.phones[0], "confirmed")
@@ -242,10 +246,10 @@ class WatchedCall(OutgoingCall):
     async def wait_for_talk_time(self) -> None:
         await asyncio.sleep(self.talk_s)
         for phone in self.phones:
-            self.blf_tracker.set_expected_state(phone, IDLE_STATE)
+            self.blf_tracker.set_expected_state(phone, DIALOG_STATE_OF_IDLE_PHONE)
 
 
-def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the benchmark on a new server and return the report and whether it passed."""
     watchers = args.phones * args.watchers
     settings = f"[dialog]\nenabled = true\ncapacity = {watchers + 10_000}\n"
@@ -254,11 +258,13 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         try:
             asyncio.run(asyncio.wait_for(run.run_phases(), RUN_TIMEOUT_S))
         except TimeoutError:
-            run.counters.failures.append(f"not ready after {RUN_TIMEOUT_S:.0f} s")
+            run.traffic_counters.failures.append(f"not ready after {RUN_TIMEOUT_S:.0f} s")
     blf_tracker = run.blf_tracker
     latencies = sorted(blf_tracker.latencies_ms) or [0.0]
-    non_idle_count = sum(state != IDLE_STATE for state in blf_tracker.state_by_watcher)
-    failures = run.counters.failures
+    non_idle_count = sum(
+        state != DIALOG_STATE_OF_IDLE_PHONE for state in blf_tracker.state_by_watcher
+    )
+    failures = run.traffic_counters.failures
     report = {
         "phones": args.phones,
         "watchers": watchers,
@@ -270,13 +276,13 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         "right_p99_ms": round(percentile(latencies, 0.99), 1),
         "right_most_ms": round(latencies[-1], 1),
         "call_ms": run.cpu_ms_per_call,
-        "overtaken": blf_tracker.changes_while_stale_count,
+        "overtaken": blf_tracker.changes_before_all_notified_count,
         "lit": non_idle_count,
         "failures": failures[:10],
     }
     passed = latencies[-1] <= MAX_NOTIFY_LATENCY_MS and not (
         non_idle_count
-        or blf_tracker.changes_while_stale_count
+        or blf_tracker.changes_before_all_notified_count
         or blf_tracker.phones_with_stale_blf
         or failures
     )

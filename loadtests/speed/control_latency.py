@@ -22,15 +22,15 @@ from typing import Final
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.load_generator import run_load_generator
-from loadtests.results.command import Report, build_option_parser, run_and_report
-from proxy.shm.event_ring import search_key_bucket
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from proxy.shm.event_ring import bucket_for_search_key
 from proxy.shm.history import EventKind, History, HistoryEvent
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
 MAX_HEALTH_CHECK_LATENCY_MS: Final = 100.0
 MAX_HISTORY_QUERY_LATENCY_MS: Final = 50.0
 EVENT_HISTORY_FILE_BYTES: Final = 64 << 20
-HISTORY_EVENT_COUNT: Final = 450_000  # more than the history can hold
+EVENTS_TO_PREFILL_HISTORY: Final = 450_000  # more than the history can hold
 HISTORY_QUERY_COUNT: Final = 20
 UL_DUMP_REQUEST: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_dump"})
 
@@ -49,18 +49,18 @@ def create_prefilled_event_history(path: Path, phones: int) -> None:
     so that history queries have a realistic amount of data to search.
     """
     history = History.create(str(path), EVENT_HISTORY_FILE_BYTES)
-    now = time.time_ns() // 1_000_000 - HISTORY_EVENT_COUNT
-    for number in range(HISTORY_EVENT_COUNT):
+    now = time.time_ns() // 1_000_000 - EVENTS_TO_PREFILL_HISTORY
+    for number in range(EVENTS_TO_PREFILL_HISTORY):
         caller, callee = (b"u%d@example.com" % (item % phones) for item in (number, number * 7))
         names = (caller, callee, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
         event = HistoryEvent(
             EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1
         )
-        history.ring.append(event.encode(), *map(search_key_bucket, event.search_keys))
+        history.ring_buffer.append(event.encode(), *map(bucket_for_search_key, event.search_keys))
     history.close()
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Register the phones, run the queries, and return the report and whether it passed."""
     metrics_port, control_port = free_port(), free_port()
     settings = f'[metrics]\nlisten = "127.0.0.1:{metrics_port}"\n'

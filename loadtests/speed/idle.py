@@ -19,7 +19,7 @@ from typing import Final
 from loadtests.machine import processes
 from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import Server, Sipherd
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
 MAX_CPU_PERCENT: Final = 0.5  # percent of one CPU
 STARTUP_WAIT_S: Final = 10.0  # time for the nodes to connect and finish their startup work
@@ -34,7 +34,7 @@ def cpu_seconds_by_process(server: Server) -> Counter[str]:
     )
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Start the nodes, let them idle, and return the CPU usage and whether it passed."""
     nodes: tuple[Server, ...]
     if args.alone:

@@ -28,10 +28,10 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
 
-from loadtests.nodes.counted_node import CALL_KINDS_BY_OPERATION, NodeBenchmark
+from loadtests.nodes.counted_node import CALL_SCENARIOS_BY_BENCHMARK_NAME, NodeBenchmark
 from loadtests.nodes.counted_worker import (
     REGISTER_TEMPLATE_BY_VENDOR,
-    ValgrindCounter,
+    ValgrindInstructionCounter,
     WorkerBenchmark,
     run_batches,
 )
@@ -47,9 +47,15 @@ BENCHMARK_OPERATIONS = (
     "tracked",
     *REGISTER_TEMPLATE_BY_VENDOR,
 )
-TOPOLOGY_HIDING_OPERATIONS = ("hidden", "between")  # calls with topology hiding and in B2BUA mode
-SMALL_BATCH_OPERATIONS = ("call@8", "call@2")  # smaller batches, as on a lightly loaded server
-TCP_TLS_OPERATIONS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
+BENCHMARKS_WITH_TOPOLOGY_HIDING = (
+    "hidden",
+    "between",
+)  # calls with topology hiding and in B2BUA mode
+BENCHMARKS_WITH_SMALL_BATCHES = (
+    "call@8",
+    "call@2",
+)  # smaller batches, as on a lightly loaded server
+BENCHMARKS_OVER_TCP_OR_TLS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
 OPERATIONS_PER_BATCH = 32  # operations per batch, unless the name has an @ suffix
 PROFILED_BATCH_COUNT = 6  # counted batches
 VALGRIND_COMMAND = (
@@ -170,23 +176,25 @@ def cost_by_function(profile: Path, inclusive: bool = False) -> CostByFunction:
     )
 
 
-class PythonCallCounter(ValgrindCounter):
+class PythonCallCounter(ValgrindInstructionCounter):
     """Counts calls of sipherd's uncompiled Python functions during the measured parts of a
     benchmark.
     """
 
     def __init__(self) -> None:
         self.call_counts: collections.Counter[str] = collections.Counter()
-        self._is_started = self._is_collecting = False
+        self._is_instrumentation_on = self._is_collecting = False
 
-    def send_client_request(self, request: int) -> None:
+    def send_request_to_valgrind(self, request: int) -> None:
         """Turn the counting of Python calls on or off. `request` is the start, stop or toggle
         command (a "client request") that the benchmark would otherwise send to Valgrind.
         """
         self._is_collecting ^= request == self.TOGGLE_COLLECT_REQUEST
         if request in (self.START_INSTRUMENTATION_REQUEST, self.STOP_INSTRUMENTATION_REQUEST):
-            self._is_started = request == self.START_INSTRUMENTATION_REQUEST
-        sys.setprofile(self._on_event if self._is_started and self._is_collecting else None)
+            self._is_instrumentation_on = request == self.START_INSTRUMENTATION_REQUEST
+        sys.setprofile(
+            self._on_event if self._is_instrumentation_on and self._is_collecting else None
+        )
 
     def _on_event(self, frame: FrameType, event: str, _argument: object) -> None:
         path = Path(frame.f_code.co_filename)
@@ -202,7 +210,7 @@ def count_uncompiled_function_calls(
     """Return how often each sipherd function that is not compiled with Cython is called per
     benchmark operation, most frequent first.
     """
-    kind = NodeBenchmark if operation in CALL_KINDS_BY_OPERATION else WorkerBenchmark
+    kind = NodeBenchmark if operation in CALL_SCENARIOS_BY_BENCHMARK_NAME else WorkerBenchmark
     benchmark = kind(directory, operation, batch_size)
     counter = benchmark.valgrind_counter = PythonCallCounter()
     try:
@@ -247,11 +255,11 @@ def main() -> None:
         "--only",
         default=",".join(
             (
-                *CALL_KINDS_BY_OPERATION,
+                *CALL_SCENARIOS_BY_BENCHMARK_NAME,
                 *BENCHMARK_OPERATIONS,
-                *TOPOLOGY_HIDING_OPERATIONS,
-                *SMALL_BATCH_OPERATIONS,
-                *TCP_TLS_OPERATIONS,
+                *BENCHMARKS_WITH_TOPOLOGY_HIDING,
+                *BENCHMARKS_WITH_SMALL_BATCHES,
+                *BENCHMARKS_OVER_TCP_OR_TLS,
             )
         ),
         help="comma-separated operations",

@@ -25,12 +25,12 @@ from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, RateLimitTable
+from proxy.shm.pipes import REQUEST_ADMITTED, RateLimitTable
 
 OFFERED_LOAD_MULTIPLIERS = (1, 2, 10)
 RATE_LIMIT_INTERVAL_MS = 1_000
-RATE_LIMIT_TIMING = PipeTiming(
-    RATE_LIMIT_INTERVAL_MS, RATE_LIMIT_INTERVAL_MS, 20, is_limit_per_interval=True
+RATE_LIMIT_WINDOW_SETTINGS = PipeTiming(
+    RATE_LIMIT_INTERVAL_MS, RATE_LIMIT_INTERVAL_MS, 20, is_limit_per_interval_not_second=True
 )
 RATE_LIMIT_CHECKS_TO_TIME = 200_000
 
@@ -52,7 +52,7 @@ def offer_load_to_rate_limiter(
         while sent < (now - start_ms) * rate:
             sent += 1
             time_ms = now_ms()
-            if pipes.check_request(b"load", limit, algorithm, time_ms) == ADMITTED:
+            if pipes.check_request(b"load", limit, algorithm, time_ms) == REQUEST_ADMITTED:
                 admitted += struct.pack("=Q", time_ms)
         time.sleep(0.001)
     log.write_bytes(bytes(admitted))
@@ -66,17 +66,19 @@ def feed_load_samples(pipes: RateLimitTable, load_factor: int, until_ms: int) ->
     while (now := now_ms()) < until_ms:
         admitted = sum(pipe.admitted_count for pipe in pipe_view.list_pipes(pipes, now))
         load = min(admitted / 2_000, 1.0)
-        pipe_view.store_load_sample(pipes, load, 1_000 * load_factor, now)
+        pipe_view.store_cpu_and_queue_load(pipes, load, 1_000 * load_factor, now)
         rate, state = run_pid_step(PidGains(), 0.1, load, state)
         pipe_view.set_drop_rate(pipes, b"load", rate)
         time.sleep(0.2)
 
 
-def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directory: Path) -> bool:
+def measure_algorithm_at_load(
+    algorithm: int, load_factor: int, arguments: argparse.Namespace, directory: Path
+) -> bool:
     """Measure one rate limit algorithm at one load, print the result, and return True if the limit
     was never exceeded.
     """
-    pipes = RateLimitTable.create(None, 16, RATE_LIMIT_TIMING, seed=7)
+    pipes = RateLimitTable.create(None, 16, RATE_LIMIT_WINDOW_SETTINGS, seed=7)
     limit = {algorithms.ALGORITHM_NETWORK_LOAD: 5_000, algorithms.ALGORITHM_CPU_FEEDBACK: 10}.get(
         algorithm, arguments.limit
     )
@@ -115,7 +117,7 @@ def describe_rate_check_cost(algorithm: int) -> str:
     """Measure and describe how many nanoseconds one rate limit check takes when it admits and when
     it rejects a request.
     """
-    pipes = RateLimitTable.create(None, 16, RATE_LIMIT_TIMING, seed=7)
+    pipes = RateLimitTable.create(None, 16, RATE_LIMIT_WINDOW_SETTINGS, seed=7)
     descriptions = []
     for limit in (2**31 - 1, 0):
         start_ns = time.perf_counter_ns()
@@ -156,7 +158,7 @@ def main() -> int:
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         results = [
-            run(algorithm, load_factor, arguments, Path(directory))
+            measure_algorithm_at_load(algorithm, load_factor, arguments, Path(directory))
             for algorithm in range(len(algorithms.ALGORITHM_NAMES))
             for load_factor in OFFERED_LOAD_MULTIPLIERS
         ]

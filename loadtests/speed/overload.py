@@ -34,7 +34,7 @@ from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import build_option_parser
 
 USER_COUNT: Final = 1_000
-OPERATIONS_PER_CALL: Final = 5
+ONE_CALL_EVERY_N_OPERATIONS: Final = 5
 CALL_DURATION_S: Final = 2
 # operations in flight: enough to saturate, too few for a standing queue
 OPERATIONS_IN_FLIGHT: Final = 128
@@ -142,7 +142,14 @@ def measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dict
 
     Also measure the cost of one call, expressed as a number of refreshes.
     """
-    mix: tuple[object, ...] = ("-u", USER_COUNT, "-w", max_in_flight, "-c", OPERATIONS_PER_CALL)
+    mix: tuple[object, ...] = (
+        "-u",
+        USER_COUNT,
+        "-w",
+        max_in_flight,
+        "-c",
+        ONE_CALL_EVERY_N_OPERATIONS,
+    )
     # warm up caches and branch predictors
     run_load_generator(server, "mix", *mix, "-d", 1, strict=False)
     mix_result = run_load_generator(server, "mix", *mix, "-d", seconds, strict=False)
@@ -160,7 +167,7 @@ def measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dict
     }
 
 
-def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, bool]:
+def evaluate_pass_criteria(results: dict[str, Any], skip_timing_checks: bool) -> dict[str, bool]:
     """Return the description of each pass criterion of the overload test, with True if it was
     met.
     """
@@ -171,7 +178,7 @@ def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, 
         "no worker was replaced": results["restarts"] == 0,
         "no internal error occurred": results["internal_errors"] == 0,
     }
-    if untimed:
+    if skip_timing_checks:
         return untimed_criteria
     return untimed_criteria | {
         # timed only: a starved process drops packets
@@ -200,7 +207,7 @@ def offer_fixed_rate_load(
         "-w",
         max_in_flight,
         "-c",
-        OPERATIONS_PER_CALL,
+        ONE_CALL_EVERY_N_OPERATIONS,
         "-H",
         CALL_DURATION_S,
     )

@@ -37,16 +37,16 @@ class PolicyBenchmark:
 
     SIP_METHODS = ("OPTIONS", "REGISTER", "INVITE")
 
-    def __init__(self, directory: Path, kind: str, with_policy: bool) -> None:
-        self.kind = kind
+    def __init__(self, directory: Path, sip_method: str, with_policy: bool) -> None:
+        self.sip_method = sip_method
         script = (
             load_policy(DEFAULT_POLICY_PATH)
             if with_policy
             else RoutingScript(self.route_without_policy_logic)
         )  # type: ignore[arg-type]
-        self.worker = FakeWorker(directory, script, capacity=10 * MESSAGES_PER_ROUND)
-        self.phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
-        self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
+        self.worker = FakeWorker(directory, script, transaction_capacity=10 * MESSAGES_PER_ROUND)
+        self.caller_phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
+        self.callee_phone = ScriptedPhone("bob", address("192.0.2.2:5060"))
 
     def route_without_policy_logic(self, request):  # type: ignore[no-untyped-def]
         """Perform only the final action that conf/routing.py takes for this request."""
@@ -62,18 +62,18 @@ class PolicyBenchmark:
 
     def build_request(self) -> bytes:
         """Build one request of the benchmarked method."""
-        if self.kind == "OPTIONS":
-            return self.phone.request("OPTIONS", "sip:example.com")
-        if self.kind == "REGISTER":
-            return self.phone.register(call_id="reg-alice")
-        return self.phone.request("INVITE", "sip:bob@example.com")
+        if self.sip_method == "OPTIONS":
+            return self.caller_phone.request("OPTIONS", "sip:example.com")
+        if self.sip_method == "REGISTER":
+            return self.caller_phone.register(call_id="reg-alice")
+        return self.caller_phone.request("INVITE", "sip:bob@example.com")
 
     def measure_us_per_message(self) -> float:
         """Run one round and return the CPU microseconds per message."""
         # re-register, because time passes between rounds
-        self.worker.deliver(self.bob.register(), self.bob.at)
+        self.worker.deliver(self.callee_phone.register(), self.callee_phone.at)
         data = [self.build_request() for _ in range(MESSAGES_PER_ROUND)]
-        receive, source = self.worker.core.receive, self.phone.at
+        receive, source = self.worker.core.receive, self.caller_phone.at
         started_at = time.process_time()
         for datagram in data:
             receive(datagram, source, 0)
@@ -83,7 +83,7 @@ class PolicyBenchmark:
         return cpu_s / MESSAGES_PER_ROUND * 1e6
 
 
-def measure_policy_cost(kind: str) -> tuple[float, float]:
+def measure_policy_cost(sip_method: str) -> tuple[float, float]:
     """Measure the CPU microseconds per request of one SIP method, without and with the default
     policy.
     """
@@ -92,7 +92,7 @@ def measure_policy_cost(kind: str) -> tuple[float, float]:
         for with_policy in (False, True):
             path = Path(directory) / str(with_policy)
             path.mkdir()
-            pair.append(PolicyBenchmark(path, kind, with_policy))
+            pair.append(PolicyBenchmark(path, sip_method, with_policy))
         gc.disable()
         best = [float("inf"), float("inf")]
         for _ in range(ROUND_COUNT):

@@ -27,7 +27,7 @@ def make_dialog_id(number: int) -> bytes:
     return number.to_bytes(8, "little") + bytes(8)
 
 
-def attempt_profile_joins(
+def try_adding_calls_to_profiles(
     table: ProfileTable, process_index: int, rounds: int, joins_per_round: int, cap: int
 ) -> int:
     """Try to add `joins_per_round` calls to a dialog profile that is limited to `cap` calls. Repeat
@@ -40,7 +40,7 @@ def attempt_profile_joins(
             dialog_id = make_dialog_id(process_index << 48 | round_ << 16 | number)
             while True:
                 try:
-                    table.join(key, dialog_id, 1, cap, FIXED_TIMESTAMP)
+                    table.add_dialog_within_limit(key, dialog_id, 1, cap, FIXED_TIMESTAMP)
                     break
                 except LockTimeout:
                     lock_timeouts += 1
@@ -57,7 +57,7 @@ def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
     for index in range(workers):
         pid = os.fork()
         if pid == 0:
-            attempt_profile_joins(table, index, rounds, joins_per_round, cap)
+            try_adding_calls_to_profiles(table, index, rounds, joins_per_round, cap)
             os._exit(0)
         children.append(pid)
     for pid in children:
@@ -78,13 +78,13 @@ def describe_profile_costs(size: int) -> str:
     """
     table = ProfileTable.create(None, 64, 4 * size)
     for number in range(size):
-        table.join(b"all\0", make_dialog_id(number), 1, 0, FIXED_TIMESTAMP)
+        table.add_dialog_within_limit(b"all\0", make_dialog_id(number), 1, 0, FIXED_TIMESTAMP)
     dialog_ids = [
         make_dialog_id(size + number) for number in range(min(TIMED_OPERATION_COUNT, size))
     ]
     start_ns = time.perf_counter_ns()
     for dialog_id in dialog_ids:
-        table.join(b"all\0", dialog_id, 1, 10 * size, FIXED_TIMESTAMP)
+        table.add_dialog_within_limit(b"all\0", dialog_id, 1, 10 * size, FIXED_TIMESTAMP)
     joined_ns = time.perf_counter_ns()
     for _ in dialog_ids:
         table.member_count(b"all\0", FIXED_TIMESTAMP)

@@ -20,12 +20,12 @@ from typing import Final
 from loadtests.machine import processes
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import DOMAIN, wait_until
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 from workers.storage.setup import create_tables
 
-SETTINGS: Final = 'provisioned = true\n[storage]\nurls = ["sqlite:///{}"]\n'
+NODE_CONFIG_TEMPLATE: Final = 'provisioned = true\n[storage]\nurls = ["sqlite:///{}"]\n'
 WAIT_TIMEOUT_S: Final = 900.0
-IDLE_PERIOD_S: Final = 10.0
+IDLE_CPU_MEASUREMENT_S: Final = 10.0
 SELECT_USERS_SQL: Final = "SELECT username, ha1 FROM subscriber ORDER BY username"
 
 
@@ -47,7 +47,9 @@ def storage_pid_of(node: ClusterNode) -> int:
     return processes.child_pids_by_role(node.pid)["storage"][0]
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def measure_subscriber_replication(
+    args: argparse.Namespace, directory: Path
+) -> tuple[LoadTestJsonReport, bool]:
     """Write subscribers to the first node's database, and measure how long the changes take to
     reach the second node.
     """
@@ -55,7 +57,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     for file in (path, second_path):
         create_tables(f"sqlite:///{file}")
     first, second = make_cluster_pair(
-        directory, 1_000, [SETTINGS.format(file) for file in (path, second_path)]
+        directory, 1_000, [NODE_CONFIG_TEMPLATE.format(file) for file in (path, second_path)]
     )
     with first, second:
         pids = storage_pid_of(first), storage_pid_of(second)
@@ -86,9 +88,9 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
                 WAIT_TIMEOUT_S,
             )
             latencies.append(time.monotonic() - started_at)
-        time.sleep(IDLE_PERIOD_S)
+        time.sleep(IDLE_CPU_MEASUREMENT_S)
         cpu_before = processes.tree_cpu_seconds(pids[0])
-        time.sleep(IDLE_PERIOD_S)
+        time.sleep(IDLE_CPU_MEASUREMENT_S)
         report = {
             "users": args.users,
             "copied_s": round(copy_s, 1),
@@ -96,7 +98,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
             "change_p50_s": round(statistics.median(latencies), 2),
             "change_most_s": round(max(latencies), 2),
             "idle_cpu": round(
-                (processes.tree_cpu_seconds(pids[0]) - cpu_before) / IDLE_PERIOD_S, 4
+                (processes.tree_cpu_seconds(pids[0]) - cpu_before) / IDLE_CPU_MEASUREMENT_S, 4
             ),
             "memory_mb": round((processes.private_memory_bytes(pids[1]) - memory_before) / 1e6, 1),
         }
@@ -107,4 +109,4 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
 
 if __name__ == "__main__":
     parser = build_option_parser(__doc__, users=100_000, changes=10)
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_and_report(measure_subscriber_replication, parser.parse_args()))

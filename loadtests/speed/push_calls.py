@@ -35,7 +35,7 @@ from loadtests.phones.wire import (
     UacTransaction,
     build_register_for_transport,
 )
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 from workers.system.descriptors import raise_open_file_limit
 
 SETTINGS: Final = """
@@ -49,7 +49,7 @@ MAX_CALL_SETUP_P99_MS: Final = 100.0
 MAX_MEMORY_KB_PER_CALL: Final = 32
 GENERATOR_ARGS_FOR_NON_PUSH_CALLS: Final = ("call", "-u", 100, "-r", 100)
 CONNECTED_MOBILE_APP_COUNT: Final = 100
-SOCKETS_PER_CALL_SIDE: Final = (
+SOCKETS_EACH_FOR_CALLERS_AND_CALLEES: Final = (
     8  # sockets per side; asyncio reads one datagram per socket and iteration
 )
 REGISTERS_IN_FLIGHT: Final = 100
@@ -89,13 +89,21 @@ class PushCallRun:
         self.rng = random.Random(args.seed)
         self.counters = TrafficCounters()
         self.pending_calls = self.peak_pending_calls = 0
-        self.wake_tasks: set[asyncio.Task[None]] = set()
+        self.reregistration_tasks: set[asyncio.Task[None]] = set()
 
-    async def run_phases(self, port: int, suspended_apps: list[str]) -> dict[str, Report]:
+    async def run_phases(
+        self, port: int, suspended_apps: list[str]
+    ) -> dict[str, LoadTestJsonReport]:
         """Call connected and then suspended apps, and return the results of both phases."""
         address = (self.server.host, self.server.port)
-        self.callers = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_CALL_SIDE)]
-        self.lines = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_CALL_SIDE)]
+        self.callers = [
+            await SharedPhoneSocket.open(address)
+            for _ in range(SOCKETS_EACH_FOR_CALLERS_AND_CALLEES)
+        ]
+        self.lines = [
+            await SharedPhoneSocket.open(address)
+            for _ in range(SOCKETS_EACH_FOR_CALLERS_AND_CALLEES)
+        ]
         for line in self.lines:
             Callee(line, self.counters, self.rng)
         service = web.Application()
@@ -127,8 +135,8 @@ class PushCallRun:
         self.pending_calls -= 1
         if push["event"] == "call" and not is_app_switched_off(push["prid"]):
             task = asyncio.create_task(self.reregister_app(push["prid"]))
-            self.wake_tasks.add(task)
-            task.add_done_callback(self.wake_tasks.discard)
+            self.reregistration_tasks.add(task)
+            task.add_done_callback(self.reregistration_tasks.discard)
         return web.Response()
 
     async def reregister_app(self, user: str) -> None:
@@ -140,7 +148,7 @@ class PushCallRun:
         if response is None or response.status != 200:
             self.counters.failures.append(f"REGISTER {user}: {response}")
 
-    async def call_users(self, users: list[str], seconds: float) -> Report:
+    async def call_users(self, users: list[str], seconds: float) -> LoadTestJsonReport:
         """Call each of the mobile app `users` once at the configured rate, while the load generator
         makes ordinary calls for `seconds`.
         """
@@ -159,7 +167,7 @@ class PushCallRun:
         for number, user in enumerate(users):
             await asyncio.sleep(started_at + number / self.args.rate - time.monotonic())
             kind = "away" if is_app_switched_off(user) else "answer"
-            phone_socket = self.callers[number % SOCKETS_PER_CALL_SIDE]
+            phone_socket = self.callers[number % SOCKETS_EACH_FOR_CALLERS_AND_CALLEES]
             call = OutgoingCall(phone_socket, user, kind, self.counters, self.rng)
             calls.append(asyncio.create_task(call.run()))
         in_progress, memory_during = sum(not call.done() for call in calls), memory_kb(self.server)
@@ -219,8 +227,8 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         **report,
         **{name: statistics[f"sipherd:{name}"] for name in PUSH_COUNTER_NAMES},
         "most_pushes_under_way": apps.peak_pending_calls,
-        "answered": apps.counters.answered,
-        "switched_off": apps.counters.cancelled,
+        "answered": apps.counters.answered_call_count,
+        "switched_off": apps.counters.cancelled_call_count,
         "failures": apps.counters.failures[:20],
     }, not (
         apps.counters.failures

@@ -34,7 +34,7 @@ from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import DOMAIN, Server, ServerFailed, Sipherd, wait_until
 from loadtests.phones.load_generator import (
     compile_load_generator,
-    generator_first_port,
+    first_source_port_for_server,
     run_load_generator,
 )
 from loadtests.phones.phone import Phone
@@ -59,7 +59,7 @@ def measure_user_replication_lag(phone: Phone, server: ServerAddress, user: str)
     started_at, uri = time.monotonic(), f"sip:{user}@{DOMAIN}"
     request_prefix = f"OPTIONS sip:{user}@".encode()
     while time.monotonic() - started_at < REPLICATION_TIMEOUT_S:
-        phone.send(phone.request("OPTIONS", uri), server)
+        phone.send(phone.build_request("OPTIONS", uri), server)
         deadline = time.monotonic() + POLL_INTERVAL_S
         while (remaining_s := deadline - time.monotonic()) > 0:
             ready, _, _ = select.select([phone.sock], [], [], remaining_s)
@@ -212,7 +212,7 @@ def measure_lag_under_load(
     ]
     command += [
         "-f",
-        str(generator_first_port(first)),
+        str(first_source_port_for_server(first)),
         "-u",
         str(users),
         "-d",
@@ -284,7 +284,7 @@ def start_background_load(
         "-p",
         str(first.pid),
     ]
-    command += ["-f", str(generator_first_port(first)), "-u", "1000", "-d", str(seconds)]
+    command += ["-f", str(first_source_port_for_server(first)), "-u", "1000", "-d", str(seconds)]
     return subprocess.Popen([*command, "-r", str(args.rate)], stdout=subprocess.PIPE, text=True)
 
 

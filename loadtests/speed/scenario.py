@@ -27,9 +27,9 @@ from loadtests.speed.replication import wait_for_sync
 LOCATION_CAPACITY = 50_000
 LOCUST_CLASS_BY_SCENARIO = {
     "steady": "SteadyRegistrar",
-    "storm": "MorningStorm",
-    "calls": "CallMix",
-    "failover": "FailoverPair",
+    "storm": "RegistrationStormPhone",
+    "calls": "PhoneMakingMixedCalls",
+    "failover": "PhoneWithBackupServer",
 }
 
 

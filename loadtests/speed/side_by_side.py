@@ -48,10 +48,10 @@ from loadtests.comparison.cases import (
     VOIP_PROVIDER_BENCHMARKS,
 )
 from loadtests.comparison.deployment import (
+    BenchmarkHelperServices,
     Deployment,
     KamailioDeployment,
     OpenSipsDeployment,
-    SharedServices,
     SipherdDeployment,
 )
 from loadtests.comparison.report import ComparisonResult
@@ -65,7 +65,7 @@ BENCHMARK_CASES_BY_GROUP: Final = {
     "minimal": MINIMAL_CONFIG_CASES,
     "streams": STREAM_TRANSPORT_CASES,
 }
-MAX_RATE_SEARCH_CASES: Final = {
+SUSTAINED_RATE_BENCHMARK_CASES: Final = {
     f"{name}-rate": ALL_CASES[name] for name in ("trunk", "call", "refresh")
 }
 FULL_TABLES_BENCHMARK_NAME: Final = "full-tables"
@@ -97,10 +97,10 @@ class ServerComparisonRun:
         outcome: Future[ComparisonResult] = Future()
         try:
             with ExitStack() as cleanup:
-                if name in MAX_RATE_SEARCH_CASES:
+                if name in SUSTAINED_RATE_BENCHMARK_CASES:
                     outcome.set_result(self._measure_sustained_rate(name, directory, cleanup))
                 elif name == FULL_TABLES_BENCHMARK_NAME:
-                    outcome = self._measure_with_full_tables(directory, cleanup)
+                    outcome = self._measure_cost_of_large_data_set(directory, cleanup)
                 else:
                     outcome = self._measure_cpu_cost(name, directory, cleanup)
         except Exception as error:  # noqa: BLE001 - the other rows are still worth measuring
@@ -112,7 +112,7 @@ class ServerComparisonRun:
         self, name: str, directory: Path, cleanup: ExitStack
     ) -> Future[ComparisonResult]:
         case = ALL_CASES[name]
-        services = SharedServices(case, directory, cleanup)
+        services = BenchmarkHelperServices(case, directory, cleanup)
         deployments = [
             kind(case, services, directory / kind.title) for kind in self.deployment_classes
         ]
@@ -122,7 +122,7 @@ class ServerComparisonRun:
         max_ratio = 1.0 if self.args.opensips else case.max_cpu_ratio
         return self._run_rounds(deployments, case.title, max_ratio, cleanup)
 
-    def _measure_with_full_tables(
+    def _measure_cost_of_large_data_set(
         self, directory: Path, cleanup: ExitStack
     ) -> Future[ComparisonResult]:
         sizes = (self.args.phones, self.args.phones // 10)
@@ -146,7 +146,9 @@ class ServerComparisonRun:
             for meter in (sipherd_meter, other_meter)
         ]
         result = partial(compare_cpu_costs, sipherd_meter, other_meter, title, max_ratio)
-        return self.executor.submit(_finish_case, cleanups, result, cleanup.pop_all())
+        return self.executor.submit(
+            _await_cleanup_and_get_result, cleanups, result, cleanup.pop_all()
+        )
 
     def _measure_sustained_rate(
         self, name: str, directory: Path, cleanup: ExitStack
@@ -156,8 +158,8 @@ class ServerComparisonRun:
         """
         for future in self.result_futures.values():
             future.exception()
-        case, args = MAX_RATE_SEARCH_CASES[name], self.args
-        services = SharedServices(case, directory, cleanup)
+        case, args = SUSTAINED_RATE_BENCHMARK_CASES[name], self.args
+        services = BenchmarkHelperServices(case, directory, cleanup)
         starts = count(1)
 
         def start_server(kind: type[Deployment]) -> Deployment:
@@ -183,7 +185,7 @@ class ServerComparisonRun:
         return {"title": case.title, "met": is_met, "servers": servers}
 
 
-def _finish_case(
+def _await_cleanup_and_get_result(
     cleanups: Sequence[Future[None]], result: Callable[[], ComparisonResult], cleanup: ExitStack
 ) -> ComparisonResult:
     """Finish a benchmark case and return its result. First wait until both servers have done their
@@ -205,13 +207,13 @@ def print_results(results: dict[str, ComparisonResult], chart: Path | None) -> N
     file.
     """
     costs = [result for name, result in results.items() if name in ALL_CASES]
-    rates = [result for name, result in results.items() if name in MAX_RATE_SEARCH_CASES]
+    rates = [result for name, result in results.items() if name in SUSTAINED_RATE_BENCHMARK_CASES]
     if costs:
-        print(report.format_costs(costs), end="\n\n")
+        print(report.format_cpu_time_table(costs), end="\n\n")
     if rates:
         print(report.format_latencies(rates), end="\n\n")
     if FULL_TABLES_BENCHMARK_NAME in results:
-        print(report.format_costs([results[FULL_TABLES_BENCHMARK_NAME]]), end="\n\n")
+        print(report.format_cpu_time_table([results[FULL_TABLES_BENCHMARK_NAME]]), end="\n\n")
     if chart and costs:
         report.draw_chart(costs, chart)
 
@@ -239,11 +241,17 @@ def parse_arguments() -> argparse.Namespace:
     names = [
         name for word in args.rows.split(",") for name in BENCHMARK_CASES_BY_GROUP.get(word, [word])
     ]
-    if unknown := set(names) - {*ALL_CASES, *MAX_RATE_SEARCH_CASES, FULL_TABLES_BENCHMARK_NAME}:
+    if unknown := set(names) - {
+        *ALL_CASES,
+        *SUSTAINED_RATE_BENCHMARK_CASES,
+        FULL_TABLES_BENCHMARK_NAME,
+    }:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     if args.opensips:
-        OpenSipsDeployment.program = args.opensips
-        plain = {name for name, case in MINIMAL_CONFIG_CASES.items() if not case.setup_variant}
+        OpenSipsDeployment.executable = args.opensips
+        plain = {
+            name for name, case in MINIMAL_CONFIG_CASES.items() if not case.server_setup_variant
+        }
         names = [name for name in names if name.removesuffix("-rate") in plain]
         if not names:
             parser.error("--opensips needs --rows minimal")

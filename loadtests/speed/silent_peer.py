@@ -53,7 +53,7 @@ def take_peer_down(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind:
     if outage_kind == "dead":
         peer.kill_all_processes()
     elif outage_kind == "frozen":
-        peer.freeze()
+        peer.suspend_all_processes()
     else:
         links.set_quality_of_all_links(TOTAL_LOSS_LINK_QUALITY)
 
@@ -63,7 +63,7 @@ def restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind: s
     if outage_kind == "dead":
         peer.start(30.0)
     elif outage_kind == "frozen":
-        peer.thaw()
+        peer.resume_all_processes()
     else:
         links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 

@@ -28,13 +28,13 @@ from loadtests.machine.shaken_pki import (
     shaken_claims,
 )
 from loadtests.nodes.servers import Server, Sipherd
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
 CALLER_NUMBER, CALLEE_NUMBER = "12155551212", "12125551213"
 CALLS_IN_FLIGHT = 16
 WARM_UP_CALLS = 200
 TRANSACTION_CLEANUP_WAIT_S = 1.5  # includes the first cleanup timers that follow the final response
-OPERATIONS = ("plain", "sign", "verify", "verify_chain")
+BENCHMARKED_OPERATIONS = ("plain", "sign", "verify", "verify_chain")
 
 POLICY = """
 async def on_request(request):
@@ -98,7 +98,7 @@ class SecsipidKamailio(Server):
             )
         )
 
-    def command(self) -> list[str]:
+    def server_command_line(self) -> list[str]:
         memory = ["-x", "tlsf", "-X", "tlsf", "-m", "256", "-M", "16"]
         return ["kamailio", "-DD", "-E", *memory, "-f", str(self.config), "-Y", str(self.directory)]
 
@@ -115,7 +115,7 @@ def create_sipherd(directory: Path, files: Path, url: str, operation: str) -> Se
     return Sipherd(directory, settings=settings)
 
 
-class CallDriver:
+class BenchmarkCallGenerator:
     """Places test calls through the server, acting as both the caller and the callee on one
     socket.
     """
@@ -128,7 +128,7 @@ class CallDriver:
         self.address = f"127.0.0.1:{sock.getsockname()[1]}"
         self.started_call_count = 0
 
-    def invite(self, call_number: int, header: str) -> bytes:
+    def build_invite(self, call_number: int, header: str) -> bytes:
         """Return the INVITE of a call."""
         return (
             f"INVITE sip:{CALLEE_NUMBER}@{self.address} SIP/2.0\r\n"
@@ -148,7 +148,7 @@ class CallDriver:
             while unsent and len(open_calls) < CALLS_IN_FLIGHT:
                 self.started_call_count += 1
                 open_calls.add(self.started_call_count)
-                self.sock.send(self.invite(self.started_call_count, unsent.pop()))
+                self.sock.send(self.build_invite(self.started_call_count, unsent.pop()))
             data = self.sock.recv(65_536)
             if (
                 data.startswith(b"INVITE ")
@@ -174,7 +174,7 @@ def cpu_seconds(server: Server) -> float:
 def measure_cpu_us_per_call(server: Server, operation: str, headers: list[str]) -> float:
     """Start a server, fill its caches, and return its CPU time for each further call."""
     with server, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        driver = CallDriver(sock, server, operation != "plain")
+        driver = BenchmarkCallGenerator(sock, server, operation != "plain")
         driver.place_calls(headers[:1])  # Kamailio's workers must not write the cache file at once
         driver.place_calls(headers[1:WARM_UP_CALLS])
         cpu_before = cpu_seconds(server)
@@ -183,7 +183,7 @@ def measure_cpu_us_per_call(server: Server, operation: str, headers: list[str]) 
         return (cpu_seconds(server) - cpu_before) / (len(headers) - WARM_UP_CALLS) * 1e6
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Measure the CPU time per call of sipherd and Kamailio for plain forwarding, signing and
     verification. The goal is met if sipherd needs at most as much as Kamailio.
     """
@@ -195,7 +195,9 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     samples: dict[str, list[float]] = {}
     with CertificateRepository() as repository:
         url = repository.publish("/1234.pem", provider.chain_pem)
-        for number, operation in ((n, item) for n in range(args.rounds) for item in OPERATIONS):
+        for number, operation in (
+            (n, item) for n in range(args.rounds) for item in BENCHMARKED_OPERATIONS
+        ):
             for name, create in servers[:: -1 if number % 2 else 1]:
                 if name == "sipherd" and operation not in POLICY_CODE_BY_OPERATION:
                     continue

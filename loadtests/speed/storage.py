@@ -136,7 +136,7 @@ def measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.N
         for number in range(1, phones + 1)
     )
     while batch := ",".join(islice(rows, 5_000)):
-        server.sql(f"INSERT INTO location ({columns}) VALUES {batch}", "load")
+        server.execute_sql(f"INSERT INTO location ({columns}) VALUES {batch}", "load")
     node = create_write_through_node(directory, url, phones)
     try:
         node.start()

@@ -15,11 +15,11 @@ import sys
 import time
 from pathlib import Path
 
-from loadtests.databases.empty_databases import empty_databases
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.databases.empty_databases import empty_database_factory
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
 
-def time_db_command(config: Path, *arguments: str) -> tuple[Report, str]:
+def time_db_command(config: Path, *arguments: str) -> tuple[LoadTestJsonReport, str]:
     """Run a `sipherd db` command; return its elapsed and CPU time, and its output. The database
     server's CPU time is not included.
     """
@@ -31,13 +31,13 @@ def time_db_command(config: Path, *arguments: str) -> tuple[Report, str]:
     return {"elapsed_s": round(elapsed, 1), "cpu_s": round(cpu, 1)}, output
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Time the commands on each kind of database."""
-    report: Report = {"users": args.users}
+    report: LoadTestJsonReport = {"users": args.users}
     config, file, is_unchanged = directory / "sipherd.toml", directory / "users.csv", True
     for kind in args.databases.split(","):
         times = report[kind] = {}
-        with empty_databases(kind, directory) as create_database:
+        with empty_database_factory(kind, directory) as create_database:
             url = create_database("users")
             config.write_text(f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{url}"]\n')
             for step in ("add", "change"):

@@ -21,7 +21,7 @@ from statistics import median
 from typing import Any
 
 from loadtests.comparison.cases import ALL_CASES, BenchmarkCase
-from loadtests.comparison.deployment import SharedServices, SipherdDeployment
+from loadtests.comparison.deployment import BenchmarkHelperServices, SipherdDeployment
 from loadtests.comparison.rounds import CpuCostMeter
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
@@ -38,7 +38,7 @@ def measure_cpu_of_both_versions(
     """
     directory.mkdir()
     with ExitStack() as cleanup:
-        services = SharedServices(case, directory, cleanup)
+        services = BenchmarkHelperServices(case, directory, cleanup)
         current, other = (
             SipherdDeployment(case, services, directory / item) for item in ("a", "b")
         )

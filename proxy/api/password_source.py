@@ -16,8 +16,8 @@ from typing import Any
 
 from proxy.api.server import Task
 from proxy.core.context import WorkerContext
-from proxy.core.pending import Pending
-from proxy.features.auth.policy_password import ha1_columns
+from proxy.core.pending import PendingResult
+from proxy.features.auth.policy_password import ha1_per_algorithm
 from proxy.features.auth.user_lookup import PendingUserQuery, QuerySender
 from proxy.features.auth.user_queries import (
     SUBSCRIBER_QUERY_KIND,
@@ -50,7 +50,9 @@ class PolicyPasswordSource:
         self._worker = worker
         self._send_storage_query = send_storage_query
 
-    def send_user_query(self, kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
+    def send_user_query(
+        self, kind: bytes, fields: list[ColumnValue], pending: PendingResult
+    ) -> None:
         """Look up a user's password with the policy's password source if it has one; pass any other
         query to the database.
         """
@@ -63,7 +65,7 @@ class PolicyPasswordSource:
             or not isinstance(pending, PendingUserQuery)
         ):
             self._send_storage_query(kind, fields, pending)
-        elif self._worker.pending_operations.try_add_with_timeout(
+        elif self._worker.pending_policy_operations.try_add_with_timeout(
             pending, USER_DB_LOOKUP_TIMEOUT_SECONDS, self._worker.now
         ):
             PasswordLookup(self._worker, find_password, pending).start_lookup()
@@ -84,7 +86,7 @@ class PasswordLookup(Task):
         self._password_source_handler = find_password
         self._pending_query = pending_query
         # keeps the policy loaded across a reload (see `PeriodicJobRun`)
-        self._policy_gc_guard = find_password.__globals__.get("on_request")
+        self._reference_keeping_policy_loaded = find_password.__globals__.get("on_request")
         assert isinstance(pending_query.query, SubscriberQuery)
         self._subscriber_query = pending_query.query
 
@@ -121,5 +123,5 @@ def build_subscriber_rows(query: SubscriberQuery, password: str | bytes | None) 
         return []
     if not isinstance(password, str | bytes):
         raise TypeError(f"a password must be str or bytes, not {type(password).__name__}")
-    hashes = ha1_columns(query.full_name or query.username, query.realm, as_bytes(password))
+    hashes = ha1_per_algorithm(query.full_name or query.username, query.realm, as_bytes(password))
     return [[query.username, query.domain, None, *hashes, *hashes]]

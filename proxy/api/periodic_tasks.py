@@ -7,8 +7,8 @@ from functools import partial
 
 from proxy.api.server import PeriodicJobFunction, Task
 from proxy.core.context import WorkerContext
-from proxy.core.pending import Pending
-from proxy.limits.bounds import MAX_OPERATIONS_PER_PERIODIC_JOB
+from proxy.core.pending import PendingResult
+from proxy.limits.bounds import MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB
 from proxy.limits.counters import PERIODIC_JOB_RUNS
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 
@@ -31,9 +31,9 @@ class PeriodicJobs:
         is_active_for_tag: Callable[[str], bool],
     ) -> None:
         self._worker = worker
-        self._shared_job_run_table = coordinator
-        self._process_liveness_check = is_process_alive
-        self._sharing_tag_active_check = is_active_for_tag
+        self._job_runs_of_all_workers = coordinator
+        self._is_process_alive = is_process_alive
+        self._is_active_for_sharing_tag = is_active_for_tag
         self._jobs: Iterable[PeriodicJobFunction] = ()
 
     def set_jobs(self, functions: Iterable[PeriodicJobFunction]) -> None:
@@ -48,14 +48,14 @@ class PeriodicJobs:
         for job in self._jobs:
             seconds, tag = job.every  # type: ignore[attr-defined]
             name, interval_ms = job.__name__.encode(), int(1_000 * seconds)
-            if tag and not self._sharing_tag_active_check(tag):
+            if tag and not self._is_active_for_sharing_tag(tag):
                 continue
-            if self._shared_job_run_table.try_begin_run(
-                name, interval_ms, now_ms, self._process_liveness_check
+            if self._job_runs_of_all_workers.try_begin_run(
+                name, interval_ms, now_ms, self._is_process_alive
             ):
                 self._worker.counters.add(PERIODIC_JOB_RUNS, 1)
                 PeriodicJobRun(
-                    self._worker, job, partial(self._shared_job_run_table.end_run, name)
+                    self._worker, job, partial(self._job_runs_of_all_workers.end_run, name)
                 ).start(job)
 
 
@@ -68,16 +68,16 @@ class PeriodicJobRun(Task):
         super().__init__(worker)
         self._job_name = job.__name__
         self._on_finished = on_finished
-        self._operation_count_at_last_resume = 0
+        self._async_operations_before_resume = 0
         # This reference keeps the policy loaded if a reload replaces it meanwhile.
-        self._policy_gc_guard = job.__globals__.get("on_request")
+        self._reference_keeping_policy_loaded = job.__globals__.get("on_request")
 
-    def resume(self, pending: Pending) -> None:
+    def resume(self, pending: PendingResult) -> None:
         """Resume the periodic job after the awaited operation `pending` has completed. The job may
         start only a limited number of operations without waiting, and that count restarts here.
         """
         if pending is self.awaited_operation:
-            self._operation_count_at_last_resume = self.operation_count
+            self._async_operations_before_resume = self.operation_count
         super().resume(pending)
 
     def count_policy_operation(self) -> None:
@@ -89,11 +89,11 @@ class PeriodicJobRun(Task):
         """
         self.operation_count += 1
         if (
-            self.operation_count - self._operation_count_at_last_resume
-            > MAX_OPERATIONS_PER_PERIODIC_JOB
+            self.operation_count - self._async_operations_before_resume
+            > MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB
         ):
             raise RuntimeError(
-                f"the job started {MAX_OPERATIONS_PER_PERIODIC_JOB} requests "
+                f"the job started {MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB} requests "
                 "and lookups without waiting for any"
             )
 

@@ -13,37 +13,37 @@ from proxy.core.context import WorkerContext
 TaskHandler = Callable[..., Coroutine[Any, Any, None]]
 
 
-class PolicyTasks:
+class PolicyEventHandlers:
     """The `on_start` and `on_event` handlers of a worker's current policy."""
 
     def __init__(self, worker: WorkerContext) -> None:
         self._worker = worker
-        self._start_handlers: Sequence[TaskHandler] = ()
+        self._pending_on_start_handlers: Sequence[TaskHandler] = ()
         self._handlers_by_event: Mapping[str, Sequence[TaskHandler]] = {}
 
     def set_handlers(
         self, on_start: Sequence[TaskHandler], on_event: Mapping[str, Sequence[TaskHandler]]
     ) -> None:
         """Install a policy's `on_start` and `on_event` handlers; running ones are not stopped."""
-        self._start_handlers, self._handlers_by_event = on_start, on_event
+        self._pending_on_start_handlers, self._handlers_by_event = on_start, on_event
 
     def run_start_handlers(self) -> None:
         """Start the `on_start` handlers, unless they have run since they were set."""
-        handlers, self._start_handlers = self._start_handlers, ()
+        handlers, self._pending_on_start_handlers = self._pending_on_start_handlers, ()
         for handler in handlers:
-            HandlerRun(self._worker, handler.__name__).start(handler)
+            RunningEventHandler(self._worker, handler.__name__).start(handler)
 
     def on_event(self, message: bytes) -> None:
         """Start the policy's `on_event` handlers for an event. `message` is the event as JSON, in
         the format in which events are sent to the webhook.
         """
         for handler in self._handlers_by_event.get(orjson.loads(message)["type"], ()):
-            handler_run = HandlerRun(self._worker, handler.__name__)
+            handler_run = RunningEventHandler(self._worker, handler.__name__)
             # each handler may change its copy
             handler_run.start_with_argument(handler, orjson.loads(message))
 
 
-class HandlerRun(Task):
+class RunningEventHandler(Task):
     """One run of an `on_start` or `on_event` handler."""
 
     def __init__(self, worker: WorkerContext, name: str) -> None:

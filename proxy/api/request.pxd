@@ -9,7 +9,7 @@ from proxy.api.slots cimport known
 from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.core.header_changes cimport HeaderChanges
-from proxy.core.pending cimport Pending
+from proxy.core.pending cimport PendingResult
 from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
 from proxy.core.relay cimport Relay
 from proxy.core.proxy_request cimport ProxyRequest
@@ -20,15 +20,15 @@ from proxy.features.dialog_tracking.profiles cimport track_call, add_to_profile,
 from proxy.core.outcome cimport Outcome
 from proxy.core.request cimport ServerRequest
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
-from proxy.features.gateways.gateway_sets cimport sending_gateway
+from proxy.features.gateways.gateway_sets cimport find_source_gateway
 from proxy.features.policy_tools.ratelimit cimport check_rate_limit
 from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport as_bytes, as_text
 from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message
-from proxy.sip.uri cimport Uri, parse_uri, uri_with
+from proxy.sip.uri cimport Uri, parse_uri, replace_uri_parts
 
-cdef list UNAWAITED_API_CALL_NAMES
+cdef list RECORDED_MISSING_AWAITS
 cdef bytes REJECTED_BY_RATE_LIMIT, REJECTED_BAD_REQUEST
 cdef int AUTHORIZATION, PROXY_AUTHORIZATION
 cdef int FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, TO

@@ -19,9 +19,9 @@ from proxy.api.server import Server
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body, validate_header_value
 from proxy.core.outcome import Outcome
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.core.policy_usage import (
-    UNAWAITED_API_CALL_NAMES,
+    RECORDED_MISSING_AWAITS,
     MustAwaitWrapper,
     with_str_arguments_encoded,
 )
@@ -46,7 +46,7 @@ from proxy.features.auth.sender import authenticate, needs_authentication, recor
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
 from proxy.features.b2bua.parking import park, redirect_on_hang_up, retrieve_parked_call
 from proxy.features.b2bua.refer_handler import accept_refer
-from proxy.features.b2bua.remote_party import OtherSide
+from proxy.features.b2bua.remote_party import InDialogRequestRecipient
 from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile, track_call
@@ -56,8 +56,8 @@ from proxy.features.gateways.failover import (
     find_routes,
     relay_to,
 )
-from proxy.features.gateways.gateway_sets import sending_gateway
-from proxy.features.media.anchor_options import RelayInterfaceNames, anchor_request_media
+from proxy.features.gateways.gateway_sets import find_source_gateway
+from proxy.features.media.anchor_options import CallerAndCalleeRelayInterfaces, anchor_request_media
 from proxy.features.media.quality_reports import accept_quality_report
 from proxy.features.path.edge_proxy import add_path
 from proxy.features.pickup.call_pickup import pick_up
@@ -66,8 +66,11 @@ from proxy.features.policy_tools.ratelimit import check_rate_limit
 from proxy.features.redirect.call_forwarding import follow_redirect
 from proxy.features.stir_shaken.feature import attest, verify_caller
 from proxy.features.stir_shaken.verdict import Verdict
-from proxy.features.topology_hiding.b2bua_tags import B2BUA_PREFIX
-from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX, is_token_or_empty
+from proxy.features.topology_hiding.b2bua_tags import B2BUA_CALL_ID_PREFIX
+from proxy.features.topology_hiding.external_headers import (
+    MASKED_CALL_ID_PREFIX,
+    is_valid_call_id_prefix,
+)
 from proxy.features.topology_hiding.session_timers import check_session_interval
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.routes import Routes
@@ -88,7 +91,7 @@ from proxy.sip.header_ids import (
 from proxy.sip.headers import NameAddr, parse_contacts, parse_name_addr, rewrite_name_addr
 from proxy.sip.message import Message
 from proxy.sip.sdp import SessionDescription, parse_message_sdp
-from proxy.sip.uri import Uri, parse_uri, uri_with
+from proxy.sip.uri import Uri, parse_uri, replace_uri_parts
 
 if cython.compiled:
     from proxy.api.slots import put_method  # importing it also speeds up attribute access
@@ -179,7 +182,11 @@ class Request(ProxyRequest, Server):
     @property
     def peer_names(self) -> tuple[str, ...]:
         """The names in the sender's TLS certificate, verified against `[tls] client_ca`."""
-        return tuple(self.source.name.decode().split(",")) if self.source.name else ()
+        return (
+            tuple(self.source.tls_server_name.decode().split(","))
+            if self.source.tls_server_name
+            else ()
+        )
 
     def check_source_address(self, group: int, pattern: str | bytes = "") -> AddressRow | None:
         """Return the row of the `address` table (trusted IP addresses) that matches the request's
@@ -201,14 +208,14 @@ class Request(ProxyRequest, Server):
     @property
     def gateway(self) -> Gateway | None:
         """The gateway that sent the request, identified by source address, or None."""
-        return sending_gateway(self)
+        return find_source_gateway(self)
 
     @property
     def values(self) -> dict[Any, Any]:
         """A dictionary for the policy's own data, kept while this request is processed."""
-        if self._policy_values is None:
-            self._policy_values = {}
-        return self._policy_values
+        if self._values_stored_by_policy is None:
+            self._values_stored_by_policy = {}
+        return self._values_stored_by_policy
 
     def validate_dialog(self) -> Validity:
         """Check an in-dialog request's CSeq, Request-URI and Route against its dialog."""
@@ -244,14 +251,14 @@ class Request(ProxyRequest, Server):
         part, for UAs that drop Contact URI parameters.
         """
         prefix = MASKED_CALL_ID_PREFIX if call_id is True else as_bytes(call_id or b"")
-        if prefix and not is_token_or_empty(prefix):
+        if prefix and not is_valid_call_id_prefix(prefix):
             raise ValueError(f"{prefix!r} is not a valid Call-ID prefix")
         if not self.in_dialog and self.method != "REGISTER":  # a REGISTER must keep its Contact
             self.record_route()
             flags = (FLAG_KEEP_CONTACT_USER if user else b"") + (
                 FLAG_PARAMS_IN_CONTACT_USER if did_in_user else b""
             )
-            self.relay_state.topology_hiding = TopologyHidingState(flags, prefix)
+            self.relay_state.topology_hiding_state = TopologyHidingState(flags, prefix)
 
     def stand_between(self, user: bool = False) -> None:
         """Handle the call as a back-to-back user agent (B2BUA), for peers that reject proxies.
@@ -260,10 +267,10 @@ class Request(ProxyRequest, Server):
         mode includes topology hiding. With `user`, each Contact keeps its user part.
         """
         check_session_interval(self.message)
-        self.hide(B2BUA_PREFIX, user)
-        hiding = self.relay_state.topology_hiding
+        self.hide(B2BUA_CALL_ID_PREFIX, user)
+        hiding = self.relay_state.topology_hiding_state
         if hiding is not None and not hiding.is_b2bua:
-            self.relay_state.topology_hiding = TopologyHidingState(
+            self.relay_state.topology_hiding_state = TopologyHidingState(
                 hiding.flags + FLAG_B2BUA, hiding.call_id_prefix
             )
 
@@ -280,7 +287,7 @@ class Request(ProxyRequest, Server):
         self,
         caller: str = "",
         callee: str = "",
-        networks: RelayInterfaceNames = None,
+        networks: CallerAndCalleeRelayInterfaces = None,
         record: bool = False,
         engines: int = 0,
         codecs: Collection[str] = (),
@@ -370,9 +377,9 @@ class Request(ProxyRequest, Server):
         add_path(self.relay_state)
 
     @property
-    def other_side(self) -> OtherSide:
+    def other_side(self) -> InDialogRequestRecipient:
         """The recipient of this in-dialog request, that is, the other party of the call."""
-        return OtherSide(self.worker, self._dialog(), self.relay_state)
+        return InDialogRequestRecipient(self.worker, self._dialog(), self.relay_state)
 
     @property
     def transferred_by(self) -> User | None:
@@ -415,10 +422,10 @@ class Request(ProxyRequest, Server):
             return None
         transferee_address = self.source, self.listener
         call = make_request_billed_to_user(
-            self.worker, transfer.invite_to_target, *transferee_address, transfer.user
+            self.worker, transfer.invite_to_target, *transferee_address, transfer.billed_user
         )
-        if transfer.user is not None:
-            call.relay_state.redirect_or_refer_uri = transfer.invite_to_target.request_uri
+        if transfer.billed_user is not None:
+            call.relay_state.uri_from_3xx_or_refer = transfer.invite_to_target.request_uri
         await transfer.continue_policy_with_invite(self, call)
         assert isinstance(call, Request)
         return call
@@ -493,10 +500,10 @@ class Request(ProxyRequest, Server):
         uri = self._parsed_uri()
         if uri.scheme == b"tel" and (host or (user and port is None)):
             as_sip = parse_uri(b"sip:%b@invalid;user=phone" % uri.user)  # RFC 3261 §19.1.6
-            changed = uri_with(as_sip, user, host, port)
+            changed = replace_uri_parts(as_sip, user, host, port)
             self.set_request_uri(changed if host else b"tel:" + parse_uri(changed).user)
         else:
-            self.set_request_uri(uri_with(uri, user, host, port))
+            self.set_request_uri(replace_uri_parts(uri, user, host, port))
 
     def change_from(
         self,
@@ -566,17 +573,17 @@ class Request(ProxyRequest, Server):
 
     def save(self) -> None:
         """Store a REGISTER's bindings and send the response (RFC 3261 §10.3)."""
-        if self.has_unawaited_authorize or UNAWAITED_API_CALL_NAMES:
+        if self.has_unawaited_authorize or RECORDED_MISSING_AWAITS:
             raise self.missing_await_error()
         if self.final_status >= 300:  # the policy has challenged or rejected it, but did not return
             return
         worker = self.worker
-        for feature in worker.features.save_registration_hooks:
+        for feature in worker.features.hooks_for_save_registration:
             if feature.save_registration(self):
                 return
-        local_address: Address = worker.identity.listeners[self.listener]
+        local_address: Address = worker.server_identity.listeners[self.listener]
         result = worker.registrar.save(
-            self.message, self.source, local_address.uri_target, worker.wall_ms
+            self.message, self.source, local_address.hostport_with_uri_params, worker.wall_ms
         )
         if not result.status:  # the phone will retransmit
             self.drop()
@@ -584,11 +591,11 @@ class Request(ProxyRequest, Server):
         is_accepted = result.status < 300
         if not is_accepted:
             self.rejected_by = REJECTED_BAD_REQUEST
-        if self.source.flow and is_accepted and worker.flow_tables is not None:
-            worker.flow_tables.mark_registered(self.source.flow)
+        if self.source.flow and is_accepted and worker.open_connection_tables is not None:
+            worker.open_connection_tables.mark_registered(self.source.flow)
         worker.counters.add(REGISTERS_ACCEPTED if is_accepted else REGISTERS_REJECTED, 1)
         if is_accepted:
-            for feature in worker.features.delay_register_response_hooks:
+            for feature in worker.features.hooks_for_delay_register_response:
                 if feature.delay_register_response(self, result):
                     return
         self.send_response(result.status, result.reason, result.headers, b"")
@@ -605,13 +612,13 @@ class Request(ProxyRequest, Server):
         return MustAwaitWrapper("follow", follow_if_redirected(self, outcome, at_most))
 
     def routes(self, number: str | bytes = "", *, group: int | None = None) -> Routes:
-        """Return the gateways that the `dr_rules` routing table lists for the called number, to
-        pass to `relay_to`.
+        """Return the gateways that the `dr_rules_table` routing table lists for the called number,
+        to pass to `relay_to`.
 
         The result is false if no rule matches. `group` is the rule group; the default is the
         caller's group in dr_groups.
         """
-        uri_number = self.worker.emergency_matcher.dialled_number(
+        uri_number = self.worker.emergency_call_matcher.dialled_number(
             parse_uri(self.relay_state.request_uri)
         )
         dialled_number = as_text(number) or uri_number.decode("utf-8", "replace")
@@ -678,7 +685,9 @@ class Request(ProxyRequest, Server):
         if user is not None or host is not None:
             user = None if user is None else as_bytes(user)
             host = None if host is None else as_bytes(host)
-            uri = uri_with(parse_uri(address.uri if uri is None else uri), user, host, None)
+            uri = replace_uri_parts(
+                parse_uri(address.uri if uri is None else uri), user, host, None
+            )
         self.relay_state.rewrite_dialog_header(header, rewrite_name_addr(address, display, uri))
 
 
@@ -710,7 +719,7 @@ class AuthorizeAwaitable:
 
 def follow_if_redirected(
     request: Request, outcome: Outcome | GatewayResult, max_redirects: int
-) -> Pending | Coroutine[Any, Any, Outcome | GatewayResult]:
+) -> PendingResult | Coroutine[Any, Any, Outcome | GatewayResult]:
     """Return an awaitable that follows the redirect if `outcome` is a 3xx response.
 
     Any other `outcome` is passed through. For a 2xx the awaitable is already complete, which saves
@@ -718,7 +727,7 @@ def follow_if_redirected(
     """
     if not 200 <= getattr(outcome, "status", 0) < 300:  # a wrong argument fails when awaited
         return follow_redirect(request, outcome, max_redirects)
-    pending = Pending()
+    pending = PendingResult()
     pending.finish(outcome)
     return pending
 

@@ -7,7 +7,7 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
 from proxy.core.context import WorkerContext
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.core.policy_usage import MustAwaitWrapper
 from proxy.core.runner import PolicyRunner, StrOrBytes
 from proxy.features.dialog_tracking.profiles import require_call_tracker
@@ -110,7 +110,7 @@ class Server(_Runner):
 
     def _start_http_lookup(
         self, url: str, body: bytes | None, content_type: str, timeout: float
-    ) -> Pending:
+    ) -> PendingResult:
         validate_http_request(url, body, content_type)
         if body is not None:
             self.ensure_worker_owns_request()
@@ -160,7 +160,7 @@ class Server(_Runner):
             raise RuntimeError("this node has no databases")
         self.ensure_worker_owns_request()
         self.count_policy_operation()
-        pending: Pending = self.worker.features[PolicySqlClient].start_write(
+        pending: PendingResult = self.worker.features[PolicySqlClient].start_write(
             as_text(statement), values, timeout
         )
         return pending
@@ -210,7 +210,11 @@ class Server(_Runner):
         A request for a local user goes to all registered contacts. `headers` are complete lines,
         including CRLF.
         """
-        sender = b"sip:" + self.worker.identity.default_host if caller is None else as_bytes(caller)
+        sender = (
+            b"sip:" + self.worker.server_identity.default_host
+            if caller is None
+            else as_bytes(caller)
+        )
         spec = PolicyRequestSpec(
             method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body), to_uri, next_hop
         )
@@ -247,7 +251,7 @@ class Server(_Runner):
         """Return the number of calls that are counted in the dialog profile `name` under `value`.
         Without `value`, return the total for the profile.
         """
-        store = require_call_tracker(self.worker).tracker.store
+        store = require_call_tracker(self.worker).dialog_tracker.store
         return store.profiles.count_dialogs(as_bytes(name), as_bytes(value), self.worker.wall)
 
     def lookup(self, uri: StrOrBytes) -> list[Target]:

@@ -58,9 +58,9 @@ def configure_for_policy(
     """Install a newly loaded policy's `on_reply` and `on_branch` handlers in a worker, and tell the
     features whether it uses topology hiding and call transfers.
     """
-    worker.on_reply = on_reply
+    worker.policy_reply_handler = on_reply
     worker.features[BranchHook] = None if on_branch is None else BranchHook(on_branch)
-    worker.features[TopologyHiding].used_by_policy = hides_topology
+    worker.features[TopologyHiding].policy_uses_topology_hiding = hides_topology
     calls = worker.features.get(CallTracker)
     if calls is not None:
         calls.stores_sdp = performs_transfers

@@ -6,7 +6,7 @@ A node has a *baseline* (a complete copy of the data at some point) if any of th
 
 - It received a complete snapshot from a node with a baseline.
 - It is a seed node, and no node with a baseline was reachable for 5 s
-  (`ClusterTimers.seed_fallback_delay_ms`, OpenSIPS' seed_fallback_interval).
+  (`ClusterTimers.seed_node_snapshot_wait_ms`, OpenSIPS' seed_fallback_interval).
 - It is the only node, or an operator told it to start alone.
 - It restarted with the tables that it had when it was stopped.
 
@@ -53,15 +53,17 @@ class AntiEntropy:
         outbox: ClusterOutbox,
         membership: Membership,
         link_by_peer: dict[int, PeerLink],
-        has_complete_copy: bool,
+        has_completed_initial_sync: bool,
     ) -> None:
         self.settings = settings
         self.replication = replication
         self.outbox = outbox
         self.membership = membership
         self.link_by_peer = link_by_peer
-        self.has_complete_copy = has_complete_copy  # True once this node has had a complete copy
-        self.unsynced_reason = "" if has_complete_copy else "just started"
+        self.has_completed_initial_sync = (
+            has_completed_initial_sync  # True once this node has had a complete copy
+        )
+        self.unsynced_reason = "" if has_completed_initial_sync else "just started"
         self.incoming_snapshot: IncomingSnapshot | None = None
         self.outgoing_snapshot: OutgoingSnapshot | None = None
         # peer that was sent SNAPSHOT_DEFERRED -> time until which it counts towards our load
@@ -85,7 +87,7 @@ class AntiEntropy:
         The node must have a baseline (a complete copy of the data at some point) and must not be
         missing changes from any reachable peer.
         """
-        return self.has_complete_copy and not self._unsynced_peers()
+        return self.has_completed_initial_sync and not self._unsynced_peers()
 
     def _unsynced_peers(self) -> list[int]:
         """Return the responsive peers from which this node may be missing changes."""
@@ -97,7 +99,7 @@ class AntiEntropy:
                 link.receiver.state in (LinkState.GREETING, LinkState.CATCHING_UP)
                 or (
                     link.receiver.state == LinkState.FOLLOWING
-                    and link.receiver.version_rejected_for_clock_skew
+                    and link.receiver.rejected_future_record_version
                 )
             )
         ]
@@ -116,14 +118,14 @@ class AntiEntropy:
         This node already has a complete copy of the data, and no snapshot is running or requested.
         """
         return (
-            self.has_complete_copy
+            self.has_completed_initial_sync
             and self._queued_snapshot_request is None
             and not self.is_transferring_snapshot
         )
 
     def describe_sync_state(self) -> str:
         """Return a sentence for operators that explains why this node is or is not synced."""
-        if self.incoming_snapshot is not None and not self.has_complete_copy:
+        if self.incoming_snapshot is not None and not self.has_completed_initial_sync:
             return (
                 f"a snapshot of node {self.incoming_snapshot.source_node} is coming: "
                 f"{self.incoming_snapshot.record_count} records"
@@ -134,7 +136,7 @@ class AntiEntropy:
             for reason in (self.link_by_peer[p].replication_stall_reason for p in unsynced)
             if reason
         )
-        if not self.has_complete_copy:
+        if not self.has_completed_initial_sync:
             return f"not synced: {self.unsynced_reason}{reasons}"
         if unsynced:
             nodes = ", ".join(str(peer) for peer in unsynced)
@@ -148,12 +150,12 @@ class AntiEntropy:
         Called after a complete snapshot, on a seed node that found no peer to copy from, and on an
         operator's command.
         """
-        self.has_complete_copy = True
+        self.has_completed_initial_sync = True
         self.unsynced_reason = reason
         self.outbox.log_event("synced", reason)
 
-    def _mark_copy_complete_if_seed(self, now: int) -> None:
-        if self.has_complete_copy or self.incoming_snapshot is not None:
+    def _mark_replica_complete_if_seed_node(self, now: int) -> None:
+        if self.has_completed_initial_sync or self.incoming_snapshot is not None:
             return
         if not self.link_by_peer:
             self.mark_local_replica_complete("the only node")
@@ -161,9 +163,9 @@ class AntiEntropy:
             # otherwise keep the reason why the last attempt failed
             if not self._snapshot_retry_at_by_peer:
                 self.unsynced_reason = "waiting for a donor"
-        elif not self.settings.seed:
+        elif not self.settings.is_seed_node:
             self.unsynced_reason = "no node is synced, and this one is not a seed"
-        elif now - self.started_at >= self.settings.timers.seed_fallback_delay_ms:
+        elif now - self.started_at >= self.settings.timers.seed_node_snapshot_wait_ms:
             self.mark_local_replica_complete("a seed, and no node was synced")
         else:
             self.unsynced_reason = "a seed, waiting for a donor"
@@ -174,7 +176,7 @@ class AntiEntropy:
             last_heartbeat = self.membership.peers[peer].last_heartbeat
             if (
                 last_heartbeat is not None
-                and last_heartbeat.has_complete_copy
+                and last_heartbeat.has_completed_initial_sync
                 and link.receiver.accepts_changes
             ):
                 peers.add(peer)
@@ -191,7 +193,7 @@ class AntiEntropy:
         if self.started_at < 0:
             self.started_at = now
         self._check_snapshot_timeouts(now)
-        self._mark_copy_complete_if_seed(now)
+        self._mark_replica_complete_if_seed_node(now)
         if self.incoming_snapshot is None and self.replication.is_checksum_scan_complete:
             self._request_snapshot(now)
         return self._serve_snapshot(now)
@@ -221,7 +223,7 @@ class AntiEntropy:
 
         Do nothing if the node already has such a copy.
         """
-        if not self.has_complete_copy:
+        if not self.has_completed_initial_sync:
             self.unsynced_reason = reason
 
     def _request_snapshot(self, now: int) -> None:
@@ -245,12 +247,16 @@ class AntiEntropy:
                 last_heartbeat.pending_snapshot_count if last_heartbeat is not None else 0
             )
         source_node = choose_snapshot_source(
-            self.settings.node, due_peers, synced_peers, load_by_peer, self.has_complete_copy
+            self.settings.node,
+            due_peers,
+            synced_peers,
+            load_by_peer,
+            self.has_completed_initial_sync,
         )
         if not source_node:
             return
         last_heartbeat = self.membership.peers[source_node].last_heartbeat
-        is_source_synced = last_heartbeat is not None and last_heartbeat.has_complete_copy
+        is_source_synced = last_heartbeat is not None and last_heartbeat.has_completed_initial_sync
         self._snapshot_request_count += 1
         request_id = now << 16 | self._snapshot_request_count & 0xFFFF
         self.link_by_peer[source_node].receiver.has_missed_changes = False
@@ -262,7 +268,7 @@ class AntiEntropy:
     def _send_snapshot_request(self, snapshot: IncomingSnapshot, now: int) -> None:
         snapshot.requested_at = now
         request = SnapshotRequest(
-            snapshot.request_id, self.replication.record_checksums.bucket_checksums
+            snapshot.request_id, self.replication.checksums_of_records.bucket_checksums
         )
         link = self.link_by_peer[snapshot.source_node]
         link.unanswered_request_count += 1
@@ -370,7 +376,7 @@ class AntiEntropy:
         # a change missed during the snapshot may not have been included in it
         if not link.receiver.has_missed_changes:
             link.replication_stall_reason = ""
-            link.receiver.version_rejected_for_clock_skew = 0
+            link.receiver.rejected_future_record_version = 0
             link.receiver.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
             link.receiver.next_resync_at = now + self.settings.timers.resync_interval_ms
         link.is_ack_pending = True
@@ -382,7 +388,7 @@ class AntiEntropy:
         }
         self.outbox.counters["snapshots"] += 1
         self.outbox.counters["repaired"] += snapshot.changed_record_count
-        if snapshot.is_source_node_synced and not self.has_complete_copy:
+        if snapshot.is_source_node_synced and not self.has_completed_initial_sync:
             self.mark_local_replica_complete(
                 f"by a snapshot of node {snapshot.source_node}, {snapshot.record_count} records"
             )
@@ -396,11 +402,11 @@ class AntiEntropy:
         """
         if (
             self.replication.is_checksum_scan_complete
-            and root_digest == self.replication.record_checksums.root_digest
+            and root_digest == self.replication.checksums_of_records.root_digest
         ):
             link.checksums_matched_at = now
-            if link.receiver.version_rejected_for_clock_skew:
-                link.receiver.version_rejected_for_clock_skew = 0
+            if link.receiver.rejected_future_record_version:
+                link.receiver.rejected_future_record_version = 0
                 link.replication_stall_reason = ""
             if link.receiver.state == LinkState.FOLLOWING:
                 link.receiver.next_resync_at = now + self.settings.timers.resync_interval_ms
@@ -449,7 +455,9 @@ class AntiEntropy:
             return
         peer, request = self._queued_snapshot_request
         self._queued_snapshot_request = None
-        bucket_mask = self.replication.record_checksums.differing_buckets(request.bucket_checksums)
+        bucket_mask = self.replication.checksums_of_records.differing_buckets(
+            request.bucket_checksums
+        )
         self.outgoing_snapshot = OutgoingSnapshot(
             peer, request.request_id, bucket_mask, self.replication.disabled_tables, now
         )
@@ -495,7 +503,9 @@ class AntiEntropy:
         ):
             self.outgoing_snapshot = None
             return False
-        frames = snapshot.next_frames(self.replication.store, self.settings.snapshot_window_frames)
+        frames = snapshot.next_frames(
+            self.replication.replicated_tables, self.settings.snapshot_window_frames
+        )
         is_scanning = snapshot.end_message is None and not snapshot.frames_in_flight
         if (
             is_scanning

@@ -8,26 +8,26 @@ from proxy.shm.packed cimport put_u32, put_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 
 cdef Py_ssize_t _BATCH_RECORD_COUNT_OFFSET, _MAX_BATCH_RECORDS, _MAX_BATCH_BYTES
-cdef int _ONLY_DELTA_FIELDS_CHANGED
+cdef int _UPDATE_RESULT_DELTA_SUFFICES
 cdef bytes _EMPTY_BATCH_HEADER
 
 
 @cython.final
 cdef class ChangeEncoder:
     cdef readonly dict batches
-    cdef readonly long long change_count, first_backlog_position
-    cdef readonly AntiEntropyDigests digests
+    cdef readonly long long change_count, backlog_position_of_first_change
+    cdef readonly AntiEntropyDigests anti_entropy_digests
     cdef dict codecs
     cdef set unreplicated_table_ids
-    cdef BytesBuilder _backlog_entries, _batch_buffer
-    cdef long long _batch_backlog_position
+    cdef BytesBuilder _keys_for_replication_backlog, _batch_buffer
+    cdef long long _backlog_position_of_open_batch
     cdef unsigned int _batch_record_count, _delta_record_count, _current_table_id
     cdef RecordCodec _current_table_codec
     cdef bytes _current_record_key
     cdef unsigned long long _current_key_hash
 
     cpdef begin_collecting_changes(self, long long backlog_position)
-    cpdef int set_current_record(self, unsigned int table, bytes key) except -1
+    cpdef int select_record_to_encode(self, unsigned int table, bytes key) except -1
     @cython.locals(codec=RecordCodec, static_hash="unsigned long long", change_kind=int)
     cpdef int add_record_if_changed(self, bytes body) except -1
     cdef int _append_change(self, bytes body) except -1

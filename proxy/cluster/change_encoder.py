@@ -12,7 +12,7 @@ from zlib import crc32
 import cython
 
 from proxy.cluster.backlog import append_backlog_entry
-from proxy.cluster.digests import ONLY_DELTA_FIELDS_CHANGED, AntiEntropyDigests, hash_bytes
+from proxy.cluster.digests import UPDATE_RESULT_DELTA_SUFFICES, AntiEntropyDigests, hash_bytes
 from proxy.cluster.frames import append_frame_record
 from proxy.limits import bounds
 from proxy.sip.bytes_builder import BytesBuilder
@@ -26,7 +26,7 @@ EncodedChangeBatch = tuple[int, bytes, int, int, int]
 
 _EMPTY_BATCH_HEADER = bytes(12)  # batch header: the preceding position and the record count
 _BATCH_RECORD_COUNT_OFFSET = 8
-_ONLY_DELTA_FIELDS_CHANGED = ONLY_DELTA_FIELDS_CHANGED
+_UPDATE_RESULT_DELTA_SUFFICES = UPDATE_RESULT_DELTA_SUFFICES
 _MAX_BATCH_RECORDS = bounds.MAX_REPLICATION_BATCH_RECORDS
 _MAX_BATCH_BYTES = bounds.MAX_REPLICATION_BATCH_BYTES
 
@@ -40,20 +40,22 @@ class ChangeEncoder:
 
     def __init__(
         self,
-        digests: AntiEntropyDigests,
+        anti_entropy_digests: AntiEntropyDigests,
         codecs: Mapping[int, RecordCodec],
         unreplicated_table_ids: set[int],
     ) -> None:
-        self.digests = digests
+        self.anti_entropy_digests = anti_entropy_digests
         self.codecs = codecs
         self.unreplicated_table_ids = unreplicated_table_ids  # tables that are not replicated
         self.batches: dict[int, EncodedChangeBatch] = {}
         self.change_count = 0
-        self.first_backlog_position = 0  # backlog position of the first change
-        self._backlog_entries = BytesBuilder()
+        self.backlog_position_of_first_change = 0  # backlog position of the first change
+        self._keys_for_replication_backlog = BytesBuilder()
         self._batch_buffer = BytesBuilder()
         # state of the open batch
-        self._batch_backlog_position = self._batch_record_count = self._delta_record_count = 0
+        self._backlog_position_of_open_batch = self._batch_record_count = (
+            self._delta_record_count
+        ) = 0
         self._current_table_codec: RecordCodec | None = None
         self._current_table_id = 0
         self._current_record_key = b""
@@ -66,12 +68,12 @@ class ChangeEncoder:
         get.
         """
         self.batches.clear()
-        self._backlog_entries.reset()
+        self._keys_for_replication_backlog.reset()
         self.change_count = 0
-        self.first_backlog_position = backlog_position
+        self.backlog_position_of_first_change = backlog_position
         self._open_batch()
 
-    def set_current_record(self, table: int, key: bytes) -> int:
+    def select_record_to_encode(self, table: int, key: bytes) -> int:
         """Set the table and key of the record that `add_record_if_changed` will encode next.
 
         Its anti-entropy checksum is prefetched into the CPU cache while the calling code reads the
@@ -82,11 +84,12 @@ class ChangeEncoder:
             self._current_table_id = table
         self._current_record_key = key
         self._current_key_hash = hash_bytes(key, table)
-        self.digests.prefetch(self._current_key_hash)
+        self.anti_entropy_digests.prefetch_fingerprint(self._current_key_hash)
         return 0
 
     def add_record_if_changed(self, body: bytes | None) -> int:
-        """Add the record chosen with `set_current_record` to the outgoing batch if it has changed.
+        """Add the record chosen with `select_record_to_encode` to the outgoing batch if it has
+        changed.
 
         `body` is the record's current content, or None if the record no longer exists. The record's
         anti-entropy checksum is always updated. Expiry is not replicated, because each node expires
@@ -95,17 +98,17 @@ class ChangeEncoder:
         codec = self._current_table_codec
         assert codec is not None
         if body is None:
-            self.digests.update_record_by_key_hash(self._current_key_hash, 0, 0, 0)
+            self.anti_entropy_digests.update_record_by_key_hash(self._current_key_hash, 0, 0, 0)
             return 0
-        codec.compute_fingerprints(body)
-        static_hash = codec.hash_static_part(body)
-        change_kind = self.digests.update_record_by_key_hash(
+        codec.compute_hashes_for_sync_check(body)
+        static_hash = codec.hash_part_unchanged_by_refresh(body)
+        change_kind = self.anti_entropy_digests.update_record_by_key_hash(
             self._current_key_hash,
             codec.live_data_fingerprint,
             codec.tombstone_fingerprint,
             static_hash,
         )
-        if change_kind == _ONLY_DELTA_FIELDS_CHANGED:
+        if change_kind == _UPDATE_RESULT_DELTA_SUFFICES:
             # count it before the batch can be closed
             self._delta_record_count += self._current_table_id not in self.unreplicated_table_ids
             self._append_change(codec.encode_delta(body, static_hash))
@@ -115,7 +118,7 @@ class ChangeEncoder:
 
     def _append_change(self, body: bytes) -> int:
         append_backlog_entry(
-            self._backlog_entries, self._current_table_id, self._current_record_key
+            self._keys_for_replication_backlog, self._current_table_id, self._current_record_key
         )
         self.change_count += 1
         if self._current_table_id not in self.unreplicated_table_ids:
@@ -124,7 +127,9 @@ class ChangeEncoder:
             )
             self._batch_record_count += 1
         if (
-            self.first_backlog_position + self.change_count - self._batch_backlog_position
+            self.backlog_position_of_first_change
+            + self.change_count
+            - self._backlog_position_of_open_batch
             == _MAX_BATCH_RECORDS
             or self._batch_buffer.length >= _MAX_BATCH_BYTES
         ):
@@ -136,12 +141,17 @@ class ChangeEncoder:
 
         Return the encoded keys of all changed records, to be appended to the replication backlog.
         """
-        if self.first_backlog_position + self.change_count > self._batch_backlog_position:
+        if (
+            self.backlog_position_of_first_change + self.change_count
+            > self._backlog_position_of_open_batch
+        ):
             self._close_batch()
-        return self._backlog_entries.to_bytes()
+        return self._keys_for_replication_backlog.to_bytes()
 
     def _open_batch(self) -> int:
-        self._batch_backlog_position = self.first_backlog_position + self.change_count
+        self._backlog_position_of_open_batch = (
+            self.backlog_position_of_first_change + self.change_count
+        )
         self._batch_record_count = self._delta_record_count = 0
         self._batch_buffer.reset()
         self._batch_buffer.add(_EMPTY_BATCH_HEADER)
@@ -149,12 +159,12 @@ class ChangeEncoder:
 
     def _close_batch(self) -> int:
         """Finish the current batch of changed records, queue it and start a new one."""
-        end_position = self.first_backlog_position + self.change_count
+        end_position = self.backlog_position_of_first_change + self.change_count
         p = self._batch_buffer.buffer
-        put_u64(p, 0, self._batch_backlog_position)
+        put_u64(p, 0, self._backlog_position_of_open_batch)
         put_u32(p, _BATCH_RECORD_COUNT_OFFSET, self._batch_record_count)
         body = self._batch_buffer.to_bytes()
-        self.batches[self._batch_backlog_position] = (
+        self.batches[self._backlog_position_of_open_batch] = (
             end_position,
             body,
             crc32(body),

@@ -18,10 +18,10 @@ from dataclasses import replace
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.counts import ClusterWideCounts
-from proxy.cluster.frames import Frame, decode
+from proxy.cluster.frames import Frame, decode_frame
 from proxy.cluster.link import LinkEvent, LinkState, PeerLink
 from proxy.cluster.membership import Membership
-from proxy.cluster.messages import ClusterHeartbeat, CountsReport, FrameKind
+from proxy.cluster.messages import ClusterHeartbeat, FrameKind, ProfileAndRateCountsReport
 from proxy.cluster.quotas import ChannelCounters, QuotaCoordinator
 from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterProtocolSettings
@@ -35,7 +35,7 @@ FrameHandler = Callable[[PeerLink, Frame, int, int], None]
 HOUSEKEEPING_INTERVAL_MS = 1_000
 # the heartbeat fields that describe the node's state
 HEARTBEAT_NODE_STATE_SLICE = slice(
-    *map(ClusterHeartbeat._fields.index, ("has_complete_copy", "steady_clock_ms"))
+    *map(ClusterHeartbeat._fields.index, ("has_completed_initial_sync", "steady_clock_ms"))
 )
 LINK_CHECK_INTERVAL_MS = 50  # interval for checking links and snapshots while there is activity
 # The most common frames, which trigger no link check. The heartbeat handler schedules one if
@@ -72,7 +72,7 @@ class Cluster:
             p: PeerLink(p, timers, settings.send_window_frames) for p in sorted(settings.peers)
         }
         self.sharing_tags = SharingTags(settings.node, settings.tags, settings.max_clock_lead_ms)
-        self.cluster_wide_counts = ClusterWideCounts(timers.peer_count_ttl_ms)
+        self.profile_and_rate_limit_counts = ClusterWideCounts(timers.received_limit_count_ttl_ms)
         self.replication = Replication(
             settings, store, clock, self.outbox, self.membership, self.link_by_peer
         )
@@ -87,12 +87,14 @@ class Cluster:
         self.quota_coordinator = QuotaCoordinator(
             settings, self.outbox, self.link_by_peer, channel_counters
         )
-        self.replication.supports_gateway_quotas = channel_counters is not None
+        self.replication.this_node_supports_gateway_quotas = channel_counters is not None
         self.enabled = True
-        self.steady_clock_base_ms = 0  # see proxy/dialog/clock_steps.py; 0 without dialogs
+        self.dialog_clock_minus_monotonic_ms = (
+            0  # see proxy/dialog/clock_steps.py; 0 without dialogs
+        )
         self.is_idle = False  # at the last check, only heartbeats were due
         self._heartbeat_sequence = 0
-        self._counts_report_sequence = 0
+        self._usage_report_sequence = 0
         self._next_link_check_at = self._next_heartbeat_at = -1
         # Heartbeat interval while idle. At least four heartbeats fit into the failure timeout.
         self._idle_heartbeat_interval_ms = max(
@@ -100,8 +102,8 @@ class Cluster:
             min(3 * timers.heartbeat_interval_ms // 2, timers.peer_failure_timeout_ms // 4),
         )
         # extra delay of the next heartbeat, to coincide with a peer's
-        self._heartbeat_alignment_delay_ms = 0
-        self._next_counts_report_at = self._next_full_counts_report_at = -1
+        self._delay_to_match_peer_heartbeat_ms = 0
+        self._next_usage_report_at = self._next_full_usage_report_at = -1
         self._next_housekeeping_at = -1
         self._frame_handlers = self._build_frame_handlers()
 
@@ -118,7 +120,7 @@ class Cluster:
             FrameKind.SNAPSHOT_END: self.anti_entropy.on_snapshot_end,
             FrameKind.SNAPSHOT_ACK: self.anti_entropy.on_snapshot_ack,
             FrameKind.HEARTBEAT: self._on_heartbeat,
-            FrameKind.COUNTS: self._on_counts_report,
+            FrameKind.COUNTS: self._on_usage_counts_report,
             FrameKind.BYE: self._on_peer_shutdown,
             FrameKind.QUOTA_REPORT: self.quota_coordinator.on_quota_report,
             FrameKind.QUOTA_ASSIGNMENT: self.quota_coordinator.on_quota_assignment,
@@ -135,7 +137,7 @@ class Cluster:
         is counted and ignored.
         """
         try:
-            frame = decode(data)
+            frame = decode_frame(data)
             self._dispatch_frame(frame, now, wall_ms)
         except BadClusterFrame as error:
             self.outbox.counters["bad_frames"] += 1
@@ -190,14 +192,14 @@ class Cluster:
         receiver.peer_start_epoch = epoch
         receiver.applied_change_position = 0
         receiver.hello_retry_at = 0
-        receiver.version_rejected_for_clock_skew = 0
+        receiver.rejected_future_record_version = 0
         receiver.handle_event(LinkEvent.PEER_RESTARTED)
         link.sender.stop_sending()
         link.is_ack_pending = link.needs_retransmission = False
         self.anti_entropy.abort_snapshots_with_peer(link.peer_node_id)
         self.quota_coordinator.on_peer_restart(link.peer_node_id)
         # the peer has lost the counts sent earlier
-        self._next_counts_report_at = self._next_full_counts_report_at = -1
+        self._next_usage_report_at = self._next_full_usage_report_at = -1
 
     def drain_outbox(self) -> list[tuple[int, int, bytes]]:
         """Return the cluster frames that are waiting to be sent, and empty the queue. Each item is
@@ -206,12 +208,12 @@ class Cluster:
         for link in self.link_by_peer.values():
             self.replication.send_pending_ack(link)
         self.anti_entropy.send_pending_snapshot_ack()
-        outbox, self.outbox.frames = self.outbox.frames, []
+        outbox, self.outbox.frames_to_send = self.outbox.frames_to_send, []
         return outbox
 
     def drain_log_events(self) -> list[tuple[str, str]]:
         """Return the cluster events that are waiting to be logged, and empty their queue."""
-        events, self.outbox.log_events = self.outbox.log_events, []
+        events, self.outbox.events_to_log = self.outbox.events_to_log, []
         return events
 
     # -- timers ------------------------------------------------------------------------------------
@@ -232,8 +234,8 @@ class Cluster:
             has_more |= has_snapshot_work
         if now >= self._next_heartbeat_at:
             self._send_heartbeat(now, wall_ms)
-        if now >= self._next_counts_report_at:
-            self._send_counts_report(now)
+        if now >= self._next_usage_report_at:
+            self._send_usage_counts_report(now)
         if now >= self.quota_coordinator.next_tick_at:
             self.quota_coordinator.tick(now)
         return now if has_more else self.next_deadline()
@@ -278,7 +280,7 @@ class Cluster:
         if self.replication.has_sendable_changes():
             return -1
         # quotas are processed together with counts
-        return min(self._next_link_check_at, self._next_heartbeat_at, self._next_counts_report_at)
+        return min(self._next_link_check_at, self._next_heartbeat_at, self._next_usage_report_at)
 
     def _check_link(self, link: PeerLink, now: int, wall_ms: int) -> None:
         """Update the route to a peer, which is direct or through another node.
@@ -298,7 +300,7 @@ class Cluster:
             receiver.handle_event(LinkEvent.PEER_REACHABLE)
             receiver.hello_retry_at = link.unanswered_request_count = 0
             # the peer has not received our counts
-            self._next_counts_report_at = self._next_full_counts_report_at = -1
+            self._next_usage_report_at = self._next_full_usage_report_at = -1
             self.outbox.log_event("node up", f"node {link.peer_node_id}")
         elif not hop and receiver.state != LinkState.DOWN:
             receiver.handle_event(LinkEvent.PEER_UNREACHABLE)
@@ -317,21 +319,21 @@ class Cluster:
             if self.is_idle
             else self.settings.timers.heartbeat_interval_ms
         )
-        self._next_heartbeat_at = now + interval_ms + self._heartbeat_alignment_delay_ms
-        self._heartbeat_alignment_delay_ms = 0
+        self._next_heartbeat_at = now + interval_ms + self._delay_to_match_peer_heartbeat_ms
+        self._delay_to_match_peer_heartbeat_ms = 0
         self._heartbeat_sequence += 1
         heartbeat = ClusterHeartbeat(
             wall_ms,
             self.replication.fully_replicated_until_ms,
-            self.replication.record_checksums.root_digest,
-            self.replication.backlog.next_change_position,
-            self.anti_entropy.has_complete_copy,
-            self.settings.seed,
+            self.replication.checksums_of_records.root_digest,
+            self.replication.backlog_of_local_changes.next_change_position,
+            self.anti_entropy.has_completed_initial_sync,
+            self.settings.is_seed_node,
             self.anti_entropy.count_snapshots_to_serve(now),
             self.enabled,
             self.membership.list_live_peers(now),
             tuple(self.sharing_tags.heartbeat_entries()),
-            self.steady_clock_base_ms and self.steady_clock_base_ms + now,
+            self.dialog_clock_minus_monotonic_ms and self.dialog_clock_minus_monotonic_ms + now,
         )
         self.outbox.send_heartbeat(
             tuple(self.link_by_peer), self._heartbeat_sequence, heartbeat.encode()
@@ -355,11 +357,11 @@ class Cluster:
             < self._idle_heartbeat_interval_ms - self.settings.timers.heartbeat_interval_ms // 2
         ):
             # align our heartbeats with the peer's to save a wake-up
-            self._next_heartbeat_at = self._next_counts_report_at = now
-            self._heartbeat_alignment_delay_ms = self.settings.timers.heartbeat_interval_ms // 8
+            self._next_heartbeat_at = self._next_usage_report_at = now
+            self._delay_to_match_peer_heartbeat_ms = self.settings.timers.heartbeat_interval_ms // 8
         self.membership.on_heartbeat(link.peer_node_id, heartbeat, now, wall_ms)
         if self.enabled:
-            self.anti_entropy.on_peer_root_checksum(link, heartbeat.root_checksum, now)
+            self.anti_entropy.on_peer_root_checksum(link, heartbeat.checksum_of_all_records, now)
         if self.is_idle and self._next_link_check_at > now:
             # restart the failure timeout
             self._next_link_check_at = self._next_link_check_time(now)
@@ -373,7 +375,7 @@ class Cluster:
 
     def _on_peer_shutdown(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         self.membership.mark_down(link.peer_node_id)
-        self.cluster_wide_counts.drop_node_counts(link.peer_node_id)
+        self.profile_and_rate_limit_counts.drop_node_counts(link.peer_node_id)
         if frame.body[:1] == b"\1":
             self.quota_coordinator.on_peer_stopped(link.peer_node_id)
 
@@ -406,35 +408,35 @@ class Cluster:
         self.outbox.log_event("sharing tag changed", log_text)
         self._next_heartbeat_at = now  # announce it at the next tick
 
-    def _send_counts_report(self, now: int) -> None:
+    def _send_usage_counts_report(self, now: int) -> None:
         timers = self.settings.timers
-        self._next_counts_report_at = now + timers.counts_report_interval_ms
-        if self.is_idle and not self.cluster_wide_counts.local_counts:
+        self._next_usage_report_at = now + timers.changed_limit_counts_interval_ms
+        if self.is_idle and not self.profile_and_rate_limit_counts.local_counts:
             # send counts and heartbeat in one wake-up
-            self._next_counts_report_at = max(self._next_counts_report_at, self._next_heartbeat_at)
+            self._next_usage_report_at = max(self._next_usage_report_at, self._next_heartbeat_at)
         if now >= self._next_housekeeping_at:
             self._next_housekeeping_at = now + HOUSEKEEPING_INTERVAL_MS
-            self.cluster_wide_counts.expire_peer_counts(now)
-        if now >= self._next_full_counts_report_at:
-            self._next_full_counts_report_at = now + timers.full_counts_report_interval_ms
-            all_counts = self.cluster_wide_counts.drain_all_local_counts()
+            self.profile_and_rate_limit_counts.expire_peer_counts(now)
+        if now >= self._next_full_usage_report_at:
+            self._next_full_usage_report_at = now + timers.all_limit_counts_interval_ms
+            all_counts = self.profile_and_rate_limit_counts.collect_counts_for_full_refresh()
         else:
-            all_counts = self.cluster_wide_counts.drain_changed_counts()
-        self._counts_report_sequence += 1
+            all_counts = self.profile_and_rate_limit_counts.drain_changed_counts()
+        self._usage_report_sequence += 1
         for start in range(0, len(all_counts), bounds.MAX_CLUSTER_COUNTERS_PER_FRAME):
-            body = CountsReport(
+            body = ProfileAndRateCountsReport(
                 tuple(all_counts[start : start + bounds.MAX_CLUSTER_COUNTERS_PER_FRAME])
             ).encode()
             for link in self.link_by_peer.values():
-                self.outbox.send_frame(link, FrameKind.COUNTS, self._counts_report_sequence, body)
+                self.outbox.send_frame(link, FrameKind.COUNTS, self._usage_report_sequence, body)
 
-    def _on_counts_report(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
-        counts_report = CountsReport.decode(frame.body)
-        rejected_count = self.cluster_wide_counts.on_peer_counts(
+    def _on_usage_counts_report(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+        counts_report = ProfileAndRateCountsReport.decode(frame.body)
+        rejected_count = self.profile_and_rate_limit_counts.on_peer_counts(
             link.peer_node_id,
             frame.sender_start_epoch,
             frame.sequence,
-            list(counts_report.counts),
+            list(counts_report.profile_and_rate_counts),
             now,
         )
         if rejected_count:
@@ -447,7 +449,7 @@ class Cluster:
         """
         for peer in [link for link in self.link_by_peer if link not in peers]:
             self.anti_entropy.abort_snapshots_with_peer(peer)
-            self.cluster_wide_counts.drop_node_counts(peer)
+            self.profile_and_rate_limit_counts.drop_node_counts(peer)
             del self.link_by_peer[peer]
             self.outbox.log_event("node removed", f"node {peer}")
         self.membership.set_peers(peers, priorities)
@@ -483,7 +485,7 @@ class Cluster:
         A seed does so if it finds no peer to copy from. The setting comes from a database row, so
         it can change at runtime.
         """
-        self.settings = self.anti_entropy.settings = replace(self.settings, seed=seed)
+        self.settings = self.anti_entropy.settings = replace(self.settings, is_seed_node=seed)
 
     def set_table_replication(self, table: int, enabled: bool, now: int) -> None:
         """Enable or disable sending and receiving a table's changes
@@ -493,7 +495,7 @@ class Cluster:
         if enabled and table in disabled:
             disabled.discard(table)
             # changes were omitted, so the peers must resynchronize too
-            self.replication.backlog.mark_changes_lost()
+            self.replication.backlog_of_local_changes.mark_changes_lost()
             self.replication.schedule_resync(now)
         elif not enabled:
             disabled.add(table)

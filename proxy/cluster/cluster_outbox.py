@@ -7,14 +7,14 @@ from __future__ import annotations
 from collections import Counter
 from zlib import crc32
 
-from proxy.cluster.frames import Frame, encode
+from proxy.cluster.frames import Frame, encode_frame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 
 # channels: the data socket, and a separate one so that heartbeats are never delayed
-DATA_CHANNEL = 0
-HEARTBEAT_CHANNEL = 1
+DATA_SOCKET_ID = 0
+HEARTBEAT_SOCKET_ID = 1
 MAX_QUEUED_LOG_EVENTS = 256
 
 
@@ -26,8 +26,8 @@ class ClusterOutbox:
     def __init__(self, settings: ClusterProtocolSettings, node_start_epoch: int) -> None:
         self.settings = settings
         self.node_start_epoch = node_start_epoch
-        self.frames: list[tuple[int, int, bytes]] = []  # next hop, channel, frame
-        self.log_events: list[tuple[str, str]] = []
+        self.frames_to_send: list[tuple[int, int, bytes]] = []  # next hop, channel, frame
+        self.events_to_log: list[tuple[str, str]] = []
         self.counters: Counter[str] = Counter()
 
     def send_frame(
@@ -37,7 +37,7 @@ class ClusterOutbox:
         if link.next_hop_node_id:
             self._queue_frame(
                 link.next_hop_node_id,
-                DATA_CHANNEL,
+                DATA_SOCKET_ID,
                 kind,
                 link.peer_node_id,
                 sequence,
@@ -52,18 +52,18 @@ class ClusterOutbox:
         body_sum = crc32(body)
         for peer in peers:
             self._queue_frame(
-                peer, HEARTBEAT_CHANNEL, FrameKind.HEARTBEAT, peer, sequence, body, body_sum
+                peer, HEARTBEAT_SOCKET_ID, FrameKind.HEARTBEAT, peer, sequence, body, body_sum
             )
 
     def send_shutdown_notice(self, peers: tuple[int, ...], body: bytes) -> None:
         """Queue a cluster BYE frame to every peer, announcing this node's shutdown."""
         for peer in peers:
-            self._queue_frame(peer, HEARTBEAT_CHANNEL, FrameKind.BYE, peer, 0, body, -1)
+            self._queue_frame(peer, HEARTBEAT_SOCKET_ID, FrameKind.BYE, peer, 0, body, -1)
 
     def queue_relayed_frame(self, frame: Frame) -> None:
         """Queue a frame for relaying between two nodes that have no direct link."""
         frame.relay_hop_count += 1
-        self.frames.append((frame.destination_node_id, DATA_CHANNEL, encode(frame)))
+        self.frames_to_send.append((frame.destination_node_id, DATA_SOCKET_ID, encode_frame(frame)))
         self.counters["relayed"] += 1
 
     def _queue_frame(
@@ -80,9 +80,9 @@ class ClusterOutbox:
         frame = Frame(
             kind, settings.cluster, settings.node, peer, self.node_start_epoch, sequence, body
         )
-        self.frames.append((next_hop, channel, encode(frame, body_crc)))
+        self.frames_to_send.append((next_hop, channel, encode_frame(frame, body_crc)))
 
     def log_event(self, event: str, detail: str) -> None:
         """Queue an event for the log, unless the event queue is full."""
-        if len(self.log_events) < MAX_QUEUED_LOG_EVENTS:
-            self.log_events.append((event, detail))
+        if len(self.events_to_log) < MAX_QUEUED_LOG_EVENTS:
+            self.events_to_log.append((event, detail))

@@ -18,7 +18,7 @@ COUNT_KIND_DIALOG_PROFILE = 1
 COUNT_KIND_RATE_LIMIT = 2
 
 
-PeerCountKindAndName = tuple[int, int, bytes]  # node, kind, name
+NodeIdAndCountKey = tuple[int, int, bytes]  # node, kind, name
 
 
 @dataclass(slots=True)
@@ -28,7 +28,7 @@ class _PeerCounts:
     Each kind and name maps to (count, sequence number, receive time).
     """
 
-    peer_start_epoch: int = 0
+    peer_process_generation: int = 0
     counts: dict[CountKindAndName, tuple[int, int, int]] = field(default_factory=dict)
 
 
@@ -45,8 +45,8 @@ class ClusterWideCounts:
         self._counts_by_peer: dict[int, _PeerCounts] = {}
         # Peer counts received since the last poll, in order: changed values, and unchanged
         # refreshes.
-        self._changed_peer_counts: dict[PeerCountKindAndName, None] = {}
-        self._unchanged_peer_counts: dict[PeerCountKindAndName, None] = {}
+        self._changed_peer_counts: dict[NodeIdAndCountKey, None] = {}
+        self._peer_counts_only_refreshed: dict[NodeIdAndCountKey, None] = {}
 
     def set_local_count(self, kind: int, name: bytes, count: int) -> None:
         """Set this node's value of a dialog profile count or rate-limit count."""
@@ -74,7 +74,7 @@ class ClusterWideCounts:
         self._changed_local_counts.clear()
         return changes
 
-    def drain_all_local_counts(self) -> list[tuple[int, bytes, int]]:
+    def collect_counts_for_full_refresh(self) -> list[tuple[int, bytes, int]]:
         """Return all of this node's dialog profile and rate-limit counts, to refresh the peers.
 
         Each entry is (kind, name, count). Counts that have fallen to zero since this method last
@@ -95,10 +95,10 @@ class ClusterWideCounts:
         limit was reached.
         """
         peer_counts, rejected_count = self._counts_by_peer.setdefault(node, _PeerCounts(epoch)), 0
-        if epoch < peer_counts.peer_start_epoch:
+        if epoch < peer_counts.peer_process_generation:
             return 0
-        if epoch > peer_counts.peer_start_epoch:
-            peer_counts.peer_start_epoch = epoch
+        if epoch > peer_counts.peer_process_generation:
+            peer_counts.peer_process_generation = epoch
             self.drop_node_counts(node)
         for kind, name, count in counts:
             if kind in self.disabled_count_kinds:
@@ -111,12 +111,12 @@ class ClusterWideCounts:
                 continue
             peer_counts.counts[kind, name] = (count, sequence, now)
             is_unchanged = previous is not None and previous[0] == count
-            (self._unchanged_peer_counts if is_unchanged else self._changed_peer_counts)[
+            (self._peer_counts_only_refreshed if is_unchanged else self._changed_peer_counts)[
                 node, kind, name
             ] = None
         return rejected_count
 
-    def set_enabled(self, kind: int, enabled: bool) -> None:
+    def set_exchange_enabled(self, kind: int, enabled: bool) -> None:
         """Enable or disable the exchange of dialog profile counts or rate-limit counts with peers.
 
         `kind` selects which of the two. This implements `clusterer_set_cap_status`.
@@ -163,7 +163,7 @@ class ClusterWideCounts:
         were only refreshed.
         """
         updates: list[tuple[int, int, bytes, int]] = []
-        for pending in (self._changed_peer_counts, self._unchanged_peer_counts):
+        for pending in (self._changed_peer_counts, self._peer_counts_only_refreshed):
             for key in list(islice(pending, limit - len(updates))):
                 del pending[key]
                 updates.append((*key, self.count_from_peer(*key, now)))

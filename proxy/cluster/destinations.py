@@ -24,10 +24,10 @@ from proxy.versions.hlc import HybridClock
 RECORD_KIND_GATEWAY_HEALTH: Final = b"found"
 # Per gateway: whether the operator enabled it, and the previous setting.
 RECORD_KIND_ADMIN_STATE: Final = b"wanted"
-RECORD_KIND_NODE_SITE: Final = b"site"  # Per node: the name of its site.
+RECORD_KIND_SITE_NAME_OF_NODE: Final = b"site"  # Per node: the name of its site.
 
-MAX_COMMIT_ATTEMPTS: Final = 64
-RECORDS_PER_TABLE_SCAN: Final = 500
+MAX_RECORD_WRITE_ATTEMPTS: Final = 64
+RECORDS_PER_SCAN_BATCH: Final = 500
 MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 NEVER_EXPIRES: Final = 0xFFFF_FFFF_FFFF_FFFF
 GATEWAY_STATE_CODEC: Final = merge.LastWriterWinsCodec()
@@ -55,11 +55,11 @@ class GatewayStateStore:
     """
 
     def __init__(
-        self, table: DestinationHealthTable, node: int, version_clock: HybridClock
+        self, table: DestinationHealthTable, local_node_id: int, record_version_clock: HybridClock
     ) -> None:
         self.table = table
-        self.node = node
-        self.version_clock = version_clock
+        self.local_node_id = local_node_id
+        self.record_version_clock = record_version_clock
 
     def write_state(self, kind: bytes, subject: bytes, payload: bytes, now_ms: int) -> bool:
         """Write a piece of replicated gateway state, such as a gateway's health.
@@ -91,14 +91,14 @@ class GatewayStateStore:
 
     def records_of_kind(self, kind: bytes) -> Iterator[GatewayStateRecord]:
         """Yield all replicated gateway state records of one type, such as gateway health."""
-        for records in iter_batches(self.table.scan, RECORDS_PER_TABLE_SCAN):
+        for records in iter_batches(self.table.scan, RECORDS_PER_SCAN_BATCH):
             for key, body in records:
                 state = decode_state_record(key, body) if key.startswith(kind + b"\0") else None
                 if state is not None:
                     yield state
 
     def _write_record(self, key: bytes, payload: bytes | None, now_ms: int) -> bool:
-        for _ in range(MAX_COMMIT_ATTEMPTS):
+        for _ in range(MAX_RECORD_WRITE_ATTEMPTS):
             body, commit_stamp = self.table.read_with_commit_stamp(key)
             stored_payload = (
                 merge.extract_record_payload(body)
@@ -108,15 +108,15 @@ class GatewayStateStore:
             if stored_payload == payload:
                 return False
             min_version = (
-                GATEWAY_STATE_CODEC.highest_version(body)
+                GATEWAY_STATE_CODEC.highest_replication_version(body)
                 if body is not None and GATEWAY_STATE_CODEC.is_valid_body(body)
                 else 0
             )
-            version = self.version_clock.next_version(now_ms, min_version)
+            version = self.record_version_clock.next_version(now_ms, min_version)
             if payload is None:
-                tombstone = merge.encode_tombstone(version, self.node)
+                tombstone = merge.encode_tombstone(version, self.local_node_id)
             else:
-                tombstone = merge.encode_live_record(version, self.node, payload)
+                tombstone = merge.encode_live_record(version, self.local_node_id, payload)
             if commit_state_record(self.table, key, commit_stamp, tombstone):
                 return True
         raise LockTimeout(f"too many concurrent changes to the state of {key!r}")
@@ -153,7 +153,9 @@ def commit_state_record(
         return table.commit(key, commit_stamp, None, 0, 0)
     if merge.extract_record_payload(body) is not None:
         return table.commit(key, commit_stamp, body, NEVER_EXPIRES, 1)
-    expires_at = (GATEWAY_STATE_CODEC.highest_version(body) >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S
+    expires_at = (
+        GATEWAY_STATE_CODEC.highest_replication_version(body) >> 16
+    ) // 1_000 + MIN_TOMBSTONE_AGE_S
     return table.commit(key, commit_stamp, body, expires_at, 0)
 
 
@@ -162,12 +164,14 @@ def sweep_tombstones(table: DestinationHealthTable, now_s: int, cutoff_version: 
     number. A marker is old if its version is below `cutoff_version`.
     """
     dropped = 0
-    for keys in iter_batches(partial(table.scan_expired, now_s), RECORDS_PER_TABLE_SCAN):
+    for keys in iter_batches(partial(table.scan_expired, now_s), RECORDS_PER_SCAN_BATCH):
         for key in keys:
             body, commit_stamp = table.read_with_commit_stamp(key)
             if (
                 body is not None
-                and GATEWAY_STATE_CODEC.remove_expired_parts(body, 0, now_s, 0, cutoff_version)
+                and GATEWAY_STATE_CODEC.copy_without_expired_entries(
+                    body, 0, now_s, 0, cutoff_version
+                )
                 is None
             ):
                 dropped += commit_state_record(table, key, commit_stamp, None)

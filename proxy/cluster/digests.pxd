@@ -6,11 +6,11 @@ from proxy.shm.hash_functions cimport fnv1a, mix64
 from proxy.shm.packed cimport get_u64, put_u64
 
 cdef unsigned int _BUCKET_INDEX_MASK
-cdef int _RECORD_CHANGED, _ONLY_DELTA_FIELDS_CHANGED
+cdef int _UPDATE_RESULT_CHANGED, _UPDATE_RESULT_DELTA_SUFFICES
 cdef unsigned long long _U64_MASK
 
 cpdef unsigned long long hash_bytes(bytes data, unsigned long long seed) except? 0
-cpdef unsigned long long record_part_fingerprint(
+cpdef unsigned long long fingerprint_of_record_part(
     unsigned long long identity, unsigned long long version, unsigned long long origin
 ) noexcept
 cpdef int digest_bucket_index(unsigned int table, bytes key) except -1
@@ -31,7 +31,7 @@ cdef class AntiEntropyDigests:
         unsigned long long tombstone_hash,
         unsigned long long static_hash=*
     ) except -1
-    cpdef int prefetch(self, unsigned long long key_hash) except -1
+    cpdef int prefetch_fingerprint(self, unsigned long long key_hash) except -1
     @cython.locals(record=tuple, table="unsigned int", key=bytes)
     cpdef int prefetch_records(self, list records) except -1
     @cython.locals(

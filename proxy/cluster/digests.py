@@ -46,11 +46,11 @@ if not cython.compiled:
 
 CHECKSUM_BUCKET_COUNT = 4096
 BUCKET_CHECKSUM_ARRAY_BYTES = 8 * CHECKSUM_BUCKET_COUNT
-RECORD_CHANGED = 1  # result of `AntiEntropyDigests.update_record`: the record has changed
+UPDATE_RESULT_CHANGED = 1  # result of `AntiEntropyDigests.update_record`: the record has changed
 # the record has changed, but its static part is the same as when it was last sent
-ONLY_DELTA_FIELDS_CHANGED = 2
-_RECORD_CHANGED = RECORD_CHANGED
-_ONLY_DELTA_FIELDS_CHANGED = ONLY_DELTA_FIELDS_CHANGED
+UPDATE_RESULT_DELTA_SUFFICES = 2
+_UPDATE_RESULT_CHANGED = UPDATE_RESULT_CHANGED
+_UPDATE_RESULT_DELTA_SUFFICES = UPDATE_RESULT_DELTA_SUFFICES
 _BUCKET_INDEX_MASK = CHECKSUM_BUCKET_COUNT - 1
 _U64_MASK = 0xFFFFFFFFFFFFFFFF  # a literal this large would be compiled to a Python int
 
@@ -63,7 +63,7 @@ def hash_bytes(data: bytes, seed: int) -> int:
     return mix64(fnv1a(data, mix64(seed)))
 
 
-def record_part_fingerprint(identity: int, version: int, origin: int) -> int:
+def fingerprint_of_record_part(identity: int, version: int, origin: int) -> int:
     """Return a 64-bit hash of one part of a replicated record, such as one binding of an AoR.
 
     The hash changes whenever the part gets a new version, so nodes can use it to compare their
@@ -105,15 +105,16 @@ class AntiEntropyDigests:
         `live_hash` covers the record's live data and `tombstone_hash` its deletion markers; both
         are 0 if the record no longer exists. `static_hash` covers the fields that rarely change.
         While it stays the same, a change can be replicated as a delta. A peer needs the previous
+        state for that, so pass a nonzero `static_hash` only if this state is sent to every peer.
 
-        Return 0 if nothing changed, `ONLY_DELTA_FIELDS_CHANGED` if the record changed but
-        `static_hash` did not, and `RECORD_CHANGED` otherwise.
+        Return 0 if nothing changed, `UPDATE_RESULT_DELTA_SUFFICES` if the record changed but
+        `static_hash` did not, and `UPDATE_RESULT_CHANGED` otherwise.
         """
         return self.update_record_by_key_hash(
             hash_bytes(key, table), live_hash, tombstone_hash, static_hash
         )
 
-    def prefetch(self, key_hash: int) -> int:
+    def prefetch_fingerprint(self, key_hash: int) -> int:
         """Prefetch the stored content hash of the record with this key hash into the CPU cache."""
         self._live_record_fingerprints.prefetch(key_hash)
         return 0
@@ -142,9 +143,9 @@ class AntiEntropyDigests:
         if old_live == live_hash and old_tombstones == tombstone_hash:
             return 0
         change_kind = (
-            _ONLY_DELTA_FIELDS_CHANGED
-            if static_hash and live_table.static_hash_at_offset(offset) == static_hash
-            else _RECORD_CHANGED
+            _UPDATE_RESULT_DELTA_SUFFICES
+            if static_hash and live_table.stable_fields_hash_at_offset(offset) == static_hash
+            else _UPDATE_RESULT_CHANGED
         )
         live_table.write_entry(offset, key_hash, live_hash, static_hash)
         if tombstone_hash:
@@ -187,7 +188,7 @@ class AntiEntropyDigests:
         for record in records:
             table, key, body = record
             codec = codecs[table]
-            codec.compute_fingerprints(body)
+            codec.compute_hashes_for_sync_check(body)
             self.update_record(table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint)
 
     @property
@@ -200,7 +201,7 @@ class AntiEntropyDigests:
     @property
     def live_record_count(self) -> int:
         """The number of replicated records that hold data other than tombstones."""
-        return self._live_record_fingerprints.count
+        return self._live_record_fingerprints.used_entry_count
 
     @property
     def tombstone_record_count(self) -> int:

@@ -7,7 +7,7 @@ cdef Py_ssize_t FINGERPRINT_ENTRY_BYTES, INITIAL_ENTRY_CAPACITY
 
 @cython.final
 cdef class FingerprintTable:
-    cdef readonly unsigned long long count
+    cdef readonly unsigned long long used_entry_count
     cdef unsigned long long _index_mask
     cdef bytearray _entries
 
@@ -17,7 +17,7 @@ cdef class FingerprintTable:
     @cython.locals(p="const unsigned char *")
     cpdef unsigned long long fingerprint_at_offset(self, Py_ssize_t offset) except? 0
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long static_hash_at_offset(self, Py_ssize_t offset) except? 0
+    cpdef unsigned long long stable_fields_hash_at_offset(self, Py_ssize_t offset) except? 0
     @cython.locals(p="unsigned char *")
     cdef write_entry(self, Py_ssize_t offset, unsigned long long key_hash,
         unsigned long long fingerprint,

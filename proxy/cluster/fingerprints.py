@@ -23,7 +23,7 @@ class FingerprintTable:
     """
 
     def __init__(self) -> None:
-        self.count = 0
+        self.used_entry_count = 0
         self._index_mask = INITIAL_ENTRY_CAPACITY - 1
         self._entries = bytearray(FINGERPRINT_ENTRY_BYTES * INITIAL_ENTRY_CAPACITY)
 
@@ -44,7 +44,7 @@ class FingerprintTable:
         p = self._entries
         return get_u64(p, offset + 8)
 
-    def static_hash_at_offset(self, offset: int) -> int:
+    def stable_fields_hash_at_offset(self, offset: int) -> int:
         """Return the stored hash of a record's static part (the fields that rarely change).
 
         `offset` is the offset of the record's table entry, as returned by `find_entry_offset`.
@@ -61,15 +61,15 @@ class FingerprintTable:
         p = self._entries
         if fingerprint == 0:
             if get_u64(p, offset):
-                self.count -= 1
+                self.used_entry_count -= 1
                 self._delete_entry(offset)
             return
         if get_u64(p, offset) == 0:
-            self.count += 1
+            self.used_entry_count += 1
             put_u64(p, offset, key_hash if key_hash else 1)
         put_u64(p, offset + 8, fingerprint)
         put_u64(p, offset + 16, static_hash)
-        if 8 * self.count > 5 * self._index_mask:
+        if 8 * self.used_entry_count > 5 * self._index_mask:
             self._grow()
 
     def find_entry_offset(self, key_hash: int) -> int:

@@ -4,7 +4,7 @@ from proxy.shm.packed cimport get_u32, put_u16, put_u32
 from proxy.sip.bytes_builder cimport BytesBuilder
 
 cdef int RECORD_HEADER_BYTES
-cdef bytes _EMPTY_RECORD_HEADER
+cdef bytes _RECORD_HEADER_PLACEHOLDER
 cdef unsigned int MAX_RECORDS_PER_CLUSTER_FRAME, MAX_RECORD_KEY_BYTES, MAX_RECORD_BODY_BYTES
 
 @cython.locals(builder=BytesBuilder, key=bytes, body=bytes, table="unsigned int")

@@ -61,7 +61,7 @@ FRAME_MAGIC = 0x5053  # "SP"
 PROTOCOL_VERSION = 1
 FRAME_HEADER_BYTES = 44
 RECORD_HEADER_BYTES = 12
-_EMPTY_RECORD_HEADER = bytes(RECORD_HEADER_BYTES)
+_RECORD_HEADER_PLACEHOLDER = bytes(RECORD_HEADER_BYTES)
 ReplicatedRecord = tuple[int, bytes, bytes]  # table, key, body
 # the last two fields are the CRC-32 of the body and of the header
 FRAME_HEADER_STRUCT = Struct("<HBBHHHHBBHIQQII")
@@ -117,7 +117,7 @@ class Frame:
         )
 
 
-def encode(frame: Frame, body_crc: int = -1) -> bytes:
+def encode_frame(frame: Frame, body_crc: int = -1) -> bytes:
     """Serialize a cluster frame. Pass `body_crc` if the body's CRC-32 is already known."""
     head = FRAME_HEADER_STRUCT.pack(
         FRAME_MAGIC,
@@ -139,7 +139,7 @@ def encode(frame: Frame, body_crc: int = -1) -> bytes:
     return b"".join((head, crc32(head).to_bytes(4, "little"), frame.body))
 
 
-def decode(data: bytes) -> Frame:
+def decode_frame(data: bytes) -> Frame:
     """Parse and validate a cluster frame; raise `BadClusterFrame` if it is malformed."""
     size = len(data)
     if not FRAME_HEADER_BYTES <= size <= bounds.MAX_CLUSTER_FRAME_BYTES:
@@ -182,7 +182,7 @@ def encode_records(body_prefix: bytes, records: list[ReplicatedRecord]) -> bytes
 def append_frame_record(buffer: BytesBuilder, table: int, key: bytes, body: bytes) -> int:
     """Append one replicated record (table ID, key and body) to the frame body in `buffer`."""
     offset = buffer.length
-    buffer.add(_EMPTY_RECORD_HEADER)
+    buffer.add(_RECORD_HEADER_PLACEHOLDER)
     p = buffer.buffer
     put_u32(p, offset, RECORD_HEADER_BYTES + len(key) + len(body))
     p[offset + 4] = table

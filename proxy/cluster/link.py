@@ -80,7 +80,7 @@ class LinkReceiver:
         self.next_resync_at = 0
         self.has_missed_changes = False  # a change was missed since the last snapshot request
         # version that was too far ahead of the local clock, or 0
-        self.version_rejected_for_clock_skew = 0
+        self.rejected_future_record_version = 0
 
     def handle_event(self, event: LinkEvent) -> LinkState:
         """Update the state of replication from the peer for an event, and return the new state."""
@@ -254,7 +254,7 @@ class PeerLink:
         # whether the peer supports gateway quotas; None until its HELLO arrives
         self.supports_gateway_quotas: bool | None = None
         # optional tables that it supports and older versions may not
-        self.supported_optional_tables: tuple[int, ...] | None = None
+        self.optional_tables_supported_by_peer: tuple[int, ...] | None = None
         self.replication_stall_reason = ""  # a sentence that explains why replication is stalled
         self.checksums_matched_at = -1  # when the peer's checksums last matched ours
         self.unanswered_request_count = 0  # requests sent since the peer's last frame
@@ -276,6 +276,6 @@ class PeerLink:
             return self.receiver.state == LinkState.DOWN
         is_following = (
             self.receiver.state == LinkState.FOLLOWING
-            and not self.receiver.version_rejected_for_clock_skew
+            and not self.receiver.rejected_future_record_version
         )
         return is_following and self.sender.is_peer_synced and not self.sender.frames_in_flight

@@ -13,7 +13,7 @@ from proxy.cluster.messages import ClusterHeartbeat
 NO_NEXT_HOP = 0
 NEVER_SEEN_TIMESTAMP = -(10**12)
 # how far ahead a clock may have been before it was corrected
-MAX_PAST_CLOCK_SKEW_MS = 3_600_000
+MAX_LEAD_BEFORE_CLOCK_CORRECTION_MS = 3_600_000
 DEFAULT_NODE_PRIORITY = 50  # default node priority, as in OpenSIPS' clusterer table
 
 
@@ -123,7 +123,11 @@ class Membership:
         """
         peer = self.peers[node]
         is_clock_plausible = peer.last_heartbeat is not None and peer.clock_offset_ms <= max_lead_ms
-        return max(max_lead_ms, MAX_PAST_CLOCK_SKEW_MS) if is_clock_plausible else max_lead_ms
+        return (
+            max(max_lead_ms, MAX_LEAD_BEFORE_CLOCK_CORRECTION_MS)
+            if is_clock_plausible
+            else max_lead_ms
+        )
 
     def worst_clock_offset_ms(self, node: int) -> int:
         """Return how far the clock of `node` is from the local clock, in milliseconds.

@@ -14,7 +14,7 @@ from __future__ import annotations
 from struct import Struct
 from zlib import crc32
 
-from proxy.cluster.digests import record_part_fingerprint
+from proxy.cluster.digests import fingerprint_of_record_part
 from proxy.versions.record_codec import RecordCodec
 
 RECORD_HEADER_STRUCT = Struct("<QHBBI")
@@ -61,19 +61,19 @@ class LastWriterWinsCodec(RecordCodec):
             and (not flags & TOMBSTONE_FLAG or len(body) == RECORD_HEADER_BYTES)
         )
 
-    def highest_version(self, body: bytes) -> int:
+    def highest_replication_version(self, body: bytes) -> int:
         """Return the version stamp in the header of a replicated record's body."""
         version: int = RECORD_HEADER_STRUCT.unpack_from(body)[0]
         return version
 
-    def compute_fingerprints(self, body: bytes) -> int:
+    def compute_hashes_for_sync_check(self, body: bytes) -> int:
         """Compute the fingerprint of a record body, which nodes use to compare their data.
 
         The result is stored in `RecordCodec.live_data_fingerprint`, or in
         `RecordCodec.tombstone_fingerprint` if the body is a tombstone.
         """
         version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
-        fingerprint = record_part_fingerprint(crc32(body), version, origin)
+        fingerprint = fingerprint_of_record_part(crc32(body), version, origin)
         self.live_data_fingerprint, self.tombstone_fingerprint = (
             (0, fingerprint) if flags & TOMBSTONE_FLAG else (fingerprint, 0)
         )
@@ -87,7 +87,7 @@ class LastWriterWinsCodec(RecordCodec):
         """
         return remote if _merge_sort_key(remote) > _merge_sort_key(local) else local
 
-    def remove_expired_parts(
+    def copy_without_expired_entries(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return None if a replicated record can be deleted; otherwise return `body` unchanged.

@@ -140,7 +140,7 @@ MAX_STEADY_CLOCK_MS = 1 << 48
 _HEARTBEAT_STRUCT = Struct("<QQQQBBHBH")
 _HEARTBEAT_PEER_STRUCT = Struct("<HB")
 _HEARTBEAT_SHARING_TAG_STRUCT = Struct("<QHB")
-_COUNTS_ENTRY_STRUCT = Struct("<QBB")
+_PROFILE_OR_RATE_COUNT_STRUCT = Struct("<QBB")
 
 
 class FrameKind(IntEnum):
@@ -178,7 +178,9 @@ class Hello(NamedTuple):
     """
 
     hello_id: int
-    recipient_start_epoch: int  # the recipient's epoch for which the sender has all changes, or 0
+    epoch_of_received_changes: (
+        int  # the recipient's epoch for which the sender has all changes, or 0
+    )
     received_change_position: int
     wall_clock_ms: int
     replicated_tables: tuple[int, ...]
@@ -192,7 +194,7 @@ class Hello(NamedTuple):
         """Serialize this HELLO message into the body of a cluster frame."""
         head = _HELLO_STRUCT.pack(
             self.hello_id,
-            self.recipient_start_epoch,
+            self.epoch_of_received_changes,
             self.received_change_position,
             self.wall_clock_ms,
             len(self.replicated_tables),
@@ -231,19 +233,19 @@ class Hello(NamedTuple):
 class Welcome(NamedTuple):
     """Cluster message that accepts a peer's subscription (HELLO) to the sender's record changes.
 
-    The changes follow from `first_change_position`. Unless `is_replication_resumed` is set, the
-    recipient must fetch older changes with a snapshot. A `hello_id` of 0 marks an unsolicited
+    The changes follow from `change_stream_start_position`. Unless `is_replication_resumed` is set,
+    the recipient must fetch older changes with a snapshot. A `hello_id` of 0 marks an unsolicited
     WELCOME, for example when the recipient has fallen too far behind.
     """
 
     hello_id: int
-    first_change_position: int
+    change_stream_start_position: int
     is_replication_resumed: bool
 
     def encode(self) -> bytes:
         """Serialize this WELCOME message into the body of a cluster frame."""
         return _WELCOME_STRUCT.pack(
-            self.hello_id, self.first_change_position, self.is_replication_resumed
+            self.hello_id, self.change_stream_start_position, self.is_replication_resumed
         )
 
     @classmethod
@@ -268,10 +270,10 @@ class ReplicationAck(NamedTuple):
     field.
     """
 
-    recipient_start_epoch: int  # epoch of the acknowledged changes
+    epoch_of_acked_changes: int  # epoch of the acknowledged changes
     max_frames_in_flight: int
     has_missing_changes: bool  # changes are missing: retransmit from this position
-    has_all_older_changes: bool  # no older changes are missing either
+    has_all_changes_up_to_ack: bool  # no older changes are missing either
 
     def encode(self) -> bytes:
         """Serialize this replication acknowledgement into the body of a cluster frame."""
@@ -360,9 +362,9 @@ class ClusterHeartbeat(NamedTuple):
 
     wall_clock_ms: int
     fully_replicated_until_ms: int  # the sender's changes before this time have reached every node
-    root_checksum: int
-    latest_change_position: int  # end of the sender's change stream
-    has_complete_copy: bool
+    checksum_of_all_records: int
+    change_stream_end_position: int  # end of the sender's change stream
+    has_completed_initial_sync: bool
     is_seed_node: bool
     pending_snapshot_count: int  # snapshots that the sender is serving or has deferred
     is_node_enabled: bool
@@ -376,9 +378,9 @@ class ClusterHeartbeat(NamedTuple):
             _HEARTBEAT_STRUCT.pack(
                 self.wall_clock_ms,
                 self.fully_replicated_until_ms,
-                self.root_checksum,
-                self.latest_change_position,
-                self.has_complete_copy,
+                self.checksum_of_all_records,
+                self.change_stream_end_position,
+                self.has_completed_initial_sync,
                 self.is_seed_node,
                 self.pending_snapshot_count,
                 self.is_node_enabled,
@@ -457,24 +459,24 @@ class ClusterHeartbeat(NamedTuple):
         return tuple(tags), offset
 
 
-class CountsReport(NamedTuple):
+class ProfileAndRateCountsReport(NamedTuple):
     """Cluster message (COUNTS) with a node's dialog profile and rate-limit counts.
 
     Each entry is (kind, name, count), with an absolute count rather than an increment. The frame's
     sequence number determines which values are newer.
     """
 
-    counts: tuple[tuple[int, bytes, int], ...]
+    profile_and_rate_counts: tuple[tuple[int, bytes, int], ...]
 
     def encode(self) -> bytes:
         """Serialize these dialog profile and rate-limit counts into the body of a cluster frame."""
-        pieces = [len(self.counts).to_bytes(2, "little")]
-        for kind, name, count in self.counts:
-            pieces += [_COUNTS_ENTRY_STRUCT.pack(count, kind, len(name)), name]
+        pieces = [len(self.profile_and_rate_counts).to_bytes(2, "little")]
+        for kind, name, count in self.profile_and_rate_counts:
+            pieces += [_PROFILE_OR_RATE_COUNT_STRUCT.pack(count, kind, len(name)), name]
         return b"".join(pieces)
 
     @classmethod
-    def decode(cls, body: bytes) -> CountsReport:
+    def decode(cls, body: bytes) -> ProfileAndRateCountsReport:
         """Parse the body of the cluster frame in which a peer reports its dialog profile and
         rate-limit counts.
         """
@@ -484,8 +486,8 @@ class CountsReport(NamedTuple):
         offset = 2
         counts = []
         for _ in range(entry_count):
-            count, kind, length = unpack(_COUNTS_ENTRY_STRUCT, body, offset)
-            offset += _COUNTS_ENTRY_STRUCT.size
+            count, kind, length = unpack(_PROFILE_OR_RATE_COUNT_STRUCT, body, offset)
+            offset += _PROFILE_OR_RATE_COUNT_STRUCT.size
             counts.append((kind, read_bytes(body, offset, length), count))
             offset += length
         return cls(tuple(counts))

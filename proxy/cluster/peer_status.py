@@ -15,14 +15,14 @@ UP_TO_DATE_TEXT: Final = "has everything"
 LAG_WARNING_THRESHOLD_MS: Final = 1_000  # below this delay a change counts as in flight, not late
 REPLICATION_STALL_THRESHOLD_MS: Final = 5_000
 # up to this many missing changes are broken down by table
-MAX_CHANGES_TO_ITEMIZE_IN_STATUS: Final = 1_000
+MAX_MISSING_CHANGES_SHOWN_BY_TABLE: Final = 1_000
 RECORD_DISPLAY_NAME_BY_TABLE: Final = {
-    table_ids.LOCATION: "contact",
-    table_ids.DIALOGS: "call",
-    table_ids.GATEWAY_STATES: "gateway",
-    table_ids.SUBSCRIPTIONS: "subscription",
-    table_ids.STORED_REQUESTS: "waiting call",
-    table_ids.SCRIPT_TABLES: "table value",
+    table_ids.LOCATION_TABLE_ID: "contact",
+    table_ids.DIALOGS_TABLE_ID: "call",
+    table_ids.GATEWAY_STATES_TABLE_ID: "gateway",
+    table_ids.SUBSCRIPTIONS_TABLE_ID: "subscription",
+    table_ids.STORED_REQUESTS_TABLE_ID: "waiting call",
+    table_ids.SCRIPT_TABLES_TABLE_ID: "table value",
 }
 
 
@@ -44,12 +44,12 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
         or sender.frames_in_flight >= sender.max_frames_in_flight
     ):
         missing_changes = describe_missing_changes(
-            cluster.replication.backlog, sender.acked_backlog_position
+            cluster.replication.backlog_of_local_changes, sender.acked_backlog_position
         )
         if ack_wait_ms < REPLICATION_STALL_THRESHOLD_MS:
             return f"{missing_changes} behind, catching up"
         return f"{missing_changes} behind, stalled for {ack_wait_ms // 1_000} s"
-    is_synced = peer.last_heartbeat is None or peer.last_heartbeat.has_complete_copy
+    is_synced = peer.last_heartbeat is None or peer.last_heartbeat.has_completed_initial_sync
     return (
         UP_TO_DATE_TEXT
         if sender.is_sending_changes and sender.is_peer_synced and is_synced
@@ -74,7 +74,7 @@ def describe_missing_changes(backlog: ReplicationBacklog, position: int) -> str:
     table, such as "2 contacts, 1 call", or only a total if there are many changes.
     """
     count = backlog.next_change_position - position
-    if count > MAX_CHANGES_TO_ITEMIZE_IN_STATUS or position < backlog.oldest_change_position:
+    if count > MAX_MISSING_CHANGES_SHOWN_BY_TABLE or position < backlog.oldest_change_position:
         return f"{count} changes"
     count_by_table = Counter(table for table, _ in {*backlog.changes_since(position, count)})
     return ", ".join(

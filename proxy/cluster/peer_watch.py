@@ -29,7 +29,7 @@ PEER_CATCH_UP_TIMEOUT_MS: Final = 10_000
 INTERVALS_UNTIL_HEARTBEAT_IS_LATE: Final = 2.5
 REQUIRED_CLOCK_LAG_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
 MAX_CLOCK_LAG_JITTER_MS: Final = 50
-MIN_CLOCK_LAG_TO_CORRECT_MS: Final = 250
+CLOCK_CORRECTION_THRESHOLD_MS: Final = 250
 
 
 class PeerDialogSyncTracker:
@@ -39,11 +39,11 @@ class PeerDialogSyncTracker:
         self.cluster = cluster
         self.lost_peer_wait_ms = lost_peer_wait_ms
         # by peer: the start epoch for which we have all its changes
-        self._caught_up_epoch_by_peer: dict[int, int] = {}
+        self._synced_start_epoch_by_peer: dict[int, int] = {}
         # by peer: when it reconnected, by our clock and by its own
         self._reconnect_times_by_peer: dict[int, tuple[int, int]] = {}
         # the peers that are unreachable, and those that are catching up
-        self._lost_and_returning_peers: tuple[list[int], list[int]] = [], []
+        self._unreachable_and_resyncing_peers: tuple[list[int], list[int]] = [], []
         self._lost_peer_wait_ends_at = 0
         # SIP message count when all peers were lost; None once another message has arrived
         self._sip_message_count_at_peer_loss: int | None = None
@@ -102,9 +102,9 @@ class PeerDialogSyncTracker:
             for link in links
             if link.next_hop_node_id and not self._is_caught_up_with_peer(link)
         ]
-        if (unreachable, catching_up) != self._lost_and_returning_peers:
+        if (unreachable, catching_up) != self._unreachable_and_resyncing_peers:
             is_isolated = not any(link.next_hop_node_id for link in links)
-            self._lost_and_returning_peers = unreachable, catching_up
+            self._unreachable_and_resyncing_peers = unreachable, catching_up
             self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
             self._sip_message_count_at_peer_loss = (
                 sip_messages if is_isolated and unreachable else None
@@ -121,7 +121,7 @@ class PeerDialogSyncTracker:
         is_following = link.receiver.state == LinkState.FOLLOWING
         return (
             is_following
-            and self._caught_up_epoch_by_peer.get(link.peer_node_id)
+            and self._synced_start_epoch_by_peer.get(link.peer_node_id)
             == link.receiver.peer_start_epoch
         )
 
@@ -138,7 +138,7 @@ class PeerDialogSyncTracker:
         """
         if self._is_caught_up_with_peer(link):
             return
-        self._caught_up_epoch_by_peer.pop(link.peer_node_id, None)
+        self._synced_start_epoch_by_peer.pop(link.peer_node_id, None)
         if link.receiver.state != LinkState.FOLLOWING:
             self._reconnect_times_by_peer.pop(link.peer_node_id, None)
             return
@@ -153,10 +153,10 @@ class PeerDialogSyncTracker:
             and last_heartbeat.fully_replicated_until_ms >= peer_since
         )
         if is_confirmed or now - reconnected_at >= PEER_CATCH_UP_TIMEOUT_MS:
-            self._caught_up_epoch_by_peer[link.peer_node_id] = link.receiver.peer_start_epoch
+            self._synced_start_epoch_by_peer[link.peer_node_id] = link.receiver.peer_start_epoch
             del self._reconnect_times_by_peer[link.peer_node_id]
 
-    def steady_clock_lag_ms(self, sharing_tag: str, now: int) -> int:
+    def dialog_clock_correction_ms(self, sharing_tag: str, now: int) -> int:
         """Return how many ms to add to this node's steady clock so that it matches that of the
         cluster's reference node. The result is negative if this node is ahead.
 
@@ -172,13 +172,20 @@ class PeerDialogSyncTracker:
         if sharing_tag in cluster.sharing_tags.names:
             leader = cluster.sharing_tags.get(sharing_tag).active_node
         peer = membership.peers[leader] if leader in live_nodes else None
-        if peer is None or peer.last_heartbeat is None or not cluster.steady_clock_base_ms:
+        if (
+            peer is None
+            or peer.last_heartbeat is None
+            or not cluster.dialog_clock_minus_monotonic_ms
+        ):
             self._clock_lag_samples.clear()
             return 0
         peer_clock_ms = peer.last_heartbeat.steady_clock_ms or min(
             peer.last_heartbeat.wall_clock_ms, MAX_STEADY_CLOCK_MS
         )
-        sample = peer.last_seen_at, peer_clock_ms - peer.last_seen_at - cluster.steady_clock_base_ms
+        sample = (
+            peer.last_seen_at,
+            peer_clock_ms - peer.last_seen_at - cluster.dialog_clock_minus_monotonic_ms,
+        )
         if sample not in self._clock_lag_samples:
             self._clock_lag_samples.append(sample)
         lags = [lag for _, lag in self._clock_lag_samples]
@@ -186,7 +193,7 @@ class PeerDialogSyncTracker:
             len(lags) == REQUIRED_CLOCK_LAG_SAMPLES
             and max(lags) - min(lags) <= MAX_CLOCK_LAG_JITTER_MS
         )
-        if not is_stable or abs(max(lags)) < MIN_CLOCK_LAG_TO_CORRECT_MS:
+        if not is_stable or abs(max(lags)) < CLOCK_CORRECTION_THRESHOLD_MS:
             return 0
         self._clock_lag_samples.clear()
         return max(lags)  # the sample with the shortest network delay

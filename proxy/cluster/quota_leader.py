@@ -33,7 +33,9 @@ class GatewayUsage(NamedTuple):
     max_calls: int
     active_calls: int  # active calls that this node routed to the gateway
     rejected_calls: int = 0  # calls that found no free channel since the last poll
-    calls_of_departed_nodes: int = 0  # calls still active that were routed by nodes that are gone
+    active_calls_of_down_nodes: int = (
+        0  # calls still active that were routed by nodes that are gone
+    )
 
 
 @dataclass(slots=True)
@@ -83,7 +85,7 @@ class PeerQuotaState:
         ignored if it refers to an older quota assignment than the stored entry does.
         """
         self.leader_node_id = message.leader_node_id
-        self.leader_start_epoch = message.leader_start_epoch
+        self.leader_start_epoch = message.leader_process_start_epoch
         self.gateway_count = max(self.gateway_count, message.gateway_count)
         for gateway in message.gateway_reports:
             previous = self.report_by_gateway.get(gateway.gateway_name)
@@ -211,7 +213,7 @@ class QuotaAllocator:
         if not reports:
             return {}
         limit = min(report.max_calls for report in reports.values())
-        channels = limit - max(report.calls_of_departed_nodes for report in reports.values())
+        channels = limit - max(report.active_calls_of_down_nodes for report in reports.values())
         channels -= sum(
             self.quota_state_by_peer[peer].reserved_channels(gateway_name)
             for peer in peer_groups.unreachable_peers

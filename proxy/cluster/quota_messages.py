@@ -29,10 +29,10 @@ from proxy.cluster.quota_division import ChannelDemand
 from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
 
-_QUOTA_REPORT_HEADER = Struct("<HQIHH")
-_QUOTA_REPORT_ENTRY = Struct("<IIIIIIB")
-_QUOTA_ASSIGNMENT_HEADER = Struct("<IH")
-_QUOTA_ASSIGNMENT_ENTRY = Struct("<IIB")
+_QUOTA_REPORT_HEADER_STRUCT = Struct("<HQIHH")
+_QUOTA_REPORT_ENTRY_STRUCT = Struct("<IIIIIIB")
+_QUOTA_ASSIGNMENT_HEADER_STRUCT = Struct("<IH")
+_QUOTA_ASSIGNMENT_ENTRY_STRUCT = Struct("<IIB")
 
 
 class GatewayQuotaReport(NamedTuple):
@@ -44,7 +44,7 @@ class GatewayQuotaReport(NamedTuple):
     last_assignment_serial: int  # serial number of the last assignment applied
     max_calls: int  # the gateway's total call limit, as the node knows it
     channel_demand: ChannelDemand
-    calls_of_departed_nodes: int  # calls still active that were routed by nodes that are gone
+    active_calls_of_down_nodes: int  # calls still active that were routed by nodes that are gone
 
 
 class QuotaReportMessage(NamedTuple):
@@ -54,17 +54,19 @@ class QuotaReportMessage(NamedTuple):
     """
 
     leader_node_id: int  # 0 if none
-    leader_start_epoch: int
-    quota_session_id: int  # incremented each time the sender chooses a leader
+    leader_process_start_epoch: int
+    leader_choice_serial: int  # incremented each time the sender chooses a leader
     gateway_count: int  # number of gateways for which the sender has a quota
     gateway_reports: tuple[GatewayQuotaReport, ...]
 
     def encode(self) -> bytes:
         """Serialize this report of gateway quotas and usage into the body of a cluster frame."""
-        pieces = [_QUOTA_REPORT_HEADER.pack(*self[:4], len(self.gateway_reports))]
+        pieces = [_QUOTA_REPORT_HEADER_STRUCT.pack(*self[:4], len(self.gateway_reports))]
         for name, serial, limit, channel_demand, orphaned in self.gateway_reports:
             pieces += [
-                _QUOTA_REPORT_ENTRY.pack(serial, limit, *channel_demand, orphaned, len(name)),
+                _QUOTA_REPORT_ENTRY_STRUCT.pack(
+                    serial, limit, *channel_demand, orphaned, len(name)
+                ),
                 name,
             ]
         return b"".join(pieces)
@@ -72,16 +74,16 @@ class QuotaReportMessage(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> QuotaReportMessage:
         """Parse the body of a gateway quota report (a QUOTA_REPORT frame)."""
-        leader, leader_epoch, session, total, number = unpack(_QUOTA_REPORT_HEADER, body, 0)
+        leader, leader_epoch, session, total, number = unpack(_QUOTA_REPORT_HEADER_STRUCT, body, 0)
         if number > bounds.MAX_CLUSTER_COUNTERS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of gateway quotas: {number}")
-        offset = _QUOTA_REPORT_HEADER.size
+        offset = _QUOTA_REPORT_HEADER_STRUCT.size
         reports = []
         for _ in range(number):
             serial, limit, quota, calls, rejected, orphaned, size = unpack(
-                _QUOTA_REPORT_ENTRY, body, offset
+                _QUOTA_REPORT_ENTRY_STRUCT, body, offset
             )
-            offset += _QUOTA_REPORT_ENTRY.size
+            offset += _QUOTA_REPORT_ENTRY_STRUCT.size
             channel_demand = ChannelDemand(quota, calls, rejected)
             reports.append(
                 GatewayQuotaReport(
@@ -110,27 +112,29 @@ class QuotaAssignmentMessage(NamedTuple):
     leader.
     """
 
-    quota_session_id: int
+    leader_choice_serial: int
     assignments: tuple[QuotaAssignment, ...]
 
     def encode(self) -> bytes:
         """Serialize these gateway quota assignments into the body of a cluster frame."""
-        pieces = [_QUOTA_ASSIGNMENT_HEADER.pack(self.quota_session_id, len(self.assignments))]
+        pieces = [
+            _QUOTA_ASSIGNMENT_HEADER_STRUCT.pack(self.leader_choice_serial, len(self.assignments))
+        ]
         for name, serial, quota in self.assignments:
-            pieces += [_QUOTA_ASSIGNMENT_ENTRY.pack(serial, quota, len(name)), name]
+            pieces += [_QUOTA_ASSIGNMENT_ENTRY_STRUCT.pack(serial, quota, len(name)), name]
         return b"".join(pieces)
 
     @classmethod
     def decode(cls, body: bytes) -> QuotaAssignmentMessage:
         """Parse the body of a gateway quota assignment (a QUOTA_ASSIGNMENT frame)."""
-        session, entry_count = unpack(_QUOTA_ASSIGNMENT_HEADER, body, 0)
+        session, entry_count = unpack(_QUOTA_ASSIGNMENT_HEADER_STRUCT, body, 0)
         if entry_count > bounds.MAX_CLUSTER_COUNTERS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of quota assignments: {entry_count}")
-        offset = _QUOTA_ASSIGNMENT_HEADER.size
+        offset = _QUOTA_ASSIGNMENT_HEADER_STRUCT.size
         assignments = []
         for _ in range(entry_count):
-            serial, quota, size = unpack(_QUOTA_ASSIGNMENT_ENTRY, body, offset)
-            offset += _QUOTA_ASSIGNMENT_ENTRY.size
+            serial, quota, size = unpack(_QUOTA_ASSIGNMENT_ENTRY_STRUCT, body, offset)
+            offset += _QUOTA_ASSIGNMENT_ENTRY_STRUCT.size
             assignments.append(QuotaAssignment(read_bytes(body, offset, size), serial, quota))
             offset += size
         return cls(session, tuple(assignments))

@@ -6,7 +6,7 @@ report their usage and demand, and change their quotas only when the leader assi
 - **No channel is assigned twice.** The leader adds up the channels that all nodes may
   hold, and assigns only the remainder. It assigns nothing while a reachable node has
   no leader or a different leader.
-- **An unreachable node keeps its quota** for `ClusterTimers.quota_lease_ms` (the
+- **An unreachable node keeps its quota** for `ClusterTimers.gateway_quota_lease_ms` (the
   lease). So does a node that has lost its leader. During the lease, the two halves of
   a split cluster never exceed the limit together. Afterwards each half considers the
   other dead and reclaims its channels, except those of calls known to be active.
@@ -76,21 +76,21 @@ class QuotaCoordinator:
         settings: ClusterProtocolSettings,
         outbox: ClusterOutbox,
         link_by_peer: dict[int, PeerLink],
-        channel_counters: ChannelCounters | None,
+        gateway_call_counters: ChannelCounters | None,
     ) -> None:
         self.settings = settings
         self.outbox = outbox
         self.link_by_peer = link_by_peer
-        self.channel_counters = channel_counters
+        self.gateway_call_counters = gateway_call_counters
         self.leader_node_id = NO_LEADER
         self.local_quotas: dict[bytes, LocalGatewayQuota] = {}
         self.next_tick_at = -1
         self.allocator = QuotaAllocator(settings.node, outbox, link_by_peer)
         self._quota_state_by_peer = self.allocator.quota_state_by_peer
-        self._leader_start_epoch = 0  # the leader's epoch
-        self._quota_session_id = 0
+        self._leader_run_id = 0  # the leader's epoch
+        self._session_id_with_leader = 0
         self._started_at = -1
-        self._next_full_report_at = -1  # when the next full report is due
+        self._next_full_usage_report_at = -1  # when the next full report is due
         self._last_reachable_at_by_peer: dict[int, int] = {}  # when each peer was last reachable
         self._stopped_peers: set[int] = set()  # peers that announced that they accept no more calls
 
@@ -103,9 +103,9 @@ class QuotaCoordinator:
         self.next_tick_at = now + (
             FAST_USAGE_POLL_INTERVAL_MS
             if len(self.local_quotas) <= MAX_GATEWAYS_FOR_FAST_POLLING
-            else self.settings.timers.counts_report_interval_ms
+            else self.settings.timers.changed_limit_counts_interval_ms
         )
-        if self.channel_counters is None:
+        if self.gateway_call_counters is None:
             return
         if self._started_at < 0:
             self._started_at = now
@@ -113,11 +113,13 @@ class QuotaCoordinator:
             (peer, now) for peer, link in self.link_by_peer.items() if link.next_hop_node_id
         )
         self._elect_leader(now)
-        if not self._poll_gateway_usage(self.channel_counters, now):
+        if not self._poll_gateway_usage(self.gateway_call_counters, now):
             return
-        is_full_report = now >= self._next_full_report_at
+        is_full_report = now >= self._next_full_usage_report_at
         if is_full_report:
-            self._next_full_report_at = now + self.settings.timers.quota_report_interval_ms
+            self._next_full_usage_report_at = (
+                now + self.settings.timers.gateway_quota_report_interval_ms
+            )
         if self.leader_node_id == self.settings.node:
             self._assign_quotas(
                 {
@@ -157,10 +159,10 @@ class QuotaCoordinator:
 
     def _apply_quota(self, gateway_name: bytes, local_quota: LocalGatewayQuota, quota: int) -> None:
         """Set this node's share of one gateway's concurrent call limit."""
-        assert self.channel_counters is not None
+        assert self.gateway_call_counters is not None
         local_quota.quota = quota
         local_quota.gateway_usage = local_quota.gateway_usage._replace(
-            active_calls=self.channel_counters.set_quota(gateway_name, quota), rejected_calls=0
+            active_calls=self.gateway_call_counters.set_quota(gateway_name, quota), rejected_calls=0
         )
         local_quota.needs_report_to_leader = True
 
@@ -202,7 +204,7 @@ class QuotaCoordinator:
         if link is None or self._can_reclaim_peer_quota(self.leader_node_id, now):
             return True
         # the leader has restarted and lost our state
-        if link.receiver.peer_start_epoch != self._leader_start_epoch:
+        if link.receiver.peer_start_epoch != self._leader_run_id:
             return True
         # None if it was disabled and enabled again
         leader_state = self._quota_state_by_peer.get(self.leader_node_id)
@@ -226,13 +228,13 @@ class QuotaCoordinator:
     def _set_leader(self, leader: int) -> None:
         is_leader = leader == self.settings.node
         self.leader_node_id = leader
-        self._leader_start_epoch = (
+        self._leader_run_id = (
             self.outbox.node_start_epoch
             if is_leader
             else self.link_by_peer[leader].receiver.peer_start_epoch
         )
-        self._quota_session_id += 1
-        self._next_full_report_at = -1
+        self._session_id_with_leader += 1
+        self._next_full_usage_report_at = -1
         for local_quota in self.local_quotas.values():
             local_quota.last_assignment_serial = 0
         self.outbox.log_event("gateway quota leader changed", f"node {leader} assigns the quotas")
@@ -248,7 +250,7 @@ class QuotaCoordinator:
         unreachable_ms = now - self._last_reachable_at_by_peer.get(peer, self._started_at)
         return (
             not self.link_by_peer[peer].next_hop_node_id
-            and unreachable_ms >= self.settings.timers.quota_lease_ms
+            and unreachable_ms >= self.settings.timers.gateway_quota_lease_ms
         )
 
     def _assign_quotas(self, gateway_names: Iterable[bytes], now: int) -> None:
@@ -260,9 +262,7 @@ class QuotaCoordinator:
             peer = self._quota_state_by_peer.get(node_id)
             if link.supports_gateway_quotas is False or self._can_reclaim_peer_quota(node_id, now):
                 continue
-            if peer is not None and peer.follows_leader(
-                self.leader_node_id, self._leader_start_epoch
-            ):
+            if peer is not None and peer.follows_leader(self.leader_node_id, self._leader_run_id):
                 (
                     peer_groups.reachable_peers
                     if link.next_hop_node_id
@@ -306,7 +306,7 @@ class QuotaCoordinator:
         entries = tuple(self.local_quotas[name].to_report(name) for name in gateway_names)
         total = len(self.local_quotas) if link.peer_node_id == self.leader_node_id else 0
         message = QuotaReportMessage(
-            self.leader_node_id, self._leader_start_epoch, self._quota_session_id, total, entries
+            self.leader_node_id, self._leader_run_id, self._session_id_with_leader, total, entries
         )
         self.outbox.send_frame(link, FrameKind.QUOTA_REPORT, 0, message.encode())
 
@@ -317,11 +317,11 @@ class QuotaCoordinator:
         """
         message = QuotaReportMessage.decode(frame.body)
         peer_state = self._quota_state_by_peer.get(link.peer_node_id)
-        if peer_state is not None and message.quota_session_id < peer_state.quota_session_id:
+        if peer_state is not None and message.leader_choice_serial < peer_state.quota_session_id:
             return
-        if peer_state is None or message.quota_session_id > peer_state.quota_session_id:
+        if peer_state is None or message.leader_choice_serial > peer_state.quota_session_id:
             peer_state = self._quota_state_by_peer[link.peer_node_id] = PeerQuotaState(
-                message.quota_session_id
+                message.leader_choice_serial
             )
         peer_state.on_report(message)
         if self.leader_node_id == message.leader_node_id == self.settings.node:
@@ -334,9 +334,9 @@ class QuotaCoordinator:
         message = QuotaAssignmentMessage.decode(frame.body)
         is_leader = (link.peer_node_id, frame.sender_start_epoch) == (
             self.leader_node_id,
-            self._leader_start_epoch,
+            self._leader_run_id,
         )
-        if not is_leader or message.quota_session_id != self._quota_session_id:
+        if not is_leader or message.leader_choice_serial != self._session_id_with_leader:
             return
         for assignment in message.assignments:
             local_quota = self.local_quotas.get(assignment.gateway_name)

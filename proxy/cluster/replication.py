@@ -29,13 +29,13 @@ from proxy.cluster.messages import (
 )
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.cluster.store import CHANGES_LOST_SENTINEL, ExpiryCutoffs, ReplicatedTables
-from proxy.errors import BadClusterFrame, LockTimeout, ReplicationDeltaBaseMissing, TableFull
+from proxy.errors import BadClusterFrame, LockTimeout, RecordVersionForDeltaMissing, TableFull
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import RecordCodec
 
 MAX_CHANGES_PER_READ = 4_096
-RECORDS_PER_CHECKSUM_SCAN = 1_024
+RECORDS_PER_CHECKSUM_SCAN_STEP = 1_024
 MAX_BACKLOG_TIMESTAMPS = 4_096
 # result of `Replication.apply_records` for a delta record whose static part is missing
 FULL_RECORD_NEEDED = -1
@@ -54,35 +54,39 @@ class Replication:
     def __init__(
         self,
         settings: ClusterProtocolSettings,
-        store: ReplicatedTables,
+        replicated_tables: ReplicatedTables,
         version_clock: HybridClock,
-        outbox: ClusterOutbox,
+        frame_and_log_outbox: ClusterOutbox,
         membership: Membership,
         link_by_peer: dict[int, PeerLink],
     ) -> None:
         self.settings = settings
-        self.store = store
+        self.replicated_tables = replicated_tables
         self.version_clock = version_clock
-        self.outbox = outbox
+        self.frame_and_log_outbox = frame_and_log_outbox
         self.membership = membership
         self.link_by_peer = link_by_peer
-        self.record_checksums = AntiEntropyDigests()
-        self.backlog = ReplicationBacklog(settings.backlog_capacity)
+        self.checksums_of_records = AntiEntropyDigests()
+        self.backlog_of_local_changes = ReplicationBacklog(settings.backlog_capacity)
         self.disabled_tables: set[int] = set()  # tables disabled by an operator
         # optional tables that a reachable node does not support
-        self.unsupported_tables: set[int] = set()
+        self.tables_unsupported_by_peers: set[int] = set()
         # if True, tombstones are dropped as soon as every node has them
         self.is_low_on_table_space = False
         self.checksum_scan_cursor = 0  # next scan cursor, or -1 when the scan is complete
         self.are_checksums_current = False  # True if the checksums include every local change
         self.fully_replicated_until_ms = 0
         # (backlog position, wall clock time)
-        self._backlog_position_times: deque[tuple[int, int]] = deque(maxlen=MAX_BACKLOG_TIMESTAMPS)
+        self._backlog_positions_with_wall_ms: deque[tuple[int, int]] = deque(
+            maxlen=MAX_BACKLOG_TIMESTAMPS
+        )
         self.change_encoder = ChangeEncoder(
-            self.record_checksums, store.codecs, self.disabled_tables
+            self.checksums_of_records,
+            replicated_tables.record_codec_by_table_id,
+            self.disabled_tables,
         )
         self._encoded_batch_cache: dict[tuple[int, bool], EncodedChangeBatch] = {}
-        self.supports_gateway_quotas = False  # takes part in gateway channel quotas
+        self.this_node_supports_gateway_quotas = False  # takes part in gateway channel quotas
         self._last_hello_id = 0
 
     # -- local changes -----------------------------------------------------------------------------
@@ -100,7 +104,7 @@ class Replication:
         if self.checksum_scan_cursor >= 0:
             self._scan_records_into_checksums()
         self._encoded_batch_cache.clear()
-        has_more = self._read_changes(now)
+        has_more = self._read_local_changes_into_backlog(now)
         self.are_checksums_current = not has_more and self.is_checksum_scan_complete
         self._update_fully_replicated_time(wall_ms)
         for link in self.link_by_peer.values():
@@ -112,16 +116,18 @@ class Replication:
 
         A full scan is needed at startup and after local changes were missed.
         """
-        records, cursor = self.store.scan_records(
-            self.checksum_scan_cursor, RECORDS_PER_CHECKSUM_SCAN
+        records, cursor = self.replicated_tables.scan_records(
+            self.checksum_scan_cursor, RECORDS_PER_CHECKSUM_SCAN_STEP
         )
-        self.record_checksums.update_records(self.store.codecs, records)
+        self.checksums_of_records.update_records(
+            self.replicated_tables.record_codec_by_table_id, records
+        )
         self.checksum_scan_cursor = cursor if cursor else -1
 
     def negotiate_optional_tables(self, now: int) -> None:
         """Stop replicating the tables that a reachable peer's software version does not support."""
         tables_by_peer = [
-            link.supported_optional_tables
+            link.optional_tables_supported_by_peer
             for link in self.link_by_peer.values()
             if link.next_hop_node_id
         ]
@@ -133,10 +139,10 @@ class Replication:
                 for peer_tables in tables_by_peer
             )
         }
-        if unsupported == self.unsupported_tables:
+        if unsupported == self.tables_unsupported_by_peers:
             return
-        self.unsupported_tables = unsupported
-        self.store.exclude_tables(unsupported)
+        self.tables_unsupported_by_peers = unsupported
+        self.replicated_tables.exclude_tables(unsupported)
         self._restart_checksum_scan()
         self.schedule_resync(now)
 
@@ -147,24 +153,26 @@ class Replication:
             link.receiver.next_resync_at = now
 
     def _restart_checksum_scan(self) -> None:
-        self.record_checksums.clear()
+        self.checksums_of_records.clear()
         self.checksum_scan_cursor = 0
-        self.backlog.mark_changes_lost()
+        self.backlog_of_local_changes.mark_changes_lost()
 
-    def _read_changes(self, now: int) -> bool:
+    def _read_local_changes_into_backlog(self, now: int) -> bool:
         encoder = self.change_encoder
-        encoder.begin_collecting_changes(self.backlog.next_change_position)
-        change_count = self.store.read_changes(MAX_CHANGES_PER_READ, now, encoder)
+        encoder.begin_collecting_changes(self.backlog_of_local_changes.next_change_position)
+        change_count = self.replicated_tables.read_changes(MAX_CHANGES_PER_READ, now, encoder)
         if change_count == CHANGES_LOST_SENTINEL:
-            self.outbox.log_event(
+            self.frame_and_log_outbox.log_event(
                 "changes lost", "the change ring was overrun: comparing everything"
             )
-            self.outbox.counters["overruns"] += 1
+            self.frame_and_log_outbox.counters["overruns"] += 1
             self._restart_checksum_scan()
-            encoder.begin_collecting_changes(self.backlog.next_change_position)
+            encoder.begin_collecting_changes(self.backlog_of_local_changes.next_change_position)
             return True
         if encoder.change_count:
-            self.backlog.extend(encoder.finish_collecting_changes(), encoder.change_count)
+            self.backlog_of_local_changes.extend(
+                encoder.finish_collecting_changes(), encoder.change_count
+            )
         return change_count >= MAX_CHANGES_PER_READ
 
     def _send_change_batches(self, link: PeerLink, now: int) -> bool:
@@ -174,18 +182,20 @@ class Replication:
         sender = link.sender
         if sender.check_retransmit_timeout(now) and link.next_hop_node_id:
             sender.rewind_for_retransmit(sender.acked_backlog_position, now)
-            self.outbox.counters["resends"] += 1
+            self.frame_and_log_outbox.counters["resends"] += 1
         frames = 0
-        while link.next_hop_node_id and sender.may_send(self.backlog.next_change_position):
-            if sender.sent_backlog_position < self.backlog.oldest_change_position:
-                self._skip_to_newest_change(link, now)
+        while link.next_hop_node_id and sender.may_send(
+            self.backlog_of_local_changes.next_change_position
+        ):
+            if sender.sent_backlog_position < self.backlog_of_local_changes.oldest_change_position:
+                self._skip_unsent_changes_for_peer(link, now)
                 return True
             if frames == 8:
                 return True  # yield to the bus and the other peers
             end_position, body, body_crc, _, _ = self._get_change_batch(
                 sender.sent_backlog_position, sender.is_peer_synced
             )
-            self.outbox.send_frame(link, FrameKind.DATA, end_position, body, body_crc)
+            self.frame_and_log_outbox.send_frame(link, FrameKind.DATA, end_position, body, body_crc)
             sender.on_frame_sent(end_position, now)
             frames += 1
         return False
@@ -194,27 +204,27 @@ class Replication:
         """Return True if some peer has not been sent all local record changes, and its limit of
         unacknowledged frames allows another frame.
         """
-        head = self.backlog.next_change_position
+        head = self.backlog_of_local_changes.next_change_position
         return any(
             link.next_hop_node_id and link.sender.may_send(head)
             for link in self.link_by_peer.values()
         )
 
-    def _skip_to_newest_change(self, link: PeerLink, now: int) -> None:
+    def _skip_unsent_changes_for_peer(self, link: PeerLink, now: int) -> None:
         """Make replication to a peer continue from this node's newest record change, skipping the
         older unsent ones.
 
         The peer is told the new position with an unsolicited WELCOME frame. If it was behind, it
         must fetch the skipped changes with a snapshot.
         """
-        link.sender.start_sending(self.backlog.next_change_position, now)
-        self.outbox.send_frame(
+        link.sender.start_sending(self.backlog_of_local_changes.next_change_position, now)
+        self.frame_and_log_outbox.send_frame(
             link,
             FrameKind.WELCOME,
             0,
-            Welcome(0, self.backlog.next_change_position, False).encode(),
+            Welcome(0, self.backlog_of_local_changes.next_change_position, False).encode(),
         )
-        self.outbox.counters["skips"] += 1
+        self.frame_and_log_outbox.counters["skips"] += 1
 
     def _get_change_batch(self, start_position: int, allow_deltas: bool) -> EncodedChangeBatch:
         """Return a batch of the local changes that follow the backlog position `start_position`.
@@ -229,8 +239,8 @@ class Replication:
             if batch is None:
                 batch = self._build_full_record_batch(start_position, allow_deltas)
             self._encoded_batch_cache[start_position, allow_deltas] = batch
-            self.outbox.counters["records"] += batch[3]
-            self.outbox.counters["briefs"] += batch[4]
+            self.frame_and_log_outbox.counters["records"] += batch[3]
+            self.frame_and_log_outbox.counters["briefs"] += batch[4]
         return batch
 
     def _build_full_record_batch(
@@ -243,19 +253,24 @@ class Replication:
         loop iteration begin.
         """
         limit = MAX_REPLICATION_BATCH_RECORDS
-        if stop_at_encoded_batches and start_position < self.change_encoder.first_backlog_position:
+        if (
+            stop_at_encoded_batches
+            and start_position < self.change_encoder.backlog_position_of_first_change
+        ):
             # the batches of this iteration start at this position
-            limit = min(limit, self.change_encoder.first_backlog_position - start_position)
+            limit = min(
+                limit, self.change_encoder.backlog_position_of_first_change - start_position
+            )
         records: dict[BacklogEntry, bytes] = {}
         end_position = start_position
         size = 0
-        for entry in self.backlog.changes_since(start_position, limit):
+        for entry in self.backlog_of_local_changes.changes_since(start_position, limit):
             end_position += 1
             table, key = entry
             body = (
                 None
                 if entry in records or table in self.disabled_tables
-                else self.store.read_record(*entry)
+                else self.replicated_tables.read_record(*entry)
             )
             if body is not None:
                 records[entry] = body
@@ -271,9 +286,12 @@ class Replication:
         # ACKs do not cover the changes of a disabled table
         if not self.are_checksums_current or self.disabled_tables:
             return
-        head = self.backlog.next_change_position
-        if not self._backlog_position_times or self._backlog_position_times[-1][0] < head:
-            self._backlog_position_times.append((head, wall_ms))
+        head = self.backlog_of_local_changes.next_change_position
+        if (
+            not self._backlog_positions_with_wall_ms
+            or self._backlog_positions_with_wall_ms[-1][0] < head
+        ):
+            self._backlog_positions_with_wall_ms.append((head, wall_ms))
         links = self.link_by_peer.values()
         if not all(link.sender.is_sending_changes and link.sender.is_peer_synced for link in links):
             return
@@ -282,13 +300,13 @@ class Replication:
             self.fully_replicated_until_ms = max(self.fully_replicated_until_ms, wall_ms)
             return
         while (
-            len(self._backlog_position_times) > 1
-            and self._backlog_position_times[1][0] <= min_acked
+            len(self._backlog_positions_with_wall_ms) > 1
+            and self._backlog_positions_with_wall_ms[1][0] <= min_acked
         ):
-            self._backlog_position_times.popleft()
-        if self._backlog_position_times[0][0] <= min_acked:
+            self._backlog_positions_with_wall_ms.popleft()
+        if self._backlog_positions_with_wall_ms[0][0] <= min_acked:
             self.fully_replicated_until_ms = max(
-                self.fully_replicated_until_ms, self._backlog_position_times[0][1]
+                self.fully_replicated_until_ms, self._backlog_positions_with_wall_ms[0][1]
             )
 
     # -- handshake ---------------------------------------------------------------------------------
@@ -312,10 +330,10 @@ class Replication:
             *resume_point,
             tables,
             fingerprint,
-            supports_gateway_quotas=self.supports_gateway_quotas,
+            supports_gateway_quotas=self.this_node_supports_gateway_quotas,
             optional_tables=optional_tables,
         )
-        self.outbox.send_frame(link, FrameKind.HELLO, 0, hello.encode())
+        self.frame_and_log_outbox.send_frame(link, FrameKind.HELLO, 0, hello.encode())
 
     def resend_welcome_frame(self, link: PeerLink, now: int) -> None:
         """Resend the WELCOME frame to a peer periodically until the peer acknowledges it.
@@ -330,14 +348,14 @@ class Replication:
         sender = link.sender
         if sender.is_sending_changes and (
             sender.is_peer_synced
-            or sender.acked_backlog_position < self.backlog.next_change_position
+            or sender.acked_backlog_position < self.backlog_of_local_changes.next_change_position
         ):
             return
         since = sender.last_progress_at if sender.is_sending_changes else link.hello_wait_started_at
         if now - since >= 2 * self.settings.timers.hello_retry_ms:
             link.hello_wait_started_at = now
-            self._skip_to_newest_change(link, now)
-            self.outbox.counters["reminders"] += 1
+            self._skip_unsent_changes_for_peer(link, now)
+            self.frame_and_log_outbox.counters["reminders"] += 1
 
     def on_hello(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Handle a peer's HELLO frame, which subscribes to this node's record changes.
@@ -349,15 +367,15 @@ class Replication:
         link.hello_wait_started_at = now
         link.supports_opensips_dialog_ids = hello.supports_opensips_dialog_ids
         link.supports_gateway_quotas = hello.supports_gateway_quotas
-        link.supported_optional_tables = hello.optional_tables
+        link.optional_tables_supported_by_peer = hello.optional_tables
         self.negotiate_optional_tables(now)
         link.replication_stall_reason = self._incompatibility_reason(hello)
         if link.replication_stall_reason:
             self._reject_hello(link, now)
             return
-        backlog = self.backlog
+        backlog = self.backlog_of_local_changes
         is_resumed = (
-            hello.recipient_start_epoch == self.outbox.node_start_epoch
+            hello.epoch_of_received_changes == self.frame_and_log_outbox.node_start_epoch
             and backlog.oldest_change_position
             <= hello.received_change_position
             <= backlog.next_change_position
@@ -365,7 +383,7 @@ class Replication:
         start = hello.received_change_position if is_resumed else backlog.next_change_position
         link.sender.start_sending(start, now)
         welcome = Welcome(hello.hello_id, start, is_resumed)
-        self.outbox.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
+        self.frame_and_log_outbox.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
 
     def _incompatibility_reason(self, hello: Hello) -> str:
         """Return why the peer that sent this HELLO frame cannot replicate with this node, or "" if
@@ -387,11 +405,11 @@ class Replication:
         The peer's HELLO frame gets no response. The peer detects the same mismatch, so both nodes
         stay unsynced.
         """
-        self.outbox.counters["hellos_refused"] += 1
+        self.frame_and_log_outbox.counters["hellos_refused"] += 1
         link.sender.stop_sending()
         if now - link.hello_rejection_logged_at >= REJECTED_PEER_LOG_INTERVAL_MS:
             link.hello_rejection_logged_at = now
-            self.outbox.log_event(
+            self.frame_and_log_outbox.log_event(
                 "node rejected", f"node {link.peer_node_id}: {link.replication_stall_reason}"
             )
 
@@ -405,15 +423,15 @@ class Replication:
         if welcome.hello_id == 0:
             if (
                 receiver.accepts_changes
-                and welcome.first_change_position > receiver.applied_change_position
+                and welcome.change_stream_start_position > receiver.applied_change_position
             ):
-                receiver.applied_change_position = welcome.first_change_position
+                receiver.applied_change_position = welcome.change_stream_start_position
                 receiver.next_resync_at = now
                 receiver.handle_event(LinkEvent.CHANGES_MISSED)
-                self.outbox.counters["skipped"] += 1
+                self.frame_and_log_outbox.counters["skipped"] += 1
             elif (
                 receiver.accepts_changes
-                and welcome.first_change_position == receiver.applied_change_position
+                and welcome.change_stream_start_position == receiver.applied_change_position
             ):
                 link.is_ack_pending = True  # nothing is missing
             return
@@ -423,7 +441,7 @@ class Replication:
             receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
             receiver.handle_event(LinkEvent.REPLICATION_RESUMED)
         else:
-            receiver.applied_change_position = welcome.first_change_position
+            receiver.applied_change_position = welcome.change_stream_start_position
             receiver.next_resync_at = now
             receiver.handle_event(LinkEvent.REPLICATION_NOT_RESUMED)
         link.is_ack_pending = True
@@ -445,10 +463,10 @@ class Replication:
         applied = self.apply_records(link, records, wall_ms) if verdict > 0 else 0
         if verdict < 0 or applied == FULL_RECORD_NEEDED:
             link.needs_retransmission = True
-            self.outbox.counters["gaps" if verdict < 0 else "incomplete"] += 1
+            self.frame_and_log_outbox.counters["gaps" if verdict < 0 else "incomplete"] += 1
         elif verdict > 0:
             if not applied:
-                if receiver.version_rejected_for_clock_skew:
+                if receiver.rejected_future_record_version:
                     return  # no ACK, so the peer retransmits it
                 receiver.handle_event(LinkEvent.CHANGES_MISSED)
                 receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
@@ -459,7 +477,7 @@ class Replication:
         """Validate the records received from a peer before any is stored; raise `BadClusterFrame`
         if one is malformed.
         """
-        codecs = self.store.codecs
+        codecs = self.replicated_tables.record_codec_by_table_id
         for table, key, body in records:
             codec = codecs.get(table)
             if codec is None or not codec.is_valid_key(key) or not codec.is_valid_body(body):
@@ -472,46 +490,52 @@ class Replication:
         record could not be applied. Return `FULL_RECORD_NEEDED` if the peer sent only the changed
         part of a record and the whole record is needed.
         """
-        codecs = self.store.codecs
+        codecs = self.replicated_tables.record_codec_by_table_id
         for table, _, body in records:
             codec = codecs[table]
-            version = codec.highest_version(body)
+            version = codec.highest_replication_version(body)
             if not self.version_clock.observe_peer_version(
                 version, wall_ms
             ) and not self._is_clock_lead_allowed(link, version, wall_ms):
                 self._reject_future_record_version(link, version, wall_ms)
                 return 0
-        if link.receiver.version_rejected_for_clock_skew:
-            link.receiver.version_rejected_for_clock_skew = 0
+        if link.receiver.rejected_future_record_version:
+            link.receiver.rejected_future_record_version = 0
             link.replication_stall_reason = ""
-        if self.unsupported_tables:
-            records = [record for record in records if record[0] not in self.unsupported_tables]
+        if self.tables_unsupported_by_peers:
+            records = [
+                record for record in records if record[0] not in self.tables_unsupported_by_peers
+            ]
         cutoffs = self.compute_expiry_cutoffs(wall_ms)
-        self.store.prefetch_into_cpu_cache(records)
-        self.record_checksums.prefetch_records(records)
+        self.replicated_tables.prefetch_into_cpu_cache(records)
+        self.checksums_of_records.prefetch_records(records)
         outcome = 1
         applied_count = 0
         for table, key, body in records:
             if table in self.disabled_tables:
                 continue
             try:
-                stored = self.store.merge_peer_record(table, key, body, cutoffs)
+                stored = self.replicated_tables.merge_peer_record(table, key, body, cutoffs)
             except (TableFull, LockTimeout) as reason:
-                self.outbox.counters["refused"] += 1
+                self.frame_and_log_outbox.counters["refused"] += 1
                 link.replication_stall_reason = str(reason)
                 outcome = 0
                 break
-            except ReplicationDeltaBaseMissing:
+            except RecordVersionForDeltaMissing:
                 outcome = FULL_RECORD_NEEDED
                 break
             if stored is not None:
                 applied_count += 1
                 self._update_checksums_after_merge(
-                    codecs[table], table, key, self.store.record_body_before_last_merge, stored
+                    codecs[table],
+                    table,
+                    key,
+                    self.replicated_tables.record_body_before_last_merge,
+                    stored,
                 )
         if outcome != 1:
             return outcome
-        self.outbox.counters["applied"] += len(records)
+        self.frame_and_log_outbox.counters["applied"] += len(records)
         return 1 + applied_count
 
     def _update_checksums_after_merge(
@@ -522,14 +546,14 @@ class Replication:
         If the local record had a change that was not yet sent to the peers, queue it now. The
         normal change detection would skip it later, because the checksums then already include it.
         """
-        if codec.last_merge_used_both_records and old is not None:
-            codec.compute_fingerprints(old)
-            if not self.record_checksums.is_record_unchanged(
+        if codec.last_merge_mixed_local_and_peer and old is not None:
+            codec.compute_hashes_for_sync_check(old)
+            if not self.checksums_of_records.is_record_unchanged(
                 table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint
             ):
-                self.backlog.add(table, key)
-        codec.compute_fingerprints(new)
-        self.record_checksums.update_record(
+                self.backlog_of_local_changes.add(table, key)
+        codec.compute_hashes_for_sync_check(new)
+        self.checksums_of_records.update_record(
             table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint
         )
 
@@ -549,12 +573,12 @@ class Replication:
 
     def _reject_future_record_version(self, link: PeerLink, version: int, wall_ms: int) -> None:
         lead_ms = (version >> 16) - wall_ms
-        if not link.receiver.version_rejected_for_clock_skew:
+        if not link.receiver.rejected_future_record_version:
             text = f"node {link.peer_node_id} sends versions {lead_ms} ms ahead of our clock"
-            self.outbox.log_event("clock leads", text)
-        link.receiver.version_rejected_for_clock_skew = version
+            self.frame_and_log_outbox.log_event("clock leads", text)
+        link.receiver.rejected_future_record_version = version
         link.replication_stall_reason = f"its versions lead our clock by {lead_ms} ms"
-        self.outbox.counters["clock_leads"] += 1
+        self.frame_and_log_outbox.counters["clock_leads"] += 1
 
     def on_ack(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Handle a peer's acknowledgement of replicated changes (a cluster ACK frame).
@@ -566,19 +590,19 @@ class Replication:
         sender = link.sender
         position = frame.sequence
         if (
-            ack.recipient_start_epoch != self.outbox.node_start_epoch
+            ack.epoch_of_acked_changes != self.frame_and_log_outbox.node_start_epoch
             or not sender.is_sending_changes
-            or position > self.backlog.next_change_position
+            or position > self.backlog_of_local_changes.next_change_position
         ):
             return
         credit = min(ack.max_frames_in_flight, self.settings.send_window_frames)
         if not ack.has_missing_changes:
-            sender.on_ack(position, credit, ack.has_all_older_changes, now)
-        elif position >= self.backlog.oldest_change_position:
+            sender.on_ack(position, credit, ack.has_all_changes_up_to_ack, now)
+        elif position >= self.backlog_of_local_changes.oldest_change_position:
             sender.is_peer_synced = False  # send no delta records until it is synced again
             sender.rewind_for_retransmit(position, now)
         else:
-            self._skip_to_newest_change(link, now)
+            self._skip_unsent_changes_for_peer(link, now)
 
     def send_pending_ack(self, link: PeerLink) -> None:
         """Acknowledge the record changes received from a peer in this event loop iteration.
@@ -599,7 +623,9 @@ class Replication:
             link.needs_retransmission,
             is_complete,
         )
-        self.outbox.send_frame(link, FrameKind.ACK, receiver.applied_change_position, ack.encode())
+        self.frame_and_log_outbox.send_frame(
+            link, FrameKind.ACK, receiver.applied_change_position, ack.encode()
+        )
         link.is_ack_pending = link.needs_retransmission = False
 
     # -- expiry of records and tombstones ----------------------------------------------------------
@@ -633,10 +659,10 @@ class Replication:
         timers = self.settings.timers
         lead_ms = self.settings.max_clock_lead_ms
         cutoffs_ms = [0]
-        if timers.max_record_lifetime_s:
+        if timers.max_replicated_record_lifetime_s:
             cutoffs_ms.append(
                 wall_ms
-                - 1000 * (timers.max_record_lifetime_s + timers.replica_expiry_grace_s)
+                - 1000 * (timers.max_replicated_record_lifetime_s + timers.replica_expiry_grace_s)
                 - 2 * lead_ms
             )
         replicated_ms = self.fully_replicated_version() >> 16

@@ -25,20 +25,22 @@ class ClusterTimers:
     resync_interval_ms: int = 30_000
     first_resync_delay_ms: int = 5_000  # delay of the first comparison after a link recovers
     # how long a seed node waits for a peer's snapshot (seed_fallback_interval)
-    seed_fallback_delay_ms: int = 5_000
-    counts_report_interval_ms: int = 200  # interval for sending changed counts (repl_prof_update)
-    full_counts_report_interval_ms: int = 5_000  # interval for sending all counts
+    seed_node_snapshot_wait_ms: int = 5_000
+    changed_limit_counts_interval_ms: int = (
+        200  # interval for sending changed counts (repl_prof_update)
+    )
+    all_limit_counts_interval_ms: int = 5_000  # interval for sending all counts
     # lifetime of a peer's count without a refresh (repl_prof_timeout)
-    peer_count_ttl_ms: int = 10_000
-    quota_report_interval_ms: int = 1_000  # interval between full gateway quota reports
+    received_limit_count_ttl_ms: int = 10_000
+    gateway_quota_report_interval_ms: int = 1_000  # interval between full gateway quota reports
     # How long an unreachable node keeps its quotas. Exceeds the lifetime of a call whose 200 gets
     # no ACK.
-    quota_lease_ms: int = 40_000
+    gateway_quota_lease_ms: int = 40_000
     # a replica is kept this long after expiry, plus twice the clock offset
     replica_expiry_grace_s: int = 5
     min_tombstone_age_s: int = 600  # minimum lifetime of a tombstone
     # maximum lifetime of a record without an update; 0 = unlimited
-    max_record_lifetime_s: int = 7_200
+    max_replicated_record_lifetime_s: int = 7_200
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +52,7 @@ class ClusterProtocolSettings:
     tables: tuple[int, ...] = ()
     optional_tables: tuple[int, ...] = ()  # tables that earlier versions do not support
     cluster: int = 1
-    seed: bool = False
+    is_seed_node: bool = False
     tags: tuple[str, ...] = ()
     timers: ClusterTimers = field(default_factory=ClusterTimers)
     # relay through a third node if the direct link is down (enable_rerouting)
@@ -59,14 +61,14 @@ class ClusterProtocolSettings:
     send_window_frames: int = 32  # maximum DATA frames in flight per peer
     # maximum snapshot frames in flight; live changes have priority
     snapshot_window_frames: int = 16
-    backlog_capacity: int = bounds.MAX_REPLICATION_BACKLOG
+    backlog_capacity: int = bounds.MAX_REPLICATION_BACKLOG_CHANGES
     # result of `make_secret_fingerprint`; if empty, the peers' secrets are not checked
     secret_fingerprint: bytes = b""
     # table names shown by clusterer_list_cap
     table_names: dict[int, str] = field(default_factory=dict)
 
     @property
-    def all_tables(self) -> tuple[int, ...]:
+    def all_replicated_table_ids(self) -> tuple[int, ...]:
         """The IDs of all replicated tables, including the optional ones."""
         return tuple(sorted((*self.tables, *self.optional_tables)))
 

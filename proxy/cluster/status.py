@@ -16,8 +16,8 @@ def link_state(cluster: Cluster, link: PeerLink, now: int) -> str:
     return "Probe" if cluster.membership.is_peer_alive(link.peer_node_id, now) else "Down"
 
 
-def clusterer_list(cluster: Cluster, now: int) -> StatusDict:
-    """Return one cluster's entry in the output of the `clusterer_list` command.
+def peer_links_report(cluster: Cluster, now: int) -> StatusDict:
+    """Return one cluster's entry in the output of the `peer_links_report` command.
 
     It lists the link state of each peer, but not this node.
     """
@@ -35,7 +35,7 @@ def clusterer_list(cluster: Cluster, now: int) -> StatusDict:
     }
 
 
-def clusterer_list_topology(cluster: Cluster, now: int) -> StatusDict:
+def node_neighbours_report(cluster: Cluster, now: int) -> StatusDict:
     """Return one cluster's entry for clusterer_list_topology, with this node first."""
     nodes: list[StatusDict] = [
         {
@@ -57,8 +57,8 @@ def clusterer_list_topology(cluster: Cluster, now: int) -> StatusDict:
     return {"cluster_id": cluster.settings.cluster, "Nodes": nodes}
 
 
-def clusterer_list_cap(cluster: Cluster) -> StatusDict:
-    """Return one cluster's entry in the output of the `clusterer_list_cap` command.
+def replicated_tables_report(cluster: Cluster) -> StatusDict:
+    """Return one cluster's entry in the output of the `replicated_tables_report` command.
 
     The entry lists each replicated table (an OpenSIPS capability), whether it is synced and whether
     it is enabled.
@@ -72,13 +72,13 @@ def clusterer_list_cap(cluster: Cluster) -> StatusDict:
                 "state": "Ok" if synced else "not synced",
                 "enabled": "no" if table in cluster.replication.disabled_tables else "yes",
             }
-            for table in cluster.settings.all_tables
-            if table not in cluster.replication.unsupported_tables
+            for table in cluster.settings.all_replicated_table_ids
+            if table not in cluster.replication.tables_unsupported_by_peers
         ],
     }
 
 
-def clusterer_list_shtags(cluster: Cluster) -> list[StatusDict]:
+def sharing_tags_report(cluster: Cluster) -> list[StatusDict]:
     """Return the sharing tags and their states for clusterer_list_shtags."""
     return [
         {
@@ -109,9 +109,9 @@ def cluster_status(cluster: Cluster, now: int) -> StatusDict:
         "nodes": {
             f"node {peer}": describe_peer_status(cluster, link, now) for peer, link in links.items()
         },
-        "records": replication.record_checksums.live_record_count,
-        "tombstones": replication.record_checksums.tombstone_record_count,
-        "digest": f"{replication.record_checksums.root_digest:016x}",
+        "records": replication.checksums_of_records.live_record_count,
+        "tombstones": replication.checksums_of_records.tombstone_record_count,
+        "digest": f"{replication.checksums_of_records.root_digest:016x}",
         "last_repair": last_snapshot,
         "frames": dict(sorted(cluster.outbox.counters.items())),
         "peers": [_peer_status(cluster, link, now) for link in links.values()],
@@ -123,7 +123,7 @@ def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
     receiver = link.receiver
     sender = link.sender
     peer_position = (
-        peer_state.last_heartbeat.latest_change_position if peer_state.last_heartbeat else 0
+        peer_state.last_heartbeat.change_stream_end_position if peer_state.last_heartbeat else 0
     )
     return {
         "node_id": link.peer_node_id,
@@ -135,7 +135,7 @@ def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
         "behind": max(0, peer_position - receiver.applied_change_position)
         if receiver.state > LinkState.DOWN
         else None,
-        "it_is_behind": cluster.replication.backlog.next_change_position
+        "it_is_behind": cluster.replication.backlog_of_local_changes.next_change_position
         - sender.acked_backlog_position
         if sender.is_sending_changes
         else None,

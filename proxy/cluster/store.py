@@ -27,7 +27,7 @@ class ExpiryCutoffs(NamedTuple):
 class ReplicatedTables(Protocol):
     """Interface to one node's tables that the cluster replicates."""
 
-    codecs: dict[int, RecordCodec]
+    record_codec_by_table_id: dict[int, RecordCodec]
     # the record body before the last `ReplicatedTables.merge_peer_record`
     record_body_before_last_merge: bytes | None
 
@@ -58,7 +58,7 @@ class ReplicatedTables(Protocol):
         """Merge a peer's copy of a record (`body`) into the local one and return the stored result.
 
         Return None if nothing changed. `cutoffs` decides what counts as expired for records and
-        tombstones. `TableFull`, `LockTimeout` and `ReplicationDeltaBaseMissing` leave the record
+        tombstones. `TableFull`, `LockTimeout` and `RecordVersionForDeltaMissing` leave the record
         unchanged.
         """
 

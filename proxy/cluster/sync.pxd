@@ -4,7 +4,7 @@ from proxy.cluster.digests cimport digest_bucket_index, hash_bytes
 from proxy.shm.hash_functions cimport hash_64bit_words, mix64
 
 cdef unsigned long long _U64_MASK
-cdef Py_ssize_t _MAX_BATCH_RECORDS, _MAX_SNAPSHOT_FRAME_BYTES
+cdef Py_ssize_t _MAX_BATCH_RECORDS, _MAX_CLUSTER_SNAPSHOT_FRAME_BYTES
 
 @cython.locals(total="unsigned long long", table="unsigned int", key=bytes, body=bytes)
 cpdef unsigned long long snapshot_checksum(list records) except? 0

@@ -53,7 +53,7 @@ RECORDS_PER_SNAPSHOT_SCAN = 64
 MAX_SCANS_PER_LOOP_PASS = 8
 MAX_FRAMES_PER_LOOP_PASS = 1
 _MAX_BATCH_RECORDS = bounds.MAX_REPLICATION_BATCH_RECORDS
-_MAX_SNAPSHOT_FRAME_BYTES = bounds.MAX_SNAPSHOT_FRAME_BYTES
+_MAX_CLUSTER_SNAPSHOT_FRAME_BYTES = bounds.MAX_CLUSTER_SNAPSHOT_FRAME_BYTES
 _U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
@@ -91,7 +91,7 @@ def count_records_fitting_frame(records: list[ReplicatedRecord]) -> int:
     for _, key, body in records:
         size += len(key) + len(body)
         count += 1
-        if size >= _MAX_SNAPSHOT_FRAME_BYTES or count == _MAX_BATCH_RECORDS:
+        if size >= _MAX_CLUSTER_SNAPSHOT_FRAME_BYTES or count == _MAX_BATCH_RECORDS:
             break
     return count
 

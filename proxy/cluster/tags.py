@@ -19,8 +19,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-EPOCH_NODE_ID_BITS = 16
-EPOCH_NODE_ID_MASK = 0xFFFF
+NODE_ID_BITS_IN_TAG_EPOCH = 16
+NODE_ID_MASK_IN_TAG_EPOCH = 0xFFFF
 SHARING_TAG_ACTIVE = "active"
 SHARING_TAG_BACKUP = "backup"
 
@@ -93,9 +93,11 @@ class SharingTags:
         )
 
     def _set_active_node(self, name: str, wall_ms: int, active_node: int) -> int:
-        epoch_ms = max(wall_ms, (self._tags[name].activation_epoch >> EPOCH_NODE_ID_BITS) + 1)
+        epoch_ms = max(
+            wall_ms, (self._tags[name].activation_epoch >> NODE_ID_BITS_IN_TAG_EPOCH) + 1
+        )
         self._tags[name] = SharingTagState(
-            epoch_ms << EPOCH_NODE_ID_BITS | self.local_node_id, active_node
+            epoch_ms << NODE_ID_BITS_IN_TAG_EPOCH | self.local_node_id, active_node
         )
         return self._tags[name].activation_epoch
 
@@ -114,9 +116,9 @@ class SharingTags:
         if tag is None or not self.is_newer_epoch(epoch, tag.activation_epoch):
             return False
         max_epoch_ms = wall_ms + max(self.max_clock_lead_ms, lead_ms)
-        if epoch >> EPOCH_NODE_ID_BITS > max_epoch_ms or active_node not in (
+        if epoch >> NODE_ID_BITS_IN_TAG_EPOCH > max_epoch_ms or active_node not in (
             0,
-            epoch & EPOCH_NODE_ID_MASK,
+            epoch & NODE_ID_MASK_IN_TAG_EPOCH,
         ):
             return False
         self._tags[name] = SharingTagState(epoch, active_node)

@@ -20,17 +20,17 @@ cdef class BranchOwner:
     cdef readonly WorkerContext worker
     cdef readonly Relay relay
     cdef public int final_status
-    cdef public int non_ringing_18x_status
+    cdef public int status_not_counted_as_ringing
     cdef public bint cancelled
     cdef public unsigned int original_cseq
-    cdef public int relay_invocation_number
-    cdef public long long relay_deadline_ms
+    cdef public int forwarding_attempt_number
+    cdef public long long final_response_deadline_ms
     cdef bytes dialog_key, dialog_id
     cdef public ReplyRewriter response_rewriter
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)
     cpdef on_branch_resolved(self, Branch branch, object dns_result)
-    cpdef on_response_overdue(self, double now)
+    cpdef on_no_response_yet(self, double now)
     cpdef on_branch_failed(self, Branch branch, int status, double now)
     cpdef on_response_timeout(self, Branch branch, double now)
     cpdef abandon_branch(self, Branch branch, double now)
@@ -56,17 +56,17 @@ cdef class Branch(TransactionUser):
     cdef public bint is_timed_out
     cdef public double timer_c_deadline
     cdef public double response_deadline
-    cdef public Address address
+    cdef public Address address_without_dns_lookup
     cdef public tuple resolved_addresses
     cdef public int resolved_address_index
-    cdef public int relay_invocation_number, listener, failure_status
-    cdef public long long relay_deadline_ms, sent_at_ms
+    cdef public int forwarding_attempt_number, listener, failure_status
+    cdef public long long final_response_deadline_ms, sent_at_ms
     cdef public bytes via_branch, failure_response
     cdef public Address destination
-    cdef public object takeover_resume_callback
+    cdef public object callback_instead_of_resending
     cdef init_branch(self, BranchOwner fork, Target target, int max_breadth)
     @cython.locals(fork=BranchOwner)
-    cdef int record_provisional(self, int status, double now) except -1
+    cdef int note_provisional_response(self, int status, double now) except -1
     @cython.locals(remaining_s=double, layer=TransactionLayer)
     cpdef schedule_timer_c(self, WorkerContext worker, double now)
 

@@ -50,13 +50,15 @@ class BranchOwner:
     relay: Relay
     final_status: int  # the final status sent upstream, 0 if none yet
     cancelled: bool
-    non_ringing_18x_status: int  # an 18x status that does not count as ringing, 0 for none
+    status_not_counted_as_ringing: int  # an 18x status that does not count as ringing, 0 for none
     original_cseq: int  # the original CSeq if the request was forwarded with another, else 0
     dialog_key: bytes  # key of the tracked dialog, set after the first 2xx
     dialog_id: bytes
     response_rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
-    relay_invocation_number: int  # counts the `relay()` calls that have used this fork
-    relay_deadline_ms: int  # wall-clock time at which the latest `relay()` times out; 0 for never
+    forwarding_attempt_number: int  # counts the `relay()` calls that have used this fork
+    final_response_deadline_ms: (
+        int  # wall-clock time at which the latest `relay()` times out; 0 for never
+    )
 
     def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
         """Handle a response received on a branch.
@@ -75,7 +77,7 @@ class BranchOwner:
     def on_branch_resolved(self, branch: Branch, dns_result: NextHopResult) -> None:
         """Handle the result of a branch's DNS lookup."""
 
-    def on_response_overdue(self, now: float) -> None:
+    def on_no_response_yet(self, now: float) -> None:
         """Handle a branch whose request has had no response for some time. This is not a timeout:
         the branch keeps waiting.
         """
@@ -119,12 +121,14 @@ class Branch(TransactionUser):
         self.is_timed_out = False  # timed out: no longer counted as open
         self.timer_c_deadline = 0.0
         self.response_deadline = 0.0  # deadline for the first response
-        self.address: Address | None = None  # the destination if no DNS lookup was needed
+        self.address_without_dns_lookup: Address | None = (
+            None  # the destination if no DNS lookup was needed
+        )
         self.resolved_addresses: tuple[Address, ...] = ()
         self.resolved_address_index = 0
         # What another worker needs to continue the branch after a takeover:
-        self.relay_invocation_number = fork.relay_invocation_number
-        self.relay_deadline_ms = fork.relay_deadline_ms
+        self.forwarding_attempt_number = fork.forwarding_attempt_number
+        self.final_response_deadline_ms = fork.final_response_deadline_ms
         self.via_branch = b""  # this and the next three are set when the request is sent
         self.destination: Address | None = None
         self.listener = 0
@@ -132,9 +136,9 @@ class Branch(TransactionUser):
         self.failure_status = 0  # as received, whereas `status` and `response` may be replaced
         self.failure_response = b""
         # for a branch that another worker has sent: called instead of sending the request again
-        self.takeover_resume_callback: Callable[[Branch, float], None] | None = None
+        self.callback_instead_of_resending: Callable[[Branch, float], None] | None = None
 
-    def record_provisional(self, status: int, now: float) -> int:
+    def note_provisional_response(self, status: int, now: float) -> int:
         """Note that the branch has received a provisional response, and when it began to ring.
 
         Return `status` unchanged.
@@ -142,7 +146,7 @@ class Branch(TransactionUser):
         self.has_provisional_response = True
         fork = self.fork
         if self.ringing_since == 0 and 180 <= status < 190 and fork is not None:
-            self.ringing_since = 0.0 if status == fork.non_ringing_18x_status else now
+            self.ringing_since = 0.0 if status == fork.status_not_counted_as_ringing else now
         return status
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
@@ -167,7 +171,7 @@ class Branch(TransactionUser):
         """Notify the fork that the client transaction still has no response."""
         fork = self.fork
         if client is self.client_transaction and fork is not None:
-            fork.on_response_overdue(now)
+            fork.on_no_response_yet(now)
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Clear this branch's reference to its `Fork` when its client transaction is removed,
@@ -222,8 +226,8 @@ class Branch(TransactionUser):
         """
         remaining_s = float(int(self.timer_c_deadline - now + 0.999))
         layer = worker.transaction_layer
-        if remaining_s > layer.transaction_timeout:
-            remaining_s = layer.transaction_timeout
+        if remaining_s > layer.transaction_timeout_s:
+            remaining_s = layer.transaction_timeout_s
         layer.timers.start(now, remaining_s, self, TIMER_C)
 
 
@@ -322,7 +326,9 @@ def address_after_nat_rebinding(response: Message, target: Target, destination: 
         or not _uri_matches_address(target.uri, destination)
     ):
         return b""
-    return b"" if _uri_matches_address(contact, destination) else destination.uri_target
+    return (
+        b"" if _uri_matches_address(contact, destination) else destination.hostport_with_uri_params
+    )
 
 
 def _uri_matches_address(uri: bytes, address: Address) -> bool:

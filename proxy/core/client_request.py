@@ -12,7 +12,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import NextHopResult, next_hop, with_default_transport
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.counters import CLIENT_TRANSACTIONS_CREATED, REJECTED_AT_TRANSACTION_LIMIT
-from proxy.sip.address import Address, address_from_uri_target
+from proxy.sip.address import Address, parse_hostport_with_uri_params
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_cancel
 from proxy.sip.uri import parse_uri
@@ -36,9 +36,9 @@ def ignore_status(status: int) -> None:
 class ClientRequest(TransactionUser):
     """A request that this server originates as a UAC, with its client transaction.
 
-    The callback `on_final_status` is called once with the final status code, or with 0 if that is
-    unknown. `via_branch_seed` identifies the request and determines its Via branch. The callback
-    `build_request` builds the request and its ACK.
+    The callback `final_status_callback` is called once with the final status code, or with 0 if
+    that is unknown. `via_branch_seed` identifies the request and determines its Via branch. The
+    callback `request_builder` builds the request and its ACK.
     """
 
     def __init__(
@@ -46,14 +46,14 @@ class ClientRequest(TransactionUser):
         worker: WorkerContext,
         method: str,
         via_branch_seed: bytes,
-        build_request: RequestBuilder,
-        on_final_status: Callable[[int], None],
+        request_builder: RequestBuilder,
+        final_status_callback: Callable[[int], None],
     ) -> None:
         self.worker = worker
         self.method = method
         self.via_branch_seed = via_branch_seed
-        self.build_request = build_request
-        self.on_final_status = on_final_status
+        self.request_builder = request_builder
+        self.final_status_callback = final_status_callback
         self.preferred_listener = -1
         self.advertised_name = b""
         # next-hop addresses; if preset, no DNS lookup is made
@@ -63,20 +63,20 @@ class ClientRequest(TransactionUser):
         self.ack_datagram = b""
         self.is_finished = False
         # if set, it must approve the destination before the request is sent
-        self.destination_check: Callable[[Address], bool] | None = None
+        self.is_destination_allowed: Callable[[Address], bool] | None = None
 
     @property
-    def branch(self) -> bytes:
+    def via_branch(self) -> bytes:
         """The branch parameter of the request's Via header. It is computed from `via_branch_seed`
         and is not random, so a request that is resent after a crash has the same branch.
         """
-        return self.worker.signer.via_branch_for_own_request(self.via_branch_seed)
+        return self.worker.branch_and_route_signer.via_branch_for_own_request(self.via_branch_seed)
 
     @property
     def is_in_flight(self) -> bool:
         """True if this request has already been sent, and its client transaction still exists."""
         return (
-            self.worker.transaction_layer.find_client_transaction(self.branch, self.method)
+            self.worker.transaction_layer.find_client_transaction(self.via_branch, self.method)
             is not None
         )
 
@@ -86,13 +86,13 @@ class ClientRequest(TransactionUser):
         The flow named in `uri` is used if there is one. If `uri` has no transport, the listener's
         applies. `advertised_name` replaces the local address in Via and Contact.
         """
-        identity = self.worker.identity
+        identity = self.worker.server_identity
         self.advertised_name = advertised_name
         self.preferred_listener = identity.listener_by_socket.get(socket, -1)
         if self.addresses:
             self._on_dns_resolved(NextHopResult(self.addresses))
             return
-        address = address_from_uri_target(uri.removeprefix(b"sip:"))
+        address = parse_hostport_with_uri_params(uri.removeprefix(b"sip:"))
         if address is not None and address.flow:
             self._send(address)
             return
@@ -104,7 +104,7 @@ class ClientRequest(TransactionUser):
         except (BadMessage, NextHopUnreachable):
             self.report_final_status(STATUS_UNREACHABLE)
             return
-        self.worker.resolve(hop.host, hop.port, hop.transport, self._on_dns_resolved)
+        self.worker.next_hop_resolver(hop.host, hop.port, hop.transport, self._on_dns_resolved)
 
     def _on_dns_resolved(self, dns_result: NextHopResult) -> None:
         self.addresses = dns_result.targets
@@ -116,41 +116,41 @@ class ClientRequest(TransactionUser):
     def _send(self, address: Address) -> None:
         worker = self.worker
         layer = worker.transaction_layer
-        if self.destination_check is not None and not self.destination_check(address):
+        if self.is_destination_allowed is not None and not self.is_destination_allowed(address):
             self.report_final_status(STATUS_FORBIDDEN)
             return
-        listener = worker.identity.select_listener(address, self.preferred_listener, 0)
+        listener = worker.server_identity.select_listener(address, self.preferred_listener, 0)
         if layer.is_full():
             worker.counters.add(REJECTED_AT_TRANSACTION_LIMIT, 1)
         if listener < 0 or layer.is_full():
             self.report_final_status(STATUS_UNREACHABLE)
             return
-        local_hostport = worker.identity.contact_address(listener, self.advertised_name)
-        datagram = self.build_request(
+        local_hostport = worker.server_identity.contact_address(listener, self.advertised_name)
+        datagram = self.request_builder(
             self.method, self._build_via_line(listener, b""), local_hostport
         )
         self.client_transaction = layer.send_request(
-            self.branch, self.method, datagram, address, listener, self, worker.now
+            self.via_branch, self.method, datagram, address, listener, self, worker.now
         )
         worker.counters.add(CLIENT_TRANSACTIONS_CREATED, 1)
         if self.method == "INVITE":
-            self.ack_datagram = self.build_request(
+            self.ack_datagram = self.request_builder(
                 "ACK", self._build_via_line(listener, b"ACK"), local_hostport
             )
-            layer.timers.start(worker.now, layer.transaction_timeout, self, 0)
+            layer.timers.start(worker.now, layer.transaction_timeout_s, self, 0)
 
     def _build_via_line(self, listener: int, branch_suffix: bytes) -> bytes:
         """Build the request's Via header line. `branch_suffix` is appended to the branch parameter,
         because the ACK for a 2xx needs a branch of its own (RFC 3261 §17.1.1.3).
         """
-        via = self.worker.identity.via_prefix(listener, self.advertised_name)
-        return via + self.branch + branch_suffix + b"\r\n"
+        via = self.worker.server_identity.via_prefix(listener, self.advertised_name)
+        return via + self.via_branch + branch_suffix + b"\r\n"
 
     # -- transaction events -------------------------------------------------------------------
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Handle a response: pass a final status to the `on_final_status` callback, and send an ACK
-        for every 2xx to an INVITE (RFC 3261 §13.2.2.4).
+        """Handle a response: pass a final status to the `final_status_callback` callback, and send
+        an ACK for every 2xx to an INVITE (RFC 3261 §13.2.2.4).
         """
         status = response.status
         if self.ack_datagram and 200 <= status < 300:
@@ -197,12 +197,12 @@ class ClientRequest(TransactionUser):
             now,
             client.call_id_hash,
         )
-        layer.timers.start(now, layer.transaction_timeout, self, SEND_CANCEL_TIMER_ID)
+        layer.timers.start(now, layer.transaction_timeout_s, self, SEND_CANCEL_TIMER_ID)
 
     def report_final_status(self, status: int) -> None:
-        """Call `on_final_status` with the final status, at most once."""
+        """Call `final_status_callback` with the final status, at most once."""
         if not self.is_finished:
             self.is_finished = True
             # break a possible reference cycle
-            callback, self.on_final_status = self.on_final_status, ignore_status
+            callback, self.final_status_callback = self.final_status_callback, ignore_status
             callback(status)

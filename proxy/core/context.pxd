@@ -7,7 +7,7 @@ from proxy.core.signing.signer cimport Signer
 from proxy.core.emergency cimport EmergencyMatcher
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.pending cimport PendingOperations
-from proxy.core.registry cimport Features
+from proxy.core.registry cimport FeatureRegistry
 from proxy.shm.flows cimport FlowTables
 from proxy.shm.process_table cimport Counters
 from proxy.transaction.layer cimport TransactionLayer
@@ -15,30 +15,30 @@ from proxy.transaction.layer cimport TransactionLayer
 @cython.final
 cdef class WorkerContext:
     cdef readonly TransactionLayer transaction_layer
-    cdef readonly Signer signer
-    cdef public ServerIdentity identity
+    cdef readonly Signer branch_and_route_signer
+    cdef public ServerIdentity server_identity
     cdef readonly Registrar registrar
     cdef readonly Counters counters
     cdef readonly object log
-    cdef public object resolve
-    cdef readonly type request_class
-    cdef readonly Features features
+    cdef public object next_hop_resolver
+    cdef readonly type proxy_request_subclass
+    cdef readonly FeatureRegistry features
     cdef public double timer_c_s
     cdef public double dns_failover_timeout_s
     cdef public double trying_delay_s
     cdef public double invite_timeout_s
-    cdef public EmergencyMatcher emergency_matcher
-    cdef readonly PendingOperations pending_operations
-    cdef readonly object policy_errors
+    cdef public EmergencyMatcher emergency_call_matcher
+    cdef readonly PendingOperations pending_policy_operations
+    cdef readonly object policy_error_counter
     cdef readonly LoadShedder load_shedder
-    cdef public object on_reply
+    cdef public object policy_reply_handler
     cdef readonly dict internal_message_handlers
     cdef public object hand_over_to_call_id_owner, send_to_anycast_peers
     cdef public object nat_ping_scheduler
     cdef public DialogTracker dialog_tracker
-    cdef public FlowTables flow_tables
-    cdef public object large_request_tcp_selector
-    cdef readonly HybridClock version_clock
+    cdef public FlowTables open_connection_tables
+    cdef public object tcp_selector_for_large_requests
+    cdef readonly HybridClock record_version_clock
     cdef readonly dict ip_literal_address_cache
     cdef readonly double now
     cdef readonly long long wall

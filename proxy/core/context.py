@@ -9,7 +9,7 @@ from proxy.core.emergency import DEFAULT_EMERGENCY_DESTINATIONS, EmergencyMatche
 from proxy.core.local_names import ServerIdentity
 from proxy.core.pending import PendingOperations
 from proxy.core.policy_errors import PolicyErrorCounter
-from proxy.core.registry import Features
+from proxy.core.registry import FeatureRegistry
 from proxy.core.signing.signer import Signer
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.overload import LoadShedder, OverloadRules
@@ -34,12 +34,12 @@ class EventLog(Protocol):
     """The logging interface; `event` is a constant phrase, and variable data goes into fields."""
 
     @property
-    def is_history_enabled(self) -> bool:
+    def is_event_history_enabled(self) -> bool:
         """Return True if registration and call events are recorded in the history that operators
         can query. Check this before building a `HistoryEvent`.
         """
 
-    def add_to_history(self, event: HistoryEvent) -> None:
+    def add_to_event_history(self, event: HistoryEvent) -> None:
         """Add a registration or call event to the event history that operators can query."""
 
     def is_level_enabled(self, level: str) -> bool:
@@ -73,25 +73,27 @@ class WorkerContext:
     def __init__(
         self,
         transaction_layer: TransactionLayer,
-        signer: Signer,
-        identity: ServerIdentity,
+        branch_and_route_signer: Signer,
+        server_identity: ServerIdentity,
         location: LocationTable,
         rules: RegistrarRules,
         counters: Counters,
         log: EventLog,
-        resolve: NextHopResolver,
+        next_hop_resolver: NextHopResolver,
         timer_c_s: float,
-        request_class: Any,
+        proxy_request_subclass: Any,
     ) -> None:
         # needed by all requests
         self.transaction_layer = transaction_layer
-        self.signer = signer
-        self.identity = identity
+        self.branch_and_route_signer = branch_and_route_signer
+        self.server_identity = server_identity
         self.counters = counters
         self.log = log
-        self.resolve = resolve
-        self.request_class = request_class  # the subclass of ProxyRequest that policies receive
-        self.features = Features()
+        self.next_hop_resolver = next_hop_resolver
+        self.proxy_request_subclass = (
+            proxy_request_subclass  # the subclass of ProxyRequest that policies receive
+        )
+        self.features = FeatureRegistry()
         self.ip_literal_address_cache: dict[bytes, Address] = {}  # cache of IP literal targets
         # handlers for messages from this node's other processes, by first byte
         self.internal_message_handlers: dict[int, Callable[[bytes], None]] = {}
@@ -105,25 +107,25 @@ class WorkerContext:
         self.trying_delay_s = 0.2  # seconds until 100 Trying (§17.2.1)
         self.dns_failover_timeout_s = 4.0  # seconds without a response until DNS failover
         # admission control
-        self.emergency_matcher = EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS)
+        self.emergency_call_matcher = EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS)
         self.load_shedder = LoadShedder(OverloadRules())
         # the policy's hooks and pending operations
-        self.on_reply: ReplyHandler | None = None  # the policy's function, if defined
-        self.policy_errors = PolicyErrorCounter()
-        self.pending_operations = PendingOperations(transaction_layer.timers, counters)
+        self.policy_reply_handler: ReplyHandler | None = None  # the policy's function, if defined
+        self.policy_error_counter = PolicyErrorCounter()
+        self.pending_policy_operations = PendingOperations(transaction_layer.timers, counters)
         # registrar and reachability of phones
-        self.version_clock = HybridClock()
+        self.record_version_clock = HybridClock()
         self.registrar = Registrar(
             location,
             rules,
-            self.version_clock,
+            self.record_version_clock,
             LocationErrorCounts(),
             RegistrationEventLogger(log).log_change,
         )
         self.nat_ping_scheduler: NatPingScheduler | None = None  # set if NAT keepalives are sent
-        self.flow_tables: FlowTables | None = None  # open connections; None: UDP only
+        self.open_connection_tables: FlowTables | None = None  # open connections; None: UDP only
         # switches large requests to TCP
-        self.large_request_tcp_selector: LargeRequestTcpSelector | None = None
+        self.tcp_selector_for_large_requests: LargeRequestTcpSelector | None = None
         self.dialog_tracker: DialogTracker | None = None  # None: dialog tracking is off
 
     def set_time(self, monotonic: float, wall_ms: int) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop
 from proxy.core.privacy import (
     IDENTITY_HEADERS,
+    asks_for_identity_privacy,
     has_privacy_header,
     is_trusted,
-    requests_identity_privacy,
 )
 from proxy.core.relay import Relay
 from proxy.core.targets import target_for_request_uri
@@ -22,23 +22,23 @@ def default_target(relay: Relay, has_own_route: bool) -> Target:
     next hop is untrusted, its identity headers are removed.
     """
     target = target_for_request_uri(relay)
-    for feature in relay.worker.features.on_relay_without_targets_hooks:
-        feature.on_relay_without_targets(relay, target, has_own_route)
+    for feature in relay.worker.features.hooks_for_on_relay_to_default_target:
+        feature.on_relay_to_default_target(relay, target, has_own_route)
     if has_privacy_header(relay.message) and len(relay.message.to_tag) > 0:
-        _strip_identity_if_untrusted(relay, target)
+        _strip_asserted_identity_if_untrusted(relay, target)
     return target
 
 
-def _strip_identity_if_untrusted(relay: Relay, target: Target) -> None:
+def _strip_asserted_identity_if_untrusted(relay: Relay, target: Target) -> None:
     """Remove P-Asserted-Identity and similar headers from an in-dialog request that asks for
     privacy, unless its next hop is trusted (RFC 3325).
     """
-    if not requests_identity_privacy(relay.message, relay.pending_header_changes):
+    if not asks_for_identity_privacy(relay.message, relay.pending_header_changes):
         return
     worker = relay.worker
     try:
         address = hop_address_if_ip_literal(
-            next_hop(relay.next_hop(target), worker.identity.transports)
+            next_hop(relay.next_hop(target), worker.server_identity.transports)
         )
     except (BadMessage, NextHopUnreachable):
         return

@@ -7,7 +7,7 @@ from proxy.sip.uri cimport Uri
 cdef class EmergencyMatcher:
     cdef readonly list numbers
     cdef int _max_number_length
-    cdef object _uri_pattern, _resource_priority_pattern, _datagram_pattern
+    cdef object _uri_pattern, _resource_priority_pattern, _emergency_datagram_pattern
     cpdef bint matches_request(self, Message request) except -1
     cpdef bint has_emergency_request_uri(self, Message request) except -1
     @cython.locals(offset=int)

@@ -42,7 +42,7 @@ class EmergencyMatcher:
         priority_pattern = rb"\nResource-Priority[ \t]*:[^\r\n]*?(?:%b)\." % namespace_pattern
         to_pattern = rb"\n(?:To|t)[ \t]*:[^\r\n]*?(?:%b)" % (b"|".join(uri_patterns) or b"(?!)")
         start_line_pattern = rb"^\S+ (?:%b)" % (b"|".join(uri_patterns) or b"(?!)")
-        self._datagram_pattern = re.compile(
+        self._emergency_datagram_pattern = re.compile(
             b"|".join((start_line_pattern, to_pattern, priority_pattern)), re.IGNORECASE
         )
 
@@ -97,4 +97,7 @@ class EmergencyMatcher:
 
     def matches_datagram(self, datagram: bytes) -> bool:
         """Return True if an unparsed datagram appears to belong to an emergency call."""
-        return self._datagram_pattern.search(datagram[:MAX_DATAGRAM_BYTES_SEARCHED]) is not None
+        return (
+            self._emergency_datagram_pattern.search(datagram[:MAX_DATAGRAM_BYTES_SEARCHED])
+            is not None
+        )

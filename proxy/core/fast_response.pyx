@@ -47,7 +47,7 @@ from proxy.limits import bounds, counters
 from proxy.sip import header_ids
 from proxy.transaction import states
 
-cdef int BRANCH_BYTES = constants.OWN_VIA_BRANCH_BYTES
+cdef int BRANCH_BYTES = constants.OWN_VIA_BRANCH_LENGTH
 cdef int COOKIE_BYTES = len(constants.VIA_BRANCH_MAGIC_COOKIE)
 cdef int MAX_DATAGRAM_BYTES = bounds.MAX_DATAGRAM_BYTES
 cdef int MAX_HEADER_LINES = bounds.MAX_HEADER_LINES
@@ -105,10 +105,10 @@ cdef inline int branch_at(WorkerContext worker, Bytes p, int end, int listener) 
     cdef int size
     if end < 32 or end > MAX_DATAGRAM_BYTES or word_at(p, 0) != SIP_VERSION_WORD:
         return 0
-    if not 0 <= listener < len(worker.identity.via_prefixes):
+    if not 0 <= listener < len(worker.server_identity.via_prefixes):
         return 0
     offset = find_byte(p, 12, end, c"\n") + 1
-    via_prefix = <bytes>worker.identity.via_prefixes[listener]
+    via_prefix = <bytes>worker.server_identity.via_prefixes[listener]
     size = <int>PyBytes_GET_SIZE(via_prefix)
     if offset == 0 or offset + size + BRANCH_BYTES + 3 > end:
         return 0
@@ -236,7 +236,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
         if message is None or (offsets.contact and not branch.target.received):
             branch.responder_address = b""  # already checked by `is_contact_reachable`
         elif offsets.contact:
-            fork.record_callee_address(message, branch, client)
+            fork.store_callee_nat_address(message, branch, client)
         if status < 200:
             fork.on_provisional_response(branch, status, message, worker.now)
         else:

@@ -5,7 +5,7 @@ from proxy.registrar.lookup cimport Target
 from proxy.core.branch cimport Branch, group_by_q
 from proxy.core.response_context cimport ResponseContext
 from proxy.core.next_hop.flows cimport phone_address_after_reconnect
-from proxy.core.pending cimport round_timeout
+from proxy.core.pending cimport rounded_timeout_s
 from proxy.core.privacy cimport has_privacy_header
 from proxy.core.relay cimport Relay
 from proxy.core.targets cimport check_destination_allowed
@@ -16,8 +16,8 @@ from proxy.sip.message cimport Message, parse
 from proxy.sip.patching cimport build_cancel, build_forwarded_response, build_response
 from proxy.transaction.layer cimport Transaction, TransactionLayer, TransactionUser
 
-cdef Relay FREED_RELAY_PLACEHOLDER
-cdef bytes COMPLETED_ELSEWHERE_REASON_HEADER, REJECTED_REASON_HEADER_FORMAT
+cdef Relay FREED_REQUEST_PLACEHOLDER
+cdef bytes COMPLETED_ELSEWHERE_REASON_HEADER, CANCEL_REASON_AFTER_6XX_FORMAT
 cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT_TIMER_ID, CONTACT, RESPONSES_DROPPED
 cdef int FINAL_RESPONSE_RECEIVED, STATUS_FLOW_FAILED
 cdef int REQUESTS_FORWARDED, MAX_RESOLVED_TARGETS, RESOLVING_DNS, LOCAL_REQUEST_MAX_FORWARDS
@@ -35,9 +35,9 @@ cdef class Fork(ResponseContext):
     cdef public bytes cancel_reason_headers
     cdef public ForkOwner owner
     cdef public list untried_q_value_groups
-    cdef public int serial_fork_group_count
+    cdef public int q_groups_sharing_max_breadth
     cdef public int open_branch_count
-    cdef public double response_timeout
+    cdef public double response_timeout_s
     cdef public bint continues_after_6xx
     cdef init_fork(
         self, ForkOwner owner, WorkerContext worker, Relay relay, Transaction server_transaction
@@ -95,7 +95,7 @@ cdef class Fork(ResponseContext):
     cpdef start_branch_timers(self, Branch branch, double now)
     @cython.locals(branch=Branch, owner=ForkOwner, layer=TransactionLayer, client=Transaction)
     cpdef drop_silently(self)
-    cpdef bint drop_if_taken_over(self) except -1
+    cpdef bint drop_if_another_worker_took_over(self) except -1
     @cython.locals(owner=ForkOwner)
     cpdef on_no_open_branches(self, double now)
     cpdef abandon_branch(self, Branch branch, double now)
@@ -107,7 +107,7 @@ cdef class Fork(ResponseContext):
     @cython.locals(count=int, target=Target, earlier_target=Target, earlier_branch=Branch)
     cpdef int count_earlier_branches_to_target(self, Branch branch) except -1
     @cython.locals(relay=Relay)
-    cpdef on_response_overdue(self, double now)
+    cpdef on_no_response_yet(self, double now)
     @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, listener=int)
     cpdef _send_cancel(
         self, Transaction invite_transaction, Message request, Address address, object timer_owner,

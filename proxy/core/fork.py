@@ -29,7 +29,7 @@ from proxy.core.hooks import get_topology_filter
 from proxy.core.loop_detection import spiral_count
 from proxy.core.next_hop.flows import phone_address_after_reconnect
 from proxy.core.next_hop.locate import NextHopResult
-from proxy.core.pending import round_timeout
+from proxy.core.pending import rounded_timeout_s
 from proxy.core.privacy import has_privacy_header, identity_removal_edits
 from proxy.core.relay import Relay
 from proxy.core.response_context import ResponseContext
@@ -57,11 +57,11 @@ LOCAL_REQUEST_MAX_FORWARDS = 70  # for locally generated requests
 
 # Reason headers for CANCEL; without them a phone lists a missed call (RFC 3326 §3.1).
 COMPLETED_ELSEWHERE_REASON_HEADER = b'Reason: SIP;cause=200;text="Call completed elsewhere"\r\n'
-REJECTED_REASON_HEADER_FORMAT = b'Reason: SIP;cause=%d;text="%b"\r\n'
+CANCEL_REASON_AFTER_6XX_FORMAT = b'Reason: SIP;cause=%d;text="%b"\r\n'
 
 # Replaces the request after its 2xx. If the request were kept for 64*T1, it would take most of a
 # call's memory.
-FREED_RELAY_PLACEHOLDER = cast("Relay", None)
+FREED_REQUEST_PLACEHOLDER = cast("Relay", None)
 
 
 class ForkOwner(TransactionUser):
@@ -104,15 +104,15 @@ class Fork(ResponseContext):
         self.owner: ForkOwner | None = owner
         # untried groups of equal q, the best last
         self.untried_q_value_groups: list[list[Target]] | None = None
-        self.serial_fork_group_count = 1  # number of serial groups that share Max-Breadth
+        self.q_groups_sharing_max_breadth = 1  # number of serial groups that share Max-Breadth
         self.open_branch_count = 0
-        self.non_ringing_18x_status = 0
-        self.ignored_failure_count = 0  # number of initial branches whose failures are ignored
+        self.status_not_counted_as_ringing = 0
+        self.first_branch_index_for_best_response = 0  # earlier failures are ignored
         self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
-        self.hides_topology = relay.topology_hiding is not None
-        self.response_timeout = 0.0  # per-address response timeout in seconds, set by the policy
-        self.relay_invocation_number = 0
-        self.relay_deadline_ms = 0
+        self.hides_topology = relay.topology_hiding_state is not None
+        self.response_timeout_s = 0.0  # per-address response timeout in seconds, set by the policy
+        self.forwarding_attempt_number = 0
+        self.final_response_deadline_ms = 0
 
     # -- starting ---------------------------------------------------------------------------
 
@@ -133,7 +133,7 @@ class Fork(ResponseContext):
             self.untried_q_value_groups + groups if self.untried_q_value_groups else groups
         )
         if len(groups) > 1 and spiral_count(self.relay):
-            self.serial_fork_group_count = len(groups)
+            self.q_groups_sharing_max_breadth = len(groups)
         self._start_next_q_value_group(now)
 
     def start_single_target(self, target: Target, now: float) -> None:
@@ -153,7 +153,7 @@ class Fork(ResponseContext):
         bindings that point at each other multiply requests in serial forking just as in parallel
         forking.
         """
-        breadth = self.relay.max_breadth() // self.serial_fork_group_count
+        breadth = self.relay.max_breadth() // self.q_groups_sharing_max_breadth
         if not self.untried_q_value_groups:
             return
         group = self.untried_q_value_groups.pop()
@@ -204,8 +204,8 @@ class Fork(ResponseContext):
         lookup is needed, and otherwise when the lookup completes.
         """
         branch = self.add_branch(target, max_breadth)
-        if target.push_client is not None:
-            for feature in self.worker.features.delay_branch_hooks:
+        if target.push_notification_data is not None:
+            for feature in self.worker.features.hooks_for_delay_branch:
                 if feature.delay_branch(branch, now):
                     return
         try:
@@ -216,17 +216,17 @@ class Fork(ResponseContext):
             self.close_branch(branch, 503 if is_sip_scheme else 416, None, now)  # §16.3 step 2
             return
         if address is not None:
-            branch.address = address
+            branch.address_without_dns_lookup = address
             self.send_branch(branch, now)
         elif branch.state == RESOLVING_DNS:
-            self.start_response_timer(branch, self.response_timeout, now)
+            self.start_response_timer(branch, self.response_timeout_s, now)
 
     def start_response_timer(self, branch: Branch, seconds: float, now: float) -> None:
         """Start the timer that limits the wait for a branch's first response to `seconds`. With 0,
         no timer is started, and only the transaction's own timeout applies.
         """
         if seconds > 0:
-            seconds = round_timeout(seconds)
+            seconds = rounded_timeout_s(seconds)
             branch.response_deadline = now + seconds
             self.worker.transaction_layer.timers.start(
                 now, seconds, branch, RESPONSE_TIMEOUT_TIMER_ID
@@ -249,13 +249,15 @@ class Fork(ResponseContext):
         """Send a branch's request to its current address."""
         worker = self.worker
         relay = self.relay
-        if branch.takeover_resume_callback is not None:
-            branch.takeover_resume_callback(branch, now)
+        if branch.callback_instead_of_resending is not None:
+            branch.callback_instead_of_resending(branch, now)
             return
-        address = branch.address
+        address = branch.address_without_dns_lookup
         if address is None:
             address = branch.resolved_addresses[branch.resolved_address_index]
-        denied = check_destination_allowed(relay, branch.target, address, branch.address is None)
+        denied = check_destination_allowed(
+            relay, branch.target, address, branch.address_without_dns_lookup is None
+        )
         if denied:
             self.close_branch(branch, denied, None, now)
             return
@@ -278,7 +280,7 @@ class Fork(ResponseContext):
         datagram = relay.build_branch_request(
             branch.target, via_branch, listener, branch.max_breadth
         )
-        tcp_selector = worker.large_request_tcp_selector
+        tcp_selector = worker.tcp_selector_for_large_requests
         if tcp_selector is not None and len(datagram) > tcp_selector.max_udp_bytes:
             if (
                 branch.resolved_address_index == 1
@@ -290,7 +292,7 @@ class Fork(ResponseContext):
         branch.state = CALLING
         method = relay.message.method
         # topology hiding may change the Call-ID
-        call = self.server_transaction.call_id_hash if relay.topology_hiding is None else 0
+        call = self.server_transaction.call_id_hash if relay.topology_hiding_state is None else 0
         branch.client_transaction = worker.transaction_layer.send_request(
             via_branch, method, datagram, address, listener, branch, now, call
         )
@@ -308,13 +310,13 @@ class Fork(ResponseContext):
         if self.is_invite:
             branch.timer_c_deadline = now + worker.timer_c_s
             branch.schedule_timer_c(worker, now)
-        if self.response_timeout > 0:
-            self.start_response_timer(branch, self.response_timeout, now)
-        elif self.is_invite and branch.target.response_timeout > 0:
-            self.start_response_timer(branch, branch.target.response_timeout, now)
+        if self.response_timeout_s > 0:
+            self.start_response_timer(branch, self.response_timeout_s, now)
+        elif self.is_invite and branch.target.response_timeout_s > 0:
+            self.start_response_timer(branch, branch.target.response_timeout_s, now)
         elif (
             branch.resolved_address_index + 1 < len(branch.resolved_addresses)
-            or branch.target.other_flow is not None
+            or branch.target.fallback_outbound_flow is not None
         ):
             self.start_response_timer(branch, worker.dns_failover_timeout_s, now)
 
@@ -323,7 +325,7 @@ class Fork(ResponseContext):
 
         Return False, without sending anything, if TCP is not to be tried for this destination.
         """
-        large_requests = self.worker.large_request_tcp_selector
+        large_requests = self.worker.tcp_selector_for_large_requests
         assert large_requests is not None
         tcp_address = large_requests.tcp_address_if_large(
             self.relay.message, branch.target, address, now
@@ -331,7 +333,7 @@ class Fork(ResponseContext):
         if tcp_address is None:
             return False
         branch.resolved_addresses = (tcp_address, *(branch.resolved_addresses or (address,)))
-        branch.address = None
+        branch.address_without_dns_lookup = None
         self.send_branch(branch, now)
         return True
 
@@ -353,7 +355,7 @@ class Fork(ResponseContext):
             # earlier edits refer to the previous response's lines
             branch.response_header_edits = ()
             if status < 300 and client is not None and message.has(CONTACT):
-                self.record_callee_address(message, branch, client)
+                self.store_callee_nat_address(message, branch, client)
             if has_privacy_header(message):
                 privacy_edits = identity_removal_edits(
                     self.worker, message, self.server_transaction.address
@@ -394,7 +396,7 @@ class Fork(ResponseContext):
         if branch.state == FINAL_RESPONSE_RECEIVED:
             return
         branch.state = PROCEEDING
-        branch.record_provisional(status, now)
+        branch.note_provisional_response(status, now)
         if status > 100:
             branch.timer_c_deadline = now + self.worker.timer_c_s
             # RFC 4320 §4.1
@@ -428,7 +430,7 @@ class Fork(ResponseContext):
                 owner.on_fork_succeeded(self, now)
             if self.dialog_observer is not None:
                 self.dialog_observer.on_fork_succeeded(self)
-            self.relay = FREED_RELAY_PLACEHOLDER
+            self.relay = FREED_REQUEST_PLACEHOLDER
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a branch's timeout or transport error by trying the target's next address. If
@@ -458,7 +460,7 @@ class Fork(ResponseContext):
 
     def _try_next_outbound_flow(self, branch: Branch, now: float) -> None:
         """Start a branch over the phone's next outbound flow, if it has one (RFC 5626 §7)."""
-        next_flow = branch.target.other_flow
+        next_flow = branch.target.fallback_outbound_flow
         if next_flow is not None and not self.final_status:
             next_flow.headers = branch.target.headers
             next_flow.removed_headers = branch.target.removed_headers
@@ -473,7 +475,7 @@ class Fork(ResponseContext):
         """
         branch.state = FINAL_RESPONSE_RECEIVED
         if branch.client_transaction is None:
-            branch.fork = branch.takeover_resume_callback = None
+            branch.fork = branch.callback_instead_of_resending = None
         if branch.is_timed_out:
             self._report_branch_ended(branch, message)
             return
@@ -482,23 +484,24 @@ class Fork(ResponseContext):
             branch.response = message
             branch.failure_response = EMPTY_BYTES if message is None else message.data
         if (message is None or status == STATUS_FLOW_FAILED) and not branch.is_failover_stopped:
-            if branch.target.other_flow is not None:
+            if branch.target.fallback_outbound_flow is not None:
                 self._try_next_outbound_flow(branch, now)
-            elif branch.target.push_client is not None:
-                for feature in self.worker.features.on_branch_unreachable_hooks:
+            elif branch.target.push_notification_data is not None:
+                for feature in self.worker.features.hooks_for_on_branch_unreachable:
                     feature.on_branch_unreachable(branch, status, now)
         self.open_branch_count -= 1
         if status >= 600 and not self.continues_after_6xx and not self.final_status:
             self.untried_q_value_groups = None
             if self.open_branch_count > 0:
-                self.cancel_reason_headers = REJECTED_REASON_HEADER_FORMAT % (
+                self.cancel_reason_headers = CANCEL_REASON_AFTER_6XX_FORMAT % (
                     status,
                     reason_phrase(status),
                 )
                 self._cancel_open_branches(now)
         if self.open_branch_count == 0 and not self.final_status:
-            if self.dialog_observer is not None and self.dialog_observer.is_finished_by_peer_node(
-                self
+            if (
+                self.dialog_observer is not None
+                and self.dialog_observer.has_peer_node_sent_final_response(self)
             ):
                 self.drop_silently()
                 return
@@ -530,12 +533,12 @@ class Fork(ResponseContext):
 
     # -- upstream ---------------------------------------------------------------------------
 
-    def on_response_overdue(self, now: float) -> None:
+    def on_no_response_yet(self, now: float) -> None:
         """Handle a branch that has had no response for some time.
 
-        For a non-INVITE request, send one 100 Trying upstream (RFC 4320 §4.1). For an INVITE, the
-        100 has already been sent. Instead, check before the INVITE is retransmitted whether another
-        anycast node receives its responses, and if so end this fork.
+        For a non-INVITE request, send one 100 Trying upstream (RFC 4320 §4.1). An INVITE has
+        already had its 100. Before an INVITE is retransmitted, check whether another anycast node
+        receives its responses, and if so end this fork.
         """
         if self.is_invite:
             self._end_if_other_worker_has_call(now)
@@ -544,7 +547,7 @@ class Fork(ResponseContext):
             trying = build_response(
                 relay.message, 100, b"Trying", b"", b"", b"", relay.top_via, False
             )
-            if relay.topology_hiding is not None:
+            if relay.topology_hiding_state is not None:
                 trying = get_topology_filter(self.worker).rewrite_local_response(relay, trying)
             self.server_transaction.send_response(100, trying, now)
 
@@ -556,7 +559,7 @@ class Fork(ResponseContext):
             self._send_best_failure_response(best, now)
             if self.dialog_observer is not None:
                 self.dialog_observer.on_fork_failed(self, best)
-            self.free_failure_responses()
+            self.discard_failure_responses()
         self.response_rewriter = None
 
     # -- cancelling -------------------------------------------------------------------------
@@ -590,16 +593,16 @@ class Fork(ResponseContext):
                 self.dialog_observer.on_fork_failed(
                     self, self.best_failed_branch() if self.branches else None
                 )
-            self.free_failure_responses()
+            self.discard_failure_responses()
             self.untried_q_value_groups = None
             self._cancel_open_branches(now)
 
-    def drop_if_taken_over(self) -> bool:
+    def drop_if_another_worker_took_over(self) -> bool:
         """Discard this fork and return True if another worker or node has taken over its call."""
         if (
             self.dialog_observer is None
             or self.final_status
-            or not self.dialog_observer.is_call_taken_over(self)
+            or not self.dialog_observer.is_call_owned_by_other_worker_or_node(self)
         ):
             return False
         self.drop_silently()
@@ -617,10 +620,10 @@ class Fork(ResponseContext):
             None
         )
         self.final_status = FINAL_STATUS_AFTER_PEER_TAKEOVER
-        self.free_failure_responses()
+        self.discard_failure_responses()
         for branch in self.branches:
             branch.state = FINAL_RESPONSE_RECEIVED
-            branch.fork = branch.takeover_resume_callback = None
+            branch.fork = branch.callback_instead_of_resending = None
             for method in ("INVITE", "CANCEL") if branch.via_branch else ():
                 client = layer.find_client_transaction(branch.via_branch, method)
                 if client is not None:
@@ -639,7 +642,7 @@ class Fork(ResponseContext):
         therefore get the responses of different phones. If this node has received only failures
         other than 6xx, it leaves the phones that are still ringing to the other node.
         """
-        if self.drop_if_taken_over():
+        if self.drop_if_another_worker_took_over():
             return True
         observer = self.dialog_observer
         if observer is None or self.final_status or self.cancelled:
@@ -650,7 +653,7 @@ class Fork(ResponseContext):
             if (branch.has_provisional_response and branch.state != FINAL_RESPONSE_RECEIVED)
             or (branch.status >= 600 and not self.continues_after_6xx)
         ]
-        if not observer.is_handled_by_peer_node(
+        if not observer.does_peer_node_receive_responses(
             self.relay, len(responding) > 0, self._branches_without_response()
         ):
             return False
@@ -664,7 +667,11 @@ class Fork(ResponseContext):
         empty.
         """
         tracker = self.worker.dialog_tracker
-        if self.dialog_observer is None or tracker is None or not tracker.store.rules.anycast:
+        if (
+            self.dialog_observer is None
+            or tracker is None
+            or not tracker.store.rules.is_anycast_cluster
+        ):
             return []
         return [
             branch
@@ -696,7 +703,8 @@ class Fork(ResponseContext):
         expired.
         """
         if self.final_status or (
-            self.dialog_observer is not None and self.dialog_observer.delay_ring_timeout(self)
+            self.dialog_observer is not None
+            and self.dialog_observer.should_delay_ring_timeout(self)
         ):
             return
         if not self._end_if_other_worker_has_call(now):
@@ -759,7 +767,7 @@ class Fork(ResponseContext):
         """Stop waiting for a branch that sent no final response after CANCEL (RFC 3261 §9.1). A
         late 2xx is then forwarded statelessly.
         """
-        if self.drop_if_taken_over():
+        if self.drop_if_another_worker_took_over():
             return
         client = branch.client_transaction
         self.close_branch(branch, 487 if self.cancelled else 408, None, now)
@@ -833,7 +841,7 @@ class Fork(ResponseContext):
         key = invite_transaction.key
         if layer.find_client_transaction(key, "CANCEL") is None:
             datagram = build_cancel(request, LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers)
-            listener = self.worker.identity.find_compatible_listener(
+            listener = self.worker.server_identity.find_compatible_listener(
                 address, invite_transaction.listener
             )
             layer.send_request(
@@ -846,4 +854,6 @@ class Fork(ResponseContext):
                 now,
                 invite_transaction.call_id_hash,
             )
-            layer.timers.start(now, layer.transaction_timeout, timer_owner, CANCEL_TIMEOUT_TIMER_ID)
+            layer.timers.start(
+                now, layer.transaction_timeout_s, timer_owner, CANCEL_TIMEOUT_TIMER_ID
+            )

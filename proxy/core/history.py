@@ -27,14 +27,14 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
     history.
     """
     log = request.worker.log
-    if not log.is_history_enabled or request.method not in ("INVITE", "REGISTER"):
+    if not log.is_event_history_enabled or request.method not in ("INVITE", "REGISTER"):
         return
     message = request.message
     is_call = request.method == "INVITE"
     account = request.relay_state.authenticated_caller
     party_uri = message.from_uri if is_call else message.to_uri
     is_anonymous = is_call and account and is_anonymous_uri(parse_uri(party_uri))
-    log.add_to_history(
+    log.add_to_event_history(
         HistoryEvent(
             EventKind.CALL if is_call else EventKind.REFUSED,
             request.worker.wall_ms,

@@ -8,7 +8,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 
 cdef class Feature:
-    cpdef on_unsigned_route(self, object request)
+    cpdef on_route_header_without_our_signature(self, object request)
     cpdef object on_in_dialog_request(self, Relay relay, object policy)
     cpdef object on_request(self, object request, object policy)
     cpdef bint save_registration(self, object request) except -1
@@ -20,8 +20,8 @@ cdef class Feature:
     cpdef bytes local_host_name_for_peer(self, Address source, bytes socket)
     cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
     cpdef bint triggers_push(self, str method) except -1
-    cpdef Target target_from_route_token(self, Relay relay)
-    cpdef on_relay_without_targets(self, Relay relay, Target target, bint has_own_route)
+    cpdef Target target_encoded_in_own_route_entry(self, Relay relay)
+    cpdef on_relay_to_default_target(self, Relay relay, Target target, bint has_own_route)
     cpdef int check_destination(
         self, Relay relay, Target target, Address address, bint is_from_dns) except -1
     cpdef before_relay(self, object request, list targets)
@@ -42,7 +42,7 @@ cdef class DialogObserver:
     cdef on_invite_rejected(self, Relay relay, int status)
     cdef on_initial_invite(self, object request)
     cdef on_branches_changed(self, BranchOwner fork)
-    cdef bint is_call_taken_over(self, BranchOwner fork) except -1
+    cdef bint is_call_owned_by_other_worker_or_node(self, BranchOwner fork) except -1
     cdef bint take_over_call_in_setup(
         self, Message message, bytes data, Address source, int listener
     ) except -1
@@ -50,12 +50,12 @@ cdef class DialogObserver:
     cdef on_branch_ended(self, BranchOwner fork, Branch branch, Message message)
     cdef on_fork_succeeded(self, BranchOwner fork)
     cdef on_fork_failed(self, BranchOwner fork, Branch best_branch)
-    cdef bint is_handled_by_peer_node(
+    cdef bint does_peer_node_receive_responses(
         self, Relay relay, bint has_response, list unresponsive_branches
     ) except *
     cdef bint before_stateless_request(self, Relay relay) except -1
     cpdef on_ack_sent(self, Relay relay)
-    cdef Message undo_changes_in_response(self, Message response)
+    cdef Message restore_cseq_and_dialog_ids(self, Message response)
     cpdef on_stateless_response(self, Message response, Address source, int listener)
     cdef bint on_unmatched_response(self, Message response) except -1
 

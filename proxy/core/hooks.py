@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
-from proxy.core.registry import HOOK_NAMES, Features
+from proxy.core.registry import HOOK_NAMES, FeatureRegistry
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import TopologyHidingState
@@ -28,7 +28,7 @@ from proxy.sip.message import Message
 PolicyHandler = Callable[[Any], Coroutine[Any, Any, None]]
 
 
-class StoredInviteReplay(Protocol):
+class StoredInviteReplayAfterFailure(Protocol):
     """The stored branches of a ringing INVITE, for resuming it after a worker crash or failover.
 
     The policy runs again for the INVITE (rule R22 in ARCHITECTURE.md). While
@@ -36,12 +36,12 @@ class StoredInviteReplay(Protocol):
     sending new requests.
     """
 
-    def peek_next_stored_branch(self) -> Any:
+    def peek_next_branch_to_restore(self) -> Any:
         """Return the next branch to be restored, without restoring it. The branches were saved
         before a crash or failover, and the policy's next `relay()` call restores this one first.
         """
 
-    def restore_branches_of_next_relay(self, targets: list[Target] | None) -> None:
+    def restore_branches_instead_of_forwarding(self, targets: list[Target] | None) -> None:
         """Restore saved branches when the policy, running again after a crash or failover, calls
         `relay()`. These are the branches that the same call created in the first run. Their
         requests are not sent again.
@@ -55,7 +55,7 @@ class StoredInviteReplay(Protocol):
         failover.
         """
 
-    def defer_cancel_until_restored(self, reason: bytes) -> None:
+    def defer_cancel_until_branches_restored(self, reason: bytes) -> None:
         """Postpone a CANCEL that arrives while its INVITE is being recovered after a crash or
         failover. The CANCEL takes effect once the INVITE's branches are restored.
         """
@@ -68,17 +68,19 @@ class Feature:
     Requests and forks are typed `Any` here because their modules import this one.
     """
 
-    def attach_hooks(self, features: Features) -> None:
+    def attach_hooks(self, features: FeatureRegistry) -> None:
         """Add this feature to the worker's subscriber list of each hook method that it
         overrides.
         """
         for name in HOOK_NAMES:
             if getattr(type(self), name) is not getattr(Feature, name):
-                setattr(features, f"{name}_hooks", (*getattr(features, f"{name}_hooks"), self))
+                setattr(
+                    features, f"hooks_for_{name}", (*getattr(features, f"hooks_for_{name}"), self)
+                )
 
     # -- a request is received --------------------------------------------------------------------
 
-    def on_unsigned_route(self, request: Any) -> None:
+    def on_route_header_without_our_signature(self, request: Any) -> None:
         """Handle a request whose Route header lacks a valid entry of this server. The server signs
         its Record-Route entries, and none of the request's Route entries has a signature that
         matches its dialog.
@@ -158,7 +160,7 @@ class Feature:
         """
         return False
 
-    def target_from_route_token(self, relay: Relay) -> Target | None:
+    def target_encoded_in_own_route_entry(self, relay: Relay) -> Target | None:
         """Return the destination that this feature has encoded in a token in this server's Route
         entry, such as a phone's flow.
 
@@ -166,7 +168,7 @@ class Feature:
         """
         return None
 
-    def on_relay_without_targets(self, relay: Relay, target: Target, has_own_route: bool) -> None:
+    def on_relay_to_default_target(self, relay: Relay, target: Target, has_own_route: bool) -> None:
         """Inspect or adjust the target when the policy calls `relay()` without targets.
 
         Such a request is forwarded along its own Route header or to its Request-URI.
@@ -246,7 +248,7 @@ class Feature:
 class DialogObserver:
     """Base class of the feature that tracks dialogs; `relay.dialog` is the dialog of a request."""
 
-    def attach_hooks(self, features: Features) -> None:
+    def attach_hooks(self, features: FeatureRegistry) -> None:
         """Install this object as the worker's only dialog observer."""
         features.dialog_observer = self
 
@@ -278,17 +280,17 @@ class DialogObserver:
         This is called before the new INVITE or the CANCEL is sent.
         """
 
-    def is_call_taken_over(self, fork: BranchOwner) -> bool:
+    def is_call_owned_by_other_worker_or_node(self, fork: BranchOwner) -> bool:
         """Return True if another worker or node now handles the call of an unfinished fork."""
         return False
 
-    def is_finished_by_peer_node(self, fork: Any) -> bool:
+    def has_peer_node_sent_final_response(self, fork: Any) -> bool:
         """Return True if another cluster node has already forwarded the final response of a fork's
         call.
         """
         return False
 
-    def delay_ring_timeout(self, fork: Any) -> bool:
+    def should_delay_ring_timeout(self, fork: Any) -> bool:
         """Handle the expiry of an INVITE's ring timeout. Return True to postpone it, in which case
         the fork does not cancel its branches now.
         """
@@ -300,7 +302,7 @@ class DialogObserver:
         """
         return False
 
-    def guess_cancel_targets(self, relay: Relay) -> list[tuple[Any, int]]:
+    def guess_cancel_targets_after_node_failure(self, relay: Relay) -> list[tuple[Any, int]]:
         """Guess where to send a CANCEL whose INVITE an unreachable cluster node has forwarded.
 
         Return a list of (target, challenge count) pairs. The count says how often the INVITE was
@@ -308,7 +310,7 @@ class DialogObserver:
         """
         return []
 
-    def may_have_unreplicated_calls(self) -> bool:
+    def peers_may_have_unreplicated_calls(self) -> bool:
         """Return True while another cluster node may have calls that this node does not know
         yet.
         """
@@ -345,7 +347,7 @@ class DialogObserver:
         failure.
         """
 
-    def is_handled_by_peer_node(
+    def does_peer_node_receive_responses(
         self, relay: Relay, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
         """Return True if the responses to this INVITE arrive at another cluster node, which can
@@ -364,7 +366,7 @@ class DialogObserver:
     def on_ack_sent(self, relay: Relay) -> None:
         """Update the dialog after its ACK was forwarded."""
 
-    def undo_changes_in_response(self, response: Message) -> Message:
+    def restore_cseq_and_dialog_ids(self, response: Message) -> Message:
         """Return a response in which the CSeq and dialog identifiers are changed back to the values
         that the request's sender used.
 
@@ -391,9 +393,9 @@ class TopologyFilter:
     they would be without topology hiding.
     """
 
-    def attach_hooks(self, features: Features) -> None:
+    def attach_hooks(self, features: FeatureRegistry) -> None:
         """Install this object as the worker's only topology hiding filter."""
-        features.topology_filter = self
+        features.topology_hiding_filter = self
 
     def restore_request(
         self, request: Message
@@ -451,5 +453,5 @@ _NULL_TOPOLOGY_FILTER = TopologyFilter()
 
 def get_topology_filter(worker: WorkerContext) -> TopologyFilter:
     """Return the worker's topology hiding filter, or a no-op filter if none is installed."""
-    topology_filter = worker.features.topology_filter
+    topology_filter = worker.features.topology_hiding_filter
     return _NULL_TOPOLOGY_FILTER if topology_filter is None else topology_filter

@@ -10,7 +10,7 @@ cdef class ServerIdentity:
     cdef readonly tuple listeners
     cdef readonly tuple advertised_addresses
     cdef readonly Domains domains
-    cdef readonly object get_routable_listener_mask
+    cdef readonly object routable_listener_mask_getter
     cdef readonly set local_host_ports
     cdef readonly dict listener_by_endpoint
     cdef readonly set listening_ports
@@ -22,7 +22,7 @@ cdef class ServerIdentity:
     cdef readonly tuple stream_listeners
     cdef readonly tuple transports
     cdef dict _uri_cache
-    cdef frozenset _domains_when_uris_cached
+    cdef frozenset _domains_of_uri_cache
     cdef readonly int ipv4_listener
     cdef readonly int ipv6_listener
     cpdef bint is_listening_address(self, bytes host, int port) except *

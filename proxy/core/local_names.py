@@ -28,7 +28,7 @@ class ServerIdentity:
         stream_listeners: The addresses of other transports. Their indexes start at
             `FIRST_STREAM_LISTENER_ID`.
         advertised: The public addresses of all listeners, if they differ from the above.
-        get_routable_listener_mask: A function that returns a bitmask of the listeners
+        routable_listener_mask_getter: A function that returns a bitmask of the listeners
             with an IP route to a given address, or 0 if that is unknown.
         local_host_ports: The machine's own host names.
         node: The node ID, if other nodes share the addresses (anycast).
@@ -43,7 +43,7 @@ class ServerIdentity:
         domains: tuple[bytes, ...],
         stream_listeners: tuple[Address, ...] = (),
         advertised: Sequence[Address] = (),
-        get_routable_listener_mask: object = None,
+        routable_listener_mask_getter: object = None,
         local_host_ports: Sequence[bytes] = (),
         node: int = 0,
     ) -> None:
@@ -64,7 +64,7 @@ class ServerIdentity:
         self.advertised_addresses = tuple(public)
         self.stream_listeners = stream_listeners
         self.domains = Domains(domains, machine_host_names=local_host_ports)
-        self.get_routable_listener_mask = get_routable_listener_mask
+        self.routable_listener_mask_getter = routable_listener_mask_getter
         self.local_host_ports = {(address.host, address.port) for _, address in numbered}
         # for users without a domain
         self.default_host = domains[0] if domains else self.listeners[0].host
@@ -74,7 +74,7 @@ class ServerIdentity:
         }
         self.advertised_name_by_hostport: dict[tuple[bytes, int], bytes] = {}
         self.listening_ports = {address.port for _, address in numbered}
-        self.listener_by_socket = {address.uri_target: i for i, address in numbered}
+        self.listener_by_socket = {address.hostport_with_uri_params: i for i, address in numbered}
         self.via_prefixes = tuple(
             b"Via: SIP/2.0/%b %b%b;branch="
             % (
@@ -85,10 +85,10 @@ class ServerIdentity:
             for address in public
         )
         self.record_route_prefixes = tuple(
-            b"<sip:" + address.uri_target + b";lr" for address in public
+            b"<sip:" + address.hostport_with_uri_params + b";lr" for address in public
         )
         self._uri_cache: dict[bytes, Uri] = {}
-        self._domains_when_uris_cached = self.domains.served
+        self._domains_of_uri_cache = self.domains.served
         self.transports = (
             TRANSPORT_NAMES[UDP],
             *{TRANSPORT_NAMES[address.transport] for address in stream_listeners},
@@ -142,8 +142,8 @@ class ServerIdentity:
         """Return the parsed form of the URI `text` if it is cached as naming this server, or None.
         The cache is cleared when the served domains change.
         """
-        if self.domains.served is not self._domains_when_uris_cached:
-            self._domains_when_uris_cached = self.domains.served
+        if self.domains.served is not self._domains_of_uri_cache:
+            self._domains_of_uri_cache = self.domains.served
             self._uri_cache.clear()
         return self._uri_cache.get(text)
 
@@ -177,9 +177,9 @@ class ServerIdentity:
         """
         address: Address = self.advertised_addresses[listener]
         return (
-            advertised_name + address.uri_target[len(address.hostport) :]
+            advertised_name + address.hostport_with_uri_params[len(address.hostport) :]
             if advertised_name
-            else address.uri_target
+            else address.hostport_with_uri_params
         )
 
     def record_route_prefix(self, listener: int, advertised_name: bytes) -> bytes:
@@ -237,9 +237,9 @@ class ServerIdentity:
         listener `preferred_listener` is used if possible.
         """
         compatible = self.find_compatible_listener(address, preferred_listener)
-        if self.get_routable_listener_mask is None or compatible < 0:
+        if self.routable_listener_mask_getter is None or compatible < 0:
             return compatible
-        routable_mask = self.get_routable_listener_mask(address)  # type: ignore[operator]
+        routable_mask = self.routable_listener_mask_getter(address)  # type: ignore[operator]
         if not routable_mask or routable_mask >> compatible & 1:
             return compatible
         first_routable = -1

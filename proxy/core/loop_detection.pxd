@@ -7,7 +7,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.headers cimport Via
 from proxy.sip.message cimport Message
 
-cdef int OWN_VIA_BRANCH_BYTES, MAX_SPIRALS, VIA
+cdef int OWN_VIA_BRANCH_LENGTH, MAX_SPIRALS, VIA
 
 @cython.locals(
     message=Message, loop_hash=bytes, values=list, index=Py_ssize_t, via=Via, next_via=Via,

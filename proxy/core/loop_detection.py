@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.constants import OWN_VIA_BRANCH_BYTES
+from proxy.constants import OWN_VIA_BRANCH_LENGTH
 from proxy.core.next_hop.flows import response_destination
 from proxy.core.relay import Relay
 from proxy.core.signing.signer import hex_digits
@@ -33,11 +33,11 @@ def has_looped(relay: Relay, source: Address) -> bool:
     for index in range(len(values) - 1):
         if loop_hash in values[index]:
             via = parse_via(values[index])
-            is_own_via = relay.worker.identity.is_listening_address(via.host, via.port)
+            is_own_via = relay.worker.server_identity.is_listening_address(via.host, via.port)
             if (
                 is_own_via
                 and via.branch[23:31] == loop_hash
-                and len(via.branch) == OWN_VIA_BRANCH_BYTES
+                and len(via.branch) == OWN_VIA_BRANCH_LENGTH
             ):
                 next_via = parse_via(values[index + 1])
                 if _is_same_sender(next_via, message.via, source):
@@ -64,7 +64,7 @@ def spiral_count(relay: Relay) -> int:
     if relay.message.via_count > 1:
         for value in relay.message.values(VIA):
             via = parse_via(value)
-            if relay.worker.identity.is_listening_address(via.host, via.port):
+            if relay.worker.server_identity.is_listening_address(via.host, via.port):
                 count += 1
     return count
 
@@ -79,9 +79,11 @@ def via_branch_before_spiral(relay: Relay) -> bytes:
     values = relay.message.values(VIA)
     for index in range(len(values) - 1, 0, -1):
         via = parse_via(values[index - 1])
-        if worker.identity.is_listening_address(via.host, via.port):
+        if worker.server_identity.is_listening_address(via.host, via.port):
             next_via = parse_via(values[index])
             _, origin = response_destination(via, next_via)
-            if worker.signer.verify_via_branch(via.branch, next_via.branch, origin, relay.message):
+            if worker.branch_and_route_signer.verify_via_branch(
+                via.branch, next_via.branch, origin, relay.message
+            ):
                 return next_via.branch
     return b""

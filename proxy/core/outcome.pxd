@@ -1,14 +1,14 @@
 cimport cython
 from proxy.core.fork cimport Fork
-from proxy.core.pending cimport Pending, round_timeout
+from proxy.core.pending cimport PendingResult, rounded_timeout_s
 from proxy.sip.message cimport Message
 from proxy.transaction.timers cimport Timers
 
-cdef int RELAY_TIMEOUT_TIMER_ID, STORE_RINGING_INVITE_TIMER_ID
-cdef double STORE_RINGING_INVITE_DELAY_S
+cdef int RELAY_TIMEOUT_TIMER_ID, INVITE_BACKUP_TIMER_ID
+cdef double DELAY_BEFORE_INVITE_BACKUP_S
 
 @cython.final
-cdef class Outcome(Pending):
+cdef class Outcome(PendingResult):
     cdef public int status
     cdef public Message response
     cdef public Fork fork

@@ -5,15 +5,15 @@ from __future__ import annotations
 import cython
 
 from proxy.core.fork import Fork
-from proxy.core.pending import Pending, round_timeout
+from proxy.core.pending import PendingResult, rounded_timeout_s
 from proxy.sip.message import Message
 
 RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of an `Outcome`
-STORE_RINGING_INVITE_TIMER_ID = 1
-STORE_RINGING_INVITE_DELAY_S = 1.0  # calls that are answered sooner are never stored
+INVITE_BACKUP_TIMER_ID = 1
+DELAY_BEFORE_INVITE_BACKUP_S = 1.0  # calls that are answered sooner are never stored
 
 
-class Outcome(Pending):
+class Outcome(PendingResult):
     """The awaitable result of `relay()`; `status` is 0 until it has completed.
 
     `response` is the best failure response as received, or None if there was none.
@@ -26,9 +26,9 @@ class Outcome(Pending):
         """Initialise the result of a new `relay()` call. It replaces `__init__`, which is slower in
         compiled code.
         """
-        self.init_state()
+        self.init_as_not_started()
         self.status = 0
-        self.in_progress = True
+        self.is_operation_running = True
         self.response: Message | None = None
         self.fork: Fork | None = None  # set if the relay has a timeout
         self.timeout = 0.0
@@ -47,7 +47,7 @@ class Outcome(Pending):
         """
         fork = self.fork
         if self.stored_invite_key and fork is not None:
-            for feature in fork.worker.features.on_ringing_ended_hooks:
+            for feature in fork.worker.features.hooks_for_on_ringing_ended:
                 feature.on_ringing_ended(self.stored_invite_key)
         self.status = status
         self.fork = None
@@ -60,12 +60,14 @@ class Outcome(Pending):
         timer fires, it is stored so that another worker can recover it after a crash.
         """
         self.fork = fork
-        self.timeout = round_timeout(timeout)
-        fork.relay_deadline_ms = fork.worker.wall_ms + cython.cast(cython.int, self.timeout * 1_000)
+        self.timeout = rounded_timeout_s(timeout)
+        fork.final_response_deadline_ms = fork.worker.wall_ms + cython.cast(
+            cython.int, self.timeout * 1_000
+        )
         timers = fork.worker.transaction_layer.timers
         timers.start(now, self.timeout, self, RELAY_TIMEOUT_TIMER_ID)
         if fork.is_invite and not fork.is_in_dialog:
-            timers.start(now, STORE_RINGING_INVITE_DELAY_S, self, STORE_RINGING_INVITE_TIMER_ID)
+            timers.start(now, DELAY_BEFORE_INVITE_BACKUP_S, self, INVITE_BACKUP_TIMER_ID)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the expiry of one of the two timers of a `relay()` call.
@@ -74,7 +76,7 @@ class Outcome(Pending):
         INVITE has rung long enough to be stored for crash recovery.
         """
         fork = self.fork
-        if fork is not None and timer == STORE_RINGING_INVITE_TIMER_ID:
+        if fork is not None and timer == INVITE_BACKUP_TIMER_ID:
             self._store_invite_for_recovery(fork)
         elif fork is not None:
             fork.time_out_open_branches(now)
@@ -87,8 +89,8 @@ class Outcome(Pending):
         """
         worker, relay = fork.worker, fork.relay
         if self.waiter is not None:
-            expires_at = (fork.relay_deadline_ms + 999) // 1_000
-            for feature in worker.features.on_invite_still_ringing_hooks:
+            expires_at = (fork.final_response_deadline_ms + 999) // 1_000
+            for feature in worker.features.hooks_for_on_invite_still_ringing:
                 self.stored_invite_key = (
                     feature.on_invite_still_ringing(relay, expires_at) or self.stored_invite_key
                 )

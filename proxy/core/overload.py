@@ -43,7 +43,7 @@ REQUEST_KIND_BY_METHOD = {
     "REGISTER": overload.REQUEST_KIND_NEW_REGISTER,
     "UPDATE": overload.REQUEST_KIND_ESTABLISHED_CALL,
 }
-SHED_COUNTER_BY_REQUEST_KIND = {
+REJECTION_COUNTER_BY_REQUEST_KIND = {
     overload.REQUEST_KIND_NEW_INVITE: SHED_INVITES,
     overload.REQUEST_KIND_OPTIONS: SHED_OPTIONS,
     overload.REQUEST_KIND_OTHER: SHED_OTHER_REQUESTS,
@@ -63,12 +63,12 @@ def reject_if_overloaded(
     kind = classify_for_load_shedding(worker, message, source)
     request_hash = shedding_hash(message.data, shedder.hash_salt)
     verdict = shedder.decide_admission(kind, request_hash)
-    if verdict == VERDICT_ADMIT or worker.emergency_matcher.matches_request(message):
+    if verdict == VERDICT_ADMIT or worker.emergency_call_matcher.matches_request(message):
         return False
     worker.counters.add(
         SHED_AFTER_LONG_QUEUEING
-        if shedder.is_too_old_even_for_503
-        else SHED_COUNTER_BY_REQUEST_KIND[kind],
+        if shedder.is_message_too_old_for_503
+        else REJECTION_COUNTER_BY_REQUEST_KIND[kind],
         1,
     )
     if verdict == VERDICT_REJECT:
@@ -111,9 +111,9 @@ def _is_known_registrant(worker: WorkerContext, message: Message, source: Addres
     """Return True if a REGISTER is for a registered AoR, or follows a recent digest challenge."""
     try:
         aor = worker.registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_addr.uri))
-        if worker.registrar.table.expires_at(aor):
+        if worker.registrar.location_table.expires_at(aor):
             return True
-        for feature in worker.features.responds_to_recent_challenge_hooks:
+        for feature in worker.features.hooks_for_responds_to_recent_challenge:
             if feature.responds_to_recent_challenge(message, source, worker.wall_ms):
                 return True
         return False

@@ -2,13 +2,13 @@ cimport cython
 
 from proxy.transaction.timers cimport TimerOwner, Timers
 
-cdef class Pending(TimerOwner):
-    cdef public bint in_progress
+cdef class PendingResult(TimerOwner):
+    cdef public bint is_operation_running
     cdef public bint is_done
     cdef public object result
     cdef public object waiter
     cdef public PendingOperations operation_tracker
-    cdef init_state(self)
+    cdef init_as_not_started(self)
     cpdef object outcome(self)
     @cython.locals(tracker=PendingOperations)
     cpdef finish(self, object result)
@@ -19,10 +19,12 @@ cdef class PendingOperations:
     cdef readonly Timers timers
     cdef readonly object counters
     cdef readonly int count
-    cpdef bint try_add_with_timeout(self, Pending pending, double timeout_s, double now) except *
+    cpdef bint try_add_with_timeout(
+        self, PendingResult pending, double timeout_s, double now
+    ) except *
     cpdef on_operation_finished(self)
     cpdef on_operation_timed_out(self)
 
 cdef double MAX_TIMEOUT_ROUNDED_TO_TENTHS_S, MAX_POLICY_LOOKUP_SECONDS
 
-cpdef double round_timeout(double seconds) except? -1
+cpdef double rounded_timeout_s(double seconds) except? -1

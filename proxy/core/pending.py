@@ -1,7 +1,7 @@
-"""Futures for policies: a `Pending` completes once, at the latest at its deadline.
+"""Futures for policies: a `PendingResult` completes once, at the latest at its deadline.
 
 A worker never blocks; only the policy coroutine is suspended by `await`. Calling `finish` resumes
-it immediately. A `Pending` that misses its deadline completes with `TIMED_OUT`.
+it immediately. A `PendingResult` that misses its deadline completes with `TIMED_OUT`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from proxy.shm.process_table import Counters
 from proxy.transaction.timers import TimerOwner, Timers
 
 
-class TimedOut:
+class TimedOutResult:
     """The result of an asynchronous operation that timed out or could not be started. It is
     falsy.
     """
@@ -26,37 +26,37 @@ class TimedOut:
         return False
 
 
-TIMED_OUT = TimedOut()
+TIMED_OUT = TimedOutResult()
 MAX_TIMEOUT_ROUNDED_TO_TENTHS_S = 10.0  # shorter deadlines are rounded to tenths of a second
 
 
 class PendingResultWaiter(Protocol):
     """Interface of an object that is resumed when an asynchronous operation completes."""
 
-    def resume(self, pending: Pending) -> None:
+    def resume(self, pending: PendingResult) -> None:
         """Continue the suspended work, because the awaited operation `pending` has completed."""
 
 
-class Pending(TimerOwner):
+class PendingResult(TimerOwner):
     """The future result of an asynchronous operation, which a policy can await.
 
-    `in_progress` is True while the operation is running and is expected to complete.
+    `is_operation_running` is True while the operation is running and is expected to complete.
     """
 
     def __init__(self) -> None:
-        self.init_state()
+        self.init_as_not_started()
 
-    def init_state(self) -> None:
+    def init_as_not_started(self) -> None:
         """Initialise the operation as not yet started. Subclasses call this instead of
         `super().__init__`, which is slow in compiled code.
         """
-        self.in_progress = False
+        self.is_operation_running = False
         self.is_done = False
         self.result: Any = None
         self.waiter: PendingResultWaiter | None = None
         self.operation_tracker: PendingOperations | None = None
 
-    def __await__(self) -> Generator[Pending, None, Any]:
+    def __await__(self) -> Generator[PendingResult, None, Any]:
         if not self.is_done:
             yield self
         return self.outcome()
@@ -72,7 +72,7 @@ class Pending(TimerOwner):
         if self.is_done:
             return
         self.is_done = True
-        self.in_progress = False
+        self.is_operation_running = False
         self.result = result
         tracker = self.operation_tracker
         self.operation_tracker = None
@@ -103,7 +103,7 @@ class PendingOperations:
         self.counters = counters
         self.count = 0
 
-    def try_add_with_timeout(self, pending: Pending, timeout_s: float, now: float) -> bool:
+    def try_add_with_timeout(self, pending: PendingResult, timeout_s: float, now: float) -> bool:
         """Register an asynchronous operation and give it a timeout of `timeout_s`.
 
         If too many operations are pending already, complete this one at once as timed out and
@@ -115,9 +115,9 @@ class PendingOperations:
             pending.finish(TIMED_OUT)
             return False
         self.count += 1
-        pending.in_progress = True
+        pending.is_operation_running = True
         pending.operation_tracker = self
-        self.timers.start(now, round_timeout(timeout_s), pending, 0)
+        self.timers.start(now, rounded_timeout_s(timeout_s), pending, 0)
         return True
 
     def on_operation_finished(self) -> None:
@@ -129,7 +129,7 @@ class PendingOperations:
         self.counters.add(ASYNC_LOOKUP_TIMEOUTS, 1)
 
 
-def round_timeout(seconds: float) -> float:
+def rounded_timeout_s(seconds: float) -> float:
     """Round a timeout to tenths of a second if it is short, and to whole seconds otherwise."""
     if seconds >= MAX_POLICY_LOOKUP_SECONDS:
         return float(MAX_POLICY_LOOKUP_SECONDS)

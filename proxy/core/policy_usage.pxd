@@ -3,5 +3,5 @@ from proxy.sip.grammar cimport as_bytes
 
 @cython.final
 cdef class MustAwaitWrapper:
-    cdef object _awaitable, _caller_code, _method_name
+    cdef object _awaitable, _calling_function_code, _method_name
     cdef bint _is_awaited

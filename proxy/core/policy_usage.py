@@ -21,10 +21,10 @@ from proxy.registrar import lookup
 from proxy.sip.grammar import as_bytes
 
 if TYPE_CHECKING:
-    from proxy.core.pending import Pending
+    from proxy.core.pending import PendingResult
 
 MAX_RECORDED_MISSING_AWAITS: Final = 16
-UNAWAITED_API_CALL_NAMES: Final[list[str]] = []  # discarded by the currently running policy
+RECORDED_MISSING_AWAITS: Final[list[str]] = []  # discarded by the currently running policy
 
 
 class MissingAwaitError(RuntimeError):
@@ -36,14 +36,14 @@ class MustAwaitWrapper:
     were the result raises an exception. Discarding it unawaited is recorded as a policy error.
     """
 
-    __slots__ = ("_awaitable", "_caller_code", "_is_awaited", "_method_name")
+    __slots__ = ("_awaitable", "_calling_function_code", "_is_awaited", "_method_name")
 
-    def __init__(self, name: str, awaitable: Pending | Coroutine[Any, Any, Any]) -> None:
+    def __init__(self, name: str, awaitable: PendingResult | Coroutine[Any, Any, Any]) -> None:
         frame = sys._getframe(0)  # compiled functions have no frame
         if not cython.compiled:
             while frame.f_back and str(frame.f_globals.get("__name__")).startswith("proxy."):
                 frame = frame.f_back
-        self._caller_code = frame.f_code
+        self._calling_function_code = frame.f_code
         self._is_awaited = False
         self._method_name = name
         self._awaitable = awaitable
@@ -68,14 +68,14 @@ class MustAwaitWrapper:
         if isinstance(self._awaitable, Coroutine):
             self._awaitable.close()
         if (
-            not _code_awaits_a_variable(self._caller_code)
-            and len(UNAWAITED_API_CALL_NAMES) < MAX_RECORDED_MISSING_AWAITS
+            not _function_awaits_stored_awaitable(self._calling_function_code)
+            and len(RECORDED_MISSING_AWAITS) < MAX_RECORDED_MISSING_AWAITS
         ):
-            UNAWAITED_API_CALL_NAMES.append(self._method_name)
+            RECORDED_MISSING_AWAITS.append(self._method_name)
 
 
 @lru_cache(256)
-def _code_awaits_a_variable(code: CodeType) -> bool:
+def _function_awaits_stored_awaitable(code: CodeType) -> bool:
     """Return True if a function's code contains `await variable`, as opposed to `await call()`.
 
     A function that stores an awaitable in a variable may legitimately skip the `await` on some
@@ -89,8 +89,8 @@ def _code_awaits_a_variable(code: CodeType) -> bool:
 
 def _record_unawaited_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
     """Record a coroutine that Python reports as never awaited."""
-    if len(UNAWAITED_API_CALL_NAMES) < MAX_RECORDED_MISSING_AWAITS:
-        UNAWAITED_API_CALL_NAMES.append(getattr(coroutine, "__qualname__", "a coroutine"))
+    if len(RECORDED_MISSING_AWAITS) < MAX_RECORDED_MISSING_AWAITS:
+        RECORDED_MISSING_AWAITS.append(getattr(coroutine, "__qualname__", "a coroutine"))
 
 
 # Python's own warning would appear only once, unseen, and would not fail the request.

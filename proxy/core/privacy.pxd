@@ -12,7 +12,7 @@ cdef tuple IDENTITY_HIDING_PRIVACY_VALUES, ANONYMOUS_USERS
 
 cpdef bint has_privacy_header(Message message) except *
 @cython.locals(is_added=bint)
-cpdef bint requests_identity_privacy(Message message, HeaderChanges changes) except *
+cpdef bint asks_for_identity_privacy(Message message, HeaderChanges changes) except *
 @cython.locals(user=bytes, is_number=bint)
 cpdef bint is_anonymous_uri(Uri uri) except *
 @cython.locals(uri=Uri, value=bytes, claimed_uri=bytes)

@@ -44,7 +44,7 @@ def has_privacy_header(message: Message) -> bool:
     return message.has(PRIVACY) or message.has(REMOTE_PARTY_ID)
 
 
-def requests_identity_privacy(message: Message, changes: HeaderChanges | None) -> bool:
+def asks_for_identity_privacy(message: Message, changes: HeaderChanges | None) -> bool:
     """Return True if a message's Privacy or Remote-Party-ID header asks to withhold the sender's
     identity. Pending header edits in `changes` are taken into account.
     """
@@ -110,7 +110,8 @@ def credentials_realm(message: Message) -> bytes:
 def is_trusted(worker: WorkerContext, address: Address) -> bool:
     """Return True if an address is a gateway or in the `address` table (the trust domain)."""
     return any(
-        feature.is_in_trust_domain(address) for feature in worker.features.is_in_trust_domain_hooks
+        feature.is_in_trust_domain(address)
+        for feature in worker.features.hooks_for_is_in_trust_domain
     )
 
 
@@ -122,7 +123,7 @@ def identity_removal_edits(
     They remove P-Asserted-Identity and similar headers. There are none if the response does not ask
     for privacy or the caller is trusted.
     """
-    if not requests_identity_privacy(response, None) or is_trusted(worker, caller):
+    if not asks_for_identity_privacy(response, None) or is_trusted(worker, caller):
         return ()
     return tuple(
         (index, None)

@@ -17,20 +17,20 @@ from proxy.sip.patching cimport reason_header_lines
 from proxy.sip.scanner cimport classify_datagram
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 
-cdef object UNPARSED_RESPONSE_PLACEHOLDER
-cdef int MATCH_RESULT_ABSORBED, MESSAGES_WITH_BAD_HEADER, MESSAGES_WITH_BAD_URI, DROPPED_MALFORMED
+cdef object RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH
+cdef int ABSORBED_BY_TRANSACTION, MESSAGES_WITH_BAD_HEADER, MESSAGES_WITH_BAD_URI, DROPPED_MALFORMED
 cdef int REQUESTS_DROPPED
 cdef int MALFORMED_RESPONSES
-cdef int MALFORMED_REQUESTS, INTERNAL_ERRORS, INTERNAL_MESSAGE_LISTENER_ID
-cdef int INTERPROCESS_MESSAGES_RECEIVED, KEEPALIVES_RECEIVED
-cdef int DATAGRAM_KIND_SIP, DATAGRAM_KIND_STUN, MATCH_RESULT_NEW_REQUEST, RESPONSES_RECEIVED
+cdef int MALFORMED_REQUESTS, INTERNAL_ERRORS, LISTENER_ID_FOR_IPC_MESSAGES
+cdef int IPC_MESSAGES_RECEIVED, KEEPALIVES_RECEIVED
+cdef int DATAGRAM_KIND_SIP, DATAGRAM_KIND_STUN, REQUEST_FOR_NEW_TRANSACTION, RESPONSES_RECEIVED
 cdef int REQUESTS_RECEIVED
 cdef int RETRANSMISSIONS_ABSORBED
-cdef int STATELESS_SENT_BY_STATUS_CLASS, PARSE_ERROR_RESPONSES_SENT, STATELESS_RESPONSES_SENT
-cdef int MATCH_RESULT_RESPONSE_AFTER_FINAL
+cdef int BASE_COLUMN_OF_STATELESS_NXX_SENT, PARSE_ERROR_RESPONSES_SENT, STATELESS_RESPONSES_SENT
+cdef int RESPONSE_AFTER_FINAL_RESPONSE
 cdef int MESSAGES_PER_PARSE_BATCH
-cdef int MATCH_RESULT_STRAY_ACK
-cdef int MATCH_RESULT_STRAY_RESPONSE, STUN_REQUESTS_RECEIVED, STATEFUL_RESPONSES_RECEIVED
+cdef int ACK_WITHOUT_TRANSACTION
+cdef int RESPONSE_WITHOUT_TRANSACTION, STUN_REQUESTS_RECEIVED, STATEFUL_RESPONSES_RECEIVED
 
 @cython.final
 cdef class ProxyCore:
@@ -42,7 +42,9 @@ cdef class ProxyCore:
                    layer=TransactionLayer)
     cpdef receive_batch(self, list batch)
     @cython.locals(listener=int, sockaddr=bytes, data=bytes, shedder=LoadShedder, index=Py_ssize_t)
-    cdef _handle_selected_datagrams(self, list datagrams, list parsed, unsigned int selection_mask)
+    cdef _handle_datagrams_in_bit_mask(
+        self, list datagrams, list parsed, unsigned int selection_mask
+    )
     cdef _handle_datagram(self, object parsed, bytes data, bytes sockaddr, int listener)
     cdef _on_internal_error(self, object error, bytes data, bytes sockaddr, int listener)
     cpdef _dispatch_internal_message(self, bytes data)

@@ -10,7 +10,7 @@ from traceback import format_tb
 
 import cython
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import PolicyHandler, get_topology_filter
 from proxy.core.overload import reject_if_overloaded
@@ -23,9 +23,10 @@ from proxy.core.stateless import (
 )
 from proxy.errors import BadMessage, BadUri
 from proxy.limits.counters import (
+    BASE_COLUMN_OF_STATELESS_NXX_SENT,
     DROPPED_MALFORMED,
     INTERNAL_ERRORS,
-    INTERPROCESS_MESSAGES_RECEIVED,
+    IPC_MESSAGES_RECEIVED,
     KEEPALIVES_RECEIVED,
     MALFORMED_REQUESTS,
     MALFORMED_RESPONSES,
@@ -38,17 +39,19 @@ from proxy.limits.counters import (
     RETRANSMISSIONS_ABSORBED,
     STATEFUL_RESPONSES_RECEIVED,
     STATELESS_RESPONSES_SENT,
-    STATELESS_SENT_BY_STATUS_CLASS,
     STUN_REQUESTS_RECEIVED,
 )
 from proxy.sip import scanner
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import Message, parse
-from proxy.sip.parse_error_response import build_parse_error_response, parse_error_destination
+from proxy.sip.parse_error_response import (
+    build_parse_error_response,
+    destination_of_parse_error_response,
+)
 from proxy.sip.patching import reason_header_lines
 from proxy.sip.scanner import classify_datagram
 from proxy.sip.stun import stun_binding_response
-from proxy.transaction.states import MatchResult
+from proxy.transaction.states import TransactionMatchResult
 
 if not cython.compiled:
 
@@ -61,16 +64,16 @@ if not cython.compiled:
         return False
 
 
-MATCH_RESULT_ABSORBED = int(MatchResult.ABSORBED_BY_TRANSACTION)
-MATCH_RESULT_NEW_REQUEST = int(MatchResult.NEW_REQUEST)
-MATCH_RESULT_RESPONSE_AFTER_FINAL = int(MatchResult.RESPONSE_AFTER_FINAL)
-MATCH_RESULT_STRAY_ACK = int(MatchResult.STRAY_ACK)
-MATCH_RESULT_STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
+ABSORBED_BY_TRANSACTION = int(TransactionMatchResult.ABSORBED_BY_TRANSACTION)
+REQUEST_FOR_NEW_TRANSACTION = int(TransactionMatchResult.NEW_REQUEST)
+RESPONSE_AFTER_FINAL_RESPONSE = int(TransactionMatchResult.RESPONSE_AFTER_FINAL)
+ACK_WITHOUT_TRANSACTION = int(TransactionMatchResult.STRAY_ACK)
+RESPONSE_WITHOUT_TRANSACTION = int(TransactionMatchResult.STRAY_RESPONSE)
 DATAGRAM_KIND_SIP = scanner.DATAGRAM_KIND_SIP
 DATAGRAM_KIND_STUN = scanner.DATAGRAM_KIND_STUN
 MAX_TRACEBACK_CHARACTERS = 2_500
 # placeholder for a response that the fast path may forward without parsing
-UNPARSED_RESPONSE_PLACEHOLDER = object()
+RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH = object()
 # messages parsed together before any is handled (see ARCHITECTURE.md)
 MESSAGES_PER_PARSE_BATCH = 32
 
@@ -100,7 +103,7 @@ class ProxyCore:
         while start < len(batch):
             part = batch[start : start + MESSAGES_PER_PARSE_BATCH]
             messages = [
-                UNPARSED_RESPONSE_PLACEHOLDER
+                RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH
                 if may_use_response_fast_path(self.worker, data, listener)
                 else _parse_datagram(listener, data)
                 for listener, _, _, data in part
@@ -108,19 +111,19 @@ class ProxyCore:
             response_mask = 0  # bitmask of the datagrams that are responses
             for index in range(len(messages)):
                 parsed = messages[index]
-                if parsed is UNPARSED_RESPONSE_PLACEHOLDER:
+                if parsed is RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH:
                     response_mask |= 1 << index
                 elif isinstance(parsed, Message):
                     message = parsed
                     if not message.is_request:
                         response_mask |= 1 << index
-                    layer.prefetch(message)
+                    layer.prefetch_transaction_bucket(message)
             if response_mask:
-                self._handle_selected_datagrams(part, messages, response_mask)
-            self._handle_selected_datagrams(part, messages, ~response_mask)
+                self._handle_datagrams_in_bit_mask(part, messages, response_mask)
+            self._handle_datagrams_in_bit_mask(part, messages, ~response_mask)
             start += MESSAGES_PER_PARSE_BATCH
 
-    def _handle_selected_datagrams(
+    def _handle_datagrams_in_bit_mask(
         self,
         datagrams: list[tuple[int, bytes, int, bytes]],
         parsed: list[object],
@@ -145,9 +148,9 @@ class ProxyCore:
         An exception is caught and logged, so that it affects only this datagram.
         """
         try:
-            if listener == INTERNAL_MESSAGE_LISTENER_ID:
+            if listener == LISTENER_ID_FOR_IPC_MESSAGES:
                 self._dispatch_internal_message(data)
-            elif parsed is UNPARSED_RESPONSE_PLACEHOLDER:
+            elif parsed is RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH:
                 self.receive(data, address_from_sockaddr(sockaddr), listener)
             else:
                 self._dispatch_parsed_message(
@@ -161,7 +164,7 @@ class ProxyCore:
     ) -> None:
         """Log an exception raised while handling a datagram, and reply 500 statelessly."""
         self.log_internal_error(error, data[:80].partition(b"\r\n")[0])
-        if listener != INTERNAL_MESSAGE_LISTENER_ID:
+        if listener != LISTENER_ID_FOR_IPC_MESSAGES:
             bad_message = BadMessage("Internal Error", 500)
             self._reply_stateless(data, bad_message, address_from_sockaddr(sockaddr), listener)
 
@@ -173,7 +176,7 @@ class ProxyCore:
 
     def _dispatch_internal_message(self, data: bytes) -> None:
         """Dispatch a message from another process of this node to its handler."""
-        self.worker.counters.add(INTERPROCESS_MESSAGES_RECEIVED, 1)
+        self.worker.counters.add(IPC_MESSAGES_RECEIVED, 1)
         handler = self.worker.internal_message_handlers.get(data[0]) if data else None
         if handler is not None:
             handler(data[1:])
@@ -247,9 +250,9 @@ class ProxyCore:
         counters = self.worker.counters
         counters.add(STATELESS_RESPONSES_SENT, 1)
         counters.add(PARSE_ERROR_RESPONSES_SENT, 1)
-        counters.add(STATELESS_SENT_BY_STATUS_CLASS + error.status // 100, 1)
+        counters.add(BASE_COLUMN_OF_STATELESS_NXX_SENT + error.status // 100, 1)
         self.worker.transaction_layer.send_stateless(
-            response, parse_error_destination(response, source), listener
+            response, destination_of_parse_error_response(response, source), listener
         )
         return True
 
@@ -258,17 +261,17 @@ class ProxyCore:
         worker = self.worker
         worker.counters.add(REQUESTS_RECEIVED, 1)
         match = worker.transaction_layer.match_received_message(message, worker.now)
-        if match == MATCH_RESULT_ABSORBED:
+        if match == ABSORBED_BY_TRANSACTION:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
-        elif match == MATCH_RESULT_STRAY_ACK:
+        elif match == ACK_WITHOUT_TRANSACTION:
             if not forward_ack_fast(worker, message, source, listener):
                 handle_unmatched_ack(
                     make_request(worker, message, source, listener), self.policy_rewrites_caller_id
                 )
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
             self._receive_cancel(make_request(worker, message, source, listener))
-        elif match == MATCH_RESULT_NEW_REQUEST and not (
+        elif match == REQUEST_FOR_NEW_TRANSACTION and not (
             worker.load_shedder.is_shedding
             and reject_if_overloaded(worker, message, source, listener)
         ):
@@ -279,11 +282,11 @@ class ProxyCore:
         worker = self.worker
         worker.counters.add(RESPONSES_RECEIVED, 1)
         match = worker.transaction_layer.match_received_message(message, worker.now)
-        if match == MATCH_RESULT_STRAY_RESPONSE:
+        if match == RESPONSE_WITHOUT_TRANSACTION:
             handle_unmatched_response(worker, message, source, listener)
             return
         worker.counters.add(STATEFUL_RESPONSES_RECEIVED, 1)
-        if match == MATCH_RESULT_RESPONSE_AFTER_FINAL and worker.send_to_anycast_peers is not None:
+        if match == RESPONSE_AFTER_FINAL_RESPONSE and worker.send_to_anycast_peers is not None:
             worker.send_to_anycast_peers(message.data)
 
     def _receive_cancel(self, request: ProxyRequest) -> None:
@@ -331,7 +334,7 @@ def _cancel_matches_invite(cancel: Message, invite: Message) -> bool:
 
 def _parse_datagram(listener: int, data: bytes) -> object:
     """Parse a datagram. Return the message, the parse exception, or None if it is not SIP."""
-    if listener == INTERNAL_MESSAGE_LISTENER_ID or classify_datagram(data) != DATAGRAM_KIND_SIP:
+    if listener == LISTENER_ID_FOR_IPC_MESSAGES or classify_datagram(data) != DATAGRAM_KIND_SIP:
         return None
     try:
         return parse(data)

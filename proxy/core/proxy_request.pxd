@@ -16,7 +16,7 @@ from proxy.sip.grammar cimport as_bytes, as_text, contains_text, slice_bytes
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef list UNAWAITED_API_CALL_NAMES
+cdef list RECORDED_MISSING_AWAITS
 cdef bytes REJECTED_NO_REGISTERED_PHONE
 
 cdef class ProxyRequest(ServerRequest):

@@ -8,7 +8,7 @@ from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.outcome import Outcome
-from proxy.core.policy_usage import UNAWAITED_API_CALL_NAMES
+from proxy.core.policy_usage import RECORDED_MISSING_AWAITS
 from proxy.core.privacy import claimed_caller_uri, credentials_realm, is_anonymous_uri, is_trusted
 from proxy.core.request import ServerRequest
 from proxy.core.runner import StrOrBytes
@@ -50,7 +50,7 @@ class ProxyRequest(ServerRequest):
 
     def _is_for_us(self) -> bool:
         """Return True if the Request-URI is local; a faster form of the property `is_for_us`."""
-        identity = self.worker.identity
+        identity = self.worker.server_identity
         text = self.relay_state.request_uri
         has_no_user = not contains_text(text, b"@")  # typical of keepalives, which reuse a few URIs
         if has_no_user and self._uri is None:
@@ -78,7 +78,7 @@ class ProxyRequest(ServerRequest):
         """Return True if the request belongs to an emergency call. This implements the property
         `is_emergency`, and is faster to call from compiled code.
         """
-        matcher, message = self.worker.emergency_matcher, self.message
+        matcher, message = self.worker.emergency_call_matcher, self.message
         if not matcher.matches_request(message):
             return False
         if self.in_dialog or matcher.has_emergency_request_uri(message):
@@ -94,7 +94,7 @@ class ProxyRequest(ServerRequest):
         """
         if self.forwarded_by is not None:
             return True
-        identity = self.worker.identity
+        identity = self.worker.server_identity
         uri = parse_uri(self.message.from_uri)
         if identity.is_local_user_uri(uri):
             return True
@@ -106,7 +106,7 @@ class ProxyRequest(ServerRequest):
         realm = credentials_realm(self.message)
         if not realm:
             return False
-        for feature in self.worker.features.serves_realm_hooks:
+        for feature in self.worker.features.hooks_for_serves_realm:
             if feature.serves_realm(realm):
                 return True
         return identity.serves_domain(realm)
@@ -136,7 +136,7 @@ class ProxyRequest(ServerRequest):
         if (
             is_same_host
             and slice_bytes(data, start, start + 4) == b"sip:"
-            and self.worker.identity.serves_domain(host)
+            and self.worker.server_identity.serves_domain(host)
         ):
             return True
         caller = claimed_caller_uri(self.message)
@@ -163,8 +163,8 @@ class ProxyRequest(ServerRequest):
         called_uri = self._parsed_uri() if uri is None else parse_uri(uri)
         targets = worker.registrar.lookup_targets(called_uri, self.method, worker.wall)
         if not targets and uri is None and self.is_emergency:
-            for number in worker.emergency_matcher.emergency_number_uris(
-                worker.identity.default_host
+            for number in worker.emergency_call_matcher.emergency_number_uris(
+                worker.server_identity.default_host
             ):
                 targets += self.lookup(number)
         if not targets:
@@ -183,7 +183,7 @@ class ProxyRequest(ServerRequest):
 
     def record_route(self) -> None:
         """Add Record-Route, so that in-dialog requests pass this server (§16.6 step 4)."""
-        self.relay_state.record_route = True
+        self.relay_state.adds_record_route = True
 
     def add_header(self, name: StrOrBytes, value: StrOrBytes, target: Target | None = None) -> None:
         """Add a header line to the forwarded request, or only to the branch for `target`."""
@@ -213,7 +213,7 @@ class ProxyRequest(ServerRequest):
         if headers and (not headers.endswith(b"\r\n") or b"\0" in headers):
             raise ValueError("headers must be complete lines, each ending in CRLF")
         phrase = reason.encode() if reason else reason_phrase(status)
-        if status >= 200 and (self.has_unawaited_authorize or UNAWAITED_API_CALL_NAMES):
+        if status >= 200 and (self.has_unawaited_authorize or RECORDED_MISSING_AWAITS):
             raise self.missing_await_error()
         forwarded = self.forwarded_by is not None and self.aors_tried_in_redirects is not None
         if status >= 300 and forwarded:  # a redirect's failure is not sent to the caller
@@ -245,7 +245,7 @@ class ProxyRequest(ServerRequest):
         With `ring_on`, a 6xx does not cancel the other branches. If an earlier relay is still
         running, the targets are added to it.
         """
-        if self.has_unawaited_authorize or UNAWAITED_API_CALL_NAMES:
+        if self.has_unawaited_authorize or RECORDED_MISSING_AWAITS:
             raise self.missing_await_error()
         if targets is not None:
             _check_targets(self.worker, targets)
@@ -262,9 +262,9 @@ def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
         if (
             target.socket
             and not target.methods
-            and target.socket not in worker.identity.listener_by_socket
+            and target.socket not in worker.server_identity.listener_by_socket
         ):
-            names = b", ".join(sorted(worker.identity.listener_by_socket)).decode()
+            names = b", ".join(sorted(worker.server_identity.listener_by_socket)).decode()
             raise ValueError(f"{target.socket!r} is not one of the listeners: {names}")
 
 
@@ -281,7 +281,7 @@ def is_same_tenant(worker: WorkerContext, user: Uri, tenant_domain: bytes) -> bo
     is_same_domain = user_domain is not None and (
         not domains.has_per_domain_users or user_domain == tenant_domain
     )
-    return is_same_domain and worker.identity.is_local_user_uri(user)
+    return is_same_domain and worker.server_identity.is_local_user_uri(user)
 
 
 def make_request(
@@ -291,7 +291,7 @@ def make_request(
 
     The constructor is bypassed, because calling the class costs as much as running most policies.
     """
-    request_class: type[ProxyRequest] = worker.request_class
+    request_class: type[ProxyRequest] = worker.proxy_request_subclass
     proxy_request = request_class.__new__(request_class)
     proxy_request.init_request(worker, message, source, listener)
     return proxy_request

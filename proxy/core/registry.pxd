@@ -1,31 +1,31 @@
 cimport cython
 
 @cython.final
-cdef class Features:
+cdef class FeatureRegistry:
     cdef dict _feature_by_class
     # Untyped, because hooks.pxd cimports this file through the context.
-    cdef public object dialog_observer, topology_filter
-    cdef public tuple on_unsigned_route_hooks
-    cdef public tuple on_in_dialog_request_hooks
-    cdef public tuple on_request_hooks
-    cdef public tuple save_registration_hooks
-    cdef public tuple delay_register_response_hooks
-    cdef public tuple serves_realm_hooks
-    cdef public tuple responds_to_recent_challenge_hooks
-    cdef public tuple is_in_trust_domain_hooks
-    cdef public tuple local_host_name_for_peer_hooks
-    cdef public tuple select_contacts_hooks
-    cdef public tuple triggers_push_hooks
-    cdef public tuple target_from_route_token_hooks
-    cdef public tuple on_relay_without_targets_hooks
-    cdef public tuple check_destination_hooks
-    cdef public tuple before_relay_hooks
-    cdef public tuple create_fork_hooks
-    cdef public tuple on_invite_still_ringing_hooks
-    cdef public tuple on_ringing_ended_hooks
-    cdef public tuple on_fork_failed_hooks
-    cdef public tuple on_fork_succeeded_hooks
-    cdef public tuple delay_branch_hooks
-    cdef public tuple on_branch_unreachable_hooks
-    cdef public tuple delay_stateless_forwarding_hooks
+    cdef public object dialog_observer, topology_hiding_filter
+    cdef public tuple hooks_for_on_route_header_without_our_signature
+    cdef public tuple hooks_for_on_in_dialog_request
+    cdef public tuple hooks_for_on_request
+    cdef public tuple hooks_for_save_registration
+    cdef public tuple hooks_for_delay_register_response
+    cdef public tuple hooks_for_serves_realm
+    cdef public tuple hooks_for_responds_to_recent_challenge
+    cdef public tuple hooks_for_is_in_trust_domain
+    cdef public tuple hooks_for_local_host_name_for_peer
+    cdef public tuple hooks_for_select_contacts
+    cdef public tuple hooks_for_triggers_push
+    cdef public tuple hooks_for_target_encoded_in_own_route_entry
+    cdef public tuple hooks_for_on_relay_to_default_target
+    cdef public tuple hooks_for_check_destination
+    cdef public tuple hooks_for_before_relay
+    cdef public tuple hooks_for_create_fork
+    cdef public tuple hooks_for_on_invite_still_ringing
+    cdef public tuple hooks_for_on_ringing_ended
+    cdef public tuple hooks_for_on_fork_failed
+    cdef public tuple hooks_for_on_fork_succeeded
+    cdef public tuple hooks_for_delay_branch
+    cdef public tuple hooks_for_on_branch_unreachable
+    cdef public tuple hooks_for_delay_stateless_forwarding
     cpdef object get(self, object feature_class)

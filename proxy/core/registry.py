@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 FeatureT = TypeVar("FeatureT")
 
 
-class Features:
+class FeatureRegistry:
     """The optional features that are installed in a worker, and the hooks that they subscribe to.
 
     Each attribute `hooks_for_NAME` lists the features that implement the hook method `NAME`.
@@ -20,30 +20,30 @@ class Features:
     """
 
     dialog_observer: DialogObserver | None
-    topology_filter: TopologyFilter | None
-    on_unsigned_route_hooks: tuple[Feature, ...]
-    on_in_dialog_request_hooks: tuple[Feature, ...]
-    on_request_hooks: tuple[Feature, ...]
-    save_registration_hooks: tuple[Feature, ...]
-    delay_register_response_hooks: tuple[Feature, ...]
-    serves_realm_hooks: tuple[Feature, ...]
-    responds_to_recent_challenge_hooks: tuple[Feature, ...]
-    is_in_trust_domain_hooks: tuple[Feature, ...]
-    local_host_name_for_peer_hooks: tuple[Feature, ...]
-    select_contacts_hooks: tuple[Feature, ...]
-    triggers_push_hooks: tuple[Feature, ...]
-    target_from_route_token_hooks: tuple[Feature, ...]
-    on_relay_without_targets_hooks: tuple[Feature, ...]
-    check_destination_hooks: tuple[Feature, ...]
-    before_relay_hooks: tuple[Feature, ...]
-    create_fork_hooks: tuple[Feature, ...]
-    on_invite_still_ringing_hooks: tuple[Feature, ...]
-    on_ringing_ended_hooks: tuple[Feature, ...]
-    on_fork_failed_hooks: tuple[Feature, ...]
-    on_fork_succeeded_hooks: tuple[Feature, ...]
-    delay_branch_hooks: tuple[Feature, ...]
-    on_branch_unreachable_hooks: tuple[Feature, ...]
-    delay_stateless_forwarding_hooks: tuple[Feature, ...]
+    topology_hiding_filter: TopologyFilter | None
+    hooks_for_on_route_header_without_our_signature: tuple[Feature, ...]
+    hooks_for_on_in_dialog_request: tuple[Feature, ...]
+    hooks_for_on_request: tuple[Feature, ...]
+    hooks_for_save_registration: tuple[Feature, ...]
+    hooks_for_delay_register_response: tuple[Feature, ...]
+    hooks_for_serves_realm: tuple[Feature, ...]
+    hooks_for_responds_to_recent_challenge: tuple[Feature, ...]
+    hooks_for_is_in_trust_domain: tuple[Feature, ...]
+    hooks_for_local_host_name_for_peer: tuple[Feature, ...]
+    hooks_for_select_contacts: tuple[Feature, ...]
+    hooks_for_triggers_push: tuple[Feature, ...]
+    hooks_for_target_encoded_in_own_route_entry: tuple[Feature, ...]
+    hooks_for_on_relay_to_default_target: tuple[Feature, ...]
+    hooks_for_check_destination: tuple[Feature, ...]
+    hooks_for_before_relay: tuple[Feature, ...]
+    hooks_for_create_fork: tuple[Feature, ...]
+    hooks_for_on_invite_still_ringing: tuple[Feature, ...]
+    hooks_for_on_ringing_ended: tuple[Feature, ...]
+    hooks_for_on_fork_failed: tuple[Feature, ...]
+    hooks_for_on_fork_succeeded: tuple[Feature, ...]
+    hooks_for_delay_branch: tuple[Feature, ...]
+    hooks_for_on_branch_unreachable: tuple[Feature, ...]
+    hooks_for_delay_stateless_forwarding: tuple[Feature, ...]
 
     def __init__(self) -> None:
         self._feature_by_class: dict[Any, Any] = {}
@@ -71,16 +71,16 @@ class Features:
         self._rebuild_hook_lists()
 
     def _rebuild_hook_lists(self) -> None:
-        self.dialog_observer = self.topology_filter = None
+        self.dialog_observer = self.topology_hiding_filter = None
         for name in HOOK_NAMES:
-            setattr(self, f"{name}_hooks", ())
+            setattr(self, f"hooks_for_{name}", ())
         for feature in self._feature_by_class.values():
             if hasattr(feature, "attach_hooks"):
                 feature.attach_hooks(self)
 
 
 HOOK_NAMES = (
-    "on_unsigned_route",
+    "on_route_header_without_our_signature",
     "on_in_dialog_request",
     "on_request",
     "save_registration",
@@ -91,8 +91,8 @@ HOOK_NAMES = (
     "local_host_name_for_peer",
     "select_contacts",
     "triggers_push",
-    "target_from_route_token",
-    "on_relay_without_targets",
+    "target_encoded_in_own_route_entry",
+    "on_relay_to_default_target",
     "check_destination",
     "before_relay",
     "create_fork",

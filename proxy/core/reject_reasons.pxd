@@ -5,7 +5,7 @@ from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int PROVENANCE_FLAG_TOLL_FRAUD, REASON, WARNING
+cdef int TARGET_DENIED_AS_TOLL_FRAUD_FLAG, REASON, WARNING
 
 @cython.locals(fields=dict)
 cpdef dict record_rejection(Relay relay, Branch branch, bytes rejected_by, int status, bytes phrase)

@@ -21,8 +21,8 @@ from proxy.dialog.rejection_sources import (
     REJECTION_SOURCES,
 )
 from proxy.errors import BadMessage
-from proxy.limits.counters import COLUMN_BY_NAME
-from proxy.registrar.layout import PROVENANCE_FLAG_TOLL_FRAUD
+from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME
+from proxy.registrar.layout import TARGET_DENIED_AS_TOLL_FRAUD_FLAG
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import REASON, WARNING
 from proxy.sip.uri import parse_uri
@@ -32,7 +32,9 @@ UNREGISTERED_USER_STATUSES = frozenset({404, 410, 480, 604})
 CHALLENGE_STATUSES = frozenset({401, 407})
 MAX_CDR_FIELD_BYTES = 200  # maximum bytes kept of values from the network
 COUNTER_BY_REJECTION_SOURCE = {
-    kind.strip(): COLUMN_BY_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
+    kind.strip(): SHM_COLUMN_BY_COUNTER_NAME[
+        "sipherd:refusals_" + kind.decode().strip().replace(" ", "_")
+    ]
     for kind in REJECTION_SOURCES
 }
 
@@ -109,7 +111,7 @@ def _failure_details(branch: Branch) -> bytes:
 def _rejected_by_cdr_value(relay: Relay, branch: Branch) -> bytes:
     """Return the CDR's `refused_by` value for a failed branch, such as "phone" or "no answer"."""
     target, client = branch.target, branch.client_transaction
-    if target.provenance & PROVENANCE_FLAG_TOLL_FRAUD:
+    if target.uri_source_flags & TARGET_DENIED_AS_TOLL_FRAUD_FLAG:
         return REJECTED_FORBIDDEN_TARGET
     if branch.response is None or client is None:
         return (

@@ -3,7 +3,9 @@ from proxy.registrar.lookup cimport Target
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.nat cimport caller_real_address
 from proxy.core.signing.signer cimport Signer
-from proxy.core.signing.flow_token cimport contact_with_address, flow_token, flow_token_address
+from proxy.core.signing.flow_token cimport (
+    contact_with_address, flow_token, nat_address_from_flow_tokens,
+)
 from proxy.core.next_hop.flows cimport format_connection_id
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.next_hop.locate cimport (
@@ -12,17 +14,17 @@ from proxy.core.next_hop.locate cimport (
     next_hop,
     with_default_transport,
 )
-from proxy.core.privacy cimport requests_identity_privacy
+from proxy.core.privacy cimport asks_for_identity_privacy
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.context cimport WorkerContext
-from proxy.sip.address cimport Address, address_from_uri_target
+from proxy.sip.address cimport Address, parse_hostport_with_uri_params
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport contains_text
 from proxy.sip.headers cimport Via, contact_uri
 from proxy.sip.message cimport Message
 from proxy.sip.patching cimport build_forwarded_request, top_via_with_received
 from proxy.sip.uri cimport Uri, parse_uri
-from proxy.sip.fast_request cimport fast_forwarded_request
+from proxy.sip.fast_request cimport build_forwarded_request_fast
 
 cdef int DEFAULT_MAX_FORWARDS
 cdef int DEFAULT_MAX_BREADTH
@@ -50,25 +52,25 @@ cdef class Relay:
     cdef readonly Address source
     cdef public int own_route_count
     cdef public bint drops_last_route_value
-    cdef public bint record_route
+    cdef public bint adds_record_route
     cdef public HeaderChanges pending_header_changes
     cdef readonly dict headers_before_rewrite
     cdef public int outgoing_listener
     cdef public long long loop_hash
     cdef public list remaining_routes
-    cdef public bytes did
+    cdef public bytes dialog_id
     cdef public Dialog dialog
     cdef public unsigned int original_cseq
     cdef public bytes flow_tokens
-    cdef public bint from_caller
-    cdef bytes cached_caller_route_params
+    cdef public bint is_sent_by_caller
+    cdef bytes cached_route_params_for_caller
     cdef public list gateways_tried
     cdef public bint is_media_relay_available
     cdef public bytes authenticated_caller
-    cdef public bytes extra_route_params, redirect_or_refer_uri
+    cdef public bytes extra_route_params, uri_from_3xx_or_refer
     cdef public bytes path_flow_tokens
     cdef public bint strips_path_from_response
-    cdef public object topology_hiding
+    cdef public object topology_hiding_state
     cpdef init_relay(self, WorkerContext worker, Message message, Address source, int listener)
     @cython.locals(source=Address)
     cpdef bytes top_via_with_received(self)
@@ -115,7 +117,7 @@ cdef class Relay:
     cdef add_path(self, BytesBuilder header_buffer, int listener, Target target)
     cdef _add_record_routes(self, BytesBuilder header_buffer, int listener, Target target)
     @cython.locals(uri=Uri, name=bytes)
-    cdef bytes _local_host_name_for_sender(self)
+    cdef bytes _own_host_name_known_to_sender(self)
     @cython.locals(message=Message)
     cdef bint _must_replace_contact(self, Target target) except -1
     @cython.locals(uri=Uri)

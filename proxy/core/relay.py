@@ -11,13 +11,13 @@ from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.next_hop.flows import format_connection_id
 from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop, with_default_transport
-from proxy.core.privacy import IDENTITY_HEADERS, requests_identity_privacy, strip_identity_headers
+from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, strip_identity_headers
 from proxy.core.signing.flow_token import (
     CALLEE_FLOW_TOKEN_PARAM,
     CALLER_FLOW_TOKEN_PARAM,
     contact_with_address,
     flow_token,
-    flow_token_address,
+    nat_address_from_flow_tokens,
 )
 from proxy.core.signing.name_token import (
     CALLER_CONTACT_TOKEN_PARAM,
@@ -32,7 +32,7 @@ from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.registrar.lookup import Target
-from proxy.sip.address import Address, address_from_uri_target
+from proxy.sip.address import Address, parse_hostport_with_uri_params
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.header_ids import CONTACT, FROM, MAX_BREADTH, ROUTE, TO
 from proxy.sip.headers import contact_uri, parse_name_addr, split_commas
@@ -41,13 +41,13 @@ from proxy.sip.patching import build_forwarded_request, top_via_with_received
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
-    from proxy.sip.fast_request_pure import fast_forwarded_request
+    from proxy.sip.fast_request_pure import build_forwarded_request_fast
     from proxy.sip.grammar import contains_text
 
 DEFAULT_MAX_FORWARDS = 70
 ADDRESS_CACHE_SIZE = 65_536
 DEFAULT_MAX_BREADTH = bounds.MAX_BREADTH
-MAX_ADDRESS_CACHE_KEY_BYTES = bounds.MAX_CACHED_TEXT_BYTES
+MAX_ADDRESS_CACHE_KEY_BYTES = bounds.MAX_MEMOIZED_INPUT_BYTES
 NO_REWRITTEN_HEADERS: dict[int, bytes] = {}
 NO_ROUTES: list[bytes] = []
 ANONYMOUS_FROM = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
@@ -87,28 +87,28 @@ class Relay:
         self.source_host_and_connection = b""
         self.own_route_count = 0
         self.drops_last_route_value = False
-        self.record_route = False
+        self.adds_record_route = False
         self.pending_header_changes: HeaderChanges | None = None
         self.headers_before_rewrite: dict[int, bytes] = NO_REWRITTEN_HEADERS
         self.outgoing_listener = -1  # the outgoing listener, if the Route names one (RFC 5658)
         self.loop_hash = -1
         self.remaining_routes: list[bytes] | None = None
-        self.did = b""  # ID of the dialog that the request belongs to or creates
+        self.dialog_id = b""  # ID of the dialog that the request belongs to or creates
         self.dialog: Dialog | None = None  # that dialog, if the call is tracked
         self.original_cseq = 0  # the received CSeq if it is forwarded with another, else 0
         self.flow_tokens = b""  # flow tokens from our Route, with both parties' real addresses
-        self.from_caller = True  # whether the caller sent the request
-        self.cached_caller_route_params: bytes | None = None
+        self.is_sent_by_caller = True  # whether the caller sent the request
+        self.cached_route_params_for_caller: bytes | None = None
         # gateway targets tried, with their names
         self.gateways_tried: list[tuple[Target, bytes]] | None = None
         self.is_media_relay_available = True  # False if no media relay accepted the call
         self.authenticated_caller = b""  # the authenticated caller as user@domain
         # for the Record-Route of the next branch (toll_fraud/guard.py)
         self.extra_route_params = b""
-        self.redirect_or_refer_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
+        self.uri_from_3xx_or_refer = b""  # the 3xx Contact or Refer-To that the policy is routing
         self.path_flow_tokens = b""  # flow tokens for a Path header to another registrar
         self.strips_path_from_response = False  # remove Path from the response
-        self.topology_hiding: TopologyHidingState | None = None
+        self.topology_hiding_state: TopologyHidingState | None = None
 
     def top_via_with_received(self) -> bytes:
         """Return the request's top Via with the `received` and `rport` parameters filled in. See
@@ -130,7 +130,7 @@ class Relay:
         if not self.headers_before_rewrite:
             self.headers_before_rewrite = {}
         self.headers_before_rewrite[header] = self.message.value(index)
-        self.cached_caller_route_params = None  # the token includes From and To
+        self.cached_route_params_for_caller = None  # the token includes From and To
         self.header_changes().set_line_value(index, value)
 
     def set_request_uri(self, uri: bytes) -> None:
@@ -146,7 +146,7 @@ class Relay:
         self.own_route_count = 1
         self.outgoing_listener = self.listener
         self.remaining_routes = NO_ROUTES
-        self.did = did
+        self.dialog_id = did
         self.flow_tokens = flow_tokens
 
     def recipient_nat_address(self, contact: bytes) -> bytes:
@@ -155,9 +155,13 @@ class Relay:
         It is taken from the flow token in this server's Route entry. The result is empty if there
         is none.
         """
-        token_param = CALLEE_FLOW_TOKEN_PARAM if self.from_caller else CALLER_FLOW_TOKEN_PARAM
-        return flow_token_address(
-            self.worker.signer, self.flow_tokens, token_param, self.message.call_id, contact
+        token_param = CALLEE_FLOW_TOKEN_PARAM if self.is_sent_by_caller else CALLER_FLOW_TOKEN_PARAM
+        return nat_address_from_flow_tokens(
+            self.worker.branch_and_route_signer,
+            self.flow_tokens,
+            token_param,
+            self.message.call_id,
+            contact,
         )
 
     def fix_contact_after_nat_change(self) -> None:
@@ -175,10 +179,14 @@ class Relay:
         ):
             return
         contact = contact_uri(message.value(index))
-        token_param = CALLER_FLOW_TOKEN_PARAM if self.from_caller else CALLEE_FLOW_TOKEN_PARAM
+        token_param = CALLER_FLOW_TOKEN_PARAM if self.is_sent_by_caller else CALLEE_FLOW_TOKEN_PARAM
         if (
-            flow_token_address(
-                self.worker.signer, self.flow_tokens, token_param, message.call_id, contact
+            nat_address_from_flow_tokens(
+                self.worker.branch_and_route_signer,
+                self.flow_tokens,
+                token_param,
+                message.call_id,
+                contact,
             )
             != real_address
         ):
@@ -200,12 +208,12 @@ class Relay:
         if self.loop_hash < 0:
             routes = self.get_remaining_routes()
             route_text = b",".join(routes) if routes else b""
-            self.loop_hash = self.worker.signer.loop_hash(
+            self.loop_hash = self.worker.branch_and_route_signer.loop_hash(
                 self.message, self.request_uri, route_text
             )
         return self.loop_hash
 
-    def unsupported_options(self) -> bytes:
+    def unsupported_option_tags(self) -> bytes:
         """Return the unsupported Proxy-Require options, comma-separated (§16.3 step 5).
 
         A policy supports an option by removing it from the header. `privacy` (RFC 3323) is built
@@ -223,10 +231,10 @@ class Relay:
         """
         address = self.get_cached_target_address(target)
         if address is None:
-            hop = next_hop(self.next_hop(target), self.worker.identity.transports)
+            hop = next_hop(self.next_hop(target), self.worker.server_identity.transports)
             address = hop_address_if_ip_literal(hop)
             if address is None:
-                self.worker.resolve(
+                self.worker.next_hop_resolver(
                     hop.host, hop.port, hop.transport, dns_result_receiver.on_resolved
                 )
             else:
@@ -244,7 +252,7 @@ class Relay:
             target.received if target.received else self._address_cache_key(target)
         )
         if address is None and target.received:
-            address = address_from_uri_target(target.received)
+            address = parse_hostport_with_uri_params(target.received)
             if address is not None:
                 self.cache_target_address(target, address)
         return address
@@ -304,7 +312,7 @@ class Relay:
         else:
             uri = parse_uri(target.uri)
         return with_default_transport(
-            uri, self.worker.identity.outbound_transport(self.outgoing_listener)
+            uri, self.worker.server_identity.outbound_transport(self.outgoing_listener)
         )
 
     def select_listener(self, target: Target, address: Address) -> int:
@@ -314,7 +322,7 @@ class Relay:
         The second is the listener that this server's Route entry names. Otherwise any listener with
         an IP route to `address` is used.
         """
-        identity = self.worker.identity
+        identity = self.worker.server_identity
         listener = self.outgoing_listener
         if target.socket:
             listener = identity.listener_by_socket.get(target.socket, listener)
@@ -326,7 +334,7 @@ class Relay:
         Each value of `attempt` gives another branch, so every address tried gets its own
         transaction.
         """
-        signer, source = self.worker.signer, self.source
+        signer, source = self.worker.branch_and_route_signer, self.source
         if not self.source_host_and_connection:
             self.source_host_and_connection = (
                 source.host + format_connection_id(source) if source.flow else source.host
@@ -342,13 +350,13 @@ class Relay:
         """Build the bytes of the request that is forwarded to `target` from `listener`. `branch` is
         its Via branch parameter. `max_breadth` is its Max-Breadth value, or 0 to add none.
         """
-        if self.topology_hiding is not None:
-            topology = self.worker.features.topology_filter
+        if self.topology_hiding_state is not None:
+            topology = self.worker.features.topology_hiding_filter
             assert topology is not None
             return topology.build_hidden_branch_request(self, target, branch, listener, max_breadth)
-        message, identity = self.message, self.worker.identity
+        message, identity = self.message, self.worker.server_identity
         changes, own_lines = self.pending_header_changes, target.headers
-        if target.methods and requests_identity_privacy(message, changes):  # phones are not trusted
+        if target.methods and asks_for_identity_privacy(message, changes):  # phones are not trusted
             changes = self.header_changes().copy_without(IDENTITY_HEADERS)
             own_lines = strip_identity_headers(own_lines)
         if target.removed_headers is not None:
@@ -360,7 +368,7 @@ class Relay:
             new_lines.add(changes.added_lines())
         if own_lines:
             new_lines.add(own_lines)
-        if self.record_route:
+        if self.adds_record_route:
             self._add_record_routes(new_lines, listener, target)
         if self.path_flow_tokens:
             self.add_path(new_lines, listener, target)
@@ -389,7 +397,7 @@ class Relay:
                 contact = contact_with_host(message.header(CONTACT) or b"", local_hostport)
                 edits = (*edits, (message.first_header_index(CONTACT), contact))
         if not edits:
-            datagram = fast_forwarded_request(
+            datagram = build_forwarded_request_fast(
                 message, request_uri, via, top_via, hops, drop_count, lines, branch
             )
             if datagram is not None:
@@ -434,12 +442,14 @@ class Relay:
         It has two entries if caller and callee reach this server at different addresses (RFC 5658).
         """
         message = self.message
-        cookie = self.worker.signer.route_cookie(message.call_id, message.from_tag, self.did)
+        cookie = self.worker.branch_and_route_signer.route_cookie(
+            message.call_id, message.from_tag, self.dialog_id
+        )
         tokens = self._build_route_params(target)
         header_buffer.add(b"Record-Route: ")
-        identity = self.worker.identity
+        identity = self.worker.server_identity
         host_name = (
-            self._local_host_name_for_sender() if identity.advertised_name_by_hostport else b""
+            self._own_host_name_known_to_sender() if identity.advertised_name_by_hostport else b""
         )
         route = identity.record_route_prefix(listener, target.our_name)
         if listener != self.listener or target.our_name != host_name:
@@ -456,14 +466,16 @@ class Relay:
         entries if the phone and the registrar use different listeners.
         """
         header_buffer.add(
-            b"Path: " + self.worker.identity.record_route_prefix(listener, target.our_name)
+            b"Path: " + self.worker.server_identity.record_route_prefix(listener, target.our_name)
         )
         header_buffer.add(self.path_flow_tokens)
         if listener != self.listener:
-            header_buffer.add(b">, " + self.worker.identity.record_route_prefixes[self.listener])
+            header_buffer.add(
+                b">, " + self.worker.server_identity.record_route_prefixes[self.listener]
+            )
         header_buffer.add(b">\r\n")
 
-    def _local_host_name_for_sender(self) -> bytes:
+    def _own_host_name_known_to_sender(self) -> bytes:
         """Return the host name under which the request's sender addresses this server. It is the
         advertised name for the Request-URI's host and port, or else the name configured for that
         peer. Return empty bytes if there is none.
@@ -471,12 +483,12 @@ class Relay:
         worker = self.worker
         uri = parse_uri(self.message.request_uri)
         name: bytes = (
-            worker.identity.advertised_name_by_hostport.get((uri.host, uri.port), b"")
+            worker.server_identity.advertised_name_by_hostport.get((uri.host, uri.port), b"")
             if uri.port
             else b""
         )
-        listener: Address = worker.identity.listeners[self.listener]
-        for feature in worker.features.local_host_name_for_peer_hooks:
+        listener: Address = worker.server_identity.listeners[self.listener]
+        for feature in worker.features.hooks_for_local_host_name_for_peer:
             name = name or feature.local_host_name_for_peer(self.source, listener.hostport)
         return name
 
@@ -495,11 +507,14 @@ class Relay:
         ):
             return False
         if not message.to_tag:
-            return self.record_route
+            return self.adds_record_route
         stored_contact = decode_from_to_token(
-            self.worker.signer, message.call_id, self.flow_tokens, CALLER_CONTACT_TOKEN_PARAM
+            self.worker.branch_and_route_signer,
+            message.call_id,
+            self.flow_tokens,
+            CALLER_CONTACT_TOKEN_PARAM,
         )
-        return self.from_caller and stored_contact == [contact_uri(contact)]
+        return self.is_sent_by_caller and stored_contact == [contact_uri(contact)]
 
     def restore_caller_contact(self) -> None:
         """Put the caller's real Contact back into the Request-URI of an in-dialog request.
@@ -507,8 +522,8 @@ class Relay:
         This is needed if the callee was given a Contact with this server's host name instead.
         """
         uri = parse_uri(self.request_uri)
-        if (uri.host, uri.port) in self.worker.identity.advertised_name_by_hostport:
-            signer, call_id = self.worker.signer, self.message.call_id
+        if (uri.host, uri.port) in self.worker.server_identity.advertised_name_by_hostport:
+            signer, call_id = self.worker.branch_and_route_signer, self.message.call_id
             for contact in decode_from_to_token(
                 signer, call_id, self.flow_tokens, CALLER_CONTACT_TOKEN_PARAM
             ):
@@ -520,21 +535,21 @@ class Relay:
         Besides these flow tokens, they include the original and rewritten From and To, if the
         policy changed them.
         """
-        signer = self.worker.signer
+        signer = self.worker.branch_and_route_signer
         call_id = self.message.call_id
-        if self.cached_caller_route_params is None:
-            self.cached_caller_route_params = b""
+        if self.cached_route_params_for_caller is None:
+            self.cached_route_params_for_caller = b""
             if self.headers_before_rewrite:
-                self.cached_caller_route_params = encode_from_to_token(
+                self.cached_route_params_for_caller = encode_from_to_token(
                     signer, call_id, self._original_and_new_from_to()
                 )
             real_address = caller_real_address(self.message, self.source)
             if real_address:
                 contact = contact_uri(self.message.header(CONTACT) or b"")
-                self.cached_caller_route_params += flow_token(
+                self.cached_route_params_for_caller += flow_token(
                     signer, CALLER_FLOW_TOKEN_PARAM, call_id, contact, real_address
                 )
-        tokens = self.cached_caller_route_params
+        tokens = self.cached_route_params_for_caller
         if self.extra_route_params:
             tokens += self.extra_route_params
         if target.received and not target.path:
@@ -569,11 +584,13 @@ class Relay:
         if not contains_text(self.flow_tokens, FROM_TO_TOKEN_PARAM):
             return
         message = self.message
-        name_addrs = decode_from_to_token(self.worker.signer, message.call_id, self.flow_tokens)
+        name_addrs = decode_from_to_token(
+            self.worker.branch_and_route_signer, message.call_id, self.flow_tokens
+        )
         if len(name_addrs) != 4:
             return
         caller, new_caller, callee, new_callee = name_addrs
-        if self.from_caller:
+        if self.is_sent_by_caller:
             headers = ((FROM, message.from_addr, new_caller), (TO, message.to_addr, new_callee))
         else:
             headers = ((FROM, message.from_addr, callee), (TO, message.to_addr, caller))
@@ -601,9 +618,9 @@ class Relay:
         """
         header_buffer.add(route_prefix)
         header_buffer.add(r2_param)
-        if self.did:
+        if self.dialog_id:
             header_buffer.add(b";did=")
-            header_buffer.add(self.did)
+            header_buffer.add(self.dialog_id)
         header_buffer.add(tokens)
         header_buffer.add(b";k=")
         header_buffer.add(cookie)

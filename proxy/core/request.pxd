@@ -5,7 +5,7 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.lookup cimport Target
 from proxy.core.default_target cimport default_target
 from proxy.core.outcome cimport Outcome
-from proxy.core.pending cimport Pending
+from proxy.core.pending cimport PendingResult
 from proxy.core.relay cimport Relay
 from proxy.core.reply cimport ReplyRewriter
 from proxy.core.fork cimport Fork
@@ -21,7 +21,7 @@ from proxy.sip.scanner cimport is_stateless_request
 from proxy.sip.uri cimport Uri
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 
-cdef int MAX_100_TRYING_DEFERRALS
+cdef int MAX_TIMES_TO_POSTPONE_100_TRYING
 cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, MAX_RELAYED_HEADER_LINES, ROUTE, SIP_PORT
 cdef int STATELESS_1XX_SENT, STATELESS_RESPONSES_SENT, SERVER_TRANSACTIONS_CREATED, TOO_MANY_HOPS
 cdef int REJECTED_AT_TRANSACTION_LIMIT, SEND_100_TRYING_TIMER_ID
@@ -29,7 +29,7 @@ cdef bytes CAPABILITY_HEADERS, REJECTED_INTERNAL_ERROR, EMPTY_BYTES, REJECTED_BY
 cdef bytes REJECTED_BAD_REQUEST
 
 @cython.locals(feature=Feature, fork=Fork)
-cdef Fork _new_fork(Relay relay)
+cdef Fork _allocate_fork_object(Relay relay)
 
 cdef class ServerRequest(PolicyRunner):
     cdef readonly Message message
@@ -56,7 +56,7 @@ cdef class ServerRequest(PolicyRunner):
     cdef public object forwarded_by
     cdef public list aors_tried_in_redirects
     cdef Uri _uri
-    cdef dict _policy_values
+    cdef dict _values_stored_by_policy
     cdef object _parsed_sdp
     cdef init_request(self, WorkerContext worker, Message message, Address source, int listener)
     cpdef set_request_uri(self, bytes uri)
@@ -87,7 +87,7 @@ cdef class ServerRequest(PolicyRunner):
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature, observer=DialogObserver)
     cpdef run(self, object policy)
-    cpdef bint is_valid_await_target(self, Pending pending) except *
+    cpdef bint is_valid_await_target(self, PendingResult pending) except *
     cdef bint prepare_to_suspend(self) except *
     cdef on_bad_message(self, object error)
     @cython.locals(observer=DialogObserver)
@@ -103,7 +103,7 @@ cdef class ServerRequest(PolicyRunner):
     @cython.locals(fork=Fork, relay=Relay, observer=DialogObserver, branch=Branch)
     cdef bint _reuse_fork(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay)
-    cpdef ReplyRewriter _reply_rewriter(self)
+    cpdef ReplyRewriter _create_response_rewriter(self)
     @cython.locals(fork=Fork, observer=DialogObserver)
     cpdef on_policy_returned(self)
     @cython.locals(feature=Feature)

@@ -16,11 +16,11 @@ from proxy.core.branch import CHALLENGE_STATUSES, replace_response_with_503
 from proxy.core.context import WorkerContext
 from proxy.core.default_target import default_target
 from proxy.core.fork import Fork
-from proxy.core.hooks import DialogObserver, StoredInviteReplay, get_topology_filter
+from proxy.core.hooks import DialogObserver, StoredInviteReplayAfterFailure, get_topology_filter
 from proxy.core.loop_detection import has_looped
 from proxy.core.next_hop.route_names import resolve_routes_then_run_policy
 from proxy.core.outcome import Outcome
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.core.reject_reasons import record_rejection
 from proxy.core.relay import Relay
 from proxy.core.reply import Reply, ReplyRewriter
@@ -60,14 +60,14 @@ RING_TIMEOUT_TOLERANCE_MS = 1_000
 EMPTY_BYTES = b""
 SEND_100_TRYING_TIMER_ID = 0
 # how often 100 Trying may be postponed; after three seconds, peers may consider us down
-MAX_100_TRYING_DEFERRALS = 15
+MAX_TIMES_TO_POSTPONE_100_TRYING = 15
 # leaves room for lines that the core and the policy add
 MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
 
 
-def _new_fork(relay: Relay) -> Fork:
+def _allocate_fork_object(relay: Relay) -> Fork:
     """Create the fork for a request; a feature may substitute its own subclass."""
-    for feature in relay.worker.features.create_fork_hooks:
+    for feature in relay.worker.features.hooks_for_create_fork:
         fork: Fork | None = feature.create_fork(relay)
         if fork is not None:
             return fork
@@ -112,7 +112,7 @@ class ServerRequest(PolicyRunner):
         # accepted earlier by a worker or node that has since lost it
         self.is_resumed_after_takeover = False
         # set while the policy repeats that earlier run
-        self.stored_invite_replay: StoredInviteReplay | None = None
+        self.stored_invite_replay: StoredInviteReplayAfterFailure | None = None
         # read by nearly every policy; slots.pyx makes these fast
         self.last_hop = message.max_forwards == 0
         self.in_dialog = len(message.to_tag) > 0
@@ -126,7 +126,7 @@ class ServerRequest(PolicyRunner):
         self.aors_tried_in_redirects: list[bytes] | None = None
         # created on first use
         self._uri: Uri | None = None
-        self._policy_values: dict[Any, Any] | None = None
+        self._values_stored_by_policy: dict[Any, Any] | None = None
         self._parsed_sdp: SessionDescription | None = None
 
     # -- running the policy ---------------------------------------------------------------------
@@ -149,25 +149,25 @@ class ServerRequest(PolicyRunner):
         ):
             self.preprocess_route()
             if self.in_dialog:
-                for feature in self.worker.features.on_in_dialog_request_hooks:
+                for feature in self.worker.features.hooks_for_on_in_dialog_request:
                     policy = feature.on_in_dialog_request(self.relay_state, policy)
             if not self.has_own_route and len(self.relay_state.get_remaining_routes()) > 0:
                 policy = partial(resolve_routes_then_run_policy, policy)
-        for feature in self.worker.features.on_request_hooks:
+        for feature in self.worker.features.hooks_for_on_request:
             handler = feature.on_request(self, policy)
             if handler is None:
                 return
             policy = handler
         self.start(policy)
 
-    def is_valid_await_target(self, pending: Pending) -> bool:
+    def is_valid_await_target(self, pending: PendingResult) -> bool:
         """Return True if the policy may await the operation `pending`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
         """
         if isinstance(pending, Outcome) and pending is not self.outcome:
             return False
-        return pending.in_progress and pending.waiter is None
+        return pending.is_operation_running and pending.waiter is None
 
     def prepare_to_suspend(self) -> bool:
         """Return True if the policy may be suspended at an `await`.
@@ -215,7 +215,7 @@ class ServerRequest(PolicyRunner):
         PolicyRunner.on_policy_error(self, error)
         self._reply_with_error(500, "")
 
-    def pause(self, seconds: float) -> Pending:
+    def pause(self, seconds: float) -> PendingResult:
         """Return an awaitable that finishes after `seconds`.
 
         It finishes at once if the policy is run again after a crash or failover and had already
@@ -252,11 +252,11 @@ class ServerRequest(PolicyRunner):
             if relay.flow_tokens:
                 relay.rewrite_in_dialog_from_to()
             # This NOTIFY may create the subscription's dialog (RFC 6665 §4.3).
-            if self.method == "NOTIFY" and not relay.did:
-                relay.record_route = True
+            if self.method == "NOTIFY" and not relay.dialog_id:
+                relay.adds_record_route = True
         else:
-            for feature in self.worker.features.on_unsigned_route_hooks:
-                feature.on_unsigned_route(self)
+            for feature in self.worker.features.hooks_for_on_route_header_without_our_signature:
+                feature.on_route_header_without_our_signature(self)
 
     def undo_topology_hiding(self) -> bool:
         """Undo topology hiding in a request that is addressed to a Contact masked by this server.
@@ -272,21 +272,21 @@ class ServerRequest(PolicyRunner):
         previous_state = (
             relay.top_via,
             relay.source_host_and_connection,
-            relay.record_route,
-            relay.did,
+            relay.adds_record_route,
+            relay.dialog_id,
             relay.dialog,
         )
         if hiding_state is None:
-            hiding_state = relay.topology_hiding
+            hiding_state = relay.topology_hiding_state
         relay.init_relay(self.worker, self.message, self.source, self.listener)
         (
             relay.top_via,
             relay.source_host_and_connection,
-            relay.record_route,
-            relay.did,
+            relay.adds_record_route,
+            relay.dialog_id,
             relay.dialog,
         ) = previous_state
-        relay.topology_hiding = hiding_state
+        relay.topology_hiding_state = hiding_state
         return True
 
     def passes_loop_checks(self) -> bool:
@@ -306,7 +306,9 @@ class ServerRequest(PolicyRunner):
         elif has_looped(self.relay_state, self.source):
             self.worker.counters.add(LOOPS_DETECTED, 1)
             self.reject(482)
-        elif message.has(PROXY_REQUIRE) and (unsupported := self.relay_state.unsupported_options()):
+        elif message.has(PROXY_REQUIRE) and (
+            unsupported := self.relay_state.unsupported_option_tags()
+        ):
             self.reject(420, b"Unsupported: " + unsupported + b"\r\n")
         elif message.header_count > MAX_RELAYED_HEADER_LINES:
             self.reject(513)
@@ -339,7 +341,7 @@ class ServerRequest(PolicyRunner):
         worker.counters.add(SERVER_TRANSACTIONS_CREATED, 1)
         if self.relay_state.is_invite:
             if worker.trying_delay_s > 0:
-                self.server_transaction.start_user_timer(
+                self.server_transaction.start_transaction_user_timer(
                     worker.now, worker.trying_delay_s, SEND_100_TRYING_TIMER_ID
                 )
             else:
@@ -376,7 +378,7 @@ class ServerRequest(PolicyRunner):
         outcome = self.ensure_relay_outcome()
         if self.cancelled:
             self.reject(487)
-        for feature in self.worker.features.before_relay_hooks:
+        for feature in self.worker.features.hooks_for_before_relay:
             feature.before_relay(self, targets)
         if (
             self.final_status
@@ -394,14 +396,14 @@ class ServerRequest(PolicyRunner):
         fork, now = self.fork, self.worker.now
         assert fork is not None
         if fork.response_rewriter is None:
-            fork.response_rewriter = self._reply_rewriter()
-        fork.response_timeout = 0.0 if response_timeout is None else response_timeout
+            fork.response_rewriter = self._create_response_rewriter()
+        fork.response_timeout_s = 0.0 if response_timeout is None else response_timeout
         fork.continues_after_6xx = continue_on_6xx
         if self.stored_invite_replay is not None:
-            self.stored_invite_replay.restore_branches_of_next_relay(targets)
+            self.stored_invite_replay.restore_branches_instead_of_forwarding(targets)
             return outcome
-        fork.relay_invocation_number += 1
-        fork.relay_deadline_ms = 0
+        fork.forwarding_attempt_number += 1
+        fork.final_response_deadline_ms = 0
         if timeout is None and self.worker.invite_timeout_s > 0 and self.relay_state.is_invite:
             timeout = self.worker.invite_timeout_s
         if timeout is not None:
@@ -440,7 +442,7 @@ class ServerRequest(PolicyRunner):
         if self.has_own_route and relay.dialog is None:
             relay.fix_contact_after_nat_change()
         assert self.server_transaction is not None
-        fork = self.fork = _new_fork(relay)
+        fork = self.fork = _allocate_fork_object(relay)
         fork.init_fork(self, worker, relay, self.server_transaction)
         # only the responses to INVITE, UPDATE and BYE change a dialog
         if relay.dialog is not None and (relay.is_invite or self.method in ("BYE", "UPDATE")):
@@ -480,21 +482,21 @@ class ServerRequest(PolicyRunner):
             self._reject_no_capacity(status)
         return status == 0
 
-    def _reply_rewriter(self) -> ReplyRewriter | None:
+    def _create_response_rewriter(self) -> ReplyRewriter | None:
         """Return the object that passes this request's responses to the policy's `on_reply` handler
         and restores their From and To. Return None if responses need no rewriting.
         """
         worker, relay = self.worker, self.relay_state
-        if worker.on_reply is None:
+        if worker.policy_reply_handler is None:
             has_changes = relay.headers_before_rewrite or relay.strips_path_from_response
-            return ReplyRewriter(relay, worker.identity, None) if has_changes else None
-        return ReplyRewriter(relay, worker.identity, self._call_on_reply)
+            return ReplyRewriter(relay, worker.server_identity, None) if has_changes else None
+        return ReplyRewriter(relay, worker.server_identity, self._run_on_reply_handler)
 
-    def _call_on_reply(self, reply: Reply) -> bool:
+    def _run_on_reply_handler(self, reply: Reply) -> bool:
         """Call the policy's `on_reply` handler for a response; return False if it raised an
         exception.
         """
-        handler = self.worker.on_reply
+        handler = self.worker.policy_reply_handler
         if handler is None:  # removed by a reload
             return True
         try:
@@ -507,7 +509,7 @@ class ServerRequest(PolicyRunner):
     def cancel(self, reason: bytes, now: float) -> None:
         """Handle a CANCEL for this INVITE (§9.2, §16.10); `reason` has Reason lines to pass on."""
         if self.stored_invite_replay is not None:
-            self.stored_invite_replay.defer_cancel_until_restored(reason)
+            self.stored_invite_replay.defer_cancel_until_branches_restored(reason)
             return
         self.cancelled = True
         dialog = self.relay_state.dialog
@@ -565,11 +567,11 @@ class ServerRequest(PolicyRunner):
 
     def on_all_branches_failed(self, fork: Fork, now: float) -> None:
         """Resume the policy after all branches have failed, or else forward the best failure."""
-        if self.is_resumed_after_takeover and _was_cancelled_via_other_node(fork):
+        if self.is_resumed_after_takeover and _did_other_node_forward_cancel(fork):
             self.cancelled = fork.cancelled = True
             if self.relay_state.dialog is not None:
                 self.relay_state.dialog.cancelled = True
-        for feature in self.worker.features.on_fork_failed_hooks:
+        for feature in self.worker.features.hooks_for_on_fork_failed:
             if feature.on_fork_failed(self, fork, now):
                 return
         outcome = self.outcome
@@ -603,7 +605,7 @@ class ServerRequest(PolicyRunner):
         ):
             # A dialog created while the call was ringing would never see the call end.
             self.relay_state.dialog.on_failure(self.final_status)
-        for feature in self.worker.features.on_fork_succeeded_hooks:
+        for feature in self.worker.features.hooks_for_on_fork_succeeded:
             feature.on_fork_succeeded(self.relay_state)
         outcome = self.outcome
         if outcome is not None:
@@ -631,11 +633,11 @@ class ServerRequest(PolicyRunner):
         server = self.server_transaction
         if server is None or server.datagram or self.final_status or self.dropped:
             return
-        if timer < MAX_100_TRYING_DEFERRALS and self._would_be_lost_on_crash():
+        if timer < MAX_TIMES_TO_POSTPONE_100_TRYING and self._would_be_lost_on_crash():
             worker = self.worker
             if timer == SEND_100_TRYING_TIMER_ID and worker.send_to_anycast_peers is not None:
                 worker.send_to_anycast_peers(self.message.data)
-            server.start_user_timer(now, worker.trying_delay_s, timer + 1)
+            server.start_transaction_user_timer(now, worker.trying_delay_s, timer + 1)
         else:
             self.send_response(100, b"Trying", b"", b"")
 
@@ -648,7 +650,10 @@ class ServerRequest(PolicyRunner):
         if fork is not None:
             for branch in fork.branches:
                 # a branch that waits for a push has stored the request
-                if branch.client_transaction is not None or branch.target.push_client is not None:
+                if (
+                    branch.client_transaction is not None
+                    or branch.target.push_notification_data is not None
+                ):
                     return False
         return True
 
@@ -678,14 +683,14 @@ class ServerRequest(PolicyRunner):
             return
         worker = self.worker
         if status == 200 and self.method == "OPTIONS":
-            headers += _missing_capability_headers(headers)
-        tag = worker.signer.local_to_tag(self.message) if status > 100 else b""
+            headers += _missing_options_reply_headers(headers)
+        tag = worker.branch_and_route_signer.local_to_tag(self.message) if status > 100 else b""
         via = self.relay_state.top_via or None
         source = self.source if via is None else None
         datagram = build_response(
             self.message, status, reason, tag, headers, body, via, False, source
         )
-        if self.relay_state.topology_hiding is not None:
+        if self.relay_state.topology_hiding_state is not None:
             datagram = get_topology_filter(worker).rewrite_local_response(
                 self.relay_state, datagram
             )
@@ -743,7 +748,7 @@ class ServerRequest(PolicyRunner):
         self.reject(status, b"Retry-After: 5\r\n" if status == 503 else b"")
 
 
-def _was_cancelled_via_other_node(fork: Fork) -> bool:
+def _did_other_node_forward_cancel(fork: Fork) -> bool:
     """Return True if the caller's CANCEL must have been forwarded by another cluster node.
 
     This applies to an INVITE that this worker took over after a crash or failover. The evidence is
@@ -754,12 +759,14 @@ def _was_cancelled_via_other_node(fork: Fork) -> bool:
         branch.status == 487
         and branch.client_transaction is not None
         and not branch.is_failover_stopped
-        and not 0 < branch.relay_deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
+        and not 0
+        < branch.final_response_deadline_ms
+        <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
         for branch in fork.branches
     )
 
 
-def _missing_capability_headers(headers: bytes) -> bytes:
+def _missing_options_reply_headers(headers: bytes) -> bytes:
     """Return the Allow, Accept and Supported lines that `headers` lacks, for a 200 to OPTIONS. See
     RFC 3261 §11.2.
     """

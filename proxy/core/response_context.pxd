@@ -16,7 +16,7 @@ cdef int STATEFUL_RESPONSES_RELAYED
 cdef bytes EMPTY_BYTES
 
 cdef class ResponseContext(BranchOwner):
-    cdef public int ignored_failure_count
+    cdef public int first_branch_index_for_best_response
     cdef readonly Transaction server_transaction
     cdef public list branches
     cdef readonly bint is_invite
@@ -24,7 +24,7 @@ cdef class ResponseContext(BranchOwner):
     cdef public DialogObserver dialog_observer
     cdef public bint hides_topology
     @cython.locals(target=Target, real_address=bytes, contact=bytes, route=bytes)
-    cpdef record_callee_address(
+    cpdef store_callee_nat_address(
         self, Message message, Branch branch, Transaction client_transaction
     )
     @cython.locals(datagram=bytes, is_sent=bint)
@@ -32,7 +32,7 @@ cdef class ResponseContext(BranchOwner):
     @cython.locals(message=Message, datagram=bytes)
     cpdef _send_best_failure_response(self, Branch best_branch, double now)
     @cython.locals(branch=Branch)
-    cpdef free_failure_responses(self)
+    cpdef discard_failure_responses(self)
     @cython.locals(branches=list, branch=Branch)
     cpdef Branch best_failed_branch(self, int first_index=*)
     @cython.locals(best=Branch)

@@ -41,9 +41,9 @@ class ResponseContext(BranchOwner):
     is_in_dialog: bool
     dialog_observer: DialogObserver | None
     hides_topology: bool
-    ignored_failure_count: int
+    first_branch_index_for_best_response: int
 
-    def record_callee_address(
+    def store_callee_nat_address(
         self, message: Message, branch: Branch, client_transaction: Transaction
     ) -> None:
         """Store the public address of a callee behind NAT, which differs from the Contact in its
@@ -60,11 +60,11 @@ class ResponseContext(BranchOwner):
             return  # its Contact is reachable, or the caller already has the address
         contact = remote_target(message)
         if not self.is_in_dialog:
-            route = self.worker.identity.record_route_prefix(
+            route = self.worker.server_identity.record_route_prefix(
                 client_transaction.listener, target.our_name
             )
             branch.response_header_edits = edits_adding_callee_flow_token(
-                self.worker.signer, route, message, contact, real_address
+                self.worker.branch_and_route_signer, route, message, contact, real_address
             )
         elif self.dialog_observer is None and contact:
             branch.response_header_edits = (
@@ -112,7 +112,7 @@ class ResponseContext(BranchOwner):
             # a downstream 503 must not be forwarded (§16.7 step 6)
             self._send_generated_failure(self._upstream_status_for_failure(best_branch.status), now)
             return
-        branches = self.branches[self.ignored_failure_count :]
+        branches = self.branches[self.first_branch_index_for_best_response :]
         responses = [branch.response for branch in branches if branch.response is not None]
         challenges = merge_challenge_headers(message, responses) if len(responses) > 1 else b""
         if not challenges:
@@ -133,7 +133,7 @@ class ResponseContext(BranchOwner):
         self.worker.counters.add(RESPONSES_FORWARDED, 1)
         self.worker.counters.add(STATEFUL_RESPONSES_RELAYED, 1)
 
-    def free_failure_responses(self) -> None:
+    def discard_failure_responses(self) -> None:
         """Free the branches' failure responses, which would otherwise stay in memory until timer
         C.
         """
@@ -147,7 +147,7 @@ class ResponseContext(BranchOwner):
         If the policy has called `relay()` again, `first_index` is the index of the first branch of
         that attempt. Earlier branches are considered only if that attempt started no branch.
         """
-        first_index = max(first_index, self.ignored_failure_count)
+        first_index = max(first_index, self.first_branch_index_for_best_response)
         branches = (
             self.branches[first_index:] if 0 < first_index < len(self.branches) else self.branches
         )
@@ -187,11 +187,11 @@ class ResponseContext(BranchOwner):
             self.worker.transaction_layer.abandon_transaction(self.server_transaction)
             return
         relay = self.relay
-        tag = self.worker.signer.local_to_tag(relay.message)
+        tag = self.worker.branch_and_route_signer.local_to_tag(relay.message)
         datagram = build_response(
             relay.message, status, reason_phrase(status), tag, b"", b"", relay.top_via, False
         )
-        if relay.topology_hiding is not None:
+        if relay.topology_hiding_state is not None:
             datagram = get_topology_filter(self.worker).rewrite_local_response(relay, datagram)
         self.server_transaction.send_response(status, datagram, now)
         self.worker.counters.add(STATEFUL_RESPONSES_GENERATED, 1)

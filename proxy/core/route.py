@@ -32,7 +32,7 @@ def remove_own_routes(relay: Relay) -> bool:
     cookie_seen = False
     did: bytes | None = None
     routes: list[NameAddr] = parse_routes(relay.message.values(ROUTE))
-    identity = relay.worker.identity
+    identity = relay.worker.server_identity
     request_uri = parse_uri(relay.request_uri)
     if routes and _is_own_record_route(identity, request_uri):
         # a strict router put our Record-Route into the Request-URI and the target last
@@ -75,7 +75,7 @@ def try_remove_own_route_fast(relay: Relay) -> bool:
     if message.next_header_index(index) >= 0 or contains_text(relay.request_uri, b";k="):
         return False
     data = message.data
-    route = relay.worker.identity.record_route_prefixes[relay.listener]
+    route = relay.worker.server_identity.record_route_prefixes[relay.listener]
     start = message.value_start[index]
     own_end = start + len(route)
     end = message.value_end[index]
@@ -124,7 +124,7 @@ def _has_valid_route_cookie(relay: Relay, uri: Uri) -> bool:
     did = uri.param(b"did") or b""
     if not _verify_route_cookie(relay, cookie, 0, did):
         return False
-    relay.did = did
+    relay.dialog_id = did
     return True
 
 
@@ -143,8 +143,8 @@ def _matches_tracked_dialog(relay: Relay, did: bytes) -> bool:
     dialog = tracker.match_dialog(relay.message, did)
     if dialog is None or (not did and dialog.record().dialog_id_epoch):
         return False
-    relay.did = dialog.did
-    relay.from_caller = dialog.from_caller
+    relay.dialog_id = dialog.did
+    relay.is_sent_by_caller = dialog.from_caller
     return True
 
 
@@ -153,9 +153,11 @@ def _verify_route_cookie(relay: Relay, data: bytes, offset: int, did: bytes) -> 
     The request may come from either the caller or the callee.
     """
     message = relay.message
-    signer = relay.worker.signer
+    signer = relay.worker.branch_and_route_signer
     call_id = message.call_id
-    relay.from_caller = signer.verify_route_cookie(data, offset, call_id, message.from_tag, did)
-    return relay.from_caller or signer.verify_route_cookie(
+    relay.is_sent_by_caller = signer.verify_route_cookie(
+        data, offset, call_id, message.from_tag, did
+    )
+    return relay.is_sent_by_caller or signer.verify_route_cookie(
         data, offset, call_id, message.to_tag, did
     )

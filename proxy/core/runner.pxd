@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.fork cimport ForkOwner
-from proxy.core.pending cimport Pending
+from proxy.core.pending cimport PendingResult
 from proxy.core.context cimport WorkerContext
 
 cdef extern from "Python.h":
@@ -18,18 +18,18 @@ cdef inline object _advance(object coroutine, object sentinel):
     Py_XDECREF(yielded)
     return result
 
-cdef int POLICY_ERRORS, MAX_POLICY_OPERATIONS_PER_REQUEST
+cdef int POLICY_ERRORS, MAX_ASYNC_OPERATIONS_PER_REQUEST
 
 @cython.final
-cdef class Sleep(Pending):
+cdef class Sleep(PendingResult):
     pass
 
-cdef Pending POLICY_FINISHED_SENTINEL
+cdef PendingResult POLICY_FINISHED_SENTINEL
 
 cdef class PolicyRunner(ForkOwner):
     cdef readonly WorkerContext worker
     cdef public object coroutine
-    cdef public Pending awaited_operation
+    cdef public PendingResult awaited_operation
     cdef public int operation_count
     cdef bint has_unawaited_authorize
     cdef init_runner(self, WorkerContext worker)
@@ -38,11 +38,11 @@ cdef class PolicyRunner(ForkOwner):
     cpdef start(self, object policy)
     cpdef resume_policy(self)
     cdef _advance_policy(self)
-    cpdef bint is_valid_await_target(self, Pending pending) except *
+    cpdef bint is_valid_await_target(self, PendingResult pending) except *
     cdef bint prepare_to_suspend(self) except *
-    cpdef resume(self, Pending pending)
+    cpdef resume(self, PendingResult pending)
     cpdef count_policy_operation(self)
-    cpdef Pending start_pending_timeout(self, Pending pending, double seconds)
+    cpdef PendingResult start_pending_timeout(self, PendingResult pending, double seconds)
     cpdef on_policy_returned(self)
     cdef on_bad_message(self, object error)
     cpdef on_policy_error(self, object error)

@@ -13,11 +13,11 @@ import cython
 
 from proxy.core.context import WorkerContext
 from proxy.core.fork import ForkOwner
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.core.policy_errors import policy_error_location, should_log_nth_error
-from proxy.core.policy_usage import UNAWAITED_API_CALL_NAMES, MissingAwaitError
+from proxy.core.policy_usage import RECORDED_MISSING_AWAITS, MissingAwaitError
 from proxy.errors import BadMessage, PolicyAborted, RequestRejected
-from proxy.limits.bounds import MAX_POLICY_OPERATIONS_PER_REQUEST
+from proxy.limits.bounds import MAX_ASYNC_OPERATIONS_PER_REQUEST
 from proxy.limits.counters import POLICY_ERRORS
 
 StrOrBytes = str | bytes  # policies may pass names and values as either
@@ -32,7 +32,7 @@ if not cython.compiled:
         return next(coroutine.__await__(), sentinel)
 
 
-class Sleep(Pending):
+class Sleep(PendingResult):
     """The awaitable that suspends a policy coroutine until a timer expires."""
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -41,7 +41,7 @@ class Sleep(Pending):
 
 
 # returned instead of an awaitable when the policy has finished
-POLICY_FINISHED_SENTINEL = Pending()
+POLICY_FINISHED_SENTINEL = PendingResult()
 
 
 class PolicyRunner(ForkOwner):
@@ -57,8 +57,8 @@ class PolicyRunner(ForkOwner):
         `super().__init__`, which is slow in compiled code.
         """
         self.worker = worker
-        self.coroutine: Coroutine[Pending, None, None] | None = None
-        self.awaited_operation: Pending | None = None
+        self.coroutine: Coroutine[PendingResult, None, None] | None = None
+        self.awaited_operation: PendingResult | None = None
         self.operation_count = 0
         self.has_unawaited_authorize = False  # authorize() was called, and not awaited yet
 
@@ -68,8 +68,12 @@ class PolicyRunner(ForkOwner):
         Requests that the policy originates derive their own identifiers from it.
         """
         worker = self.worker
-        version = worker.version_clock.next_version(worker.wall_ms)
-        return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.offset, version)
+        version = worker.record_version_clock.next_version(worker.wall_ms)
+        return b"%d %d %d" % (
+            worker.registrar.rules.node,
+            worker.counters.first_counter_offset,
+            version,
+        )
 
     def ensure_worker_owns_request(self) -> None:
         """Create the request's server transaction before the policy causes side effects, so that no
@@ -90,10 +94,10 @@ class PolicyRunner(ForkOwner):
         """Continue running the policy coroutine, and report an error if it has called an
         asynchronous API method without `await`.
         """
-        if UNAWAITED_API_CALL_NAMES:  # left over from another run
-            UNAWAITED_API_CALL_NAMES.clear()
+        if RECORDED_MISSING_AWAITS:  # left over from another run
+            RECORDED_MISSING_AWAITS.clear()
         self._advance_policy()
-        if UNAWAITED_API_CALL_NAMES or (self.has_unawaited_authorize and self.coroutine is None):
+        if RECORDED_MISSING_AWAITS or (self.has_unawaited_authorize and self.coroutine is None):
             self.coroutine = None
             self.on_policy_error(self.missing_await_error())
 
@@ -117,7 +121,7 @@ class PolicyRunner(ForkOwner):
             if awaited is POLICY_FINISHED_SENTINEL:
                 self.coroutine = None
                 self.on_policy_returned()
-            elif not isinstance(awaited, Pending) or not self.is_valid_await_target(awaited):
+            elif not isinstance(awaited, PendingResult) or not self.is_valid_await_target(awaited):
                 self.coroutine = None
                 self.on_policy_error(
                     TypeError("the policy awaited an object that sipherd cannot complete")
@@ -128,12 +132,12 @@ class PolicyRunner(ForkOwner):
             else:
                 self.coroutine = None
 
-    def is_valid_await_target(self, pending: Pending) -> bool:
+    def is_valid_await_target(self, pending: PendingResult) -> bool:
         """Return True if the policy may await the operation `pending`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
         """
-        return pending.in_progress and pending.waiter is None
+        return pending.is_operation_running and pending.waiter is None
 
     def prepare_to_suspend(self) -> bool:
         """Prepare for suspending the policy coroutine at an `await`. Return False if it must be
@@ -141,7 +145,7 @@ class PolicyRunner(ForkOwner):
         """
         return True
 
-    def resume(self, pending: Pending) -> None:
+    def resume(self, pending: PendingResult) -> None:
         """Resume the policy coroutine if it is waiting for the completed operation `pending`."""
         if pending is self.awaited_operation:
             self.awaited_operation = None
@@ -153,23 +157,23 @@ class PolicyRunner(ForkOwner):
         Raise RuntimeError if one policy invocation exceeds the limit on such operations.
         """
         self.operation_count += 1
-        if self.operation_count > MAX_POLICY_OPERATIONS_PER_REQUEST:
+        if self.operation_count > MAX_ASYNC_OPERATIONS_PER_REQUEST:
             raise RuntimeError(
-                f"the policy reached the limit of {MAX_POLICY_OPERATIONS_PER_REQUEST} "
+                f"the policy reached the limit of {MAX_ASYNC_OPERATIONS_PER_REQUEST} "
                 "relays, lookups and waits"
             )
 
-    def pause(self, seconds: float) -> Pending:
+    def pause(self, seconds: float) -> PendingResult:
         """Return an awaitable that finishes after `seconds`."""
         return self.start_pending_timeout(Sleep(), seconds)
 
-    def start_pending_timeout(self, pending: Pending, seconds: float) -> Pending:
+    def start_pending_timeout(self, pending: PendingResult, seconds: float) -> PendingResult:
         """Start the timeout of the asynchronous operation `pending`, and return the operation.
 
         Raise `RequestRejected` (503) if too many operations are pending already.
         """
         self.count_policy_operation()
-        if not self.worker.pending_operations.try_add_with_timeout(
+        if not self.worker.pending_policy_operations.try_add_with_timeout(
             pending, seconds, self.worker.now
         ):
             raise RequestRejected("Too Many Pending Requests", 503, b"Retry-After: 5\r\n")
@@ -193,20 +197,20 @@ class PolicyRunner(ForkOwner):
         """
         self.log_policy_error(error)
         self.has_unawaited_authorize = False
-        UNAWAITED_API_CALL_NAMES.clear()
+        RECORDED_MISSING_AWAITS.clear()
 
     def missing_await_error(self) -> MissingAwaitError:
         """Return a `MissingAwaitError` that names the API calls which the policy has not
         awaited.
         """
-        names = ["authorize"] if self.has_unawaited_authorize else UNAWAITED_API_CALL_NAMES
+        names = ["authorize"] if self.has_unawaited_authorize else RECORDED_MISSING_AWAITS
         return MissingAwaitError("missing await for " + ", ".join([f"{name}()" for name in names]))
 
     def log_policy_error(self, error: BaseException) -> None:
         """Count a policy error and log it, with a traceback the first time."""
         worker = self.worker
         worker.counters.add(POLICY_ERRORS, 1)
-        count, trace = worker.policy_errors.record_error(error)
+        count, trace = worker.policy_error_counter.record_error(error)
         if should_log_nth_error(count):
             worker.log.error(
                 "policy failed",

@@ -18,7 +18,7 @@ from proxy.sip.uri cimport parse_uri
 
 cdef int CONTACT, RESPONSES_DROPPED, REQUESTS_DROPPED, RESPONSES_FORWARDED, REQUESTS_FORWARDED
 cdef int MAX_BREADTH
-cdef int LOCAL_TO_TAG_BYTES, RECORD_ROUTE, ROUTE, ACKS_FOR_STATELESS_RESPONSES
+cdef int LOCAL_TO_TAG_LENGTH, RECORD_ROUTE, ROUTE, ACKS_FOR_STATELESS_RESPONSES
 cdef int STATELESS_REQUESTS_FORWARDED
 cdef int STATELESS_RESPONSES_FORWARDED, VIA
 
@@ -32,7 +32,7 @@ cpdef _forward_stateless_response(WorkerContext worker, Address address, int out
     Address source, int listener,
                 Message message)
 @cython.locals(observer=DialogObserver)
-cpdef _forward_ack(ProxyRequest request, bint rewrites_caller)
+cpdef _forward_ack(ProxyRequest request, bint may_rewrite_from)
 @cython.locals(status=int)
 cdef bint _has_forwardable_status(Message response) except *
 @cython.locals(upstream=Message)
@@ -49,9 +49,9 @@ cpdef bint forward_ack_fast(
     WorkerContext worker, Message ack, Address source, int listener
 ) except -1
 @cython.locals(worker=WorkerContext, tag=bytes)
-cpdef handle_unmatched_ack(ProxyRequest request, bint rewrites_caller)
+cpdef handle_unmatched_ack(ProxyRequest request, bint may_rewrite_from)
 @cython.locals(observer=DialogObserver, targets=list, target=Target, breadth=int)
-cpdef bint forward_stateless_request(ProxyRequest request, bint rewrites_caller) except *
+cpdef bint forward_stateless_request(ProxyRequest request, bint may_rewrite_from) except *
 cpdef list _stateless_targets(ProxyRequest request)
 @cython.locals(worker=WorkerContext, host=bytes, phones=list, phone=Target, phone_uri=bytes)
 cpdef bint _is_from_registered_host(ProxyRequest request) except *

@@ -12,7 +12,7 @@ from functools import partial
 
 import cython
 
-from proxy.constants import LOCAL_TO_TAG_BYTES
+from proxy.constants import LOCAL_TO_TAG_LENGTH
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import MAX_CSEQ_OFFSET, increase_cseq, response_with_cseq
 from proxy.core.hooks import DialogObserver, get_topology_filter
@@ -64,7 +64,7 @@ def _is_delayed_by_feature(
 
     The feature then calls `resume` with the message when it is ready.
     """
-    hooks = worker.features.delay_stateless_forwarding_hooks
+    hooks = worker.features.hooks_for_delay_stateless_forwarding
     return any(feature.delay_stateless_forwarding(message, resume, receiver) for feature in hooks)
 
 
@@ -89,28 +89,28 @@ def handle_unmatched_response(
     if (
         len(vias) > 1
         and _has_forwardable_status(message)
-        and worker.identity.is_listening_address(top_via.host, top_via.port)
+        and worker.server_identity.is_listening_address(top_via.host, top_via.port)
     ):
         next_via = parse_via(vias[1])
         address, origin = response_destination(top_via, next_via)
         if observer is not None:
-            message = observer.undo_changes_in_response(message)
+            message = observer.restore_cseq_and_dialog_ids(message)
             # With topology hiding, the ACK for a 2xx could not be routed without the record.
             is_usable = message.cseq_method == "INVITE" and (
                 message.status >= 300 or not is_topology_hidden
             )
             if (
                 is_usable or message.cseq_method == "CANCEL"
-            ) and observer.may_have_unreplicated_calls():
+            ) and observer.peers_may_have_unreplicated_calls():
                 message = _restore_cseq_from_via_branch(worker, message, next_via.branch, origin)
-        if address is not None and worker.signer.verify_via_branch(
+        if address is not None and worker.branch_and_route_signer.verify_via_branch(
             message.branch, next_via.branch, origin, message
         ):
             if observer is not None and observer.take_over_call_in_setup(
                 message, received, source, listener
             ):
                 return
-            out_listener = worker.identity.find_listener_with_ip_route(address, listener)
+            out_listener = worker.server_identity.find_listener_with_ip_route(address, listener)
             if out_listener >= 0 and not _is_from_abandoned_branch(worker, message):
                 resume = partial(
                     _forward_stateless_response, worker, address, out_listener, source, listener
@@ -136,7 +136,9 @@ def _restore_cseq_from_via_branch(
     """
     for shift in range(min(MAX_CSEQ_OFFSET, response.cseq) + 1):
         restored = response_with_cseq(response, response.cseq - shift) if shift else response
-        if worker.signer.verify_via_branch(response.branch, next_branch, origin, restored):
+        if worker.branch_and_route_signer.verify_via_branch(
+            response.branch, next_branch, origin, restored
+        ):
             return restored
     return response
 
@@ -158,7 +160,7 @@ def _forward_stateless_response(
         get_topology_filter(worker).on_stateless_response(message)
         if (
             200 <= message.status < 300
-            and observer.may_have_unreplicated_calls()
+            and observer.peers_may_have_unreplicated_calls()
             and is_trusted(worker, source)
         ):
             message = _with_callee_contact_token(worker, message, source, listener)
@@ -183,7 +185,7 @@ def _with_callee_contact_token(
     """
     data, contact = response.data, remote_target(response)
     own_route_at = data.find(
-        worker.identity.record_route_prefixes[listener], 0, response.body_start
+        worker.server_identity.record_route_prefixes[listener], 0, response.body_start
     )
     offset = (
         -1 if own_route_at < 0 else data.find(b";k=", own_route_at, data.find(b">", own_route_at))
@@ -192,7 +194,7 @@ def _with_callee_contact_token(
         return response
     return parse(
         data[:offset]
-        + callee_contact_token(worker.signer, response, contact, source.host)
+        + callee_contact_token(worker.branch_and_route_signer, response, contact, source.host)
         + data[offset:]
     )
 
@@ -235,8 +237,10 @@ def _callee_nat_header_edits(
         return (
             (response.first_header_index(CONTACT), contact_with_address(contact, real_address)),
         )
-    route = worker.identity.record_route_prefixes[listener]
-    return edits_adding_callee_flow_token(worker.signer, route, response, contact, real_address)
+    route = worker.server_identity.record_route_prefixes[listener]
+    return edits_adding_callee_flow_token(
+        worker.branch_and_route_signer, route, response, contact, real_address
+    )
 
 
 # -- requests -------------------------------------------------------------------------------------
@@ -251,10 +255,10 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     """
     if ack.via_count > 1 or ack.max_forwards == 0 or ack.has(MAX_BREADTH):
         return False
-    if ack.body_end > ack.body_start and worker.features.delay_stateless_forwarding_hooks:
+    if ack.body_end > ack.body_start and worker.features.hooks_for_delay_stateless_forwarding:
         return False
     # may be for a locally generated response
-    if not ack.to_tag or len(ack.to_tag) == LOCAL_TO_TAG_BYTES:
+    if not ack.to_tag or len(ack.to_tag) == LOCAL_TO_TAG_LENGTH:
         return False
     hiding_state = None
     if not ack.has(ROUTE):
@@ -264,7 +268,7 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
         ack, hiding_state = restored
     relay = Relay.__new__(Relay)
     relay.init_relay(worker, ack, source, listener)
-    relay.topology_hiding = hiding_state
+    relay.topology_hiding_state = hiding_state
     if not try_remove_own_route_fast(relay):
         return False
     if relay.flow_tokens:
@@ -293,7 +297,7 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     return True
 
 
-def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
+def handle_unmatched_ack(request: ProxyRequest, may_rewrite_from: bool) -> None:
     """Handle an ACK that matches no transaction, usually by forwarding it statelessly (§16.11).
 
     Either the ACK is for a 2xx, or its transaction was lost in a worker crash. The ACK for this
@@ -305,29 +309,31 @@ def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     worker = request.worker
     request.undo_topology_hiding()
     tag = request.message.to_tag
-    if len(tag) == LOCAL_TO_TAG_BYTES and tag == worker.signer.local_to_tag(request.message):
+    if len(tag) == LOCAL_TO_TAG_LENGTH and tag == worker.branch_and_route_signer.local_to_tag(
+        request.message
+    ):
         worker.counters.add(ACKS_FOR_STATELESS_RESPONSES, 1)  # for our own stateless rejection
         return
-    resume = partial(_forward_rewritten_ack, request, rewrites_caller)
+    resume = partial(_forward_rewritten_ack, request, may_rewrite_from)
     if not _is_delayed_by_feature(worker, request.message, resume, None):
-        _forward_ack(request, rewrites_caller)
+        _forward_ack(request, may_rewrite_from)
 
 
-def _forward_rewritten_ack(request: ProxyRequest, rewrites_caller: bool, ack: Message) -> None:
+def _forward_rewritten_ack(request: ProxyRequest, may_rewrite_from: bool, ack: Message) -> None:
     """Forward an ACK whose SDP the media relay has rewritten."""
     ack_request = make_request(request.worker, ack, request.source, request.listener)
-    ack_request.relay_state.topology_hiding = request.relay_state.topology_hiding
-    _forward_ack(ack_request, rewrites_caller)
+    ack_request.relay_state.topology_hiding_state = request.relay_state.topology_hiding_state
+    _forward_ack(ack_request, may_rewrite_from)
 
 
-def _forward_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
+def _forward_ack(request: ProxyRequest, may_rewrite_from: bool) -> None:
     """Forward an ACK statelessly and record it in its dialog."""
     observer = request.worker.features.dialog_observer
-    if forward_stateless_request(request, rewrites_caller) and observer is not None:
+    if forward_stateless_request(request, may_rewrite_from) and observer is not None:
         observer.on_ack_sent(request.relay_state)
 
 
-def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> bool:
+def forward_stateless_request(request: ProxyRequest, may_rewrite_from: bool) -> bool:
     """Forward an ACK or CANCEL without a transaction. Return False if it matches no known call and
     is not forwarded.
     """
@@ -345,7 +351,7 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
         if not request.has_own_route and len(request.relay_state.get_remaining_routes()) > 0:
             pop_own_routes_using_dns_cache(request)
     if not request.has_own_route:
-        request.relay_state.topology_hiding = get_topology_filter(
+        request.relay_state.topology_hiding_state = get_topology_filter(
             request.worker
         ).hiding_state_of_invite(request.message)
     if (
@@ -356,7 +362,7 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
         return False
     targets = _stateless_targets(request)
     # the From that the callee saw is no longer known
-    if rewrites_caller and not request.has_own_route:
+    if may_rewrite_from and not request.has_own_route:
         request.relay_state.anonymize_from()
     # RFC 5393 §5.3: bindings that point at each other must not multiply an ACK
     breadth = request.relay_state.max_breadth() // len(targets) if targets else 0
@@ -366,7 +372,11 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
             _send_to_target(request, target, breadth, 0)
     else:
         request.worker.counters.add(REQUESTS_DROPPED, 1)
-    if request.method != "CANCEL" or observer is None or not observer.may_have_unreplicated_calls():
+    if (
+        request.method != "CANCEL"
+        or observer is None
+        or not observer.peers_may_have_unreplicated_calls()
+    ):
         return is_forwarded
     _send_cancel_to_likely_targets(request, observer)
     # send no 481, so that the caller retransmits until the dialog record has been replicated
@@ -381,7 +391,9 @@ def _send_cancel_to_likely_targets(cancel: ProxyRequest, dialog_observer: Dialog
     if cancel.in_dialog or not cancel.is_for_us or not cancel.passes_loop_checks():
         return
     if is_trusted(cancel.worker, cancel.source) or _is_from_registered_host(cancel):
-        for target, challenges in dialog_observer.guess_cancel_targets(cancel.relay_state):
+        for target, challenges in dialog_observer.guess_cancel_targets_after_node_failure(
+            cancel.relay_state
+        ):
             _send_to_target(cancel, target, 1, challenges)
 
 

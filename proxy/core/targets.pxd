@@ -5,7 +5,7 @@ from proxy.core.hooks cimport Feature, get_topology_filter
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.nat cimport is_private_address
 from proxy.dialog.record cimport find_leg_offset, dialog_key, read_leg_string, read_dialog_string
-from proxy.dialog.validation cimport recipient_contact, is_same_user_and_host
+from proxy.dialog.validation cimport contact_of_request_recipient, is_same_user_host_and_port
 from proxy.registrar.lookup cimport Target, is_sips, has_tls_transport, lookup, target_for
 from proxy.core.next_hop.flows cimport (
     switch_to_current_flow,
@@ -16,11 +16,11 @@ from proxy.core.next_hop.flows cimport (
 from proxy.core.relay cimport Relay
 from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
-from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with
+from proxy.sip.uri cimport Uri, aor_key, parse_uri, replace_uri_parts
 
-cdef int PROVENANCE_FLAG_SIGNED_ROUTE
-cdef int CALLER_CONTACT_INDEX, FROM_URI_INDEX, LEG_CONTACT_INDEX, LEG_REAL_ADDRESS_INDEX
-cdef int CALLER_REAL_ADDRESS_INDEX, REPLACES, SIP_PORT, TO_URI_INDEX
+cdef int TARGET_FROM_SIGNED_ROUTE_FLAG
+cdef int CALLER_CONTACT_INDEX, FROM_URI_INDEX, LEG_CONTACT_INDEX, LEG_NAT_ADDRESS_INDEX
+cdef int CALLER_NAT_ADDRESS_INDEX, REPLACES, SIP_PORT, TO_URI_INDEX
 
 @cython.locals(target=Target, token_target=Target, dialog=Dialog, feature=Feature)
 cpdef Target target_for_request_uri(Relay relay)

@@ -22,24 +22,24 @@ from proxy.core.relay import Relay
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.layout import (
     CALLER_CONTACT_INDEX,
-    CALLER_REAL_ADDRESS_INDEX,
+    CALLER_NAT_ADDRESS_INDEX,
     FROM_URI_INDEX,
     LEG_CONTACT_INDEX,
-    LEG_REAL_ADDRESS_INDEX,
+    LEG_NAT_ADDRESS_INDEX,
     TO_URI_INDEX,
 )
 from proxy.dialog.nat import is_private_address
 from proxy.dialog.record import dialog_key, find_leg_offset, read_dialog_string, read_leg_string
-from proxy.dialog.validation import is_same_user_and_host, recipient_contact
-from proxy.registrar.layout import PROVENANCE_FLAG_SIGNED_ROUTE
+from proxy.dialog.validation import contact_of_request_recipient, is_same_user_host_and_port
+from proxy.registrar.layout import TARGET_FROM_SIGNED_ROUTE_FLAG
 from proxy.registrar.lookup import Target, has_tls_transport, is_sips, lookup, target_for
-from proxy.registrar.methods import ALL_METHODS
+from proxy.registrar.methods import ALL_METHODS_MASK
 from proxy.sip.address import Address
 from proxy.sip.header_ids import REPLACES, ROUTE
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
 from proxy.sip.references import split_replaces_value
-from proxy.sip.uri import aor_key, parse_uri, uri_with
+from proxy.sip.uri import aor_key, parse_uri, replace_uri_parts
 
 
 def target_for_request_uri(relay: Relay) -> Target:
@@ -53,31 +53,31 @@ def target_for_request_uri(relay: Relay) -> Target:
     """
     if not relay.message.to_tag:
         if relay.flow_tokens:
-            for feature in relay.worker.features.target_from_route_token_hooks:
-                token_target = feature.target_from_route_token(relay)
+            for feature in relay.worker.features.hooks_for_target_encoded_in_own_route_entry:
+                token_target = feature.target_encoded_in_own_route_entry(relay)
                 if token_target is not None:
                     return token_target
         if not relay.get_remaining_routes():
             return _out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
     if relay.message.to_tag:
-        target.provenance = PROVENANCE_FLAG_SIGNED_ROUTE
-    if relay.worker.identity.advertised_name_by_hostport and relay.message.to_tag:
-        target.our_name = _local_name_from_route(relay)
+        target.uri_source_flags = TARGET_FROM_SIGNED_ROUTE_FLAG
+    if relay.worker.server_identity.advertised_name_by_hostport and relay.message.to_tag:
+        target.our_name = _own_host_name_from_route(relay)
     if relay.get_remaining_routes():
         return target
     dialog = relay.dialog
     if (
         dialog is not None
         and dialog.callee_leg_offset >= 0
-        and is_same_user_and_host(recipient_contact(dialog), target.uri)
+        and is_same_user_host_and_port(contact_of_request_recipient(dialog), target.uri)
     ):
         if dialog.from_caller:
             target.received = read_leg_string(
-                dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS_INDEX
+                dialog.encoded_record, dialog.callee_leg_offset, LEG_NAT_ADDRESS_INDEX
             )
         else:
-            target.received = read_dialog_string(dialog.encoded_record, CALLER_REAL_ADDRESS_INDEX)
+            target.received = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
     if not target.received and relay.flow_tokens:
         target.received = relay.recipient_nat_address(target.uri)
     retarget_if_flow_closed(relay, target)
@@ -104,13 +104,13 @@ def _recipient_aor(relay: Relay) -> bytes:
     )
 
 
-def _local_name_from_route(relay: Relay) -> bytes:
+def _own_host_name_from_route(relay: Relay) -> bytes:
     """Return the host name that the request's recipient uses for this server, as recorded in this
     server's Route entry; empty if there is none.
     """
     routes = relay.message.values(ROUTE)[: relay.own_route_count]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
-    names: dict[tuple[bytes, int], bytes] = relay.worker.identity.advertised_name_by_hostport
+    names: dict[tuple[bytes, int], bytes] = relay.worker.server_identity.advertised_name_by_hostport
     return b"" if uri is None else names.get((uri.host, uri.port), b"")
 
 
@@ -123,9 +123,11 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
     uri = parse_uri(request_uri)
     caller = parse_uri(request.from_uri)
     if uri.is_sip and uri.user and caller.is_sip and is_private_address(uri.host):
-        key = aor_key(parse_uri(uri_with(caller, uri.user, None, None)))
+        key = aor_key(parse_uri(replace_uri_parts(caller, uri.user, None, None)))
         registrar, now = worker.registrar, worker.wall
-        for phone in lookup(registrar.table, key, request.method, now, registrar.error_counts):
+        for phone in lookup(
+            registrar.location_table, key, request.method, now, registrar.error_counts
+        ):
             contact_uri = parse_uri(phone.uri)
             if (contact_uri.host, contact_uri.port or SIP_PORT) == (uri.host, uri.port or SIP_PORT):
                 phone.uri = request_uri
@@ -133,7 +135,7 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
     return target_for(request_uri)
 
 
-def target_at_real_address(contact: bytes, real_address: bytes, socket: bytes) -> Target:
+def target_at_nat_address(contact: bytes, real_address: bytes, socket: bytes) -> Target:
     """Return a target for a phone at its known real address, without a location lookup.
 
     `contact` is the phone's Contact URI. `real_address` is the address at which the phone is
@@ -167,15 +169,15 @@ def _target_from_replaces(
             continue
         if callee_tag == to_tag:
             contact = read_leg_string(dialog.encoded_record, leg, LEG_CONTACT_INDEX)
-            real_address = read_leg_string(dialog.encoded_record, leg, LEG_REAL_ADDRESS_INDEX)
+            real_address = read_leg_string(dialog.encoded_record, leg, LEG_NAT_ADDRESS_INDEX)
             aor = read_dialog_string(dialog.encoded_record, TO_URI_INDEX)
         else:
             contact = read_dialog_string(dialog.encoded_record, CALLER_CONTACT_INDEX)
-            real_address = read_dialog_string(dialog.encoded_record, CALLER_REAL_ADDRESS_INDEX)
+            real_address = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
             aor = read_dialog_string(dialog.encoded_record, FROM_URI_INDEX)
-        if is_same_user_and_host(contact, request_uri):
+        if is_same_user_host_and_port(contact, request_uri):
             target = target_for(request_uri)
-            target.methods = ALL_METHODS  # marks the target as a registered phone
+            target.methods = ALL_METHODS_MASK  # marks the target as a registered phone
             target.received = party_address_after_reconnect(worker, aor, contact, real_address)
             return target
     return None
@@ -191,12 +193,14 @@ def reachable_targets(
     """
     if is_sips(called_uri):
         phones = [phone for phone in phones if is_secure_target(phone)]
-    for feature in worker.features.select_contacts_hooks:
+    for feature in worker.features.hooks_for_select_contacts:
         phones = feature.select_contacts(request, called_uri, phones)
-    for feature in worker.features.triggers_push_hooks:
+    for feature in worker.features.hooks_for_triggers_push:
         if feature.triggers_push(request.method):
             return [
-                target for target in phones if target.push_client or is_reachable(worker, target)
+                target
+                for target in phones
+                if target.push_notification_data or is_reachable(worker, target)
             ]
     return filter_reachable_targets(worker, phones)
 
@@ -212,7 +216,7 @@ def check_destination_allowed(
     """Ask the installed features, such as toll fraud protection, whether a request may be sent to
     `address`. Return 0 if all allow it, or else the SIP status code with which the branch fails.
     """
-    for feature in relay.worker.features.check_destination_hooks:
+    for feature in relay.worker.features.hooks_for_check_destination:
         status = feature.check_destination(relay, target, address, is_from_dns)
         if status:
             return status

@@ -13,7 +13,7 @@ from dataclasses import dataclass, fields
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.fields import read_extension
+from proxy.dialog.fields import read_extension_field_value
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAGS_OFFSET
 from proxy.dialog.states import DialogState
 from proxy.shm.little_endian import get_u32
@@ -41,7 +41,7 @@ class CallEndpoint(NamedTuple):
 
 
 @dataclass(slots=True)
-class StoredFields:
+class SerializableState:
     """Base class of the dataclasses that are serialized as name/value pairs inside a dialog
     record.
     """
@@ -74,7 +74,7 @@ class StoredFields:
 
 
 @dataclass(slots=True)
-class Bridge(StoredFields):
+class Bridge(SerializableState):
     """The stored state that links two calls, each of which has lost one party.
 
     It names the end of this call whose party has left (the vacant end), and the vacant end of the
@@ -118,7 +118,7 @@ class Bridge(StoredFields):
 
 
 @dataclass(slots=True)
-class TransferState(StoredFields):
+class TransferState(SerializableState):
     """The state of a call transfer in progress, stored with the call in which it was requested."""
 
     step: bytes = b""
@@ -129,9 +129,9 @@ class TransferState(StoredFields):
     callee_tag: bytes = b""  # callee tag of the REFER's dialog
     transferor_is_caller: int = 0  # 1 if the caller sent the REFER
     billed_user: bytes = b""  # the billed user: name, realm and domain, separated by zero bytes
-    cancel_on_hangup: int = 0  # cancel the new call if the transferor hangs up
+    cancels_on_transferor_hangup: int = 0  # cancel the new call if the transferor hangs up
     has_transferor_left: int = 0  # the transferor has hung up
-    is_bye_pending: int = 0  # the call is ending, but the BYE has no response yet
+    is_call_ending: int = 0  # the call is ending, but the BYE has no response yet
     suppress_notify: int = 0  # send no NOTIFY (RFC 4488)
     final_notify_only: int = 0  # send only the final NOTIFY
     sends_bye_to_transferor: int = 0  # send BYE to the transferor at once
@@ -153,7 +153,7 @@ class TransferState(StoredFields):
     target_ack_cseq: int = 0  # CSeq of the ACK to the target
     transferee_reinvite_cseq: int = 0  # CSeq of the re-INVITE to the transferee
     transferee_sdp: bytes = b""  # the transferee's SDP answer, which is the body of the ACK
-    local_start_count: int = 0  # number of times started without an external REFER
+    internal_start_attempt_count: int = 0  # number of times started without an external REFER
     control_command: bytes = b""  # the control command that requested the transfer, if no party did
     # the follow-up transfer, when connecting two parties that are in no call
     follow_up_transfer: bytes = b""
@@ -165,7 +165,7 @@ class TransferState(StoredFields):
     # CSeq of the re-INVITE that reconnects the transferor to the transferee
     transferor_reinvite_cseq: int = 0
     # CSeq of the re-INVITE that reconnects the transferee to the transferor
-    transferee_return_reinvite_cseq: int = 0
+    transferee_reconnect_cseq: int = 0
     # CSeq of the re-INVITE that puts the transferor on hold meanwhile
     transferor_hold_cseq: int = 0
     moh_offer_sdp: bytes = b""  # the SDP offer that connected the transferee to the music
@@ -187,9 +187,9 @@ class TransferState(StoredFields):
         "callee_tag": "tag",
         "transferor_is_caller": "is_caller",
         "billed_user": "user",
-        "cancel_on_hangup": "cancels",
+        "cancels_on_transferor_hangup": "cancels",
         "has_transferor_left": "left",
-        "is_bye_pending": "hung_up",
+        "is_call_ending": "hung_up",
         "suppress_notify": "silent",
         "final_notify_only": "brief",
         "sends_bye_to_transferor": "dismisses",
@@ -209,7 +209,7 @@ class TransferState(StoredFields):
         "target_ack_cseq": "acked_as",
         "transferee_reinvite_cseq": "moved_as",
         "transferee_sdp": "answer",
-        "local_start_count": "tries",
+        "internal_start_attempt_count": "tries",
         "control_command": "command",
         "follow_up_transfer": "then",
         "interim_answer_sdp": "held",
@@ -218,7 +218,7 @@ class TransferState(StoredFields):
         "moh_call_key": "waits",
         "moh_reinvite_cseq": "brought_as",
         "transferor_reinvite_cseq": "asked_as",
-        "transferee_return_reinvite_cseq": "returned_as",
+        "transferee_reconnect_cseq": "returned_as",
         "transferor_hold_cseq": "held_off_as",
         "moh_offer_sdp": "brought",
         "session_refresh_cseq": "renewed_as",
@@ -237,7 +237,7 @@ class TransferState(StoredFields):
     @property
     def has_both_parties(self) -> bool:
         """True if neither the transferor nor the transferee has hung up."""
-        return not self.has_transferor_left and not self.is_bye_pending
+        return not self.has_transferor_left and not self.is_call_ending
 
     def is_caller_replaced(self, consultation_call_key: bytes) -> bool:
         """Return True if this attended transfer has replaced the caller of a consultation call.
@@ -261,7 +261,7 @@ class TransferState(StoredFields):
 
 
 @dataclass(slots=True)
-class ParkingState(StoredFields):
+class ParkingState(SerializableState):
     """The parking state stored in the dialog record of a parked call, or of the call that retrieves
     one.
 
@@ -317,7 +317,7 @@ def read_extension_field(payload: bytes, name: bytes) -> bytes:
     """Return the optional named field `name` of an encoded dialog record, or empty bytes if it is
     not set.
     """
-    return read_extension(payload, name)
+    return read_extension_field_value(payload, name)
 
 
 def read_bridge(payload: bytes) -> Bridge | None:
@@ -373,7 +373,7 @@ def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -
     update_has_bridge_state_flag(record)
 
 
-def record_party_left(
+def mark_party_as_departed(
     record: DialogRecord,
     departed_end: CallEndpoint,
     partner: CallEndpoint | None = None,
@@ -455,13 +455,13 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     """
     last_cseq, generated, shift_base = (
         leg.caller_cseq,
-        leg.own_cseq_to_callee,
-        leg.caller_cseq_at_last_shift,
+        leg.proxy_cseq_to_callee,
+        leg.caller_cseq_at_last_proxy_request,
     )
     if to_caller:
         last_cseq = leg.cseq
-        generated = leg.own_cseq_to_caller
-        shift_base = leg.callee_cseq_at_last_shift
+        generated = leg.proxy_cseq_to_caller
+        shift_base = leg.callee_cseq_at_last_proxy_request
     return generated + max(last_cseq - shift_base, 0) if generated else last_cseq
 
 
@@ -479,8 +479,8 @@ def adjust_cseq_shift_for_new_peer(
     """
     last_sent_cseq = max(last_sent_cseq, peer_cseq)
     if to_caller:
-        leg.cseq = leg.callee_cseq_at_last_shift = peer_cseq
-        leg.own_cseq_to_caller, leg.old_cseq_shift_to_caller = last_sent_cseq, 0
+        leg.cseq = leg.callee_cseq_at_last_proxy_request = peer_cseq
+        leg.proxy_cseq_to_caller, leg.previous_cseq_offset_to_caller = last_sent_cseq, 0
     else:
-        leg.caller_cseq = leg.caller_cseq_at_last_shift = peer_cseq
-        leg.own_cseq_to_callee, leg.old_cseq_shift_to_callee = last_sent_cseq, 0
+        leg.caller_cseq = leg.caller_cseq_at_last_proxy_request = peer_cseq
+        leg.proxy_cseq_to_callee, leg.previous_cseq_offset_to_callee = last_sent_cseq, 0

@@ -1,7 +1,7 @@
 cimport cython
 
-from proxy.dialog.ended_call cimport read_caller_account, read_time_without_clock_step
-from proxy.dialog.fields cimport read_extension
+from proxy.dialog.ended_call cimport read_caller_account, read_time_minus_clock_adjustment
+from proxy.dialog.fields cimport read_extension_field_value
 from proxy.dialog.record cimport read_dialog_string, read_leg_string
 from proxy.shm.named_values cimport decode_pairs, find_pair_value
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
@@ -17,8 +17,10 @@ cdef int SOURCE_ADDRESS_INDEX, TO_URI_INDEX, VARIABLES_INDEX
 cdef int LEG_ANSWERED_MS_OFFSET, LEG_HEADER_BYTES, LEG_DESTINATION_INDEX, LEG_ENDED_MS_OFFSET
 cdef int LEG_TAG_INDEX
 cdef int OPENING_BRACKET, COLON, SEMICOLON
-cdef unsigned int FLAG_ANSWER_INFERRED, FLAG_END_INFERRED, END_REASON_FAILED, STATUS_OK
-cdef bytes CLOCK_STEP_AT_ANSWER_FIELD, CLOCK_STEP_AT_END_FIELD, CLOCK_STEP_AT_START_FIELD
+cdef unsigned int FLAG_ANSWER_INFERRED_FROM_BYE, FLAG_END_INFERRED_FROM_TIMEOUT, END_REASON_FAILED
+cdef unsigned int STATUS_OK
+cdef bytes CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
+cdef bytes CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
 cdef bytes HEX_DIGITS
 cdef bytes EMPTY_BYTES
 cdef bytes IS_PLAIN_JSON_BYTE
@@ -30,24 +32,24 @@ cpdef bytes format_cdr(bytes key, bytes payload, tuple variables)
 @cython.locals(p="const unsigned char *", key_bytes="const unsigned char *", line=BytesBuilder,
                tag_at=Py_ssize_t, tag_end=Py_ssize_t, account=bytes, forwarder=bytes, source=bytes,
                bridge=bytes, destination=bytes)
-cdef int _add_party_fields(bytes key, bytes payload, Py_ssize_t leg_offset) except -1
+cdef int _add_party_fields_to_cdr(bytes key, bytes payload, Py_ssize_t leg_offset) except -1
 @cython.locals(p="const unsigned char *", answered_ms="unsigned long long", start="long long",
                answer_time_ms="long long", end="long long")
-cdef int _add_time_fields(bytes payload) except -1
+cdef int _add_time_fields_to_cdr(bytes payload) except -1
 @cython.locals(
     p="const unsigned char *", is_answered=bint, reason="unsigned int", rejected_by=bytes,
     is_local=bint,
 )
-cdef int _add_outcome_fields(bytes payload) except -1
+cdef int _add_outcome_fields_to_cdr(bytes payload) except -1
 @cython.locals(line=BytesBuilder, separator=bytes, name=bytes, value=bytes, variable=bytes,
                index=Py_ssize_t)
-cdef int _add_profiles_and_variables(bytes payload, tuple variables) except -1
+cdef int _add_profiles_and_variables_to_cdr(bytes payload, tuple variables) except -1
 @cython.locals(p="const unsigned char *", line=BytesBuilder, statistics=bytes, attest=bytes,
                verstat=bytes, flags="unsigned int")
-cdef int _add_optional_fields(bytes payload, Py_ssize_t leg_offset) except -1
+cdef int _add_optional_fields_to_cdr(bytes payload, Py_ssize_t leg_offset) except -1
 cdef bytes _media_stats_field(bytes statistics)
 @cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)
-cdef int _add_other_answered_legs(bytes payload, Py_ssize_t main_leg_offset) except -1
+cdef int _add_other_answered_legs_to_cdr(bytes payload, Py_ssize_t main_leg_offset) except -1
 @cython.locals(
     p="const unsigned char *", answering_leg=Py_ssize_t, last_leg=Py_ssize_t, leg=Py_ssize_t,
     answered_ms="unsigned long long",
@@ -57,8 +59,8 @@ cdef Py_ssize_t _find_answering_leg_offset(bytes payload) except -1
 cdef bytes _host_of_address(bytes source)
 @cython.locals(p="const unsigned char *", is_plain="const unsigned char *", line=BytesBuilder,
                index=Py_ssize_t)
-cdef int _add_json_string(bytes prefix, bytes text) except -1
+cdef int _add_json_string_to_cdr(bytes prefix, bytes text) except -1
 @cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
-cdef int _add_seconds(bytes prefix, unsigned long long milliseconds) except -1
-cdef int _add_time_or_null(bytes prefix, unsigned long long milliseconds) except -1
-cdef int _add_hex_number(unsigned long long number) except -1
+cdef int _add_seconds_to_cdr(bytes prefix, unsigned long long milliseconds) except -1
+cdef int _add_time_or_null_to_cdr(bytes prefix, unsigned long long milliseconds) except -1
+cdef int _add_hex_number_to_cdr(unsigned long long number) except -1

@@ -13,13 +13,13 @@ import orjson
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.clock_steps import (
-    CLOCK_STEP_AT_ANSWER_FIELD,
-    CLOCK_STEP_AT_END_FIELD,
-    CLOCK_STEP_AT_START_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
 )
-from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.ended_call import read_caller_account, read_time_without_clock_step
-from proxy.dialog.fields import read_extension
+from proxy.dialog.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.ended_call import read_caller_account, read_time_minus_clock_adjustment
+from proxy.dialog.fields import read_extension_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
@@ -29,8 +29,8 @@ from proxy.dialog.layout import (
     END_REASON_OFFSET,
     END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
-    FLAG_ANSWER_INFERRED,
-    FLAG_END_INFERRED,
+    FLAG_ANSWER_INFERRED_FROM_BYE,
+    FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAGS_OFFSET,
     FROM_URI_INDEX,
     LEG_ANSWERED_MS_OFFSET,
@@ -79,7 +79,9 @@ _cdr_buffer = BytesBuilder()
 
 def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CallDetailRecord:
     """Return the CDR of a call; `variables` names the dialog variables to include."""
-    cdr: CallDetailRecord = orjson.loads(format_cdr(record.key, encode(record), tuple(variables)))
+    cdr: CallDetailRecord = orjson.loads(
+        format_cdr(record.key, encode_dialog_record(record), tuple(variables))
+    )
     return cdr
 
 
@@ -88,57 +90,62 @@ def format_cdr(key: bytes, payload: bytes, variables: tuple[bytes, ...]) -> byte
     line = _cdr_buffer
     line.reset()
     leg = _find_answering_leg_offset(payload)
-    _add_party_fields(key, payload, leg)
-    _add_time_fields(payload)
-    _add_outcome_fields(payload)
-    _add_profiles_and_variables(payload, variables)
-    _add_optional_fields(payload, leg)
+    _add_party_fields_to_cdr(key, payload, leg)
+    _add_time_fields_to_cdr(payload)
+    _add_outcome_fields_to_cdr(payload)
+    _add_profiles_and_variables_to_cdr(payload, variables)
+    _add_optional_fields_to_cdr(payload, leg)
     line.add(b"}\n")
     return line.to_bytes()
 
 
-def _add_party_fields(key: bytes, payload: bytes, leg_offset: int) -> int:
+def _add_party_fields_to_cdr(key: bytes, payload: bytes, leg_offset: int) -> int:
     """Append the CDR fields that identify the call, its caller and callee, and the billed user."""
     p, key_bytes, line = payload, key, _cdr_buffer
     line.add(b'{"did":"')
-    _add_hex_number(get_u16(p, DIALOG_ID_NODE_OFFSET))
+    _add_hex_number_to_cdr(get_u16(p, DIALOG_ID_NODE_OFFSET))
     line.add(b".")
-    _add_hex_number(get_u32(p, DIALOG_ID_EPOCH_OFFSET))
+    _add_hex_number_to_cdr(get_u32(p, DIALOG_ID_EPOCH_OFFSET))
     line.add(b".")
-    _add_hex_number(get_u64(p, DIALOG_ID_OFFSET))
+    _add_hex_number_to_cdr(get_u64(p, DIALOG_ID_OFFSET))
     line.add(b'","node":')
     line.add_number(get_u16(p, DIALOG_ID_NODE_OFFSET))
     tag_at = find_byte(key_bytes, 0, len(key), 0) + 1
     tag_end = find_byte(key_bytes, tag_at, len(key), 0)
-    _add_json_string(b',"call_id":', key_bytes[: tag_at - 1] if tag_at else key)
-    _add_json_string(
+    _add_json_string_to_cdr(b',"call_id":', key_bytes[: tag_at - 1] if tag_at else key)
+    _add_json_string_to_cdr(
         b',"caller_tag":',
         key_bytes[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else EMPTY_BYTES,
     )
-    _add_json_string(
+    _add_json_string_to_cdr(
         b',"callee_tag":',
         read_leg_string(payload, leg_offset, LEG_TAG_INDEX) if leg_offset else EMPTY_BYTES,
     )
-    _add_json_string(b',"caller":', read_dialog_string(payload, FROM_URI_INDEX))
-    _add_json_string(b',"callee":', read_dialog_string(payload, TO_URI_INDEX))
-    account, forwarder = read_caller_account(payload), read_extension(payload, b"forwarded_by")
+    _add_json_string_to_cdr(b',"caller":', read_dialog_string(payload, FROM_URI_INDEX))
+    _add_json_string_to_cdr(b',"callee":', read_dialog_string(payload, TO_URI_INDEX))
+    account, forwarder = (
+        read_caller_account(payload),
+        read_extension_field_value(payload, b"forwarded_by"),
+    )
     source = read_dialog_string(payload, SOURCE_ADDRESS_INDEX)
-    bridge = read_extension(payload, b"joined")
-    _add_json_string(b',"account":', account)
-    _add_json_string(b',"forwarded_by":', forwarder)
-    _add_json_string(b',"transferred_by":', read_extension(payload, b"transferred_by"))
-    _add_json_string(b',"billed_to":', forwarder or account or _host_of_address(source))
-    _add_json_string(
+    bridge = read_extension_field_value(payload, b"joined")
+    _add_json_string_to_cdr(b',"account":', account)
+    _add_json_string_to_cdr(b',"forwarded_by":', forwarder)
+    _add_json_string_to_cdr(
+        b',"transferred_by":', read_extension_field_value(payload, b"transferred_by")
+    )
+    _add_json_string_to_cdr(b',"billed_to":', forwarder or account or _host_of_address(source))
+    _add_json_string_to_cdr(
         b',"joined":', Bridge.decode(bridge).bridged_unique_dialog_id if bridge else EMPTY_BYTES
     )
-    _add_json_string(b',"source":', source)
+    _add_json_string_to_cdr(b',"source":', source)
     destination = (
         read_leg_string(payload, leg_offset, LEG_DESTINATION_INDEX) if leg_offset else EMPTY_BYTES
     )
-    return _add_json_string(b',"destination":', destination)
+    return _add_json_string_to_cdr(b',"destination":', destination)
 
 
-def _add_time_fields(payload: bytes) -> int:
+def _add_time_fields_to_cdr(payload: bytes) -> int:
     """Append the call's timestamps and durations to the CDR being built.
 
     Timestamps are wall-clock times. Durations are unaffected by changes of the system clock
@@ -146,25 +153,31 @@ def _add_time_fields(payload: bytes) -> int:
     """
     p = payload
     answered_ms = get_u64(p, ANSWERED_MS_OFFSET)
-    _add_seconds(b',"start":', get_u64(p, CREATED_MS_OFFSET))
-    _add_time_or_null(b',"answer":', answered_ms)
-    _add_seconds(b',"end":', get_u64(p, ENDED_MS_OFFSET))
-    start = read_time_without_clock_step(payload, CREATED_MS_OFFSET, CLOCK_STEP_AT_START_FIELD)
-    end = read_time_without_clock_step(payload, ENDED_MS_OFFSET, CLOCK_STEP_AT_END_FIELD)
+    _add_seconds_to_cdr(b',"start":', get_u64(p, CREATED_MS_OFFSET))
+    _add_time_or_null_to_cdr(b',"answer":', answered_ms)
+    _add_seconds_to_cdr(b',"end":', get_u64(p, ENDED_MS_OFFSET))
+    start = read_time_minus_clock_adjustment(
+        payload, CREATED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
+    )
+    end = read_time_minus_clock_adjustment(
+        payload, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
+    )
     answer_time_ms = (
-        read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD)
+        read_time_minus_clock_adjustment(
+            payload, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+        )
         if answered_ms
         else end
     )
-    _add_seconds(b',"setup_time":', answer_time_ms - start if answer_time_ms > start else 0)
-    return _add_seconds(b',"duration":', end - answer_time_ms if end > answer_time_ms else 0)
+    _add_seconds_to_cdr(b',"setup_time":', answer_time_ms - start if answer_time_ms > start else 0)
+    return _add_seconds_to_cdr(b',"duration":', end - answer_time_ms if end > answer_time_ms else 0)
 
 
-def _add_outcome_fields(payload: bytes) -> int:
+def _add_outcome_fields_to_cdr(payload: bytes) -> int:
     """Append the CDR fields that say how the call ended and where it was routed."""
     p = payload
     is_answered, reason = get_u64(p, ANSWERED_MS_OFFSET) > 0, get_u16(p, END_REASON_OFFSET)
-    rejected_by = read_extension(payload, b"refuser")
+    rejected_by = read_extension_field_value(payload, b"refuser")
     is_local = (
         reason == END_REASON_FAILED
         and len(rejected_by) > 0
@@ -172,17 +185,20 @@ def _add_outcome_fields(payload: bytes) -> int:
     )
     _cdr_buffer.add(b',"code":')
     _cdr_buffer.add_number(STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET))
-    _add_json_string(b',"reason":', END_REASON_TEXTS_AS_BYTES[reason])
-    _add_json_string(b',"hung_up":', b"proxy" if is_local else ENDING_PARTY_BY_REASON_ID[reason])
-    _add_json_string(b',"refused_by":', EMPTY_BYTES if is_answered else rejected_by)
-    _add_json_string(
-        b',"phrase":', EMPTY_BYTES if is_answered else read_extension(payload, b"phrase")
+    _add_json_string_to_cdr(b',"reason":', END_REASON_TEXTS_AS_BYTES[reason])
+    _add_json_string_to_cdr(
+        b',"hung_up":', b"proxy" if is_local else ENDING_PARTY_BY_REASON_ID[reason]
     )
-    _add_json_string(b',"gateways":', read_extension(payload, b"gateways"))
-    return _add_json_string(b',"number":', read_extension(payload, b"number"))
+    _add_json_string_to_cdr(b',"refused_by":', EMPTY_BYTES if is_answered else rejected_by)
+    _add_json_string_to_cdr(
+        b',"phrase":',
+        EMPTY_BYTES if is_answered else read_extension_field_value(payload, b"phrase"),
+    )
+    _add_json_string_to_cdr(b',"gateways":', read_extension_field_value(payload, b"gateways"))
+    return _add_json_string_to_cdr(b',"number":', read_extension_field_value(payload, b"number"))
 
 
-def _add_profiles_and_variables(payload: bytes, variables: tuple[bytes, ...]) -> int:
+def _add_profiles_and_variables_to_cdr(payload: bytes, variables: tuple[bytes, ...]) -> int:
     """Append the call's dialog profiles to the CDR, and the dialog variables named in
     `variables`.
     """
@@ -190,8 +206,8 @@ def _add_profiles_and_variables(payload: bytes, variables: tuple[bytes, ...]) ->
     line.add(b',"profiles":[')
     separator = b"["
     for name, value in decode_pairs(read_dialog_string(payload, PROFILES_INDEX)):
-        _add_json_string(separator, name)
-        _add_json_string(b",", value)
+        _add_json_string_to_cdr(separator, name)
+        _add_json_string_to_cdr(b",", value)
         line.add(b"]")
         separator = b",["
     line.add(b'],"variables":{')
@@ -200,32 +216,35 @@ def _add_profiles_and_variables(payload: bytes, variables: tuple[bytes, ...]) ->
         name = variables[index]
         variable = find_pair_value(read_dialog_string(payload, VARIABLES_INDEX), name)
         if variable is not None and variables.index(name) == index:
-            _add_json_string(separator, name)
-            _add_json_string(b":", variable)
+            _add_json_string_to_cdr(separator, name)
+            _add_json_string_to_cdr(b":", variable)
             separator = b","
     return line.add(b"}")
 
 
-def _add_optional_fields(payload: bytes, leg_offset: int) -> int:
+def _add_optional_fields_to_cdr(payload: bytes, leg_offset: int) -> int:
     """Append the CDR fields that are omitted when they do not apply to the call."""
     p, line = payload, _cdr_buffer
-    statistics = read_extension(payload, b"heard")
+    statistics = read_extension_field_value(payload, b"heard")
     if statistics:
         line.add(_media_stats_field(statistics))
-    _add_other_answered_legs(payload, leg_offset)
-    attest, verstat = read_extension(payload, b"attest"), read_extension(payload, b"verstat")
+    _add_other_answered_legs_to_cdr(payload, leg_offset)
+    attest, verstat = (
+        read_extension_field_value(payload, b"attest"),
+        read_extension_field_value(payload, b"verstat"),
+    )
     if attest or verstat:
-        _add_json_string(b',"attest":', attest)
-        _add_json_string(b',"origid":', read_extension(payload, b"origid"))
-        _add_json_string(b',"verstat":', verstat)
+        _add_json_string_to_cdr(b',"attest":', attest)
+        _add_json_string_to_cdr(b',"origid":', read_extension_field_value(payload, b"origid"))
+        _add_json_string_to_cdr(b',"verstat":', verstat)
     flags = get_u32(p, FLAGS_OFFSET)
-    if flags & FLAG_ANSWER_INFERRED:
+    if flags & FLAG_ANSWER_INFERRED_FROM_BYE:
         line.add(
             b',"inferred":["answer","end"]'
-            if flags & FLAG_END_INFERRED
+            if flags & FLAG_END_INFERRED_FROM_TIMEOUT
             else b',"inferred":["answer"]'
         )
-    elif flags & FLAG_END_INFERRED:
+    elif flags & FLAG_END_INFERRED_FROM_TIMEOUT:
         line.add(b',"inferred":["end"]')
     return 0
 
@@ -241,7 +260,7 @@ def _media_stats_field(statistics: bytes) -> bytes:
         return EMPTY_BYTES
 
 
-def _add_other_answered_legs(payload: bytes, main_leg_offset: int) -> int:
+def _add_other_answered_legs_to_cdr(payload: bytes, main_leg_offset: int) -> int:
     """Append to the CDR the additional callees that answered a forked INVITE.
 
     `main_leg_offset` is the offset of the leg that the CDR already names as the callee.
@@ -253,12 +272,12 @@ def _add_other_answered_legs(payload: bytes, main_leg_offset: int) -> int:
         if leg != main_leg_offset and get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
             line.add(b"," if has_forks else b',"forks":[')
             has_forks = True
-            _add_json_string(b'{"callee_tag":', read_leg_string(payload, leg, LEG_TAG_INDEX))
-            _add_json_string(
+            _add_json_string_to_cdr(b'{"callee_tag":', read_leg_string(payload, leg, LEG_TAG_INDEX))
+            _add_json_string_to_cdr(
                 b',"destination":', read_leg_string(payload, leg, LEG_DESTINATION_INDEX)
             )
-            _add_seconds(b',"answer":', get_u64(p, leg + LEG_ANSWERED_MS_OFFSET))
-            _add_time_or_null(b',"end":', get_u64(p, leg + LEG_ENDED_MS_OFFSET))
+            _add_seconds_to_cdr(b',"answer":', get_u64(p, leg + LEG_ANSWERED_MS_OFFSET))
+            _add_time_or_null_to_cdr(b',"end":', get_u64(p, leg + LEG_ENDED_MS_OFFSET))
             line.add(b"}")
         leg += LEG_HEADER_BYTES
     return line.add(b"]") if has_forks else 0
@@ -294,7 +313,7 @@ def _host_of_address(source: bytes) -> bytes:
     return p[1 : end - 1] if p[0] == OPENING_BRACKET and end > 1 else p[:end]
 
 
-def _add_json_string(prefix: bytes, text: bytes) -> int:
+def _add_json_string_to_cdr(prefix: bytes, text: bytes) -> int:
     """Append `prefix`, and then `text` as a JSON string, to the CDR being built."""
     p, is_plain, line = text, IS_PLAIN_JSON_BYTE, _cdr_buffer
     line.add(prefix)
@@ -306,7 +325,7 @@ def _add_json_string(prefix: bytes, text: bytes) -> int:
     return line.add(b'"')
 
 
-def _add_seconds(prefix: bytes, milliseconds: int) -> int:
+def _add_seconds_to_cdr(prefix: bytes, milliseconds: int) -> int:
     """Append `prefix`, and then `milliseconds` as decimal seconds, to the CDR being built."""
     line = _cdr_buffer
     line.add(prefix)
@@ -321,16 +340,16 @@ def _add_seconds(prefix: bytes, milliseconds: int) -> int:
         unit //= 10
 
 
-def _add_time_or_null(prefix: bytes, milliseconds: int) -> int:
+def _add_time_or_null_to_cdr(prefix: bytes, milliseconds: int) -> int:
     if milliseconds:
-        return _add_seconds(prefix, milliseconds)
+        return _add_seconds_to_cdr(prefix, milliseconds)
     _cdr_buffer.add(prefix)
     return _cdr_buffer.add(b"null")
 
 
-def _add_hex_number(number: int) -> int:
+def _add_hex_number_to_cdr(number: int) -> int:
     if number > 15:
-        _add_hex_number(number >> 4)
+        _add_hex_number_to_cdr(number >> 4)
     return _cdr_buffer.add_slice(HEX_DIGITS, number & 15, (number & 15) + 1)
 
 

@@ -13,18 +13,18 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from proxy.dialog.fields import read_extension
+from proxy.dialog.fields import read_extension_field_value
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 
 # extension fields
-CLOCK_STEP_AT_START_FIELD: Final = b"start_step"
-CLOCK_STEP_AT_ANSWER_FIELD: Final = b"answer_step"
-CLOCK_STEP_AT_END_FIELD: Final = b"end_step"
+CLOCK_ADJUSTMENT_AT_CALL_START_FIELD: Final = b"start_step"
+CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD: Final = b"answer_step"
+CLOCK_ADJUSTMENT_AT_CALL_END_FIELD: Final = b"end_step"
 
 # Header fields of the dialog table: the steady clock's base (0 if unset), and the last clock step.
-STEADY_CLOCK_BASE_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 128
-_LAST_CLOCK_STEP_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 136
+HEADER_OFFSET_OF_STEADY_CLOCK_BASE: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 128
+_HEADER_OFFSET_OF_LAST_CLOCK_STEP: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 136
 # a smaller difference may come from reading the clocks one after the other
 MIN_CLOCK_STEP_MS: Final = 100
 _U64_MODULUS: Final = 1 << 64
@@ -45,7 +45,7 @@ def read_clock_step(payload: bytes, field_name: bytes) -> int:
     """Return the system clock adjustment in ms that a dialog record stores in the field
     `field_name`.
     """
-    return decode_clock_step(read_extension(payload, field_name))
+    return decode_clock_step(read_extension_field_value(payload, field_name))
 
 
 class SteadyClock:
@@ -62,26 +62,29 @@ class SteadyClock:
         """The number of ms to add to the monotonic clock to get this clock's time. It is 0 until
         `start` has been called.
         """
-        return self._read_header_word(STEADY_CLOCK_BASE_OFFSET)
+        return self._read_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE)
 
     def start(self, wall_ms: int, monotonic_ms: int) -> None:
         """Initialise the call duration clock at server start, so that it continues where it was
         before a reboot.
         """
         self._write_header_word(
-            STEADY_CLOCK_BASE_OFFSET,
-            max(1, wall_ms - monotonic_ms - self._read_header_word(_LAST_CLOCK_STEP_OFFSET)),
+            HEADER_OFFSET_OF_STEADY_CLOCK_BASE,
+            max(
+                1,
+                wall_ms - monotonic_ms - self._read_header_word(_HEADER_OFFSET_OF_LAST_CLOCK_STEP),
+            ),
         )
 
-    def save_clock_step(self, wall_ms: int, monotonic_ms: int) -> None:
+    def save_system_clock_adjustment(self, wall_ms: int, monotonic_ms: int) -> None:
         """Store how far the system clock has been adjusted, so that call durations still exclude
         the adjustment after a restart.
 
         After an in-place upgrade the steady clock may not be running yet; it is then started.
         """
-        if self._read_header_word(STEADY_CLOCK_BASE_OFFSET):
+        if self._read_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE):
             self._write_header_word(
-                _LAST_CLOCK_STEP_OFFSET, self.clock_step_ms(wall_ms, monotonic_ms)
+                _HEADER_OFFSET_OF_LAST_CLOCK_STEP, self.clock_step_ms(wall_ms, monotonic_ms)
             )
         else:
             self.start(wall_ms, monotonic_ms)
@@ -90,16 +93,18 @@ class SteadyClock:
         """Return by how many ms the system clock has been adjusted in total. That is the wall clock
         time minus the time of this clock, which ignores adjustments.
         """
-        base = self._read_header_word(STEADY_CLOCK_BASE_OFFSET)
+        base = self._read_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE)
         step = wall_ms - monotonic_ms - base
         return step if base and abs(step) >= MIN_CLOCK_STEP_MS else 0
 
-    def advance(self, difference_ms: int) -> None:
+    def advance_to_match_peer_node(self, difference_ms: int) -> None:
         """Move this clock forward by `difference_ms` ms, to align it with that of another cluster
         node.
         """
-        if base := self._read_header_word(STEADY_CLOCK_BASE_OFFSET):
-            self._write_header_word(STEADY_CLOCK_BASE_OFFSET, max(1, base + difference_ms))
+        if base := self._read_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE):
+            self._write_header_word(
+                HEADER_OFFSET_OF_STEADY_CLOCK_BASE, max(1, base + difference_ms)
+            )
 
     def _read_header_word(self, offset: int) -> int:
         word: int = self._header_memory.u64(offset)

@@ -2,11 +2,11 @@ cimport cython
 
 from proxy.shm.packed cimport get_u32
 
-cdef int LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET, LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET
+cdef int LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET
 cdef int LEG_OWN_CSEQ_TO_CALLER_OFFSET
-cdef int LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET
+cdef int LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET
 cdef int LEG_OWN_CSEQ_TO_CALLEE_OFFSET
-cdef int LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET
+cdef int LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET
 
 @cython.locals(generated="unsigned int", shift_base="unsigned int")
 cpdef unsigned int forwarded_cseq(

@@ -4,9 +4,10 @@ A locally generated request takes the CSeq after the last one sent in that direc
 from that party are therefore forwarded with a higher CSeq, and their responses get the original
 back. Three values per direction define the shift:
 
-- `Leg.own_cseq_to_callee`: the CSeq of the last locally generated request.
-- `Leg.caller_cseq_at_last_shift`: the party's last CSeq at that time.
-- `Leg.old_cseq_shift_to_callee`: the shift for CSeqs up to that one, whose ACK may still arrive.
+- `Leg.proxy_cseq_to_callee`: the CSeq of the last locally generated request.
+- `Leg.caller_cseq_at_last_proxy_request`: the party's last CSeq at that time.
+- `Leg.previous_cseq_offset_to_callee`: the shift for CSeqs up to that one, whose ACK may still
+arrive.
 
 Every worker thus shifts a request, and its retransmissions, by the same amount.
 """
@@ -17,12 +18,12 @@ import cython
 
 from proxy.dialog.decoded import Leg
 from proxy.dialog.layout import (
-    LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET,
-    LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET,
-    LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET,
-    LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET,
+    LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET,
+    LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
     LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
     LEG_OWN_CSEQ_TO_CALLER_OFFSET,
+    LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET,
+    LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
 )
 from proxy.limits.bounds import MAX_CSEQ
 
@@ -45,9 +46,9 @@ def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cs
         payload,
         leg_offset
         + (
-            LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET
+            LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET
             if to_caller
-            else LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET
+            else LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET
         ),
     )
     if received_cseq > shift_base:
@@ -56,9 +57,9 @@ def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cs
         payload,
         leg_offset
         + (
-            LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET
+            LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET
             if to_caller
-            else LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET
+            else LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET
         ),
     )
 
@@ -79,9 +80,9 @@ def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: i
             payload,
             leg_offset
             + (
-                LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET
+                LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET
                 if to_caller
-                else LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET
+                else LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET
             ),
         )
         return sent_cseq - generated + shift_base
@@ -89,9 +90,9 @@ def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: i
         payload,
         leg_offset
         + (
-            LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET
+            LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET
             if to_caller
-            else LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET
+            else LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET
         ),
     )
 
@@ -109,29 +110,33 @@ def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
         last_cseq = max(leg.cseq, resent_cseq)
         shift_state = _next_cseq_shift_state(
             last_cseq,
-            leg.own_cseq_to_caller,
-            leg.callee_cseq_at_last_shift,
-            leg.old_cseq_shift_to_caller,
+            leg.proxy_cseq_to_caller,
+            leg.callee_cseq_at_last_proxy_request,
+            leg.previous_cseq_offset_to_caller,
         )
     else:
         shift_state = _next_cseq_shift_state(
             max(leg.caller_cseq, resent_cseq),
-            leg.own_cseq_to_callee,
-            leg.caller_cseq_at_last_shift,
-            leg.old_cseq_shift_to_callee,
+            leg.proxy_cseq_to_callee,
+            leg.caller_cseq_at_last_proxy_request,
+            leg.previous_cseq_offset_to_callee,
         )
     if shift_state[0] > MAX_CSEQ:
         return 0
     if resent_cseq:
         shift_state = (*shift_state[:2], shift_state[0] - resent_cseq)
     if to_caller:
-        leg.own_cseq_to_caller, leg.callee_cseq_at_last_shift, leg.old_cseq_shift_to_caller = (
-            shift_state
-        )
+        (
+            leg.proxy_cseq_to_caller,
+            leg.callee_cseq_at_last_proxy_request,
+            leg.previous_cseq_offset_to_caller,
+        ) = shift_state
     else:
-        leg.own_cseq_to_callee, leg.caller_cseq_at_last_shift, leg.old_cseq_shift_to_callee = (
-            shift_state
-        )
+        (
+            leg.proxy_cseq_to_callee,
+            leg.caller_cseq_at_last_proxy_request,
+            leg.previous_cseq_offset_to_callee,
+        ) = shift_state
     return shift_state[0]
 
 

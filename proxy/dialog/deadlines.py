@@ -33,7 +33,7 @@ FLAGS_NEEDING_STORED_SDP = REINVITE_PING_FLAGS | at.FLAG_HAS_SESSION_TIMER
 FLAGS_NEEDING_CHECK_BEFORE_EXPIRY = (
     OPTIONS_PING_FLAGS
     | REINVITE_PING_FLAGS
-    | at.FLAG_END_ON_CANCEL_RACE
+    | at.FLAG_END_IF_CANCEL_CROSSES_2XX
     | at.FLAG_END_REQUESTED
     | at.FLAG_HAS_BRIDGE_STATE
     | at.FLAG_HAS_SESSION_TIMER
@@ -46,8 +46,8 @@ class DialogTimerSettings:
 
     options_ping_interval_s: int = 30
     reinvite_ping_interval_s: int = 300
-    race_condition_timeout_s: int = 5
-    delete_delay: int = 5
+    cancel_2xx_race_timeout_s: int = 5
+    ended_dialog_retention_s: int = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,9 @@ class DialogKeepalivePing:
     method: str
 
 
-def due_end_reason(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> EndReason:
+def reason_to_end_call_now(
+    record: DialogRecord, now: int, intervals: DialogTimerSettings
+) -> EndReason:
     """Return the reason for which a call must be ended now, or `EndReason.NONE` if it may go on."""
     if record.state == DialogState.DELETED:
         return EndReason.NONE
@@ -69,26 +71,26 @@ def due_end_reason(record: DialogRecord, now: int, intervals: DialogTimerSetting
     if record.timeout_at and now >= record.timeout_at:
         return EndReason.LIFETIME_TIMEOUT
     if (
-        _has_cancel_race(record)
-        and now >= record.answered_ms // 1000 + intervals.race_condition_timeout_s
+        _must_end_after_cancel_2xx_race(record)
+        and now >= record.answered_ms // 1000 + intervals.cancel_2xx_race_timeout_s
     ):
         return EndReason.SIP_RACE_CONDITION
     if 0 < _ack_deadline(record) <= now:
         return EndReason.SETUP_TIMEOUT
     if any(
-        not timer.refresh_method and timer.deadline <= now
+        not timer.refresh_method and timer.refresh_or_bye_due_at <= now
         for timer in active_session_timers(record).values()
     ):
         return EndReason.PING_TIMEOUT
     return EndReason.NONE
 
 
-def _has_cancel_race(record: DialogRecord) -> bool:
+def _must_end_after_cancel_2xx_race(record: DialogRecord) -> bool:
     """Return True if a call must be ended because its CANCEL and its 2xx crossed each other. This
     applies only if the policy has asked for such calls to be ended.
     """
     return bool(record.flags & at.FLAG_CANCEL_CROSSED_2XX) and bool(
-        record.flags & at.FLAG_END_ON_CANCEL_RACE
+        record.flags & at.FLAG_END_IF_CANCEL_CROSSES_2XX
     )
 
 
@@ -106,7 +108,7 @@ def _ack_deadline(record: DialogRecord) -> int:
     return answered_ms // 1000 + ACK_TIMEOUT_S
 
 
-def confirm_without_ack(record: DialogRecord) -> None:
+def confirm_dialog_without_ack(record: DialogRecord) -> None:
     """Mark an answered call as confirmed although no ACK was seen.
 
     This is for a node that has taken the call over, because the ACK may have gone to the failed
@@ -133,7 +135,7 @@ def pings_due(
     method_by_party = {
         to_caller: timer.refresh_method.decode()
         for to_caller, timer in active_session_timers(record).items()
-        if timer.refresh_method and timer.deadline <= now
+        if timer.refresh_method and timer.refresh_or_bye_due_at <= now
     }
     for bit, to_caller, method, interval in (
         (at.FLAG_OPTIONS_PING_CALLER, True, "OPTIONS", intervals.options_ping_interval_s),
@@ -153,10 +155,10 @@ def is_parked_call_check_due(record: DialogRecord, now: int) -> bool:
     """Return True if a parked call needs attention now. Either its recall is due, or it must be
     checked whether the caller's ACK has arrived.
     """
-    return bool(record.parking_state) and _parking_deadline(record) <= now
+    return bool(record.parking_state) and _next_parked_call_check_time(record) <= now
 
 
-def _parking_deadline(record: DialogRecord) -> int:
+def _next_parked_call_check_time(record: DialogRecord) -> int:
     """Return the time at which a parked call must be checked next, normally for its recall.
 
     While the caller's ACK is missing, the check comes sooner, because the ACK may have been lost in
@@ -182,18 +184,18 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettin
     if record.state == DialogState.DELETED:
         if record.flags & at.CLEANUP_PENDING_FLAGS:
             return now + BYE_RECHECK_INTERVAL_S
-        return record.ended_ms // 1000 + intervals.delete_delay
+        return record.ended_ms // 1000 + intervals.ended_dialog_retention_s
     if record.flags & at.FLAG_END_REQUESTED:
         return now
     deadlines = [record.timeout_at] if record.timeout_at else []
     if record.transfer_state:
         deadlines.append(now + TRANSFER_RECHECK_INTERVAL_S)
     elif record.parking_state:
-        deadlines.append(_parking_deadline(record))
-    deadlines += [timer.deadline for timer in active_session_timers(record).values()]
+        deadlines.append(_next_parked_call_check_time(record))
+    deadlines += [timer.refresh_or_bye_due_at for timer in active_session_timers(record).values()]
     answered_at = record.answered_ms // 1000
-    if _has_cancel_race(record):
-        deadlines.append(answered_at + intervals.race_condition_timeout_s)
+    if _must_end_after_cancel_2xx_race(record):
+        deadlines.append(answered_at + intervals.cancel_2xx_race_timeout_s)
     if _ack_deadline(record):
         deadlines.append(_ack_deadline(record))
     for bits, interval in (

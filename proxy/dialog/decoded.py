@@ -1,9 +1,9 @@
 """Dialog records as objects, for commands, CDRs, replication and infrequent changes.
 
 The two dataclasses define everything that is known about a call. A field added to either is stored,
-merged, written to the database and replicated without further code. `_int_field` and
-`_string_field` fields have fixed positions in the binary layout. Fields added after version 0.1.0
-are extension fields (`extension_field`), stored by name.
+merged, written to the database and replicated without further code. `_declare_int_field` and
+`_declare_string_field` fields have fixed positions in the binary layout. Fields added after version
+0.1.0 are extension fields (`declare_extension_field`), stored by name.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.shm.opensips_hash import opensips_hash
 
 
-def _int_field(offset: int, size: int, default: int = 0) -> Any:
+def _declare_int_field(offset: int, size: int, default: int = 0) -> Any:
     """Declare a dataclass field that is stored as a `size`-byte integer at `offset` in the
     header.
     """
     return field(default=default, metadata={"number": slice(offset, offset + size)})
 
 
-def _string_field(index: int) -> Any:
+def _declare_string_field(index: int) -> Any:
     """Declare a dataclass field of type bytes; `index` is its position among the encoded record's
     strings.
     """
     return field(default=b"", metadata={"text": index})
 
 
-def extension_field(name: bytes) -> Any:
+def declare_extension_field(name: bytes) -> Any:
     """Declare a dataclass field that the dialog record stores as a name/value pair under `name`.
 
     Such extension fields have no fixed position, and sipherd versions that do not know one preserve
@@ -52,38 +52,52 @@ class Leg:
     The leg of a callee also holds the CSeq numbers that the caller uses towards that callee.
     """
 
-    tag: bytes = _string_field(at.LEG_TAG_INDEX)
-    contact: bytes = _string_field(at.LEG_CONTACT_INDEX)  # remote target (RFC 3261 §12.1)
+    tag: bytes = _declare_string_field(at.LEG_TAG_INDEX)
+    contact: bytes = _declare_string_field(at.LEG_CONTACT_INDEX)  # remote target (RFC 3261 §12.1)
     # route set to this party, in sending order, without our own entry
-    route_set: bytes = _string_field(at.LEG_ROUTES_INDEX)
-    socket: bytes = _string_field(at.LEG_SOCKET_INDEX)  # our listening socket facing this party
-    state: int = _int_field(at.LEG_STATE_OFFSET, 1, DialogState.UNCONFIRMED)
-    flags: int = _int_field(at.LEG_FLAGS_OFFSET, 1)
-    cseq: int = _int_field(at.LEG_CALLEE_CSEQ_OFFSET, 4)  # last CSeq that this party sent, or 0
+    route_set: bytes = _declare_string_field(at.LEG_ROUTES_INDEX)
+    socket: bytes = _declare_string_field(
+        at.LEG_SOCKET_INDEX
+    )  # our listening socket facing this party
+    state: int = _declare_int_field(at.LEG_STATE_OFFSET, 1, DialogState.UNCONFIRMED)
+    flags: int = _declare_int_field(at.LEG_FLAGS_OFFSET, 1)
+    cseq: int = _declare_int_field(
+        at.LEG_CALLEE_CSEQ_OFFSET, 4
+    )  # last CSeq that this party sent, or 0
     # last CSeq that the caller sent to this callee
-    caller_cseq: int = _int_field(at.LEG_CALLER_CSEQ_OFFSET, 4)
+    caller_cseq: int = _declare_int_field(at.LEG_CALLER_CSEQ_OFFSET, 4)
     # CSeq of our last own request to this callee
-    own_cseq_to_callee: int = _int_field(at.LEG_OWN_CSEQ_TO_CALLEE_OFFSET, 4)
+    proxy_cseq_to_callee: int = _declare_int_field(at.LEG_OWN_CSEQ_TO_CALLEE_OFFSET, 4)
     # CSeq of our last own request to the caller on this callee's behalf
-    own_cseq_to_caller: int = _int_field(at.LEG_OWN_CSEQ_TO_CALLER_OFFSET, 4)
-    answered_at_ms: int = _int_field(at.LEG_ANSWERED_MS_OFFSET, 8)
-    ended_at_ms: int = _int_field(at.LEG_ENDED_MS_OFFSET, 8)
-    end_reason: int = _int_field(at.LEG_END_REASON_OFFSET, 2, EndReason.NONE)
-    end_code: int = _int_field(at.LEG_END_STATUS_CODE_OFFSET, 2)
-    # value of `caller_cseq` when `own_cseq_to_callee` was assigned
-    caller_cseq_at_last_shift: int = _int_field(at.LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET, 4)
-    # offset added to the caller's CSeqs up to `caller_cseq_at_last_shift`
-    old_cseq_shift_to_callee: int = _int_field(at.LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET, 4)
-    # value of `cseq` when `own_cseq_to_caller` was assigned
-    callee_cseq_at_last_shift: int = _int_field(at.LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET, 4)
-    old_cseq_shift_to_caller: int = _int_field(at.LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET, 4)
+    proxy_cseq_to_caller: int = _declare_int_field(at.LEG_OWN_CSEQ_TO_CALLER_OFFSET, 4)
+    answered_at_ms: int = _declare_int_field(at.LEG_ANSWERED_MS_OFFSET, 8)
+    ended_at_ms: int = _declare_int_field(at.LEG_ENDED_MS_OFFSET, 8)
+    end_reason: int = _declare_int_field(at.LEG_END_REASON_OFFSET, 2, EndReason.NONE)
+    end_code: int = _declare_int_field(at.LEG_END_STATUS_CODE_OFFSET, 2)
+    # value of `caller_cseq` when `proxy_cseq_to_callee` was assigned
+    caller_cseq_at_last_proxy_request: int = _declare_int_field(
+        at.LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, 4
+    )
+    # offset added to the caller's CSeqs up to `caller_cseq_at_last_proxy_request`
+    previous_cseq_offset_to_callee: int = _declare_int_field(
+        at.LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, 4
+    )
+    # value of `cseq` when `proxy_cseq_to_caller` was assigned
+    callee_cseq_at_last_proxy_request: int = _declare_int_field(
+        at.LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET, 4
+    )
+    previous_cseq_offset_to_caller: int = _declare_int_field(
+        at.LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET, 4
+    )
     # the address to which the INVITE was sent
-    destination: bytes = _string_field(at.LEG_DESTINATION_INDEX)
+    destination: bytes = _declare_string_field(at.LEG_DESTINATION_INDEX)
     # its real address, if it differs from its Contact (NAT)
-    real_address: bytes = _string_field(at.LEG_REAL_ADDRESS_INDEX)
-    sdp: bytes = _string_field(at.LEG_SDP_INDEX)  # its latest SDP, stored only if it may be needed
+    real_address: bytes = _declare_string_field(at.LEG_NAT_ADDRESS_INDEX)
+    sdp: bytes = _declare_string_field(
+        at.LEG_SDP_INDEX
+    )  # its latest SDP, stored only if it may be needed
     # extension fields of later versions
-    unknown_extensions: NameValuePairs = field(default_factory=list)
+    unknown_extension_fields: NameValuePairs = field(default_factory=list)
 
     @property
     def is_confirmed(self) -> bool:
@@ -96,74 +110,80 @@ class DialogRecord:
     """Decoded state of all dialogs created by one INVITE, with one leg per forked callee."""
 
     key: bytes
-    node: int = _int_field(at.DIALOG_ID_NODE_OFFSET, 2)
-    dialog_id_epoch: int = _int_field(at.DIALOG_ID_EPOCH_OFFSET, 4)
-    dialog_id_number: int = _int_field(at.DIALOG_ID_OFFSET, 8)
-    state: int = _int_field(at.STATE_OFFSET, 1, DialogState.UNCONFIRMED)
-    version: int = _int_field(at.VERSION_OFFSET, 8)
-    owner_node: int = _int_field(at.OWNER_NODE_OFFSET, 2)
-    created_ms: int = _int_field(at.CREATED_MS_OFFSET, 8)
-    answered_ms: int = _int_field(at.ANSWERED_MS_OFFSET, 8)
-    ended_ms: int = _int_field(at.ENDED_MS_OFFSET, 8)
-    timeout_at: int = _int_field(at.TIMEOUT_AT_OFFSET, 4)
-    lifetime_s: int = _int_field(at.LIFETIME_OFFSET, 4)
-    next_check_at: int = _int_field(at.NEXT_CHECK_TIME_OFFSET, 4)
-    flags: int = _int_field(at.FLAGS_OFFSET, 4)
-    user_flags: int = _int_field(at.USER_FLAGS_OFFSET, 4)
+    node: int = _declare_int_field(at.DIALOG_ID_NODE_OFFSET, 2)
+    dialog_id_epoch: int = _declare_int_field(at.DIALOG_ID_EPOCH_OFFSET, 4)
+    dialog_id_serial_number: int = _declare_int_field(at.DIALOG_ID_OFFSET, 8)
+    state: int = _declare_int_field(at.STATE_OFFSET, 1, DialogState.UNCONFIRMED)
+    version: int = _declare_int_field(at.REPLICATION_VERSION_OFFSET, 8)
+    owner_node: int = _declare_int_field(at.OWNER_NODE_OFFSET, 2)
+    created_ms: int = _declare_int_field(at.CREATED_MS_OFFSET, 8)
+    answered_ms: int = _declare_int_field(at.ANSWERED_MS_OFFSET, 8)
+    ended_ms: int = _declare_int_field(at.ENDED_MS_OFFSET, 8)
+    timeout_at: int = _declare_int_field(at.TIMEOUT_AT_S_OFFSET, 4)
+    lifetime_s: int = _declare_int_field(at.LIFETIME_S_OFFSET, 4)
+    next_check_at: int = _declare_int_field(at.NEXT_TIMER_CHECK_AT_S_OFFSET, 4)
+    flags: int = _declare_int_field(at.FLAGS_OFFSET, 4)
+    user_flags: int = _declare_int_field(at.USER_FLAGS_OFFSET, 4)
     # hash of the INVITE's Via branch
-    invite_branch_hash: int = _int_field(at.INVITE_BRANCH_HASH_OFFSET, 4)
-    invite_cseq: int = _int_field(at.INVITE_CSEQ_OFFSET, 4)
-    end_reason: int = _int_field(at.END_REASON_OFFSET, 2, EndReason.NONE)
-    end_code: int = _int_field(at.END_STATUS_CODE_OFFSET, 2)
-    from_uri: bytes = _string_field(at.FROM_URI_INDEX)
-    to_uri: bytes = _string_field(at.TO_URI_INDEX)
-    sharing_tag: bytes = _string_field(at.SHARING_TAG_INDEX)
-    source: bytes = _string_field(at.SOURCE_ADDRESS_INDEX)  # source address of the INVITE
+    invite_branch_hash: int = _declare_int_field(at.INVITE_BRANCH_HASH_OFFSET, 4)
+    invite_cseq: int = _declare_int_field(at.INVITE_CSEQ_OFFSET, 4)
+    end_reason: int = _declare_int_field(at.END_REASON_OFFSET, 2, EndReason.NONE)
+    end_code: int = _declare_int_field(at.END_STATUS_CODE_OFFSET, 2)
+    from_uri: bytes = _declare_string_field(at.FROM_URI_INDEX)
+    to_uri: bytes = _declare_string_field(at.TO_URI_INDEX)
+    sharing_tag: bytes = _declare_string_field(at.SHARING_TAG_INDEX)
+    source: bytes = _declare_string_field(at.SOURCE_ADDRESS_INDEX)  # source address of the INVITE
     # From and To URIs as forwarded, if they were rewritten
-    mangled_from_uri: bytes = _string_field(at.REWRITTEN_FROM_URI_INDEX)
-    mangled_to_uri: bytes = _string_field(at.REWRITTEN_TO_URI_INDEX)
+    mangled_from_uri: bytes = _declare_string_field(at.REWRITTEN_FROM_URI_INDEX)
+    mangled_to_uri: bytes = _declare_string_field(at.REWRITTEN_TO_URI_INDEX)
     # media relay state of the call (proxy/features/media)
-    media_relay_state: bytes = extension_field(b"media")
+    media_relay_state: bytes = declare_extension_field(b"media")
     # JSON: RTP statistics per party, set when the call has ended
-    media_stats: bytes = extension_field(b"heard")
+    media_stats: bytes = declare_extension_field(b"heard")
     variables: dict[bytes, bytes] = field(default_factory=dict)
     profiles: NameValuePairs = field(default_factory=list)
-    gateways_tried: bytes = extension_field(b"gateways")  # names of the gateways that were tried
+    gateways_tried: bytes = declare_extension_field(
+        b"gateways"
+    )  # names of the gateways that were tried
     # the number as sent, unless the callee is a registered phone
-    outgoing_called_number: bytes = extension_field(b"number")
+    outgoing_called_number: bytes = declare_extension_field(b"number")
     # the source of the rejection (rejection_sources.py)
-    rejected_by: bytes = extension_field(b"refuser")
-    rejection_phrase: bytes = extension_field(b"phrase")  # reason phrase of the rejection
+    rejected_by: bytes = declare_extension_field(b"refuser")
+    rejection_phrase: bytes = declare_extension_field(b"phrase")  # reason phrase of the rejection
     # the caller's user@domain, if From does not show it
-    caller_account: bytes = extension_field(b"account")
+    caller_account: bytes = declare_extension_field(b"account")
     # user@domain of the user whose phone redirected the call
-    forwarded_by: bytes = extension_field(b"forwarded_by")
+    forwarded_by: bytes = declare_extension_field(b"forwarded_by")
     # topology hiding state (see `TopologyHidingState`)
-    topology_hiding: bytes = extension_field(b"hidden")
+    topology_hiding: bytes = declare_extension_field(b"hidden")
     # the Call-ID that callees see, if it was rewritten
-    callee_call_id: bytes = extension_field(b"call_id")
+    callee_call_id: bytes = declare_extension_field(b"call_id")
     # session timers of both legs (see `SessionTimer`)
-    session_timers: bytes = extension_field(b"timers")
-    last_reinvite: bytes = extension_field(b"asked")  # the last re-INVITE, in B2BUA mode
-    transferred_by: bytes = extension_field(b"transferred_by")  # user@domain of the transferor
+    session_timer_state: bytes = declare_extension_field(b"timers")
+    last_reinvite: bytes = declare_extension_field(b"asked")  # the last re-INVITE, in B2BUA mode
+    transferred_by: bytes = declare_extension_field(
+        b"transferred_by"
+    )  # user@domain of the transferor
     # which party has left, and the call that is bridged in its place (see `Bridge`)
-    bridge_state: bytes = extension_field(b"joined")
+    bridge_state: bytes = declare_extension_field(b"joined")
     # state of a transfer in progress (see `TransferState`)
-    transfer_state: bytes = extension_field(b"plan")
-    parking_state: bytes = extension_field(b"parked")  # state of a parked call (see `ParkingState`)
+    transfer_state: bytes = declare_extension_field(b"plan")
+    parking_state: bytes = declare_extension_field(
+        b"parked"
+    )  # state of a parked call (see `ParkingState`)
     # AoR of the binding that answered, if it differs from To
-    answered_by: bytes = extension_field(b"answered_by")
-    attest: bytes = extension_field(b"attest")  # STIR/SHAKEN attestation level
-    origid: bytes = extension_field(b"origid")  # STIR/SHAKEN origination identifier
-    verstat: bytes = extension_field(b"verstat")  # result of the STIR/SHAKEN verification
+    answered_by_aor: bytes = declare_extension_field(b"answered_by")
+    attest: bytes = declare_extension_field(b"attest")  # STIR/SHAKEN attestation level
+    origid: bytes = declare_extension_field(b"origid")  # STIR/SHAKEN origination identifier
+    verstat: bytes = declare_extension_field(b"verstat")  # result of the STIR/SHAKEN verification
     # identity and privacy headers of each party (dialog_tracking/identity.py)
-    identity_headers: bytes = extension_field(b"identity")
+    identity_headers: bytes = declare_extension_field(b"identity")
     # the SDP origin last sent to each party (b2bua/sdp_origin.py)
-    sdp_origins: bytes = extension_field(b"origins")
+    sdp_origins: bytes = declare_extension_field(b"origins")
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     # extension fields of later versions
-    unknown_extensions: NameValuePairs = field(default_factory=list)
+    unknown_extension_fields: NameValuePairs = field(default_factory=list)
 
     @property
     def call_id(self) -> bytes:
@@ -173,12 +193,12 @@ class DialogRecord:
     @property
     def did(self) -> str:
         """The dialog ID that is carried in Record-Route."""
-        return _format_did(self.node, self.dialog_id_epoch, self.dialog_id_number)
+        return _format_did(self.node, self.dialog_id_epoch, self.dialog_id_serial_number)
 
     @property
     def unique_dialog_id(self) -> str:
         """A dialog ID that is never reused; an ID in OpenSIPS' format can recur after years."""
-        return f"{self.node:x}.{self.dialog_id_epoch:x}.{self.dialog_id_number:x}"
+        return f"{self.node:x}.{self.dialog_id_epoch:x}.{self.dialog_id_serial_number:x}"
 
     @property
     def db_id(self) -> int:
@@ -188,8 +208,8 @@ class DialogRecord:
         sipherd 0.1.0 contains no such index, so the index is computed for OpenSIPS' default table
         size. OpenSIPS would crash on an index beyond the end of its table.
         """
-        if self.dialog_id_number & at.DIALOG_ID_OPENSIPS_FORMAT_BIT:
-            return self.dialog_id_number ^ at.DIALOG_ID_OPENSIPS_FORMAT_BIT
+        if self.dialog_id_serial_number & at.DIALOG_ID_OPENSIPS_FORMAT_BIT:
+            return self.dialog_id_serial_number ^ at.DIALOG_ID_OPENSIPS_FORMAT_BIT
         low = blake2b(self.did.encode(), digest_size=4).digest()
         return (opensips_hash(self.call_id) & 0xFFF) << 32 | int.from_bytes(low, "big") >> 1
 
@@ -213,7 +233,7 @@ def _format_did(node: int, epoch: int, counter: int) -> str:
     return f"{opensips_id >> 32:x}"[::-1] + "." + f"{opensips_id & 0xFFFF_FFFF:x}"[::-1]
 
 
-class RecordLayout:
+class DialogRecordLayout:
     """The mapping between the fields of a dialog or leg dataclass and their binary storage.
 
     Integers are stored in a fixed header, which is followed by the strings.
@@ -227,7 +247,7 @@ class RecordLayout:
         self.string_fields: dict[str, int] = {
             name: metadata["text"] for name, metadata in declarations if "text" in metadata
         }
-        self.field_by_extension_name: dict[bytes, str] = {
+        self.attribute_by_stored_key: dict[bytes, str] = {
             metadata["later"]: name for name, metadata in declarations if "later" in metadata
         }
         self.string_count = string_count  # the last string holds the extension fields
@@ -243,13 +263,13 @@ class RecordLayout:
         for name, index in self.string_fields.items():
             values[name] = read_string(index)
         if rest := decode_pairs(read_string(self.string_count - 1)):
-            values["unknown_extensions"] = [
-                (key, value) for key, value in rest if key not in self.field_by_extension_name
+            values["unknown_extension_fields"] = [
+                (key, value) for key, value in rest if key not in self.attribute_by_stored_key
             ]
             values |= {
-                self.field_by_extension_name[key]: value
+                self.attribute_by_stored_key[key]: value
                 for key, value in rest
-                if key in self.field_by_extension_name
+                if key in self.attribute_by_stored_key
             }
         return values
 
@@ -263,32 +283,32 @@ class RecordLayout:
         for name, index in self.string_fields.items():
             strings[index] = getattr(record, name)
         extensions = [
-            (key, getattr(record, name)) for key, name in self.field_by_extension_name.items()
+            (key, getattr(record, name)) for key, name in self.attribute_by_stored_key.items()
         ]
         strings[-1] = encode_pairs(
-            [(key, value) for key, value in extensions if value] + record.unknown_extensions
+            [(key, value) for key, value in extensions if value] + record.unknown_extension_fields
         )
         return strings
 
 
-DIALOG_LAYOUT: Final = RecordLayout(DialogRecord, at.STRING_FIELD_COUNT)
-LEG_LAYOUT: Final = RecordLayout(Leg, at.LEG_STRING_FIELD_COUNT)
-CALLER_STRING_INDEXES: Final = {  # the caller's strings are stored among those of the dialog
+DIALOG_LAYOUT: Final = DialogRecordLayout(DialogRecord, at.STRING_FIELD_COUNT)
+LEG_LAYOUT: Final = DialogRecordLayout(Leg, at.LEG_STRING_FIELD_COUNT)
+STRING_INDEX_BY_CALLER_FIELD: Final = {  # the caller's strings are stored among those of the dialog
     "contact": at.CALLER_CONTACT_INDEX,
     "route_set": at.CALLER_ROUTES_INDEX,
     "socket": at.CALLER_SOCKET_INDEX,
     "sdp": at.CALLER_SDP_INDEX,
-    "real_address": at.CALLER_REAL_ADDRESS_INDEX,
+    "real_address": at.CALLER_NAT_ADDRESS_INDEX,
 }
 
 
-def decode(key: bytes, payload: bytes) -> DialogRecord:
+def decode_dialog_record(key: bytes, payload: bytes) -> DialogRecord:
     """Decode a stored dialog record; raise `CorruptRecord` if it is malformed."""
     if not is_record_well_formed(payload):
         raise CorruptRecord(f"corrupt dialog record of {len(payload)} bytes")
     p = payload
     caller = Leg([*key.split(b"\0", 2), b""][1], state=p[at.STATE_OFFSET])
-    for name, index in CALLER_STRING_INDEXES.items():
+    for name, index in STRING_INDEX_BY_CALLER_FIELD.items():
         setattr(caller, name, read_dialog_string(p, index))
     return DialogRecord(
         key=key,
@@ -312,13 +332,13 @@ def _decode_leg(record: bytes, leg_offset: int) -> Leg:
     )
 
 
-def encode(record: DialogRecord) -> bytes:
+def encode_dialog_record(record: DialogRecord) -> bytes:
     """Serialize a dialog record to its stored binary form."""
     if len(record.callees) > 0xFF or len(record.profiles) > 0xFF:
         raise CorruptRecord("a dialog has more than 255 legs or profiles")
     head = bytearray(at.RECORD_HEADER_BYTES)
     strings = DIALOG_LAYOUT.encode_fields(head, record)
-    for name, index in CALLER_STRING_INDEXES.items():
+    for name, index in STRING_INDEX_BY_CALLER_FIELD.items():
         strings[index] = getattr(record.caller, name)
     strings[at.VARIABLES_INDEX] = encode_pairs(list(record.variables.items()))
     strings[at.PROFILES_INDEX] = encode_pairs(record.profiles)

@@ -1,16 +1,17 @@
 cimport cython
 
 from proxy.dialog.fields cimport (
-    copy_with_extension, has_profile, list_profile_keys, mutable_copy_with_extension,
-    mutable_copy_with_profile, read_extension,
+    copy_with_extension_field, has_profile, list_profile_keys, mutable_copy_with_extension_field,
+    mutable_copy_with_profile, read_extension_field_value,
 )
 from proxy.dialog.record cimport (
     read_dialog_id, format_dialog_id, find_leg_offset, read_leg_string, read_dialog_string,
     copy_with_dialog_string,
 )
 from proxy.dialog.transitions cimport (
-    CalleeResponse, record_after_bye_response, record_after_1xx, record_after_2xx, record_after_ack,
-    copy_as_answered_without_2xx, copy_with_rewritten_uris, mark_dialog_ended, is_bye_successful,
+    CalleeResponse, copy_updated_for_bye_response, copy_updated_for_1xx, copy_updated_for_2xx,
+    copy_updated_for_ack,
+    copy_updated_for_missed_2xx, copy_with_rewritten_uris, mark_dialog_ended, is_bye_successful,
     is_setup_timeout_recently_reset, copy_with_remote_target,
 )
 from proxy.dialog.store cimport DialogStore, dialog_record_version
@@ -18,19 +19,20 @@ from proxy.shm.packed cimport immutable_copy, mutable_copy, get_u32, get_u64, pu
 from proxy.sip.message cimport Message
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 
-cdef bytes TRANSITION_TABLE
+cdef bytes NEXT_STATE_BY_STATE_AND_EVENT
 cdef int DIALOG_EVENT_COUNT, STATE_EARLY, STATE_DELETED, EVENT_ACK, EVENT_BYE, EVENT_INVITE_FAILED
 cdef int EVENT_LIFETIME_EXPIRED, END_REASON_FAILED
 cdef int END_REASON_CANCELLED
 cdef int MAX_COMMIT_ATTEMPTS
-cdef int NEXT_CHECK_TIME_OFFSET, END_STATUS_CODE_OFFSET, FLAGS_OFFSET, PROFILE_COUNT_OFFSET
+cdef int NEXT_TIMER_CHECK_AT_S_OFFSET, END_STATUS_CODE_OFFSET, FLAGS_OFFSET, PROFILE_COUNT_OFFSET
 cdef int STATE_OFFSET
 cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CALLEE_CSEQ_OFFSET, LEG_STATE_OFFSET
 cdef int LEG_TAG_INDEX, PROFILES_INDEX, VARIABLES_INDEX
 cdef bytes EMPTY_BYTES
 cdef unsigned long long _NOT_YET_REPLICATED_SENTINEL, WRITE_FAILED_SENTINEL
 cdef int MAX_PROFILES_PER_DIALOG, MAX_VARIABLES_BYTES
-cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, CALLS_OVER_PROFILE_LIMIT, PROFILE_TABLE_FULL_ERRORS
+cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, CALLS_OVER_DIALOG_PROFILE_LIMIT
+cdef int DIALOG_PROFILE_TABLE_FULL_ERRORS
 
 
 @cython.final
@@ -87,7 +89,7 @@ cdef class Dialog:
     @cython.locals(rejected_by=bytes, ringing_ms="long long")
     cdef unsigned int _inferred_end_flags(self, int reason) except? 1
     @cython.locals(payload=bytes, old_record=bytes, offset=int)
-    cdef bytearray _with_clock_step(self, bytearray draft)
+    cdef bytearray _with_system_clock_adjustment(self, bytearray draft)
     cdef _count_ended_dialog(self, int event, int state)
     @cython.locals(store=DialogStore, did=bytes, hash32="unsigned int")
     cdef bint _add_profile_member(self, bytes key, unsigned int limit) except *

@@ -13,36 +13,36 @@ from functools import partial
 import cython
 
 from proxy.dialog.clock_steps import (
-    CLOCK_STEP_AT_ANSWER_FIELD,
-    CLOCK_STEP_AT_END_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
     encode_clock_step,
 )
-from proxy.dialog.decoded import DialogRecord, decode, encode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.fields import (
-    copy_with_extension,
+    copy_with_extension_field,
     has_profile,
     list_profile_keys,
-    mutable_copy_with_extension,
+    mutable_copy_with_extension_field,
     mutable_copy_with_profile,
-    read_extension,
+    read_extension_field_value,
 )
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
     END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
-    FLAG_END_INFERRED,
+    ENDED_ONLY_BY_TIMEOUT_FLAGS,
+    FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAGS_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
     LEG_CALLEE_CSEQ_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
     LEG_STATE_OFFSET,
     LEG_TAG_INDEX,
-    NEXT_CHECK_TIME_OFFSET,
+    NEXT_TIMER_CHECK_AT_S_OFFSET,
     PROFILE_COUNT_OFFSET,
     PROFILES_INDEX,
     STATE_OFFSET,
-    UNCONFIRMED_END_FLAGS,
     VARIABLES_INDEX,
     WRITE_FAILED_SENTINEL,
 )
@@ -66,28 +66,28 @@ from proxy.dialog.states import (
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import (
     CalleeResponse,
-    copy_as_answered_without_2xx,
+    copy_updated_for_1xx,
+    copy_updated_for_2xx,
+    copy_updated_for_ack,
+    copy_updated_for_bye_response,
+    copy_updated_for_missed_2xx,
     copy_with_remote_target,
     copy_with_rewritten_uris,
     is_bye_successful,
     is_setup_timeout_recently_reset,
     mark_dialog_ended,
-    record_after_1xx,
-    record_after_2xx,
-    record_after_ack,
-    record_after_bye_response,
 )
 from proxy.errors import ShmError, TableFull
 from proxy.limits.bounds import (
     MAX_DIALOG_VARIABLES_BYTES,
-    MAX_DIALOG_VARS_ENCODED_BYTES,
+    MAX_ENCODED_DIALOG_VARIABLES_BYTES,
     MAX_PROFILES_PER_DIALOG,
 )
 from proxy.limits.counters import (
-    CALLS_OVER_PROFILE_LIMIT,
+    CALLS_OVER_DIALOG_PROFILE_LIMIT,
+    DIALOG_PROFILE_TABLE_FULL_ERRORS,
     EXPIRED_DIALOGS,
     FAILED_DIALOGS,
-    PROFILE_TABLE_FULL_ERRORS,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
 from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
@@ -103,7 +103,7 @@ if not cython.compiled:
         put_u32,
     )
 
-TRANSITION_TABLE = flatten_transitions()
+NEXT_STATE_BY_STATE_AND_EVENT = flatten_transitions()
 STATE_EARLY = int(DialogState.EARLY)
 STATE_DELETED = int(DialogState.DELETED)
 EVENT_ACK = int(DialogEvent.ACK)
@@ -126,7 +126,7 @@ TIMEOUT_END_REASONS = frozenset(
     }
 )
 # a call that this server rejects within this time cannot have waited for a response
-IMMEDIATE_REJECTION_WINDOW_MS = 1_000
+MAX_DELAY_OF_IMMEDIATE_REJECTION_MS = 1_000
 
 
 @cython.freelist(64)
@@ -175,13 +175,13 @@ class Dialog:
         """Return the dialog record as a `DialogRecord`, decoded from the copy that was read
         last.
         """
-        return decode(self.key, self.encoded_record)
+        return decode_dialog_record(self.key, self.encoded_record)
 
     def extension(self, name: bytes) -> bytes:
         """Return the optional named field `name` of the dialog record, or empty bytes if it is
         absent.
         """
-        return read_extension(self.encoded_record, name)
+        return read_extension_field_value(self.encoded_record, name)
 
     def variable(self, name: bytes) -> bytes | None:
         """Return the value of a dialog variable, or None if it is not set."""
@@ -210,7 +210,7 @@ class Dialog:
         """
         callee = CalleeResponse(response, socket, destination, contact, real_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            draft = record_after_1xx(self.encoded_record, self.store, self.did, callee)
+            draft = copy_updated_for_1xx(self.encoded_record, self.store, self.did, callee)
             if draft is None or self._commit(draft):
                 return
 
@@ -229,7 +229,7 @@ class Dialog:
         callee = CalleeResponse(response, socket, destination, contact, real_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
             was_ended = self.encoded_record[STATE_OFFSET] == STATE_DELETED
-            draft = record_after_2xx(
+            draft = copy_updated_for_2xx(
                 self.encoded_record, self.store, self.did, callee, self.cancelled
             )
             if draft is None:
@@ -261,10 +261,10 @@ class Dialog:
                 self._reload()
                 return
             if has_missed_2xx and payload[leg + LEG_STATE_OFFSET] == STATE_EARLY:
-                payload = copy_as_answered_without_2xx(
+                payload = copy_updated_for_missed_2xx(
                     payload, self.store, leg, self.store.wall_ms, False
                 )
-            draft = record_after_ack(payload, self.store, leg, has_missed_2xx, self.cancelled)
+            draft = copy_updated_for_ack(payload, self.store, leg, has_missed_2xx, self.cancelled)
             if draft is None:
                 return
             if self._commit(draft):
@@ -286,7 +286,7 @@ class Dialog:
                 self._reload()
                 return has_ended
             was_live = self.encoded_record[STATE_OFFSET] != STATE_DELETED
-            draft = record_after_bye_response(
+            draft = copy_updated_for_bye_response(
                 self.encoded_record,
                 self.store,
                 self.callee_leg_offset,
@@ -376,7 +376,9 @@ class Dialog:
                 return
             draft = mutable_copy(self.encoded_record)
             put_u32(
-                draft, NEXT_CHECK_TIME_OFFSET, self.store.wall + self.store.rules.setup_timeout_s
+                draft,
+                NEXT_TIMER_CHECK_AT_S_OFFSET,
+                self.store.wall + self.store.rules.setup_timeout_s,
             )
             if self._commit(draft):
                 return
@@ -392,7 +394,7 @@ class Dialog:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.encoded_record
             state = p[STATE_OFFSET]
-            if TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + event] != STATE_DELETED:
+            if NEXT_STATE_BY_STATE_AND_EVENT[state * DIALOG_EVENT_COUNT + event] != STATE_DELETED:
                 return False
             draft = mutable_copy(self.encoded_record)
             if code:
@@ -419,7 +421,7 @@ class Dialog:
             record = self.record()
             if not edit(record):
                 return False
-            if self._commit(bytearray(encode(record))):
+            if self._commit(bytearray(encode_dialog_record(record))):
                 return True
         return False
 
@@ -441,7 +443,7 @@ class Dialog:
         """Store the optional named field `name` in the dialog record; an empty value removes it."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = self.encoded_record
-            draft = mutable_copy_with_extension(payload, len(payload), name, value)
+            draft = mutable_copy_with_extension_field(payload, len(payload), name, value)
             if draft is None or self._commit(draft):
                 return
 
@@ -489,7 +491,7 @@ class Dialog:
             ):
                 return False
             blob = encode_pairs(list(variables.items()))
-            if len(blob) > MAX_DIALOG_VARS_ENCODED_BYTES:
+            if len(blob) > MAX_ENCODED_DIALOG_VARIABLES_BYTES:
                 return False
             if self._commit(
                 bytearray(copy_with_dialog_string(self.encoded_record, VARIABLES_INDEX, blob))
@@ -565,11 +567,11 @@ class Dialog:
             return True  # peers reject a tombstone that has extension fields
         if self.staged_extension_fields is not None:
             for name, value in self.staged_extension_fields.items():
-                changed = mutable_copy_with_extension(draft, len(draft), name, value)  # type: ignore[arg-type]
+                changed = mutable_copy_with_extension_field(draft, len(draft), name, value)  # type: ignore[arg-type]
                 draft = draft if changed is None else changed
         if store.clock_step_ms():
-            draft = self._with_clock_step(draft)
-        payload = store.record_with_new_version(draft, dialog_record_version(self.encoded_record))
+            draft = self._with_system_clock_adjustment(draft)
+        payload = store.encode_with_new_version(draft, dialog_record_version(self.encoded_record))
         commit_stamp = store.commit_record(self.key, self.commit_stamp, payload)
         if commit_stamp > WRITE_FAILED_SENTINEL:
             if (
@@ -623,18 +625,18 @@ class Dialog:
             if (
                 not rejected_by
                 or rejected_by.startswith(REMOTE_REJECTION_SOURCES)
-                or ringing_ms < IMMEDIATE_REJECTION_WINDOW_MS
+                or ringing_ms < MAX_DELAY_OF_IMMEDIATE_REJECTION_MS
             ):
                 return 0
         elif reason not in TIMEOUT_END_REASONS:
             return 0
         return (
-            UNCONFIRMED_END_FLAGS
+            ENDED_ONLY_BY_TIMEOUT_FLAGS
             if self.store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
-            else FLAG_END_INFERRED
+            else FLAG_END_INFERRED_FROM_TIMEOUT
         )
 
-    def _with_clock_step(self, draft: bytearray) -> bytearray:
+    def _with_system_clock_adjustment(self, draft: bytearray) -> bytearray:
         """Return the modified record `draft`, with the system clock's total adjustment stored
         beside its new answer time or end time.
 
@@ -647,13 +649,15 @@ class Dialog:
             if get_u64(draft, offset) != get_u64(old_record, offset):
                 payload = immutable_copy(draft)
                 field_name = (
-                    CLOCK_STEP_AT_END_FIELD
+                    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
                     if offset == ENDED_MS_OFFSET
-                    else CLOCK_STEP_AT_ANSWER_FIELD
+                    else CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
                 )
-                if read_extension(payload, field_name) == read_extension(old_record, field_name):
+                if read_extension_field_value(payload, field_name) == read_extension_field_value(
+                    old_record, field_name
+                ):
                     step = encode_clock_step(self.store.clock_step_ms())
-                    draft = mutable_copy(copy_with_extension(payload, field_name, step))
+                    draft = mutable_copy(copy_with_extension_field(payload, field_name, step))
         return draft
 
     def _count_ended_dialog(self, event: int, state: int) -> None:
@@ -667,18 +671,18 @@ class Dialog:
         did = read_dialog_id(self.encoded_record)
         try:
             hash32 = store.table.hash_key(self.key)
-            if store.profiles.add_member(key, did, hash32, limit, store.wall):
+            if store.profiles.add_dialog(key, did, hash32, limit, store.wall):
                 return True
-            store.counters.add(CALLS_OVER_PROFILE_LIMIT, 1)
+            store.counters.add(CALLS_OVER_DIALOG_PROFILE_LIMIT, 1)
         except TableFull:
-            store.counters.add(PROFILE_TABLE_FULL_ERRORS, 1)
+            store.counters.add(DIALOG_PROFILE_TABLE_FULL_ERRORS, 1)
         except ShmError as error:
             store.count_commit_error(error)
         return False
 
     def _remove_profile_member(self, key: bytes) -> None:
         try:
-            self.store.profiles.remove_member(
+            self.store.profiles.remove_dialog(
                 key, read_dialog_id(self.encoded_record), self.store.wall
             )
         except ShmError as error:

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.fields cimport read_extension
+from proxy.dialog.fields cimport read_extension_field_value
 from proxy.dialog.record cimport read_dialog_string
 from proxy.shm.history_codec cimport encode_event
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
@@ -9,8 +9,8 @@ cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, END_STATUS_CODE_OFFSET, ENDED_MS
 cdef int FLAGS_OFFSET
 cdef int FROM_URI_INDEX, SOURCE_ADDRESS_INDEX, TO_URI_INDEX
 cdef unsigned int FLAG_CALLER_ANONYMOUS, FLAG_CALLER_AUTHENTICATED, STATUS_OK
-cdef bytes CLOCK_STEP_AT_ANSWER_FIELD, CLOCK_STEP_AT_END_FIELD, EMPTY_BYTES
-cdef int CALL_EVENT_KIND, COLON, QUESTION_MARK, SEMICOLON
+cdef bytes CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, EMPTY_BYTES
+cdef int HISTORY_EVENT_KIND_CALL, COLON, QUESTION_MARK, SEMICOLON
 cdef Py_ssize_t MAX_EVENT_TEXT_BYTES, MAX_CLOCK_STEP_MS
 
 @cython.locals(p="const unsigned char *", key_bytes="const unsigned char *", is_answered=bint,
@@ -18,7 +18,7 @@ cdef Py_ssize_t MAX_EVENT_TEXT_BYTES, MAX_CLOCK_STEP_MS
                duration_ms="long long", code="unsigned int")
 cpdef bytes encode_call_event(bytes key, bytes payload, unsigned int node)
 @cython.locals(step=bytes, wall_ms=Py_ssize_t, step_ms=Py_ssize_t)
-cpdef Py_ssize_t read_time_without_clock_step(
+cpdef Py_ssize_t read_time_minus_clock_adjustment(
     bytes payload, int offset, bytes clock_step_field
 ) except? -1
 @cython.locals(account=bytes)
@@ -28,8 +28,8 @@ cpdef bytes user_at_host(bytes uri)
 cdef Py_ssize_t _index_of(
     const unsigned char *data, Py_ssize_t offset, Py_ssize_t end, int byte
 ) noexcept
-cdef Py_ssize_t _user_host_start(const unsigned char *data, Py_ssize_t end) noexcept
+cdef Py_ssize_t _find_start_of_user_at_host(const unsigned char *data, Py_ssize_t end) noexcept
 @cython.locals(host_end=Py_ssize_t, port_start=Py_ssize_t)
-cdef Py_ssize_t _user_host_end(
+cdef Py_ssize_t _find_end_of_user_at_host(
     const unsigned char *data, Py_ssize_t offset, Py_ssize_t end
 ) noexcept

@@ -5,12 +5,12 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.clock_steps import (
-    CLOCK_STEP_AT_ANSWER_FIELD,
-    CLOCK_STEP_AT_END_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
     decode_clock_step,
 )
-from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.fields import read_extension
+from proxy.dialog.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.fields import read_extension_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
@@ -24,14 +24,14 @@ from proxy.dialog.layout import (
     TO_URI_INDEX,
 )
 from proxy.dialog.record import read_dialog_string
-from proxy.shm.history import MAX_TEXT_BYTES, EventKind, HistoryEvent
+from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD, EventKind, HistoryEvent
 from proxy.shm.history_codec import encode_event
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
-CALL_EVENT_KIND = int(EventKind.CALL)
-MAX_EVENT_TEXT_BYTES = MAX_TEXT_BYTES
+HISTORY_EVENT_KIND_CALL = int(EventKind.CALL)
+MAX_EVENT_TEXT_BYTES = MAX_BYTES_PER_TEXT_FIELD
 STATUS_OK = 200
 # extension field of a failed call: the Reason and Warning headers of the response
 FAILURE_DETAILS_FIELD = b"details"
@@ -49,42 +49,44 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
     p, key_bytes = payload, key
     is_answered = get_u64(p, ANSWERED_MS_OFFSET) > 0
     is_anonymous = get_u32(p, FLAGS_OFFSET) & FLAG_CALLER_ANONYMOUS
-    account = read_extension(payload, b"account")
+    account = read_extension_field_value(payload, b"account")
     texts = (
         account if is_anonymous else user_at_host(read_dialog_string(payload, FROM_URI_INDEX)),
         user_at_host(read_dialog_string(payload, TO_URI_INDEX)),
         read_dialog_string(payload, SOURCE_ADDRESS_INDEX),
         key_bytes[: _index_of(key_bytes, 0, len(key), 0)],
-        EMPTY_BYTES if is_answered else read_extension(payload, b"refuser"),
-        EMPTY_BYTES if is_answered else read_extension(payload, b"phrase"),
-        read_extension(payload, b"gateways"),
-        read_extension(payload, b"number"),
+        EMPTY_BYTES if is_answered else read_extension_field_value(payload, b"refuser"),
+        EMPTY_BYTES if is_answered else read_extension_field_value(payload, b"phrase"),
+        read_extension_field_value(payload, b"gateways"),
+        read_extension_field_value(payload, b"number"),
         EMPTY_BYTES if is_anonymous else account,
-        read_extension(payload, b"transferred_by"),
-        EMPTY_BYTES if is_answered else read_extension(payload, FAILURE_DETAILS_FIELD),
+        read_extension_field_value(payload, b"transferred_by"),
+        EMPTY_BYTES if is_answered else read_extension_field_value(payload, FAILURE_DETAILS_FIELD),
     )
-    connected_ms = read_time_without_clock_step(
-        payload, ENDED_MS_OFFSET, CLOCK_STEP_AT_END_FIELD
-    ) - read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD)
+    connected_ms = read_time_minus_clock_adjustment(
+        payload, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
+    ) - read_time_minus_clock_adjustment(
+        payload, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+    )
     duration_ms = connected_ms if is_answered and connected_ms > 0 else 0
     code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
     return encode_event(
-        CALL_EVENT_KIND, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node
+        HISTORY_EVENT_KIND_CALL, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node
     )
 
 
 def call_history_event(record: DialogRecord) -> HistoryEvent:
     """Return the history event of a call."""
-    return HistoryEvent.decode(encode_call_event(record.key, encode(record), 0))
+    return HistoryEvent.decode(encode_call_event(record.key, encode_dialog_record(record), 0))
 
 
-def read_time_without_clock_step(payload: bytes, offset: int, clock_step_field: bytes) -> int:
+def read_time_minus_clock_adjustment(payload: bytes, offset: int, clock_step_field: bytes) -> int:
     """Read the wall clock time in ms at `offset` of a dialog record, and subtract how far the
     system clock had been adjusted by then. The difference of two such times is a true duration.
 
     `clock_step_field` is the extension field that stores the adjustment (clock_steps.py).
     """
-    step, wall_ms = read_extension(payload, clock_step_field), get_u64(payload, offset)
+    step, wall_ms = read_extension_field_value(payload, clock_step_field), get_u64(payload, offset)
     if len(step) < 8:
         return wall_ms
     step_ms = get_u64(step, 0) if cython.compiled else decode_clock_step(step)  # signed in C
@@ -93,7 +95,7 @@ def read_time_without_clock_step(payload: bytes, offset: int, clock_step_field: 
 
 def read_caller_account(payload: bytes) -> bytes:
     """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
-    account = read_extension(payload, b"account")
+    account = read_extension_field_value(payload, b"account")
     if account or not get_u32(payload, FLAGS_OFFSET) & FLAG_CALLER_AUTHENTICATED:
         return account
     return user_at_host(read_dialog_string(payload, FROM_URI_INDEX))
@@ -109,8 +111,10 @@ def caller_account(record: DialogRecord) -> bytes:
 def user_at_host(uri: bytes) -> bytes:
     """Return the user@host part of a URI."""
     p = uri
-    offset = _user_host_start(p, len(uri))
-    return p[offset : min(_user_host_end(p, offset, len(uri)), offset + MAX_EVENT_TEXT_BYTES)]
+    offset = _find_start_of_user_at_host(p, len(uri))
+    return p[
+        offset : min(_find_end_of_user_at_host(p, offset, len(uri)), offset + MAX_EVENT_TEXT_BYTES)
+    ]
 
 
 def _index_of(data: bytes, offset: int, end: int, byte: int) -> int:
@@ -120,13 +124,13 @@ def _index_of(data: bytes, offset: int, end: int, byte: int) -> int:
     return offset
 
 
-def _user_host_start(data: bytes, end: int) -> int:
+def _find_start_of_user_at_host(data: bytes, end: int) -> int:
     """Return the offset at which user@host starts in a URI."""
     offset = _index_of(data, 0, end, COLON)
     return offset + 1 if offset < end else 0
 
 
-def _user_host_end(data: bytes, offset: int, end: int) -> int:
+def _find_end_of_user_at_host(data: bytes, offset: int, end: int) -> int:
     """Return the offset at which user@host ends, before any port, parameters or headers."""
     host_end = offset
     while host_end < end and data[host_end] != SEMICOLON and data[host_end] != QUESTION_MARK:

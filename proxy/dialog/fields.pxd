@@ -11,12 +11,12 @@ cdef Py_ssize_t NAME_VALUE_HEADER_BYTES, MAX_FIELD_NAME_BYTES, MAX_NAME_VALUE_LI
 cdef bytes EMPTY_BYTES
 
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t)
-cpdef bytes read_extension(bytes payload, bytes name)
+cpdef bytes read_extension_field_value(bytes payload, bytes name)
 @cython.locals(draft=bytearray)
-cpdef bytes copy_with_extension(bytes payload, bytes name, bytes value)
+cpdef bytes copy_with_extension_field(bytes payload, bytes name, bytes value)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t, old_end=Py_ssize_t,
                old_value_at=Py_ssize_t)
-cpdef bytearray mutable_copy_with_extension(
+cpdef bytearray mutable_copy_with_extension_field(
     const unsigned char *record, Py_ssize_t size, bytes name, bytes value
 )
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, next_offset=Py_ssize_t)

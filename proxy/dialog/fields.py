@@ -1,8 +1,8 @@
 """Access to the optional named fields (extension fields) and the dialog profiles in an encoded
 dialog record.
 
-`extension_field` in decoded.py declares the names. An absent field and an empty one are the same.
-For fields with a fixed position, use record.py and the offsets in layout.py.
+`declare_extension_field` in decoded.py declares the names. An absent field and an empty one are the
+same. For fields with a fixed position, use record.py and the offsets in layout.py.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ MAX_FIELD_NAME_BYTES = 0xFF
 MAX_NAME_VALUE_LIST_BYTES = 0xFFFF
 
 
-def read_extension(payload: bytes, name: bytes) -> bytes:
+def read_extension_field_value(payload: bytes, name: bytes) -> bytes:
     """Return the optional named field `name` of an encoded dialog record, or empty bytes."""
     p = payload
     start = dialog_string_offset(p, EXTENSION_FIELDS_INDEX)
@@ -52,16 +52,16 @@ def read_extension(payload: bytes, name: bytes) -> bytes:
     return p[offset : offset + get_u16(p, offset - 2)]
 
 
-def copy_with_extension(payload: bytes, name: bytes, value: bytes) -> bytes:
+def copy_with_extension_field(payload: bytes, name: bytes, value: bytes) -> bytes:
     """Return a record with one extension field set; an empty value removes the field.
 
     Return `payload` itself if the field already has this value.
     """
-    draft = mutable_copy_with_extension(payload, len(payload), name, value)
+    draft = mutable_copy_with_extension_field(payload, len(payload), name, value)
     return payload if draft is None else immutable_copy(draft)
 
 
-def mutable_copy_with_extension(
+def mutable_copy_with_extension_field(
     record: bytes, size: int, name: bytes, value: bytes
 ) -> bytearray | None:
     """Return a mutable copy of the record `record` of `size` bytes with one extension field set.

@@ -37,8 +37,8 @@ A route set holds the comma-separated Route values from this server to that part
 without our own. A socket is the configured host and port of our listener.
 
 Variables, profiles and extension fields are lists of: u8 length, name, u16 length, value. Extension
-fields (`extension_field`) did not exist in version 0.1.0. That version preserves them when it
-copies a record, drops them when it re-encodes one, and leaves their length without the data in a
+fields (`declare_extension_field`) did not exist in version 0.1.0. That version preserves them when
+it copies a record, drops them when it re-encodes one, and leaves their length without the data in a
 tombstone.
 """
 
@@ -52,20 +52,20 @@ LEG_COUNT_OFFSET: Final = 1
 STATE_OFFSET: Final = 2
 PROFILE_COUNT_OFFSET: Final = 3
 RECORD_LENGTH_OFFSET: Final = 4
-VERSION_OFFSET: Final = 8
+REPLICATION_VERSION_OFFSET: Final = 8
 DIALOG_ID_OFFSET: Final = 16
 DIALOG_ID_EPOCH_OFFSET: Final = 24
 DIALOG_ID_NODE_OFFSET: Final = 28
-DIALOG_ID_END_OFFSET: Final = 32
+OFFSET_AFTER_DIALOG_ID: Final = 32
 DIALOG_ID_OPENSIPS_FORMAT_BIT: Final = (
     1 << 63
 )  # bit in a dialog ID's number that marks OpenSIPS' format
 CREATED_MS_OFFSET: Final = 32
 ANSWERED_MS_OFFSET: Final = 40
 ENDED_MS_OFFSET: Final = 48
-TIMEOUT_AT_OFFSET: Final = 56
-LIFETIME_OFFSET: Final = 60
-NEXT_CHECK_TIME_OFFSET: Final = 64
+TIMEOUT_AT_S_OFFSET: Final = 56
+LIFETIME_S_OFFSET: Final = 60
+NEXT_TIMER_CHECK_AT_S_OFFSET: Final = 64
 FLAGS_OFFSET: Final = 68
 USER_FLAGS_OFFSET: Final = 72
 INVITE_CSEQ_OFFSET: Final = 76
@@ -85,7 +85,7 @@ VARIABLES_INDEX: Final = 6
 PROFILES_INDEX: Final = 7
 SOURCE_ADDRESS_INDEX: Final = 8
 CALLER_SDP_INDEX: Final = 9
-CALLER_REAL_ADDRESS_INDEX: Final = 10
+CALLER_NAT_ADDRESS_INDEX: Final = 10
 REWRITTEN_FROM_URI_INDEX: Final = 11
 REWRITTEN_TO_URI_INDEX: Final = 12
 EXTENSION_FIELDS_INDEX: Final = 13
@@ -103,10 +103,10 @@ LEG_ANSWERED_MS_OFFSET: Final = 24
 LEG_ENDED_MS_OFFSET: Final = 32
 LEG_STRINGS_OFFSET: Final = 40
 LEG_STRING_LENGTHS_OFFSET: Final = 44
-LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET: Final = 60
-LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET: Final = 64
-LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET: Final = 68
-LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET: Final = 72
+LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET: Final = 60
+LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET: Final = 64
+LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET: Final = 68
+LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET: Final = 72
 
 LEG_TAG_INDEX: Final = 0
 LEG_CONTACT_INDEX: Final = 1
@@ -114,7 +114,7 @@ LEG_ROUTES_INDEX: Final = 2
 LEG_SOCKET_INDEX: Final = 3
 LEG_DESTINATION_INDEX: Final = 4
 LEG_SDP_INDEX: Final = 5
-LEG_REAL_ADDRESS_INDEX: Final = 6
+LEG_NAT_ADDRESS_INDEX: Final = 6
 LEG_EXTENSION_FIELDS_INDEX: Final = 7
 LEG_STRING_FIELD_COUNT: Final = 8
 
@@ -124,14 +124,14 @@ FLAG_OPTIONS_PING_CALLER: Final = 2
 FLAG_OPTIONS_PING_CALLEE: Final = 4
 FLAG_REINVITE_PING_CALLER: Final = 8
 FLAG_REINVITE_PING_CALLEE: Final = 16
-FLAG_END_ON_CANCEL_RACE: Final = 32
+FLAG_END_IF_CANCEL_CROSSES_2XX: Final = 32
 FLAGS_BY_OPENSIPS_LETTER: Final = {
     "B": FLAG_BYE_ON_TIMEOUT,
     "P": FLAG_OPTIONS_PING_CALLER,
     "p": FLAG_OPTIONS_PING_CALLEE,
     "R": FLAG_REINVITE_PING_CALLER,
     "r": FLAG_REINVITE_PING_CALLEE,
-    "E": FLAG_END_ON_CANCEL_RACE,
+    "E": FLAG_END_IF_CANCEL_CROSSES_2XX,
 }
 FLAG_CANCEL_CROSSED_2XX: Final = 512  # a CANCEL and a 2xx crossed
 FLAG_CANCELLED: Final = 1024
@@ -149,15 +149,19 @@ FLAG_HAS_SESSION_TIMER: Final = 1 << 20  # a leg has a session timer with this s
 FLAG_STORE_CALLER_SDP: Final = 1 << 21  # the caller's SDP is stored, starting with the INVITE
 FLAG_CALLER_TLS_VERIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
 # no 2xx or ACK was seen, so the BYE's time is used as the answer time
-FLAG_ANSWER_INFERRED: Final = 1 << 23
-FLAG_END_INFERRED: Final = 1 << 24  # a timeout ended the call, and no party has confirmed that
+FLAG_ANSWER_INFERRED_FROM_BYE: Final = 1 << 23
+FLAG_END_INFERRED_FROM_TIMEOUT: Final = (
+    1 << 24
+)  # a timeout ended the call, and no party has confirmed that
 # the timeout occurred while the node received nothing from peers or user agents
-FLAG_ENDED_DURING_OUTAGE: Final = 1 << 25
+FLAG_TIMED_OUT_WHILE_NODE_ISOLATED: Final = 1 << 25
 # the INVITE had failed, and its retransmission was routed again
 FLAG_INVITE_REROUTED: Final = 1 << 26
 # the record is not a call but a message of an unknown call (observations.py)
-FLAG_UNMATCHED_MESSAGE_RECORD: Final = 1 << 27
-UNCONFIRMED_END_FLAGS: Final = FLAG_END_INFERRED | FLAG_ENDED_DURING_OUTAGE
+FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL: Final = 1 << 27
+ENDED_ONLY_BY_TIMEOUT_FLAGS: Final = (
+    FLAG_END_INFERRED_FROM_TIMEOUT | FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
+)
 # cleanup that an ended call must wait for
 CLEANUP_PENDING_FLAGS: Final = BYE_PENDING_FLAGS | FLAG_USES_MEDIA_RELAY
 
@@ -166,15 +170,15 @@ LEG_FLAG_BYE_SEEN: Final = 1  # a BYE was seen, possibly before the answer
 FLAG_BYE_TO_CALLEE_PENDING: Final = 2  # our own BYE has no final response yet
 FLAG_BYE_TO_CALLER_PENDING: Final = 4
 # the callee is not a registered phone (voicemail, gateway)
-LEG_FLAG_NOT_REGISTERED_PHONE: Final = 8
+LEG_FLAG_CALLEE_IS_EXTERNAL: Final = 8
 LEG_FLAG_STORE_SDP: Final = 16  # the callee's SDP is stored, starting with its answer
 LEG_FLAG_LOST_IN_CRASH: Final = 32  # the leg was ringing when its worker or node died
 LEG_FLAG_2XX_MISSED: Final = 128  # an ACK or BYE proves the answer, but no 2xx is recorded
 
 # A record's weight in the table's gauge: early dialogs in the low half, active ones in the high
 # half.
-EARLY_DIALOG_GAUGE_INCREMENT: Final = 1
-ACTIVE_DIALOG_GAUGE_INCREMENT: Final = 1 << 16
+EARLY_DIALOG_COUNT_INCREMENT: Final = 1
+ACTIVE_DIALOG_COUNT_INCREMENT: Final = 1 << 16
 
 NO_DEADLINE: Final = 0xFFFF_FFFF  # as a deadline: no check is needed
 

@@ -48,7 +48,7 @@ def _choose_real_address(
     unreachable. `private_host` is empty if no such address is known.
     """
     if source.flow:
-        return source.uri_target
+        return source.hostport_with_uri_params
     if not contact:
         return b""
     try:
@@ -59,9 +59,9 @@ def _choose_real_address(
     if uri.scheme == b"sips" or (is_source_host and port == source.port):
         return b""
     if private_host and uri.host == private_host and (not is_source_host or port == private_port):
-        return source.uri_target
+        return source.hostport_with_uri_params
     is_behind_nat = is_private_address(uri.host) and not is_private_address(source.host)
-    return source.uri_target if is_behind_nat else b""
+    return source.hostport_with_uri_params if is_behind_nat else b""
 
 
 def caller_real_address(request: Message, source: Address) -> bytes:

@@ -11,12 +11,12 @@ the node also stores the observation in the dialog table. From there it is repli
 node that has the call's record applies it, however late that is.
 
 A stored observation has the form of a tombstone, so all other code and earlier versions ignore it.
-Its flags include `FLAG_UNMATCHED_MESSAGE_RECORD`, and its key is
+Its flags include `FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL`, and its key is
 
     Call-ID, 0, caller's tag, 0, "!<event> <1 if sent by the caller> <dialog ID> <callee's tag>"
 
-For a 2xx, the fields of `CalleeRouting` follow in the key, each after a space. If that makes the
-key too long, the observation is not stored.
+For a 2xx, the fields of `CalleeAddressesFrom2xx` follow in the key, each after a space. If that
+makes the key too long, the observation is not stored.
 
 The fields of the record header are reused as follows:
 
@@ -34,16 +34,16 @@ from typing import Final, NamedTuple
 
 from proxy.dialog import layout as at
 from proxy.dialog.clock_steps import (
-    CLOCK_STEP_AT_ANSWER_FIELD,
-    CLOCK_STEP_AT_END_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
     decode_clock_step,
     encode_clock_step,
     read_clock_step,
 )
-from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog, make_dialog
-from proxy.dialog.ended_call import read_time_without_clock_step
-from proxy.dialog.fields import copy_with_extension
+from proxy.dialog.ended_call import read_time_minus_clock_adjustment
+from proxy.dialog.fields import copy_with_extension_field
 from proxy.dialog.outcome import is_outcome_inferred
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import (
@@ -57,10 +57,10 @@ from proxy.dialog.record_checks import is_valid_dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore
 from proxy.dialog.transitions import (
-    copy_as_answered_without_2xx,
+    copy_updated_for_ack,
+    copy_updated_for_bye_response,
+    copy_updated_for_missed_2xx,
     mark_dialog_ended,
-    record_after_ack,
-    record_after_bye_response,
 )
 from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_DIALOG_LEGS
@@ -68,12 +68,12 @@ from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 UNMATCHED_MESSAGE_RETRY_MS: Final = 30_000
-MAX_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
+MAX_DIALOG_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
 STATUS_REQUEST_TERMINATED: Final = 487
 _MESSAGE_KEY_SEPARATOR: Final = b"\0!"
 
 
-class CalleeRouting(NamedTuple):
+class CalleeAddressesFrom2xx(NamedTuple):
     """A callee's address, Contact and route set, taken from its 2xx response."""
 
     destination: bytes
@@ -92,25 +92,30 @@ class UnmatchedMessage(NamedTuple):
 
     dialog_event: int  # `DialogEvent.ACK`, `BYE`, `INVITE_2XX` or `INVITE_FAILED`
     call_id: bytes
-    caller_tag: bytes  # without a `did`, the two tags of a BYE may be in either order
+    caller_tag: bytes  # without a `dialog_id`, the two tags of a BYE may be in either order
     callee_tag: bytes
     from_caller: bool
-    did: bytes  # as in the request's Route; a response has none
+    dialog_id: bytes  # as in the request's Route; a response has none
     time_ms: int
-    clock_step_ms: int
+    wall_clock_adjustment_ms: int
     cseq: int = 0
     status: int = 0
     branch_hash: int = 0
     # only for a 2xx, whose `cseq` is the one the callee saw
-    callee_routing: CalleeRouting | None = None
+    callee_addresses: CalleeAddressesFrom2xx | None = None
 
     @property
     def key(self) -> bytes:
         """The key under which this ACK, BYE or response is kept in the dialog table until it can be
         applied.
         """
-        name = b"%d %d %b %b" % (self.dialog_event, self.from_caller, self.did, self.callee_tag)
-        name = b" ".join((name, *(self.callee_routing or ())))
+        name = b"%d %d %b %b" % (
+            self.dialog_event,
+            self.from_caller,
+            self.dialog_id,
+            self.callee_tag,
+        )
+        name = b" ".join((name, *(self.callee_addresses or ())))
         return dialog_key(self.call_id, self.caller_tag) + _MESSAGE_KEY_SEPARATOR + name
 
 
@@ -118,21 +123,24 @@ def is_unmatched_message_record(payload: bytes) -> bool:
     """Return True if a dialog table entry is not a call, but an ACK, BYE or response that waits to
     be applied to one.
     """
-    return get_u32(payload, at.FLAGS_OFFSET) & at.FLAG_UNMATCHED_MESSAGE_RECORD != 0
+    return get_u32(payload, at.FLAGS_OFFSET) & at.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL != 0
 
 
 def read_unmatched_message(key: bytes, payload: bytes) -> UnmatchedMessage | None:
     """Decode an ACK, BYE or response that is stored in the dialog table for a later merge. Return
     None if its format is unknown to this version.
     """
-    record, (call, _, name) = decode(key, payload), key.partition(_MESSAGE_KEY_SEPARATOR)
+    record, (call, _, name) = (
+        decode_dialog_record(key, payload),
+        key.partition(_MESSAGE_KEY_SEPARATOR),
+    )
     try:
         call_id, caller_tag = call.split(b"\0")
         event, from_caller, did, callee_tag, *address = name.split(b" ", 7)
         parties = call_id, caller_tag, callee_tag, from_caller == b"1", did
-        timestamp = record.created_ms, decode_clock_step(payload[at.TIMEOUT_AT_OFFSET :])
+        timestamp = record.created_ms, decode_clock_step(payload[at.TIMEOUT_AT_S_OFFSET :])
         details = record.invite_cseq, record.end_code, record.invite_branch_hash
-        callee = CalleeRouting(*address) if address else None
+        callee = CalleeAddressesFrom2xx(*address) if address else None
         return UnmatchedMessage(DialogEvent(int(event)), *parties, *timestamp, *details, callee)
     except (ValueError, TypeError):
         return None
@@ -189,8 +197,8 @@ def apply_unmatched_message(
         return False, None
     dialog, unmatched = match
     was_live = dialog.is_live
-    dialog.edit_encoded_record(partial(_record_after_message, store, unmatched))
-    is_applied = not dialog.commit_failed and _record_reflects_message(
+    dialog.edit_encoded_record(partial(_copy_updated_for_late_message, store, unmatched))
+    is_applied = not dialog.commit_failed and _is_message_applied_to_record(
         dialog.encoded_record, unmatched
     )
     return is_applied, dialog if was_live and not dialog.is_live else None
@@ -203,28 +211,30 @@ def _store_unmatched_message(store: DialogStore, unmatched: UnmatchedMessage) ->
     table = store.table
     if (
         not is_valid_dialog_key(unmatched.key)
-        or table.count >= MAX_TABLE_FILL_FRACTION * table.capacity
+        or table.count >= MAX_DIALOG_TABLE_FILL_FRACTION * table.capacity
     ):
         return False
     record = DialogRecord(
         unmatched.key,
-        node=store.rules.node,
+        node=store.rules.node_id,
         state=DialogState.DELETED,
         created_ms=unmatched.time_ms,
         next_check_at=at.NO_DEADLINE,
-        flags=at.FLAG_CDR_WRITE_STARTED | at.FLAG_CDR_WRITTEN | at.FLAG_UNMATCHED_MESSAGE_RECORD,
+        flags=at.FLAG_CDR_WRITE_STARTED
+        | at.FLAG_CDR_WRITTEN
+        | at.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
         invite_cseq=unmatched.cseq,
         invite_branch_hash=unmatched.branch_hash,
         end_code=unmatched.status,
     )
-    draft = bytearray(encode(record))
-    draft[at.TIMEOUT_AT_OFFSET : at.NEXT_CHECK_TIME_OFFSET] = encode_clock_step(
-        unmatched.clock_step_ms
+    draft = bytearray(encode_dialog_record(record))
+    draft[at.TIMEOUT_AT_S_OFFSET : at.NEXT_TIMER_CHECK_AT_S_OFFSET] = encode_clock_step(
+        unmatched.wall_clock_adjustment_ms
     )
     with suppress(ShmError):
         # The record is due at once. If the key exists, the first of several retransmissions is
         # kept.
-        table.commit(unmatched.key, 0, store.record_with_new_version(draft, 0), 0, 0)
+        table.commit(unmatched.key, 0, store.encode_with_new_version(draft, 0), 0, 0)
         if unmatched.dialog_event != DialogEvent.BYE:
             DialogReplicationTimestamps(table).record_split_brain_evidence(store.wall_ms)
         return True
@@ -241,9 +251,9 @@ def _find_call_of_message(
     and callee tags are swapped if the dialog matches only that way.
     """
     key = dialog_key(unmatched.call_id, unmatched.caller_tag)
-    candidates = [(key + b"\0" + unmatched.did, unmatched)] if unmatched.did else []
+    candidates = [(key + b"\0" + unmatched.dialog_id, unmatched)] if unmatched.dialog_id else []
     candidates.append((key, unmatched))
-    if unmatched.dialog_event == DialogEvent.BYE and not unmatched.did:
+    if unmatched.dialog_event == DialogEvent.BYE and not unmatched.dialog_id:
         swapped = unmatched._replace(
             caller_tag=unmatched.callee_tag,
             callee_tag=unmatched.caller_tag,
@@ -268,14 +278,14 @@ def _belongs_to_call(unmatched: UnmatchedMessage, payload: bytes) -> bool:
             get_u32(payload, at.INVITE_BRANCH_HASH_OFFSET),
         )
         return invite == (unmatched.cseq, unmatched.branch_hash)
-    if not unmatched.did or unmatched.did == format_dialog_id(payload):
+    if not unmatched.dialog_id or unmatched.dialog_id == format_dialog_id(payload):
         return True
     # If two nodes have forwarded the INVITE, the parties may use the ID of the other record.
     leg = find_leg_offset(payload, unmatched.callee_tag)
     return leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
 
 
-def _record_reflects_message(payload: bytes, unmatched: UnmatchedMessage) -> bool:
+def _is_message_applied_to_record(payload: bytes, unmatched: UnmatchedMessage) -> bool:
     """Return True if a dialog record already contains the effect of an ACK, BYE or response.
 
     The message `unmatched` then need not be kept. The result is False while a peer's copy could
@@ -287,10 +297,10 @@ def _record_reflects_message(payload: bytes, unmatched: UnmatchedMessage) -> boo
     if flags & at.FLAG_CDR_WRITE_STARTED:
         return get_u64(payload, at.ANSWERED_MS_OFFSET) > 0 and not is_outcome_inferred(payload)
     is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
-    return is_answered and not flags & at.FLAG_ANSWER_INFERRED
+    return is_answered and not flags & at.FLAG_ANSWER_INFERRED_FROM_BYE
 
 
-def _record_after_message(
+def _copy_updated_for_late_message(
     store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
 ) -> bytes | None:
     """Return the dialog record `payload` updated for an ACK, BYE or response that is applied late;
@@ -298,31 +308,35 @@ def _record_after_message(
     """
     if get_u32(payload, at.FLAGS_OFFSET) & at.FLAG_CDR_WRITE_STARTED:
         return None
-    if unmatched.callee_routing is not None:
-        draft = _record_after_peer_2xx(unmatched, unmatched.callee_routing, payload)
+    if unmatched.callee_addresses is not None:
+        draft = _copy_updated_for_peer_2xx(unmatched, unmatched.callee_addresses, payload)
     elif unmatched.dialog_event == DialogEvent.INVITE_FAILED:
-        draft = _record_after_failure(store, unmatched, payload)
+        draft = _copy_ended_by_failure_response(store, unmatched, payload)
     else:
-        draft = _record_after_ack_or_bye(store, unmatched, payload)
+        draft = _copy_updated_for_ack_or_bye(store, unmatched, payload)
     if draft is None:
         return None
     updated = bytes(draft)
     for name, time_offset in (
-        (CLOCK_STEP_AT_ANSWER_FIELD, at.ANSWERED_MS_OFFSET),
-        (CLOCK_STEP_AT_END_FIELD, at.ENDED_MS_OFFSET),
+        (CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, at.ANSWERED_MS_OFFSET),
+        (CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, at.ENDED_MS_OFFSET),
     ):
         has_clock_step = (
-            unmatched.clock_step_ms or store.clock_step_ms() or read_clock_step(payload, name)
+            unmatched.wall_clock_adjustment_ms
+            or store.clock_step_ms()
+            or read_clock_step(payload, name)
         )
         if has_clock_step and get_u64(updated, time_offset) == unmatched.time_ms != get_u64(
             payload, time_offset
         ):
-            updated = copy_with_extension(updated, name, encode_clock_step(unmatched.clock_step_ms))
+            updated = copy_with_extension_field(
+                updated, name, encode_clock_step(unmatched.wall_clock_adjustment_ms)
+            )
     return updated
 
 
-def _record_after_peer_2xx(
-    answer: UnmatchedMessage, address: CalleeRouting, payload: bytes
+def _copy_updated_for_peer_2xx(
+    answer: UnmatchedMessage, address: CalleeAddressesFrom2xx, payload: bytes
 ) -> bytearray | None:
     """Return a dialog record updated for a 2xx that another node has seen; None if unchanged.
 
@@ -330,25 +344,25 @@ def _record_after_peer_2xx(
     from `address`. If the 2xx is older than the recorded answer time, its time becomes the answer
     time.
     """
-    updated = _with_callee_address(payload, answer, address) or payload
+    updated = _copy_with_callee_address(payload, answer, address) or payload
     leg = find_leg_offset(updated, answer.callee_tag)
     is_answered = leg >= 0 and get_u64(updated, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
     if is_answered and _is_message_older_than(
-        answer, updated, leg + at.LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
+        answer, updated, leg + at.LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
     ):
-        updated = _with_answer_time(updated, leg, answer.time_ms)
+        updated = _copy_with_answer_time(updated, leg, answer.time_ms)
     return None if updated is payload else bytearray(updated)
 
 
-def _with_callee_address(
-    payload: bytes, answer: UnmatchedMessage, address: CalleeRouting
+def _copy_with_callee_address(
+    payload: bytes, answer: UnmatchedMessage, address: CalleeAddressesFrom2xx
 ) -> bytes | None:
     """Return a copy of a dialog record with the callee's `address` from the 2xx `answer` added.
 
     The result is None if the call has ended or the leg already has an address. The leg is not
     marked as answered here; that happens when its ACK is applied.
     """
-    record = decode(dialog_key(answer.call_id, answer.caller_tag), payload)
+    record = decode_dialog_record(dialog_key(answer.call_id, answer.caller_tag), payload)
     leg = record.find_callee(answer.callee_tag)
     if leg is None and len(record.callees) < MAX_DIALOG_LEGS:
         leg = Leg(answer.callee_tag, state=DialogState.EARLY, caller_cseq=record.invite_cseq)
@@ -358,14 +372,17 @@ def _with_callee_address(
     leg.destination, leg.real_address, leg.contact, leg.route_set = address
     leg.socket = leg.socket or record.caller.socket
     if (
-        answer.cseq > record.invite_cseq and not leg.own_cseq_to_callee
+        answer.cseq > record.invite_cseq and not leg.proxy_cseq_to_callee
     ):  # after trunk authentication
-        leg.own_cseq_to_callee, leg.caller_cseq_at_last_shift = answer.cseq, record.invite_cseq
-        leg.old_cseq_shift_to_callee = answer.cseq - record.invite_cseq
-    return encode(record)
+        leg.proxy_cseq_to_callee, leg.caller_cseq_at_last_proxy_request = (
+            answer.cseq,
+            record.invite_cseq,
+        )
+        leg.previous_cseq_offset_to_callee = answer.cseq - record.invite_cseq
+    return encode_dialog_record(record)
 
 
-def _record_after_failure(
+def _copy_ended_by_failure_response(
     store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
 ) -> bytearray | None:
     """Return a copy of a dialog record, ended by a failure response that another node forwarded.
@@ -374,21 +391,23 @@ def _record_after_failure(
     have ended.
     """
     flags = get_u32(payload, at.FLAGS_OFFSET)
-    may_be_ended = payload[at.STATE_OFFSET] != DialogState.DELETED or flags & at.FLAG_END_INFERRED
+    may_be_ended = (
+        payload[at.STATE_OFFSET] != DialogState.DELETED or flags & at.FLAG_END_INFERRED_FROM_TIMEOUT
+    )
     if get_u64(payload, at.ANSWERED_MS_OFFSET) or not may_be_ended:
         return None
     for name in (b"refuser", b"phrase"):
-        payload = copy_with_extension(payload, name, b"")
+        payload = copy_with_extension_field(payload, name, b"")
     draft = bytearray(payload)
     is_cancelled = unmatched.status == STATUS_REQUEST_TERMINATED
     put_u16(draft, at.END_STATUS_CODE_OFFSET, unmatched.status)
-    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.UNCONFIRMED_END_FLAGS)
+    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.ENDED_ONLY_BY_TIMEOUT_FLAGS)
     reason = EndReason.CANCELLED if is_cancelled else EndReason.FAILED
     mark_dialog_ended(draft, store, reason, unmatched.time_ms, is_cancelled)
     return draft
 
 
-def _record_after_ack_or_bye(
+def _copy_updated_for_ack_or_bye(
     store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
 ) -> bytearray | None:
     """Apply an ACK or BYE to a copy of the dialog record `payload`, and return the copy; None if
@@ -402,14 +421,17 @@ def _record_after_ack_or_bye(
         is_answered
         and is_ack
         and _is_message_older_than(
-            unmatched, payload, leg + at.LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
+            unmatched,
+            payload,
+            leg + at.LEG_ANSWERED_MS_OFFSET,
+            CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
         )
     ):
-        payload = _with_answer_time(payload, leg, unmatched.time_ms)
-        return record_after_ack(payload, store, leg, False, False) or bytearray(payload)
+        payload = _copy_with_answer_time(payload, leg, unmatched.time_ms)
+        return copy_updated_for_ack(payload, store, leg, False, False) or bytearray(payload)
     if is_answered and has_ended:
-        return _with_end_from_message(payload, leg, unmatched)
-    if has_ended and not _proves_missed_answer(payload, unmatched):
+        return _copy_with_end_time_of_bye(payload, leg, unmatched)
+    if has_ended and not _proves_ended_call_was_answered(payload, unmatched):
         return None
     if leg < 0:
         if payload[at.LEG_COUNT_OFFSET] >= MAX_DIALOG_LEGS:
@@ -420,10 +442,10 @@ def _record_after_ack_or_bye(
             payload, DialogState.EARLY, cseq, 0, unmatched.callee_tag, *strings
         )
     if not is_answered and (is_ack or not unmatched.from_caller):
-        payload = _with_missed_answer(store, unmatched, payload, leg)
+        payload = _copy_with_leg_marked_answered(store, unmatched, payload, leg)
     if is_ack:
-        return record_after_ack(payload, store, leg, not is_answered, False)
-    return record_after_bye_response(
+        return copy_updated_for_ack(payload, store, leg, not is_answered, False)
+    return copy_updated_for_bye_response(
         payload,
         store,
         leg,
@@ -435,7 +457,7 @@ def _record_after_ack_or_bye(
     )
 
 
-def _proves_missed_answer(payload: bytes, unmatched: UnmatchedMessage) -> bool:
+def _proves_ended_call_was_answered(payload: bytes, unmatched: UnmatchedMessage) -> bool:
     """Return True if an ACK or BYE proves that the callee answered. The dialog record `payload`
     shows the call as ended, and lacks that callee's 2xx.
     """
@@ -443,12 +465,12 @@ def _proves_missed_answer(payload: bytes, unmatched: UnmatchedMessage) -> bool:
         return False  # it may have ended an early dialog
     if get_u64(payload, at.ANSWERED_MS_OFFSET):  # another callee, such as voicemail, has answered
         return unmatched.dialog_event == DialogEvent.ACK and _is_message_older_than(
-            unmatched, payload, at.ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
+            unmatched, payload, at.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
         )
     return is_outcome_inferred(payload)
 
 
-def _with_missed_answer(
+def _copy_with_leg_marked_answered(
     store: DialogStore, unmatched: UnmatchedMessage, payload: bytes, leg_offset: int
 ) -> bytes:
     """Return a copy of a dialog record in which a callee's leg is marked as answered. This node did
@@ -463,7 +485,7 @@ def _with_missed_answer(
     is_ack = unmatched.dialog_event == DialogEvent.ACK
     if is_ack and unmatched.time_ms < answered_ms:
         put_u64(draft, at.ANSWERED_MS_OFFSET, unmatched.time_ms)
-    return copy_as_answered_without_2xx(
+    return copy_updated_for_missed_2xx(
         bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack
     )
 
@@ -474,12 +496,13 @@ def _is_message_older_than(
     """Return True if an ACK, BYE or response arrived before the timestamp at `time_offset` in the
     dialog record `payload`.
     """
-    return unmatched.time_ms - unmatched.clock_step_ms < read_time_without_clock_step(
-        payload, time_offset, clock_step_field
+    return (
+        unmatched.time_ms - unmatched.wall_clock_adjustment_ms
+        < read_time_minus_clock_adjustment(payload, time_offset, clock_step_field)
     )
 
 
-def _with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
+def _copy_with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
     """Return a copy of a dialog record in which a leg's answer time is `time_ms`, the time of the
     leg's first 2xx or ACK.
 
@@ -491,11 +514,15 @@ def _with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
     ):
         put_u64(draft, at.ANSWERED_MS_OFFSET, time_ms)
     put_u64(draft, leg_offset + at.LEG_ANSWERED_MS_OFFSET, time_ms)
-    put_u32(draft, at.FLAGS_OFFSET, get_u32(payload, at.FLAGS_OFFSET) & ~at.FLAG_ANSWER_INFERRED)
+    put_u32(
+        draft,
+        at.FLAGS_OFFSET,
+        get_u32(payload, at.FLAGS_OFFSET) & ~at.FLAG_ANSWER_INFERRED_FROM_BYE,
+    )
     return bytes(draft)
 
 
-def _with_end_from_message(
+def _copy_with_end_time_of_bye(
     payload: bytes, leg_offset: int, unmatched: UnmatchedMessage
 ) -> bytearray | None:
     """Return a copy of a dialog record whose end time is moved back to the arrival time of the BYE
@@ -511,7 +538,9 @@ def _with_end_from_message(
     )
     if unmatched.dialog_event != DialogEvent.BYE or not (
         is_last
-        and _is_message_older_than(unmatched, payload, at.ENDED_MS_OFFSET, CLOCK_STEP_AT_END_FIELD)
+        and _is_message_older_than(
+            unmatched, payload, at.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
+        )
     ):
         return None
     reason = EndReason.DOWNSTREAM_BYE if unmatched.from_caller else EndReason.UPSTREAM_BYE
@@ -520,5 +549,5 @@ def _with_end_from_message(
     put_u16(draft, at.END_REASON_OFFSET, reason)
     put_u64(draft, leg_offset + at.LEG_ENDED_MS_OFFSET, unmatched.time_ms)
     put_u16(draft, leg_offset + at.LEG_END_REASON_OFFSET, reason)
-    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.UNCONFIRMED_END_FLAGS)
+    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.ENDED_ONLY_BY_TIMEOUT_FLAGS)
     return draft

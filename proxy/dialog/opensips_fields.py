@@ -11,13 +11,16 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-OPENSIPS_DATA_VARIABLE: Final = b"_opensips"
-SDP_VARIABLES: Final = (b"uCSDP", b"ucSDP")  # variables with the caller's and the callee's SDP
+VARIABLE_NAME_FOR_OPENSIPS_DATA: Final = b"_opensips"
+OPENSIPS_SDP_VARIABLE_NAMES: Final = (
+    b"uCSDP",
+    b"ucSDP",
+)  # variables with the caller's and the callee's SDP
 # Contacts advertised by OpenSIPS' topology hiding; must be present
 TOPOLOGY_HIDING_CONTACT_VARIABLES: Final = (b"Cct", b"cct")
 # OpenSIPS' internal variables
 OPENSIPS_INTERNAL_VARIABLES: Final = frozenset(
-    (*SDP_VARIABLES, b"aCSDP", b"acSDP", *TOPOLOGY_HIDING_CONTACT_VARIABLES)
+    (*OPENSIPS_SDP_VARIABLE_NAMES, b"aCSDP", b"acSDP", *TOPOLOGY_HIDING_CONTACT_VARIABLES)
 )
 OPENSIPS_ONLY_COLUMNS: Final = (
     "script_flags",
@@ -26,9 +29,9 @@ OPENSIPS_ONLY_COLUMNS: Final = (
     "rt_on_timeout",
     "rt_on_hangup",
 )
-INTEGER_VARIABLES_KEY: Final = b"numbers"
-PRESERVED_PROFILES_KEY: Final = b"profiles"
-PRESERVED_FLAGS_KEY: Final = b"flags"
+OPENSIPS_DATA_KEY_FOR_INTEGER_NAMES: Final = b"numbers"
+OPENSIPS_DATA_KEY_FOR_PROFILES: Final = b"profiles"
+OPENSIPS_DATA_KEY_FOR_DIALOG_FLAGS: Final = b"flags"
 # transient flags, meaningless in a row
 OPENSIPS_RUNTIME_ONLY_FLAGS: Final = 1 << 0 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 9
 
@@ -111,13 +114,18 @@ def extract_opensips_data(
     pairs = [(name, value) for name, value in pairs if value not in (b"", b"0")]
     flags = _to_u32(row["flags"]) & ~(handled_flags | OPENSIPS_RUNTIME_ONLY_FLAGS)
     if flags:
-        pairs.append((PRESERVED_FLAGS_KEY, b"%d" % flags))
+        pairs.append((OPENSIPS_DATA_KEY_FOR_DIALOG_FLAGS, b"%d" % flags))
     numbers = sorted(name for name, kind, _ in variables if kind == VARIABLE_TYPE_INTEGER)
     if numbers:
-        pairs.append((INTEGER_VARIABLES_KEY, encode_opensips_list((name, b"") for name in numbers)))
+        pairs.append(
+            (
+                OPENSIPS_DATA_KEY_FOR_INTEGER_NAMES,
+                encode_opensips_list((name, b"") for name in numbers),
+            )
+        )
     shared = dict(name.split(b"/", 1) for name, _ in parse_opensips_list(profiles) if b"/" in name)
     if shared:
-        pairs.append((PRESERVED_PROFILES_KEY, encode_opensips_list(sorted(shared.items()))))
+        pairs.append((OPENSIPS_DATA_KEY_FOR_PROFILES, encode_opensips_list(sorted(shared.items()))))
     pairs += [
         (name, value)
         for name, _, value in variables
@@ -131,12 +139,12 @@ def integer_variable_names(opensips_data: bytes) -> frozenset[bytes]:
     return frozenset(
         name
         for name, _ in parse_opensips_list(
-            dict(parse_opensips_list(opensips_data)).get(INTEGER_VARIABLES_KEY, b"")
+            dict(parse_opensips_list(opensips_data)).get(OPENSIPS_DATA_KEY_FOR_INTEGER_NAMES, b"")
         )
     )
 
 
-def required_contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
+def topology_hiding_contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
     """Return the two dialog variables in which OpenSIPS' topology hiding stores the parties'
     Contacts, as (name, value) pairs. OpenSIPS requires them in each `dialog` row, so a missing one
     gets an empty value.
@@ -156,8 +164,8 @@ def restore_opensips_data(
         value = preserved.get(name.encode())
         if value is not None:
             row[name] = _to_u32(value) if name == "module_flags" else value.decode(errors="replace")
-    row["flags"] |= _to_u32(preserved.get(PRESERVED_FLAGS_KEY))
-    shared = dict(parse_opensips_list(preserved.get(PRESERVED_PROFILES_KEY, b"")))
+    row["flags"] |= _to_u32(preserved.get(OPENSIPS_DATA_KEY_FOR_DIALOG_FLAGS))
+    shared = dict(parse_opensips_list(preserved.get(OPENSIPS_DATA_KEY_FOR_PROFILES, b"")))
     if shared and profiles:
         pairs = [
             (b"%b/%b" % (name, shared[name]) if name in shared else name, value)

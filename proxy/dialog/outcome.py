@@ -16,10 +16,10 @@ from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     END_REASON_OFFSET,
     END_STATUS_CODE_OFFSET,
-    FLAG_ANSWER_INFERRED,
-    FLAG_END_INFERRED,
-    FLAG_ENDED_DURING_OUTAGE,
+    FLAG_ANSWER_INFERRED_FROM_BYE,
+    FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_INVITE_REROUTED,
+    FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     FLAGS_OFFSET,
     STATE_OFFSET,
 )
@@ -28,49 +28,54 @@ from proxy.dialog.states import DialogState, EndReason
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
-STATE_DELETED = int(DialogState.DELETED)
+DIALOG_STATE_DELETED = int(DialogState.DELETED)
 STATUS_REQUEST_TIMEOUT = 408
 BYE_END_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
 # How certain an answer or an end is, in ascending order.
-CERTAINTY_NONE = 0  # no answer, or an end that a node inferred while it received no traffic
-CERTAINTY_INFERRED = 1  # also the rank of a call that has not ended
-CERTAINTY_OBSERVED = 2
+OUTCOME_CERTAINTY_NONE = 0  # no answer, or an end that a node inferred while it received no traffic
+OUTCOME_CERTAINTY_INFERRED = 1  # also the rank of a call that has not ended
+OUTCOME_CERTAINTY_OBSERVED = 2
 
 
-def answer_certainty_rank(payload: bytes) -> int:
+def certainty_of_call_answer(payload: bytes) -> int:
     """Return how certain it is that a call was answered.
 
-    The result is `CERTAINTY_OBSERVED` if a node saw the 2xx or ACK, `CERTAINTY_INFERRED` if the
-    answer was only deduced from a BYE, and `CERTAINTY_NONE` if no answer is recorded.
+    The result is `OUTCOME_CERTAINTY_OBSERVED` if a node saw the 2xx or ACK,
+    `OUTCOME_CERTAINTY_INFERRED` if the answer was only deduced from a BYE, and
+    `OUTCOME_CERTAINTY_NONE` if no answer is recorded.
     """
     p = payload
     if not get_u64(p, ANSWERED_MS_OFFSET):
-        return CERTAINTY_NONE
+        return OUTCOME_CERTAINTY_NONE
     return (
-        CERTAINTY_INFERRED
-        if get_u32(p, FLAGS_OFFSET) & FLAG_ANSWER_INFERRED
-        else CERTAINTY_OBSERVED
+        OUTCOME_CERTAINTY_INFERRED
+        if get_u32(p, FLAGS_OFFSET) & FLAG_ANSWER_INFERRED_FROM_BYE
+        else OUTCOME_CERTAINTY_OBSERVED
     )
 
 
-def end_certainty_rank(payload: bytes) -> int:
+def certainty_of_call_end(payload: bytes) -> int:
     """Return how reliably a dialog record tells how its call ended. When two nodes' records of a
     call differ, the one with the higher result is preferred.
 
     An end that a SIP message proves ranks above one inferred from a timeout. A call that has not
-    ended ranks as `CERTAINTY_INFERRED`.
+    ended ranks as `OUTCOME_CERTAINTY_INFERRED`.
     """
     p = payload
-    if p[STATE_OFFSET] != STATE_DELETED:
-        return CERTAINTY_INFERRED
+    if p[STATE_OFFSET] != DIALOG_STATE_DELETED:
+        return OUTCOME_CERTAINTY_INFERRED
     flags = get_u32(p, FLAGS_OFFSET)
-    if flags & FLAG_END_INFERRED:
-        return CERTAINTY_NONE if flags & FLAG_ENDED_DURING_OUTAGE else CERTAINTY_INFERRED
+    if flags & FLAG_END_INFERRED_FROM_TIMEOUT:
+        return (
+            OUTCOME_CERTAINTY_NONE
+            if flags & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
+            else OUTCOME_CERTAINTY_INFERRED
+        )
     # Earlier versions set no flag for their timeouts.
     is_timeout = get_u16(p, END_STATUS_CODE_OFFSET) == STATUS_REQUEST_TIMEOUT and not get_u64(
         p, ANSWERED_MS_OFFSET
     )
-    return CERTAINTY_INFERRED if is_timeout else CERTAINTY_OBSERVED
+    return OUTCOME_CERTAINTY_INFERRED if is_timeout else OUTCOME_CERTAINTY_OBSERVED
 
 
 def is_outcome_inferred(payload: bytes) -> bool:
@@ -79,8 +84,8 @@ def is_outcome_inferred(payload: bytes) -> bool:
     A peer node may then have more accurate data.
     """
     return (
-        answer_certainty_rank(payload) == CERTAINTY_INFERRED
-        or end_certainty_rank(payload) != CERTAINTY_OBSERVED
+        certainty_of_call_answer(payload) == OUTCOME_CERTAINTY_INFERRED
+        or certainty_of_call_end(payload) != OUTCOME_CERTAINTY_OBSERVED
     )
 
 
@@ -93,21 +98,21 @@ def compare_outcome_certainty(first: bytes, second: bytes) -> int:
     The result is also 0 if the call was answered and has ended in only one of the records. In that
     case the merge ends the call leg by leg.
     """
-    answer_rank = answer_certainty_rank(first)
-    if answer_rank != answer_certainty_rank(second):
-        return answer_rank - answer_certainty_rank(second)
-    first_rank, second_rank = end_certainty_rank(first), end_certainty_rank(second)
-    if answer_rank == CERTAINTY_NONE:
+    answer_rank = certainty_of_call_answer(first)
+    if answer_rank != certainty_of_call_answer(second):
+        return answer_rank - certainty_of_call_answer(second)
+    first_rank, second_rank = certainty_of_call_end(first), certainty_of_call_end(second)
+    if answer_rank == OUTCOME_CERTAINTY_NONE:
         is_rerouted = get_u32(first, FLAGS_OFFSET) & FLAG_INVITE_REROUTED
         if is_rerouted != get_u32(second, FLAGS_OFFSET) & FLAG_INVITE_REROUTED:
             return 1 if is_rerouted else -1
     elif (
         first[STATE_OFFSET] != second[STATE_OFFSET]
-        and first_rank != CERTAINTY_NONE
-        and second_rank != CERTAINTY_NONE
+        and first_rank != OUTCOME_CERTAINTY_NONE
+        and second_rank != OUTCOME_CERTAINTY_NONE
     ):
         return 0
-    elif first_rank == second_rank and first[STATE_OFFSET] == STATE_DELETED:
+    elif first_rank == second_rank and first[STATE_OFFSET] == DIALOG_STATE_DELETED:
         return _is_ended_by_party(first) - _is_ended_by_party(second)
     return first_rank - second_rank
 

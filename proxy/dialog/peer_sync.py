@@ -36,8 +36,8 @@ class DialogReplicationTimestamps:
     """
 
     def __init__(self, table: DialogTable) -> None:
-        self._table = table
-        self._table_arena = table.arena
+        self._dialog_table = table
+        self._dialog_table_memory = table.arena
 
     def on_synced(self, wall_ms: int, replicated_until_ms: int, peer_set_hash: int) -> None:
         """Record that this node has received all calls that its peers created before
@@ -45,9 +45,9 @@ class DialogReplicationTimestamps:
 
         `peer_set_hash` is a hash of the set of peers for which that is true.
         """
-        self._table_arena.put_u64(_REPLICATED_UNTIL_MS_OFFSET, replicated_until_ms)
-        self._table_arena.put_u64(_PEER_SET_HASH_OFFSET, peer_set_hash)
-        self._table_arena.put_u64(_LAST_SYNC_TIME_OFFSET, wall_ms)
+        self._dialog_table_memory.put_u64(_REPLICATED_UNTIL_MS_OFFSET, replicated_until_ms)
+        self._dialog_table_memory.put_u64(_PEER_SET_HASH_OFFSET, peer_set_hash)
+        self._dialog_table_memory.put_u64(_LAST_SYNC_TIME_OFFSET, wall_ms)
 
     def replicated_until_ms(self, peer_set_hash: int) -> int:
         """Return the time in ms up to which this node has received all calls of its peers.
@@ -57,17 +57,19 @@ class DialogReplicationTimestamps:
         `peer_set_hash` is a hash of the current set of peers. The result is 0 if the time was
         stored for a different set, or if this node has lost records since.
         """
-        has_lost_records = self._table_arena.u64(
+        has_lost_records = self._dialog_table_memory.u64(
             _LAST_SYNC_TIME_OFFSET
-        ) <= no_records_lost_since_ms(self._table)
-        if has_lost_records or peer_set_hash != self._table_arena.u64(_PEER_SET_HASH_OFFSET):
+        ) <= no_records_lost_since_ms(self._dialog_table)
+        if has_lost_records or peer_set_hash != self._dialog_table_memory.u64(
+            _PEER_SET_HASH_OFFSET
+        ):
             return 0
-        until_ms: int = self._table_arena.u64(_REPLICATED_UNTIL_MS_OFFSET)
+        until_ms: int = self._dialog_table_memory.u64(_REPLICATED_UNTIL_MS_OFFSET)
         return until_ms
 
     def is_call_known_to_peers(self, payload: bytes) -> bool:
         """Return True if a call began before the nodes lost contact, so that peers have a copy."""
-        synced_at: int = self._table_arena.u64(_LAST_SYNC_TIME_OFFSET)
+        synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
         return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + OUTAGE_DETECTION_DELAY_MS
 
     def may_be_ringing_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
@@ -82,10 +84,14 @@ class DialogReplicationTimestamps:
         With anycast the result is always False, because anycast nodes do not take over ringing
         calls.
         """
-        is_created_here = get_u16(payload, at.DIALOG_ID_NODE_OFFSET) == rules.node
-        if rules.anycast or not is_created_here or get_u64(payload, at.ANSWERED_MS_OFFSET):
+        is_created_here = get_u16(payload, at.DIALOG_ID_NODE_OFFSET) == rules.node_id
+        if (
+            rules.is_anycast_cluster
+            or not is_created_here
+            or get_u64(payload, at.ANSWERED_MS_OFFSET)
+        ):
             return False
-        synced_at: int = self._table_arena.u64(_LAST_SYNC_TIME_OFFSET)
+        synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
         ended_at = get_u64(payload, at.ENDED_MS_OFFSET)
         return (
             get_u64(payload, at.CREATED_MS_OFFSET)
@@ -93,24 +99,24 @@ class DialogReplicationTimestamps:
             < ended_at + OUTAGE_DETECTION_DELAY_MS
         )
 
-    def is_long_outage(self, wall_ms: int) -> bool:
+    def is_long_replication_outage(self, wall_ms: int) -> bool:
         """Return True if this node has been out of sync with its peers for longer than a failover
         takes.
         """
-        synced_at: int = self._table_arena.u64(_LAST_SYNC_TIME_OFFSET)
+        synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
         return synced_at + OUTAGE_DETECTION_DELAY_MS < wall_ms
 
     def record_split_brain_evidence(self, wall_ms: int) -> None:
         """Record evidence that an unreachable node is still setting up calls, to detect split
         brain.
         """
-        self._table_arena.put_u64(_SPLIT_BRAIN_SEEN_AT_OFFSET, wall_ms)
+        self._dialog_table_memory.put_u64(_SPLIT_BRAIN_SEEN_AT_OFFSET, wall_ms)
 
     def is_split_brain(self, wall_ms: int) -> bool:
         """Return True if an unreachable peer seems to be setting up calls too (split brain)."""
-        at_ms: int = self._table_arena.u64(_SPLIT_BRAIN_SEEN_AT_OFFSET)
+        at_ms: int = self._dialog_table_memory.u64(_SPLIT_BRAIN_SEEN_AT_OFFSET)
         return at_ms > max(
-            self._table_arena.u64(_LAST_SYNC_TIME_OFFSET), wall_ms - SPLIT_BRAIN_WINDOW_MS
+            self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET), wall_ms - SPLIT_BRAIN_WINDOW_MS
         )
 
 
@@ -130,5 +136,7 @@ def make_stale_call_tombstone(payload: bytes) -> bytearray:
     """
     draft = make_dialog_tombstone(payload)
     draft[at.STATE_OFFSET] = DialogState.DELETED
-    put_u32(draft, at.FLAGS_OFFSET, get_u32(draft, at.FLAGS_OFFSET) & ~at.UNCONFIRMED_END_FLAGS)
+    put_u32(
+        draft, at.FLAGS_OFFSET, get_u32(draft, at.FLAGS_OFFSET) & ~at.ENDED_ONLY_BY_TIMEOUT_FLAGS
+    )
     return draft

@@ -7,21 +7,22 @@ dialogs in it. Other cluster nodes report only a count, which expires unless the
 from __future__ import annotations
 
 from proxy.errors import UnknownDialogProfile
-from proxy.limits.bounds import MAX_PROFILE_VALUE_BYTES
+from proxy.limits.bounds import MAX_DIALOG_PROFILE_VALUE_BYTES
 from proxy.shm.profile_table import ProfileTable
 
 GATEWAY_CALLS_PROFILE = b"gateway"  # built-in profile of the calls on each gateway
 PARKED_CALLS_PROFILE = b"parked"  # built-in profile of the calls in each parking slot
 BUILTIN_PROFILES = (GATEWAY_CALLS_PROFILE, PARKED_CALLS_PROFILE)
 # Key prefix for the group of calls that this node has routed to a gateway. With cluster quotas, the
-# group is limited to this node's quota, which is stored as `QUOTA_ENCODING_BASE` minus the channels
+# group is limited to this node's quota, which is stored as `COUNT_WHEN_QUOTA_IS_FULL` minus the
+# channels
 # attributed to other nodes.
 GATEWAY_QUOTA_KEY_PREFIX = b"@"
-QUOTA_ENCODING_BASE = 1 << 30
+COUNT_WHEN_QUOTA_IS_FULL = 1 << 30
 
-_GATEWAY_KEY_PREFIX = GATEWAY_CALLS_PROFILE + b"\0"
+_GATEWAY_CALLS_KEY_PREFIX = GATEWAY_CALLS_PROFILE + b"\0"
 _GATEWAY_QUOTA_KEY_PREFIX = GATEWAY_QUOTA_KEY_PREFIX  # C constant for compiled code
-_QUOTA_ENCODING_BASE = QUOTA_ENCODING_BASE
+_COUNT_WHEN_QUOTA_IS_FULL = COUNT_WHEN_QUOTA_IS_FULL
 
 
 class DialogProfiles:
@@ -33,24 +34,24 @@ class DialogProfiles:
     def __init__(
         self,
         table: ProfileTable,
-        names_with_value: tuple[str, ...],
+        profiles_with_value: tuple[str, ...],
         no_value: tuple[str, ...],
         uses_gateway_quotas: bool = False,
     ) -> None:
         self.table = table
         # gateway channels are divided among the nodes
         self.uses_gateway_quotas = uses_gateway_quotas
-        self.names_with_value = tuple(name.encode() for name in names_with_value)
-        self.has_value_by_profile = {name.encode(): True for name in names_with_value}
-        self.has_value_by_profile.update({name.encode(): False for name in no_value})
+        self.profiles_with_value = tuple(name.encode() for name in profiles_with_value)
+        self.takes_value_by_profile_name = {name.encode(): True for name in profiles_with_value}
+        self.takes_value_by_profile_name.update({name.encode(): False for name in no_value})
         for name in BUILTIN_PROFILES:
-            self.has_value_by_profile.setdefault(name, True)
+            self.takes_value_by_profile_name.setdefault(name, True)
 
     def make_table_key(self, name: bytes, value: bytes) -> bytes:
         """Return the key under which the shared profile table counts the dialogs with this profile
         name and value. Raise `UnknownDialogProfile` if the configuration does not define them.
         """
-        takes_value = self.has_value_by_profile.get(name)
+        takes_value = self.takes_value_by_profile_name.get(name)
         if takes_value is None:
             raise UnknownDialogProfile(
                 f"[dialog] declares no profile {name.decode('ascii', 'replace')}"
@@ -60,45 +61,47 @@ class DialogProfiles:
             raise UnknownDialogProfile(
                 f"the profile {name.decode('ascii', 'replace')} {error_text}"
             )
-        if len(value) > MAX_PROFILE_VALUE_BYTES:
+        if len(value) > MAX_DIALOG_PROFILE_VALUE_BYTES:
             raise UnknownDialogProfile(
-                f"a profile value must not exceed {MAX_PROFILE_VALUE_BYTES} bytes"
+                f"a profile value must not exceed {MAX_DIALOG_PROFILE_VALUE_BYTES} bytes"
             )
         return name + b"\0" + value
 
-    def add_member(self, key: bytes, did: bytes, dialog_hash: int, limit: int, now: int) -> bool:
+    def add_dialog(self, key: bytes, did: bytes, dialog_hash: int, limit: int, now: int) -> bool:
         """Add a dialog to the profile and value given by `key`; return False if `limit` is reached.
 
         A `limit` of 0 means unlimited.
         """
         table = self.table
-        if not self.uses_gateway_quotas or not key.startswith(_GATEWAY_KEY_PREFIX):
-            return table.join(key, did, dialog_hash, limit, now)
+        if not self.uses_gateway_quotas or not key.startswith(_GATEWAY_CALLS_KEY_PREFIX):
+            return table.add_dialog_within_limit(key, did, dialog_hash, limit, now)
         profile_key = _GATEWAY_QUOTA_KEY_PREFIX + key
         # the gateway has no limit, or this node has no quota yet
         if not table.has_profile_entry(profile_key):
-            return limit == 0 and table.join(key, did, dialog_hash, 0, now)
-        if not table.join(profile_key, did, dialog_hash, _QUOTA_ENCODING_BASE if limit else 0, now):
+            return limit == 0 and table.add_dialog_within_limit(key, did, dialog_hash, 0, now)
+        if not table.add_dialog_within_limit(
+            profile_key, did, dialog_hash, _COUNT_WHEN_QUOTA_IS_FULL if limit else 0, now
+        ):
             return False
         is_added = False
         try:
-            is_added = table.join(key, did, dialog_hash, limit, now)
+            is_added = table.add_dialog_within_limit(key, did, dialog_hash, limit, now)
         finally:
             if not is_added:
                 table.remove_member(profile_key, did, now)
         return is_added
 
-    def remove_member(self, key: bytes, did: bytes, now: int) -> bool:
+    def remove_dialog(self, key: bytes, did: bytes, now: int) -> bool:
         """Remove a dialog from the profile and value given by `key`; return False if it was not in
         it.
         """
-        if self.uses_gateway_quotas and key.startswith(_GATEWAY_KEY_PREFIX):
+        if self.uses_gateway_quotas and key.startswith(_GATEWAY_CALLS_KEY_PREFIX):
             self.table.remove_member(_GATEWAY_QUOTA_KEY_PREFIX + key, did, now)
         return self.table.remove_member(key, did, now)
 
     def count_dialogs(self, name: bytes, value: bytes | None, now: int) -> int:
         """Return the number of dialogs in a profile; without `value`, the total of all values."""
-        if not value and self.has_value_by_profile.get(name):
+        if not value and self.takes_value_by_profile_name.get(name):
             return sum(
                 local + remote
                 for _, local, remote in self.table.counts_by_prefix(name + b"\0", now)
@@ -110,7 +113,7 @@ class DialogProfiles:
 
         A profile that is declared without values gives one pair, whose value is empty.
         """
-        if name not in self.has_value_by_profile:
+        if name not in self.takes_value_by_profile_name:
             raise UnknownDialogProfile(
                 f"[dialog] declares no profile {name.decode('ascii', 'replace')}"
             )
@@ -129,7 +132,7 @@ def gateway_quota_key(gateway: bytes) -> bytes:
 
     That count is checked against the node's quota, its share of the gateway's call limit.
     """
-    return GATEWAY_QUOTA_KEY_PREFIX + _GATEWAY_KEY_PREFIX + gateway
+    return GATEWAY_QUOTA_KEY_PREFIX + _GATEWAY_CALLS_KEY_PREFIX + gateway
 
 
 def gateway_quota(table: ProfileTable, gateway: bytes, now: int) -> int | None:
@@ -138,7 +141,7 @@ def gateway_quota(table: ProfileTable, gateway: bytes, now: int) -> int | None:
     if not table.has_profile_entry(profile_key):
         return None
     return (
-        QUOTA_ENCODING_BASE
+        COUNT_WHEN_QUOTA_IS_FULL
         - table.member_count(profile_key, now)
         + len(table.list_members(profile_key))
     )

@@ -8,13 +8,12 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
-    ACTIVE_DIALOG_GAUGE_INCREMENT,
+    ACTIVE_DIALOG_COUNT_INCREMENT,
     CREATED_MS_OFFSET,
-    DIALOG_ID_END_OFFSET,
     DIALOG_ID_EPOCH_OFFSET,
     DIALOG_ID_NODE_OFFSET,
     DIALOG_ID_OFFSET,
-    EARLY_DIALOG_GAUGE_INCREMENT,
+    EARLY_DIALOG_COUNT_INCREMENT,
     END_REASON_OFFSET,
     ENDED_MS_OFFSET,
     EXTENSION_FIELDS_INDEX,
@@ -35,14 +34,15 @@ from proxy.dialog.layout import (
     LEG_STRING_LENGTHS_OFFSET,
     LEG_STRINGS_OFFSET,
     LEG_TAG_INDEX,
-    LIFETIME_OFFSET,
-    NEXT_CHECK_TIME_OFFSET,
+    LIFETIME_S_OFFSET,
+    NEXT_TIMER_CHECK_AT_S_OFFSET,
+    OFFSET_AFTER_DIALOG_ID,
     OWNER_NODE_OFFSET,
     RECORD_HEADER_BYTES,
     RECORD_LENGTH_OFFSET,
+    REPLICATION_VERSION_OFFSET,
     STATE_OFFSET,
     STRING_LENGTHS_OFFSET,
-    VERSION_OFFSET,
 )
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
@@ -69,8 +69,8 @@ STATE_EARLY = int(DialogState.EARLY)
 STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
 STATE_CONFIRMED = int(DialogState.CONFIRMED)
 STATE_DELETED = int(DialogState.DELETED)
-MAX_DIALOG_STATE = int(max(DialogState))
-MAX_STRING_BYTES = 0xFFFF
+HIGHEST_DIALOG_STATE_VALUE = int(max(DialogState))
+MAX_DIALOG_FIELD_BYTES = 0xFFFF
 HEX_DIGITS = b"0123456789abcdef"
 NO_SDP = b""
 MAX_DIALOG_ID_TEXT_BYTES = 32  # maximum length of a dialog ID as text
@@ -81,15 +81,15 @@ def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
     return _join_with_nul(call_id, caller_tag)
 
 
-def dialog_gauge_increment(state: int) -> int:
+def packed_dialog_count_increment(state: int) -> int:
     """Return the value that a dialog in `state` adds to the dialog table's combined counter of
     early and active dialogs.
 
     Both counts share one integer: early dialogs in the low half, and active ones in the high half.
     """
     if state in (STATE_CONFIRMED, STATE_AWAITING_ACK):
-        return ACTIVE_DIALOG_GAUGE_INCREMENT
-    return EARLY_DIALOG_GAUGE_INCREMENT if state == STATE_EARLY else 0
+        return ACTIVE_DIALOG_COUNT_INCREMENT
+    return EARLY_DIALOG_COUNT_INCREMENT if state == STATE_EARLY else 0
 
 
 def is_record_well_formed(payload: bytes) -> bool:
@@ -103,7 +103,7 @@ def is_record_well_formed(payload: bytes) -> bool:
     ):
         return False
     strings_offset = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
-    if strings_offset > size or not 0 < p[STATE_OFFSET] <= MAX_DIALOG_STATE:
+    if strings_offset > size or not 0 < p[STATE_OFFSET] <= HIGHEST_DIALOG_STATE_VALUE:
         return False
     end = strings_offset
     for field in range(EXTENSION_FIELDS_INDEX):
@@ -121,7 +121,7 @@ def is_record_well_formed(payload: bytes) -> bool:
         end = strings_offset + get_u32(p, offset + LEG_STRINGS_OFFSET)
         for field in range(LEG_STRING_FIELD_COUNT):
             end += get_u16(p, offset + LEG_STRING_LENGTHS_OFFSET + 2 * field)
-        if end > size or not 0 < p[offset + LEG_STATE_OFFSET] <= MAX_DIALOG_STATE:
+        if end > size or not 0 < p[offset + LEG_STATE_OFFSET] <= HIGHEST_DIALOG_STATE_VALUE:
             return False
         offset += LEG_HEADER_BYTES
     return True
@@ -130,7 +130,7 @@ def is_record_well_formed(payload: bytes) -> bool:
 def read_dialog_id(payload: bytes) -> bytes:
     """Return the 16-byte, globally unique dialog ID of an encoded record."""
     p = payload
-    return p[DIALOG_ID_OFFSET:DIALOG_ID_END_OFFSET]
+    return p[DIALOG_ID_OFFSET:OFFSET_AFTER_DIALOG_ID]
 
 
 def format_dialog_id(payload: bytes) -> bytes:
@@ -248,11 +248,11 @@ def new_dialog_record(
     p = record
     p[0] = FORMAT_VERSION
     p[STATE_OFFSET] = 1
-    put_bytes(p, DIALOG_ID_OFFSET, did, 0, DIALOG_ID_END_OFFSET - DIALOG_ID_OFFSET)
-    put_u64(p, VERSION_OFFSET, version)
+    put_bytes(p, DIALOG_ID_OFFSET, did, 0, OFFSET_AFTER_DIALOG_ID - DIALOG_ID_OFFSET)
+    put_u64(p, REPLICATION_VERSION_OFFSET, version)
     put_u64(p, CREATED_MS_OFFSET, now_ms)
-    put_u32(p, LIFETIME_OFFSET, lifetime_s)
-    put_u32(p, NEXT_CHECK_TIME_OFFSET, next_check_at)
+    put_u32(p, LIFETIME_S_OFFSET, lifetime_s)
+    put_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET, next_check_at)
     put_u32(p, FLAGS_OFFSET, flags)
     put_u32(p, INVITE_CSEQ_OFFSET, cseq)
     put_u32(p, INVITE_BRANCH_HASH_OFFSET, branch_hash)
@@ -384,7 +384,7 @@ def _checked_total_length(strings: tuple[bytes, ...]) -> int:
     size = 0
     for text in strings:
         size += len(text)
-    if size > MAX_STRING_BYTES:
+    if size > MAX_DIALOG_FIELD_BYTES:
         for text in strings:
             _checked_string_length(text)
     return size
@@ -393,7 +393,7 @@ def _checked_total_length(strings: tuple[bytes, ...]) -> int:
 def _checked_string_length(text: bytes) -> int:
     """Return the length of `text`; raise `CorruptRecord` if it exceeds 65535 bytes."""
     length = len(text)
-    if length > MAX_STRING_BYTES:
+    if length > MAX_DIALOG_FIELD_BYTES:
         raise CorruptRecord("a string of a dialog is longer than 65535 bytes")
     return length
 

@@ -16,9 +16,9 @@ from proxy.dialog.layout import (
     EXTENSION_FIELDS_INDEX,
     INVITE_CSEQ_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
-    LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET,
+    LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET,
     LEG_CALLEE_CSEQ_OFFSET,
-    LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET,
+    LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
     LEG_COUNT_OFFSET,
     LEG_END_REASON_OFFSET,
@@ -42,13 +42,13 @@ from proxy.limits.bounds import (
     MAX_CSEQ,
     MAX_DIALOG_CONTACT_BYTES,
     MAX_DIALOG_LEGS,
+    MAX_DIALOG_PROFILE_NAME_BYTES,
+    MAX_DIALOG_PROFILE_VALUE_BYTES,
     MAX_DIALOG_ROUTES_BYTES,
     MAX_DIALOG_SDP_BYTES,
     MAX_DIALOG_URI_BYTES,
-    MAX_DIALOG_VARS_ENCODED_BYTES,
+    MAX_ENCODED_DIALOG_VARIABLES_BYTES,
     MAX_FROM_TO_TAG_BYTES,
-    MAX_PROFILE_NAME_BYTES,
-    MAX_PROFILE_VALUE_BYTES,
     MAX_PROFILES_PER_DIALOG,
     MAX_SHARING_TAG_BYTES,
 )
@@ -62,12 +62,12 @@ MAX_END_REASON_ID = int(max(EndReason))
 MAX_TIMESTAMP_MS = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 32 bits
 MAX_HOST_PORT_BYTES = 64
 NAME_VALUE_LENGTH_PREFIX_BYTES = 3  # bytes per list entry in addition to the name and value
-MAX_VARIABLES_BYTES = MAX_DIALOG_VARS_ENCODED_BYTES
+MAX_VARIABLES_BYTES = MAX_ENCODED_DIALOG_VARIABLES_BYTES
 MAX_PROFILES_BYTES = MAX_PROFILES_PER_DIALOG * (
-    NAME_VALUE_LENGTH_PREFIX_BYTES + MAX_PROFILE_NAME_BYTES + MAX_PROFILE_VALUE_BYTES
+    NAME_VALUE_LENGTH_PREFIX_BYTES + MAX_DIALOG_PROFILE_NAME_BYTES + MAX_DIALOG_PROFILE_VALUE_BYTES
 )
 # Maximum length of each string, in layout order.
-MAX_STRING_LENGTHS = (
+MAX_BYTES_BY_DIALOG_STRING_INDEX = (
     MAX_DIALOG_URI_BYTES,
     MAX_DIALOG_URI_BYTES,
     MAX_DIALOG_CONTACT_BYTES,
@@ -82,7 +82,7 @@ MAX_STRING_LENGTHS = (
     MAX_DIALOG_URI_BYTES,
     MAX_DIALOG_URI_BYTES,
 )
-MAX_LEG_STRING_LENGTHS = (
+MAX_BYTES_BY_LEG_STRING_INDEX = (
     MAX_FROM_TO_TAG_BYTES,
     MAX_DIALOG_CONTACT_BYTES,
     MAX_DIALOG_ROUTES_BYTES,
@@ -100,8 +100,8 @@ LEG_CSEQ_OFFSETS = (
     LEG_CALLER_CSEQ_OFFSET,
     LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
     LEG_OWN_CSEQ_TO_CALLER_OFFSET,
-    LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET,
-    LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET,
+    LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
+    LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET,
 )
 TAB = 0x09
 SPACE = 0x20
@@ -147,7 +147,7 @@ def is_valid_dialog_record(payload: bytes) -> bool:
     start = RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES
     for field in range(EXTENSION_FIELDS_INDEX):
         end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
-        if end - start > MAX_STRING_LENGTHS[field]:
+        if end - start > MAX_BYTES_BY_DIALOG_STRING_INDEX[field]:
             return False
         if field == VARIABLES_INDEX:
             if (
@@ -161,7 +161,7 @@ def is_valid_dialog_record(payload: bytes) -> bool:
             if p[PROFILE_COUNT_OFFSET] > MAX_PROFILES_PER_DIALOG or p[
                 PROFILE_COUNT_OFFSET
             ] != count_valid_pairs(
-                payload, start, end, MAX_PROFILE_NAME_BYTES, MAX_PROFILE_VALUE_BYTES
+                payload, start, end, MAX_DIALOG_PROFILE_NAME_BYTES, MAX_DIALOG_PROFILE_VALUE_BYTES
             ):
                 return False
         elif field != CALLER_SDP_INDEX and not _is_header_safe(payload, start, end):
@@ -212,7 +212,7 @@ def _is_plausible_leg(payload: bytes, leg_offset: int) -> bool:
     )
     for field in range(LEG_EXTENSION_FIELDS_INDEX):
         end = start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * field)
-        if end - start > MAX_LEG_STRING_LENGTHS[field]:
+        if end - start > MAX_BYTES_BY_LEG_STRING_INDEX[field]:
             return False
         if field != LEG_SDP_INDEX and not _is_header_safe(payload, start, end):
             return False

@@ -64,7 +64,7 @@ def _finalize_dialog(dialog: Dialog) -> bool:
         return True
     draft = mutable_copy(dialog.encoded_record)
     put_u32(draft, FLAGS_OFFSET, flags | FLAG_CDR_WRITE_STARTED)
-    payload = dialog.store.record_with_new_version(
+    payload = dialog.store.encode_with_new_version(
         draft, dialog_record_version(dialog.encoded_record)
     )
     commit_stamp = dialog.store.commit_record(dialog.key, dialog.commit_stamp, payload)

@@ -16,24 +16,25 @@ from proxy.shm.packed cimport (
     mutable_copy, immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 
-cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DIALOG_ID_OFFSET, NEXT_CHECK_TIME_OFFSET
+cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DIALOG_ID_OFFSET, NEXT_TIMER_CHECK_AT_S_OFFSET
 cdef int FLAGS_OFFSET
 cdef int LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET
 cdef int DIALOG_ID_NODE_OFFSET, OWNER_NODE_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET
-cdef int VERSION_OFFSET
+cdef int REPLICATION_VERSION_OFFSET
 cdef int RECORD_HEADER_BYTES, STRING_FIELD_COUNT
 cdef int MAX_DIALOG_LEGS, LEG_HEADER_BYTES, LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET
 cdef int LEG_CONTACT_INDEX, LEG_DESTINATION_INDEX
 cdef int LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET, LEG_FLAGS_OFFSET, LEG_FLAG_BYE_SEEN
-cdef int LEG_REAL_ADDRESS_INDEX, LEG_ROUTES_INDEX, LEG_SOCKET_INDEX
+cdef int LEG_NAT_ADDRESS_INDEX, LEG_ROUTES_INDEX, LEG_SOCKET_INDEX
 cdef int LEG_STATE_OFFSET, LEG_TAG_INDEX, STATE_UNCONFIRMED, STATE_EARLY, STATE_AWAITING_ACK
 cdef int STATE_CONFIRMED, STATE_DELETED
 cdef int INVITE_BRANCH_HASH_OFFSET, INVITE_CSEQ_OFFSET, LEG_CALLEE_CSEQ_OFFSET
 cdef int LEG_OWN_CSEQ_TO_CALLER_OFFSET
-cdef int DELETE_DELAY_AFTER_MERGE_S
+cdef int ENDED_DIALOG_RETENTION_S
 cdef int LEG_FLAG_2XX_MISSED
-cdef unsigned int FLAG_END_INFERRED, FLAG_ENDED_DURING_OUTAGE
-cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, TOMBSTONE_FLAGS, NO_CHECK_DEADLINE
+cdef unsigned int FLAG_END_INFERRED_FROM_TIMEOUT, FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
+cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, CDR_FLAGS_OF_DELETED_DIALOG
+cdef unsigned int DIALOG_TIMER_NEVER_DUE
 
 @cython.locals(draft=bytearray, p="unsigned char *", field=int)
 cpdef bytearray make_dialog_tombstone(bytes payload)
@@ -49,22 +50,22 @@ cpdef bint _is_same_call(bytes remote, bytes local) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *")
 cdef bint _is_answer_of_same_invite(bytes answered, bytes other) except -1
 @cython.locals(flags="unsigned int")
-cpdef int cdr_write_progress(bytes payload) except -1
+cpdef int rank_by_cdr_write_state(bytes payload) except -1
 @cython.locals(
     w="const unsigned char *", p="const unsigned char *", offset=Py_ssize_t, leg=Py_ssize_t
 )
-cdef bytes _add_answer_details(bytes winner, bytes loser)
+cdef bytes _merge_2xx_details_of_dialog(bytes winner, bytes loser)
 @cython.locals(draft=bytearray)
-cdef bytes _with_earlier_answer(
+cdef bytes _with_earlier_answer_time(
     bytes winner, Py_ssize_t leg_offset, bytes loser, Py_ssize_t loser_leg_offset
 )
 @cython.locals(field=int, draft=bytearray)
-cdef bytes _copy_answer_details(
+cdef bytes _copy_2xx_details_of_leg(
     bytes winner, Py_ssize_t leg_offset, bytes loser, Py_ssize_t loser_leg_offset
 )
 @cython.locals(w="const unsigned char *", p="const unsigned char *", draft=bytearray,
                offset=Py_ssize_t, leg=Py_ssize_t, is_ahead=bint)
-cpdef bytes _merge_leg_progress(bytes winner, bytes loser)
+cpdef bytes _merge_ack_and_bye_state_of_legs(bytes winner, bytes loser)
 @cython.locals(field=int)
 cdef bint _has_higher_cseq(
     const unsigned char *winner, Py_ssize_t leg_offset, const unsigned char *loser,
@@ -76,12 +77,12 @@ cdef int _copy_higher_cseqs(
     bytearray draft, Py_ssize_t leg_offset, const unsigned char *loser, Py_ssize_t loser_leg_offset
 ) except -1
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, tag=bytes)
-cdef bytes _add_legs_with_bye(bytes winner, bytes loser)
+cdef bytes _add_missing_legs_ended_by_bye(bytes winner, bytes loser)
 @cython.locals(state=int, answered_ms="unsigned long long")
 cdef bint _has_later_leg_state(const unsigned char *winner, Py_ssize_t leg_offset,
                       const unsigned char *loser, Py_ssize_t loser_leg_offset) except -1
 @cython.locals(state=int)
-cdef int _copy_leg_progress(
+cdef int _copy_leg_state_and_end_details(
     bytearray draft, Py_ssize_t leg_offset, const unsigned char *loser, Py_ssize_t loser_leg_offset
 ) except -1
 @cython.locals(
@@ -95,12 +96,12 @@ cdef class DialogCodec(RecordCodec):
     cpdef bint is_valid_key(self, bytes key) except -1
     @cython.locals(flags="unsigned int")
     cpdef bint is_valid_body(self, bytes body) except -1
-    cpdef unsigned long long highest_version(self, bytes body) except? 0
+    cpdef unsigned long long highest_replication_version(self, bytes body) except? 0
     @cython.locals(checksum="unsigned long long", version="unsigned long long",
                    fingerprint="unsigned long long", has_ended=bint)
-    cpdef int compute_fingerprints(self, bytes body) except -1
+    cpdef int compute_hashes_for_sync_check(self, bytes body) except -1
     cpdef bytes merge(self, bytes local, bytes remote)
-    cpdef bytes remove_expired_parts(
+    cpdef bytes copy_without_expired_entries(
         self, bytes body, unsigned int local_node_id, unsigned long long now_s,
         unsigned long long grace_s, unsigned long long tombstone_cutoff,
     )

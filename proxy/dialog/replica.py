@@ -42,9 +42,12 @@ from zlib import crc32
 
 import cython
 
-from proxy.dialog.clock_steps import CLOCK_STEP_AT_ANSWER_FIELD, CLOCK_STEP_AT_END_FIELD
-from proxy.dialog.ended_call import read_time_without_clock_step
-from proxy.dialog.fields import copy_with_extension, read_extension
+from proxy.dialog.clock_steps import (
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+)
+from proxy.dialog.ended_call import read_time_minus_clock_adjustment
+from proxy.dialog.fields import copy_with_extension_field, read_extension_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
@@ -52,15 +55,15 @@ from proxy.dialog.layout import (
     DIALOG_ID_OFFSET,
     FLAG_CDR_WRITE_STARTED,
     FLAG_CDR_WRITTEN,
-    FLAG_END_INFERRED,
-    FLAG_ENDED_DURING_OUTAGE,
+    FLAG_END_INFERRED_FROM_TIMEOUT,
+    FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     FLAGS_OFFSET,
     INVITE_BRANCH_HASH_OFFSET,
     INVITE_CSEQ_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
-    LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET,
+    LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET,
     LEG_CALLEE_CSEQ_OFFSET,
-    LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET,
+    LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
     LEG_CONTACT_INDEX,
     LEG_COUNT_OFFSET,
@@ -69,30 +72,30 @@ from proxy.dialog.layout import (
     LEG_ENDED_MS_OFFSET,
     LEG_FLAG_2XX_MISSED,
     LEG_FLAG_BYE_SEEN,
-    LEG_FLAG_NOT_REGISTERED_PHONE,
+    LEG_FLAG_CALLEE_IS_EXTERNAL,
     LEG_FLAG_STORE_SDP,
     LEG_FLAGS_OFFSET,
     LEG_HEADER_BYTES,
-    LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET,
-    LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET,
+    LEG_NAT_ADDRESS_INDEX,
     LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
     LEG_OWN_CSEQ_TO_CALLER_OFFSET,
-    LEG_REAL_ADDRESS_INDEX,
+    LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET,
+    LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
     LEG_ROUTES_INDEX,
     LEG_SDP_INDEX,
     LEG_SOCKET_INDEX,
     LEG_STATE_OFFSET,
     LEG_TAG_INDEX,
-    NEXT_CHECK_TIME_OFFSET,
+    NEXT_TIMER_CHECK_AT_S_OFFSET,
     NO_DEADLINE,
     OWNER_NODE_OFFSET,
     PROFILE_COUNT_OFFSET,
     RECORD_HEADER_BYTES,
     RECORD_LENGTH_OFFSET,
+    REPLICATION_VERSION_OFFSET,
     STATE_OFFSET,
     STRING_FIELD_COUNT,
     STRING_LENGTHS_OFFSET,
-    VERSION_OFFSET,
 )
 from proxy.dialog.outcome import compare_outcome_certainty
 from proxy.dialog.record import (
@@ -127,27 +130,27 @@ STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
 STATE_CONFIRMED = int(DialogState.CONFIRMED)
 STATE_DELETED = int(DialogState.DELETED)
 # how long a call that ends through a merge is kept, for late messages
-DELETE_DELAY_AFTER_MERGE_S = 5
-NO_CHECK_DEADLINE = NO_DEADLINE
-RETRANSMISSION_WINDOW_MS = 32_000  # 64*T1
+ENDED_DIALOG_RETENTION_S = 5
+DIALOG_TIMER_NEVER_DUE = NO_DEADLINE
+INVITE_RETRANSMISSION_PERIOD_MS = 32_000  # 64*T1
 # for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
 CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
     (
         LEG_CALLER_CSEQ_OFFSET,
         LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
-        LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET,
-        LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET,
+        LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
+        LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET,
     ),
     (
         LEG_CALLEE_CSEQ_OFFSET,
         LEG_OWN_CSEQ_TO_CALLER_OFFSET,
-        LEG_CALLEE_CSEQ_AT_LAST_SHIFT_OFFSET,
-        LEG_OLD_CSEQ_SHIFT_TO_CALLER_OFFSET,
+        LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET,
+        LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
     ),
 )
 # extension fields that are written together with the 2xx
 FIELDS_WRITTEN_WITH_2XX = (b"gateways", b"number", b"answered_by", b"branches")
-TOMBSTONE_FLAGS = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
+CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 
 
 def make_dialog_tombstone(payload: bytes) -> bytearray:
@@ -159,8 +162,8 @@ def make_dialog_tombstone(payload: bytes) -> bytearray:
     p[LEG_COUNT_OFFSET] = 0
     p[PROFILE_COUNT_OFFSET] = 0
     put_u32(p, RECORD_LENGTH_OFFSET, RECORD_HEADER_BYTES)
-    put_u32(p, NEXT_CHECK_TIME_OFFSET, NO_CHECK_DEADLINE)
-    put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | TOMBSTONE_FLAGS)
+    put_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET, DIALOG_TIMER_NEVER_DUE)
+    put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | CDR_FLAGS_OF_DELETED_DIALOG)
     for field in range(STRING_FIELD_COUNT):
         put_u16(p, STRING_LENGTHS_OFFSET + 2 * field, 0)
     return draft
@@ -190,15 +193,15 @@ def is_peer_record_newer(remote: bytes, local: bytes) -> bool:
     outcome_order = compare_outcome_certainty(remote, local)
     if outcome_order:
         return outcome_order > 0
-    remote_value = cdr_write_progress(remote)
-    local_value = cdr_write_progress(local)
+    remote_value = rank_by_cdr_write_state(remote)
+    local_value = rank_by_cdr_write_state(local)
     if remote_value != local_value:
         return remote_value > local_value
     is_other_owner = get_u16(remote, OWNER_NODE_OFFSET) != get_u16(local, OWNER_NODE_OFFSET)
     if is_other_owner and _is_bridged(remote) != _is_bridged(local):
         return _is_bridged(remote)
-    remote_value = get_u64(remote, VERSION_OFFSET)
-    local_value = get_u64(local, VERSION_OFFSET)
+    remote_value = get_u64(remote, REPLICATION_VERSION_OFFSET)
+    local_value = get_u64(local, REPLICATION_VERSION_OFFSET)
     if remote_value != local_value:
         return remote_value > local_value
     remote_value = get_u16(remote, OWNER_NODE_OFFSET)
@@ -210,7 +213,7 @@ def is_peer_record_newer(remote: bytes, local: bytes) -> bool:
 
 def _is_bridged(payload: bytes) -> bool:
     """Return True if a transfer or parking has permanently replaced one party of a call."""
-    return len(read_extension(payload, b"joined")) > 0
+    return len(read_extension_field_value(payload, b"joined")) > 0
 
 
 def _is_same_call(remote: bytes, local: bytes) -> bool:
@@ -236,17 +239,18 @@ def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
         get_u16(p, DIALOG_ID_NODE_OFFSET) != get_u16(q, DIALOG_ID_NODE_OFFSET)
         and get_u32(p, INVITE_BRANCH_HASH_OFFSET) == get_u32(q, INVITE_BRANCH_HASH_OFFSET)
         and get_u32(p, INVITE_CSEQ_OFFSET) == get_u32(q, INVITE_CSEQ_OFFSET)
-        and get_u64(q, CREATED_MS_OFFSET) < get_u64(p, CREATED_MS_OFFSET) + RETRANSMISSION_WINDOW_MS
+        and get_u64(q, CREATED_MS_OFFSET)
+        < get_u64(p, CREATED_MS_OFFSET) + INVITE_RETRANSMISSION_PERIOD_MS
     )
 
 
-def cdr_write_progress(payload: bytes) -> int:
+def rank_by_cdr_write_state(payload: bytes) -> int:
     """Return 2 if a call's CDR is written, 1 if it is being written, and otherwise 0."""
     flags = get_u32(payload, FLAGS_OFFSET)
     return 2 if flags & FLAG_CDR_WRITTEN else 1 if flags & FLAG_CDR_WRITE_STARTED else 0
 
 
-def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
+def _merge_2xx_details_of_dialog(winner: bytes, loser: bytes) -> bytes:
     """Copy the details of a call's 2xx from the discarded copy `loser` into the kept `winner`.
 
     `winner` can lack these details although it has the higher version, because its node may have
@@ -273,17 +277,17 @@ def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
                 & ~p[offset + LEG_FLAGS_OFFSET]
                 & LEG_FLAG_2XX_MISSED
             ):
-                winner = _copy_answer_details(winner, leg, loser, offset)
+                winner = _copy_2xx_details_of_leg(winner, leg, loser, offset)
             if leg >= 0 and get_u64(winner, leg + LEG_ANSWERED_MS_OFFSET) not in (
                 0,
                 get_u64(p, offset + LEG_ANSWERED_MS_OFFSET),
             ):
-                winner = _with_earlier_answer(winner, leg, loser, offset)
+                winner = _with_earlier_answer_time(winner, leg, loser, offset)
         offset += LEG_HEADER_BYTES
     return winner
 
 
-def _with_earlier_answer(
+def _with_earlier_answer_time(
     winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int
 ) -> bytes:
     """Return the merged record `winner` with the earlier of two replicas' answer times for a leg.
@@ -291,11 +295,11 @@ def _with_earlier_answer(
     `leg_offset` and `loser_leg_offset` are the leg's offsets in `winner` and in the discarded
     replica `loser`.
     """
-    loser_answer_ms = read_time_without_clock_step(
-        loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
+    loser_answer_ms = read_time_minus_clock_adjustment(
+        loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
     )
-    if loser_answer_ms >= read_time_without_clock_step(
-        winner, leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
+    if loser_answer_ms >= read_time_minus_clock_adjustment(
+        winner, leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
     ):
         return winner
     is_abandoned = (
@@ -315,14 +319,14 @@ def _with_earlier_answer(
     if get_u64(winner, ANSWERED_MS_OFFSET) != get_u64(winner, leg_offset + LEG_ANSWERED_MS_OFFSET):
         return immutable_copy(draft)
     put_u64(draft, ANSWERED_MS_OFFSET, get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET))
-    return copy_with_extension(
+    return copy_with_extension_field(
         immutable_copy(draft),
-        CLOCK_STEP_AT_ANSWER_FIELD,
-        read_extension(loser, CLOCK_STEP_AT_ANSWER_FIELD),
+        CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+        read_extension_field_value(loser, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD),
     )
 
 
-def _copy_answer_details(
+def _copy_2xx_details_of_leg(
     winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int
 ) -> bytes:
     """Merge two nodes' copies of a dialog record: return `winner` with the callee's Contact, route
@@ -336,7 +340,7 @@ def _copy_answer_details(
         LEG_ROUTES_INDEX,
         LEG_SOCKET_INDEX,
         LEG_DESTINATION_INDEX,
-        LEG_REAL_ADDRESS_INDEX,
+        LEG_NAT_ADDRESS_INDEX,
         LEG_SDP_INDEX,
     ):
         if field == LEG_ROUTES_INDEX or not read_leg_string(winner, leg_offset, field):
@@ -344,16 +348,16 @@ def _copy_answer_details(
                 winner, leg_offset, field, read_leg_string(loser, loser_leg_offset, field)
             )
     for name in FIELDS_WRITTEN_WITH_2XX:
-        winner = copy_with_extension(winner, name, read_extension(loser, name))
+        winner = copy_with_extension_field(winner, name, read_extension_field_value(loser, name))
     draft = mutable_copy(winner)
     draft[leg_offset + LEG_FLAGS_OFFSET] &= ~LEG_FLAG_2XX_MISSED
     draft[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & (
-        LEG_FLAG_NOT_REGISTERED_PHONE | LEG_FLAG_STORE_SDP
+        LEG_FLAG_CALLEE_IS_EXTERNAL | LEG_FLAG_STORE_SDP
     )
     return immutable_copy(draft)
 
 
-def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
+def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
     """Add to a dialog record any ACK or BYE that only another node's copy of it has seen.
 
     `winner` is the copy that replication keeps, and `loser` the one that it discards. Messages of
@@ -367,9 +371,9 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
         or not _is_same_call(winner, loser)
     ):
         return winner
-    if get_u32(p, FLAGS_OFFSET) & FLAG_ENDED_DURING_OUTAGE:
+    if get_u32(p, FLAGS_OFFSET) & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED:
         return winner
-    winner = _add_legs_with_bye(winner, loser)
+    winner = _add_missing_legs_ended_by_bye(winner, loser)
     w = winner
     draft = None
     offset = RECORD_HEADER_BYTES
@@ -385,7 +389,7 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
                     draft = mutable_copy(winner)
                 _copy_higher_cseqs(draft, leg, p, offset)
                 if is_ahead:
-                    _copy_leg_progress(draft, leg, p, offset)
+                    _copy_leg_state_and_end_details(draft, leg, p, offset)
         offset += LEG_HEADER_BYTES
     if draft is None or immutable_copy(draft) == winner:
         return winner
@@ -396,12 +400,12 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
         put_u32(
             draft,
             FLAGS_OFFSET,
-            get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & FLAG_END_INFERRED,
+            get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT,
         )
-    return copy_with_extension(
+    return copy_with_extension_field(
         immutable_copy(draft),
-        CLOCK_STEP_AT_END_FIELD,
-        read_extension(loser, CLOCK_STEP_AT_END_FIELD),
+        CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+        read_extension_field_value(loser, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD),
     )
 
 
@@ -445,7 +449,7 @@ def _copy_higher_cseqs(
     return 0
 
 
-def _add_legs_with_bye(winner: bytes, loser: bytes) -> bytes:
+def _add_missing_legs_ended_by_bye(winner: bytes, loser: bytes) -> bytes:
     """Copy callee legs from another node's copy of a dialog record if they are missing here and
     have been ended by a BYE.
 
@@ -471,7 +475,7 @@ def _add_legs_with_bye(winner: bytes, loser: bytes) -> bytes:
                 read_leg_string(loser, offset, LEG_ROUTES_INDEX),
                 read_leg_string(loser, offset, LEG_SOCKET_INDEX),
                 read_leg_string(loser, offset, LEG_DESTINATION_INDEX),
-                read_leg_string(loser, offset, LEG_REAL_ADDRESS_INDEX),
+                read_leg_string(loser, offset, LEG_NAT_ADDRESS_INDEX),
             )
         offset += LEG_HEADER_BYTES
     return winner
@@ -512,7 +516,7 @@ def _has_later_leg_state(
     )
 
 
-def _copy_leg_progress(
+def _copy_leg_state_and_end_details(
     draft: bytearray, leg_offset: int, loser: bytes, loser_leg_offset: int
 ) -> int:
     """Copy a leg's state, BYE flag, end time and end reason into a merged dialog record. They come
@@ -565,7 +569,7 @@ def _derive_state_from_legs(draft: bytearray) -> int:
     ended_ms = get_u64(p, last_leg + LEG_ENDED_MS_OFFSET)
     reason = get_u16(p, last_leg + LEG_END_REASON_OFFSET)
     end_all_legs(draft, reason, ended_ms)
-    put_u32(draft, NEXT_CHECK_TIME_OFFSET, ended_ms // 1000 + DELETE_DELAY_AFTER_MERGE_S)
+    put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, ended_ms // 1000 + ENDED_DIALOG_RETENTION_S)
     return 0
 
 
@@ -578,7 +582,7 @@ class DialogCodec(RecordCodec):
 
     def is_valid_body(self, body: bytes) -> bool:
         """Return True if `body` is a valid dialog record or a header-only tombstone."""
-        if not is_valid_dialog_record(body) or get_u64(body, VERSION_OFFSET) == 0:
+        if not is_valid_dialog_record(body) or get_u64(body, REPLICATION_VERSION_OFFSET) == 0:
             return False
         if get_u16(body, OWNER_NODE_OFFSET) == 0 or get_u16(body, DIALOG_ID_NODE_OFFSET) == 0:
             return False
@@ -591,18 +595,18 @@ class DialogCodec(RecordCodec):
             )
         return flags & FLAG_CDR_WRITE_STARTED == 0 or body[STATE_OFFSET] == STATE_DELETED
 
-    def highest_version(self, body: bytes) -> int:
+    def highest_replication_version(self, body: bytes) -> int:
         """Return the replication version of the encoded dialog record `body`."""
-        return get_u64(body, VERSION_OFFSET)
+        return get_u64(body, REPLICATION_VERSION_OFFSET)
 
-    def compute_fingerprints(self, body: bytes) -> int:
+    def compute_hashes_for_sync_check(self, body: bytes) -> int:
         """Compute the fingerprint of a dialog record, which nodes use to compare their data.
 
         The result is stored in `RecordCodec.live_data_fingerprint`, or in
         `RecordCodec.tombstone_fingerprint` if the dialog has ended.
         """
         checksum = crc32(body)
-        version = get_u64(body, VERSION_OFFSET)
+        version = get_u64(body, REPLICATION_VERSION_OFFSET)
         fingerprint = mix64(mix64(version ^ checksum) ^ get_u16(body, OWNER_NODE_OFFSET) ^ checksum)
         has_ended = body[STATE_OFFSET] == STATE_DELETED
         self.live_data_fingerprint = 0 if has_ended else fingerprint
@@ -617,10 +621,12 @@ class DialogCodec(RecordCodec):
         has seen an ACK or BYE, that leg state is copied into the result.
         """
         if is_peer_record_newer(remote, local):
-            return _merge_leg_progress(_add_answer_details(remote, local), local)
-        return _merge_leg_progress(_add_answer_details(local, remote), remote)
+            return _merge_ack_and_bye_state_of_legs(
+                _merge_2xx_details_of_dialog(remote, local), local
+            )
+        return _merge_ack_and_bye_state_of_legs(_merge_2xx_details_of_dialog(local, remote), remote)
 
-    def remove_expired_parts(
+    def copy_without_expired_entries(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return the dialog record `body` unchanged, or None if it may be deleted.
@@ -630,6 +636,7 @@ class DialogCodec(RecordCodec):
         """
         return (
             None
-            if is_dialog_tombstone(body) and get_u64(body, VERSION_OFFSET) < tombstone_cutoff
+            if is_dialog_tombstone(body)
+            and get_u64(body, REPLICATION_VERSION_OFFSET) < tombstone_cutoff
             else body
         )

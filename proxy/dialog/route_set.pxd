@@ -5,16 +5,16 @@ from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 
 cdef int CONTACT, RECORD_ROUTE
-cdef Py_ssize_t ROUTE_SIGNATURE_PARAM_BYTES, MAX_DIALOG_CONTACT_BYTES, MAX_DIALOG_ROUTES_BYTES
+cdef Py_ssize_t ROUTE_SIGNATURE_PARAM_LENGTH, MAX_DIALOG_CONTACT_BYTES, MAX_DIALOG_ROUTES_BYTES
 cdef bytes DIALOG_ID_PARAMETER
 
 @cython.locals(index=int, data=bytes, start=int, end=int, uri=bytes)
 cpdef bytes remote_target(Message message)
 @cython.locals(index=int, data="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t)
 cpdef bint has_contact_uri(Message message, bytes uri) except -1
-cpdef bytes routes_to_caller(Message request)
+cpdef bytes extract_route_set_to_caller(Message request)
 @cython.locals(first_index=int, did_param=bytes, routes=list, value=bytes)
-cpdef bytes routes_to_callee(Message response, bytes did)
+cpdef bytes extract_route_set_to_callee(Message response, bytes did)
 @cython.locals(data=bytes, start=Py_ssize_t, offset=Py_ssize_t, end=Py_ssize_t)
 cdef bint _is_own_record_route(Message response, int first_header_index, bytes did) except -1
 @cython.locals(line=bytes)

@@ -13,7 +13,7 @@ if not cython.compiled:
     from proxy.sip.grammar import URI_CHARS, find_byte, slice_bytes, slice_equals, span_uri
 
 # length of the last parameter of our Record-Route URI
-ROUTE_SIGNATURE_PARAM_BYTES = len(";k=0123456789abcdef")
+ROUTE_SIGNATURE_PARAM_LENGTH = len(";k=0123456789abcdef")
 DIALOG_ID_PARAMETER = b";did="
 
 
@@ -51,14 +51,14 @@ def has_contact_uri(message: Message, uri: bytes) -> bool:
     )
 
 
-def routes_to_caller(request: Message) -> bytes:
+def extract_route_set_to_caller(request: Message) -> bytes:
     """Return the route set towards the caller: the INVITE's Record-Route values, in order."""
     if not request.has(RECORD_ROUTE):
         return b""
     return _join_route_values(request.values(RECORD_ROUTE))
 
 
-def routes_to_callee(response: Message, did: bytes) -> bytes:
+def extract_route_set_to_callee(response: Message, did: bytes) -> bytes:
     """Return the route set towards the callee: a response's Record-Route values above this server's
     own, in reverse order.
     """
@@ -86,7 +86,7 @@ def _is_own_record_route(response: Message, first_header_index: int, did: bytes)
     start = response.value_start[first_header_index]
     end = (
         find_byte(data, start, response.value_end[first_header_index], ord(">"))
-        - ROUTE_SIGNATURE_PARAM_BYTES
+        - ROUTE_SIGNATURE_PARAM_LENGTH
     )
     offset = start + 1  # flow tokens may lie between the dialog ID and the cookie
     return (

@@ -20,19 +20,19 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from proxy.dialog import layout as at
-from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.fields import copy_with_extension
+from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.fields import copy_with_extension_field
 from proxy.dialog.opensips_fields import (
-    OPENSIPS_DATA_VARIABLE,
     OPENSIPS_INTERNAL_VARIABLES,
-    SDP_VARIABLES,
+    OPENSIPS_SDP_VARIABLE_NAMES,
+    VARIABLE_NAME_FOR_OPENSIPS_DATA,
     encode_opensips_list,
     extract_opensips_data,
     integer_variable_names,
     parse_opensips_list,
     parse_opensips_typed_list,
-    required_contact_variables,
     restore_opensips_data,
+    topology_hiding_contact_variables,
 )
 from proxy.dialog.record_checks import NAME_VALUE_LENGTH_PREFIX_BYTES, is_valid_dialog_entry
 from proxy.dialog.states import DialogState
@@ -44,17 +44,17 @@ DialogRow = dict[str, Any]
 
 VARS_COLUMN_PREFIX: Final = b"_v#1#"  # prefix of `vars` in a row written by sipherd
 LEGACY_VARS_COLUMN_PREFIX: Final = b"_v#"  # the prefix used by version 0.1.0
-RECORD_VERSION_VARIABLE: Final = b"_v"
+DIALOG_VAR_FOR_RECORD_VERSION: Final = b"_v"
 HEX_DIGITS: Final = b"0123456789abcdefABCDEF"
-EMBEDDED_RECORD_VARIABLE: Final = b"_sipherd"
+DIALOG_VAR_FOR_ENCODED_RECORD: Final = b"_sipherd"
 # extra headers for a BYE; not accepted from the database, which others can write
-BYE_HEADERS_VARIABLE: Final = b"end_headers"
-RESERVED_VARIABLES: Final = OPENSIPS_INTERNAL_VARIABLES | {
-    RECORD_VERSION_VARIABLE,
-    EMBEDDED_RECORD_VARIABLE,
-    OPENSIPS_DATA_VARIABLE,
+DIALOG_VAR_FOR_BYE_HEADERS: Final = b"end_headers"
+RESERVED_DIALOG_VARS: Final = OPENSIPS_INTERNAL_VARIABLES | {
+    DIALOG_VAR_FOR_RECORD_VERSION,
+    DIALOG_VAR_FOR_ENCODED_RECORD,
+    VARIABLE_NAME_FOR_OPENSIPS_DATA,
 }
-VARIABLES_IGNORED_ON_LOAD: Final = RESERVED_VARIABLES | {BYE_HEADERS_VARIABLE}
+DIALOG_VARS_IGNORED_ON_LOAD: Final = RESERVED_DIALOG_VARS | {DIALOG_VAR_FOR_BYE_HEADERS}
 MAX_VARS_COLUMN_BYTES: Final = 65_535  # capacity of a BLOB column
 U32_MAX: Final = 0xFFFF_FFFF
 STATES_STORED_IN_DATABASE: Final = (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
@@ -64,7 +64,7 @@ FLAG_BY_OPENSIPS_BIT: Final = {  # OpenSIPS' bit in the `flags` column -> our fl
     1 << 6: at.FLAG_OPTIONS_PING_CALLEE,
     1 << 11: at.FLAG_REINVITE_PING_CALLER,
     1 << 12: at.FLAG_REINVITE_PING_CALLEE,
-    1 << 15: at.FLAG_END_ON_CANCEL_RACE,
+    1 << 15: at.FLAG_END_IF_CANCEL_CROSSES_2XX,
     1 << 16: at.FLAG_CANCELLED,
     1 << 17: at.FLAG_CANCEL_CROSSED_2XX,
 }
@@ -116,8 +116,8 @@ def dialog_row(record: DialogRecord) -> DialogRow:
         # for each party, the last CSeq sent to it
         "caller_cseq": str(leg.cseq),
         "callee_cseq": str(leg.caller_cseq),
-        "caller_ping_cseq": leg.own_cseq_to_caller,
-        "callee_ping_cseq": leg.own_cseq_to_callee,
+        "caller_ping_cseq": leg.proxy_cseq_to_caller,
+        "callee_ping_cseq": leg.proxy_cseq_to_callee,
         "caller_route_set": _truncate_to_column("caller_route_set", record.caller.route_set)
         or None,
         "callee_route_set": _truncate_to_column("callee_route_set", leg.route_set) or None,
@@ -138,8 +138,10 @@ def dialog_row(record: DialogRecord) -> DialogRow:
         "rt_on_timeout": None,
         "rt_on_hangup": None,
     }
-    if OPENSIPS_DATA_VARIABLE in record.variables:
-        restore_opensips_data(row, record.variables[OPENSIPS_DATA_VARIABLE], record.profiles)
+    if VARIABLE_NAME_FOR_OPENSIPS_DATA in record.variables:
+        restore_opensips_data(
+            row, record.variables[VARIABLE_NAME_FOR_OPENSIPS_DATA], record.profiles
+        )
     return row
 
 
@@ -175,7 +177,7 @@ def read_version_before_external_edit(row: Mapping[str, Any]) -> int:
     is searched. The result is 0 if the version was removed.
     """
     digits = dict(parse_opensips_list(_bytes_from_column(row["vars"]))).get(
-        RECORD_VERSION_VARIABLE, b""
+        DIALOG_VAR_FOR_RECORD_VERSION, b""
     )
     return 0 if len(digits) != 16 or digits.strip(HEX_DIGITS) else int(digits, 16)
 
@@ -192,12 +194,12 @@ def dialog_record_from_row(
     """
     row_variables = list(parse_opensips_typed_list(_bytes_from_column(row["vars"])))
     texts = {name: value for name, _, value in row_variables}
-    record = _decode_embedded_record(texts.get(EMBEDDED_RECORD_VARIABLE, b""))
+    record = _decode_embedded_record(texts.get(DIALOG_VAR_FOR_ENCODED_RECORD, b""))
     is_own_row = record is not None
     if record is None:
         record = _record_from_opensips_row(row, texts) if local_record is None else local_record
     expected_row: Mapping[str, Any] = dialog_row(record) if is_own_row or local_record else {}
-    old_payload = encode(record) if is_own_row else b""
+    old_payload = encode_dialog_record(record) if is_own_row else b""
     is_emptied = record is local_record and not row_variables
     leg = _main_callee_leg(record)
     for column, read_column in _COLUMN_READERS.items():
@@ -211,16 +213,16 @@ def dialog_record_from_row(
             read_column(record, leg, value)
     if not is_emptied:
         variables = {
-            name: value for name, value in texts.items() if name not in VARIABLES_IGNORED_ON_LOAD
+            name: value for name, value in texts.items() if name not in DIALOG_VARS_IGNORED_ON_LOAD
         }
         if opensips_data := extract_opensips_data(
             row, KNOWN_OPENSIPS_FLAGS, row_variables, _bytes_from_column(row["profiles"])
         ):
-            variables[OPENSIPS_DATA_VARIABLE] = opensips_data
-        variables = _variables_within_limits(variables.items())
+            variables[VARIABLE_NAME_FOR_OPENSIPS_DATA] = opensips_data
+        variables = _dialog_vars_within_size_limit(variables.items())
         if variables != record.variables:
             record.variables = variables
-    if _encode_validated(record) != old_payload:
+    if _encode_and_validate_record(record) != old_payload:
         record.version = 0
     return record
 
@@ -232,7 +234,7 @@ def _decode_embedded_record(text: bytes) -> DialogRecord | None:
     try:
         blob = b64decode(text, validate=True)
         size = int.from_bytes(blob[:2], "big")
-        return decode(blob[2 : 2 + size], blob[2 + size :]) if blob else None
+        return decode_dialog_record(blob[2 : 2 + size], blob[2 + size :]) if blob else None
     except (binascii.Error, ValueError, CorruptRecord):
         return None
 
@@ -248,7 +250,7 @@ def _record_from_opensips_row(
     started_ms = _int_from_column(row["start_time"]) * 1_000
     record = DialogRecord(
         key=call_id + b"\0" + tag,
-        dialog_id_number=at.DIALOG_ID_OPENSIPS_FORMAT_BIT
+        dialog_id_serial_number=at.DIALOG_ID_OPENSIPS_FORMAT_BIT
         | _int_from_column(row["dlg_id"], at.DIALOG_ID_OPENSIPS_FORMAT_BIT - 1),
         created_ms=started_ms,
         answered_ms=started_ms,
@@ -264,7 +266,7 @@ def _record_from_opensips_row(
         answered_at_ms=started_ms,
     )
     if _int_from_column(row["flags"]) & OPENSIPS_REINVITE_PING:
-        for party, name in zip((record.caller, leg), SDP_VARIABLES, strict=True):
+        for party, name in zip((record.caller, leg), OPENSIPS_SDP_VARIABLE_NAMES, strict=True):
             party.sdp = (
                 variables.get(name, b"")
                 if len(variables.get(name, b"")) <= bounds.MAX_DIALOG_SDP_BYTES
@@ -293,11 +295,11 @@ def _read_callee_cseq(record: DialogRecord, leg: Leg, value: Any) -> None:
 
 
 def _read_caller_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.own_cseq_to_caller = _int_from_column(value, bounds.MAX_CSEQ)
+    leg.proxy_cseq_to_caller = _int_from_column(value, bounds.MAX_CSEQ)
 
 
 def _read_callee_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.own_cseq_to_callee = _int_from_column(value, bounds.MAX_CSEQ)
+    leg.proxy_cseq_to_callee = _int_from_column(value, bounds.MAX_CSEQ)
 
 
 def _read_caller_routes(record: DialogRecord, _leg: Leg, value: Any) -> None:
@@ -324,8 +326,8 @@ def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
     record.profiles = [
         (name, item)
         for name, item in dict.fromkeys(pairs)
-        if len(name) <= bounds.MAX_PROFILE_NAME_BYTES
-        and len(item) <= bounds.MAX_PROFILE_VALUE_BYTES
+        if len(name) <= bounds.MAX_DIALOG_PROFILE_NAME_BYTES
+        and len(item) <= bounds.MAX_DIALOG_PROFILE_VALUE_BYTES
     ][: bounds.MAX_PROFILES_PER_DIALOG]
 
 
@@ -362,35 +364,45 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
     still too large.
     """
     prefix = b"%b%016x|" % (VARS_COLUMN_PREFIX, record.version)
-    opensips_data = record.variables.get(OPENSIPS_DATA_VARIABLE, b"")
+    opensips_data = record.variables.get(VARIABLE_NAME_FOR_OPENSIPS_DATA, b"")
     pairs = [
-        (name, value) for name, value in record.variables.items() if name not in RESERVED_VARIABLES
+        (name, value)
+        for name, value in record.variables.items()
+        if name not in RESERVED_DIALOG_VARS
     ]
     if record.flags & REINVITE_PING_FLAGS:
-        sdps = zip(SDP_VARIABLES, (record.caller.sdp, _main_callee_leg(record).sdp), strict=True)
+        sdps = zip(
+            OPENSIPS_SDP_VARIABLE_NAMES,
+            (record.caller.sdp, _main_callee_leg(record).sdp),
+            strict=True,
+        )
         pairs += [(name, sdp) for name, sdp in sdps if sdp]
     variables = encode_opensips_list(
-        required_contact_variables(opensips_data) + pairs,
+        topology_hiding_contact_variables(opensips_data) + pairs,
         integer_variable_names(opensips_data) if opensips_data else (),
     )
     # Only a peer can continue a call in setup, and its branch state holds the whole INVITE.
-    payload = copy_with_extension(encode(record), b"branches", b"")
+    payload = copy_with_extension_field(encode_dialog_record(record), b"branches", b"")
     free_bytes = (
-        MAX_VARS_COLUMN_BYTES - len(prefix) - len(variables) - len(EMBEDDED_RECORD_VARIABLE) - 16
+        MAX_VARS_COLUMN_BYTES
+        - len(prefix)
+        - len(variables)
+        - len(DIALOG_VAR_FOR_ENCODED_RECORD)
+        - 16
     ) // 4 * 3 - len(record.key)
     if len(payload) > free_bytes:
-        payload = encode(_copy_without_sdp_and_early_legs(record, payload))
+        payload = encode_dialog_record(_copy_without_sdp_and_early_legs(record, payload))
     if len(payload) > free_bytes:
         raise CorruptRecord(f"a dialog of {len(payload)} bytes is too large for a row")
     blob = len(record.key).to_bytes(2, "big") + record.key + payload
-    return b"%b%b#1#%b|%b" % (prefix, EMBEDDED_RECORD_VARIABLE, b64encode(blob), variables)
+    return b"%b%b#1#%b|%b" % (prefix, DIALOG_VAR_FOR_ENCODED_RECORD, b64encode(blob), variables)
 
 
 def _copy_without_sdp_and_early_legs(record: DialogRecord, payload: bytes) -> DialogRecord:
     """Return a smaller copy of a dialog record, without its SDP and its unconfirmed callee legs, so
     that it fits into a database row.
     """
-    dialog_record = decode(record.key, payload)
+    dialog_record = decode_dialog_record(record.key, payload)
     dialog_record.callees = [
         leg for leg in dialog_record.callees if leg.is_confirmed
     ] or dialog_record.callees[:1]
@@ -402,10 +414,10 @@ def _copy_without_sdp_and_early_legs(record: DialogRecord, payload: bytes) -> Di
 # -- validation of untrusted database values ------------------------------------------------------
 
 
-def _encode_validated(record: DialogRecord) -> bytes:
+def _encode_and_validate_record(record: DialogRecord) -> bytes:
     """Encode a dialog record that was read from the database; raise `CorruptRecord` if invalid."""
     try:
-        payload = encode(record)
+        payload = encode_dialog_record(record)
         is_valid = record.key.count(b"\0") == 1 and is_valid_dialog_entry(record.key, payload)
     except (ValueError, OverflowError):  # a number too large for its field
         is_valid = False
@@ -414,7 +426,7 @@ def _encode_validated(record: DialogRecord) -> bytes:
     return payload
 
 
-def _variables_within_limits(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
+def _dialog_vars_within_size_limit(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
     """Return the dialog variables in `pairs` as a dict, without those that would exceed a dialog
     record's size limit.
     """
@@ -424,7 +436,7 @@ def _variables_within_limits(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes
         new_size = size + len(name) + len(value)
         fits = (
             new_size + NAME_VALUE_LENGTH_PREFIX_BYTES * (len(accepted) + 1)
-            <= bounds.MAX_DIALOG_VARS_ENCODED_BYTES
+            <= bounds.MAX_ENCODED_DIALOG_VARIABLES_BYTES
         )
         if fits and new_size <= bounds.MAX_DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
             accepted[name], size = value, new_size

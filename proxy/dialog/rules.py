@@ -17,28 +17,28 @@ class DialogTrackingSettings:
     def __init__(
         self,
         *,
-        node: int = 1,
+        node_id: int = 1,
         tracks_all_calls: bool = True,
         refuse_when_full: bool = False,
-        default_timeout: int = 43_200,
+        default_max_call_duration_s: int = 43_200,
         timer_settings: DialogTimerSettings | None = None,
         rejects_requests_after_end: bool = True,
         setup_timeout_s: int = 301,
-        tag: bytes = b"",
+        default_sharing_tag: bytes = b"",
         replicated: bool = False,
-        anycast: bool = False,
+        is_anycast_cluster: bool = False,
     ) -> None:
-        self.node = node
+        self.node_id = node_id
         self.tracks_all_calls = tracks_all_calls
         self.refuse_when_full = refuse_when_full
-        self.default_timeout = default_timeout
+        self.default_max_call_duration_s = default_max_call_duration_s
         self.timer_settings = timer_settings or DialogTimerSettings()
         self.rejects_requests_after_end = rejects_requests_after_end
-        self.delete_delay = self.timer_settings.delete_delay
+        self.ended_dialog_retention_s = self.timer_settings.ended_dialog_retention_s
         self.setup_timeout_s = setup_timeout_s
-        self.tag = tag
+        self.default_sharing_tag = default_sharing_tag
         self.replicated = replicated  # other nodes must learn that a dialog has ended
-        self.anycast = anycast  # any node may change a dialog at any time
+        self.is_anycast_cluster = is_anycast_cluster  # any node may change a dialog at any time
 
 
 def parse_dialog_flag_letters(letters: str) -> int:

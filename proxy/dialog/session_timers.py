@@ -27,7 +27,7 @@ class SessionTimer(NamedTuple):
     refresh_method: bytes = b""
 
     @property
-    def deadline(self) -> int:
+    def refresh_or_bye_due_at(self) -> int:
         """The time at which this server must refresh the session or end the call."""
         if self.refresh_method:
             return self.refreshed_at + self.interval_s // 2
@@ -76,11 +76,11 @@ def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
 
 def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
     """Return the session timers of the parties that are still in the call."""
-    timers = decode_session_timers(record.session_timers) if record.session_timers else {}
+    timers = decode_session_timers(record.session_timer_state) if record.session_timer_state else {}
     return {party: timer for party, timer in timers.items() if is_party_present(record, party)}
 
 
-def record_session_refresh(
+def restart_session_timer(
     record: DialogRecord, to_caller: bool, now: int, retry_after_s: int = 0
 ) -> bool:
     """Restart a leg's session timer in the dialog record when this server sends a refresh.
@@ -90,11 +90,11 @@ def record_session_refresh(
 
     To retry after glare, pass `retry_after_s`. The next refresh is then due in that many seconds.
     """
-    timers = decode_session_timers(record.session_timers)
+    timers = decode_session_timers(record.session_timer_state)
     timer = timers.get(to_caller)
     if timer is None:
         return False
     refreshed_at = now + retry_after_s - timer.interval_s // 2 if retry_after_s else now
     timers[to_caller] = timer._replace(refreshed_at=refreshed_at)
-    record.session_timers = encode_session_timers(timers)
+    record.session_timer_state = encode_session_timers(timers)
     return True

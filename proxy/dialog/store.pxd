@@ -2,7 +2,9 @@ cimport cython
 
 from proxy.versions.hlc cimport HybridClock
 from proxy.dialog.profiles cimport DialogProfiles
-from proxy.dialog.record cimport is_record_well_formed, read_dialog_string, dialog_gauge_increment
+from proxy.dialog.record cimport (
+    is_record_well_formed, read_dialog_string, packed_dialog_count_increment,
+)
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.shm.shared_cluster_state cimport SharedClusterState
 from proxy.shm.dialog_table cimport DialogTable
@@ -11,15 +13,15 @@ from proxy.shm.packed cimport (
     zeroed_buffer, immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 
-cdef int NEXT_CHECK_TIME_OFFSET, FLAGS_OFFSET, DIALOG_ID_NODE_OFFSET, OWNER_NODE_OFFSET
+cdef int NEXT_TIMER_CHECK_AT_S_OFFSET, FLAGS_OFFSET, DIALOG_ID_NODE_OFFSET, OWNER_NODE_OFFSET
 cdef int STATE_OFFSET
-cdef int TIMEOUT_AT_OFFSET, VERSION_OFFSET
+cdef int TIMEOUT_AT_S_OFFSET, REPLICATION_VERSION_OFFSET
 cdef int SHARING_TAG_INDEX
 cdef int CLEANUP_PENDING_FLAGS, FLAG_END_REQUESTED, FLAG_CDR_WRITE_STARTED
 cdef int STATE_AWAITING_ACK, STATE_CONFIRMED, STATE_DELETED
-cdef size_t STEADY_CLOCK_BASE_OFFSET
-cdef long long ABANDONED_AFTER_S, ANYCAST_TAKEOVER_DELAY_S, MIN_CLOCK_STEP_MS
-cdef int CORRUPT_RECORDS, DIALOG_UPDATES_LOST, LOCK_TIMEOUTS
+cdef size_t HEADER_OFFSET_OF_STEADY_CLOCK_BASE
+cdef long long OVERDUE_DIALOG_ABANDONED_AFTER_S, ANYCAST_TAKEOVER_DELAY_S, MIN_CLOCK_STEP_MS
+cdef int CORRUPT_SHM_RECORDS, DIALOG_UPDATES_LOST, LOCK_TIMEOUTS
 cdef unsigned long long DIALOG_ID_BLOCK_SIZE, WRITE_FAILED_SENTINEL
 
 
@@ -32,7 +34,7 @@ cdef class DialogStore:
     cdef readonly Counters counters
     cdef readonly SharedClusterState cluster
     cdef public object on_dialog_state_change, on_unmatched_ack_or_bye
-    cdef double monotonic
+    cdef double monotonic_time_s
     cdef readonly long long wall, wall_ms
     cdef unsigned long long next_dialog_id, reserved_dialog_ids_end
     cdef readonly object commit_retry_queue, changes_awaiting_replication
@@ -49,7 +51,7 @@ cdef class DialogStore:
     cpdef bint is_responsible_for(self, bytes payload) except *
     cpdef unsigned long long sharing_tag_epoch(self, bytes payload) except? 0
     @cython.locals(p="unsigned char *")
-    cpdef bytes record_with_new_version(self, bytearray draft, unsigned long long previous_version)
+    cpdef bytes encode_with_new_version(self, bytearray draft, unsigned long long previous_version)
     @cython.locals(p="const unsigned char *")
     cpdef unsigned long long commit_record(self, bytes key, unsigned long long commit_stamp,
                                    bytes payload) except? 2

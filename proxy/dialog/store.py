@@ -8,7 +8,7 @@ from typing import Any
 
 import cython
 
-from proxy.dialog.clock_steps import MIN_CLOCK_STEP_MS, STEADY_CLOCK_BASE_OFFSET
+from proxy.dialog.clock_steps import HEADER_OFFSET_OF_STEADY_CLOCK_BASE, MIN_CLOCK_STEP_MS
 from proxy.dialog.deadlines import ANYCAST_TAKEOVER_DELAY_S, DIALOG_ABANDONED_AFTER_S
 from proxy.dialog.layout import (
     CLEANUP_PENDING_FLAGS,
@@ -16,23 +16,27 @@ from proxy.dialog.layout import (
     FLAG_CDR_WRITE_STARTED,
     FLAG_END_REQUESTED,
     FLAGS_OFFSET,
-    NEXT_CHECK_TIME_OFFSET,
+    NEXT_TIMER_CHECK_AT_S_OFFSET,
     OWNER_NODE_OFFSET,
+    REPLICATION_VERSION_OFFSET,
     SHARING_TAG_INDEX,
     STATE_OFFSET,
-    TIMEOUT_AT_OFFSET,
-    VERSION_OFFSET,
+    TIMEOUT_AT_S_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_gauge_increment, is_record_well_formed, read_dialog_string
+from proxy.dialog.record import (
+    is_record_well_formed,
+    packed_dialog_count_increment,
+    read_dialog_string,
+)
 from proxy.dialog.replica import make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError
 from proxy.limits.counters import (
-    CORRUPT_RECORDS,
+    CORRUPT_SHM_RECORDS,
     DIALOG_UPDATES_LOST,
     LOCK_TIMEOUTS,
 )
@@ -61,7 +65,7 @@ MAX_QUEUED_COMMIT_RETRIES = 10_000
 STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
 STATE_CONFIRMED = int(DialogState.CONFIRMED)
 STATE_DELETED = int(DialogState.DELETED)
-ABANDONED_AFTER_S = DIALOG_ABANDONED_AFTER_S
+OVERDUE_DIALOG_ABANDONED_AFTER_S = DIALOG_ABANDONED_AFTER_S
 
 
 class DialogStore:
@@ -90,7 +94,7 @@ class DialogStore:
         self.on_dialog_state_change: Callable[[bytes, int, bytes], None] | None = None
         # Called for an ACK or BYE that matches no answered leg; see `on_unmatched_ack_or_bye`.
         self.on_unmatched_ack_or_bye: Any = None
-        self.monotonic = 0.0
+        self.monotonic_time_s = 0.0
         self.wall = 0
         self.wall_ms = 0
         self.next_dialog_id = 0
@@ -109,17 +113,17 @@ class DialogStore:
         """
         self.wall_ms = wall_ms
         self.wall = wall_ms // 1000
-        self.monotonic = monotonic
+        self.monotonic_time_s = monotonic
 
     def clock_step_ms(self) -> int:
         """Return the total adjustment of the system clock in ms, which call durations must exclude.
 
         It is the wall clock minus a clock that never jumps (`SteadyClock` in clock_steps.py).
         """
-        base = self.table.arena.u64(STEADY_CLOCK_BASE_OFFSET)
-        if base == 0 or self.monotonic == 0.0:
+        base = self.table.arena.u64(HEADER_OFFSET_OF_STEADY_CLOCK_BASE)
+        if base == 0 or self.monotonic_time_s == 0.0:
             return 0
-        monotonic_ms = int(self.monotonic * 1000)
+        monotonic_ms = int(self.monotonic_time_s * 1000)
         step = self.wall_ms - monotonic_ms - base
         return 0 if -MIN_CLOCK_STEP_MS < step < MIN_CLOCK_STEP_MS else step
 
@@ -132,7 +136,7 @@ class DialogStore:
         p = dialog_id
         put_u64(p, 0, self.next_dialog_id)
         put_u32(p, 8, self.table.dialog_id_epoch())
-        put_u16(p, 12, self.rules.node)
+        put_u16(p, 12, self.rules.node_id)
         self.next_dialog_id += 1
         return immutable_copy(dialog_id)
 
@@ -142,9 +146,9 @@ class DialogStore:
         """
         payload = self.table.read(key)
         if payload is not None and not is_record_well_formed(payload):
-            self.counters.add(CORRUPT_RECORDS, 1)
+            self.counters.add(CORRUPT_SHM_RECORDS, 1)
             return None, 0
-        return payload, self.table.last_read_commit_stamp
+        return payload, self.table.stamp_of_last_read_record
 
     def is_responsible_for(self, payload: bytes) -> bool:
         """Return True if this node is responsible for a dialog's pings, timeout, CDR and removal.
@@ -164,14 +168,14 @@ class DialogStore:
         p = payload
         owner = get_u16(p, OWNER_NODE_OFFSET)
         prefers_creator = (
-            self.rules.anycast and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
+            self.rules.is_anycast_cluster and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
         )
         if (
             prefers_creator
-            and get_u32(p, NEXT_CHECK_TIME_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S
+            and get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S
         ):
             owner = get_u16(p, DIALOG_ID_NODE_OFFSET)
-        if self.cluster.is_responsible_for(tag, owner):
+        if self.cluster.is_responsible_for_record(tag, owner):
             return True
         return is_dialog_long_overdue(payload, self.wall) and not self.cluster.has_sharing_tag(tag)
 
@@ -184,7 +188,9 @@ class DialogStore:
         return (
             0
             if self.cluster is None
-            else self.cluster.sharing_tag_epoch(read_dialog_string(payload, SHARING_TAG_INDEX))
+            else self.cluster.sharing_tag_state_version(
+                read_dialog_string(payload, SHARING_TAG_INDEX)
+            )
         )
 
     def peer_replication_state(self) -> int:
@@ -198,15 +204,19 @@ class DialogStore:
         is_waiting = self.peer_replication_state() != PEERS_IN_SYNC
         return is_waiting and DialogReplicationTimestamps(self.table).is_split_brain(self.wall_ms)
 
-    def record_with_new_version(self, draft: bytearray, previous_version: int) -> bytes:
+    def encode_with_new_version(self, draft: bytearray, previous_version: int) -> bytes:
         """Return the modified dialog record `draft` as bytes, with a new version number.
 
         The version is higher than `previous_version`, so that replication prefers this record to
         older copies. This node is recorded as the last writer.
         """
         p = draft
-        put_u16(p, OWNER_NODE_OFFSET, self.rules.node)
-        put_u64(p, VERSION_OFFSET, self.version_clock.next_version(self.wall_ms, previous_version))
+        put_u16(p, OWNER_NODE_OFFSET, self.rules.node_id)
+        put_u64(
+            p,
+            REPLICATION_VERSION_OFFSET,
+            self.version_clock.next_version(self.wall_ms, previous_version),
+        )
         return immutable_copy(draft)
 
     def commit_record(self, key: bytes, commit_stamp: int, payload: bytes) -> int:
@@ -222,14 +232,14 @@ class DialogStore:
                 key,
                 commit_stamp,
                 payload,
-                get_u32(p, NEXT_CHECK_TIME_OFFSET),
-                dialog_gauge_increment(p[STATE_OFFSET]),
+                get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET),
+                packed_dialog_count_increment(p[STATE_OFFSET]),
             ):
                 return 0
         except ShmError as error:
             self.count_commit_error(error)
             return WRITE_FAILED_SENTINEL
-        return self.table.last_commit_stamp
+        return self.table.stamp_of_last_written_record
 
     def remove_ended_dialog(self, key: bytes, commit_stamp: int, payload: bytes) -> bool:
         """Remove an ended dialog's record from the table.
@@ -243,7 +253,7 @@ class DialogStore:
             self.commit_record(
                 key,
                 commit_stamp,
-                self.record_with_new_version(
+                self.encode_with_new_version(
                     make_dialog_tombstone(payload), dialog_record_version(payload)
                 ),
             )
@@ -321,7 +331,7 @@ def dialog_record_version(payload: bytes) -> int:
     """Return the replication version of an encoded dialog record, which increases with every
     change.
     """
-    return get_u64(payload, VERSION_OFFSET)
+    return get_u64(payload, REPLICATION_VERSION_OFFSET)
 
 
 def is_dialog_long_overdue(payload: bytes, now_s: int) -> bool:
@@ -330,8 +340,8 @@ def is_dialog_long_overdue(payload: bytes, now_s: int) -> bool:
     Its node is then assumed to have abandoned it. Overdue keepalive pings do not count.
     """
     p = payload
-    due_at = get_u32(p, NEXT_CHECK_TIME_OFFSET)
+    due_at = get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET)
     is_answered = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_AWAITING_ACK
     if is_answered and not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:
-        due_at = get_u32(p, TIMEOUT_AT_OFFSET)
-    return 0 < due_at <= now_s - ABANDONED_AFTER_S
+        due_at = get_u32(p, TIMEOUT_AT_S_OFFSET)
+    return 0 < due_at <= now_s - OVERDUE_DIALOG_ABANDONED_AFTER_S

@@ -8,17 +8,17 @@ from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.shm.packed cimport get_u32
 
-cdef int FLAGS_OFFSET, STATE_OFFSET, STATE_DELETED, STATE_EARLY, SWEEPS_AFTER_PEER_RESYNC
-cdef unsigned int FLAG_CDR_WRITE_STARTED, CLEANUP_PENDING_FLAGS, FLAG_UNMATCHED_MESSAGE_RECORD
+cdef int FLAGS_OFFSET, STATE_OFFSET, STATE_DELETED, STATE_EARLY, SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
+cdef unsigned int FLAG_CDR_WRITE_STARTED, CLEANUP_PENDING_FLAGS, FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL
 
 
 cdef class DialogSweep:
-    cdef readonly DialogTracker tracker
+    cdef readonly DialogTracker dialog_tracker
     cdef public object profile_member_cursor, tombstone_cursor, profile_entry_scan_cursor
     cdef object _peer_sync_times
     cdef long long _sweeps_since_peer_sync
     cdef bint _has_seen_split_brain
-    cdef set _unapplied_message_keys
+    cdef set _keys_of_messages_to_retry
 
     @cython.locals(dialog=Dialog, payload=bytes, state=int)
     cdef _process_due_dialog(self, bytes key)

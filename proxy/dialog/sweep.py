@@ -15,12 +15,12 @@ from proxy.dialog.layout import (
     FLAG_CDR_WRITE_STARTED,
     FLAG_END_REQUESTED,
     FLAG_HAS_BRIDGE_STATE,
-    FLAG_UNMATCHED_MESSAGE_RECORD,
+    FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
     FLAGS_OFFSET,
     STATE_OFFSET,
 )
 from proxy.dialog.observations import (
-    MAX_TABLE_FILL_FRACTION,
+    MAX_DIALOG_TABLE_FILL_FRACTION,
     apply_unmatched_message,
     is_unmatched_message_record,
     read_unmatched_message,
@@ -36,7 +36,7 @@ from proxy.errors import LockTimeout
 from proxy.limits.counters import (
     DIALOGS_DROPPED_UNREPLICATED,
     LOCK_TIMEOUTS,
-    STALE_PROFILE_MEMBERS_REMOVED,
+    STALE_DIALOG_PROFILE_ENTRIES_REMOVED,
 )
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
@@ -49,15 +49,15 @@ DUE_DIALOG_BATCH_SIZE = 64
 PROFILE_MEMBER_BATCH_SIZE = 200
 PROFILE_ENTRIES_PER_SWEEP = 5_000
 TOMBSTONE_BATCH_SIZE = 200
-NEARLY_FULL_CAPACITY_TO_FREE_RATIO = 4  # the table is nearly full when less than 1/4 of it is free
+NEARLY_FULL_FREE_SPACE_DIVISOR = 4  # the table is nearly full when less than 1/4 of it is free
 MIN_TOMBSTONE_AGE_S = 1  # minimum tombstone age, to give reachable nodes time to receive it
 VERSION_CLOCK_TICKS_PER_SECOND = 1000 << 16
 # newer members are skipped, because their dialog may not be stored yet
-NEW_PROFILE_MEMBER_GRACE_S = 5
+MIN_AGE_OF_STALE_PROFILE_MEMBER_S = 5
 STATUS_REQUEST_TIMEOUT = 408
 # After waiting for peers, two sweeps apply their ACKs and BYEs, which may be in any order. The
 # third sweep draws the conclusions.
-SWEEPS_AFTER_PEER_RESYNC = 3
+SWEEPS_TO_WAIT_AFTER_PEER_RESYNC = 3
 
 
 class DialogSweep:
@@ -68,19 +68,19 @@ class DialogSweep:
     removed.
     """
 
-    def __init__(self, tracker: DialogTracker) -> None:
-        self.tracker = tracker
+    def __init__(self, dialog_tracker: DialogTracker) -> None:
+        self.dialog_tracker = dialog_tracker
         self.profile_member_cursor = 0
         self.tombstone_cursor = 0
         self.profile_entry_scan_cursor = 0
-        self._peer_sync_times = DialogReplicationTimestamps(tracker.store.table)
+        self._peer_sync_times = DialogReplicationTimestamps(dialog_tracker.store.table)
         # sweeps started since this node last waited for a peer
-        self._sweeps_since_peer_sync = SWEEPS_AFTER_PEER_RESYNC
+        self._sweeps_since_peer_sync = SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
         self._has_seen_split_brain = False
         # unmatched messages that the last sweep could not apply
-        self._unapplied_message_keys: set[bytes] = set()
+        self._keys_of_messages_to_retry: set[bytes] = set()
 
-    def on_live_dialog_timer(self, dialog: Dialog) -> None:
+    def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
         """Handle an ongoing call whose timer has expired.
 
         Unless a subclass overrides this, the call is ended for exceeding its maximum lifetime.
@@ -91,16 +91,16 @@ class DialogSweep:
         """Handle an ended call whose record has been kept long enough; by default, remove the
         record.
         """
-        self.tracker.store.remove_ended_dialog(
+        self.dialog_tracker.store.remove_ended_dialog(
             dialog.key, dialog.commit_stamp, dialog.encoded_record
         )
 
-    def on_call_cleanup_due(self, dialog: Dialog) -> None:
+    def send_byes_and_release_media(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs and release its media relay. This is a hook for
         subclasses and does nothing by default.
         """
 
-    def on_batch_done(self) -> None:
+    def on_dialog_batch_processed(self) -> None:
         """Hook for subclasses that runs after each batch of dialogs with expired timers has been
         handled.
         """
@@ -110,11 +110,11 @@ class DialogSweep:
 
     def process_due_dialogs(self) -> int:
         """Handle every dialog whose next-check time has passed, and return how many there were."""
-        store = self.tracker.store
+        store = self.dialog_tracker.store
         checked_count = 0
         is_in_sync = store.peer_replication_state() == PEERS_IN_SYNC
         self._sweeps_since_peer_sync = self._sweeps_since_peer_sync + 1 if is_in_sync else 0
-        if not is_in_sync or self._sweeps_since_peer_sync >= SWEEPS_AFTER_PEER_RESYNC:
+        if not is_in_sync or self._sweeps_since_peer_sync >= SWEEPS_TO_WAIT_AFTER_PEER_RESYNC:
             self._has_seen_split_brain = store.is_split_brain()
         cursor = -1
         while cursor:
@@ -124,59 +124,60 @@ class DialogSweep:
             for key in keys:
                 self._process_due_dialog(key)
             checked_count += len(keys)
-            self.on_batch_done()
+            self.on_dialog_batch_processed()
         self.on_sweep_done()
         return checked_count
 
     def _process_due_dialog(self, key: bytes) -> None:
         """Handle the dialog with this key, whose next-check time has passed.
 
-        An unanswered call is ended with a setup timeout. Other calls go to `on_live_dialog_timer`
-        or `on_ended_dialog_timer`. A dialog for which another node is responsible is skipped.
+        An unanswered call is ended with a setup timeout. Other calls go to
+        `on_ongoing_dialog_timer` or `on_ended_dialog_timer`. A dialog for which another node is
+        responsible is skipped.
         """
-        dialog = self.tracker.get_dialog(key)
+        dialog = self.dialog_tracker.get_dialog(key)
         if dialog is None:
-            self.tracker.delete_record_if_corrupt(key)
+            self.dialog_tracker.delete_record_if_corrupt(key)
             return
         payload = dialog.encoded_record
         state = payload[STATE_OFFSET]
-        if get_u32(payload, FLAGS_OFFSET) & FLAG_UNMATCHED_MESSAGE_RECORD:
-            self._apply_unmatched_message(dialog)
-        elif not self.tracker.store.is_responsible_for(payload):
+        if get_u32(payload, FLAGS_OFFSET) & FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL:
+            self._apply_stored_message_to_dialog(dialog)
+        elif not self.dialog_tracker.store.is_responsible_for(payload):
             return  # the responsible node advances its deadline
-        elif state <= STATE_EARLY and not _must_pass_to_worker(dialog):
+        elif state <= STATE_EARLY and not _needs_worker_to_send_requests(dialog):
             if not self.is_waiting_for_peers:
                 dialog.end(
                     DialogEvent.INVITE_ABANDONED, EndReason.SETUP_TIMEOUT, STATUS_REQUEST_TIMEOUT
                 )
         elif state != STATE_DELETED:
-            self.on_live_dialog_timer(dialog)
+            self.on_ongoing_dialog_timer(dialog)
         elif not self._must_delay_cdr_for_peer(payload):
             self.on_ended_dialog_timer(dialog)
         elif get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS:
-            self.on_call_cleanup_due(dialog)
+            self.send_byes_and_release_media(dialog)
 
-    def _apply_unmatched_message(self, message_entry: Dialog) -> None:
+    def _apply_stored_message_to_dialog(self, message_entry: Dialog) -> None:
         """Apply a stored ACK, BYE or response to the dialog record of its call.
 
         A node stored the message because it did not have that record when the message arrived. If
         the message cannot be applied yet, later sweeps retry until it is applied or no node can
         need it.
         """
-        store, key = self.tracker.store, message_entry.key
+        store, key = self.dialog_tracker.store, message_entry.key
         unmatched = read_unmatched_message(key, message_entry.encoded_record)
         is_applied, ended_dialog = (
             (True, None) if unmatched is None else apply_unmatched_message(store, unmatched)
         )
         if ended_dialog is not None:
-            self.on_call_cleanup_due(ended_dialog)
+            self.send_byes_and_release_media(ended_dialog)
         if not is_applied and (
-            self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC
-            or key not in self._unapplied_message_keys
+            self._sweeps_since_peer_sync < SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
+            or key not in self._keys_of_messages_to_retry
         ):
-            self._unapplied_message_keys.add(key)
+            self._keys_of_messages_to_retry.add(key)
             return
-        self._unapplied_message_keys.discard(key)
+        self._keys_of_messages_to_retry.discard(key)
         store.commit_record(key, message_entry.commit_stamp, message_entry.encoded_record)
 
     @property
@@ -186,10 +187,10 @@ class DialogSweep:
 
         The wait ends early if the dialog table is nearly full.
         """
-        has_swept_enough = self._sweeps_since_peer_sync >= SWEEPS_AFTER_PEER_RESYNC
-        if has_swept_enough and self.tracker.store.peer_replication_state() == PEERS_IN_SYNC:
+        has_swept_enough = self._sweeps_since_peer_sync >= SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
+        if has_swept_enough and self.dialog_tracker.store.peer_replication_state() == PEERS_IN_SYNC:
             return False
-        return not self.is_table_nearly_full
+        return not self.is_dialog_table_nearly_full
 
     def _must_delay_cdr_for_peer(self, payload: bytes) -> bool:
         """Return True if an ended call's CDR must wait, because a peer may know more about the
@@ -203,20 +204,20 @@ class DialogSweep:
         - A split brain was seen, so the peer has been handling calls too.
         """
         is_uncertain = self._has_seen_split_brain or is_outcome_inferred(payload)
-        if not is_uncertain and self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC:
+        if not is_uncertain and self._sweeps_since_peer_sync < SWEEPS_TO_WAIT_AFTER_PEER_RESYNC:
             is_uncertain = self._peer_sync_times.may_be_ringing_on_peer(
-                payload, self.tracker.store.rules
+                payload, self.dialog_tracker.store.rules
             )
         is_finalized = get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
         return is_uncertain and not is_finalized and self.is_waiting_for_peers
 
     @property
-    def is_table_nearly_full(self) -> bool:
+    def is_dialog_table_nearly_full(self) -> bool:
         """True if more than three quarters of the dialog table is in use."""
-        table = self.tracker.store.table
+        table = self.dialog_tracker.store.table
         return (
-            NEARLY_FULL_CAPACITY_TO_FREE_RATIO * table.count
-            > (NEARLY_FULL_CAPACITY_TO_FREE_RATIO - 1) * table.capacity
+            NEARLY_FULL_FREE_SPACE_DIVISOR * table.count
+            > (NEARLY_FULL_FREE_SPACE_DIVISOR - 1) * table.capacity
         )
 
     def sweep_tombstones(self, cutoff_version: int, replicated_version: int = 0) -> int:
@@ -227,16 +228,16 @@ class DialogSweep:
 
         A tombstone whose version is `replicated_version` or higher may not have reached every peer.
         It is kept if a peer knows its call, because that peer still needs it. Such a
-        tombstone is deleted only once the table is filled to `MAX_TABLE_FILL_FRACTION`.
+        tombstone is deleted only once the table is filled to `MAX_DIALOG_TABLE_FILL_FRACTION`.
         """
-        store = self.tracker.store
+        store = self.dialog_tracker.store
         table = store.table
         early_cutoff = cutoff_version
-        if self.is_table_nearly_full:
+        if self.is_dialog_table_nearly_full:
             early_cutoff = max(
                 cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSION_CLOCK_TICKS_PER_SECOND
             )
-        has_capacity = table.count < MAX_TABLE_FILL_FRACTION * table.capacity
+        has_capacity = table.count < MAX_DIALOG_TABLE_FILL_FRACTION * table.capacity
         rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
         for key, scanned_payload in rows:
@@ -258,7 +259,7 @@ class DialogSweep:
                 and store.remove_record(key, commit_stamp)
             ):
                 removed += 1
-                self._unapplied_message_keys.discard(key)
+                self._keys_of_messages_to_retry.discard(key)
                 if version >= cutoff_version:
                     store.counters.add(DIALOGS_DROPPED_UNREPLICATED, 1)
         return removed
@@ -267,7 +268,7 @@ class DialogSweep:
         """Remove from the dialog profiles any calls that have ended but are still counted, for
         example after a worker crash. Return their number.
         """
-        store = self.tracker.store
+        store = self.dialog_tracker.store
         table = store.profiles.table
         rows, self.profile_member_cursor = table.scan_members(
             self.profile_member_cursor, PROFILE_MEMBER_BATCH_SIZE
@@ -276,10 +277,10 @@ class DialogSweep:
         try:
             for member, key, did, dialog_hash, joined_at in rows:
                 if not key:
-                    table.free_abandoned_slot(member)
+                    table.free_member_slot_left_by_crash(member)
                 elif (
-                    joined_at + NEW_PROFILE_MEMBER_GRACE_S <= store.wall
-                    and not self.tracker.is_dialog_live(did, dialog_hash)
+                    joined_at + MIN_AGE_OF_STALE_PROFILE_MEMBER_S <= store.wall
+                    and not self.dialog_tracker.is_dialog_live(did, dialog_hash)
                 ):
                     removed += table.remove_member(key, did, store.wall)
             self.profile_entry_scan_cursor = table.free_empty_entries(
@@ -288,11 +289,11 @@ class DialogSweep:
         except LockTimeout:  # the next sweep retries
             store.counters.add(LOCK_TIMEOUTS, 1)
         if removed:
-            store.counters.add(STALE_PROFILE_MEMBERS_REMOVED, removed)
+            store.counters.add(STALE_DIALOG_PROFILE_ENTRIES_REMOVED, removed)
         return removed
 
 
-def _must_pass_to_worker(dialog: Dialog) -> bool:
+def _needs_worker_to_send_requests(dialog: Dialog) -> bool:
     """Return True if a dialog must be passed to a worker because SIP requests have to be sent.
 
     That is so if its termination was requested or a transfer is in progress.

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.fields cimport read_extension
+from proxy.dialog.fields cimport read_extension_field_value
 from proxy.dialog.record cimport read_leg_string, read_dialog_string
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 from proxy.shm.packed cimport get_u32
@@ -15,7 +15,7 @@ cdef int LEG_OWN_CSEQ_TO_CALLER_OFFSET, LEG_ROUTES_INDEX, LEG_TAG_INDEX, CALLER_
 
 @cython.final
 cdef class TopologyHidingState:
-    cdef readonly bytes flags, call_id_prefix, own_routes, routes_to_caller, routes_to_callee
+    cdef readonly bytes flags, call_id_prefix, server_routes, routes_to_caller, routes_to_callee
     cdef readonly bint has_dialog_record, is_b2bua, has_session_timers
     cpdef list to_fields(self)
     cpdef bytes dialog_id(self)
@@ -32,9 +32,9 @@ cpdef bytes _read_hiding_field(bytes payload)
 cdef TopologyHidingState _parse_hiding_state(
     bytes hiding_field, bytes tag, bytes to_caller, bytes to_callee
 )
-cpdef bint record_has_own_routes(bytes payload, bytes tag, TopologyHidingState hiding) except -1
+cpdef bint are_server_routes_stored(bytes payload, bytes tag, TopologyHidingState hiding) except -1
 @cython.locals(pairs=dict, fields=dict)
-cpdef dict record_fields_for_hiding_state(
+cpdef dict build_hiding_state_fields(
     bytes tag, TopologyHidingState hiding, bytes call_id, bytes payload
 )
 @cython.locals(route=bytes, hostport=bytes, user=bytes, user_suffix=bytes, end=int)

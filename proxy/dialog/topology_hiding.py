@@ -14,7 +14,7 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.fields import read_extension
+from proxy.dialog.fields import read_extension_field_value
 from proxy.dialog.layout import (
     CALLER_ROUTES_INDEX,
     LEG_OWN_CSEQ_TO_CALLER_OFFSET,
@@ -59,22 +59,22 @@ class TopologyHidingState:
     CSeq offset. The offsets make each party's first request appear with CSeq 1. `call_id_prefix` is
     the prefix of the callee's Call-ID, if the callee gets a separate Call-ID.
 
-    `own_routes`, `routes_to_caller` and `routes_to_callee` are comma-separated Route values.
-    `own_routes` holds this server's own entries, starting with the entry that faces the callee. The
-    other two are the route sets from this server to each party.
+    `server_routes`, `routes_to_caller` and `routes_to_callee` are comma-separated Route values.
+    `server_routes` holds this server's own entries, starting with the entry that faces the callee.
+    The other two are the route sets from this server to each party.
     """
 
     def __init__(
         self,
         flags: bytes = b"",
         call_id_prefix: bytes = b"",
-        own_routes: bytes = b"",
+        server_routes: bytes = b"",
         routes_to_caller: bytes = b"",
         routes_to_callee: bytes = b"",
     ) -> None:
         self.flags = flags
         self.call_id_prefix = call_id_prefix
-        self.own_routes = own_routes
+        self.server_routes = server_routes
         self.routes_to_caller = routes_to_caller
         self.routes_to_callee = routes_to_callee
         self.has_dialog_record = contains_text(flags, FLAG_HAS_DIALOG_RECORD)
@@ -89,14 +89,14 @@ class TopologyHidingState:
         return [
             self.flags,
             self.call_id_prefix,
-            self.own_routes,
+            self.server_routes,
             self.routes_to_caller,
             self.routes_to_callee,
         ]
 
     def dialog_id(self) -> bytes:
         """Return the dialog ID from the `did` parameter of this server's own Route entry."""
-        return find_parameter_value(self.own_routes, b";did=")
+        return find_parameter_value(self.server_routes, b";did=")
 
     def needs_callee_cseq_offset(self) -> bool:
         """Return True if the offset for renumbering the callee's CSeq in a B2BUA call is still
@@ -138,7 +138,7 @@ def read_hiding_state(payload: bytes, leg_offset: int) -> TopologyHidingState | 
     )
 
 
-def is_b2bua_record(payload: bytes) -> bool:
+def is_dialog_in_b2bua_mode(payload: bytes) -> bool:
     """Return True if an encoded dialog record is in B2BUA mode."""
     return contains_text(
         (find_pair_value(_read_hiding_field(payload), b"") or b"").partition(b" ")[0], FLAG_B2BUA
@@ -150,7 +150,7 @@ def _read_hiding_field(payload: bytes) -> bytes:
 
     It consists of encoded (callee tag, value) pairs. An empty tag applies to all callees.
     """
-    return read_extension(payload, b"hidden")
+    return read_extension_field_value(payload, b"hidden")
 
 
 def _parse_hiding_state(
@@ -177,20 +177,20 @@ def hiding_state_after_transfer(hiding: TopologyHidingState) -> TopologyHidingSt
     return TopologyHidingState(
         FLAG_HAS_DIALOG_RECORD,
         b"",
-        hiding.own_routes,
+        hiding.server_routes,
         hiding.routes_to_caller,
         hiding.routes_to_callee,
     )
 
 
-def record_has_own_routes(payload: bytes, tag: bytes, hiding: TopologyHidingState) -> bool:
+def are_server_routes_stored(payload: bytes, tag: bytes, hiding: TopologyHidingState) -> bool:
     """Return True if this server's Route values in `hiding` are already stored for a callee.
     `payload` is the encoded dialog record, and `tag` is the callee's To tag.
     """
-    return find_pair_value(_read_hiding_field(payload), tag) == hiding.own_routes
+    return find_pair_value(_read_hiding_field(payload), tag) == hiding.server_routes
 
 
-def record_fields_for_hiding_state(
+def build_hiding_state_fields(
     tag: bytes, hiding: TopologyHidingState, call_id: bytes, payload: bytes
 ) -> dict[bytes, bytes]:
     """Return the dialog record fields that store the topology hiding state for one callee.
@@ -198,7 +198,7 @@ def record_fields_for_hiding_state(
     They include the Call-ID that the callee sees. The dict is empty if the record already contains
     them.
     """
-    if record_has_own_routes(payload, tag, hiding):
+    if are_server_routes_stored(payload, tag, hiding):
         return {}
     pairs = {name: value for name, value in decode_pairs(_read_hiding_field(payload))}  # noqa: C416
     # drop untracked early dialogs so that they cannot fill the record
@@ -206,14 +206,14 @@ def record_fields_for_hiding_state(
         for name in list(pairs):
             if find_leg_offset(payload, name.removesuffix(CSEQ_OFFSET_KEY_SUFFIX)) < 0:
                 del pairs[name]
-    pairs[b""], pairs[tag] = hiding.flags + b" " + hiding.call_id_prefix, hiding.own_routes
+    pairs[b""], pairs[tag] = hiding.flags + b" " + hiding.call_id_prefix, hiding.server_routes
     fields = {b"hidden": encode_pairs([*pairs.items()])}
     if call_id:
         fields[b"call_id"] = call_id
     return fields
 
 
-def record_fields_for_cseq_offset(
+def build_cseq_offset_fields(
     payload: bytes, leg_offset: int, first_cseq: int
 ) -> dict[bytes, bytes]:
     """Return the dialog record fields that store a callee's CSeq offset. B2BUA mode subtracts this
@@ -242,7 +242,7 @@ def build_topology_hiding_contact(
     `direction` says whether the party is the caller or the callee, and `contact` is its real URI.
     `call_info_param` is the URI parameter that identifies the call if there is no dialog record.
     """
-    route = hiding.own_routes
+    route = hiding.server_routes
     if contains_text(route, b","):  # use the address under which the recipient knows this server
         route = split_commas(route)[0 if direction == DIRECTION_TO_CALLER else -1]
     end = find_text(route, b";lr")

@@ -9,7 +9,7 @@ from proxy.dialog.record cimport (
     is_record_well_formed,
     dialog_key,
 )
-from proxy.dialog.route_set cimport routes_to_caller, remote_target
+from proxy.dialog.route_set cimport extract_route_set_to_caller, remote_target
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.transitions cimport storable_sdp
 from proxy.dialog.store cimport DialogStore, dialog_record_version
@@ -23,9 +23,9 @@ cdef int ANSWERED_MS_OFFSET, INVITE_BRANCH_HASH_OFFSET, CREATED_MS_OFFSET, FLAGS
 cdef int INVITE_CSEQ_OFFSET
 cdef int STATE_OFFSET, STATE_CONFIRMED
 cdef int STATE_DELETED
-cdef int MAX_URI_BYTES, MAX_COMMIT_ATTEMPTS
+cdef int MAX_URI_BYTES, MAX_RECORD_WRITE_ATTEMPTS
 cdef unsigned int FLAG_STORE_CALLER_SDP, FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, U32_MASK
-cdef int CREATED_DIALOGS, DIALOGS_UNTRACKED
+cdef int CREATED_DIALOGS, DIALOGS_NOT_CREATED_TABLE_FULL
 cdef unsigned long long WRITE_FAILED_SENTINEL
 cdef bytes EMPTY_BYTES, BRANCH_MAGIC_COOKIE
 
@@ -44,7 +44,7 @@ cdef class DialogTracker:
     @cython.locals(dialog=Dialog)
     cpdef Dialog match_dialog(self, Message message, bytes did=*)
     @cython.locals(key=bytes, payload=bytes, commit_stamp="unsigned long long")
-    cpdef Dialog match_invite(self, Message message, bytes branch, bytes did=*)
+    cpdef Dialog find_dialog_created_by_invite(self, Message message, bytes branch, bytes did=*)
     cpdef unsigned int _branch_hash(self, bytes branch, bytes request_uri) except? 0
     @cython.locals(payload=bytes, commit_stamp="unsigned long long")
     cpdef Dialog get_dialog(self, bytes key)
@@ -66,7 +66,7 @@ cdef class DialogTracker:
         bint from_caller,
                         bytes did)
     @cython.locals(store=DialogStore, is_stored="unsigned long long")
-    cdef bint _rekey_ended_dialog(
+    cdef bint _move_ended_dialog_to_new_key(
         self, bytes key, bytes payload, unsigned long long commit_stamp
     ) except *
 

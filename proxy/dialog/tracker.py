@@ -15,7 +15,7 @@ from typing import Any
 
 import cython
 
-from proxy.dialog.clock_steps import CLOCK_STEP_AT_START_FIELD, encode_clock_step
+from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_START_FIELD, encode_clock_step
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
@@ -46,14 +46,14 @@ from proxy.dialog.record import (
     new_dialog_record,
     read_dialog_id,
 )
-from proxy.dialog.route_set import remote_target, routes_to_caller
+from proxy.dialog.route_set import extract_route_set_to_caller, remote_target
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.errors import PolicyAborted
 from proxy.limits.bounds import MAX_DIALOG_URI_BYTES
-from proxy.limits.counters import CREATED_DIALOGS, DIALOGS_UNTRACKED
+from proxy.limits.counters import CREATED_DIALOGS, DIALOGS_NOT_CREATED_TABLE_FULL
 from proxy.shm.hash_functions import fnv1a, mix64
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.opensips_hash import cluster_wide_dialog_id
@@ -70,7 +70,7 @@ MAX_URI_BYTES = MAX_DIALOG_URI_BYTES
 EMPTY_BYTES = b""
 BRANCH_MAGIC_COOKIE = b"z9hG4bK"
 U32_MASK = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
-MAX_COMMIT_ATTEMPTS = 8
+MAX_RECORD_WRITE_ATTEMPTS = 8
 # 64*T1: how long an INVITE may be retransmitted after its response
 RETRANSMISSION_WINDOW_MS = 32_000
 
@@ -106,9 +106,9 @@ class DialogTracker:
         store = self.store
         key = dialog_key(invite.call_id, invite.from_tag)
         branch = self._branch_hash(invite.branch, invite.request_uri)
-        for _ in range(MAX_COMMIT_ATTEMPTS):
+        for _ in range(MAX_RECORD_WRITE_ATTEMPTS):
             did = store.table.to_opensips_id(store.new_dialog_id(), invite.call_id)
-            if store.rules.anycast:
+            if store.rules.is_anycast_cluster:
                 seed = mix64(fnv1a(invite.call_id, branch ^ invite.cseq))
                 did = cluster_wide_dialog_id(did, seed & U32_MASK)
             is_rekeyed = False
@@ -126,7 +126,7 @@ class DialogTracker:
                     is_rekeyed, commit_stamp = True, 0  # a live call must never be overwritten
                 elif get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITTEN:
                     pass  # a tombstone can be overwritten
-                elif self._rekey_ended_dialog(key, payload, commit_stamp):
+                elif self._move_ended_dialog_to_new_key(key, payload, commit_stamp):
                     commit_stamp = 0
                 else:
                     break
@@ -141,7 +141,7 @@ class DialogTracker:
                 return make_dialog(store, record_key, record, commit_stamp)
             if commit_stamp:
                 break
-        store.counters.add(DIALOGS_UNTRACKED, 1)
+        store.counters.add(DIALOGS_NOT_CREATED_TABLE_FULL, 1)
         return None
 
     def match_dialog(self, message: Message, did: bytes = EMPTY_BYTES) -> Dialog | None:
@@ -159,7 +159,7 @@ class DialogTracker:
             return placeholder_dialog(self.store, message.call_id, *tags)
         return dialog
 
-    def match_invite(
+    def find_dialog_created_by_invite(
         self, message: Message, branch: bytes, did: bytes = EMPTY_BYTES
     ) -> Dialog | None:
         """Return the dialog created by the INVITE with this `branch` or dialog ID, or None.
@@ -179,7 +179,7 @@ class DialogTracker:
             return None
         return make_dialog(self.store, key, payload, commit_stamp)
 
-    def on_failure_of_unknown_call(self, response: Message, branch: bytes) -> None:
+    def on_invite_failure_without_dialog(self, response: Message, branch: bytes) -> None:
         """Record a failure response to an INVITE for which this node has no dialog. This is done
         only while replication is not in sync, because an unreachable node may then have the dialog.
 
@@ -250,17 +250,17 @@ class DialogTracker:
         created_ms = store.wall_ms
         if old_record is not None:
             min_version = dialog_record_version(old_record)
-            created_ms = _creation_time_after(old_record, did, store.wall_ms)
+            created_ms = _creation_time_for_replacement(old_record, did, store.wall_ms)
         if store.clock_step_ms():
             step = encode_clock_step(store.clock_step_ms())
-            extensions += encode_pairs([(CLOCK_STEP_AT_START_FIELD, step)])
+            extensions += encode_pairs([(CLOCK_ADJUSTMENT_AT_CALL_START_FIELD, step)])
         return new_dialog_record(
             did,
             store.version_clock.next_version(store.wall_ms, min_version),
-            rules.node,
+            rules.node_id,
             created_ms,
             store.wall + rules.setup_timeout_s,
-            lifetime or rules.default_timeout,
+            lifetime or rules.default_max_call_duration_s,
             flags,
             invite.cseq,
             branch_hash,
@@ -270,9 +270,9 @@ class DialogTracker:
                 ),
                 _truncate_uri(slice_bytes(invite.data, invite.to_offsets[2], invite.to_offsets[3])),
                 remote_target(invite),
-                routes_to_caller(invite),
+                extract_route_set_to_caller(invite),
                 socket,
-                sharing_tag or rules.tag,
+                sharing_tag or rules.default_sharing_tag,
                 EMPTY_BYTES,
                 EMPTY_BYTES,
                 source,
@@ -305,7 +305,7 @@ class DialogTracker:
         dialog.from_caller = from_caller
         return dialog
 
-    def _rekey_ended_dialog(self, key: bytes, payload: bytes, commit_stamp: int) -> bool:
+    def _move_ended_dialog_to_new_key(self, key: bytes, payload: bytes, commit_stamp: int) -> bool:
         """Move an ended dialog to another table key, so that a retried INVITE can use its key.
 
         A caller retries with the same Call-ID and tag after a 407, for example (RFC 3261 §8.1.3.5).
@@ -320,7 +320,7 @@ class DialogTracker:
         return is_stored != WRITE_FAILED_SENTINEL and store.remove_record(key, commit_stamp)
 
 
-def _creation_time_after(old_record: bytes, did: bytes, now_ms: int) -> int:
+def _creation_time_for_replacement(old_record: bytes, did: bytes, now_ms: int) -> int:
     """Return the creation time in ms for a dialog record that replaces `old_record`. A dialog that
     keeps its ID `did` also keeps its creation time. A dialog with a new ID gets the current time,
     but at least 1 ms more than the old record's.

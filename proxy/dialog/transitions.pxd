@@ -5,7 +5,7 @@ from proxy.dialog.record cimport (
     copy_with_added_leg, copy_with_leg_string,
     copy_with_dialog_string,
 )
-from proxy.dialog.route_set cimport has_contact_uri, routes_to_callee, remote_target
+from proxy.dialog.route_set cimport has_contact_uri, extract_route_set_to_callee, remote_target
 from proxy.dialog.store cimport DialogStore
 from proxy.shm.packed cimport (
     mutable_copy, immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
@@ -16,20 +16,21 @@ cdef bytes TRANSITION_TABLE
 cdef int DIALOG_EVENT_COUNT, STATE_EARLY, STATE_AWAITING_ACK, STATE_CONFIRMED, STATE_DELETED
 cdef int EVENT_INVITE_1XX, EVENT_INVITE_2XX, EVENT_INVITE_2XX_AFTER_BYE, EVENT_ACK, EVENT_BYE
 cdef int END_REASON_CALLEE_BYE, END_REASON_CALLER_BYE
-cdef int ANSWERED_MS_OFFSET, NEXT_CHECK_TIME_OFFSET, END_STATUS_CODE_OFFSET, END_REASON_OFFSET
+cdef int ANSWERED_MS_OFFSET, NEXT_TIMER_CHECK_AT_S_OFFSET, END_STATUS_CODE_OFFSET, END_REASON_OFFSET
 cdef int ENDED_MS_OFFSET
 cdef int FLAGS_OFFSET, INVITE_CSEQ_OFFSET
-cdef int LEG_COUNT_OFFSET, LIFETIME_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, TIMEOUT_AT_OFFSET
+cdef int LEG_COUNT_OFFSET, LIFETIME_S_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, TIMEOUT_AT_S_OFFSET
 cdef int CALLER_CONTACT_INDEX, RECORD_HEADER_BYTES, LEG_HEADER_BYTES
 cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CONTACT_INDEX, LEG_CALLEE_CSEQ_OFFSET
 cdef int LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET
 cdef int LEG_FLAGS_OFFSET, LEG_FLAG_BYE_SEEN, LEG_ROUTES_INDEX, LEG_STATE_OFFSET
-cdef int LEG_REAL_ADDRESS_INDEX, CALLER_REAL_ADDRESS_INDEX, LEG_DESTINATION_INDEX, LEG_SOCKET_INDEX
+cdef int LEG_NAT_ADDRESS_INDEX, CALLER_NAT_ADDRESS_INDEX, LEG_DESTINATION_INDEX, LEG_SOCKET_INDEX
 cdef int LEG_TAG_INDEX
 cdef unsigned int FLAG_CANCEL_CROSSED_2XX, FLAG_CANCELLED, CLEANUP_PENDING_FLAGS, FLAG_END_REQUESTED
 cdef unsigned int FLAG_CDR_WRITE_STARTED
 cdef unsigned int FLAGS_NEEDING_CHECK_BEFORE_EXPIRY
-cdef unsigned int FLAG_ANSWER_INFERRED, UNCONFIRMED_END_FLAGS, FLAG_END_INFERRED, OPTIONS_PING_FLAGS
+cdef unsigned int FLAG_ANSWER_INFERRED_FROM_BYE, ENDED_ONLY_BY_TIMEOUT_FLAGS
+cdef unsigned int FLAG_END_INFERRED_FROM_TIMEOUT, OPTIONS_PING_FLAGS
 cdef int STATUS_REQUEST_TIMEOUT
 cdef int REWRITTEN_FROM_URI_INDEX, REWRITTEN_TO_URI_INDEX, MAX_DIALOG_URI_BYTES
 cdef bytes EMPTY_BYTES
@@ -40,8 +41,8 @@ cdef int ACK_TIMEOUT_S
 @cython.final
 cdef class CalleeResponse:
     cdef Message response
-    cdef bytes socket, destination, contact, real_address
-    cdef int flags
+    cdef bytes local_socket_address, branch_destination, contact, public_address_behind_nat
+    cdef int dialog_leg_flags
 
 @cython.locals(data=bytes, text=bytes, start=int, end=int, is_sdp_only=bint)
 cpdef bytes storable_sdp(Message message)
@@ -49,13 +50,14 @@ cpdef bytes storable_sdp(Message message)
 cpdef bint is_setup_timeout_recently_reset(bytes payload, DialogStore store) except *
 @cython.locals(p="const unsigned char *", state=int, next_state=int, tag=bytes, leg=Py_ssize_t,
                draft=bytearray, response=Message)
-cpdef bytearray record_after_1xx(
+cpdef bytearray copy_updated_for_1xx(
     bytes payload, DialogStore store, bytes did, CalleeResponse callee
 )
 @cython.locals(p="const unsigned char *", leg=Py_ssize_t, contact=bytes, routes=bytes, event=int,
                draft=bytearray, to=int, cseq="unsigned int", tag=bytes, response=Message,
                address=bytes, socket=bytes, destination=bytes)
-cpdef bytearray record_after_2xx(bytes payload, DialogStore store, bytes did, CalleeResponse callee,
+cpdef bytearray copy_updated_for_2xx(bytes payload, DialogStore store, bytes did,
+        CalleeResponse callee,
                               bint cancelled)
 cdef bytes _leg_contact(bytes payload, Py_ssize_t leg_offset)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t)
@@ -67,12 +69,13 @@ cdef _mark_answered(bytearray draft, DialogStore store, int status, bint cancell
     draft=bytearray, reason=int, has_higher_cseq=bint, is_successful=bint,
     ended_ms="unsigned long long", state=int, is_first_bye=bint,
 )
-cpdef bytearray record_after_bye_response(bytes payload, DialogStore store, Py_ssize_t leg_offset,
+cpdef bytearray copy_updated_for_bye_response(bytes payload, DialogStore store,
+        Py_ssize_t leg_offset,
     bint from_caller,
                           unsigned int cseq, int status, unsigned long long bye_received_ms,
                           bint cancelled)
 @cython.locals(p="const unsigned char *", draft=bytearray, bye_ms="unsigned long long")
-cpdef bytearray record_after_ack(
+cpdef bytearray copy_updated_for_ack(
     bytes payload, DialogStore store, Py_ssize_t leg_offset, bint has_missed_2xx, bint cancelled
 )
 cpdef bint is_bye_successful(int status) except -1
@@ -80,13 +83,13 @@ cpdef bint is_bye_successful(int status) except -1
     p="unsigned char *", flags="unsigned int", due_at="long long", answered_at="long long",
     interval="long long",
 )
-cpdef schedule_earlier_sweep_check(bytearray draft, DialogStore store)
+cpdef schedule_dialog_check_before_expiry(bytearray draft, DialogStore store)
 @cython.locals(p="const unsigned char *")
 cdef bint _bye_implies_missed_2xx(
     bytes payload, DialogStore store, Py_ssize_t leg_offset, bint from_caller
 ) except *
 @cython.locals(p="const unsigned char *", draft=bytearray)
-cpdef bytes copy_as_answered_without_2xx(bytes payload, DialogStore store, Py_ssize_t leg_offset,
+cpdef bytes copy_updated_for_missed_2xx(bytes payload, DialogStore store, Py_ssize_t leg_offset,
                              unsigned long long wall_ms, bint is_inferred)
 @cython.locals(p="unsigned char *", pending_flags="unsigned int")
 cpdef mark_dialog_ended(bytearray draft, DialogStore store, int reason, unsigned long long ended_ms,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.clock_steps import CLOCK_STEP_AT_ANSWER_FIELD, read_clock_step
+from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, read_clock_step
 from proxy.dialog.deadlines import (
     ACK_TIMEOUT_S,
     BYE_RECHECK_INTERVAL_S,
@@ -15,20 +15,21 @@ from proxy.dialog.deadlines import (
     OPTIONS_PING_FLAGS,
     next_check_time,
 )
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CALLER_CONTACT_INDEX,
-    CALLER_REAL_ADDRESS_INDEX,
+    CALLER_NAT_ADDRESS_INDEX,
     CLEANUP_PENDING_FLAGS,
     END_REASON_OFFSET,
     END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
-    FLAG_ANSWER_INFERRED,
+    ENDED_ONLY_BY_TIMEOUT_FLAGS,
+    FLAG_ANSWER_INFERRED_FROM_BYE,
     FLAG_CANCEL_CROSSED_2XX,
     FLAG_CANCELLED,
     FLAG_CDR_WRITE_STARTED,
-    FLAG_END_INFERRED,
+    FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_END_REQUESTED,
     FLAGS_OFFSET,
     INVITE_CSEQ_OFFSET,
@@ -45,21 +46,20 @@ from proxy.dialog.layout import (
     LEG_FLAG_STORE_SDP,
     LEG_FLAGS_OFFSET,
     LEG_HEADER_BYTES,
-    LEG_REAL_ADDRESS_INDEX,
+    LEG_NAT_ADDRESS_INDEX,
     LEG_ROUTES_INDEX,
     LEG_SDP_INDEX,
     LEG_SOCKET_INDEX,
     LEG_STATE_OFFSET,
     LEG_TAG_INDEX,
-    LIFETIME_OFFSET,
-    NEXT_CHECK_TIME_OFFSET,
+    LIFETIME_S_OFFSET,
+    NEXT_TIMER_CHECK_AT_S_OFFSET,
     OWNER_NODE_OFFSET,
     RECORD_HEADER_BYTES,
     REWRITTEN_FROM_URI_INDEX,
     REWRITTEN_TO_URI_INDEX,
     STATE_OFFSET,
-    TIMEOUT_AT_OFFSET,
-    UNCONFIRMED_END_FLAGS,
+    TIMEOUT_AT_S_OFFSET,
 )
 from proxy.dialog.record import (
     copy_with_added_leg,
@@ -71,7 +71,7 @@ from proxy.dialog.record import (
     read_dialog_string,
     read_leg_string,
 )
-from proxy.dialog.route_set import has_contact_uri, remote_target, routes_to_callee
+from proxy.dialog.route_set import extract_route_set_to_callee, has_contact_uri, remote_target
 from proxy.dialog.states import (
     DIALOG_EVENT_COUNT,
     DialogEvent,
@@ -131,18 +131,18 @@ class CalleeResponse:
     def __init__(
         self,
         response: Message,
-        socket: bytes,
-        destination: bytes,
+        local_socket_address: bytes,
+        branch_destination: bytes,
         contact: bytes,
-        real_address: bytes,
-        flags: int,
+        public_address_behind_nat: bytes,
+        dialog_leg_flags: int,
     ) -> None:
         self.response = response
-        self.socket = socket
-        self.destination = destination
+        self.local_socket_address = local_socket_address
+        self.branch_destination = branch_destination
         self.contact = contact
-        self.real_address = real_address
-        self.flags = flags
+        self.public_address_behind_nat = public_address_behind_nat
+        self.dialog_leg_flags = dialog_leg_flags
 
 
 def storable_sdp(message: Message) -> bytes:
@@ -162,10 +162,10 @@ def is_setup_timeout_recently_reset(payload: bytes, store: DialogStore) -> bool:
     The record then needs no write just to show that the call is still being handled.
     """
     min_remaining_s = store.rules.setup_timeout_s - SETUP_TIMEOUT_RESET_INTERVAL_S
-    return get_u32(payload, NEXT_CHECK_TIME_OFFSET) > store.wall + min_remaining_s
+    return get_u32(payload, NEXT_TIMER_CHECK_AT_S_OFFSET) > store.wall + min_remaining_s
 
 
-def record_after_1xx(
+def copy_updated_for_1xx(
     payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse
 ) -> bytearray | None:
     """Return a copy of the encoded dialog record `payload`, updated for a callee's provisional
@@ -187,13 +187,13 @@ def record_after_1xx(
             0,
             tag,
             callee.contact or remote_target(response),
-            routes_to_callee(response, did),
-            callee.socket,
-            callee.destination,
-            callee.real_address,
+            extract_route_set_to_callee(response, did),
+            callee.local_socket_address,
+            callee.branch_destination,
+            callee.public_address_behind_nat,
         )
         draft[RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES + LEG_FLAGS_OFFSET] = (
-            callee.flags
+            callee.dialog_leg_flags
         )
     # the callee had rejected the call and is called again
     elif leg >= 0 and p[leg + LEG_STATE_OFFSET] == STATE_DELETED:
@@ -204,11 +204,11 @@ def record_after_1xx(
     else:
         draft = mutable_copy(payload)
     draft[STATE_OFFSET] = next_state
-    put_u32(draft, NEXT_CHECK_TIME_OFFSET, store.wall + store.rules.setup_timeout_s)
+    put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, store.wall + store.rules.setup_timeout_s)
     return draft
 
 
-def record_after_2xx(
+def copy_updated_for_2xx(
     payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse, cancelled: bool
 ) -> bytearray | None:
     """Return a copy of the encoded dialog record `payload`, updated for a callee's 2xx to the
@@ -216,12 +216,12 @@ def record_after_2xx(
     CANCEL was received for the INVITE.
     """
     p = payload
-    response, contact, address = callee.response, callee.contact, callee.real_address
-    socket, destination = callee.socket, callee.destination
+    response, contact, address = callee.response, callee.contact, callee.public_address_behind_nat
+    socket, destination = callee.local_socket_address, callee.branch_destination
     leg = find_leg_offset(payload, response.to_tag)
     if not contact and not (leg >= 0 and has_contact_uri(response, _leg_contact(payload, leg))):
         contact = remote_target(response)
-    routes = routes_to_callee(response, did)
+    routes = extract_route_set_to_callee(response, did)
     event = EVENT_INVITE_2XX
     if get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:  # the dialog can no longer be revived
         return None
@@ -236,8 +236,8 @@ def record_after_2xx(
             payload = copy_with_leg_string(payload, leg, LEG_CONTACT_INDEX, contact)
         if read_leg_string(payload, leg, LEG_ROUTES_INDEX) != routes:
             payload = copy_with_leg_string(payload, leg, LEG_ROUTES_INDEX, routes)
-        if address and read_leg_string(payload, leg, LEG_REAL_ADDRESS_INDEX) != address:
-            payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS_INDEX, address)
+        if address and read_leg_string(payload, leg, LEG_NAT_ADDRESS_INDEX) != address:
+            payload = copy_with_leg_string(payload, leg, LEG_NAT_ADDRESS_INDEX, address)
     elif p[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS:
         leg = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
         cseq, tag = get_u32(p, INVITE_CSEQ_OFFSET), response.to_tag
@@ -254,20 +254,20 @@ def record_after_2xx(
             (LEG_ROUTES_INDEX, routes),
             (LEG_SOCKET_INDEX, socket),
             (LEG_DESTINATION_INDEX, destination),
-            (LEG_REAL_ADDRESS_INDEX, address),
+            (LEG_NAT_ADDRESS_INDEX, address),
         ):
             payload = copy_with_leg_string(payload, leg, field, text)
-    if callee.flags & LEG_FLAG_STORE_SDP:
+    if callee.dialog_leg_flags & LEG_FLAG_STORE_SDP:
         payload = copy_with_leg_string(payload, leg, LEG_SDP_INDEX, storable_sdp(response))
     draft = mutable_copy(payload)
     draft[leg + LEG_STATE_OFFSET] = STATE_AWAITING_ACK
-    draft[leg + LEG_FLAGS_OFFSET] |= callee.flags
+    draft[leg + LEG_FLAGS_OFFSET] |= callee.dialog_leg_flags
     put_u64(draft, leg + LEG_ANSWERED_MS_OFFSET, store.wall_ms)
     if TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
         _mark_answered(draft, store, response.status, cancelled)
     if event == EVENT_INVITE_2XX_AFTER_BYE and store.rules.replicated:
         # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
-        return record_after_bye_response(
+        return copy_updated_for_bye_response(
             immutable_copy(draft), store, leg, True, 0, STATUS_OK, store.wall_ms, cancelled
         )
     return draft
@@ -297,22 +297,24 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
     """
     p = draft
     draft[STATE_OFFSET] = STATE_AWAITING_ACK
-    timeout_at = store.wall + get_u32(p, LIFETIME_OFFSET)
+    timeout_at = store.wall + get_u32(p, LIFETIME_S_OFFSET)
     put_u64(p, ANSWERED_MS_OFFSET, store.wall_ms)
     put_u64(p, ENDED_MS_OFFSET, 0)
-    put_u32(p, TIMEOUT_AT_OFFSET, timeout_at)
-    put_u32(p, NEXT_CHECK_TIME_OFFSET, min(timeout_at, store.wall + ACK_TIMEOUT_S))
+    put_u32(p, TIMEOUT_AT_S_OFFSET, timeout_at)
+    put_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET, min(timeout_at, store.wall + ACK_TIMEOUT_S))
     if not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:
         put_u16(p, END_REASON_OFFSET, 0)
     put_u16(p, END_STATUS_CODE_OFFSET, status)
-    flags = get_u32(p, FLAGS_OFFSET) & ~(UNCONFIRMED_END_FLAGS | FLAG_ANSWER_INFERRED)
+    flags = get_u32(p, FLAGS_OFFSET) & ~(
+        ENDED_ONLY_BY_TIMEOUT_FLAGS | FLAG_ANSWER_INFERRED_FROM_BYE
+    )
     put_u32(
         p, FLAGS_OFFSET, flags | FLAG_CANCEL_CROSSED_2XX | FLAG_CANCELLED if cancelled else flags
     )
-    schedule_earlier_sweep_check(draft, store)
+    schedule_dialog_check_before_expiry(draft, store)
 
 
-def schedule_earlier_sweep_check(draft: bytearray, store: DialogStore) -> None:
+def schedule_dialog_check_before_expiry(draft: bytearray, store: DialogStore) -> None:
     """Set the time of a dialog's next timer check, if the periodic scan of the dialog table must
     handle the dialog before its lifetime expires.
 
@@ -326,17 +328,17 @@ def schedule_earlier_sweep_check(draft: bytearray, store: DialogStore) -> None:
         return
     intervals = store.rules.timer_settings
     if flags & ~OPTIONS_PING_FLAGS:
-        due_at = next_check_time(decode(b"", bytes(draft)), store.wall, intervals)
+        due_at = next_check_time(decode_dialog_record(b"", bytes(draft)), store.wall, intervals)
     else:
         answered_at = get_u64(p, ANSWERED_MS_OFFSET) // 1000
         interval = intervals.options_ping_interval_s
         due_at = answered_at + ((store.wall - answered_at) // interval + 1) * interval
-        if 0 < get_u32(p, NEXT_CHECK_TIME_OFFSET) < due_at:
+        if 0 < get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET) < due_at:
             return
-    put_u32(p, NEXT_CHECK_TIME_OFFSET, due_at)
+    put_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET, due_at)
 
 
-def record_after_ack(
+def copy_updated_for_ack(
     payload: bytes, store: DialogStore, leg_offset: int, has_missed_2xx: bool, cancelled: bool
 ) -> bytearray | None:
     """Return a copy of the encoded dialog record `payload`, updated for the ACK of a 2xx. Return
@@ -350,15 +352,15 @@ def record_after_ack(
     # the BYE was applied first
     if has_missed_2xx and p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN:
         bye_ms = get_u64(p, leg_offset + LEG_ENDED_MS_OFFSET) or store.wall_ms
-        return record_after_bye_response(
+        return copy_updated_for_bye_response(
             payload, store, leg_offset, True, 0, STATUS_OK, bye_ms, cancelled
         )
     draft = mutable_copy(payload)
     draft[leg_offset + LEG_STATE_OFFSET] = STATE_CONFIRMED
     if TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
         draft[STATE_OFFSET] = STATE_CONFIRMED
-        put_u32(draft, NEXT_CHECK_TIME_OFFSET, get_u32(p, TIMEOUT_AT_OFFSET))
-        schedule_earlier_sweep_check(draft, store)
+        put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, get_u32(p, TIMEOUT_AT_S_OFFSET))
+        schedule_dialog_check_before_expiry(draft, store)
     return draft
 
 
@@ -367,7 +369,7 @@ def is_bye_successful(status: int) -> bool:
     return status < 300 or status in DIALOG_ENDING_STATUSES
 
 
-def record_after_bye_response(
+def copy_updated_for_bye_response(
     payload: bytes,
     store: DialogStore,
     leg_offset: int,
@@ -388,7 +390,7 @@ def record_after_bye_response(
         return None
     is_successful = is_bye_successful(status)
     if is_successful and _bye_implies_missed_2xx(payload, store, leg_offset, from_caller):
-        payload = copy_as_answered_without_2xx(payload, store, leg_offset, bye_received_ms, True)
+        payload = copy_updated_for_missed_2xx(payload, store, leg_offset, bye_received_ms, True)
     p = payload
     offset = leg_offset + (LEG_CALLER_CSEQ_OFFSET if from_caller else LEG_CALLEE_CSEQ_OFFSET)
     has_higher_cseq = cseq > get_u32(p, offset)
@@ -411,7 +413,7 @@ def record_after_bye_response(
         reason = END_REASON_CALLER_BYE if from_caller else END_REASON_CALLEE_BYE
         ended_ms = max(bye_received_ms, get_u64(p, leg_offset + LEG_ANSWERED_MS_OFFSET))
         if ended_ms > bye_received_ms and store.clock_step_ms() != read_clock_step(
-            payload, CLOCK_STEP_AT_ANSWER_FIELD
+            payload, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
         ):
             ended_ms = bye_received_ms  # the clock was set back; the duration is corrected for that
         draft[leg_offset + LEG_STATE_OFFSET] = STATE_DELETED
@@ -421,10 +423,10 @@ def record_after_bye_response(
             mark_dialog_ended(draft, store, reason, ended_ms, cancelled)
             # a peer may have received the response
             if status == STATUS_REQUEST_TIMEOUT and store.rules.replicated:
-                put_u32(q, FLAGS_OFFSET, get_u32(q, FLAGS_OFFSET) | FLAG_END_INFERRED)
-        elif get_u32(q, NEXT_CHECK_TIME_OFFSET) > store.wall + ACK_TIMEOUT_S:
+                put_u32(q, FLAGS_OFFSET, get_u32(q, FLAGS_OFFSET) | FLAG_END_INFERRED_FROM_TIMEOUT)
+        elif get_u32(q, NEXT_TIMER_CHECK_AT_S_OFFSET) > store.wall + ACK_TIMEOUT_S:
             # the remaining leg may lack its ACK
-            put_u32(q, NEXT_CHECK_TIME_OFFSET, store.wall + ACK_TIMEOUT_S)
+            put_u32(q, NEXT_TIMER_CHECK_AT_S_OFFSET, store.wall + ACK_TIMEOUT_S)
     return draft
 
 
@@ -441,10 +443,10 @@ def _bye_implies_missed_2xx(
     p = payload
     if p[leg_offset + LEG_STATE_OFFSET] != STATE_EARLY:
         return False
-    return not from_caller or get_u16(p, OWNER_NODE_OFFSET) != store.rules.node
+    return not from_caller or get_u16(p, OWNER_NODE_OFFSET) != store.rules.node_id
 
 
-def copy_as_answered_without_2xx(
+def copy_updated_for_missed_2xx(
     payload: bytes, store: DialogStore, leg_offset: int, wall_ms: int, is_inferred: bool
 ) -> bytes:
     """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`, which
@@ -464,7 +466,9 @@ def copy_as_answered_without_2xx(
         _mark_answered(draft, store, STATUS_OK, False)
         put_u64(draft, ANSWERED_MS_OFFSET, wall_ms)
         if is_inferred:
-            put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | FLAG_ANSWER_INFERRED)
+            put_u32(
+                draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | FLAG_ANSWER_INFERRED_FROM_BYE
+            )
     return immutable_copy(draft)
 
 
@@ -479,8 +483,9 @@ def mark_dialog_ended(
     pending_flags = get_u32(p, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS
     put_u32(
         p,
-        NEXT_CHECK_TIME_OFFSET,
-        store.wall + (BYE_RECHECK_INTERVAL_S if pending_flags else store.rules.delete_delay),
+        NEXT_TIMER_CHECK_AT_S_OFFSET,
+        store.wall
+        + (BYE_RECHECK_INTERVAL_S if pending_flags else store.rules.ended_dialog_retention_s),
     )
     if cancelled:
         put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | FLAG_CANCELLED)
@@ -498,13 +503,13 @@ def copy_with_remote_target(
     if is_caller:
         if read_dialog_string(payload, CALLER_CONTACT_INDEX) != contact:
             payload = copy_with_dialog_string(payload, CALLER_CONTACT_INDEX, contact)
-        if read_dialog_string(payload, CALLER_REAL_ADDRESS_INDEX) != real_address:
-            payload = copy_with_dialog_string(payload, CALLER_REAL_ADDRESS_INDEX, real_address)
+        if read_dialog_string(payload, CALLER_NAT_ADDRESS_INDEX) != real_address:
+            payload = copy_with_dialog_string(payload, CALLER_NAT_ADDRESS_INDEX, real_address)
         return payload
     if read_leg_string(payload, leg_offset, LEG_CONTACT_INDEX) != contact:
         payload = copy_with_leg_string(payload, leg_offset, LEG_CONTACT_INDEX, contact)
-    if read_leg_string(payload, leg_offset, LEG_REAL_ADDRESS_INDEX) != real_address:
-        payload = copy_with_leg_string(payload, leg_offset, LEG_REAL_ADDRESS_INDEX, real_address)
+    if read_leg_string(payload, leg_offset, LEG_NAT_ADDRESS_INDEX) != real_address:
+        payload = copy_with_leg_string(payload, leg_offset, LEG_NAT_ADDRESS_INDEX, real_address)
     return payload
 
 

@@ -4,7 +4,7 @@ the node handle an in-dialog request, such as a BYE, that arrives before the rec
 
 from __future__ import annotations
 
-from proxy.dialog.decoded import DialogRecord, Leg, encode
+from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog, make_dialog
 from proxy.dialog.layout import RECORD_HEADER_BYTES
 from proxy.dialog.record import dialog_key
@@ -28,8 +28,8 @@ def placeholder_dialog(
     tags may be given in either order.
     """
     key = dialog_key(call_id, caller_tag)
-    early_leg = Leg(callee_tag, state=DialogState.EARLY, own_cseq_to_callee=cseq_shift)
-    payload = encode(DialogRecord(key, state=DialogState.EARLY, callees=[early_leg]))
+    early_leg = Leg(callee_tag, state=DialogState.EARLY, proxy_cseq_to_callee=cseq_shift)
+    payload = encode_dialog_record(DialogRecord(key, state=DialogState.EARLY, callees=[early_leg]))
     dialog = make_dialog(store, key, payload, NOT_YET_REPLICATED_SENTINEL)
     dialog.did, dialog.callee_leg_offset, dialog.from_caller = did, RECORD_HEADER_BYTES, from_caller
     dialog.bye_received_ms = store.wall_ms

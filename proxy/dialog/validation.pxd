@@ -10,8 +10,8 @@ from proxy.sip.uri cimport Uri, parse_uri
 cdef int CALLER_CONTACT_INDEX, LEG_CALLER_CSEQ_OFFSET, LEG_CONTACT_INDEX, LEG_CALLEE_CSEQ_OFFSET
 cdef int LEG_ROUTES_INDEX, CALLER_ROUTES_INDEX
 
-cpdef bytes recipient_contact(Dialog dialog)
-cpdef tuple recipient_target_and_routes(Dialog dialog)
+cpdef bytes contact_of_request_recipient(Dialog dialog)
+cpdef tuple remote_target_and_route_set(Dialog dialog)
 cdef bytes _route_uri(bytes route)
 @cython.locals(first=Uri, second=Uri)
-cpdef bint is_same_user_and_host(bytes first_uri, bytes second_uri) except *
+cpdef bint is_same_user_host_and_port(bytes first_uri, bytes second_uri) except *

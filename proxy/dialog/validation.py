@@ -35,14 +35,14 @@ class Validity(IntEnum):
     NO_DIALOG = -4
 
 
-def recipient_contact(dialog: Dialog) -> bytes:
+def contact_of_request_recipient(dialog: Dialog) -> bytes:
     """Return the stored Contact of the party to which the current in-dialog request is going."""
     if dialog.from_caller:
         return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_CONTACT_INDEX)
     return read_dialog_string(dialog.encoded_record, CALLER_CONTACT_INDEX)
 
 
-def recipient_target_and_routes(dialog: Dialog) -> tuple[bytes, list[bytes]]:
+def remote_target_and_route_set(dialog: Dialog) -> tuple[bytes, list[bytes]]:
     """Return the remote target and route set of the party to which an in-dialog request is
     going.
     """
@@ -50,7 +50,7 @@ def recipient_target_and_routes(dialog: Dialog) -> tuple[bytes, list[bytes]]:
         routes = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_ROUTES_INDEX)
     else:
         routes = read_dialog_string(dialog.encoded_record, CALLER_ROUTES_INDEX)
-    return recipient_contact(dialog), split_commas(routes)
+    return contact_of_request_recipient(dialog), split_commas(routes)
 
 
 def validate_in_dialog_request(
@@ -64,13 +64,13 @@ def validate_in_dialog_request(
     last_cseq = get_u32(dialog.encoded_record, dialog.callee_leg_offset + offset)
     if request.method != "ACK" and (request.cseq < last_cseq or request.cseq == 0):
         return Validity.BAD_CSEQ
-    target, expected = recipient_target_and_routes(dialog)
-    if target and not is_same_user_and_host(target, request_uri):
+    target, expected = remote_target_and_route_set(dialog)
+    if target and not is_same_user_host_and_port(target, request_uri):
         return Validity.BAD_TARGET
     if len(expected) != len(routes):
         return Validity.BAD_ROUTES
     for expected_route, route in zip(expected, routes, strict=True):
-        if expected_route != route and not is_same_user_and_host(
+        if expected_route != route and not is_same_user_host_and_port(
             _route_uri(expected_route), _route_uri(route)
         ):
             return Validity.BAD_ROUTES
@@ -82,7 +82,7 @@ def _route_uri(route: bytes) -> bytes:
     return parse_name_addr(route).uri
 
 
-def is_same_user_and_host(first_uri: bytes, second_uri: bytes) -> bool:
+def is_same_user_host_and_port(first_uri: bytes, second_uri: bytes) -> bool:
     """Return True if two URIs have the same user, host and port."""
     if first_uri == second_uri:
         return True

@@ -8,17 +8,17 @@ from proxy.shm.hash_functions cimport fnv1a, mix64
 
 cdef int _ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY_HASH, _NO_PRIORITY
 cdef int _MAX_GATEWAYS_COMPARED
-cdef double _HASH_TO_UNIT_INTERVAL
+cdef double _RECIPROCAL_OF_2_POW_53
 
 
 @cython.final
 cdef class GatewaySelector:
-    cdef readonly list members, top_priority_gateways, cumulative_weights
+    cdef readonly list gateways_in_set, top_priority_gateways, cumulative_weights
     cdef readonly int selection_order
     cdef readonly bint first_try_ignores_priority
-    cdef readonly GatewayTable table
-    cdef readonly object random_float, get_call_count
-    cdef readonly uint64_t key_hash
+    cdef readonly GatewayTable gateway_state_table
+    cdef readonly object random_float_function, call_count_function
+    cdef readonly uint64_t affinity_key_hash
     cdef readonly list tried_gateways
     cdef readonly bint ignores_health
 

@@ -37,11 +37,11 @@ _ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY_HASH = (
     ORDER_AS_LISTED,
     ORDER_BY_KEY_HASH,
 )
-_HASH_TO_UNIT_INTERVAL = 1.0 / (1 << 53)
+_RECIPROCAL_OF_2_POW_53 = 1.0 / (1 << 53)
 _NO_PRIORITY = 1 << 30  # a value above every real priority
 _MAX_GATEWAYS_COMPARED = 4  # up to this many gateways, all are compared by free capacity
 
-UniformRandom = Callable[[], float]
+RandomFloatFunction = Callable[[], float]
 GatewayCallCountFunction = Callable[[Gateway], int]
 
 
@@ -56,35 +56,35 @@ class GatewaySelector:
 
     def __init__(
         self,
-        members: GatewaySet,
-        table: GatewayTable,
-        random_float: UniformRandom,
-        get_call_count: GatewayCallCountFunction | None,
+        gateways_in_set: GatewaySet,
+        gateway_state_table: GatewayTable,
+        random_float_function: RandomFloatFunction,
+        call_count_function: GatewayCallCountFunction | None,
         wall_ms: int,
         key: bytes | None = None,
     ) -> None:
-        group: GatewaySet = cython.declare(GatewaySet, members)
+        group: GatewaySet = cython.declare(GatewaySet, gateways_in_set)
         self.top_priority_gateways = (
             group.top_priority_gateways or group.compute_top_priority_gateways()
         )
         self.cumulative_weights = group.cumulative_weights
-        self.members = group.members
-        self.selection_order = group.order if key is None else _ORDER_BY_KEY_HASH
-        self.first_try_ignores_priority = group.first_try_ignores_priority
-        self.table = table
-        self.random_float = random_float
-        self.get_call_count = get_call_count
-        self.key_hash = 0 if key is None else mix64(fnv1a(key, 0))
+        self.gateways_in_set = group.members
+        self.selection_order = group.selection_strategy if key is None else _ORDER_BY_KEY_HASH
+        self.first_try_ignores_priority = group.balances_across_priorities
+        self.gateway_state_table = gateway_state_table
+        self.random_float_function = random_float_function
+        self.call_count_function = call_count_function
+        self.affinity_key_hash = 0 if key is None else mix64(fnv1a(key, 0))
         self.tried_gateways: list[Gateway] = []
         # if all seem down, try them anyway: the health checks are more likely wrong
         self.ignores_health = not self._has_available_gateway(wall_ms)
 
     def _has_available_gateway(self, wall_ms: int) -> bool:
         """Return True if any gateway is enabled and available."""
-        for gateway in self.members:
-            if not self.table.is_disabled(gateway.row) and self.table.is_gateway_available(
-                gateway.row, wall_ms
-            ):
+        for gateway in self.gateways_in_set:
+            if not self.gateway_state_table.is_disabled(
+                gateway.state_table_row
+            ) and self.gateway_state_table.is_gateway_available(gateway.state_table_row, wall_ms):
                 return True
         return False
 
@@ -92,14 +92,17 @@ class GatewaySelector:
         """Return the next gateway to try, or None when all have been tried or are unavailable."""
         if not self.tried_gateways and self.top_priority_gateways:
             first_choice = self._pick_top_priority_gateway()
-            if not self.table.is_disabled(first_choice.row) and (
-                self.ignores_health or self.table.is_gateway_available(first_choice.row, wall_ms)
+            if not self.gateway_state_table.is_disabled(first_choice.state_table_row) and (
+                self.ignores_health
+                or self.gateway_state_table.is_gateway_available(
+                    first_choice.state_table_row, wall_ms
+                )
             ):
                 self.tried_gateways.append(first_choice)
                 return first_choice
         best: list[Gateway] = []
         priority = _NO_PRIORITY
-        for gateway in self.members:
+        for gateway in self.gateways_in_set:
             level = (
                 0
                 if self.first_try_ignores_priority and not self.tried_gateways
@@ -107,10 +110,10 @@ class GatewaySelector:
             )
             if level > priority or gateway in self.tried_gateways:
                 continue
-            if self.table.is_disabled(gateway.row):
+            if self.gateway_state_table.is_disabled(gateway.state_table_row):
                 continue
-            if not self.ignores_health and not self.table.is_gateway_available(
-                gateway.row, wall_ms
+            if not self.ignores_health and not self.gateway_state_table.is_gateway_available(
+                gateway.state_table_row, wall_ms
             ):
                 continue
             if level < priority:
@@ -137,7 +140,7 @@ class GatewaySelector:
             return gateways[0]
         if self.selection_order != _ORDER_BY_WEIGHT:
             return self._pick_by_hash_or_capacity(gateways)
-        threshold = self.random_float() * self.cumulative_weights[last_index]
+        threshold = self.random_float_function() * self.cumulative_weights[last_index]
         low, high = 0, last_index
         while low < high:
             middle = (low + high) // 2
@@ -152,7 +155,7 @@ class GatewaySelector:
         total = 0
         for gateway in candidates:
             total += gateway.weight
-        remaining = self.random_float() * total
+        remaining = self.random_float_function() * total
         for gateway in candidates:
             remaining -= gateway.weight
             if remaining < 0:
@@ -181,16 +184,16 @@ class GatewaySelector:
                 tie_count = 1
             elif score == best_score:
                 tie_count += 1
-                if self.random_float() * tie_count < 1:
+                if self.random_float_function() * tie_count < 1:
                     best = gateway
         return best
 
     def _pick_by_key(self, candidates: list[Gateway]) -> Gateway:
         """Return the gateway with the highest rendezvous hash score for the request's key."""
         best = candidates[0]
-        best_score = mix64(self.key_hash ^ best.hash)
+        best_score = mix64(self.affinity_key_hash ^ best.name_hash)
         for gateway in candidates:
-            score = mix64(self.key_hash ^ gateway.hash)
+            score = mix64(self.affinity_key_hash ^ gateway.name_hash)
             if gateway.weight == best.weight:
                 if score <= best_score:
                     continue
@@ -204,8 +207,8 @@ class GatewaySelector:
     def pick_two_random_gateways(self, candidates: list[Gateway]) -> list[Gateway]:
         """Return two different gateways chosen at random."""
         size = len(candidates)
-        index = int(self.random_float() * size)
-        second_index = int(self.random_float() * (size - 1))
+        index = int(self.random_float_function() * size)
+        second_index = int(self.random_float_function() * (size - 1))
         return [candidates[index], candidates[second_index + (second_index >= index)]]
 
     def _free_capacity_score(self, gateway: Gateway) -> float:
@@ -214,9 +217,9 @@ class GatewaySelector:
         The score is the unused fraction of the gateway's concurrent call limit. For a gateway
         without a limit it is `-calls / weight`, so that fewer calls score higher.
         """
-        calls = 0 if self.get_call_count is None else self.get_call_count(gateway)
-        if gateway.calls > 0:
-            return 1.0 - float(calls) / gateway.calls
+        calls = 0 if self.call_count_function is None else self.call_count_function(gateway)
+        if gateway.max_concurrent_calls > 0:
+            return 1.0 - float(calls) / gateway.max_concurrent_calls
         return -float(calls) / max(gateway.weight, 1)
 
 
@@ -226,4 +229,4 @@ def _rendezvous_score(hash_value: int, weight: int) -> float:
     """
     if weight < 1:
         return -1.0
-    return -weight / log(((hash_value >> 11) + 0.5) * _HASH_TO_UNIT_INTERVAL)
+    return -weight / log(((hash_value >> 11) + 0.5) * _RECIPROCAL_OF_2_POW_53)

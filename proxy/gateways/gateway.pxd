@@ -7,27 +7,27 @@ from proxy.shm.hash_functions cimport fnv1a, mix64
 
 @cython.final
 cdef class Gateway:
-    cdef readonly object entry
+    cdef readonly object definition
     cdef readonly str name
-    cdef readonly bytes encoded_name, uri
-    cdef readonly int row, weight, priority, calls, per_second
+    cdef readonly bytes name_bytes, uri
+    cdef readonly int state_table_row, weight, priority, max_concurrent_calls, max_calls_per_second
     cdef readonly bytes prefix
     cdef readonly int strip
     cdef readonly bytes socket
     cdef readonly bint keeps_request_uri
     cdef readonly str attrs
-    cdef readonly bytes username, password, our_name, user
-    cdef readonly uint64_t hash
+    cdef readonly bytes username, password, advertised_hostport, fixed_request_uri_user
+    cdef readonly uint64_t name_hash
     cdef readonly bytes address
 
     @cython.locals(target=Target)
-    cpdef Target target(self, bytes request_uri, bytes user, bint keeps_number=*)
+    cpdef Target build_target(self, bytes request_uri, bytes user, bint keeps_number=*)
 
 
 cdef class GatewaySet:
     cdef public list members, top_priority_gateways, cumulative_weights
-    cdef public int order
-    cdef public bint first_try_ignores_priority
+    cdef public int selection_strategy
+    cdef public bint balances_across_priorities
 
     @cython.locals(gateway=Gateway, lowest=int, total="long long")
     cpdef list compute_top_priority_gateways(self)

@@ -13,7 +13,9 @@ from proxy.shm.hash_functions import fnv1a, mix64
 PROBE_ALWAYS: Final = 0
 PROBE_WHILE_DOWN: Final = 1
 PROBE_NEVER: Final = 2
-LEGACY_FIELD_COUNT: Final = 21  # number of `GatewayEntry` fields that earlier versions know
+FIELD_COUNT_IN_OLD_VERSIONS: Final = (
+    21  # number of `GatewayEntry` fields that earlier versions know
+)
 # fields for outbound registration, in the order used by messages and checksums
 REGISTRATION_FIELDS: Final = (
     *("registrar", "uri", "aor", "contact", "contact_params", "third_party_registrant"),
@@ -76,7 +78,7 @@ class GatewayEntry(NamedTuple):
         }
 
     @property
-    def registration_values(self) -> tuple[Any, ...]:
+    def outbound_registration_settings(self) -> tuple[Any, ...]:
         """The values of the settings for registering at this gateway; any change needs a new
         REGISTER.
         """
@@ -87,13 +89,15 @@ class GatewayEntry(NamedTuple):
     @property
     def fields_known_to_old_versions(self) -> tuple[Any, ...]:
         """The values of the fields that earlier sipherd versions know, in the order they expect."""
-        return tuple(self)[:LEGACY_FIELD_COUNT]
+        return tuple(self)[:FIELD_COUNT_IN_OLD_VERSIONS]
 
     @property
     def extension_fields(self) -> dict[str, Any]:
         """The non-empty fields that earlier sipherd versions do not know, as a dict by name."""
         pairs = zip(
-            self._fields[LEGACY_FIELD_COUNT:], tuple(self)[LEGACY_FIELD_COUNT:], strict=True
+            self._fields[FIELD_COUNT_IN_OLD_VERSIONS:],
+            tuple(self)[FIELD_COUNT_IN_OLD_VERSIONS:],
+            strict=True,
         )
         return {name: value for name, value in pairs if value}
 
@@ -102,50 +106,52 @@ class GatewayEntry(NamedTuple):
 class Gateway:
     """Runtime form of a gateway for selection and routing, with SIP strings as bytes.
 
-    `row` is its index in the shared gateway state table.
+    `state_table_row` is its index in the shared gateway state table.
     """
 
-    def __init__(self, entry: GatewayEntry, row: int, keeps_request_uri: bool = False) -> None:
-        self.entry = entry
-        self.row = row
+    def __init__(
+        self, definition: GatewayEntry, state_table_row: int, keeps_request_uri: bool = False
+    ) -> None:
+        self.definition = definition
+        self.state_table_row = state_table_row
         self.keeps_request_uri = keeps_request_uri  # forward the Request-URI unchanged
-        self.name = entry.name
-        self.encoded_name = entry.name.encode()
-        self.uri = entry.uri.encode()
-        self.weight = entry.weight
-        self.priority = entry.priority
-        self.calls = entry.calls
-        self.per_second = entry.per_second
-        self.prefix = entry.prefix.encode()
-        self.strip = entry.strip
-        self.socket = entry.socket.encode()
-        self.attrs = entry.attrs
-        self.username = entry.username.encode()
-        self.password = entry.password.encode()
-        self.our_name = entry.our_name.encode()
-        self.user = entry.user.encode()
-        self.hash = mix64(fnv1a(self.encoded_name, 0))
+        self.name = definition.name
+        self.name_bytes = definition.name.encode()
+        self.uri = definition.uri.encode()
+        self.weight = definition.weight
+        self.priority = definition.priority
+        self.max_concurrent_calls = definition.calls
+        self.max_calls_per_second = definition.per_second
+        self.prefix = definition.prefix.encode()
+        self.strip = definition.strip
+        self.socket = definition.socket.encode()
+        self.attrs = definition.attrs
+        self.username = definition.username.encode()
+        self.password = definition.password.encode()
+        self.advertised_hostport = definition.our_name.encode()
+        self.fixed_request_uri_user = definition.user.encode()
+        self.name_hash = mix64(fnv1a(self.name_bytes, 0))
         self.address = _uri_host_port_params(self.uri)
 
     def __repr__(self) -> str:
         return f"<Gateway {self.name} {self.uri.decode('ascii', 'replace')}>"
 
-    def target_keeping_request_uri(self, request_uri: bytes) -> Target:
+    def build_target_with_same_uri(self, request_uri: bytes) -> Target:
         """Return a target that sends a request to this gateway without changing its Request-URI."""
         target: Target = target_for(request_uri)
         target.received = self.address
         target.socket = self.socket
-        target.our_name = self.our_name
+        target.our_name = self.advertised_hostport
         return target
 
-    def target(self, request_uri: bytes, user: bytes, keeps_number: bool = False) -> Target:
+    def build_target(self, request_uri: bytes, user: bytes, keeps_number: bool = False) -> Target:
         """Return the target for sending a request for the number `user` to this gateway.
 
         The gateway's `strip` and `prefix` settings are applied to the number, unless `keeps_number`
         is set.
         """
-        if self.user:
-            target = target_for(b"sip:" + self.user + b"@" + self.address)
+        if self.fixed_request_uri_user:
+            target = target_for(b"sip:" + self.fixed_request_uri_user + b"@" + self.address)
         elif self.keeps_request_uri:
             target = target_for(request_uri)
             target.received = self.address
@@ -154,7 +160,7 @@ class Gateway:
                 user = self.prefix + user[self.strip :]
             target = target_for(b"sip:" + (user + b"@" if user else b"") + self.address)
         target.socket = self.socket
-        target.our_name = self.our_name
+        target.our_name = self.advertised_hostport
         return target
 
 
@@ -183,17 +189,20 @@ def _uri_host_port_params(uri: bytes) -> bytes:
 class GatewaySet:
     """A group of interchangeable gateways for load balancing and failover.
 
-    `order` is the strategy for selecting a gateway, such as by weight. If
-    `first_try_ignores_priority` is True, any gateway in the set can be the first choice. Priority
+    `selection_strategy` is the strategy for selecting a gateway, such as by weight. If
+    `balances_across_priorities` is True, any gateway in the set can be the first choice. Priority
     then determines only the order of failover, as in OpenSIPS' dispatcher.
     """
 
     def __init__(
-        self, members: list[Gateway], order: int, first_try_ignores_priority: bool = False
+        self,
+        members: list[Gateway],
+        selection_strategy: int,
+        balances_across_priorities: bool = False,
     ) -> None:
         self.members = members
-        self.order = order
-        self.first_try_ignores_priority = first_try_ignores_priority
+        self.selection_strategy = selection_strategy
+        self.balances_across_priorities = balances_across_priorities
         # members with the lowest priority value; computed on first use
         self.top_priority_gateways: list[Gateway] = []
         self.cumulative_weights: list[int] = []  # cumulative weights of those members
@@ -206,7 +215,7 @@ class GatewaySet:
         lowest = min([gateway.priority for gateway in self.members]) if self.members else 0
         total = 0
         for gateway in self.members:
-            if self.first_try_ignores_priority or gateway.priority == lowest:
+            if self.balances_across_priorities or gateway.priority == lowest:
                 total += gateway.weight
                 self.top_priority_gateways.append(gateway)
                 self.cumulative_weights.append(total)

@@ -12,7 +12,7 @@ cdef class RouteTable:
     cdef readonly Arena arena
     cdef readonly uint64_t _bucket_count, _buckets_offset, _records_offset
     cdef readonly uint64_t _used_prefix_lengths_bitmap
-    cdef readonly object _extra_data_offset, _extra_data_bytes
+    cdef readonly object _metadata_offset, _metadata_size_bytes
 
     @cython.locals(length=Py_ssize_t, value=bytes, matches=list)
     cpdef list matching_prefixes(self, object group, bytes number)

@@ -17,7 +17,7 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
 SHM_FILE_KIND = b"routes"
-LAYOUT_DESCRIPTION = (
+FILE_LAYOUT_DESCRIPTION = (
     "u32 holds for each time; u64 slots: hash at bit 32, place / 8 + 1; "
     "records: u32 key, u32 value, both padded to 8; text"
 )
@@ -33,12 +33,14 @@ class RouteTable:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        geometry = layout.read_header(arena, SHM_FILE_KIND, LAYOUT_DESCRIPTION).geometry
+        geometry = layout.read_header(
+            arena, SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION
+        ).sizes_and_offsets
         _, self._bucket_count, self._buckets_offset, self._records_offset = geometry[:4]
-        self._extra_data_offset, self._extra_data_bytes, self._used_prefix_lengths_bitmap = (
+        self._metadata_offset, self._metadata_size_bytes, self._used_prefix_lengths_bitmap = (
             geometry[4:7]
         )
-        if self._extra_data_offset + self._extra_data_bytes > arena.size:
+        if self._metadata_offset + self._metadata_size_bytes > arena.size:
             raise ShmError(f"{arena.path} has an inconsistent header")
 
     @staticmethod
@@ -51,8 +53,8 @@ class RouteTable:
         """Create the shared file with the prefix routing `rules`, which are keyed by (group,
         prefix).
 
-        `extra_data` is additional data to store in the file. `recurrence_count` is the number of
-        time windows (recurrences) that the rules refer to; all start as active.
+        `encoded_metadata` is additional data to store in the file. `recurrence_count` is the number
+        of time windows (recurrences) that the rules refer to; all start as active.
         """
         count = 8
         while count < 2 * len(rules):
@@ -61,7 +63,9 @@ class RouteTable:
         records_at = slots_at + 8 * count
         text_at = records_at
         for (group, prefix), value in rules.items():
-            text_at += _record_size(len(_prefix_key(group, prefix)) + len(value))
+            text_at += _record_size_with_header_and_padding(
+                len(_prefix_key(group, prefix)) + len(value)
+            )
         size = text_at + len(extra_data) + 8
         arena = Arena.anonymous(size) if path is None else Arena.create(path, size)
         for number in range(recurrence_count):
@@ -78,21 +82,21 @@ class RouteTable:
             slots[index] = key_hash >> 32 << 32 | (offset - records_at) // 8 + 1
             head = len(key).to_bytes(4, "little") + len(value).to_bytes(4, "little")
             arena.put(offset, head + key + value)
-            offset += _record_size(len(key) + len(value))
+            offset += _record_size_with_header_and_padding(len(key) + len(value))
             lengths.add(len(prefix))
         arena.put(slots_at, slots.tobytes())
         arena.put(text_at, extra_data)
         mask = sum([1 << length for length in lengths])
         geometry = (recurrence_count, count, slots_at, records_at, text_at, len(extra_data), mask)
-        layout.write_header(arena, SHM_FILE_KIND, LAYOUT_DESCRIPTION, geometry)
+        layout.write_header(arena, SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION, geometry)
         return RouteTable(arena)
 
     @property
-    def extra_data(self) -> bytes:
+    def encoded_metadata(self) -> bytes:
         """The opaque bytes that the creator of the routing table file has stored beside the prefix
         rules.
         """
-        return self.arena.copy(self._extra_data_offset, self._extra_data_bytes)
+        return self.arena.copy(self._metadata_offset, self._metadata_size_bytes)
 
     def matching_prefixes(self, group: int, number: bytes) -> list[tuple[bytes, bytes]]:
         """Return (prefix, encoded rules) for each prefix of the dialled `number` that has routing
@@ -141,7 +145,7 @@ def _prefix_key(group: int, prefix: bytes) -> bytes:
     return b"%d %b" % (group, prefix)
 
 
-def _record_size(length: int) -> int:
+def _record_size_with_header_and_padding(length: int) -> int:
     """Return the size in the routing table file of a record with `length` bytes of data, including
     header and padding.
     """

@@ -11,7 +11,7 @@ cdef class Routes(GatewaySet):
 cdef class DynamicRouter:
     cdef readonly RouteTable route_table
     cdef public dict gateways, carriers, group_id_by_user
-    cdef object _decode_rules, _is_carrier_enabled
+    cdef object _rule_decoder, _is_carrier_enabled
 
     cpdef object find_caller_group(self, str user, str domain)
     @cython.locals(digits=bytes, prefix=bytes)

@@ -13,10 +13,10 @@ from proxy.gateways.choice import ORDER_AS_LISTED
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.route_table import RouteTable
 
-WEIGHTED_ORDER_LETTER = "W"
+SORT_ALGORITHM_BY_WEIGHT = "W"
 NO_TIME_RECURRENCE = -1
 
-UniformRandom = Callable[[], float]
+RandomFloatFunction = Callable[[], float]
 # (name, weight) pairs; a carrier's name starts with #
 WeightedDestinationNames = list[tuple[str, int]]
 
@@ -26,8 +26,8 @@ class DynamicRoutingRule(NamedTuple):
 
     id: int
     priority: int
-    recurrence_index: int  # index of its time recurrence, or `NO_TIME_RECURRENCE`
-    order: str  # "W" = by weight; otherwise in listed order
+    time_window_index: int  # index of its time recurrence, or `NO_TIME_RECURRENCE`
+    destination_sort_algorithm: str  # "W" = by weight; otherwise in listed order
     destinations: WeightedDestinationNames
     attrs: str = ""
 
@@ -37,7 +37,7 @@ class Carrier(NamedTuple):
 
     enabled: bool
     use_only_first_gateway: bool
-    order: str
+    gateway_sort_algorithm: str
     gateway_names: WeightedDestinationNames
     attrs: str = ""
 
@@ -78,7 +78,7 @@ class DynamicRouter:
         self.gateways = gateways
         self.carriers = carriers
         self.group_id_by_user = group_id_by_user  # group ID by user@domain or by user name
-        self._decode_rules = decode
+        self._rule_decoder = decode
         self._is_carrier_enabled = is_enabled or (lambda name: carriers[name].enabled)
 
     def find_caller_group(self, user: str, domain: str) -> int:
@@ -92,15 +92,15 @@ class DynamicRouter:
         for prefix, value in self.route_table.matching_prefixes(group, digits):
             if not prefix and digits.startswith(b"+"):
                 break  # no rule matched with the +, so retry without it
-            for rule in self._decode_rules(value):  # in order of decreasing priority
+            for rule in self._rule_decoder(value):  # in order of decreasing priority
                 if (
-                    rule.recurrence_index == NO_TIME_RECURRENCE
-                    or self.route_table.is_time_window_active(rule.recurrence_index)
+                    rule.time_window_index == NO_TIME_RECURRENCE
+                    or self.route_table.is_time_window_active(rule.time_window_index)
                 ):
                     return prefix.decode(), rule
         return self.find_rule(number.lstrip("+"), group) if digits.startswith(b"+") else None
 
-    def select_gateways(self, number: str, group: int, random_float: UniformRandom) -> Routes:
+    def select_gateways(self, number: str, group: int, random_float: RandomFloatFunction) -> Routes:
         """Return the gateways for a dialled number in failover order, skipping undefined gateway
         names.
         """
@@ -109,13 +109,17 @@ class DynamicRouter:
             return Routes([])
         prefix, rule = match
         members: list[Gateway] = []
-        for name in order_destinations(rule.destinations, rule.order, random_float):
+        for name in order_destinations(
+            rule.destinations, rule.destination_sort_algorithm, random_float
+        ):
             for gateway in self._gateways_of_destination(name, random_float):
                 if gateway not in members:
                     members.append(gateway)
         return Routes(members, prefix, rule)
 
-    def _gateways_of_destination(self, name: str, random_float: UniformRandom) -> list[Gateway]:
+    def _gateways_of_destination(
+        self, name: str, random_float: RandomFloatFunction
+    ) -> list[Gateway]:
         """Return the gateways for one name in a routing rule's destination list. The name is that
         of a gateway or of a carrier. Undefined gateways and disabled carriers are skipped.
         """
@@ -124,19 +128,21 @@ class DynamicRouter:
         carrier = self.carriers.get(name[1:])
         if carrier is None or not self._is_carrier_enabled(name[1:]):
             return []
-        names = order_destinations(carrier.gateway_names, carrier.order, random_float)
+        names = order_destinations(
+            carrier.gateway_names, carrier.gateway_sort_algorithm, random_float
+        )
         if carrier.use_only_first_gateway:
             del names[1:]
         return [self.gateways[item] for item in names if item in self.gateways]
 
 
 def order_destinations(
-    destinations: WeightedDestinationNames, order: str, random_float: UniformRandom
+    destinations: WeightedDestinationNames, order: str, random_float: RandomFloatFunction
 ) -> list[str]:
     """Return gateway and carrier names in the order in which to try them: as listed, or shuffled by
     weight if `order` is "W".
     """
-    if order != WEIGHTED_ORDER_LETTER:
+    if order != SORT_ALGORITHM_BY_WEIGHT:
         return [name for name, _ in destinations]
     remaining = list(destinations)
     ordered: list[str] = []

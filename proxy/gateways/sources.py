@@ -26,7 +26,9 @@ class GatewayNetworkIndex:
 
     def __init__(self, gateways: Iterable[Gateway], hosts: Container[bytes]) -> None:
         self.network_gateway_pairs: list[tuple[Network, Gateway]] = [
-            (ipaddress.ip_network(text), item) for item in gateways for text in item.entry.sources
+            (ipaddress.ip_network(text), item)
+            for item in gateways
+            for text in item.definition.sources
         ]
         self.network_gateway_pairs.sort(key=lambda item: -item[0].prefixlen)
         self._gateway_hosts = hosts
@@ -99,7 +101,7 @@ class GatewaySourceIndex:
             for key in _source_keys(gateway, address):
                 gateways_by_key.setdefault(key, {})[gateway] = None
 
-    def addresses_by_name(self) -> dict[str, tuple[Address, ...]]:
+    def addresses_by_gateway_name(self) -> dict[str, tuple[Address, ...]]:
         """Return the addresses of each gateway, by gateway name."""
         return {
             gateway.name: addresses for gateway, addresses in self._addresses_by_gateway.items()

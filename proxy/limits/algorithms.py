@@ -7,7 +7,7 @@ ALGORITHM_RED: Final = 1
 ALGORITHM_SLOT_BASED_TAILDROP: Final = 2
 ALGORITHM_NETWORK_LOAD: Final = 3
 ALGORITHM_CPU_FEEDBACK: Final = 4
-ALGORITHM_SLIDING_SECOND: Final = 5  # sipherd only: at most N requests in any one second
+ALGORITHM_SLIDING_WINDOW_1S: Final = 5  # sipherd only: at most N requests in any one second
 
 ALGORITHM_NAMES: Final = ("TAILDROP", "RED", "SBT", "NETWORK", "FEEDBACK", "SECOND")
 ALGORITHM_IDS_BY_NAME: Final = {name: number for number, name in enumerate(ALGORITHM_NAMES)} | {

@@ -43,7 +43,7 @@ CONTROLLER_UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
 INTEGRAL_GAIN: Final = 12.5
 PROPORTIONAL_GAIN: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
 # shed fraction factor after an interval without a queue, as in PIE
-SHED_FRACTION_DECAY: Final = 0.93
+SHED_DECAY_FACTOR_PER_INTERVAL: Final = 0.93
 MAX_CONTROLLER_TIME_STEP_S: Final = 0.2  # cap on the elapsed time used in an update
 SHEDDING_HASH_RANGE: Final = 65_536  # exclusive upper bound of the 16-bit hash value
 HASHED_MESSAGE_PREFIX_BYTES: Final = 256  # the first line and the topmost Via, with its branch
@@ -64,7 +64,7 @@ _REQUEST_KINDS_BY_PRIORITY = (
     (REQUEST_KIND_NEW_REGISTER, REQUEST_KIND_NEW_INVITE, REQUEST_KIND_OTHER),
     (REQUEST_KIND_REGISTER_REFRESH,),
 )
-_COST_BY_REQUEST_KIND = {
+_RELATIVE_CPU_COST_BY_REQUEST_KIND = {
     REQUEST_KIND_OPTIONS: 1,
     REQUEST_KIND_NEW_REGISTER: 1,
     REQUEST_KIND_NEW_INVITE: 7,
@@ -102,13 +102,13 @@ def shedding_hash(data: bytes, salt: int) -> int:
 class OverloadRules(NamedTuple):
     """Overload control settings.
 
-    `max_reject_rate` is the maximum number of 503 responses per second and worker. The other fields
+    `max_503s_per_s` is the maximum number of 503 responses per second and worker. The other fields
     are in seconds.
     """
 
-    target_delay_s: float = 0.005  # acceptable queueing delay
-    stale_after_s: float = 0.5  # age at which the sender has already retransmitted
-    max_reject_rate: float = 10_000.0
+    target_queue_delay_s: float = 0.005  # acceptable queueing delay
+    max_message_age_s: float = 0.5  # age at which the sender has already retransmitted
+    max_503s_per_s: float = 10_000.0
     retry_after: int = 10
 
 
@@ -126,13 +126,15 @@ class LoadShedder:
         self.shed_fraction = 0.0
         self.silent_drop_fraction = 0.0  # fraction of shed requests that get no response
         self.is_shedding = False  # True if requests may be shed now
-        self.is_too_old_to_serve = self.is_too_old_even_for_503 = False  # for the current message
+        self.is_message_too_old_to_serve = self.is_message_too_old_for_503 = (
+            False  # for the current message
+        )
         self.shed_if_received_before_ns = self.drop_if_received_before_ns = 0
         self.standing_queue_delay_s = 0.0
         self.shed_request_count = 0  # since the last controller update
         self._min_queue_delay_s = INFINITE_DELAY_S
         self._previous_min_queue_delay_s = 0.0
-        self._updated_at = 0.0
+        self._shed_fraction_updated_at = 0.0
         if not cython.compiled:
             self.shed_thresholds_by_kind = [0] * REQUEST_KIND_COUNT
             self.request_counts_by_kind = [0] * REQUEST_KIND_COUNT
@@ -145,9 +147,9 @@ class LoadShedder:
 
     def apply_settings(self, rules: OverloadRules) -> None:
         """Apply new overload settings."""
-        self.target_delay = rules.target_delay_s
-        self.stale_after = rules.stale_after_s
-        self.max_reject_rate = rules.max_reject_rate
+        self.target_queue_delay_s = rules.target_queue_delay_s
+        self.max_message_age_s = rules.max_message_age_s
+        self.max_503s_per_s = rules.max_503s_per_s
         self.retry_after = rules.retry_after
 
     def observe_queue_delay(self, oldest_age_s: float, queue_delay_s: float, now: float) -> None:
@@ -159,12 +161,12 @@ class LoadShedder:
         """
         if queue_delay_s < self._min_queue_delay_s:
             self._min_queue_delay_s = queue_delay_s
-        if now >= self._updated_at + CONTROLLER_UPDATE_INTERVAL_S:
+        if now >= self._shed_fraction_updated_at + CONTROLLER_UPDATE_INTERVAL_S:
             self._update_shed_fraction(now)
         self.is_shedding = (
             self.shed_fraction > 0
-            or queue_delay_s > self.target_delay
-            or oldest_age_s > self.stale_after
+            or queue_delay_s > self.target_queue_delay_s
+            or oldest_age_s > self.max_message_age_s
         )
 
     def set_age_cutoffs(self, oldest_age_s: float, queue_delay_s: float, now_ns: int) -> None:
@@ -174,28 +176,30 @@ class LoadShedder:
         oldest message in any queue. `queue_delay_s` is that age for only the queues that could
         not be emptied, and so have a standing backlog.
         """
-        self.is_too_old_to_serve = self.is_too_old_even_for_503 = False
+        self.is_message_too_old_to_serve = self.is_message_too_old_for_503 = False
         self.drop_if_received_before_ns = (
-            now_ns - int(self.stale_after * 1e9) if oldest_age_s > self.stale_after else 0
+            now_ns - int(self.max_message_age_s * 1e9)
+            if oldest_age_s > self.max_message_age_s
+            else 0
         )
         self.shed_if_received_before_ns = self.drop_if_received_before_ns
         if (
             self.shed_fraction > 0
-            and queue_delay_s > MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_delay
+            and queue_delay_s > MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s
         ):
             self.shed_if_received_before_ns = now_ns - int(
-                MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_delay * 1e9
+                MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s * 1e9
             )
 
     def classify_message_age(self, received_ns: int) -> None:
         """Record whether the current message has been queued for too long to be served.
 
-        This sets `is_too_old_to_serve`, and also `is_too_old_even_for_503` if the message is too
-        old to get any response. `received_ns` is its receive time, or 0 if the kernel gave no
-        timestamp.
+        This sets `is_message_too_old_to_serve`, and also `is_message_too_old_for_503` if the
+        message is too old to get any response. `received_ns` is its receive time, or 0 if the
+        kernel gave no timestamp.
         """
-        self.is_too_old_to_serve = 0 < received_ns < self.shed_if_received_before_ns
-        self.is_too_old_even_for_503 = 0 < received_ns < self.drop_if_received_before_ns
+        self.is_message_too_old_to_serve = 0 < received_ns < self.shed_if_received_before_ns
+        self.is_message_too_old_for_503 = 0 < received_ns < self.drop_if_received_before_ns
 
     def _update_shed_fraction(self, now: float) -> None:
         """Recompute the fraction of new requests to shed from the recent queueing delay.
@@ -203,18 +207,18 @@ class LoadShedder:
         This is one step of a PI controller. The share of silent drops and the threshold of each
         request class are then updated to match.
         """
-        elapsed = min(now - self._updated_at, MAX_CONTROLLER_TIME_STEP_S)
+        elapsed = min(now - self._shed_fraction_updated_at, MAX_CONTROLLER_TIME_STEP_S)
         delay = min(self._min_queue_delay_s, self._previous_min_queue_delay_s)
-        if self.shed_fraction > 0 or delay > self.target_delay:
-            change = INTEGRAL_GAIN * elapsed * (delay - self.target_delay)
+        if self.shed_fraction > 0 or delay > self.target_queue_delay_s:
+            change = INTEGRAL_GAIN * elapsed * (delay - self.target_queue_delay_s)
             change += PROPORTIONAL_GAIN * (delay - self.standing_queue_delay_s)
             if delay <= 0 and self.standing_queue_delay_s <= 0:
-                self.shed_fraction *= SHED_FRACTION_DECAY
+                self.shed_fraction *= SHED_DECAY_FACTOR_PER_INTERVAL
             self.shed_fraction = min(max(self.shed_fraction + change, 0.0), 1.0)
         self.standing_queue_delay_s = delay
         self._previous_min_queue_delay_s = self._min_queue_delay_s
         self._min_queue_delay_s = INFINITE_DELAY_S
-        self._updated_at = now
+        self._shed_fraction_updated_at = now
         self._update_drop_fraction(elapsed)
         self._update_thresholds()
 
@@ -222,7 +226,7 @@ class LoadShedder:
         """Compute the fraction of rejected requests that get no 503, to respect the maximum 503
         rate.
         """
-        reject_budget = self.max_reject_rate * elapsed_s
+        reject_budget = self.max_503s_per_s * elapsed_s
         drop_fraction = (
             1.0 - reject_budget / self.shed_request_count
             if self.shed_request_count > reject_budget
@@ -243,7 +247,7 @@ class LoadShedder:
         for kind in _REQUEST_KINDS_IN_SHED_ORDER:
             self.smoothed_load_by_kind[kind] = (
                 self.smoothed_load_by_kind[kind]
-                + self.request_counts_by_kind[kind] * _COST_BY_REQUEST_KIND[kind]
+                + self.request_counts_by_kind[kind] * _RELATIVE_CPU_COST_BY_REQUEST_KIND[kind]
             ) / 2
             self.request_counts_by_kind[kind] = 0
             total += self.smoothed_load_by_kind[kind]
@@ -269,12 +273,12 @@ class LoadShedder:
         if request_kind <= 0 or request_kind >= _REQUEST_KIND_COUNT:
             return _VERDICT_ADMIT
         self.request_counts_by_kind[request_kind] += 1
-        if self.is_too_old_even_for_503:
+        if self.is_message_too_old_for_503:
             return _VERDICT_DROP
         high_bits = request_hash >> 16
         threshold = (
             _SHEDDING_HASH_RANGE
-            if self.is_too_old_to_serve
+            if self.is_message_too_old_to_serve
             else self.shed_thresholds_by_kind[request_kind]
         )
         if high_bits >= threshold:
@@ -284,7 +288,7 @@ class LoadShedder:
             _VERDICT_DROP if high_bits < threshold * self.silent_drop_fraction else _VERDICT_REJECT
         )
 
-    def shedding_threshold(self, request_kind: int) -> int:
+    def hash_threshold_for_shedding(self, request_kind: int) -> int:
         """Return the threshold that decides how many requests of one class are shed under overload.
 
         A request is shed if its 16-bit hash is below the threshold, so 0 means that none is.

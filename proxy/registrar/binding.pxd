@@ -2,23 +2,24 @@ cimport cython
 
 from proxy.registrar.record cimport (
     binding_count,
-    binding_strings_end_offset,
-    read_binding_string,
-    binding_string_offset,
+    binding_text_fields_end_offset,
+    read_binding_text_field,
+    binding_text_field_offset,
 )
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, count_valid_pairs
 
 cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, ALLOWED_METHODS_OFFSET
 cdef int MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
-cdef int REG_ID_OFFSET, IS_UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, VERSION_OFFSET
+cdef int REG_ID_OFFSET, IS_UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, BINDING_VERSION_OFFSET
 cdef int BINDING_HEADER_BYTES
 cdef int FORMAT_VERSION, HEADER_BYTES
-cdef int CALL_ID_INDEX, CONTACT_INDEX, SIP_INSTANCE_INDEX, PATH_INDEX, RECEIVED_ADDRESS_INDEX
-cdef int SOCKET_INDEX
-cdef int BINDING_STRING_COUNT, SHARING_TAG_INDEX, USER_AGENT_INDEX
+cdef int CALL_ID_STRING_INDEX, CONTACT_STRING_INDEX, SIP_INSTANCE_STRING_INDEX, PATH_STRING_INDEX
+cdef int RECEIVED_ADDRESS_STRING_INDEX
+cdef int SOCKET_STRING_INDEX
+cdef int BINDING_STRING_COUNT, SHARING_TAG_STRING_INDEX, USER_AGENT_STRING_INDEX
 cdef unsigned int NO_Q_VALUE
-cdef unsigned long long MAX_VERSION
+cdef unsigned long long MAX_BINDING_VERSION
 
 cdef int MAX_BINDINGS_PER_RECORD, MAX_STRING_BYTES
 
@@ -27,19 +28,19 @@ cdef int MAX_BINDINGS_PER_RECORD, MAX_STRING_BYTES
 cdef class LocationErrorCounts:
     cdef public unsigned long long corrupt_records
     cdef public unsigned long long commit_conflicts
-    cdef public unsigned long long table_full
+    cdef public unsigned long long table_full_errors
     cdef public unsigned long long lock_timeouts
 
 
 @cython.final
 cdef class Binding:
-    cdef public bytes contact, call_id, received, path, socket, instance, user_agent, tag
-    cdef public unsigned long long version
-    cdef public unsigned int cseq, expires, modified, methods, reg_id
-    cdef public unsigned short flags, origin
+    cdef public bytes contact, call_id, received, path, socket, instance, user_agent, sharing_tag
+    cdef public unsigned long long replication_version
+    cdef public unsigned int cseq, expires_at, modified_at, allowed_methods_mask, reg_id
+    cdef public unsigned short flags, origin_node
     cdef public int q
     cdef public bint is_unresponsive
-    cdef public dict extensions
+    cdef public dict extension_fields
 
     cpdef bint is_live(self, unsigned int now)
 

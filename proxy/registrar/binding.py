@@ -9,35 +9,35 @@ from proxy.registrar.layout import (
     ALLOWED_METHODS_OFFSET,
     BINDING_HEADER_BYTES,
     BINDING_STRING_COUNT,
-    CALL_ID_INDEX,
-    CONTACT_INDEX,
+    BINDING_VERSION_OFFSET,
+    CALL_ID_STRING_INDEX,
+    CONTACT_STRING_INDEX,
     CSEQ_OFFSET,
     EXPIRES_OFFSET,
     FLAGS_OFFSET,
     FORMAT_VERSION,
     HEADER_BYTES,
     IS_UNRESPONSIVE_OFFSET,
-    MAX_VERSION,
+    MAX_BINDING_VERSION,
     MODIFIED_TIME_OFFSET,
     NO_Q_VALUE,
     ORIGIN_NODE_OFFSET,
-    PATH_INDEX,
+    PATH_STRING_INDEX,
     Q_VALUE_OFFSET,
-    RECEIVED_ADDRESS_INDEX,
+    RECEIVED_ADDRESS_STRING_INDEX,
     REG_ID_OFFSET,
-    SHARING_TAG_INDEX,
-    SIP_INSTANCE_INDEX,
-    SOCKET_INDEX,
+    SHARING_TAG_STRING_INDEX,
+    SIP_INSTANCE_STRING_INDEX,
+    SOCKET_STRING_INDEX,
     STRING_LENGTHS_OFFSET,
     STRINGS_START_OFFSET,
-    USER_AGENT_INDEX,
-    VERSION_OFFSET,
+    USER_AGENT_STRING_INDEX,
 )
 from proxy.registrar.record import (
     binding_count,
-    binding_string_offset,
-    binding_strings_end_offset,
-    read_binding_string,
+    binding_text_field_offset,
+    binding_text_fields_end_offset,
+    read_binding_text_field,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
@@ -55,7 +55,7 @@ class LocationErrorCounts:
     def __init__(self) -> None:
         self.corrupt_records = 0  # corrupt records, treated as absent
         self.commit_conflicts = 0  # commits lost to another process
-        self.table_full = 0
+        self.table_full_errors = 0
         self.lock_timeouts = 0
 
 
@@ -75,24 +75,24 @@ class Binding:
         self.socket = b""  # host:port of our listener
         self.instance = b""  # +sip.instance without its quotes
         self.user_agent = b""
-        self.tag = b""  # sharing tag
-        self.version = 0
-        self.expires = 0  # Unix time; 0 = permanent
-        self.modified = 0
-        self.methods = 0xFFFF_FFFF
+        self.sharing_tag = b""  # sharing tag
+        self.replication_version = 0
+        self.expires_at = 0  # Unix time; 0 = permanent
+        self.modified_at = 0
+        self.allowed_methods_mask = 0xFFFF_FFFF
         self.reg_id = 0
         self.q = -1  # in thousandths; -1 = not given
         self.flags = 0
-        self.origin = 0
+        self.origin_node = 0
         self.is_unresponsive = False  # it does not respond to NAT pings
-        self.extensions: dict[bytes, bytes] = {}  # extension fields by name (layout.py)
+        self.extension_fields: dict[bytes, bytes] = {}  # extension fields by name (layout.py)
 
     def is_live(self, now: int) -> bool:
         """Return True if the binding has not expired at `now`."""
-        return self.expires == 0 or self.expires > now
+        return self.expires_at == 0 or self.expires_at > now
 
     def __repr__(self) -> str:
-        return f"<Binding {self.contact!r} expires={self.expires} cseq={self.cseq}>"
+        return f"<Binding {self.contact!r} expires={self.expires_at} cseq={self.cseq}>"
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Binding):
@@ -116,29 +116,29 @@ def decode(payload: bytes) -> list[Binding]:
 def _decode_binding(payload: bytes, offset: int) -> Binding:
     p = payload
     binding = Binding(b"")
-    binding.version = get_u64(p, offset + VERSION_OFFSET)
-    binding.expires = get_u32(p, offset + EXPIRES_OFFSET)
+    binding.replication_version = get_u64(p, offset + BINDING_VERSION_OFFSET)
+    binding.expires_at = get_u32(p, offset + EXPIRES_OFFSET)
     binding.cseq = get_u32(p, offset + CSEQ_OFFSET)
-    binding.methods = get_u32(p, offset + ALLOWED_METHODS_OFFSET)
-    binding.modified = get_u32(p, offset + MODIFIED_TIME_OFFSET)
+    binding.allowed_methods_mask = get_u32(p, offset + ALLOWED_METHODS_OFFSET)
+    binding.modified_at = get_u32(p, offset + MODIFIED_TIME_OFFSET)
     binding.reg_id = get_u32(p, offset + REG_ID_OFFSET)
     q = get_u16(p, offset + Q_VALUE_OFFSET)
     binding.q = -1 if q == NO_Q_VALUE else q
     binding.flags = get_u16(p, offset + FLAGS_OFFSET)
-    binding.origin = get_u16(p, offset + ORIGIN_NODE_OFFSET)
+    binding.origin_node = get_u16(p, offset + ORIGIN_NODE_OFFSET)
     binding.is_unresponsive = get_u16(p, offset + IS_UNRESPONSIVE_OFFSET) != 0
-    binding.contact = read_binding_string(payload, offset, CONTACT_INDEX)
-    binding.received = read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
-    binding.path = read_binding_string(payload, offset, PATH_INDEX)
-    binding.socket = read_binding_string(payload, offset, SOCKET_INDEX)
-    binding.call_id = read_binding_string(payload, offset, CALL_ID_INDEX)
-    binding.instance = read_binding_string(payload, offset, SIP_INSTANCE_INDEX)
-    binding.user_agent = read_binding_string(payload, offset, USER_AGENT_INDEX)
-    binding.tag = read_binding_string(payload, offset, SHARING_TAG_INDEX)
-    start = binding_string_offset(p, offset, BINDING_STRING_COUNT)
-    end = binding_strings_end_offset(payload, offset)
+    binding.contact = read_binding_text_field(payload, offset, CONTACT_STRING_INDEX)
+    binding.received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
+    binding.path = read_binding_text_field(payload, offset, PATH_STRING_INDEX)
+    binding.socket = read_binding_text_field(payload, offset, SOCKET_STRING_INDEX)
+    binding.call_id = read_binding_text_field(payload, offset, CALL_ID_STRING_INDEX)
+    binding.instance = read_binding_text_field(payload, offset, SIP_INSTANCE_STRING_INDEX)
+    binding.user_agent = read_binding_text_field(payload, offset, USER_AGENT_STRING_INDEX)
+    binding.sharing_tag = read_binding_text_field(payload, offset, SHARING_TAG_STRING_INDEX)
+    start = binding_text_field_offset(p, offset, BINDING_STRING_COUNT)
+    end = binding_text_fields_end_offset(payload, offset)
     if end > start and count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) >= 0:
-        binding.extensions = dict(decode_pairs(payload[start:end]))
+        binding.extension_fields = dict(decode_pairs(payload[start:end]))
     return binding
 
 
@@ -164,19 +164,19 @@ def encode(bindings: list[Binding]) -> bytes:
 def _encode_binding(
     header: bytearray, string_parts: list[bytes], offset: int, record_size: int, binding: Binding
 ) -> int:
-    if binding.version >= MAX_VERSION:
+    if binding.replication_version >= MAX_BINDING_VERSION:
         raise CorruptRecord("a binding has the reserved maximum version")
     p = header
-    put_u64(p, offset + VERSION_OFFSET, binding.version)
-    put_u32(p, offset + EXPIRES_OFFSET, binding.expires)
+    put_u64(p, offset + BINDING_VERSION_OFFSET, binding.replication_version)
+    put_u32(p, offset + EXPIRES_OFFSET, binding.expires_at)
     put_u32(p, offset + CSEQ_OFFSET, binding.cseq)
-    put_u32(p, offset + ALLOWED_METHODS_OFFSET, binding.methods)
-    put_u32(p, offset + MODIFIED_TIME_OFFSET, binding.modified)
+    put_u32(p, offset + ALLOWED_METHODS_OFFSET, binding.allowed_methods_mask)
+    put_u32(p, offset + MODIFIED_TIME_OFFSET, binding.modified_at)
     put_u32(p, offset + REG_ID_OFFSET, binding.reg_id)
     put_u32(p, offset + STRINGS_START_OFFSET, record_size)
     put_u16(p, offset + Q_VALUE_OFFSET, NO_Q_VALUE if binding.q < 0 else binding.q)
     put_u16(p, offset + FLAGS_OFFSET, binding.flags)
-    put_u16(p, offset + ORIGIN_NODE_OFFSET, binding.origin)
+    put_u16(p, offset + ORIGIN_NODE_OFFSET, binding.origin_node)
     put_u16(p, offset + IS_UNRESPONSIVE_OFFSET, binding.is_unresponsive)
     field = offset + STRING_LENGTHS_OFFSET
     for text in (
@@ -187,7 +187,7 @@ def _encode_binding(
         binding.call_id,
         binding.instance,
         binding.user_agent,
-        binding.tag,
+        binding.sharing_tag,
     ):
         length = len(text)
         if length > MAX_STRING_BYTES:
@@ -196,8 +196,8 @@ def _encode_binding(
         string_parts.append(text)
         field += 2
         record_size += length
-    if binding.extensions:
-        extensions = encode_pairs(sorted(binding.extensions.items()))
+    if binding.extension_fields:
+        extensions = encode_pairs(sorted(binding.extension_fields.items()))
         string_parts.append(extensions)
         record_size += len(extensions)
     return record_size

@@ -3,7 +3,7 @@ cimport cython
 from proxy.registrar.binding cimport Binding
 from proxy.registrar.registration cimport ParsedRegister, validate_contact, contact_reg_id
 from proxy.registrar.rules cimport RegistrarRules
-from proxy.registrar.tombstones cimport wildcard_contact_bindings
+from proxy.registrar.tombstones cimport make_list_with_wildcard_binding
 from proxy.sip.headers cimport ContactValue
 from proxy.sip.uri cimport Uri, parse_uri, uri_equal
 
@@ -14,7 +14,7 @@ cdef bytes PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
 @cython.final
 cdef class BindingUpdate:
     cdef readonly list bindings, changed_bindings, removals_of_unknown_contacts
-    cdef readonly int retransmitted_count, removed_count, added_count, address_changed_count
+    cdef readonly int retransmitted_contact_count, removed_count, added_count, address_changed_count
 
     cpdef bint is_binding_updated(self, Binding binding)
 
@@ -26,15 +26,17 @@ cdef _apply_register_contact(
     BindingUpdate update, ContactValue contact, ParsedRegister registration
 )
 @cython.locals(binding=Binding)
-cdef Binding _binding_for_removal(ContactValue contact)
+cdef Binding _binding_from_contact_to_remove(ContactValue contact)
 cdef int _remove_binding(BindingUpdate update, Binding binding) except -1
-cdef bint _removes_outdated_flow_contact(
+cdef bint _is_removal_of_former_flow_contact(
     Binding binding, Uri uri, ParsedRegister registration
 ) except *
 @cython.locals(uri=Uri)
 cdef bytes _contact_hostport(bytes contact)
 @cython.locals(new=Binding, old=Binding)
-cdef int _remove_old_addresses(BindingUpdate update, ParsedRegister registration) except -1
+cdef int _remove_moved_instance_bindings(
+    BindingUpdate update, ParsedRegister registration
+) except -1
 cdef bint _is_retransmission(Binding binding, ContactValue contact, long long requested_expires,
                      ParsedRegister registration) except -1
 @cython.locals(reg_id="long long", instance=bytes, binding=Binding, push_binding=Binding)

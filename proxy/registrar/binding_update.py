@@ -8,12 +8,12 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.layout import (
     FLAG_BEHIND_NAT,
     PUSH_TOKEN_FIELD,
-    REGISTER_SOURCE_HOSTS_FIELD,
+    REGISTERED_FROM_HOSTS_FIELD,
     REGISTERED_SINCE_FIELD,
 )
 from proxy.registrar.push import find_push_binding, set_push_token
 from proxy.registrar.registration import ParsedRegister, contact_reg_id, validate_contact
-from proxy.registrar.tombstones import wildcard_contact_bindings
+from proxy.registrar.tombstones import make_list_with_wildcard_binding
 from proxy.sip.headers import ContactValue
 from proxy.sip.uri import Uri, parse_uri, uri_equal
 
@@ -25,7 +25,7 @@ class BindingUpdate:
         self.bindings = bindings
         self.changed_bindings: list[Binding] = []
         # contacts that this same request has already bound (retransmission)
-        self.retransmitted_count = 0
+        self.retransmitted_contact_count = 0
         self.removed_count = 0
         self.added_count = 0
         self.address_changed_count = 0  # bindings whose address has changed
@@ -40,7 +40,7 @@ class BindingUpdate:
         exist.
         """
         return self.has_changes or (
-            len(self.removals_of_unknown_contacts) > 0 and not self.retransmitted_count
+            len(self.removals_of_unknown_contacts) > 0 and not self.retransmitted_contact_count
         )
 
     @property
@@ -78,17 +78,17 @@ def compute_binding_update(
                 raise _cseq_out_of_order_error()
         update.removed_count = len(live_bindings)
         update.bindings = []
-        if registration.rules.replicated:
-            update.removals_of_unknown_contacts = wildcard_contact_bindings()
+        if registration.registrar_rules.replicated:
+            update.removals_of_unknown_contacts = make_list_with_wildcard_binding()
         return update
     for contact in registration.contacts:
         _apply_register_contact(update, contact, registration)
-    if update.retransmitted_count and update.has_changes:
+    if update.retransmitted_contact_count and update.has_changes:
         # Only some contacts are known with this CSeq, so it is out of order, not a retransmission.
         raise _cseq_out_of_order_error()
     if update.added_count:
-        _remove_old_addresses(update, registration)
-        if len(update.bindings) > registration.rules.max_contacts:
+        _remove_moved_instance_bindings(update, registration)
+        if len(update.bindings) > registration.registrar_rules.max_contacts:
             _evict_bindings(update, registration)
     return update
 
@@ -102,7 +102,7 @@ def _apply_register_contact(
     if (
         binding is not None
         and seconds == 0
-        and _removes_outdated_flow_contact(binding, uri, registration)
+        and _is_removal_of_former_flow_contact(binding, uri, registration)
     ):
         return
     if (
@@ -110,28 +110,28 @@ def _apply_register_contact(
         and not update.is_binding_updated(binding)
         and _is_retransmission(binding, contact, seconds, registration)
     ):
-        update.retransmitted_count += 1
+        update.retransmitted_contact_count += 1
         return
     if seconds == 0:
         # Removing a contact that is not bound succeeds.
         if binding is not None:
             _remove_binding(update, binding)
-        elif registration.rules.replicated:
-            update.removals_of_unknown_contacts.append(_binding_for_removal(contact))
+        elif registration.registrar_rules.replicated:
+            update.removals_of_unknown_contacts.append(_binding_from_contact_to_remove(contact))
         return
     if binding is None:
         binding = Binding(contact.uri)
-        binding.extensions[REGISTERED_SINCE_FIELD] = b"%d" % registration.now
+        binding.extension_fields[REGISTERED_SINCE_FIELD] = b"%d" % registration.now_s
         update.bindings.append(binding)
         update.added_count += 1
-    elif binding.received != registration.received or binding.contact != contact.uri:
+    elif binding.received != registration.received_address or binding.contact != contact.uri:
         update.address_changed_count += 1
     if not update.is_binding_updated(binding):
         update.changed_bindings.append(binding)
     _update_binding(binding, contact, registration)
 
 
-def _binding_for_removal(contact: ContactValue) -> Binding:
+def _binding_from_contact_to_remove(contact: ContactValue) -> Binding:
     """Return a minimal `Binding` that identifies `contact` by its URI, +sip.instance and reg-id. It
     serves to record the contact's removal.
     """
@@ -147,7 +147,7 @@ def _remove_binding(update: BindingUpdate, binding: Binding) -> None:
     update.removed_count += 1
 
 
-def _removes_outdated_flow_contact(
+def _is_removal_of_former_flow_contact(
     binding: Binding, uri: Uri, registration: ParsedRegister
 ) -> bool:
     """Return True if a REGISTER removes only the former Contact of an outbound flow.
@@ -161,7 +161,7 @@ def _removes_outdated_flow_contact(
     if binding.call_id == registration.call_id and binding.cseq == registration.cseq:
         return True
     origin = binding.path or binding.received or _contact_hostport(binding.contact)
-    return origin == (registration.path or registration.source.uri_target)
+    return origin == (registration.path or registration.source.hostport_with_uri_params)
 
 
 def _contact_hostport(contact: bytes) -> bytes:
@@ -173,7 +173,7 @@ def _contact_hostport(contact: bytes) -> bytes:
     return uri.hostport if uri.port else uri.hostport + b":%d" % SIP_PORT
 
 
-def _remove_old_addresses(update: BindingUpdate, registration: ParsedRegister) -> None:
+def _remove_moved_instance_bindings(update: BindingUpdate, registration: ParsedRegister) -> None:
     """Remove a phone's bindings at other addresses, matched by +sip.instance.
 
     Bindings with a reg-id are flows, which may coexist and are matched separately.
@@ -207,7 +207,7 @@ def _is_retransmission(
         registration.cseq < binding.cseq
         or requested_expires == 0
         or binding.contact != contact.uri
-        or registration.now - binding.modified > registration.rules.cseq_delay
+        or registration.now_s - binding.modified_at > registration.registrar_rules.cseq_delay
     ):
         raise _cseq_out_of_order_error()
     return True
@@ -241,7 +241,7 @@ def _find_binding(
     for binding in bindings:
         if reg_id and binding.reg_id:
             continue  # two flows may share one URI
-        if registration.rules.match_call_id and binding.call_id != registration.call_id:
+        if registration.registrar_rules.match_call_id and binding.call_id != registration.call_id:
             continue
         if binding.contact == contact.uri or _is_same_contact_uri(binding.contact, uri):
             return binding
@@ -256,30 +256,30 @@ def _is_same_contact_uri(stored_uri: bytes, uri: Uri) -> bool:
 
 
 def _update_binding(binding: Binding, contact: ContactValue, registration: ParsedRegister) -> None:
-    rules = registration.rules
+    rules = registration.registrar_rules
     binding.contact = contact.uri
     binding.call_id = registration.call_id
     binding.cseq = registration.cseq
-    binding.received = registration.received
+    binding.received = registration.received_address
     binding.socket = registration.socket
     binding.path = registration.path
     binding.instance = contact.instance
     binding.reg_id = contact_reg_id(contact)
     binding.user_agent = registration.user_agent
-    binding.methods = registration.methods
+    binding.allowed_methods_mask = registration.allowed_methods_mask
     binding.q = contact.q
-    binding.modified = registration.now
-    binding.expires = registration.expiry_time(contact)
-    binding.origin = rules.node
+    binding.modified_at = registration.now_s
+    binding.expires_at = registration.expiry_time(contact)
+    binding.origin_node = rules.node
     binding.is_unresponsive = False
-    binding.tag = rules.tag
-    if hosts := registration.source_hosts_to_store(contact):
-        binding.extensions[REGISTER_SOURCE_HOSTS_FIELD] = hosts
+    binding.sharing_tag = rules.tag
+    if hosts := registration.source_hosts_for_fraud_check(contact):
+        binding.extension_fields[REGISTERED_FROM_HOSTS_FIELD] = hosts
     else:
-        binding.extensions.pop(REGISTER_SOURCE_HOSTS_FIELD, None)
-    if registration.push_tokens or PUSH_TOKEN_FIELD in binding.extensions:
+        binding.extension_fields.pop(REGISTERED_FROM_HOSTS_FIELD, None)
+    if registration.push_tokens or PUSH_TOKEN_FIELD in binding.extension_fields:
         set_push_token(binding, registration.push_tokens.get(contact.uri, b""))
-    if registration.received:
+    if registration.received_address:
         binding.flags |= FLAG_BEHIND_NAT
     else:
         binding.flags &= ~FLAG_BEHIND_NAT
@@ -290,9 +290,9 @@ def _evict_bindings(update: BindingUpdate, registration: ParsedRegister) -> None
 
     Bindings that this REGISTER has added or refreshed are never removed. Bindings with the same
     Call-ID as the REGISTER belong to the same phone (RFC 3261 §10.2) and are removed first. Other
-    phones' bindings are removed only if the rule `replace_when_full` allows it.
+    phones' bindings are removed only if the rule `replaces_binding_at_max_contacts` allows it.
     """
-    rules = registration.rules
+    rules = registration.registrar_rules
     excess = len(update.bindings) - rules.max_contacts
     bindings: list[Binding] = []
     other_bindings: list[Binding] = []
@@ -303,7 +303,7 @@ def _evict_bindings(update: BindingUpdate, registration: ParsedRegister) -> None
             )
     bindings.sort(key=_age_sort_key)
     other_bindings.sort(key=_age_sort_key)
-    evictable = bindings + other_bindings if rules.replace_when_full else bindings
+    evictable = bindings + other_bindings if rules.replaces_binding_at_max_contacts else bindings
     if excess > len(evictable):
         raise RequestRejected("Too Many Contacts", 503, rules.retry_after)
     for binding in evictable[:excess]:
@@ -311,4 +311,4 @@ def _evict_bindings(update: BindingUpdate, registration: ParsedRegister) -> None
 
 
 def _age_sort_key(binding: Binding) -> tuple[int, int]:
-    return binding.modified, binding.version
+    return binding.modified_at, binding.replication_version

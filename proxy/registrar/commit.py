@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.registrar.binding import Binding, encode
-from proxy.registrar.record import binding_count, location_gauge_increment, next_cleanup_time
+from proxy.registrar.record import amount_for_binding_count_gauge, binding_count, next_cleanup_time
 from proxy.shm.table import SharedHashTable
 
 
@@ -23,7 +23,7 @@ def commit_location_record(
         commit_stamp,
         record,
         next_cleanup_time(record, count),
-        location_gauge_increment(record, count),
+        amount_for_binding_count_gauge(record, count),
     )
 
 

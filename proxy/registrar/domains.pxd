@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.sip.uri cimport Uri, aor_key, canonical_ipv6, legacy_aor_key
+from proxy.sip.uri cimport Uri, aor_key, canonical_ipv6, aor_key_of_version_0_1_0
 
 
 @cython.final
@@ -14,7 +14,7 @@ cdef class Domains:
 
     cpdef bint is_local_host(self, bytes host) except *
     cpdef bytes local_domain_for_host(self, bytes host)
-    cdef bytes _find_domain_for_variant(self, bytes host)
+    cdef bytes _find_domain_by_inexact_match(self, bytes host)
     cpdef bint _is_local_subdomain(self, bytes host) except *
     cpdef bytes aor_key_for_uri(self, Uri uri)
     cpdef list fallback_aors(self, Uri uri)

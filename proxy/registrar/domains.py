@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from proxy.limits.bounds import MAX_FALLBACK_LOOKUP_DOMAINS
-from proxy.sip.uri import Uri, aor_key, canonical_ipv6, legacy_aor_key
+from proxy.sip.uri import Uri, aor_key, aor_key_of_version_0_1_0, canonical_ipv6
 
 
 class Domains:
@@ -79,9 +79,9 @@ class Domains:
     def local_domain_for_host(self, host: bytes) -> bytes | None:
         """Return the local domain that a URI's host maps to, or None if the host is not local."""
         domain = self.domain_by_host.get(host)
-        return self._find_domain_for_variant(host) if domain is None else domain
+        return self._find_domain_by_inexact_match(host) if domain is None else domain
 
-    def _find_domain_for_variant(self, host: bytes) -> bytes | None:
+    def _find_domain_by_inexact_match(self, host: bytes) -> bytes | None:
         """Return the local domain for a `host` that has no exact match, or None.
 
         This recognises a name with a trailing dot, a non-canonical IPv6 address, and a subdomain of
@@ -117,7 +117,9 @@ class Domains:
         if not uri.is_sip or not uri.user or self.local_domain_for_host(uri.host) is None:
             return aors
         aor = self.aor_key_for_uri(uri)
-        keys = [legacy_aor_key(uri)] + [aor_key(uri, domain) for domain in self.fallback_domains]
+        keys = [aor_key_of_version_0_1_0(uri)] + [
+            aor_key(uri, domain) for domain in self.fallback_domains
+        ]
         for key in keys:
             if key != aor and key not in aors:
                 aors.append(key)

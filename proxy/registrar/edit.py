@@ -12,7 +12,7 @@ from proxy.registrar.tombstones import (
     binding_key,
     bindings_with_tombstones,
     make_binding_tombstones,
-    wildcard_contact_bindings,
+    make_list_with_wildcard_binding,
 )
 from proxy.shm.table import SharedHashTable
 from proxy.versions.hlc import HybridClock
@@ -23,9 +23,11 @@ MAX_COMMIT_ATTEMPTS = 64  # high, so that an operator's command wins against a b
 class LocationEditor:
     """Adds, changes and removes bindings in this node's location table outside REGISTER."""
 
-    def __init__(self, table: SharedHashTable, rules: RegistrarRules, clock: HybridClock) -> None:
+    def __init__(
+        self, table: SharedHashTable, registrar_rules: RegistrarRules, clock: HybridClock
+    ) -> None:
         self.table = table
-        self.rules = rules
+        self.registrar_rules = registrar_rules
         self.clock = clock
 
     def add_binding(self, aor: bytes, binding: Binding, now: int, now_ms: int) -> None:
@@ -34,11 +36,16 @@ class LocationEditor:
             stored, commit_stamp = self._read_bindings(aor)
             live = [old for old in stored if old.is_live(now)]
             bindings = [old for old in live if old.contact != binding.contact]
-            binding.version = self._next_version(stored, now_ms)
-            binding.modified = now
+            binding.replication_version = self._next_version(stored, now_ms)
+            binding.modified_at = now
             replaced = [old for old in live if old.contact == binding.contact]
             if self._commit(
-                aor, commit_stamp, stored, [*bindings, binding], replaced, binding.version
+                aor,
+                commit_stamp,
+                stored,
+                [*bindings, binding],
+                replaced,
+                binding.replication_version,
             ):
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to add a binding")
@@ -85,7 +92,11 @@ class LocationEditor:
                     _matches_contact(binding, contact, received)
                     and not binding.flags & TOMBSTONE_FLAG
                 ):
-                    binding.is_unresponsive, binding.version, is_found = unresponsive, version, True
+                    binding.is_unresponsive, binding.replication_version, is_found = (
+                        unresponsive,
+                        version,
+                        True,
+                    )
             if not is_found:
                 return False
             if commit_bindings(self.table, aor, commit_stamp, stored):
@@ -96,14 +107,19 @@ class LocationEditor:
         """Remove a push notification token from an AoR's bindings. Shorten their expiry to at most
         `max_expires` from now, the limit for bindings without a token.
         """
-        latest_expiry = now_ms // 1_000 + self.rules.max_expires
+        latest_expiry = now_ms // 1_000 + self.registrar_rules.max_expires
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, commit_stamp = self._read_bindings(aor)
-            bindings = [item for item in stored if item.extensions.get(PUSH_TOKEN_FIELD) == token]
+            bindings = [
+                item for item in stored if item.extension_fields.get(PUSH_TOKEN_FIELD) == token
+            ]
             version = self._next_version(stored, now_ms)
             for item in bindings:
                 set_push_token(item, b"")
-                item.expires, item.version = min(item.expires, latest_expiry), version
+                item.expires_at, item.replication_version = (
+                    min(item.expires_at, latest_expiry),
+                    version,
+                )
             if not bindings or commit_bindings(self.table, aor, commit_stamp, stored):
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to forget a token")
@@ -116,11 +132,13 @@ class LocationEditor:
             if commit_stamp == 0 or (stored and not bindings):
                 return False
             version = self._next_version(stored, now_ms)
-            if self._commit(aor, commit_stamp, stored, [], wildcard_contact_bindings(), version):
+            if self._commit(
+                aor, commit_stamp, stored, [], make_list_with_wildcard_binding(), version
+            ):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
-    def remove_excess_merged_bindings(
+    def enforce_binding_limit_after_merge(
         self, aor: bytes, max_bindings: int, merged_records: tuple[bytes, bytes], now_ms: int
     ) -> int:
         """Remove the bindings by which an AoR exceeds `max_bindings` after a replication merge.
@@ -163,7 +181,7 @@ class LocationEditor:
 
     def _next_version(self, stored_bindings: list[Binding], now_ms: int) -> int:
         return self.clock.next_version(
-            now_ms, max([old.version for old in stored_bindings], default=0)
+            now_ms, max([old.replication_version for old in stored_bindings], default=0)
         )
 
     def _commit(
@@ -175,17 +193,26 @@ class LocationEditor:
         removed: list[Binding],
         version: int,
     ) -> bool:
-        if self.rules.replicated:
+        if self.registrar_rules.replicated:
             now = (version >> 16) // 1_000
             remaining = bindings_with_tombstones(
-                remaining, stored, make_binding_tombstones(removed, now, self.rules.node), version
+                remaining,
+                stored,
+                make_binding_tombstones(removed, now, self.registrar_rules.node),
+                version,
             )
         return commit_bindings(self.table, aor, commit_stamp, remaining)
 
 
 def _retention_rank(binding: Binding) -> tuple[bool, int, int, int, bytes]:
-    is_permanent = binding.expires == 0
-    return is_permanent, binding.modified, binding.version, binding.origin, binding_key(binding)
+    is_permanent = binding.expires_at == 0
+    return (
+        is_permanent,
+        binding.modified_at,
+        binding.replication_version,
+        binding.origin_node,
+        binding_key(binding),
+    )
 
 
 def _matches_contact(binding: Binding, contact: bytes, received: bytes | None) -> bool:

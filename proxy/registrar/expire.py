@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.commit import commit_location_record
-from proxy.registrar.layout import MAX_VERSION
-from proxy.registrar.record import binding_count, location_gauge_increment
+from proxy.registrar.layout import MAX_BINDING_VERSION
+from proxy.registrar.record import amount_for_binding_count_gauge, binding_count
 from proxy.registrar.replica import BindingsCodec
-from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
+from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.shm.table import SharedHashTable
 
 MAX_COMMIT_ATTEMPTS = 8  # a record that changes this often is being refreshed, not expiring
@@ -23,7 +23,9 @@ class BindingExpiryCutoffs(NamedTuple):
 
     local_node_id: int
     now: int  # Unix time
-    replica_expiry_grace_s: int  # bindings registered on other nodes expire this many seconds later
+    grace_for_peer_node_bindings_s: (
+        int  # bindings registered on other nodes expire this many seconds later
+    )
     tombstone_cutoff: int  # tombstones with lower versions can be dropped
 
     def is_expired(self, expires: int, origin: int) -> bool:
@@ -31,13 +33,14 @@ class BindingExpiryCutoffs(NamedTuple):
         return (
             0
             < expires
-            <= self.now - (0 if origin == self.local_node_id else self.replica_expiry_grace_s)
+            <= self.now
+            - (0 if origin == self.local_node_id else self.grace_for_peer_node_bindings_s)
         )
 
 
 def standalone_expiry_cutoffs(node: int, now: int) -> BindingExpiryCutoffs:
     """Return the rules for deleting expired bindings on a server that is not part of a cluster."""
-    return BindingExpiryCutoffs(node, now, 0, MAX_VERSION)
+    return BindingExpiryCutoffs(node, now, 0, MAX_BINDING_VERSION)
 
 
 def expire_bindings(
@@ -58,7 +61,7 @@ def expire_bindings(
             if table.commit(key, commit_stamp, None, 0, 0):
                 return 0
             continue
-        remaining = BINDINGS_CODEC.remove_expired_parts(payload, *cutoffs)
+        remaining = BINDINGS_CODEC.copy_without_expired_entries(payload, *cutoffs)
         if remaining is payload:
             return 0
         if commit_location_record(table, key, commit_stamp, remaining):
@@ -72,5 +75,6 @@ def _count_bindings(record: bytes | None) -> int:
     return (
         0
         if record is None
-        else location_gauge_increment(record, binding_count(record)) % TOMBSTONE_GAUGE_VALUE
+        else amount_for_binding_count_gauge(record, binding_count(record))
+        % COUNT_INCREMENT_PER_UNREGISTERED_AOR
     )

@@ -42,12 +42,12 @@ cdef int REG_ID_OFFSET = layout.REG_ID_OFFSET
 cdef int STRINGS_START_OFFSET = layout.STRINGS_START_OFFSET
 cdef int FLAGS_OFFSET = layout.FLAGS_OFFSET
 cdef int LENGTHS_OFFSET = layout.STRING_LENGTHS_OFFSET
-cdef int CALL_ID_INDEX = layout.CALL_ID_INDEX
+cdef int CALL_ID_STRING_INDEX = layout.CALL_ID_STRING_INDEX
 cdef int FORMAT_VERSION = layout.FORMAT_VERSION
 cdef int TOMBSTONE_FLAG = layout.TOMBSTONE_FLAG
 cdef int STRING_COUNT = layout.BINDING_STRING_COUNT
 cdef int MAX_USER_AGENT_BYTES = bounds.MAX_USER_AGENT_BYTES
-cdef unsigned int ALL_METHODS = 0xFFFFFFFF
+cdef unsigned int ALL_METHODS_MASK = 0xFFFFFFFF
 cdef long long MAX_NUMBER = 2_000_000_000  # upper limit for a requested expiry and for reg-id
 
 
@@ -80,7 +80,7 @@ cdef inline bint is_newer_request(Bytes stored, Py_ssize_t *offset, Message mess
     """
     cdef Py_ssize_t start = offset[0]
     cdef Py_ssize_t size = PyBytes_GET_SIZE(message.call_id)
-    offset[0] += get_u16(stored, HEADER_BYTES + LENGTHS_OFFSET + 2 * CALL_ID_INDEX)
+    offset[0] += get_u16(stored, HEADER_BYTES + LENGTHS_OFFSET + 2 * CALL_ID_STRING_INDEX)
     return offset[0] - start == size and (
         message.cseq > get_u32(stored, HEADER_BYTES + CSEQ_OFFSET)
         or memcmp(stored + start, PyBytes_AS_STRING(message.call_id), size) != 0
@@ -92,7 +92,7 @@ cdef inline void put_call_id(bytes record, bytes call_id) noexcept:
     cdef char *p = PyBytes_AS_STRING(record)
     cdef Py_ssize_t offset = get_u32(<Bytes>p, HEADER_BYTES + STRINGS_START_OFFSET)
     cdef int field
-    for field in range(CALL_ID_INDEX):
+    for field in range(CALL_ID_STRING_INDEX):
         offset += get_u16(<Bytes>p, HEADER_BYTES + LENGTHS_OFFSET + 2 * field)
     memcpy(p + offset, PyBytes_AS_STRING(call_id), PyBytes_GET_SIZE(call_id))
 
@@ -116,7 +116,7 @@ cdef class FastRefresh:
     def __init__(self):
         self.aor = self.domain = self.allow = b""
         self.domain_by_host = {}
-        self.conflicts = 0
+        self.commit_conflict_count = 0
 
     cdef bytes try_refresh(
         self, SharedHashTable table, Message message, Address source, bytes listener, long long now,
@@ -173,7 +173,7 @@ cdef class FastRefresh:
         payload = table.read(key)
         if payload is None:
             return None
-        commit_stamp = table.last_read_commit_stamp
+        commit_stamp = table.stamp_of_last_read_record
         stored = payload
         if (
             PyBytes_GET_SIZE(payload) < HEADER_BYTES + BINDING_BYTES
@@ -197,7 +197,7 @@ cdef class FastRefresh:
         )
         put_call_id(record, message.call_id)
         if not table.commit(key, commit_stamp, record, expires, 1):
-            self.conflicts += 1
+            self.commit_conflict_count += 1
             return None  # another process committed first
         self.aor = key
         return build_contact_header_lines(record, 1, <unsigned int>now)
@@ -278,7 +278,7 @@ cdef class FastRefresh:
         cdef int index = message._first_line_by_header_id[ALLOW] - 1
         cdef int start, size
         if index < 0:
-            return ALL_METHODS
+            return ALL_METHODS_MASK
         start = message.value_start[index]
         size = message.value_end[index] - start
         if len(self.allow) != size or memcmp(PyBytes_AS_STRING(self.allow), p + start, size) != 0:
@@ -298,7 +298,9 @@ cdef class FastRefresh:
         cdef Bytes p = message.data
         cdef Py_ssize_t offset = get_u32(stored, HEADER_BYTES + STRINGS_START_OFFSET)
         cdef Py_ssize_t end = offset
-        cdef bytes received = source.uri_target if uses_source_address(message, source) else b""
+        cdef bytes received = (
+            source.hostport_with_uri_params if uses_source_address(message, source) else b""
+        )
         cdef int index = message._first_line_by_header_id[USER_AGENT] - 1
         cdef int agent_start = 0
         cdef int agent_size = 0

@@ -7,7 +7,7 @@ class FastRefresh:
     """The pure Python stand-in for the compiled REGISTER refresh fast path; it handles nothing."""
 
     aor = b""
-    conflicts = 0
+    commit_conflict_count = 0
 
     def try_refresh(self, *request: object) -> bytes | None:
         """Return None, so that the general code handles the REGISTER."""

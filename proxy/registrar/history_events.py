@@ -16,15 +16,15 @@ class RegistrationEventLogger:
     unregisters.
     """
 
-    def __init__(self, log: Any) -> None:
-        self.log = log
+    def __init__(self, history_writer: Any) -> None:
+        self.history_writer = history_writer
 
     def log_change(self, kind: int, registration: ParsedRegister) -> None:
         """Add an event to the registration history for a REGISTER that changes a binding. `kind`
         says whether a contact is added, changes its address or is removed (see
         `BindingUpdate.history_event_kind`).
         """
-        if self.log.is_history_enabled:
+        if self.history_writer.is_event_history_enabled:
             source, user_agent = registration.source.hostport, registration.user_agent
             event = HistoryEvent(
                 EVENT_KIND_BY_BINDING_CHANGE[kind],
@@ -33,7 +33,7 @@ class RegistrationEventLogger:
                 source=source,
                 phrase=user_agent,
             )
-            self.log.add_to_history(event)
+            self.history_writer.add_to_event_history(event)
 
 
 def expiry_event(aor: bytes, binding: Binding) -> HistoryEvent:
@@ -42,5 +42,5 @@ def expiry_event(aor: bytes, binding: Binding) -> HistoryEvent:
     source = binding.received or contact_hostport
     user_agent = binding.user_agent
     return HistoryEvent(
-        EventKind.EXPIRED, binding.expires * 1_000, aor, source=source, phrase=user_agent
+        EventKind.EXPIRED, binding.expires_at * 1_000, aor, source=source, phrase=user_agent
     )

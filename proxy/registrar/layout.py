@@ -19,11 +19,11 @@ from typing import Final
 
 FORMAT_VERSION: Final = 1
 # format of a delta record between nodes, without strings (replica.py)
-DELTA_RECORD_FORMAT_VERSION: Final = 2
+FORMAT_VERSION_WITHOUT_STRINGS: Final = 2
 HEADER_BYTES: Final = 8
 BINDING_HEADER_BYTES: Final = 56
 
-VERSION_OFFSET: Final = 0
+BINDING_VERSION_OFFSET: Final = 0
 EXPIRES_OFFSET: Final = 8
 CSEQ_OFFSET: Final = 12
 ALLOWED_METHODS_OFFSET: Final = 16
@@ -36,26 +36,26 @@ ORIGIN_NODE_OFFSET: Final = 36
 STRING_LENGTHS_OFFSET: Final = 38
 IS_UNRESPONSIVE_OFFSET: Final = 54
 
-CONTACT_INDEX: Final = 0
-RECEIVED_ADDRESS_INDEX: Final = 1
-PATH_INDEX: Final = 2
-SOCKET_INDEX: Final = 3
-CALL_ID_INDEX: Final = 4
-SIP_INSTANCE_INDEX: Final = 5
-USER_AGENT_INDEX: Final = 6
-SHARING_TAG_INDEX: Final = 7
+CONTACT_STRING_INDEX: Final = 0
+RECEIVED_ADDRESS_STRING_INDEX: Final = 1
+PATH_STRING_INDEX: Final = 2
+SOCKET_STRING_INDEX: Final = 3
+CALL_ID_STRING_INDEX: Final = 4
+SIP_INSTANCE_STRING_INDEX: Final = 5
+USER_AGENT_STRING_INDEX: Final = 6
+SHARING_TAG_STRING_INDEX: Final = 7
 BINDING_STRING_COUNT: Final = 8
 
 NO_Q_VALUE: Final = 0xFFFF
 NEVER_EXPIRES: Final = 0xFFFF_FFFF  # due time of a record that never expires
-MAX_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
+MAX_BINDING_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 FLAG_BEHIND_NAT = 1  # flag: send requests to the source address of the REGISTER
 # the bits from here up to `TOMBSTONE_FLAG` are for the operator's flags
 FIRST_USER_DEFINED_FLAG_BIT: Final = 1
 TOMBSTONE_FLAG: Final = 0x8000  # flag: the binding is a tombstone (replica.py)
 WILDCARD_CONTACT: Final = b"*"  # contact of a tombstone for all older bindings (`Contact: *`)
-TOMBSTONE_EXPIRES_SENTINEL: Final = 1  # expiry time of a tombstone, so that it never looks live
+EXPIRY_TIME_OF_TOMBSTONES: Final = 1  # expiry time of a tombstone, so that it never looks live
 MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 
 # Extension fields. A new one needs only a name here and code that sets it.
@@ -63,17 +63,18 @@ MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is cons
 REGISTERED_SINCE_FIELD: Final = b"since"
 PUSH_TOKEN_FIELD: Final = b"push"  # push token: provider, param and prid (push.py)
 # hosts that the REGISTER passed (provenance.py)
-REGISTER_SOURCE_HOSTS_FIELD: Final = b"registered_from"
+REGISTERED_FROM_HOSTS_FIELD: Final = b"registered_from"
 
-# Values of `Target.provenance`, which says who supplied a target's URI. It is 0 if the policy or
+# Values of `Target.uri_source_flags`, which says who supplied a target's URI. It is 0 if the policy
+# or
 # the operator did, or if the URI leads to where the user agent was seen. proxy/features/toll_fraud
 # checks all other targets.
-PROVENANCE_FLAG_REGISTRATION: Final = 1  # the Contact or Path of a REGISTER
-PROVENANCE_FLAG_3XX_OR_REFER: Final = (
+TARGET_FROM_REGISTRATION_FLAG: Final = 1  # the Contact or Path of a REGISTER
+TARGET_FROM_3XX_OR_REFER_FLAG: Final = (
     2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
 )
 # Request-URI and Route of an in-dialog request with our signed Route
-PROVENANCE_FLAG_SIGNED_ROUTE: Final = 4
+TARGET_FROM_SIGNED_ROUTE_FLAG: Final = 4
 # Request-URI and Route of a request that has a To tag but not our signed Route
-PROVENANCE_FLAG_UNSIGNED_ROUTE: Final = 8
-PROVENANCE_FLAG_TOLL_FRAUD: Final = 16  # added when the check has failed
+TARGET_FROM_UNSIGNED_ROUTE_FLAG: Final = 8
+TARGET_DENIED_AS_TOLL_FRAUD_FLAG: Final = 16  # added when the check has failed

@@ -6,18 +6,19 @@ from proxy.shm.named_values cimport count_valid_pairs
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.registrar.record cimport (
     binding_count,
-    binding_strings_end_offset,
+    binding_text_fields_end_offset,
     is_binding_live,
-    read_binding_string,
-    binding_string_offset,
+    read_binding_text_field,
+    binding_text_field_offset,
 )
 
 cdef int FLAGS_OFFSET, ALLOWED_METHODS_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET, REG_ID_OFFSET
-cdef int IS_UNRESPONSIVE_OFFSET, VERSION_OFFSET
-cdef int BINDING_HEADER_BYTES, CONTACT_INDEX, HEADER_BYTES, SIP_INSTANCE_INDEX, PATH_INDEX
-cdef int RECEIVED_ADDRESS_INDEX
-cdef int SOCKET_INDEX, BINDING_STRING_COUNT
-cdef int PROVENANCE_FLAG_REGISTRATION, MIN_SOURCE_HOSTS_FIELD_BYTES
+cdef int IS_UNRESPONSIVE_OFFSET, BINDING_VERSION_OFFSET
+cdef int BINDING_HEADER_BYTES, CONTACT_STRING_INDEX, HEADER_BYTES, SIP_INSTANCE_STRING_INDEX
+cdef int PATH_STRING_INDEX
+cdef int RECEIVED_ADDRESS_STRING_INDEX
+cdef int SOCKET_STRING_INDEX, BINDING_STRING_COUNT
+cdef int TARGET_FROM_REGISTRATION_FLAG, MIN_BYTES_OF_REGISTER_SOURCE_FIELD
 cdef unsigned int NO_Q_VALUE
 
 cdef bytes PUSH_CONTACT_URI_SUFFIX
@@ -37,11 +38,11 @@ cdef class Target:
     cdef readonly bytes instance_id
     cdef readonly unsigned long long version
     cdef readonly unsigned short origin
-    cdef readonly double response_timeout
-    cdef readonly Target other_flow
-    cdef public object push_client
-    cdef readonly bytes aor, registered_from
-    cdef public int provenance
+    cdef readonly double response_timeout_s
+    cdef readonly Target fallback_outbound_flow
+    cdef public object push_notification_data
+    cdef readonly bytes aor, source_hosts_of_register
+    cdef public int uri_source_flags
 
 
 @cython.locals(payload=bytes, targets=list, count=Py_ssize_t, _=Py_ssize_t, offset=Py_ssize_t,

@@ -9,30 +9,30 @@ from proxy.registrar.layout import (
     ALLOWED_METHODS_OFFSET,
     BINDING_HEADER_BYTES,
     BINDING_STRING_COUNT,
-    CONTACT_INDEX,
+    BINDING_VERSION_OFFSET,
+    CONTACT_STRING_INDEX,
     FLAGS_OFFSET,
     HEADER_BYTES,
     IS_UNRESPONSIVE_OFFSET,
     NO_Q_VALUE,
     ORIGIN_NODE_OFFSET,
-    PATH_INDEX,
-    PROVENANCE_FLAG_REGISTRATION,
+    PATH_STRING_INDEX,
     Q_VALUE_OFFSET,
-    RECEIVED_ADDRESS_INDEX,
+    RECEIVED_ADDRESS_STRING_INDEX,
     REG_ID_OFFSET,
-    REGISTER_SOURCE_HOSTS_FIELD,
-    SIP_INSTANCE_INDEX,
-    SOCKET_INDEX,
-    VERSION_OFFSET,
+    REGISTERED_FROM_HOSTS_FIELD,
+    SIP_INSTANCE_STRING_INDEX,
+    SOCKET_STRING_INDEX,
+    TARGET_FROM_REGISTRATION_FLAG,
 )
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
-from proxy.registrar.push import PUSH_CONTACT_URI_SUFFIX, PushablePhone, read_binding_push_data
+from proxy.registrar.push import PUSH_CONTACT_URI_SUFFIX, PushRecipient, read_binding_push_data
 from proxy.registrar.record import (
     binding_count,
-    binding_string_offset,
-    binding_strings_end_offset,
+    binding_text_field_offset,
+    binding_text_fields_end_offset,
     is_binding_live,
-    read_binding_string,
+    read_binding_text_field,
 )
 from proxy.shm.named_values import decode_pairs
 from proxy.shm.table import SharedHashTable
@@ -43,7 +43,7 @@ if not cython.compiled:
 
 DEFAULT_Q = 1000  # RFC 3261 §20.10 gives no default, but §16.6 needs an order
 # the smallest size of that extension field, including its length fields
-MIN_SOURCE_HOSTS_FIELD_BYTES = len(REGISTER_SOURCE_HOSTS_FIELD) + 4
+MIN_BYTES_OF_REGISTER_SOURCE_FIELD = len(REGISTERED_FROM_HOSTS_FIELD) + 4
 UNRESPONSIVE_CONTACT_Q_VALUE = -1  # a contact that fails its NAT pings is tried last
 
 
@@ -53,14 +53,17 @@ class Target:
     """A destination for a request: a registered contact or a plain URI, with its routing.
 
     Attributes:
-        other_flow: Another flow to the same phone (RFC 5626), tried if this one fails.
+        fallback_outbound_flow: Another flow to the same phone (RFC 5626), tried if this one fails.
         next_hop: A SIP URI to send to instead of `uri`, or b"".
         socket: The listener to send from, as `host:port`; b"" selects one automatically.
         headers: Extra header lines for this target only.
         removed_headers: The names of headers that this target does not get, or None.
-        origin: The node on which the contact registered.
-        response_timeout: Response timeout in seconds; 0 uses the default.
-        push_client: The phone's push notification data, or None.
+        origin: The ID of the cluster node on which the contact registered.
+        methods: The bitmask of the SIP methods that the contact allows; 0 for a plain URI.
+        flags: The binding's flags, such as `FLAG_BEHIND_NAT`.
+        version: The binding's version, which tells which outbound flow is the newest.
+        response_timeout_s: Response timeout in seconds; 0 uses the default.
+        push_notification_data: The phone's push notification data, or None.
     """
 
     uri: bytes
@@ -75,15 +78,15 @@ class Target:
     instance_id: bytes  # the phone's +sip.instance, if this is an outbound flow
     version: int
     origin: int
-    response_timeout: float
-    other_flow: Target | None
+    response_timeout_s: float
+    fallback_outbound_flow: Target | None
     headers: bytes
     removed_headers: tuple[bytes, ...] | None
-    push_client: PushablePhone | None
+    push_notification_data: PushRecipient | None
     aor: bytes  # the binding's AoR; empty for any other target
     # the hosts that its REGISTER passed; empty if the target leads back to the source
-    registered_from: bytes
-    provenance: int  # who supplied the URI (layout.py)
+    source_hosts_of_register: bytes
+    uri_source_flags: int  # who supplied the URI (layout.py)
 
     def __repr__(self) -> str:
         return f"<Target {self.uri!r} q={self.q} received={self.received!r}>"
@@ -120,13 +123,13 @@ def lookup(
                 target = _target_from_binding(payload, offset, methods)
                 target.aor = aor_key
                 if get_u32(payload, offset + REG_ID_OFFSET):
-                    target.instance_id = read_binding_string(
-                        payload, offset, SIP_INSTANCE_INDEX
+                    target.instance_id = read_binding_text_field(
+                        payload, offset, SIP_INSTANCE_STRING_INDEX
                     ).lower()
-                    target.version = get_u64(payload, offset + VERSION_OFFSET)
+                    target.version = get_u64(payload, offset + BINDING_VERSION_OFFSET)
                     flows += 1
                 if target.uri.endswith(PUSH_CONTACT_URI_SUFFIX):
-                    target.push_client = read_binding_push_data(payload, offset, aor_key)
+                    target.push_notification_data = read_binding_push_data(payload, offset, aor_key)
                     # a push client may ignore pings, so it keeps its q
                     if target.q == UNRESPONSIVE_CONTACT_Q_VALUE:
                         q = get_u16(payload, offset + Q_VALUE_OFFSET)
@@ -143,7 +146,8 @@ def lookup(
 def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
     """Return the targets with only the newest outbound flow of each phone (RFC 5626 §7).
 
-    The phone's other flows are linked through `Target.other_flow`, to be tried if that one fails.
+    The phone's other flows are linked through `Target.fallback_outbound_flow`, to be tried if that
+    one fails.
     """
     by_instance: dict[bytes, Target] = {}
     superseded: list[Target] = []
@@ -151,7 +155,7 @@ def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
         if target.instance_id:
             newer = by_instance.get(target.instance_id)
             if newer is not None:
-                newer.other_flow = target
+                newer.fallback_outbound_flow = target
                 superseded.append(target)
             by_instance[target.instance_id] = target
     return [target for target in targets if target not in superseded]
@@ -160,12 +164,12 @@ def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
 def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     """Return the target for the binding at `offset` of a valid location record."""
     target = Target.__new__(Target)
-    target.uri = read_binding_string(payload, offset, CONTACT_INDEX)
-    target.received = read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
+    target.uri = read_binding_text_field(payload, offset, CONTACT_STRING_INDEX)
+    target.received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
     if is_sips(target.uri) and b";flow=" not in target.received:
         target.received = b""  # use TLS to the contact, unless the phone has opened a connection
-    target.path = read_binding_string(payload, offset, PATH_INDEX)
-    target.socket = read_binding_string(payload, offset, SOCKET_INDEX)
+    target.path = read_binding_text_field(payload, offset, PATH_STRING_INDEX)
+    target.socket = read_binding_text_field(payload, offset, SOCKET_STRING_INDEX)
     q = get_u16(payload, offset + Q_VALUE_OFFSET)
     target.q = DEFAULT_Q if q == NO_Q_VALUE else q
     if get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
@@ -173,14 +177,16 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     target.methods = methods
     target.flags = get_u16(payload, offset + FLAGS_OFFSET)
     target.origin = get_u16(payload, offset + ORIGIN_NODE_OFFSET)
-    target.response_timeout = 0.0
+    target.response_timeout_s = 0.0
     target.instance_id = b""
     target.version = 0
-    target.other_flow = None
-    target.push_client = target.removed_headers = None
+    target.fallback_outbound_flow = None
+    target.push_notification_data = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
-    target.registered_from = read_register_source_hosts(payload, offset)
-    target.provenance = PROVENANCE_FLAG_REGISTRATION if target.registered_from else 0
+    target.source_hosts_of_register = read_register_source_hosts(payload, offset)
+    target.uri_source_flags = (
+        TARGET_FROM_REGISTRATION_FLAG if target.source_hosts_of_register else 0
+    )
     return target
 
 
@@ -191,14 +197,14 @@ def read_register_source_hosts(payload: bytes, offset: int) -> bytes:
     a binding that points somewhere other than the REGISTER's source. For all other bindings the
     result is empty.
     """
-    start = binding_string_offset(payload, offset, BINDING_STRING_COUNT)
-    end = binding_strings_end_offset(payload, offset)
+    start = binding_text_field_offset(payload, offset, BINDING_STRING_COUNT)
+    end = binding_text_fields_end_offset(payload, offset)
     if (
-        end - start < MIN_SOURCE_HOSTS_FIELD_BYTES
+        end - start < MIN_BYTES_OF_REGISTER_SOURCE_FIELD
         or count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) < 0
     ):
         return b""
-    return dict(decode_pairs(payload[start:end])).get(REGISTER_SOURCE_HOSTS_FIELD, b"")
+    return dict(decode_pairs(payload[start:end])).get(REGISTERED_FROM_HOSTS_FIELD, b"")
 
 
 def is_sips(uri: bytes) -> bool:
@@ -236,15 +242,15 @@ def target_for(uri: bytes, next_hop: bytes = b"", socket: bytes = b"") -> Target
     target = Target.__new__(Target)
     target.uri = uri
     target.received = target.path = target.headers = target.our_name = b""
-    target.aor = target.registered_from = b""
-    target.provenance = 0
+    target.aor = target.source_hosts_of_register = b""
+    target.uri_source_flags = 0
     target.next_hop = next_hop
     target.socket = socket
     target.q = DEFAULT_Q
     target.methods = 0
     target.flags = target.version = target.origin = 0
-    target.response_timeout = 0.0
+    target.response_timeout_s = 0.0
     target.instance_id = b""
-    target.other_flow = None
-    target.push_client = target.removed_headers = None
+    target.fallback_outbound_flow = None
+    target.push_notification_data = target.removed_headers = None
     return target

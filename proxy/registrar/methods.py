@@ -19,14 +19,14 @@ METHOD_BITS: Final = {
     "PUBLISH": 8192,
 }
 OTHER_METHOD_BIT: Final = 16384  # any method not in the table
-ALL_METHODS: Final = 0xFFFF_FFFF  # no Allow header: all methods are allowed
+ALL_METHODS_MASK: Final = 0xFFFF_FFFF  # no Allow header: all methods are allowed
 
 _BIT_BY_METHOD_NAME: Final = {name.encode(): bit for name, bit in METHOD_BITS.items()}
 
 
 def methods_mask(allow: bytes) -> int:
     """Convert the value of an Allow header to a bit mask of SIP methods. An empty value gives
-    `ALL_METHODS`.
+    `ALL_METHODS_MASK`.
 
     Method names are case-sensitive (RFC 3261 §7.1).
     """
@@ -35,4 +35,4 @@ def methods_mask(allow: bytes) -> int:
         method = name.strip()
         if method:
             mask |= _BIT_BY_METHOD_NAME.get(method, OTHER_METHOD_BIT)
-    return mask or ALL_METHODS
+    return mask or ALL_METHODS_MASK

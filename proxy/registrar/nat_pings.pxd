@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.registrar.record cimport binding_count, is_binding_live, read_binding_string
+from proxy.registrar.record cimport binding_count, is_binding_live, read_binding_text_field
 from proxy.shm.shared_cluster_state cimport SharedClusterState
 from proxy.shm.packed cimport get_u16, get_u32
 from proxy.shm.table cimport SharedHashTable
@@ -12,10 +12,10 @@ from proxy.sip.scanner cimport hash_call_id
 cdef int EXPIRES_OFFSET, FLAGS_OFFSET, MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET
 cdef int IS_UNRESPONSIVE_OFFSET
 cdef int FLAG_BEHIND_NAT, BINDING_HEADER_BYTES
-cdef int CONTACT_INDEX
-cdef int HEADER_BYTES, RECEIVED_ADDRESS_INDEX, SOCKET_INDEX, SHARING_TAG_INDEX
+cdef int CONTACT_STRING_INDEX
+cdef int HEADER_BYTES, RECEIVED_ADDRESS_STRING_INDEX, SOCKET_STRING_INDEX, SHARING_TAG_STRING_INDEX
 cdef int PING_VIA_BRANCH_BYTES, MIN_PING_RESPONSE_BYTES, MAX_MISSED_PINGS, MAX_PING_CATCH_UP_MS
-cdef double REFRESH_OVERDUE_AT_EXPIRY_FRACTION
+cdef double EXPIRES_FRACTION_UNTIL_OVERDUE
 cdef BytesBuilder _ping_buffer
 cdef bytes BRANCH_PARAMETER
 
@@ -32,9 +32,9 @@ cdef class NatPingScheduler:
     cdef public dict listeners
     cdef public bytes via_node_parameter
     cdef readonly SharedClusterState cluster
-    cdef readonly long long next_table_bucket, last_run_ms, ping_cycle_number
-    cdef readonly dict missed_ping_counts, previous_missed_ping_counts, unresponsive_contacts
-    cdef readonly dict previous_unresponsive_contacts
+    cdef readonly long long next_table_bucket, last_run_at_ms, ping_cycle_number
+    cdef readonly dict missed_ping_counts, missed_pings_in_previous_cycle, unresponsive_contacts
+    cdef readonly dict unresponsive_in_previous_cycle
 
     @cython.locals(
         buckets="long long", first_bucket="long long", end_bucket="long long", round_ms="long long",

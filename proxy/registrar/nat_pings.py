@@ -19,7 +19,7 @@ from proxy.errors import ShmError
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
     BINDING_HEADER_BYTES,
-    CONTACT_INDEX,
+    CONTACT_STRING_INDEX,
     EXPIRES_OFFSET,
     FLAG_BEHIND_NAT,
     FLAGS_OFFSET,
@@ -27,12 +27,12 @@ from proxy.registrar.layout import (
     IS_UNRESPONSIVE_OFFSET,
     MODIFIED_TIME_OFFSET,
     ORIGIN_NODE_OFFSET,
-    RECEIVED_ADDRESS_INDEX,
-    SHARING_TAG_INDEX,
-    SOCKET_INDEX,
+    RECEIVED_ADDRESS_STRING_INDEX,
+    SHARING_TAG_STRING_INDEX,
+    SOCKET_STRING_INDEX,
 )
 from proxy.registrar.push import PUSH_CONTACT_URI_SUFFIX
-from proxy.registrar.record import binding_count, is_binding_live, read_binding_string
+from proxy.registrar.record import binding_count, is_binding_live, read_binding_text_field
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table import SharedHashTable
 from proxy.sip.address import Address, parse_address
@@ -51,7 +51,7 @@ MIN_PING_RESPONSE_BYTES = (
 PING_VIA_BRANCH_BYTES = len(PING_VIA_BRANCH_PREFIX) + 8
 MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried last
 # fraction of the granted expiry; some phones refresh only 30 s before it ends
-REFRESH_OVERDUE_AT_EXPIRY_FRACTION = 0.99
+EXPIRES_FRACTION_UNTIL_OVERDUE = 0.99
 MAX_PING_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
 _ping_buffer = BytesBuilder()
 
@@ -116,14 +116,14 @@ class NatPingScheduler:
         # `;node=` and this node's ID, if other nodes share our addresses
         self.via_node_parameter = b""
         self.next_table_bucket = 0  # the next table bucket to ping
-        self.last_run_ms = 0
+        self.last_run_at_ms = 0
         self.ping_cycle_number = 0
         # Consecutive unanswered pings by ping ID, for this round and the previous one.
         self.missed_ping_counts: dict[int, int] = {}
-        self.previous_missed_ping_counts: dict[int, int] = {}
+        self.missed_pings_in_previous_cycle: dict[int, int] = {}
         # Unresponsive contacts by ping ID, to be restored if a response arrives.
         self.unresponsive_contacts: dict[int, tuple[bytes, bytes, bytes]] = {}
-        self.previous_unresponsive_contacts: dict[int, tuple[bytes, bytes, bytes]] = {}
+        self.unresponsive_in_previous_cycle: dict[int, tuple[bytes, bytes, bytes]] = {}
 
     def due_pings(
         self, wall_ms: int, interval: int, worker_index: int, worker_count: int, call_id: bytes
@@ -141,7 +141,7 @@ class NatPingScheduler:
         now_at = first_bucket + (end_bucket - first_bucket) * (wall_ms % round_ms) // round_ms
         pings: list[NatPing] = []
         if (
-            wall_ms - self.last_run_ms > MAX_PING_CATCH_UP_MS
+            wall_ms - self.last_run_at_ms > MAX_PING_CATCH_UP_MS
             or not first_bucket <= self.next_table_bucket <= end_bucket
         ):
             self.next_table_bucket = now_at
@@ -150,14 +150,14 @@ class NatPingScheduler:
             self.next_table_bucket = first_bucket
         if wall_ms // round_ms != self.ping_cycle_number:
             self._begin_ping_cycle(wall_ms // round_ms)
-        self.last_run_ms = wall_ms
+        self.last_run_at_ms = wall_ms
         self._queue_pings_up_to_bucket(now_at, wall_ms // 1_000, interval, call_id, pings)
         return pings
 
     def _begin_ping_cycle(self, cycle_number: int) -> None:
         self.ping_cycle_number = cycle_number
-        self.previous_missed_ping_counts, self.missed_ping_counts = self.missed_ping_counts, {}
-        self.previous_unresponsive_contacts = self.unresponsive_contacts
+        self.missed_pings_in_previous_cycle, self.missed_ping_counts = self.missed_ping_counts, {}
+        self.unresponsive_in_previous_cycle = self.unresponsive_contacts
         self.unresponsive_contacts = {}
 
     def _queue_pings_up_to_bucket(
@@ -193,10 +193,10 @@ class NatPingScheduler:
             <= get_u32(payload, offset + MODIFIED_TIME_OFFSET) + interval
             and (
                 self.cluster is None
-                or self.cluster.is_responsible_for(
+                or self.cluster.is_responsible_for_record(
                     # a binding has no tag if it was saved before one was configured
-                    read_binding_string(payload, offset, SHARING_TAG_INDEX)
-                    or self.location_editor.rules.tag,
+                    read_binding_text_field(payload, offset, SHARING_TAG_STRING_INDEX)
+                    or self.location_editor.registrar_rules.tag,
                     get_u16(payload, offset + ORIGIN_NODE_OFFSET),
                 )
             )
@@ -216,10 +216,10 @@ class NatPingScheduler:
         The ping is sent from the socket on which the contact registered, because the phone's NAT
         would drop a ping from any other socket.
         """
-        socket = read_binding_string(payload, offset, SOCKET_INDEX)
+        socket = read_binding_text_field(payload, offset, SOCKET_STRING_INDEX)
         listener = self.listeners.get(socket, -1)
-        contact = read_binding_string(payload, offset, CONTACT_INDEX)
-        received = read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
+        contact = read_binding_text_field(payload, offset, CONTACT_STRING_INDEX)
+        received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
         host, _, port = received.rpartition(b":")
         if listener < 0 or not port.isdigit():  # connections have their own keepalive
             return
@@ -228,7 +228,7 @@ class NatPingScheduler:
         except (ValueError, OverflowError):  # a database row may hold an invalid address
             return
         ping_id = hash_call_id(aor + received + contact)
-        missed = self.previous_missed_ping_counts.pop(ping_id, 0)
+        missed = self.missed_pings_in_previous_cycle.pop(ping_id, 0)
         self.missed_ping_counts[ping_id] = missed + 1
         if missed >= MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
             self.unresponsive_contacts[ping_id] = (aor, contact, received)
@@ -245,10 +245,9 @@ class NatPingScheduler:
         """
         modified = get_u32(payload, offset + MODIFIED_TIME_OFFSET)
         expires = get_u32(payload, offset + EXPIRES_OFFSET)
-        received = read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
+        received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
         is_overdue = (
-            expires != 0
-            and now > modified + (expires - modified) * REFRESH_OVERDUE_AT_EXPIRY_FRACTION
+            expires != 0 and now > modified + (expires - modified) * EXPIRES_FRACTION_UNTIL_OVERDUE
         )
         with suppress(ShmError):  # the record is locked; the next ping retries
             # a push client may be suspended
@@ -313,14 +312,14 @@ class NatPingScheduler:
             short_id = ping_id & 0xFFFFFFFF
             if (
                 self.missed_ping_counts.pop(short_id, 0)
-                + self.previous_missed_ping_counts.pop(short_id, 0)
+                + self.missed_pings_in_previous_cycle.pop(short_id, 0)
                 == 0
             ):
                 foreign_ids.append(short_id)
                 continue
             unresponsive = self.unresponsive_contacts.pop(
                 short_id, None
-            ) or self.previous_unresponsive_contacts.pop(short_id, None)
+            ) or self.unresponsive_in_previous_cycle.pop(short_id, None)
             if unresponsive is not None:
                 aor, contact, received = unresponsive
                 with suppress(ShmError):  # retried on the next response

@@ -21,10 +21,10 @@ SIPHERD_KV_STORE_KEYS: Final = frozenset(
 class OpensipsContactData(NamedTuple):
     """The data in a `location` row that only OpenSIPS uses, and that sipherd must preserve."""
 
-    attr: str | None
+    attr_column: str | None
     branch_flags: tuple[str, ...]
-    flags: int
-    kv_items: dict[str, Any]
+    flags_column: int
+    kv_store_entries: dict[str, Any]
 
 
 NO_OPENSIPS_DATA: Final = OpensipsContactData(None, (), 0, {})
@@ -47,12 +47,12 @@ def extract_opensips_data(row: Mapping[str, Any]) -> OpensipsContactData:
 
 def _restore_opensips_data(row: LocationRow, opensips_data: OpensipsContactData) -> None:
     """Write preserved OpenSIPS-only data back into a row that sipherd has built."""
-    row["attr"] = opensips_data.attr
+    row["attr"] = opensips_data.attr_column
     if opensips_data.branch_flags:
         row["cflags"] = " ".join(filter(None, (row["cflags"], *opensips_data.branch_flags)))
-    keys = dict(opensips_data.kv_items)
-    if opensips_data.flags:
-        row["flags"] = opensips_data.flags
+    keys = dict(opensips_data.kv_store_entries)
+    if opensips_data.flags_column:
+        row["flags"] = opensips_data.flags_column
         if f'"{SIPHERD_FLAGS_KV_KEY}"' not in row["kv_store"]:
             keys[SIPHERD_FLAGS_KV_KEY] = "0"
     if keys:
@@ -61,7 +61,7 @@ def _restore_opensips_data(row: LocationRow, opensips_data: OpensipsContactData)
         row["kv_store"] = f"{row['kv_store'][:-1]},{encoded_keys[1:]}"
 
 
-class OpensipsDataCache:
+class OpensipsOnlyFieldsCache:
     """A cache of the data in `location` rows that only OpenSIPS uses, so that rewriting keeps it.
 
     Entries are keyed by AoR and by the text of the `contact` column.

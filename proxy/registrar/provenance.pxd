@@ -5,7 +5,7 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri
 
 @cython.locals(hosts=list, via=Via)
-cpdef bytes register_via_hosts(Message request, Address source)
+cpdef bytes source_and_via_hosts(Message request, Address source)
 @cython.locals(uri=Uri)
 cpdef bint is_reached_at_register_source(
     bytes contact, bytes received, bytes path, Address source

@@ -14,18 +14,18 @@ from proxy.sip.headers import parse_via
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-MAX_HOSTS_FROM_LOWER_VIAS = 3
+MAX_HOSTS_BELOW_TOP_VIA = 3
 MAX_HOST_BYTES = 45  # length of the longest IPv6 address
 
 
-def register_via_hosts(request: Message, source: Address) -> bytes:
+def source_and_via_hosts(request: Message, source: Address) -> bytes:
     """Return the hosts that a REGISTER has passed through, separated by spaces: its source address,
     then the hosts in the Via headers below the top one.
     """
     if request.via_count == 1:
         return source.host
     hosts = [source.host]
-    for value in request.values(VIA)[1 : 1 + MAX_HOSTS_FROM_LOWER_VIAS]:
+    for value in request.values(VIA)[1 : 1 + MAX_HOSTS_BELOW_TOP_VIA]:
         try:
             via = parse_via(value)
         except BadMessage:

@@ -17,17 +17,17 @@ from proxy.errors import BadMessage, RequestRejected
 from proxy.limits.bounds import MAX_PUSH_PARAMS_BYTES
 from proxy.registrar.layout import (
     BINDING_STRING_COUNT,
-    CALL_ID_INDEX,
+    CALL_ID_STRING_INDEX,
     CSEQ_OFFSET,
     IS_UNRESPONSIVE_OFFSET,
     MODIFIED_TIME_OFFSET,
     PUSH_TOKEN_FIELD,
-    RECEIVED_ADDRESS_INDEX,
+    RECEIVED_ADDRESS_STRING_INDEX,
 )
 from proxy.registrar.record import (
-    binding_string_offset,
-    binding_strings_end_offset,
-    read_binding_string,
+    binding_text_field_offset,
+    binding_text_fields_end_offset,
+    read_binding_text_field,
 )
 from proxy.shm.named_values import decode_pairs
 
@@ -77,7 +77,7 @@ class PushRules(NamedTuple):
 
     providers: tuple[bytes, ...]
     max_expires: int
-    timeout_s: float = 20.0  # seconds that a call waits for the phone to register
+    wait_for_register_s: float = 20.0  # seconds that a call waits for the phone to register
 
     def granted_expires(self, seconds: int) -> int:
         """Return the expiry granted to a push registration that requests `seconds` > 0."""
@@ -94,7 +94,7 @@ class PushContact(NamedTuple):
     feature_caps: bytes
 
 
-class PushablePhone(NamedTuple):
+class PushRecipient(NamedTuple):
     """A registered phone to which push notifications can be sent. `last_register_fingerprint`
     combines the CSeq, time, NAT address and Call-ID of its last REGISTER, so it changes when the
     phone registers again.
@@ -102,7 +102,7 @@ class PushablePhone(NamedTuple):
 
     aor: bytes
     token: bytes
-    last_register_id: bytes
+    last_register_fingerprint: bytes
     is_unreachable: bool = False  # it was unreachable at its registered address
 
     @property
@@ -157,7 +157,10 @@ def _select_apns_destination(
 
 
 def parse_push_contact(
-    contact: ContactValue, requested_expires: int, rejects_too_brief: bool, rules: PushRules
+    contact: ContactValue,
+    requested_expires: int,
+    rejects_short_expires_with_423: bool,
+    rules: PushRules,
 ) -> PushContact:
     """Split a Contact URI into the URI to store and its push parameters (RFC 8599).
 
@@ -192,7 +195,7 @@ def parse_push_contact(
         raise BadMessage("Push parameters too long", 400)
     if not all(_TOKEN_CHARACTERS_PATTERN.fullmatch(unquote_to_bytes(part)) for part in values):
         raise BadMessage("Invalid characters in push parameters", 400)
-    if rejects_too_brief and requested_expires < MIN_PUSH_EXPIRES_S:
+    if rejects_short_expires_with_423 and requested_expires < MIN_PUSH_EXPIRES_S:
         raise RequestRejected(
             "Interval Too Brief", 423, b"Min-Expires: %d\r\n" % MIN_PUSH_EXPIRES_S
         )
@@ -216,7 +219,7 @@ def find_push_binding(
     `contact`.
     """
     for binding in bindings:
-        stored_token = binding.extensions.get(PUSH_TOKEN_FIELD)
+        stored_token = binding.extension_fields.get(PUSH_TOKEN_FIELD)
         if stored_token and (
             stored_token == token
             or (not token and contact.instance.lower() == binding.instance.lower() != b"")
@@ -225,16 +228,16 @@ def find_push_binding(
     return None
 
 
-def read_binding_push_data(payload: bytes, offset: int, aor: bytes) -> PushablePhone | None:
+def read_binding_push_data(payload: bytes, offset: int, aor: bytes) -> PushRecipient | None:
     """Return the data needed to send a push notification to a registered phone, or None if it has
     no push token. `offset` is the offset of its binding in the encoded location record `payload`.
     """
     extensions = dict(
         decode_pairs(
             payload[
-                binding_string_offset(
+                binding_text_field_offset(
                     payload, offset, BINDING_STRING_COUNT
-                ) : binding_strings_end_offset(payload, offset)
+                ) : binding_text_fields_end_offset(payload, offset)
             ]
         )
     )
@@ -246,15 +249,15 @@ def read_binding_push_data(payload: bytes, offset: int, aor: bytes) -> PushableP
     last_register = (
         cseq
         + modified
-        + read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
-        + read_binding_string(payload, offset, CALL_ID_INDEX)
+        + read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
+        + read_binding_text_field(payload, offset, CALL_ID_STRING_INDEX)
     )
-    return PushablePhone(aor, token, last_register, payload[offset + IS_UNRESPONSIVE_OFFSET] != 0)
+    return PushRecipient(aor, token, last_register, payload[offset + IS_UNRESPONSIVE_OFFSET] != 0)
 
 
 def set_push_token(binding: Binding, token: bytes) -> None:
     """Store a push token in a binding, or remove it if `token` is empty."""
     if token:
-        binding.extensions[PUSH_TOKEN_FIELD] = token
+        binding.extension_fields[PUSH_TOKEN_FIELD] = token
     else:
-        binding.extensions.pop(PUSH_TOKEN_FIELD, None)
+        binding.extension_fields.pop(PUSH_TOKEN_FIELD, None)

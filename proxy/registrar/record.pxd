@@ -6,13 +6,13 @@ from proxy.sip.grammar cimport slice_equals
 
 cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, ALLOWED_METHODS_OFFSET
 cdef int MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
-cdef int REG_ID_OFFSET, IS_UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, VERSION_OFFSET
+cdef int REG_ID_OFFSET, IS_UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, BINDING_VERSION_OFFSET
 cdef int BINDING_HEADER_BYTES
-cdef int CONTACT_INDEX, FORMAT_VERSION
-cdef int HEADER_BYTES, SIP_INSTANCE_INDEX, BINDING_STRING_COUNT
-cdef unsigned int NEVER_EXPIRES, NO_Q_VALUE, TOMBSTONE_GAUGE_VALUE, TOMBSTONE_FLAG
+cdef int CONTACT_STRING_INDEX, FORMAT_VERSION
+cdef int HEADER_BYTES, SIP_INSTANCE_STRING_INDEX, BINDING_STRING_COUNT
+cdef unsigned int NEVER_EXPIRES, NO_Q_VALUE, COUNT_INCREMENT_PER_UNREGISTERED_AOR, TOMBSTONE_FLAG
 cdef unsigned int MIN_TOMBSTONE_AGE_S
-cdef unsigned long long MAX_VERSION
+cdef unsigned long long MAX_BINDING_VERSION
 cdef BytesBuilder _record_buffer
 
 @cython.locals(
@@ -21,19 +21,19 @@ cdef BytesBuilder _record_buffer
 )
 cpdef Py_ssize_t binding_count(bytes payload) except -2
 @cython.locals(p="const unsigned char *")
-cpdef Py_ssize_t binding_strings_end_offset(bytes payload, Py_ssize_t offset) except -1
+cpdef Py_ssize_t binding_text_fields_end_offset(bytes payload, Py_ssize_t offset) except -1
 @cython.locals(start=Py_ssize_t, i=int)
-cpdef Py_ssize_t binding_string_offset(
+cpdef Py_ssize_t binding_text_field_offset(
     const unsigned char *record, Py_ssize_t offset, int string_index
 ) noexcept
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
-cdef int _append_binding_string(
+cdef int _append_binding_text_field(
     BytesBuilder draft, bytes payload, Py_ssize_t offset, int string_index
 ) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
-cpdef bytes read_binding_string(bytes payload, Py_ssize_t offset, int string_index)
+cpdef bytes read_binding_text_field(bytes payload, Py_ssize_t offset, int string_index)
 @cython.locals(p="const unsigned char *", length=Py_ssize_t, start=Py_ssize_t)
-cpdef bint binding_string_equals(
+cpdef bint binding_text_field_equals(
     bytes payload, Py_ssize_t offset, int string_index, bytes value
 ) except -1
 @cython.locals(expires="unsigned int")
@@ -47,7 +47,7 @@ cpdef Py_ssize_t find_contact_offset(bytes payload, Py_ssize_t count, bytes cont
 cpdef unsigned int next_cleanup_time(bytes payload, Py_ssize_t count) except? 0
 cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t offset) noexcept
 @cython.locals(p="const unsigned char *", increment="unsigned int", offset=Py_ssize_t, _=Py_ssize_t)
-cpdef unsigned int location_gauge_increment(bytes payload, Py_ssize_t count) except? 0
+cpdef unsigned int amount_for_binding_count_gauge(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(p="unsigned char *", draft=BytesBuilder)
 cpdef bytes copy_with_refreshed_binding(
     bytes payload, Py_ssize_t offset, unsigned long long version, unsigned int expires,
@@ -55,7 +55,7 @@ cpdef bytes copy_with_refreshed_binding(
 )
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, highest="unsigned long long",
                version="unsigned long long", _=Py_ssize_t)
-cpdef unsigned long long highest_version(bytes payload, Py_ssize_t count) except? 0
+cpdef unsigned long long highest_replication_version(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(live=Py_ssize_t, index=Py_ssize_t)
 cpdef Py_ssize_t count_live_bindings(bytes payload, Py_ssize_t count, unsigned int now) except -1
 @cython.locals(draft=BytesBuilder, offset=Py_ssize_t, _=Py_ssize_t)

@@ -11,14 +11,15 @@ from proxy.registrar.layout import (
     ALLOWED_METHODS_OFFSET,
     BINDING_HEADER_BYTES,
     BINDING_STRING_COUNT,
-    CONTACT_INDEX,
+    BINDING_VERSION_OFFSET,
+    CONTACT_STRING_INDEX,
     CSEQ_OFFSET,
     EXPIRES_OFFSET,
     FLAGS_OFFSET,
     FORMAT_VERSION,
     HEADER_BYTES,
     IS_UNRESPONSIVE_OFFSET,
-    MAX_VERSION,
+    MAX_BINDING_VERSION,
     MIN_TOMBSTONE_AGE_S,
     MODIFIED_TIME_OFFSET,
     NEVER_EXPIRES,
@@ -26,13 +27,12 @@ from proxy.registrar.layout import (
     ORIGIN_NODE_OFFSET,
     Q_VALUE_OFFSET,
     REG_ID_OFFSET,
-    SIP_INSTANCE_INDEX,
+    SIP_INSTANCE_STRING_INDEX,
     STRING_LENGTHS_OFFSET,
     STRINGS_START_OFFSET,
     TOMBSTONE_FLAG,
-    VERSION_OFFSET,
 )
-from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
+from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
@@ -61,13 +61,13 @@ def binding_count(payload: bytes) -> int:
         end = start
         for field in range(BINDING_STRING_COUNT):
             end += get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field)
-        if end > size or get_u64(p, offset) == MAX_VERSION:
+        if end > size or get_u64(p, offset) == MAX_BINDING_VERSION:
             return -1
         offset += BINDING_HEADER_BYTES
     return count
 
 
-def binding_strings_end_offset(payload: bytes, offset: int) -> int:
+def binding_text_fields_end_offset(payload: bytes, offset: int) -> int:
     """Return the end offset of the strings and extension fields of the binding at `offset`."""
     p = payload
     offset += BINDING_HEADER_BYTES
@@ -78,10 +78,10 @@ def binding_strings_end_offset(payload: bytes, offset: int) -> int:
     )
 
 
-def binding_string_offset(record: bytes, offset: int, string_index: int) -> int:
+def binding_text_field_offset(record: bytes, offset: int, string_index: int) -> int:
     """Return the offset in a location record at which a text field of the binding at `offset`
     starts. `string_index` selects the field and is a constant from layout.py, such as
-    `CONTACT_INDEX`.
+    `CONTACT_STRING_INDEX`.
     """
     start = get_u32(record, offset + STRINGS_START_OFFSET)
     for i in range(string_index):
@@ -89,31 +89,32 @@ def binding_string_offset(record: bytes, offset: int, string_index: int) -> int:
     return start
 
 
-def read_binding_string(payload: bytes, offset: int, string_index: int) -> bytes:
+def read_binding_text_field(payload: bytes, offset: int, string_index: int) -> bytes:
     """Return a text field of the binding at `offset` in an encoded location record. `string_index`
-    selects the field and is a constant from layout.py, such as `CONTACT_INDEX` or `CALL_ID_INDEX`.
+    selects the field and is a constant from layout.py, such as `CONTACT_STRING_INDEX` or
+    `CALL_ID_STRING_INDEX`.
     """
     p = payload
-    start = binding_string_offset(p, offset, string_index)
+    start = binding_text_field_offset(p, offset, string_index)
     return p[start : start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)]
 
 
-def _append_binding_string(
+def _append_binding_text_field(
     draft: BytesBuilder, payload: bytes, offset: int, string_index: int
 ) -> None:
     """Append a text field of the binding at `offset` to the buffer `draft`. `string_index` selects
-    the field, for example `CONTACT_INDEX`.
+    the field, for example `CONTACT_STRING_INDEX`.
     """
     p = payload
-    start = binding_string_offset(p, offset, string_index)
+    start = binding_text_field_offset(p, offset, string_index)
     draft.add_slice(
         payload, start, start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)
     )
 
 
-def binding_string_equals(payload: bytes, offset: int, string_index: int, value: bytes) -> bool:
+def binding_text_field_equals(payload: bytes, offset: int, string_index: int, value: bytes) -> bool:
     """Return True if a text field of the binding at `offset` equals `value`. `string_index` selects
-    the field, for example `CALL_ID_INDEX`.
+    the field, for example `CALL_ID_STRING_INDEX`.
     """
     p = payload
     length = get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)
@@ -121,7 +122,7 @@ def binding_string_equals(payload: bytes, offset: int, string_index: int, value:
         return False
     if length == 0:
         return True
-    start = binding_string_offset(p, offset, string_index)
+    start = binding_text_field_offset(p, offset, string_index)
     return slice_equals(p, start, start + length, value)
 
 
@@ -137,7 +138,7 @@ def find_contact_offset(payload: bytes, count: int, contact: bytes) -> int:
     """
     offset = HEADER_BYTES
     for _ in range(count):
-        if binding_string_equals(payload, offset, CONTACT_INDEX, contact):
+        if binding_text_field_equals(payload, offset, CONTACT_STRING_INDEX, contact):
             return offset
         offset += BINDING_HEADER_BYTES
     return -1
@@ -155,7 +156,9 @@ def next_cleanup_time(payload: bytes, count: int) -> int:
     for _ in range(count):
         expires = get_u32(p, offset + EXPIRES_OFFSET)
         if get_u16(p, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
-            removable_at = (get_u64(p, offset + VERSION_OFFSET) >> 16) // 1000 + MIN_TOMBSTONE_AGE_S
+            removable_at = (
+                get_u64(p, offset + BINDING_VERSION_OFFSET) >> 16
+            ) // 1000 + MIN_TOMBSTONE_AGE_S
             expires = removable_at if removable_at < NEVER_EXPIRES else NEVER_EXPIRES
         if expires != 0 and expires < earliest:
             earliest = expires
@@ -168,20 +171,20 @@ def _is_tombstone(payload: bytes, offset: int) -> bool:
     return get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG != 0
 
 
-def location_gauge_increment(payload: bytes, count: int) -> int:
-    """Return the amount that a location record adds to `gauge_total`, the running sum from which
-    the location table's number of bindings is read.
+def amount_for_binding_count_gauge(payload: bytes, count: int) -> int:
+    """Return the amount that a location record adds to `statistics_total`, the running sum from
+    which the location table's number of bindings is read.
 
     This is the record's number of bindings, not counting tombstones. A record that holds only
-    tombstones contributes the large constant `TOMBSTONE_GAUGE_VALUE` instead. Both the number of
-    bindings and the number of tombstone-only records can thus be read from one total.
+    tombstones contributes the large constant `COUNT_INCREMENT_PER_UNREGISTERED_AOR` instead. Both
+    the number of bindings and the number of tombstone-only records can thus be read from one total.
     """
     increment = 0
     offset = HEADER_BYTES
     for _ in range(count):
         increment += not _is_tombstone(payload, offset)
         offset += BINDING_HEADER_BYTES
-    return increment if increment else TOMBSTONE_GAUGE_VALUE
+    return increment if increment else COUNT_INCREMENT_PER_UNREGISTERED_AOR
 
 
 def copy_with_refreshed_binding(
@@ -203,7 +206,7 @@ def copy_with_refreshed_binding(
     draft.reset()
     draft.add(payload)
     p = draft.buffer
-    put_u64(p, offset + VERSION_OFFSET, version)
+    put_u64(p, offset + BINDING_VERSION_OFFSET, version)
     put_u32(p, offset + EXPIRES_OFFSET, expires)
     put_u32(p, offset + CSEQ_OFFSET, cseq)
     put_u32(p, offset + ALLOWED_METHODS_OFFSET, methods)
@@ -214,13 +217,13 @@ def copy_with_refreshed_binding(
     return draft.to_bytes()
 
 
-def highest_version(payload: bytes, count: int) -> int:
+def highest_replication_version(payload: bytes, count: int) -> int:
     """Return the highest replication version among the `count` bindings of the encoded location
     record `payload`.
     """
     p = payload
     highest = 0
-    offset = HEADER_BYTES + VERSION_OFFSET
+    offset = HEADER_BYTES + BINDING_VERSION_OFFSET
     for _ in range(count):
         version = get_u64(p, offset)
         if version > highest:
@@ -260,7 +263,7 @@ def _add_contact_line(draft: BytesBuilder, payload: bytes, offset: int, now: int
     p = payload
     expires = get_u32(p, offset + EXPIRES_OFFSET)
     draft.add(b"Contact: <")
-    _append_binding_string(draft, payload, offset, CONTACT_INDEX)
+    _append_binding_text_field(draft, payload, offset, CONTACT_STRING_INDEX)
     q = get_u16(p, offset + Q_VALUE_OFFSET)
     if q == NO_Q_VALUE:
         draft.add(b">;expires=")
@@ -271,9 +274,9 @@ def _add_contact_line(draft: BytesBuilder, payload: bytes, offset: int, now: int
     # A permanent binding has no expiry, but RFC 3261 §10.3, step 8, requires one.
     remaining_s = 3600 if expires == 0 else expires - now
     draft.add_number(remaining_s)
-    if get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * SIP_INSTANCE_INDEX):
+    if get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * SIP_INSTANCE_STRING_INDEX):
         draft.add(b';+sip.instance="')
-        _append_binding_string(draft, payload, offset, SIP_INSTANCE_INDEX)
+        _append_binding_text_field(draft, payload, offset, SIP_INSTANCE_STRING_INDEX)
         draft.add(b'"')
         reg_id = get_u32(p, offset + REG_ID_OFFSET)
         if reg_id:

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.registrar.domains cimport Domains, is_ip_address
-from proxy.registrar.provenance cimport register_via_hosts, is_reached_at_register_source
+from proxy.registrar.provenance cimport source_and_via_hosts, is_reached_at_register_source
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport slice_bytes, contains_text
@@ -10,31 +10,32 @@ from proxy.sip.headers cimport (
 )
 from proxy.sip.message cimport Message
 from proxy.sip.patching cimport via_matches_source
-from proxy.sip.uri cimport Uri, aor_key, legacy_aor_key, uri_has_host, parse_uri
+from proxy.sip.uri cimport Uri, aor_key, aor_key_of_version_0_1_0, uri_has_host, parse_uri
 
 cdef int ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORTED, USER_AGENT, VIA, SIP_PORT
-cdef dict NO_PUSH_TOKENS
+cdef dict EMPTY_PUSH_TOKEN_DICT
 cdef int MAX_CONTACT_BYTES, MAX_SIP_INSTANCE_BYTES, MAX_PATH_HEADER_BYTES
 cdef int MAX_USER_AGENT_BYTES
-cdef int TO_URI_OFFSET_INDEX
+cdef int URI_START_INDEX_IN_TO_OFFSETS
 cdef long long MAX_CSEQ, MAX_EXPIRY_TIME
-cdef unsigned int ALL_METHODS
+cdef unsigned int ALL_METHODS_MASK
 
 
 @cython.final
 cdef class ParsedRegister:
-    cdef readonly bytes call_id, received, socket, aor, legacy_aor_key, path, user_agent
+    cdef readonly bytes call_id, received_address, socket, aor, aor_key_of_release_0_1, path
+    cdef readonly bytes user_agent
     cdef readonly Address source
-    cdef readonly RegistrarRules rules
+    cdef readonly RegistrarRules registrar_rules
     cdef readonly list contacts
-    cdef readonly long long now, now_ms, default_expires, cseq
-    cdef readonly unsigned int methods
+    cdef readonly long long now_s, now_ms, default_expires, cseq
+    cdef readonly unsigned int allowed_methods_mask
     cdef readonly bint has_wildcard_contact, supports_path
     cdef readonly dict push_tokens
     cdef readonly bytes feature_caps
     cdef readonly Message request
 
-    cpdef bytes source_hosts_to_store(self, ContactValue contact)
+    cpdef bytes source_hosts_for_fraud_check(self, ContactValue contact)
     cpdef long long requested_expires(self, ContactValue contact)
     @cython.locals(expires="long long", seconds="long long")
     cpdef long long expiry_time(self, ContactValue contact) except? 0

@@ -14,8 +14,8 @@ from proxy.limits.bounds import (
     MAX_USER_AGENT_BYTES,
 )
 from proxy.registrar.domains import is_ip_address
-from proxy.registrar.methods import ALL_METHODS
-from proxy.registrar.provenance import is_reached_at_register_source, register_via_hosts
+from proxy.registrar.methods import ALL_METHODS_MASK
+from proxy.registrar.provenance import is_reached_at_register_source, source_and_via_hosts
 from proxy.registrar.push import parse_push_contact
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address
@@ -23,15 +23,17 @@ from proxy.sip.header_ids import ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORT
 from proxy.sip.headers import ContactValue, parse_contacts, parse_expires, parse_routes
 from proxy.sip.message import Message
 from proxy.sip.patching import via_matches_source
-from proxy.sip.uri import Uri, aor_key, legacy_aor_key, parse_uri, uri_has_host
+from proxy.sip.uri import Uri, aor_key, aor_key_of_version_0_1_0, parse_uri, uri_has_host
 
 if not cython.compiled:
     from proxy.sip.grammar import contains_text, slice_bytes
 
 MAX_EXPIRY_TIME = 0xFFFF_FFFF  # the latest expiry time that a record can store
-NO_PUSH_TOKENS: dict[bytes, bytes] = {}
+EMPTY_PUSH_TOKEN_DICT: dict[bytes, bytes] = {}
 
-TO_URI_OFFSET_INDEX = 2  # index into `Message.to_offsets`, as defined in proxy/sip/values.py
+URI_START_INDEX_IN_TO_OFFSETS = (
+    2  # index into `Message.to_offsets`, as defined in proxy/sip/values.py
+)
 
 
 @cython.freelist(16)
@@ -39,36 +41,38 @@ TO_URI_OFFSET_INDEX = 2  # index into `Message.to_offsets`, as defined in proxy/
 class ParsedRegister:
     """The parsed content of one REGISTER request, independent of the stored bindings."""
 
-    now: int
+    now_s: int
     now_ms: int
-    rules: RegistrarRules
+    registrar_rules: RegistrarRules
     source: Address
-    received: bytes  # source host:port if the phone is behind a NAT, otherwise empty
+    received_address: bytes  # source host:port if the phone is behind a NAT, otherwise empty
     socket: bytes
     call_id: bytes
     cseq: int
     aor: bytes
-    legacy_aor_key: bytes  # the AoR key used by version 0.1.0, if it differs
+    aor_key_of_release_0_1: bytes  # the AoR key used by version 0.1.0, if it differs
     contacts: list[ContactValue]
     has_wildcard_contact: bool
     default_expires: int  # expiry for contacts without an expires parameter
     path: bytes
     supports_path: bool
-    methods: int
+    allowed_methods_mask: int
     user_agent: bytes
     push_tokens: dict[bytes, bytes]  # push token (or b"") for each contact with push parameters
     feature_caps: bytes  # Feature-Caps lines for the response
     request: Message
 
-    def source_hosts_to_store(self, contact: ContactValue) -> bytes:
+    def source_hosts_for_fraud_check(self, contact: ContactValue) -> bytes:
         """Return the REGISTER's source and Via hosts, to be stored with the binding of `contact`.
 
         Toll fraud protection needs them for a binding that points to another host. The result is
         empty if requests for the binding go to the host that sent the REGISTER.
         """
-        if is_reached_at_register_source(contact.uri, self.received, self.path, self.source):
+        if is_reached_at_register_source(
+            contact.uri, self.received_address, self.path, self.source
+        ):
             return b""
-        return register_via_hosts(self.request, self.source)
+        return source_and_via_hosts(self.request, self.source)
 
     def requested_expires(self, contact: ContactValue) -> int:
         """Return the expiry in seconds requested for `contact` (RFC 3261 §10.2.1.1)."""
@@ -76,13 +80,13 @@ class ParsedRegister:
 
     def expiry_time(self, contact: ContactValue) -> int:
         """Return the Unix time at which the binding of `contact` will expire."""
-        push = self.rules.push
+        push = self.registrar_rules.push
         if push is not None and self.push_tokens.get(contact.uri):
-            return self.now + push.granted_expires(self.requested_expires(contact))
-        seconds = self.rules.granted_expires(self.requested_expires(contact))
-        if self.received and 0 < self.rules.nat_expires < seconds:
-            seconds = self.rules.nat_expires
-        expires = self.now + seconds
+            return self.now_s + push.granted_expires(self.requested_expires(contact))
+        seconds = self.registrar_rules.granted_expires(self.requested_expires(contact))
+        if self.received_address and 0 < self.registrar_rules.nat_expires < seconds:
+            seconds = self.registrar_rules.nat_expires
+        expires = self.now_s + seconds
         return expires if expires < MAX_EXPIRY_TIME else MAX_EXPIRY_TIME
 
 
@@ -97,31 +101,31 @@ def parse_register_request(
     """Parse and validate a REGISTER; raise `BadMessage` or `RequestRejected` to reject it."""
     # Bypass the constructor: a call with six arguments has a measurable cost per REGISTER.
     registration = ParsedRegister.__new__(ParsedRegister)
-    registration.now = now
+    registration.now_s = now
     registration.now_ms = now_ms
-    registration.rules = rules
+    registration.registrar_rules = rules
     registration.source = source
     registration.request = request
-    registration.received = b""
+    registration.received_address = b""
     registration.socket = listener
     registration.call_id = request.call_id
     registration.cseq = request.cseq
     registration.contacts = []
     registration.has_wildcard_contact = False
     registration.default_expires = 0
-    registration.legacy_aor_key = registration.path = b""
+    registration.aor_key_of_release_0_1 = registration.path = b""
     registration.supports_path = False
-    registration.methods = ALL_METHODS
+    registration.allowed_methods_mask = ALL_METHODS_MASK
     registration.user_agent = registration.feature_caps = b""
-    registration.push_tokens = NO_PUSH_TOKENS
+    registration.push_tokens = EMPTY_PUSH_TOKEN_DICT
     if request.has(REQUIRE):
         _check_require_options(request.values(REQUIRE), rules)
     if request.has(PATH) and rules.accepts_path:
         _read_path(registration, request)
     to_uri = slice_bytes(
         request.data,
-        request.to_offsets[TO_URI_OFFSET_INDEX],
-        request.to_offsets[TO_URI_OFFSET_INDEX + 1],
+        request.to_offsets[URI_START_INDEX_IN_TO_OFFSETS],
+        request.to_offsets[URI_START_INDEX_IN_TO_OFFSETS + 1],
     )
     parsed_to_uri = parse_uri(to_uri)
     _read_aor(registration, parsed_to_uri)
@@ -132,7 +136,7 @@ def parse_register_request(
         if not registration.path and (
             source.transport or is_behind_nat(request, source, registration.contacts)
         ):
-            registration.received = source.uri_target
+            registration.received_address = source.hostport_with_uri_params
     return registration
 
 
@@ -142,13 +146,13 @@ def _read_aor(registration: ParsedRegister, to_uri: Uri) -> None:
     """
     if not to_uri.is_sip or not to_uri.user:
         raise BadMessage("Not Found", 404)
-    domain = registration.rules.domains.local_domain_for_host(to_uri.host)
+    domain = registration.registrar_rules.domains.local_domain_for_host(to_uri.host)
     if domain is None:
         raise BadMessage("Domain Not Served Here", 404)
     registration.aor = aor_key(to_uri, domain)
     if to_uri.port or domain != to_uri.host or contains_text(to_uri.user, b"%"):
-        legacy_aor = legacy_aor_key(to_uri)
-        registration.legacy_aor_key = b"" if legacy_aor == registration.aor else legacy_aor
+        legacy_aor = aor_key_of_version_0_1_0(to_uri)
+        registration.aor_key_of_release_0_1 = b"" if legacy_aor == registration.aor else legacy_aor
 
 
 def _check_request_uri_domain(request_uri: Uri, domain: bytes, rules: RegistrarRules) -> None:
@@ -212,7 +216,7 @@ def _read_path(registration: ParsedRegister, request: Message) -> None:
     registration.path = b", ".join(values)
     supported = [option.lower() for option in request.values(SUPPORTED)]
     registration.supports_path = b"path" in supported
-    if registration.rules.requires_path_support and not registration.supports_path:
+    if registration.registrar_rules.requires_path_support and not registration.supports_path:
         lines = b"Unsupported: path\r\nPath: " + registration.path + b"\r\n"
         raise RequestRejected("Bad Extension", 420, lines)
     if len(registration.path) > MAX_PATH_HEADER_BYTES:
@@ -221,7 +225,7 @@ def _read_path(registration: ParsedRegister, request: Message) -> None:
 
 
 def _read_contacts(registration: ParsedRegister, request: Message) -> None:
-    rules = registration.rules
+    rules = registration.registrar_rules
     contacts = parse_contacts(request.headers(CONTACT))
     expires = request.header(EXPIRES)
     registration.default_expires = (
@@ -244,7 +248,7 @@ def _read_contacts(registration: ParsedRegister, request: Message) -> None:
     if allow is not None:
         if request.next_header_index(request.first_header_index(ALLOW)) >= 0:
             allow = b",".join(request.headers(ALLOW))
-        registration.methods = rules.allowed_methods(allow)
+        registration.allowed_methods_mask = rules.allowed_methods(allow)
     user_agent = request.header(USER_AGENT)
     if user_agent is not None:
         registration.user_agent = (
@@ -256,7 +260,7 @@ def _read_contacts(registration: ParsedRegister, request: Message) -> None:
 
 def _read_push_parameters(registration: ParsedRegister, contact: ContactValue) -> None:
     """Separate the push parameters (RFC 8599) from a contact's URI."""
-    rules = registration.rules
+    rules = registration.registrar_rules
     assert rules.push is not None
     push = parse_push_contact(
         contact,

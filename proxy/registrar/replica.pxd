@@ -4,9 +4,9 @@ from proxy.shm.named_values cimport count_valid_pairs
 from proxy.versions.record_codec cimport RecordCodec
 from proxy.registrar.record cimport (
     binding_count,
-    binding_strings_end_offset,
-    read_binding_string,
-    binding_string_offset,
+    binding_text_fields_end_offset,
+    read_binding_text_field,
+    binding_text_field_offset,
 )
 from proxy.shm.hash_functions cimport fnv1a, fnv1a_slice, hash_64bit_words, mix64
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
@@ -14,11 +14,13 @@ from proxy.sip.bytes_builder cimport BytesBuilder
 
 cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, ORIGIN_NODE_OFFSET
 cdef int REG_ID_OFFSET, STRINGS_START_OFFSET, BINDING_HEADER_BYTES
-cdef int CONTACT_INDEX, FORMAT_VERSION, HEADER_BYTES, SIP_INSTANCE_INDEX, TOMBSTONE_FLAG
+cdef int CONTACT_STRING_INDEX, FORMAT_VERSION, HEADER_BYTES, SIP_INSTANCE_STRING_INDEX
+cdef int TOMBSTONE_FLAG
 cdef int BINDING_STRING_COUNT
-cdef int DELTA_RECORD_FORMAT_VERSION, STRINGS_HASH_BYTES_IN_DELTA, MAX_BINDINGS, MAX_RECORD_BYTES
+cdef int FORMAT_VERSION_WITHOUT_STRINGS, DELTA_RECORD_HASH_BYTES, MAX_BINDINGS
+cdef int MAX_LOCATION_RECORD_BYTES
 cdef unsigned long long U64_MASK
-cdef BytesBuilder _record_buffer
+cdef BytesBuilder _scratch_record_builder
 
 @cython.locals(reg_id="unsigned int")
 cpdef bytes binding_merge_key(bytes payload, Py_ssize_t offset)
@@ -33,9 +35,9 @@ cpdef bint is_peer_binding_newer(
     bytes remote, Py_ssize_t offset, bytes local, Py_ssize_t local_offset
 ) except *
 cdef tuple _tie_break_key(bytes payload, Py_ssize_t offset)
-cdef bytes _binding_strings(bytes payload, Py_ssize_t offset)
+cdef bytes _raw_string_fields_of_binding(bytes payload, Py_ssize_t offset)
 @cython.locals(count=Py_ssize_t, index=Py_ssize_t, remote_wins=Py_ssize_t, newest_bindings=dict)
-cpdef bytes merge(bytes local, bytes remote)
+cpdef bytes merge_location_records(bytes local, bytes remote)
 @cython.locals(merge_key=bytes, current=tuple)
 cdef bint _keep_newer_binding(dict newest_bindings, bytes payload, Py_ssize_t offset) except *
 @cython.locals(wildcard_record=bytes, wildcard_offset=Py_ssize_t, payload=bytes, offset=Py_ssize_t,
@@ -67,23 +69,23 @@ cdef class BindingsCodec(RecordCodec):
     cpdef bint is_valid_body(self, bytes body) except -1
     @cython.locals(p="const unsigned char *", index=Py_ssize_t, highest="unsigned long long",
                    version="unsigned long long")
-    cpdef unsigned long long highest_version(self, bytes body) except? 0
+    cpdef unsigned long long highest_replication_version(self, bytes body) except? 0
     @cython.locals(index=Py_ssize_t, offset=Py_ssize_t, live_hash="unsigned long long",
                    tombstone_hash="unsigned long long")
-    cpdef int compute_fingerprints(self, bytes body) except -1
+    cpdef int compute_hashes_for_sync_check(self, bytes body) except -1
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long hash_static_part(self, bytes body) except? 0
+    cpdef unsigned long long hash_part_unchanged_by_refresh(self, bytes body) except? 0
     @cython.locals(p="const unsigned char *", end=Py_ssize_t, draft=BytesBuilder,
                    q="unsigned char *")
     cpdef bytes encode_delta(self, bytes body, unsigned long long static_hash)
     @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", expanded=bytes)
     cpdef bytes expand_delta(self, bytes body, bytes local)
-    cpdef bytes merge(self, bytes local, bytes remote)
+    cpdef bytes merge_location_records(self, bytes local, bytes remote)
     @cython.locals(
         count=Py_ssize_t, index=Py_ssize_t, expired_count=Py_ssize_t, offset=Py_ssize_t,
         selected=list,
     )
-    cpdef bytes remove_expired_parts(
+    cpdef bytes copy_without_expired_entries(
         self, bytes body, unsigned int local_node_id, unsigned long long now_s,
         unsigned long long grace_s, unsigned long long tombstone_cutoff,
     )

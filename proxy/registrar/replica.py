@@ -31,16 +31,16 @@ import cython
 from proxy.registrar.layout import (
     BINDING_HEADER_BYTES,
     BINDING_STRING_COUNT,
-    CONTACT_INDEX,
+    CONTACT_STRING_INDEX,
     CSEQ_OFFSET,
-    DELTA_RECORD_FORMAT_VERSION,
     EXPIRES_OFFSET,
     FLAGS_OFFSET,
     FORMAT_VERSION,
+    FORMAT_VERSION_WITHOUT_STRINGS,
     HEADER_BYTES,
     ORIGIN_NODE_OFFSET,
     REG_ID_OFFSET,
-    SIP_INSTANCE_INDEX,
+    SIP_INSTANCE_STRING_INDEX,
     STRING_LENGTHS_OFFSET,
     STRINGS_START_OFFSET,
     TOMBSTONE_FLAG,
@@ -48,9 +48,9 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.record import (
     binding_count,
-    binding_string_offset,
-    binding_strings_end_offset,
-    read_binding_string,
+    binding_text_field_offset,
+    binding_text_fields_end_offset,
+    read_binding_text_field,
 )
 from proxy.shm.hash_functions import fnv1a, fnv1a_slice, hash_64bit_words, mix64
 from proxy.sip.bytes_builder import BytesBuilder
@@ -62,10 +62,10 @@ if not cython.compiled:
 
 # A delta record has the header, the binding headers and a hash of the strings. Most changes are
 # refreshes, which leave the strings unchanged.
-STRINGS_HASH_BYTES_IN_DELTA = 8
+DELTA_RECORD_HASH_BYTES = 8
 MAX_BINDINGS = 255
-MAX_RECORD_BYTES = 60_000  # slightly less than a table slot can hold
-_record_buffer = BytesBuilder()
+MAX_LOCATION_RECORD_BYTES = 60_000  # slightly less than a table slot can hold
+_scratch_record_builder = BytesBuilder()
 U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
@@ -75,8 +75,11 @@ def binding_merge_key(payload: bytes, offset: int) -> bytes:
     """
     reg_id = get_u32(payload, offset + REG_ID_OFFSET)
     if reg_id == 0:
-        return read_binding_string(payload, offset, CONTACT_INDEX)
-    return read_binding_string(payload, offset, SIP_INSTANCE_INDEX).lower() + b"\0%d" % reg_id
+        return read_binding_text_field(payload, offset, CONTACT_STRING_INDEX)
+    return (
+        read_binding_text_field(payload, offset, SIP_INSTANCE_STRING_INDEX).lower()
+        + b"\0%d" % reg_id
+    )
 
 
 def _binding_fingerprint(payload: bytes, offset: int) -> int:
@@ -130,18 +133,18 @@ def _tie_break_key(payload: bytes, offset: int) -> tuple[bool, bytes, bytes]:
         payload[offset : offset + STRINGS_START_OFFSET]
         + payload[offset + STRINGS_START_OFFSET + 4 : offset + BINDING_HEADER_BYTES]
     )
-    return is_tombstone, head, _binding_strings(payload, offset)
+    return is_tombstone, head, _raw_string_fields_of_binding(payload, offset)
 
 
-def _binding_strings(payload: bytes, offset: int) -> bytes:
+def _raw_string_fields_of_binding(payload: bytes, offset: int) -> bytes:
     return payload[
-        get_u32(payload, offset + STRINGS_START_OFFSET) : binding_strings_end_offset(
+        get_u32(payload, offset + STRINGS_START_OFFSET) : binding_text_fields_end_offset(
             payload, offset
         )
     ]
 
 
-def merge(local: bytes, remote: bytes) -> bytes:
+def merge_location_records(local: bytes, remote: bytes) -> bytes:
     """Merge two location records; return `local` itself if `remote` has nothing newer."""
     if binding_count(local) < 0:
         return remote
@@ -222,7 +225,9 @@ def _build_merged_record(newest_bindings: dict[bytes, tuple[bytes, int]]) -> byt
     """
     names = sorted(newest_bindings)
     if _count_bindings_that_fit(newest_bindings, names) < len(names):
-        names.sort(key=lambda name: _retention_rank(*newest_bindings[name]), reverse=True)
+        names.sort(
+            key=lambda name: _binding_priority_if_record_full(*newest_bindings[name]), reverse=True
+        )
         names = sorted(names[: _count_bindings_that_fit(newest_bindings, names)])
     return _build_location_record([newest_bindings[name] for name in names])
 
@@ -236,13 +241,13 @@ def _count_bindings_that_fit(
     size = HEADER_BYTES
     for number, name in enumerate(binding_keys):
         payload, offset = newest_bindings[name]
-        size += BINDING_HEADER_BYTES + len(_binding_strings(payload, offset))
-        if number == MAX_BINDINGS or (number and size > MAX_RECORD_BYTES):
+        size += BINDING_HEADER_BYTES + len(_raw_string_fields_of_binding(payload, offset))
+        if number == MAX_BINDINGS or (number and size > MAX_LOCATION_RECORD_BYTES):
             return number
     return len(binding_keys)
 
 
-def _retention_rank(payload: bytes, offset: int) -> tuple[bool, int, int]:
+def _binding_priority_if_record_full(payload: bytes, offset: int) -> tuple[bool, int, int]:
     is_live = (
         get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG == 0
         or binding_merge_key(payload, offset) == WILDCARD_CONTACT
@@ -261,7 +266,7 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
         head[header_offset : header_offset + BINDING_HEADER_BYTES] = payload[
             offset : offset + BINDING_HEADER_BYTES
         ]
-        text = _binding_strings(payload, offset)
+        text = _raw_string_fields_of_binding(payload, offset)
         put_u32(head, header_offset + STRINGS_START_OFFSET, size)
         pieces.append(text)
         size += len(text)
@@ -277,11 +282,11 @@ def _is_valid_delta(body: bytes) -> bool:
     p = body
     size = len(body)
     if (
-        size < HEADER_BYTES + BINDING_HEADER_BYTES + STRINGS_HASH_BYTES_IN_DELTA
+        size < HEADER_BYTES + BINDING_HEADER_BYTES + DELTA_RECORD_HASH_BYTES
         or get_u32(p, 4) != size
     ):
         return False
-    if size != HEADER_BYTES + p[1] * BINDING_HEADER_BYTES + STRINGS_HASH_BYTES_IN_DELTA:
+    if size != HEADER_BYTES + p[1] * BINDING_HEADER_BYTES + DELTA_RECORD_HASH_BYTES:
         return False
     for index in range(p[1]):
         version = get_u64(p, HEADER_BYTES + index * BINDING_HEADER_BYTES)
@@ -298,7 +303,7 @@ class BindingsCodec(RecordCodec):
 
         Each binding needs a version, an origin, and a contact or reg-id.
         """
-        if len(body) > 0 and body[0] == DELTA_RECORD_FORMAT_VERSION:
+        if len(body) > 0 and body[0] == FORMAT_VERSION_WITHOUT_STRINGS:
             return _is_valid_delta(body)
         count = binding_count(body)
         for index in range(count):
@@ -310,17 +315,21 @@ class BindingsCodec(RecordCodec):
                 and get_u16(body, offset + STRING_LENGTHS_OFFSET) == 0
             ):
                 return False
-            extensions_offset = binding_string_offset(body, offset, BINDING_STRING_COUNT)
+            extensions_offset = binding_text_field_offset(body, offset, BINDING_STRING_COUNT)
             if (
                 count_valid_pairs(
-                    body, extensions_offset, binding_strings_end_offset(body, offset), 0xFF, 0xFFFF
+                    body,
+                    extensions_offset,
+                    binding_text_fields_end_offset(body, offset),
+                    0xFF,
+                    0xFFFF,
                 )
                 < 0
             ):
                 return False
         return count > 0
 
-    def highest_version(self, body: bytes) -> int:
+    def highest_replication_version(self, body: bytes) -> int:
         """Return the highest version among the record's bindings."""
         p = body
         highest = 0
@@ -330,7 +339,7 @@ class BindingsCodec(RecordCodec):
                 highest = version
         return highest
 
-    def compute_fingerprints(self, body: bytes) -> int:
+    def compute_hashes_for_sync_check(self, body: bytes) -> int:
         """Compute the checksums by which cluster nodes compare their copies of a location record.
 
         The sum for the live bindings is stored in `live_data_fingerprint`, and that for the
@@ -348,7 +357,7 @@ class BindingsCodec(RecordCodec):
         self.tombstone_fingerprint = tombstone_hash
         return 0
 
-    def hash_static_part(self, body: bytes) -> int:
+    def hash_part_unchanged_by_refresh(self, body: bytes) -> int:
         """Return a hash of the parts of a location record that a registration refresh leaves
         unchanged, such as Contact and Call-ID.
         """
@@ -362,13 +371,13 @@ class BindingsCodec(RecordCodec):
         """
         p = body
         end = HEADER_BYTES + p[1] * BINDING_HEADER_BYTES
-        draft = _record_buffer
+        draft = _scratch_record_builder
         draft.reset()
         draft.add_slice(body, 0, end)
-        draft.add_slice(body, 0, STRINGS_HASH_BYTES_IN_DELTA)  # placeholder for the hash
+        draft.add_slice(body, 0, DELTA_RECORD_HASH_BYTES)  # placeholder for the hash
         q = draft.buffer
-        q[0] = DELTA_RECORD_FORMAT_VERSION
-        put_u32(q, 4, end + STRINGS_HASH_BYTES_IN_DELTA)
+        q[0] = FORMAT_VERSION_WITHOUT_STRINGS
+        put_u32(q, 4, end + DELTA_RECORD_HASH_BYTES)
         put_u64(q, end, static_hash)
         return draft.to_bytes()
 
@@ -379,14 +388,14 @@ class BindingsCodec(RecordCodec):
         bindings' strings. The strings are taken from the local record `local`. Return None if the
         local strings do not match the hash. A full record is returned unchanged.
         """
-        if body[0] != DELTA_RECORD_FORMAT_VERSION:
+        if body[0] != FORMAT_VERSION_WITHOUT_STRINGS:
             return body
-        end = len(body) - STRINGS_HASH_BYTES_IN_DELTA
+        end = len(body) - DELTA_RECORD_HASH_BYTES
         if local is None or binding_count(local) != body[1]:
             return None
         if get_u64(body, end) != hash_64bit_words(local, end):
             return None
-        draft = _record_buffer
+        draft = _scratch_record_builder
         draft.reset()
         draft.add_slice(body, 0, end)
         draft.add_slice(local, end, len(local))
@@ -402,9 +411,9 @@ class BindingsCodec(RecordCodec):
         The result has the bindings of both, each in its newer state. If the peer has nothing newer,
         the `local` object itself is returned.
         """
-        return merge(local, remote)
+        return merge_location_records(local, remote)
 
-    def remove_expired_parts(
+    def copy_without_expired_entries(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return a location record without its expired bindings; None if nothing is left.

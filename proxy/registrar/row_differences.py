@@ -53,14 +53,14 @@ class RowChanges(NamedTuple):
 
     `rows_to_delete` maps row IDs to versions. A row is deleted only if its version in the database
     is not higher than the given one. `unwritten_tombstones` are the removals not yet written to the
-    database. `known_rows_after_write` describes the rows after the writes, and is None if nothing
-    is left.
+    database. `database_rows_after_write` describes the rows after the writes, and is None if
+    nothing is left.
     """
 
     rows_to_write: list[LocationRow]
     rows_to_delete: dict[int, int]
     unwritten_tombstones: list[Binding]
-    known_rows_after_write: KnownDatabaseRows | None
+    database_rows_after_write: KnownDatabaseRows | None
 
 
 NO_KNOWN_ROWS: Final = KnownDatabaseRows(())
@@ -100,9 +100,11 @@ def compute_row_changes(
     live = [binding for binding in bindings if not binding.flags & TOMBSTONE_FLAG]
     tombstones = [binding for binding in bindings if binding.flags & TOMBSTONE_FLAG]
     removed = [
-        tombstone for tombstone in tombstones if tombstone.version > known.newest_tombstone_version
+        tombstone
+        for tombstone in tombstones
+        if tombstone.replication_version > known.newest_tombstone_version
     ]
-    is_equal = sorted(versions.values()) == sorted(binding.version for binding in live)
+    is_equal = sorted(versions.values()) == sorted(binding.replication_version for binding in live)
     if is_equal and not removed and known.static_fields_digest != COMMIT_OUTCOME_UNKNOWN_SENTINEL:
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
@@ -111,7 +113,7 @@ def compute_row_changes(
     rows = [
         location_row(key, binding, identity, to_db_time)
         for identity, binding in binding_by_id.items()
-        if binding.version != versions.get(identity)
+        if binding.replication_version != versions.get(identity)
         or known.static_fields_digest == COMMIT_OUTCOME_UNKNOWN_SENTINEL
     ]
     if default_domain and domain == default_domain:
@@ -120,16 +122,16 @@ def compute_row_changes(
     deleted = {
         identity: version
         for identity, version in versions.items()
-        if identity not in binding_by_id or version > binding_by_id[identity].version
+        if identity not in binding_by_id or version > binding_by_id[identity].replication_version
     }
     for item in removed:
         possible_ids = [contact_id(name, item.contact), legacy_contact_id(key, item.contact)]
         removed_ids = list(deleted) if is_wildcard_tombstone(item) else possible_ids
         for identity in removed_ids:
             if identity not in binding_by_id and item.contact:
-                deleted[identity] = max(item.version, deleted.get(identity, 0))
-    new_rows = [(identity, item.version) for identity, item in binding_by_id.items()]
-    removal_version = max([item.version for item in tombstones], default=0)
+                deleted[identity] = max(item.replication_version, deleted.get(identity, 0))
+    new_rows = [(identity, item.replication_version) for identity, item in binding_by_id.items()]
+    removal_version = max([item.replication_version for item in tombstones], default=0)
     return RowChanges(
         rows,
         deleted,
@@ -140,7 +142,7 @@ def compute_row_changes(
 
 def tombstone_removes_binding(tombstone: Binding, binding: Binding) -> bool:
     """Return True if the removal marker `tombstone` applies to `binding` and is newer than it."""
-    if binding.version >= tombstone.version:
+    if binding.replication_version >= tombstone.replication_version:
         return False
     return is_wildcard_tombstone(tombstone) or binding_key(tombstone) == binding_key(binding)
 
@@ -175,16 +177,18 @@ def merge_loaded_bindings(
     """
     merged = list(stored)
     has_changed = False
-    removal_version = max([old.version for old in stored if is_wildcard_tombstone(old)], default=0)
+    removal_version = max(
+        [old.replication_version for old in stored if is_wildcard_tombstone(old)], default=0
+    )
     for row in loaded:
-        if row.version <= removal_version:
+        if row.replication_version <= removal_version:
             continue
         index = next((i for i, binding in enumerate(merged) if is_same_binding(binding, row)), -1)
         if index < 0:
             if row.is_live(now):
                 merged.append(row)
                 has_changed = True
-        elif row.version > merged[index].version:
+        elif row.replication_version > merged[index].replication_version:
             merged[index] = row
             has_changed = True
     return merged if has_changed else None

@@ -4,13 +4,14 @@ from proxy.registrar.record cimport binding_count
 from proxy.shm.table cimport SharedHashTable
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
 
-cdef int CSEQ_OFFSET, EXPIRES_OFFSET, MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET, VERSION_OFFSET
+cdef int CSEQ_OFFSET, EXPIRES_OFFSET, MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET
+cdef int BINDING_VERSION_OFFSET
 cdef int HEADER_BYTES
 cdef unsigned int MAX_DB_CSEQ
-cdef str KV_STORE_VERSION_PREFIX
+cdef str VERSION_PREFIX_IN_KV_STORE_COLUMN
 
 @cython.locals(copy=bytearray, p="unsigned char *")
-cpdef long long static_fields_digest(bytes payload) except? 0
+cpdef long long digest_without_refreshed_fields(bytes payload) except? 0
 @cython.locals(key=bytes, payload=bytes, p="const unsigned char *", static_digest="long long",
                version="unsigned long long", new_version="unsigned long long",
                modified="long long", last_time="long long", cseq="unsigned int",

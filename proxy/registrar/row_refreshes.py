@@ -13,12 +13,12 @@ from typing import NamedTuple
 import cython
 
 from proxy.registrar.layout import (
+    BINDING_VERSION_OFFSET,
     CSEQ_OFFSET,
     EXPIRES_OFFSET,
     HEADER_BYTES,
     MODIFIED_TIME_OFFSET,
     ORIGIN_NODE_OFFSET,
-    VERSION_OFFSET,
 )
 from proxy.registrar.record import binding_count
 from proxy.registrar.row_differences import KnownDatabaseRows
@@ -29,27 +29,28 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32, put_u64
 
 # Parameters of the UPDATE. "known" and "now" are the old and new versions with their prefix.
-REFRESH_UPDATE_PARAMETERS = ("identity", "known", "expires", "cseq", "modified", "now")
+SQL_PARAMETER_NAMES_FOR_REFRESH = ("identity", "known", "expires", "cseq", "modified", "now")
 RefreshUpdateParameters = tuple[int, str, int, int, str, str]
 
-KV_STORE_VERSION_PREFIX = KV_STORE_PREFIX
+VERSION_PREFIX_IN_KV_STORE_COLUMN = KV_STORE_PREFIX
 MAX_DB_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
 
 
 class LocationWritePlan(NamedTuple):
     """Changed location records, sorted by how they are written to the database.
 
-    `refresh_updates` holds the parameters of one short UPDATE for each plain registration refresh.
-    `known_rows_after_write` describes the rows after those updates. `other_changed_records` holds
-    (AoR, record) for all other changes, which need a full comparison with the database rows.
+    `sql_parameters_per_refresh` holds the parameters of one short UPDATE for each plain
+    registration refresh. `known_rows_after_write` describes the rows after those updates.
+    `records_needing_full_write` holds (AoR, record) for all other changes, which need a full
+    comparison with the database rows.
     """
 
-    refresh_updates: list[RefreshUpdateParameters]
+    sql_parameters_per_refresh: list[RefreshUpdateParameters]
     known_rows_after_write: dict[bytes, KnownDatabaseRows]
-    other_changed_records: list[tuple[bytes, bytes | None]]
+    records_needing_full_write: list[tuple[bytes, bytes | None]]
 
 
-def static_fields_digest(payload: bytes) -> int:
+def digest_without_refreshed_fields(payload: bytes) -> int:
     """Return a digest of the location record fields that a refresh leaves unchanged.
 
     The result is 0 unless the record has exactly one binding. The hash is seeded randomly in each
@@ -59,7 +60,7 @@ def static_fields_digest(payload: bytes) -> int:
         return 0
     copy = bytearray(payload)
     p = copy
-    put_u64(p, HEADER_BYTES + VERSION_OFFSET, 0)
+    put_u64(p, HEADER_BYTES + BINDING_VERSION_OFFSET, 0)
     put_u32(p, HEADER_BYTES + EXPIRES_OFFSET, 0)
     put_u32(p, HEADER_BYTES + CSEQ_OFFSET, 0)
     put_u32(p, HEADER_BYTES + MODIFIED_TIME_OFFSET, 0)
@@ -91,13 +92,13 @@ def plan_location_writes(
             full_writes.append((key, payload))
             continue
         static_digest = previous_rows.static_fields_digest
-        if not static_digest or static_digest != static_fields_digest(payload):
+        if not static_digest or static_digest != digest_without_refreshed_fields(payload):
             full_writes.append((key, payload))
             continue
         rows = previous_rows.row_ids_and_versions
         version = rows[1]
         p = payload
-        new_version = get_u64(p, HEADER_BYTES + VERSION_OFFSET)
+        new_version = get_u64(p, HEADER_BYTES + BINDING_VERSION_OFFSET)
         if new_version == version:
             continue  # already written
         if get_u16(p, HEADER_BYTES + ORIGIN_NODE_OFFSET) != node:
@@ -111,11 +112,11 @@ def plan_location_writes(
         refreshes.append(
             (
                 rows[0],
-                f"{KV_STORE_VERSION_PREFIX}{version:016x}",
+                f"{VERSION_PREFIX_IN_KV_STORE_COLUMN}{version:016x}",
                 get_u32(p, HEADER_BYTES + EXPIRES_OFFSET),
                 cseq if cseq < MAX_DB_CSEQ else MAX_DB_CSEQ,
                 db_time,
-                f"{KV_STORE_VERSION_PREFIX}{new_version:016x}",
+                f"{VERSION_PREFIX_IN_KV_STORE_COLUMN}{new_version:016x}",
             )
         )
         new_rows[key] = KnownDatabaseRows(

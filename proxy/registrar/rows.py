@@ -31,12 +31,12 @@ from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 LocationRow = dict[str, Any]
 DatetimeConverter = Callable[[int], Any]  # converts Unix time to the database's DATETIME value
 
-ALL_METHODS: Final = 0xFFFF_FFFF
+ALL_SIP_METHODS_MASK: Final = 0xFFFF_FFFF
 KV_STORE_PREFIX: Final = '{"_v":"'  # prefix of kv_store in a row written by sipherd
 HEX_DIGITS: Final = "0123456789abcdefABCDEF"
 MAX_TIMESTAMP: Final = 0xFFFF_FFFF
-VERSION_CLOCK_TICKS_PER_SECOND: Final = 1_000 << 16  # ticks of the hybrid logical clock
-DEFAULT_CALL_ID: Final = "Default-Call-ID"
+BINDING_VERSION_TICKS_PER_SECOND: Final = 1_000 << 16  # ticks of the hybrid logical clock
+CALL_ID_FOR_ROWS_WITHOUT_ONE: Final = "Default-Call-ID"
 COLUMN_WIDTHS: Final = {
     "username": 64,
     "domain": 64,
@@ -79,7 +79,7 @@ def location_row(
         kv_items["_ri"] = str(binding.reg_id)
     # Always set. If OpenSIPS rewrites the row, it moves this key to the front, which
     # `read_kv_store_version` detects.
-    kv_items["_on"] = str(binding.origin)
+    kv_items["_on"] = str(binding.origin_node)
     if binding.flags >> FIRST_USER_DEFINED_FLAG_BIT:
         kv_items[SIPHERD_FLAGS_KV_KEY] = str(binding.flags)
     row: LocationRow = {
@@ -91,35 +91,39 @@ def location_row(
         if behind_nat
         else None,
         "path": fit_to_column("path", binding.path, kv_items) if binding.path else None,
-        "expires": binding.expires,
+        "expires": binding.expires_at,
         "q": binding.q / 1_000 if binding.q >= 0 else -1.0,
         "callid": fit_to_column("callid", binding.call_id, kv_items),
         "cseq": min(binding.cseq, 0x7FFF_FFFF),
-        "last_modified": to_db_time(binding.modified),
+        "last_modified": to_db_time(binding.modified_at),
         "flags": 0,
         "cflags": NAT_FLAG_NAME if behind_nat else None,
         "user_agent": fit_to_column("user_agent", binding.user_agent, kv_items),
         "socket": fit_to_column("socket", to_opensips_socket(binding.socket), kv_items)
         if binding.socket
         else None,
-        "methods": None if binding.methods == ALL_METHODS else binding.methods & 0x7FFF_FFFF,
+        "methods": None
+        if binding.allowed_methods_mask == ALL_SIP_METHODS_MASK
+        else binding.allowed_methods_mask & 0x7FFF_FFFF,
         "sip_instance": fit_to_column("sip_instance", binding.instance, kv_items)
         if binding.instance
         else None,
         "attr": None,
     }
-    if binding.extensions:
-        extensions = sorted(binding.extensions.items())
+    if binding.extension_fields:
+        extensions = sorted(binding.extension_fields.items())
         texts = {name.decode("latin-1"): value.decode("latin-1") for name, value in extensions}
         kv_items["_la"] = json.dumps(texts, separators=(",", ":"))
-    if binding.tag:
-        kv_items["_st"] = binding.tag.decode("latin-1")
-    row["kv_store"] = _encode_kv_store(binding.version, kv_items)
+    if binding.sharing_tag:
+        kv_items["_st"] = binding.sharing_tag.decode("latin-1")
+    row["kv_store"] = _encode_kv_store(binding.replication_version, kv_items)
     return row
 
 
 def _encode_kv_store(version: int, kv_items: Mapping[str, str]) -> str:
-    """Return the kv_store JSON for a row, with the version first; `kv_items` must not be empty."""
+    """Return the kv_store JSON for a row, with the version first; `kv_store_entries` must not be
+    empty.
+    """
     texts = orjson.dumps(kv_items).decode()
     if "\\u0000" in texts:
         kv_items = {name: text.replace("\0", NUL_PLACEHOLDER) for name, text in kv_items.items()}
@@ -132,8 +136,8 @@ def _encode_kv_store(version: int, kv_items: Mapping[str, str]) -> str:
 def fit_to_column(column: str, value: bytes, kv_items: dict[str, str]) -> str:
     """Return `value` as text that fits a column of the `location` table.
 
-    If the text had to be cut or altered, the full value is added to `kv_items`, the dict for the
-    `kv_store` column.
+    If the text had to be cut or altered, the full value is added to `kv_store_entries`, the dict
+    for the `kv_store` column.
     """
     text = value.decode("utf-8", "replace")
     is_storable = "\0" not in text and "\ufffd" not in text
@@ -197,13 +201,13 @@ class LocationRowReader:
     def __init__(
         self,
         default_domain: bytes,
-        db_time_to_seconds: Callable[[Any], int],
-        stores_domains: bool = True,
+        db_to_unix_time_converter: Callable[[Any], int],
+        is_domain_column_used: bool = True,
     ) -> None:
         self.default_domain = default_domain
         # an empty domain in a row written by sipherd means no domain
-        self.stores_domains = stores_domains
-        self.db_time_to_seconds = db_time_to_seconds
+        self.is_domain_column_used = is_domain_column_used
+        self.db_to_unix_time_converter = db_to_unix_time_converter
 
     def read_aor(self, row: Mapping[str, Any]) -> bytes:
         """Return a row's AoR key. OpenSIPS leaves `domain` empty when it does not use domains."""
@@ -212,7 +216,7 @@ class LocationRowReader:
     def _build_aor_key(self, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
         user = _bytes_from_column("username", row, kv_items)
         domain = normalize_domain(_bytes_from_column("domain", row, kv_items))
-        if not domain and not ("_v" in kv_items and self.stores_domains):
+        if not domain and not ("_v" in kv_items and self.is_domain_column_used):
             domain = self.default_domain
         return user + b"@" + domain if domain else user
 
@@ -222,26 +226,29 @@ class LocationRowReader:
         """
         kv_items = parse_kv_store(row["kv_store"])
         binding = Binding(_bytes_from_column("contact", row, kv_items))
-        binding.call_id = _bytes_from_column("callid", row, kv_items) or DEFAULT_CALL_ID.encode()
+        binding.call_id = (
+            _bytes_from_column("callid", row, kv_items) or CALL_ID_FOR_ROWS_WITHOUT_ONE.encode()
+        )
         binding.cseq = _int_from_column(row["cseq"], 0x7FFF_FFFF)
-        binding.expires = _parse_expires(row["expires"])
+        binding.expires_at = _parse_expires(row["expires"])
         binding.path = _bytes_from_column("path", row, kv_items)
         binding.user_agent = _bytes_from_column("user_agent", row, kv_items)
         binding.instance = _bytes_from_column("sip_instance", row, kv_items).strip(b'"')
         binding.socket = from_opensips_socket(_bytes_from_column("socket", row, kv_items))
-        binding.methods = (
-            ALL_METHODS if row["methods"] is None else _int_from_column(row["methods"])
+        binding.allowed_methods_mask = (
+            ALL_SIP_METHODS_MASK if row["methods"] is None else _int_from_column(row["methods"])
         )
-        binding.version = read_kv_store_version(row["kv_store"])
+        binding.replication_version = read_kv_store_version(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
-        modified_at = binding.version // VERSION_CLOCK_TICKS_PER_SECOND or self.db_time_to_seconds(
-            row["last_modified"]
+        modified_at = (
+            binding.replication_version // BINDING_VERSION_TICKS_PER_SECOND
+            or self.db_to_unix_time_converter(row["last_modified"])
         )
-        binding.modified = min(max(modified_at, 0), MAX_TIMESTAMP)
-        binding.tag = kv_items.get("_st", "").encode("latin-1", "ignore")
-        binding.extensions = _parse_extensions(kv_items.get("_la", ""))
+        binding.modified_at = min(max(modified_at, 0), MAX_TIMESTAMP)
+        binding.sharing_tag = kv_items.get("_st", "").encode("latin-1", "ignore")
+        binding.extension_fields = _parse_binding_extension_fields(kv_items.get("_la", ""))
         binding.reg_id = _int_from_column(kv_items.get("_ri"), MAX_TIMESTAMP)
-        binding.origin = _int_from_column(kv_items.get("_on"), 0xFFFF)
+        binding.origin_node = _int_from_column(kv_items.get("_on"), 0xFFFF)
         binding.q = _parse_q(row["q"], kv_items)
         binding.flags = _int_from_column(kv_items.get(SIPHERD_FLAGS_KV_KEY), 0xFFFF)
         # version 0.1.0 stored our flags in OpenSIPS' column
@@ -271,7 +278,7 @@ def _bytes_from_column(column: str, row: Mapping[str, Any], kv_items: dict[str, 
     return value if isinstance(value, bytes) else str(value).encode("utf-8", "replace")
 
 
-def _parse_extensions(text: str) -> dict[bytes, bytes]:
+def _parse_binding_extension_fields(text: str) -> dict[bytes, bytes]:
     try:
         if not text.startswith("{"):  # earlier versions used the binary list format
             return dict(decode_pairs(text.encode("latin-1")))
@@ -281,7 +288,7 @@ def _parse_extensions(text: str) -> dict[bytes, bytes]:
         return {}
 
 
-def _int_from_column(value: Any, maximum: int = ALL_METHODS) -> int:
+def _int_from_column(value: Any, maximum: int = ALL_SIP_METHODS_MASK) -> int:
     try:
         return min(max(int(value or 0), 0), maximum)
     except (ValueError, OverflowError, TypeError):

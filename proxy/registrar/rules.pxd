@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.registrar.domains cimport Domains
 
-cdef Py_ssize_t ALLOW_HEADER_CACHE_SIZE, MIN_EXPIRES_EXEMPT_FROM_423_S
+cdef Py_ssize_t ALLOW_HEADER_CACHE_SIZE, NEVER_TOO_BRIEF_EXPIRES_S
 
 
 @cython.final
@@ -12,11 +12,12 @@ cdef class RegistrarRules:
     cdef readonly double expires_jitter
     cdef readonly object random_float
     cdef readonly long long max_contacts, cseq_delay, node
-    cdef readonly bint replace_when_full, rejects_short_expires_with_423, match_call_id, replicated
+    cdef readonly bint replaces_binding_at_max_contacts, rejects_short_expires_with_423
+    cdef readonly bint match_call_id, replicated
     cdef readonly bint accepts_path, echoes_path, requires_path_support
     cdef readonly bytes retry_after, tag
     cdef readonly object push
-    cdef dict _allow_mask_cache
+    cdef dict _method_mask_by_allow_header
 
     cpdef unsigned int allowed_methods(self, bytes allow) except? 0
     cpdef bint is_too_brief(self, long long seconds)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from proxy.limits.bounds import (
-    MAX_CACHED_TEXT_BYTES,
     MAX_CONTACTS_PER_REGISTER,
     MAX_EXPIRES_SECONDS,
+    MAX_MEMOIZED_INPUT_BYTES,
     MAX_SHARING_TAG_BYTES,
 )
 from proxy.registrar.domains import Domains
@@ -15,7 +15,7 @@ from proxy.registrar.methods import methods_mask
 from proxy.registrar.push import PushRules
 
 PATH_MODES = ("none", "off", "lazy", "strict")
-MIN_EXPIRES_EXEMPT_FROM_423_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
+NEVER_TOO_BRIEF_EXPIRES_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
 ALLOW_HEADER_CACHE_SIZE = 1024
 
 
@@ -61,7 +61,7 @@ class RegistrarRules:
         self.expires_jitter = expires_jitter
         self.random_float = random_float
         self.max_contacts = max_contacts or MAX_CONTACTS_PER_REGISTER
-        self.replace_when_full = when_full == "replace"
+        self.replaces_binding_at_max_contacts = when_full == "replace"
         self.retry_after = b"Retry-After: %d\r\n" % retry_after
         self.rejects_short_expires_with_423 = short_expires == "refuse"
         self.cseq_delay = cseq_delay
@@ -73,7 +73,7 @@ class RegistrarRules:
         self.node = node
         self.tag = tag
         self.push = push  # None disables push; contacts are then stored unchanged
-        self._allow_mask_cache: dict[bytes, int] = {}
+        self._method_mask_by_allow_header: dict[bytes, int] = {}
         self._validate_settings(when_full, short_expires, path_mode, retry_after)
 
     def _validate_settings(
@@ -114,14 +114,14 @@ class RegistrarRules:
         """Convert the value of an Allow header to a bit mask of SIP methods. Results are cached,
         because few distinct values occur.
         """
-        mask = self._allow_mask_cache.get(allow)
+        mask = self._method_mask_by_allow_header.get(allow)
         if mask is None:
             mask = methods_mask(allow)
-            if len(allow) > MAX_CACHED_TEXT_BYTES:
+            if len(allow) > MAX_MEMOIZED_INPUT_BYTES:
                 return mask
-            if len(self._allow_mask_cache) >= ALLOW_HEADER_CACHE_SIZE:
-                self._allow_mask_cache.clear()
-            self._allow_mask_cache[allow] = mask
+            if len(self._method_mask_by_allow_header) >= ALLOW_HEADER_CACHE_SIZE:
+                self._method_mask_by_allow_header.clear()
+            self._method_mask_by_allow_header[allow] = mask
         return mask
 
     def is_too_brief(self, seconds: int) -> bool:
@@ -129,7 +129,7 @@ class RegistrarRules:
         return (
             self.rejects_short_expires_with_423
             and 0 < seconds < self.min_expires
-            and seconds < MIN_EXPIRES_EXEMPT_FROM_423_S
+            and seconds < NEVER_TOO_BRIEF_EXPIRES_S
         )
 
     def granted_expires(self, seconds: int) -> int:

@@ -10,9 +10,9 @@ from proxy.registrar.binding_update cimport BindingUpdate, compute_binding_updat
 from proxy.shm.packed cimport get_u32
 from proxy.registrar.record cimport (
     binding_count, build_contact_header_lines, next_cleanup_time, find_contact_offset,
-    highest_version,
+    highest_replication_version,
     is_binding_live,
-    copy_with_refreshed_binding, binding_string_equals, location_gauge_increment,
+    copy_with_refreshed_binding, binding_text_field_equals, amount_for_binding_count_gauge,
 )
 from proxy.registrar.registration cimport ParsedRegister, parse_register_request, contact_reg_id
 from proxy.registrar.rules cimport RegistrarRules
@@ -24,9 +24,10 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
 cdef int MAX_COMMIT_ATTEMPTS, REQUIRE, SUPPORTED
-cdef int CSEQ_OFFSET, REG_ID_OFFSET, CALL_ID_INDEX, SIP_INSTANCE_INDEX, PATH_INDEX
-cdef int RECEIVED_ADDRESS_INDEX
-cdef int SOCKET_INDEX, SHARING_TAG_INDEX, USER_AGENT_INDEX
+cdef int CSEQ_OFFSET, REG_ID_OFFSET, CALL_ID_STRING_INDEX, SIP_INSTANCE_STRING_INDEX
+cdef int PATH_STRING_INDEX
+cdef int RECEIVED_ADDRESS_STRING_INDEX
+cdef int SOCKET_STRING_INDEX, SHARING_TAG_STRING_INDEX, USER_AGENT_STRING_INDEX
 
 
 @cython.final
@@ -49,11 +50,11 @@ cdef RegisterResult _make_200_ok_result(ParsedRegister registration, bytes recor
 
 @cython.final
 cdef class Registrar:
-    cdef readonly SharedHashTable table
+    cdef readonly SharedHashTable location_table
     cdef public RegistrarRules rules
-    cdef readonly HybridClock version_clock
+    cdef readonly HybridClock record_version_clock
     cdef readonly LocationErrorCounts error_counts
-    cdef FastRefresh fast_refresh
+    cdef FastRefresh refresh_fast_path
     cdef public object on_binding_event
     @cython.locals(table=SharedHashTable, rules=RegistrarRules, errors=LocationErrorCounts,
                    fast_refresh=FastRefresh,

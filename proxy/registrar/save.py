@@ -12,27 +12,27 @@ from proxy.registrar.binding_update import compute_binding_update
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
-    CALL_ID_INDEX,
+    CALL_ID_STRING_INDEX,
     CSEQ_OFFSET,
-    PATH_INDEX,
-    RECEIVED_ADDRESS_INDEX,
+    PATH_STRING_INDEX,
+    RECEIVED_ADDRESS_STRING_INDEX,
     REG_ID_OFFSET,
-    SHARING_TAG_INDEX,
-    SIP_INSTANCE_INDEX,
-    SOCKET_INDEX,
-    USER_AGENT_INDEX,
+    SHARING_TAG_STRING_INDEX,
+    SIP_INSTANCE_STRING_INDEX,
+    SOCKET_STRING_INDEX,
+    USER_AGENT_STRING_INDEX,
 )
 from proxy.registrar.lookup import Target, lookup, read_register_source_hosts
 from proxy.registrar.outbound import outbound_require_header
 from proxy.registrar.record import (
+    amount_for_binding_count_gauge,
     binding_count,
-    binding_string_equals,
+    binding_text_field_equals,
     build_contact_header_lines,
     copy_with_refreshed_binding,
     find_contact_offset,
-    highest_version,
+    highest_replication_version,
     is_binding_live,
-    location_gauge_increment,
     next_cleanup_time,
 )
 from proxy.registrar.registration import ParsedRegister, contact_reg_id, parse_register_request
@@ -88,17 +88,17 @@ class Registrar:
 
     def __init__(
         self,
-        table: SharedHashTable,
+        location_table: SharedHashTable,
         rules: RegistrarRules,
-        version_clock: HybridClock,
+        record_version_clock: HybridClock,
         error_counts: LocationErrorCounts,
         on_binding_event: Callable[[int, ParsedRegister], None] | None = None,
     ) -> None:
-        self.table = table
+        self.location_table = location_table
         self.rules = rules
-        self.version_clock = version_clock
+        self.record_version_clock = record_version_clock
         self.error_counts = error_counts
-        self.fast_refresh = FastRefresh()
+        self.refresh_fast_path = FastRefresh()
         # Called before the commit when a contact is added (1), moved (2) or removed (3).
         self.on_binding_event = on_binding_event
 
@@ -110,15 +110,15 @@ class Registrar:
         An invalid request yields an error response, not an exception. Status 0 means that the
         record is locked and no response should be sent; the phone retransmits after half a second.
         """
-        table = self.table
+        table = self.location_table
         rules = self.rules
         errors = self.error_counts
-        fast_refresh = self.fast_refresh
+        fast_refresh = self.refresh_fast_path
         now = now_ms // 1_000
         aor = b""
         try:
             headers = fast_refresh.try_refresh(
-                table, request, source, listener, now, now_ms, rules, self.version_clock
+                table, request, source, listener, now, now_ms, rules, self.record_version_clock
             )
             if headers is not None:
                 if _may_use_outbound(request, headers):
@@ -126,14 +126,17 @@ class Registrar:
                 refresh_result = _make_result(200, b"OK", headers, fast_refresh.aor)
                 refresh_result.is_record_changed = True
                 return refresh_result
-            if fast_refresh.conflicts:
-                errors.commit_conflicts += fast_refresh.conflicts
-                fast_refresh.conflicts = 0
+            if fast_refresh.commit_conflict_count:
+                errors.commit_conflicts += fast_refresh.commit_conflict_count
+                fast_refresh.commit_conflict_count = 0
             registration = parse_register_request(request, source, listener, now, now_ms, rules)
             aor = registration.aor
-            if registration.legacy_aor_key and table.read(registration.legacy_aor_key) is not None:
-                LocationEditor(table, rules, self.version_clock).move_bindings(
-                    registration.legacy_aor_key, aor, now, now_ms
+            if (
+                registration.aor_key_of_release_0_1
+                and table.read(registration.aor_key_of_release_0_1) is not None
+            ):
+                LocationEditor(table, rules, self.record_version_clock).move_bindings(
+                    registration.aor_key_of_release_0_1, aor, now, now_ms
                 )
             for _ in range(MAX_COMMIT_ATTEMPTS):
                 result = self.try_register(registration)
@@ -148,7 +151,7 @@ class Registrar:
             errors.lock_timeouts += 1
             return _make_result(0, b"", b"", aor)
         except ShmError:
-            errors.table_full += 1
+            errors.table_full_errors += 1
         return _make_result(503, b"Service Unavailable", rules.retry_after, aor)
 
     def lookup_targets(self, uri: Uri, method: str, now: int) -> list[Target]:
@@ -158,10 +161,12 @@ class Registrar:
         addresses (`Domains.fallback_aors`). An empty `method` matches every contact.
         """
         domains = self.rules.domains
-        targets = lookup(self.table, domains.aor_key_for_uri(uri), method, now, self.error_counts)
+        targets = lookup(
+            self.location_table, domains.aor_key_for_uri(uri), method, now, self.error_counts
+        )
         if not targets:
             for key in domains.fallback_aors(uri):
-                targets = lookup(self.table, key, method, now, self.error_counts)
+                targets = lookup(self.location_table, key, method, now, self.error_counts)
                 if targets:
                     break
         return targets
@@ -172,7 +177,7 @@ class Registrar:
         Return None if another process changed the AoR's record meanwhile, so that the attempt must
         be repeated.
         """
-        payload, commit_stamp = self.table.read_with_commit_stamp(registration.aor)
+        payload, commit_stamp = self.location_table.read_with_commit_stamp(registration.aor)
         count = 0
         if payload is not None:
             count = binding_count(payload)
@@ -210,17 +215,19 @@ class Registrar:
         record = copy_with_refreshed_binding(
             payload,
             offset,
-            self.version_clock.next_version(registration.now_ms, highest_version(payload, count)),
+            self.record_version_clock.next_version(
+                registration.now_ms, highest_replication_version(payload, count)
+            ),
             registration.expiry_time(contact),
             registration.cseq,
-            registration.now,
-            registration.methods,
+            registration.now_s,
+            registration.allowed_methods_mask,
             contact.q,
-            registration.rules.node,
+            registration.registrar_rules.node,
         )
         next_expiry_at = next_cleanup_time(record, count)
-        gauge_value = location_gauge_increment(record, count)
-        if not self.table.commit(
+        gauge_value = amount_for_binding_count_gauge(record, count)
+        if not self.location_table.commit(
             registration.aor, commit_stamp, record, next_expiry_at, gauge_value
         ):
             return None
@@ -237,36 +244,46 @@ class Registrar:
         None if another process has changed the record since it was read.
         """
         stored = decode(payload) if count and payload is not None else []
-        live = [binding for binding in stored if binding.is_live(registration.now)]
-        rules = registration.rules
+        live = [binding for binding in stored if binding.is_live(registration.now_s)]
+        rules = registration.registrar_rules
         # Create the tombstones first, because `compute_binding_update` modifies the bindings in
         # place.
         needs_tombstones = rules.replicated and not registration.has_wildcard_contact
         tombstones = (
-            make_binding_tombstones(live, registration.now, rules.node) if needs_tombstones else []
+            make_binding_tombstones(live, registration.now_s, rules.node)
+            if needs_tombstones
+            else []
         )
         update = compute_binding_update(live, registration)
         if not update.needs_write:
             return _make_200_ok_result(registration, payload, count)
-        if payload is None and not update.has_changes and has_excess_tombstones(self.table):
+        if (
+            payload is None
+            and not update.has_changes
+            and has_excess_tombstones(self.location_table)
+        ):
             # no space for the tombstone of a binding that only other nodes may have
             return _make_200_ok_result(registration, None, 0)
-        version = self.version_clock.next_version(registration.now_ms, _highest_version(stored))
+        version = self.record_version_clock.next_version(
+            registration.now_ms, _highest_version(stored)
+        )
         for binding in update.changed_bindings:
-            binding.version = version
+            binding.replication_version = version
         bindings = update.bindings
         if rules.replicated:
             tombstones += make_binding_tombstones(
-                update.removals_of_unknown_contacts, registration.now, rules.node
+                update.removals_of_unknown_contacts, registration.now_s, rules.node
             )
             bindings = bindings_with_tombstones(bindings, stored, tombstones, version)
         record = encode(bindings) if bindings else None
         on_event = self.on_binding_event if update.history_event_kind else None
-        has_capacity = payload is not None or self.table.count < self.table.capacity
+        has_capacity = (
+            payload is not None or self.location_table.count < self.location_table.capacity
+        )
         if on_event is not None and has_capacity:
             # before the commit, so that a crash here causes a retransmission
             on_event(update.history_event_kind, registration)
-        if not commit_location_record(self.table, registration.aor, commit_stamp, record):
+        if not commit_location_record(self.location_table, registration.aor, commit_stamp, record):
             return None
         if on_event is not None and not has_capacity:
             # a full table can accept one more record after a writer died
@@ -285,18 +302,24 @@ def _find_refreshed_binding(payload: bytes, count: int, registration: ParsedRegi
     if (
         offset > 0
         and registration.requested_expires(contact) > 0
-        and is_binding_live(payload, offset, registration.now)
+        and is_binding_live(payload, offset, registration.now_s)
         and registration.cseq > get_u32(payload, offset + CSEQ_OFFSET)
-        and binding_string_equals(payload, offset, CALL_ID_INDEX, registration.call_id)
-        and binding_string_equals(payload, offset, RECEIVED_ADDRESS_INDEX, registration.received)
-        and binding_string_equals(payload, offset, SOCKET_INDEX, registration.socket)
-        and binding_string_equals(payload, offset, PATH_INDEX, registration.path)
-        and binding_string_equals(payload, offset, SIP_INSTANCE_INDEX, contact.instance)
+        and binding_text_field_equals(payload, offset, CALL_ID_STRING_INDEX, registration.call_id)
+        and binding_text_field_equals(
+            payload, offset, RECEIVED_ADDRESS_STRING_INDEX, registration.received_address
+        )
+        and binding_text_field_equals(payload, offset, SOCKET_STRING_INDEX, registration.socket)
+        and binding_text_field_equals(payload, offset, PATH_STRING_INDEX, registration.path)
+        and binding_text_field_equals(payload, offset, SIP_INSTANCE_STRING_INDEX, contact.instance)
         and get_u32(payload, offset + REG_ID_OFFSET) == contact_reg_id(contact)
-        and binding_string_equals(payload, offset, USER_AGENT_INDEX, registration.user_agent)
-        and binding_string_equals(payload, offset, SHARING_TAG_INDEX, registration.rules.tag)
+        and binding_text_field_equals(
+            payload, offset, USER_AGENT_STRING_INDEX, registration.user_agent
+        )
+        and binding_text_field_equals(
+            payload, offset, SHARING_TAG_STRING_INDEX, registration.registrar_rules.tag
+        )
         and read_register_source_hosts(payload, offset)
-        == registration.source_hosts_to_store(contact)
+        == registration.source_hosts_for_fraud_check(contact)
     ):
         return offset
     return 0
@@ -312,7 +335,7 @@ def _may_use_outbound(request: Message, contact_headers: bytes) -> bool:
 
 
 def _highest_version(stored_bindings: list[Binding]) -> int:
-    return max([binding.version for binding in stored_bindings], default=0)
+    return max([binding.replication_version for binding in stored_bindings], default=0)
 
 
 def _make_200_ok_result(
@@ -321,12 +344,16 @@ def _make_200_ok_result(
     """Return the 200 with all live bindings, and the Path if the phone supports it."""
     headers = b""
     if record is not None and count:
-        headers = build_contact_header_lines(record, count, registration.now)
+        headers = build_contact_header_lines(record, count, registration.now_s)
         if _may_use_outbound(registration.request, headers):
             headers += outbound_require_header(
-                registration.request, registration.rules.accepts_path
+                registration.request, registration.registrar_rules.accepts_path
             )
-    if registration.path and registration.supports_path and registration.rules.echoes_path:
+    if (
+        registration.path
+        and registration.supports_path
+        and registration.registrar_rules.echoes_path
+    ):
         headers += b"Path: " + registration.path + b"\r\nSupported: path\r\n"
     if registration.feature_caps:
         headers += registration.feature_caps

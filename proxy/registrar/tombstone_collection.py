@@ -12,12 +12,16 @@ stays until it expires.
 from __future__ import annotations
 
 from proxy.errors import LockTimeout
-from proxy.registrar.record import binding_count, highest_version, location_gauge_increment
-from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
+from proxy.registrar.record import (
+    amount_for_binding_count_gauge,
+    binding_count,
+    highest_replication_version,
+)
+from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.shm.table import SharedHashTable
 
-CAPACITY_TO_MAX_TOMBSTONES_RATIO = 4  # tombstone-only records may fill 1/4 of the table
-CAPACITY_TO_FREE_RESERVE_RATIO = 16  # no such record may remain once the last 1/16 is in use
+TABLE_RECORDS_PER_ALLOWED_TOMBSTONE = 4  # tombstone-only records may fill 1/4 of the table
+TABLE_RECORDS_PER_RECORD_KEPT_FREE = 16  # no such record may remain once the last 1/16 is in use
 
 
 def has_excess_tombstones(table: SharedHashTable) -> bool:
@@ -31,9 +35,11 @@ def _count_excess_tombstones(table: SharedHashTable) -> int:
     The result is 0 or negative if these records are within their limit and the table has enough
     free space.
     """
-    tombstone_count = table.gauge_total // TOMBSTONE_GAUGE_VALUE
-    max_tombstones = table.capacity // CAPACITY_TO_MAX_TOMBSTONES_RATIO
-    free_records = table.capacity - table.capacity // CAPACITY_TO_FREE_RESERVE_RATIO - table.count
+    tombstone_count = table.statistics_total // COUNT_INCREMENT_PER_UNREGISTERED_AOR
+    max_tombstones = table.capacity // TABLE_RECORDS_PER_ALLOWED_TOMBSTONE
+    free_records = (
+        table.capacity - table.capacity // TABLE_RECORDS_PER_RECORD_KEPT_FREE - table.count
+    )
     return max(tombstone_count - max_tombstones, -free_records)
 
 
@@ -46,7 +52,7 @@ class TombstoneCollector:
 
     def __init__(self, table: SharedHashTable) -> None:
         self.table = table
-        self.deleted_unreplicated_count = 0  # deleted tombstones that some node may lack
+        self.deleted_before_replication_count = 0  # deleted tombstones that some node may lack
         self._scan_cursor = 0
         self._delete_below_version = 0  # tombstones with lower versions are deleted
         # versions of the tombstones kept in the current scan
@@ -64,7 +70,10 @@ class TombstoneCollector:
         node has all changes.
         """
         table = self.table
-        if not has_excess_tombstones(table) or table.gauge_total < TOMBSTONE_GAUGE_VALUE:
+        if (
+            not has_excess_tombstones(table)
+            or table.statistics_total < COUNT_INCREMENT_PER_UNREGISTERED_AOR
+        ):
             self._scan_cursor = self._delete_below_version = 0
             self._scanned_versions.clear()
             return 0
@@ -72,15 +81,21 @@ class TombstoneCollector:
         removed = 0
         for key, payload in rows:
             count = binding_count(payload)
-            if count > 0 and location_gauge_increment(payload, count) == TOMBSTONE_GAUGE_VALUE:
-                version = highest_version(payload, count)
+            if (
+                count > 0
+                and amount_for_binding_count_gauge(payload, count)
+                == COUNT_INCREMENT_PER_UNREGISTERED_AOR
+            ):
+                version = highest_replication_version(payload, count)
                 if version >= max(replicated_version, self._delete_below_version):
                     self._scanned_versions.append(version)
                 elif self._remove_if_unchanged(key, payload):
                     removed += 1
-                    self.deleted_unreplicated_count += version >= replicated_version
+                    self.deleted_before_replication_count += version >= replicated_version
         if self._scan_cursor == 0:
-            self._delete_below_version = self._version_above_oldest(_count_excess_tombstones(table))
+            self._delete_below_version = self._cutoff_version_to_delete_oldest(
+                _count_excess_tombstones(table)
+            )
         return removed
 
     def _remove_if_unchanged(self, key: bytes, scanned_payload: bytes) -> bool:
@@ -90,7 +105,7 @@ class TombstoneCollector:
         except LockTimeout:  # the next scan retries
             return False
 
-    def _version_above_oldest(self, count: int) -> int:
+    def _cutoff_version_to_delete_oldest(self, count: int) -> int:
         """Return the cutoff version for deleting the `count` oldest tombstones of the last scan.
 
         Tombstones with a version below the cutoff are to be deleted. The result is 0 if there is

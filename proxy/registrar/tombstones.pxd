@@ -2,13 +2,13 @@ cimport cython
 
 from proxy.registrar.binding cimport Binding
 
-cdef int TOMBSTONE_FLAG, TOMBSTONE_EXPIRES_SENTINEL
+cdef int TOMBSTONE_FLAG, EXPIRY_TIME_OF_TOMBSTONES
 cdef Py_ssize_t MAX_TOMBSTONES_PER_AOR
 
 cpdef bytes binding_key(Binding binding)
 @cython.locals(tombstone=Binding)
 cpdef Binding make_binding_tombstone(Binding binding, unsigned int now, unsigned int node)
-cpdef list wildcard_contact_bindings()
+cpdef list make_list_with_wildcard_binding()
 cpdef bint is_wildcard_tombstone(Binding binding) except -1
 @cython.locals(binding=Binding)
 cpdef list make_binding_tombstones(list bindings, unsigned int now, unsigned int node)

@@ -10,7 +10,7 @@ offset. An expired binding from a peer is accepted only if it replaces an older 
 A tombstone can be dropped when either condition holds:
 
 1. Every binding that it could delete has expired. Its age must exceed the sum of
-   `ClusterTimers.max_record_lifetime_s` (the longest registration, 7200 s), the grace
+   `ClusterTimers.max_replicated_record_lifetime_s` (the longest registration, 7200 s), the grace
    time and twice `max_clock_lead_ms` (the permitted clock skew).
 2. Every node has it, and it is ten minutes old, so that no earlier frame can still be
    in flight. Each node's heartbeat reports the time up to which its changes have
@@ -26,15 +26,16 @@ because new registrations have priority. While the limit is exceeded, a REGISTER
 contact unknown to this node succeeds without leaving a tombstone, so that such requests cannot fill
 the table.
 
-If records can live forever, set `ClusterTimers.max_record_lifetime_s` to 0. Only the second
-condition then applies, so the other nodes keep their tombstones for as long as one node is down.
+If records can live forever, set `ClusterTimers.max_replicated_record_lifetime_s` to 0. Only the
+second condition then applies, so the other nodes keep their tombstones for as long as one node is
+down.
 """
 
 from __future__ import annotations
 
 from proxy.limits.bounds import MAX_CONTACT_TOMBSTONES
 from proxy.registrar.binding import Binding
-from proxy.registrar.layout import TOMBSTONE_EXPIRES_SENTINEL, TOMBSTONE_FLAG, WILDCARD_CONTACT
+from proxy.registrar.layout import EXPIRY_TIME_OF_TOMBSTONES, TOMBSTONE_FLAG, WILDCARD_CONTACT
 
 MAX_TOMBSTONES_PER_AOR = MAX_CONTACT_TOMBSTONES
 
@@ -60,13 +61,13 @@ def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
         tombstone.instance = binding.instance
         tombstone.reg_id = binding.reg_id
     tombstone.flags = TOMBSTONE_FLAG
-    tombstone.expires = TOMBSTONE_EXPIRES_SENTINEL
-    tombstone.modified = now
-    tombstone.origin = node
+    tombstone.expires_at = EXPIRY_TIME_OF_TOMBSTONES
+    tombstone.modified_at = now
+    tombstone.origin_node = node
     return tombstone
 
 
-def wildcard_contact_bindings() -> list[Binding]:
+def make_list_with_wildcard_binding() -> list[Binding]:
     """Return a list whose only element is a placeholder binding with the contact `*`. As in a
     REGISTER with `Contact: *`, it stands for all bindings of an AoR.
     """
@@ -98,14 +99,14 @@ def bindings_with_tombstones(
         if old.flags & TOMBSTONE_FLAG:
             tombstone_by_key[binding_key(old)] = old
     for item in new_tombstones:
-        item.version = version
+        item.replication_version = version
         tombstone_by_key[binding_key(item)] = item
     wildcard = tombstone_by_key.get(WILDCARD_CONTACT)
-    wildcard_version = 0 if wildcard is None else wildcard.version
+    wildcard_version = 0 if wildcard is None else wildcard.replication_version
     tombstones = [
         item
         for name, item in tombstone_by_key.items()
-        if name not in names and item.version >= wildcard_version
+        if name not in names and item.replication_version >= wildcard_version
     ]
     if len(tombstones) > MAX_TOMBSTONES_PER_AOR:
         tombstones.sort(key=_newest_first_sort_key)
@@ -114,4 +115,4 @@ def bindings_with_tombstones(
 
 
 def _newest_first_sort_key(tombstone: Binding) -> int:
-    return -tombstone.version
+    return -tombstone.replication_version

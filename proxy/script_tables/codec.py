@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from proxy.errors import CorruptRecord
-from proxy.script_tables.record import NEVER_EXPIRES, decode, encode
+from proxy.script_tables.record import (
+    NEVER_EXPIRES,
+    decode_script_table_record,
+    encode_script_table_record,
+)
 from proxy.shm.hash_functions import hash_64bit_words
 from proxy.versions.record_codec import RecordCodec
 
@@ -18,16 +22,16 @@ class ScriptRecordCodec(RecordCodec):
         table).
         """
         try:
-            decode(body)
+            decode_script_table_record(body)
         except CorruptRecord:
             return False
         return True
 
-    def highest_version(self, body: bytes) -> int:
+    def highest_replication_version(self, body: bytes) -> int:
         """Return the highest replication version in the encoded script table record `body`."""
-        return decode(body).newest_version
+        return decode_script_table_record(body).newest_version
 
-    def compute_fingerprints(self, body: bytes) -> int:
+    def compute_hashes_for_sync_check(self, body: bytes) -> int:
         """Compute the fingerprint of a script table record, which nodes use to compare data.
 
         The result is stored in `live_data_fingerprint`, or in `tombstone_fingerprint` if the record
@@ -35,7 +39,7 @@ class ScriptRecordCodec(RecordCodec):
         """
         fingerprint = hash_64bit_words(body, 0) or 1
         self.live_data_fingerprint, self.tombstone_fingerprint = (
-            (fingerprint, 0) if decode(body).node_values else (0, fingerprint)
+            (fingerprint, 0) if decode_script_table_record(body).node_values else (0, fingerprint)
         )
         return 0
 
@@ -45,10 +49,12 @@ class ScriptRecordCodec(RecordCodec):
         """
         if local == remote:
             return local
-        merged = encode(decode(local).merged_with(decode(remote)))
+        merged = encode_script_table_record(
+            decode_script_table_record(local).merged_with(decode_script_table_record(remote))
+        )
         return local if merged == local else remote if merged == remote else merged
 
-    def remove_expired_parts(
+    def copy_without_expired_entries(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return the encoded script table record `body` unchanged, or None if it expired at least
@@ -57,7 +63,7 @@ class ScriptRecordCodec(RecordCodec):
         A removed or replaced permanent value leaves a deletion marker, kept until every node has
         it.
         """
-        record = decode(body)
+        record = decode_script_table_record(body)
         expires_at_ms = record.expires_at_ms
         if expires_at_ms == NEVER_EXPIRES and record.newest_version < tombstone_cutoff:
             expires_at_ms = record.latest_expiry_ms(0)

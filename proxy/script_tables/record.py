@@ -27,7 +27,7 @@ import cython
 
 from proxy.errors import CorruptRecord
 from proxy.limits.bounds import (
-    MAX_NODES_PER_SCRIPT_COUNTER,
+    MAX_NODES_INCREMENTING_ONE_COUNTER,
     MAX_SCRIPT_TABLE_INTEGER,
     MAX_SCRIPT_TABLE_VALUE_BYTES,
 )
@@ -52,7 +52,7 @@ VersionAndNodeId = tuple[int, int]  # (version, node ID)
 NEVER_EXPIRES: Final = 0xFFFF_FFFF_FFFF_FFFF
 _RECORD_HEADER_BYTES: Final = 20
 _NODE_VALUE_HEADER_BYTES: Final = 24  # without the value
-_NUMBER_BYTES: Final = 8
+_INTEGER_VALUE_BYTES: Final = 8
 _SIGN_BIT: Final = 1 << 63
 _U64_MASK: Final = (1 << 64) - 1
 _U32_MASK: Final = 0xFFFF_FFFF
@@ -69,12 +69,12 @@ class PerNodeValue:
 
     def __init__(
         self,
-        created_version: VersionAndNodeId,
+        version_at_creation: VersionAndNodeId,
         change_count: int,
         expires_at_ms: int,
         value: TableValue,
     ) -> None:
-        self.created_version = created_version
+        self.version_at_creation = version_at_creation
         self.change_count = change_count
         self.expires_at_ms = expires_at_ms
         self.value = value
@@ -89,7 +89,7 @@ class PerNodeValue:
         return f"RecordPart{self._as_tuple()}"
 
     def _as_tuple(self) -> tuple[VersionAndNodeId, int, int, TableValue]:
-        return self.created_version, self.change_count, self.expires_at_ms, self.value
+        return self.version_at_creation, self.change_count, self.expires_at_ms, self.value
 
     @property
     def is_number(self) -> bool:
@@ -97,7 +97,7 @@ class PerNodeValue:
         return isinstance(self.value, int)
 
     @property
-    def merge_key(self) -> tuple[int, int, bool, TableValue]:
+    def precedence_in_merge(self) -> tuple[int, int, bool, TableValue]:
         """The sort key that selects the newer of two replicas of this value in a merge; the higher
         one wins.
         """
@@ -137,7 +137,9 @@ class ScriptTableRecord:
         has no value.
         """
         return (
-            self.node_values[-1].created_version if self.node_values else self.deleted_up_to_version
+            self.node_values[-1].version_at_creation
+            if self.node_values
+            else self.deleted_up_to_version
         )[0]
 
     @property
@@ -148,13 +150,13 @@ class ScriptTableRecord:
         """
         return self.latest_expiry_ms(self.tombstone_expires_at_ms)
 
-    def latest_expiry_ms(self, latest_ms: int) -> int:
+    def latest_expiry_ms(self, at_least_ms: int) -> int:
         """Return the latest expiry time in ms among the values that nodes have written to this
         record, or `at_least_ms` if that is later.
         """
         for part in self.node_values:
-            latest_ms = max(latest_ms, part.expires_at_ms)
-        return latest_ms
+            at_least_ms = max(at_least_ms, part.expires_at_ms)
+        return at_least_ms
 
     def value(self, now_ms: int) -> TableValue | None:
         """Return the record's current value, or None if it was removed or has expired.
@@ -231,7 +233,7 @@ class ScriptTableRecord:
         for part in live:
             if isinstance(part.value, int):
                 shared_expiry_ms = max(shared_expiry_ms, part.expires_at_ms)
-                if part.created_version[1] == node_version[1]:
+                if part.version_at_creation[1] == node_version[1]:
                     own_part = part
         if shared_expiry_ms and not reset_expiry:
             expires_at_ms = shared_expiry_ms if own_part is None else own_part.expires_at_ms
@@ -241,12 +243,14 @@ class ScriptTableRecord:
             )
         total = _check_integer_range(_int_or_zero(own_part.value) + amount)
         return self._with_node_value(
-            PerNodeValue(own_part.created_version, own_part.change_count + 1, expires_at_ms, total),
+            PerNodeValue(
+                own_part.version_at_creation, own_part.change_count + 1, expires_at_ms, total
+            ),
             live,
         )
 
     def _with_node_value(
-        self, new_part: PerNodeValue, live_parts: list[PerNodeValue]
+        self, new_value: PerNodeValue, unexpired_values: list[PerNodeValue]
     ) -> ScriptTableRecord:
         """Return a copy of the record in which one node's share of a counter is added or replaced
         by `new_value`.
@@ -254,30 +258,30 @@ class ScriptTableRecord:
         `deleted_up_to_version` advances to drop expired values. It can only cover those that were
         created before `new_value` and before all `unexpired_values`.
         """
-        first_version, deleted_up_to = new_part.created_version, self.deleted_up_to_version
-        for part in live_parts:
-            first_version = min(first_version, part.created_version)
-        parts = {new_part.created_version: new_part}
+        first_version, deleted_up_to = new_value.version_at_creation, self.deleted_up_to_version
+        for part in unexpired_values:
+            first_version = min(first_version, part.version_at_creation)
+        parts = {new_value.version_at_creation: new_value}
         for part in self.node_values:
-            if part.created_version < first_version:
-                deleted_up_to = max(deleted_up_to, part.created_version)
-            elif part.created_version != new_part.created_version:
-                parts[part.created_version] = part
-        new_parts = _sorted_node_values(parts) if len(parts) > 1 else (new_part,)
+            if part.version_at_creation < first_version:
+                deleted_up_to = max(deleted_up_to, part.version_at_creation)
+            elif part.version_at_creation != new_value.version_at_creation:
+                parts[part.version_at_creation] = part
+        new_parts = _sorted_node_values(parts) if len(parts) > 1 else (new_value,)
         return ScriptTableRecord(deleted_up_to, self.tombstone_expires_at_ms, new_parts)
 
     def merged_with(self, other: ScriptTableRecord) -> ScriptTableRecord:
         """Return the merge of this record with another node's copy."""
         deleted_up_to = max(self.deleted_up_to_version, other.deleted_up_to_version)
         parts = {
-            part.created_version: part
+            part.version_at_creation: part
             for part in self.node_values
-            if part.created_version > deleted_up_to
+            if part.version_at_creation > deleted_up_to
         }
         for part in other.node_values:
-            if part.created_version > deleted_up_to:
-                parts[part.created_version] = max(
-                    parts.get(part.created_version, part), part, key=_node_value_merge_key
+            if part.version_at_creation > deleted_up_to:
+                parts[part.version_at_creation] = max(
+                    parts.get(part.version_at_creation, part), part, key=_precedence_in_merge
                 )
         return ScriptTableRecord(
             deleted_up_to,
@@ -286,8 +290,8 @@ class ScriptTableRecord:
         )
 
 
-def _node_value_merge_key(part: PerNodeValue) -> tuple[int, int, bool, TableValue]:
-    return part.merge_key
+def _precedence_in_merge(part: PerNodeValue) -> tuple[int, int, bool, TableValue]:
+    return part.precedence_in_merge
 
 
 def _check_integer_range(value: int) -> int:
@@ -301,15 +305,15 @@ def _int_or_zero(value: TableValue) -> int:
 
 
 def _sorted_node_values(parts: dict[VersionAndNodeId, PerNodeValue]) -> tuple[PerNodeValue, ...]:
-    return tuple(parts[part] for part in sorted(parts)[-MAX_NODES_PER_SCRIPT_COUNTER:])
+    return tuple(parts[part] for part in sorted(parts)[-MAX_NODES_INCREMENTING_ONE_COUNTER:])
 
 
-def encode(record: ScriptTableRecord) -> bytes:
+def encode_script_table_record(record: ScriptTableRecord) -> bytes:
     """Serialize a script table record for storage and replication."""
     size = _RECORD_HEADER_BYTES
     for part in record.node_values:
         size += _NODE_VALUE_HEADER_BYTES + (
-            len(part.value) if isinstance(part.value, bytes) else _NUMBER_BYTES
+            len(part.value) if isinstance(part.value, bytes) else _INTEGER_VALUE_BYTES
         )
     body = zeroed_buffer(size)
     p = body
@@ -319,8 +323,8 @@ def encode(record: ScriptTableRecord) -> bytes:
     put_u64(p, 12, record.tombstone_expires_at_ms)
     offset = _RECORD_HEADER_BYTES
     for part in record.node_values:
-        put_u64(p, offset, part.created_version[0])
-        put_u16(p, offset + 8, part.created_version[1])
+        put_u64(p, offset, part.version_at_creation[0])
+        put_u16(p, offset + 8, part.version_at_creation[1])
         put_u32(p, offset + 12, part.change_count & _U32_MASK)
         put_u64(p, offset + 16, part.expires_at_ms)
         if isinstance(part.value, bytes):
@@ -331,11 +335,11 @@ def encode(record: ScriptTableRecord) -> bytes:
         else:
             put_u16(p, offset + 10, _INTEGER_VALUE_MARKER)
             put_u64(p, offset + _NODE_VALUE_HEADER_BYTES, part.value & _U64_MASK)
-            offset += _NODE_VALUE_HEADER_BYTES + _NUMBER_BYTES
+            offset += _NODE_VALUE_HEADER_BYTES + _INTEGER_VALUE_BYTES
     return immutable_copy(body)
 
 
-def decode(body: bytes) -> ScriptTableRecord:
+def decode_script_table_record(body: bytes) -> ScriptTableRecord:
     """Parse a serialized script table record; raise CorruptRecord if it is invalid."""
     if len(body) < _RECORD_HEADER_BYTES:
         raise CorruptRecord("a table record is too short")
@@ -348,7 +352,7 @@ def decode(body: bytes) -> ScriptTableRecord:
         if start > len(body):
             raise CorruptRecord("a table record is truncated")
         created, size = (get_u64(p, offset), get_u16(p, offset + 8)), get_u16(p, offset + 10)
-        end = start + (_NUMBER_BYTES if size == _INTEGER_VALUE_MARKER else size)
+        end = start + (_INTEGER_VALUE_BYTES if size == _INTEGER_VALUE_MARKER else size)
         if end > len(body) or created <= previous or not created[1]:
             raise CorruptRecord("a table record has an invalid part")
         if end - start > MAX_SCRIPT_TABLE_VALUE_BYTES:

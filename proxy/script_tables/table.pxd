@@ -1,7 +1,9 @@
 cimport cython
-from proxy.script_tables.record cimport ScriptTableRecord, decode, encode
+from proxy.script_tables.record cimport (
+    ScriptTableRecord, decode_script_table_record, encode_script_table_record,
+)
 from proxy.shm.table cimport SharedHashTable
-from proxy.versions.hlc cimport version_milliseconds
+from proxy.versions.hlc cimport version_timestamp_ms
 
 cdef int MAX_COMMIT_ATTEMPTS
 cdef Py_ssize_t MAX_SCRIPT_TABLE_KEY_BYTES
@@ -27,7 +29,7 @@ cdef bint _commit_decoded_record(
     bytes body,
     object counters,
 ) except -1
-cpdef bint commit_with_eviction(
+cpdef bint write_record_evicting_if_full(
     SharedHashTable records, bytes name, unsigned long long commit_stamp, bytes body,
     object counters,
 ) except -1

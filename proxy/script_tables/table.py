@@ -23,20 +23,20 @@ from proxy.script_tables.record import (
     ScriptTableRecord,
     TableValue,
     VersionAndNodeId,
-    decode,
-    encode,
+    decode_script_table_record,
+    encode_script_table_record,
 )
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.process_table import Counters
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.sip.grammar import as_bytes
-from proxy.versions.hlc import HybridClock, version_milliseconds
+from proxy.versions.hlc import HybridClock, version_timestamp_ms
 
 MAX_COMMIT_ATTEMPTS: Final = 64  # retries when another process changes the record concurrently
 MAX_EVICTIONS_PER_WRITE: Final = 16  # maximum evictions to make a large record fit
 SWEEP_BATCH_SIZE: Final = 64
 # delay before checking whether a permanent value's tombstone can be dropped
-TOMBSTONE_CHECK_DELAY_MS: Final = 600_000
+TOMBSTONE_PURGE_CHECK_DELAY_MS: Final = 600_000
 MAX_TTL_S: Final = 10**16  # maximum TTL, so that the expiry fits in 64 bits of milliseconds
 SCRIPT_RECORD_CODEC: Final = ScriptRecordCodec()
 _KEY_HASH_BYTES: Final = 16
@@ -50,7 +50,7 @@ class ScriptTableContext(NamedTuple):
     and the statistics counters.
     """
 
-    node: int
+    node_id: int
     clock: HybridClock
     now_ms: Callable[[], int]  # wall clock
     counters: Counters
@@ -189,10 +189,10 @@ class ScriptTable:
             self._before_write_hook()
         for _ in range(MAX_COMMIT_ATTEMPTS):
             body = self.records.read(storage_key)
-            commit_stamp = self.records.last_read_commit_stamp
+            commit_stamp = self.records.stamp_of_last_read_record
             old_record = decode_or_empty_record(body)
             version = writer.clock.next_version(writer.now_ms(), old_record.newest_version)
-            new_record = update(old_record, (version, writer.node))
+            new_record = update(old_record, (version, writer.node_id))
             if new_record is old_record:
                 return old_record
             try:
@@ -201,7 +201,7 @@ class ScriptTable:
                     storage_key,
                     commit_stamp,
                     new_record,
-                    encode(new_record),
+                    encode_script_table_record(new_record),
                     writer.counters,
                 ):
                     return new_record
@@ -214,7 +214,7 @@ class ScriptTable:
 def decode_or_empty_record(body: bytes | None) -> ScriptTableRecord:
     """Decode a stored record; return an empty record if it is missing or corrupt."""
     try:
-        return ScriptTableRecord() if body is None else decode(body)
+        return ScriptTableRecord() if body is None else decode_script_table_record(body)
     except CorruptRecord:
         return ScriptTableRecord()
 
@@ -245,7 +245,7 @@ def _validate_number(value: int) -> int:
     return int(value)
 
 
-def commit_with_eviction(
+def write_record_evicting_if_full(
     records: ScriptRecordStore,
     name: bytes,
     commit_stamp: int,
@@ -263,7 +263,9 @@ def commit_with_eviction(
     """
     if body is None:
         return records.commit(name, commit_stamp, None, 0, 0)
-    return _commit_decoded_record(records, name, commit_stamp, decode(body), body, counters)
+    return _commit_decoded_record(
+        records, name, commit_stamp, decode_script_table_record(body), body, counters
+    )
 
 
 def _commit_decoded_record(
@@ -281,7 +283,7 @@ def _commit_decoded_record(
     """
     due_ms = record.latest_expiry_ms(record.tombstone_expires_at_ms)
     if due_ms == NEVER_EXPIRES:
-        check_at_ms = version_milliseconds(record.newest_version) + TOMBSTONE_CHECK_DELAY_MS
+        check_at_ms = version_timestamp_ms(record.newest_version) + TOMBSTONE_PURGE_CHECK_DELAY_MS
         due_ms = record.latest_expiry_ms(check_at_ms)
     for _ in range(MAX_EVICTIONS_PER_WRITE):
         try:
@@ -316,7 +318,7 @@ def delete_expired_records(
                 continue
             if not SCRIPT_RECORD_CODEC.is_valid_body(
                 body
-            ) or not SCRIPT_RECORD_CODEC.remove_expired_parts(
+            ) or not SCRIPT_RECORD_CODEC.copy_without_expired_entries(
                 body, local_node, now_ms // 1_000, grace_s, tombstone_cutoff
             ):
                 records.commit(name, commit_stamp, None, 0, 0)

@@ -18,10 +18,10 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.table import SharedHashTable
 
-TableType = TypeVar("TableType", bound=SharedHashTable)
+HashTableT = TypeVar("HashTableT", bound=SharedHashTable)
 
-_SLOT_FREE = layout.SLOT_STATE_FREE
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
+_SLOT_STATE_FREE = layout.SLOT_STATE_FREE
+_SLOT_NEXT_LINK_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
@@ -34,8 +34,8 @@ _MIN_TABLE_BYTES = 8 << 20
 class FileBackedHashTable(SharedHashTable):
     """A shared hash table backed by a file.
 
-    `FILE_KIND` identifies the contents, and `EXPECTED_BYTES_PER_RECORD` is the space per record,
-    including overhead.
+    `FILE_TYPE_TAG` identifies the contents, and `EXPECTED_BYTES_PER_RECORD` is the space per
+    record, including overhead.
     """
 
     EXPECTED_BYTES_PER_RECORD = 400
@@ -64,7 +64,7 @@ class FileBackedHashTable(SharedHashTable):
         table = cls(arena, geometry, seed)
         _init_locks(table)
         layout.write_header(
-            *(arena, cls.FILE_KIND, layout.TABLE_LAYOUT_DESCRIPTION, geometry),
+            *(arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION, geometry),
             seed=seed,
             boot_id=boot_id,
             created_at=created_at,
@@ -79,7 +79,7 @@ class FileBackedHashTable(SharedHashTable):
         Raise ShmError if the file cannot be trusted.
         """
         arena = Arena.open_exclusive(path)
-        header = layout.read_header(arena, cls.FILE_KIND, layout.TABLE_LAYOUT_DESCRIPTION)
+        header = layout.read_header(arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION)
         table = open_table(cls, arena, header)
         layout.set_clean_shutdown_flag(arena, False)
         layout.set_boot_id(arena, boot_id)
@@ -96,18 +96,26 @@ class FileBackedHashTable(SharedHashTable):
         No recovery is run, and the memory is not modified.
         """
         return open_table(
-            cls, arena, layout.read_header(arena, cls.FILE_KIND, layout.TABLE_LAYOUT_DESCRIPTION)
+            cls,
+            arena,
+            layout.read_header(arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION),
         )
 
 
-def open_table(table_class: type[TableType], arena: Arena, header: layout.FileHeader) -> TableType:
+def open_table(
+    table_class: type[HashTableT], arena: Arena, header: layout.FileHeader
+) -> HashTableT:
     """Return a table object of the class `table_class` for an existing shared memory mapping.
 
     The sizes in the file header are validated first. The memory is not modified.
     """
-    geometry, size = layout.compute_table_geometry(header.geometry[0], header.geometry[9])
-    layout.raise_if_header_mismatch(arena, geometry != header.geometry or size != arena.size)
-    return table_class(arena, header.geometry, header.hash_seed)
+    geometry, size = layout.compute_table_geometry(
+        header.sizes_and_offsets[0], header.sizes_and_offsets[9]
+    )
+    layout.raise_if_header_mismatch(
+        arena, geometry != header.sizes_and_offsets or size != arena.size
+    )
+    return table_class(arena, header.sizes_and_offsets, header.hash_seed)
 
 
 def _init_locks(table: SharedHashTable) -> int:
@@ -125,8 +133,8 @@ def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
     linked_slots = bytearray((table.arena.size >> 5) + 1)
     damaged = bytearray(table.bucket_mask + 1)
     _init_locks(table)
-    _clear_pages(table)
-    dropped = _repair_and_mark_chains(table, linked_slots, damaged)
+    _zero_unused_pages(table)
+    dropped = _repair_chains_and_mark_linked_slots(table, linked_slots, damaged)
     freed, adopted = _sweep_unlinked_slots(table, linked_slots, damaged)
     for page in range(table.slabs.page_count):
         if table.slabs.page_size_class(page) >= 0:
@@ -143,7 +151,7 @@ def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
     )
 
 
-def _clear_pages(table: SharedHashTable) -> int:
+def _zero_unused_pages(table: SharedHashTable) -> int:
     """Fill a table's unused memory pages with zeros, so that all their slots count as free."""
     slabs = table.slabs
     for page in _list_dirty_unassigned_pages(table):
@@ -175,7 +183,7 @@ def _list_dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
     return pages
 
 
-def _repair_and_mark_chains(
+def _repair_chains_and_mark_linked_slots(
     table: SharedHashTable, linked_slots: bytearray, damaged_buckets: bytearray
 ) -> int:
     """Repair all hash chains of a table and return the number of corrupt records dropped.
@@ -192,7 +200,7 @@ def _repair_and_mark_chains(
         offset = table.slabs.read_linked_slot_offset(link_offset)
         while offset != 0:
             linked_slots[offset >> 5] = 1
-            offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
+            offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
         if chain_dropped:
             dropped += chain_dropped
             damaged_buckets[bucket] = 1 + min(chain_dropped, 254)
@@ -219,7 +227,7 @@ def _sweep_unlinked_slots(
         end = offset + _PAGE_BYTES
         while offset + size <= end:
             if (
-                table.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE
+                table.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_STATE_FREE
                 and not linked_slots[offset >> 5]
             ):
                 bucket = table.arena.u32(offset + _SLOT_HASH_OFFSET) & table.bucket_mask
@@ -229,7 +237,7 @@ def _sweep_unlinked_slots(
                         damaged_buckets[bucket] -= 1
                         adopted += 1
                 else:
-                    table.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_FREE)
+                    table.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_STATE_FREE)
                     freed += 1
             offset += size
     return freed, adopted
@@ -248,9 +256,9 @@ def _relink_record(table: SharedHashTable, slot_offset: int, bucket: int) -> boo
     while offset != 0:
         if table.read_slot_key(offset) == key:
             return False
-        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
+        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
     table.arena.put_u32(
-        slot_offset + _SLOT_NEXT_OFFSET, table.arena.u32(table.bucket_head_offset(bucket))
+        slot_offset + _SLOT_NEXT_LINK_OFFSET, table.arena.u32(table.bucket_head_offset(bucket))
     )
     table.arena.put_u32(table.bucket_head_offset(bucket), slot_offset >> 5)
     return True

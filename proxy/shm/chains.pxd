@@ -2,14 +2,15 @@ cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena, hash64
-from proxy.shm.changes cimport ChangeRing
+from proxy.shm.changes cimport TableChangeRing
 from proxy.shm.slabs cimport SlabAllocator
 
 cdef unsigned long long _MASK32
 cdef uint32_t _SLOT_LIVE, _MAX_CHAIN_LENGTH
-cdef size_t _SLOT_GENERATION_OFFSET, _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_CHECKSUM_OFFSET
-cdef size_t _SLOT_HASH_OFFSET, _PAYLOAD_LENGTH_OFFSET, _SLOT_GAUGE_VALUE_OFFSET
-cdef size_t _KEY_LENGTH_OFFSET, _SLOT_HEADER_BYTES, _STRIPE_EPOCH_OFFSET
+cdef size_t _SLOT_GENERATION_OFFSET, _SLOT_NEXT_LINK_OFFSET, _SLOT_STATE_OFFSET
+cdef size_t _SLOT_CHECKSUM_OFFSET
+cdef size_t _SLOT_HASH_OFFSET, _PAYLOAD_LENGTH_OFFSET, _SLOT_STATISTICS_VALUE_OFFSET
+cdef size_t _KEY_LENGTH_OFFSET, _SLOT_HEADER_BYTES, _STRIPE_CHANGE_COUNT_OFFSET
 cdef size_t _STRIPE_RECORD_COUNT_OFFSET, _STRIPE_GAUGE_SUM_OFFSET, _CORRUPT_CHAIN_SENTINEL
 cdef size_t _CACHE_LINE_BYTES
 cdef size_t _RECORD_COUNT_OFFSET, _REPAIR_COUNT_OFFSET
@@ -20,11 +21,11 @@ cdef class HashChains:
     cdef readonly SlabAllocator slabs
     cdef readonly size_t lock_stripes_offset, buckets_offset
     cdef readonly uint32_t lock_stripe_mask, bucket_mask, capacity
-    cdef readonly uint64_t seed
-    cdef readonly ChangeRing changes
-    cdef readonly uint32_t table_id
-    cdef readonly uint64_t last_change_ring_position
-    cdef size_t _link_to_found_slot_offset
+    cdef readonly uint64_t hash_seed
+    cdef readonly TableChangeRing change_ring
+    cdef readonly uint32_t table_id_in_change_ring
+    cdef readonly uint64_t ring_position_of_last_write
+    cdef size_t _offset_of_link_to_found_slot
     cdef uint32_t _chain_steps_walked
 
     cpdef uint32_t hash_key(self, bytes key)
@@ -40,7 +41,7 @@ cdef class HashChains:
     @cython.locals(commit_stamp="uint64_t")
     cdef uint64_t _commit_stamp_of_record(self, size_t offset) except? 0
     cpdef bytes read_slot_key(self, size_t offset)
-    cpdef uint32_t record_checksum(self, size_t offset, size_t length) except? 0
+    cpdef uint32_t compute_record_checksum(self, size_t offset, size_t length) except? 0
     @cython.locals(key_length="size_t", length="size_t", size="size_t")
     cpdef bint is_valid_record(self, size_t offset, uint32_t bucket) except -1
     @cython.locals(bucket="uint32_t", offset="size_t", records="uint32_t", gauge_sum="uint64_t",

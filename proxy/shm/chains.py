@@ -10,24 +10,24 @@ from __future__ import annotations
 from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.slabs import SlabAllocator
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _SLOT_LIVE = layout.SLOT_STATE_LIVE
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
 _SLOT_GENERATION_OFFSET = layout.SLOT_GENERATION_OFFSET
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
+_SLOT_NEXT_LINK_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_CHECKSUM_OFFSET = layout.SLOT_CHECKSUM_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
 _PAYLOAD_LENGTH_OFFSET = layout.PAYLOAD_LENGTH_OFFSET
-_SLOT_GAUGE_VALUE_OFFSET = layout.SLOT_GAUGE_VALUE_OFFSET
+_SLOT_STATISTICS_VALUE_OFFSET = layout.SLOT_STATISTICS_VALUE_OFFSET
 _KEY_LENGTH_OFFSET = layout.KEY_LENGTH_OFFSET
 _SLOT_HEADER_BYTES = layout.SLOT_HEADER_BYTES
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 # Offsets in a stripe's cache line, after its lock.
-_STRIPE_EPOCH_OFFSET = layout.LOCK_BYTES
+_STRIPE_CHANGE_COUNT_OFFSET = layout.LOCK_BYTES
 _STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 # Offsets of the table's words in the file header, after the page hint.
@@ -43,7 +43,7 @@ class HashChains:
     docstring says so.
     """
 
-    def __init__(self, arena: Arena, geometry: tuple[int, ...], seed: int) -> None:
+    def __init__(self, arena: Arena, geometry: tuple[int, ...], hash_seed: int) -> None:
         (self.capacity, buckets, stripes, pages, stripes_at, lists_at, table_at, buckets_at) = (
             geometry[:8]
         )
@@ -52,25 +52,25 @@ class HashChains:
         self.lock_stripe_mask = stripes - 1
         self.lock_stripes_offset = stripes_at
         self.buckets_offset = buckets_at
-        self.seed = seed
+        self.hash_seed = hash_seed
         self.slabs = SlabAllocator(arena, lists_at, table_at, geometry[8], pages)
-        self.changes: ChangeRing | None = None
-        self.table_id = 0
-        self.last_change_ring_position = 0
-        self._link_to_found_slot_offset = 0
+        self.change_ring: TableChangeRing | None = None
+        self.table_id_in_change_ring = 0
+        self.ring_position_of_last_write = 0
+        self._offset_of_link_to_found_slot = 0
         self._chain_steps_walked = 0
 
-    def enable_change_log(self, ring: ChangeRing, table_id: int) -> None:
+    def enable_change_log(self, ring: TableChangeRing, table_id: int) -> None:
         """Log every future write to this table in the change ring `ring`.
 
-        `last_change_ring_position` then holds the ring position of the latest write.
+        `ring_position_of_last_write` then holds the ring position of the latest write.
         """
-        self.changes = ring
-        self.table_id = table_id
+        self.change_ring = ring
+        self.table_id_in_change_ring = table_id
 
     def hash_key(self, key: bytes) -> int:
         """Return the seeded 32-bit hash of a record key, which selects its bucket and its lock."""
-        return hash64(key, self.seed) & _MASK32
+        return hash64(key, self.hash_seed) & _MASK32
 
     def stripe_lock_offset(self, hash32: int) -> int:
         """Return the shared memory offset of the lock that protects the hash bucket for
@@ -121,7 +121,7 @@ class HashChains:
         steps = 0
         offset = self.slabs.read_linked_slot_offset(link_offset)
         while offset != 0:
-            if steps == _MAX_CHAIN_LENGTH or self.slabs.slot_size(offset) == 0:
+            if steps == _MAX_CHAIN_LENGTH or self.slabs.slot_size_at_offset(offset) == 0:
                 return _CORRUPT_CHAIN_SENTINEL
             if (
                 self.arena.u32(offset + _SLOT_HASH_OFFSET) == hash32
@@ -130,9 +130,9 @@ class HashChains:
             ):
                 break
             steps += 1
-            link_offset = offset + _SLOT_NEXT_OFFSET
+            link_offset = offset + _SLOT_NEXT_LINK_OFFSET
             offset = self.slabs.read_linked_slot_offset(link_offset)
-        self._link_to_found_slot_offset = link_offset
+        self._offset_of_link_to_found_slot = link_offset
         self._chain_steps_walked = steps
         return offset
 
@@ -155,13 +155,13 @@ class HashChains:
             offset + _SLOT_HEADER_BYTES, self.arena.u32(offset + _KEY_LENGTH_OFFSET)
         )
 
-    def record_checksum(self, offset: int, length: int) -> int:
+    def compute_record_checksum(self, offset: int, length: int) -> int:
         """Compute the checksum of the record at `offset`; `length` covers key and payload."""
         return (
             self.arena.hash_range(
                 offset + _SLOT_HASH_OFFSET,
                 _SLOT_HEADER_BYTES - _SLOT_HASH_OFFSET + length,
-                self.seed,
+                self.hash_seed,
             )
             & _MASK32
         )
@@ -170,7 +170,7 @@ class HashChains:
         """Return True if the slot at `offset` is in use and holds an undamaged record that belongs
         in the hash bucket `bucket`.
         """
-        size = self.slabs.slot_size(offset)
+        size = self.slabs.slot_size_at_offset(offset)
         if size == 0 or self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_LIVE:
             return False
         key_length = self.arena.u32(offset + _KEY_LENGTH_OFFSET)
@@ -179,7 +179,7 @@ class HashChains:
             return False
         if self.arena.u32(offset + _SLOT_HASH_OFFSET) & self.bucket_mask != bucket:
             return False
-        return self.arena.u32(offset + _SLOT_CHECKSUM_OFFSET) == self.record_checksum(
+        return self.arena.u32(offset + _SLOT_CHECKSUM_OFFSET) == self.compute_record_checksum(
             offset, key_length + length
         )
 
@@ -192,8 +192,8 @@ class HashChains:
         records = 0
         gauge_sum = 0
         self.arena.put_u32(
-            stripe_offset + _STRIPE_EPOCH_OFFSET,
-            (self.arena.u32(stripe_offset + _STRIPE_EPOCH_OFFSET) + 1) & _MASK32,
+            stripe_offset + _STRIPE_CHANGE_COUNT_OFFSET,
+            (self.arena.u32(stripe_offset + _STRIPE_CHANGE_COUNT_OFFSET) + 1) & _MASK32,
         )
         for bucket in range(stripe, self.bucket_mask + 1, self.lock_stripe_mask + 1):
             if self.arena.u32(self.bucket_head_offset(bucket)) == 0:
@@ -202,12 +202,12 @@ class HashChains:
             offset = self.slabs.read_linked_slot_offset(self.bucket_head_offset(bucket))
             while offset != 0:
                 records += 1
-                gauge_sum += self.arena.u32(offset + _SLOT_GAUGE_VALUE_OFFSET)
-                offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
+                gauge_sum += self.arena.u32(offset + _SLOT_STATISTICS_VALUE_OFFSET)
+                offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
         self.arena.put_u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET, records)
         self.arena.put_u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET, gauge_sum)
-        if self.changes is not None:  # records were dropped, or a crashed writer logged nothing
-            self.changes.append_stripe_change(self.table_id, stripe)
+        if self.change_ring is not None:  # records were dropped, or a crashed writer logged nothing
+            self.change_ring.append_change_of_lock_stripe(self.table_id_in_change_ring, stripe)
         return 0
 
     def repair_chain(self, bucket: int) -> int:
@@ -221,11 +221,11 @@ class HashChains:
         offset = self.slabs.read_linked_slot_offset(link_offset)
         while offset != 0:
             if self.is_valid_record(offset, bucket):
-                link_offset = offset + _SLOT_NEXT_OFFSET
+                link_offset = offset + _SLOT_NEXT_LINK_OFFSET
             else:
                 next_link = (
-                    self.arena.u32(offset + _SLOT_NEXT_OFFSET)
-                    if self.slabs.slot_size(offset)
+                    self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET)
+                    if self.slabs.slot_size_at_offset(offset)
                     else 0
                 )
                 self.arena.put_u32(link_offset, next_link)

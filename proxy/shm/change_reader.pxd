@@ -1,9 +1,10 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
-from proxy.shm.changes cimport ChangeRing, ring_slots_for_key
+from proxy.shm.changes cimport TableChangeRing, count_ring_slots_for_key
 
-cdef int _ENTRY_OVERWRITTEN, _ENTRY_SKIPPED, _ENTRY_LOCK_STRIPE_CHANGED, _ENTRY_NOT_YET_WRITTEN
+cdef int _ENTRY_OVERWRITTEN, _ENTRY_SKIPPED, _ENTRY_ANY_RECORD_IN_STRIPE_CHANGED
+cdef int _ENTRY_NOT_YET_WRITTEN
 cdef long long _STALLED_WRITER_TIMEOUT_MS
 
 
@@ -11,7 +12,7 @@ cdef long long _STALLED_WRITER_TIMEOUT_MS
 cdef class TableChange:
     cdef readonly int table
     cdef readonly bytes key
-    cdef readonly long long stripe
+    cdef readonly long long lock_stripe_index
     cdef readonly uint64_t ring_end_position
 
 
@@ -22,16 +23,16 @@ cpdef TableChange make_table_change(int table, bytes key, long long stripe=*,
 
 @cython.final
 cdef class ChangeReader:
-    cdef readonly ChangeRing ring
+    cdef readonly TableChangeRing ring
     cdef readonly uint64_t position
     cdef readonly bint has_missed_changes
-    cdef uint64_t _last_lost_change_count
+    cdef uint64_t _last_seen_count_of_lost_changes
     cdef long long _writer_stalled_since_ms
 
     cpdef skip_to_ring_head(self)
-    @cython.locals(table_changes=list, ring=ChangeRing, state=int)
+    @cython.locals(table_changes=list, ring=TableChangeRing, state=int)
     cpdef list read_changes(self, Py_ssize_t limit, long long now_ms)
-    @cython.locals(ring=ChangeRing, state=int)
+    @cython.locals(ring=TableChangeRing, state=int)
     cpdef int read_next_entry(self, long long now_ms) except -1
     cpdef bint skip_own_change(self, bytes key, uint64_t end_position) except -1
     cdef bint _has_stalled_writer_timed_out(self, long long now_ms) except *

@@ -5,18 +5,18 @@ from __future__ import annotations
 import cython
 
 from proxy.shm.changes import (
-    ENTRY_LOCK_STRIPE_CHANGED,
+    ENTRY_ANY_RECORD_IN_STRIPE_CHANGED,
     ENTRY_NOT_YET_WRITTEN,
     ENTRY_OVERWRITTEN,
     ENTRY_SKIPPED,
-    ChangeRing,
-    ring_slots_for_key,
+    TableChangeRing,
+    count_ring_slots_for_key,
 )
 
 STALLED_WRITER_TIMEOUT_MS = 20  # wait for a stalled writer to publish a reserved entry
 _ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
 _ENTRY_SKIPPED = ENTRY_SKIPPED
-_ENTRY_LOCK_STRIPE_CHANGED = ENTRY_LOCK_STRIPE_CHANGED
+_ENTRY_ANY_RECORD_IN_STRIPE_CHANGED = ENTRY_ANY_RECORD_IN_STRIPE_CHANGED
 _ENTRY_NOT_YET_WRITTEN = ENTRY_NOT_YET_WRITTEN
 _STALLED_WRITER_TIMEOUT_MS = STALLED_WRITER_TIMEOUT_MS
 
@@ -26,26 +26,30 @@ _STALLED_WRITER_TIMEOUT_MS = STALLED_WRITER_TIMEOUT_MS
 class TableChange:
     """A notification that a record in a shared table has been written.
 
-    It names the table and the key. If `stripe` is 0 or more, any record in that stripe (a group of
-    buckets that share one lock) may have changed.
+    It names the table and the key. If `lock_stripe_index` is 0 or more, any record in that stripe
+    (a group of buckets that share one lock) may have changed.
     """
 
-    __slots__ = ("key", "ring_end_position", "stripe", "table")
+    __slots__ = ("key", "lock_stripe_index", "ring_end_position", "table")
 
     table: int
     key: bytes
-    stripe: int
+    lock_stripe_index: int
     ring_end_position: int  # ring position after this entry
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, TableChange):
             return NotImplemented
-        return (self.table, self.key, self.stripe) == (other.table, other.key, other.stripe)
+        return (self.table, self.key, self.lock_stripe_index) == (
+            other.table,
+            other.key,
+            other.lock_stripe_index,
+        )
 
     __hash__ = None  # type: ignore[assignment]
 
     def __repr__(self) -> str:
-        return f"<Change of {self.key or self.stripe!r} in table {self.table}>"
+        return f"<Change of {self.key or self.lock_stripe_index!r} in table {self.table}>"
 
 
 def make_table_change(
@@ -57,7 +61,7 @@ def make_table_change(
     change = TableChange.__new__(TableChange)
     change.table = table
     change.key = key
-    change.stripe = stripe
+    change.lock_stripe_index = stripe
     change.ring_end_position = end_position
     return change
 
@@ -69,11 +73,11 @@ class ChangeReader:
     `skip_to_ring_head` is called.
     """
 
-    def __init__(self, ring: ChangeRing) -> None:
+    def __init__(self, ring: TableChangeRing) -> None:
         self.ring = ring
         self.position = ring.head_position
         self.has_missed_changes = False
-        self._last_lost_change_count = ring.lost_change_count
+        self._last_seen_count_of_lost_changes = ring.lost_change_count
         self._writer_stalled_since_ms = -1
 
     def skip_to_ring_head(self) -> None:
@@ -82,7 +86,7 @@ class ChangeReader:
         Call this before rereading the tables in full, so that no change made during the reread is
         missed.
         """
-        self._last_lost_change_count = self.ring.lost_change_count
+        self._last_seen_count_of_lost_changes = self.ring.lost_change_count
         self.position = self.ring.head_position
         self.has_missed_changes = False
         self._writer_stalled_since_ms = -1
@@ -99,12 +103,16 @@ class ChangeReader:
             state = self.read_next_entry(now_ms)
             if state in (_ENTRY_NOT_YET_WRITTEN, _ENTRY_OVERWRITTEN):
                 break
-            if state == _ENTRY_LOCK_STRIPE_CHANGED:
-                stripe = int.from_bytes(ring.key, "little")
-                table_changes.append(make_table_change(ring.table, b"", stripe, ring.next_position))
+            if state == _ENTRY_ANY_RECORD_IN_STRIPE_CHANGED:
+                stripe = int.from_bytes(ring.last_read_key, "little")
+                table_changes.append(
+                    make_table_change(ring.last_read_table_id, b"", stripe, ring.next_read_position)
+                )
             else:
                 table_changes.append(
-                    make_table_change(ring.table, ring.key, -1, ring.next_position)
+                    make_table_change(
+                        ring.last_read_table_id, ring.last_read_key, -1, ring.next_read_position
+                    )
                 )
         return table_changes
 
@@ -112,14 +120,15 @@ class ChangeReader:
         """Read the next entry of the shared log of table writes and return one of these codes.
 
         - `ENTRY_RECORD_CHANGED`: one record has changed.
-        - `ENTRY_LOCK_STRIPE_CHANGED`: any record under one lock (a stripe) may have changed.
+        - `ENTRY_ANY_RECORD_IN_STRIPE_CHANGED`: any record under one lock (a stripe) may have
+        changed.
         - `ENTRY_NOT_YET_WRITTEN`: there is no new entry.
         - `ENTRY_OVERWRITTEN`: entries were lost before this reader could read them.
 
         The entry's table and key are left in the ring's `table` and `key` attributes.
         """
         ring = self.ring
-        if ring.lost_change_count != self._last_lost_change_count:
+        if ring.lost_change_count != self._last_seen_count_of_lost_changes:
             self.has_missed_changes = True
         while not self.has_missed_changes:
             state = ring.read_entry(self.position)
@@ -133,7 +142,7 @@ class ChangeReader:
                 # on the next read it is either skipped or published
                 ring.skip_unpublished_entry(self.position)
             else:
-                self.position = ring.next_position
+                self.position = ring.next_read_position
                 self._writer_stalled_since_ms = -1
                 if state != _ENTRY_SKIPPED:
                     return state
@@ -145,7 +154,7 @@ class ChangeReader:
         `key` is the record's key and `end_position` is the log position after the entry. Return
         False and do nothing if that entry is not the next unread one.
         """
-        if self.position + ring_slots_for_key(key) != end_position:
+        if self.position + count_ring_slots_for_key(key) != end_position:
             return False
         self.position = end_position
         return True

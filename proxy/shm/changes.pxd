@@ -9,22 +9,23 @@ cdef size_t _PROCESSED_POSITION_OFFSET, _CACHE_LINE_BYTES, _RING_DATA_OFFSET, _R
 cdef size_t _ENTRY_CHECKSUM_OFFSET, _ENTRY_TABLE_ID_OFFSET, _ENTRY_KEY_LENGTH_OFFSET
 cdef size_t _ENTRY_KEY_OFFSET, _KEY_BYTES_IN_FIRST_SLOT, _KEY_BYTES_IN_CONTINUATION_SLOT
 cdef uint64_t _RING_SLOT_PUBLISHED, _RING_SLOT_CONTINUATION, _RING_SLOT_SKIPPED
-cdef uint32_t _STRIPE_CHANGE_KEY_LENGTH_SENTINEL, _MAX_RING_READERS
+cdef uint32_t _KEY_LENGTH_MARKING_LOCK_STRIPE, _MAX_RING_READERS
 cdef size_t _MAX_KEY_BYTES
-cdef int _MAX_APPEND_ATTEMPTS, _RING_SLOT_STATE_BITS, _ENTRY_NOT_YET_WRITTEN, _ENTRY_RECORD_CHANGED
-cdef int _ENTRY_LOCK_STRIPE_CHANGED, _ENTRY_SKIPPED, _ENTRY_OVERWRITTEN
+cdef int _MAX_APPEND_ATTEMPTS, _RING_SLOT_STATE_BIT_COUNT, _ENTRY_NOT_YET_WRITTEN
+cdef int _ENTRY_RECORD_CHANGED
+cdef int _ENTRY_ANY_RECORD_IN_STRIPE_CHANGED, _ENTRY_SKIPPED, _ENTRY_OVERWRITTEN
 
 
 @cython.final
-cdef class ChangeRing:
+cdef class TableChangeRing:
     cdef readonly Arena arena
-    cdef readonly uint64_t ring_slot_count, next_position, last_appended_position
-    cdef readonly uint32_t table
-    cdef readonly bytes key
+    cdef readonly uint64_t ring_slot_count, next_read_position, last_appended_position
+    cdef readonly uint32_t last_read_table_id
+    cdef readonly bytes last_read_key
     cdef uint64_t _cached_head_position
 
     cpdef uint64_t append_change(self, uint32_t table_id, bytes key) except? 0
-    cpdef uint64_t append_stripe_change(self, uint32_t table_id, uint32_t stripe) except? 0
+    cpdef uint64_t append_change_of_lock_stripe(self, uint32_t table_id, uint32_t stripe) except? 0
     @cython.locals(
         size="size_t", slot_count="uint64_t", attempt="int", position="uint64_t", offset="size_t",
         slot_header="uint64_t",
@@ -53,4 +54,4 @@ cdef class ChangeRing:
 
 
 @cython.locals(size="size_t")
-cpdef uint64_t ring_slots_for_key(bytes key) except 0
+cpdef uint64_t count_ring_slots_for_key(bytes key) except 0

@@ -38,19 +38,19 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-FILE_KIND = b"changes"
-FILE_LAYOUT = (
+FILE_TYPE_TAG = b"changes"
+FILE_LAYOUT_DESCRIPTION = (
     "head | lost | readers: sleeping done | units of 64: "
     "u64 position << 2 + state, u32 check, u16 table, u16 key length, 48 of the key, or "
     "u64 position << 2 + state, 56 of the key"
 )
-STRIPE_CHANGE_KEY_LENGTH_SENTINEL = 0xFFFF  # special key length: the key is a stripe number
+KEY_LENGTH_MARKING_LOCK_STRIPE = 0xFFFF  # special key length: the key is a stripe number
 MAX_KEY_BYTES = 1_000
 MAX_RING_READERS = 4
-# Results of `ChangeRing.read_entry`.
+# Results of `TableChangeRing.read_entry`.
 ENTRY_NOT_YET_WRITTEN = 0  # no entry yet
 ENTRY_RECORD_CHANGED = 1  # the key of a changed record
-ENTRY_LOCK_STRIPE_CHANGED = 2  # a stripe number: any of its records may have changed
+ENTRY_ANY_RECORD_IN_STRIPE_CHANGED = 2  # a stripe number: any of its records may have changed
 ENTRY_SKIPPED = 3  # a skipped slot, or the continuation of a long key
 ENTRY_OVERWRITTEN = 4  # the entry has been overwritten
 
@@ -71,18 +71,18 @@ _KEY_BYTES_IN_CONTINUATION_SLOT = 56
 _RING_SLOT_PUBLISHED = 1
 _RING_SLOT_CONTINUATION = 2
 _RING_SLOT_SKIPPED = 3
-_STRIPE_CHANGE_KEY_LENGTH_SENTINEL = STRIPE_CHANGE_KEY_LENGTH_SENTINEL
+_KEY_LENGTH_MARKING_LOCK_STRIPE = KEY_LENGTH_MARKING_LOCK_STRIPE
 _MAX_KEY_BYTES = MAX_KEY_BYTES
 _ENTRY_NOT_YET_WRITTEN = ENTRY_NOT_YET_WRITTEN
 _ENTRY_RECORD_CHANGED = ENTRY_RECORD_CHANGED
-_ENTRY_LOCK_STRIPE_CHANGED = ENTRY_LOCK_STRIPE_CHANGED
+_ENTRY_ANY_RECORD_IN_STRIPE_CHANGED = ENTRY_ANY_RECORD_IN_STRIPE_CHANGED
 _ENTRY_SKIPPED = ENTRY_SKIPPED
 _ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
 _MAX_APPEND_ATTEMPTS = 8
-_RING_SLOT_STATE_BITS = 2
+_RING_SLOT_STATE_BIT_COUNT = 2
 
 
-class ChangeRing:
+class TableChangeRing:
     """A lock-free ring buffer in shared memory that logs which table records were written.
 
     Other processes read it to replicate the records or store them in a database. Positions count
@@ -91,15 +91,15 @@ class ChangeRing:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.table = 0  # set by the last `read_entry`
-        self.key = b""
-        self.next_position = 0
+        self.last_read_table_id = 0  # set by the last `read_entry`
+        self.last_read_key = b""
+        self.next_read_position = 0
         self.last_appended_position = 0  # position after this process's last entry
         self._cached_head_position = 0  # cached head, to avoid reading a contended cache line
         self.ring_slot_count = (arena.size - _RING_DATA_OFFSET) // _RING_SLOT_BYTES
 
     @staticmethod
-    def create(path: str | None = None, units: int = 65_536) -> ChangeRing:
+    def create(path: str | None = None, units: int = 65_536) -> TableChangeRing:
         """Create an empty change ring with room for `units` 64-byte slots, a power of two. It is in
         anonymous shared memory if `path` is None.
         """
@@ -110,17 +110,17 @@ class ChangeRing:
         arena.cache_as_single_pages()
         # start at the second lap, so that unwritten slots precede every position
         arena.put_u64(_RING_HEAD_OFFSET, units)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (units,))
-        return ChangeRing(arena)
+        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (units,))
+        return TableChangeRing(arena)
 
     @staticmethod
-    def from_arena(arena: Arena) -> ChangeRing:
+    def from_arena(arena: Arena) -> TableChangeRing:
         """Return the change ring in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
+        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_header_mismatch(
-            arena, _RING_DATA_OFFSET + header.geometry[0] * _RING_SLOT_BYTES != arena.size
+            arena, _RING_DATA_OFFSET + header.sizes_and_offsets[0] * _RING_SLOT_BYTES != arena.size
         )
-        return ChangeRing(arena)
+        return TableChangeRing(arena)
 
     # -- writers ---------------------------------------------------------------------------------
 
@@ -130,20 +130,18 @@ class ChangeRing:
         """
         return self._append(table_id, len(key), key)
 
-    def append_stripe_change(self, table_id: int, stripe: int) -> int:
+    def append_change_of_lock_stripe(self, table_id: int, stripe: int) -> int:
         """Log that any record in a stripe (the buckets that share one lock) may have changed.
 
         Return the ring position after the new entry.
         """
-        return self._append(
-            table_id, _STRIPE_CHANGE_KEY_LENGTH_SENTINEL, stripe.to_bytes(4, "little")
-        )
+        return self._append(table_id, _KEY_LENGTH_MARKING_LOCK_STRIPE, stripe.to_bytes(4, "little"))
 
     def _append(self, table_id: int, key_length: int, key: bytes) -> int:
         size = len(key)
         if size > _MAX_KEY_BYTES:
             return self._record_lost_change()
-        slot_count = ring_slots_for_key(key)
+        slot_count = count_ring_slots_for_key(key)
         for _attempt in range(_MAX_APPEND_ATTEMPTS):
             position = self.arena.fetch_add_u64(_RING_HEAD_OFFSET, slot_count)
             offset = self._ring_slot_offset(position)
@@ -158,8 +156,8 @@ class ChangeRing:
             else:
                 self._write_long_key(position, key)
             # commit point
-            if slot_header >> _RING_SLOT_STATE_BITS < position and self.arena.compare_swap_u64(
-                offset, slot_header, position << _RING_SLOT_STATE_BITS | _RING_SLOT_PUBLISHED
+            if slot_header >> _RING_SLOT_STATE_BIT_COUNT < position and self.arena.compare_swap_u64(
+                offset, slot_header, position << _RING_SLOT_STATE_BIT_COUNT | _RING_SLOT_PUBLISHED
             ):
                 self.last_appended_position = position + slot_count
                 return position + slot_count
@@ -176,7 +174,9 @@ class ChangeRing:
             position += 1
             offset = self._ring_slot_offset(position)
             self.arena.put(offset + 8, key[copied : copied + _KEY_BYTES_IN_CONTINUATION_SLOT])
-            self.arena.put_u64(offset, position << _RING_SLOT_STATE_BITS | _RING_SLOT_CONTINUATION)
+            self.arena.put_u64(
+                offset, position << _RING_SLOT_STATE_BIT_COUNT | _RING_SLOT_CONTINUATION
+            )
             copied += _KEY_BYTES_IN_CONTINUATION_SLOT
         return 0
 
@@ -203,10 +203,11 @@ class ChangeRing:
     def read_entry(self, position: int) -> int:
         """Read the change ring entry at `position` and return one of these codes.
 
-        - `ENTRY_RECORD_CHANGED`: sets the attributes `table`, `key` and `next_position`.
-        - `ENTRY_LOCK_STRIPE_CHANGED`: sets the same attributes. `key` is the number of a
+        - `ENTRY_RECORD_CHANGED`: sets the attributes `last_read_table_id`, `key` and
+        `next_read_position`.
+        - `ENTRY_ANY_RECORD_IN_STRIPE_CHANGED`: sets the same attributes. The key is the number of a
           stripe (the buckets that share one lock) in which any record may have changed.
-        - `ENTRY_SKIPPED`: sets only `next_position`.
+        - `ENTRY_SKIPPED`: sets only `next_read_position`.
         - `ENTRY_NOT_YET_WRITTEN`: no writer has published an entry there yet.
         - `ENTRY_OVERWRITTEN`: the entry has been overwritten by a newer one.
         """
@@ -216,18 +217,18 @@ class ChangeRing:
                 return _ENTRY_NOT_YET_WRITTEN
         offset = self._ring_slot_offset(position)
         slot_header = self.arena.u64(offset)
-        if slot_header >> _RING_SLOT_STATE_BITS != position:
+        if slot_header >> _RING_SLOT_STATE_BIT_COUNT != position:
             return (
                 _ENTRY_OVERWRITTEN
-                if slot_header >> _RING_SLOT_STATE_BITS > position
+                if slot_header >> _RING_SLOT_STATE_BIT_COUNT > position
                 else _ENTRY_NOT_YET_WRITTEN
             )
-        self.next_position = position + 1
+        self.next_read_position = position + 1
         if slot_header & 3 != _RING_SLOT_PUBLISHED:
             return _ENTRY_SKIPPED
         table = self.arena.u16(offset + _ENTRY_TABLE_ID_OFFSET)
         length = self.arena.u16(offset + _ENTRY_KEY_LENGTH_OFFSET)
-        size = 4 if length == _STRIPE_CHANGE_KEY_LENGTH_SENTINEL else length
+        size = 4 if length == _KEY_LENGTH_MARKING_LOCK_STRIPE else length
         if size > _MAX_KEY_BYTES:
             return _ENTRY_OVERWRITTEN
         key = self._read_key(position, size)
@@ -235,12 +236,12 @@ class ChangeRing:
             position, table, length, key
         ):
             return _ENTRY_OVERWRITTEN
-        self.next_position = position + ring_slots_for_key(key)
-        self.table = table
-        self.key = key
+        self.next_read_position = position + count_ring_slots_for_key(key)
+        self.last_read_table_id = table
+        self.last_read_key = key
         return (
-            _ENTRY_LOCK_STRIPE_CHANGED
-            if length == _STRIPE_CHANGE_KEY_LENGTH_SENTINEL
+            _ENTRY_ANY_RECORD_IN_STRIPE_CHANGED
+            if length == _KEY_LENGTH_MARKING_LOCK_STRIPE
             else _ENTRY_RECORD_CHANGED
         )
 
@@ -252,10 +253,10 @@ class ChangeRing:
         """
         offset = self._ring_slot_offset(position)
         slot_header = self.arena.u64(offset)
-        if slot_header >> _RING_SLOT_STATE_BITS >= position:
+        if slot_header >> _RING_SLOT_STATE_BIT_COUNT >= position:
             return False
         return self.arena.compare_swap_u64(
-            offset, slot_header, position << _RING_SLOT_STATE_BITS | _RING_SLOT_SKIPPED
+            offset, slot_header, position << _RING_SLOT_STATE_BIT_COUNT | _RING_SLOT_SKIPPED
         )
 
     def _read_key(self, position: int, size: int) -> bytes:
@@ -328,7 +329,7 @@ class ChangeRing:
         return _READER_STATES_OFFSET + reader * _CACHE_LINE_BYTES
 
 
-def ring_slots_for_key(key: bytes) -> int:
+def count_ring_slots_for_key(key: bytes) -> int:
     """Return how many 64-byte slots the change log entry for a record key occupies."""
     size = len(key)
     return (

@@ -12,16 +12,16 @@ from proxy.shm import layout
 from proxy.shm.table import SharedHashTable
 
 # rounded up to seconds, for older versions
-_LOSSLESS_SINCE_S_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 40
-_SHUTDOWN_TOKEN_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 48
-_SHUTDOWN_TIME_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 56
-_LOSSLESS_SINCE_MS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 80
+_NO_LOSS_SINCE_SECONDS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 40
+_CLEAN_SHUTDOWN_TOKEN_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 48
+_CLEAN_SHUTDOWN_TIME_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 56
+_NO_LOSS_SINCE_MILLISECONDS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 80
 
 
 def no_records_lost_since_ms(table: SharedHashTable) -> int:
     """Return the wall-clock ms since which a table has lost no records; 0 if unknown."""
-    since_s = table.arena.u64(_LOSSLESS_SINCE_S_OFFSET)
-    exact_ms = table.arena.u64(_LOSSLESS_SINCE_MS_OFFSET)
+    since_s = table.arena.u64(_NO_LOSS_SINCE_SECONDS_OFFSET)
+    exact_ms = table.arena.u64(_NO_LOSS_SINCE_MILLISECONDS_OFFSET)
     since_ms: int = exact_ms if exact_ms // 1_000 + 1 == since_s else since_s * 1_000
     return since_ms
 
@@ -33,20 +33,20 @@ def mark_no_records_lost_since(table: SharedHashTable, now: float) -> None:
     """
     if no_records_lost_since_ms(table) == 0:
         now_ms = int(now * 1_000)
-        table.arena.put_u64(_LOSSLESS_SINCE_MS_OFFSET, now_ms)
-        table.arena.put_u64(_LOSSLESS_SINCE_S_OFFSET, now_ms // 1_000 + 1)
+        table.arena.put_u64(_NO_LOSS_SINCE_MILLISECONDS_OFFSET, now_ms)
+        table.arena.put_u64(_NO_LOSS_SINCE_SECONDS_OFFSET, now_ms // 1_000 + 1)
     # older versions delete database rows that predate this and are not in the table
-    table.set_timestamp_for_older_versions(0)
+    table.set_legacy_no_loss_until_time(0)
 
 
-def reset_time_if_records_were_lost(table: SharedHashTable, now: float) -> None:
+def init_no_records_lost_since(table: SharedHashTable, now: float) -> None:
     """Initialise, at server start, the time since which a shared table has lost no records.
 
     If records were lost through a power cut or corruption, the time is set to `now`. Otherwise the
     stored time is kept.
     """
-    if not _has_lost_no_records(table):
-        table.arena.put_u64(_LOSSLESS_SINCE_S_OFFSET, 0)
+    if not _all_records_survived_restart(table):
+        table.arena.put_u64(_NO_LOSS_SINCE_SECONDS_OFFSET, 0)
     mark_no_records_lost_since(table, now)
 
 
@@ -58,7 +58,9 @@ def copy_record_loss_state(table: SharedHashTable, larger_table: SharedHashTable
     """
     record_clean_shutdown(larger_table, *last_shutdown_token_and_time(table))
     for offset in (
-        (_LOSSLESS_SINCE_S_OFFSET, _LOSSLESS_SINCE_MS_OFFSET) if _has_lost_no_records(table) else ()
+        (_NO_LOSS_SINCE_SECONDS_OFFSET, _NO_LOSS_SINCE_MILLISECONDS_OFFSET)
+        if _all_records_survived_restart(table)
+        else ()
     ):
         larger_table.arena.put_u64(offset, table.arena.u64(offset))
 
@@ -69,8 +71,8 @@ def record_clean_shutdown(table: SharedHashTable, token: int, now: int) -> None:
     The token is also written to the databases. A database that has the same token at the next start
     is known to hold all of the table's records.
     """
-    table.arena.put_u64(_SHUTDOWN_TIME_OFFSET, now)
-    table.arena.put_u64(_SHUTDOWN_TOKEN_OFFSET, token)
+    table.arena.put_u64(_CLEAN_SHUTDOWN_TIME_OFFSET, now)
+    table.arena.put_u64(_CLEAN_SHUTDOWN_TOKEN_OFFSET, token)
 
 
 def last_shutdown_token_and_time(table: SharedHashTable) -> tuple[int, int]:
@@ -79,11 +81,13 @@ def last_shutdown_token_and_time(table: SharedHashTable) -> tuple[int, int]:
 
     Both are 0 if the table has been used since, or was lost.
     """
-    if not _has_lost_no_records(table):
+    if not _all_records_survived_restart(table):
         return 0, 0
-    return table.arena.u64(_SHUTDOWN_TOKEN_OFFSET), table.arena.u64(_SHUTDOWN_TIME_OFFSET)
+    return table.arena.u64(_CLEAN_SHUTDOWN_TOKEN_OFFSET), table.arena.u64(
+        _CLEAN_SHUTDOWN_TIME_OFFSET
+    )
 
 
-def _has_lost_no_records(table: SharedHashTable) -> bool:
+def _all_records_survived_restart(table: SharedHashTable) -> bool:
     recovery = table.crash_recovery_result
     return recovery is None or ((recovery.was_clean or recovery.same_boot) and not recovery.dropped)

@@ -12,4 +12,4 @@ class DestinationHealthTable(FileBackedHashTable):
     dropped.
     """
 
-    FILE_KIND = b"destinations"
+    FILE_TYPE_TAG = b"destinations"

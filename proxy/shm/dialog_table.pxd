@@ -4,7 +4,7 @@ from libc.stdint cimport uint32_t, uint64_t
 from proxy.shm.attach cimport FileBackedHashTable
 from proxy.shm.opensips_hash cimport opensips_dialog_id
 
-cdef size_t _CACHE_LINE_BYTES, _STRIPE_GAUGE_SUM_OFFSET, _DIALOG_ID_EPOCH_OFFSET
+cdef size_t _CACHE_LINE_BYTES, _DIALOG_COUNTS_OFFSET_IN_STRIPE, _DIALOG_ID_EPOCH_OFFSET
 cdef size_t _DIALOG_ID_BLOCK_COUNTER_OFFSET
 cdef size_t _OPENSIPS_HASH_SIZE_OFFSET
 cdef unsigned long long _DIALOG_COUNT_MASK

@@ -7,7 +7,7 @@ from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.opensips_hash import opensips_dialog_id
 
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
-_STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
+_DIALOG_COUNTS_OFFSET_IN_STRIPE = layout.LOCK_BYTES + 8
 # Header words of the dialog table, after those common to all tables.
 _DIALOG_ID_EPOCH_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 64
 _DIALOG_ID_BLOCK_COUNTER_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 68
@@ -19,7 +19,7 @@ DIALOG_IDS_PER_BLOCK = 4_096  # dialog IDs that a process reserves at a time
 class DialogTable(FileBackedHashTable):
     """The shared memory table of tracked dialogs; it also counts the early and active ones."""
 
-    FILE_KIND = b"dialog"
+    FILE_TYPE_TAG = b"dialog"
     EXPECTED_BYTES_PER_RECORD = 1_500
 
     def begin_dialog_id_epoch(self, now: int) -> int:
@@ -82,7 +82,7 @@ class DialogTable(FileBackedHashTable):
             self.lock_stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         ):
-            gauge_sum = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)
+            gauge_sum = self.arena.u64(line + _DIALOG_COUNTS_OFFSET_IN_STRIPE)
             early += gauge_sum & _DIALOG_COUNT_MASK
             active += gauge_sum >> 16
         return early, active

@@ -3,15 +3,15 @@ from libc.stdint cimport uint32_t
 
 from proxy.shm.arena cimport Arena
 
-cdef size_t _HASH_SLOTS_OFFSET, _HASH_SLOTS_BYTES
+cdef size_t _HASH_TABLE_OFFSET, _HASH_TABLE_BYTES
 cdef uint32_t _SLOT_INDEX_MASK, _MASK32, _HASH_MULTIPLIER, _SLOT_FREE, _SLOT_TOMBSTONE
-cdef int _HASH_TO_SLOT_SHIFT
+cdef int _SHIFT_FROM_HASH_TO_SLOT_INDEX
 
 
 @cython.final
 cdef class DrainingWorkerCalls:
     cdef readonly Arena arena
-    cdef readonly Py_ssize_t used_slots
+    cdef readonly Py_ssize_t used_slot_count
 
     cpdef bint contains_call(self, uint32_t call_id_hash) except *
     @cython.locals(offset="size_t")

@@ -12,15 +12,15 @@ from __future__ import annotations
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-FILE_KIND = b"kept"
-FILE_LAYOUT = "2^18 x u32 hash of a Call-ID, 0 free, 1 removed"
+FILE_TYPE_TAG = b"kept"
+FILE_LAYOUT_DESCRIPTION = "2^18 x u32 hash of a Call-ID, 0 free, 1 removed"
 HASH_SLOT_COUNT = 1 << 18
 MAX_DRAINING_CALLS = 3 * HASH_SLOT_COUNT // 4  # a fuller set makes failed lookups slow
 
-_HASH_SLOTS_OFFSET = layout.HEADER_BYTES
-_HASH_SLOTS_BYTES = 4 * HASH_SLOT_COUNT
+_HASH_TABLE_OFFSET = layout.HEADER_BYTES
+_HASH_TABLE_BYTES = 4 * HASH_SLOT_COUNT
 _SLOT_INDEX_MASK = HASH_SLOT_COUNT - 1
-_HASH_TO_SLOT_SHIFT = 32 - 18
+_SHIFT_FROM_HASH_TO_SLOT_INDEX = 32 - 18
 _MASK32 = 0xFFFFFFFF  # Cython would compile literals this large to Python ints
 _HASH_MULTIPLIER = 0x9E3779B1
 _SLOT_FREE = 0
@@ -31,21 +31,21 @@ class DrainingWorkerCalls:
     """The Call-IDs that a worker still handles while it is draining before it exits.
 
     Other workers consult this shared set of hashes to pass it the messages of those calls.
-    `used_slots` counts the slots that have been filled, including removed entries.
+    `used_slot_count` counts the slots that have been filled, including removed entries.
     """
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.used_slots = 0
+        self.used_slot_count = 0
 
     @staticmethod
     def create(path: str | None = None) -> DrainingWorkerCalls:
         """Create an empty set of Call-ID hashes in the file `path`, or in anonymous shared memory
         if `path` is None.
         """
-        size = _HASH_SLOTS_OFFSET + _HASH_SLOTS_BYTES
+        size = _HASH_TABLE_OFFSET + _HASH_TABLE_BYTES
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (HASH_SLOT_COUNT,))
+        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (HASH_SLOT_COUNT,))
         return DrainingWorkerCalls(arena)
 
     @staticmethod
@@ -58,18 +58,18 @@ class DrainingWorkerCalls:
         """Open the set of a draining worker's Call-ID hashes in shared memory that is already
         mapped. The file header is checked, and nothing is written.
         """
-        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
+        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_header_mismatch(
             arena,
-            header.geometry[0] != HASH_SLOT_COUNT
-            or arena.size != _HASH_SLOTS_OFFSET + _HASH_SLOTS_BYTES,
+            header.sizes_and_offsets[0] != HASH_SLOT_COUNT
+            or arena.size != _HASH_TABLE_OFFSET + _HASH_TABLE_BYTES,
         )
         return DrainingWorkerCalls(arena)
 
     def clear(self) -> None:
         """Remove all entries. No process may be reading the set."""
-        self.arena.zero(_HASH_SLOTS_OFFSET, _HASH_SLOTS_BYTES)
-        self.used_slots = 0
+        self.arena.zero(_HASH_TABLE_OFFSET, _HASH_TABLE_BYTES)
+        self.used_slot_count = 0
 
     def contains_call(self, call_id_hash: int) -> bool:
         """Return True if the draining worker still handles the call with this hash."""
@@ -85,9 +85,9 @@ class DrainingWorkerCalls:
         offset = self._find_slot(call_id_hash)
         if self.arena.u32(offset) == call_id_hash:
             return True
-        if self.used_slots >= MAX_DRAINING_CALLS:
+        if self.used_slot_count >= MAX_DRAINING_CALLS:
             return False
-        self.used_slots += 1
+        self.used_slot_count += 1
         self.arena.put_u32(offset, call_id_hash)
         return True
 
@@ -106,11 +106,11 @@ class DrainingWorkerCalls:
         """
         index = _first_probe_slot(call_id_hash)
         for _ in range(HASH_SLOT_COUNT):
-            stored_hash = self.arena.u32(_HASH_SLOTS_OFFSET + 4 * index)
+            stored_hash = self.arena.u32(_HASH_TABLE_OFFSET + 4 * index)
             if stored_hash in (call_id_hash, _SLOT_FREE):
                 break
             index = index + 1 & _SLOT_INDEX_MASK
-        return _HASH_SLOTS_OFFSET + 4 * index
+        return _HASH_TABLE_OFFSET + 4 * index
 
 
 def _slot_value_for_hash(call_id_hash: int) -> int:
@@ -126,4 +126,4 @@ def _first_probe_slot(call_id_hash: int) -> int:
     The hash is scrambled first, because its low bits select the worker and are therefore the same
     for many of one worker's calls.
     """
-    return (call_id_hash * _HASH_MULTIPLIER & _MASK32) >> _HASH_TO_SLOT_SHIFT
+    return (call_id_hash * _HASH_MULTIPLIER & _MASK32) >> _SHIFT_FROM_HASH_TO_SLOT_INDEX

@@ -6,7 +6,7 @@ from proxy.shm.table cimport SharedHashTable
 
 cdef uint64_t _NO_EXPIRY
 cdef uint32_t _MAX_CHAIN_LENGTH
-cdef size_t _SLOT_NEXT_OFFSET, _SLOT_EXPIRY_OFFSET, _EXPIRY_BYTES
+cdef size_t _SLOT_NEXT_LINK_OFFSET, _SLOT_EXPIRY_OFFSET, _EXPIRY_BYTES
 
 @cython.locals(bucket=Py_ssize_t, end=Py_ssize_t, earliest=uint64_t, heads=bytes, offset=Py_ssize_t)
 cpdef tuple earliest_expiry(SharedHashTable table, Py_ssize_t cursor, Py_ssize_t limit)

@@ -13,7 +13,7 @@ if not cython.compiled:
 NO_EXPIRY = 0xFFFF_FFFF_FFFF_FFFF
 _NO_EXPIRY = NO_EXPIRY
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
+_SLOT_NEXT_LINK_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_EXPIRY_OFFSET = layout.SLOT_EXPIRY_OFFSET
 _EXPIRY_BYTES = 8
 
@@ -22,7 +22,8 @@ def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[in
     """Return the earliest record expiry time in part of a table, and the cursor to continue at.
 
     `limit` buckets are examined from `cursor` on, as in `SharedHashTable.scan`. The time is
-    `NO_EXPIRY` if they are empty. No lock is taken; the change ring reports concurrent changes.
+    `NO_EXPIRY` if they are empty. No lock is taken. The caller learns of records that are written
+    meanwhile from the change ring, the shared log of table changes.
     """
     bucket = cursor
     end = min(bucket + limit, table.bucket_mask + 1)
@@ -45,9 +46,9 @@ def _earliest_in_bucket(table: SharedHashTable, bucket: int) -> int:
     offset = table.slabs.read_linked_slot_offset(table.bucket_head_offset(bucket))
     steps = 0
     while offset != 0 and steps < _MAX_CHAIN_LENGTH:
-        if table.slabs.slot_size(offset) == 0:
+        if table.slabs.slot_size_at_offset(offset) == 0:
             return 0
         earliest = min(earliest, table.arena.u64(offset + _SLOT_EXPIRY_OFFSET))
         steps += 1
-        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
+        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
     return earliest

@@ -28,8 +28,8 @@ def split_text_fields(body: bytes, offset: int, sizes: Iterable[int]) -> list[by
 class EventFile:
     """A file that holds a ring of events, opened for writing or reading."""
 
-    def __init__(self, ring: EventRing) -> None:
-        self.ring = ring
+    def __init__(self, ring_buffer: EventRing) -> None:
+        self.ring_buffer = ring_buffer
 
     @classmethod
     def create(cls, path: str | None, size: int) -> Self:
@@ -40,7 +40,7 @@ class EventFile:
     def open_exclusive(cls, path: str) -> Self:
         """Open an event file for writing; raise ShmError if it is invalid or has a writer."""
         ring = EventRing.from_arena(Arena.open_exclusive(path))
-        ring.reindex_newest_event()
+        ring.repair_index_after_crash()
         return cls(ring)
 
     @classmethod
@@ -49,18 +49,18 @@ class EventFile:
         return cls(EventRing.from_arena(Arena.open_shared(path)))
 
     @property
-    def file_bytes(self) -> int:
+    def file_size_bytes(self) -> int:
         """The size of the file in bytes."""
-        return self.ring.arena.size
+        return self.ring_buffer.arena.size
 
-    def bucket_events(self, bucket: int) -> Iterator[tuple[int, bytes]]:
+    def events_in_index_bucket(self, bucket: int) -> Iterator[tuple[int, bytes]]:
         """Yield (position, encoded event) for each event in one bucket of the file's search index,
         newest first.
         """
-        position = self.ring.newest_position_in_bucket(bucket)
-        while self.ring.has_event(position):
-            previous = self.ring.previous_position_in_bucket(position, bucket)
-            body = self.ring.read_body(position)
+        position = self.ring_buffer.newest_position_in_bucket(bucket)
+        while self.ring_buffer.has_event(position):
+            previous = self.ring_buffer.previous_position_in_bucket(position, bucket)
+            body = self.ring_buffer.read_body(position)
             if not body:
                 return
             yield position, body
@@ -72,7 +72,7 @@ class EventFile:
 
         Erasing stops at the first event that is not old.
         """
-        ring = self.ring
+        ring = self.ring_buffer
         for _ in range(max_events):
             position = ring.oldest_position()
             if not position or not is_old(ring.read_body(position)):
@@ -89,4 +89,4 @@ class EventFile:
 
     def close(self) -> None:
         """Unmap and close the file."""
-        self.ring.arena.close()
+        self.ring_buffer.arena.close()

@@ -5,7 +5,7 @@ from proxy.shm.arena cimport Arena
 from proxy.shm.hash_functions cimport mix64
 from proxy.shm.packed cimport zeroed_buffer, immutable_copy, put_u16, put_u32
 
-cdef size_t _INDEX_BUCKETS_OFFSET, _RING_DATA_OFFSET, _RING_HEAD_OFFSET
+cdef size_t _INDEX_BUCKETS_OFFSET, _RING_DATA_OFFSET, _WRITE_POSITION_OFFSET
 cdef size_t _OLDEST_EVENT_POSITION_OFFSET
 cdef size_t _NEWEST_EVENT_POSITION_OFFSET, _EVENT_HEADER_BYTES
 cdef uint64_t _BUCKET_INDEX_MASK, _MASK64, _FNV_OFFSET_BASIS, _FNV_PRIME
@@ -15,9 +15,9 @@ cdef int _PLUS_SIGN, _AT_SIGN
 @cython.final
 cdef class EventRing:
     cdef readonly Arena arena
-    cdef readonly uint64_t size
+    cdef readonly uint64_t capacity_bytes
     @cython.locals(newest=uint64_t)
-    cpdef reindex_newest_event(self)
+    cpdef repair_index_after_crash(self)
     @cython.locals(
         arena=Arena, head=uint64_t, size=size_t, bytes_to_end=uint64_t, position=uint64_t,
         header=bytearray, p="unsigned char *",
@@ -43,17 +43,17 @@ cdef class EventRing:
     @cython.locals(size=uint64_t, body=bytes)
     cpdef bytes read_body(self, uint64_t position)
     cpdef uint64_t oldest_position(self) except? 1
-    cpdef uint64_t next_position(self, uint64_t position) except? 1
+    cpdef uint64_t position_of_next_event(self, uint64_t position) except? 1
     cdef uint64_t _skip_padding(self, uint64_t position) except? 1
     @cython.locals(bytes_to_end=uint64_t, size=uint64_t)
     cpdef uint64_t event_size(self, uint64_t position) except? 1
     cpdef size_t file_offset(self, uint64_t position) except? 1
 
 
-cpdef unsigned int search_key_bucket(bytes name) except? 4294967295
+cpdef unsigned int bucket_for_search_key(bytes name) except? 4294967295
 @cython.locals(value=uint64_t, byte=int)
-cpdef unsigned int search_key_bucket_of_slice(
+cpdef unsigned int bucket_for_search_key_in_slice(
     const unsigned char *data, Py_ssize_t offset, Py_ssize_t end
 ) noexcept
-cpdef bytes normalize_search_name(bytes name)
+cpdef bytes normalize_search_key(bytes name)
 cpdef bytes strip_port(bytes source)

@@ -30,15 +30,15 @@ from proxy.shm.hash_functions import mix64
 if not cython.compiled:
     from proxy.shm.little_endian import immutable_copy, put_u16, put_u32, zeroed_buffer
 
-FILE_KIND = b"events"
-FILE_LAYOUT = "head floor last | buckets | size 0 buckets*4 before*4 body"
+FILE_TYPE_TAG = b"events"
+FILE_LAYOUT_DESCRIPTION = "head floor last | buckets | size 0 buckets*4 before*4 body"
 EVENT_HEADER_BYTES = 32
 INDEX_BUCKET_COUNT = 65_536
 _INDEX_BUCKETS_OFFSET = layout.HEADER_BYTES
 _RING_DATA_OFFSET = _INDEX_BUCKETS_OFFSET + 8 * INDEX_BUCKET_COUNT
-_RING_HEAD_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET
-_OLDEST_EVENT_POSITION_OFFSET = _RING_HEAD_OFFSET + 8
-_NEWEST_EVENT_POSITION_OFFSET = _RING_HEAD_OFFSET + 16
+_WRITE_POSITION_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET
+_OLDEST_EVENT_POSITION_OFFSET = _WRITE_POSITION_OFFSET + 8
+_NEWEST_EVENT_POSITION_OFFSET = _WRITE_POSITION_OFFSET + 16
 _EVENT_HEADER_BYTES = EVENT_HEADER_BYTES
 _BUCKET_INDEX_MASK = INDEX_BUCKET_COUNT - 1
 _MASK64 = 0xFFFFFFFFFFFFFFFF
@@ -55,25 +55,27 @@ class EventRing:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.size = (arena.size - _RING_DATA_OFFSET) & ~7
+        self.capacity_bytes = (arena.size - _RING_DATA_OFFSET) & ~7
 
     @staticmethod
     def create(path: str | None, size: int) -> EventRing:
         """Create an empty ring in a file of `size` bytes."""
         ring = EventRing(layout.allocate_shared_file(path, size))
         ring.arena.cache_as_single_pages()
-        ring.arena.put_u64(_RING_HEAD_OFFSET, ring.size)  # position 0 is reserved to mean "none"
-        ring.arena.put_u64(_OLDEST_EVENT_POSITION_OFFSET, ring.size)
-        layout.write_header(ring.arena, FILE_KIND, FILE_LAYOUT, ())
+        ring.arena.put_u64(
+            _WRITE_POSITION_OFFSET, ring.capacity_bytes
+        )  # position 0 is reserved to mean "none"
+        ring.arena.put_u64(_OLDEST_EVENT_POSITION_OFFSET, ring.capacity_bytes)
+        layout.write_header(ring.arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, ())
         return ring
 
     @staticmethod
     def from_arena(arena: Arena) -> EventRing:
         """Return the event ring in an existing mapping."""
-        layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
+        layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         return EventRing(arena)
 
-    def reindex_newest_event(self) -> None:
+    def repair_index_after_crash(self) -> None:
         """Add the newest event to the search index again, in case its writer crashed before doing
         so.
         """
@@ -98,11 +100,11 @@ class EventRing:
         address and `call_id_bucket` of the Call-ID.
         """
         arena = self.arena
-        head = arena.u64(_RING_HEAD_OFFSET)
+        head = arena.u64(_WRITE_POSITION_OFFSET)
         size = (_EVENT_HEADER_BYTES + len(body) + 7) & ~7
-        bytes_to_end = self.size - head % self.size
+        bytes_to_end = self.capacity_bytes - head % self.capacity_bytes
         position = head + bytes_to_end if bytes_to_end < size else head
-        self.discard_before(position + size - self.size)
+        self.discard_before(position + size - self.capacity_bytes)
         if position > head:
             arena.put_u32(self.file_offset(head), 0)
         header = zeroed_buffer(_EVENT_HEADER_BYTES)
@@ -118,7 +120,7 @@ class EventRing:
         put_u32(p, 28, self._distance_to_previous_event(call_id_bucket, position))
         arena.put(self.file_offset(position), immutable_copy(header) + body)
         arena.put_u64(_NEWEST_EVENT_POSITION_OFFSET, position)
-        arena.put_u64(_RING_HEAD_OFFSET, position + size)  # commit point
+        arena.put_u64(_WRITE_POSITION_OFFSET, position + size)  # commit point
         self._add_to_index(position)
 
     def discard_before(self, min_position: int) -> None:
@@ -144,7 +146,7 @@ class EventRing:
         return (
             self.arena.u64(_OLDEST_EVENT_POSITION_OFFSET)
             <= position
-            < self.arena.u64(_RING_HEAD_OFFSET)
+            < self.arena.u64(_WRITE_POSITION_OFFSET)
         )
 
     def newest_position_in_bucket(self, bucket: int) -> int:
@@ -181,18 +183,18 @@ class EventRing:
         """Return the position of the oldest event, or 0 if the ring is empty."""
         return self._skip_padding(self.arena.u64(_OLDEST_EVENT_POSITION_OFFSET))
 
-    def next_position(self, position: int) -> int:
+    def position_of_next_event(self, position: int) -> int:
         """Return the position of the event after `position`, or 0 if there is none."""
         return self._skip_padding(position + self.event_size(position))
 
     def _skip_padding(self, position: int) -> int:
         if self.has_event(position) and self.arena.u32(self.file_offset(position)) == 0:
-            position += self.size - position % self.size
+            position += self.capacity_bytes - position % self.capacity_bytes
         return position if self.has_event(position) else 0
 
     def event_size(self, position: int) -> int:
         """Return the size of the event at `position`, or of the padding at the end of the ring."""
-        bytes_to_end = self.size - position % self.size
+        bytes_to_end = self.capacity_bytes - position % self.capacity_bytes
         size = self.arena.u32(self.file_offset(position))
         return size if 0 < size < bytes_to_end else bytes_to_end
 
@@ -200,20 +202,20 @@ class EventRing:
         """Convert an event's position in the ring buffer, which only ever increases, to its byte
         offset in the file.
         """
-        return _RING_DATA_OFFSET + position % self.size
+        return _RING_DATA_OFFSET + position % self.capacity_bytes
 
 
-def search_key_bucket(name: bytes) -> int:
+def bucket_for_search_key(name: bytes) -> int:
     """Return the bucket of the event history's search index in which a user, number, host or
     Call-ID is listed.
     """
-    return search_key_bucket_of_slice(name, 0, len(name))
+    return bucket_for_search_key_in_slice(name, 0, len(name))
 
 
-def search_key_bucket_of_slice(data: bytes, offset: int, end: int) -> int:
+def bucket_for_search_key_in_slice(data: bytes, offset: int, end: int) -> int:
     """Return the search index bucket for the user, number, host or Call-ID in `data[offset:end]`.
 
-    Letter case, the domain and a leading "+" are ignored, as in `normalize_search_name`.
+    Letter case, the domain and a leading "+" are ignored, as in `normalize_search_key`.
     """
     value = _FNV_OFFSET_BASIS
     if offset < end and data[offset] == _PLUS_SIGN:
@@ -225,7 +227,7 @@ def search_key_bucket_of_slice(data: bytes, offset: int, end: int) -> int:
     return mix64(value) & _BUCKET_INDEX_MASK
 
 
-def normalize_search_name(name: bytes) -> bytes:
+def normalize_search_key(name: bytes) -> bytes:
     """Normalise a user, number, host or Call-ID for searching the event history. The result is in
     lower case, without a domain or a leading "+".
     """

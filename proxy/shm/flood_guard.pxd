@@ -4,19 +4,19 @@ from libc.stdint cimport uint64_t
 from proxy.shm.process_table cimport Counters
 from proxy.shm.flood_sources cimport FloodSourceTable
 
-cdef int _SOURCE_OVER_LIMIT, _SOURCE_BANNED, _FLAG_OTHER_SOURCE_EVICTED
+cdef int _VERDICT_BIT_OVER_RATE_LIMIT, _VERDICT_BIT_SOURCE_BANNED, _VERDICT_BIT_TABLE_ENTRY_EVICTED
 cdef int MAX_EMERGENCY_CALL_CHECKS_PER_MS
 cdef int MAX_EMERGENCY_CALLS_PER_S
 
 
 @cython.final
 cdef class FloodGuard:
-    cdef readonly FloodSourceTable sources
+    cdef readonly FloodSourceTable source_address_table
     cdef readonly Counters counters
     cdef readonly int dropped_datagrams_counter_id
     cdef readonly int evicted_sources_counter_id
     cdef readonly object on_limit_exceeded
-    cdef readonly object is_emergency_call
+    cdef readonly object emergency_call_predicate
     cdef uint64_t last_emergency_check_at_ms, last_emergency_call_at_s
     cdef int emergency_call_checks_this_ms, emergency_calls_this_second
     cdef public uint64_t now_ms

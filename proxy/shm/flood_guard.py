@@ -8,9 +8,9 @@ from proxy.shm import flood_sources as answers
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.process_table import Counters
 
-_SOURCE_OVER_LIMIT = answers.SOURCE_OVER_LIMIT
-_SOURCE_BANNED = answers.SOURCE_BANNED
-_FLAG_OTHER_SOURCE_EVICTED = answers.FLAG_OTHER_SOURCE_EVICTED
+_VERDICT_BIT_OVER_RATE_LIMIT = answers.VERDICT_SOURCE_OVER_LIMIT
+_VERDICT_BIT_SOURCE_BANNED = answers.VERDICT_SOURCE_BANNED
+_VERDICT_BIT_TABLE_ENTRY_EVICTED = answers.VERDICT_FLAG_TABLE_ENTRY_EVICTED
 MAX_EMERGENCY_CALL_CHECKS_PER_MS = 4
 MAX_EMERGENCY_CALLS_PER_S = 50  # per worker: enough for a few calls, but not for a flood
 
@@ -25,26 +25,26 @@ class FloodGuard:
     The callback `on_limit_exceeded(source, now_ms)` is called when a source exceeds the limit, and
     may ban the source.
 
-    The callback `is_emergency_call(datagram)` returns True for an emergency call. A limited number
-    of emergency calls pass despite a ban. To save CPU time, this callback is run on only a few
-    datagrams of a flood.
+    The callback `emergency_call_predicate(datagram)` returns True for an emergency call. A limited
+    number of emergency calls pass despite a ban. To save CPU time, this callback is run on only a
+    few datagrams of a flood.
     """
 
     def __init__(
         self,
-        sources: FloodSourceTable,
+        source_address_table: FloodSourceTable,
         counters: Counters,
         dropped_column: int,
         evicted_column: int,
         on_limit_exceeded: Callable[[int, int], object],
-        is_emergency_call: Callable[[bytes], bool] | None = None,
+        emergency_call_predicate: Callable[[bytes], bool] | None = None,
     ) -> None:
-        self.sources = sources
+        self.source_address_table = source_address_table
         self.counters = counters
         self.dropped_datagrams_counter_id = dropped_column
         self.evicted_sources_counter_id = evicted_column
         self.on_limit_exceeded = on_limit_exceeded
-        self.is_emergency_call = is_emergency_call
+        self.emergency_call_predicate = emergency_call_predicate
         self.last_emergency_check_at_ms = self.last_emergency_call_at_s = 0
         # counts for the current millisecond and second
         self.emergency_call_checks_this_ms = self.emergency_calls_this_second = 0
@@ -52,14 +52,14 @@ class FloodGuard:
 
     def should_drop(self, source: int) -> bool:
         """Count a datagram from `source`; return True if the source is banned."""
-        verdict = self.sources.count_datagram(source, self.now_ms)
+        verdict = self.source_address_table.count_datagram(source, self.now_ms)
         if verdict == 0:
             return False
-        if verdict & _FLAG_OTHER_SOURCE_EVICTED:
+        if verdict & _VERDICT_BIT_TABLE_ENTRY_EVICTED:
             self.counters.add(self.evicted_sources_counter_id, 1)
-        if verdict & _SOURCE_OVER_LIMIT:
+        if verdict & _VERDICT_BIT_OVER_RATE_LIMIT:
             self.on_limit_exceeded(source, self.now_ms)
-        return verdict & _SOURCE_BANNED != 0
+        return verdict & _VERDICT_BIT_SOURCE_BANNED != 0
 
     def may_check_for_emergency_call(self) -> bool:
         """Return True if one more datagram from a banned source may be checked for an emergency
@@ -67,7 +67,7 @@ class FloodGuard:
 
         The number of such checks is limited, so that a flood costs little CPU time.
         """
-        if self.is_emergency_call is None:
+        if self.emergency_call_predicate is None:
             return False
         if self.last_emergency_check_at_ms != self.now_ms:
             self.last_emergency_check_at_ms = self.now_ms
@@ -77,7 +77,7 @@ class FloodGuard:
 
     def is_allowed_emergency_call(self, datagram: bytes) -> bool:
         """Return True if a banned source's datagram is an emergency call that may pass."""
-        if self.is_emergency_call is None or not self.is_emergency_call(datagram):
+        if self.emergency_call_predicate is None or not self.emergency_call_predicate(datagram):
             return False
         second = self.now_ms // 1000
         if self.last_emergency_call_at_s != second:

@@ -20,18 +20,20 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-FILE_KIND = b"sources"
-FILE_LAYOUT = "sets of 4: source u64, unit u32 count u32, ban u48 ms and u16 of its source, u64 0"
+FILE_TYPE_TAG = b"sources"
+FILE_LAYOUT_DESCRIPTION = (
+    "sets of 4: source u64, unit u32 count u32, ban u48 ms and u16 of its source, u64 0"
+)
 
-SOURCE_ALLOWED = 0
-SOURCE_OVER_LIMIT = 1  # the source has just exceeded the limit; the caller decides on a ban
-SOURCE_BANNED = 2
-FLAG_OTHER_SOURCE_EVICTED = 4  # flag: another active source was evicted
+VERDICT_SOURCE_ALLOWED = 0
+VERDICT_SOURCE_OVER_LIMIT = 1  # the source has just exceeded the limit; the caller decides on a ban
+VERDICT_SOURCE_BANNED = 2
+VERDICT_FLAG_TABLE_ENTRY_EVICTED = 4  # flag: another active source was evicted
 
-_SOURCE_ALLOWED = SOURCE_ALLOWED
-_SOURCE_OVER_LIMIT = SOURCE_OVER_LIMIT
-_SOURCE_BANNED = SOURCE_BANNED
-_FLAG_OTHER_SOURCE_EVICTED = FLAG_OTHER_SOURCE_EVICTED
+_VERDICT_SOURCE_ALLOWED = VERDICT_SOURCE_ALLOWED
+_VERDICT_SOURCE_OVER_LIMIT = VERDICT_SOURCE_OVER_LIMIT
+_VERDICT_SOURCE_BANNED = VERDICT_SOURCE_BANNED
+_VERDICT_FLAG_TABLE_ENTRY_EVICTED = VERDICT_FLAG_TABLE_ENTRY_EVICTED
 _SLOTS_PER_BUCKET = 4
 _SLOT_BYTES = 32
 _BUCKET_BYTES = _SLOTS_PER_BUCKET * _SLOT_BYTES
@@ -86,8 +88,8 @@ class FloodSourceTable:
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(
             arena,
-            FILE_KIND,
-            FILE_LAYOUT,
+            FILE_TYPE_TAG,
+            FILE_LAYOUT_DESCRIPTION,
             (bucket_count, sampling_interval_ms, max_datagrams_per_interval),
             seed=seed,
         )
@@ -100,8 +102,8 @@ class FloodSourceTable:
         """Open the flood table that already exists in the shared memory `arena`, without modifying
         it.
         """
-        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
-        bucket_count, interval_ms, limit = header.geometry[:3]
+        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        bucket_count, interval_ms, limit = header.sizes_and_offsets[:3]
         layout.raise_if_header_mismatch(
             arena,
             _BUCKETS_OFFSET + bucket_count * _BUCKET_BYTES != arena.size
@@ -113,21 +115,21 @@ class FloodSourceTable:
     def count_datagram(self, source: int, now_ms: int) -> int:
         """Count a datagram from `source` and return the flood guard's verdict.
 
-        The source is within its rate (`SOURCE_ALLOWED`), has exceeded it (`SOURCE_OVER_LIMIT`) or
-        is banned. The flag `FLAG_OTHER_SOURCE_EVICTED` is added if another source had to be evicted
-        from the table.
+        The source is within its rate (`VERDICT_SOURCE_ALLOWED`), has exceeded it
+        (`VERDICT_SOURCE_OVER_LIMIT`) or is banned. The flag `VERDICT_FLAG_TABLE_ENTRY_EVICTED` is
+        added if another source had to be evicted from the table.
         """
         bucket_offset = self._bucket_offset_for_source(source)
         offset = bucket_offset
         for _ in range(_SLOTS_PER_BUCKET):
             if self.arena.u64(offset) == source:
                 if self._is_banned(offset, source, now_ms):
-                    return _SOURCE_BANNED
+                    return _VERDICT_SOURCE_BANNED
                 return (
-                    _SOURCE_OVER_LIMIT
+                    _VERDICT_SOURCE_OVER_LIMIT
                     if self._increment_datagram_count(offset, now_ms // self.sampling_interval_ms)
                     == self.max_datagrams_per_interval + 1
-                    else _SOURCE_ALLOWED
+                    else _VERDICT_SOURCE_ALLOWED
                 )
             offset += _SLOT_BYTES
         return self._insert_source(bucket_offset, source, now_ms)
@@ -150,7 +152,7 @@ class FloodSourceTable:
             self.arena.put_u64(victim_offset + _DATAGRAM_COUNT_OFFSET, 0)
         if self.arena.compare_swap_u64(victim_offset, evicted, source):
             self._increment_datagram_count(victim_offset, interval_number)
-        return _SOURCE_ALLOWED if lowest_cost == 0 else _FLAG_OTHER_SOURCE_EVICTED
+        return _VERDICT_SOURCE_ALLOWED if lowest_cost == 0 else _VERDICT_FLAG_TABLE_ENTRY_EVICTED
 
     def _eviction_cost(self, offset: int, interval_number: int, now_ms: int) -> int:
         """Return a score for how important it is to keep the source in the slot at `offset`.

@@ -12,29 +12,29 @@ from typing import Final, NamedTuple
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-FILE_KIND: Final = b"flows"
-FILE_LAYOUT: Final = (
+FILE_TYPE_TAG: Final = b"flows"
+FILE_LAYOUT_DESCRIPTION: Final = (
     "u32 serial state top | slots of 64: u32 serial bound opened, u16 listener, u8 transport ours, "
     "u16 length, sockaddr"
 )
 MAX_FLOWS_PER_PROCESS: Final = 1 << 17
-STREAMS_PROCESS_STOPPED: Final = 0  # process state: not running
-STREAMS_PROCESS_ACCEPTING: Final = 1
+STREAMS_PROCESS_STATE_STOPPED: Final = 0  # process state: not running
+STREAMS_PROCESS_STATE_ACCEPTING: Final = 1
 
 _LAST_FLOW_SERIAL_OFFSET = layout.HEADER_BYTES
-_PROCESS_STATE_OFFSET = layout.HEADER_BYTES + 4
+_STREAMS_PROCESS_STATE_OFFSET = layout.HEADER_BYTES + 4
 _SLOT_HIGH_WATER_MARK_OFFSET = layout.HEADER_BYTES + 8
 _FLOW_SLOTS_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
 _FLOW_SLOT_BYTES = layout.CACHE_LINE_BYTES
-_HAS_REGISTRATION_MARK_OFFSET = 4
-_OPEN_TIME_OFFSET = 8
-_LISTENER_OFFSET = 12
+_SERIAL_IF_REGISTERED_OFFSET = 4
+_OPENED_AT_S_OFFSET = 8
+_LISTENER_ID_OFFSET = 12
 _TRANSPORT_OFFSET = 14
 _SOCKADDR_LENGTH_OFFSET = 16
 _SOCKADDR_OFFSET = 20
-_HALF_CLOSED_MARK_OFFSET = 60  # copy of the serial while half-closed: only responses are sent
+_SERIAL_IF_HALF_CLOSED_OFFSET = 60  # copy of the serial while half-closed: only responses are sent
 _MASK32 = 0xFFFFFFFF
-_STREAMS_PROCESS_STOPPED = STREAMS_PROCESS_STOPPED
+_STREAMS_PROCESS_STATE_STOPPED = STREAMS_PROCESS_STATE_STOPPED
 _SLOT_INDEX_MASK = 0xFFFFFF
 
 
@@ -68,14 +68,18 @@ class FlowTable:
         start value of the serial numbers in its flow IDs.
         """
         arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (MAX_FLOWS_PER_PROCESS, process_index))
+        layout.write_header(
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (MAX_FLOWS_PER_PROCESS, process_index)
+        )
         arena.put_u32(_LAST_FLOW_SERIAL_OFFSET, serial & _MASK32)
         return FlowTable(arena, process_index)
 
     @staticmethod
     def from_arena(arena: Arena) -> FlowTable:
         """Return the flow table in an existing mapping, without modifying it."""
-        slots, process_index = layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry[:2]
+        slots, process_index = layout.read_header(
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
+        ).sizes_and_offsets[:2]
         layout.raise_if_header_mismatch(
             arena,
             slots != MAX_FLOWS_PER_PROCESS
@@ -89,20 +93,20 @@ class FlowTable:
         """Empty the connection table when its streams process starts, and record that the process
         accepts connections.
         """
-        self.set_process_state(STREAMS_PROCESS_STOPPED)
+        self.set_streams_process_state(STREAMS_PROCESS_STATE_STOPPED)
         self.arena.zero(
             _FLOW_SLOTS_OFFSET, self.arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET) * _FLOW_SLOT_BYTES
         )
         self.arena.put_u32(_SLOT_HIGH_WATER_MARK_OFFSET, 0)
-        self.set_process_state(STREAMS_PROCESS_ACCEPTING)
+        self.set_streams_process_state(STREAMS_PROCESS_STATE_ACCEPTING)
 
-    def set_process_state(self, state: int) -> None:
+    def set_streams_process_state(self, state: int) -> None:
         """Set the state of the streams process that owns this table.
 
-        In state `STREAMS_PROCESS_ACCEPTING` it accepts connections. `STREAMS_PROCESS_STOPPED` marks
-        all its connections as closed.
+        In state `STREAMS_PROCESS_STATE_ACCEPTING` it accepts connections.
+        `STREAMS_PROCESS_STATE_STOPPED` marks all its connections as closed.
         """
-        self.arena.put_u32(_PROCESS_STATE_OFFSET, state)
+        self.arena.put_u32(_STREAMS_PROCESS_STATE_OFFSET, state)
 
     def add_connection(
         self, slot: int, listener: int, transport: int, is_outbound: bool, now: int, sockaddr: bytes
@@ -111,8 +115,8 @@ class FlowTable:
         arena, offset = self.arena, _slot_offset(slot)
         serial = (arena.u32(_LAST_FLOW_SERIAL_OFFSET) + 1) & _MASK32 or 1
         arena.put_u32(_LAST_FLOW_SERIAL_OFFSET, serial)
-        arena.put_u32(offset + _OPEN_TIME_OFFSET, now)
-        arena.put_u16(offset + _LISTENER_OFFSET, listener)
+        arena.put_u32(offset + _OPENED_AT_S_OFFSET, now)
+        arena.put_u16(offset + _LISTENER_ID_OFFSET, listener)
         arena.put_u16(offset + _TRANSPORT_OFFSET, transport | is_outbound << 8)
         self.set_peer_address(slot, sockaddr)
         if slot >= arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET):
@@ -128,30 +132,30 @@ class FlowTable:
     def mark_half_closed(self, slot: int) -> None:
         """Mark a connection as half-closed by the peer, so that only responses are sent on it."""
         self.arena.put_u32(
-            _slot_offset(slot) + _HALF_CLOSED_MARK_OFFSET, self.arena.u32(_slot_offset(slot))
+            _slot_offset(slot) + _SERIAL_IF_HALF_CLOSED_OFFSET, self.arena.u32(_slot_offset(slot))
         )
         self.arena.put_u32(_slot_offset(slot), 0)
 
     def mark_connection_closed(self, slot: int) -> None:
         """Mark the connection in `slot` as closed."""
         self.arena.put_u32(_slot_offset(slot), 0)
-        self.arena.put_u32(_slot_offset(slot) + _HALF_CLOSED_MARK_OFFSET, 0)
+        self.arena.put_u32(_slot_offset(slot) + _SERIAL_IF_HALF_CLOSED_OFFSET, 0)
 
     # -- used by any process -------------------------------------------------------------------
 
     @property
-    def state(self) -> int:
-        """The state of the streams process that owns this table: `STREAMS_PROCESS_ACCEPTING` or
-        `STREAMS_PROCESS_STOPPED`.
+    def streams_process_state(self) -> int:
+        """The state of the streams process that owns this table: `STREAMS_PROCESS_STATE_ACCEPTING`
+        or `STREAMS_PROCESS_STATE_STOPPED`.
         """
-        return self.arena.u32(_PROCESS_STATE_OFFSET)
+        return self.arena.u32(_STREAMS_PROCESS_STATE_OFFSET)
 
     def is_open(self, flow_id: int) -> bool:
         """Return True if the connection with this flow ID is open."""
         slot = flow_id >> 32 & _SLOT_INDEX_MASK
         if (
             slot >= MAX_FLOWS_PER_PROCESS
-            or self.arena.u32(_PROCESS_STATE_OFFSET) == _STREAMS_PROCESS_STOPPED
+            or self.arena.u32(_STREAMS_PROCESS_STATE_OFFSET) == _STREAMS_PROCESS_STATE_STOPPED
         ):
             return False
         return 0 < self.arena.u32(_slot_offset(slot)) == flow_id & _MASK32
@@ -161,16 +165,21 @@ class FlowTable:
         if self.is_open(flow_id):
             return True
         slot = flow_id >> 32 & _SLOT_INDEX_MASK
-        if slot >= MAX_FLOWS_PER_PROCESS or self.state == STREAMS_PROCESS_STOPPED:
+        if (
+            slot >= MAX_FLOWS_PER_PROCESS
+            or self.streams_process_state == STREAMS_PROCESS_STATE_STOPPED
+        ):
             return False
         return (
-            0 < self.arena.u32(_slot_offset(slot) + _HALF_CLOSED_MARK_OFFSET) == flow_id & _MASK32
+            0
+            < self.arena.u32(_slot_offset(slot) + _SERIAL_IF_HALF_CLOSED_OFFSET)
+            == flow_id & _MASK32
         )
 
     def mark_registered(self, flow_id: int) -> None:
         """Record that a contact has registered over this open flow."""
         self.arena.put_u32(
-            _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _HAS_REGISTRATION_MARK_OFFSET,
+            _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _SERIAL_IF_REGISTERED_OFFSET,
             flow_id & _MASK32,
         )
 
@@ -178,7 +187,7 @@ class FlowTable:
         """Return True if a contact has registered over this flow."""
         return (
             self.arena.u32(
-                _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _HAS_REGISTRATION_MARK_OFFSET
+                _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _SERIAL_IF_REGISTERED_OFFSET
             )
             == flow_id & _MASK32
         )
@@ -189,7 +198,7 @@ class FlowTable:
         """
         slot_count = (
             self.arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET)
-            if self.state != STREAMS_PROCESS_STOPPED
+            if self.streams_process_state != STREAMS_PROCESS_STATE_STOPPED
             else 0
         )
         return [flow for slot in range(slot_count) if (flow := self._read_flow(slot)) is not None]
@@ -202,9 +211,9 @@ class FlowTable:
         kind = arena.u16(offset + _TRANSPORT_OFFSET)
         return Flow(
             self.process_index << 56 | slot << 32 | serial,
-            arena.u32(offset + _OPEN_TIME_OFFSET),
-            arena.u32(offset + _HAS_REGISTRATION_MARK_OFFSET) == serial,
-            arena.u16(offset + _LISTENER_OFFSET),
+            arena.u32(offset + _OPENED_AT_S_OFFSET),
+            arena.u32(offset + _SERIAL_IF_REGISTERED_OFFSET) == serial,
+            arena.u16(offset + _LISTENER_ID_OFFSET),
             kind & 255,
             bool(kind >> 8),
             arena.copy(

@@ -12,15 +12,15 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.hash_functions import fnv1a, mix64
 
-FILE_KIND = b"gateways"
-FILE_LAYOUT = (
+FILE_TYPE_TAG = b"gateways"
+FILE_LAYOUT_DESCRIPTION = (
     "lock rows | row 512: length hash disabled down misses answers probed resized u32; "
     "rests retry changed heard u64; name 64; reason 48; 8 x u64 counts; "
     "28 x u64 code at bit 48, count; registration cseq u32, sent until u64"
 )
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 # generation of the current gateway snapshot file
-_SNAPSHOT_GENERATION_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET
+_GATEWAY_LIST_VERSION_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET
 # database load attempts, successful or not
 _DB_LOAD_ATTEMPTS_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 8
 # 1 while a database load is in progress
@@ -63,7 +63,7 @@ REGISTRATION_ACCOUNT_HASH_FIELD = 504  # hash of the account and the registrar a
 # Counter indexes:
 CALLS_ATTEMPTED_COUNTER = 0  # calls sent to the gateway
 CALLS_ANSWERED_COUNTER = 1  # calls answered
-CALLS_RUNG_COUNTER = 2  # calls that rang, or were answered without ringing
+CALLS_RINGING_OR_ANSWERED_COUNTER = 2  # calls that rang, or were answered without ringing
 POST_DIAL_DELAY_MS_COUNTER = 3  # total post-dial delay of those calls
 OVER_CALL_LIMIT_COUNTER = 4  # calls not sent because of the concurrent call limit
 OVER_CPS_LIMIT_COUNTER = 5  # calls not sent because of the CPS limit
@@ -95,35 +95,37 @@ class GatewayTable:
         size = _ROWS_OFFSET + rows * _ROW_BYTES
         arena = layout.allocate_shared_file(path, size)
         arena.init_lock(_LOCK_OFFSET)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (rows,))
+        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (rows,))
         return GatewayTable(arena, rows)
 
     @staticmethod
     def from_arena(arena: Arena) -> GatewayTable:
         """Return the gateway table in an existing mapping, without modifying it."""
-        rows = layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry[0]
+        rows = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets[
+            0
+        ]
         layout.raise_if_header_mismatch(arena, _ROWS_OFFSET + rows * _ROW_BYTES != arena.size)
         return GatewayTable(arena, rows)
 
     @property
-    def gateway_file_version(self) -> int:
+    def db_gateway_list_version(self) -> int:
         """The version number of the file that holds the gateways last loaded from the database.
 
         It is 0 if there is no such file.
         """
-        return self.arena.u64(_SNAPSHOT_GENERATION_OFFSET)
+        return self.arena.u64(_GATEWAY_LIST_VERSION_OFFSET)
 
     @property
     def db_load_attempts(self) -> int:
         """The number of attempts to load the gateway tables from the database."""
         return self.arena.u64(_DB_LOAD_ATTEMPTS_OFFSET)
 
-    def publish_gateway_file_version(self, generation: int) -> None:
+    def publish_db_gateway_list_version(self, generation: int) -> None:
         """Tell all processes which file holds the gateways most recently loaded from the database.
 
         `generation` is the version number of that file.
         """
-        self.arena.put_u64(_SNAPSHOT_GENERATION_OFFSET, generation)
+        self.arena.put_u64(_GATEWAY_LIST_VERSION_OFFSET, generation)
 
     def count_db_load_attempt(self) -> None:
         """Count an attempt to load the gateway tables, whether or not it succeeded."""

@@ -4,13 +4,13 @@ from libc.stdint cimport uint32_t
 from proxy.shm.profile_table cimport ProfileTable
 from proxy.shm.packed cimport get_u32, put_u32
 
-cdef size_t _PROFILE_GROUP_INDEX_OFFSET, _PROFILE_GROUP_BYTES, _PROFILE_GROUP_GENERATION_OFFSET
+cdef size_t _PROFILE_ENTRY_HASHES_OFFSET, _PROFILE_ENTRY_BYTES, _PROFILE_ENTRY_GENERATION_OFFSET
 cdef size_t _DIALOG_COUNT_OFFSET
 
 
 @cython.final
 cdef class ProfileCountTracker:
-    cdef readonly ProfileTable table
+    cdef readonly ProfileTable profile_table
     cdef readonly bytearray previous_dialog_counts
     cdef readonly dict profile_key_by_entry_index
     cdef readonly uint32_t used_profile_entry_count

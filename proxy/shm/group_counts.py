@@ -35,8 +35,8 @@ import cython
 
 from proxy.shm.profile_table import (
     DIALOG_COUNT_OFFSET,
-    ENTRY_GENERATION_OFFSET,
-    ENTRY_HASH_INDEX_OFFSET,
+    ENTRY_REUSE_COUNT_OFFSET,
+    KEY_HASH_ARRAY_OFFSET,
     PROFILE_ENTRY_BYTES,
     ProfileTable,
 )
@@ -44,9 +44,9 @@ from proxy.shm.profile_table import (
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u32
 
-_PROFILE_GROUP_INDEX_OFFSET = ENTRY_HASH_INDEX_OFFSET
-_PROFILE_GROUP_BYTES = PROFILE_ENTRY_BYTES
-_PROFILE_GROUP_GENERATION_OFFSET = ENTRY_GENERATION_OFFSET
+_PROFILE_ENTRY_HASHES_OFFSET = KEY_HASH_ARRAY_OFFSET
+_PROFILE_ENTRY_BYTES = PROFILE_ENTRY_BYTES
+_PROFILE_ENTRY_GENERATION_OFFSET = ENTRY_REUSE_COUNT_OFFSET
 _DIALOG_COUNT_OFFSET = DIALOG_COUNT_OFFSET
 
 
@@ -56,10 +56,10 @@ class ProfileCountTracker:
     It remembers how many dialogs each profile value had when `changed_counts` last ran.
     """
 
-    def __init__(self, table: ProfileTable) -> None:
-        self.table = table
+    def __init__(self, profile_table: ProfileTable) -> None:
+        self.profile_table = profile_table
         # generation and dialog count of each profile entry
-        self.previous_dialog_counts = bytearray(8 * table.profile_entry_capacity)
+        self.previous_dialog_counts = bytearray(8 * profile_table.profile_entry_capacity)
         self.profile_key_by_entry_index: dict[
             int, bytes
         ] = {}  # keys of the groups that had members
@@ -70,17 +70,17 @@ class ProfileCountTracker:
 
         The result maps each profile key (name and value) to its current number of dialogs.
         """
-        table = self.table
+        table = self.profile_table
         p = self.previous_dialog_counts
         changes: dict[bytes, int] = {}
         removed_keys: list[bytes] = []
         used_count = 0
         for group in range(table.profile_entry_capacity):
             generation = count = 0
-            if table.arena.u32(_PROFILE_GROUP_INDEX_OFFSET + 4 * group):
+            if table.arena.u32(_PROFILE_ENTRY_HASHES_OFFSET + 4 * group):
                 used_count += 1
-                offset = table.profile_entries_offset + group * _PROFILE_GROUP_BYTES
-                generation = table.arena.u32(offset + _PROFILE_GROUP_GENERATION_OFFSET)
+                offset = table.profile_entries_offset + group * _PROFILE_ENTRY_BYTES
+                generation = table.arena.u32(offset + _PROFILE_ENTRY_GENERATION_OFFSET)
                 count = table.arena.u32(offset + _DIALOG_COUNT_OFFSET)
             previous_count = get_u32(p, 8 * group + 4)
             if count == previous_count and (count == 0 or generation == get_u32(p, 8 * group)):
@@ -91,7 +91,7 @@ class ProfileCountTracker:
                 key = table.read_entry_key(group)
                 if (
                     not key
-                    or table.arena.u32(offset + _PROFILE_GROUP_GENERATION_OFFSET) != generation
+                    or table.arena.u32(offset + _PROFILE_ENTRY_GENERATION_OFFSET) != generation
                 ):
                     count = 0  # the group is being reassigned; check it next time
                 else:

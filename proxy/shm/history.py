@@ -13,36 +13,39 @@ from proxy.shm import history_codec
 from proxy.shm.event_file import EventFile, split_text_fields
 from proxy.shm.event_ring import (
     EVENT_HEADER_BYTES,
-    normalize_search_name,
-    search_key_bucket,
+    bucket_for_search_key,
+    normalize_search_key,
     strip_port,
 )
 from proxy.shm.history_codec import (
+    CATEGORY_LIST_HEADS_OFFSET,
     EVENT_KIND_CALL,
     GATEWAY_CALLS_CATEGORY,
-    NEWEST_EVENT_BY_CATEGORY_OFFSET,
     PREVIOUS_EVENT_IN_CATEGORY_OFFSET,
-    add_answered_call,
+    add_answered_call_to_history,
     append_event,
     encode_event,
     is_answered_call,
-    list_similar_events,
+    list_repeats_and_copies_of_event,
 )
 
 EVENT_STRUCT: Final = Struct("<BBHHBBQIII8B")
-TIME_STRUCT: Final = Struct("<8xQ8xI")
+EVENT_TIME_AND_REPEAT_SPAN_STRUCT: Final = Struct("<8xQ8xI")
 OCCURRENCE_COUNT_OFFSET: Final = EVENT_HEADER_BYTES + 20
 REPEAT_DURATION_OFFSET: Final = EVENT_HEADER_BYTES + 24
-MAX_TEXT_BYTES: Final = history_codec.MAX_TEXT_BYTES
-MAX_NUMBER_DIGITS: Final = 15
-DIGITS: Final = b"0123456789"
+MAX_BYTES_PER_TEXT_FIELD: Final = history_codec.MAX_TEXT_BYTES
+MAX_PHONE_NUMBER_DIGITS: Final = 15
+ASCII_DIGITS: Final = b"0123456789"
 SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
-EVENTS_CHECKED_FOR_DUPLICATES: Final = 16  # recent events of a user that are checked for duplicates
+MAX_EVENTS_TO_CHECK_FOR_DUPLICATES: Final = (
+    16  # recent events of a user that are checked for duplicates
+)
 REPEAT_MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
 # A repeated call replaces the stored event, so that the event has the newest Call-ID. After this
-# many repeats, calls that follow each other within CALL_FLOOD_MAX_GAP_MS only increase the count.
+# many repeats, calls that follow each other within MAX_MS_BETWEEN_CALLS_IN_FLOOD only increase the
+# count.
 MIN_REPEATS_FOR_CALL_FLOOD: Final = 10
-CALL_FLOOD_MAX_GAP_MS: Final = 2_000
+MAX_MS_BETWEEN_CALLS_IN_FLOOD: Final = 2_000
 
 
 class EventKind(IntEnum):
@@ -129,7 +132,7 @@ class HistoryEvent(NamedTuple):
         )
 
     @property
-    def seconds(self) -> int:
+    def duration_s(self) -> int:
         """The duration of the call or ban in seconds."""
         return self.duration_ms // 1_000
 
@@ -169,10 +172,10 @@ class HistoryEvent(NamedTuple):
     def search_keys(self) -> tuple[bytes, bytes, bytes, bytes]:
         """The search keys of the event: user, other party, source host and Call-ID."""
         return (
-            normalize_search_name(self.user),
-            normalize_search_name(self.callee_aor),
+            normalize_search_key(self.user),
+            normalize_search_key(self.callee_aor),
             strip_port(self.source),
-            normalize_search_name(self.call_id),
+            normalize_search_key(self.call_id),
         )
 
     def matches_search(self, text: bytes) -> bool:
@@ -180,9 +183,9 @@ class HistoryEvent(NamedTuple):
         users = (self.user, self.callee_aor, self.account, self.transferred_by)
         if text in (*users, self.source, self.call_id):
             return True
-        return b"@" not in text and normalize_search_name(text) in (
+        return b"@" not in text and normalize_search_key(text) in (
             *self.search_keys,
-            *map(normalize_search_name, users[2:]),
+            *map(normalize_search_key, users[2:]),
         )
 
     def is_duplicate_of(self, earlier: HistoryEvent) -> bool:
@@ -217,13 +220,15 @@ class HistoryEvent(NamedTuple):
         """
         gap_ms = self.at_ms - earlier.last_occurrence_ms
         return self.call_id not in (b"", earlier.call_id) and gap_ms >= (
-            0 if earlier.occurrences < MIN_REPEATS_FOR_CALL_FLOOD else CALL_FLOOD_MAX_GAP_MS
+            0 if earlier.occurrences < MIN_REPEATS_FOR_CALL_FLOOD else MAX_MS_BETWEEN_CALLS_IN_FLOOD
         )
 
 
 def _last_occurrence_ms(body: bytes) -> int:
     """Return the wall-clock time in ms at which an encoded history event last occurred."""
-    at_ms, until_s = TIME_STRUCT.unpack_from(body.ljust(TIME_STRUCT.size, b"\0"))
+    at_ms, until_s = EVENT_TIME_AND_REPEAT_SPAN_STRUCT.unpack_from(
+        body.ljust(EVENT_TIME_AND_REPEAT_SPAN_STRUCT.size, b"\0")
+    )
     return int(at_ms + until_s * 1_000)
 
 
@@ -238,17 +243,19 @@ class History(EventFile):
         """
         body = event.encode()
         if is_answered_call(body):
-            return add_answered_call(self.ring, body)
-        if len(body) >= EVENT_STRUCT.size + MAX_TEXT_BYTES:  # a text field may have been truncated
+            return add_answered_call_to_history(self.ring_buffer, body)
+        if (
+            len(body) >= EVENT_STRUCT.size + MAX_BYTES_PER_TEXT_FIELD
+        ):  # a text field may have been truncated
             event = HistoryEvent.decode(body)
         match = self.find_duplicate_or_repeat(event)
         if match is None:
-            append_event(self.ring, body, event.category)
+            append_event(self.ring_buffer, body, event.category)
             return True
         position, earlier = match
         if event.is_duplicate_of(earlier):
             return False
-        offset, arena = self.ring.file_offset(position), self.ring.arena
+        offset, arena = self.ring_buffer.file_offset(position), self.ring_buffer.arena
         until_s = (
             max(event.last_occurrence_ms, earlier.last_occurrence_ms) - earlier.at_ms
         ) // 1_000
@@ -257,8 +264,8 @@ class History(EventFile):
             event = event._replace(
                 at_ms=earlier.at_ms, repeat_span_s=until_s, occurrences=occurrences
             )
-            append_event(self.ring, event.encode(), event.category)
-            if self.ring.has_event(position):  # unless the new event has overwritten it
+            append_event(self.ring_buffer, event.encode(), event.category)
+            if self.ring_buffer.has_event(position):  # unless the new event has overwritten it
                 arena.put_u32(offset + OCCURRENCE_COUNT_OFFSET, 0)
             return True
         arena.put_u32(offset + REPEAT_DURATION_OFFSET, until_s)
@@ -267,13 +274,13 @@ class History(EventFile):
 
     def newest_events_in_category(self, category: EventCategory) -> Iterator[HistoryEvent]:
         """Yield the events of a category, newest first."""
-        arena = self.ring.arena
-        position = arena.u64(NEWEST_EVENT_BY_CATEGORY_OFFSET + 8 * category)
-        while self.ring.has_event(position):
+        arena = self.ring_buffer.arena
+        position = arena.u64(CATEGORY_LIST_HEADS_OFFSET + 8 * category)
+        while self.ring_buffer.has_event(position):
             distance = arena.u32(
-                self.ring.file_offset(position) + PREVIOUS_EVENT_IN_CATEGORY_OFFSET
+                self.ring_buffer.file_offset(position) + PREVIOUS_EVENT_IN_CATEGORY_OFFSET
             )
-            body = self.ring.read_body(position)
+            body = self.ring_buffer.read_body(position)
             if not body:
                 return
             if (event := HistoryEvent.decode(body)).occurrences:
@@ -288,8 +295,8 @@ class History(EventFile):
         That is either the same event, reported twice, or an earlier event that `event` repeats.
         Return the stored event's position and the event itself, or None if there is none.
         """
-        for position, body in list_similar_events(
-            self.ring, event.encode(), EVENTS_CHECKED_FOR_DUPLICATES + 1
+        for position, body in list_repeats_and_copies_of_event(
+            self.ring_buffer, event.encode(), MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1
         ):
             earlier = HistoryEvent.decode(body)
             if event.is_duplicate_of(earlier) or (
@@ -310,20 +317,20 @@ class History(EventFile):
     def search(self, text: bytes, max_events: int) -> list[HistoryEvent]:
         """Return the latest events for a user, number, address or Call-ID, newest first."""
         events: list[HistoryEvent] = []
-        text = text[:MAX_TEXT_BYTES]
+        text = text[:MAX_BYTES_PER_TEXT_FIELD]
         for bucket in dict.fromkeys(
-            map(search_key_bucket, (normalize_search_name(text), strip_port(text)))
+            map(bucket_for_search_key, (normalize_search_key(text), strip_port(text)))
         ):
             events += islice(self._matching_events(bucket, text), max_events)
         return sorted(events, key=lambda event: event.last_occurrence_ms, reverse=True)[:max_events]
 
     def events_for_user(self, aor: bytes) -> Iterator[HistoryEvent]:
         """Yield the events of user@domain, newest first."""
-        return self._matching_events(search_key_bucket(normalize_search_name(aor)), aor)
+        return self._matching_events(bucket_for_search_key(normalize_search_key(aor)), aor)
 
     def _matching_events(self, bucket: int, text: bytes) -> Iterator[HistoryEvent]:
         has_domain = b"@" in text  # if so, it appears verbatim in the event
-        for _, body in self.bucket_events(bucket):
+        for _, body in self.events_in_index_bucket(bucket):
             if has_domain and text not in body:
                 continue
             event = HistoryEvent.decode(body)
@@ -334,11 +341,11 @@ class History(EventFile):
 
     def events(self) -> Iterator[HistoryEvent]:
         """Yield all events, oldest first."""
-        position = self.ring.oldest_position()
-        while position and (body := self.ring.read_body(position)):
+        position = self.ring_buffer.oldest_position()
+        while position and (body := self.ring_buffer.read_body(position)):
             if (event := HistoryEvent.decode(body)).occurrences:
                 yield event
-            position = self.ring.next_position(position)
+            position = self.ring_buffer.position_of_next_event(position)
 
     def numbers_ending_with(self, suffix: bytes) -> Iterator[bytes]:
         """Yield user@domain for each phone number in the history that ends with `suffix`.
@@ -347,17 +354,20 @@ class History(EventFile):
         unrelated bytes before a number may also look like digits. Each candidate is therefore
         verified by a normal lookup.
         """
-        ring, needle = self.ring, suffix + b"@"
+        ring, needle = self.ring_buffer, suffix + b"@"
         digit_runs = set()
-        for offset in range(0, ring.size, SCAN_CHUNK_BYTES):
+        for offset in range(0, ring.capacity_bytes, SCAN_CHUNK_BYTES):
             data = ring.arena.copy(
-                ring.file_offset(offset), min(SCAN_CHUNK_BYTES + MAX_TEXT_BYTES, ring.size - offset)
+                ring.file_offset(offset),
+                min(SCAN_CHUNK_BYTES + MAX_BYTES_PER_TEXT_FIELD, ring.capacity_bytes - offset),
             )
             position = data.find(needle)
             while position >= 0:
-                digit_runs.add(data[max(0, position - MAX_NUMBER_DIGITS) : position + len(suffix)])
+                digit_runs.add(
+                    data[max(0, position - MAX_PHONE_NUMBER_DIGITS) : position + len(suffix)]
+                )
                 position = data.find(needle, position + 1)
-        digits = {digit_run[len(digit_run.rstrip(DIGITS)) :] for digit_run in digit_runs}
+        digits = {digit_run[len(digit_run.rstrip(ASCII_DIGITS)) :] for digit_run in digit_runs}
         for number in {
             digit_run[position:]
             for digit_run in digits
@@ -366,12 +376,12 @@ class History(EventFile):
             for event in self.search(number, 1):
                 users = (event.user, event.callee_aor, event.transferred_by)
                 yield next(
-                    (user for user in users if normalize_search_name(user) == number),
+                    (user for user in users if normalize_search_key(user) == number),
                     event.callee_aor,
                 )
 
     def oldest_event_ms(self) -> int:
         """Return the time of the oldest event in Unix ms, or 0 if there is none."""
-        position = self.ring.oldest_position()
-        body = self.ring.read_body(position) if position else b""
+        position = self.ring_buffer.oldest_position()
+        body = self.ring_buffer.read_body(position) if position else b""
         return HistoryEvent.decode(body).at_ms if body else 0

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
-from proxy.shm.event_ring cimport EventRing, search_key_bucket_of_slice
+from proxy.shm.event_ring cimport EventRing, bucket_for_search_key_in_slice
 from proxy.shm.packed cimport (
     immutable_copy, get_u16, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
 )
@@ -11,9 +11,11 @@ from proxy.sip.grammar cimport find_byte, ranges_equal
 cdef Py_ssize_t _MAX_TEXT_BYTES, _MAX_DETAILS_BYTES, _STATUS_CODE_OFFSET, _NODE_ID_OFFSET
 cdef Py_ssize_t _TIMESTAMP_OFFSET, _TEXT_FIELDS_OFFSET
 cdef size_t EVENT_HEADER_BYTES
-cdef int _USER_FIELD, _OTHER_PARTY_FIELD, _SOURCE_FIELD, _CALL_ID_FIELD, _GATEWAYS_FIELD
-cdef int _TRANSFEROR_FIELD, _DETAILS_FIELD, _TEXT_FIELD_COUNT
-cdef int _DUPLICATE_SEARCH_DEPTH, _COLON, _OPENING_BRACKET, _CLOSING_BRACKET, _PLUS_SIGN, _AT_SIGN
+cdef int _USER_TEXT_INDEX, _CALLEE_TEXT_INDEX, _SOURCE_ADDRESS_TEXT_INDEX, _CALL_ID_TEXT_INDEX
+cdef int _GATEWAYS_TEXT_INDEX
+cdef int _TRANSFEROR_TEXT_INDEX, _DETAILS_TEXT_INDEX, _TEXT_FIELD_COUNT
+cdef int _MAX_EVENTS_CHECKED_FOR_DUPLICATE, _COLON, _LEFT_SQUARE_BRACKET, _RIGHT_SQUARE_BRACKET
+cdef int _PLUS_SIGN, _AT_SIGN
 cdef unsigned int _STATUS_OK
 cdef uint64_t _MAX_U32
 cdef bytes _TEXT_LENGTH_OFFSETS
@@ -34,10 +36,10 @@ cdef Py_ssize_t _text_offset(const unsigned char *event, int field_index) except
 cpdef bint is_answered_call(bytes body) except -1
 @cython.locals(p="const unsigned char *", bucket="unsigned int", position=uint64_t, _=int,
                earlier=bytes, has_gateways=bint)
-cpdef bint add_answered_call(EventRing ring, bytes body) except -1
+cpdef bint add_answered_call_to_history(EventRing ring, bytes body) except -1
 @cython.locals(p="const unsigned char *", bucket="unsigned int", position=uint64_t, _=int,
                earlier=bytes, events=list, is_repeat=bint)
-cpdef list list_similar_events(EventRing ring, bytes body, int depth)
+cpdef list list_repeats_and_copies_of_event(EventRing ring, bytes body, int depth)
 cdef bint _have_same_parties(bytes body, bytes other_body) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *",
                offsets="const unsigned char *", size=int, offset=Py_ssize_t)
@@ -49,6 +51,8 @@ cdef bint _have_same_text(bytes body, bytes other_body, int field_index) except 
 )
 cpdef append_event(EventRing ring, bytes body, int category)
 @cython.locals(offset=Py_ssize_t, end=Py_ssize_t)
-cdef unsigned int _bucket_of_name(const unsigned char *event, int field_index) except? 4294967295
+cdef unsigned int _search_bucket_for_text_field(
+    const unsigned char *event, int field_index
+) except? 4294967295
 @cython.locals(offset=Py_ssize_t, end=Py_ssize_t, colon=Py_ssize_t)
-cdef unsigned int _bucket_of_source(const unsigned char *event) except? 4294967295
+cdef unsigned int _search_bucket_for_source_host(const unsigned char *event) except? 4294967295

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, search_key_bucket_of_slice
+from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, bucket_for_search_key_in_slice
 from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
 
 if not cython.compiled:
@@ -36,9 +36,7 @@ if not cython.compiled:
 MAX_TEXT_BYTES = 120  # maximum size of each text field
 MAX_DETAILS_BYTES = 200
 PREVIOUS_EVENT_IN_CATEGORY_OFFSET = 4
-NEWEST_EVENT_BY_CATEGORY_OFFSET = (
-    FILE_SPECIFIC_HEADER_OFFSET + 24
-)  # after the ring's own header words
+CATEGORY_LIST_HEADS_OFFSET = FILE_SPECIFIC_HEADER_OFFSET + 24  # after the ring's own header words
 GATEWAY_CALLS_CATEGORY = 3
 EVENT_KIND_CALL = 1
 NODE_ID_OFFSET = 4
@@ -52,19 +50,21 @@ _TIMESTAMP_OFFSET = 8
 _TEXT_FIELDS_OFFSET = 36
 _TEXT_LENGTH_OFFSETS = bytes((*range(28, 36), 1, 6, 7))  # in the order of the texts
 (
-    _USER_FIELD,
-    _OTHER_PARTY_FIELD,
-    _SOURCE_FIELD,
-    _CALL_ID_FIELD,
-    _GATEWAYS_FIELD,
-    _TRANSFEROR_FIELD,
-    _DETAILS_FIELD,
+    _USER_TEXT_INDEX,
+    _CALLEE_TEXT_INDEX,
+    _SOURCE_ADDRESS_TEXT_INDEX,
+    _CALL_ID_TEXT_INDEX,
+    _GATEWAYS_TEXT_INDEX,
+    _TRANSFEROR_TEXT_INDEX,
+    _DETAILS_TEXT_INDEX,
     _TEXT_FIELD_COUNT,
 ) = 0, 1, 2, 3, 6, 9, 10, 11
 _MAX_U32 = 0xFFFFFFFF
 _STATUS_OK = 200
-_DUPLICATE_SEARCH_DEPTH = 4  # how many events of a Call-ID's bucket are checked for a duplicate
-_COLON, _OPENING_BRACKET, _CLOSING_BRACKET, _PLUS_SIGN, _AT_SIGN = list(b":[]+@")
+_MAX_EVENTS_CHECKED_FOR_DUPLICATE = (
+    4  # how many events of a Call-ID's bucket are checked for a duplicate
+)
+_COLON, _LEFT_SQUARE_BRACKET, _RIGHT_SQUARE_BRACKET, _PLUS_SIGN, _AT_SIGN = list(b":[]+@")
 
 
 def encode_event(
@@ -133,7 +133,9 @@ def split_events(batch: bytes) -> list[bytes]:
 
 
 def _truncated_text_length(text: bytes, field_index: int) -> int:
-    return min(len(text), _MAX_DETAILS_BYTES if field_index == _DETAILS_FIELD else _MAX_TEXT_BYTES)
+    return min(
+        len(text), _MAX_DETAILS_BYTES if field_index == _DETAILS_TEXT_INDEX else _MAX_TEXT_BYTES
+    )
 
 
 def _text_offset(event: bytes, field_index: int) -> int:
@@ -159,27 +161,31 @@ def is_answered_call(body: bytes) -> bool:
     return p[0] == EVENT_KIND_CALL and get_u16(p, _STATUS_CODE_OFFSET) == _STATUS_OK
 
 
-def add_answered_call(ring: EventRing, body: bytes) -> bool:
+def add_answered_call_to_history(ring: EventRing, body: bytes) -> bool:
     """Append the event of an answered call; return False if it is already stored."""
     p = body
-    bucket = _bucket_of_name(p, _CALL_ID_FIELD)
+    bucket = _search_bucket_for_text_field(p, _CALL_ID_TEXT_INDEX)
     position = ring.newest_position_in_bucket(bucket)
-    for _ in range(_DUPLICATE_SEARCH_DEPTH):
+    for _ in range(_MAX_EVENTS_CHECKED_FOR_DUPLICATE):
         if not ring.has_event(position):
             break
         if ring.arena.u64(
             ring.file_offset(position) + EVENT_HEADER_BYTES + _TIMESTAMP_OFFSET
         ) == get_u64(p, _TIMESTAMP_OFFSET):
             earlier = ring.read_body(position)
-            if _have_same_parties(body, earlier) and _have_same_text(body, earlier, _CALL_ID_FIELD):
+            if _have_same_parties(body, earlier) and _have_same_text(
+                body, earlier, _CALL_ID_TEXT_INDEX
+            ):
                 return False
         position = ring.previous_position_in_bucket(position, bucket)
-    has_gateways = _text_offset(p, _GATEWAYS_FIELD + 1) > _text_offset(p, _GATEWAYS_FIELD)
+    has_gateways = _text_offset(p, _GATEWAYS_TEXT_INDEX + 1) > _text_offset(p, _GATEWAYS_TEXT_INDEX)
     append_event(ring, body, GATEWAY_CALLS_CATEGORY if has_gateways else 0)
     return True
 
 
-def list_similar_events(ring: EventRing, body: bytes, depth: int) -> list[tuple[int, bytes]]:
+def list_repeats_and_copies_of_event(
+    ring: EventRing, body: bytes, depth: int
+) -> list[tuple[int, bytes]]:
     """Return (position, encoded event) for recent history events that the encoded event `body`
     repeats or duplicates. They have the same kind and parties, and either the same timestamp or the
     same status code other than 200.
@@ -187,7 +193,7 @@ def list_similar_events(ring: EventRing, body: bytes, depth: int) -> list[tuple[
     The newest `depth` events of the user's index bucket are searched.
     """
     p = body
-    bucket = _bucket_of_name(p, _USER_FIELD)
+    bucket = _search_bucket_for_text_field(p, _USER_TEXT_INDEX)
     position = ring.newest_position_in_bucket(bucket)
     events = []
     for _ in range(depth):
@@ -212,8 +218,8 @@ def _have_same_parties(body: bytes, other_body: bytes) -> bool:
     """
     if len(other_body) < _TEXT_FIELDS_OFFSET or body[0] != other_body[0]:
         return False
-    return _have_same_text(body, other_body, _USER_FIELD) and _have_same_text(
-        body, other_body, _OTHER_PARTY_FIELD
+    return _have_same_text(body, other_body, _USER_TEXT_INDEX) and _have_same_text(
+        body, other_body, _CALLEE_TEXT_INDEX
     )
 
 
@@ -236,21 +242,30 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
     """
     p = body
     has_transferor_aor = (
-        find_byte(p, _text_offset(p, _TRANSFEROR_FIELD), _text_offset(p, _DETAILS_FIELD), _AT_SIGN)
+        find_byte(
+            p,
+            _text_offset(p, _TRANSFEROR_TEXT_INDEX),
+            _text_offset(p, _DETAILS_TEXT_INDEX),
+            _AT_SIGN,
+        )
         >= 0
     )
-    source = _bucket_of_name(p, _TRANSFEROR_FIELD) if has_transferor_aor else _bucket_of_source(p)
-    user_bucket = _bucket_of_name(p, _USER_FIELD)
+    source = (
+        _search_bucket_for_text_field(p, _TRANSFEROR_TEXT_INDEX)
+        if has_transferor_aor
+        else _search_bucket_for_source_host(p)
+    )
+    user_bucket = _search_bucket_for_text_field(p, _USER_TEXT_INDEX)
     ring.append(
         body,
         user_bucket,
-        _bucket_of_name(p, _OTHER_PARTY_FIELD),
+        _search_bucket_for_text_field(p, _CALLEE_TEXT_INDEX),
         source,
-        _bucket_of_name(p, _CALL_ID_FIELD),
+        _search_bucket_for_text_field(p, _CALL_ID_TEXT_INDEX),
     )
     if category:
         position = ring.newest_position_in_bucket(user_bucket)
-        head = NEWEST_EVENT_BY_CATEGORY_OFFSET + 8 * category
+        head = CATEGORY_LIST_HEADS_OFFSET + 8 * category
         previous = ring.arena.u64(head)
         if ring.has_event(previous):
             link_offset = ring.file_offset(position) + PREVIOUS_EVENT_IN_CATEGORY_OFFSET
@@ -258,28 +273,31 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
         ring.arena.put_u64(head, position)
 
 
-def _bucket_of_name(event: bytes, field_index: int) -> int:
+def _search_bucket_for_text_field(event: bytes, field_index: int) -> int:
     """Return the search index bucket for one text field, such as the user, of an encoded event.
 
-    The text is normalized as in `normalize_search_name`.
+    The text is normalized as in `normalize_search_key`.
     """
     offset, end = _text_offset(event, field_index), _text_offset(event, field_index + 1)
-    return search_key_bucket_of_slice(
+    return bucket_for_search_key_in_slice(
         event, offset + 1 if offset < end and event[offset] == _PLUS_SIGN else offset, end
     )
 
 
-def _bucket_of_source(event: bytes) -> int:
+def _search_bucket_for_source_host(event: bytes) -> int:
     """Return the hash bucket in which a search of the history by source host finds this encoded
     event. The port and any IPv6 brackets are ignored.
     """
-    offset, end = _text_offset(event, _SOURCE_FIELD), _text_offset(event, _SOURCE_FIELD + 1)
+    offset, end = (
+        _text_offset(event, _SOURCE_ADDRESS_TEXT_INDEX),
+        _text_offset(event, _SOURCE_ADDRESS_TEXT_INDEX + 1),
+    )
     colon = end - 1
     while colon > offset and event[colon] != _COLON:
         colon -= 1
     end = colon if colon > offset else end
-    if offset < end and event[offset] == _OPENING_BRACKET:
+    if offset < end and event[offset] == _LEFT_SQUARE_BRACKET:
         offset += 1
-    return search_key_bucket_of_slice(
-        event, offset, end - 1 if offset < end and event[end - 1] == _CLOSING_BRACKET else end
+    return bucket_for_search_key_in_slice(
+        event, offset, end - 1 if offset < end and event[end - 1] == _RIGHT_SQUARE_BRACKET else end
     )

@@ -3,21 +3,21 @@ from libc.stdint cimport uint16_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
 
-cdef size_t _LOCK_OFFSET, _RING_HEAD_OFFSET, _RING_TAIL_OFFSET, _WAKEUP_REQUEST_OFFSET
-cdef size_t _RING_DATA_OFFSET, _MESSAGE_HEADER_BYTES, _RING_REWIND_THRESHOLD_BYTES
+cdef size_t _LOCK_OFFSET, _WRITE_POSITION_OFFSET, _READ_POSITION_OFFSET, _WAKEUP_REQUEST_OFFSET
+cdef size_t _RING_DATA_OFFSET, _MESSAGE_HEADER_BYTES, _RESTART_EMPTY_RING_AFTER_BYTES
 cdef uint32_t _RING_WRAP_MARKER, _CLEAR_LOW_BIT_MASK
-cdef int _LOCK_BUSY, _LOCK_OWNER_DIED
+cdef int _LOCK_RESULT_BUSY, _LOCK_RESULT_OWNER_DIED
 
 
 @cython.final
 cdef class Inbox:
     cdef readonly Arena arena
-    cdef readonly size_t size
+    cdef readonly size_t capacity_bytes
     cdef readonly uint64_t corruption_count
-    cdef readonly uint16_t listener
-    cdef readonly bytes sockaddr
-    cdef readonly uint64_t received_ns
-    cdef uint64_t next_position
+    cdef readonly uint16_t last_read_listener
+    cdef readonly bytes last_read_sockaddr
+    cdef readonly uint64_t last_read_received_ns
+    cdef uint64_t read_position_after_peek
     cdef bint is_lock_stuck
 
     @cython.locals(total_bytes="size_t", is_queued="bint")

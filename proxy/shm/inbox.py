@@ -35,24 +35,24 @@ from proxy.errors import LockTimeout, ShmError
 from proxy.shm import layout
 from proxy.shm.arena import BUSY, OWNER_DIED, Arena
 
-FILE_KIND = b"inbox"
-FILE_LAYOUT = (
+FILE_TYPE_TAG = b"inbox"
+FILE_LAYOUT_DESCRIPTION = (
     "lock head | tail sleeping | ring: need listener address_length length 0 received_ns bytes"
 )
-LONG_LOCK_TIMEOUT_NS = 200_000_000  # allows for a lock holder that has been descheduled
-SHORT_LOCK_TIMEOUT_NS = 500_000  # applies once the long timeout has expired
+NORMAL_LOCK_TIMEOUT_NS = 200_000_000  # allows for a lock holder that has been descheduled
+STUCK_LOCK_TIMEOUT_NS = 500_000  # applies once the long timeout has expired
 
 _LOCK_OFFSET = layout.HEADER_BYTES
-_RING_HEAD_OFFSET = _LOCK_OFFSET + layout.LOCK_BYTES
-_RING_TAIL_OFFSET = _LOCK_OFFSET + layout.CACHE_LINE_BYTES
-_WAKEUP_REQUEST_OFFSET = _RING_TAIL_OFFSET + 8
+_WRITE_POSITION_OFFSET = _LOCK_OFFSET + layout.LOCK_BYTES
+_READ_POSITION_OFFSET = _LOCK_OFFSET + layout.CACHE_LINE_BYTES
+_WAKEUP_REQUEST_OFFSET = _READ_POSITION_OFFSET + 8
 _RING_DATA_OFFSET = 2 * layout.HEADER_BYTES
 _MESSAGE_HEADER_BYTES = 24
 _RING_WRAP_MARKER = 0xFFFFFFFF  # wrap marker: the next message did not fit at the end
 _CLEAR_LOW_BIT_MASK = 0xFFFFFFFE
-_RING_REWIND_THRESHOLD_BYTES = 1 << 17  # larger than any message
-_LOCK_BUSY = BUSY
-_LOCK_OWNER_DIED = OWNER_DIED
+_RESTART_EMPTY_RING_AFTER_BYTES = 1 << 17  # larger than any message
+_LOCK_RESULT_BUSY = BUSY
+_LOCK_RESULT_OWNER_DIED = OWNER_DIED
 
 
 class Inbox:
@@ -63,14 +63,14 @@ class Inbox:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.size = arena.size - _RING_DATA_OFFSET
+        self.capacity_bytes = arena.size - _RING_DATA_OFFSET
         self.corruption_count = 0
-        self.listener = 0  # metadata of the last message read
-        self.sockaddr = b""
-        self.received_ns = 0
-        self.next_position = 0  # position after that message
+        self.last_read_listener = 0  # metadata of the last message read
+        self.last_read_sockaddr = b""
+        self.last_read_received_ns = 0
+        self.read_position_after_peek = 0  # position after that message
         self.is_lock_stuck = False  # the last push timed out waiting for the lock
-        arena.lock_wait_ns = LONG_LOCK_TIMEOUT_NS
+        arena.lock_wait_ns = NORMAL_LOCK_TIMEOUT_NS
 
     @staticmethod
     def create(path: str | None = None, size: int = 4 * 1024 * 1024) -> Inbox:
@@ -82,7 +82,7 @@ class Inbox:
         total = _RING_DATA_OFFSET + size
         arena = layout.allocate_shared_file(path, total)
         arena.init_lock(_LOCK_OFFSET)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (size,))
+        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (size,))
         return Inbox(arena)
 
     @staticmethod
@@ -95,18 +95,20 @@ class Inbox:
     @staticmethod
     def from_arena(arena: Arena) -> Inbox:
         """Attach to the inbox in an existing shared memory mapping, without modifying it."""
-        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
-        layout.raise_if_header_mismatch(arena, header.geometry[0] + _RING_DATA_OFFSET != arena.size)
+        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        layout.raise_if_header_mismatch(
+            arena, header.sizes_and_offsets[0] + _RING_DATA_OFFSET != arena.size
+        )
         return Inbox(arena)
 
     @staticmethod
-    def open_shared(path: str) -> Inbox:
+    def open_as_sender(path: str) -> Inbox:
         """Open an inbox that another process created, in order to push messages."""
         return Inbox.from_arena(Arena.open_shared(path))
 
     def clear(self) -> None:
         """Discard all queued messages. The inbox must have no consumer."""
-        self.arena.put_u64(_RING_TAIL_OFFSET, self.arena.u64(_RING_HEAD_OFFSET))
+        self.arena.put_u64(_READ_POSITION_OFFSET, self.arena.u64(_WRITE_POSITION_OFFSET))
 
     def push(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
         """Append a message; return False if there is no space, or if the lock is stuck.
@@ -137,22 +139,25 @@ class Inbox:
             if self.arena.lock(_LOCK_OFFSET):
                 self.arena.mark_consistent(_LOCK_OFFSET)
         except LockTimeout:
-            self.is_lock_stuck, self.arena.lock_wait_ns = True, SHORT_LOCK_TIMEOUT_NS
+            self.is_lock_stuck, self.arena.lock_wait_ns = True, STUCK_LOCK_TIMEOUT_NS
             return False
         if self.is_lock_stuck:
-            self.is_lock_stuck, self.arena.lock_wait_ns = False, LONG_LOCK_TIMEOUT_NS
+            self.is_lock_stuck, self.arena.lock_wait_ns = False, NORMAL_LOCK_TIMEOUT_NS
         return True
 
     def _append(
         self, total_bytes: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> bool:
-        head = self.arena.u64(_RING_HEAD_OFFSET)
-        tail = self.arena.u64(_RING_TAIL_OFFSET)
-        bytes_to_end = self.size - (head & (self.size - 1))
+        head = self.arena.u64(_WRITE_POSITION_OFFSET)
+        tail = self.arena.u64(_READ_POSITION_OFFSET)
+        bytes_to_end = self.capacity_bytes - (head & (self.capacity_bytes - 1))
         padding = bytes_to_end if bytes_to_end < total_bytes else 0
-        if total_bytes > self.size or head + padding + total_bytes - tail > self.size:
+        if (
+            total_bytes > self.capacity_bytes
+            or head + padding + total_bytes - tail > self.capacity_bytes
+        ):
             return False
-        offset = _RING_DATA_OFFSET + (head & (self.size - 1))
+        offset = _RING_DATA_OFFSET + (head & (self.capacity_bytes - 1))
         if padding:
             self.arena.put_u32(offset, _RING_WRAP_MARKER)
             offset = _RING_DATA_OFFSET
@@ -163,7 +168,7 @@ class Inbox:
         self.arena.put_u64(offset + 16, received_ns)
         self.arena.put(offset + _MESSAGE_HEADER_BYTES, sockaddr)
         self.arena.put(offset + _MESSAGE_HEADER_BYTES + length, data)
-        self.arena.put_u64(_RING_HEAD_OFFSET, head + padding + total_bytes)  # commit point
+        self.arena.put_u64(_WRITE_POSITION_OFFSET, head + padding + total_bytes)  # commit point
         return True
 
     def pop_batch(self, limit: int) -> list[tuple[int, bytes, int, bytes]]:
@@ -177,13 +182,15 @@ class Inbox:
             data = self.pop_next()
             if data is None:
                 break
-            messages.append((self.listener, self.sockaddr, self.received_ns, data))
+            messages.append(
+                (self.last_read_listener, self.last_read_sockaddr, self.last_read_received_ns, data)
+            )
         return messages
 
     def pop_next(self) -> bytes | None:
         """Remove and return the next message, or None if the inbox is empty.
 
-        Its metadata is left in `listener`, `sockaddr` and `received_ns`.
+        Its metadata is left in `listener`, `sockaddr` and `last_read_received_ns`.
         """
         data = self.peek()
         self.consume_peeked()
@@ -194,11 +201,11 @@ class Inbox:
 
         The message stays queued until `consume_peeked`, so it is read again if the reader crashes.
         """
-        head = self.arena.u64(_RING_HEAD_OFFSET)
-        tail = self.arena.u64(_RING_TAIL_OFFSET)
+        head = self.arena.u64(_WRITE_POSITION_OFFSET)
+        tail = self.arena.u64(_READ_POSITION_OFFSET)
         while tail != head:
-            bytes_to_end = self.size - (tail & (self.size - 1))
-            offset = _RING_DATA_OFFSET + (tail & (self.size - 1))
+            bytes_to_end = self.capacity_bytes - (tail & (self.capacity_bytes - 1))
+            offset = _RING_DATA_OFFSET + (tail & (self.capacity_bytes - 1))
             header = self.arena.u64(offset)
             total_bytes = header & _RING_WRAP_MARKER
             if total_bytes == _RING_WRAP_MARKER:
@@ -214,15 +221,17 @@ class Inbox:
                 self.corruption_count += 1  # memory corruption: discard the ring's contents
                 tail = head
                 break
-            self.listener = header >> 32 & 0xFFFF
-            self.sockaddr = self.arena.copy(offset + _MESSAGE_HEADER_BYTES, address_length)
-            self.received_ns = self.arena.u64(offset + 16)
-            self.next_position = tail + total_bytes
+            self.last_read_listener = header >> 32 & 0xFFFF
+            self.last_read_sockaddr = self.arena.copy(
+                offset + _MESSAGE_HEADER_BYTES, address_length
+            )
+            self.last_read_received_ns = self.arena.u64(offset + 16)
+            self.read_position_after_peek = tail + total_bytes
             data: bytes = self.arena.copy(offset + _MESSAGE_HEADER_BYTES + address_length, length)
             return data
-        if tail & (self.size - 1) >= _RING_REWIND_THRESHOLD_BYTES:
+        if tail & (self.capacity_bytes - 1) >= _RESTART_EMPTY_RING_AFTER_BYTES:
             tail = self._rewind_empty_ring(tail)
-        self.next_position = tail
+        self.read_position_after_peek = tail
         return None
 
     def _rewind_empty_ring(self, tail: int) -> int:
@@ -231,23 +240,23 @@ class Inbox:
         Return the new read position. It is unchanged if the inbox is locked or no longer empty.
         """
         lock_result = self.arena.try_lock(_LOCK_OFFSET)
-        if lock_result == _LOCK_BUSY:
+        if lock_result == _LOCK_RESULT_BUSY:
             return tail
-        if lock_result == _LOCK_OWNER_DIED:
+        if lock_result == _LOCK_RESULT_OWNER_DIED:
             self.arena.mark_consistent(_LOCK_OFFSET)
-        if self.arena.u64(_RING_HEAD_OFFSET) == tail:
-            offset = tail & (self.size - 1)
+        if self.arena.u64(_WRITE_POSITION_OFFSET) == tail:
+            offset = tail & (self.capacity_bytes - 1)
             # if this process crashes now, its successor finds this marker at the tail
             self.arena.put_u32(_RING_DATA_OFFSET + offset, _RING_WRAP_MARKER)
-            tail += self.size - offset
-            self.arena.put_u64(_RING_HEAD_OFFSET, tail)
-            self.arena.put_u64(_RING_TAIL_OFFSET, tail)
+            tail += self.capacity_bytes - offset
+            self.arena.put_u64(_WRITE_POSITION_OFFSET, tail)
+            self.arena.put_u64(_READ_POSITION_OFFSET, tail)
         self.arena.unlock(_LOCK_OFFSET)
         return tail
 
     def consume_peeked(self) -> int:
         """Remove the message that `peek` returned."""
-        self.arena.put_u64(_RING_TAIL_OFFSET, self.next_position)
+        self.arena.put_u64(_READ_POSITION_OFFSET, self.read_position_after_peek)
         return 0
 
     def request_wakeup(self) -> bool:
@@ -261,7 +270,7 @@ class Inbox:
         request_id = self.arena.u32(_WAKEUP_REQUEST_OFFSET)
         self.arena.put_u32(_WAKEUP_REQUEST_OFFSET, (request_id + 1) | 1)
         self.arena.fence()
-        if self.arena.u64(_RING_HEAD_OFFSET) == self.arena.u64(_RING_TAIL_OFFSET):
+        if self.arena.u64(_WRITE_POSITION_OFFSET) == self.arena.u64(_READ_POSITION_OFFSET):
             return True
         self.cancel_wakeup_request()
         return False
@@ -294,11 +303,11 @@ class Inbox:
     @property
     def is_empty(self) -> bool:
         """True if no message is queued."""
-        return self.arena.u64(_RING_HEAD_OFFSET) == self.arena.u64(_RING_TAIL_OFFSET)
+        return self.arena.u64(_WRITE_POSITION_OFFSET) == self.arena.u64(_READ_POSITION_OFFSET)
 
     @property
     def used_bytes(self) -> int:
         """The number of bytes queued in the ring."""
         # read the tail first, or it could be ahead of the head that was read
-        tail = self.arena.u64(_RING_TAIL_OFFSET)
-        return self.arena.u64(_RING_HEAD_OFFSET) - tail
+        tail = self.arena.u64(_READ_POSITION_OFFSET)
+        return self.arena.u64(_WRITE_POSITION_OFFSET) - tail

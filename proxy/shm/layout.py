@@ -43,12 +43,12 @@ _LAYOUT_HASH_OFFSET: Final = 32
 _FILE_SIZE_OFFSET: Final = 40
 _CREATION_TIME_OFFSET: Final = 48
 _HASH_SEED_OFFSET: Final = 56
-_GEOMETRY_OFFSET: Final = 64
-_GEOMETRY_FIELD_COUNT: Final = 16
+_SIZES_AND_OFFSETS_START: Final = 64
+_SIZES_AND_OFFSETS_FIELD_COUNT: Final = 16
 _HEADER_CHECKSUM_OFFSET: Final = 256
 # Header, changing part.
 _CLEAN_SHUTDOWN_OFFSET: Final = 512
-_OPEN_COUNT_OFFSET: Final = 516
+_TIMES_OPENED_OFFSET: Final = 516
 _BOOT_ID_OFFSET: Final = 528
 _BOOT_ID_BYTES: Final = 48
 FILE_SPECIFIC_HEADER_OFFSET: Final = 576  # start of the header words specific to the kind of file
@@ -63,7 +63,7 @@ SLOT_STATE_OFFSET: Final = 8
 SLOT_CHECKSUM_OFFSET: Final = 12
 SLOT_HASH_OFFSET: Final = 16  # the checksum covers everything from here on
 PAYLOAD_LENGTH_OFFSET: Final = 20
-SLOT_GAUGE_VALUE_OFFSET: Final = 24
+SLOT_STATISTICS_VALUE_OFFSET: Final = 24
 KEY_LENGTH_OFFSET: Final = 28
 SLOT_EXPIRY_OFFSET: Final = 32
 SLOT_HEADER_BYTES: Final = 40
@@ -72,9 +72,11 @@ SLOT_STATE_FREE: Final = 0  # zero, so that the slots of a new page are free
 SLOT_STATE_CLAIMED: Final = 0x434C4149
 SLOT_STATE_LIVE: Final = 0x4C495645
 
-TOMBSTONE_GAUGE_VALUE: Final = 1 << 24  # gauge value of a location record that has only tombstones
+COUNT_INCREMENT_PER_UNREGISTERED_AOR: Final = (
+    1 << 24
+)  # gauge value of a location record that has only tombstones
 
-SLOT_REF_TO_OFFSET_SHIFT: Final = 5  # a reference is a file offset in units of 32 bytes
+SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET: Final = 5  # a reference is a file offset in units of 32 bytes
 PAGE_BYTES: Final = 65_536
 FREE_LISTS_PER_SIZE_CLASS: Final = 4
 MAX_CHAIN_LENGTH: Final = 4_096
@@ -86,7 +88,7 @@ SLOT_SIZES: Final = tuple(
 
 TABLE_LAYOUT_DESCRIPTION: Final = (
     f"slot {SLOT_HEADER_BYTES}: generation next state checksum hash payload_length units "
-    f"key_length expires_at; ref >> {SLOT_REF_TO_OFFSET_SHIFT}; page {PAGE_BYTES}; "
+    f"key_length expires_at; ref >> {SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET}; page {PAGE_BYTES}; "
     f"lists {FREE_LISTS_PER_SIZE_CLASS}; sizes "
     f"{SLOT_SIZES}; "
     f"line {CACHE_LINE_BYTES}: lock {LOCK_BYTES} then epoch count units, or head"
@@ -98,12 +100,12 @@ _MIN_TABLE_PAGES: Final = 32  # minimum for existing files; new tables get more
 class FileHeader(NamedTuple):
     """The parsed header of a shared file, including whether it was closed cleanly."""
 
-    geometry: tuple[int, ...]
+    sizes_and_offsets: tuple[int, ...]
     hash_seed: int
     created_at: int
     boot_id: bytes
     was_closed_cleanly: bool
-    open_count: int
+    times_opened: int
 
 
 class RecoveryResult(NamedTuple):
@@ -120,14 +122,14 @@ class TableCheckReport(NamedTuple):
     """The result of a consistency check of a table file."""
 
     kind: str
-    records: int
-    gauge_total: int
+    record_count: int
+    statistics_total: int
     free_slots: int
     leaked_slots: int
     total_slots: int
     used_bytes: int
     capacity: int
-    in_use: bool
+    is_file_in_use: bool
     errors: list[str]
 
     @property
@@ -139,11 +141,11 @@ class TableCheckReport(NamedTuple):
         """Return the checked table's record and slot counts as a dict, keyed by the labels that the
         operator sees.
         """
-        counts = {"records": self.records}
+        counts = {"records": self.record_count}
         if self.kind == "location":
-            removed, contacts = divmod(self.gauge_total, TOMBSTONE_GAUGE_VALUE)
+            removed, contacts = divmod(self.statistics_total, COUNT_INCREMENT_PER_UNREGISTERED_AOR)
             counts = {
-                "users": self.records - removed,
+                "users": self.record_count - removed,
                 "contacts": contacts,
                 "removed users": removed,
             }
@@ -175,7 +177,7 @@ def compute_table_geometry(capacity: int, bytes_per_record: int) -> tuple[tuple[
     pages = max(_MIN_TABLE_PAGES, (budget - table_at - 4096) // (PAGE_BYTES + 4))
     pages_at = (table_at + pages * 4 + 4095) & ~4095
     size = pages_at + pages * PAGE_BYTES
-    if capacity < 1 or size >> SLOT_REF_TO_OFFSET_SHIFT > 0xFFFFFFFF:
+    if capacity < 1 or size >> SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET > 0xFFFFFFFF:
         raise ShmError(f"invalid table size: {capacity} records of {bytes_per_record} bytes")
     return (
         (capacity, buckets, stripes, pages, stripes_at, lists_at, table_at, buckets_at, pages_at)
@@ -209,7 +211,7 @@ def write_header(
     arena.put_u64(_CREATION_TIME_OFFSET, created_at)
     arena.put_u64(_HASH_SEED_OFFSET, seed)
     for index, value in enumerate(geometry):
-        arena.put_u64(_GEOMETRY_OFFSET + 8 * index, value)
+        arena.put_u64(_SIZES_AND_OFFSETS_START + 8 * index, value)
     set_boot_id(arena, boot_id)
     arena.put(0, FILE_MAGIC)
     arena.put_u64(
@@ -236,14 +238,16 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
         raise ShmError(f"{path} was written by a program with another record layout")
     if arena.u64(_FILE_SIZE_OFFSET) != arena.size:
         raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE_OFFSET)}")
-    offsets = range(_GEOMETRY_OFFSET, _GEOMETRY_OFFSET + 8 * _GEOMETRY_FIELD_COUNT, 8)
+    offsets = range(
+        _SIZES_AND_OFFSETS_START, _SIZES_AND_OFFSETS_START + 8 * _SIZES_AND_OFFSETS_FIELD_COUNT, 8
+    )
     return FileHeader(
-        geometry=tuple(arena.u64(offset) for offset in offsets),
+        sizes_and_offsets=tuple(arena.u64(offset) for offset in offsets),
         hash_seed=arena.u64(_HASH_SEED_OFFSET),
         created_at=arena.u64(_CREATION_TIME_OFFSET),
         boot_id=arena.copy(_BOOT_ID_OFFSET, _BOOT_ID_BYTES).rstrip(b"\0"),
         was_closed_cleanly=arena.u32(_CLEAN_SHUTDOWN_OFFSET) == 1,
-        open_count=arena.u32(_OPEN_COUNT_OFFSET),
+        times_opened=arena.u32(_TIMES_OPENED_OFFSET),
     )
 
 
@@ -270,4 +274,4 @@ def set_clean_shutdown_flag(arena: Arena, clean: bool) -> None:
     """
     arena.put_u32(_CLEAN_SHUTDOWN_OFFSET, 1 if clean else 0)
     if not clean:
-        arena.put_u32(_OPEN_COUNT_OFFSET, (arena.u32(_OPEN_COUNT_OFFSET) + 1) & 0xFFFFFFFF)
+        arena.put_u32(_TIMES_OPENED_OFFSET, (arena.u32(_TIMES_OPENED_OFFSET) + 1) & 0xFFFFFFFF)

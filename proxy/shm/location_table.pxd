@@ -3,8 +3,8 @@ from libc.stdint cimport uint64_t
 
 from proxy.shm.attach cimport FileBackedHashTable
 
-cdef size_t _CACHE_LINE_BYTES, _STRIPE_GAUGE_SUM_OFFSET
-cdef uint64_t _TOMBSTONE_GAUGE_VALUE
+cdef size_t _CACHE_LINE_BYTES, _BINDING_COUNTS_OFFSET_IN_STRIPE
+cdef uint64_t _COUNT_INCREMENT_PER_UNREGISTERED_AOR
 
 
 @cython.final

@@ -6,8 +6,8 @@ from proxy.shm import layout
 from proxy.shm.attach import FileBackedHashTable
 
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
-_STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
-_TOMBSTONE_GAUGE_VALUE = layout.TOMBSTONE_GAUGE_VALUE
+_BINDING_COUNTS_OFFSET_IN_STRIPE = layout.LOCK_BYTES + 8
+_COUNT_INCREMENT_PER_UNREGISTERED_AOR = layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR
 
 
 class LocationTable(FileBackedHashTable):
@@ -17,10 +17,10 @@ class LocationTable(FileBackedHashTable):
     the number of such AoRs.
 
     For statistics, each record stores its number of live bindings, or the special value
-    `layout.TOMBSTONE_GAUGE_VALUE` if all its bindings were removed.
+    `layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR` if all its bindings were removed.
     """
 
-    FILE_KIND = b"location"
+    FILE_TYPE_TAG = b"location"
     EXPECTED_BYTES_PER_RECORD = 600
 
     def count_aors_and_bindings(self) -> tuple[int, int]:
@@ -32,7 +32,7 @@ class LocationTable(FileBackedHashTable):
             self.lock_stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         ):
-            gauge_sum = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)
-            users -= gauge_sum // _TOMBSTONE_GAUGE_VALUE
-            contacts += gauge_sum % _TOMBSTONE_GAUGE_VALUE
+            gauge_sum = self.arena.u64(line + _BINDING_COUNTS_OFFSET_IN_STRIPE)
+            users -= gauge_sum // _COUNT_INCREMENT_PER_UNREGISTERED_AOR
+            contacts += gauge_sum % _COUNT_INCREMENT_PER_UNREGISTERED_AOR
         return users, contacts

@@ -13,8 +13,8 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.hash_functions import fnv1a, mix64
 
-FILE_KIND: Final = b"words"
-FILE_LAYOUT: Final = "places of name u64, word u64"
+FILE_TYPE_TAG: Final = b"words"
+FILE_LAYOUT_DESCRIPTION: Final = "places of name u64, word u64"
 _SLOTS_OFFSET: Final = layout.HEADER_BYTES
 _SLOT_BYTES: Final = 16
 
@@ -32,13 +32,15 @@ class NamedSharedIntegers:
     def create(path: str | None, capacity: int) -> NamedSharedIntegers:
         """Create an empty table with room for `capacity` named integers."""
         arena = layout.allocate_shared_file(path, _SLOTS_OFFSET + capacity * _SLOT_BYTES)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (capacity,))
+        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (capacity,))
         return NamedSharedIntegers(arena, capacity)
 
     @staticmethod
     def from_arena(arena: Arena) -> NamedSharedIntegers:
         """Return the table in an existing mapping, without modifying it."""
-        capacity = layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry[0]
+        capacity = layout.read_header(
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
+        ).sizes_and_offsets[0]
         layout.raise_if_header_mismatch(arena, arena.size < _SLOTS_OFFSET + capacity * _SLOT_BYTES)
         return NamedSharedIntegers(arena, capacity)
 
@@ -48,21 +50,21 @@ class NamedSharedIntegers:
         """
         return [offset + 8 for offset in self._slot_offsets]
 
-    def find_offset(self, name: bytes) -> int:
+    def find_integer_offset(self, name: bytes) -> int:
         """Return the memory offset of the shared integer called `name`, or 0 if there is none."""
         name_hash = _hash_name(name)
         return next(
             (offset + 8 for offset in self._slot_offsets if self.arena.u64(offset) == name_hash), 0
         )
 
-    def find_or_allocate(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
+    def find_or_allocate_integer(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
         """Return the memory offset of the shared integer called `name`, creating it if needed.
 
-        If the table is full, the integer with the smallest value whose name is not in `in_use` is
-        replaced.
+        If the table is full, the integer with the smallest value whose name is not in
+        `is_file_in_use` is replaced.
         """
         arena = self.arena
-        while not (existing := self.find_offset(name)):
+        while not (existing := self.find_integer_offset(name)):
             name_hash, hashes_in_use = _hash_name(name), {*map(_hash_name, in_use)}
             slots = [
                 (arena.u64(offset + 8), arena.u64(offset), offset) for offset in self._slot_offsets

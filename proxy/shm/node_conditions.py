@@ -15,25 +15,29 @@ USES_SUBSCRIBER_DB_KEY: Final = b"@subscribers"  # 1 if workers take passwords f
 CDR_FILE_ERRNO_KEY: Final = b"@cdr-errno"  # why the CDR file cannot be written; 0 if it can
 # As in wanted_events.py: the low bits belong to the jobs, and the top bit prevents reuse.
 _STATUS_VALUE_BIT_SHIFT: Final = 16
-_IN_USE_BIT: Final = 1 << 62
+_ENTRY_RESERVED_BIT: Final = 1 << 62
 
 
 def publish_health_value(shared_integers: NamedSharedIntegers, name: bytes, value: int) -> None:
     """Publish a status value for the health check, such as the CDR file's errno, under `name`."""
-    offset = shared_integers.find_or_allocate(name) if value else shared_integers.find_offset(name)
+    offset = (
+        shared_integers.find_or_allocate_integer(name)
+        if value
+        else shared_integers.find_integer_offset(name)
+    )
     if offset:
         shared_integers.arena.compare_swap_u64(
             offset,
             shared_integers.arena.u64(offset),
-            value << _STATUS_VALUE_BIT_SHIFT | _IN_USE_BIT,
+            value << _STATUS_VALUE_BIT_SHIFT | _ENTRY_RESERVED_BIT,
         )
 
 
 def read_health_value(shared_integers: NamedSharedIntegers, name: bytes) -> int:
     """Return the health check status value `name`, or 0 if no process has published it."""
-    offset = shared_integers.find_offset(name)
+    offset = shared_integers.find_integer_offset(name)
     return (
-        (shared_integers.arena.u64(offset) & ~_IN_USE_BIT) >> _STATUS_VALUE_BIT_SHIFT
+        (shared_integers.arena.u64(offset) & ~_ENTRY_RESERVED_BIT) >> _STATUS_VALUE_BIT_SHIFT
         if offset
         else 0
     )

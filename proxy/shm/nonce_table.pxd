@@ -18,7 +18,7 @@ cdef class NonceTable:
     cdef readonly Arena arena
     cdef readonly uint64_t bucket_index_mask
     cdef readonly uint64_t lifetime_ms
-    cdef readonly uint64_t created_ms
+    cdef readonly uint64_t table_created_at_ms
 
     @cython.locals(bucket_offset="size_t")
     cpdef int record_use(self, uint64_t serial, uint64_t issued_ms, uint32_t nc,

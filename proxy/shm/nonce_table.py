@@ -30,8 +30,8 @@ from typing import NamedTuple
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-FILE_KIND = b"nonces"
-FILE_LAYOUT = (
+FILE_TYPE_TAG = b"nonces"
+FILE_LAYOUT_DESCRIPTION = (
     "set 512: lock forgotten_ms evicted; 10 places 40: serial issued_ms nc used_s window twin"
 )
 SLOTS_PER_BUCKET = 10
@@ -60,7 +60,9 @@ _MASK64 = 0xFFFFFFFFFFFFFFFF
 _MASK32 = 0xFFFFFFFF
 _U64_ONE = 1
 _MAX_CLOCK_SKEW_S = 12  # a peer's nonce that is dated further ahead than this is rejected as stale
-_TYPICAL_NONCE_USE_DELAY_S = 2  # a nonce is usually used within this time after it was issued
+_TYPICAL_NONCE_AGE_AT_FIRST_USE_S = (
+    2  # a nonce is usually used within this time after it was issued
+)
 _RETRANSMISSION_WINDOW_S = RETRANSMISSION_WINDOW_S
 _NONCE_ACCEPTED = NONCE_ACCEPTED
 _NONCE_REPLAYED = NONCE_REPLAYED
@@ -86,7 +88,7 @@ class NonceTable:
         self.arena = arena
         self.bucket_index_mask = bucket_count - 1
         self.lifetime_ms = lifetime_ms
-        self.created_ms = arena.u64(_CREATION_TIME_OFFSET)
+        self.table_created_at_ms = arena.u64(_CREATION_TIME_OFFSET)
         arena.lock_wait_ns = 2_000_000
 
     @staticmethod
@@ -106,7 +108,11 @@ class NonceTable:
         for index in range(bucket_count):
             arena.init_lock(_BUCKETS_OFFSET + index * _BUCKET_BYTES)
         layout.write_header(
-            arena, FILE_KIND, FILE_LAYOUT, (bucket_count, lifetime_ms), created_at=now_ms // 1000
+            arena,
+            FILE_TYPE_TAG,
+            FILE_LAYOUT_DESCRIPTION,
+            (bucket_count, lifetime_ms),
+            created_at=now_ms // 1000,
         )
         return NonceTable(arena, bucket_count, lifetime_ms)
 
@@ -121,15 +127,15 @@ class NonceTable:
     @staticmethod
     def from_arena(arena: Arena) -> NonceTable:
         """Return the nonce table in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
-        bucket_count = header.geometry[0]
+        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        bucket_count = header.sizes_and_offsets[0]
         layout.raise_if_header_mismatch(
             arena,
             bucket_count < 1
             or bucket_count & (bucket_count - 1) != 0
             or _BUCKETS_OFFSET + bucket_count * _BUCKET_BYTES != arena.size,
         )
-        return NonceTable(arena, bucket_count, header.geometry[1])
+        return NonceTable(arena, bucket_count, header.sizes_and_offsets[1])
 
     def record_use(
         self, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
@@ -141,7 +147,9 @@ class NonceTable:
         `NONCE_TOO_OLD` means that the nonce is too old for the table to tell, so the phone needs a
         new one. A retransmission, recognised by `request_hash`, is accepted for 64*T1.
         """
-        if issued_ms < self.created_ms and issued_ms < self._checked_created_ms(now_s):
+        if issued_ms < self.table_created_at_ms and issued_ms < self._clamp_table_creation_time_ms(
+            now_s
+        ):
             return _NONCE_TOO_OLD
         bucket_offset = self._bucket_offset_for_serial(serial)
         self._lock_bucket(bucket_offset)
@@ -158,7 +166,7 @@ class NonceTable:
         finally:
             self.arena.unlock(bucket_offset)
 
-    def get_usage(self, serial: int) -> NonceUsage | None:
+    def get_used_nonce_counts(self, serial: int) -> NonceUsage | None:
         """Return the usage state of a nonce, or None if it is not in the table."""
         bucket_offset = self._bucket_offset_for_serial(serial)
         self._lock_bucket(bucket_offset)
@@ -207,16 +215,18 @@ class NonceTable:
         """Unmap the nonce table's shared memory."""
         self.arena.close()
 
-    def _checked_created_ms(self, now_s: int) -> int:
+    def _clamp_table_creation_time_ms(self, now_s: int) -> int:
         """Return the time in ms at which the nonce table was created.
 
         If that time is in the future because the clock was set back, it is moved to just before
         now. Otherwise all new nonces would look older than the table and be rejected.
         """
         if self.arena.u64(_CREATION_TIME_OFFSET) >= (now_s + 1) * 1000:
-            self.arena.put_u64(_CREATION_TIME_OFFSET, (now_s - _TYPICAL_NONCE_USE_DELAY_S) * 1000)
-        self.created_ms = self.arena.u64(_CREATION_TIME_OFFSET)
-        return self.created_ms
+            self.arena.put_u64(
+                _CREATION_TIME_OFFSET, (now_s - _TYPICAL_NONCE_AGE_AT_FIRST_USE_S) * 1000
+            )
+        self.table_created_at_ms = self.arena.u64(_CREATION_TIME_OFFSET)
+        return self.table_created_at_ms
 
     # -- internals, called with the bucket's lock held ---------------------------------------------
 

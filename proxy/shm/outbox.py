@@ -16,13 +16,13 @@ from typing import Final, NamedTuple, Self
 
 from proxy.shm import layout
 from proxy.shm.event_file import EventFile
-from proxy.shm.event_ring import EventRing, search_key_bucket
+from proxy.shm.event_ring import EventRing, bucket_for_search_key
 
 EVENT_ID_BYTES: Final = 32
 # maintained by the ring
 _NEWEST_EVENT_POSITION_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 16
 _LAST_DELIVERED_SEQUENCE_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 24
-_PROCESSED_UNTIL_MS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 32
+_EVENTS_QUEUED_UNTIL_MS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 32
 _NEWEST_SEQUENCE_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 40
 _SEQUENCE_NUMBER_BYTES: Final = 8
 
@@ -53,7 +53,7 @@ class EventOutbox(EventFile):
         """
         outbox = super().open_exclusive(path)
         outbox.newest_sequence_number = outbox.last_delivered_sequence
-        for _, event in outbox._iter_events_from(outbox.ring.oldest_position()):
+        for _, event in outbox._iter_events_from(outbox.ring_buffer.oldest_position()):
             outbox.newest_sequence_number = max(
                 outbox.newest_sequence_number, event.sequence_number
             )
@@ -62,32 +62,34 @@ class EventOutbox(EventFile):
     @property
     def last_delivered_sequence(self) -> int:
         """The sequence number of the last event that the receiver has accepted."""
-        return self.ring.arena.u64(_LAST_DELIVERED_SEQUENCE_OFFSET)
+        return self.ring_buffer.arena.u64(_LAST_DELIVERED_SEQUENCE_OFFSET)
 
     @last_delivered_sequence.setter
     def last_delivered_sequence(self, sequence_number: int) -> None:
-        self.ring.arena.put_u64(_LAST_DELIVERED_SEQUENCE_OFFSET, sequence_number)
+        self.ring_buffer.arena.put_u64(_LAST_DELIVERED_SEQUENCE_OFFSET, sequence_number)
 
     @property
     def pending_event_count(self) -> int:
         """The number of queued events that have not been delivered to their receiver yet."""
-        return max(0, self.ring.arena.u64(_NEWEST_SEQUENCE_OFFSET) - self.last_delivered_sequence)
+        return max(
+            0, self.ring_buffer.arena.u64(_NEWEST_SEQUENCE_OFFSET) - self.last_delivered_sequence
+        )
 
     @property
-    def processed_until_ms(self) -> int:
+    def events_queued_until_ms(self) -> int:
         """The wall-clock time in ms up to which this outbox's writer has handled all events.
 
         It is stored in the file, so that it survives a restart of the writing process.
         """
-        return self.ring.arena.u64(_PROCESSED_UNTIL_MS_OFFSET)
+        return self.ring_buffer.arena.u64(_EVENTS_QUEUED_UNTIL_MS_OFFSET)
 
-    @processed_until_ms.setter
-    def processed_until_ms(self, wall_ms: int) -> None:
-        self.ring.arena.put_u64(_PROCESSED_UNTIL_MS_OFFSET, wall_ms)
+    @events_queued_until_ms.setter
+    def events_queued_until_ms(self, wall_ms: int) -> None:
+        self.ring_buffer.arena.put_u64(_EVENTS_QUEUED_UNTIL_MS_OFFSET, wall_ms)
 
     def add(self, event_id: bytes, text: bytes) -> bool:
         """Append an event; return False if the outbox already has one with this ID."""
-        ring, bucket = self.ring, search_key_bucket(event_id)
+        ring, bucket = self.ring_buffer, bucket_for_search_key(event_id)
         position = ring.newest_position_in_bucket(bucket)
         while ring.has_event(position):
             if (
@@ -106,18 +108,18 @@ class EventOutbox(EventFile):
         self.newest_sequence_number = self.last_delivered_sequence = (
             old_file.last_delivered_sequence
         )
-        self.processed_until_ms = old_file.processed_until_ms
+        self.events_queued_until_ms = old_file.events_queued_until_ms
         for event in old_file.pending_events(old_file.newest_sequence_number):
             self._append(event)
 
     def _append(self, event: UndeliveredEvent) -> None:
-        bucket = search_key_bucket(event.id)
+        bucket = bucket_for_search_key(event.id)
         body = (
             event.sequence_number.to_bytes(_SEQUENCE_NUMBER_BYTES, "little") + event.id + event.text
         )
-        self.ring.append(body, bucket, bucket, bucket, bucket)
+        self.ring_buffer.append(body, bucket, bucket, bucket, bucket)
         self.newest_sequence_number = event.sequence_number
-        self.ring.arena.put_u64(_NEWEST_SEQUENCE_OFFSET, event.sequence_number)
+        self.ring_buffer.arena.put_u64(_NEWEST_SEQUENCE_OFFSET, event.sequence_number)
 
     def pending_events(self, max_events: int) -> list[UndeliveredEvent]:
         """Return up to `max_events` of the queued events that have not been delivered to their
@@ -126,8 +128,8 @@ class EventOutbox(EventFile):
         last_delivered = self.last_delivered_sequence
         offset = (
             self._last_read_position
-            if self.ring.has_event(self._last_read_position)
-            else self.ring.oldest_position()
+            if self.ring_buffer.has_event(self._last_read_position)
+            else self.ring_buffer.oldest_position()
         )
         events: list[UndeliveredEvent] = []
         for position, event in self._iter_events_from(offset):
@@ -139,7 +141,7 @@ class EventOutbox(EventFile):
                 events.append(event)
         return events
 
-    def newest_event_as_list(self) -> list[UndeliveredEvent]:
+    def newest_event_or_empty_list(self) -> list[UndeliveredEvent]:
         """Return the most recently appended event as a list of one element.
 
         The list is empty if no event can be read, as happens while one is being appended.
@@ -147,13 +149,13 @@ class EventOutbox(EventFile):
         return [
             event
             for _, event in islice(
-                self._iter_events_from(self.ring.arena.u64(_NEWEST_EVENT_POSITION_OFFSET)), 1
+                self._iter_events_from(self.ring_buffer.arena.u64(_NEWEST_EVENT_POSITION_OFFSET)), 1
             )
         ]
 
     def _iter_events_from(self, position: int) -> Iterator[tuple[int, UndeliveredEvent]]:
         """Yield (position, event) from `position` on, stopping if the writer overwrites them."""
-        ring = self.ring
+        ring = self.ring_buffer
         while position and (body := ring.read_body(position)):
             number = int.from_bytes(body[:_SEQUENCE_NUMBER_BYTES], "little")
             text_at = _SEQUENCE_NUMBER_BYTES + EVENT_ID_BYTES
@@ -163,5 +165,5 @@ class EventOutbox(EventFile):
                     number, body[_SEQUENCE_NUMBER_BYTES:text_at], body[text_at:].rstrip(b"\0")
                 ),
             )
-            next_position = ring.next_position(position)
+            next_position = ring.position_of_next_event(position)
             position = next_position if ring.has_event(position) else 0

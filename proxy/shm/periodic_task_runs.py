@@ -15,7 +15,7 @@ from typing import Final
 
 from proxy.shm.named_integers import NamedSharedIntegers
 
-_RUNNING_PROCESS_MASK: Final = 0xFFFF
+_TASK_OWNER_BITS_MASK: Final = 0xFFFF
 
 
 class PeriodicTaskCoordinator:
@@ -26,37 +26,37 @@ class PeriodicTaskCoordinator:
 
     def __init__(self, task_states: NamedSharedIntegers, row: int) -> None:
         self._task_states = task_states
-        self._arena = task_states.arena
+        self._shared_memory = task_states.arena
         self._own_process_index = row
         for offset in task_states.integer_offsets():  # end the runs of this row's previous process
             self._release_task_if_owned(offset)
 
     def try_begin_run(
-        self, name: bytes, interval_ms: int, now_ms: int, is_row_alive: Callable[[int], bool]
+        self, name: bytes, interval_ms: int, now_ms: int, is_process_alive: Callable[[int], bool]
     ) -> bool:
         """Try to start a run of a periodic policy task in this process.
 
         Return True if this process should run it now. That requires that `interval_ms` has passed
         since the last run started and that no live process is still running it.
         """
-        offset = self._task_states.find_or_allocate(name)
-        state = self._arena.u64(offset)
-        runner = state & _RUNNING_PROCESS_MASK
+        offset = self._task_states.find_or_allocate_integer(name)
+        state = self._shared_memory.u64(offset)
+        runner = state & _TASK_OWNER_BITS_MASK
         if state and (
-            now_ms < (state >> 16) + interval_ms or (runner and is_row_alive(runner - 1))
+            now_ms < (state >> 16) + interval_ms or (runner and is_process_alive(runner - 1))
         ):
             return False
-        return self._arena.compare_swap_u64(
+        return self._shared_memory.compare_swap_u64(
             offset, state, now_ms << 16 | self._own_process_index + 1
         )
 
     def end_run(self, name: bytes) -> None:
         """Mark this process's run of the named task as finished."""
-        offset = self._task_states.find_offset(name)
+        offset = self._task_states.find_integer_offset(name)
         if offset:
             self._release_task_if_owned(offset)
 
     def _release_task_if_owned(self, offset: int) -> None:
-        state = self._arena.u64(offset)
-        if state & _RUNNING_PROCESS_MASK == self._own_process_index + 1:
-            self._arena.compare_swap_u64(offset, state, state & ~_RUNNING_PROCESS_MASK)
+        state = self._shared_memory.u64(offset)
+        if state & _TASK_OWNER_BITS_MASK == self._own_process_index + 1:
+            self._shared_memory.compare_swap_u64(offset, state, state & ~_TASK_OWNER_BITS_MASK)

@@ -4,7 +4,8 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from proxy.shm.arena cimport Arena
 
 cdef uint64_t _MASK32
-cdef size_t _NAME_BYTES, _HASH_INDEX_OFFSET, _NAME_LENGTH_OFFSET, _NAME_OFFSET
+cdef size_t _MAX_RATE_LIMIT_NAME_BYTES, _HASH_INDEX_OFFSET_IN_FILE, _RATE_LIMIT_NAME_LENGTH_OFFSET
+cdef size_t _RATE_LIMIT_NAME_OFFSET
 
 
 @cython.final

@@ -9,10 +9,10 @@ from proxy.shm import pipe_layout
 from proxy.shm.arena import Arena
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_NAME_BYTES = bounds.MAX_RATE_LIMIT_NAME_BYTES
-_HASH_INDEX_OFFSET = pipe_layout.HASH_INDEX_OFFSET
-_NAME_LENGTH_OFFSET = pipe_layout.PIPE_NAME_LENGTH_OFFSET
-_NAME_OFFSET = pipe_layout.PIPE_NAME_OFFSET
+_MAX_RATE_LIMIT_NAME_BYTES = bounds.MAX_RATE_LIMIT_NAME_BYTES
+_HASH_INDEX_OFFSET_IN_FILE = pipe_layout.HASH_INDEX_OFFSET
+_RATE_LIMIT_NAME_LENGTH_OFFSET = pipe_layout.PIPE_NAME_LENGTH_OFFSET
+_RATE_LIMIT_NAME_OFFSET = pipe_layout.PIPE_NAME_OFFSET
 
 
 class RateLimitHashIndex:
@@ -38,16 +38,16 @@ class RateLimitHashIndex:
         tags_on_path = 0  # index entries, from `index` backwards, that are on a probe path
         for step in range(1, self._index_mask + 1):
             offset = (index + step) & self._index_mask
-            if self._arena.u64(_HASH_INDEX_OFFSET + 8 * offset) == 0:
+            if self._arena.u64(_HASH_INDEX_OFFSET_IN_FILE + 8 * offset) == 0:
                 break
             tags_on_path = max(tags_on_path, self._probe_length(offset) - step)
         for step in range(self._index_mask + 1):
             offset = (index - step) & self._index_mask
-            if self._arena.u64(_HASH_INDEX_OFFSET + 8 * offset) == 0:
+            if self._arena.u64(_HASH_INDEX_OFFSET_IN_FILE + 8 * offset) == 0:
                 break
             probe_length = self._probe_length(offset)
             if probe_length == 0 and step >= tags_on_path:
-                self._arena.put_u64(_HASH_INDEX_OFFSET + 8 * offset, 0)
+                self._arena.put_u64(_HASH_INDEX_OFFSET_IN_FILE + 8 * offset, 0)
             tags_on_path = max(tags_on_path, step + probe_length)
         return 0
 
@@ -56,13 +56,17 @@ class RateLimitHashIndex:
 
         Return 0 if that slot holds no rate limit pipe.
         """
-        entry_number = self._arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
+        entry_number = self._arena.u64(_HASH_INDEX_OFFSET_IN_FILE + 8 * index) & _MASK32
         if not 0 < entry_number <= self._capacity:
             return 0
         offset = self._entries_offset + (entry_number - 1) * self._entry_bytes
-        length = self._arena.u32(offset + _NAME_LENGTH_OFFSET)
+        length = self._arena.u32(offset + _RATE_LIMIT_NAME_LENGTH_OFFSET)
         home_index = (
-            self._arena.hash_range(offset + _NAME_OFFSET, min(length, _NAME_BYTES), self._hash_seed)
+            self._arena.hash_range(
+                offset + _RATE_LIMIT_NAME_OFFSET,
+                min(length, _MAX_RATE_LIMIT_NAME_BYTES),
+                self._hash_seed,
+            )
             >> 32
         )
         return ((index - home_index) & self._index_mask) + 1

@@ -37,14 +37,16 @@ from proxy.errors import ShmError
 from proxy.limits import bounds
 from proxy.shm import layout
 
-FILE_KIND: Final = b"pipes"
+FILE_TYPE_TAG: Final = b"pipes"
 
 # Header fields.
 # u64 CPU load, in hundredths of a percent
 CPU_LOAD_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET
 RECEIVE_QUEUE_BYTES_OFFSET: Final = CPU_LOAD_OFFSET + 8  # u64 bytes waiting in receive queues
 LOAD_SAMPLE_TIME_OFFSET: Final = CPU_LOAD_OFFSET + 16  # u64 ms; 0 = never
-PID_GAINS_OFFSET: Final = CPU_LOAD_OFFSET + 24  # ki, kp, kd: u64 each, millionths, two's complement
+PID_CONTROLLER_GAINS_OFFSET: Final = (
+    CPU_LOAD_OFFSET + 24
+)  # ki, kp, kd: u64 each, millionths, two's complement
 PIPE_COUNT_OFFSET: Final = CPU_LOAD_OFFSET + 48  # u32 number of pipes
 NEXT_FREE_ENTRY_HINT_OFFSET: Final = CPU_LOAD_OFFSET + 52  # u32 entry to try first for a new pipe
 
@@ -55,28 +57,28 @@ DELETED_HASH_SLOT_MARKER: Final = 0xFFFFFFFF  # in place of entry + 1: deleted, 
 
 # Field offsets within an entry, whose first word says whether it is in use.
 PIPE_NAME_LENGTH_OFFSET: Final = 4
-ALGORITHM_OFFSET: Final = 8
+RATE_LIMIT_ALGORITHM_OFFSET: Final = 8
 DROP_RATE_OFFSET: Final = 12  # FEEDBACK: hundredths of a percent
 RATE_LIMIT_OFFSET: Final = 16
 LAST_USE_TIME_OFFSET: Final = 24  # ms
-IS_PRECONFIGURED_OFFSET: Final = 32
-USED_PEER_SLOT_COUNT_OFFSET: Final = 36  # number of peer slots ever used
+IS_PIPE_FROM_CONFIG_OFFSET: Final = 32
+STORED_PEER_REPORT_COUNT_OFFSET: Final = 36  # number of peer slots ever used
 PIPE_NAME_OFFSET: Final = 40
 # two slots of (u32 interval, u32 count)
 OFFERED_REQUEST_COUNTS_OFFSET: Final = PIPE_NAME_OFFSET + bounds.MAX_RATE_LIMIT_NAME_BYTES
 ADMITTED_REQUEST_COUNTS_OFFSET: Final = OFFERED_REQUEST_COUNTS_OFFSET + 16
 PEER_REQUEST_COUNTS_OFFSET: Final = ADMITTED_REQUEST_COUNTS_OFFSET + 16
-PEER_SLOT_BYTES: Final = 24  # u32 node, u64 incarnation, u32 received at in 0.1 s, u32 count
-WINDOW_SLOT_COUNTS_OFFSET: Final = (
-    PEER_REQUEST_COUNTS_OFFSET + bounds.MAX_RATE_LIMIT_PEER_NODES * PEER_SLOT_BYTES
+BYTES_PER_PEER_REPORT: Final = 24  # u32 node, u64 incarnation, u32 received at in 0.1 s, u32 count
+REQUESTS_PER_TIME_SLOT_OFFSET: Final = (
+    PEER_REQUEST_COUNTS_OFFSET + bounds.MAX_RATE_LIMIT_PEER_NODES * BYTES_PER_PEER_REPORT
 )
 
-SPARE_WINDOW_SLOT_COUNT: Final = 14
-FILE_LAYOUT: Final = (
+TIME_SLOTS_KEPT_BEYOND_WINDOW: Final = 14
+FILE_LAYOUT_DESCRIPTION: Final = (
     f"entry: in_use name_length algorithm drop_rate limit used_at declared remotes name "
     f"offered {OFFERED_REQUEST_COUNTS_OFFSET} admitted {ADMITTED_REQUEST_COUNTS_OFFSET} remote "
-    f"{bounds.MAX_RATE_LIMIT_PEER_NODES} x {PEER_SLOT_BYTES} "
-    f"slots {WINDOW_SLOT_COUNTS_OFFSET}; tags u64; lock {LOCK_OFFSET}"
+    f"{bounds.MAX_RATE_LIMIT_PEER_NODES} x {BYTES_PER_PEER_REPORT} "
+    f"slots {REQUESTS_PER_TIME_SLOT_OFFSET}; tags u64; lock {LOCK_OFFSET}"
 )
 
 
@@ -85,28 +87,28 @@ class PipeTiming(NamedTuple):
     time after which a rate limit (pipe) expires. All are in milliseconds and apply to all pipes.
     """
 
-    timer_interval_ms: int = 10_000
+    counting_interval_ms: int = 10_000
     window_size_ms: int = 10_000
-    slot_period_ms: int = 200
-    is_limit_per_interval: bool = False
+    time_slot_length_ms: int = 200
+    is_limit_per_interval_not_second: bool = False
     idle_expiry_ms: int = 3_600_000
 
     @property
-    def window_slot_count(self) -> int:
+    def time_slots_per_window(self) -> int:
         """The number of time slots in the sliding window of the slot-based taildrop (SBT) rate
         limit algorithm.
         """
-        return self.window_size_ms // self.slot_period_ms
+        return self.window_size_ms // self.time_slot_length_ms
 
     @property
-    def stored_slot_count(self) -> int:
+    def time_slots_per_pipe(self) -> int:
         """The number of request counters that each rate limit (pipe) stores for its sliding window.
         The window is divided into short time slots, each with one counter.
 
         It exceeds the sliding window by a few slots, so that a process that stalled briefly still
         finds its whole window.
         """
-        return self.window_slot_count + SPARE_WINDOW_SLOT_COUNT
+        return self.time_slots_per_window + TIME_SLOTS_KEPT_BEYOND_WINDOW
 
 
 class PipeFileGeometry(NamedTuple):
@@ -121,18 +123,23 @@ class PipeFileGeometry(NamedTuple):
 
 def compute_pipe_file_geometry(capacity: int, timing: PipeTiming) -> PipeFileGeometry:
     """Compute the sizes and offsets in a shared memory file for `capacity` rate limit pipes."""
-    slots = timing.window_slot_count
+    slots = timing.time_slots_per_window
     if (
         capacity < 1
         or not 1 <= slots <= bounds.MAX_RATE_LIMIT_WINDOW_SLOTS
-        or timing.timer_interval_ms < 1
+        or timing.counting_interval_ms < 1
     ):
         raise ShmError(f"invalid rate limit table: {capacity} pipes with {slots} slots each")
     tags = 8
     while tags < 2 * capacity:
         tags *= 2
     stride = (
-        (WINDOW_SLOT_COUNTS_OFFSET + 8 * timing.stored_slot_count + layout.CACHE_LINE_BYTES - 1)
+        (
+            REQUESTS_PER_TIME_SLOT_OFFSET
+            + 8 * timing.time_slots_per_pipe
+            + layout.CACHE_LINE_BYTES
+            - 1
+        )
         // layout.CACHE_LINE_BYTES
         * layout.CACHE_LINE_BYTES
     )

@@ -13,12 +13,12 @@ from proxy.shm.pipes import RateLimitTable
 
 _MASK32: Final = 0xFFFFFFFF
 _MASK64: Final = 0xFFFFFFFFFFFFFFFF
-_PID_GAIN_SCALE: Final = 1_000_000
+_PID_CONTROLLER_GAIN_SCALE: Final = 1_000_000
 MS_PER_DECISECOND: Final = 100  # the age of a peer's count is stored in tenths of a second
 PEER_COUNT_TTL_DECISECONDS: Final = 100
 
 
-class PipeSnapshot(NamedTuple):
+class RateLimitPipeSnapshot(NamedTuple):
     """The settings and current state of one rate limit pipe, for listing.
 
     `admitted_count` is the number of requests that this node has admitted recently.
@@ -32,29 +32,29 @@ class PipeSnapshot(NamedTuple):
     is_preconfigured: bool
 
 
-class PipeDump(NamedTuple):
+class RateLimitPipeDump(NamedTuple):
     """The full state of one rate limit pipe, for inspection.
 
     It adds to the pipe's summary the request count of each time slot in the sliding window (SBT
     algorithm only) and the counts reported by peer nodes.
     """
 
-    snapshot: PipeSnapshot
-    window_slot_counts: list[int]
+    snapshot: RateLimitPipeSnapshot
+    request_counts_by_time_slot: list[int]
     counts_by_peer: dict[int, int]
 
 
-def _read_pipe_snapshot(pipes: RateLimitTable, entry: int, now_ms: int) -> PipeSnapshot:
+def _read_pipe_snapshot(pipes: RateLimitTable, entry: int, now_ms: int) -> RateLimitPipeSnapshot:
     arena = pipes.arena
     length = min(arena.u32(entry + at.PIPE_NAME_LENGTH_OFFSET), bounds.MAX_RATE_LIMIT_NAME_BYTES)
-    algorithm = arena.u32(entry + at.ALGORITHM_OFFSET) % len(algorithms.ALGORITHM_NAMES)
-    return PipeSnapshot(
+    algorithm = arena.u32(entry + at.RATE_LIMIT_ALGORITHM_OFFSET) % len(algorithms.ALGORITHM_NAMES)
+    return RateLimitPipeSnapshot(
         arena.copy(entry + at.PIPE_NAME_OFFSET, length),
         algorithm,
         arena.u64(entry + at.RATE_LIMIT_OFFSET),
         pipes.recently_admitted_count(entry, algorithm, now_ms),
         arena.u32(entry + at.DROP_RATE_OFFSET),
-        arena.u32(entry + at.IS_PRECONFIGURED_OFFSET) != 0,
+        arena.u32(entry + at.IS_PIPE_FROM_CONFIG_OFFSET) != 0,
     )
 
 
@@ -66,32 +66,32 @@ def declare_pipe(
     """
     entry = pipes.find_or_create_pipe(name, limit, algorithm, now_ms)
     if entry:
-        pipes.arena.put_u32(entry + at.IS_PRECONFIGURED_OFFSET, 1)
+        pipes.arena.put_u32(entry + at.IS_PIPE_FROM_CONFIG_OFFSET, 1)
         pipes.arena.put_u64(entry + at.RATE_LIMIT_OFFSET, limit)
-        pipes.arena.put_u32(entry + at.ALGORITHM_OFFSET, algorithm)
+        pipes.arena.put_u32(entry + at.RATE_LIMIT_ALGORITHM_OFFSET, algorithm)
     return entry != 0
 
 
 def list_pipes(
     pipes: RateLimitTable, now_ms: int, algorithm: int | None = None
-) -> list[PipeSnapshot]:
+) -> list[RateLimitPipeSnapshot]:
     """Return all rate limit pipes, or those that use one algorithm, sorted by name."""
     return sorted(
         _read_pipe_snapshot(pipes, entry, now_ms)
         for entry in pipes.all_pipe_offsets()
-        if algorithm is None or pipes.arena.u32(entry + at.ALGORITHM_OFFSET) == algorithm
+        if algorithm is None or pipes.arena.u32(entry + at.RATE_LIMIT_ALGORITHM_OFFSET) == algorithm
     )
 
 
 def has_pipe_with_algorithm(pipes: RateLimitTable, algorithm: int) -> bool:
     """Return True if any rate limit pipe uses this algorithm."""
     return any(
-        pipes.arena.u32(entry + at.ALGORITHM_OFFSET) == algorithm
+        pipes.arena.u32(entry + at.RATE_LIMIT_ALGORITHM_OFFSET) == algorithm
         for entry in pipes.all_pipe_offsets()
     )
 
 
-def dump_pipe(pipes: RateLimitTable, name: bytes, now_ms: int) -> PipeDump | None:
+def dump_pipe(pipes: RateLimitTable, name: bytes, now_ms: int) -> RateLimitPipeDump | None:
     """Return the full state of the named rate limit pipe, or None if it does not exist."""
     entry = pipes.find_pipe_offset(name)
     if not entry:
@@ -100,17 +100,17 @@ def dump_pipe(pipes: RateLimitTable, name: bytes, now_ms: int) -> PipeDump | Non
     slots = []
     if pipe.algorithm == algorithms.ALGORITHM_SLOT_BASED_TAILDROP:
         slots = _window_counts(pipes, entry, now_ms)
-    return PipeDump(pipe, slots, _counts_by_peer(pipes, entry, now_ms))
+    return RateLimitPipeDump(pipe, slots, _counts_by_peer(pipes, entry, now_ms))
 
 
 def _window_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> list[int]:
     """Return a rate limit pipe's request count for each time slot of its window, oldest first."""
-    timing = pipes.timing
-    newest = now_ms // timing.slot_period_ms
+    timing = pipes.timing_settings
+    newest = now_ms // timing.time_slot_length_ms
     counts = []
-    for epoch in range(newest - timing.window_slot_count + 1, newest + 1):
+    for epoch in range(newest - timing.time_slots_per_window + 1, newest + 1):
         counter = pipes.arena.u64(
-            entry + at.WINDOW_SLOT_COUNTS_OFFSET + 8 * (epoch % timing.stored_slot_count)
+            entry + at.REQUESTS_PER_TIME_SLOT_OFFSET + 8 * (epoch % timing.time_slots_per_pipe)
         )
         counts.append(counter & _MASK32 if counter >> 32 == epoch & _MASK32 else 0)
     return counts
@@ -125,15 +125,17 @@ def reset_pipe(pipes: RateLimitTable, name: bytes) -> bool:
         return False
     for offset in range(at.OFFERED_REQUEST_COUNTS_OFFSET, at.PEER_REQUEST_COUNTS_OFFSET, 8):
         pipes.arena.put_u64(entry + offset, 0)
-    for slot in range(pipes.timing.stored_slot_count):
-        pipes.arena.put_u64(entry + at.WINDOW_SLOT_COUNTS_OFFSET + 8 * slot, 0)
+    for slot in range(pipes.timing_settings.time_slots_per_pipe):
+        pipes.arena.put_u64(entry + at.REQUESTS_PER_TIME_SLOT_OFFSET + 8 * slot, 0)
     return True
 
 
 # -- load and queues ------------------------------------------------------------------------------
 
 
-def store_load_sample(pipes: RateLimitTable, load: float, queued_bytes: int, now_ms: int) -> None:
+def store_cpu_and_queue_load(
+    pipes: RateLimitTable, load: float, queued_bytes: int, now_ms: int
+) -> None:
     """Store the load measurements on which the FEEDBACK and NETWORK rate limit algorithms act.
 
     `load` is the CPU load from 0 to 1, and `queued_bytes` is the number of bytes in the receive
@@ -144,19 +146,20 @@ def store_load_sample(pipes: RateLimitTable, load: float, queued_bytes: int, now
     pipes.arena.put_u64(at.LOAD_SAMPLE_TIME_OFFSET, max(now_ms, 1))
 
 
-def get_pid_gains(pipes: RateLimitTable) -> PidGains:
+def get_pid_controller_gains(pipes: RateLimitTable) -> PidGains:
     """Return the gains of the PID controller that the FEEDBACK rate limit algorithm uses."""
-    raw_gains = (pipes.arena.u64(at.PID_GAINS_OFFSET + 8 * index) for index in range(3))
-    return PidGains(*((raw - (raw >> 63 << 64)) / _PID_GAIN_SCALE for raw in raw_gains))
+    raw_gains = (pipes.arena.u64(at.PID_CONTROLLER_GAINS_OFFSET + 8 * index) for index in range(3))
+    return PidGains(*((raw - (raw >> 63 << 64)) / _PID_CONTROLLER_GAIN_SCALE for raw in raw_gains))
 
 
-def set_pid_gains(pipes: RateLimitTable, gains: PidGains) -> None:
+def set_pid_controller_gains(pipes: RateLimitTable, gains: PidGains) -> None:
     """Set, for all processes, the gains of the PID controller that the FEEDBACK rate limit
     algorithm uses.
     """
     for index, gain in enumerate(gains):
         pipes.arena.put_u64(
-            at.PID_GAINS_OFFSET + 8 * index, round(gain * _PID_GAIN_SCALE) & _MASK64
+            at.PID_CONTROLLER_GAINS_OFFSET + 8 * index,
+            round(gain * _PID_CONTROLLER_GAIN_SCALE) & _MASK64,
         )
 
 
@@ -178,7 +181,7 @@ def local_pipe_counts(pipes: RateLimitTable, now_ms: int) -> list[tuple[bytes, i
     counts = []
     for entry in pipes.active_pipe_offsets(now_ms):
         count = pipes.recently_admitted_count(
-            entry, pipes.arena.u32(entry + at.ALGORITHM_OFFSET), now_ms
+            entry, pipes.arena.u32(entry + at.RATE_LIMIT_ALGORITHM_OFFSET), now_ms
         )
         if count:
             length = min(
@@ -189,7 +192,7 @@ def local_pipe_counts(pipes: RateLimitTable, now_ms: int) -> list[tuple[bytes, i
     return counts
 
 
-def store_peer_count(
+def store_peer_request_count(
     pipes: RateLimitTable,
     name: bytes,
     node: int,
@@ -209,7 +212,7 @@ def store_peer_count(
     slot = _find_peer_slot(pipes, entry, node, now_ms)
     if slot < 0:
         return False
-    offset = entry + at.PEER_REQUEST_COUNTS_OFFSET + slot * at.PEER_SLOT_BYTES
+    offset = entry + at.PEER_REQUEST_COUNTS_OFFSET + slot * at.BYTES_PER_PEER_REPORT
     arena = pipes.arena
     if arena.u32(offset) != node or arena.u64(offset + 8) != incarnation:
         if arena.u32(offset) == node and arena.u64(offset + 8) > incarnation:
@@ -217,8 +220,8 @@ def store_peer_count(
         arena.put_u64(offset + 16, 0)  # an incomplete slot counts as zero
         arena.put_u32(offset, node)
         arena.put_u64(offset + 8, incarnation)
-    if arena.u32(entry + at.USED_PEER_SLOT_COUNT_OFFSET) <= slot:
-        arena.put_u32(entry + at.USED_PEER_SLOT_COUNT_OFFSET, slot + 1)
+    if arena.u32(entry + at.STORED_PEER_REPORT_COUNT_OFFSET) <= slot:
+        arena.put_u32(entry + at.STORED_PEER_REPORT_COUNT_OFFSET, slot + 1)
     reported_at = now_ms // MS_PER_DECISECOND & _MASK32
     arena.put_u64(offset + 16, reported_at << 32 | min(count, _MASK32))
     if count:
@@ -233,7 +236,7 @@ def _find_peer_slot(pipes: RateLimitTable, entry: int, node: int, now_ms: int) -
     """
     free_index = -1
     for index in range(bounds.MAX_RATE_LIMIT_PEER_NODES):
-        offset = entry + at.PEER_REQUEST_COUNTS_OFFSET + index * at.PEER_SLOT_BYTES
+        offset = entry + at.PEER_REQUEST_COUNTS_OFFSET + index * at.BYTES_PER_PEER_REPORT
         slot_node = pipes.arena.u32(offset)
         if slot_node == node:
             return index
@@ -256,7 +259,7 @@ def _counts_by_peer(pipes: RateLimitTable, entry: int, now_ms: int) -> dict[int,
     """Return the request count that each peer node recently reported for a rate limit pipe."""
     counts = {}
     for index in range(bounds.MAX_RATE_LIMIT_PEER_NODES):
-        offset = entry + at.PEER_REQUEST_COUNTS_OFFSET + index * at.PEER_SLOT_BYTES
+        offset = entry + at.PEER_REQUEST_COUNTS_OFFSET + index * at.BYTES_PER_PEER_REPORT
         counter = pipes.arena.u64(offset + 16)
         if _is_peer_count_fresh(counter, now_ms):
             counts[pipes.arena.u32(offset)] = counter & _MASK32

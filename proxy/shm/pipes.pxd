@@ -4,46 +4,48 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from proxy.limits.rates cimport sliding_window_count, is_in_sample_fraction
 from proxy.shm.arena cimport Arena, hash64
 
-cdef uint32_t _TAILDROP_ALGORITHM, _RED_ALGORITHM, _SLIDING_WINDOW_ALGORITHM, _NETWORK_ALGORITHM
+cdef uint32_t _TAILDROP_ALGORITHM, _RED_ALGORITHM, _SLIDING_WINDOW_ALGORITHM
+cdef uint32_t _NETWORK_LOAD_ALGORITHM
 cdef uint32_t _PER_SECOND_ALGORITHM, _MAX_EVICTION_SCAN_ENTRIES
 cdef Py_ssize_t _MAX_PIPE_NAME_BYTES
 cdef int _MAX_CAS_ATTEMPTS
 cdef size_t _MAX_PEERS_PER_PIPE
 cdef uint64_t _MAX_RATE_LIMIT, _MASK32, _MAX_CLOCK_SKEW_INTERVALS, _MAX_LOAD_SAMPLE_AGE_MS
 cdef uint64_t _LAST_USE_TIME_RESOLUTION_MS
-cdef uint64_t _PEER_COUNT_TTL_DECISECONDS
+cdef uint64_t _PEER_REPORT_TTL_DECISECONDS
 cdef uint64_t _DELETED_HASH_SLOT_MARKER
 cdef size_t _LOCK_OFFSET, _HASH_INDEX_OFFSET, _RECEIVE_QUEUE_BYTES_OFFSET, _LOAD_SAMPLE_TIME_OFFSET
 cdef size_t _PIPE_COUNT_OFFSET, _NEXT_FREE_ENTRY_HINT_OFFSET
-cdef size_t _PIPE_NAME_LENGTH_OFFSET, _ALGORITHM_OFFSET, _DROP_RATE_OFFSET, _RATE_LIMIT_OFFSET
-cdef size_t _LAST_USE_TIME_OFFSET, _IS_PRECONFIGURED_OFFSET, _USED_PEER_SLOT_COUNT_OFFSET
+cdef size_t _PIPE_NAME_LENGTH_OFFSET, _RATE_LIMIT_ALGORITHM_OFFSET, _DROP_RATE_OFFSET
+cdef size_t _RATE_LIMIT_OFFSET
+cdef size_t _LAST_USE_TIME_OFFSET, _IS_PIPE_FROM_CONFIG_OFFSET, _STORED_PEER_REPORT_COUNT_OFFSET
 cdef size_t _PIPE_NAME_OFFSET
 cdef size_t _OFFERED_REQUEST_COUNTS_OFFSET, _ADMITTED_REQUEST_COUNTS_OFFSET
-cdef size_t _PEER_REQUEST_COUNTS_OFFSET, _PEER_SLOT_BYTES
-cdef size_t _WINDOW_SLOT_COUNTS_OFFSET
+cdef size_t _PEER_REQUEST_COUNTS_OFFSET, _BYTES_PER_PEER_REPORT
+cdef size_t _REQUESTS_PER_TIME_SLOT_OFFSET
 
 
 @cython.final
 cdef class RateLimitTable:
     cdef readonly Arena arena
-    cdef readonly object timing
+    cdef readonly object timing_settings
     cdef readonly uint32_t capacity
     cdef readonly size_t hash_index_slot_count
     cdef readonly size_t entries_offset
     cdef readonly size_t entry_bytes
-    cdef readonly uint64_t seed
-    cdef uint64_t _timer_interval_ms
-    cdef uint64_t _slot_period_ms
-    cdef uint64_t _window_slot_count
-    cdef uint64_t _stored_slot_count
+    cdef readonly uint64_t hash_seed
+    cdef uint64_t _counting_interval_ms
+    cdef uint64_t _time_slot_length_ms
+    cdef uint64_t _time_slots_per_window
+    cdef uint64_t _time_slots_per_pipe
     cdef uint64_t _request_count_lifetime_ms
-    cdef bint _is_limit_per_interval
+    cdef bint _is_limit_per_counting_interval
 
     @cython.locals(offset="size_t")
     cpdef int check_request(self, bytes name, uint64_t limit, uint32_t algorithm,
                     uint64_t now_ms) except -1
     @cython.locals(allowed="uint64_t")
-    cpdef uint64_t limit_for_interval(self, uint64_t limit) noexcept
+    cpdef uint64_t max_requests_per_interval(self, uint64_t limit) noexcept
     @cython.locals(epoch="uint64_t", counter_offset="size_t")
     cdef int _check_sliding_window(self, size_t offset, uint64_t limit, uint32_t algorithm,
                           uint64_t now_ms) except -1
@@ -77,7 +79,7 @@ cdef class RateLimitTable:
     cdef uint64_t _increment_counter(self, size_t offset, uint64_t epoch) except? 0
     @cython.locals(counter="uint64_t", _=int)
     cdef int _undo_increment(self, size_t offset, uint64_t epoch) except -1
-    cdef int _update_pipe_on_use(self, size_t offset, uint64_t limit, uint32_t algorithm,
+    cdef int _update_limit_and_last_use(self, size_t offset, uint64_t limit, uint32_t algorithm,
         uint64_t now_ms) except -1
     @cython.locals(tag="int64_t")
     cpdef size_t find_pipe_offset(self, bytes name) except? 0

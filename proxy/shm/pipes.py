@@ -21,15 +21,15 @@ from proxy.shm.arena import Arena, hash64
 from proxy.shm.pipe_hash_index import RateLimitHashIndex
 from proxy.shm.pipe_layout import PipeTiming
 
-REJECTED = 0
-ADMITTED = 1
+REQUEST_REJECTED = 0
+REQUEST_ADMITTED = 1
 PIPE_TABLE_FULL = 2
 
 _TAILDROP_ALGORITHM = algorithms.ALGORITHM_TAILDROP
 _RED_ALGORITHM = algorithms.ALGORITHM_RED
 _SLIDING_WINDOW_ALGORITHM = algorithms.ALGORITHM_SLOT_BASED_TAILDROP
-_NETWORK_ALGORITHM = algorithms.ALGORITHM_NETWORK_LOAD
-_PER_SECOND_ALGORITHM = algorithms.ALGORITHM_SLIDING_SECOND
+_NETWORK_LOAD_ALGORITHM = algorithms.ALGORITHM_NETWORK_LOAD
+_PER_SECOND_ALGORITHM = algorithms.ALGORITHM_SLIDING_WINDOW_1S
 _MAX_PIPE_NAME_BYTES = bounds.MAX_RATE_LIMIT_NAME_BYTES
 _MAX_PEERS_PER_PIPE = bounds.MAX_RATE_LIMIT_PEER_NODES
 _MAX_RATE_LIMIT = 0xFFFFFFFF
@@ -39,8 +39,8 @@ _MAX_CLOCK_SKEW_INTERVALS = 1_024  # epochs by which another process's clock may
 _MAX_CAS_ATTEMPTS = 10_000
 _MAX_LOAD_SAMPLE_AGE_MS = 5_000  # older load and queue samples are ignored
 _LAST_USE_TIME_RESOLUTION_MS = 1_000  # resolution of a pipe's last-use time
-_PEER_COUNT_TTL_DECISECONDS = 100  # lifetime of a peer's count unless it is refreshed
-_PER_SECOND_ALGORITHM_MAX_SLOT_MS = 200  # maximum slot length for the SECOND algorithm
+_PEER_REPORT_TTL_DECISECONDS = 100  # lifetime of a peer's count unless it is refreshed
+_MAX_TIME_SLOT_MS_FOR_PER_SECOND_LIMIT = 200  # maximum slot length for the SECOND algorithm
 _MAX_EVICTION_SCAN_ENTRIES = 64  # entries examined when searching for one to evict
 _LOCK_TIMEOUT_NS = 500_000
 
@@ -52,39 +52,42 @@ _LOAD_SAMPLE_TIME_OFFSET = pipe_layout.LOAD_SAMPLE_TIME_OFFSET
 _PIPE_COUNT_OFFSET = pipe_layout.PIPE_COUNT_OFFSET
 _NEXT_FREE_ENTRY_HINT_OFFSET = pipe_layout.NEXT_FREE_ENTRY_HINT_OFFSET
 _PIPE_NAME_LENGTH_OFFSET = pipe_layout.PIPE_NAME_LENGTH_OFFSET
-_ALGORITHM_OFFSET = pipe_layout.ALGORITHM_OFFSET
+_RATE_LIMIT_ALGORITHM_OFFSET = pipe_layout.RATE_LIMIT_ALGORITHM_OFFSET
 _DROP_RATE_OFFSET = pipe_layout.DROP_RATE_OFFSET
 _RATE_LIMIT_OFFSET = pipe_layout.RATE_LIMIT_OFFSET
 _LAST_USE_TIME_OFFSET = pipe_layout.LAST_USE_TIME_OFFSET
-_IS_PRECONFIGURED_OFFSET = pipe_layout.IS_PRECONFIGURED_OFFSET
-_USED_PEER_SLOT_COUNT_OFFSET = pipe_layout.USED_PEER_SLOT_COUNT_OFFSET
+_IS_PIPE_FROM_CONFIG_OFFSET = pipe_layout.IS_PIPE_FROM_CONFIG_OFFSET
+_STORED_PEER_REPORT_COUNT_OFFSET = pipe_layout.STORED_PEER_REPORT_COUNT_OFFSET
 _PIPE_NAME_OFFSET = pipe_layout.PIPE_NAME_OFFSET
 _OFFERED_REQUEST_COUNTS_OFFSET = pipe_layout.OFFERED_REQUEST_COUNTS_OFFSET
 _ADMITTED_REQUEST_COUNTS_OFFSET = pipe_layout.ADMITTED_REQUEST_COUNTS_OFFSET
 _PEER_REQUEST_COUNTS_OFFSET = pipe_layout.PEER_REQUEST_COUNTS_OFFSET
-_PEER_SLOT_BYTES = pipe_layout.PEER_SLOT_BYTES
-_WINDOW_SLOT_COUNTS_OFFSET = pipe_layout.WINDOW_SLOT_COUNTS_OFFSET
+_BYTES_PER_PEER_REPORT = pipe_layout.BYTES_PER_PEER_REPORT
+_REQUESTS_PER_TIME_SLOT_OFFSET = pipe_layout.REQUESTS_PER_TIME_SLOT_OFFSET
 
 
 class RateLimitTable:
     """The shared rate limiters (pipes) of one node. Times are system-wide monotonic ms."""
 
-    def __init__(self, arena: Arena, capacity: int, timing: PipeTiming, seed: int) -> None:
-        geometry = pipe_layout.compute_pipe_file_geometry(capacity, timing)
+    def __init__(
+        self, arena: Arena, capacity: int, timing_settings: PipeTiming, hash_seed: int
+    ) -> None:
+        geometry = pipe_layout.compute_pipe_file_geometry(capacity, timing_settings)
         self.arena = arena
-        self.timing = timing
+        self.timing_settings = timing_settings
         self.capacity = capacity
         self.hash_index_slot_count = geometry.hash_index_slot_count
         self.entries_offset = geometry.entries_offset
         self.entry_bytes = geometry.entry_bytes
-        self.seed = seed
-        self._timer_interval_ms = timing.timer_interval_ms
-        self._slot_period_ms = timing.slot_period_ms
-        self._window_slot_count = timing.window_slot_count
-        self._stored_slot_count = timing.stored_slot_count
-        self._is_limit_per_interval = timing.is_limit_per_interval
+        self.hash_seed = hash_seed
+        self._counting_interval_ms = timing_settings.counting_interval_ms
+        self._time_slot_length_ms = timing_settings.time_slot_length_ms
+        self._time_slots_per_window = timing_settings.time_slots_per_window
+        self._time_slots_per_pipe = timing_settings.time_slots_per_pipe
+        self._is_limit_per_counting_interval = timing_settings.is_limit_per_interval_not_second
         self._request_count_lifetime_ms = max(
-            2 * timing.timer_interval_ms, timing.window_size_ms + timing.slot_period_ms
+            2 * timing_settings.counting_interval_ms,
+            timing_settings.window_size_ms + timing_settings.time_slot_length_ms,
         )
         arena.lock_wait_ns = _LOCK_TIMEOUT_NS
 
@@ -100,7 +103,11 @@ class RateLimitTable:
         arena.init_lock(_LOCK_OFFSET)
         header_fields = (capacity, *map(int, timing))
         layout.write_header(
-            arena, pipe_layout.FILE_KIND, pipe_layout.FILE_LAYOUT, header_fields, seed=seed
+            arena,
+            pipe_layout.FILE_TYPE_TAG,
+            pipe_layout.FILE_LAYOUT_DESCRIPTION,
+            header_fields,
+            seed=seed,
         )
         return RateLimitTable(arena, capacity, timing, seed)
 
@@ -109,8 +116,10 @@ class RateLimitTable:
         """Attach to the rate limit table in an existing shared memory mapping, without modifying
         it.
         """
-        header = layout.read_header(arena, pipe_layout.FILE_KIND, pipe_layout.FILE_LAYOUT)
-        geometry = header.geometry
+        header = layout.read_header(
+            arena, pipe_layout.FILE_TYPE_TAG, pipe_layout.FILE_LAYOUT_DESCRIPTION
+        )
+        geometry = header.sizes_and_offsets
         timing = PipeTiming(geometry[1], geometry[2], geometry[3], bool(geometry[4]), geometry[5])
         layout.raise_if_header_mismatch(
             arena,
@@ -123,7 +132,7 @@ class RateLimitTable:
     def check_request(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
         """Check one request against a rate limit (pipe), which is created if it does not exist.
 
-        Return `ADMITTED` if the request is within the limit and `REJECTED` if not.
+        Return `REQUEST_ADMITTED` if the request is within the limit and `REQUEST_REJECTED` if not.
         `PIPE_TABLE_FULL` means that the pipe could not be created.
         """
         offset = self.find_pipe_offset(name)
@@ -131,7 +140,7 @@ class RateLimitTable:
             offset = self.find_or_create_pipe(name, limit, algorithm, now_ms)
             if offset == 0:
                 return PIPE_TABLE_FULL
-        self._update_pipe_on_use(offset, limit, algorithm, now_ms)
+        self._update_limit_and_last_use(offset, limit, algorithm, now_ms)
         if algorithm in (_SLIDING_WINDOW_ALGORITHM, _PER_SECOND_ALGORITHM):
             return self._check_sliding_window(
                 offset, self._remaining_quota(offset, limit, now_ms), algorithm, now_ms
@@ -139,99 +148,107 @@ class RateLimitTable:
         if algorithm == _TAILDROP_ALGORITHM:
             return self._check_taildrop(
                 offset,
-                self._remaining_quota(offset, self.limit_for_interval(limit), now_ms),
+                self._remaining_quota(offset, self.max_requests_per_interval(limit), now_ms),
                 now_ms,
             )
         if algorithm == _RED_ALGORITHM:
             return self._check_red(
                 offset,
-                self._remaining_quota(offset, self.limit_for_interval(limit), now_ms),
+                self._remaining_quota(offset, self.max_requests_per_interval(limit), now_ms),
                 now_ms,
             )
         if self._has_fresh_load_sample(now_ms):
-            if algorithm == _NETWORK_ALGORITHM:
+            if algorithm == _NETWORK_LOAD_ALGORITHM:
                 if self.arena.u64(_RECEIVE_QUEUE_BYTES_OFFSET) > limit:
-                    return REJECTED
+                    return REQUEST_REJECTED
             elif self._should_drop_for_cpu_load(offset, now_ms):
-                return REJECTED
+                return REQUEST_REJECTED
         self._increment_interval_counter(
-            offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+            offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms // self._counting_interval_ms
         )
-        return ADMITTED
+        return REQUEST_ADMITTED
 
-    def limit_for_interval(self, limit: int) -> int:
+    def max_requests_per_interval(self, limit: int) -> int:
         """Return the number of requests that a rate limit allows in one counting interval, whose
         length is the setting `timer_interval`.
 
         `limit` is per second, unless the setting `limit_per_interval` makes it per interval
         already.
         """
-        allowed = limit if self._is_limit_per_interval else limit * self._timer_interval_ms // 1_000
+        allowed = (
+            limit
+            if self._is_limit_per_counting_interval
+            else limit * self._counting_interval_ms // 1_000
+        )
         return allowed if allowed < _MAX_RATE_LIMIT else _MAX_RATE_LIMIT
 
     def _check_sliding_window(self, offset: int, limit: int, algorithm: int, now_ms: int) -> int:
         if self.recently_admitted_count(offset, algorithm, now_ms) >= limit:
-            return REJECTED
+            return REQUEST_REJECTED
         if algorithm == _PER_SECOND_ALGORITHM:
             epoch = (
-                now_ms // min(self._slot_period_ms, _PER_SECOND_ALGORITHM_MAX_SLOT_MS)
+                now_ms // min(self._time_slot_length_ms, _MAX_TIME_SLOT_MS_FOR_PER_SECOND_LIMIT)
             ) & _MASK32
         else:
-            epoch = (now_ms // self._slot_period_ms) & _MASK32
-        counter_offset = offset + _WINDOW_SLOT_COUNTS_OFFSET + 8 * (epoch % self._stored_slot_count)
+            epoch = (now_ms // self._time_slot_length_ms) & _MASK32
+        counter_offset = (
+            offset + _REQUESTS_PER_TIME_SLOT_OFFSET + 8 * (epoch % self._time_slots_per_pipe)
+        )
         self._increment_counter(counter_offset, epoch)
         if self.recently_admitted_count(offset, algorithm, now_ms) > limit:
             self._undo_increment(counter_offset, epoch)
-            return REJECTED
-        return ADMITTED
+            return REQUEST_REJECTED
+        return REQUEST_ADMITTED
 
     def _admitted_in_last_second(self, offset: int, now_ms: int) -> int:
         """Return the number of requests that a rate limit pipe admitted in the last second.
 
         The oldest time slot lies only partly within that second, so it is counted in proportion.
         """
-        period = min(self._slot_period_ms, _PER_SECOND_ALGORITHM_MAX_SLOT_MS)
+        period = min(self._time_slot_length_ms, _MAX_TIME_SLOT_MS_FOR_PER_SECOND_LIMIT)
         slots = (999 + period) // period
         epoch = now_ms // period
         oldest_epoch = (epoch - slots) & _MASK32
         oldest_count = self._read_counter(
-            offset + _WINDOW_SLOT_COUNTS_OFFSET + 8 * (oldest_epoch % self._stored_slot_count),
+            offset
+            + _REQUESTS_PER_TIME_SLOT_OFFSET
+            + 8 * (oldest_epoch % self._time_slots_per_pipe),
             oldest_epoch,
         )
         if oldest_count != 0:
             oldest_count = (oldest_count * (period - now_ms % period) + period - 1) // period
         span = slots - 1 + _MAX_CLOCK_SKEW_INTERVALS
         return oldest_count + self.arena.sum_recent_counts(
-            offset + _WINDOW_SLOT_COUNTS_OFFSET,
-            self._stored_slot_count,
+            offset + _REQUESTS_PER_TIME_SLOT_OFFSET,
+            self._time_slots_per_pipe,
             (oldest_epoch + 1) & _MASK32,
             span,
         )
 
     def _check_taildrop(self, offset: int, limit: int, now_ms: int) -> int:
-        epoch = now_ms // self._timer_interval_ms
+        epoch = now_ms // self._counting_interval_ms
         if self._sliding_window_count(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms) >= limit:
-            return REJECTED
+            return REQUEST_REJECTED
         self._increment_interval_counter(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, epoch)
         if self._sliding_window_count(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms) > limit:
             self._undo_increment(
                 offset + _ADMITTED_REQUEST_COUNTS_OFFSET + 8 * (epoch & 1), epoch & _MASK32
             )
-            return REJECTED
-        return ADMITTED
+            return REQUEST_REJECTED
+        return REQUEST_ADMITTED
 
     def _check_red(self, offset: int, limit: int, now_ms: int) -> int:
         request_number = self._increment_interval_counter(
-            offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+            offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._counting_interval_ms
         )
         offered = self._sliding_window_count(offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms)
         if offered > limit and not is_in_sample_fraction(request_number, limit, offered):
-            return REJECTED
+            return REQUEST_REJECTED
         return self._check_taildrop(offset, limit, now_ms)
 
     def _should_drop_for_cpu_load(self, offset: int, now_ms: int) -> bool:
         request_number = self._increment_interval_counter(
-            offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+            offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._counting_interval_ms
         )
         return is_in_sample_fraction(
             request_number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000
@@ -246,10 +263,15 @@ class RateLimitTable:
         `offset` is the offset of the pipe's entry in the table.
         """
         if algorithm == _SLIDING_WINDOW_ALGORITHM:
-            oldest_epoch = (now_ms // self._slot_period_ms - self._window_slot_count + 1) & _MASK32
-            span = self._window_slot_count - 1 + _MAX_CLOCK_SKEW_INTERVALS
+            oldest_epoch = (
+                now_ms // self._time_slot_length_ms - self._time_slots_per_window + 1
+            ) & _MASK32
+            span = self._time_slots_per_window - 1 + _MAX_CLOCK_SKEW_INTERVALS
             return self.arena.sum_recent_counts(
-                offset + _WINDOW_SLOT_COUNTS_OFFSET, self._stored_slot_count, oldest_epoch, span
+                offset + _REQUESTS_PER_TIME_SLOT_OFFSET,
+                self._time_slots_per_pipe,
+                oldest_epoch,
+                span,
             )
         if algorithm == _PER_SECOND_ALGORITHM:
             return self._admitted_in_last_second(offset, now_ms)
@@ -260,7 +282,7 @@ class RateLimitTable:
 
         This is `limit` minus the requests that peer nodes have admitted, but at least 0.
         """
-        peer_count = self.arena.u32(offset + _USED_PEER_SLOT_COUNT_OFFSET)
+        peer_count = self.arena.u32(offset + _STORED_PEER_REPORT_COUNT_OFFSET)
         if peer_count == 0:
             return limit
         used = self._sum_peer_request_counts(offset, now_ms)
@@ -271,16 +293,16 @@ class RateLimitTable:
 
         `offset` is the offset of the pipe's entry. Expired reports are ignored.
         """
-        oldest = (now_ms // 100 - _PEER_COUNT_TTL_DECISECONDS) & _MASK32
+        oldest = (now_ms // 100 - _PEER_REPORT_TTL_DECISECONDS) & _MASK32
         total = 0
         for index in range(_MAX_PEERS_PER_PIPE):
             counter = self.arena.u64(
-                offset + _PEER_REQUEST_COUNTS_OFFSET + index * _PEER_SLOT_BYTES + 16
+                offset + _PEER_REQUEST_COUNTS_OFFSET + index * _BYTES_PER_PEER_REPORT + 16
             )
             if (
                 counter != 0
                 and ((counter >> 32) - oldest) & _MASK32
-                <= _PEER_COUNT_TTL_DECISECONDS + _MAX_CLOCK_SKEW_INTERVALS
+                <= _PEER_REPORT_TTL_DECISECONDS + _MAX_CLOCK_SKEW_INTERVALS
             ):
                 total += counter & _MASK32
         return total
@@ -298,13 +320,13 @@ class RateLimitTable:
         `counters_offset` is the offset of the two counters for the current and the previous fixed
         interval.
         """
-        epoch = now_ms // self._timer_interval_ms
+        epoch = now_ms // self._counting_interval_ms
         current = self._read_counter(counters_offset + 8 * (epoch & 1), epoch & _MASK32)
         previous = self._read_counter(
             counters_offset + 8 * ((epoch - 1) & 1), (epoch - 1) & _MASK32
         )
         return sliding_window_count(
-            previous, current, now_ms % self._timer_interval_ms, self._timer_interval_ms
+            previous, current, now_ms % self._counting_interval_ms, self._counting_interval_ms
         )
 
     def _read_counter(self, offset: int, epoch: int) -> int:
@@ -336,14 +358,16 @@ class RateLimitTable:
                 return 0
         return 0  # the extra count expires with its slot
 
-    def _update_pipe_on_use(self, offset: int, limit: int, algorithm: int, now_ms: int) -> int:
+    def _update_limit_and_last_use(
+        self, offset: int, limit: int, algorithm: int, now_ms: int
+    ) -> int:
         """Update a pipe's limit, algorithm and last-use time, writing only what has changed."""
         if self.arena.u64(offset + _LAST_USE_TIME_OFFSET) + _LAST_USE_TIME_RESOLUTION_MS <= now_ms:
             self.arena.put_u64(offset + _LAST_USE_TIME_OFFSET, now_ms)
         if self.arena.u64(offset + _RATE_LIMIT_OFFSET) != limit:
             self.arena.put_u64(offset + _RATE_LIMIT_OFFSET, limit)
-        if self.arena.u32(offset + _ALGORITHM_OFFSET) != algorithm:
-            self.arena.put_u32(offset + _ALGORITHM_OFFSET, algorithm)
+        if self.arena.u32(offset + _RATE_LIMIT_ALGORITHM_OFFSET) != algorithm:
+            self.arena.put_u32(offset + _RATE_LIMIT_ALGORITHM_OFFSET, algorithm)
         return 0
 
     # -- lookup, creation and removal ---------------------------------------------------------
@@ -362,7 +386,7 @@ class RateLimitTable:
         )
 
     def _find_in_hash_index(self, name: bytes) -> int:
-        name_hash = hash64(name, self.seed)
+        name_hash = hash64(name, self.hash_seed)
         mask = self.hash_index_slot_count - 1
         index = (name_hash >> 32) & mask
         name_hash &= _MASK32
@@ -412,10 +436,10 @@ class RateLimitTable:
         self.arena.put_u32(offset + _PIPE_NAME_LENGTH_OFFSET, len(name))
         self.arena.put(offset + _PIPE_NAME_OFFSET, name)
         self.arena.put_u64(offset + _RATE_LIMIT_OFFSET, limit)
-        self.arena.put_u32(offset + _ALGORITHM_OFFSET, algorithm)
+        self.arena.put_u32(offset + _RATE_LIMIT_ALGORITHM_OFFSET, algorithm)
         self.arena.put_u64(offset + _LAST_USE_TIME_OFFSET, now_ms)
         self.arena.put_u32(offset, 1)
-        name_hash = hash64(name, self.seed)
+        name_hash = hash64(name, self.hash_seed)
         index = (name_hash >> 32) & (self.hash_index_slot_count - 1)
         while True:
             index_entry = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
@@ -460,7 +484,7 @@ class RateLimitTable:
         return entry_index
 
     def _is_idle(self, offset: int, now_ms: int, min_idle_ms: int) -> bool:
-        if self.arena.u32(offset) == 0 or self.arena.u32(offset + _IS_PRECONFIGURED_OFFSET) != 0:
+        if self.arena.u32(offset) == 0 or self.arena.u32(offset + _IS_PIPE_FROM_CONFIG_OFFSET) != 0:
             return False
         return (
             self.arena.u64(offset + _LAST_USE_TIME_OFFSET)
@@ -482,7 +506,7 @@ class RateLimitTable:
                 self.hash_index_slot_count,
                 self.entries_offset,
                 self.entry_bytes,
-                self.seed,
+                self.hash_seed,
             ).clear_deletion_markers(index)
             # a corrupt count may be 0
             self.arena.put_u32(_PIPE_COUNT_OFFSET, max(self.arena.u32(_PIPE_COUNT_OFFSET), 1) - 1)
@@ -497,7 +521,7 @@ class RateLimitTable:
         if not self._lock():  # also repairs the table if the last holder died
             return 0
         self.arena.unlock(_LOCK_OFFSET)
-        lifetime_ms = max(self.timing.idle_expiry_ms, self._request_count_lifetime_ms)
+        lifetime_ms = max(self.timing_settings.idle_expiry_ms, self._request_count_lifetime_ms)
         for entry_index in range(self.capacity):
             if self._is_idle(self._entry_offset(entry_index), now_ms, lifetime_ms) and self._lock():
                 try:

@@ -14,7 +14,7 @@ class PolicyCounters:
         self._arena = integers.arena
         in_use = [name.encode() for name in names]
         self._offset_by_counter_name = {
-            name.decode(): integers.find_or_allocate(name, in_use) for name in in_use
+            name.decode(): integers.find_or_allocate_integer(name, in_use) for name in in_use
         }
 
     def count(self, name: str, amount: int) -> None:

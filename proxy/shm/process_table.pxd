@@ -16,15 +16,15 @@ cdef inline int _add_to_counter(Arena arena, size_t offset, int64_t amount) exce
 @cython.final
 cdef class Counters:
     cdef Arena _arena
-    cdef readonly size_t offset
-    cdef readonly uint32_t count
-    cdef Counters _overflow_counters
+    cdef readonly size_t first_counter_offset
+    cdef readonly uint32_t counter_count
+    cdef Counters _counters_in_extra_file
 
     cpdef int add(self, uint32_t counter, int64_t amount=*) except -1
     @cython.locals(value="uint64_t")
     cpdef int64_t get(self, uint32_t counter) except? -1
     cpdef int set(self, uint32_t counter, int64_t value) except -1
-    cdef Counters _overflow_counters_for(self, uint32_t counter)
+    cdef Counters _require_extra_counters(self, uint32_t counter)
 
 
 @cython.final
@@ -41,5 +41,5 @@ cdef class ProcessTable:
     cpdef Counters counters(self, uint32_t row)
     @cython.locals(offset="size_t", row="Py_ssize_t", total="uint64_t", value="uint64_t")
     cpdef int64_t counter_total(self, uint32_t counter) except? -1
-    cdef ProcessTable _overflow_table_for(self, uint32_t counter)
+    cdef ProcessTable _require_extra_counters_table(self, uint32_t counter)
     cdef size_t _row_offset(self, uint32_t row) except 0

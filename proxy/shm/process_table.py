@@ -27,8 +27,8 @@ if not cython.compiled:
 
 
 _MASK64 = 0xFFFFFFFFFFFFFFFF  # Cython would compile a literal this large to a Python int
-FILE_KIND = b"slots"
-FILE_LAYOUT = (
+FILE_TYPE_TAG = b"slots"
+FILE_LAYOUT_DESCRIPTION = (
     "row 128: pid starts started_at heartbeat role[24] version[32]; "
     "base row and rows of u64 counters"
 )
@@ -50,13 +50,13 @@ _PROGRAM_DIR_BYTES = 40
 class ProcessRow(NamedTuple):
     """A snapshot of one row of the process table; `pid` is 0 if no process holds it."""
 
-    row: int
+    row_index: int
     pid: int
     role: str
     started_at: int
     last_heartbeat_at: int
     start_count: int
-    version: str  # program version
+    program_version: str  # program version
     program_directory: str = ""  # program directory; only the end of a long path
 
 
@@ -68,38 +68,42 @@ class Counters:
     """
 
     def __init__(
-        self, arena: Arena, offset: int, count: int, extension: Counters | None = None
+        self,
+        arena: Arena,
+        first_counter_offset: int,
+        counter_count: int,
+        extension: Counters | None = None,
     ) -> None:
         self._arena = arena
-        self.offset = offset
-        self.count = count
-        self._overflow_counters = extension
+        self.first_counter_offset = first_counter_offset
+        self.counter_count = counter_count
+        self._counters_in_extra_file = extension
 
     def add(self, counter: int, amount: int = 1) -> int:
         """Add `amount`, which may be negative, to a counter."""
-        if counter >= self.count:
-            return self._overflow_counters_for(counter).add(counter - self.count, amount)
-        _add_to_counter(self._arena, self.offset + 8 * counter, amount)
+        if counter >= self.counter_count:
+            return self._require_extra_counters(counter).add(counter - self.counter_count, amount)
+        _add_to_counter(self._arena, self.first_counter_offset + 8 * counter, amount)
         return 0
 
     def get(self, counter: int) -> int:
         """Return this process's value of a counter."""
-        if counter >= self.count:
-            return self._overflow_counters_for(counter).get(counter - self.count)
-        value = self._arena.u64(self.offset + 8 * counter)
+        if counter >= self.counter_count:
+            return self._require_extra_counters(counter).get(counter - self.counter_count)
+        value = self._arena.u64(self.first_counter_offset + 8 * counter)
         return value if value < 0x8000000000000000 else value - 0x10000000000000000
 
     def set(self, counter: int, value: int) -> int:
         """Set a statistics counter to `value`. This is meant for gauges."""
-        if counter >= self.count:
-            return self._overflow_counters_for(counter).set(counter - self.count, value)
-        self._arena.put_u64(self.offset + 8 * counter, value & _MASK64)
+        if counter >= self.counter_count:
+            return self._require_extra_counters(counter).set(counter - self.counter_count, value)
+        self._arena.put_u64(self.first_counter_offset + 8 * counter, value & _MASK64)
         return 0
 
-    def _overflow_counters_for(self, counter: int) -> Counters:
-        if self._overflow_counters is None:
+    def _require_extra_counters(self, counter: int) -> Counters:
+        if self._counters_in_extra_file is None:
             raise ShmError(f"there is no counter {counter}")
-        return self._overflow_counters
+        return self._counters_in_extra_file
 
 
 class ProcessTable:
@@ -132,7 +136,9 @@ class ProcessTable:
         )
         size = _ROWS_OFFSET + rows * _ROW_BYTES + (rows + 1) * stride
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (rows, counters), boot_id=boot_id)
+        layout.write_header(
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (rows, counters), boot_id=boot_id
+        )
         return ProcessTable(arena, rows, counters)
 
     @staticmethod
@@ -145,8 +151,8 @@ class ProcessTable:
         """Attach to the process table in an existing shared memory mapping, without modifying
         it.
         """
-        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
-        table = ProcessTable(arena, header.geometry[0], header.geometry[1])
+        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        table = ProcessTable(arena, header.sizes_and_offsets[0], header.sizes_and_offsets[1])
         layout.raise_if_header_mismatch(
             arena,
             table.counter_arrays_offset + (table.row_count + 1) * table.counter_row_bytes
@@ -168,7 +174,7 @@ class ProcessTable:
         The row's statistics counters continue from the values of the previous process.
         """
         offset = self._row_offset(row)
-        self.set_version(row, version, program_directory)
+        self.set_program_version(row, version, program_directory)
         name = role.encode()[:_ROLE_BYTES].ljust(_ROLE_BYTES, b"\0")
         self.arena.put(offset + _ROLE_OFFSET, name)
         self.arena.put_u64(offset + _START_TIME_OFFSET, started_at)
@@ -179,7 +185,7 @@ class ProcessTable:
         )
         self.arena.put_u32(offset + _PID_OFFSET, pid)
 
-    def set_version(self, row: int, version: str, program_directory: str = "") -> None:
+    def set_program_version(self, row: int, version: str, program_directory: str = "") -> None:
         """Store which sipherd version the process in `row` runs, and the directory in which that
         version is installed.
         """
@@ -205,13 +211,15 @@ class ProcessTable:
         """
         offset = self._row_offset(row)
         return ProcessRow(
-            row=row,
+            row_index=row,
             pid=self.arena.u32(offset + _PID_OFFSET),
             role=self._read_string(offset + _ROLE_OFFSET, _ROLE_BYTES),
             started_at=self.arena.u64(offset + _START_TIME_OFFSET),
             last_heartbeat_at=self.arena.u64(offset + _HEARTBEAT_OFFSET),
             start_count=self.arena.u32(offset + _PROCESS_START_COUNT_OFFSET),
-            version=self._read_string(offset + _PROGRAM_VERSION_OFFSET, _PROGRAM_VERSION_BYTES),
+            program_version=self._read_string(
+                offset + _PROGRAM_VERSION_OFFSET, _PROGRAM_VERSION_BYTES
+            ),
             program_directory=self._read_string(offset + _PROGRAM_DIR_OFFSET, _PROGRAM_DIR_BYTES),
         )
 
@@ -243,12 +251,14 @@ class ProcessTable:
         return Counters(self.arena, offset, self.counter_count, overflow)
 
     @property
-    def column_count(self) -> int:
+    def counter_count_in_all_files(self) -> int:
         """The number of statistics counters that each process has, including those that did not fit
         into this file and are stored in an additional one.
         """
         return self.counter_count + (
-            0 if self.extra_counters_table is None else self.extra_counters_table.column_count
+            0
+            if self.extra_counters_table is None
+            else self.extra_counters_table.counter_count_in_all_files
         )
 
     def counter_total(self, counter: int) -> int:
@@ -256,7 +266,9 @@ class ProcessTable:
         reset.
         """
         if counter >= self.counter_count:
-            return self._overflow_table_for(counter).counter_total(counter - self.counter_count)
+            return self._require_extra_counters_table(counter).counter_total(
+                counter - self.counter_count
+            )
         offset = self.counter_arrays_offset + 8 * counter
         total = 0
         for row in range(self.row_count):
@@ -269,7 +281,10 @@ class ProcessTable:
         """Return the sum over all processes for each of the first `count` statistics counters; by
         default for all counters.
         """
-        return [self.counter_total(counter) for counter in range(count or self.column_count)]
+        return [
+            self.counter_total(counter)
+            for counter in range(count or self.counter_count_in_all_files)
+        ]
 
     def reset_counter(self, counter: int) -> None:
         """Reset the total of a statistics counter over all processes to zero.
@@ -278,12 +293,12 @@ class ProcessTable:
         that is subtracted when the total is read.
         """
         if counter >= self.counter_count:
-            self._overflow_table_for(counter).reset_counter(counter - self.counter_count)
+            self._require_extra_counters_table(counter).reset_counter(counter - self.counter_count)
             return
         offset = self.counter_arrays_offset + 8 * counter
         self.arena.add_u64(offset, self.counter_total(counter))
 
-    def _overflow_table_for(self, counter: int) -> ProcessTable:
+    def _require_extra_counters_table(self, counter: int) -> ProcessTable:
         if self.extra_counters_table is None:
             raise ShmError(f"there is no counter {counter}")
         return self.extra_counters_table

@@ -5,18 +5,18 @@ from proxy.shm.arena cimport Arena, hash64
 from proxy.shm.packed cimport get_u32
 
 cdef uint64_t _MASK32
-cdef size_t _CACHE_LINE_BYTES, _LOCK_STRIPE_COUNT, _LOCK_STRIPES_OFFSET, _ENTRY_HASH_INDEX_OFFSET
-cdef size_t _PENDING_OP_CODE_OFFSET, _PENDING_OP_ENTRY_OFFSET, _PENDING_OP_MEMBER_SLOT_OFFSET
+cdef size_t _CACHE_LINE_BYTES, _LOCK_STRIPE_COUNT, _LOCK_STRIPES_OFFSET, _KEY_HASH_ARRAY_OFFSET
+cdef size_t _PENDING_OP_CODE_OFFSET, _PENDING_OP_ENTRY_INDEX_OFFSET, _PENDING_OP_SLOT_INDEX_OFFSET
 cdef size_t _PENDING_OP_OLD_COUNT_OFFSET
-cdef uint32_t _OP_ADD_DIALOG, _OP_REMOVE_DIALOG, _MEMBER_SLOT_RESERVED_BIT
-cdef size_t _PROFILE_ENTRY_BYTES, _ENTRY_GENERATION_OFFSET, _DIALOG_COUNT_OFFSET
+cdef uint32_t _OP_ADD_DIALOG, _OP_REMOVE_DIALOG, _MEMBER_SLOT_BEING_FILLED_BIT
+cdef size_t _PROFILE_ENTRY_BYTES, _ENTRY_REUSE_COUNT_OFFSET, _DIALOG_COUNT_OFFSET
 cdef size_t _PROFILE_KEY_LENGTH_OFFSET
-cdef size_t _PROFILE_KEY_OFFSET, _PEER_DIALOG_COUNTS_OFFSET, _PEER_SLOT_BYTES
-cdef Py_ssize_t _MAX_PROFILE_KEY_BYTES
-cdef size_t _MEMBER_SLOT_BYTES, _MEMBER_ENTRY_NUMBER_OFFSET, _DIALOG_JOIN_TIME_OFFSET
+cdef size_t _PROFILE_KEY_OFFSET, _PEER_DIALOG_COUNTS_OFFSET, _BYTES_PER_PEER_DIALOG_COUNT
+cdef Py_ssize_t _MAX_DIALOG_PROFILE_KEY_BYTES
+cdef size_t _MEMBER_SLOT_BYTES, _PROFILE_NUMBER_OF_MEMBER_OFFSET, _DIALOG_JOIN_TIME_OFFSET
 cdef size_t _DIALOG_HASH_OFFSET
 cdef size_t _DIALOG_ID_OFFSET
-cdef uint32_t _MAX_ENTRY_HASH_PROBES, _MAX_MEMBER_SLOT_PROBES
+cdef uint32_t _MAX_PROBES_FOR_PROFILE_ENTRY, _MAX_PROBES_FOR_MEMBER_SLOT
 cdef uint64_t _MAX_SLOTS_SCANNED_PER_RESULT
 
 
@@ -24,12 +24,13 @@ cdef uint64_t _MAX_SLOTS_SCANNED_PER_RESULT
 cdef class ProfileTable:
     cdef readonly Arena arena
     cdef readonly uint32_t profile_entry_capacity, member_slot_count
-    cdef readonly uint64_t seed
+    cdef readonly uint64_t hash_seed
     cdef readonly size_t profile_entries_offset, member_slots_offset
 
     @cython.locals(hash32=uint32_t, stripe_offset=size_t, entry_index=int64_t, entry_offset=size_t,
                    count=uint32_t, member=int64_t, member_at=size_t)
-    cpdef bint join(self, bytes key, bytes dialog_id, uint32_t dialog_hash, uint32_t limit,
+    cpdef bint add_dialog_within_limit(self, bytes key, bytes dialog_id, uint32_t dialog_hash,
+        uint32_t limit,
                     uint64_t now, bint may_be_member=*) except -1
     @cython.locals(hash32=uint32_t, stripe_offset=size_t, entry_index=int64_t, member=int64_t)
     cpdef bint remove_member(self, bytes key, bytes dialog_id, uint64_t now) except -1
@@ -60,9 +61,9 @@ cdef class ProfileTable:
     @cython.locals(entry_index=uint32_t, end=uint32_t, offset=size_t)
     cpdef uint32_t free_empty_entries(self, uint32_t cursor, uint32_t limit, uint64_t now) except? 1
     @cython.locals(offset=size_t, owner=uint32_t, entry_index=uint32_t, stripe_offset=size_t)
-    cpdef bint free_abandoned_slot(self, uint32_t member) except -1
+    cpdef bint free_member_slot_left_by_crash(self, uint32_t member) except -1
     @cython.locals(hash32=uint32_t, stripe_offset=size_t)
-    cpdef bint _free_entry_if_empty(self, uint32_t entry_index, uint64_t now) except -1
+    cpdef bint _lock_and_free_entry_if_empty(self, uint32_t entry_index, uint64_t now) except -1
     cpdef uint32_t hash_profile_key(self, bytes key) except 0
     @cython.locals(offset=size_t)
     cdef size_t _lock_stripe(self, uint32_t hash32) except 0
@@ -89,7 +90,7 @@ cdef class ProfileTable:
     @cython.locals(mask=uint32_t, step=uint32_t, entry_index=uint32_t, offset=size_t)
     cdef int64_t _create_profile_entry(self, bytes key, uint32_t hash32) except -1
     @cython.locals(offset=size_t)
-    cdef bint _release_entry_if_empty(self, uint32_t entry_index, uint64_t now) except -1
+    cdef bint _free_entry_if_empty_locked(self, uint32_t entry_index, uint64_t now) except -1
     @cython.locals(
         mask=uint32_t, step=uint32_t, member=uint32_t, start_index=uint64_t, offset=size_t
     )

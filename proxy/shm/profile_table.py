@@ -21,44 +21,44 @@ from proxy.shm.arena import Arena, hash64
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
-FILE_KIND = b"profiles"
-FILE_LAYOUT = (
+FILE_TYPE_TAG = b"profiles"
+FILE_LAYOUT_DESCRIPTION = (
     "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"
 )
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _LOCK_STRIPE_COUNT = 256
 _LOCK_STRIPES_OFFSET = layout.HEADER_BYTES
-_ENTRY_HASH_INDEX_OFFSET = _LOCK_STRIPES_OFFSET + _LOCK_STRIPE_COUNT * layout.CACHE_LINE_BYTES
+_KEY_HASH_ARRAY_OFFSET = _LOCK_STRIPES_OFFSET + _LOCK_STRIPE_COUNT * layout.CACHE_LINE_BYTES
 # The lock holder's intent record, stored after the stripe's lock.
 _PENDING_OP_CODE_OFFSET = layout.LOCK_BYTES
-_PENDING_OP_ENTRY_OFFSET = layout.LOCK_BYTES + 4
-_PENDING_OP_MEMBER_SLOT_OFFSET = layout.LOCK_BYTES + 8
+_PENDING_OP_ENTRY_INDEX_OFFSET = layout.LOCK_BYTES + 4
+_PENDING_OP_SLOT_INDEX_OFFSET = layout.LOCK_BYTES + 8
 _PENDING_OP_OLD_COUNT_OFFSET = layout.LOCK_BYTES + 12
 _OP_ADD_DIALOG, _OP_REMOVE_DIALOG = 1, 2
 # Layout of a profile entry: its key and the counts reported by peer nodes.
 _PROFILE_ENTRY_BYTES = 256
-_ENTRY_GENERATION_OFFSET = 0
+_ENTRY_REUSE_COUNT_OFFSET = 0
 _DIALOG_COUNT_OFFSET = 4
 _PROFILE_KEY_LENGTH_OFFSET = 8
 _PROFILE_KEY_OFFSET = 16
 _PEER_DIALOG_COUNTS_OFFSET = 144
-_PEER_SLOT_BYTES = 16
-_MAX_PROFILE_KEY_BYTES = bounds.MAX_PROFILE_KEY_BYTES
+_BYTES_PER_PEER_DIALOG_COUNT = 16
+_MAX_DIALOG_PROFILE_KEY_BYTES = bounds.MAX_DIALOG_PROFILE_KEY_BYTES
 _MEMBER_SLOT_BYTES = 32
-_MEMBER_ENTRY_NUMBER_OFFSET = 0
+_PROFILE_NUMBER_OF_MEMBER_OFFSET = 0
 _DIALOG_JOIN_TIME_OFFSET = 4
 _DIALOG_HASH_OFFSET = 8
 _DIALOG_ID_OFFSET = 16
-_MEMBER_SLOT_RESERVED_BIT = 0x80000000
-_MAX_ENTRY_HASH_PROBES = 256  # slots probed for a profile entry, starting at its hash
-_MAX_MEMBER_SLOT_PROBES = 128
+_MEMBER_SLOT_BEING_FILLED_BIT = 0x80000000
+_MAX_PROBES_FOR_PROFILE_ENTRY = 256  # slots probed for a profile entry, starting at its hash
+_MAX_PROBES_FOR_MEMBER_SLOT = 128
 _MAX_SLOTS_SCANNED_PER_RESULT = 50  # slots that `scan_members` scans per requested member
 NO_PROFILE_ENTRY = -1
 # Exported for `ProfileCountTracker`, which scans all profile entries.
-ENTRY_HASH_INDEX_OFFSET = _ENTRY_HASH_INDEX_OFFSET
+KEY_HASH_ARRAY_OFFSET = _KEY_HASH_ARRAY_OFFSET
 PROFILE_ENTRY_BYTES = _PROFILE_ENTRY_BYTES
-ENTRY_GENERATION_OFFSET = _ENTRY_GENERATION_OFFSET
+ENTRY_REUSE_COUNT_OFFSET = _ENTRY_REUSE_COUNT_OFFSET
 DIALOG_COUNT_OFFSET = _DIALOG_COUNT_OFFSET
 
 
@@ -70,13 +70,13 @@ class ProfileTable:
     """
 
     def __init__(
-        self, arena: Arena, profile_entry_capacity: int, member_slot_count: int, seed: int
+        self, arena: Arena, profile_entry_capacity: int, member_slot_count: int, hash_seed: int
     ) -> None:
         self.arena = arena
         self.profile_entry_capacity = profile_entry_capacity
         self.member_slot_count = member_slot_count
-        self.seed = seed
-        self.profile_entries_offset = _ENTRY_HASH_INDEX_OFFSET + 4 * profile_entry_capacity
+        self.hash_seed = hash_seed
+        self.profile_entries_offset = _KEY_HASH_ARRAY_OFFSET + 4 * profile_entry_capacity
         self.member_slots_offset = (
             self.profile_entries_offset + _PROFILE_ENTRY_BYTES * profile_entry_capacity
         )
@@ -87,17 +87,19 @@ class ProfileTable:
         and `members` memberships of dialogs in them. It is in anonymous shared memory if `path` is
         None.
         """
-        groups = _round_up_to_power_of_two(max(groups, _MAX_ENTRY_HASH_PROBES))
-        members = _round_up_to_power_of_two(max(members, _MAX_MEMBER_SLOT_PROBES))
+        groups = _round_up_to_power_of_two(max(groups, _MAX_PROBES_FOR_PROFILE_ENTRY))
+        members = _round_up_to_power_of_two(max(members, _MAX_PROBES_FOR_MEMBER_SLOT))
         size = (
-            _ENTRY_HASH_INDEX_OFFSET
+            _KEY_HASH_ARRAY_OFFSET
             + groups * (4 + _PROFILE_ENTRY_BYTES)
             + members * _MEMBER_SLOT_BYTES
         )
         arena = layout.allocate_shared_file(path, size)
         for stripe in range(_LOCK_STRIPE_COUNT):
             arena.init_lock(_LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (groups, members), seed=seed)
+        layout.write_header(
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (groups, members), seed=seed
+        )
         return ProfileTable(arena, groups, members, seed)
 
     @staticmethod
@@ -105,11 +107,11 @@ class ProfileTable:
         """Attach to the dialog profile table in an existing shared memory mapping, without
         modifying it.
         """
-        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
-        groups, members = header.geometry[:2]
+        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        groups, members = header.sizes_and_offsets[:2]
         layout.raise_if_header_mismatch(
             arena,
-            _ENTRY_HASH_INDEX_OFFSET
+            _KEY_HASH_ARRAY_OFFSET
             + groups * (4 + _PROFILE_ENTRY_BYTES)
             + members * _MEMBER_SLOT_BYTES
             != arena.size,
@@ -118,7 +120,7 @@ class ProfileTable:
 
     # -- atomic updates -----------------------------------------------------------------------
 
-    def join(
+    def add_dialog_within_limit(
         self,
         key: bytes,
         dialog_id: bytes,
@@ -154,7 +156,7 @@ class ProfileTable:
             self.arena.put_u32(member_at + _DIALOG_HASH_OFFSET, dialog_hash)
             self.arena.put(member_at + _DIALOG_ID_OFFSET, dialog_id)
             # commit point
-            self.arena.put_u32(member_at + _MEMBER_ENTRY_NUMBER_OFFSET, entry_index + 1)
+            self.arena.put_u32(member_at + _PROFILE_NUMBER_OF_MEMBER_OFFSET, entry_index + 1)
             self.arena.put_u32(entry_offset + _DIALOG_COUNT_OFFSET, count + 1)
             self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, 0)
             return True
@@ -210,7 +212,7 @@ class ProfileTable:
             self.arena.put_u32(offset + 8, count)
             self.arena.put_u32(offset + 12, expires_at if count else 0)  # commit point
             if count == 0:
-                self._release_entry_if_empty(entry_index, now)
+                self._free_entry_if_empty_locked(entry_index, now)
             return True
         finally:
             self.arena.unlock(stripe_offset)
@@ -225,12 +227,12 @@ class ProfileTable:
             if entry_index < 0:
                 return 0
             entry_offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
-            generation = self.arena.u32(entry_offset + _ENTRY_GENERATION_OFFSET)
+            generation = self.arena.u32(entry_offset + _ENTRY_REUSE_COUNT_OFFSET)
             size = self.arena.u32(
                 entry_offset + _DIALOG_COUNT_OFFSET
             ) + self._sum_peer_dialog_counts(entry_offset, now)
             if self._find_profile_entry(key, hash32) == entry_index and self.arena.is_unchanged(
-                entry_offset + _ENTRY_GENERATION_OFFSET, generation
+                entry_offset + _ENTRY_REUSE_COUNT_OFFSET, generation
             ):
                 return size
 
@@ -257,7 +259,7 @@ class ProfileTable:
         """
         counts: list[tuple[bytes, int, int]] = []
         for entry_index in range(self.profile_entry_capacity):
-            if self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index) == 0:
+            if self.arena.u32(_KEY_HASH_ARRAY_OFFSET + 4 * entry_index) == 0:
                 continue
             entry_offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
             key = self._read_profile_key(entry_offset)
@@ -296,8 +298,8 @@ class ProfileTable:
         end = min(cursor + limit * _MAX_SLOTS_SCANNED_PER_RESULT, self.member_slot_count)
         while member < end and len(members) < limit:
             offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
-            owner = self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET)
-            if owner & _MEMBER_SLOT_RESERVED_BIT:
+            owner = self.arena.u32(offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET)
+            if owner & _MEMBER_SLOT_BEING_FILLED_BIT:
                 members.append((member, b"", b"", 0, 0))
             elif 0 < owner <= self.profile_entry_capacity:
                 key = self._read_profile_key(
@@ -330,13 +332,13 @@ class ProfileTable:
         entry_index = cursor
         end = min(cursor + limit, self.profile_entry_capacity)
         while entry_index < end:
-            if self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index):
+            if self.arena.u32(_KEY_HASH_ARRAY_OFFSET + 4 * entry_index):
                 offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
                 if self.arena.u32(offset + _PROFILE_KEY_LENGTH_OFFSET) == 0 or (
                     self.arena.u32(offset + _DIALOG_COUNT_OFFSET) == 0
                     and self._sum_peer_dialog_counts(offset, now) == 0
                 ):
-                    self._free_entry_if_empty(entry_index, now)
+                    self._lock_and_free_entry_if_empty(entry_index, now)
             entry_index += 1
         return entry_index if entry_index < self.profile_entry_capacity else 0
 
@@ -353,44 +355,42 @@ class ProfileTable:
             ):
                 self.arena.unlock(self._lock_stripe(stripe))
 
-    def free_abandoned_slot(self, member: int) -> bool:
+    def free_member_slot_left_by_crash(self, member: int) -> bool:
         """Free a profile membership slot that a crashed process reserved but never filled.
 
         Return True if the slot was freed.
         """
         offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
-        owner = self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET)
-        if owner & _MEMBER_SLOT_RESERVED_BIT == 0:
+        owner = self.arena.u32(offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET)
+        if owner & _MEMBER_SLOT_BEING_FILLED_BIT == 0:
             return False
-        entry_index = (owner & ~_MEMBER_SLOT_RESERVED_BIT) - 1
+        entry_index = (owner & ~_MEMBER_SLOT_BEING_FILLED_BIT) - 1
         if entry_index >= self.profile_entry_capacity:
             return False
-        stripe_offset = self._lock_stripe(
-            self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index)
-        )
+        stripe_offset = self._lock_stripe(self.arena.u32(_KEY_HASH_ARRAY_OFFSET + 4 * entry_index))
         try:
             # A live writer would hold this lock. If the entry was reassigned, the writer is dead
             # too.
-            if self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET) == owner:
-                self.arena.put_u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET, 0)
+            if self.arena.u32(offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET) == owner:
+                self.arena.put_u32(offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET, 0)
                 return True
             return False
         finally:
             self.arena.unlock(stripe_offset)
 
-    def _free_entry_if_empty(self, entry_index: int, now: int) -> bool:
+    def _lock_and_free_entry_if_empty(self, entry_index: int, now: int) -> bool:
         """Free a dialog profile value's entry if it is empty or a crash left it incomplete.
 
         Return True if the entry was freed.
         """
-        hash32 = self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index)
+        hash32 = self.arena.u32(_KEY_HASH_ARRAY_OFFSET + 4 * entry_index)
         if hash32 == 0:
             return False
         stripe_offset = self._lock_stripe(hash32)
         try:
-            if self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index) != hash32:
+            if self.arena.u32(_KEY_HASH_ARRAY_OFFSET + 4 * entry_index) != hash32:
                 return False
-            return self._release_entry_if_empty(entry_index, now)
+            return self._free_entry_if_empty_locked(entry_index, now)
         finally:
             self.arena.unlock(stripe_offset)
 
@@ -398,7 +398,7 @@ class ProfileTable:
 
     def hash_profile_key(self, key: bytes) -> int:
         """Return the non-zero hash of a profile name and value, to select its slot and lock."""
-        return (hash64(key, self.seed) & _MASK32) or 1
+        return (hash64(key, self.hash_seed) & _MASK32) or 1
 
     def _lock_stripe(self, hash32: int) -> int:
         """Take the lock that protects the profile entries with this hash, and return its offset.
@@ -415,17 +415,17 @@ class ProfileTable:
         op = self.arena.u32(stripe_offset + _PENDING_OP_CODE_OFFSET)
         if op == 0:
             return 0
-        entry_index = self.arena.u32(stripe_offset + _PENDING_OP_ENTRY_OFFSET)
+        entry_index = self.arena.u32(stripe_offset + _PENDING_OP_ENTRY_INDEX_OFFSET)
         old_count = self.arena.u32(stripe_offset + _PENDING_OP_OLD_COUNT_OFFSET)
         offset = (
             self.member_slots_offset
-            + self.arena.u32(stripe_offset + _PENDING_OP_MEMBER_SLOT_OFFSET) * _MEMBER_SLOT_BYTES
+            + self.arena.u32(stripe_offset + _PENDING_OP_SLOT_INDEX_OFFSET) * _MEMBER_SLOT_BYTES
         )
-        owner = self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET)
+        owner = self.arena.u32(offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET)
         is_member = owner == entry_index + 1
         if op == _OP_ADD_DIALOG:
-            if owner == _MEMBER_SLOT_RESERVED_BIT | (entry_index + 1):
-                self.arena.put_u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET, 0)
+            if owner == _MEMBER_SLOT_BEING_FILLED_BIT | (entry_index + 1):
+                self.arena.put_u32(offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET, 0)
             count = old_count + is_member
         else:
             count = old_count - (not is_member)
@@ -445,8 +445,8 @@ class ProfileTable:
         If this process crashes midway, the next holder of the lock uses the record to correct the
         dialog count. The operation code is written last, because it marks the record as valid.
         """
-        self.arena.put_u32(stripe_offset + _PENDING_OP_ENTRY_OFFSET, entry_index)
-        self.arena.put_u32(stripe_offset + _PENDING_OP_MEMBER_SLOT_OFFSET, member)
+        self.arena.put_u32(stripe_offset + _PENDING_OP_ENTRY_INDEX_OFFSET, entry_index)
+        self.arena.put_u32(stripe_offset + _PENDING_OP_SLOT_INDEX_OFFSET, member)
         self.arena.put_u32(stripe_offset + _PENDING_OP_OLD_COUNT_OFFSET, old_count)
         self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, op)
         return 0
@@ -460,12 +460,15 @@ class ProfileTable:
         self._record_pending_op(stripe_offset, _OP_REMOVE_DIALOG, entry_index, member, count)
         # commit point
         self.arena.put_u32(
-            self.member_slots_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_ENTRY_NUMBER_OFFSET, 0
+            self.member_slots_offset
+            + member * _MEMBER_SLOT_BYTES
+            + _PROFILE_NUMBER_OF_MEMBER_OFFSET,
+            0,
         )
         self.arena.put_u32(entry_offset + _DIALOG_COUNT_OFFSET, count - 1)
         self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, 0)
         if count == 1:
-            self._release_entry_if_empty(entry_index, now)
+            self._free_entry_if_empty_locked(entry_index, now)
         return 0
 
     def _member_offsets(self, key: bytes) -> list[int]:
@@ -476,7 +479,7 @@ class ProfileTable:
             return offsets
         for member in range(self.member_slot_count):
             offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
-            if self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET) == entry_index + 1:
+            if self.arena.u32(offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET) == entry_index + 1:
                 offsets.append(offset)
         return offsets
 
@@ -489,14 +492,14 @@ class ProfileTable:
         if self._entry_has_key(start_index, key, hash32):
             return start_index
         # Freed entries leave no tombstones, so an absent key needs all probes. Copy them at once.
-        before_wrap = min(_MAX_ENTRY_HASH_PROBES, self.profile_entry_capacity - start_index)
-        hashes = self.arena.copy(_ENTRY_HASH_INDEX_OFFSET + 4 * start_index, 4 * before_wrap)
-        if before_wrap < _MAX_ENTRY_HASH_PROBES:
+        before_wrap = min(_MAX_PROBES_FOR_PROFILE_ENTRY, self.profile_entry_capacity - start_index)
+        hashes = self.arena.copy(_KEY_HASH_ARRAY_OFFSET + 4 * start_index, 4 * before_wrap)
+        if before_wrap < _MAX_PROBES_FOR_PROFILE_ENTRY:
             hashes += self.arena.copy(
-                _ENTRY_HASH_INDEX_OFFSET, 4 * (_MAX_ENTRY_HASH_PROBES - before_wrap)
+                _KEY_HASH_ARRAY_OFFSET, 4 * (_MAX_PROBES_FOR_PROFILE_ENTRY - before_wrap)
             )
         p = hashes
-        for step in range(_MAX_ENTRY_HASH_PROBES):
+        for step in range(_MAX_PROBES_FOR_PROFILE_ENTRY):
             if get_u32(p, 4 * step) == hash32 and self._entry_has_key(
                 start_index + step & mask, key, hash32
             ):
@@ -509,7 +512,7 @@ class ProfileTable:
         """
         offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
         return (
-            self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index) == hash32
+            self.arena.u32(_KEY_HASH_ARRAY_OFFSET + 4 * entry_index) == hash32
             and self.arena.u32(offset + _PROFILE_KEY_LENGTH_OFFSET) == len(key)
             and self.arena.equals(offset + _PROFILE_KEY_OFFSET, key)
         )
@@ -519,16 +522,18 @@ class ProfileTable:
 
         The lock for the key's hash must be held.
         """
-        if not 0 < len(key) <= _MAX_PROFILE_KEY_BYTES:
-            raise ShmError(f"a profile with its value has 1 to {_MAX_PROFILE_KEY_BYTES} bytes")
+        if not 0 < len(key) <= _MAX_DIALOG_PROFILE_KEY_BYTES:
+            raise ShmError(
+                f"a profile with its value has 1 to {_MAX_DIALOG_PROFILE_KEY_BYTES} bytes"
+            )
         mask = self.profile_entry_capacity - 1
-        for step in range(_MAX_ENTRY_HASH_PROBES):
+        for step in range(_MAX_PROBES_FOR_PROFILE_ENTRY):
             entry_index = (hash32 + step) & mask
-            if self.arena.compare_swap_u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index, 0, hash32):
+            if self.arena.compare_swap_u32(_KEY_HASH_ARRAY_OFFSET + 4 * entry_index, 0, hash32):
                 offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
                 self.arena.put_u32(
-                    offset + _ENTRY_GENERATION_OFFSET,
-                    (self.arena.u32(offset + _ENTRY_GENERATION_OFFSET) + 1) & _MASK32,
+                    offset + _ENTRY_REUSE_COUNT_OFFSET,
+                    (self.arena.u32(offset + _ENTRY_REUSE_COUNT_OFFSET) + 1) & _MASK32,
                 )
                 self.arena.zero(
                     offset + _DIALOG_COUNT_OFFSET, _PROFILE_ENTRY_BYTES - _DIALOG_COUNT_OFFSET
@@ -538,7 +543,7 @@ class ProfileTable:
                 return entry_index
         raise TableFull(f"{self.arena.path} has no room for one more value of a profile")
 
-    def _release_entry_if_empty(self, entry_index: int, now: int) -> bool:
+    def _free_entry_if_empty_locked(self, entry_index: int, now: int) -> bool:
         """Free the entry of a dialog profile value if no node has a dialog in it.
 
         Return True if it was freed. The lock for the entry must be held.
@@ -550,7 +555,7 @@ class ProfileTable:
         ):
             return False
         self.arena.put_u32(offset + _PROFILE_KEY_LENGTH_OFFSET, 0)
-        self.arena.put_u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index, 0)
+        self.arena.put_u32(_KEY_HASH_ARRAY_OFFSET + 4 * entry_index, 0)
         return True
 
     def _claim_member_slot(self, entry_index: int, dialog_id: bytes) -> int:
@@ -562,15 +567,17 @@ class ProfileTable:
         if len(dialog_id) != 16:
             raise ShmError("the id of a dialog has 16 bytes")
         mask = self.member_slot_count - 1
-        start_index = hash64(dialog_id, self.seed ^ entry_index)
-        for step in range(_MAX_MEMBER_SLOT_PROBES):
+        start_index = hash64(dialog_id, self.hash_seed ^ entry_index)
+        for step in range(_MAX_PROBES_FOR_MEMBER_SLOT):
             member = (start_index + step) & mask
             offset = (
-                self.member_slots_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_ENTRY_NUMBER_OFFSET
+                self.member_slots_offset
+                + member * _MEMBER_SLOT_BYTES
+                + _PROFILE_NUMBER_OF_MEMBER_OFFSET
             )
             # Read first: a read fault maps the neighbouring pages too, and a write fault does not.
             if self.arena.u32(offset) == 0 and self.arena.compare_swap_u32(
-                offset, 0, _MEMBER_SLOT_RESERVED_BIT | (entry_index + 1)
+                offset, 0, _MEMBER_SLOT_BEING_FILLED_BIT | (entry_index + 1)
             ):
                 return member
         raise TableFull(f"{self.arena.path} has no room for one more member")
@@ -578,12 +585,12 @@ class ProfileTable:
     def _find_member(self, entry_index: int, dialog_id: bytes) -> int:
         """Return the slot that records a dialog's membership in a profile value; -1 if none."""
         mask = self.member_slot_count - 1
-        start_index = hash64(dialog_id, self.seed ^ entry_index)
-        for step in range(_MAX_MEMBER_SLOT_PROBES):
+        start_index = hash64(dialog_id, self.hash_seed ^ entry_index)
+        for step in range(_MAX_PROBES_FOR_MEMBER_SLOT):
             member = (start_index + step) & mask
             offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
             if self.arena.u32(
-                offset + _MEMBER_ENTRY_NUMBER_OFFSET
+                offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET
             ) == entry_index + 1 and self.arena.equals(offset + _DIALOG_ID_OFFSET, dialog_id):
                 return member
         return -1
@@ -599,7 +606,7 @@ class ProfileTable:
         while offset < entry_offset + _PROFILE_ENTRY_BYTES:
             if self.arena.u32(offset + 12) > now:
                 total += self.arena.u32(offset + 8)
-            offset += _PEER_SLOT_BYTES
+            offset += _BYTES_PER_PEER_DIALOG_COUNT
         return total
 
     def _find_peer_slot(self, entry_offset: int, node: int, now: int) -> int:
@@ -611,7 +618,7 @@ class ProfileTable:
         for offset in range(
             entry_offset + _PEER_DIALOG_COUNTS_OFFSET,
             entry_offset + _PROFILE_ENTRY_BYTES,
-            _PEER_SLOT_BYTES,
+            _BYTES_PER_PEER_DIALOG_COUNT,
         ):
             if self.arena.u32(offset) == node:
                 return offset
@@ -623,7 +630,7 @@ class ProfileTable:
         length = self.arena.u32(entry_offset + _PROFILE_KEY_LENGTH_OFFSET)
         return (
             self.arena.copy(entry_offset + _PROFILE_KEY_OFFSET, length)
-            if length <= _MAX_PROFILE_KEY_BYTES
+            if length <= _MAX_DIALOG_PROFILE_KEY_BYTES
             else b""
         )
 

@@ -8,8 +8,8 @@ from proxy.shm.attach import FileBackedHashTable
 class QueryCacheTable(FileBackedHashTable):
     """The shared memory table that caches the results of database queries.
 
-    Expiry times are in Unix seconds. In this table, the inherited statistic `gauge_total` is the
-    number of cached "not found" results.
+    Expiry times are in Unix seconds. In this table, the inherited statistic `statistics_total` is
+    the number of cached "not found" results.
     """
 
-    FILE_KIND = b"answers"
+    FILE_TYPE_TAG = b"answers"

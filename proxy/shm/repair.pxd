@@ -6,10 +6,11 @@ from proxy.shm.slabs cimport SlabAllocator
 from proxy.shm.table cimport SharedHashTable
 
 cdef uint32_t _SLOT_FREE, _SLOT_LIVE, _MAX_CHAIN_LENGTH
-cdef size_t _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_HASH_OFFSET, _SLOT_GAUGE_OFFSET
+cdef size_t _SLOT_NEXT_LINK_OFFSET, _SLOT_STATE_OFFSET, _SLOT_HASH_OFFSET
+cdef size_t _SLOT_STATISTICS_VALUE_OFFSET
 cdef size_t _CACHE_LINE_BYTES, _LOCK_BYTES, _STRIPE_RECORD_COUNT_OFFSET, _STRIPE_GAUGE_SUM_OFFSET
 cdef size_t _PAGE_BYTES, _FILE_KIND_OFFSET
-cdef int _SIZE_CLASS_COUNT, _FREE_LISTS_PER_CLASS, _LOCK_BUSY, _LOCK_OWNER_DIED
+cdef int _SIZE_CLASS_COUNT, _FREE_LISTS_PER_SIZE_CLASS, _LOCK_RESULT_BUSY, _LOCK_RESULT_OWNER_DIED
 
 
 @cython.locals(slabs=SlabAllocator, arena=Arena, page="size_t", offset="size_t", end="size_t",
@@ -31,11 +32,11 @@ cdef bint _is_in_hash_chain(SharedHashTable table, size_t offset, uint32_t hash3
     arena=Arena, stripe="uint32_t", stripe_offset="size_t", bucket="uint32_t", records="uint64_t",
     gauge_sum="uint64_t", all_records="uint64_t", gauge_total="uint64_t",
 )
-cdef tuple _check_stripes(
+cdef tuple _check_lock_stripes(
     SharedHashTable table, bytearray slot_marks, list errors, bint take_locks, bint verify_counts
 )
 @cython.locals(hash32="uint32_t")
-cdef bint _is_slot_accounted_for(SharedHashTable table, size_t offset) except -1
+cdef bint _is_slot_free_or_in_use(SharedHashTable table, size_t offset) except -1
 @cython.locals(
     arena=Arena, offset="size_t", records="uint64_t", gauge_sum="uint64_t", steps="uint32_t"
 )

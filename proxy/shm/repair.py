@@ -11,24 +11,24 @@ from proxy.shm.table import SharedHashTable
 _SLOT_FREE = layout.SLOT_STATE_FREE
 _SLOT_LIVE = layout.SLOT_STATE_LIVE
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
+_SLOT_NEXT_LINK_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
-_SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_VALUE_OFFSET
+_SLOT_STATISTICS_VALUE_OFFSET = layout.SLOT_STATISTICS_VALUE_OFFSET
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _LOCK_BYTES = layout.LOCK_BYTES
 _STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 _PAGE_BYTES = layout.PAGE_BYTES
 _SIZE_CLASS_COUNT = len(layout.SLOT_SIZES)
-_FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_SIZE_CLASS
-_LOCK_BUSY = BUSY
-_LOCK_OWNER_DIED = OWNER_DIED
+_FREE_LISTS_PER_SIZE_CLASS = layout.FREE_LISTS_PER_SIZE_CLASS
+_LOCK_RESULT_BUSY = BUSY
+_LOCK_RESULT_OWNER_DIED = OWNER_DIED
 _RECOVERED_SLOT_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 24
 
 HASH_TABLE_FILE_KINDS = (b"location", b"dialog", b"script", b"answers", b"destinations", b"table")
 _FILE_KIND_OFFSET = 16  # offset of the kind in the file header
-_CHECK_LOCK_WAIT_NS = 2_000_000_000  # a check can afford to wait for locks
+_LOCK_WAIT_DURING_CHECK_NS = 2_000_000_000  # a check can afford to wait for locks
 
 
 def reclaim_leaked_slots(table: SharedHashTable, max_scanned_slots: int = 1000) -> int:
@@ -73,16 +73,16 @@ def recover_abandoned_locks(table: SharedHashTable) -> int:
     """Recover every lock whose holder died, without blocking; return how many there were."""
     recovered = 0
     for size_class in range(_SIZE_CLASS_COUNT):
-        for free_list in range(_FREE_LISTS_PER_CLASS):
+        for free_list in range(_FREE_LISTS_PER_SIZE_CLASS):
             if table.slabs.recover_abandoned_free_list(size_class, free_list):
                 recovered += 1
     for stripe in range(table.lock_stripe_mask + 1):
         offset = table.lock_stripes_offset + stripe * _CACHE_LINE_BYTES
         lock_result = table.arena.try_lock(offset)
-        if lock_result == _LOCK_BUSY:
+        if lock_result == _LOCK_RESULT_BUSY:
             continue
         try:
-            if lock_result == _LOCK_OWNER_DIED:
+            if lock_result == _LOCK_RESULT_OWNER_DIED:
                 table.recover_abandoned_stripe_lock(stripe)
                 recovered += 1
         finally:
@@ -123,14 +123,14 @@ def _is_in_hash_chain(table: SharedHashTable, offset: int, hash32: int) -> bool:
         slot_offset != 0
         and slot_offset != offset
         and steps < _MAX_CHAIN_LENGTH
-        and table.slabs.slot_size(slot_offset)
+        and table.slabs.slot_size_at_offset(slot_offset)
     ):
-        slot_offset = table.slabs.read_linked_slot_offset(slot_offset + _SLOT_NEXT_OFFSET)
+        slot_offset = table.slabs.read_linked_slot_offset(slot_offset + _SLOT_NEXT_LINK_OFFSET)
         steps += 1
     return slot_offset == offset
 
 
-def _is_slot_accounted_for(table: SharedHashTable, offset: int) -> bool:
+def _is_slot_free_or_in_use(table: SharedHashTable, offset: int) -> bool:
     hash32 = table.arena.u32(offset + _SLOT_HASH_OFFSET)
     table.lock_stripe(hash32 & table.lock_stripe_mask)
     try:
@@ -152,7 +152,7 @@ def check_table_file(path: str) -> TableCheckReport:
         in_use = False
     except ShmError:  # in use by a server; any other error is raised again below
         arena = Arena.open_shared(path)
-        arena.lock_wait_ns = _CHECK_LOCK_WAIT_NS
+        arena.lock_wait_ns = _LOCK_WAIT_DURING_CHECK_NS
         in_use = True
     kind = arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0")
     header = layout.read_header(
@@ -164,7 +164,7 @@ def check_table_file(path: str) -> TableCheckReport:
     return _build_report(table, in_use, in_use or header.was_closed_cleanly)
 
 
-def check_table(table: SharedHashTable) -> TableCheckReport:
+def check_hash_table_consistency(table: SharedHashTable) -> TableCheckReport:
     """Check the consistency of a shared hash table that is open, and return a report. The table may
     be in use, because only one group of buckets (a stripe) is locked at a time.
     """
@@ -176,25 +176,25 @@ def _build_report(
 ) -> TableCheckReport:
     slot_marks = bytearray((table.arena.size >> 5) + 1)
     errors: list[str] = []
-    records, gauge_sum = _check_stripes(table, slot_marks, errors, take_locks, verify_counts)
+    records, gauge_sum = _check_lock_stripes(table, slot_marks, errors, take_locks, verify_counts)
     # After a crash of all processes, lists and counts may be one step behind until the next attach.
     free = _check_free_lists(table, slot_marks, errors if verify_counts else [], take_locks)
     slots, leaked = _count_leaked_slots(table, slot_marks, take_locks)
     return TableCheckReport(
         kind=table.arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0").decode(),
-        records=records,
-        gauge_total=gauge_sum,
+        record_count=records,
+        statistics_total=gauge_sum,
         free_slots=free,
         leaked_slots=leaked,
         total_slots=slots,
         used_bytes=table.used_bytes,
         capacity=table.capacity,
-        in_use=take_locks,
+        is_file_in_use=take_locks,
         errors=errors,
     )
 
 
-def _check_stripes(
+def _check_lock_stripes(
     table: SharedHashTable,
     slot_marks: bytearray,
     errors: list[str],
@@ -250,8 +250,8 @@ def _check_hash_chain(
             errors.append(f"bucket {bucket}: two records have the key {key!r}")
         keys.add(key)
         records += 1
-        gauge_sum += table.arena.u32(offset + _SLOT_GAUGE_OFFSET)
-        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
+        gauge_sum += table.arena.u32(offset + _SLOT_STATISTICS_VALUE_OFFSET)
+        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
     return records, gauge_sum
 
 
@@ -263,7 +263,7 @@ def _check_free_lists(
     free = 0
     for size_class in range(_SIZE_CLASS_COUNT):
         size = slabs.class_slot_size(size_class)
-        for free_list in range(_FREE_LISTS_PER_CLASS):
+        for free_list in range(_FREE_LISTS_PER_SIZE_CLASS):
             lock_at = slabs.free_list_lock_offset(size_class, free_list)
             if take_locks:
                 slabs.lock_free_list(size_class, free_list)
@@ -271,7 +271,7 @@ def _check_free_lists(
                 offset = slabs.read_linked_slot_offset(lock_at + _LOCK_BYTES)
                 while offset != 0:
                     if (
-                        slabs.slot_size(offset) != size
+                        slabs.slot_size_at_offset(offset) != size
                         or arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE
                     ):
                         errors.append(f"a free list of {size} leads to {offset}, which is not free")
@@ -281,7 +281,7 @@ def _check_free_lists(
                         break
                     slot_marks[offset >> 5] = 2
                     free += 1
-                    offset = slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
+                    offset = slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
             finally:
                 if take_locks:
                     arena.unlock(lock_at)
@@ -310,7 +310,7 @@ def _count_leaked_slots(
         while offset + size <= end:
             slots += 1
             if not slot_marks[offset >> 5] and not (
-                take_locks and _is_slot_accounted_for(table, offset)
+                take_locks and _is_slot_free_or_in_use(table, offset)
             ):
                 leaked += 1
             offset += size

@@ -15,11 +15,11 @@ MAX_TIMESTAMP: Final = 0xFFFF_FFFF_FFFF_FFFF
 class ScriptRecordStore(FileBackedHashTable):
     """The shared memory table that stores the records of a policy's key-value table.
 
-    Expiry times are in Unix ms. For this table, `gauge_total` reports the number of keys that
+    Expiry times are in Unix ms. For this table, `statistics_total` reports the number of keys that
     have a value.
     """
 
-    FILE_KIND = b"script"
+    FILE_TYPE_TAG = b"script"
     EXPECTED_BYTES_PER_RECORD = 300  # larger records reduce the capacity
 
     def evict_soonest_expiring(self, key: bytes) -> bool:

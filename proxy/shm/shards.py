@@ -10,8 +10,8 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-FILE_KIND = b"shards"
-FILE_LAYOUT = "1024 x u16 worker"
+FILE_TYPE_TAG = b"shards"
+FILE_LAYOUT_DESCRIPTION = "1024 x u16 worker"
 SHARD_COUNT = 1024
 
 _SHARDS_OFFSET = layout.HEADER_BYTES
@@ -31,7 +31,7 @@ class ShardTable:
         """
         size = _SHARDS_OFFSET + 2 * SHARD_COUNT
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (SHARD_COUNT,))
+        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (SHARD_COUNT,))
         shards = ShardTable(arena)
         shards.distribute_shards(list(range(workers)))
         return shards
@@ -41,10 +41,11 @@ class ShardTable:
         """Attach to the Call-ID-to-worker table in an existing shared memory mapping, without
         modifying it.
         """
-        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
+        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_header_mismatch(
             arena,
-            header.geometry[0] != SHARD_COUNT or arena.size < _SHARDS_OFFSET + 2 * SHARD_COUNT,
+            header.sizes_and_offsets[0] != SHARD_COUNT
+            or arena.size < _SHARDS_OFFSET + 2 * SHARD_COUNT,
         )
         return ShardTable(arena)
 
@@ -72,6 +73,6 @@ class ShardTable:
         return copied
 
     @property
-    def count(self) -> int:
+    def shard_count(self) -> int:
         """The number of shards, the fixed subsets into which the Call-ID hashes are divided."""
         return SHARD_COUNT

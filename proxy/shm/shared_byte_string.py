@@ -8,8 +8,8 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
-FILE_KIND: Final = b"page"
-FILE_LAYOUT: Final = (
+FILE_TYPE_TAG: Final = b"page"
+FILE_LAYOUT_DESCRIPTION: Final = (
     "u32 turn, u32 length, u64 check | two halves, the text of turn n in half n mod 2"
 )
 DEFAULT_FILE_BYTES: Final = 65_536
@@ -36,14 +36,16 @@ class SharedByteString:
         It is in anonymous shared memory if `path` is None.
         """
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (size,))
+        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (size,))
         return SharedByteString(arena)
 
     @staticmethod
     def from_arena(arena: Arena) -> SharedByteString:
         """Attach to the byte string in an existing shared memory mapping, without modifying it."""
         layout.raise_if_header_mismatch(
-            arena, layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry[0] != arena.size
+            arena,
+            layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets[0]
+            != arena.size,
         )
         return SharedByteString(arena)
 

@@ -28,18 +28,18 @@ from proxy.limits.bounds import MAX_CLUSTERS_PER_NODE, MAX_SHARING_TAGS
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-FILE_KIND = b"cluster"
-FILE_LAYOUT = (
+FILE_TYPE_TAG = b"cluster"
+FILE_LAYOUT_DESCRIPTION = (
     "u64 incarnation, before, settled, grace s, tag changes | 8 x u64 cluster, synced at bit 32"
     " | 64 x u64 tag: active at bit 63, epoch"
 )
 
-_CLUSTERER_START_EPOCH_OFFSET = layout.HEADER_BYTES
+_CLUSTERER_RUN_ID_OFFSET = layout.HEADER_BYTES
 _TOMBSTONE_CUTOFF_OFFSET = layout.HEADER_BYTES + 8
-_FULLY_REPLICATED_VERSION_OFFSET = layout.HEADER_BYTES + 16
+_REPLICATION_WATERMARK_OFFSET = layout.HEADER_BYTES + 16
 _EXPIRY_GRACE_SECONDS_OFFSET = layout.HEADER_BYTES + 24
 _SHARING_TAG_CHANGE_COUNT_OFFSET = layout.HEADER_BYTES + 32
-# not in `FILE_LAYOUT`, because earlier versions share the file
+# not in `FILE_LAYOUT_DESCRIPTION`, because earlier versions share the file
 _PEER_SYNC_STATE_OFFSET = layout.HEADER_BYTES + 40
 _CLUSTER_STATES_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
 _SHARING_TAGS_OFFSET = _CLUSTER_STATES_OFFSET + layout.CACHE_LINE_BYTES
@@ -48,7 +48,7 @@ _MAX_CLUSTERS = MAX_CLUSTERS_PER_NODE
 _MAX_SHARING_TAGS = MAX_SHARING_TAGS
 _CLUSTER_SYNCED_BIT = 1 << 32  # Cython would compile a literal over 31 bits to a Python int
 _SHARING_TAG_ACTIVE_BIT = 1 << 63
-_SHARING_TAG_EPOCH_MASK = _SHARING_TAG_ACTIVE_BIT - 1
+_SHARING_TAG_STATE_VERSION_MASK = _SHARING_TAG_ACTIVE_BIT - 1
 
 PEERS_IN_SYNC = 0  # this node knows what its peers know about calls, or has given up waiting
 PEERS_RESYNC_PENDING = 1  # a peer is unreachable or has just returned, and may know more
@@ -64,15 +64,19 @@ class SharedClusterState:
     """
 
     def __init__(
-        self, arena: Arena, node: int, tags: Sequence[str], offset_by_cluster_id: Sequence[int]
+        self,
+        arena: Arena,
+        local_node_id: int,
+        sharing_tags: Sequence[str],
+        offset_by_cluster_id: Sequence[int],
     ) -> None:
-        if len(tags) > _MAX_SHARING_TAGS or len(offset_by_cluster_id) > _MAX_CLUSTERS:
+        if len(sharing_tags) > _MAX_SHARING_TAGS or len(offset_by_cluster_id) > _MAX_CLUSTERS:
             raise ShmError(f"at most {_MAX_SHARING_TAGS} sharing tags and {_MAX_CLUSTERS} clusters")
         self.arena = arena
-        self.node = node
-        self.tags = tuple(tags)
+        self.local_node_id = local_node_id
+        self.sharing_tags = tuple(sharing_tags)
         self.offset_by_sharing_tag = {
-            tag.encode(): _SHARING_TAGS_OFFSET + 8 * index for index, tag in enumerate(tags)
+            tag.encode(): _SHARING_TAGS_OFFSET + 8 * index for index, tag in enumerate(sharing_tags)
         }
         self.offset_by_cluster_id = {
             number: _CLUSTER_STATES_OFFSET + 8 * offset
@@ -93,7 +97,9 @@ class SharedClusterState:
         yet.
         """
         arena = layout.allocate_shared_file(path, _FILE_BYTES)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (_MAX_SHARING_TAGS, _MAX_CLUSTERS))
+        layout.write_header(
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (_MAX_SHARING_TAGS, _MAX_CLUSTERS)
+        )
         state = SharedClusterState(arena, node, tags, clusters)
         state.set_expiry_cutoffs(0, 0, grace_s)
         return state
@@ -105,10 +111,11 @@ class SharedClusterState:
         """Attach to the cluster state in an existing shared memory mapping, without modifying
         it.
         """
-        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
+        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_header_mismatch(
             arena,
-            header.geometry[:2] != (_MAX_SHARING_TAGS, _MAX_CLUSTERS) or arena.size != _FILE_BYTES,
+            header.sizes_and_offsets[:2] != (_MAX_SHARING_TAGS, _MAX_CLUSTERS)
+            or arena.size != _FILE_BYTES,
         )
         return SharedClusterState(arena, node, tags, clusters)
 
@@ -121,7 +128,7 @@ class SharedClusterState:
             return False
         return self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0
 
-    def is_responsible_for(self, tag: bytes, owner: int) -> bool:
+    def is_responsible_for_record(self, tag: bytes, owner: int) -> bool:
         """Return True if this node is responsible for a replicated record.
 
         If the record's sharing tag is configured here, the node that is active for that tag is
@@ -129,25 +136,25 @@ class SharedClusterState:
         """
         offset = self.offset_by_sharing_tag.get(tag)
         if offset is None:
-            return owner == self.node
+            return owner == self.local_node_id
         return self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0
 
     def has_sharing_tag(self, tag: bytes) -> bool:
         """Return True if the sharing tag is configured on this node."""
         return tag in self.offset_by_sharing_tag
 
-    def sharing_tag_epoch(self, tag: bytes) -> int:
+    def sharing_tag_state_version(self, tag: bytes) -> int:
         """Return a sharing tag's epoch, a number that increases whenever its state changes.
 
         Return 0 if the tag has never changed or is not configured.
         """
         offset = self.offset_by_sharing_tag.get(tag)
-        return 0 if offset is None else self.arena.u64(offset) & _SHARING_TAG_EPOCH_MASK
+        return 0 if offset is None else self.arena.u64(offset) & _SHARING_TAG_STATE_VERSION_MASK
 
     def set_sharing_tag_state(self, tag: bytes, epoch: int, active: bool) -> None:
         """Set a sharing tag to active or backup. Only the clusterer may call this."""
         offset = self.offset_by_sharing_tag.get(tag)
-        if offset is None or epoch > _SHARING_TAG_EPOCH_MASK:
+        if offset is None or epoch > _SHARING_TAG_STATE_VERSION_MASK:
             raise ShmError(f"there is no sharing tag {tag!r} with an epoch of {epoch}")
         state = epoch
         if active:
@@ -173,7 +180,7 @@ class SharedClusterState:
         the active node the grace period is 0, so all records expire on time. On a backup node the
         node ID is 0, so all records get the grace period.
         """
-        local_node = self.node
+        local_node = self.local_node_id
         grace_s = self.arena.u64(_EXPIRY_GRACE_SECONDS_OFFSET)
         offset = self.offset_by_sharing_tag.get(tag)
         if offset is not None:
@@ -183,12 +190,12 @@ class SharedClusterState:
                 local_node = 0
         return local_node, grace_s, self.arena.u64(_TOMBSTONE_CUTOFF_OFFSET)
 
-    def fully_replicated_version(self) -> int:
+    def replication_watermark(self) -> int:
         """Return the record version below which every change has reached all cluster nodes.
 
         No replication frame with an older change is still in transit.
         """
-        return self.arena.u64(_FULLY_REPLICATED_VERSION_OFFSET)
+        return self.arena.u64(_REPLICATION_WATERMARK_OFFSET)
 
     def set_expiry_cutoffs(
         self, tombstone_cutoff: int, replicated_version: int, grace_s: int
@@ -200,7 +207,7 @@ class SharedClusterState:
         `grace_s` seconds after they expire. Only the clusterer may call this.
         """
         self.arena.put_u64(_TOMBSTONE_CUTOFF_OFFSET, tombstone_cutoff)
-        self.arena.put_u64(_FULLY_REPLICATED_VERSION_OFFSET, replicated_version)
+        self.arena.put_u64(_REPLICATION_WATERMARK_OFFSET, replicated_version)
         self.arena.put_u64(_EXPIRY_GRACE_SECONDS_OFFSET, grace_s)
 
     # -- clusterer status --------------------------------------------------------------------------
@@ -238,17 +245,17 @@ class SharedClusterState:
         """
         self.arena.put_u64(_PEER_SYNC_STATE_OFFSET, state)
 
-    def clusterer_start_epoch(self) -> int:
+    def clusterer_run_id(self) -> int:
         """Return the ID of the latest run of the clusterer process. It changes whenever that
         process restarts.
 
         Return 0 if the clusterer has not been started since the supervisor started.
         """
-        return self.arena.u64(_CLUSTERER_START_EPOCH_OFFSET)
+        return self.arena.u64(_CLUSTERER_RUN_ID_OFFSET)
 
-    def set_clusterer_start_epoch(self, epoch: int) -> None:
+    def set_clusterer_run_id(self, epoch: int) -> None:
         """Store the ID of the current run of the clusterer process.
 
         Only the clusterer may call this.
         """
-        self.arena.put_u64(_CLUSTERER_START_EPOCH_OFFSET, epoch)
+        self.arena.put_u64(_CLUSTERER_RUN_ID_OFFSET, epoch)

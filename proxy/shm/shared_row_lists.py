@@ -13,18 +13,18 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
-FILE_KIND = b"rows"
-FILE_LAYOUT = (
+FILE_TYPE_TAG = b"rows"
+FILE_LAYOUT_DESCRIPTION = (
     "list: lock generation | 2 halves: length checksum bytes; rows: count, then length + bytes"
 )
 NULL_FIELD_LENGTH = 0xFFFFFFFF  # length value that encodes NULL
 
 _ROW_LISTS_OFFSET = layout.HEADER_BYTES
 _LIST_GENERATION_OFFSET = layout.LOCK_BYTES
-_BUFFER_HEADER_BYTES = 16
+_LENGTH_AND_CHECKSUM_BYTES = 16
 
-Row = Sequence[bytes | None]
-Rows = Sequence[Row]
+DatabaseRow = Sequence[bytes | None]
+DatabaseRows = Sequence[DatabaseRow]
 
 
 class SharedRowLists:
@@ -46,12 +46,14 @@ class SharedRowLists:
         """
         max_list_bytes = (max_list_bytes + 63) & ~63
         size = _ROW_LISTS_OFFSET + list_count * (
-            layout.CACHE_LINE_BYTES + 2 * (_BUFFER_HEADER_BYTES + max_list_bytes)
+            layout.CACHE_LINE_BYTES + 2 * (_LENGTH_AND_CHECKSUM_BYTES + max_list_bytes)
         )
         arena = layout.allocate_shared_file(path, size)
         row_lists = SharedRowLists(arena, list_count, max_list_bytes)
         row_lists._init_locks()
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (list_count, max_list_bytes))
+        layout.write_header(
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (list_count, max_list_bytes)
+        )
         return row_lists
 
     @staticmethod
@@ -66,7 +68,9 @@ class SharedRowLists:
         """Attach to the database table copies in an existing shared memory mapping, without
         modifying them.
         """
-        geometry = layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry
+        geometry = layout.read_header(
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
+        ).sizes_and_offsets
         row_lists = SharedRowLists(arena, geometry[0], geometry[1])
         layout.raise_if_header_mismatch(
             arena, row_lists._list_offset(row_lists.list_count) != arena.size
@@ -80,7 +84,7 @@ class SharedRowLists:
         """
         return self.arena.u32(self._list_offset(list_index) + _LIST_GENERATION_OFFSET)
 
-    def publish_rows(self, list_index: int, rows: Rows) -> None:
+    def publish_rows(self, list_index: int, rows: DatabaseRows) -> None:
         """Replace the shared copy of a database table (the list at index `list_index`).
 
         If the rows do not fit, raise ShmError and keep the old ones.
@@ -101,7 +105,7 @@ class SharedRowLists:
             generation = self.arena.u32(offset + _LIST_GENERATION_OFFSET) % 0xFFFF_FFFE + 1
             buffer_offset = self._buffer_offset(offset, generation)
             self.arena.put_u32(buffer_offset, len(data))
-            self.arena.put(buffer_offset + _BUFFER_HEADER_BYTES, data)
+            self.arena.put(buffer_offset + _LENGTH_AND_CHECKSUM_BYTES, data)
             self.arena.put_u64(buffer_offset + 8, hash64(data, generation))
             self.arena.put_u32(offset + _LIST_GENERATION_OFFSET, generation)  # commit point
         finally:
@@ -128,7 +132,7 @@ class SharedRowLists:
         length = self.arena.u32(buffer_offset)
         if length > self.max_list_bytes:
             return None
-        data = self.arena.copy(buffer_offset + _BUFFER_HEADER_BYTES, length)
+        data = self.arena.copy(buffer_offset + _LENGTH_AND_CHECKSUM_BYTES, length)
         is_intact = hash64(data, generation) == self.arena.u64(buffer_offset + 8)
         if not is_intact or self.arena.u32(offset + _LIST_GENERATION_OFFSET) != generation:
             return None
@@ -146,25 +150,25 @@ class SharedRowLists:
         if not 0 <= list_index <= self.list_count:
             raise ShmError(f"there is no list {list_index}")
         return _ROW_LISTS_OFFSET + list_index * (
-            layout.CACHE_LINE_BYTES + 2 * (_BUFFER_HEADER_BYTES + self.max_list_bytes)
+            layout.CACHE_LINE_BYTES + 2 * (_LENGTH_AND_CHECKSUM_BYTES + self.max_list_bytes)
         )
 
     def _buffer_offset(self, offset: int, generation: int) -> int:
         return (
             offset
             + layout.CACHE_LINE_BYTES
-            + generation % 2 * (_BUFFER_HEADER_BYTES + self.max_list_bytes)
+            + generation % 2 * (_LENGTH_AND_CHECKSUM_BYTES + self.max_list_bytes)
         )
 
 
-def pack_rows(rows: Rows) -> bytes:
+def pack_rows(rows: DatabaseRows) -> bytes:
     """Serialize database rows for storage in shared memory. The result starts with the number of
     rows.
     """
     return len(rows).to_bytes(4, "little") + pack_row_chunk(rows)
 
 
-def pack_row_chunk(rows: Iterable[Row]) -> bytes:
+def pack_row_chunk(rows: Iterable[DatabaseRow]) -> bytes:
     """Encode rows as bytes without the row count, as a piece of the `pack_rows` format."""
     pieces = []
     for row in rows:

@@ -4,9 +4,10 @@ from libc.stdint cimport uint16_t, uint32_t, uint64_t
 from proxy.shm.arena cimport Arena
 
 cdef unsigned long long _MASK32
-cdef uint32_t _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_HASH_OFFSET, _SLOT_GENERATION_OFFSET
-cdef uint32_t _SLOT_FREE, _SLOT_CLAIMED
-cdef int _FREE_LISTS_PER_CLASS, _SIZE_CLASS_COUNT, _LOCK_ACQUIRED, _LOCK_OWNER_DIED, _LOCK_BUSY
+cdef uint32_t _SLOT_NEXT_LINK_OFFSET, _SLOT_STATE_OFFSET, _SLOT_HASH_OFFSET, _SLOT_GENERATION_OFFSET
+cdef uint32_t _SLOT_STATE_FREE, _SLOT_STATE_CLAIMED
+cdef int _FREE_LISTS_PER_CLASS, _SIZE_CLASS_COUNT, _LOCK_RESULT_ACQUIRED, _LOCK_RESULT_OWNER_DIED
+cdef int _LOCK_RESULT_BUSY
 cdef int _MAX_FREE_LIST_LOCK_ATTEMPTS, _ALLOC_WAIT_FOR_LOCK, _ALLOC_MAY_ADD_PAGE
 cdef int _ALLOC_MAY_TAKE_LAST_SLOT
 cdef size_t _PAGE_BYTES, _CACHE_LINE_BYTES, _LOCK_BYTES, _MAX_SLOT_SIZE_IN_32_BYTE_UNITS
@@ -32,7 +33,7 @@ cdef class SlabAllocator:
     @cython.locals(entry="uint32_t", size_class="int", free_list="int")
     cpdef int page_size_class(self, size_t page) except -2
     @cython.locals(page="size_t", size="size_t", offset="size_t", size_class="int")
-    cpdef size_t slot_size(self, size_t position) except? 0
+    cpdef size_t slot_size_at_offset(self, size_t position) except? 0
     @cython.locals(offset="size_t")
     cpdef size_t read_linked_slot_offset(self, size_t link_offset) except? 1
     @cython.locals(size_units="size_t", size_class="int", alloc_flags="int", offset="size_t")

@@ -56,12 +56,12 @@ from proxy.shm import layout
 from proxy.shm.arena import BUSY, LOCKED, OWNER_DIED, Arena
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
+_SLOT_NEXT_LINK_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
 _SLOT_GENERATION_OFFSET = layout.SLOT_GENERATION_OFFSET
-_SLOT_FREE = layout.SLOT_STATE_FREE
-_SLOT_CLAIMED = layout.SLOT_STATE_CLAIMED
+_SLOT_STATE_FREE = layout.SLOT_STATE_FREE
+_SLOT_STATE_CLAIMED = layout.SLOT_STATE_CLAIMED
 _FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_SIZE_CLASS
 _PAGE_BYTES = layout.PAGE_BYTES
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
@@ -73,9 +73,9 @@ _FREE_LIST_LOCKED_SENTINEL = 2  # sentinel: never a valid slot offset
 _ALLOC_WAIT_FOR_LOCK = 1
 _ALLOC_MAY_ADD_PAGE = 2
 _ALLOC_MAY_TAKE_LAST_SLOT = 4  # flag: may take the last slot of a list
-_LOCK_ACQUIRED = LOCKED
-_LOCK_OWNER_DIED = OWNER_DIED
-_LOCK_BUSY = BUSY
+_LOCK_RESULT_ACQUIRED = LOCKED
+_LOCK_RESULT_OWNER_DIED = OWNER_DIED
+_LOCK_RESULT_BUSY = BUSY
 # The smallest size class that fits each number of 32-byte units.
 _SIZE_CLASS_BY_SLOT_SIZE = bytes(
     bisect_left(layout.SLOT_SIZES, units << 5)
@@ -128,7 +128,7 @@ class SlabAllocator:
         size = 5 + ((size_class - 1) & 3)
         return size << (5 + ((size_class - 1) >> 2))
 
-    def slot_size(self, position: int) -> int:
+    def slot_size_at_offset(self, position: int) -> int:
         """Return the size of the slot at offset `position`, or 0 if no slot starts there."""
         if position < self.pages_offset:
             return 0
@@ -221,12 +221,14 @@ class SlabAllocator:
         lock_at = self.free_list_lock_offset(size_class, free_list)
         if alloc_flags & _ALLOC_WAIT_FOR_LOCK == 0:
             lock_result = self.arena.try_lock(lock_at)
-            if lock_result == _LOCK_BUSY:
+            if lock_result == _LOCK_RESULT_BUSY:
                 return _FREE_LIST_LOCKED_SENTINEL
         else:
-            lock_result = _LOCK_OWNER_DIED if self.arena.lock(lock_at) else _LOCK_ACQUIRED
+            lock_result = (
+                _LOCK_RESULT_OWNER_DIED if self.arena.lock(lock_at) else _LOCK_RESULT_ACQUIRED
+            )
         try:
-            if lock_result == _LOCK_OWNER_DIED:
+            if lock_result == _LOCK_RESULT_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
             offset = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
             while (
@@ -245,15 +247,15 @@ class SlabAllocator:
         if offset == 0:
             return 0
         if (
-            self.slot_size(offset) != self.class_slot_size(size_class)
-            or self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE
+            self.slot_size_at_offset(offset) != self.class_slot_size(size_class)
+            or self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_STATE_FREE
         ):
             self.rebuild_free_list(size_class, free_list)
             offset = self.read_linked_slot_offset(head_at)
             if offset == 0:
                 return 0
         if (
-            self.arena.u32(offset + _SLOT_NEXT_OFFSET) == 0
+            self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET) == 0
             and alloc_flags & _ALLOC_MAY_TAKE_LAST_SLOT == 0
         ):
             return 0
@@ -262,8 +264,8 @@ class SlabAllocator:
             offset + _SLOT_GENERATION_OFFSET,
             (self.arena.u32(offset + _SLOT_GENERATION_OFFSET) + 1) & _MASK32,
         )
-        self.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_CLAIMED)
-        self.arena.put_u32(head_at, self.arena.u32(offset + _SLOT_NEXT_OFFSET))
+        self.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_STATE_CLAIMED)
+        self.arena.put_u32(head_at, self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET))
         return offset
 
     def _add_page_to_free_list(self, size_class: int, free_list: int) -> bool:
@@ -288,7 +290,7 @@ class SlabAllocator:
         for index in range(slots):
             offset = first_slot + index * size
             next_link = (offset + size) >> 5 if index < slots - 1 else self.arena.u32(head_at)
-            self.arena.put_u32(offset + _SLOT_NEXT_OFFSET, next_link)
+            self.arena.put_u32(offset + _SLOT_NEXT_LINK_OFFSET, next_link)
             if generation != 0:
                 self.arena.put_u32(offset + _SLOT_GENERATION_OFFSET, generation)
         self.arena.put_u32(head_at, first_slot >> 5)
@@ -318,10 +320,10 @@ class SlabAllocator:
         lock_at = self.free_list_lock_offset(size_class, free_list)
         released = 0
         lock_result = self.arena.try_lock(lock_at)
-        if lock_result == _LOCK_BUSY:
+        if lock_result == _LOCK_RESULT_BUSY:
             return 0
         try:
-            if lock_result == _LOCK_OWNER_DIED:
+            if lock_result == _LOCK_RESULT_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
             for page in range(self.page_count):
                 if self.arena.u32(
@@ -346,7 +348,7 @@ class SlabAllocator:
         generation = self.arena.u32(self.initial_slot_generation_offset)
         offset = first_slot
         while offset + size <= first_slot + _PAGE_BYTES:
-            if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE:
+            if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_STATE_FREE:
                 return False
             slot_generation = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
             # commit stamps must not repeat after the page is reused
@@ -373,19 +375,19 @@ class SlabAllocator:
         lock_at = self.free_list_lock_offset(size_class, free_list)
         lock_result = self.arena.try_lock(lock_at)
         attempts = 0
-        while lock_result == _LOCK_BUSY:
+        while lock_result == _LOCK_RESULT_BUSY:
             if attempts == _MAX_FREE_LIST_LOCK_ATTEMPTS:
                 return False
             attempts += 1
             lock_result = self.arena.try_lock(lock_at)
         try:
-            if lock_result == _LOCK_OWNER_DIED:
+            if lock_result == _LOCK_RESULT_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
-            if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE:
+            if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_STATE_FREE:
                 self.arena.put_u32(
-                    offset + _SLOT_NEXT_OFFSET, self.arena.u32(lock_at + _LOCK_BYTES)
+                    offset + _SLOT_NEXT_LINK_OFFSET, self.arena.u32(lock_at + _LOCK_BYTES)
                 )
-                self.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_FREE)
+                self.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_STATE_FREE)
                 self.arena.put_u32(lock_at + _LOCK_BYTES, offset >> 5)
         finally:
             self.arena.unlock(lock_at)
@@ -405,8 +407,8 @@ class SlabAllocator:
             offset = self.pages_offset + page * _PAGE_BYTES
             end = offset + _PAGE_BYTES
             while offset + size <= end:
-                if self.arena.u32(offset + _SLOT_STATE_OFFSET) == _SLOT_FREE:
-                    self.arena.put_u32(offset + _SLOT_NEXT_OFFSET, head >> 5)
+                if self.arena.u32(offset + _SLOT_STATE_OFFSET) == _SLOT_STATE_FREE:
+                    self.arena.put_u32(offset + _SLOT_NEXT_LINK_OFFSET, head >> 5)
                     head = offset
                 offset += size
         self.arena.put_u32(
@@ -439,11 +441,11 @@ class SlabAllocator:
         """
         lock_at = self.free_list_lock_offset(size_class, free_list)
         lock_result = self.arena.try_lock(lock_at)
-        if lock_result == _LOCK_BUSY:
+        if lock_result == _LOCK_RESULT_BUSY:
             return False
         try:
-            if lock_result == _LOCK_OWNER_DIED:
+            if lock_result == _LOCK_RESULT_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
         finally:
             self.arena.unlock(lock_at)
-        return lock_result == _LOCK_OWNER_DIED
+        return lock_result == _LOCK_RESULT_OWNER_DIED

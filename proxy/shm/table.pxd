@@ -7,12 +7,15 @@ from proxy.shm.packed cimport get_u32
 
 cdef unsigned long long _MASK32
 cdef uint32_t _SLOT_LIVE, _MAX_CHAIN_LENGTH
-cdef size_t _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_CHECKSUM_OFFSET, _PAYLOAD_LENGTH_OFFSET
-cdef size_t _SLOT_GAUGE_OFFSET, _KEY_LENGTH_OFFSET, _SLOT_EXPIRY_OFFSET, _SLOT_HEADER_BYTES
-cdef size_t _STRIPE_EPOCH_OFFSET, _STRIPE_RECORD_COUNT_OFFSET, _STRIPE_GAUGE_SUM_OFFSET
+cdef size_t _SLOT_NEXT_LINK_OFFSET, _SLOT_STATE_OFFSET, _SLOT_CHECKSUM_OFFSET
+cdef size_t _PAYLOAD_LENGTH_OFFSET
+cdef size_t _SLOT_STATISTICS_VALUE_OFFSET, _KEY_LENGTH_OFFSET, _SLOT_EXPIRY_OFFSET
+cdef size_t _SLOT_HEADER_BYTES
+cdef size_t _STRIPE_CHANGE_COUNT_OFFSET, _STRIPE_RECORD_COUNT_OFFSET
+cdef size_t _STATISTICS_SUM_OFFSET_IN_STRIPE
 cdef size_t _CORRUPT_CHAIN, _RECORD_COUNT_OFFSET, _RECOVERED_LOCK_COUNT_OFFSET
 cdef size_t _RECOVERED_SLOT_COUNT_OFFSET
-cdef size_t _LEGACY_TIMESTAMP_OFFSET
+cdef size_t _LEGACY_NO_LOSS_UNTIL_TIME_OFFSET
 cdef size_t _CACHE_LINE_BYTES, _PAGE_BYTES, _PREFETCH_BYTES_PER_RECORD
 cdef Py_ssize_t _BUCKETS_PER_PREFETCH
 cdef int _MAX_LOCK_FREE_READ_ATTEMPTS
@@ -21,7 +24,7 @@ cdef int _MAX_LOCK_FREE_READ_ATTEMPTS
 cdef class SharedHashTable(HashChains):
     cdef public object crash_recovery_result
     cdef public size_t leaked_slot_scan_cursor
-    cdef readonly uint64_t last_commit_stamp, last_read_commit_stamp
+    cdef readonly uint64_t stamp_of_last_written_record, stamp_of_last_read_record
 
     cpdef tuple read_with_commit_stamp(self, bytes key)
     @cython.locals(hash32="uint32_t", offset="size_t", epoch_at="size_t", epoch="uint32_t",
@@ -36,7 +39,7 @@ cdef class SharedHashTable(HashChains):
     @cython.locals(hash32="uint32_t", stripe_offset="size_t")
     cpdef bint commit(self, bytes key, uint64_t commit_stamp, bytes payload, uint64_t expires_at,
                       uint32_t gauge_value) except -1
-    cpdef int set_timestamp_for_older_versions(self, uint64_t now) except -1
+    cpdef int set_legacy_no_loss_until_time(self, uint64_t now) except -1
     cpdef uint64_t expires_at(self, bytes key) except? 0
     @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t", heads="bytes", offset="Py_ssize_t")
     cpdef tuple scan(self, Py_ssize_t cursor, Py_ssize_t limit)
@@ -51,7 +54,7 @@ cdef class SharedHashTable(HashChains):
                    old_gauge_value="int64_t", stripe_at="size_t", old_size="size_t")
     cdef bint _commit_locked(self, bytes key, uint32_t hash32, uint64_t commit_stamp, bytes payload,
                              uint64_t expires_at, uint32_t gauge_value) except -1
-    cdef int _check_capacity(self) except -1
+    cdef int _raise_if_full(self) except -1
     @cython.locals(offset="size_t", key_length="size_t", length="size_t")
     cdef size_t _write_slot(self, bytes key, uint32_t hash32, bytes payload, uint64_t expires_at,
                        uint32_t gauge_value, size_t replaced_slot_size) except 0
@@ -62,7 +65,7 @@ cdef class SharedHashTable(HashChains):
     @cython.locals(epoch_at="size_t", epoch="uint32_t", attempt="int", rows="list")
     cdef list _read_bucket(self, uint32_t bucket, bint only_expired, uint64_t now)
     @cython.locals(offset="size_t", steps="uint32_t")
-    cdef bint _may_have_expired(self, uint32_t bucket, uint64_t now) except -1
+    cdef bint _may_hold_expired_record(self, uint32_t bucket, uint64_t now) except -1
     @cython.locals(offset="size_t", steps="uint32_t", key_length="size_t", length="size_t",
                    size="size_t", rows="list", key="bytes", payload="bytes")
     cdef list _walk_chain(self, uint32_t bucket, bint only_expired, uint64_t now)

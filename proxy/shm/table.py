@@ -62,25 +62,25 @@ if not cython.compiled:
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _SLOT_LIVE = layout.SLOT_STATE_LIVE
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
-_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
+_SLOT_NEXT_LINK_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_CHECKSUM_OFFSET = layout.SLOT_CHECKSUM_OFFSET
 _PAYLOAD_LENGTH_OFFSET = layout.PAYLOAD_LENGTH_OFFSET
-_SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_VALUE_OFFSET
+_SLOT_STATISTICS_VALUE_OFFSET = layout.SLOT_STATISTICS_VALUE_OFFSET
 _KEY_LENGTH_OFFSET = layout.KEY_LENGTH_OFFSET
 _SLOT_EXPIRY_OFFSET = layout.SLOT_EXPIRY_OFFSET
 _SLOT_HEADER_BYTES = layout.SLOT_HEADER_BYTES
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _PAGE_BYTES = layout.PAGE_BYTES
 # Offsets in a stripe's cache line, after its lock.
-_STRIPE_EPOCH_OFFSET = layout.LOCK_BYTES
+_STRIPE_CHANGE_COUNT_OFFSET = layout.LOCK_BYTES
 _STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
-_STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
+_STATISTICS_SUM_OFFSET_IN_STRIPE = layout.LOCK_BYTES + 8
 # Offsets of the table's words in the file header, after the page hint.
 _RECORD_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 8
 _RECOVERED_LOCK_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 16
 _RECOVERED_SLOT_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 24
-_LEGACY_TIMESTAMP_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 32
+_LEGACY_NO_LOSS_UNTIL_TIME_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 32
 _CORRUPT_CHAIN = 1  # sentinel: never a valid slot offset
 _MAX_LOCK_FREE_READ_ATTEMPTS = 100
 _PREFETCH_BYTES_PER_RECORD = 7 * _CACHE_LINE_BYTES  # bytes prefetched per record; enough for most
@@ -90,14 +90,16 @@ _BUCKETS_PER_PREFETCH = 96  # buckets prefetched together
 class SharedHashTable(HashChains):
     """A crash-safe hash table in shared memory that maps byte keys to byte payloads."""
 
-    FILE_KIND = b"table"
+    FILE_TYPE_TAG = b"table"
 
     def __init__(self, arena: Arena, geometry: tuple[int, ...], seed: int) -> None:
         super().__init__(arena, geometry, seed)
         self.crash_recovery_result: layout.RecoveryResult | None = None
         self.leaked_slot_scan_cursor = 0
-        self.last_commit_stamp = 0  # commit stamp of the record written by the last commit
-        self.last_read_commit_stamp = 0  # commit stamp of the record returned by the last `read`
+        self.stamp_of_last_written_record = (
+            0  # commit stamp of the record written by the last commit
+        )
+        self.stamp_of_last_read_record = 0  # commit stamp of the record returned by the last `read`
 
     # -- records ---------------------------------------------------------------------------------
 
@@ -108,22 +110,22 @@ class SharedHashTable(HashChains):
         The stamp identifies this state of the record. `commit` uses it to detect a concurrent
         change.
         """
-        return self.read(key), self.last_read_commit_stamp
+        return self.read(key), self.stamp_of_last_read_record
 
     def read(self, key: bytes) -> bytes | None:
         """Return the payload stored under a key, or None if it is absent.
 
         The record's stamp, which `commit` needs to detect a concurrent change, is left in
-        `last_read_commit_stamp`.
+        `stamp_of_last_read_record`.
         """
         hash32 = self.hash_key(key)
-        epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_EPOCH_OFFSET
+        epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_CHANGE_COUNT_OFFSET
         for _attempt in range(_MAX_LOCK_FREE_READ_ATTEMPTS):
             epoch = self.arena.u32(epoch_at)
             offset = self._find_slot(key, hash32)
             if offset == 0:
                 if self.arena.is_unchanged(epoch_at, epoch):
-                    self.last_read_commit_stamp = 0
+                    self.stamp_of_last_read_record = 0
                     return None
                 continue
             if offset == _CORRUPT_CHAIN:
@@ -135,7 +137,7 @@ class SharedHashTable(HashChains):
             ) % _PAGE_BYTES + _SLOT_HEADER_BYTES + key_length + length > _PAGE_BYTES:
                 continue
             payload = self.arena.copy(offset + _SLOT_HEADER_BYTES + key_length, length)
-            self.last_read_commit_stamp = self._commit_stamp_of_record(offset)
+            self.stamp_of_last_read_record = self._commit_stamp_of_record(offset)
             if self.arena.is_unchanged(epoch_at, epoch):
                 return payload
         return self._read_locked(key, hash32)
@@ -256,7 +258,7 @@ class SharedHashTable(HashChains):
         while bucket < end and len(keys) < limit:
             heads = self.prefetch_buckets(bucket, end, _CACHE_LINE_BYTES)
             for offset in range(0, len(heads), 4):
-                if get_u32(heads, offset) and self._may_have_expired(bucket, now):
+                if get_u32(heads, offset) and self._may_hold_expired_record(bucket, now):
                     if len(keys) >= limit:
                         break
                     for row in self._read_bucket(bucket, True, now):
@@ -273,7 +275,7 @@ class SharedHashTable(HashChains):
         return self._sum_stripe_record_counts()
 
     @property
-    def gauge_total(self) -> int:
+    def statistics_total(self) -> int:
         """The sum over all records of a per-record count that is kept for statistics.
 
         What is counted depends on the table. In the location table it is the live bindings.
@@ -283,7 +285,7 @@ class SharedHashTable(HashChains):
             self.lock_stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         )
-        return sum(self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET) for line in lines)
+        return sum(self.arena.u64(line + _STATISTICS_SUM_OFFSET_IN_STRIPE) for line in lines)
 
     @property
     def used_bytes(self) -> int:
@@ -299,7 +301,7 @@ class SharedHashTable(HashChains):
         return self.arena.size
 
     @property
-    def recovered_lock_count(self) -> int:
+    def recovered_abandoned_lock_count(self) -> int:
         """The number of locks recovered from processes that died holding them."""
         return self.arena.u64(_RECOVERED_LOCK_COUNT_OFFSET)
 
@@ -308,13 +310,13 @@ class SharedHashTable(HashChains):
         """The number of record slots that crashed writers leaked and the periodic cleanup freed."""
         return self.arena.u64(_RECOVERED_SLOT_COUNT_OFFSET)
 
-    def set_timestamp_for_older_versions(self, now: int) -> int:
+    def set_legacy_no_loss_until_time(self, now: int) -> int:
         """Record in the file header that the table has lost no records up to the time `now`. Only
         older sipherd releases read this timestamp.
 
         They take it as the time up to which the table has lost no records.
         """
-        self.arena.put_u64(_LEGACY_TIMESTAMP_OFFSET, now)
+        self.arena.put_u64(_LEGACY_NO_LOSS_UNTIL_TIME_OFFSET, now)
         return 0
 
     def close(self, clean: bool = False) -> None:
@@ -340,7 +342,7 @@ class SharedHashTable(HashChains):
             if offset != 0 and not self.is_valid_record(offset, hash32 & self.bucket_mask):
                 self.remove_corrupt_records_in_stripe(hash32 & self.lock_stripe_mask)
                 offset = self._find_slot_locked(key, hash32)
-            self.last_read_commit_stamp = self._commit_stamp_of_record(offset) if offset else 0
+            self.stamp_of_last_read_record = self._commit_stamp_of_record(offset) if offset else 0
             if offset == 0:
                 return None
             return self.arena.copy(
@@ -360,47 +362,53 @@ class SharedHashTable(HashChains):
         gauge_value: int,
     ) -> bool:
         offset = self._find_slot_locked(key, hash32)
-        link_offset = self._link_to_found_slot_offset
+        link_offset = self._offset_of_link_to_found_slot
         if offset == 0:
             if commit_stamp != 0:
                 return False
             if payload is None:
                 return True
-            self._check_capacity()
+            self._raise_if_full()
             new_slot = self._write_slot(key, hash32, payload, expires_at, gauge_value, 0)
             link_offset = self.bucket_head_offset(hash32)
-            self.arena.put_u32(new_slot + _SLOT_NEXT_OFFSET, self.arena.u32(link_offset))
+            self.arena.put_u32(new_slot + _SLOT_NEXT_LINK_OFFSET, self.arena.u32(link_offset))
             self.arena.put_u32(new_slot + _SLOT_STATE_OFFSET, _SLOT_LIVE)
             self.arena.put_u32(link_offset, new_slot >> 5)  # commit point of an insert
-            self.last_commit_stamp = self._commit_stamp_of_record(new_slot)
-            if self.changes is not None:
-                self.last_change_ring_position = self.changes.append_change(self.table_id, key)
+            self.stamp_of_last_written_record = self._commit_stamp_of_record(new_slot)
+            if self.change_ring is not None:
+                self.ring_position_of_last_write = self.change_ring.append_change(
+                    self.table_id_in_change_ring, key
+                )
             self._update_counts(hash32, 1, gauge_value)
             return True
         if self._commit_stamp_of_record(offset) != commit_stamp:
             return False
-        old_gauge_value = self.arena.u32(offset + _SLOT_GAUGE_OFFSET)
-        next_link = self.arena.u32(offset + _SLOT_NEXT_OFFSET)
+        old_gauge_value = self.arena.u32(offset + _SLOT_STATISTICS_VALUE_OFFSET)
+        next_link = self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET)
         if payload is None:
             self.arena.put_u32(link_offset, next_link)  # commit point of a delete
-            if self.changes is not None:
-                self.last_change_ring_position = self.changes.append_change(self.table_id, key)
+            if self.change_ring is not None:
+                self.ring_position_of_last_write = self.change_ring.append_change(
+                    self.table_id_in_change_ring, key
+                )
             self._update_counts(hash32, -1, -old_gauge_value)
         else:
-            old_size = self.slabs.slot_size(offset)
+            old_size = self.slabs.slot_size_at_offset(offset)
             new_slot = self._write_slot(key, hash32, payload, expires_at, gauge_value, old_size)
-            self.arena.put_u32(new_slot + _SLOT_NEXT_OFFSET, next_link)
+            self.arena.put_u32(new_slot + _SLOT_NEXT_LINK_OFFSET, next_link)
             self.arena.put_u32(new_slot + _SLOT_STATE_OFFSET, _SLOT_LIVE)
             self.arena.put_u32(link_offset, new_slot >> 5)  # commit point of a replacement
-            self.last_commit_stamp = self._commit_stamp_of_record(new_slot)
-            if self.changes is not None:
-                self.last_change_ring_position = self.changes.append_change(self.table_id, key)
+            self.stamp_of_last_written_record = self._commit_stamp_of_record(new_slot)
+            if self.change_ring is not None:
+                self.ring_position_of_last_write = self.change_ring.append_change(
+                    self.table_id_in_change_ring, key
+                )
             if gauge_value != old_gauge_value:
                 self._update_counts(hash32, 0, gauge_value - old_gauge_value)
         self.free_unlinked_slot(offset, hash32)
         return True
 
-    def _check_capacity(self) -> int:
+    def _raise_if_full(self) -> int:
         """Raise TableFull if no record can be added.
 
         The record count is approximate and may drift after a crash, so the records are recounted
@@ -433,13 +441,14 @@ class SharedHashTable(HashChains):
             _SLOT_HEADER_BYTES + key_length + length, hash32, replaced_slot_size
         )
         self.arena.put_u32(offset + _PAYLOAD_LENGTH_OFFSET, length)
-        self.arena.put_u32(offset + _SLOT_GAUGE_OFFSET, gauge_value)
+        self.arena.put_u32(offset + _SLOT_STATISTICS_VALUE_OFFSET, gauge_value)
         self.arena.put_u32(offset + _KEY_LENGTH_OFFSET, key_length)
         self.arena.put_u64(offset + _SLOT_EXPIRY_OFFSET, expires_at)
         self.arena.put(offset + _SLOT_HEADER_BYTES, key)
         self.arena.put(offset + _SLOT_HEADER_BYTES + key_length, payload)
         self.arena.put_u32(
-            offset + _SLOT_CHECKSUM_OFFSET, self.record_checksum(offset, key_length + length)
+            offset + _SLOT_CHECKSUM_OFFSET,
+            self.compute_record_checksum(offset, key_length + length),
         )
         return offset
 
@@ -450,7 +459,7 @@ class SharedHashTable(HashChains):
             # negative only after corruption
             self.arena.put_u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET, count & _MASK32)
             self.arena.add_u64(_RECORD_COUNT_OFFSET, record_delta)
-        self.arena.add_unshared_u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET, gauge_delta)
+        self.arena.add_unshared_u64(stripe_offset + _STATISTICS_SUM_OFFSET_IN_STRIPE, gauge_delta)
         return 0
 
     def free_unlinked_slot(self, offset: int, hash32: int) -> bool:
@@ -459,14 +468,14 @@ class SharedHashTable(HashChains):
         The stripe's change counter (epoch) is incremented first, so that a lock-free reader that
         was copying the record retries. The stripe lock must be held.
         """
-        epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_EPOCH_OFFSET
+        epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_CHANGE_COUNT_OFFSET
         self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _MASK32)
         return self.slabs.free_slot(offset)
 
     def _read_bucket(
         self, bucket: int, only_expired: bool, now: int
     ) -> list[tuple[bytes, bytes, int]]:
-        epoch_at = self.stripe_lock_offset(bucket) + _STRIPE_EPOCH_OFFSET
+        epoch_at = self.stripe_lock_offset(bucket) + _STRIPE_CHANGE_COUNT_OFFSET
         for _attempt in range(_MAX_LOCK_FREE_READ_ATTEMPTS):
             epoch = self.arena.u32(epoch_at)
             rows = self._walk_chain(bucket, only_expired, now)
@@ -482,7 +491,7 @@ class SharedHashTable(HashChains):
         finally:
             self.arena.unlock(self.stripe_lock_offset(bucket))
 
-    def _may_have_expired(self, bucket: int, now: int) -> bool:
+    def _may_hold_expired_record(self, bucket: int, now: int) -> bool:
         """Return True if a bucket may hold an expired record; a quick check without a lock.
 
         A concurrent change may be missed, but the next check finds it.
@@ -492,12 +501,12 @@ class SharedHashTable(HashChains):
         while offset != 0:
             if (
                 steps == _MAX_CHAIN_LENGTH
-                or self.slabs.slot_size(offset) == 0
+                or self.slabs.slot_size_at_offset(offset) == 0
                 or self.arena.u64(offset + _SLOT_EXPIRY_OFFSET) <= now
             ):
                 return True
             steps += 1
-            offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
+            offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
         return False
 
     def _walk_chain(
@@ -507,7 +516,7 @@ class SharedHashTable(HashChains):
         offset = self.slabs.read_linked_slot_offset(self.bucket_head_offset(bucket))
         steps = 0
         while offset != 0:
-            size = self.slabs.slot_size(offset)
+            size = self.slabs.slot_size_at_offset(offset)
             key_length = self.arena.u32(offset + _KEY_LENGTH_OFFSET) if size else 0
             length = self.arena.u32(offset + _PAYLOAD_LENGTH_OFFSET) if size else 0
             if steps == _MAX_CHAIN_LENGTH or _SLOT_HEADER_BYTES + key_length + length > size:
@@ -521,5 +530,5 @@ class SharedHashTable(HashChains):
                 )
                 rows.append((key, payload, self.arena.u64(offset + _SLOT_EXPIRY_OFFSET)))
             steps += 1
-            offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_OFFSET)
+            offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
         return rows

@@ -17,9 +17,9 @@ POLICY_EVENT_MESSAGE_TYPE: Final = 47  # the `InternalMessage` that takes an eve
 # A word in the table of periodic jobs; no job can have this name. The bits of the events lie above
 # the 16 bits in which a job's word names the process that runs it. The top bit keeps the word from
 # being reused, because the table reuses the smallest word when it is full.
-_WANTED_EVENTS_KEY: Final = b"@events"
+_POLICY_EVENT_MASK_KEY: Final = b"@events"
 _EVENT_MASK_SHIFT: Final = 16
-_EVENT_MASK_IN_USE_BIT: Final = 1 << 62
+_EVICTION_GUARD_BIT: Final = 1 << 62
 
 
 def publish_events_handled_by_policy(
@@ -31,18 +31,18 @@ def publish_events_handled_by_policy(
     """
     bits = sum(1 << _EVENT_MASK_SHIFT + EVENT_NAMES.index(name) for name in names)
     offset = (
-        shared_integers.find_or_allocate(_WANTED_EVENTS_KEY)
+        shared_integers.find_or_allocate_integer(_POLICY_EVENT_MASK_KEY)
         if bits
-        else shared_integers.find_offset(_WANTED_EVENTS_KEY)
+        else shared_integers.find_integer_offset(_POLICY_EVENT_MASK_KEY)
     )
     if offset:
         shared_integers.arena.compare_swap_u64(
-            offset, shared_integers.arena.u64(offset), bits | _EVENT_MASK_IN_USE_BIT
+            offset, shared_integers.arena.u64(offset), bits | _EVICTION_GUARD_BIT
         )
 
 
 def read_events_handled_by_policy(shared_integers: NamedSharedIntegers) -> frozenset[str]:
     """Return the names of the events for which the policy has handlers."""
-    offset = shared_integers.find_offset(_WANTED_EVENTS_KEY)
+    offset = shared_integers.find_integer_offset(_POLICY_EVENT_MASK_KEY)
     bits = shared_integers.arena.u64(offset) >> _EVENT_MASK_SHIFT if offset else 0
     return frozenset(name for bit, name in enumerate(EVENT_NAMES) if bits >> bit & 1)

@@ -28,18 +28,20 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-FILE_KIND: Final = b"places"
-FILE_LAYOUT: Final = "u32 version stopping | 64 each: u32 generation order phase seen live, u64 x 2"
+FILE_TYPE_TAG: Final = b"places"
+FILE_LAYOUT_DESCRIPTION: Final = (
+    "u32 version stopping | 64 each: u32 generation order phase seen live, u64 x 2"
+)
 MAX_WORKER_SLOTS: Final = 192  # three generations of the maximum number of workers
 
-_TABLE_VERSION_OFFSET: Final = layout.HEADER_BYTES
-_IS_STOPPING_OFFSET: Final = _TABLE_VERSION_OFFSET + 4
-_WORKER_SLOTS_OFFSET: Final = _TABLE_VERSION_OFFSET + layout.CACHE_LINE_BYTES
+_COMMANDS_VERSION_OFFSET: Final = layout.HEADER_BYTES
+_IS_STOPPING_OFFSET: Final = _COMMANDS_VERSION_OFFSET + 4
+_WORKER_SLOTS_OFFSET: Final = _COMMANDS_VERSION_OFFSET + layout.CACHE_LINE_BYTES
 _WORKER_SLOT_BYTES: Final = layout.CACHE_LINE_BYTES
 _WORKER_GENERATION_OFFSET: Final = 0
 _WORKER_COMMAND_OFFSET: Final = 4
 _WORKER_PHASE_OFFSET: Final = 8
-_ACKED_TABLE_VERSION_OFFSET: Final = 12
+_ACKED_COMMANDS_VERSION_OFFSET: Final = 12
 _ACTIVE_CALLS_OFFSET: Final = 16
 _RETAINED_LISTENER_MASK_OFFSET: Final = 24
 _SOCKET_DROP_BASELINE_OFFSET: Final = 32
@@ -69,7 +71,7 @@ class WorkerPhase(enum.IntEnum):
     EMPTY = 4  # accepts no new work and has no calls left
 
 
-ACTIVE_WORKER_COMMANDS: Final = frozenset(
+COMMANDS_OF_WORKERS_HANDLING_CALLS: Final = frozenset(
     {
         WorkerCommand.SERVE,
         WorkerCommand.DRAIN,
@@ -88,40 +90,40 @@ class WorkerTable:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self._cached_slot_lists: tuple[int, list[int], list[int]] = (-1, [], [])
+        self._cached_active_and_draining_slots: tuple[int, list[int], list[int]] = (-1, [], [])
 
     @staticmethod
     def create(path: str | None = None) -> WorkerTable:
         """Create a table without workers; anonymous shared memory if `path` is None."""
         size = _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _WORKER_SLOT_BYTES
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (MAX_WORKER_SLOTS,))
+        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (MAX_WORKER_SLOTS,))
         return WorkerTable(arena)
 
     @staticmethod
     def from_arena(arena: Arena) -> WorkerTable:
         """Attach to the worker table in an existing shared memory mapping, without modifying it."""
-        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
+        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_header_mismatch(
             arena,
-            header.geometry[0] != MAX_WORKER_SLOTS
+            header.sizes_and_offsets[0] != MAX_WORKER_SLOTS
             or arena.size != _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _WORKER_SLOT_BYTES,
         )
         return WorkerTable(arena)
 
     @property
-    def version(self) -> int:
+    def commands_version(self) -> int:
         """A counter that the supervisor increments to make the workers reread this table."""
-        return self.arena.u32(_TABLE_VERSION_OFFSET)
+        return self.arena.u32(_COMMANDS_VERSION_OFFSET)
 
     # -- written by the supervisor -----------------------------------------------------------------
 
-    def increment_table_version(self) -> int:
+    def increment_commands_version(self) -> int:
         """Increment this table's change counter, which makes all workers reread the supervisor's
         commands. Return the new value.
         """
-        version = self.version + 1 & 0xFFFFFFFF
-        self.arena.put_u32(_TABLE_VERSION_OFFSET, version)
+        version = self.commands_version + 1 & 0xFFFFFFFF
+        self.arena.put_u32(_COMMANDS_VERSION_OFFSET, version)
         return version
 
     def init_slot(self, worker_slot: int, generation: int, command: WorkerCommand) -> None:
@@ -146,7 +148,7 @@ class WorkerTable:
         """
         offset = _slot_offset(worker_slot)
         self.arena.put_u32(offset + _WORKER_PHASE_OFFSET, WorkerPhase.BEGINNING)
-        self.arena.put_u32(offset + _ACKED_TABLE_VERSION_OFFSET, self.version)
+        self.arena.put_u32(offset + _ACKED_COMMANDS_VERSION_OFFSET, self.commands_version)
 
     def set_command(self, worker_slot: int, command: WorkerCommand) -> None:
         """Set what the supervisor tells a worker to do, such as serve, drain or exit."""
@@ -193,9 +195,9 @@ class WorkerTable:
             return None
         return baseline if baseline < _SOCKET_DROP_BASELINE_UNSET else baseline - _MASK64 - 1
 
-    def ack_table_version(self, worker_slot: int, version: int) -> None:
+    def ack_commands_version(self, worker_slot: int, version: int) -> None:
         """Tell the supervisor that a worker has applied this table's changes up to `version`."""
-        self.arena.put_u32(_slot_offset(worker_slot) + _ACKED_TABLE_VERSION_OFFSET, version)
+        self.arena.put_u32(_slot_offset(worker_slot) + _ACKED_COMMANDS_VERSION_OFFSET, version)
 
     # -- read by any process -----------------------------------------------------------------------
 
@@ -210,15 +212,15 @@ class WorkerTable:
         """True if the server is shutting down."""
         return self.arena.u32(_IS_STOPPING_OFFSET) != 0
 
-    def phase(self, worker_slot: int) -> WorkerPhase:
+    def lifecycle_phase(self, worker_slot: int) -> WorkerPhase:
         """Return the lifecycle phase, such as serving or draining, that a worker has last
         reported.
         """
         return WorkerPhase(self.arena.u32(_slot_offset(worker_slot) + _WORKER_PHASE_OFFSET))
 
-    def acked_table_version(self, worker_slot: int) -> int:
+    def acked_commands_version(self, worker_slot: int) -> int:
         """Return the version of the worker table up to which a worker has applied all changes."""
-        return self.arena.u32(_slot_offset(worker_slot) + _ACKED_TABLE_VERSION_OFFSET)
+        return self.arena.u32(_slot_offset(worker_slot) + _ACKED_COMMANDS_VERSION_OFFSET)
 
     def active_calls(self, worker_slot: int) -> int:
         """Return the number of calls that a draining worker still has."""
@@ -247,21 +249,21 @@ class WorkerTable:
         return self._active_and_draining_slots()[2]
 
     def _active_and_draining_slots(self) -> tuple[int, list[int], list[int]]:
-        version = self.version
-        if self._cached_slot_lists[0] != version:
+        version = self.commands_version
+        if self._cached_active_and_draining_slots[0] != version:
             commands = [self.get_command(worker_slot) for worker_slot in range(MAX_WORKER_SLOTS)]
             running = [
                 worker_slot
                 for worker_slot, command in enumerate(commands)
-                if command in ACTIVE_WORKER_COMMANDS
+                if command in COMMANDS_OF_WORKERS_HANDLING_CALLS
             ]
             draining = [
                 worker_slot
                 for worker_slot in running
                 if commands[worker_slot] is WorkerCommand.DRAIN
             ]
-            self._cached_slot_lists = version, running, draining
-        return self._cached_slot_lists
+            self._cached_active_and_draining_slots = version, running, draining
+        return self._cached_active_and_draining_slots
 
 
 def _slot_offset(worker_slot: int) -> int:

@@ -14,8 +14,8 @@ cdef class Address:
     cdef readonly bytes via_rport_received_params
     cdef readonly int transport
     cdef readonly unsigned long long flow
-    cdef readonly bytes name
-    cdef readonly bytes uri_target
+    cdef readonly bytes tls_server_name
+    cdef readonly bytes hostport_with_uri_params
     cdef public bytes via_flow_param
 
 
@@ -30,7 +30,7 @@ cpdef Address address_from_sockaddr(bytes raw)
 cpdef Address address_with_transport(
     Address address, int transport, unsigned long long flow=*, bytes name=*
 )
-cpdef Address address_from_uri_target(bytes uri_target)
+cpdef Address parse_hostport_with_uri_params(bytes uri_target)
 cdef bytes _ipv6_sockaddr(str text, int port)
 @cython.locals(address=Address, family=int, bracketed=bytes, tail=bytes)
 cdef Address _build_address(bytes raw)

@@ -16,7 +16,7 @@ from proxy.constants import TRANSPORT_NAMES, UDP
 
 _AF_INET = 2  # Linux AF_INET, AF_INET6
 _AF_INET6 = 10
-_TRANSPORT_SUFFIX_STRUCT = struct.Struct("<BQ")
+_TRANSPORT_AND_FLOW_ID_STRUCT = struct.Struct("<BQ")
 _SOCKADDR_IN_STRUCT = struct.Struct("=H6B8x")
 _IPV6_GROUPS_STRUCT = struct.Struct("!8H")
 # With more peers than the caches hold, most addresses are converted again, and ipaddress is slow.
@@ -37,22 +37,22 @@ _recent_address_cache: list[Address | None] = [None] * 256
 class Address:
     """An immutable transport address: IP address, port, transport and, if any, connection (flow).
 
-    `uri_target` is the text after `sip:` in a URI that leads to this address, over the same
-    connection if there is one. `via_flow_param` caches how this proxy's Via identifies that
-    connection.
+    `hostport_with_uri_params` is the text after `sip:` in a URI that leads to this address, over
+    the same connection if there is one. `via_flow_param` caches how this proxy's Via identifies
+    that connection.
     """
 
     __slots__ = (
         "flow",
         "host",
         "hostport",
+        "hostport_with_uri_params",
         "is_unicast",
         "is_v6",
-        "name",
         "port",
         "sockaddr",
+        "tls_server_name",
         "transport",
-        "uri_target",
         "via_flow_param",
         "via_rport_received_params",
     )
@@ -66,8 +66,8 @@ class Address:
     via_rport_received_params: bytes
     transport: int
     flow: int
-    name: bytes
-    uri_target: bytes
+    tls_server_name: bytes
+    hostport_with_uri_params: bytes
     via_flow_param: bytes
 
     @staticmethod
@@ -158,10 +158,10 @@ def address_with_transport(
 def sockaddr_with_transport(address: Address, transport: int, flow: int = 0) -> bytes:
     """Return the raw sockaddr for another transport and flow, without creating an `Address`."""
     raw = address.sockaddr[: 28 if address.is_v6 else 16]
-    return raw if transport == UDP else raw + _TRANSPORT_SUFFIX_STRUCT.pack(transport, flow)
+    return raw if transport == UDP else raw + _TRANSPORT_AND_FLOW_ID_STRUCT.pack(transport, flow)
 
 
-def address_from_uri_target(uri_target: bytes) -> Address | None:
+def parse_hostport_with_uri_params(uri_target: bytes) -> Address | None:
     """Parse "host:port;transport=NAME[;flow=ID]" into an address; return None for any other
     text.
     """
@@ -232,24 +232,24 @@ def _build_address(raw: bytes) -> Address:
     address.hostport = bracketed + b":" + port
     # The text that completes `;rport` in a Via (RFC 3581 §4; no brackets, RFC 5118 §4.5).
     address.via_rport_received_params = b"=" + port + b";received=" + address.host
-    address.uri_target = address.hostport
+    address.hostport_with_uri_params = address.hostport
     address.transport = UDP
     address.flow = 0
-    address.name = b""
+    address.tls_server_name = b""
     address.via_flow_param = b""
-    if len(tail) >= _TRANSPORT_SUFFIX_STRUCT.size:
+    if len(tail) >= _TRANSPORT_AND_FLOW_ID_STRUCT.size:
         _parse_transport_suffix(address, tail)
     return address
 
 
 def _parse_transport_suffix(address: Address, suffix: bytes) -> None:
-    transport, flow = _TRANSPORT_SUFFIX_STRUCT.unpack_from(suffix)
+    transport, flow = _TRANSPORT_AND_FLOW_ID_STRUCT.unpack_from(suffix)
     if not UDP < transport < len(TRANSPORT_NAMES):
         raise ValueError(f"there is no transport {transport}")
     address.transport = transport
     address.flow = flow
-    address.name = suffix[_TRANSPORT_SUFFIX_STRUCT.size :]
+    address.tls_server_name = suffix[_TRANSPORT_AND_FLOW_ID_STRUCT.size :]
     address.sockaddr += suffix
-    address.uri_target += b";transport=" + TRANSPORT_NAMES[transport]
+    address.hostport_with_uri_params += b";transport=" + TRANSPORT_NAMES[transport]
     if flow:
-        address.uri_target += b";flow=%x" % flow
+        address.hostport_with_uri_params += b";flow=%x" % flow

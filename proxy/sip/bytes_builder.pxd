@@ -1,7 +1,7 @@
 cimport cython
 from libc.string cimport memcpy
 
-cdef Py_ssize_t _INITIAL_CAPACITY
+cdef Py_ssize_t _INITIAL_CAPACITY_BYTES
 
 cdef inline void put_bytes(
     unsigned char *room, Py_ssize_t offset, const unsigned char *p, Py_ssize_t start,
@@ -13,7 +13,7 @@ cdef inline void put_bytes(
 
 @cython.final
 cdef class BytesBuilder:
-    cdef bytearray storage
+    cdef bytearray backing_bytearray
     cdef unsigned char *buffer
     cdef Py_ssize_t capacity
     cdef Py_ssize_t length

@@ -15,16 +15,16 @@ if not cython.compiled:
         buffer[offset : offset + size] = p[start : start + size]
 
 
-_INITIAL_CAPACITY = 4096  # large enough for almost every message
+_INITIAL_CAPACITY_BYTES = 4096  # large enough for almost every message
 
 
 class BytesBuilder:
     """A reusable, append-only buffer for building a byte string."""
 
     def __init__(self) -> None:
-        self.storage = bytearray(_INITIAL_CAPACITY)
-        self.buffer = self.storage  # a C pointer to the buffer when compiled
-        self.capacity = _INITIAL_CAPACITY
+        self.backing_bytearray = bytearray(_INITIAL_CAPACITY_BYTES)
+        self.buffer = self.backing_bytearray  # a C pointer to the buffer when compiled
+        self.capacity = _INITIAL_CAPACITY_BYTES
         self.length = 0
 
     def reset(self) -> int:
@@ -73,9 +73,9 @@ class BytesBuilder:
 
     def _grow(self, length: int) -> int:
         """Enlarge the buffer so that `length` more bytes fit."""
-        self.storage.extend(bytes(self.capacity + length))
-        self.buffer = self.storage
-        self.capacity = len(self.storage)
+        self.backing_bytearray.extend(bytes(self.capacity + length))
+        self.buffer = self.backing_bytearray
+        self.capacity = len(self.backing_bytearray)
         return 0
 
     def to_bytes(self) -> bytes:

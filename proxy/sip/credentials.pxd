@@ -18,10 +18,10 @@ cdef int _USERNAME_PARAM_INDEX, _REALM_PARAM_INDEX, _NONCE_PARAM_INDEX, _URI_PAR
 cdef int _RESPONSE_PARAM_INDEX, _ALGORITHM_PARAM_INDEX
 cdef int _CNONCE_PARAM_INDEX, _OPAQUE_PARAM_INDEX, _QOP_PARAM_INDEX, _NC_PARAM_INDEX
 cdef int _USERNAME_STAR_PARAM_INDEX
-cdef dict _ALGORITHM_IDS
+cdef dict _ALGORITHM_ID_BY_NAME
 cdef tuple _RESPONSE_HEX_LENGTHS
 cdef tuple _PARAM_NAMES
-cdef dict _QOP_IDS
+cdef dict _QOP_ID_BY_NAME
 
 
 @cython.final
@@ -33,9 +33,9 @@ cdef class Credentials:
     cdef readonly bytes response
     cdef readonly int algorithm
     cdef readonly int qop
-    cdef readonly bytes qop_text
+    cdef readonly bytes qop_as_received
     cdef readonly long long nc
-    cdef readonly bytes nc_text
+    cdef readonly bytes nc_as_received
     cdef readonly bytes cnonce
 
 

@@ -10,7 +10,7 @@ import cython
 
 from proxy.errors import BadMessage
 from proxy.limits import bounds
-from proxy.sip.digest_algorithms import DIGEST_NAMES, RESPONSE_HEX_LENGTHS
+from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID, RESPONSE_HEX_LENGTHS
 
 if not cython.compiled:
     from proxy.sip.grammar import (
@@ -28,9 +28,9 @@ _MAX_REALM_BYTES = bounds.MAX_AOR_BYTES
 _MAX_NONCE_BYTES = bounds.MAX_NONCE_BYTES
 _MAX_URI_BYTES = bounds.MAX_SIP_URI_BYTES
 _MAX_PARAMS = bounds.MAX_HEADER_OR_URI_PARAMS
-_ALGORITHM_IDS = {name.lower(): number for number, name in DIGEST_NAMES.items()}
+_ALGORITHM_ID_BY_NAME = {name.lower(): number for number, name in ALGORITHM_NAME_BY_ID.items()}
 _RESPONSE_HEX_LENGTHS = RESPONSE_HEX_LENGTHS
-_QOP_IDS = {b"auth": 1, b"auth-int": 2}
+_QOP_ID_BY_NAME = {b"auth": 1, b"auth-int": 2}
 
 # Indexes in `param_values` of the parameters that are read.
 (
@@ -71,10 +71,10 @@ class Credentials:
         "algorithm",
         "cnonce",
         "nc",
-        "nc_text",
+        "nc_as_received",
         "nonce",
         "qop",
-        "qop_text",
+        "qop_as_received",
         "realm",
         "response",
         "uri",
@@ -88,9 +88,9 @@ class Credentials:
     response: bytes  # empty in the first REGISTER of an IMS phone (3GPP TS 24.229 §5.1.1.2)
     algorithm: int  # 0: unknown algorithm
     qop: int  # 0 none (RFC 2069), 1 auth, 2 auth-int
-    qop_text: bytes
+    qop_as_received: bytes
     nc: int
-    nc_text: bytes
+    nc_as_received: bytes
     cnonce: bytes
 
 
@@ -181,7 +181,9 @@ def _build_credentials(param_values: list[bytes | None]) -> Credentials:
         raise BadMessage("Credentials with an empty username")
     _check_username(credentials.username)
     algorithm = param_values[_ALGORITHM_PARAM_INDEX]
-    credentials.algorithm = 1 if algorithm is None else _ALGORITHM_IDS.get(algorithm.lower(), 0)
+    credentials.algorithm = (
+        1 if algorithm is None else _ALGORITHM_ID_BY_NAME.get(algorithm.lower(), 0)
+    )
     if credentials.response and credentials.algorithm:
         _check_hex(credentials.response, _RESPONSE_HEX_LENGTHS[credentials.algorithm], "response")
     _read_qop(credentials, param_values)
@@ -228,19 +230,19 @@ def _read_qop(credentials: Credentials, param_values: list[bytes | None]) -> int
     """Read qop and the nc and cnonce parameters that it requires (RFC 7616 §3.4)."""
     qop = param_values[_QOP_PARAM_INDEX]
     credentials.qop = credentials.nc = 0
-    credentials.qop_text = credentials.nc_text = credentials.cnonce = b""
+    credentials.qop_as_received = credentials.nc_as_received = credentials.cnonce = b""
     if qop is None:
         return 0
-    credentials.qop_text = qop
-    credentials.qop = _QOP_IDS.get(qop.lower(), 0)
+    credentials.qop_as_received = qop
+    credentials.qop = _QOP_ID_BY_NAME.get(qop.lower(), 0)
     if credentials.qop == 0:
         raise BadMessage("Credentials with a qop that is neither auth nor auth-int")
     credentials.cnonce = _required_param(
         param_values, _CNONCE_PARAM_INDEX, "cnonce", _MAX_NONCE_BYTES
     )
-    credentials.nc_text = _required_param(param_values, _NC_PARAM_INDEX, "nc", 8)
-    _check_hex(credentials.nc_text, 8, "nc")
-    credentials.nc = int(credentials.nc_text, 16)
+    credentials.nc_as_received = _required_param(param_values, _NC_PARAM_INDEX, "nc", 8)
+    _check_hex(credentials.nc_as_received, 8, "nc")
+    credentials.nc = int(credentials.nc_as_received, 16)
     if credentials.nc == 0:
         raise BadMessage("Credentials with an nc of 0")
     return 0

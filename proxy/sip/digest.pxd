@@ -19,7 +19,7 @@ cpdef bytes build_challenge(bytes realm, bytes nonce, int algorithm, bytes qop, 
 
 @cython.final
 cdef class DigestVerifier:
-    cdef readonly unsigned long long secret_hash_count
+    cdef readonly unsigned long long hashes_computed_over_secrets
     cdef tuple _ha2_caches
 
     @cython.locals(kind=int, a2=bytes, text=bytes)

@@ -10,7 +10,7 @@ from proxy.limits import bounds
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.credentials import Credentials
 from proxy.sip.digest_algorithms import (
-    DIGEST_NAMES,
+    ALGORITHM_NAME_BY_ID,
     HASH_BY_ALGORITHM,
     HASH_NAMES,
     MD5_SESS,
@@ -18,7 +18,7 @@ from proxy.sip.digest_algorithms import (
     SHA_512_256_SESS,
 )
 
-_MAX_HA2_CACHE_KEY_BYTES = bounds.MAX_CACHED_TEXT_BYTES
+_MAX_HA2_CACHE_KEY_BYTES = bounds.MAX_MEMOIZED_INPUT_BYTES
 _QOP_AUTH_INT = 2
 _HASH_BY_ALGORITHM = HASH_BY_ALGORITHM
 _HA2_CACHE_SIZE = 1_024
@@ -63,7 +63,7 @@ def build_challenge(realm: bytes, nonce: bytes, algorithm: int, qop: bytes, stal
         draft.add(b'", qop="')
         draft.add(qop)
     draft.add(b'", algorithm=')
-    draft.add(DIGEST_NAMES[algorithm])
+    draft.add(ALGORITHM_NAME_BY_ID[algorithm])
     if stale:
         draft.add(b", stale=true")
     return draft.to_bytes()
@@ -76,7 +76,7 @@ class DigestVerifier:
     """
 
     def __init__(self) -> None:
-        self.secret_hash_count = 0  # number of hashes computed over a secret
+        self.hashes_computed_over_secrets = 0  # number of hashes computed over a secret
         self._ha2_caches: tuple[dict[bytes, bytes], ...] = ({}, {}, {})
 
     def expected_response(
@@ -86,7 +86,7 @@ class DigestVerifier:
         kind = _HASH_BY_ALGORITHM[credentials.algorithm]
         hash_function = _HASH_FUNCTIONS[kind]
         if credentials.algorithm in _SESS_ALGORITHMS:
-            self.secret_hash_count += 1
+            self.hashes_computed_over_secrets += 1
             ha1 = (
                 hash_function(b":".join((ha1, credentials.nonce, credentials.cnonce)))
                 .hexdigest()
@@ -98,15 +98,15 @@ class DigestVerifier:
                 (
                     ha1,
                     credentials.nonce,
-                    credentials.nc_text,
+                    credentials.nc_as_received,
                     credentials.cnonce,
-                    credentials.qop_text,
+                    credentials.qop_as_received,
                     a2,
                 )
             )
         else:
             text = b":".join((ha1, credentials.nonce, a2))
-        self.secret_hash_count += 1
+        self.hashes_computed_over_secrets += 1
         return hash_function(text).hexdigest().encode()
 
     def is_response_correct(

@@ -11,7 +11,7 @@ SHA_256_SESS: Final = 4
 SHA_512_256: Final = 5
 SHA_512_256_SESS: Final = 6
 
-DIGEST_NAMES: Final[dict[int, bytes]] = {
+ALGORITHM_NAME_BY_ID: Final[dict[int, bytes]] = {
     MD5: b"MD5",
     MD5_SESS: b"MD5-sess",
     SHA_256: b"SHA-256",

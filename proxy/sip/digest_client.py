@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 
 from proxy.sip.digest import compute_ha1
 from proxy.sip.digest_algorithms import (
+    ALGORITHM_NAME_BY_ID,
     ALGORITHMS_STRONGEST_FIRST,
-    DIGEST_NAMES,
     HASH_BY_ALGORITHM,
     HASH_NAMES,
     MD5_SESS,
@@ -33,7 +33,7 @@ _QUOTED_PAIR_PATTERN = re.compile(rb"\\(.)")
 # OpenSIPS' notation for an HA1 given as a password
 _HA1_PASSWORD_PATTERN = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
 _SESS_ALGORITHMS = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
-_ALGORITHM_IDS = {name.lower(): number for number, name in DIGEST_NAMES.items()}
+_ALGORITHM_IDS = {name.lower(): number for number, name in ALGORITHM_NAME_BY_ID.items()}
 
 
 class DigestChallenge(NamedTuple):
@@ -132,7 +132,7 @@ class DigestClient:
             b"nonce=" + quote_string(nonce),
             b"uri=" + quote_string(uri),
             b'response="%b"' % response,
-            b"algorithm=" + DIGEST_NAMES[algorithm],
+            b"algorithm=" + ALGORITHM_NAME_BY_ID[algorithm],
         ]
         if b"opaque" in params:
             parts.append(b"opaque=" + quote_string(params[b"opaque"]))

@@ -1,7 +1,7 @@
 """Fast path that builds a typical forwarded request in a single pass.
 
 Usually only three things change: the topmost Via, Max-Forwards, and the single Route, which is ours
-and is removed. `fast_forwarded_request` computes the size of the result and copies each piece
+and is removed. `build_forwarded_request_fast` computes the size of the result and copies each piece
 directly into it. For any other change it returns None, and the caller uses
 `build_forwarded_request`.
 """
@@ -44,7 +44,7 @@ cdef inline char *append_bytes(char *out, const char *text, Py_ssize_t size) noe
     return out + size
 
 
-cdef bytes fast_forwarded_request(
+cdef bytes build_forwarded_request_fast(
     Message request, bytes request_uri, bytes via, bytes top_via, int max_forwards,
     int drop_routes, bytes insert, bytes branch
 ):

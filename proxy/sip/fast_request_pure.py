@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-def fast_forwarded_request(*request: object) -> bytes | None:
+def build_forwarded_request_fast(*request: object) -> bytes | None:
     """Return None, because the request forwarding fast path exists only in the compiled build.
 
     The calling code then falls back to `build_forwarded_request`.

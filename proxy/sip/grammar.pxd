@@ -15,11 +15,11 @@ cdef bytes _CALL_ID_CHAR_TABLE
 cdef bytes _URI_CHAR_TABLE
 cdef bytes _DISPLAY_NAME_CHAR_TABLE
 cdef bytes _PRINTABLE_TABLE
-cdef bytes _TO_LOWERCASE_TABLE
+cdef bytes _LOWERCASE_BY_BYTE_TABLE
 cdef bytes _HEADER_ID_BY_HASH_TABLE
 cdef bytes _HEADER_NAME_LENGTH_TABLE
-cdef bytes _HEADER_NAME_TEXT_TABLE
-cdef bytes _HEADER_NAME_LOWERCASE_BITS_TABLE
+cdef bytes _LOWERCASE_HEADER_NAME_TABLE
+cdef bytes _HEADER_NAME_CASE_MASK_TABLE
 cdef bytes _ID_BY_COMPACT_NAME_TABLE
 cdef Bytes TOKEN_CHARS
 cdef Bytes LWS_CHARS
@@ -31,13 +31,14 @@ cdef Bytes CALL_ID_CHARS
 cdef Bytes URI_CHARS
 cdef Bytes DISPLAY_NAME_CHARS
 cdef Bytes PRINTABLE_CHARS
-cdef Bytes TO_LOWERCASE
+cdef Bytes LOWERCASE_BY_BYTE
 cdef Bytes HEADER_ID_BY_HASH
 cdef Bytes HEADER_NAME_LENGTHS
-cdef Bytes HEADER_NAME_TEXTS
-cdef Bytes HEADER_NAME_LOWERCASE_BITS
+cdef Bytes LOWERCASE_HEADER_NAMES_BY_ID
+cdef Bytes MASKS_TO_LOWERCASE_HEADER_NAMES
 cdef Bytes HEADER_ID_BY_COMPACT_NAME
-cdef unsigned long long _LOWERCASE_BITS, _SIP_SCHEME_WORD, _SIP_SCHEME_LOWERCASE_BITS
+cdef unsigned long long _MASK_TO_LOWERCASE_8_BYTES, _SIP_SCHEME_AS_INTEGER
+cdef unsigned long long _MASK_TO_LOWERCASE_SIP_SCHEME
 cdef unsigned long long _SIP_SCHEME_MASK
 
 cdef extern from "proxy/sip/spans.h":
@@ -99,7 +100,7 @@ cdef inline unsigned long long packed_name_at(Bytes p, int start, int end, int l
     if not 0 <= unused_bits < 64:
         return 0
     if start + 8 <= limit:
-        return (word_at(p, start) | _LOWERCASE_BITS) << unused_bits >> unused_bits
+        return (word_at(p, start) | _MASK_TO_LOWERCASE_8_BYTES) << unused_bits >> unused_bits
     while offset > start:
         offset -= 1
         name = name << 8 | p[offset] | 32
@@ -117,7 +118,8 @@ cdef inline int header_id_at(Bytes p, int start, int end, int limit) noexcept:
     if header_id == 0 or HEADER_NAME_LENGTHS[header_id] != length:
         return 0
     if matches_lowercase(
-        p, start, length, limit, HEADER_NAME_TEXTS, HEADER_NAME_LOWERCASE_BITS, header_id * 32
+        p, start, length, limit, LOWERCASE_HEADER_NAMES_BY_ID, MASKS_TO_LOWERCASE_HEADER_NAMES,
+        header_id * 32,
     ):
         return header_id
     return 0

@@ -47,7 +47,7 @@ _DISPLAY_NAME_CHAR_TABLE = _byte_class_table(
     _ALNUM + b"-.!%*_+`'~ \t\r\n@()/&#$=:[]{}|^?" + bytes(range(0x80, 0x100))
 )
 _PRINTABLE_TABLE = _byte_class_table(b" " + _PRINTABLE_BYTES)
-_TO_LOWERCASE_TABLE = bytes(value + 32 if 65 <= value <= 90 else value for value in range(256))
+_LOWERCASE_BY_BYTE_TABLE = bytes(value + 32 if 65 <= value <= 90 else value for value in range(256))
 
 TOKEN_CHARS = _TOKEN_CHAR_TABLE
 LWS_CHARS = _LWS_TABLE
@@ -59,12 +59,12 @@ CALL_ID_CHARS = _CALL_ID_CHAR_TABLE
 URI_CHARS = _URI_CHAR_TABLE
 DISPLAY_NAME_CHARS = _DISPLAY_NAME_CHAR_TABLE
 PRINTABLE_CHARS = _PRINTABLE_TABLE
-TO_LOWERCASE = _TO_LOWERCASE_TABLE
+LOWERCASE_BY_BYTE = _LOWERCASE_BY_BYTE_TABLE
 
 # Cython would compile a literal over 31 bits to a Python int.
-_LOWERCASE_BITS = 0x2020202020202020
-_SIP_SCHEME_WORD = int.from_bytes(b"sip:", "little")
-_SIP_SCHEME_LOWERCASE_BITS = 0x202020  # case bits of the letters in "sip:"
+_MASK_TO_LOWERCASE_8_BYTES = 0x2020202020202020
+_SIP_SCHEME_AS_INTEGER = int.from_bytes(b"sip:", "little")
+_MASK_TO_LOWERCASE_SIP_SCHEME = 0x202020  # case bits of the letters in "sip:"
 _SIP_SCHEME_MASK = 0xFFFFFFFF
 
 # Header names: a perfect hash over length, first and last letter (a test proves it perfect).
@@ -92,14 +92,14 @@ def _build_header_name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
 (
     _HEADER_ID_BY_HASH_TABLE,
     _HEADER_NAME_LENGTH_TABLE,
-    _HEADER_NAME_TEXT_TABLE,
-    _HEADER_NAME_LOWERCASE_BITS_TABLE,
+    _LOWERCASE_HEADER_NAME_TABLE,
+    _HEADER_NAME_CASE_MASK_TABLE,
     _ID_BY_COMPACT_NAME_TABLE,
 ) = _build_header_name_tables()
 HEADER_ID_BY_HASH = _HEADER_ID_BY_HASH_TABLE
 HEADER_NAME_LENGTHS = _HEADER_NAME_LENGTH_TABLE
-HEADER_NAME_TEXTS = _HEADER_NAME_TEXT_TABLE
-HEADER_NAME_LOWERCASE_BITS = _HEADER_NAME_LOWERCASE_BITS_TABLE
+LOWERCASE_HEADER_NAMES_BY_ID = _LOWERCASE_HEADER_NAME_TABLE
+MASKS_TO_LOWERCASE_HEADER_NAMES = _HEADER_NAME_CASE_MASK_TABLE
 HEADER_ID_BY_COMPACT_NAME = _ID_BY_COMPACT_NAME_TABLE
 
 
@@ -231,7 +231,7 @@ def equals_ignore_case(data: bytes, start: int, end: int, name: bytes) -> bool:
         return False
     name_bytes = name
     index = 0
-    while start + index < end and TO_LOWERCASE[data[start + index]] == name_bytes[index]:
+    while start + index < end and LOWERCASE_BY_BYTE[data[start + index]] == name_bytes[index]:
         index += 1
     return start + index == end
 
@@ -330,8 +330,8 @@ def skip_scheme(data: bytes, start: int, end: int) -> int:
     i = start
     if (
         start + 8 <= end
-        and (word_at(data, start) | _SIP_SCHEME_LOWERCASE_BITS) & _SIP_SCHEME_MASK
-        == _SIP_SCHEME_WORD
+        and (word_at(data, start) | _MASK_TO_LOWERCASE_SIP_SCHEME) & _SIP_SCHEME_MASK
+        == _SIP_SCHEME_AS_INTEGER
     ):
         return start + 4
     while i < end and TOKEN_CHARS[data[i]]:

@@ -20,8 +20,8 @@ from proxy.sip.grammar cimport (
 )
 
 cdef tuple _METHODS
-cdef bytes _METHOD_HASH_TABLE
-cdef bytes _METHOD_NAME_TABLE
+cdef bytes _METHOD_INDEX_BY_HASH
+cdef bytes _PACKED_METHOD_NAMES
 cdef Bytes METHOD_INDEX_BY_HASH
 cdef Bytes PACKED_METHOD_NAMES
 cdef unsigned long long _SIP_VERSION_AND_SPACE, _SIP_VERSION_AND_CR
@@ -40,15 +40,15 @@ cdef int skip_status_line(Bytes data, int start, int end) except -2
 @cython.locals(i=int, offset=int, at_sign=int)
 cdef int request_uri_end(Bytes data, int start, int end) except -1
 @cython.locals(length=int, method_index=int, offset=int)
-cdef str method_name(Bytes buffer, int start, int end, bytes data)
+cdef str decode_method_name(Bytes buffer, int start, int end, bytes data)
 @cython.locals(i=int)
 cdef int skip_header_name(Bytes data, int start, int end) except -2
 @cython.locals(offset=int)
-cdef int _check_irregular_name(Bytes data, int start, int pos, int end) except -2
+cdef int _check_header_name_without_colon(Bytes data, int start, int pos, int end) except -2
 @cython.locals(byte="unsigned char", next_byte="unsigned char")
-cdef int skip_control_or_non_ascii_byte(Bytes data, int start, int pos, int end) except -2
+cdef int validate_unprintable_header_byte(Bytes data, int start, int pos, int end) except -2
 @cython.locals(offset=int)
 cdef int _skip_fold(Bytes data, int pos) except -1
 @cython.locals(quoted=bint, i=int, byte="unsigned char", escaped="unsigned char")
 cdef int _skip_quoted_pairs(Bytes data, int start, int end) except -2
-cdef int check_call_id(Bytes data, int start, int end) except -1
+cdef int raise_if_call_id_is_invalid(Bytes data, int start, int end) except -1

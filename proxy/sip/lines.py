@@ -54,9 +54,9 @@ def _build_method_tables() -> tuple[bytes, bytes]:
     return bytes(slots), bytes(texts)
 
 
-_METHOD_HASH_TABLE, _METHOD_NAME_TABLE = _build_method_tables()
-METHOD_INDEX_BY_HASH = _METHOD_HASH_TABLE
-PACKED_METHOD_NAMES = _METHOD_NAME_TABLE
+_METHOD_INDEX_BY_HASH, _PACKED_METHOD_NAMES = _build_method_tables()
+METHOD_INDEX_BY_HASH = _METHOD_INDEX_BY_HASH
+PACKED_METHOD_NAMES = _PACKED_METHOD_NAMES
 _MAX_CALL_ID_BYTES = bounds.MAX_CALL_ID_BYTES
 _MAX_URI_BYTES = bounds.MAX_SIP_URI_BYTES
 _MAX_HEADER_NAME_BYTES = bounds.MAX_HEADER_NAME_BYTES
@@ -174,7 +174,7 @@ def skip_status_line(data: bytes, start: int, end: int) -> int:
     return i + 2
 
 
-def method_name(buffer: bytes, start: int, end: int, data: bytes) -> str:
+def decode_method_name(buffer: bytes, start: int, end: int, data: bytes) -> str:
     """Return the SIP method in `buffer[start:end]` as a string. For a well-known method an existing
     string is reused, so that nothing is allocated. `data` is the same message as `buffer`, as a
     bytes object.
@@ -201,13 +201,13 @@ def skip_header_name(data: bytes, start: int, end: int) -> int:
     while TOKEN_CHARS[data[i]]:
         i += 1
     if data[i] != ord(":") or i == start:
-        return _check_irregular_name(data, start, i, end)
+        return _check_header_name_without_colon(data, start, i, end)
     if i - start > _MAX_HEADER_NAME_BYTES:
         raise BadMessage("A header name is too long")
     return i
 
 
-def _check_irregular_name(data: bytes, start: int, pos: int, end: int) -> int:
+def _check_header_name_without_colon(data: bytes, start: int, pos: int, end: int) -> int:
     """Check whether a header line whose name is not directly followed by a colon is usable.
 
     The line begins at `start`, and its name ends at `pos`. Return -1 if `normalize_message` can
@@ -224,7 +224,7 @@ def _check_irregular_name(data: bytes, start: int, pos: int, end: int) -> int:
     raise BadMessage("A header line without a name and a colon")
 
 
-def skip_control_or_non_ascii_byte(data: bytes, start: int, pos: int, end: int) -> int:
+def validate_unprintable_header_byte(data: bytes, start: int, pos: int, end: int) -> int:
     """Validate a non-printable or non-ASCII byte in a header value and return the next index.
 
     Return -1 for an LF without a CR, which means that the message must be normalised first.
@@ -275,7 +275,7 @@ def _skip_quoted_pairs(data: bytes, start: int, end: int) -> int:
     while data[i] != ord("\r") or data[i + 1] != ord("\n") or data[i + 2] == 32 or data[i + 2] == 9:
         byte = data[i]
         if i >= end or byte >= 0x80 or byte == ord("\r") or byte == ord("\n"):
-            i = skip_control_or_non_ascii_byte(data, start, i, end)
+            i = validate_unprintable_header_byte(data, start, i, end)
             if i < 0:
                 return -1
             continue
@@ -290,7 +290,7 @@ def _skip_quoted_pairs(data: bytes, start: int, end: int) -> int:
     return i
 
 
-def check_call_id(data: bytes, start: int, end: int) -> int:
+def raise_if_call_id_is_invalid(data: bytes, start: int, end: int) -> int:
     """Validate the Call-ID in `data[start:end]`; raise BadMessage unless it is one word of an
     allowed length. The check is more lenient than RFC 3261 §25.1.
     """

@@ -17,12 +17,12 @@ from proxy.sip.grammar cimport (
 )
 from proxy.sip.headers cimport NameAddr, Via, parse_name_addr, parse_via, split_commas
 from proxy.sip.lines cimport (
-    check_call_id,
-    method_name,
+    raise_if_call_id_is_invalid,
+    decode_method_name,
     request_uri_end,
     normalize_message,
     skip_header_name,
-    skip_control_or_non_ascii_byte,
+    validate_unprintable_header_byte,
     skip_request_uri,
     skip_status_line,
     skip_version,

@@ -38,15 +38,15 @@ if not cython.compiled:
         word_at,
     )
     from proxy.sip.lines import (
-        check_call_id,
-        method_name,
+        decode_method_name,
         normalize_message,
+        raise_if_call_id_is_invalid,
         request_uri_end,
-        skip_control_or_non_ascii_byte,
         skip_header_name,
         skip_request_uri,
         skip_status_line,
         skip_version,
+        validate_unprintable_header_byte,
     )
     from proxy.sip.values import scan_cseq, scan_from_and_to, scan_via
 
@@ -322,7 +322,7 @@ def _read_request_line(message: Message, data: bytes, start: int, end: int) -> i
     if i == start or i - start > _MAX_METHOD_BYTES or data[i] != ord(" "):
         raise BadMessage("The first line has no method")
     message.is_request = True
-    message.method = method_name(data, start, i, message.data)
+    message.method = decode_method_name(data, start, i, message.data)
     i += 1
     uri_start = i
     i = skip_request_uri(data, i, end)
@@ -363,7 +363,7 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
             if is_crlf and data[pos + 2] != 32 and data[pos + 2] != 9:
                 break
             offset = pos
-            pos = skip_control_or_non_ascii_byte(data, value, offset, end)
+            pos = validate_unprintable_header_byte(data, value, offset, end)
             if pos < 0:
                 return -1
             if offset == value and data[offset] == ord("\r"):
@@ -406,7 +406,7 @@ def _read_required_headers(message: Message, data: bytes) -> int:
     start, end = message.value_start, message.value_end
     index = message._first_line_by_header_id[CALL_ID] - 1
     message.call_id = slice_bytes(message.data, start[index], end[index])
-    check_call_id(data, start[index], end[index])
+    raise_if_call_id_is_invalid(data, start[index], end[index])
     _read_vias(message, data)
     offset = message._first_line_by_header_id[FROM] - 1
     to_index = message._first_line_by_header_id[TO] - 1
@@ -461,7 +461,7 @@ def _read_cseq(message: Message, data: bytes) -> int:
     message.cseq = offsets[0]
     if offsets[2] - offsets[1] > _MAX_METHOD_BYTES:
         raise BadMessage("CSeq: the method is too long")
-    message.cseq_method = method_name(data, offsets[1], offsets[2], message.data)
+    message.cseq_method = decode_method_name(data, offsets[1], offsets[2], message.data)
     if not message.is_request:
         message.method = message.cseq_method
     elif message.method != message.cseq_method:  # §8.1.1.5

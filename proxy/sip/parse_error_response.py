@@ -104,7 +104,7 @@ def build_parse_error_response(
     return b"\r\n".join([*lines, b"Content-Length: 0", b"", b""])
 
 
-def parse_error_destination(response: bytes, source: Address) -> Address:
+def destination_of_parse_error_response(response: bytes, source: Address) -> Address:
     """Return the destination of a parse error response: its top Via, or else `source`.
 
     On a stream transport it is always the request's connection (RFC 3261 §18.2.2).

@@ -14,19 +14,19 @@ from typing import Final
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.message import Message
 
-_RACK_CSEQ_LOCATOR: Final = b"RAck", re.compile(rb"\d+\s+(\d{1,10})\s")
-_REFER_EVENT_CSEQ_LOCATOR: Final = (
+_RACK_NAME_AND_CSEQ_REGEX: Final = b"RAck", re.compile(rb"\d+\s+(\d{1,10})\s")
+_EVENT_NAME_AND_REFER_CSEQ_REGEX: Final = (
     b"Event",
     re.compile(rb"(?is)refer\s*(?:;.*?)??;\s*id\s*=\s*(\d{1,10})\s*(?:;|$)"),
 )
-CSEQ_HEADER_AND_REGEX_BY_METHOD: Final = {
-    "PRACK": _RACK_CSEQ_LOCATOR,
-    "SUBSCRIBE": _REFER_EVENT_CSEQ_LOCATOR,
-    "NOTIFY": _REFER_EVENT_CSEQ_LOCATOR,
+CSEQ_REFERENCE_SYNTAX_BY_METHOD: Final = {
+    "PRACK": _RACK_NAME_AND_CSEQ_REGEX,
+    "SUBSCRIBE": _EVENT_NAME_AND_REFER_CSEQ_REGEX,
+    "NOTIFY": _EVENT_NAME_AND_REFER_CSEQ_REGEX,
 }
 DIALOG_TAG_PARAM_PATTERN = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s*)([^;\s]+)")
 # these refer to a request sent in the same direction
-METHODS_CITING_SENDERS_EARLIER_CSEQ: Final = ("PRACK", "SUBSCRIBE")
+METHODS_REFERRING_TO_OWN_REQUEST: Final = ("PRACK", "SUBSCRIBE")
 
 
 def shift_cseq_references(request: Message, map_cseq: Callable[[int], int]) -> dict[int, bytes]:
@@ -36,7 +36,7 @@ def shift_cseq_references(request: Message, map_cseq: Callable[[int], int]) -> d
     old number to the new one. Return the new header values by header index, omitting lines without
     a valid CSeq number.
     """
-    name, pattern = CSEQ_HEADER_AND_REGEX_BY_METHOD[request.method]
+    name, pattern = CSEQ_REFERENCE_SYNTAX_BY_METHOD[request.method]
     values = {}
     for index in request.header_indexes_by_name(name):
         value = request.value(index)

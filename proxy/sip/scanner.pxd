@@ -15,7 +15,7 @@ from proxy.sip.grammar cimport (
 cdef unsigned int _FNV_OFFSET
 cdef unsigned int _FNV_PRIME
 cdef unsigned int _U32_MASK
-cdef unsigned long long _CALL_ID_LOWERCASE_BITS, _CALL_ID_HEADER_PREFIX
+cdef unsigned long long _MASK_TO_LOWERCASE_CALL_ID_NAME, _CALL_ID_HEADER_PREFIX
 
 @cython.locals(p=Bytes, end=int, i=int)
 cpdef int classify_datagram(bytes data) except -1

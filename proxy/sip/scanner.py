@@ -25,7 +25,7 @@ _FNV_OFFSET = FNV_OFFSET_BASIS
 _FNV_PRIME = FNV_PRIME
 _U32_MASK = 0xFFFFFFFF
 # bits that lower-case the letters of "Call-ID:"
-_CALL_ID_LOWERCASE_BITS = int.from_bytes(b"    \0  \0", "little")
+_MASK_TO_LOWERCASE_CALL_ID_NAME = int.from_bytes(b"    \0  \0", "little")
 _CALL_ID_HEADER_PREFIX = int.from_bytes(b"call-id:", "little")
 
 
@@ -100,7 +100,10 @@ def find_call_id_offsets(data: bytes) -> int:
         if p[i] | 32 == ord("c"):
             if p[i + 1] | 32 != ord("a"):  # Contact, CSeq
                 continue
-            if i + 8 <= end and word_at(p, i) | _CALL_ID_LOWERCASE_BITS == _CALL_ID_HEADER_PREFIX:
+            if (
+                i + 8 <= end
+                and word_at(p, i) | _MASK_TO_LOWERCASE_CALL_ID_NAME == _CALL_ID_HEADER_PREFIX
+            ):
                 return _call_id_value_span(p, i + 8, end)
             if not equals_ignore_case(p, i, min(i + 7, end), b"call-id"):
                 continue

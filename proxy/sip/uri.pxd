@@ -8,7 +8,7 @@ from proxy.sip.grammar cimport (
     find_byte,
     contains_text,
     HEX_CHARS,
-    TO_LOWERCASE,
+    LOWERCASE_BY_BYTE,
     URI_CHARS,
     Bytes,
     skip_scheme,
@@ -67,18 +67,18 @@ cdef int _read_host_and_params(Uri uri, Bytes data, int start, int end) except -
 cdef bytes _lowercase_slice(bytes raw, Bytes data, int start, int end)
 @cython.locals(count=int, offset=int, name_end=int, value=int)
 cdef int _read_params(Uri uri, Bytes data, int pos, int end) except -1
-cdef bytes _check_repeated_param(bytes earlier_value, bytes value, str name)
+cdef bytes _reject_conflicting_param_value(bytes earlier_value, bytes value, str name)
 cpdef bytes unescape_user(bytes user)
 @cython.locals(pieces=list, part=bytes, value=int)
 cdef bytes _decode_percent_escapes(bytes text, frozenset keep_escaped)
 cpdef bytes canonical_ipv6(bytes host)
-cpdef bytes uri_with(Uri uri, bytes user, bytes host, object port)
+cpdef bytes replace_uri_parts(Uri uri, bytes user, bytes host, object port)
 cdef bytes _canonical_host(Uri uri)
 @cython.locals(size=Py_ssize_t, offset=Py_ssize_t)
 cdef bint _is_canonical_aor(Uri uri) noexcept
 @cython.locals(key=bytes, draft=BytesBuilder)
 cpdef bytes aor_key(Uri uri, bytes domain=*)
-cpdef bytes legacy_aor_key(Uri uri)
+cpdef bytes aor_key_of_version_0_1_0(Uri uri)
 cdef dict _parse_params_to_dict(bytes text, bytes separator)
 @cython.locals(first_params=dict, second_params=dict)
 cpdef bint uri_equal(Uri first, Uri second)

@@ -13,7 +13,7 @@ from proxy.sip.bytes_builder import BytesBuilder
 if not cython.compiled:
     from proxy.sip.grammar import (
         HEX_CHARS,
-        TO_LOWERCASE,
+        LOWERCASE_BY_BYTE,
         URI_CHARS,
         contains_text,
         equals_ignore_case,
@@ -226,7 +226,7 @@ def _read_host_and_params(uri: Uri, data: bytes, start: int, end: int) -> int:
 
 def _lowercase_slice(raw: bytes, data: bytes, start: int, end: int) -> bytes:
     for i in range(start, end):
-        if TO_LOWERCASE[data[i]] != data[i]:
+        if LOWERCASE_BY_BYTE[data[i]] != data[i]:
             return slice_bytes(raw, start, end).lower()
     return slice_bytes(raw, start, end)
 
@@ -258,11 +258,11 @@ def _read_params(uri: Uri, data: bytes, pos: int, end: int) -> int:
         elif equals_ignore_case(data, offset, name_end, b"lr"):
             uri.lr = True
         elif equals_ignore_case(data, offset, name_end, b"transport"):
-            uri.transport = _check_repeated_param(
+            uri.transport = _reject_conflicting_param_value(
                 uri.transport, _lowercase_slice(uri.raw, data, value, pos), "transport"
             )
         elif equals_ignore_case(data, offset, name_end, b"maddr"):
-            uri.maddr = _check_repeated_param(
+            uri.maddr = _reject_conflicting_param_value(
                 uri.maddr, _lowercase_slice(uri.raw, data, value, pos), "maddr"
             )
         if pos == end or data[pos] == ord("?"):
@@ -270,7 +270,7 @@ def _read_params(uri: Uri, data: bytes, pos: int, end: int) -> int:
         pos += 1
 
 
-def _check_repeated_param(earlier_value: bytes, value: bytes, name: str) -> bytes:
+def _reject_conflicting_param_value(earlier_value: bytes, value: bytes, name: str) -> bytes:
     """Return the value of the URI parameter `name`, checking that a repeat does not contradict it.
 
     `earlier_value` is the value of an earlier occurrence in the same URI, if any. Raise BadUri if
@@ -311,7 +311,7 @@ def escape_user(text: bytes) -> bytes:
     )
 
 
-def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None) -> bytes:
+def replace_uri_parts(uri: Uri, user: bytes | None, host: bytes | None, port: int | None) -> bytes:
     """Return a SIP URI with a new user, host or port; raise ValueError if one is invalid.
 
     None keeps a part unchanged. Port 0 removes the port, and a new host drops the old port.
@@ -392,7 +392,7 @@ def aor_key(uri: Uri, domain: bytes = b"") -> bytes:
     return key
 
 
-def legacy_aor_key(uri: Uri) -> bytes:
+def aor_key_of_version_0_1_0(uri: Uri) -> bytes:
     """Return the AoR key that version 0.1.0 used, which kept the host, port and escapes."""
     user = (
         _decode_percent_escapes(uri.user, _RESERVED_CHARACTERS)

@@ -25,16 +25,16 @@ from proxy.sip.grammar cimport (
 
 cdef long long _MAX_CSEQ
 cdef int _MAX_TAG_BYTES
-cdef unsigned long long _HIDING_TOKEN_PREFIX
+cdef unsigned long long _TOPOLOGY_HIDING_PARAM_PREFIX
 cdef unsigned long long _VIA_PROTOCOL_PREFIX
 cdef unsigned long long _BRANCH_PARAM, _RPORT_PARAM, _RECEIVED_PARAM, _MADDR_PARAM, _TTL_PARAM
 cdef unsigned long long _TAG_PARAM, _Q_PARAM, _EXPIRES_PARAM, _REG_ID_PARAM
 cdef unsigned long long _BRANCH_PARAM_PREFIX, _RPORT_PARAM_PREFIX, _RECEIVED_PARAM_PREFIX
 cdef unsigned long long _TAG_PARAM_PREFIX
 cdef unsigned long long _BRACKETED_SIP_PREFIX
-cdef unsigned long long _FIVE_BYTE_MASK
+cdef unsigned long long _LOW_FIVE_BYTES_MASK
 
-cdef int _scan_protocol(Bytes data, int pos, int end) except -1
+cdef int _skip_via_protocol_and_version(Bytes data, int pos, int end) except -1
 @cython.locals(offset=int, port=int)
 cdef int _scan_via_fast(Bytes data, int pos, int end, int *offsets) noexcept
 @cython.locals(slot=int, offset=int, param_end=int)
@@ -52,12 +52,12 @@ cdef int scan_name_addr(Bytes data, int start, int end, int *offsets) except -1
 @cython.locals(offset=int, name="unsigned long long", slot=int)
 cdef int _scan_address_params(Bytes data, int pos, int end, int *offsets) except -1
 @cython.locals(i=int, length=int)
-cdef bint _is_duplicate_tag(Bytes data, int *offsets) noexcept
+cdef bint _second_tag_equals_first(Bytes data, int *offsets) noexcept
 @cython.locals(i=int, digits_end=int, method_start=int, number="long long")
 cdef int scan_cseq(Bytes data, int start, int end, int *offsets) except -1
 cdef int scan_single_address(Bytes data, int start, int end, int *offsets) except -1
 @cython.locals(i=int)
-cdef bint _scan_comma_display_name(Bytes data, int start, int end, int *offsets) except *
+cdef bint _scan_display_name_with_comma(Bytes data, int start, int end, int *offsets) except *
 cdef int _scan_from_or_to(Bytes data, int start, int end, int *offsets) except -1
 cdef int _check_tag_length(int *offsets) except -1
 cdef int _scan_from_or_to_lenient(Bytes data, int start, int end, int *offsets, str name) except -1

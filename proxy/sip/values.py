@@ -47,15 +47,15 @@ _EXPIRES_PARAM = int.from_bytes(b"expires", "little")
 _REG_ID_PARAM = int.from_bytes(b"reg-id", "little")
 # Common spellings, including the preceding delimiter, to be compared as one 64-bit word.
 _BRANCH_PARAM_PREFIX = int.from_bytes(b";branch=", "little")
-_HIDING_TOKEN_PREFIX = int.from_bytes(b";th=", "little")
+_TOPOLOGY_HIDING_PARAM_PREFIX = int.from_bytes(b";th=", "little")
 _RPORT_PARAM_PREFIX = int.from_bytes(b";rport", "little")
 _RECEIVED_PARAM_PREFIX = int.from_bytes(b";receive", "little")
 _TAG_PARAM_PREFIX = int.from_bytes(b";tag=", "little")
 _BRACKETED_SIP_PREFIX = int.from_bytes(b"<sip:", "little")
-_FIVE_BYTE_MASK = 0xFFFFFFFFFF  # mask for five bytes of a word
+_LOW_FIVE_BYTES_MASK = 0xFFFFFFFFFF  # mask for five bytes of a word
 
 
-def _scan_protocol(data: bytes, pos: int, end: int) -> int:
+def _skip_via_protocol_and_version(data: bytes, pos: int, end: int) -> int:
     """Return the index after `SIP / 2.0 /` and white space (RFC 3261 §25.1 sent-protocol)."""
     if pos + 8 < end and word_at(data, pos) == _VIA_PROTOCOL_PREFIX and TOKEN_CHARS[data[pos + 8]]:
         return pos + 8
@@ -98,7 +98,7 @@ def scan_via(data: bytes, start: int, end: int, offsets: list[int]) -> int:
     fast_end = _scan_via_fast(data, i, end, offsets)
     if fast_end >= 0:
         return fast_end
-    i = _scan_protocol(data, i, end)
+    i = _skip_via_protocol_and_version(data, i, end)
     offsets[0] = i
     while i < end and TOKEN_CHARS[data[i]]:
         i += 1
@@ -200,7 +200,7 @@ def _scan_via_param_fast(data: bytes, pos: int, end: int, offsets: list[int]) ->
         slot = 7
         offsets[19] = pos + 1
         offset = pos + 10
-    elif pos + 8 <= end and word_at(data, pos - 4) >> 32 == _HIDING_TOKEN_PREFIX:
+    elif pos + 8 <= end and word_at(data, pos - 4) >> 32 == _TOPOLOGY_HIDING_PARAM_PREFIX:
         # the topology hiding token is long, and needs no offsets
         param_end = span_param(data, pos + 4, end, PARAM_CHARS)
         return param_end if param_end > pos + 4 else -1
@@ -333,7 +333,7 @@ def _scan_name_addr_fast(data: bytes, pos: int, end: int, offsets: list[int]) ->
         offsets[1] = pos = offset + 1
         if pos < end and data[pos] == ord(" "):
             pos += 1
-    if pos + 8 > end or word_at(data, pos) & _FIVE_BYTE_MASK != _BRACKETED_SIP_PREFIX:
+    if pos + 8 > end or word_at(data, pos) & _LOW_FIVE_BYTES_MASK != _BRACKETED_SIP_PREFIX:
         return False
     offsets[8] = True
     offsets[2] = pos + 1
@@ -378,7 +378,7 @@ def _scan_address_params(data: bytes, pos: int, end: int, offsets: list[int]) ->
             slot = 16
         if slot:
             if offsets[slot] >= 0:
-                if slot == 6 and _is_duplicate_tag(data, offsets):
+                if slot == 6 and _second_tag_equals_first(data, offsets):
                     continue
                 raise BadMessage("A parameter twice")
             offsets[slot] = offset if offsets[22] < 0 else offsets[22]
@@ -386,7 +386,7 @@ def _scan_address_params(data: bytes, pos: int, end: int, offsets: list[int]) ->
     return pos
 
 
-def _is_duplicate_tag(data: bytes, offsets: list[int]) -> bool:
+def _second_tag_equals_first(data: bytes, offsets: list[int]) -> bool:
     """Return True if a second `tag` parameter equals the first; some UAs, such as SIPp, repeat
     it.
     """
@@ -431,13 +431,13 @@ def scan_single_address(data: bytes, start: int, end: int, offsets: list[int]) -
         if scan_name_addr(data, start, end, offsets) == end:
             return end
     except BadMessage:
-        if _scan_comma_display_name(data, start, end, offsets):
+        if _scan_display_name_with_comma(data, start, end, offsets):
             return end
         raise
     raise BadMessage("more than one address")
 
 
-def _scan_comma_display_name(data: bytes, start: int, end: int, offsets: list[int]) -> bool:
+def _scan_display_name_with_comma(data: bytes, start: int, end: int, offsets: list[int]) -> bool:
     """Scan `Smith, John <URI>`, whose unquoted display name has a comma; True on success."""
     i = start
     while i < end and data[i] != ord("<"):

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 class KeyValueBackend(NamedTuple):
     """A key-value backend: the module that implements it and the package it requires."""
 
-    module: str
-    package: str  # import name
+    backend_module_name: str
+    required_package_name: str  # import name
     pip_extra: str  # the sipherd extra that installs the package
 
 

@@ -120,19 +120,21 @@ class ProvisionedRecordIndex:
     the nodes compare to find differences.
     """
 
-    def __init__(self, tables: Sequence[str]) -> None:
-        self.tables: dict[str, dict[int, ProvisionedRecordState]] = {table: {} for table in tables}
+    def __init__(self, record_states_by_table: Sequence[str]) -> None:
+        self.record_states_by_table: dict[str, dict[int, ProvisionedRecordState]] = {
+            table: {} for table in record_states_by_table
+        }
         self.bucket_checksums = array("Q", bytes(8 * SYNC_BUCKET_COUNT))
 
     def set_record_state(self, table: str, record_id: int, state: ProvisionedRecordState) -> None:
         """Store a provisioned record's version and checksums, and update the checksum of its
         bucket.
         """
-        previous = self.tables[table].get(record_id)
+        previous = self.record_states_by_table[table].get(record_id)
         if previous is not None:
             self._xor_into_bucket_checksum(record_id, previous.origin_node_checksum)
         self._xor_into_bucket_checksum(record_id, state.origin_node_checksum)
-        self.tables[table][record_id] = state
+        self.record_states_by_table[table][record_id] = state
 
     def _xor_into_bucket_checksum(self, record_id: int, checksum: int) -> None:
         """Add a record's checksum to the checksum of its bucket, or remove it if already included.
@@ -158,7 +160,7 @@ class ProvisionedRecordIndex:
         That is the case if the record is unknown here, or if the peer's copy is newer and has
         different contents.
         """
-        state = self.tables[table].get(record_id)
+        state = self.record_states_by_table[table].get(record_id)
         return state is None or (checksum != state.origin_node_checksum and version > state.version)
 
     def differing_buckets(self, peer_checksums: Sequence[int], first_bucket: int) -> Iterator[int]:
@@ -180,7 +182,7 @@ class ProvisionedRecordIndex:
         Only the IDs in `record_ids` are checked. `checksums` holds the current checksums of the
         records that still exist.
         """
-        states = self.tables[table]
+        states = self.record_states_by_table[table]
         return [
             record_id
             for record_id in record_ids

@@ -69,7 +69,7 @@ class QueryStatus(enum.IntEnum):
     ANSWERED = 0
     UNAVAILABLE = 1  # no database, too many queries, or a timeout
     FAILED = 2  # the database rejected the statement; the log says why
-    TOO_LARGE = 3
+    RESULT_TOO_LARGE = 3
     TOO_MANY_QUERIES = 4
     TIMED_OUT = 5  # the database aborted a query that exceeded its time limit
 

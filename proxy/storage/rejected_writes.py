@@ -36,22 +36,22 @@ class RejectedWritesCache:
     The storage process publishes the list in shared memory.
     """
 
-    def __init__(self, shared_list: SharedByteString) -> None:
-        self.shared_list = shared_list
-        self.all_listed_since_change_position = 0
+    def __init__(self, shared_rejection_list: SharedByteString) -> None:
+        self.shared_rejection_list = shared_rejection_list
+        self.complete_from_ring_position = 0
         self.rejected_change_hashes: frozenset[int] = frozenset()
-        self._loaded_write_count = 0
+        self._list_version_at_last_load = 0
 
     def reload_if_changed(self) -> bool:
         """Reload the list of rejected database writes from shared memory if it has changed.
 
         Return True if the storage process has ever published a rejected write.
         """
-        serial = self.shared_list.write_count
-        if serial != self._loaded_write_count:
-            self._loaded_write_count = serial
-            self.all_listed_since_change_position, *change_hashes = array(
-                "Q", self.shared_list.read() or bytes(8)
+        serial = self.shared_rejection_list.write_count
+        if serial != self._list_version_at_last_load:
+            self._list_version_at_last_load = serial
+            self.complete_from_ring_position, *change_hashes = array(
+                "Q", self.shared_rejection_list.read() or bytes(8)
             )
             self.rejected_change_hashes = frozenset(change_hashes)
         return serial != 0
@@ -63,10 +63,10 @@ class RejectedWriteLog:
     There is only one writer. After a restart it keeps the entries of the previous process.
     """
 
-    def __init__(self, shared_list: SharedByteString) -> None:
-        self.shared_list = shared_list
-        self.all_listed_since_change_position, *change_hashes = array(
-            "Q", shared_list.read() or bytes(8)
+    def __init__(self, shared_rejection_list: SharedByteString) -> None:
+        self.shared_rejection_list = shared_rejection_list
+        self.complete_from_ring_position, *change_hashes = array(
+            "Q", shared_rejection_list.read() or bytes(8)
         )
         self.rejected_change_hashes = deque(change_hashes, MAX_REJECTED_WRITES)
 
@@ -79,10 +79,10 @@ class RejectedWriteLog:
         new = list(change_hashes)
         if new:
             if len(new) > MAX_REJECTED_WRITES:
-                self.all_listed_since_change_position = position
+                self.complete_from_ring_position = position
             self.rejected_change_hashes.extend(new)
-            self.shared_list.write(
+            self.shared_rejection_list.write(
                 array(
-                    "Q", [self.all_listed_since_change_position, *self.rejected_change_hashes]
+                    "Q", [self.complete_from_ring_position, *self.rejected_change_hashes]
                 ).tobytes()
             )

@@ -4,7 +4,7 @@ divided into buckets, each with a checksum, so that nodes exchange only the buck
 The first byte is the message type. It is followed by a `u64` hash of the names of the
 shared tables. Nodes that share different tables do not synchronize.
 
-`ROOT_HASH_ANNOUNCEMENT` (1): `u64` hash of all checksums. Sent every two seconds and after a
+`ALL_ROWS_HASH_ANNOUNCEMENT` (1): `u64` hash of all checksums. Sent every two seconds and after a
 change.
 
 `ROW_SYNC_REQUEST` (2): `u16` first bucket, then the 4,096 `u64` bucket checksums. Sent to a node
@@ -29,14 +29,14 @@ import orjson
 
 from proxy.storage.provisioned import MAX_BIGINT, SYNC_BUCKET_COUNT
 
-ROOT_HASH_ANNOUNCEMENT: Final = 1
+ALL_ROWS_HASH_ANNOUNCEMENT: Final = 1
 ROW_SYNC_REQUEST: Final = 2
 ROW_SYNC_RESPONSE: Final = 3
 # record bytes after which a response is sent; a single record may exceed this
 SYNC_RESPONSE_TARGET_BYTES: Final = 65_536
 _MESSAGE_HEADER_STRUCT: Final = Struct("<BQ")
-_ROOT_HASH_STRUCT: Final = Struct("<Q")
-_BUCKET_INDEX_STRUCT: Final = Struct("<H")
+_ALL_ROWS_HASH_STRUCT: Final = Struct("<Q")
+_SYNC_BUCKET_INDEX_STRUCT: Final = Struct("<H")
 
 Row = list[Any]
 
@@ -73,14 +73,14 @@ def table_names_hash(tables: Sequence[str]) -> int:
     return int.from_bytes(digest, "little")
 
 
-def encode_root_hash_announcement(tables_hash: int, root_hash: int) -> bytes:
+def encode_all_rows_hash_announcement(tables_hash: int, root_hash: int) -> bytes:
     """Serialize the message that tells peers the checksum over all of this node's provisioned rows.
 
     A peer whose own checksum differs then requests the differing rows.
     """
     return _MESSAGE_HEADER_STRUCT.pack(
-        ROOT_HASH_ANNOUNCEMENT, tables_hash
-    ) + _ROOT_HASH_STRUCT.pack(root_hash)
+        ALL_ROWS_HASH_ANNOUNCEMENT, tables_hash
+    ) + _ALL_ROWS_HASH_STRUCT.pack(root_hash)
 
 
 def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: array[int]) -> bytes:
@@ -92,7 +92,7 @@ def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: a
     """
     return (
         _MESSAGE_HEADER_STRUCT.pack(ROW_SYNC_REQUEST, tables_hash)
-        + _BUCKET_INDEX_STRUCT.pack(first_bucket)
+        + _SYNC_BUCKET_INDEX_STRUCT.pack(first_bucket)
         + _swap_if_big_endian(bucket_checksums).tobytes()
     )
 
@@ -115,7 +115,9 @@ def _encode_json(value: object) -> bytes:
     return orjson.dumps(value, default=_json_default, option=orjson.OPT_PASSTHROUGH_DATETIME)
 
 
-def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | RowSyncResponse]:
+def decode_row_sync_message(
+    data: bytes,
+) -> tuple[int, int, int | tuple[int, array[int]] | RowSyncResponse]:
     """Parse a provisioning replication message; raise ValueError if it is malformed.
 
     Return the message type, the hash of the names of the sender's replicated tables, and the
@@ -123,15 +125,17 @@ def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | RowSyn
     """
     try:
         kind, root_digest = _MESSAGE_HEADER_STRUCT.unpack_from(data)
-        if kind == ROOT_HASH_ANNOUNCEMENT:
+        if kind == ALL_ROWS_HASH_ANNOUNCEMENT:
             return (
                 kind,
                 root_digest,
-                _ROOT_HASH_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)[0],
+                _ALL_ROWS_HASH_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)[0],
             )
         if kind == ROW_SYNC_REQUEST:
-            (first_bucket,) = _BUCKET_INDEX_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)
-            offset = _MESSAGE_HEADER_STRUCT.size + _BUCKET_INDEX_STRUCT.size
+            (first_bucket,) = _SYNC_BUCKET_INDEX_STRUCT.unpack_from(
+                data, _MESSAGE_HEADER_STRUCT.size
+            )
+            offset = _MESSAGE_HEADER_STRUCT.size + _SYNC_BUCKET_INDEX_STRUCT.size
             checksums = array("Q", data[offset : offset + 8 * SYNC_BUCKET_COUNT])
             if len(checksums) != SYNC_BUCKET_COUNT:
                 raise ValueError("truncated query")

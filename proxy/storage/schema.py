@@ -1,8 +1,8 @@
 """The OpenSIPS 3.x table definitions, so that its databases and tools work unchanged.
 
 Names, types, defaults and versions are those of OpenSIPS. The only added column is
-`subscriber.ha1b`, which Kamailio has and the control panel writes. The SQLAlchemy metadata only
-describes tables and opens no database; engines and drivers are in `workers/storage`.
+`subscriber_table.ha1b`, which Kamailio has and the control panel writes. The SQLAlchemy metadata
+only describes tables and opens no database; engines and drivers are in `workers/storage`.
 """
 
 from __future__ import annotations
@@ -100,12 +100,12 @@ def _table(name: str, *parts: Any, **options: Any) -> Table:
     return Table(name, METADATA, *parts, **TABLE_OPTIONS, **options)
 
 
-version = _table(
+version_table = _table(
     "version",
     Column("table_name", _char_type(32), primary_key=True),  # OpenSIPS has a unique index instead
     _number_column("table_version", 0),
 )
-location = _table(
+location_table = _table(
     "location",
     Column("contact_id", UNSIGNED_BIGINT, primary_key=True, autoincrement=True),
     _text_column("username", 64),
@@ -129,7 +129,7 @@ location = _table(
     # not in OpenSIPS: sql-only mode queries by user
     Index("username_domain_idx", "username", "domain"),
 )
-dialog = _table(
+dialog_table = _table(
     "dialog",
     Column("dlg_id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     _text_column("callid", 255, None),
@@ -161,7 +161,7 @@ dialog = _table(
     _nullable_text_column("rt_on_timeout", 64),
     _nullable_text_column("rt_on_hangup", 64),
 )
-subscriber = _table(
+subscriber_table = _table(
     "subscriber",
     _id_column(),
     _text_column("username", 64),
@@ -174,7 +174,7 @@ subscriber = _table(
     UniqueConstraint("username", "domain", name="account_idx"),
     Index("username_idx", "username"),
 )
-uri = _table(
+uri_table = _table(
     "uri",
     _id_column(),
     _text_column("username", 64),
@@ -183,7 +183,7 @@ uri = _table(
     _last_modified_column(),
     UniqueConstraint("username", "domain", "uri_user", name="uri_account_idx"),
 )
-dbaliases = _table(
+dbaliases_table = _table(
     "dbaliases",
     _id_column(),
     _text_column("alias_username", 64),
@@ -193,7 +193,7 @@ dbaliases = _table(
     UniqueConstraint("alias_username", "alias_domain", name="alias_idx"),
     Index("target_idx", "username", "domain"),
 )
-domain = _table(
+domain_table = _table(
     "domain",
     _id_column(),
     _text_column("domain", 64),
@@ -202,7 +202,7 @@ domain = _table(
     _last_modified_column(),
     UniqueConstraint("domain", name="domain_idx"),
 )
-address = _table(
+address_table = _table(
     "address",
     _id_column(),
     _number_column("grp", 0, UNSIGNED_SMALLINT),
@@ -213,7 +213,7 @@ address = _table(
     _nullable_text_column("pattern", 64),
     _nullable_text_column("context_info", 32),
 )
-clusterer = _table(
+clusterer_table = _table(
     "clusterer",
     Column("id", Integer, primary_key=True, autoincrement=True),
     _number_column("cluster_id", None, Integer),
@@ -227,7 +227,7 @@ clusterer = _table(
     _nullable_text_column("description", 64),
     UniqueConstraint("cluster_id", "node_id", name="clusterer_idx"),
 )
-dispatcher = _table(
+dispatcher_table = _table(
     "dispatcher",
     _id_column(),
     _number_column("setid", 0, Integer),
@@ -240,7 +240,7 @@ dispatcher = _table(
     _text_column("attrs", 128),
     _text_column("description", 64),
 )
-load_balancer = _table(
+load_balancer_table = _table(
     "load_balancer",
     _id_column(),
     _number_column("group_id", 0),
@@ -251,8 +251,10 @@ load_balancer = _table(
     _text_column("description", 128),
     Index("dsturi_idx", "dst_uri"),
 )
-OPTIONAL_TABLE_MARKER: Final = {"optional": True}  # the table may be missing from a database
-dr_gateways = _table(
+INFO_FOR_TABLE_THAT_MAY_BE_MISSING: Final = {
+    "optional": True
+}  # the table may be missing from a database
+dr_gateways_table = _table(
     "dr_gateways",
     _id_column(),
     _text_column("gwid", 64, None),
@@ -266,9 +268,9 @@ dr_gateways = _table(
     _nullable_text_column("socket", 128),
     _nullable_text_column("description", 128),
     UniqueConstraint("gwid", name="dr_gw_idx"),
-    info=OPTIONAL_TABLE_MARKER,
+    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
-dr_rules = _table(
+dr_rules_table = _table(
     "dr_rules",
     Column("ruleid", UNSIGNED_INT, primary_key=True, autoincrement=True),
     _text_column("groupid", 255, None),
@@ -281,9 +283,9 @@ dr_rules = _table(
     Column("sort_profile", UNSIGNED_INT, nullable=True),
     _nullable_text_column("attrs", 255),
     _nullable_text_column("description", 128),
-    info=OPTIONAL_TABLE_MARKER,
+    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
-dr_carriers = _table(
+dr_carriers_table = _table(
     "dr_carriers",
     _id_column(),
     _text_column("carrierid", 64, None),
@@ -294,18 +296,18 @@ dr_carriers = _table(
     _nullable_text_column("attrs", 255),
     _nullable_text_column("description", 128),
     UniqueConstraint("carrierid", name="dr_carrier_idx"),
-    info=OPTIONAL_TABLE_MARKER,
+    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
-dr_groups = _table(
+dr_groups_table = _table(
     "dr_groups",
     _id_column(),
     _text_column("username", 64, None),
     _nullable_text_column("domain", 128),
     _number_column("groupid", 0),
     _nullable_text_column("description", 128),
-    info=OPTIONAL_TABLE_MARKER,
+    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
-registrant = _table(
+registrant_table = _table(
     "registrant",
     _id_column(),
     _text_column("registrar", 255),
@@ -321,18 +323,18 @@ registrant = _table(
     _nullable_text_column("cluster_shtag", 64),
     _number_column("state", 0, Integer),
     UniqueConstraint("aor", BINDING_URI_COLUMN_NAME, "registrar", name="registrant_idx"),
-    info=OPTIONAL_TABLE_MARKER,
+    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
-rtpengine = _table(
+rtpengine_table = _table(
     "rtpengine",
     _id_column(),
     Column("socket", Text, nullable=False),
     _number_column("set_id", None),
-    info=OPTIONAL_TABLE_MARKER,
+    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
 
 
-dialplan = _table(
+dialplan_table = _table(
     "dialplan",
     _id_column(),
     _number_column("dpid", None, Integer),
@@ -345,7 +347,7 @@ dialplan = _table(
     _nullable_text_column("timerec", 255),
     _number_column("disabled", 0, Integer),
     _nullable_text_column("attrs", 255),
-    info=OPTIONAL_TABLE_MARKER,
+    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
 
 
@@ -368,7 +370,7 @@ def _accounting_table(name: str, *extra_columns: Column[Any]) -> Table:
 
 
 # Not in OpenSIPS: tombstones of removed contacts, for nodes on this database that were down.
-removed_contacts = _table(
+removed_contacts_table = _table(
     "sipherd_removed",
     Column("id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     Column("aor", LargeBinary, nullable=False),
@@ -378,7 +380,7 @@ removed_contacts = _table(
     Index("noted_at_idx", "noted_at"),
 )
 # Not in OpenSIPS: versions and checksums of the rows replicated between per-node databases.
-provisioned_row_versions = _table(
+provisioned_row_versions_table = _table(
     "sipherd_provisioned",
     Column("id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     _text_column("table_name", 64, None),
@@ -388,16 +390,18 @@ provisioned_row_versions = _table(
     _number_column("here", None, UNSIGNED_BIGINT),
 )
 
-# Not in OpenSIPS: how far each node's CDRs are written to `acc` and `missed_calls`. There are two
+# Not in OpenSIPS: how far each node's CDRs are written to `acc_table` and `missed_calls_table`.
+# There are two
 # rows per node.
-cdr_export_progress = _table(
+cdr_export_progress_table = _table(
     "sipherd_accounted",
     Column("id", UNSIGNED_INT, primary_key=True, autoincrement=False),
     _text_column("first", 64, None),
     _number_column("position", None, UNSIGNED_BIGINT),
 )
-# Not in OpenSIPS: the recent calls in `acc` and `missed_calls`, so that nodes add each once.
-cdr_index = _table(
+# Not in OpenSIPS: the recent calls in `acc_table` and `missed_calls_table`, so that nodes add each
+# once.
+cdr_index_table = _table(
     "sipherd_cdr_index",
     Column("id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     _number_column("cdr_rank", None, UNSIGNED_BIGINT),
@@ -406,29 +410,31 @@ cdr_index = _table(
     Index("ended_at_idx", "ended_at"),
 )
 
-acc = _accounting_table("acc", _number_column("duration", 0), _number_column("ms_duration", 0))
-missed_calls = _accounting_table("missed_calls")
+acc_table = _accounting_table(
+    "acc", _number_column("duration", 0), _number_column("ms_duration", 0)
+)
+missed_calls_table = _accounting_table("missed_calls")
 
 TABLE_VERSIONS: Final = {
-    location: 1013,
-    dialog: 12,
-    subscriber: 8,
-    uri: 2,
-    dbaliases: 2,
-    domain: 4,
-    address: 5,
-    clusterer: 4,
-    dispatcher: 9,
-    load_balancer: 3,
-    dr_gateways: 6,
-    dr_rules: 4,
-    dr_carriers: 3,
-    dr_groups: 2,
-    registrant: 3,
-    rtpengine: 1,
-    dialplan: 5,
-    acc: 7,
-    missed_calls: 5,
+    location_table: 1013,
+    dialog_table: 12,
+    subscriber_table: 8,
+    uri_table: 2,
+    dbaliases_table: 2,
+    domain_table: 4,
+    address_table: 5,
+    clusterer_table: 4,
+    dispatcher_table: 9,
+    load_balancer_table: 3,
+    dr_gateways_table: 6,
+    dr_rules_table: 4,
+    dr_carriers_table: 3,
+    dr_groups_table: 2,
+    registrant_table: 3,
+    rtpengine_table: 1,
+    dialplan_table: 5,
+    acc_table: 7,
+    missed_calls_table: 5,
 }
 # Table versions that OpenSIPS up to 3.5 requires instead. It does not start with any other.
-LEGACY_TABLE_VERSIONS: Final = {domain: 3}
+LEGACY_TABLE_VERSIONS: Final = {domain_table: 3}

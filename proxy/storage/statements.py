@@ -33,7 +33,7 @@ from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.storage import schema
 from proxy.storage.schema import POSTGRESQL
 
-MAX_VERSION_HEX: Final = "f" * 16
+MAX_ROW_VERSION_AS_HEX: Final = "f" * 16
 
 
 class VersionColumn(NamedTuple):
@@ -44,45 +44,45 @@ class VersionColumn(NamedTuple):
     """
 
     table: Table
-    column: str
-    version_prefix: str | bytes
+    column_name: str
+    marker_prefix: str | bytes
 
     @property
-    def version_prefix_length(self) -> int:
+    def marker_prefix_length(self) -> int:
         """The length of the prefix that marks a column value as a sipherd row version."""
-        return len(self.version_prefix)
+        return len(self.marker_prefix)
 
-    def sql_literal(self, text: str, dialect: str, with_marker: bool = False) -> str:
+    def sql_literal(self, text: str, dialect: str, with_marker_prefix: bool = False) -> str:
         """Return an SQL literal for the hex digits of a row version.
 
-        If `with_marker` is True, the literal starts with the prefix that marks a column value as a
-        sipherd version.
+        If `with_marker_prefix` is True, the literal starts with the prefix that marks a column
+        value as a sipherd version.
         """
-        if isinstance(self.version_prefix, bytes):
-            digits = ((self.version_prefix if with_marker else b"") + text.encode()).hex()
+        if isinstance(self.marker_prefix, bytes):
+            digits = ((self.marker_prefix if with_marker_prefix else b"") + text.encode()).hex()
             return f"'\\x{digits}'::bytea" if dialect == POSTGRESQL else f"X'{digits}'"
-        return f"'{self.version_prefix if with_marker else ''}{text}'"
+        return f"'{self.marker_prefix if with_marker_prefix else ''}{text}'"
 
     def invalid_version_sql(self, dialect: str, row: str = "") -> str:
         """Return an SQL condition that is true if a row's version column holds no valid version."""
-        return f"{self.version_sql(dialect, row)} > {self.sql_literal(MAX_VERSION_HEX, dialect)}"
+        return f"{self.version_sql(dialect, row)} > {self.sql_literal(MAX_ROW_VERSION_AS_HEX, dialect)}"
 
     def version_sql(self, dialect: str, row: str = "") -> str:
         """Return an SQL expression that extracts the hex digits of a row's version from its column.
 
         The result compares by character code rather than by locale.
         """
-        version_text = f"substr({row}{self.column}, {self.version_prefix_length + 1}, 16)"
-        if dialect == POSTGRESQL and isinstance(self.version_prefix, str):
+        version_text = f"substr({row}{self.column_name}, {self.marker_prefix_length + 1}, 16)"
+        if dialect == POSTGRESQL and isinstance(self.marker_prefix, str):
             return f'{version_text} COLLATE "C"'
         return version_text
 
 
-LOCATION_VERSION_COLUMN: Final = VersionColumn(schema.location, "kv_store", KV_STORE_PREFIX)
-DIALOG_VERSION_COLUMN: Final = VersionColumn(schema.dialog, "vars", VARS_COLUMN_PREFIX)
+LOCATION_VERSION_COLUMN: Final = VersionColumn(schema.location_table, "kv_store", KV_STORE_PREFIX)
+DIALOG_VERSION_COLUMN: Final = VersionColumn(schema.dialog_table, "vars", VARS_COLUMN_PREFIX)
 ROWS_PER_PAGE: Final = 10_000
 # Dialects that support INSERT ... ON CONFLICT DO UPDATE.
-ON_CONFLICT_INSERT_BY_DIALECT: Final[
+UPSERT_BUILDER_BY_DIALECT: Final[
     dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]
 ] = {
     "sqlite": sqlite.insert,
@@ -93,12 +93,12 @@ ON_CONFLICT_INSERT_BY_DIALECT: Final[
 def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     """Build an upsert that leaves the existing row unchanged if that row is newer."""
     table = version_column.table
-    column = version_column.column
-    prefix_length = version_column.version_prefix_length
+    column = version_column.column_name
+    prefix_length = version_column.marker_prefix_length
     (key,) = table.primary_key.columns
     names = [item.name for item in table.columns if item is not key]
-    if dialect in ON_CONFLICT_INSERT_BY_DIALECT:
-        insert = ON_CONFLICT_INSERT_BY_DIALECT[dialect](table)
+    if dialect in UPSERT_BUILDER_BY_DIALECT:
+        insert = UPSERT_BUILDER_BY_DIALECT[dialect](table)
         new, old = insert.excluded, f"{table.name}."
         differs = "IS DISTINCT FROM" if dialect == POSTGRESQL else "IS NOT"
         newer = text(
@@ -120,7 +120,7 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     is_newer = (
         f"LEFT({old}.{column},{end})>CAST(LEFT(VALUES({column}),{end}) AS BINARY) AND "
         f"LEFT({old}.{column},{end})<=CAST("
-        f"{version_column.sql_literal(MAX_VERSION_HEX, dialect, True)} AS BINARY)"
+        f"{version_column.sql_literal(MAX_ROW_VERSION_AS_HEX, dialect, True)} AS BINARY)"
     ).replace(":", "\\:")
     return insert_mysql.on_duplicate_key_update(
         [(name, text(f"IF({is_newer},{old}.`{name}`,VALUES(`{name}`))")) for name in names]
@@ -139,8 +139,8 @@ def update_refreshed_contact(dialect: str) -> TextClause:
     updated row. A missing row is inserted incomplete and counts as one; the transaction must then
     not be committed. The other dialects count each updated row as one.
     """
-    end = LOCATION_VERSION_COLUMN.version_prefix_length + 16
-    if dialect in ON_CONFLICT_INSERT_BY_DIALECT:
+    end = LOCATION_VERSION_COLUMN.marker_prefix_length + 16
+    if dialect in UPSERT_BUILDER_BY_DIALECT:
         return text(
             "UPDATE location SET expires = :expires, cseq = :cseq, last_modified = :modified, "
             f"kv_store = :now || substr(kv_store, {end + 1}) "
@@ -162,17 +162,17 @@ def update_refreshed_contact(dialect: str) -> TextClause:
 
 
 @cache
-def delete_unless_newer(version_column: VersionColumn, dialect: str) -> Delete:
+def delete_row_unless_newer(version_column: VersionColumn, dialect: str) -> Delete:
     """Build a DELETE that removes a row only if its version is not newer than the expected one.
 
     The expected version is the bound parameter `known`, as 16 hex digits.
     """
     (key,) = version_column.table.primary_key.columns
     known_version: BindParameter[Any] = bindparam("known")
-    own_prefix: BindParameter[Any] = bindparam("ours", version_column.version_prefix)
+    own_prefix: BindParameter[Any] = bindparam("ours", version_column.marker_prefix)
     condition = (
-        f"({version_column.column} IS NULL "
-        f"OR substr({version_column.column}, 1, {version_column.version_prefix_length}) <> :ours "
+        f"({version_column.column_name} IS NULL "
+        f"OR substr({version_column.column_name}, 1, {version_column.marker_prefix_length}) <> :ours "
         f"OR {version_column.version_sql(dialect)} <= :known "
         f"OR {version_column.invalid_version_sql(dialect)})"
     )
@@ -188,31 +188,31 @@ def select_page(table: Table, limit: int = ROWS_PER_PAGE) -> Select[Any]:
     return select(table).where(key > bindparam("after")).order_by(key).limit(limit)
 
 
-def select_user_contacts(lock: bool) -> Select[Any]:
-    """Build a SELECT for one user's `location` rows, with FOR UPDATE if `lock` is set."""
-    table = schema.location
+def select_user_contacts(for_update: bool) -> Select[Any]:
+    """Build a SELECT for one user's `location` rows, with FOR UPDATE if `for_update` is set."""
+    table = schema.location_table
     query = select(table).where(table.c.username == bindparam("username"))
-    return query.with_for_update() if lock else query
+    return query.with_for_update() if for_update else query
 
 
 def select_contacts_of_users(usernames: Iterable[str]) -> Select[Any]:
     """Build a SELECT for the `location` rows of the given usernames."""
-    table = schema.location
+    table = schema.location_table
     return select(table).where(table.c.username.in_(sorted(usernames)))
 
 
 def select_contacts_by_id(contact_ids: Iterable[int]) -> Select[Any]:
     """Build a SELECT for the `location` rows with the given contact ids."""
-    table = schema.location
+    table = schema.location_table
     return select(table).where(table.c.contact_id.in_(sorted(contact_ids)))
 
 
-def select_any_opensips_contact() -> Select[Any]:
+def select_one_contact_written_by_opensips() -> Select[Any]:
     """Build a SELECT for any one `location` row that OpenSIPS wrote.
 
     Manually inserted rows have no modification time and do not match.
     """
-    table = schema.location.c
+    table = schema.location_table.c
     opensips_conditions = (
         table.kv_store.is_(None),
         ~table.kv_store.startswith(KV_STORE_PREFIX, autoescape=True),
@@ -225,25 +225,25 @@ def select_any_opensips_contact() -> Select[Any]:
 
 def select_expired_contacts() -> Select[Any]:
     """Build a non-locking SELECT for the `location` rows that have expired."""
-    table = schema.location.c
-    return select(schema.location).where(table.expires > 0, table.expires < bindparam("now"))
+    table = schema.location_table.c
+    return select(schema.location_table).where(table.expires > 0, table.expires < bindparam("now"))
 
 
 def delete_expired_contact() -> Delete:
     """Build a DELETE for an expired `location` row, unless it was refreshed meanwhile."""
-    table = schema.location.c
+    table = schema.location_table.c
     conditions = (table.contact_id == bindparam("identity"), table.expires > 0)
-    return delete(schema.location).where(*conditions, table.expires < bindparam("now"))
+    return delete(schema.location_table).where(*conditions, table.expires < bindparam("now"))
 
 
 def upsert_tombstone(dialect: str) -> Insert:
     """Build an upsert for the tombstone (deletion marker) of a removed contact. An existing
     tombstone is replaced only if it is older.
     """
-    table = schema.removed_contacts
+    table = schema.removed_contacts_table
     names = ("record", "noted_at", "version")  # the version decides, so it must be assigned last
-    if dialect in ON_CONFLICT_INSERT_BY_DIALECT:
-        insert = ON_CONFLICT_INSERT_BY_DIALECT[dialect](table)
+    if dialect in UPSERT_BUILDER_BY_DIALECT:
+        insert = UPSERT_BUILDER_BY_DIALECT[dialect](table)
         new = insert.excluded
         return insert.on_conflict_do_update(
             index_elements=[table.c.id],
@@ -261,7 +261,7 @@ def select_tombstones() -> Select[Any]:
     """Build a SELECT for the markers of removed contacts (tombstones) that were written at or after
     the bound parameter `since`, a time on the database's clock.
     """
-    tombstone = schema.removed_contacts.c
+    tombstone = schema.removed_contacts_table.c
     columns = (tombstone.id, tombstone.aor, tombstone.record, tombstone.version)
     return select(*columns).where(tombstone.noted_at >= bindparam("since"))
 
@@ -270,18 +270,18 @@ def delete_old_tombstones() -> Delete:
     """Build a DELETE for the markers of removed contacts (tombstones) that were written before the
     time in the bound parameter `before`.
     """
-    return delete(schema.removed_contacts).where(
-        schema.removed_contacts.c.noted_at < bindparam("before")
+    return delete(schema.removed_contacts_table).where(
+        schema.removed_contacts_table.c.noted_at < bindparam("before")
     )
 
 
-def upsert_provisioned_state(dialect: str) -> Insert | TextClause:
+def upsert_provisioned_row_version(dialect: str) -> Insert | TextClause:
     """Build an upsert for the replication version and checksums of one provisioned record, such as
     a subscriber or a gateway.
     """
-    table = schema.provisioned_row_versions
-    if dialect in ON_CONFLICT_INSERT_BY_DIALECT:
-        insert = ON_CONFLICT_INSERT_BY_DIALECT[dialect](table)
+    table = schema.provisioned_row_versions_table
+    if dialect in UPSERT_BUILDER_BY_DIALECT:
+        insert = UPSERT_BUILDER_BY_DIALECT[dialect](table)
         names = [column.name for column in table.columns if not column.primary_key]
         return insert.on_conflict_do_update(
             index_elements=[table.c.id], set_={name: insert.excluded[name] for name in names}

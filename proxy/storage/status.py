@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import orjson
 
-DELETIONS_WRITTEN_JSON_KEY = "removals_written"
+JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS = "removals_written"
 
 
 def deletions_written_up_to_version(storage_status: bytes, table_id: int) -> int:
@@ -15,6 +15,8 @@ def deletions_written_up_to_version(storage_status: bytes, table_id: int) -> int
     that process has published a version for the table.
     """
     versions = (
-        orjson.loads(storage_status).get(DELETIONS_WRITTEN_JSON_KEY, {}) if storage_status else {}
+        orjson.loads(storage_status).get(JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS, {})
+        if storage_status
+        else {}
     )
     return int(versions.get(str(table_id), 0))

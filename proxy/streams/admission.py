@@ -31,15 +31,15 @@ class ConnectionAdmission:
 
     def __init__(self, limits: StreamLimits) -> None:
         self.limits = limits
-        self.open_count = 0
+        self.open_connection_count = 0
         self.pending_handshake_count = 0
-        self.open_count_by_source: dict[int, int] = {}
+        self.connection_count_by_source: dict[int, int] = {}
         self.banned_sources: frozenset[int] = frozenset()  # sources banned by the flood guard
 
     @property
     def is_full(self) -> bool:
         """True if the limit on open connections has been reached."""
-        return self.open_count >= self.limits.max_connections
+        return self.open_connection_count >= self.limits.max_connections
 
     @property
     def is_at_handshake_limit(self) -> bool:
@@ -50,18 +50,18 @@ class ConnectionAdmission:
         """Count a new connection; return False if its source is banned or at its limit."""
         if source in self.banned_sources:
             return False
-        count = self.open_count_by_source.get(source, 0)
+        count = self.connection_count_by_source.get(source, 0)
         if count >= self.limits.max_connections_per_source and not self.limits.is_source_exempt(
             source
         ):
             return False
-        self.open_count_by_source[source] = count + 1
-        self.open_count += 1
+        self.connection_count_by_source[source] = count + 1
+        self.open_connection_count += 1
         return True
 
     def release_connection(self, source: int) -> None:
         """Count a connection from `source` as closed."""
-        self.open_count -= 1
-        count = self.open_count_by_source.pop(source) - 1
+        self.open_connection_count -= 1
+        count = self.connection_count_by_source.pop(source) - 1
         if count:
-            self.open_count_by_source[source] = count
+            self.connection_count_by_source[source] = count

@@ -27,7 +27,7 @@ cdef class HeaderScan:
     cdef bytes data
     cdef readonly int branch_start
     cdef readonly int branch_end
-    cdef readonly int method_kind
+    cdef readonly int ack_or_cancel_marker
     cdef readonly unsigned int call_id_hash
     @cython.locals(
         p=Bytes, length=int, i=int, offset=int, content_length=int, first_letter=int, value=int,

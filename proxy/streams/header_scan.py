@@ -47,15 +47,15 @@ _SIX_BYTE_MASK = 0xFFFFFFFFFFFF
 class HeaderScan:
     """The result of a quick header scan of a SIP message: its Call-ID hash, Via branch and method.
 
-    `branch_start` is the offset of the topmost Via's branch (0: none). `method_kind` is ord("A")
-    for ACK, ord("C") for a CANCEL or its response, 1 for other methods, and 0 if not determined.
-    `call_id_hash` is the Call-ID hash.
+    `branch_start` is the offset of the topmost Via's branch (0: none). `ack_or_cancel_marker` is
+    ord("A") for ACK, ord("C") for a CANCEL or its response, 1 for other methods, and 0 if not
+    determined. `call_id_hash` is the Call-ID hash.
     """
 
     def __init__(self) -> None:
         self.data = b""
         self.branch_start = self.branch_end = 0
-        self.method_kind = 0
+        self.ack_or_cancel_marker = 0
         self.call_id_hash = 0
 
     def scan_message(self, data: bytes, start: int, end: int) -> int:
@@ -96,7 +96,7 @@ class HeaderScan:
                     if not has_call_id:
                         self.call_id_hash = hash_call_id_in_header(p, i + 8, end)
                         has_call_id = True
-                elif self.method_kind == 0 and self._read_cseq_method(p, i, end):
+                elif self.ack_or_cancel_marker == 0 and self._read_cseq_method(p, i, end):
                     pass
                 elif p[i + 1] | 32 == ord("o"):
                     offset = _skip_header_name(p, i, end, b"content-length")
@@ -133,7 +133,7 @@ class HeaderScan:
                     self._find_branch(p, i, end)
             elif p[i] | 32 == ord("c"):
                 self._read_cseq_method(p, i, end)
-            if self.branch_start > 0 and (self.method_kind > 0 or not with_method):
+            if self.branch_start > 0 and (self.ack_or_cancel_marker > 0 or not with_method):
                 return
             i = find_byte(p, i, end, 10) + 1
 
@@ -143,7 +143,7 @@ class HeaderScan:
         """
         self.branch_start = self.branch_end = 0
         self.call_id_hash = 0
-        self.method_kind = (
+        self.ack_or_cancel_marker = (
             0
             if end - start > 3 and data[start + 3] == ord("/")
             else _classify_method(data, start, end)
@@ -151,8 +151,8 @@ class HeaderScan:
         return 0
 
     def _read_cseq_method(self, data: bytes, position: int, end: int) -> bool:
-        """If the line at `position` is the CSeq, set `method_kind` from its method and return
-        True.
+        """If the line at `position` is the CSeq, set `ack_or_cancel_marker` from its method and
+        return True.
         """
         if position + 8 <= end and word_at(data, position) & _SIX_BYTE_MASK == _CSEQ_HEADER_PREFIX:
             position += 6
@@ -160,7 +160,7 @@ class HeaderScan:
             position = _skip_header_name(data, position, end, b"cseq")
             if position < 0:
                 return False
-        self.method_kind = _classify_method(
+        self.ack_or_cancel_marker = _classify_method(
             data, position, _next_header_offset(data, position, end)
         )
         return True

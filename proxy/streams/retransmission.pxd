@@ -5,7 +5,7 @@ from proxy.streams.header_scan cimport HeaderScan
 from proxy.transaction.timers cimport TimerQueue, TimerOwner, Timers
 
 cdef double FIRST_RETRANSMIT_INTERVAL_S, MAX_RETRANSMIT_INTERVAL_S, _RETRANSMIT_TIMEOUT_S
-cdef int CANCEL_METHOD_KIND, HASH_BUCKET_COUNT, MAX_REUSABLE_REQUEST_OBJECTS
+cdef int CANCEL_METHOD_FIRST_BYTE, HASH_BUCKET_COUNT, MAX_REUSABLE_REQUEST_OBJECTS
 cdef unsigned long long _BUCKET_INDEX_MASK, _HASH_MULTIPLIER, _MASK64, _BRANCH_HASH_SEED
 
 
@@ -16,7 +16,7 @@ cdef class PendingStreamRequest(TimerOwner):
     cdef bytes data
     cdef int via_branch_offset
     cdef int via_branch_length
-    cdef int method_kind
+    cdef int ack_or_cancel_marker
     cdef unsigned long long via_branch_hash
     cdef PendingStreamRequest next_in_bucket
     cdef double retransmit_interval_s
@@ -32,7 +32,7 @@ cdef class StreamRetransmitter:
     cdef readonly double first_retransmit_interval_s
     cdef TimerQueue first_retransmit_timer_queue
     cdef readonly Py_ssize_t max_pending_bytes
-    cdef readonly object resend_request
+    cdef readonly object resend_callback
     cdef list hash_buckets
     cdef list request_object_pool
     cdef readonly Py_ssize_t pending_count

@@ -21,7 +21,7 @@ if not cython.compiled:
 FIRST_RETRANSMIT_INTERVAL_S: Final = 0.5
 MAX_RETRANSMIT_INTERVAL_S: Final = 4.0
 RETRANSMIT_TIMEOUT_S: Final = 32.0  # 64*T1: the sender has timed out by then
-CANCEL_METHOD_KIND: Final = ord("C")  # the `HeaderScan.method_kind` of a CANCEL
+CANCEL_METHOD_FIRST_BYTE: Final = ord("C")  # the `HeaderScan.ack_or_cancel_marker` of a CANCEL
 HASH_BUCKET_COUNT: Final = 4_096
 MAX_REUSABLE_REQUEST_OBJECTS: Final = 65_536
 _RETRANSMIT_TIMEOUT_S = RETRANSMIT_TIMEOUT_S
@@ -59,7 +59,7 @@ class PendingStreamRequest(TimerOwner):
         self.data = data
         self.via_branch_offset = header_scan.branch_start
         self.via_branch_length = header_scan.branch_end - header_scan.branch_start
-        self.method_kind = header_scan.method_kind
+        self.ack_or_cancel_marker = header_scan.ack_or_cancel_marker
         self.via_branch_hash = branch_hash
         self.retransmit_interval_s = retransmitter.first_retransmit_interval_s
         self.total_wait_s = 0.0
@@ -73,7 +73,7 @@ class StreamRetransmitter:
     """Retransmitter that repeats TCP, TLS and WebSocket requests until a worker responds.
 
     Phones do not retransmit over these transports, so a request would otherwise be lost if its
-    worker crashed. Stored requests occupy at most `max_pending_bytes` bytes. `resend_request`
+    worker crashed. Stored requests occupy at most `max_pending_bytes` bytes. `resend_callback`
     retransmits a request and returns whether its connection is still open. Retransmission starts
     after `first_retransmit_interval_s` and stops at `RETRANSMIT_TIMEOUT_S`.
     """
@@ -82,7 +82,7 @@ class StreamRetransmitter:
         self,
         timers: Timers,
         max_pending_bytes: int,
-        resend_request: Callable[[Any, bytes], bool],
+        resend_callback: Callable[[Any, bytes], bool],
         first_retransmit_interval_s: float = FIRST_RETRANSMIT_INTERVAL_S,
     ) -> None:
         self.timers = timers
@@ -91,7 +91,7 @@ class StreamRetransmitter:
             first_retransmit_interval_s
         )
         self.max_pending_bytes = max_pending_bytes
-        self.resend_request = resend_request
+        self.resend_callback = resend_callback
         # hash chains, keyed by branch
         self.hash_buckets: list[PendingStreamRequest | None] = [None] * HASH_BUCKET_COUNT
         self.request_object_pool: list[PendingStreamRequest] = []
@@ -124,7 +124,7 @@ class StreamRetransmitter:
         request.next_in_bucket = self.hash_buckets[branch_hash & _BUCKET_INDEX_MASK]
         self.hash_buckets[branch_hash & _BUCKET_INDEX_MASK] = request
         self.pending_count += 1
-        self.pending_cancel_count += header_scan.method_kind == CANCEL_METHOD_KIND
+        self.pending_cancel_count += header_scan.ack_or_cancel_marker == CANCEL_METHOD_FIRST_BYTE
         self.pending_bytes += len(data)
         self.first_retransmit_timer_queue.start(now + self.first_retransmit_interval_s, request, 0)
 
@@ -149,7 +149,10 @@ class StreamRetransmitter:
             if (
                 request.via_branch_hash == branch_hash
                 and request.via_branch_length == size
-                and (request.method_kind == header_scan.method_kind or header_scan.method_kind == 0)
+                and (
+                    request.ack_or_cancel_marker == header_scan.ack_or_cancel_marker
+                    or header_scan.ack_or_cancel_marker == 0
+                )
                 and ranges_equal(
                     request.data, request.via_branch_offset, data, header_scan.branch_start, size
                 )
@@ -170,7 +173,7 @@ class StreamRetransmitter:
             if previous is not None:
                 previous.next_in_bucket = request.next_in_bucket
         self.pending_count -= 1
-        self.pending_cancel_count -= request.method_kind == CANCEL_METHOD_KIND
+        self.pending_cancel_count -= request.ack_or_cancel_marker == CANCEL_METHOD_FIRST_BYTE
         self.pending_bytes -= len(request.data)
         request.data = b""
         request.connection = request.next_in_bucket = None
@@ -183,7 +186,7 @@ class StreamRetransmitter:
         """
         if request.data:
             request.total_wait_s += request.retransmit_interval_s
-            if request.total_wait_s < _RETRANSMIT_TIMEOUT_S and self.resend_request(
+            if request.total_wait_s < _RETRANSMIT_TIMEOUT_S and self.resend_callback(
                 request.connection, request.data
             ):
                 self.retransmission_count += 1

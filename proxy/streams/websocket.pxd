@@ -14,9 +14,9 @@ cpdef bytes _unmask_payload(bytes payload, bytes mask)
 cdef class WebSocketFrameReader:
     cdef bytearray partial_frame
     cdef Py_ssize_t min_bytes_for_next_parse
-    cdef int opcode
+    cdef int fragmented_message_opcode
     cdef list fragments
-    cdef Py_ssize_t fragment_bytes
+    cdef Py_ssize_t total_fragment_size
     cdef readonly int close_code
     @cython.locals(frames=list, i=Py_ssize_t, end=Py_ssize_t, consumed=Py_ssize_t)
     cpdef list feed(self, bytes data)

@@ -67,9 +67,9 @@ class WebSocketFrameReader:
     def __init__(self) -> None:
         self.partial_frame = bytearray()
         self.min_bytes_for_next_parse = 2  # buffered bytes needed before parsing again
-        self.opcode = 0  # opcode of the fragmented message in progress
+        self.fragmented_message_opcode = 0  # opcode of the fragmented message in progress
         self.fragments: list[bytes] = []
-        self.fragment_bytes = 0  # total size of the fragments
+        self.total_fragment_size = 0  # total size of the fragments
         self.close_code = 0
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
@@ -148,20 +148,20 @@ class WebSocketFrameReader:
                 self._fail(CLOSE_NORMAL)
             results.append((opcode, payload))
             return
-        if opcode > OPCODE_BINARY or (opcode == 0) != (self.opcode != 0):
+        if opcode > OPCODE_BINARY or (opcode == 0) != (self.fragmented_message_opcode != 0):
             self._fail(CLOSE_PROTOCOL_ERROR)
             return
         if is_final and opcode:
             results.append((opcode, payload))
             return
-        self.opcode = self.opcode or opcode
+        self.fragmented_message_opcode = self.fragmented_message_opcode or opcode
         self.fragments.append(payload)
-        self.fragment_bytes += len(payload)
-        if self.fragment_bytes > MAX_MESSAGE_BYTES or len(self.fragments) > MAX_MESSAGE_BYTES:
+        self.total_fragment_size += len(payload)
+        if self.total_fragment_size > MAX_MESSAGE_BYTES or len(self.fragments) > MAX_MESSAGE_BYTES:
             self._fail(CLOSE_MESSAGE_TOO_BIG)
         elif is_final:
-            results.append((self.opcode, b"".join(self.fragments)))
-            self.opcode = self.fragment_bytes = 0
+            results.append((self.fragmented_message_opcode, b"".join(self.fragments)))
+            self.fragmented_message_opcode = self.total_fragment_size = 0
             self.fragments = []
 
     def _fail(self, close_code: int) -> int:
@@ -174,4 +174,4 @@ class WebSocketFrameReader:
     @property
     def buffered_bytes(self) -> int:
         """The number of buffered bytes of an incomplete frame or message."""
-        return len(self.partial_frame) + self.fragment_bytes
+        return len(self.partial_frame) + self.total_fragment_size

@@ -19,7 +19,7 @@ from proxy.subscriptions.subscriptions import (
     subscription_event_package,
 )
 
-CONTENT_TYPES: Final = {
+CONTENT_TYPE_BY_EVENT_PACKAGE: Final = {
     DIALOG_PACKAGE: b"application/dialog-info+xml",
     PRESENCE_PACKAGE: b"application/pidf+xml",
 }
@@ -51,7 +51,7 @@ class Notification(NamedTuple):
         aor, watcher, number, remaining_s, body = [value for _, value in decode_pairs(data)]
         return cls(aor, decode(watcher)[0], int(number), int(remaining_s), body)
 
-    def routing(self, real_address: bytes) -> DialogRouting:
+    def routing_to_watcher(self, real_address: bytes) -> DialogRouting:
         """Return the Request-URI, Route, next hop and socket for sending this NOTIFY.
 
         `real_address` is the watcher's public address if it is behind NAT.
@@ -65,7 +65,7 @@ class Notification(NamedTuple):
         self, routing: DialogRouting, method: str, via: bytes, local_address: bytes
     ) -> bytes:
         """Build the NOTIFY request as a datagram."""
-        watcher, fields = self.watcher, defaultdict(bytes, self.watcher.extensions)
+        watcher, fields = self.watcher, defaultdict(bytes, self.watcher.extension_fields)
         state = (
             b"active;expires=%d" % self.expires_s
             if self.expires_s
@@ -83,7 +83,7 @@ class Notification(NamedTuple):
             b"Contact: <sip:%b@%b>\r\n" % (self.aor.partition(b"@")[0], local_address),
             b"Event: %b\r\nSubscription-State: %b\r\n" % (fields[EVENT_FIELD], state),
             b"Content-Type: %b\r\nContent-Length: %d\r\n\r\n"
-            % (CONTENT_TYPES[subscription_event_package(watcher)], len(self.body)),
+            % (CONTENT_TYPE_BY_EVENT_PACKAGE[subscription_event_package(watcher)], len(self.body)),
             self.body,
         )
         return b"".join(lines)

@@ -42,13 +42,13 @@ MIN_NOTIFY_INTERVAL_S: Final = 1.0  # minimum interval between NOTIFYs to one wa
 WATCHED_USER_RECHECK_INTERVAL_S: Final = 60.0  # every watched user is checked at least this often
 MAX_USERS_CHECKED_PER_TICK: Final = 2_000
 # a NOTIFY may wait 32 s for its predecessor, then be retransmitted for 32 s
-MAX_NOTIFY_DELIVERY_S: Final = 64.0
+LONGEST_NOTIFY_DELIVERY_TIME_S: Final = 64.0
 NOTIFY_RETRY_DELAY_S: Final = 0.1  # retry delay when a worker's inbox is full
 LOST_CONNECTION_CHECK_INTERVAL_S: Final = 2.0  # interval between checks for lost connections
-MAX_CALL_PROBES_PER_TICK: Final = 200
+MAX_CALL_LIVENESS_CHECKS_PER_TICK: Final = 200
 
 
-class NotifiedState(NamedTuple):
+class StateLastSentToWatcher(NamedTuple):
     """The BLF or presence state that was last sent to a watcher in a NOTIFY, and when it was
     sent.
     """
@@ -58,7 +58,7 @@ class NotifiedState(NamedTuple):
     is_terminated: bool
     state: str | None  # the state sent; None if delivery is in doubt
 
-    def is_up_to_date(self, current: NotifiedState) -> bool:
+    def is_up_to_date(self, current: StateLastSentToWatcher) -> bool:
         """Return True if the watcher already has the state `current` and needs no NOTIFY.
 
         This object is the state that was last sent to the watcher. Once the subscription is
@@ -73,8 +73,10 @@ class WatchedUser:
     """
 
     def __init__(self) -> None:
-        self.notified_states: dict[bytes, NotifiedState] = {}  # by subscription ID
-        self.phone_ids: frozenset[bytes] = frozenset()  # the user's phones, as identified in calls
+        self.notified_states: dict[bytes, StateLastSentToWatcher] = {}  # by subscription ID
+        self.registered_contact_ids: frozenset[bytes] = (
+            frozenset()
+        )  # the user's phones, as identified in calls
         # the watchers' accounts; None if stored by an older version
         self.watchers: list[bytes | None] = []
 
@@ -96,7 +98,7 @@ class Notifier:
     def __init__(
         self,
         subscriptions: Subscriptions,
-        user_calls: UserCallIndex,
+        calls_by_user: UserCallIndex,
         is_responsible: Callable[[Binding], bool],
         send: Callable[[Notification], bool],
         probe_call: Callable[[bytes], bool],
@@ -104,12 +106,12 @@ class Notifier:
         shows_callers: bool = False,
         is_connected: Callable[[Target], bool] = lambda phone: True,
     ) -> None:
-        self.user_calls = user_calls
+        self.calls_by_user = calls_by_user
         self._subscriptions = subscriptions
         self._is_node_responsible_for_watcher = is_responsible
         self._send_notification = send
         self._probe_call_liveness = probe_call
-        self._get_expiry_cutoffs = cutoffs
+        self._get_subscription_expiry_cutoffs = cutoffs
         self._shows_caller_identity = shows_callers
         self._is_phone_connected = is_connected
         # For users with presence watchers and a phone on a connection: the contacts, and whether
@@ -117,10 +119,10 @@ class Notifier:
         self._connected_phones_by_aor: dict[bytes, tuple[list[Target], bool]] = {}
         self._next_connection_check_at = 0.0
         self._watched_users: dict[bytes, WatchedUser] = {}
-        self._aor_by_phone_id: dict[bytes, bytes] = {}
+        self._aor_by_registered_contact_id: dict[bytes, bytes] = {}
         # number of subscriptions per watcher
         self._subscription_count_by_watcher: Counter[bytes | None] = Counter()
-        self._due_user_check_heap: list[tuple[float, bytes]] = []
+        self._heap_of_scheduled_user_checks: list[tuple[float, bytes]] = []
         self._next_check_time_by_aor: dict[bytes, float] = {}
         self._possibly_ended_call_keys: list[bytes] = []  # calls that may have ended
 
@@ -132,7 +134,7 @@ class Notifier:
         Such updates are spread over `WATCHED_USER_RECHECK_INTERVAL_S` to avoid a burst of NOTIFYs.
         """
         is_new = any(
-            subscription.modified >= wall_s - MAX_NOTIFY_DELIVERY_S
+            subscription.modified_at >= wall_s - LONGEST_NOTIFY_DELIVERY_TIME_S
             for subscription in self._subscriptions.list_subscriptions(aor)
         )
         jitter_s = 0 if is_new or aor in self._watched_users else crc32(aor) % 1_000 / 1_000
@@ -148,8 +150,8 @@ class Notifier:
         user = self._watched_users.get(aor)
         if user is None:
             return
-        phones = self.user_calls.registered_phones(aor, wall_s)
-        if user.phone_ids != phones.keys():
+        phones = self.calls_by_user.registered_phones(aor, wall_s)
+        if user.registered_contact_ids != phones.keys():
             self._schedule_check(aor, now)
         elif aor in self._connected_phones_by_aor:  # the same phone may have a new connection
             self._connected_phones_by_aor[aor] = (
@@ -162,7 +164,7 @@ class Notifier:
         changed.
         """
         for party in parties:
-            aor = self._aor_by_phone_id.get(party, party)
+            aor = self._aor_by_registered_contact_id.get(party, party)
             if aor in self._watched_users:
                 self._schedule_check(aor, now)
 
@@ -184,7 +186,7 @@ class Notifier:
         """
         for aor, user in self._watched_users.items():
             is_recent = any(
-                notified.sent_at >= now - MAX_NOTIFY_DELIVERY_S
+                notified.sent_at >= now - LONGEST_NOTIFY_DELIVERY_TIME_S
                 for notified in user.notified_states.values()
             )
             if is_recent:
@@ -200,9 +202,10 @@ class Notifier:
         """
         call_keys = (
             key
-            for key, parties in self.user_calls.live_calls()
+            for key, parties in self.calls_by_user.live_calls()
             if any(
-                self._aor_by_phone_id.get(party, party) in self._watched_users for party in parties
+                self._aor_by_registered_contact_id.get(party, party) in self._watched_users
+                for party in parties
             )
         )
         self._possibly_ended_call_keys = list(call_keys)
@@ -214,7 +217,7 @@ class Notifier:
         Workers are asked to verify the queued calls that may have ended. NOTIFYs are sent as needed
         for the watched users whose scheduled update time has come.
         """
-        for _ in range(min(MAX_CALL_PROBES_PER_TICK, len(self._possibly_ended_call_keys))):
+        for _ in range(min(MAX_CALL_LIVENESS_CHECKS_PER_TICK, len(self._possibly_ended_call_keys))):
             if not self._probe_call_liveness(self._possibly_ended_call_keys[-1]):
                 break
             self._possibly_ended_call_keys.pop()
@@ -224,9 +227,12 @@ class Notifier:
                 if any(map(self._is_phone_connected, phones)) != was_connected:
                     self._schedule_check(aor, now)
         for _ in range(MAX_USERS_CHECKED_PER_TICK):
-            if not self._due_user_check_heap or self._due_user_check_heap[0][0] > now:
+            if (
+                not self._heap_of_scheduled_user_checks
+                or self._heap_of_scheduled_user_checks[0][0] > now
+            ):
                 return
-            due_at, aor = heapq.heappop(self._due_user_check_heap)
+            due_at, aor = heapq.heappop(self._heap_of_scheduled_user_checks)
             if self._next_check_time_by_aor.get(aor) == due_at:
                 del self._next_check_time_by_aor[aor]
                 self._notify_watchers(aor, now, wall_ms)
@@ -234,13 +240,13 @@ class Notifier:
     def _schedule_check(self, aor: bytes, due_at: float) -> None:
         if due_at < self._next_check_time_by_aor.get(aor, float("inf")):
             self._next_check_time_by_aor[aor] = due_at
-            heapq.heappush(self._due_user_check_heap, (due_at, aor))
+            heapq.heappush(self._heap_of_scheduled_user_checks, (due_at, aor))
 
     def _notify_watchers(self, aor: bytes, now: float, wall_ms: int) -> None:
         """Send a NOTIFY to each of a user's watchers whose state is out of date."""
         wall_s = wall_ms // 1_000
         watchers = self._subscriptions.list_subscriptions(aor)
-        phones_by_id = self.user_calls.registered_phones(aor, wall_s) if watchers else {}
+        phones_by_id = self.calls_by_user.registered_phones(aor, wall_s) if watchers else {}
         old_states = self._update_indexes(aor, watchers, frozenset(phones_by_id), wall_s)
         self._connected_phones_by_aor.pop(aor, None)
         if not watchers:
@@ -254,7 +260,7 @@ class Notifier:
         is_up_to_date = True
         for watcher, package in zip(watchers, packages, strict=True):
             notified, state_xml = old_states.get(watcher.instance), state_by_package[package]
-            notified_state = NotifiedState(
+            notified_state = StateLastSentToWatcher(
                 now, watcher.cseq, not watcher.is_live(wall_s), state_xml
             )
             if not watcher.is_unresponsive and (
@@ -272,29 +278,29 @@ class Notifier:
             if notified is not None:
                 new_states[watcher.instance] = notified
             if not notified_state.is_terminated:
-                self._schedule_check(aor, now + watcher.expires - wall_s)
+                self._schedule_check(aor, now + watcher.expires_at - wall_s)
         if is_up_to_date:
-            self._subscriptions.remove_expired(aor, self._get_expiry_cutoffs(wall_s))
+            self._subscriptions.remove_expired(aor, self._get_subscription_expiry_cutoffs(wall_s))
 
     def _update_indexes(
         self, aor: bytes, watchers: list[Binding], phones: frozenset[bytes], wall_s: int
-    ) -> dict[bytes, NotifiedState]:
+    ) -> dict[bytes, StateLastSentToWatcher]:
         """Update the cached watchers and phones of a watched user. Return the states that were last
         sent to the watchers in a NOTIFY.
         """
         old, new = self._watched_users.pop(aor, None) or WatchedUser(), WatchedUser()
-        new.phone_ids = phones
+        new.registered_contact_ids = phones
         new.watchers = [
-            binding.extensions.get(WATCHER_AOR_FIELD)
+            binding.extension_fields.get(WATCHER_AOR_FIELD)
             for binding in watchers
             if binding.is_live(wall_s)
         ]
-        if phones != old.phone_ids:
-            for phone in old.phone_ids - phones:
+        if phones != old.registered_contact_ids:
+            for phone in old.registered_contact_ids - phones:
                 # unless the phone now belongs to another user
-                if self._aor_by_phone_id.get(phone) == aor:
-                    del self._aor_by_phone_id[phone]
-            self._aor_by_phone_id.update(dict.fromkeys(phones, aor))
+                if self._aor_by_registered_contact_id.get(phone) == aor:
+                    del self._aor_by_registered_contact_id[phone]
+            self._aor_by_registered_contact_id.update(dict.fromkeys(phones, aor))
         if new.watchers != old.watchers:
             self._subscription_count_by_watcher.update(new.watchers)
             self._subscription_count_by_watcher.subtract(old.watchers)
@@ -311,7 +317,7 @@ class Notifier:
         """Return a user's current BLF state and presence state as XML fragments, keyed by SIP event
         package (`dialog` and `presence`).
         """
-        calls = self.user_calls.find_calls_of_user(aor, phones_by_id)
+        calls = self.calls_by_user.find_calls_of_user(aor, phones_by_id)
         first_call = calls[0] if calls else None
         phones = [
             phone
@@ -332,11 +338,11 @@ class Notifier:
         """
         if not self._is_node_responsible_for_watcher(watcher):
             return True
-        cseq = max(wall_ms // 100 - 10 * watcher.methods, 0) + 1
-        watched_uri = watcher.extensions.get(WATCHED_URI_FIELD, b"")
+        cseq = max(wall_ms // 100 - 10 * watcher.allowed_methods_mask, 0) + 1
+        watched_uri = watcher.extension_fields.get(WATCHED_URI_FIELD, b"")
         if subscription_event_package(watcher) == PRESENCE_PACKAGE:
             body = presence_document(watched_uri, state_xml)
         else:
             body = dialog_info_document(watched_uri, cseq, state_xml)
-        expires_s = max(watcher.expires - wall_ms // 1_000, 0)
+        expires_s = max(watcher.expires_at - wall_ms // 1_000, 0)
         return self._send_notification(Notification(aor, watcher, cseq, expires_s, body))

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from proxy.errors import CorruptRecord, LockTimeout
-from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_RECORD, MAX_BLF_WATCHERS_PER_USER
+from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_TABLE_RECORD, MAX_BLF_WATCHERS_PER_USER
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
@@ -38,10 +38,10 @@ WATCHER_AOR_FIELD: Final = b"account"  # the watcher's address of record
 DIALOG_PACKAGE: Final = b"dialog"
 PRESENCE_PACKAGE: Final = b"presence"
 
-MAX_COMMIT_ATTEMPTS: Final = 64
+MAX_TABLE_WRITE_ATTEMPTS: Final = 64
 # key suffixes of a user's records
-RECORD_KEY_SUFFIXES: Final = (b"", *(b"\0%d" % number for number in range(1, 12)))
-MAX_RECORD_BYTES: Final = 60_000  # slightly less than a table page can hold
+AOR_SUFFIXES_FOR_TABLE_KEYS: Final = (b"", *(b"\0%d" % number for number in range(1, 12)))
+MAX_SUBSCRIPTION_RECORD_BYTES: Final = 60_000  # slightly less than a table page can hold
 
 
 def subscription_id(call_id: bytes, tag: bytes) -> bytes:
@@ -51,7 +51,7 @@ def subscription_id(call_id: bytes, tag: bytes) -> bytes:
 
 def subscription_event_package(watcher: Binding) -> bytes:
     """Return a subscription's event package: `DIALOG_PACKAGE` or `PRESENCE_PACKAGE`."""
-    event = watcher.extensions.get(EVENT_FIELD, DIALOG_PACKAGE)
+    event = watcher.extension_fields.get(EVENT_FIELD, DIALOG_PACKAGE)
     return (
         PRESENCE_PACKAGE
         if event != DIALOG_PACKAGE and parse_event_package(event) == PRESENCE_PACKAGE
@@ -66,7 +66,7 @@ def parse_event_package(header: bytes) -> bytes:
 
 def subscription_keys(aor: bytes) -> list[bytes]:
     """Return all table keys under which a user's subscriptions may be stored."""
-    return [aor + suffix for suffix in RECORD_KEY_SUFFIXES]
+    return [aor + suffix for suffix in AOR_SUFFIXES_FOR_TABLE_KEYS]
 
 
 def watched_aor(key: bytes) -> bytes:
@@ -100,12 +100,12 @@ class Subscriptions:
         self,
         table: SharedHashTable,
         version_clock: HybridClock,
-        node: int = 1,
+        node_id: int = 1,
         sharing_tag: bytes = b"",
     ) -> None:
         self.table = table
         self.version_clock = version_clock
-        self.node = node
+        self.node_id = node_id
         self.sharing_tag = sharing_tag  # sharing tag; its active node sends the NOTIFYs (R13)
         # watchers that have reached the subscription limit
         self.watchers_at_subscription_limit: frozenset[bytes] = frozenset()
@@ -126,7 +126,7 @@ class Subscriptions:
         return next(
             (
                 binding
-                for binding in self._watchers_containing(aor, subscription_id)
+                for binding in self._watchers_in_records_containing(aor, subscription_id)
                 if binding.instance == subscription_id
             ),
             None,
@@ -136,11 +136,11 @@ class Subscriptions:
         """Return the subscriptions to a user that have this Contact."""
         return [
             binding
-            for binding in self._watchers_containing(aor, contact)
+            for binding in self._watchers_in_records_containing(aor, contact)
             if binding.contact == contact
         ]
 
-    def _watchers_containing(self, aor: bytes, text: bytes) -> Iterator[Binding]:
+    def _watchers_in_records_containing(self, aor: bytes, text: bytes) -> Iterator[Binding]:
         """Yield the subscriptions to a user that are stored in a record whose bytes contain `text`.
 
         This quick filter avoids decoding all of the user's records.
@@ -156,16 +156,20 @@ class Subscriptions:
         May raise `TableFull` or `LockTimeout`, in which case the table is unchanged.
         """
         watcher.reg_id = 1  # identify it by its instance field, not by its contact
-        watcher.origin, watcher.tag, watcher.modified = self.node, self.sharing_tag, now_ms // 1_000
-        for _ in range(MAX_COMMIT_ATTEMPTS):
+        watcher.origin_node, watcher.sharing_tag, watcher.modified_at = (
+            self.node_id,
+            self.sharing_tag,
+            now_ms // 1_000,
+        )
+        for _ in range(MAX_TABLE_WRITE_ATTEMPTS):
             record_slot = self._find_record(aor, watcher, now_ms // 1_000)
             if record_slot is None:
                 return False
             key, payload, commit_stamp = record_slot
             stored = decode_watchers(payload)
             bindings = [old for old in stored if old.instance != watcher.instance]
-            watcher.version = self.version_clock.next_version(
-                now_ms, max([binding.version for binding in stored], default=0)
+            watcher.replication_version = self.version_clock.next_version(
+                now_ms, max([binding.replication_version for binding in stored], default=0)
             )
             if commit_bindings(self.table, key, commit_stamp, [*bindings, watcher]):
                 return True
@@ -181,7 +185,7 @@ class Subscriptions:
         stamp, or None if the user has too many watchers.
         """
         record_slot, watcher_count = None, 0
-        size = MAX_RECORD_BYTES - len(encode([watcher]))
+        size = MAX_SUBSCRIPTION_RECORD_BYTES - len(encode([watcher]))
         for key in subscription_keys(aor):
             payload, commit_stamp = self.table.read_with_commit_stamp(key)
             if _has_subscription(payload, watcher.instance):
@@ -191,7 +195,7 @@ class Subscriptions:
                 watcher_count += count_live_bindings(payload, count, now)
             if (
                 record_slot is None
-                and count < MAX_BLF_WATCHERS_PER_RECORD
+                and count < MAX_BLF_WATCHERS_PER_TABLE_RECORD
                 and len(payload or b"") <= size
             ):
                 record_slot = key, payload, commit_stamp
@@ -201,7 +205,7 @@ class Subscriptions:
         """Terminate a subscription without a NOTIFY, because the watcher no longer knows it."""
         watcher = self.find_subscription(aor, subscription_id)
         if watcher is not None:
-            watcher.expires, watcher.is_unresponsive = now_ms // 1_000, True
+            watcher.expires_at, watcher.is_unresponsive = now_ms // 1_000, True
             self.save_subscription(aor, watcher, now_ms)
 
     def remove_expired(self, aor: bytes, expiry_cutoffs: BindingExpiryCutoffs) -> None:

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from proxy.dialog import layout as at
 from proxy.dialog.bridge import is_party_present
-from proxy.dialog.decoded import DialogRecord, Leg, decode
+from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record
 from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_string
 from proxy.dialog.states import DialogState
 from proxy.errors import BadMessage
@@ -29,13 +29,13 @@ from proxy.sip.uri import parse_uri
 NO_CALL_PARTIES: Final[frozenset[bytes]] = frozenset()
 CALLER_ADDRESS_FIELDS: Final = (
     at.CALLER_CONTACT_INDEX,
-    at.CALLER_REAL_ADDRESS_INDEX,
+    at.CALLER_NAT_ADDRESS_INDEX,
     at.CALLER_ROUTES_INDEX,
     at.SOURCE_ADDRESS_INDEX,
 )
 CALLEE_ADDRESS_FIELDS: Final = (
     at.LEG_CONTACT_INDEX,
-    at.LEG_REAL_ADDRESS_INDEX,
+    at.LEG_NAT_ADDRESS_INDEX,
     at.LEG_ROUTES_INDEX,
     at.LEG_DESTINATION_INDEX,
 )
@@ -46,7 +46,7 @@ def normalize_contact(uri: bytes) -> bytes:
     return uri.partition(b":")[2].partition(b";")[0].removesuffix(b":5060").lower()
 
 
-def phone_id(phone: Target) -> bytes:
+def phone_match_key_for_binding(phone: Target) -> bytes:
     """Return the ID that is used to match a registered phone to its calls, for BLF.
 
     It consists of the normalized Contact URI and the host at which the phone is really reached.
@@ -57,7 +57,7 @@ def phone_id(phone: Target) -> bytes:
     )
 
 
-def possible_phone_ids(
+def phone_match_keys_for_call_party(
     contact: bytes, real_address: bytes, routes: bytes, source_address: bytes
 ) -> set[bytes]:
     """Return the IDs of the registered phones that could be this party of a call, for BLF.
@@ -91,15 +91,17 @@ def _first_route_address(routes: bytes) -> bytes:
 
 
 class UserRoleInCall(NamedTuple):
-    """A user's role in a call: the callee of `leg`, or the caller if `leg` is None."""
+    """A user's role in a call: the callee of `callee_leg`, or the caller if `callee_leg` is
+    None.
+    """
 
-    call: DialogRecord
-    leg: Leg | None
+    dialog_record: DialogRecord
+    callee_leg: Leg | None
 
     @property
     def is_ringing(self) -> bool:
         """True if the call is ringing at this user."""
-        return self.leg is not None and not self.leg.is_confirmed
+        return self.callee_leg is not None and not self.callee_leg.is_confirmed
 
 
 class UserCallIndex:
@@ -111,7 +113,7 @@ class UserCallIndex:
     def __init__(self, calls: SharedHashTable, phones: SharedHashTable, domains: Domains) -> None:
         self._dialog_table = calls
         self._location_table = phones
-        self._domains = domains
+        self._local_domains = domains
         self._parties_by_call_key: dict[bytes, frozenset[bytes]] = {}
         self._call_keys_by_party: defaultdict[bytes, set[bytes]] = defaultdict(set)
 
@@ -148,7 +150,10 @@ class UserCallIndex:
 
     def registered_phones(self, aor: bytes, now: int) -> dict[bytes, Target]:
         """Return a user's registered contacts by phone ID."""
-        return {phone_id(phone): phone for phone in lookup(self._location_table, aor, "", now)}
+        return {
+            phone_match_key_for_binding(phone): phone
+            for phone in lookup(self._location_table, aor, "", now)
+        }
 
     def find_calls_of_user(
         self, aor: bytes, phones_by_id: dict[bytes, Target]
@@ -164,13 +169,13 @@ class UserCallIndex:
         for key in keys:
             payload = self._dialog_table.read(key)
             if payload is not None and is_record_well_formed(payload):
-                roles += self._roles_in_call(decode(key, payload), aor, phones_by_id)
+                roles += self._roles_in_call(decode_dialog_record(key, payload), aor, phones_by_id)
         return sorted(
             roles,
             key=lambda call_role: (
                 not call_role.is_ringing,
-                call_role.call.created_ms,
-                call_role.call.key,
+                call_role.dialog_record.created_ms,
+                call_role.dialog_record.key,
             ),
         )
 
@@ -180,18 +185,18 @@ class UserCallIndex:
         yield dict(decode_pairs(read_dialog_string(payload, at.EXTENSION_FIELDS_INDEX))).get(
             b"account", b""
         )
-        yield from possible_phone_ids(
+        yield from phone_match_keys_for_call_party(
             *(read_dialog_string(payload, field) for field in CALLER_ADDRESS_FIELDS)
         )
         for leg in range(payload[at.LEG_COUNT_OFFSET]):
             leg_offset = at.RECORD_HEADER_BYTES + leg * at.LEG_HEADER_BYTES
-            yield from possible_phone_ids(
+            yield from phone_match_keys_for_call_party(
                 *(read_leg_string(payload, leg_offset, field) for field in CALLEE_ADDRESS_FIELDS)
             )
 
     def _aor_for_uri(self, uri: bytes) -> bytes:
         try:
-            return self._domains.aor_key_for_uri(parse_uri(uri))
+            return self._local_domains.aor_key_for_uri(parse_uri(uri))
         except BadMessage:  # a tombstone has empty URIs
             return b""
 
@@ -202,7 +207,7 @@ class UserCallIndex:
         if call.state == DialogState.DELETED:
             return
         caller = call.caller
-        phones = possible_phone_ids(
+        phones = phone_match_keys_for_call_party(
             caller.contact, caller.real_address, caller.route_set, call.source
         )
         is_users_leg = aor in (self._aor_for_uri(call.from_uri), call.caller_account)
@@ -213,18 +218,18 @@ class UserCallIndex:
         is_callee = self._aor_for_uri(call.to_uri) == aor
         is_up = call.state >= DialogState.CONFIRMED_NA
         for leg in call.callees:
-            phones = possible_phone_ids(
+            phones = phone_match_keys_for_call_party(
                 leg.contact, leg.real_address, leg.route_set, leg.destination
             )
             is_users_leg = not phones.isdisjoint(phones_by_id) or (
-                is_callee and is_leg_to_own_phone(leg, phones_by_id)
+                is_callee and is_leg_to_registered_phone_of_user(leg, phones_by_id)
             )
             is_ringing = leg.state == DialogState.EARLY and not is_up
             if is_users_leg and (leg.is_confirmed or is_ringing):
                 yield UserRoleInCall(call, leg)
 
 
-def is_leg_to_own_phone(leg: Leg, phones_by_id: dict[bytes, Target]) -> bool:
+def is_leg_to_registered_phone_of_user(leg: Leg, phones_by_id: dict[bytes, Target]) -> bool:
     """Return True if a leg goes to one of the user's phones rather than, say, voicemail.
 
     `phones_by_id` holds the user's registered contacts. If there are none, a leg to any registered
@@ -232,7 +237,7 @@ def is_leg_to_own_phone(leg: Leg, phones_by_id: dict[bytes, Target]) -> bool:
     have been lost.
     """
     if not phones_by_id:
-        return not leg.flags & at.LEG_FLAG_NOT_REGISTERED_PHONE
+        return not leg.flags & at.LEG_FLAG_CALLEE_IS_EXTERNAL
     destination = leg.destination.removesuffix(b":5060")
     return any(
         destination

@@ -9,13 +9,13 @@ from typing import Final, NamedTuple, Self
 
 from proxy.errors import BadMessage, ShmError
 from proxy.shm.event_file import EventFile, split_text_fields
-from proxy.shm.event_ring import normalize_search_name, search_key_bucket
+from proxy.shm.event_ring import bucket_for_search_key, normalize_search_key
 from proxy.sip.message import Message, parse
 
 MESSAGE_RECORD_HEADER_STRUCT: Final = Struct("<QBBHI")
 MAX_CALL_ID_BYTES: Final = 255
 MAX_MESSAGE_BYTES: Final = 8_192  # longer messages are truncated
-MAX_ENTRIES_SEARCHED: Final = 10_000  # maximum entries searched per bucket
+MAX_MESSAGES_SEARCHED_PER_BUCKET: Final = 10_000  # maximum entries searched per bucket
 
 
 class TracedMessage(NamedTuple):
@@ -53,8 +53,8 @@ class TracedMessageStore(EventFile):
 
     def store(self, message: TracedMessage) -> None:
         """Store a traced message, overwriting the oldest ones if the file is full."""
-        bucket = search_key_bucket(normalize_search_name(message.call_id))
-        self.ring.append(message.encode(), bucket, bucket, bucket, bucket)
+        bucket = bucket_for_search_key(normalize_search_key(message.call_id))
+        self.ring_buffer.append(message.encode(), bucket, bucket, bucket, bucket)
 
     def messages_for_call(self, call_id: bytes, max_messages: int) -> list[TracedMessage]:
         """Return the last `max_messages` messages with this Call-ID, oldest first."""
@@ -70,9 +70,9 @@ class TracedMessageStore(EventFile):
         stored `TracedMessage` and the SIP `Message` parsed from it.
         """
         invites: dict[bytes, tuple[TracedMessage, Message]] = {}
-        position = self.ring.oldest_position()
-        while position and (body := self.ring.read_body(position)):
-            position = self.ring.next_position(position)
+        position = self.ring_buffer.oldest_position()
+        while position and (body := self.ring_buffer.read_body(position)):
+            position = self.ring_buffer.position_of_next_event(position)
             if b"INVITE " not in body:
                 continue
             traced = TracedMessage.decode(body)
@@ -82,10 +82,12 @@ class TracedMessageStore(EventFile):
         return [*reversed(invites.values())]
 
     def _messages_in_hash_bucket(self, call_id: bytes) -> list[TracedMessage]:
-        bucket = search_key_bucket(normalize_search_name(call_id))
+        bucket = bucket_for_search_key(normalize_search_key(call_id))
         return [
             TracedMessage.decode(body)
-            for _, body in islice(self.bucket_events(bucket), MAX_ENTRIES_SEARCHED)
+            for _, body in islice(
+                self.events_in_index_bucket(bucket), MAX_MESSAGES_SEARCHED_PER_BUCKET
+            )
         ]
 
     def delete_older_than(self, before_us: int, max_messages: int) -> None:

@@ -11,7 +11,7 @@ from proxy.sip.uri cimport Uri, parse_uri
 cdef Py_ssize_t MAX_CALLS_BEING_TRACED
 
 @cython.final
-cdef class TraceParty:
+cdef class CallerOrCalleePattern:
     cdef readonly bytes user
     cdef readonly bytes host
     @cython.locals(parsed=Uri)
@@ -22,10 +22,10 @@ cdef class TraceParty:
 @cython.final
 cdef class TraceFilter:
     cdef readonly int trace_mask_bit
-    cdef readonly TraceParty caller
-    cdef readonly TraceParty callee
+    cdef readonly CallerOrCalleePattern caller
+    cdef readonly CallerOrCalleePattern callee
     cdef readonly bytes host
-    cpdef bint may_match(self, bytes data, bytes host) except -1
+    cpdef bint may_match_before_parsing(self, bytes data, bytes host) except -1
     cpdef bint matches(self, Message message) except -1
 
 @cython.final

@@ -28,7 +28,7 @@ if not cython.compiled:
 MAX_CALLS_BEING_TRACED = bounds.MAX_TRACED_CALLS
 
 
-class TraceParty:
+class CallerOrCalleePattern:
     """The caller or callee that a SIP trace filters on: a user and, optionally, a domain. A leading
     "+" in the user is ignored.
     """
@@ -75,11 +75,11 @@ class TraceFilter:
 
     def __init__(self, trace: Trace) -> None:
         self.trace_mask_bit = 1 << trace.number
-        self.caller = TraceParty(trace.caller) if trace.caller else None
-        self.callee = TraceParty(trace.callee) if trace.callee else None
+        self.caller = CallerOrCalleePattern(trace.caller) if trace.caller else None
+        self.callee = CallerOrCalleePattern(trace.callee) if trace.callee else None
         self.host = parse_address(trace.ip.encode(), 0).host if trace.ip else b""
 
-    def may_match(self, data: bytes, host: bytes) -> bool:
+    def may_match_before_parsing(self, data: bytes, host: bytes) -> bool:
         """Return False if the unparsed message `data` cannot match this trace filter. This quick
         check avoids parsing most messages; True means that the message must be parsed to decide.
         """
@@ -130,8 +130,11 @@ class TraceSelector:
         mask = cached_mask
         message: Message | None = None
         for trace_filter in self.filters:
-            if cached_mask & trace_filter.trace_mask_bit or not trace_filter.may_match(
-                data, address_from_sockaddr(sockaddr).host
+            if (
+                cached_mask & trace_filter.trace_mask_bit
+                or not trace_filter.may_match_before_parsing(
+                    data, address_from_sockaddr(sockaddr).host
+                )
             ):
                 continue
             if message is None:

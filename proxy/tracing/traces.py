@@ -8,7 +8,9 @@ from typing import Final
 import orjson
 
 CONFIG_FILE_TRACE_NAME: Final = "hep"  # name of the trace configured by [trace] hep
-STATUS_PAGE_COLLECTOR: Final = "page"  # collector value for a trace shown only on the status page
+STATUS_PAGE_AS_TRACE_DESTINATION: Final = (
+    "page"  # collector value for a trace shown only on the status page
+)
 OUTGOING_MESSAGE_FLAG: Final = 1 << 15  # flag in the trace mask: the message is outgoing
 
 
@@ -16,6 +18,8 @@ OUTGOING_MESSAGE_FLAG: Final = 1 << 15  # flag in the trace mask: the message is
 class Trace:
     """An active SIP trace: the filter that selects calls, and the collector to which all messages
     of those calls are sent.
+
+    `caller`, `callee` and `ip` form the filter. `number` is the trace's bit in the trace mask.
     """
 
     number: int  # bit number in the trace mask

@@ -19,16 +19,17 @@ cdef int SEND_RESPONSE, RESEND_RESPONSE, SEND_REQUEST, SEND_ACK, PASS_TO_TU
 cdef int REPORT_TIMEOUT, REPORT_TRANSPORT_ERROR, START_RETRANSMIT_TIMER, START_RETRANSMIT_TIMER_T2
 cdef int START_TIMEOUT_TIMER, START_CLEANUP_TIMER, START_CLEANUP_TIMER_T4
 cdef int CLIENT_INVITE, CLIENT_NON_INVITE, SERVER_INVITE, SERVER_NON_INVITE
-cdef int STAT_SENT_BY_STATUS_CLASS, STAT_REQUESTS_RESENT_AFTER_T1, STAT_REQUESTS_RESENT_AFTER_T2
-cdef int STAT_RESPONSE_RESENT, STAT_COLUMN_COUNT
+cdef int STAT_FINAL_RESPONSES_BY_CLASS, STAT_FIRST_REQUEST_RETRANSMISSIONS
+cdef int STAT_LATER_REQUEST_RETRANSMISSIONS
+cdef int STAT_RESPONSE_RESENT, TRANSACTION_STAT_COUNT
 cdef int STAT_CLIENT_TIMEOUTS
 cdef int STATE_COUNT, STIMULUS_IGNORED, NO_ACTION, MAX_ACTIONS_PER_TRANSITION
 cdef int NEXT_STATE[336]
 cdef int ACTIONS[1008]
-cdef tuple INITIAL_STATE_BY_MACHINE
-cdef tuple INITIAL_ACTIONS_BY_MACHINE
+cdef tuple INITIAL_STATE_BY_TRANSACTION_TYPE
+cdef tuple INITIAL_ACTIONS_BY_TRANSACTION_TYPE
 cdef Py_ssize_t BYTES_PER_TRANSACTION_SLOT
-cdef int LOCAL_REQUEST_LISTENER_ID
+cdef int LISTENER_ID_FOR_OWN_REQUESTS
 
 cdef class TransactionUser(TimerOwner):
     cpdef on_response_received(self, Transaction client, Message response, double now)
@@ -40,7 +41,7 @@ cdef class TransactionUser(TimerOwner):
 @cython.final
 cdef class Transaction(TransactionEntry):
     cdef readonly TransactionLayer layer
-    cdef readonly int machine
+    cdef readonly int transaction_type
     cdef readonly unsigned int call_id_hash
     cdef public TransactionUser transaction_user
     cdef readonly Address address
@@ -50,17 +51,17 @@ cdef class Transaction(TransactionEntry):
     cdef public bytes datagram
     cdef public Py_ssize_t capacity_slots_used
     cdef initialize(
-        self, TransactionLayer layer, int machine, TransactionUser transaction_user,
+        self, TransactionLayer layer, int transaction_type, TransactionUser transaction_user,
         Address address,
         int listener,
         unsigned int call_id_hash)
-    cpdef start_user_timer(self, double now, double duration, int timer)
+    cpdef start_transaction_user_timer(self, double now, double duration, int timer)
     @cython.locals(stimulus=int)
     cpdef bint send_response(self, int status, bytes datagram, double now) except *
 
 @cython.final
 cdef class TransactionLayer:
-    cdef readonly double t1, t2, t4, transaction_timeout
+    cdef readonly double t1, t2, t4, transaction_timeout_s
     cdef public Py_ssize_t capacity
     cdef readonly Py_ssize_t capacity_slots_used
     cdef readonly Timers timers
@@ -69,7 +70,7 @@ cdef class TransactionLayer:
     cdef readonly TransactionTable client_transactions
     cdef public list outbox
     cdef public object on_response_to_local_request
-    # indexed by `TransactionStat`, including the offsets added to it
+    # indexed by `TransactionStatisticIndex`, including the offsets added to it
     cdef unsigned long long stats[13]
     @cython.locals(column=int)
     cpdef list get_stats(self)
@@ -77,7 +78,7 @@ cdef class TransactionLayer:
     cpdef bint is_nearly_full(self) except *
     @cython.locals(slots=Py_ssize_t)
     cdef reserve_capacity(self, Transaction transaction, Py_ssize_t size)
-    cpdef prefetch(self, Message message)
+    cpdef prefetch_transaction_bucket(self, Message message)
     @cython.locals(method=str, server=Transaction)
     cpdef int match_received_message(self, Message message, double now) except -1
     @cython.locals(server=Transaction)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import cython
 
-from proxy.constants import LOCAL_REQUEST_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.errors import BadMessage
 from proxy.limits.bounds import BYTES_PER_TRANSACTION_SLOT
 from proxy.sip.address import Address
@@ -26,21 +26,21 @@ from proxy.transaction.matching import (
 )
 from proxy.transaction.states import (
     INITIAL_TRANSITIONS,
-    MatchResult,
     Stimulus,
     TransactionAction,
     TransactionMachine,
-    TransactionStat,
+    TransactionMatchResult,
     TransactionState,
+    TransactionStatisticIndex,
     flatten_transition_table,
 )
 from proxy.transaction.timers import TimerConfig, TimerOwner, Timers
 
-ABSORBED_BY_TRANSACTION = int(MatchResult.ABSORBED_BY_TRANSACTION)
-NEW_REQUEST = int(MatchResult.NEW_REQUEST)
-STRAY_ACK = int(MatchResult.STRAY_ACK)
-STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
-RESPONSE_AFTER_FINAL = int(MatchResult.RESPONSE_AFTER_FINAL)
+ABSORBED_BY_TRANSACTION = int(TransactionMatchResult.ABSORBED_BY_TRANSACTION)
+NEW_REQUEST = int(TransactionMatchResult.NEW_REQUEST)
+STRAY_ACK = int(TransactionMatchResult.STRAY_ACK)
+STRAY_RESPONSE = int(TransactionMatchResult.STRAY_RESPONSE)
+RESPONSE_AFTER_FINAL = int(TransactionMatchResult.RESPONSE_AFTER_FINAL)
 
 STATE_COMPLETED = int(TransactionState.COMPLETED)
 STATE_ACCEPTED = int(TransactionState.ACCEPTED)
@@ -93,19 +93,19 @@ for row, entry in enumerate(
         ACTIONS[row * MAX_ACTIONS_PER_TRANSITION + column] = (
             done[column] if column < len(done) else NO_ACTION
         )
-INITIAL_STATE_BY_MACHINE = tuple(
+INITIAL_STATE_BY_TRANSACTION_TYPE = tuple(
     int(INITIAL_TRANSITIONS[machine][0]) for machine in TransactionMachine
 )
-INITIAL_ACTIONS_BY_MACHINE = tuple(
+INITIAL_ACTIONS_BY_TRANSACTION_TYPE = tuple(
     tuple(int(action) for action in INITIAL_TRANSITIONS[machine][1])
     for machine in TransactionMachine
 )
-STAT_SENT_BY_STATUS_CLASS = int(TransactionStat.SENT_BY_STATUS_CLASS)
-STAT_REQUESTS_RESENT_AFTER_T1 = int(TransactionStat.REQUESTS_RESENT_AFTER_T1)
-STAT_REQUESTS_RESENT_AFTER_T2 = int(TransactionStat.REQUESTS_RESENT_AFTER_T2)
-STAT_RESPONSE_RESENT = int(TransactionStat.RESPONSE_RESENT)
-STAT_CLIENT_TIMEOUTS = int(TransactionStat.CLIENT_TIMEOUTS)
-STAT_COLUMN_COUNT = 1 + max(TransactionStat)
+STAT_FINAL_RESPONSES_BY_CLASS = int(TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS)
+STAT_FIRST_REQUEST_RETRANSMISSIONS = int(TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS)
+STAT_LATER_REQUEST_RETRANSMISSIONS = int(TransactionStatisticIndex.LATER_REQUEST_RETRANSMISSIONS)
+STAT_RESPONSE_RESENT = int(TransactionStatisticIndex.RESPONSE_RESENT)
+STAT_CLIENT_TIMEOUTS = int(TransactionStatisticIndex.CLIENT_TIMEOUTS)
+TRANSACTION_STAT_COUNT = 1 + max(TransactionStatisticIndex)
 
 
 class TransactionUser(TimerOwner):
@@ -148,7 +148,7 @@ class Transaction(TransactionEntry):
     def initialize(
         self,
         layer: TransactionLayer,
-        machine: int,
+        transaction_type: int,
         transaction_user: TransactionUser,
         address: Address,
         listener: int,
@@ -158,12 +158,12 @@ class Transaction(TransactionEntry):
         passing arguments to a constructor is slower.
         """
         self.layer = layer
-        self.machine = machine
+        self.transaction_type = transaction_type
         self.call_id_hash = call_id_hash
         self.transaction_user: TransactionUser | None = transaction_user
         self.address = address
         self.listener = listener
-        self.state: int = INITIAL_STATE_BY_MACHINE[machine]
+        self.state: int = INITIAL_STATE_BY_TRANSACTION_TYPE[transaction_type]
         self.retransmit_interval_s = 0.0
         self.datagram = b""
         self.capacity_slots_used = 0  # share of the layer's capacity
@@ -177,10 +177,14 @@ class Transaction(TransactionEntry):
                 self.transaction_user.on_timer(timer - STIMULUS_COUNT, now)
         elif self.state != STATE_TERMINATED:
             has_transition = self.layer.run_transition(self, timer, None, now)
-            if has_transition and timer == RETRANSMIT_TIMER_FIRED and self.machine >= SERVER_INVITE:
+            if (
+                has_transition
+                and timer == RETRANSMIT_TIMER_FIRED
+                and self.transaction_type >= SERVER_INVITE
+            ):
                 self.layer.stats[STAT_RESPONSE_RESENT] += 1
 
-    def start_user_timer(self, now: float, duration: float, timer: int) -> None:
+    def start_transaction_user_timer(self, now: float, duration: float, timer: int) -> None:
         """Start a timer that calls the transaction user's `on_timer` after `duration` seconds.
 
         Nothing is called if the transaction user (TU) has been detached from the transaction by
@@ -197,14 +201,16 @@ class Transaction(TransactionEntry):
         elif status < 300:
             stimulus = TU_SENDS_2XX
         if (
-            NEXT_STATE[(self.machine * STATE_COUNT + self.state) * STIMULUS_COUNT + stimulus]
+            NEXT_STATE[
+                (self.transaction_type * STATE_COUNT + self.state) * STIMULUS_COUNT + stimulus
+            ]
             == STIMULUS_IGNORED
         ):
             return False
         self.datagram = datagram
         self.layer.reserve_capacity(self, len(datagram))
         if 200 <= status < 700 and self.state < STATE_COMPLETED:
-            self.layer.stats[STAT_SENT_BY_STATUS_CLASS + status // 100] += 1
+            self.layer.stats[STAT_FINAL_RESPONSES_BY_CLASS + status // 100] += 1
         return self.layer.run_transition(self, stimulus, None, now)
 
 
@@ -221,24 +227,24 @@ class TransactionLayer:
         self.t1 = config.t1
         self.t2 = config.t2
         self.t4 = config.t4
-        self.transaction_timeout = 64 * config.t1
+        self.transaction_timeout_s = 64 * config.t1
         self.capacity = capacity
         self.capacity_slots_used = 0  # capacity slots in use
         self.timers = Timers()
         self.t1_timer_queue = self.timers.get_queue_for_duration(self.t1)
         self.t4_timer_queue = self.timers.get_queue_for_duration(self.t4)
-        self.timeout_timer_queue = self.timers.get_queue_for_duration(self.transaction_timeout)
+        self.timeout_timer_queue = self.timers.get_queue_for_duration(self.transaction_timeout_s)
         self.server_transactions = TransactionTable(capacity)
         self.client_transactions = TransactionTable(capacity, is_keyed_by_own_via_branch=True)
-        self.outbox: list[OutboxEntry] = []
+        self.outbox: list[QueuedOutgoingDatagram] = []
         # receives responses to locally generated requests
         self.on_response_to_local_request: Callable[[bytes], None] | None = None
         if not cython.compiled:
-            self.stats = [0] * STAT_COLUMN_COUNT
+            self.stats = [0] * TRANSACTION_STAT_COUNT
 
     def get_stats(self) -> list[int]:
-        """Return the cumulative transaction statistics, indexed by `TransactionStat`."""
-        return [self.stats[column] for column in range(STAT_COLUMN_COUNT)]
+        """Return the cumulative transaction statistics, indexed by `TransactionStatisticIndex`."""
+        return [self.stats[column] for column in range(TRANSACTION_STAT_COUNT)]
 
     def is_full(self) -> bool:
         """Return True if one more transaction would exceed the capacity."""
@@ -262,17 +268,17 @@ class TransactionLayer:
             self.capacity_slots_used += slots - transaction.capacity_slots_used
             transaction.capacity_slots_used = slots
 
-    def prefetch(self, message: Message) -> None:
+    def prefetch_transaction_bucket(self, message: Message) -> None:
         """Load the hash bucket of a message's transaction into the CPU cache, ahead of the
         lookup.
         """
         if not message.is_request:
             self.client_transactions.prefetch(message.branch)
-        elif self.server_transactions.count and has_magic_cookie(message.branch):
+        elif self.server_transactions.transaction_count and has_magic_cookie(message.branch):
             self.server_transactions.prefetch(server_transaction_key(message))
 
     def match_received_message(self, message: Message, now: float) -> int:
-        """Match a received message to a transaction and return a `MatchResult` value."""
+        """Match a received message to a transaction and return a `TransactionMatchResult` value."""
         if not message.is_request:
             return self._receive_response(message, now)
         method = message.method
@@ -293,7 +299,9 @@ class TransactionLayer:
         return STRAY_ACK if server.state == STATE_ACCEPTED else ABSORBED_BY_TRANSACTION
 
     def _receive_response(self, response: Message, now: float) -> int:
-        """Pass a response to its client transaction (§17.1.3) and return a `MatchResult` value."""
+        """Pass a response to its client transaction (§17.1.3) and return a
+        `TransactionMatchResult` value.
+        """
         client = self.find_client_transaction(response.branch, response.cseq_method)
         if client is None:
             return STRAY_RESPONSE
@@ -303,7 +311,10 @@ class TransactionLayer:
             stimulus = RECEIVED_1XX
         elif response.status < 300:
             stimulus = RECEIVED_2XX
-        if self.run_transition(client, stimulus, response, now) or client.machine == CLIENT_INVITE:
+        if (
+            self.run_transition(client, stimulus, response, now)
+            or client.transaction_type == CLIENT_INVITE
+        ):
             return ABSORBED_BY_TRANSACTION
         return RESPONSE_AFTER_FINAL
 
@@ -315,7 +326,7 @@ class TransactionLayer:
         """Return the server transaction for `method` that matches `request` by the rules of RFC
         3261 §17.2.3, or None.
         """
-        if not self.server_transactions.count:
+        if not self.server_transactions.transaction_count:
             return None  # avoids computing the key
         transaction: Transaction | None = self.server_transactions.find(
             method, server_transaction_key(request)
@@ -382,7 +393,7 @@ class TransactionLayer:
         client.datagram = datagram
         self.client_transactions.add(method, branch, client)
         self.reserve_capacity(client, len(datagram))
-        for action in INITIAL_ACTIONS_BY_MACHINE[machine]:
+        for action in INITIAL_ACTIONS_BY_TRANSACTION_TYPE[machine]:
             self._perform_action(client, action, None, now)
         return client
 
@@ -408,7 +419,7 @@ class TransactionLayer:
 
     def send_stateless(self, datagram: bytes, address: Address, listener: int) -> None:
         """Send a datagram statelessly, without a transaction."""
-        if listener == LOCAL_REQUEST_LISTENER_ID:
+        if listener == LISTENER_ID_FOR_OWN_REQUESTS:
             self._deliver_locally(datagram)
         else:
             self.outbox.append((datagram, address, listener, None))
@@ -426,7 +437,9 @@ class TransactionLayer:
         """Apply an event (`stimulus`), such as a received message or an expired timer, to a
         transaction's state machine. Return False if the current state ignores that event.
         """
-        row = (transaction.machine * STATE_COUNT + transaction.state) * STIMULUS_COUNT + stimulus
+        row = (
+            transaction.transaction_type * STATE_COUNT + transaction.state
+        ) * STIMULUS_COUNT + stimulus
         state = NEXT_STATE[row]
         if state == STIMULUS_IGNORED:
             return False
@@ -452,7 +465,7 @@ class TransactionLayer:
             self._queue_datagram(transaction)
         elif action == START_CLEANUP_TIMER:
             self.timeout_timer_queue.start(
-                now + self.transaction_timeout, transaction, CLEANUP_TIMER_FIRED
+                now + self.transaction_timeout_s, transaction, CLEANUP_TIMER_FIRED
             )
         elif action == START_CLEANUP_TIMER_T4:
             self.t4_timer_queue.start(now + self.t4, transaction, CLEANUP_TIMER_FIRED)
@@ -465,7 +478,7 @@ class TransactionLayer:
             self.timers.start(now, self.t2, transaction, RETRANSMIT_TIMER_FIRED)
         elif action == START_TIMEOUT_TIMER:
             self.timeout_timer_queue.start(
-                now + self.transaction_timeout, transaction, TIMEOUT_TIMER_FIRED
+                now + self.transaction_timeout_s, transaction, TIMEOUT_TIMER_FIRED
             )
         elif action == RESEND_RESPONSE:
             self._queue_datagram(transaction)
@@ -473,7 +486,7 @@ class TransactionLayer:
             if transaction.retransmit_interval_s > 0:
                 if transaction.address.transport:
                     return
-                if transaction.machine == CLIENT_INVITE:
+                if transaction.transaction_type == CLIENT_INVITE:
                     self._report_slow_response(transaction, now)
                     if transaction.state == STATE_TERMINATED:
                         return
@@ -486,7 +499,7 @@ class TransactionLayer:
 
     def _queue_datagram(self, transaction: Transaction) -> None:
         """Queue the transaction's stored datagram for sending, if it has one."""
-        if transaction.listener == LOCAL_REQUEST_LISTENER_ID:
+        if transaction.listener == LISTENER_ID_FOR_OWN_REQUESTS:
             self._deliver_locally(transaction.datagram)
         elif transaction.datagram:
             self.outbox.append(
@@ -498,16 +511,16 @@ class TransactionLayer:
         and each later one is twice as long. The intervals of timers E and G never exceed T2
         (§17.1.2.2, §17.2.1).
         """
-        if transaction.address.transport and transaction.machine != CLIENT_NON_INVITE:
+        if transaction.address.transport and transaction.transaction_type != CLIENT_NON_INVITE:
             return  # reliable transport; timer E still runs, to detect slow responses
         if not transaction.retransmit_interval_s:
             transaction.retransmit_interval_s = self.t1
             self.t1_timer_queue.start(now + self.t1, transaction, RETRANSMIT_TIMER_FIRED)
             return
         interval = transaction.retransmit_interval_s * 2
-        if interval >= self.t2 and transaction.machine != CLIENT_INVITE:
+        if interval >= self.t2 and transaction.transaction_type != CLIENT_INVITE:
             interval = self.t2
-            if transaction.machine == CLIENT_NON_INVITE:
+            if transaction.transaction_type == CLIENT_NON_INVITE:
                 self._report_slow_response(transaction, now)
         transaction.retransmit_interval_s = interval
         self.timers.start(now, interval, transaction, RETRANSMIT_TIMER_FIRED)
@@ -517,8 +530,12 @@ class TransactionLayer:
         seconds.
         """
         if interval >= 8 * self.t1:
-            return STAT_REQUESTS_RESENT_AFTER_T2
-        return STAT_REQUESTS_RESENT_AFTER_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
+            return STAT_LATER_REQUEST_RETRANSMISSIONS
+        return (
+            STAT_FIRST_REQUEST_RETRANSMISSIONS
+            + (interval >= 2 * self.t1)
+            + (interval >= 4 * self.t1)
+        )
 
     def _send_ack(self, client: Transaction, response: Message | None) -> None:
         """Send the ACK for a non-2xx final response, and store it for retransmission in place of
@@ -552,7 +569,7 @@ class TransactionLayer:
     def _report_failure(self, transaction: Transaction, action: int, now: float) -> None:
         """Report a timeout or transport error to the transaction user."""
         user = transaction.transaction_user
-        if action == REPORT_TIMEOUT and transaction.machine < SERVER_INVITE:
+        if action == REPORT_TIMEOUT and transaction.transaction_type < SERVER_INVITE:
             self.stats[STAT_CLIENT_TIMEOUTS] += 1
         if user is None:
             return
@@ -570,7 +587,7 @@ class TransactionLayer:
 
     def _clean_up(self, transaction: Transaction) -> None:
         """Free what a completed transaction no longer needs, and remove a terminated one."""
-        machine = transaction.machine
+        machine = transaction.transaction_type
         if transaction.state == STATE_TERMINATED:
             table = (
                 self.client_transactions if machine < SERVER_INVITE else self.server_transactions
@@ -599,4 +616,4 @@ class TransactionLayer:
             user.on_transaction_released(transaction)
 
 
-OutboxEntry = tuple[bytes, Address, int, Transaction | None]
+QueuedOutgoingDatagram = tuple[bytes, Address, int, Transaction | None]

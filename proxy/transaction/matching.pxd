@@ -19,7 +19,7 @@ cdef inline void prefetch_bucket(list buckets, Py_ssize_t offset) noexcept:
     """Prefetch a hash bucket into the CPU cache."""
     __builtin_prefetch(&(<PyListObject *>buckets).ob_item[offset])
 
-cdef int OWN_VIA_BRANCH_BYTES, MAGIC_COOKIE_BYTES
+cdef int OWN_VIA_BRANCH_LENGTH, MAGIC_COOKIE_LENGTH
 cdef unsigned long long HASH_MULTIPLIER
 
 cdef inline Py_hash_t hash_random_bytes(const unsigned char *key, int offset) noexcept:
@@ -39,7 +39,7 @@ cdef class TransactionEntry(TimerOwner):
 cdef class TransactionTable:
     cdef list buckets
     cdef Py_hash_t bucket_mask
-    cdef readonly Py_ssize_t count
+    cdef readonly Py_ssize_t transaction_count
     cdef bint is_keyed_by_own_via_branch
     cpdef Py_hash_t hash_key(self, bytes key) except? -1
     cpdef prefetch(self, bytes key)

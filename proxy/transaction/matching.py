@@ -6,7 +6,7 @@ from typing import Any
 
 import cython
 
-from proxy.constants import OWN_VIA_BRANCH_BYTES, VIA_BRANCH_MAGIC_COOKIE
+from proxy.constants import OWN_VIA_BRANCH_LENGTH, VIA_BRANCH_MAGIC_COOKIE
 from proxy.sip.message import Message
 from proxy.transaction.timers import TimerOwner
 
@@ -26,7 +26,7 @@ if not cython.compiled:
         )
 
 
-MAGIC_COOKIE_BYTES = len(VIA_BRANCH_MAGIC_COOKIE)
+MAGIC_COOKIE_LENGTH = len(VIA_BRANCH_MAGIC_COOKIE)
 HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 MIN_BUCKETS = 64
 MAX_BUCKETS = 1 << 22
@@ -55,15 +55,15 @@ class TransactionTable:
         size = min(max(1 << (capacity // 2).bit_length(), MIN_BUCKETS), MAX_BUCKETS)
         self.buckets: list[TransactionEntry | None] = [None] * size
         self.bucket_mask = size - 1
-        self.count = 0
+        self.transaction_count = 0
         self.is_keyed_by_own_via_branch = is_keyed_by_own_via_branch
 
     def hash_key(self, key: bytes) -> int:
         """Return the hash of a transaction key. A Via branch generated here is random, so it needs
         no hashing.
         """
-        if self.is_keyed_by_own_via_branch and len(key) == OWN_VIA_BRANCH_BYTES:
-            return hash_random_bytes(key, MAGIC_COOKIE_BYTES)
+        if self.is_keyed_by_own_via_branch and len(key) == OWN_VIA_BRANCH_LENGTH:
+            return hash_random_bytes(key, MAGIC_COOKIE_LENGTH)
         return hash(key)
 
     def prefetch(self, key: bytes) -> None:
@@ -87,7 +87,7 @@ class TransactionTable:
         entry.key_hash = key_hash = self.hash_key(key)
         entry.next_in_bucket = self.buckets[key_hash & self.bucket_mask]
         self.buckets[key_hash & self.bucket_mask] = entry
-        self.count += 1
+        self.transaction_count += 1
 
     def remove(self, entry: TransactionEntry) -> None:
         """Remove a transaction if it is in the table."""
@@ -102,7 +102,7 @@ class TransactionTable:
                 return
             previous.next_in_bucket = entry.next_in_bucket
         entry.next_in_bucket = None
-        self.count -= 1
+        self.transaction_count -= 1
 
     def all_entries(self) -> list[Any]:
         """Return a list of all transactions in the table."""
@@ -118,7 +118,7 @@ class TransactionTable:
         return [entry for entry in self.all_entries() if entry.method == method]
 
     def __len__(self) -> int:
-        return self.count
+        return self.transaction_count
 
 
 def server_transaction_key(request: Message) -> bytes:

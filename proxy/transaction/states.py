@@ -64,7 +64,7 @@ class TransactionAction(IntEnum):
     START_CLEANUP_TIMER_T4 = 11  # I, K: T4
 
 
-class MatchResult(IntEnum):
+class TransactionMatchResult(IntEnum):
     """The result of matching a received message to a transaction."""
 
     ABSORBED_BY_TRANSACTION = 0  # handled by a transaction, or a retransmission
@@ -74,14 +74,14 @@ class MatchResult(IntEnum):
     RESPONSE_AFTER_FINAL = 4  # for a non-INVITE request that already has a final response
 
 
-class TransactionStat(IntEnum):
+class TransactionStatisticIndex(IntEnum):
     """The statistics of the transaction layer, as indexes into `TransactionLayer.get_stats`."""
 
     # + class (2 to 6) of the final response that a server transaction sent
-    SENT_BY_STATUS_CLASS = 0
+    FINAL_RESPONSES_BY_CLASS = 0
     # request retransmitted after T1; the next two columns: 2*T1 and 4*T1
-    REQUESTS_RESENT_AFTER_T1 = 7
-    REQUESTS_RESENT_AFTER_T2 = 10  # any later retransmission
+    FIRST_REQUEST_RETRANSMISSIONS = 7
+    LATER_REQUEST_RETRANSMISSIONS = 10  # any later retransmission
     RESPONSE_RESENT = 11  # final response retransmitted by timer G
     CLIENT_TIMEOUTS = 12  # client transaction ended by timer B or F
 
@@ -100,212 +100,218 @@ TransitionsByStimulus = dict[
 ]
 NO_TRANSITION = None
 
-_State, _Input, _Action = TransactionState, Stimulus, TransactionAction
+_State, _Stimulus, _Action = TransactionState, Stimulus, TransactionAction
 
 # RFC 3261 figure 5, RFC 6026 §7.2 (ACCEPTED, timer M)
 CLIENT_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.CALLING: {
-        _Input.RETRANSMIT_TIMER_FIRED: (
+        _Stimulus.RETRANSMIT_TIMER_FIRED: (
             _State.CALLING,
             (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER),
         ),
-        _Input.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
-        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
-        _Input.RECEIVED_2XX: (_State.ACCEPTED, (_Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU)),
-        _Input.RECEIVED_300_699: (
+        _Stimulus.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Stimulus.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Stimulus.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
+        _Stimulus.RECEIVED_2XX: (
+            _State.ACCEPTED,
+            (_Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU),
+        ),
+        _Stimulus.RECEIVED_300_699: (
             _State.COMPLETED,
             (_Action.SEND_ACK, _Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU),
         ),
-        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.PROCEEDING: {
-        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
         # from here on, the proxy's timer C applies (§16.6 step 11)
-        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TRANSPORT_ERROR: NO_TRANSITION,
-        _Input.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
-        _Input.RECEIVED_2XX: (_State.ACCEPTED, (_Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU)),
-        _Input.RECEIVED_300_699: (
+        _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: NO_TRANSITION,
+        _Stimulus.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
+        _Stimulus.RECEIVED_2XX: (
+            _State.ACCEPTED,
+            (_Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU),
+        ),
+        _Stimulus.RECEIVED_300_699: (
             _State.COMPLETED,
             (_Action.SEND_ACK, _Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU),
         ),
-        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.COMPLETED: {
-        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RECEIVED_1XX: NO_TRANSITION,
-        _Input.RECEIVED_2XX: NO_TRANSITION,
-        _Input.RECEIVED_300_699: (_State.COMPLETED, (_Action.SEND_ACK,)),
-        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
+        _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Stimulus.RECEIVED_1XX: NO_TRANSITION,
+        _Stimulus.RECEIVED_2XX: NO_TRANSITION,
+        _Stimulus.RECEIVED_300_699: (_State.COMPLETED, (_Action.SEND_ACK,)),
+        _Stimulus.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
     _State.ACCEPTED: {
-        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TRANSPORT_ERROR: NO_TRANSITION,
-        _Input.RECEIVED_1XX: NO_TRANSITION,
+        _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: NO_TRANSITION,
+        _Stimulus.RECEIVED_1XX: NO_TRANSITION,
         # every 2xx of every fork is passed up
-        _Input.RECEIVED_2XX: (_State.ACCEPTED, (_Action.PASS_TO_TU,)),
-        _Input.RECEIVED_300_699: NO_TRANSITION,
-        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
+        _Stimulus.RECEIVED_2XX: (_State.ACCEPTED, (_Action.PASS_TO_TU,)),
+        _Stimulus.RECEIVED_300_699: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
 }
 
 # RFC 3261 figure 6
 CLIENT_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.TRYING: {
-        _Input.RETRANSMIT_TIMER_FIRED: (
+        _Stimulus.RETRANSMIT_TIMER_FIRED: (
             _State.TRYING,
             (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER),
         ),
-        _Input.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
-        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
-        _Input.RECEIVED_2XX: (
+        _Stimulus.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Stimulus.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Stimulus.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
+        _Stimulus.RECEIVED_2XX: (
             _State.COMPLETED,
             (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
         ),
-        _Input.RECEIVED_300_699: (
+        _Stimulus.RECEIVED_300_699: (
             _State.COMPLETED,
             (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
         ),
-        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.PROCEEDING: {
-        _Input.RETRANSMIT_TIMER_FIRED: (
+        _Stimulus.RETRANSMIT_TIMER_FIRED: (
             _State.PROCEEDING,
             (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER_T2),
         ),
-        _Input.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
-        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
-        _Input.RECEIVED_2XX: (
+        _Stimulus.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Stimulus.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Stimulus.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
+        _Stimulus.RECEIVED_2XX: (
             _State.COMPLETED,
             (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
         ),
-        _Input.RECEIVED_300_699: (
+        _Stimulus.RECEIVED_300_699: (
             _State.COMPLETED,
             (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
         ),
-        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.COMPLETED: {
-        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TRANSPORT_ERROR: NO_TRANSITION,
-        _Input.RECEIVED_1XX: NO_TRANSITION,
-        _Input.RECEIVED_2XX: NO_TRANSITION,
-        _Input.RECEIVED_300_699: NO_TRANSITION,
-        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
+        _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: NO_TRANSITION,
+        _Stimulus.RECEIVED_1XX: NO_TRANSITION,
+        _Stimulus.RECEIVED_2XX: NO_TRANSITION,
+        _Stimulus.RECEIVED_300_699: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
 }
 
 # RFC 3261 figure 7, RFC 6026 §7.1 (ACCEPTED, timer L; a transport error does not change the state)
 SERVER_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.PROCEEDING: {
-        _Input.REQUEST_RECEIVED_AGAIN: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
-        _Input.ACK_RECEIVED: NO_TRANSITION,
-        _Input.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
-        _Input.TU_SENDS_2XX: (
+        _Stimulus.REQUEST_RECEIVED_AGAIN: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
+        _Stimulus.ACK_RECEIVED: NO_TRANSITION,
+        _Stimulus.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
+        _Stimulus.TU_SENDS_2XX: (
             _State.ACCEPTED,
             (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
         ),
-        _Input.TU_SENDS_300_699: (
+        _Stimulus.TU_SENDS_300_699: (
             _State.COMPLETED,
             (_Action.SEND_RESPONSE, _Action.START_RETRANSMIT_TIMER, _Action.START_TIMEOUT_TIMER),
         ),
-        _Input.TRANSPORT_ERROR: (_State.PROCEEDING, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
-        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: (_State.PROCEEDING, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.COMPLETED: {
-        _Input.REQUEST_RECEIVED_AGAIN: (_State.COMPLETED, (_Action.RESEND_RESPONSE,)),
-        _Input.ACK_RECEIVED: (_State.CONFIRMED, (_Action.START_CLEANUP_TIMER_T4,)),
-        _Input.TU_SENDS_1XX: NO_TRANSITION,
-        _Input.TU_SENDS_2XX: NO_TRANSITION,
-        _Input.TU_SENDS_300_699: NO_TRANSITION,
-        _Input.TRANSPORT_ERROR: (_State.COMPLETED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RETRANSMIT_TIMER_FIRED: (
+        _Stimulus.REQUEST_RECEIVED_AGAIN: (_State.COMPLETED, (_Action.RESEND_RESPONSE,)),
+        _Stimulus.ACK_RECEIVED: (_State.CONFIRMED, (_Action.START_CLEANUP_TIMER_T4,)),
+        _Stimulus.TU_SENDS_1XX: NO_TRANSITION,
+        _Stimulus.TU_SENDS_2XX: NO_TRANSITION,
+        _Stimulus.TU_SENDS_300_699: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: (_State.COMPLETED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Stimulus.RETRANSMIT_TIMER_FIRED: (
             _State.COMPLETED,
             (_Action.RESEND_RESPONSE, _Action.START_RETRANSMIT_TIMER),
         ),
-        _Input.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
-        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.CONFIRMED: {
-        _Input.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
-        _Input.ACK_RECEIVED: NO_TRANSITION,
-        _Input.TU_SENDS_1XX: NO_TRANSITION,
-        _Input.TU_SENDS_2XX: NO_TRANSITION,
-        _Input.TU_SENDS_300_699: NO_TRANSITION,
-        _Input.TRANSPORT_ERROR: NO_TRANSITION,
-        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
-        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
+        _Stimulus.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
+        _Stimulus.ACK_RECEIVED: NO_TRANSITION,
+        _Stimulus.TU_SENDS_1XX: NO_TRANSITION,
+        _Stimulus.TU_SENDS_2XX: NO_TRANSITION,
+        _Stimulus.TU_SENDS_300_699: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: NO_TRANSITION,
+        _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
     _State.ACCEPTED: {
         # absorbed: the callee retransmits its 2xx itself
-        _Input.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
-        _Input.ACK_RECEIVED: (_State.ACCEPTED, (_Action.PASS_TO_TU,)),
-        _Input.TU_SENDS_1XX: NO_TRANSITION,
-        _Input.TU_SENDS_2XX: (_State.ACCEPTED, (_Action.SEND_RESPONSE,)),
-        _Input.TU_SENDS_300_699: NO_TRANSITION,
-        _Input.TRANSPORT_ERROR: (_State.ACCEPTED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
-        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
+        _Stimulus.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
+        _Stimulus.ACK_RECEIVED: (_State.ACCEPTED, (_Action.PASS_TO_TU,)),
+        _Stimulus.TU_SENDS_1XX: NO_TRANSITION,
+        _Stimulus.TU_SENDS_2XX: (_State.ACCEPTED, (_Action.SEND_RESPONSE,)),
+        _Stimulus.TU_SENDS_300_699: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: (_State.ACCEPTED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
 }
 
 # RFC 3261 figure 8
 SERVER_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.TRYING: {
-        _Input.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
-        _Input.ACK_RECEIVED: NO_TRANSITION,
-        _Input.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
-        _Input.TU_SENDS_2XX: (
+        _Stimulus.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
+        _Stimulus.ACK_RECEIVED: NO_TRANSITION,
+        _Stimulus.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
+        _Stimulus.TU_SENDS_2XX: (
             _State.COMPLETED,
             (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
         ),
-        _Input.TU_SENDS_300_699: (
+        _Stimulus.TU_SENDS_300_699: (
             _State.COMPLETED,
             (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
         ),
-        _Input.TRANSPORT_ERROR: NO_TRANSITION,
-        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
-        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: NO_TRANSITION,
+        _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.PROCEEDING: {
-        _Input.REQUEST_RECEIVED_AGAIN: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
-        _Input.ACK_RECEIVED: NO_TRANSITION,
-        _Input.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
-        _Input.TU_SENDS_2XX: (
+        _Stimulus.REQUEST_RECEIVED_AGAIN: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
+        _Stimulus.ACK_RECEIVED: NO_TRANSITION,
+        _Stimulus.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
+        _Stimulus.TU_SENDS_2XX: (
             _State.COMPLETED,
             (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
         ),
-        _Input.TU_SENDS_300_699: (
+        _Stimulus.TU_SENDS_300_699: (
             _State.COMPLETED,
             (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
         ),
-        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
-        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.COMPLETED: {
-        _Input.REQUEST_RECEIVED_AGAIN: (_State.COMPLETED, (_Action.RESEND_RESPONSE,)),
-        _Input.ACK_RECEIVED: NO_TRANSITION,
-        _Input.TU_SENDS_1XX: NO_TRANSITION,
-        _Input.TU_SENDS_2XX: NO_TRANSITION,
-        _Input.TU_SENDS_300_699: NO_TRANSITION,
-        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
-        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
-        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
+        _Stimulus.REQUEST_RECEIVED_AGAIN: (_State.COMPLETED, (_Action.RESEND_RESPONSE,)),
+        _Stimulus.ACK_RECEIVED: NO_TRANSITION,
+        _Stimulus.TU_SENDS_1XX: NO_TRANSITION,
+        _Stimulus.TU_SENDS_2XX: NO_TRANSITION,
+        _Stimulus.TU_SENDS_300_699: NO_TRANSITION,
+        _Stimulus.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Stimulus.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
 }
 

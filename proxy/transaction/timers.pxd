@@ -17,7 +17,7 @@ cdef class TimerOwner:
 
 @cython.final
 cdef class TimerStorageBlock:
-    cdef list owners
+    cdef list timer_owners
     cdef int first_pending_index, next_free_index
     cdef double deadlines[128]
     cdef int timer_ids[128]

@@ -47,7 +47,7 @@ class TimerStorageBlock:
     """Storage for consecutive timers of one queue, so that starting a timer allocates nothing."""
 
     def __init__(self) -> None:
-        self.owners: list[TimerOwner | None] = [None] * TIMERS_PER_BLOCK
+        self.timer_owners: list[TimerOwner | None] = [None] * TIMERS_PER_BLOCK
         if not cython.compiled:
             self.deadlines, self.timer_ids = [0.0] * TIMERS_PER_BLOCK, [0] * TIMERS_PER_BLOCK
         # the range of the timers that have not fired yet
@@ -72,7 +72,7 @@ class TimerQueue:
             block = TimerStorageBlock()
             self.blocks_after_oldest.append(block)
             self.newest_block = block
-        block.owners[block.next_free_index] = owner
+        block.timer_owners[block.next_free_index] = owner
         block.deadlines[block.next_free_index] = deadline
         block.timer_ids[block.next_free_index] = timer
         block.next_free_index += 1
@@ -89,9 +89,9 @@ class TimerQueue:
         while self.first_deadline <= now:
             block = self.oldest_block
             index = block.first_pending_index
-            owner, timer = block.owners[index], block.timer_ids[index]
+            owner, timer = block.timer_owners[index], block.timer_ids[index]
             if index + TIMERS_TO_PREFETCH_AHEAD < block.next_free_index:
-                prefetch_item(block.owners, index + TIMERS_TO_PREFETCH_AHEAD)
+                prefetch_item(block.timer_owners, index + TIMERS_TO_PREFETCH_AHEAD)
             self._remove_first()
             assert owner is not None
             owner.on_timer(timer, now)
@@ -101,7 +101,7 @@ class TimerQueue:
 
     def _remove_first(self) -> None:
         block = self.oldest_block
-        block.owners[block.first_pending_index] = None
+        block.timer_owners[block.first_pending_index] = None
         block.first_pending_index += 1
         if block.first_pending_index == block.next_free_index:
             if block is self.newest_block:

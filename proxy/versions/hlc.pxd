@@ -18,5 +18,5 @@ cdef class HybridClock:
     cpdef bint observe_peer_version(self, unsigned long long version, unsigned long long now_ms)
 
 
-cpdef unsigned long long version_milliseconds(unsigned long long version)
+cpdef unsigned long long version_timestamp_ms(unsigned long long version)
 cpdef unsigned long long version_counter(unsigned long long version)

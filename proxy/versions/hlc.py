@@ -7,7 +7,7 @@ or goes back.
 
 from __future__ import annotations
 
-from proxy.errors import VersionClockExhausted
+from proxy.errors import RecordVersionsExhausted
 
 LOGICAL_COUNTER_BITS = 16
 LOGICAL_COUNTER_MASK = 0xFFFF
@@ -37,7 +37,7 @@ class HybridClock:
         if wall_version > last:
             self.last_version = wall_version
         elif last == MAX_VERSION:
-            raise VersionClockExhausted("the hybrid clock has reached its last version")
+            raise RecordVersionsExhausted("the hybrid clock has reached its last version")
         else:
             # A counter overflow carries into the milliseconds, so the version still increases.
             self.last_version = last + 1
@@ -54,7 +54,7 @@ class HybridClock:
         return True
 
 
-def version_milliseconds(version: int) -> int:
+def version_timestamp_ms(version: int) -> int:
     """Return the wall clock part of a version, in milliseconds."""
     return version >> LOGICAL_COUNTER_BITS
 

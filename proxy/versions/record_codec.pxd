@@ -3,18 +3,18 @@ cimport cython
 
 cdef class RecordCodec:
     cdef public unsigned long long live_data_fingerprint, tombstone_fingerprint
-    cdef public bint last_merge_used_both_records
+    cdef public bint last_merge_mixed_local_and_peer
 
     cpdef bint is_valid_key(self, bytes key) except -1
     cpdef bint is_valid_body(self, bytes body) except -1
-    cpdef unsigned long long highest_version(self, bytes body) except? 0
-    cpdef int compute_fingerprints(self, bytes body) except -1
-    cpdef tuple fingerprints(self, bytes body)
-    cpdef unsigned long long hash_static_part(self, bytes body) except? 0
+    cpdef unsigned long long highest_replication_version(self, bytes body) except? 0
+    cpdef int compute_hashes_for_sync_check(self, bytes body) except -1
+    cpdef tuple live_and_tombstone_fingerprints(self, bytes body)
+    cpdef unsigned long long hash_part_unchanged_by_refresh(self, bytes body) except? 0
     cpdef bytes encode_delta(self, bytes body, unsigned long long static_hash)
     cpdef bytes expand_delta(self, bytes body, bytes local)
     cpdef bytes merge(self, bytes local, bytes remote)
-    cpdef bytes remove_expired_parts(
+    cpdef bytes copy_without_expired_entries(
         self, bytes body, unsigned int local_node_id, unsigned long long now_s,
         unsigned long long grace_s, unsigned long long tombstone_cutoff,
     )

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from proxy.errors import ReplicationDeltaBaseMissing
+from proxy.errors import RecordVersionForDeltaMissing
 
 
 class RecordCodec:
     """Base class for the per-table record operations that replication needs."""
 
     def __init__(self) -> None:
-        self.live_data_fingerprint = 0  # set by `compute_fingerprints`
+        self.live_data_fingerprint = 0  # set by `compute_hashes_for_sync_check`
         self.tombstone_fingerprint = 0
         # the last result of `merge_peer_record` has parts of both records
-        self.last_merge_used_both_records = False
+        self.last_merge_mixed_local_and_peer = False
 
     def is_valid_key(self, key: bytes) -> bool:
         """Return True if `key` is a valid record key. Called for every record from a peer."""
@@ -22,13 +22,13 @@ class RecordCodec:
         """Return True if `body` is a valid record. Called first for every record from a peer."""
         raise NotImplementedError
 
-    def highest_version(self, body: bytes) -> int:
+    def highest_replication_version(self, body: bytes) -> int:
         """Return the highest replication version in the encoded record `body`. A record can have
         several, for example one for each binding of an AoR.
         """
         raise NotImplementedError
 
-    def compute_fingerprints(self, body: bytes) -> int:
+    def compute_hashes_for_sync_check(self, body: bytes) -> int:
         """Compute the two 64-bit hashes by which nodes compare their copies of a record.
 
         The hash of the record's live data is stored in `RecordCodec.live_data_fingerprint`, and
@@ -36,16 +36,16 @@ class RecordCodec:
         """
         raise NotImplementedError
 
-    def fingerprints(self, body: bytes) -> tuple[int, int]:
+    def live_and_tombstone_fingerprints(self, body: bytes) -> tuple[int, int]:
         """Return the two hashes by which nodes compare their copies of a record.
 
         The first covers the record's live data and the second its tombstones (deletion markers).
         Each is 0 if the record has no such part.
         """
-        self.compute_fingerprints(body)
+        self.compute_hashes_for_sync_check(body)
         return self.live_data_fingerprint, self.tombstone_fingerprint
 
-    def hash_static_part(self, body: bytes) -> int:
+    def hash_part_unchanged_by_refresh(self, body: bytes) -> int:
         """Return a hash of a record's static part, the data that most changes leave untouched.
 
         Delta replication sends this hash in place of the static part. Return 0 if the record is
@@ -77,7 +77,7 @@ class RecordCodec:
         """
         raise NotImplementedError
 
-    def remove_expired_parts(
+    def copy_without_expired_entries(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return a copy of a record without its expired entries, such as the expired bindings of an
@@ -98,20 +98,22 @@ def merge_peer_record(
     `cutoffs` (see `SharedClusterState.expiry_cutoffs`). If there is one, even expired data from the
     peer replaces older local data.
 
-    Raise `ReplicationDeltaBaseMissing` if `remote` is a delta record and `local` lacks the data
+    Raise `RecordVersionForDeltaMissing` if `remote` is a delta record and `local` lacks the data
     that the delta omits.
     """
     expanded = codec.expand_delta(remote, local)
     if expanded is None:
-        raise ReplicationDeltaBaseMissing(
+        raise RecordVersionForDeltaMissing(
             "a peer sent a partial update of a record that is missing here"
         )
-    codec.last_merge_used_both_records = False
+    codec.last_merge_mixed_local_and_peer = False
     if local is None:
         local_node_id, now_s, grace_s, tombstone_cutoff = cutoffs
-        return codec.remove_expired_parts(expanded, local_node_id, now_s, grace_s, tombstone_cutoff)
+        return codec.copy_without_expired_entries(
+            expanded, local_node_id, now_s, grace_s, tombstone_cutoff
+        )
     merged = codec.merge(local, expanded)
     if merged is local:
         return None
-    codec.last_merge_used_both_records = merged is not expanded
+    codec.last_merge_mixed_local_and_peer = merged is not expanded
     return merged

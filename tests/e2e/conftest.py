@@ -46,7 +46,7 @@ def _warm_starts() -> Iterator[None]:
     own_namespace, original_spawn = network_namespace_id(), Sipherd.spawn
 
     def spawn(server: Sipherd) -> None:
-        program, *arguments = server.command()
+        program, *arguments = server.server_command_line()
         if program == sys.executable and network_namespace_id() == own_namespace:
             server.process = shared_fork_server().start(arguments, server.log_path)
         else:

@@ -82,7 +82,7 @@ def test_leg_can_be_bridged_repeatedly(sipherd, phones_in_call):
     dora.expect("INVITE", "m=audio")  # Carl's stored SDP is the offer
     dora.expect("ACK")
     ann.expect("BYE")
-    dora.wait_until_bridged(dora.incoming_dialog(), carl)
+    dora.wait_until_bridged(dora.wait_for_incoming_dialog(), carl)
 
     end(sipherd, session(sipherd, carl)["key"])
     dora.expect("BYE")
@@ -158,8 +158,8 @@ def test_trigger_scenario_connects_two_parties(sipherd, phones, party_name, when
     carl.expect("ACK")
     if crash is not None:
         crash.wait()
-    ann.wait_until_bridged(ann.incoming_dialog(), carl)
-    carl.hang_up(carl.incoming_dialog(), ann)
+    ann.wait_until_bridged(ann.wait_for_incoming_dialog(), carl)
+    carl.hang_up(carl.wait_for_incoming_dialog(), ann)
     assert [len(phone.received_requests("INVITE")) for phone in (ann, carl)] == [2, 1]
 
 

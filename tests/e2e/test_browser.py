@@ -63,7 +63,7 @@ def browser_calls(browser: Browser, desk: Phone) -> None:
 
 
 def desk_calls(browser: Browser, desk: Phone) -> None:
-    invite = desk.invite("browser", body=sdp("actpass"))
+    invite = desk.build_invite("browser", body=sdp("actpass"))
     desk.send(invite)
     desk.expect(180)
     answer = desk.expect(200)

@@ -43,7 +43,7 @@ def test_removed_contact_is_gone(sipherd, phone):
     assert sipherd.ctl("ul_rm", table_name="location", aor="dave@example.com") == "OK"
     with pytest.raises(ServerFailed):
         sipherd.ctl("ul_show_contact", table_name="location", aor="dave@example.com")
-    invite = alice.invite("dave")
+    invite = alice.build_invite("dave")
     alice.send(invite)
     alice.ack_failure(invite, alice.expect(404, "INVITE"))
 
@@ -65,7 +65,7 @@ def test_added_contact_gets_calls(sipherd, phone):
         )
         == "OK"
     )
-    invite = alice.invite("erin")
+    invite = alice.build_invite("erin")
     alice.send(invite)
     received = erin.expect(method="INVITE")
     assert received.uri == contact
@@ -88,7 +88,7 @@ def test_statistics_count_registrations(sipherd, phone):
 
 def test_processes_and_version(sipherd):
     rows = ctl(sipherd, "ps")["Processes"]
-    assert sum("worker" in row["Type"].lower() for row in rows) == sipherd.workers
+    assert sum("worker" in row["Type"].lower() for row in rows) == sipherd.udp_worker_count
     assert len({row["PID"] for row in rows}) == len(rows)
     assert ctl(sipherd, "version")["Server"]
     assert "ul_dump" in ctl(sipherd, "which")

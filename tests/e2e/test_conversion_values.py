@@ -174,7 +174,7 @@ def kamailio(tmp_path_factory) -> Iterator[tuple[Path, int, socket.socket]]:
 def test_converted_expressions_match_kamailio(kamailio):
     file, port, phone = kamailio
     made = convert_script(file, {})
-    for name, text in made.files.items():
+    for name, text in made.output_text_by_file_name.items():
         (file.parent / name).write_text(text)
     kit = PolicyKit(settings=file.parent / "sipherd.toml")
     differing = {}

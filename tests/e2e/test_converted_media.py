@@ -11,7 +11,7 @@ import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from tests.support.convert.oracle.cases import DOMAIN, Case, parse_cases
 from tests.support.convert.oracle.converted import (
     KitNetwork,
@@ -119,7 +119,7 @@ def test_cdr_has_the_values_of_kamailios_record(kamailio, tmp_path):
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     ScenarioPlayer(KitNetwork(kit), DOMAIN, call_label(case)).play(case.scenarios[0])
     (row,) = kit.world.dialog_table.scan(0, 1000)[0]
-    cdr = build_cdr(decode(*row), [b"dialled", b"routed", b"tariff"])
+    cdr = build_cdr(decode_dialog_record(*row), [b"dialled", b"routed", b"tariff"])
     (record,) = re.findall("ACC: transaction answered: (.*)", kamailio[1])
     ours = {"from_tag": cdr["caller_tag"], "to_tag": cdr["callee_tag"], "code": str(cdr["code"])}
     ours |= {"call_id": cdr["call_id"], **cdr["variables"]}

@@ -19,7 +19,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import PROJECT_ROOT, wait_for
-from loadtests.phones.phone import SDP, Phone, hang_up
+from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone, hang_up
 from workers.storage.setup import create_tables
 
 pytestmark = [
@@ -81,7 +81,7 @@ class Prometheus:
         query = urlencode({"query": expression, "time": at or time.time()})
         url = f"http://{self.address}/api/v1/query?{query}"
         try:
-            with urllib.request.urlopen(url, timeout=20) as response:
+            with urllib.build_request.urlopen(url, timeout=20) as response:
                 series = json.load(response)["data"]["result"]
         except OSError:  # still starting
             return []
@@ -119,7 +119,7 @@ class MonitoredCluster:
     def call(self, reject_status: int = 0) -> None:
         """Make a call that the carrier answers or rejects; a concurrent second call gets 486."""
         caller, carrier = self.caller, self.carrier
-        invite = caller.invite("4930111")
+        invite = caller.build_invite("4930111")
         caller.send(invite)
         packet = carrier.expect(method="INVITE")
         if reject_status:
@@ -127,10 +127,10 @@ class MonitoredCluster:
             caller.ack_failure(invite, caller.expect(reject_status, "INVITE"))
             carrier.expect(method="ACK")
             return
-        carrier.respond(packet, 200, "OK", body=SDP)
+        carrier.respond(packet, 200, "OK", body=SAMPLE_AUDIO_SDP)
         response = caller.acknowledge(invite)
         carrier.expect(method="ACK")
-        another = caller.invite("4930112")
+        another = caller.build_invite("4930112")
         caller.send(another)
         caller.ack_failure(another, caller.expect(486, "INVITE"))
         hang_up(carrier, caller, carrier, (invite, packet, response))

@@ -6,7 +6,7 @@ import socket
 import struct
 from collections.abc import Callable
 
-from loadtests.phones.phone import SDP, WAIT_TIMEOUT_S, Phone, establish_call, hang_up
+from loadtests.phones.phone import SAMPLE_AUDIO_SDP, WAIT_TIMEOUT_S, Phone, establish_call, hang_up
 from loadtests.phones.wire import Packet
 
 MakePhone = Callable[..., Phone]
@@ -23,22 +23,22 @@ def registered_pair(phone: MakePhone, local: str = "127.0.0.1") -> tuple[Phone, 
 def test_call_is_record_routed_and_forwarded_faithfully(phone):
     alice, bob = registered_pair(phone)
     unusual_headers = "x-UnKnown:  kept   as it is \r\nSupported: 100rel,  timer\r\n"
-    invite = alice.invite("bob", unusual_headers)
+    invite = alice.build_invite("bob", unusual_headers)
     alice.send(invite)
     received = bob.expect(method="INVITE")
     assert received.uri == f"sip:bob@{bob.address}"
     assert b"x-UnKnown:  kept   as it is \r\nSupported: 100rel,  timer\r\n" in received.data
-    assert received.body == SDP
-    assert len(received.all("Via")) == 2
+    assert received.body == SAMPLE_AUDIO_SDP
+    assert len(received.header_values("Via")) == 2
     assert received.get("Max-Forwards") == "69"
     assert ";lr" in received.get("Record-Route")
-    bob.respond(received, 200, "OK", body=SDP)
+    bob.respond(received, 200, "OK", body=SAMPLE_AUDIO_SDP)
     response = alice.expect(200, "INVITE")
-    assert len(response.all("Via")) == 1
-    assert response.body == SDP
+    assert len(response.header_values("Via")) == 1
+    assert response.body == SAMPLE_AUDIO_SDP
     alice.send(alice.build_in_dialog_request("ACK", invite, response, 1))
     ack = bob.expect(method="ACK")
-    assert not ack.all("Route")
+    assert not ack.header_values("Route")
     hang_up(alice, alice, bob, (invite, received, response))
 
 
@@ -51,7 +51,7 @@ def test_call_over_ipv6(phone):
 
 def test_retransmitted_invite_is_absorbed(phone):
     alice, bob = registered_pair(phone)
-    invite = alice.invite("bob")
+    invite = alice.build_invite("bob")
     alice.send(invite)
     received = bob.expect(method="INVITE")
     bob.respond(received, 180, "Ringing")
@@ -73,7 +73,7 @@ def test_retransmitted_invite_is_absorbed(phone):
 def test_invite_is_retransmitted_until_callee_responds(phone):
     """Timer A of the client transaction; tests/scenarios checks the exact timing."""
     alice, bob = registered_pair(phone)
-    invite = alice.invite("bob")
+    invite = alice.build_invite("bob")
     alice.send(invite)
     alice.expect(100, skip=())
     first = bob.expect(method="INVITE")
@@ -92,11 +92,11 @@ def test_invite_is_retransmitted_until_callee_responds(phone):
 def test_2xx_retransmissions_are_forwarded(phone):
     """2xx retransmissions are end-to-end, so each one is forwarded (RFC 6026)."""
     alice, bob = registered_pair(phone)
-    invite = alice.invite("bob")
+    invite = alice.build_invite("bob")
     alice.send(invite)
     received = bob.expect(method="INVITE")
     for _ in range(3):
-        bob.respond(received, 200, "OK", body=SDP)
+        bob.respond(received, 200, "OK", body=SAMPLE_AUDIO_SDP)
         response = alice.expect(200, "INVITE")
     alice.send(alice.build_in_dialog_request("ACK", invite, response, 1))
     bob.expect(method="ACK")
@@ -105,7 +105,7 @@ def test_2xx_retransmissions_are_forwarded(phone):
 
 def test_cancel_before_ringing_waits_for_a_provisional(phone):
     alice, bob = registered_pair(phone)
-    invite = alice.invite("bob")
+    invite = alice.build_invite("bob")
     alice.send(invite)
     received = bob.expect(method="INVITE")
     alice.cancel(invite)
@@ -122,7 +122,7 @@ def test_parallel_fork_cancels_unanswered_branch(phone):
     alice, desk = registered_pair(phone)
     mobile = phone("bob")
     mobile.register(call_id="the-mobile")
-    invite = alice.invite("bob")
+    invite = alice.build_invite("bob")
     alice.send(invite)
     at_desk, at_mobile = desk.expect(method="INVITE"), mobile.expect(method="INVITE")
     assert at_desk.branch != at_mobile.branch
@@ -130,7 +130,7 @@ def test_parallel_fork_cancels_unanswered_branch(phone):
     alice.expect(180, "INVITE")
     mobile.respond(at_mobile, 180, "Ringing", tag="mobile")
     alice.expect(180, "INVITE")
-    mobile.respond(at_mobile, 200, "OK", tag="mobile", body=SDP)
+    mobile.respond(at_mobile, 200, "OK", tag="mobile", body=SAMPLE_AUDIO_SDP)
     response = alice.expect(200, "INVITE")
     assert response.tag("To") == "mobile"
     desk.respond(desk.expect(method="CANCEL"), 200, "OK")
@@ -145,7 +145,7 @@ def test_parallel_fork_cancels_unanswered_branch(phone):
 def test_max_forwards_zero_gets_483(phone):
     alice = phone("alice")
     alice.send(
-        alice.request("OPTIONS", "sip:bob@example.com").replace("Forwards: 70", "Forwards: 0")
+        alice.build_request("OPTIONS", "sip:bob@example.com").replace("Forwards: 70", "Forwards: 0")
     )
     alice.expect(483, "OPTIONS")
 
@@ -153,7 +153,7 @@ def test_max_forwards_zero_gets_483(phone):
 def test_unregister_removes_binding(phone):
     alice, bob = registered_pair(phone)
     bob.register(0)
-    invite = alice.invite("bob")
+    invite = alice.build_invite("bob")
     alice.send(invite)
     alice.ack_failure(invite, alice.expect(404, "INVITE"))
     bob.expect_nothing(0.2)
@@ -170,7 +170,7 @@ def ping_and_collect_non_sip(phone: Phone) -> list[bytes]:
 
     The 200 shows that the server has processed everything sent earlier.
     """
-    phone.send(phone.request("OPTIONS"))
+    phone.send(phone.build_request("OPTIONS"))
     datagrams = []
     while (data := phone.receive_raw(WAIT_TIMEOUT_S)) is not None and not data.startswith(b"SIP/"):
         datagrams.append(data)
@@ -187,7 +187,7 @@ def all_non_sip_replies(phone: Phone) -> list[bytes]:
 def test_options_gets_200(phone):
     for local in ("127.0.0.1", "::1"):
         caller = phone("pinger", local)
-        caller.send(caller.request("OPTIONS"))
+        caller.send(caller.build_request("OPTIONS"))
         response = caller.expect(200, "OPTIONS")
         assert response.get("Call-ID").endswith(caller.address)
         assert response.tag("To")

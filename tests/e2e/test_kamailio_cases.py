@@ -43,7 +43,12 @@ def test_conversion_behaves_like_the_original(case, original_results, tmp_path):
     expected = original_results[case.name]
     if isinstance(expected, str):
         pytest.fail(f"{case.program} fails: {expected}", pytrace=False)
-    print(made.files["routing.py"], f"{case.program} sent:", format_steps(expected), sep="\n")
+    print(
+        made.output_text_by_file_name["routing.py"],
+        f"{case.program} sent:",
+        format_steps(expected),
+        sep="\n",
+    )
     differences = compare_case(case, tmp_path, expected)
     if "differs" in case.marks:
         assert differences, "the case no longer differs: remove its mark"

@@ -39,7 +39,7 @@ def test_large_request_is_sent_over_tcp(server):
         socket.create_server(("127.0.0.1", port)) as carrier,
         Phone("large", (server.host, server.port)) as caller,
     ):
-        caller.send(caller.invite(f"sip:1@127.0.0.1:{port}", LONG_HEADER))
+        caller.send(caller.build_invite(f"sip:1@127.0.0.1:{port}", LONG_HEADER))
         data = first_bytes(carrier)
         assert data.method == "INVITE"
         assert data.get("Via").startswith("SIP/2.0/TCP")
@@ -51,7 +51,7 @@ def test_request_within_size_limit_stays_on_udp(server):
         socket.create_server(carrier.sock.getsockname()) as listener,
         Phone("caller", (server.host, server.port)) as caller,
     ):
-        invite = caller.invite(
+        invite = caller.build_invite(
             f"sip:1@{carrier.address}", LONG_HEADER.replace("y" * LIMIT, "y" * 2_000)
         )
         caller.send(invite)
@@ -69,7 +69,7 @@ def test_large_request_falls_back_to_udp_without_tcp(server):
     ):
         port = carrier.sock.getsockname()[1]
         for headers, params in ((LONG_HEADER, ""), (LONG_HEADER, ";transport=udp"), ("", "")):
-            caller.send(caller.invite(f"sip:1@127.0.0.1:{port}{params}", headers))
+            caller.send(caller.build_invite(f"sip:1@127.0.0.1:{port}{params}", headers))
             packet = carrier.expect(method="INVITE")
             assert packet.get("Via").startswith("SIP/2.0/UDP")
             carrier.respond(packet, 486, "Busy Here")

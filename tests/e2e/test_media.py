@@ -27,7 +27,7 @@ from loadtests.machine.namespaces import (
 from loadtests.machine.ports import free_port
 from loadtests.nodes.rtpengine import HOST, SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import PROJECT_ROOT, Sipherd, wait_until
-from loadtests.phones.phone import SDP, Phone, establish_call, hang_up
+from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone, establish_call, hang_up
 from loadtests.phones.wire import Dialog
 from loadtests.reliability.failover import FailoverNode
 from tests.e2e.baresip_runner import Baresip
@@ -244,7 +244,9 @@ def test_rejected_reinvite_keeps_old_media_address(local_setup, rtp_endpoints, t
         invite, _, answer = establish_media_call(alice, bob, old, rtp)
 
         dialog = Dialog.for_caller(invite, answer)
-        again = dialog.request(alice, "INVITE", alice.cseq + 1, body=new.sdp, via=alice.via())
+        again = dialog.build_in_dialog_request(
+            alice, "INVITE", alice.cseq + 1, body=new.sdp, via=alice.via()
+        )
         alice.send(again)
         bob.respond(bob.expect(method="INVITE"), 488, "Not Acceptable Here")
         alice.ack_failure(again, alice.expect(488, "INVITE"))
@@ -274,12 +276,12 @@ def test_reinvite_moves_media_to_a_working_relay(local_setup, rtp_endpoints):
         assert dead.process is not None
         try:
             dialog = Dialog.for_callee(packet, answer.tag("To"))
-            bob.send(dialog.request(bob, "INVITE", body=other.sdp, via=bob.via()))
+            bob.send(dialog.build_in_dialog_request(bob, "INVITE", body=other.sdp, via=bob.via()))
             again = alice.expect(method="INVITE")
             one.set_remote_from_sdp(again)
             alice.respond(again, 200, "OK", body=one.sdp)
             other.set_remote_from_sdp(bob.expect(200, "INVITE"))
-            bob.send(dialog.request(bob, "ACK", via=bob.via()))
+            bob.send(dialog.build_in_dialog_request(bob, "ACK", via=bob.via()))
             alice.expect(method="ACK")
             assert has_two_way_audio(one, other)
             assert len(alive.active_call_ids()) == 1
@@ -298,7 +300,7 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(local_setup, rtp_endpoints):
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
-        invite = alice.invite("bob", body=safe.sdp.replace("RTP/AVP", "RTP/SAVP") + crypto)
+        invite = alice.build_invite("bob", body=safe.sdp.replace("RTP/AVP", "RTP/SAVP") + crypto)
         alice.send(invite)
         packet = bob.expect(method="INVITE")
         plain.set_remote_from_sdp(packet)
@@ -315,7 +317,7 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(local_setup, rtp_endpoints):
         before = first_packet()
         dialog = Dialog.for_callee(packet, answer.tag("To"))
         fax = re.sub(r"m=audio (\d+) .*", r"m=image \1 udptl t38", plain.sdp)
-        bob.send(dialog.request(bob, "INVITE", body=fax, via=bob.via()))
+        bob.send(dialog.build_in_dialog_request(bob, "INVITE", body=fax, via=bob.via()))
         again = alice.expect(method="INVITE")
         assert "m=image" in again.body
         alice.respond(again, 488, "Not Acceptable Here")
@@ -335,7 +337,7 @@ def test_early_media_from_other_branch_leaks_no_ports(local_setup, rtp_endpoints
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
-        invite = alice.invite("bob", body=one.sdp)
+        invite = alice.build_invite("bob", body=one.sdp)
         alice.send(invite)
         packet = bob.expect(method="INVITE")
         bob.respond(packet, 183, "Session Progress", tag="another", body=early.sdp)
@@ -345,10 +347,14 @@ def test_early_media_from_other_branch_leaks_no_ports(local_setup, rtp_endpoints
         bob.expect(method="ACK")
         alice.cseq += 1
         dialog = Dialog.for_caller(invite, answer)
-        alice.send(dialog.request(alice, "INVITE", alice.cseq, body=one.sdp, via=alice.via()))
+        alice.send(
+            dialog.build_in_dialog_request(
+                alice, "INVITE", alice.cseq, body=one.sdp, via=alice.via()
+            )
+        )
         bob.respond(bob.expect(method="INVITE"), 200, "OK", body=other.sdp)
         alice.expect(200, "INVITE")
-        alice.send(dialog.request(alice, "ACK", alice.cseq, via=alice.via()))
+        alice.send(dialog.build_in_dialog_request(alice, "ACK", alice.cseq, via=alice.via()))
         bob.expect(method="ACK")
         hang_up(alice, alice, bob, (invite, packet, answer))
     assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)
@@ -364,7 +370,7 @@ def test_relay_transcodes_pcmu_to_pcma(rtp_endpoints, tmp_path):
         at = (server.host, server.port)
         alice, bob = (stack.enter_context(Phone(user, at)) for user in ("alice", "bob"))
         bob.register()
-        invite = alice.invite("bob", body=one.sdp.replace("AVP 0 8", "AVP 0"))
+        invite = alice.build_invite("bob", body=one.sdp.replace("AVP 0 8", "AVP 0"))
         alice.send(invite)
         packet = bob.expect(method="INVITE")
         assert re.search(r"m=audio \d+ RTP/AVP 8\r", packet.body)
@@ -426,7 +432,7 @@ def test_invite_waiting_for_relay_survives_worker_crash(local_setup):
         bob.register()
         for relay in relays:
             relay.freeze()
-        invite = alice.invite("bob")
+        invite = alice.build_invite("bob")
         alice.send(invite)
         alice.expect_nothing(0.4)
         for worker in server.worker_pids():
@@ -435,7 +441,7 @@ def test_invite_waiting_for_relay_survives_worker_crash(local_setup):
             relay.process.send_signal(signal.SIGCONT)
         alice.send(invite)
         packet = bob.expect(method="INVITE")
-        bob.respond(packet, 200, "OK", body=SDP)
+        bob.respond(packet, 200, "OK", body=SAMPLE_AUDIO_SDP)
         answer = alice.acknowledge(invite)
         bob.expect(method="ACK")
         hang_up(alice, alice, bob, (invite, packet, answer))
@@ -577,7 +583,7 @@ def test_media_survives_node_failover(pair, rtp_endpoints):
     with Phone("alice", at, PHONES_IP) as alice, Phone("bob", at, PHONES_IP) as bob:
         bob.register()
         up = establish_media_call(alice, bob, old, rtp)
-        ringing = alice.invite("bob")
+        ringing = alice.build_invite("bob")
         alice.send(ringing)
         packet = bob.expect(method="INVITE")
         bob.respond(packet, 180, "Ringing")
@@ -588,19 +594,19 @@ def test_media_survives_node_failover(pair, rtp_endpoints):
         assert has_two_way_audio(old, rtp)
         first.network.move_virtual_ip(2)
         assert wait_until(second.is_active, 20)
-        bob.respond(packet, 200, "OK", body=SDP)
+        bob.respond(packet, 200, "OK", body=SAMPLE_AUDIO_SDP)
         final = alice.acknowledge(ringing)
         bob.expect(method="ACK")
         assert has_two_way_audio(old, rtp)
 
         dialog = Dialog.for_callee(up[1], up[2].tag("To"))
-        bob.send(dialog.request(bob, "INVITE", body=new.sdp, via=bob.via()))
+        bob.send(dialog.build_in_dialog_request(bob, "INVITE", body=new.sdp, via=bob.via()))
         again = alice.expect(method="INVITE")
         old.set_remote_from_sdp(again)
         alice.respond(again, 200, "OK", body=old.sdp)
         answer = bob.expect(200, "INVITE")
         new.set_remote_from_sdp(answer)
-        bob.send(dialog.request(bob, "ACK", via=bob.via()))
+        bob.send(dialog.build_in_dialog_request(bob, "ACK", via=bob.via()))
         alice.expect(method="ACK")
         assert has_two_way_audio(old, new)
 
@@ -664,7 +670,7 @@ def test_browser_and_desk_phone_have_two_way_audio(rtp_endpoints, tmp_path):
         desk.respond(desk.expect(method="BYE"), 200, "OK")
         browser.expect("ended by local")
 
-        invite = desk.invite("browser", body=rtp.sdp)
+        invite = desk.build_invite("browser", body=rtp.sdp)
         desk.send(invite)
         final = desk.receive_final_response("INVITE")
         assert "fingerprint" not in final.body

@@ -191,7 +191,10 @@ def test_caller_is_connected_after_announcement(sipherd, party, party_name, when
     caller_dialog = caller.call(f"sip:after-{bob.user}+{media.user}@example.com")
     media.expect("ACK")
     crash = WorkerCrash(sipherd, parties[party_name], when, trigger)
-    assert media.await_response(media.send_request("BYE", media.incoming_dialog())).status == 200
+    assert (
+        media.await_response(media.send_request("BYE", media.wait_for_incoming_dialog())).status
+        == 200
+    )
     caller.expect("ACK")
     crash.wait()
     caller.wait_until_bridged(caller_dialog, bob)

@@ -10,7 +10,7 @@ import pytest
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import Party
-from loadtests.phones.phone import SDP
+from loadtests.phones.phone import SAMPLE_AUDIO_SDP
 from loadtests.phones.wire import Dialog, Packet
 from tests.e2e.baresip_runner import start_external_call, write_tone
 from tests.e2e.conftest import run_server
@@ -40,7 +40,9 @@ async def on_request(request):
         request.park(place, seconds=2 if place == b"70c" else 120)
 """
 MUSIC_HERTZ = 600.0
-OTHER_SDP = SDP.replace("RTP/AVP 0 8", "RTP/AVP 9")  # a different codec from the parked caller's
+OTHER_SDP = SAMPLE_AUDIO_SDP.replace(
+    "RTP/AVP 0 8", "RTP/AVP 9"
+)  # a different codec from the parked caller's
 
 
 @pytest.fixture(scope="module")
@@ -179,7 +181,7 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
         )
         call = caller.call(f"sip:{bob.user}@example.com")
         bob.expect("ACK", after=ack_count)
-        bob.refer(bob.incoming_dialog(), "70b@example.com")
+        bob.refer(bob.wait_for_incoming_dialog(), "70b@example.com")
         return call, bob.expect("NOTIFY", "terminated", after=packet)
 
     call, packet = park(first)

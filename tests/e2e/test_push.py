@@ -82,7 +82,7 @@ def test_app_and_desk_phone_ring_and_one_answers(server, port, service, answerer
         wake(app)
         desk.register()
         sleep(app, server)
-        invite = caller.invite(user)
+        invite = caller.build_invite(user)
         caller.send(invite)
         at_desk = desk.expect(method="INVITE")
         desk.respond(at_desk, 180, "Ringing")
@@ -120,7 +120,7 @@ def test_app_rings_once_despite_crash_or_reload_after_push(server, port, service
     ):
         wake(app)
         sleep(app, server)
-        invite = caller.invite("orphan")
+        invite = caller.build_invite("orphan")
         caller.send(invite)
         caller.expect(100, skip=())
         expect_push(app, service)

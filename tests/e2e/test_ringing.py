@@ -54,7 +54,7 @@ def test_voicemail_timeout_survives_worker_crash(tmp_path):
             bob.register()
             voicemail.register()
             with Phone("caller", server_address) as caller:
-                invite = caller.invite("bob")
+                invite = caller.build_invite("bob")
                 caller.send(invite)
                 packet = bob.expect(method="INVITE")
                 bob.respond(packet, 180, "Ringing")

@@ -45,7 +45,7 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
         ):
             caller.register()
             callee.register()
-            refused = caller.invite("4930333")
+            refused = caller.build_invite("4930333")
             caller.send(refused)
             caller.ack_failure(refused, caller.expect(404))
             establish_call(caller, callee)

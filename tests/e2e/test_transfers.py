@@ -103,7 +103,7 @@ def test_transfer_survives_worker_crash_at_each_step(sipherd, party, party_name,
     crash.wait()
     assert len(carol.received_requests("INVITE")) == 1 + (trigger == NEW_PORT_REINVITE)
     caller.wait_until_bridged(caller_dialog, carol)
-    carol.hang_up(carol.incoming_dialog(), caller)
+    carol.hang_up(carol.wait_for_incoming_dialog(), caller)
 
 
 # different Call-IDs, which may belong to different workers
@@ -116,7 +116,7 @@ def test_attended_transfer_bridges_transferee_and_target(sipherd, party, number)
         phone.register()
     caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
     consulted = bob.call(f"sip:{other.user}@{other.address}")
-    carol_dialog = other.incoming_dialog()
+    carol_dialog = other.wait_for_incoming_dialog()
     bob.refer(bob_dialog, f"{other.user}@{other.address}", replaced_dialog=consulted)
     other.expect("ACK", "m=audio")
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
@@ -233,17 +233,21 @@ def test_media_passes_through_relays_of_both_calls(anchored, rtp_endpoints) -> N
         assert has_audio_after_stray_rtp(two, three, one)
 
         # The caller moves to another port.
-        caller.send(caller_dialog.request(caller, "INVITE", 10, body=moved.sdp, via=caller.via()))
+        caller.send(
+            caller_dialog.build_in_dialog_request(
+                caller, "INVITE", 10, body=moved.sdp, via=caller.via()
+            )
+        )
         change = carol.expect(method="INVITE")
         update_remote_media(three, change)
         carol.respond(change, 200, "OK", body=three.sdp)
         update_remote_media(moved, caller.expect(200, "INVITE"))
-        caller.send(caller_dialog.request(caller, "ACK", 10, via=caller.via()))
+        caller.send(caller_dialog.build_in_dialog_request(caller, "ACK", 10, via=caller.via()))
         carol.expect(method="ACK")
         assert wait_until(lambda: has_two_way_audio(moved, three), 20)
 
         carol_dialog = Dialog.for_callee(packet, "tcarol")
-        carol.send(carol_dialog.request(carol, "BYE", via=carol.via()))
+        carol.send(carol_dialog.build_in_dialog_request(carol, "BYE", via=carol.via()))
         caller.respond(caller.expect(method="BYE"), 200, "OK")
         carol.expect(200, "BYE")
     assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)
@@ -289,7 +293,7 @@ def test_transferee_hears_music_after_transferor_hangs_up(anchored, rtp_endpoint
         _, packet, answer = establish_media_call(caller, bob, one, two)
         bob_dialog = Dialog.for_callee(packet, answer.tag("To"))
         refer(bob, bob_dialog, "carol@example.com")
-        bob.send(bob_dialog.request(bob, "BYE", 100, via=bob.via()))
+        bob.send(bob_dialog.build_in_dialog_request(bob, "BYE", 100, via=bob.via()))
         bob.expect(200, "BYE")
         assert wait_until(lambda: sum(one.next_type() >= 0 for _ in range(100)) > 50, 20)
         packet = carol.expect(method="INVITE")
@@ -319,7 +323,7 @@ def test_parties_connected_by_command_have_two_way_audio(anchored, rtp_endpoints
         carol.expect(method="ACK")
         assert wait_until(lambda: has_two_way_audio(one, two), 20)
         carol_dialog = Dialog.for_callee(packet, "tcarol")
-        carol.send(carol_dialog.request(carol, "BYE", via=carol.via()))
+        carol.send(carol_dialog.build_in_dialog_request(carol, "BYE", via=carol.via()))
         ann.respond(ann.expect(method="BYE"), 200, "OK")
         carol.expect(200, "BYE")
     assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)

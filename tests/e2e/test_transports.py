@@ -56,7 +56,7 @@ def test_calls_between_stream_transport_and_udp(server, ports, transport, scheme
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_malformed_request_gets_400_on_same_connection(server, ports, transport):
     with StreamPhone("odd", ("127.0.0.1", ports[transport]), transport) as phone:
-        request = phone.request("OPTIONS")
+        request = phone.build_request("OPTIONS")
         phone.send(request.replace("CSeq: ", "CSeq: x"))
         assert phone.expect(400).start_line.startswith("SIP/2.0 400 CSeq")
         phone.send(request.replace(".invalid;", ".invalid;;=;", 1))
@@ -92,7 +92,7 @@ def test_tcp_requests_get_responses_despite_killed_workers(server, ports):
             if number >= 30 and killer.killed >= KILL_COUNT:
                 break
             caller.register(call_id=f"killed-{number}")
-            caller.send(caller.invite("callee"))
+            caller.send(caller.build_invite("callee"))
             packet = callee.expect(method="INVITE")
             assert receives_486(caller, callee, packet)
             callee.discard_received()

@@ -12,7 +12,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.party import Party, SharedStreamTransport, SharedUdpTransport
-from loadtests.phones.phone import SDP, WAIT_TIMEOUT_S, Phone
+from loadtests.phones.phone import SAMPLE_AUDIO_SDP, WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import Dialog, Packet
 from tests.e2e.conftest import run_server
 from tests.support.streams.pki import certificate
@@ -110,7 +110,7 @@ def is_registered(server: Sipherd, registrar: str) -> bool:
 def call(phone: Phone, trunk: Party, name: str = "") -> tuple[str, Packet, Packet]:
     """Call a trunk and return the INVITE as sent, the INVITE as received, and the 200."""
     before = len(trunk.received_requests("INVITE")), len(trunk.received_requests("ACK"))
-    invite = phone.invite(name or trunk.shared_transport.transport.lower())
+    invite = phone.build_invite(name or trunk.shared_transport.transport.lower())
     phone.send(invite)
     answer = phone.acknowledge(invite)
     trunk.expect("ACK", after=before[1])
@@ -160,7 +160,7 @@ def test_either_party_can_hang_up(
         assert trunk.expect("BYE", after=byes).get("Call-ID") == packet.get("Call-ID")
 
         call(phone, trunk)
-        bye = trunk.send_request("BYE", trunk.incoming_dialog())
+        bye = trunk.send_request("BYE", trunk.wait_for_incoming_dialog())
         phone.respond(phone.expect(method="BYE"), 200, "OK")
         assert trunk.await_response(bye).status == 200
 
@@ -212,18 +212,24 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 len(trunk.received_requests("INVITE")),
             )
             side, contact = Dialog.for_caller(invite, answer), f"Contact: {phone.contact}\r\n"
-            phone.send(side.request(phone, "INVITE", side.cseq + 1, contact, SDP, phone.via()))
+            phone.send(
+                side.build_in_dialog_request(
+                    phone, "INVITE", side.cseq + 1, contact, SAMPLE_AUDIO_SDP, phone.via()
+                )
+            )
             phone.expect(200, "INVITE")
-            phone.send(side.request(phone, "ACK", side.cseq + 1, via=phone.via()))
+            phone.send(side.build_in_dialog_request(phone, "ACK", side.cseq + 1, via=phone.via()))
             again = trunk.expect("INVITE", after=invites)
             assert again.get("Contact") == received_invite.get("Contact")
             assert again.get("Via").startswith(f"SIP/2.0/TLS {OUR_NAME};")
             if ends == "phone":
-                phone.send(side.request(phone, "BYE", side.cseq + 2, via=phone.via()))
+                phone.send(
+                    side.build_in_dialog_request(phone, "BYE", side.cseq + 2, via=phone.via())
+                )
                 assert phone.expect(200, "BYE")
                 trunk.expect("BYE", after=byes)
             else:
-                bye = trunk.send_request("BYE", trunk.incoming_dialog())
+                bye = trunk.send_request("BYE", trunk.wait_for_incoming_dialog())
                 received_bye = phone.expect(method="BYE")
                 assert f"<{received_bye.uri}>" == phone.contact
                 phone.respond(received_bye, 200, "OK")
@@ -232,7 +238,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
         for ends in ("phone", "trunk"):
             invite = trunk.send_request("INVITE", uri=f"sip:{phone.user}@{OUR_NAME}")
             received_invite = phone.expect(method="INVITE")
-            phone.respond(received_invite, 200, "OK", body=SDP)
+            phone.respond(received_invite, 200, "OK", body=SAMPLE_AUDIO_SDP)
             answer = trunk.await_response(invite)
             assert answer.route[-1].startswith(f"<sip:{OUR_NAME};transport=tls;lr;")
             dialog = Dialog.for_caller(invite, answer)
@@ -245,7 +251,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
             else:
                 byes = len(trunk.received_requests("BYE"))
                 trunk_dialog = Dialog.for_callee(received_invite, answer.tag("To"))
-                phone.send(trunk_dialog.request(phone, "BYE", via=phone.via()))
+                phone.send(trunk_dialog.build_in_dialog_request(phone, "BYE", via=phone.via()))
                 assert phone.expect(200, "BYE")
                 trunk.expect("BYE", after=byes)
 

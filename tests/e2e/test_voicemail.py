@@ -74,11 +74,11 @@ def expect_mwi_notify(phone: Phone) -> str:
 def test_mwi_subscribe_reaches_voicemail_server(alice: Phone, voicemail: Phone) -> None:
     expected = f"Contact: {alice.contact}\r\nEvent: message-summary\r\nExpires: 600\r\n"
     uri = "sip:alice@example.com"
-    alice.send(alice.request("SUBSCRIBE", uri, headers=expected, call_id="mwi"))
+    alice.send(alice.build_request("SUBSCRIBE", uri, headers=expected, call_id="mwi"))
     credentials = Credentials("alice", PASSWORD)
     assert credentials.store_challenge(alice.receive_final_response("SUBSCRIBE"))
     line = credentials.authorization_header("SUBSCRIBE", uri, "once")
-    subscribe = alice.request("SUBSCRIBE", uri, headers=expected + line, call_id="mwi")
+    subscribe = alice.build_request("SUBSCRIBE", uri, headers=expected + line, call_id="mwi")
     alice.send(subscribe)
     packet = voicemail.expect(method="SUBSCRIBE")
     assert packet.uri == f"sip:alice@{voicemail.address}"
@@ -88,11 +88,13 @@ def test_mwi_subscribe_reaches_voicemail_server(alice: Phone, voicemail: Phone) 
     dialog = Dialog.for_callee(packet, "as1")
     for number, messages in enumerate(("0/0 (0/0)", "1/0 (0/0)"), 1):
         body = SUMMARY.format("no" if messages[0] == "0" else "yes", messages)
-        notify = dialog.request(voicemail, "NOTIFY", number, MWI_HEADERS, body)
+        notify = dialog.build_in_dialog_request(voicemail, "NOTIFY", number, MWI_HEADERS, body)
         voicemail.send(notify.replace("Content-Type: application/sdp\r\n", ""))
         assert expect_mwi_notify(alice) == messages
         voicemail.expect(200, "NOTIFY")
-    refresh = Dialog.for_caller(subscribe, answer).request(alice, "SUBSCRIBE", 9, expected)
+    refresh = Dialog.for_caller(subscribe, answer).build_in_dialog_request(
+        alice, "SUBSCRIBE", 9, expected
+    )
     alice.send(refresh)
     voicemail.respond(voicemail.expect(method="SUBSCRIBE"), 200, "OK", headers="Expires: 600\r\n")
     alice.expect(200, "SUBSCRIBE")
@@ -104,7 +106,7 @@ def test_unsolicited_mwi_notify_reaches_phone(alice: Phone, voicemail: Phone, do
     voicemail.aor = f"sip:alice@{domain}"
     lines = f"Contact: {voicemail.contact}\r\n{MWI_HEADERS}"
     body = SUMMARY.format("yes", "2/1 (0/0)")
-    notify = voicemail.request("NOTIFY", "sip:alice@example.com", headers=lines, body=body)
+    notify = voicemail.build_request("NOTIFY", "sip:alice@example.com", headers=lines, body=body)
     voicemail.send(notify.replace("Content-Type: application/sdp\r\n", ""))
     assert expect_mwi_notify(alice) == "2/1 (0/0)"
     voicemail.expect(200, "NOTIFY")

@@ -6,7 +6,7 @@ import os
 import signal
 
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.party import WAIT_TIMEOUT_S, Party
+from loadtests.phones.party import MESSAGE_WAIT_TIMEOUT_S, Party
 from loadtests.phones.wire import Packet
 
 
@@ -28,4 +28,4 @@ class WorkerCrash:
 
     def wait(self) -> None:
         """Wait until the workers have been killed, which happens after the request is recorded."""
-        assert wait_until(lambda: self.killed, WAIT_TIMEOUT_S)
+        assert wait_until(lambda: self.killed, MESSAGE_WAIT_TIMEOUT_S)

@@ -55,7 +55,7 @@ def kit_of(policy: Path) -> PolicyKit:
     users = {"alice": "wonderland"} if policy.stem in AUTHENTICATING_POLICIES else None
     sets = {"carriers": CARRIERS, "media": CARRIERS}
     kit = PolicyKit(policy, users=users, profiles=["trunk"], gateways=sets)
-    kit.world.worker.features[Gateways].router = Rules(kit)
+    kit.world.worker.features[Gateways].dynamic_router = Rules(kit)
     if policy.stem in IP_AUTH_POLICIES:
         kit.add_address(1, OUTSIDE.partition(":")[0])
         kit.add_address(2, "192.0.2.0/24")

@@ -35,7 +35,7 @@ def over_tls(kit: PolicyKit, source: str, text: str) -> list[Sent]:
     via = f"Via: SIP/2.0/TLS {source};branch=z9hG4bK{abs(hash(text))}"
     data = f"{line} SIP/2.0\n{via}\nMax-Forwards: 70\n{headers}\nContent-Length: 0\n\n"
     peer = address_with_transport(address(source), TLS)
-    listener = kit.world.worker.identity.find_compatible_listener(peer, 0)
+    listener = kit.world.worker.server_identity.find_compatible_listener(peer, 0)
     return kit.world.deliver(data.replace("\n", "\r\n").encode(), peer, listener)
 
 
@@ -130,7 +130,9 @@ def provider() -> PolicyKit:
     ],
 )
 def test_most_specific_source_identifies_the_gateway(provider, source, name):
-    gateway = provider.world.worker.features[Gateways].sources.find_gateway(address(source), b"")
+    gateway = provider.world.worker.features[Gateways].index_by_source_address.find_gateway(
+        address(source), b""
+    )
     assert (gateway and gateway.name) == name
 
 

@@ -44,16 +44,16 @@ def test_settings_of_paired_nodes_match(directory, kind):
     assert one.node.secret == two.node.secret
     assert one.cluster.peers == {2: two.cluster.bind}
     assert two.cluster.peers == {1: one.cluster.bind}
-    assert one.replicated_contents(one.cluster) == two.replicated_contents(two.cluster)
+    assert one.replicated_data_kinds(one.cluster) == two.replicated_data_kinds(two.cluster)
     assert {*one.cluster.tags} == {*two.cluster.tags}
     all_contents = "location dialogs subscriptions profiles limits destinations waking"
-    assert one.replicated_contents(one.cluster) == {*all_contents.split()}
+    assert one.replicated_data_kinds(one.cluster) == {*all_contents.split()}
 
 
 def test_sites_share_registrations_but_not_dialogs(directory):
     config = load_config(directory / "site-a1.toml")
     (site_cluster,) = config.cluster.further
-    assert config.replicated_contents(site_cluster) == {
+    assert config.replicated_data_kinds(site_cluster) == {
         "location",
         "profiles",
         "limits",

@@ -54,7 +54,7 @@ def call_from_pbx(kit: PolicyKit, registered: Sent, uri: str, route: str = "") -
 
 
 def bindings(kit: PolicyKit) -> list[Binding]:
-    records = kit.world.worker.registrar.table.scan(0, 99)[0]
+    records = kit.world.worker.registrar.location_table.scan(0, 99)[0]
     return [binding for _, payload in records for binding in decode(payload)]
 
 
@@ -171,7 +171,7 @@ def test_call_leaves_by_phones_listener_if_pbx_keeps_only_first_path():
 def test_binding_lasts_as_long_as_pbx_has_granted(kit, requested, response, granted):
     kit.answer(register(kit, Expires=str(requested)), 200, headers=response)
     (binding,) = bindings(kit)
-    assert binding.expires - kit.world.worker.wall == granted
+    assert binding.expires_at - kit.world.worker.wall == granted
     assert binding.received == PHONE.encode()
 
 
@@ -244,8 +244,10 @@ def test_challenge_is_neither_a_failure_nor_a_call(profiles, status):
         assert kit.answer(sent, status, headers=CHALLENGE)[-1].message.status == status
     gateways = kit.world.worker.features[Gateways]
     for member in gateways.sets["pbx"].members:
-        assert gateways.table.failures_by_code(member.row) == {}
-        assert gateways.table.read_counter(member.row, CALLS_ATTEMPTED_COUNTER) == 0
+        assert gateways.state_table.failures_by_code(member.state_table_row) == {}
+        assert (
+            gateways.state_table.read_counter(member.state_table_row, CALLS_ATTEMPTED_COUNTER) == 0
+        )
     assert kit.count("sipherd:refusals_gateway") == 0
     assert kit.world.log.history_events == []
 
@@ -258,6 +260,6 @@ def test_history_has_reason_and_warning_of_the_pbx(profiles):
     events = kit.world.log.history_events
     if profiles is not None:
         records = kit.world.dialog_table.scan(0, 99)[0]
-        events = [call_history_event(decoded.decode(*record)) for record in records]
+        events = [call_history_event(decoded.decode_dialog_record(*record)) for record in records]
     details = b'Reason: Q.850;cause=1, Warning: 399 pbx "no route"'
     assert [(event.code, event.details) for event in events] == [(404, details)]

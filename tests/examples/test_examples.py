@@ -21,7 +21,7 @@ def test_example_matches_transcript(path, request):
         path.write_text(text)
     assert text == path.read_text()
     transcript.kit.advance(400)
-    assert transcript.kit.world.remaining_state() == (0, 0, 0)
+    assert transcript.kit.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 @pytest.mark.parametrize("path", sorted(RELEASED.glob("*.txt")), ids=lambda path: path.stem)

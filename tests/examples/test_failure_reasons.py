@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.ended_call import call_history_event
 from proxy.registrar.expire import expire_bindings, standalone_expiry_cutoffs
 from proxy.shm.event_file import MIN_FILE_BYTES
@@ -27,7 +27,7 @@ def history_texts(kit: PolicyKit, subject: bytes) -> list[str]:
     for event in kit.world.log.history_events:
         history.add(event)
     for key, payload in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]:
-        history.add(call_history_event(decode(key, payload)))
+        history.add(call_history_event(decode_dialog_record(key, payload)))
     return [describe_history_event(history, event, subject) for event in history.search(subject, 9)]
 
 

@@ -68,7 +68,7 @@ def forwarded_abuse(script: Path) -> list[str]:
         },
     )
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    server_address = kit.world.worker.identity.listeners[0].hostport.decode()
+    server_address = kit.world.worker.server_identity.listeners[0].hostport.decode()
     forwarded = []
     for method, uri, caller, tag, route in itertools.product(
         METHODS, REQUEST_URIS, CALLERS, ("", ";tag=forged"), ROUTES

@@ -148,7 +148,7 @@ def end(harness: Harness) -> bool:
         ((key, _),) = tracker.store.table.scan(0, 100)[0]
         own_requests = InDialogSender(kit.world.worker, tracker)
         own_requests.end_call(tracker.get_dialog(key), EndReason.MI_TERMINATION)
-        return len(kit.world.collect()) == 2
+        return len(kit.world.collect_sent_messages()) == 2
     text = f"""
         BYE sip:bob@{BOBS_PHONE} SIP/2.0
         Via: SIP/2.0/UDP {SENDERS[harness.sender][1]};branch=z9hG4bKx

@@ -11,11 +11,11 @@ from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.deadlines import (
     DialogTimerSettings,
-    due_end_reason,
     next_check_time,
     pings_due,
+    reason_to_end_call_now,
 )
-from proxy.dialog.decoded import decode, encode
+from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
 from proxy.dialog.local_requests import build_in_dialog_request, routing_to_party
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import EndReason
@@ -23,7 +23,7 @@ from proxy.errors import BadClusterFrame, BadMessage
 from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
-from proxy.registrar.layout import DELTA_RECORD_FORMAT_VERSION
+from proxy.registrar.layout import FORMAT_VERSION_WITHOUT_STRINGS
 from proxy.registrar.replica import BindingsCodec
 from proxy.versions.hlc import HybridClock
 from tests.fuzz.frames import BODIES, WALL, make_frame
@@ -40,10 +40,10 @@ HANDSHAKE_FRAMES = [
 def frame(data: bytes) -> None:
     """Check that a frame is rejected or survives an encode/decode round trip."""
     try:
-        read = frames.decode(data)
+        read = frames.decode_frame(data)
     except BadClusterFrame:
         return
-    again = frames.decode(frames.encode(read))
+    again = frames.decode_frame(frames.encode_frame(read))
     assert (again.kind, again.sequence, again.body) == (read.kind, read.sequence, read.body)
     try:
         records = frames.decode_records(read.body, 8)
@@ -57,13 +57,16 @@ def location_records(data: bytes) -> None:
     form = BindingsCodec()
     if not form.is_valid_body(data):
         return
-    if data[0] == DELTA_RECORD_FORMAT_VERSION:
-        assert form.highest_version(data) > 0
+    if data[0] == FORMAT_VERSION_WITHOUT_STRINGS:
+        assert form.highest_replication_version(data) > 0
         assert form.expand_delta(data, KNOWN_RECORD) is None
         return
-    assert form.expand_delta(form.encode_delta(data, form.hash_static_part(data)), data) == data
+    assert (
+        form.expand_delta(form.encode_delta(data, form.hash_part_unchanged_by_refresh(data)), data)
+        == data
+    )
     assert form.merge(data, bytes(bytearray(data))) is data
-    pruned = form.remove_expired_parts(data, 1, 10**9, 5, 10**18)
+    pruned = form.copy_without_expired_entries(data, 1, 10**9, 5, 10**18)
     assert pruned is None or form.is_valid_body(pruned)
 
 
@@ -73,15 +76,15 @@ def dialog_records(data: bytes) -> None:
     if not form.is_valid_body(data):
         return
     assert form.merge(data, bytes(bytearray(data))) is data
-    assert form.remove_expired_parts(data, 1, 10**9, 5, 2**64 - 1) in (None, data)
-    record = decode(b"call\0tag", data)
+    assert form.copy_without_expired_entries(data, 1, 10**9, 5, 2**64 - 1) in (None, data)
+    record = decode_dialog_record(b"call\0tag", data)
     json.dumps(build_cdr(record, record.variables))
     for now in (0, record.next_check_at, 2**32 - 1):
-        due_end_reason(record, now, DialogTimerSettings())
+        reason_to_end_call_now(record, now, DialogTimerSettings())
         pings_due(record, now, DialogTimerSettings())
         record.next_check_at = min(next_check_time(record, now, DialogTimerSettings()), 2**32 - 1)
     mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 0)
-    assert decode(record.key, encode(record)) == record
+    assert decode_dialog_record(record.key, encode_dialog_record(record)) == record
     for leg in record.callees:
         for to_caller in (False, True):
             try:
@@ -113,7 +116,7 @@ def peer(data: bytes) -> None:
         cluster.on_frame(make_frame(kind, body, sequence, epoch), 10, WALL + 10)
         cluster.tick(20, WALL + 20)
         for _, _, response in cluster.drain_outbox():
-            frames.decode(response)
+            frames.decode_frame(response)
     check(cluster)
     for handshake_frame in HANDSHAKE_FRAMES:
         cluster.on_frame(handshake_frame, 30, WALL + 30)
@@ -122,15 +125,15 @@ def peer(data: bytes) -> None:
 
 def check(cluster: Cluster) -> None:
     """Assert that a node's records and status are valid."""
-    store = cluster.replication.store
+    store = cluster.replication.replicated_tables
     assert isinstance(store, MemoryStore)
     for (table, _), body in store.records.items():
-        assert store.codecs[table].is_valid_body(body)
-    assert cluster.replication.backlog.next_change_position == 0, (
+        assert store.record_codec_by_table_id[table].is_valid_body(body)
+    assert cluster.replication.backlog_of_local_changes.next_change_position == 0, (
         "changes received from a peer are never forwarded"
     )
     assert not cluster.sharing_tags.is_active("vip")
-    assert not cluster.anti_entropy.has_complete_copy
+    assert not cluster.anti_entropy.has_completed_initial_sync
     assert set(cluster.link_by_peer) == {2}
 
 

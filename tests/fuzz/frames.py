@@ -5,15 +5,15 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from proxy.cluster.digests import AntiEntropyDigests
-from proxy.cluster.frames import Frame, encode, encode_records
+from proxy.cluster.frames import Frame, encode_frame, encode_records
 from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
     ClusterHeartbeat,
-    CountsReport,
     FrameKind,
     Hello,
+    ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
     SnapshotEnd,
@@ -21,7 +21,7 @@ from proxy.cluster.messages import (
     Welcome,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.decoded import encode as encode_dialog
+from proxy.dialog.decoded import encode_dialog_record as encode_dialog
 from proxy.dialog.layout import (
     FLAG_END_REQUESTED,
     FLAG_OPTIONS_PING_CALLEE,
@@ -38,8 +38,13 @@ WALL = 1_700_000_000_000
 def location() -> bytes:
     """Return a location record with a binding and a tombstone."""
     live, tombstone = Binding(b"sip:a@192.0.2.1", b"call", 7), Binding(b"sip:b@192.0.2.1")
-    live.version, live.origin, live.instance, live.reg_id = WALL << 16, 1, b"<urn:uuid:1>", 1
-    tombstone.version, tombstone.origin, tombstone.flags, tombstone.expires = (
+    live.replication_version, live.origin_node, live.instance, live.reg_id = (
+        WALL << 16,
+        1,
+        b"<urn:uuid:1>",
+        1,
+    )
+    tombstone.replication_version, tombstone.origin_node, tombstone.flags, tombstone.expires_at = (
         WALL << 16 | 1,
         1,
         TOMBSTONE_FLAG,
@@ -97,14 +102,14 @@ BODIES = {
     FrameKind.HEARTBEAT: ClusterHeartbeat(
         WALL, 0, 0, 1, True, False, 0, True, ((1, True),), (("vip", WALL << 16 | 2, 2),)
     ).encode(),
-    FrameKind.COUNTS: CountsReport(((1, b"trunk", 3),)).encode(),
+    FrameKind.COUNTS: ProfileAndRateCountsReport(((1, b"trunk", 3),)).encode(),
     FrameKind.BYE: b"",
 }
 
 
 def make_frame(kind: int, body: bytes, sequence: int = 1, epoch: int = 1) -> bytes:
     """Build a frame from node 2 to node 1 with valid checksums around any body."""
-    return encode(Frame(kind, 1, 2, 1, epoch, sequence, body))
+    return encode_frame(Frame(kind, 1, 2, 1, epoch, sequence, body))
 
 
 SEEDS = [make_frame(kind, body) for kind, body in BODIES.items()]

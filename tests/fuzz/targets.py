@@ -115,16 +115,16 @@ def parse_credentials(data: bytes) -> None:
     assert not set(parsed.username) & {0, 10, 13, 34, 92, 127}
     parsed.username.decode()
     assert len(parsed.response) in (0, 32, 64) or not parsed.algorithm
-    assert (parsed.qop == 0) == (parsed.nc == 0) == (not parsed.nc_text)
+    assert (parsed.qop == 0) == (parsed.nc == 0) == (not parsed.nc_as_received)
     formatted = b'Digest username="%b", realm="%b", nonce="%b", uri="%b", response="%b"' % (
         *(parsed.username, parsed.realm, parsed.nonce, parsed.uri, parsed.response),
     )
     if parsed.algorithm:
-        formatted += b", algorithm=" + digest_algorithms.DIGEST_NAMES[parsed.algorithm]
+        formatted += b", algorithm=" + digest_algorithms.ALGORITHM_NAME_BY_ID[parsed.algorithm]
     if parsed.qop:
         formatted += b', qop=%b, nc=%b, cnonce="%b"' % (
-            parsed.qop_text,
-            parsed.nc_text,
+            parsed.qop_as_received,
+            parsed.nc_as_received,
             parsed.cnonce,
         )
     if parsed.algorithm:
@@ -218,9 +218,9 @@ CREDENTIALS = [
     "response",
     "algorithm",
     "qop",
-    "qop_text",
+    "qop_as_received",
     "nc",
-    "nc_text",
+    "nc_as_received",
     "cnonce",
 ]
 URI = [

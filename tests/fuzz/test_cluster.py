@@ -59,7 +59,7 @@ def test_fuzzed_node_accepts_valid_changes():
     cluster.on_frame(
         frames.make_frame(FrameKind.DATA, frames.BODIES[FrameKind.DATA]), 10, frames.WALL + 10
     )
-    store = cluster.replication.store
+    store = cluster.replication.replicated_tables
     assert [store.read_record(table, key) for table, key, _ in frames.RECORDS] == [
         body for _, _, body in frames.RECORDS
     ]

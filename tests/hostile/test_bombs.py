@@ -67,14 +67,14 @@ def count_amplification(world: World, data: bytes) -> int:
 
 @pytest.mark.parametrize("method", ["ACK", "CANCEL", "INVITE", "MESSAGE"])
 def test_parallel_forking_amplification_is_limited(tmp_path, method):
-    world = World(tmp_path, capacity=100_000)
+    world = World(tmp_path, transaction_capacity=100_000)
     register_mesh(world, qs=False)
     assert count_amplification(world, datagram(method, "u0")) < 4 * MAX_FORWARDED
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
 def test_serial_forking_amplification_is_limited(tmp_path, method):
-    world = World(tmp_path, capacity=100_000)
+    world = World(tmp_path, transaction_capacity=100_000)
     register_mesh(world, qs=True)
     assert (
         PHONE_COUNT
@@ -85,7 +85,7 @@ def test_serial_forking_amplification_is_limited(tmp_path, method):
 
 def test_long_uris_are_not_cached(tmp_path):
     world = World(tmp_path)
-    length = bounds.MAX_CACHED_TEXT_BYTES
+    length = bounds.MAX_MEMOIZED_INPUT_BYTES
     world.deliver(datagram("REGISTER", "u0", "Contact: <sip:u0@192.0.2.7>"), ATTACKER)
     assert len(world.deliver(datagram("INVITE", "u0"), ATTACKER)) == 2
     assert len(world.worker.ip_literal_address_cache) == 1

@@ -84,7 +84,7 @@ def test_mutated_messages_leak_no_memory(flood):
     flood.round()
     before = flood.round()
     assert flood.round() - before < MAX_BLOCKS_PER_MESSAGE * ROUND
-    assert flood.world.remaining_state() == (0, 0, 0)
+    assert flood.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 @pytest.mark.compiled

@@ -26,7 +26,7 @@ class CallDriver:
     def ring(self, count: int = CALLS) -> None:
         """Start `count` calls and leave them ringing."""
         for _ in range(count):
-            invite = self.alice.invite("bob")
+            invite = self.alice.build_invite("bob")
             self.alice.send(invite)
             request = self.bob.expect(method="INVITE")
             self.bob.respond(request, 180, "Ringing")

@@ -37,7 +37,7 @@ class Watcher(Phone):
         lines = f"Contact: {self.contact}\r\nEvent: dialog\r\nExpires: 600\r\n"
         uris = [f"sip:{user}@example.com" for user in users]
         self.subscribes = [
-            self.request("SUBSCRIBE", uri, to_uri=f"<{uri}>", headers=lines) for uri in uris
+            self.build_request("SUBSCRIBE", uri, to_uri=f"<{uri}>", headers=lines) for uri in uris
         ]
         self.send_authenticated()
 

@@ -48,7 +48,7 @@ class Gateway(Phone):
     def call(self, number: int) -> None:
         call, contact = f"call-{number}", f"Contact: {self.caller.contact}\r\n"
         uri = "sip:gw@127.0.0.1"
-        self.sent[call] = self.caller.request("INVITE", uri, headers=contact, call_id=call)
+        self.sent[call] = self.caller.build_request("INVITE", uri, headers=contact, call_id=call)
         self.caller.send(self.sent[call])
 
     def final_responses(self, count: int) -> dict[str, Packet]:

@@ -68,10 +68,10 @@ def provoke_failures(server: Server, http_port: int) -> list[str]:
 
     with Phone("mallory", ("127.0.0.1", server.port), "127.0.0.5") as phone:
         phone.aor = f"sip:source={VICTIM}@other.example"
-        phone.send(phone.request("OPTIONS", "sip:1@127.0.0.6"))
+        phone.send(phone.build_request("OPTIONS", "sip:1@127.0.0.6"))
         assert phone.receive_final_response().status == 403
         # Any other 403 may be a customer's mistake and must not count.
-        phone.send(phone.request("INFO", "sip:alice@example.com"))
+        phone.send(phone.build_request("INFO", "sip:alice@example.com"))
         assert phone.receive_final_response().status == 403
 
     with socket.create_connection(("127.0.0.1", http_port), 30, ("127.0.0.7", 0)) as client:

@@ -40,7 +40,7 @@ pytestmark = pytest.mark.compiled
 def call(server: Server) -> Packet:
     """Send an INVITE and return its final response."""
     with Phone("a", ("127.0.0.1", server.port)) as phone:
-        phone.send(phone.invite(f"sip:1@127.0.0.1:{server.port}"))
+        phone.send(phone.build_invite(f"sip:1@127.0.0.1:{server.port}"))
         return phone.receive_final_response()
 
 
@@ -65,7 +65,7 @@ def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
     )
     server = make_server(SETTINGS + GATEWAYS + members, "sip", POLICY).start()
     packet = call(server)
-    assert (packet.start_line, packet.target) == ("SIP/2.0 200 OK", f"sip:{good.address}")
+    assert (packet.start_line, packet.contact_uri) == ("SIP/2.0 200 OK", f"sip:{good.address}")
 
     def gateways() -> dict[str, dict[str, object]]:
         return {gateway["name"]: gateway for gateway in server.ctl("gateway_list")["Gateways"]}
@@ -122,10 +122,10 @@ def test_opensips_tables_route_calls(make_server, carriers):
     )
     server.start()
     wait_for(lambda: server.ctl("dr_carrier_status") == {"Carriers": [SAVER]})
-    assert call(server).target == f"sip:{cheap.address}"
+    assert call(server).contact_uri == f"sip:{cheap.address}"
 
     assert server.ctl("dr_carrier_status", carrier_id="saver", status="0") == "OK"
-    assert call(server).target == f"sip:{expensive.address}"
+    assert call(server).contact_uri == f"sip:{expensive.address}"
     server.stop()
     server.start()
     wait_for(lambda: server.ctl("dr_carrier_status") == {"Carriers": [SAVER | {"Enabled": "no"}]})
@@ -222,7 +222,7 @@ def test_gateways_added_before_start_get_the_first_call(make_server, carriers):
     server.config_path.write_text(server.config_path.read_text() + MORE)
     (server.directory / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
     server.start()
-    assert call(server).target == f"sip:{trunk.address}"
+    assert call(server).contact_uri == f"sip:{trunk.address}"
 
 
 def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
@@ -243,7 +243,7 @@ def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
     (server.directory / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
     server.signal(signal.SIGHUP)
     wait_for(lambda: {row["Edition"] for row in server.ctl("ps")["Processes"]} == {2})
-    assert call(server).target == f"sip:{trunk.address}"
+    assert call(server).contact_uri == f"sip:{trunk.address}"
 
 
 SAVER = {"ID": "saver", "Enabled": "yes"}

@@ -117,9 +117,9 @@ def test_reload_moves_to_new_listen_address(exchange):
     server.signal(signal.SIGHUP)
     exchange.generation(2)
     # New requests are accepted only on the new address.
-    exchange.alice.send(exchange.alice.request("OPTIONS"))
+    exchange.alice.send(exchange.alice.build_request("OPTIONS"))
     assert exchange.alice.expect(503).get("Retry-After")
-    exchange.alice.send(exchange.alice.request("OPTIONS"), ("127.0.0.1", other))
+    exchange.alice.send(exchange.alice.build_request("OPTIONS"), ("127.0.0.1", other))
     exchange.alice.expect(200)
     exchange.finish()
     assert exchange.statistic("refused_stopping") == 1
@@ -147,7 +147,7 @@ def test_sigterm_finishes_call_setup_and_rejects_new_calls(exchange):
     """The server allows only three seconds, so slow checks are in other tests."""
     server, alice = exchange.server, exchange.alice
     exchange.ring(1)
-    new = alice.invite("bob")
+    new = alice.build_invite("bob")
     server.signal(signal.SIGTERM)
     wait_for_worker_command(server, WorkerCommand.REJECT_NEW_REQUESTS)
     alice.send(new)
@@ -164,7 +164,7 @@ def wait_for_worker_command(server: Server, *commands: WorkerCommand) -> None:
     def has_command(index: int) -> bool:
         return (
             worker_table.get_command(index) in commands
-            and worker_table.acked_table_version(index) == worker_table.version
+            and worker_table.acked_commands_version(index) == worker_table.commands_version
         )
 
     wait_for(lambda: all(map(has_command, worker_table.active_slots())))

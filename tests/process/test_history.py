@@ -23,7 +23,7 @@ def history_of(server: Server, subject: str) -> list[str]:
 
 def call_unknown_user(server: Server, caller: str) -> None:
     with Phone(caller, ("127.0.0.1", server.port)) as phone:
-        invite = phone.invite("nobody")
+        invite = phone.build_invite("nobody")
         phone.send(invite)
         phone.ack_failure(invite, phone.expect(404))
 

@@ -97,7 +97,7 @@ def test_cancel_after_worker_crash_reaches_home_node(homes, ports):
     ):
         mobile.register()
         wait_for(lambda: has_binding(one, "mobile"))
-        invite = caller.invite("mobile")
+        invite = caller.build_invite("mobile")
         caller.send(invite)
         mobile.respond(mobile.expect(method="INVITE"), 180, "Ringing")
         caller.expect(180)
@@ -115,14 +115,14 @@ def test_unreachable_home_node_times_out_after_two_seconds(homes, ports):
         with StreamPhone("mobile", ("127.0.0.1", ports[2])) as mobile:
             mobile.register()
             wait_for(lambda: has_binding(one, "mobile"))
-        caller.send(caller.invite("mobile"))
+        caller.send(caller.build_invite("mobile"))
         assert caller.expect(480)  # the phone's connection is closed
         frozen = [two.pid, *two.children().values()]
         for pid in frozen:
             os.kill(pid, signal.SIGSTOP)
         try:
             caller.discard_received()
-            caller.send(caller.invite("mobile"))
+            caller.send(caller.build_invite("mobile"))
             assert caller.expect(408, timeout=10)
         finally:
             for pid in frozen:
@@ -146,7 +146,7 @@ def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, servic
         with App("app", ("127.0.0.1", ports[2])) as app:
             app.register()
             wait_for(lambda: has_binding(one, "app"))
-        invite = caller.invite("app")
+        invite = caller.build_invite("app")
         caller.send(invite)
         assert service.received_pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
         with App("app", ("127.0.0.1", ports[wakes_at])) as app:
@@ -164,7 +164,11 @@ def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, servic
 def is_synced_with_all_nodes(server: Server) -> bool:
     """Return True if the node is fully synced with all nodes of both sites."""
     clusters = server.ctl("cluster_status")["Clusters"]
-    states = [[*cluster["nodes"].values()] for cluster in clusters if cluster["cluster_id"] == 3]
+    states = [
+        [*cluster["nodes"].template_substitutions()]
+        for cluster in clusters
+        if cluster["cluster_id"] == 3
+    ]
     return states == [[UP_TO_DATE_TEXT] * 3]
 
 

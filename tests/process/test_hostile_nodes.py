@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cluster.cluster_outbox import DATA_CHANNEL, HEARTBEAT_CHANNEL
-from proxy.cluster.frames import Frame, encode
+from proxy.cluster.cluster_outbox import DATA_SOCKET_ID, HEARTBEAT_SOCKET_ID
+from proxy.cluster.frames import Frame, encode_frame
 from proxy.cluster.messages import ClusterHeartbeat, FrameKind, Hello
 from tests.process.cluster_harness import (
     are_equal,
@@ -37,7 +37,7 @@ class Forger:
         self.bus = ClusterBus(3, Endpoint("127.0.0.3", port), None)
         self.bus.set_peers({1: Endpoint("127.0.0.1", port)}, {})
 
-    def send(self, data: bytes, channel: int = DATA_CHANNEL) -> None:
+    def send(self, data: bytes, channel: int = DATA_SOCKET_ID) -> None:
         def sent() -> bool:
             ready = self.bus.poller.poll(0)
             self.bus.authenticate_peers(ready)
@@ -47,8 +47,8 @@ class Forger:
         wait_for(sent)
 
     def send_frame(self, kind: int, body: bytes, epoch: int = 1_000, sequence: int = 1) -> bytes:
-        data = encode(Frame(kind, 1, 3, 1, epoch, sequence, body))
-        self.send(data, HEARTBEAT_CHANNEL if kind == FrameKind.HEARTBEAT else DATA_CHANNEL)
+        data = encode_frame(Frame(kind, 1, 3, 1, epoch, sequence, body))
+        self.send(data, HEARTBEAT_SOCKET_ID if kind == FrameKind.HEARTBEAT else DATA_SOCKET_ID)
         return data
 
 

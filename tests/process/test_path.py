@@ -62,7 +62,7 @@ def test_calls_reach_phones_via_their_path(make_server, dialogs):
         make_two_calls(desk, mobile)
         make_two_calls(desk, inside)
         with socket.create_server(desk.sock.getsockname()) as listener:
-            inside.send(inside.invite(f"sip:desk@{DOMAIN}", f"X-Long: {'y' * 1_300}\r\n"))
+            inside.send(inside.build_invite(f"sip:desk@{DOMAIN}", f"X-Long: {'y' * 1_300}\r\n"))
             desk.respond(desk.expect(method="INVITE"), 486, "Busy Here")
             assert inside.expect(486, "INVITE")
             listener.setblocking(False)

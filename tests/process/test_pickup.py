@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from loadtests.phones.phone import SDP, Phone
+from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone
 from tests.support.servers.process_harness import SETTINGS
 
 pytestmark = pytest.mark.compiled
@@ -34,18 +34,18 @@ def test_external_call_is_picked_up_across_workers(make_server, tmp_path):
         bob.register()
         carol.register()
         for _ in range(ROUNDS):
-            invite = carrier.invite("bob")
+            invite = carrier.build_invite("bob")
             carrier.send(invite)
             ringing = bob.expect(method="INVITE")
             bob.respond(ringing, 180, "Ringing")
             carrier.expect(180, "INVITE")
-            own = carol.invite("*8bob")
+            own = carol.build_invite("*8bob")
             carol.send(own)
             carol.expect(180, "INVITE")
             pickup_invite = carol.expect(method="INVITE")
             assert pickup_invite.get("Call-ID") == ringing.get("Call-ID")
             assert pickup_invite.get("Replaces").partition(";")[0] in own
-            carol.respond(pickup_invite, 200, "OK", body=SDP)
+            carol.respond(pickup_invite, 200, "OK", body=SAMPLE_AUDIO_SDP)
             carrier.acknowledge(invite)
             carol.expect(method="ACK")
             carol.cancel(own)

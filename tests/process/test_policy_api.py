@@ -70,7 +70,7 @@ def test_calls_events_start_handlers_and_reload(make_server, tmp_path):
         (server.config_path.parent / "policy.py").write_text(POLICY.replace("VERSION", "new"))
         os.kill(server.process.pid, signal.SIGHUP)
         wait_for(lambda: table_value(server, "seen", "start new") == workers)
-        alice.send(alice.request("MESSAGE", bob.aor))
+        alice.send(alice.build_request("MESSAGE", bob.aor))
         row = alice.expect(200, "MESSAGE").get("X-Row")
         assert row == repr({"number": 7, "word": "new", "missing": None})
 

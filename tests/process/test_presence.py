@@ -36,7 +36,7 @@ def test_presence_closes_with_the_connection_and_reopens_with_the_next(make_serv
         with StreamPhone("mobile", ("127.0.0.1", tcp)) as mobile:
             mobile.register(contact=contact)
             headers = f"Event: presence\r\nContact: {desk.contact}\r\n"
-            desk.send(desk.request("SUBSCRIBE", uri, to_uri=f"<{uri}>", headers=headers))
+            desk.send(desk.build_request("SUBSCRIBE", uri, to_uri=f"<{uri}>", headers=headers))
             assert next_state(desk) == "open"
         assert next_state(desk) == "closed"
         with StreamPhone("mobile", ("127.0.0.1", tcp)) as mobile:

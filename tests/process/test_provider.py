@@ -57,7 +57,7 @@ def numbers(peer: Party) -> list[str]:
 def call(machine: Machine, number: str) -> int:
     """Call the provider from a carrier and return the final status."""
     with Phone("+4940123456", (machine.address, machine.port), NORTH) as phone:
-        phone.send(phone.invite(f"sip:{number}@{machine.address}:{machine.port}"))
+        phone.send(phone.build_invite(f"sip:{number}@{machine.address}:{machine.port}"))
         return phone.receive_final_response("INVITE").status
 
 

@@ -34,7 +34,7 @@ def test_call_waiting_for_push_survives_failover(make_server: ServerFactory) -> 
             app.wake_up()
             wait_for(lambda: has_binding(two, "app"))
             app.sock.close()
-            invite = caller.invite("app")
+            invite = caller.build_invite("app")
             caller.send(invite)
             assert service.received_pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
             # the app's binding and the waiting request

@@ -40,7 +40,7 @@ def test_started_child_returns_to_normal_priority(server):
     wait_for(lambda: min(nice_of(pid) for pid in server.children().values()) == normal_nice)
     assert nice_of(server.pid) in {
         normal_nice,
-        max(-20, normal_nice - priority.NICE_VALUE_DECREMENT),
+        max(-20, normal_nice - priority.PRIORITY_BOOST_NICE_STEPS),
     }
 
 

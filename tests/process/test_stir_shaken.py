@@ -79,7 +79,7 @@ class Node:
 
     def send_call(self, identity: str = "") -> str:
         header = f"Identity: {identity}\r\n" if identity else ""
-        invite = self.phone.invite(f"sip:+{CALLEE}@{self.phone.address}", header, "")
+        invite = self.phone.build_invite(f"sip:+{CALLEE}@{self.phone.address}", header, "")
         self.phone.send(invite)
         return invite
 
@@ -121,12 +121,12 @@ def node(make_server) -> Iterator[Node]:
 def test_workers_share_one_download_and_the_cdr_has_the_results(node):
     node.repository.is_responding.clear()
     invites = [node.send_call(node.their_identity()) for _ in range(12)]
-    wait_for(lambda: node.repository.requests)
+    wait_for(lambda: node.repository.requested_hosts_and_paths)
     origid = claims_of(node.sign())["origid"]  # other calls do not wait for the download
     node.repository.is_responding.set()
     assert node.finish(*invites) == ["200 567J"] * 12
     assert node.verify(node.their_identity()) == "200 567J"
-    assert [path for _, path in node.repository.requests] == ["/theirs.pem"]
+    assert [path for _, path in node.repository.requested_hosts_and_paths] == ["/theirs.pem"]
 
     cdr_file = node.directory / "cdr.jsonl"
     wait_for(lambda: cdr_file.exists() and cdr_file.read_text().count("\n") == 14)

@@ -56,7 +56,7 @@ class CallParties:
     def call(self, server: Server) -> None:
         """Set up a call through a server, up to the ACK."""
         self.caller.server = self.callee.server = ("127.0.0.1", server.port)
-        establish_call(self.caller, self.callee, self.caller.invite("sip:gw@127.0.0.1"))
+        establish_call(self.caller, self.callee, self.caller.build_invite("sip:gw@127.0.0.1"))
 
     def respond_for(self, seconds: float) -> None:
         """Respond to all incoming requests for `seconds`."""
@@ -203,7 +203,7 @@ def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, parties, 
     one, other = start_both(pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more))
     activate(one, other)
     parties.caller.server = parties.callee.server = ("127.0.0.1", one.port)
-    parties.caller.send(parties.caller.invite("sip:gw@127.0.0.1"))
+    parties.caller.send(parties.caller.build_invite("sip:gw@127.0.0.1"))
     invite = parties.callee.expect(method="INVITE")
     parties.callee.respond(invite, 180, "Ringing")
     parties.caller.expect(180)

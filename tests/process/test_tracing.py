@@ -79,7 +79,7 @@ def test_homer_gets_all_messages_without_credentials(
         traced = TracedServer(make_server, tmp_path, hep)
         wait_for(lambda: traced.server.ctl("trace")["global"] == "on")
         with traced.phone("alice", "TLS") as alice, traced.phone("bob") as bob:
-            alice.send(alice.request("OPTIONS", headers="Authorization: Digest x=secret\r\n"))
+            alice.send(alice.build_request("OPTIONS", headers="Authorization: Digest x=secret\r\n"))
             alice.expect(200)
             make_two_calls(alice, bob)
         with traced.phone("carol", contact="<sip:carol@192.168.1.5>") as carol:

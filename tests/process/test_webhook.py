@@ -101,7 +101,7 @@ def test_no_event_is_lost_while_receiver_is_down(make_server, port, receive):
         carol.register(0)
         kill(server, *KILLED_ROLES)
         hang_up(alice, alice, bob, call)
-        invite = alice.invite("nobody")
+        invite = alice.build_invite("nobody")
         alice.send(invite)
         alice.ack_failure(invite, alice.expect(404))
         kill(server, "timekeeper")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.limits.counters import COLUMN_BY_NAME
+from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME
 from tests.support.calls.flow import Flow, play
 from tests.support.calls.reference_cycles import leaked_cycle_types
 from tests.support.calls.world import World
@@ -47,7 +47,7 @@ def format_statistics(world: World) -> str:
             if counter in index_by_counter
             else world.count(name),
         )
-        for name, counter in COLUMN_BY_NAME.items()
+        for name, counter in SHM_COLUMN_BY_COUNTER_NAME.items()
     )
     return ", ".join(f"{name} {count}" for name, count in counts if count)
 
@@ -62,13 +62,13 @@ def test_scenario_matches_recorded_output(path, tmp_path, request):
         path.write_text(text)
     assert text == path.read_text()
     assert counts == recorded_row(request, STATISTICS, path.stem, counts)
-    assert flow.world.remaining_state() == (0, 0, 0)
+    assert flow.world.transaction_and_timer_counts() == (0, 0, 0)
     if not path.stem.startswith(("policy_raises", "policy_waits")):
         assert not [event for event in flow.world.log.events if event[0] == "error"]
     if flow.world.worker.features.get(CallTracker) is not None:
         assert (
-            not flow.world.bridge_manager.target_offer_reinvites
-            | flow.world.bridge_manager.local_uas.unacked_2xx_responses
+            not flow.world.bridge_manager.reinvites_for_target_sdp_offer
+            | flow.world.bridge_manager.uas_for_call_parking.unacked_2xx_responses
         )
     flow.world.layer.outbox.clear()
     assert leaked_cycle_types() == []
@@ -139,7 +139,7 @@ def test_random_calls_leak_nothing(policy, tmp_path):
     for _ in range(100):
         caller.call()
     flow.wait("400")
-    assert flow.world.remaining_state() == (0, 0, 0)
+    assert flow.world.transaction_and_timer_counts() == (0, 0, 0)
     assert flow.world.layer.outbox == []
     assert not [event for event in flow.world.log.events if event[0] == "error"]
     assert leaked_cycle_types() == []
@@ -147,7 +147,7 @@ def test_random_calls_leak_nothing(policy, tmp_path):
 
 def test_leak_check_detects_a_cycle(tmp_path):
     world = World(tmp_path)
-    world.worker.resolve = world.worker  # create a reference cycle
+    world.worker.next_hop_resolver = world.worker  # create a reference cycle
     del world
     assert "proxy.core.context.WorkerContext" in leaked_cycle_types()
 
@@ -169,6 +169,6 @@ def test_on_reply_handler_leaks_nothing(tmp_path):
         kit.answer(invite, status)
         kit.answer(invite, status)
         kit.advance(400)
-    assert kit.world.remaining_state() == (0, 0, 0)
+    assert kit.world.transaction_and_timer_counts() == (0, 0, 0)
     assert kit.log == []
     assert leaked_cycle_types() == []

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.sip.header_ids import (
@@ -301,7 +301,9 @@ def test_cancel_after_worker_crash_stays_hidden(options: str, tmp_path: Path) ->
     """The new worker has no INVITE transaction, but still hides the caller."""
     call = Call(tmp_path, options)
     call.run("invite alice bob cseq=70", "reply bob 180", "crash")
-    call.flow.world.worker.features[TopologyHiding].used_by_policy = True  # as its policy would set
+    call.flow.world.worker.features[
+        TopologyHiding
+    ].policy_uses_topology_hiding = True  # as its policy would set
     call.expect(
         ("cancel alice", "bob <- CANCEL"),
         ("reply bob 200 CANCEL", "alice <- 200"),
@@ -408,7 +410,7 @@ def test_session_refresh_is_handled_locally(tmp_path: Path) -> None:
     assert call.flow.phones["alice"].received[-1].has(CONTACT)
     call.expect(("dialog alice INVITE", "bob <- INVITE"), ("reply bob 200", "alice <- 200"))
     ((key, payload),) = call.flow.world.dialog_table.scan(0, 9)[0]
-    assert not decode(key, payload).flags & FLAG_HAS_SESSION_TIMER
+    assert not decode_dialog_record(key, payload).flags & FLAG_HAS_SESSION_TIMER
     # no session timer now
     call.expect(("ack alice", "bob <- ACK"), ("wait 900", ""), ("sweep", ""))
     call.run(f'dialog alice UPDATE headers="{SESSION}600;refresher=uac"')

@@ -14,7 +14,7 @@ from proxy.shm.change_reader import (
     TableChange,
     make_table_change,
 )
-from proxy.shm.changes import ENTRY_OVERWRITTEN, MAX_KEY_BYTES, ChangeRing
+from proxy.shm.changes import ENTRY_OVERWRITTEN, MAX_KEY_BYTES, TableChangeRing
 from proxy.shm.repair import reclaim_leaked_slots
 from tests.support.shm.processes import child_processes, crash_points, killed_at, run, spawn
 
@@ -26,12 +26,12 @@ def read_all(reader: ChangeReader, now_ms: int = 0) -> list[TableChange]:
 
 
 @pytest.fixture
-def ring() -> ChangeRing:
-    return ChangeRing.create(units=64)
+def ring() -> TableChangeRing:
+    return TableChangeRing.create(units=64)
 
 
 def test_reader_skips_its_own_change_only_if_it_is_next():
-    ring = ChangeRing.create()
+    ring = TableChangeRing.create()
     reader = ChangeReader(ring)
     for size, units in ((1, 1), (48, 1), (49, 2), (104, 2), (105, 3), (MAX_KEY_BYTES, 18)):
         key, other, ends = b"k" * size, ChangeReader(ring), ring.head_position + units
@@ -40,10 +40,10 @@ def test_reader_skips_its_own_change_only_if_it_is_next():
             (key, ends)
         ]
         assert reader.position == ring.last_appended_position == ends
-    ends = ring.append_stripe_change(1, 1_023)
-    assert [(change.stripe, change.ring_end_position) for change in reader.read_changes(9, 0)] == [
-        (1_023, ends)
-    ]
+    ends = ring.append_change_of_lock_stripe(1, 1_023)
+    assert [
+        (change.lock_stripe_index, change.ring_end_position) for change in reader.read_changes(9, 0)
+    ] == [(1_023, ends)]
     ring.append_change(1, b"another's")
     ends = ring.append_change(1, b"k")
     assert not reader.skip_own_change(b"k", ends)
@@ -73,7 +73,7 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
 @given(st.lists(st.binary(max_size=MAX_KEY_BYTES), max_size=30))
 @settings(deadline=None)
 def test_keys_of_every_length_round_trip(keys):
-    ring = ChangeRing.create(units=1024)
+    ring = TableChangeRing.create(units=1024)
     reader = ChangeReader(ring)
     for key in keys:
         ring.append_change(TABLE, key)
@@ -162,7 +162,7 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
         (b"alice", b"old", None),
         (b"long" * 60, b"old", b"new"),
     ):
-        table, ring = make_table(), ChangeRing.create(units=1024)
+        table, ring = make_table(), TableChangeRing.create(units=1024)
         table.enable_change_log(ring, TABLE)
         for kill in crash_points(10):
             table.commit(key, table.read_with_commit_stamp(key)[1], before, 0, 1)
@@ -182,7 +182,7 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
             stripe = table.hash_key(key) & table.lock_stripe_mask
             if table.read_with_commit_stamp(key)[0] != last_seen:
                 assert any(
-                    table_change.key == key or table_change.stripe == stripe
+                    table_change.key == key or table_change.lock_stripe_index == stripe
                     for table_change in table_changes
                 )
             assert {change.key for change in table_changes} <= {key, b""}
@@ -190,7 +190,7 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
 
 
 def test_concurrent_writers_lose_no_changes():
-    ring = ChangeRing.create(units=65_536)
+    ring = TableChangeRing.create(units=65_536)
     readers = [ChangeReader(ring) for _ in range(2)]
 
     def write(writer: int) -> None:
@@ -249,7 +249,7 @@ def test_ring_tracks_which_readers_are_sleeping(ring):
 def test_invalid_ring_size_reader_and_position_are_rejected(ring):
     for units in (100, 32):
         with pytest.raises(ShmError, match="power of two"):
-            ChangeRing.create(units=units)
+            TableChangeRing.create(units=units)
     with pytest.raises(ShmError, match="no reader 4"):
         ring.processed_position(4)
     first = ring.head_position

@@ -11,7 +11,7 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
+from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from tests.support.shm.processes import colliding_keys, run
 
 CASES = int(os.environ.get("SIPHERD_SHM_CORRUPTIONS", "500"))
@@ -56,9 +56,9 @@ def use(table: LocationTable) -> None:
         assert table.read_with_commit_stamp(key)[0] == payload
     for key in EXPECTED:
         assert table.commit(key, table.read_with_commit_stamp(key)[1], b"renewed" * 40, 1, 1)
-    report = check_table(table)
-    assert (report.errors, report.leaked_slots, report.records) == ([], 0, len(EXPECTED))
-    assert report.free_slots + report.records == report.total_slots
+    report = check_hash_table_consistency(table)
+    assert (report.errors, report.leaked_slots, report.record_count) == ([], 0, len(EXPECTED))
+    assert report.free_slots + report.record_count == report.total_slots
 
 
 def test_corrupt_files_load_only_valid_records_or_are_rejected(healthy, tmp_path):
@@ -138,10 +138,10 @@ def test_corruption_at_run_time_causes_no_crash(healthy, tmp_path):
             table.scan(0, 1000)
             table.scan_expired(5000, 0, 1000)
             reclaim_leaked_slots(table, 100_000)
-            check_table(table)
+            check_hash_table_consistency(table)
             table.close()
             again = LocationTable.open_and_recover(str(path))
-            assert check_table(again).ok
+            assert check_hash_table_consistency(again).ok
             again.close()
             path.unlink()
 
@@ -160,4 +160,4 @@ def test_reader_unlinks_a_record_whose_length_exceeds_its_page(table, length):
     assert table.read_with_commit_stamp(keys[1]) == (None, 0)
     assert table.commit(keys[1], 0, b"anew", 1, 1)
     assert [*map(table.read, keys)] == [b"payload", b"anew"]
-    assert check_table(table).ok
+    assert check_hash_table_consistency(table).ok

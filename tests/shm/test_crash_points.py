@@ -18,7 +18,7 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
+from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from proxy.shm.shards import ShardTable
 from tests.support.shm.processes import colliding_keys, crash_points, killed_at, run
 
@@ -72,22 +72,25 @@ def verify_after(
     restarted = LocationTable.open_and_recover(str(copy))
     assert contents(restarted) == whole
     assert restarted.crash_recovery_result is not None
-    assert (restarted.crash_recovery_result.dropped, check_table(restarted).leaked_slots) == (0, 0)
-    assert check_table(restarted).ok
+    assert (
+        restarted.crash_recovery_result.dropped,
+        check_hash_table_consistency(restarted).leaked_slots,
+    ) == (0, 0)
+    assert check_hash_table_consistency(restarted).ok
     restarted.close()
 
-    report = check_table(table)
+    report = check_hash_table_consistency(table)
     units = expected_units(records) + (0 if now is None else now[1])
     assert report.errors == []
     assert (
-        (report.records, report.gauge_total)
-        == (table.count, table.gauge_total)
+        (report.record_count, report.statistics_total)
+        == (table.count, table.statistics_total)
         == (len(whole), units)
     )
-    assert report.free_slots + report.records + report.leaked_slots == report.total_slots
+    assert report.free_slots + report.record_count + report.leaked_slots == report.total_slots
     assert report.leaked_slots <= 2
     assert reclaim_leaked_slots(table, 1_000_000) == report.leaked_slots
-    report = check_table(table)
+    report = check_hash_table_consistency(table)
     assert (report.leaked_slots, report.errors, contents(table)) == (0, [], whole)
     return now == after
 
@@ -143,10 +146,10 @@ def test_crash_during_crash_repair_is_repaired_too(make_table):
             kill(put, table, key, (new, 2))
             assert contents(table) in (seen, {**seen, key: new})
             seen = contents(table)
-            assert check_table(table).errors == []
+            assert check_hash_table_consistency(table).errors == []
             reclaim_leaked_slots(table, 1_000_000)
-            report = check_table(table)
-            assert (report.leaked_slots, report.records, table.count) == (0, 4, 4)
+            report = check_hash_table_consistency(table)
+            assert (report.leaked_slots, report.record_count, table.count) == (0, 4, 4)
             assert contents(table) == seen
 
 
@@ -170,8 +173,8 @@ def test_crash_while_releasing_empty_pages_is_repaired(make_table):
             if number % 100 == 0:
                 reclaim_leaked_slots(table, 1_000_000)
             put(table, b"n%d" % number, (bytes(100), 1))
-        report = check_table(table)
-        assert (report.errors, report.leaked_slots, report.records) == ([], 0, 851)
+        report = check_hash_table_consistency(table)
+        assert (report.errors, report.leaked_slots, report.record_count) == ([], 0, 851)
         assert contents(table)[b"kept"] == b"kept"
     assert store > 7
 
@@ -190,7 +193,7 @@ def test_crash_while_attaching_leaves_an_attachable_file(make_table, tmp_path):
         killed = killed_at(store, lambda: LocationTable.open_and_recover(str(copy)))
         again = LocationTable.open_and_recover(str(copy))
         assert contents(again) == whole
-        report = check_table(again)
+        report = check_hash_table_consistency(again)
         assert (report.errors, report.leaked_slots) == ([], 0)
         again.close()
         if not killed:

@@ -49,7 +49,7 @@ def test_many_calls_can_be_added_and_removed():
         draining_calls.remove(call)
     assert not any(draining_calls.contains_call(call) for call in calls)
     draining_calls.clear()
-    assert (draining_calls.used_slots, draining_calls.contains_call(calls[0])) == (0, False)
+    assert (draining_calls.used_slot_count, draining_calls.contains_call(calls[0])) == (0, False)
 
 
 def test_full_set_rejects_new_calls_and_lookups_terminate():

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from proxy.shm.flows import (
-    STREAMS_PROCESS_ACCEPTING,
-    STREAMS_PROCESS_STOPPED,
+    STREAMS_PROCESS_STATE_ACCEPTING,
+    STREAMS_PROCESS_STATE_STOPPED,
     Flow,
     FlowTable,
     FlowTables,
@@ -47,9 +47,9 @@ def test_connection_lifecycle():
 def test_restarted_process_has_no_connections():
     table = FlowTable.create(0, 7)
     flows = FlowTables([table])
-    assert table.state == STREAMS_PROCESS_STOPPED
+    assert table.streams_process_state == STREAMS_PROCESS_STATE_STOPPED
     table.reset()
-    assert table.state == STREAMS_PROCESS_ACCEPTING
+    assert table.streams_process_state == STREAMS_PROCESS_STATE_ACCEPTING
     numbers = [table.add_connection(slot, 0, 0, False, 0, SENDER) for slot in range(3)]
     table.mark_half_closed(2)
     assert [flows.accepts_responses(number) for number in numbers] == [True] * 3
@@ -59,7 +59,9 @@ def test_restarted_process_has_no_connections():
             False,
         )
     for is_reset in (False, True):
-        table.reset() if is_reset else table.set_process_state(STREAMS_PROCESS_STOPPED)
+        table.reset() if is_reset else table.set_streams_process_state(
+            STREAMS_PROCESS_STATE_STOPPED
+        )
         assert [flows.is_open(number) for number in numbers] == [False] * 3
         assert [flows.accepts_responses(number) for number in numbers] == [False] * 3
         assert table.list_open_flows() == []

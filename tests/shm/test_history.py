@@ -12,8 +12,8 @@ from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import (
     EVENT_HEADER_BYTES,
     EventRing,
-    normalize_search_name,
-    search_key_bucket,
+    bucket_for_search_key,
+    normalize_search_key,
 )
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
 from tests.support.shm.processes import crash_points
@@ -35,7 +35,7 @@ def test_event_round_trips_through_encoding():
     cut = {name: text[:120] for name, text in texts.items()}
     assert history_event == event._replace(duration_ms=0xFFFF_FFFF, **cut)
     bare = HistoryEvent(EventKind.NODE_LOST, NOON, b"", duration_ms=1_999)
-    assert (HistoryEvent.decode(bare.encode()), bare.seconds) == (bare, 1)
+    assert (HistoryEvent.decode(bare.encode()), bare.duration_s) == (bare, 1)
     assert (history_event.caller, history_event.callee) == (b"sip:" + ALICE, b"sip:" + BOB)
     for size in range(len(event.encode())):
         with pytest.raises(ShmError):
@@ -68,7 +68,7 @@ def test_name_lookup_ignores_case_and_notation():
     names = (b"az", b"aZ", b"AZ@example.com", b"4930222", b"+4930222", b"2001:db8::7")
     for name in names:
         assert history.search(name, 9) == [event]
-        assert search_key_bucket(name) == search_key_bucket(normalize_search_name(name))
+        assert bucket_for_search_key(name) == bucket_for_search_key(normalize_search_key(name))
 
 
 def test_newest_event_evicts_the_oldest():
@@ -101,18 +101,19 @@ def test_newest_event_evicts_the_oldest():
 @pytest.mark.parametrize(("size", "expected_count"), [(0, 4), (1, 3)])
 def test_ring_capacity_does_not_depend_on_previous_contents(size, expected_count):
     ring = EventRing.create(None, MIN_FILE_BYTES)
-    ring.append(b"\x08\0\0\0" * (ring.size // 4 - EVENT_HEADER_BYTES // 4), 0, 0, 0, 0)
+    ring.append(b"\x08\0\0\0" * (ring.capacity_bytes // 4 - EVENT_HEADER_BYTES // 4), 0, 0, 0, 0)
     bodies = [
-        bytes([number]) * (ring.size // 4 - EVENT_HEADER_BYTES + 8 * size) for number in range(1, 6)
+        bytes([number]) * (ring.capacity_bytes // 4 - EVENT_HEADER_BYTES + 8 * size)
+        for number in range(1, 6)
     ]
     for body in bodies:
         ring.append(body, 0, 0, 0, 0)
     results, position = [], ring.oldest_position()
     while position:
         results.append(ring.read_body(position)[0])
-        position = ring.next_position(position)
+        position = ring.position_of_next_event(position)
     assert results == [*range(6 - expected_count, 6)]
-    assert ring.read_body(ring.oldest_position() - ring.size) == b"", (
+    assert ring.read_body(ring.oldest_position() - ring.capacity_bytes) == b"", (
         "overwritten on the previous lap of the ring"
     )
 
@@ -121,10 +122,16 @@ def test_wrapping_event_evicts_all_events_it_overlaps():
     ring = EventRing.create(None, MIN_FILE_BYTES)
     for number, eighths in enumerate((1, 1, 5, 2)):
         ring.append(
-            bytes([number]) * (ring.size // 64 * 8 * eighths - EVENT_HEADER_BYTES), 0, 0, 0, 0
+            bytes([number]) * (ring.capacity_bytes // 64 * 8 * eighths - EVENT_HEADER_BYTES),
+            0,
+            0,
+            0,
+            0,
         )
     third = ring.oldest_position()
-    assert [set(ring.read_body(position)) for position in (third, ring.next_position(third))] == [
+    assert [
+        set(ring.read_body(position)) for position in (third, ring.position_of_next_event(third))
+    ] == [
         {2},
         {3},
     ]
@@ -161,7 +168,7 @@ def test_a_number_is_found_by_its_last_digits():
 def test_number_spanning_two_file_chunks_is_found(monkeypatch):
     history = History.create(None, MIN_FILE_BYTES)
     history.add(call(1))
-    at = history.ring.arena.copy(history.ring.file_offset(0), 999).index(b"0111@")
+    at = history.ring_buffer.arena.copy(history.ring_buffer.file_offset(0), 999).index(b"0111@")
     for shift in (-1, 2):
         monkeypatch.setattr("proxy.shm.history.SCAN_CHUNK_BYTES", at + shift)
         assert [*history.numbers_ending_with(b"0111")] == [ALICE]
@@ -327,7 +334,7 @@ def test_old_events_are_purged():
     assert history.search(ALICE, 99) == [call(n) for n in range(9, 3, -1)]
     history.delete_older_than(NOON + 99_000, 99)
     assert history.search(ALICE, 99) == []
-    left = history.ring.arena.copy(history.ring.file_offset(0), 9_999)
+    left = history.ring_buffer.arena.copy(history.ring_buffer.file_offset(0), 9_999)
     assert (ALICE in left, b"@x" in left) == (False, False), "the data is erased from the file"
     assert history.oldest_event_ms() == 0
     history.add(call(11))

@@ -69,7 +69,7 @@ def test_full_ring_rejects_messages_and_keeps_its_contents():
 
 
 def test_push_waits_for_a_preempted_producer(monkeypatch):
-    monkeypatch.setattr(rings, "LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
+    monkeypatch.setattr(rings, "NORMAL_LOCK_TIMEOUT_NS", 30_000_000_000)
     inbox = Inbox.create(size=4096)
     locked_read, locked_write = os.pipe()
 

@@ -11,7 +11,7 @@ import pytest
 
 from proxy.errors import LockTimeout, ShmError
 from proxy.shm.arena import Arena
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.draining_calls import DrainingWorkerCalls
@@ -35,7 +35,7 @@ from proxy.shm.worker_table import WorkerTable
 TIMING = PipeTiming(10_000, 10_000, 200, False, 3_600_000)
 KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
     "answers": (lambda path: QueryCacheTable.create(path, 64), QueryCacheTable.from_arena),
-    "changes": (lambda path: ChangeRing.create(path, 64), ChangeRing.from_arena),
+    "changes": (lambda path: TableChangeRing.create(path, 64), TableChangeRing.from_arena),
     "cluster": (
         lambda path: SharedClusterState.create(path, 1, ("vip",)),
         lambda arena: SharedClusterState.from_arena(arena, 1, ("vip",)),

@@ -20,17 +20,20 @@ from proxy.limits.algorithms import (
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
 from proxy.shm.flood_sources import (
-    SOURCE_ALLOWED,
-    SOURCE_BANNED,
-    SOURCE_OVER_LIMIT,
+    VERDICT_SOURCE_ALLOWED,
+    VERDICT_SOURCE_BANNED,
+    VERDICT_SOURCE_OVER_LIMIT,
     FloodSourceTable,
 )
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, RateLimitTable
+from proxy.shm.pipes import PIPE_TABLE_FULL, REQUEST_ADMITTED, RateLimitTable
 from tests.support.shm.processes import crash_points, killed_at, spawn, sum_in_parallel, wait
 
 TIMING = PipeTiming(
-    timer_interval_ms=1_000, window_size_ms=1_000, slot_period_ms=100, is_limit_per_interval=True
+    counting_interval_ms=1_000,
+    window_size_ms=1_000,
+    time_slot_length_ms=100,
+    is_limit_per_interval_not_second=True,
 )
 NOW = 1_000_000
 
@@ -41,7 +44,8 @@ def make(capacity: int = 4) -> RateLimitTable:
 
 def count_admitted(pipes: RateLimitTable, name: bytes, limit: int, algorithm: int, now: int) -> int:
     return sum(
-        pipes.check_request(name, limit, algorithm, now) == ADMITTED for _ in range(limit + 5)
+        pipes.check_request(name, limit, algorithm, now) == REQUEST_ADMITTED
+        for _ in range(limit + 5)
     )
 
 
@@ -61,7 +65,7 @@ def assert_consistent(pipes: RateLimitTable) -> bool:
 def test_crash_in_a_check_costs_at_most_one_count(algorithm, used):
     for kill in crash_points(1 if used else 10):
         pipes = make()
-        pipe_view.store_load_sample(pipes, 0.5, 0, NOW)
+        pipe_view.store_cpu_and_queue_load(pipes, 0.5, 0, NOW)
         for _ in range(used):
             pipes.check_request(b"p", 5, algorithm, NOW)
         kill(pipes.check_request, b"p", 5, algorithm, NOW + 1)
@@ -71,7 +75,7 @@ def test_crash_in_a_check_costs_at_most_one_count(algorithm, used):
         else:
             assert 5 - used - 1 <= left <= 5 - used
         assert count_admitted(pipes, b"p", 5, algorithm, NOW + 9_000) in (5, 10)
-        assert pipes.check_request(b"other", 5, algorithm, NOW + 9_000) == ADMITTED
+        assert pipes.check_request(b"other", 5, algorithm, NOW + 9_000) == REQUEST_ADMITTED
         assert assert_consistent(pipes)
 
 
@@ -86,7 +90,7 @@ def test_crash_while_replacing_a_pipe_leaves_a_consistent_table():
         verdicts = [
             pipes.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, later) for name in fresh
         ]
-        assert verdicts.count(ADMITTED) == 4
+        assert verdicts.count(REQUEST_ADMITTED) == 4
         assert verdicts.count(PIPE_TABLE_FULL) == 1
         assert assert_consistent(pipes)
 
@@ -111,7 +115,7 @@ def test_crash_during_pipe_expiry_and_again_during_repair():
             pipes.remove_idle_pipes(NOW + 8_000_000)
             assert (
                 pipes.check_request(b"last", 5, ALGORITHM_SLOT_BASED_TAILDROP, NOW + 8_000_000)
-                == ADMITTED
+                == REQUEST_ADMITTED
             )
             assert assert_consistent(pipes)
             assert pipes.pipe_count == 1
@@ -122,8 +126,8 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
         pipes = make()
         pipes.find_or_create_pipe(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW)
         reports: list[Callable[[], object]] = [
-            lambda pipes=pipes: pipe_view.store_peer_count(pipes, b"p", 2, 1, 3, NOW),
-            lambda pipes=pipes: pipe_view.store_peer_count(pipes, b"p", 2, 2, 7, NOW),
+            lambda pipes=pipes: pipe_view.store_peer_request_count(pipes, b"p", 2, 1, 3, NOW),
+            lambda pipes=pipes: pipe_view.store_peer_request_count(pipes, b"p", 2, 2, 7, NOW),
         ]
         reports[0]()
         kill(reports[1])
@@ -147,11 +151,11 @@ def test_crash_in_flood_detection_bans_no_other_source():
             sources.ban(flooder, NOW + 5_000)
 
         kill(flood)
-        assert sources.count_datagram(other, NOW) == SOURCE_ALLOWED
-        assert sources.count_datagram(flooder, NOW + 5_000) == SOURCE_ALLOWED
+        assert sources.count_datagram(other, NOW) == VERDICT_SOURCE_ALLOWED
+        assert sources.count_datagram(flooder, NOW + 5_000) == VERDICT_SOURCE_ALLOWED
         flood()
-        assert sources.count_datagram(flooder, NOW) == SOURCE_BANNED
-        assert sources.count_datagram(other, NOW) == SOURCE_ALLOWED
+        assert sources.count_datagram(flooder, NOW) == VERDICT_SOURCE_BANNED
+        assert sources.count_datagram(other, NOW) == VERDICT_SOURCE_ALLOWED
 
 
 # -- Limits apply across real processes, even when one is killed ----------------------------------
@@ -162,7 +166,7 @@ LIMIT = 100
 WINDOW_MS = 300
 SLOT_MS = 20
 RUN_MS = 4 * WINDOW_MS
-FAST_TIMING = PipeTiming(WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval=True)
+FAST_TIMING = PipeTiming(WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval_not_second=True)
 
 
 START_MS = 1_000 * WINDOW_MS
@@ -180,7 +184,10 @@ def offer(
             due = now * LIMIT * load // (WORKERS * WINDOW_MS)
             while sent < due:
                 sent += 1
-                if pipes.check_request(b"trunk", LIMIT, algorithm, START_MS + now) == ADMITTED:
+                if (
+                    pipes.check_request(b"trunk", LIMIT, algorithm, START_MS + now)
+                    == REQUEST_ADMITTED
+                ):
                     log.write(struct.pack("=Q", now))
             os.write(result_fd, file.name.encode())
 
@@ -245,7 +252,9 @@ def test_flooding_source_is_reported_once_across_all_workers():
     assert (
         sum_in_parallel(
             WORKERS,
-            lambda _: sum(sources.count_datagram(source, at) == SOURCE_OVER_LIMIT for at in sent),
+            lambda _: sum(
+                sources.count_datagram(source, at) == VERDICT_SOURCE_OVER_LIMIT for at in sent
+            ),
         )
         == 1
     )

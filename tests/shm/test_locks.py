@@ -9,10 +9,14 @@ import pytest
 from proxy.errors import LockTimeout, ShmError, ShmUnavailable
 from proxy.shm import layout
 from proxy.shm.arena import LOCKED, OWNER_DIED, Arena
-from proxy.shm.inbox import LONG_LOCK_TIMEOUT_NS, SHORT_LOCK_TIMEOUT_NS, Inbox
+from proxy.shm.inbox import NORMAL_LOCK_TIMEOUT_NS, STUCK_LOCK_TIMEOUT_NS, Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.repair import check_table, reclaim_leaked_slots, recover_abandoned_locks
+from proxy.shm.repair import (
+    check_hash_table_consistency,
+    reclaim_leaked_slots,
+    recover_abandoned_locks,
+)
 from proxy.shm.shared_row_lists import SharedRowLists
 from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
 
@@ -73,8 +77,8 @@ def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
     finally:
         end(pid)
     assert table.commit(b"alice", commit_stamp, b"two", 1, 1)
-    assert table.recovered_lock_count == 1
-    assert check_table(table).ok
+    assert table.recovered_abandoned_lock_count == 1
+    assert check_hash_table_consistency(table).ok
 
 
 def test_locks_of_dead_processes_are_recovered_and_counted(table):
@@ -83,12 +87,15 @@ def test_locks_of_dead_processes_are_recovered_and_counted(table):
     for number, hold in enumerate(lock_actions, 1):
         assert run(hold) == 0
         reclaim_leaked_slots(table, 1)
-        assert (table.recovered_lock_count, recover_abandoned_locks(table)) == (number, 0)
+        assert (table.recovered_abandoned_lock_count, recover_abandoned_locks(table)) == (number, 0)
     (key,) = colliding_keys(table, 1)  # also recovered by a process that frees a slot
     assert table.commit(key, 0, b"v", 1, 1)
     assert run(lock_actions[1]) == 0
-    assert table.commit(key, table.last_commit_stamp, None, 0, 0)
-    assert (table.recovered_lock_count, check_table(table).leaked_slots) == (3, 0)
+    assert table.commit(key, table.stamp_of_last_written_record, None, 0, 0)
+    assert (
+        table.recovered_abandoned_lock_count,
+        check_hash_table_consistency(table).leaked_slots,
+    ) == (3, 0)
 
 
 def test_first_and_last_lock_are_repaired_while_others_are_held(table):
@@ -109,8 +116,8 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
         assert (recover_abandoned_locks(table), recover_abandoned_locks(table)) == (4, 0)
     finally:
         end(pid)
-    report = check_table(table)
-    assert (report.free_slots + report.records, table.recovered_lock_count) == (
+    report = check_hash_table_consistency(table)
+    assert (report.free_slots + report.record_count, table.recovered_abandoned_lock_count) == (
         report.total_slots,
         6,
     )
@@ -160,10 +167,12 @@ def test_writer_stopped_in_the_allocator_blocks_no_other_writer(table):
         assert reclaim_leaked_slots(table, 1_000_000) == 0
     finally:
         end(pid)
-    leaked = check_table(table).leaked_slots  # slots of the busy list could not be given back
+    leaked = check_hash_table_consistency(
+        table
+    ).leaked_slots  # slots of the busy list could not be given back
     assert 0 < leaked < 40
     assert reclaim_leaked_slots(table, 1_000_000) == leaked
-    assert check_table(table).leaked_slots == 0
+    assert check_hash_table_consistency(table).leaked_slots == 0
     assert table.recovered_slot_count == leaked
 
 
@@ -171,10 +180,10 @@ def test_stopped_producer_blocks_the_inbox_but_a_dead_one_does_not():
     inbox = Inbox.create(size=4096)
     pid = spawn_stopped(lambda: inbox.arena.lock(layout.HEADER_BYTES))
     assert not inbox.push(1, b"a", 1, b"x")
-    assert inbox.arena.lock_wait_ns == SHORT_LOCK_TIMEOUT_NS, "further pushes fail quickly"
+    assert inbox.arena.lock_wait_ns == STUCK_LOCK_TIMEOUT_NS, "further pushes fail quickly"
     end(pid)
     assert inbox.push(1, b"a", 1, b"x")
-    assert inbox.arena.lock_wait_ns == LONG_LOCK_TIMEOUT_NS
+    assert inbox.arena.lock_wait_ns == NORMAL_LOCK_TIMEOUT_NS
 
 
 def test_atomic_word_operations(arena):

@@ -96,7 +96,7 @@ def test_oldest_nonce_is_evicted_and_cannot_be_reused():
     )
     assert table.record_use(1, NOW_MS + 99, 1, 1, NOW) == NONCE_ACCEPTED_WITH_EVICTION
     assert table.record_use(3, NOW_MS + 99, 1, 1, NOW) == NONCE_ACCEPTED_WITH_EVICTION
-    assert table.get_usage(1) is not None, "eviction is by age, not by number"
+    assert table.get_used_nonce_counts(1) is not None, "eviction is by age, not by number"
 
 
 def test_replacing_an_expired_nonce_is_not_an_eviction():
@@ -147,9 +147,9 @@ def test_used_nonces_survive_a_restart(tmp_path):
     assert table.record_use(7, NOW_MS, 3, 1, NOW) == NONCE_ACCEPTED
     table.close()
     again = NonceTable.open_and_recover(path)
-    assert (again.lifetime_ms, again.created_ms) == (LIFETIME_MS, NOW_MS)
+    assert (again.lifetime_ms, again.table_created_at_ms) == (LIFETIME_MS, NOW_MS)
     assert again.record_use(7, NOW_MS, 3, 2, NOW) == NONCE_REPLAYED
-    uses = again.get_usage(7)
+    uses = again.get_used_nonce_counts(7)
     assert uses is not None
     assert (uses.serial, uses.issued_ms, uses.highest_nonce_count, uses.used_nc_bitmap) == (
         7,
@@ -157,7 +157,11 @@ def test_used_nonces_survive_a_restart(tmp_path):
         3,
         0,
     )
-    assert [again.get_usage(8), again.get_usage(8), again.get_usage(7)] == [None, None, uses]
+    assert [
+        again.get_used_nonce_counts(8),
+        again.get_used_nonce_counts(8),
+        again.get_used_nonce_counts(7),
+    ] == [None, None, uses]
     again.close()
     Path(path).write_bytes(Path(path).read_bytes()[:-512])
     with pytest.raises(ShmError, match="bytes instead"):

@@ -5,17 +5,20 @@ from __future__ import annotations
 import pytest
 
 from proxy.limits.algorithms import (
-    ALGORITHM_SLIDING_SECOND,
+    ALGORITHM_SLIDING_WINDOW_1S,
     ALGORITHM_SLOT_BASED_TAILDROP,
     ALGORITHM_TAILDROP,
 )
 from proxy.shm import pipe_layout, pipe_view
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, REJECTED, RateLimitTable
+from proxy.shm.pipes import PIPE_TABLE_FULL, REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
 from tests.support.shm.processes import end, spawn_stopped
 
 TIMING = PipeTiming(
-    timer_interval_ms=1_000, window_size_ms=1_000, slot_period_ms=100, is_limit_per_interval=True
+    counting_interval_ms=1_000,
+    window_size_ms=1_000,
+    time_slot_length_ms=100,
+    is_limit_per_interval_not_second=True,
 )
 START = 1_000_000
 
@@ -38,7 +41,8 @@ def test_lookups_stay_short_under_name_churn():
     for number in range(900):
         now = START + 100 * number  # a pipe can be evicted once 30 more have been created
         assert (
-            pipes.check_request(b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, now) == ADMITTED
+            pipes.check_request(b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, now)
+            == REQUEST_ADMITTED
         )
         assert all(
             pipes.find_pipe_offset(b"%d" % index) for index in range(max(number - 31, 0), number)
@@ -62,17 +66,20 @@ def test_table_with_all_tags_used_by_an_earlier_version_recovers():
     assert {
         pipes.check_request(b"%d" % n, 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 4_000_000)
         for n in range(1, 8)
-    } == {REJECTED}
+    } == {REQUEST_REJECTED}
     assert unused_tags(pipes) >= 8
 
 
 @pytest.mark.parametrize("slot_period", [200, 400, 1_000, 15_000])
 def test_per_second_limit_is_independent_of_the_slot_period(slot_period):
     """A one-hour window needs 15 s slots, which must not affect a gateway's CPS limit."""
-    pipes = make(timing=PipeTiming(window_size_ms=200 * slot_period, slot_period_ms=slot_period))
+    pipes = make(
+        timing=PipeTiming(window_size_ms=200 * slot_period, time_slot_length_ms=slot_period)
+    )
     passed = [
         sum(
-            pipes.check_request(b"p", 4, ALGORITHM_SLIDING_SECOND, 3_000_000 + ms) == ADMITTED
+            pipes.check_request(b"p", 4, ALGORITHM_SLIDING_WINDOW_1S, 3_000_000 + ms)
+            == REQUEST_ADMITTED
             for _ in range(9)
         )
         for ms in (0, 999, 1_100, 1_200, 2_099, 2_400)
@@ -80,10 +87,10 @@ def test_per_second_limit_is_independent_of_the_slot_period(slot_period):
     assert passed == [4, 0, 2, 2, 0, 4]
 
 
-@pytest.mark.parametrize("algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_SLIDING_SECOND])
+@pytest.mark.parametrize("algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_SLIDING_WINDOW_1S])
 def test_limit_applies_after_slot_numbers_wrap_around(algorithm):
     """With 10 ms slots, this happens after 497 days of uptime."""
-    pipes, wrap_ms = make(timing=TIMING._replace(slot_period_ms=10)), 10 << 32
+    pipes, wrap_ms = make(timing=TIMING._replace(time_slot_length_ms=10)), 10 << 32
     passed = [
         sum(pipes.check_request(b"p", 2, algorithm, wrap_ms + ms) for _ in range(3))
         for ms in (100, 600, 1_200, 2_100, 2_300)
@@ -98,20 +105,20 @@ def test_a_pipe_counts_beyond_sixteen_bits():
         entry + pipe_layout.ADMITTED_REQUEST_COUNTS_OFFSET, START // 1_000 << 32 | 69_999
     )
     assert [pipes.check_request(b"p", 70_000, ALGORITHM_TAILDROP, START) for _ in range(2)] == [
-        ADMITTED,
-        REJECTED,
+        REQUEST_ADMITTED,
+        REQUEST_REJECTED,
     ]
 
 
 @pytest.mark.parametrize(
-    "algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_SLIDING_SECOND, ALGORITHM_TAILDROP]
+    "algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_SLIDING_WINDOW_1S, ALGORITHM_TAILDROP]
 )
 @pytest.mark.parametrize("last_ms", [1_499, 2_400])
 def test_pipe_is_kept_and_replicated_while_its_count_is_nonzero(algorithm, last_ms):
     """This holds however short expire_time is."""
     pipes = make(1, TIMING._replace(idle_expiry_ms=1))
     for ms in (500, *[last_ms] * 20):
-        assert pipes.check_request(b"p", 99, algorithm, START + ms) == ADMITTED
+        assert pipes.check_request(b"p", 99, algorithm, START + ms) == REQUEST_ADMITTED
     entry, now = pipes.find_pipe_offset(b"p"), START + last_ms
     while count := pipes.recently_admitted_count(entry, algorithm, now):
         assert (pipes.remove_idle_pipes(now), pipe_view.local_pipe_counts(pipes, now)) == (
@@ -125,11 +132,11 @@ def test_pipe_is_kept_and_replicated_while_its_count_is_nonzero(algorithm, last_
 def test_pipe_is_created_with_its_parameters_in_any_free_slot():
     pipes, later = make(4), START + 4_000_000
     for name, now in ((b"a", later), (b"b", later), (b"c", later), (b"old", START)):
-        assert pipes.find_or_create_pipe(name, 5, ALGORITHM_SLIDING_SECOND, now)
+        assert pipes.find_or_create_pipe(name, 5, ALGORITHM_SLIDING_WINDOW_1S, now)
     assert pipes.remove_idle_pipes(later) == 1
     assert pipes.find_or_create_pipe(b"new", 7, ALGORITHM_SLOT_BASED_TAILDROP, later)
     assert pipe_view.list_pipes(pipes, later)[2:] == [
-        (b"c", ALGORITHM_SLIDING_SECOND, 5, 0, 0, False),
+        (b"c", ALGORITHM_SLIDING_WINDOW_1S, 5, 0, 0, False),
         (b"new", ALGORITHM_SLOT_BASED_TAILDROP, 7, 0, 0, False),
     ]
 
@@ -148,7 +155,7 @@ def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
             pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, later)
             for name in (used[0], b"new")
         ]
-        assert (results, pipes.remove_idle_pipes(later)) == ([ADMITTED, PIPE_TABLE_FULL], 0)
+        assert (results, pipes.remove_idle_pipes(later)) == ([REQUEST_ADMITTED, PIPE_TABLE_FULL], 0)
     finally:
         end(pid)
     assert (pipes.remove_idle_pipes(START), pipes.pipe_count) == (0, 4)
@@ -164,4 +171,4 @@ def test_entry_without_a_tag_is_freed_by_repair():
     end(spawn_stopped(lambda: pipes.arena.lock(pipe_layout.LOCK_OFFSET)))
     assert [
         pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) for _ in range(2)
-    ] == [ADMITTED, REJECTED]
+    ] == [REQUEST_ADMITTED, REQUEST_REJECTED]

@@ -15,7 +15,7 @@ from proxy.limits.algorithms import (
     ALGORITHM_CPU_FEEDBACK,
     ALGORITHM_NETWORK_LOAD,
     ALGORITHM_RED,
-    ALGORITHM_SLIDING_SECOND,
+    ALGORITHM_SLIDING_WINDOW_1S,
     ALGORITHM_SLOT_BASED_TAILDROP,
     ALGORITHM_TAILDROP,
     rate_limit_algorithm_id,
@@ -24,10 +24,13 @@ from proxy.limits.feedback import PidGains
 from proxy.shm import layout, pipe_layout, pipe_view
 from proxy.shm.arena import Arena
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, REJECTED, RateLimitTable
+from proxy.shm.pipes import PIPE_TABLE_FULL, REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
 
 TIMING = PipeTiming(
-    timer_interval_ms=1_000, window_size_ms=1_000, slot_period_ms=100, is_limit_per_interval=True
+    counting_interval_ms=1_000,
+    window_size_ms=1_000,
+    time_slot_length_ms=100,
+    is_limit_per_interval_not_second=True,
 )
 START = 1_000_000
 STEPS = st.lists(st.integers(0, 400), min_size=1, max_size=150)  # ms between two checks
@@ -53,7 +56,7 @@ def test_sbt_matches_a_sliding_window_of_slots(steps, limit):
         slot = now // 100
         allowed = sum(slots[index] for index in range(slot - 9, slot + 1)) < limit
         assert pipes.check_request(b"p", limit, ALGORITHM_SLOT_BASED_TAILDROP, now) == (
-            ADMITTED if allowed else REJECTED
+            REQUEST_ADMITTED if allowed else REQUEST_REJECTED
         )
         slots[slot] += allowed
 
@@ -67,7 +70,7 @@ def test_taildrop_slides_from_one_interval_to_the_next(steps, limit):
         left = -(-counts[interval - 1] * (1_000 - passed) // 1_000)  # rounded up
         allowed = counts[interval] + max(left - 1, 0) < limit
         assert pipes.check_request(b"p", limit, ALGORITHM_TAILDROP, now) == (
-            ADMITTED if allowed else REJECTED
+            REQUEST_ADMITTED if allowed else REQUEST_REJECTED
         )
         counts[interval] += allowed
 
@@ -75,13 +78,15 @@ def test_taildrop_slides_from_one_interval_to_the_next(steps, limit):
 @given(
     STEPS,
     st.integers(1, 12),
-    st.sampled_from([ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLIDING_SECOND]),
+    st.sampled_from([ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLIDING_WINDOW_1S]),
 )
 def test_no_burst_at_the_edge_of_an_interval(steps, limit, algorithm):
     """Any time span admits at most the limit, plus the allowance for its length, plus one."""
     pipes = make()
     admitted = [
-        now for now in times(steps) if pipes.check_request(b"p", limit, algorithm, now) == ADMITTED
+        now
+        for now in times(steps)
+        if pipes.check_request(b"p", limit, algorithm, now) == REQUEST_ADMITTED
     ]
     for first, begin in enumerate(admitted):
         for last in range(first, len(admitted)):
@@ -99,7 +104,7 @@ def test_rejected_requests_do_not_count_against_the_limit(algorithm, times_the_l
     limit, per_interval = 50, Counter()
     for number in range(60 * limit * times_the_limit):
         now = START + number * 1_000 // (limit * times_the_limit)
-        if pipes.check_request(b"p", limit, algorithm, now) == ADMITTED:
+        if pipes.check_request(b"p", limit, algorithm, now) == REQUEST_ADMITTED:
             per_interval[now // 1_000] += 1
     assert max(per_interval.values()) <= limit
     settled = [per_interval[START // 1_000 + interval] for interval in range(2, 60)]
@@ -114,7 +119,10 @@ def test_red_spreads_admitted_requests_evenly():
     admitted = []
     for number in range(8_000):
         now = START + number * 5 // 2
-        if pipes.check_request(b"p", 100, ALGORITHM_RED, now) == ADMITTED and number >= 1_000:
+        if (
+            pipes.check_request(b"p", 100, ALGORITHM_RED, now) == REQUEST_ADMITTED
+            and number >= 1_000
+        ):
             admitted.append(number)
     gaps = [late - early for early, late in pairwise(admitted)]
     assert max(gaps) <= 10
@@ -132,7 +140,7 @@ def test_limit_is_per_second_by_default():
     ):
         name = b"%d" % algorithm
         assert sum(pipes.check_request(name, 3, algorithm, START) for _ in range(40)) == admitted
-    assert pipes.limit_for_interval(bounds.MAX_RATE_LIMIT) == 2**32 - 1, (
+    assert pipes.max_requests_per_interval(bounds.MAX_RATE_LIMIT_REQUEST_COUNT) == 2**32 - 1, (
         "capped at the largest counter value"
     )
 
@@ -143,34 +151,36 @@ def test_limit_is_per_second_by_default():
 def test_limit_of_zero_admits_nothing(algorithm):
     pipes = make()
     assert {pipes.check_request(b"p", 0, algorithm, START + n * 100) for n in range(50)} == {
-        REJECTED
+        REQUEST_REJECTED
     }
 
 
 def test_network_algorithm_limits_by_socket_queue_size():
     pipes = make()
     # no sample has been taken yet
-    assert pipes.check_request(b"p", 0, ALGORITHM_NETWORK_LOAD, START) == ADMITTED
-    pipe_view.store_load_sample(pipes, 0.0, 4_096, START)
-    assert pipes.check_request(b"p", 4_096, ALGORITHM_NETWORK_LOAD, START) == ADMITTED
-    assert pipes.check_request(b"p", 4_095, ALGORITHM_NETWORK_LOAD, START) == REJECTED
+    assert pipes.check_request(b"p", 0, ALGORITHM_NETWORK_LOAD, START) == REQUEST_ADMITTED
+    pipe_view.store_cpu_and_queue_load(pipes, 0.0, 4_096, START)
+    assert pipes.check_request(b"p", 4_096, ALGORITHM_NETWORK_LOAD, START) == REQUEST_ADMITTED
+    assert pipes.check_request(b"p", 4_095, ALGORITHM_NETWORK_LOAD, START) == REQUEST_REJECTED
     assert pipe_view.list_pipes(pipes, START) == [
         (b"p", ALGORITHM_NETWORK_LOAD, 4_095, 2, 0, False)
     ]
     # the sample is stale
-    assert pipes.check_request(b"p", 4_095, ALGORITHM_NETWORK_LOAD, START + 5_000) == ADMITTED
+    assert (
+        pipes.check_request(b"p", 4_095, ALGORITHM_NETWORK_LOAD, START + 5_000) == REQUEST_ADMITTED
+    )
 
 
 def test_feedback_algorithm_rejects_at_the_given_drop_rate():
     pipes = make()
-    pipe_view.store_load_sample(pipes, 0.9, 0, START)
+    pipe_view.store_cpu_and_queue_load(pipes, 0.9, 0, START)
     pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START)
     pipe_view.set_drop_rate(pipes, b"p", 2_500)
     passed = sum(
         pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START + n // 2) for n in range(1_000)
     )
     assert 740 <= passed <= 760
-    assert pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START + 9_000) == ADMITTED
+    assert pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START + 9_000) == REQUEST_ADMITTED
     pipe_view.set_drop_rate(pipes, b"unknown", 2_500)
     assert pipes.pipe_count == 1
 
@@ -180,14 +190,14 @@ def test_limit_and_algorithm_may_change_between_two_checks():
     assert [
         pipes.check_request(b"p", 2, ALGORITHM_SLOT_BASED_TAILDROP, START) for _ in range(3)
     ] == [
-        ADMITTED,
-        ADMITTED,
-        REJECTED,
+        REQUEST_ADMITTED,
+        REQUEST_ADMITTED,
+        REQUEST_REJECTED,
     ]
-    assert pipes.check_request(b"p", 3, ALGORITHM_SLOT_BASED_TAILDROP, START) == ADMITTED
-    assert pipes.check_request(b"p", 3, ALGORITHM_TAILDROP, START) == ADMITTED
+    assert pipes.check_request(b"p", 3, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_ADMITTED
+    assert pipes.check_request(b"p", 3, ALGORITHM_TAILDROP, START) == REQUEST_ADMITTED
     assert pipe_view.list_pipes(pipes, START) == [(b"p", ALGORITHM_TAILDROP, 3, 1, 0, False)]
-    assert pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REJECTED
+    assert pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_REJECTED
     assert pipe_view.list_pipes(pipes, START) == [
         (b"p", ALGORITHM_SLOT_BASED_TAILDROP, 1, 3, 0, False)
     ]
@@ -212,7 +222,7 @@ def test_idle_pipe_is_evicted_without_losing_counts():
     for number in range(6):
         assert (
             pipes.check_request(b"new%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, later)
-            == ADMITTED
+            == REQUEST_ADMITTED
         )
     assert (
         pipes.check_request(b"one more", 1, ALGORITHM_SLOT_BASED_TAILDROP, later) == PIPE_TABLE_FULL
@@ -225,7 +235,7 @@ def test_idle_pipe_is_evicted_without_losing_counts():
             pipes.check_request(
                 b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, later + 4_000 * number
             )
-            == ADMITTED
+            == REQUEST_ADMITTED
         )
 
 
@@ -233,12 +243,12 @@ def test_large_table_is_searched_for_a_free_slot_incrementally():
     pipes = make(capacity=129)
     for number in range(128):
         assert pipe_view.declare_pipe(pipes, b"%d" % number, 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
-    assert pipes.check_request(b"old", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == ADMITTED
+    assert pipes.check_request(b"old", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_ADMITTED
     results = [
         pipes.check_request(b"new", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 9_000)
         for _ in range(3)
     ]
-    assert results == [PIPE_TABLE_FULL, PIPE_TABLE_FULL, ADMITTED]
+    assert results == [PIPE_TABLE_FULL, PIPE_TABLE_FULL, REQUEST_ADMITTED]
     assert not pipe_view.declare_pipe(
         pipes, b"one more", 5, ALGORITHM_SLOT_BASED_TAILDROP, START + 9_000
     )
@@ -250,14 +260,14 @@ def test_large_table_is_searched_for_a_free_slot_incrementally():
     ("algorithm", "later"),
     [
         (ALGORITHM_SLOT_BASED_TAILDROP, 300),
-        (ALGORITHM_SLIDING_SECOND, 300),
+        (ALGORITHM_SLIDING_WINDOW_1S, 300),
         (ALGORITHM_TAILDROP, 2_000),
     ],
 )
 def test_admissions_with_a_later_timestamp_still_count(algorithm, later):
     pipes = make()
     results = [pipes.check_request(b"p", 2, algorithm, START + ms) for ms in (later, 0, 0, later)]
-    assert results == [ADMITTED, ADMITTED, REJECTED, REJECTED]
+    assert results == [REQUEST_ADMITTED, REQUEST_ADMITTED, REQUEST_REJECTED, REQUEST_REJECTED]
 
 
 def test_unused_pipes_expire():
@@ -270,7 +280,8 @@ def test_unused_pipes_expire():
     assert pipes.remove_idle_pipes(START + 3_602_000) == 5
     assert [pipe.name for pipe in pipe_view.list_pipes(pipes, START)] == [b"declared", b"p0"]
     assert (
-        pipes.check_request(b"p5", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 3_602_000) == ADMITTED
+        pipes.check_request(b"p5", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 3_602_000)
+        == REQUEST_ADMITTED
     )
 
 
@@ -285,9 +296,9 @@ def test_pipe_table_behaves_like_a_dict(steps):
         verdict = pipes.check_request(name, 2**31 - 1, ALGORITHM_SLOT_BASED_TAILDROP, now)
         fresh = sum(now - at < 2_000 for at in used.values())
         if name in used and now - used[name] < 2_000:
-            assert verdict == ADMITTED
-        assert verdict == ADMITTED or fresh >= 16
-        if verdict == ADMITTED:
+            assert verdict == REQUEST_ADMITTED
+        assert verdict == REQUEST_ADMITTED or fresh >= 16
+        if verdict == REQUEST_ADMITTED:
             used[name] = now
         assert pipes.pipe_count == len(pipes.all_pipe_offsets()) <= 16
         if wait > 8_000:
@@ -300,8 +311,12 @@ def test_long_name_is_stored_as_prefix_and_hash():
     pipes = make()
     longest = b"n" * bounds.MAX_RATE_LIMIT_NAME_BYTES
     for name in (longest, longest + b"a", longest + b"b"):
-        assert pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == ADMITTED
-        assert pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REJECTED
+        assert (
+            pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_ADMITTED
+        )
+        assert (
+            pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_REJECTED
+        )
     names = sorted(pipe.name for pipe in pipe_view.list_pipes(pipes, START))
     assert names[0] == longest
     assert [len(name) for name in names] == [bounds.MAX_RATE_LIMIT_NAME_BYTES] * 3
@@ -319,21 +334,23 @@ def test_counts_with_an_impossible_timestamp_are_ignored(algorithm):
         entry + pipe_layout.OFFERED_REQUEST_COUNTS_OFFSET, entry + pipes.entry_bytes, 8
     ):
         pipes.arena.put_u64(at, 0x7FFFFFFF_FFFFFFFF)
-    assert pipes.check_request(b"p", 1, algorithm, START) == ADMITTED
-    assert pipes.check_request(b"p", 1, algorithm, START) == REJECTED
+    assert pipes.check_request(b"p", 1, algorithm, START) == REQUEST_ADMITTED
+    assert pipes.check_request(b"p", 1, algorithm, START) == REQUEST_REJECTED
 
 
 def test_corrupt_pipe_count_does_not_underflow():
     pipes = make(capacity=2)
     for name in (b"p", b"q"):
-        assert pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == ADMITTED
+        assert (
+            pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_ADMITTED
+        )
     pipes.arena.put_u32(pipe_layout.PIPE_COUNT_OFFSET, 0)
     later = START + 9_000_000
     assert pipes.remove_idle_pipes(later) == 2
     assert pipes.pipe_count == 0
     assert [
         pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, later) for name in (b"r", b"s")
-    ] == [ADMITTED] * 2
+    ] == [REQUEST_ADMITTED] * 2
 
 
 def test_file_layout_matches_released_versions():
@@ -355,24 +372,25 @@ def test_pipes_survive_reopening_the_file(tmp_path):
     pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
     pipes.arena.close()
     again = RateLimitTable.from_arena(Arena.open_exclusive(path))
-    assert again.timing == timing
-    assert again.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REJECTED
+    assert again.timing_settings == timing
+    assert again.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_REJECTED
 
 
 def test_per_second_allowance_returns_gradually_within_a_slot():
     pipes = make()
     passed = [
         sum(
-            pipes.check_request(b"p", 5, ALGORITHM_SLIDING_SECOND, START + ms) == ADMITTED
+            pipes.check_request(b"p", 5, ALGORITHM_SLIDING_WINDOW_1S, START + ms)
+            == REQUEST_ADMITTED
             for _ in range(9)
         )
         for ms in (0, 999, 1_000, 1_050, 1_099)
     ]
     assert passed == [5, 0, 0, 2, 2]
-    uneven = make(timing=PipeTiming(window_size_ms=3_000, slot_period_ms=150))
+    uneven = make(timing=PipeTiming(window_size_ms=3_000, time_slot_length_ms=150))
     assert (
         sum(
-            uneven.check_request(b"p", 9, ALGORITHM_SLIDING_SECOND, 3_000 + ms)
+            uneven.check_request(b"p", 9, ALGORITHM_SLIDING_WINDOW_1S, 3_000 + ms)
             for ms in [0] * 9 + [999]
         )
         == 9
@@ -393,18 +411,18 @@ def test_dump_lists_the_window_slot_by_slot():
         for _ in range(count):
             assert (
                 pipes.check_request(b"p", 99, ALGORITHM_SLOT_BASED_TAILDROP, START - ago)
-                == ADMITTED
+                == REQUEST_ADMITTED
             )
     dump = pipe_view.dump_pipe(pipes, b"p", START)
     assert dump is not None
-    assert dump.window_slot_counts == [2, *[0] * 7, 3, 4]
+    assert dump.request_counts_by_time_slot == [2, *[0] * 7, 3, 4]
 
 
 def test_invalid_table_parameters_are_rejected():
     with pytest.raises(ShmError):
         make(capacity=0)
     for slots in (1, bounds.MAX_RATE_LIMIT_WINDOW_SLOTS):
-        make(timing=PipeTiming(window_size_ms=slots, slot_period_ms=1))
+        make(timing=PipeTiming(window_size_ms=slots, time_slot_length_ms=1))
     for timing in (
         PipeTiming(1, 0, 1),
         PipeTiming(1, bounds.MAX_RATE_LIMIT_WINDOW_SLOTS + 1, 1),
@@ -421,17 +439,17 @@ def test_reset_clears_the_count_of_a_pipe():
         (b"q", ALGORITHM_TAILDROP),
         (b"r", ALGORITHM_RED),
     ):
-        assert pipes.check_request(name, 1, algorithm, START) == ADMITTED
-        assert pipes.check_request(name, 1, algorithm, START) == REJECTED
+        assert pipes.check_request(name, 1, algorithm, START) == REQUEST_ADMITTED
+        assert pipes.check_request(name, 1, algorithm, START) == REQUEST_REJECTED
         assert pipe_view.reset_pipe(pipes, name)
-        assert pipes.check_request(name, 1, algorithm, START) == ADMITTED
+        assert pipes.check_request(name, 1, algorithm, START) == REQUEST_ADMITTED
     assert not pipe_view.reset_pipe(pipes, b"unknown")
 
 
 def test_gains_keep_their_sign_and_fraction():
     pipes = make()
-    pipe_view.set_pid_gains(pipes, PidGains(-25.5, 0.000001, 4.1))
-    assert pipe_view.get_pid_gains(pipes) == PidGains(-25.5, 0.000001, 4.1)
+    pipe_view.set_pid_controller_gains(pipes, PidGains(-25.5, 0.000001, 4.1))
+    assert pipe_view.get_pid_controller_gains(pipes) == PidGains(-25.5, 0.000001, 4.1)
 
 
 def test_algorithms_are_looked_up_by_name():
@@ -449,7 +467,7 @@ def test_algorithms_are_looked_up_by_name():
 
 def accept(pipes: RateLimitTable, node: int, count: int, now: int, incarnation: int = 1) -> bool:
     pipes.find_or_create_pipe(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
-    return pipe_view.store_peer_count(pipes, b"p", node, incarnation, count, now)
+    return pipe_view.store_peer_request_count(pipes, b"p", node, incarnation, count, now)
 
 
 @pytest.mark.parametrize(
@@ -461,23 +479,29 @@ def test_peer_counts_count_against_the_limit(algorithm):
     assert accept(pipes, 3, 1, START)
     assert sum(pipes.check_request(b"p", 10, algorithm, START) for _ in range(20)) == 5
     assert accept(pipes, 2, 5, START)  # counts are absolute, so this replaces the 4
-    assert pipes.check_request(b"p", 10, algorithm, START) == REJECTED
+    assert pipes.check_request(b"p", 10, algorithm, START) == REQUEST_REJECTED
     dump = pipe_view.dump_pipe(pipes, b"p", START)
     assert dump is not None
     assert (dump.snapshot.admitted_count, dump.counts_by_peer) == (5, {2: 5, 3: 1})
-    assert dump.window_slot_counts == (
+    assert dump.request_counts_by_time_slot == (
         [*[0] * 9, 5] if algorithm == ALGORITHM_SLOT_BASED_TAILDROP else []
     )
     # above the total limit, and with a later timestamp
     assert accept(pipes, 2, 1 << 16, START + 300)
-    assert pipes.check_request(b"p", 60_000, algorithm, START) == REJECTED
+    assert pipes.check_request(b"p", 60_000, algorithm, START) == REQUEST_REJECTED
 
 
 def test_a_silent_node_is_forgotten_after_ten_seconds():
     pipes = make()
     accept(pipes, 2, 10, START)
-    assert pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START + 10_000) == REJECTED
-    assert pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START + 10_100) == ADMITTED
+    assert (
+        pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START + 10_000)
+        == REQUEST_REJECTED
+    )
+    assert (
+        pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START + 10_100)
+        == REQUEST_ADMITTED
+    )
     dump = pipe_view.dump_pipe(pipes, b"p", START + 10_100)
     assert dump is not None
     assert dump.counts_by_peer == {}
@@ -500,9 +524,9 @@ def test_pipe_used_only_by_peers_does_not_expire():
     for minutes in range(30, 150, 30):
         now = START + minutes * 60_000
         assert pipes.remove_idle_pipes(now) == 0
-        assert pipe_view.store_peer_count(pipes, b"p", 2, 1, 5, now)
+        assert pipe_view.store_peer_request_count(pipes, b"p", 2, 1, 5, now)
     for minutes in (150, 180):
-        assert pipe_view.store_peer_count(pipes, b"p", 2, 1, 0, START + minutes * 60_000)
+        assert pipe_view.store_peer_request_count(pipes, b"p", 2, 1, 0, START + minutes * 60_000)
     assert pipes.remove_idle_pipes(START + 181 * 60_000) == 1
 
 
@@ -550,11 +574,11 @@ def test_long_name_is_shortened_identically_on_every_node():
     assert reported_name == name[:47] + b"~7a5f6d06de678ce3", (
         "released versions shorten it the same way"
     )
-    assert pipe_view.store_peer_count(other, reported_name, 2, 1, 4, START)
-    assert other.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, START) == REJECTED
+    assert pipe_view.store_peer_request_count(other, reported_name, 2, 1, 4, START)
+    assert other.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_REJECTED
 
 
 def test_peer_count_does_not_create_a_pipe():
     pipes = make()
-    assert not pipe_view.store_peer_count(pipes, b"theirs", 2, 1, 1, START)
+    assert not pipe_view.store_peer_request_count(pipes, b"theirs", 2, 1, 1, START)
     assert pipes.pipe_count == 0

@@ -30,8 +30,8 @@ def test_row_claim_heartbeat_and_release():
     slots.record_heartbeat(2, 105)
     assert slots.pids() == {2: 4242}
     assert slots.occupied_rows() == [ProcessRow(2, 4242, "udp worker", 100, 105, 1, "1.0")]
-    slots.set_version(2, "1.1", "/" + "long/" * 10 + "opt/sipherd-1.1")
-    assert slots.read_row(2).version == "1.1"
+    slots.set_program_version(2, "1.1", "/" + "long/" * 10 + "opt/sipherd-1.1")
+    assert slots.read_row(2).program_version == "1.1"
     assert slots.read_row(2).program_directory == "long/" * 5 + "opt/sipherd-1.1"
     slots.counters(2).add(0, 5)
     slots.release_row(2)
@@ -72,13 +72,16 @@ def test_reused_worker_slot_has_no_state_of_the_previous_worker():
     workers = WorkerTable.create()
     workers.init_slot(3, 1, WorkerCommand.SERVE)
     workers.report_phase(3, WorkerPhase.DRAINING, active_calls=90_000)
-    assert (workers.phase(3), workers.active_calls(3)) == (WorkerPhase.DRAINING, 90_000)
+    assert (workers.lifecycle_phase(3), workers.active_calls(3)) == (WorkerPhase.DRAINING, 90_000)
     workers.set_listeners_kept_while_draining(3, 1 << 63 | 1)
     assert workers.listeners_kept_while_draining(3) == 1 << 63 | 1
-    assert [version := workers.increment_table_version() for _ in range(300)] == [*range(1, 301)]
+    assert [version := workers.increment_commands_version() for _ in range(300)] == [*range(1, 301)]
     workers.init_slot(3, 2, WorkerCommand.INITIALIZE)
     assert (workers.generation(3), workers.get_command(3)) == (2, WorkerCommand.INITIALIZE)
-    assert (workers.phase(3), workers.acked_table_version(3)) == (WorkerPhase.BEGINNING, version)
+    assert (workers.lifecycle_phase(3), workers.acked_commands_version(3)) == (
+        WorkerPhase.BEGINNING,
+        version,
+    )
     assert (workers.active_calls(3), workers.listeners_kept_while_draining(3)) == (0, 0)
 
 
@@ -86,7 +89,7 @@ def test_serving_and_draining_workers_are_listed():
     workers = WorkerTable.create()
     for index, command in enumerate(WorkerCommand):
         workers.init_slot(index, 1, command)
-    workers.increment_table_version()
+    workers.increment_commands_version()
     serving = [
         WorkerCommand.SERVE,
         WorkerCommand.DRAIN,
@@ -96,11 +99,11 @@ def test_serving_and_draining_workers_are_listed():
     assert workers.active_slots() == serving
     assert workers.draining_slots() == [WorkerCommand.DRAIN]
     workers.set_command(WorkerCommand.DRAIN, WorkerCommand.NO_WORKER)
-    workers.increment_table_version()
+    workers.increment_commands_version()
     assert (len(workers.active_slots()), workers.draining_slots()) == (3, [])
     workers.arena.put_u32(layout.HEADER_BYTES, 0xFFFF_FFFF)  # the version
     workers.init_slot(MAX_WORKER_SLOTS - 1, 1, WorkerCommand.DRAIN)
-    assert (workers.increment_table_version(), workers.draining_slots()) == (
+    assert (workers.increment_commands_version(), workers.draining_slots()) == (
         0,
         [MAX_WORKER_SLOTS - 1],
     )
@@ -170,7 +173,7 @@ def test_counters_continue_in_an_extension_file():
     assert [counters.get(column) for column in (1, 3)] == [2, 4]
     for column in (2, 3):
         slots.reset_counter(column)
-    assert (slots.counter_totals(), slots.column_count) == ([1, 3, 0, 0, 9], 5)
+    assert (slots.counter_totals(), slots.counter_count_in_all_files) == ([1, 3, 0, 0, 9], 5)
     with pytest.raises(ShmError):
         counters.add(5)
     extension.extra_counters_table = ProcessTable.create(None, 4, 1)  # after one more upgrade
@@ -261,7 +264,11 @@ def test_moved_shard_survives_reopening_the_file(tmp_path):
             shards.assign_shard(shard, 0)
     shards.arena.close()
     again = ShardTable.from_arena(Arena.open_exclusive(path))
-    assert (again.owning_worker(7), again.owning_worker(1031), again.count) == (1000, 1000, 1024)
+    assert (again.owning_worker(7), again.owning_worker(1031), again.shard_count) == (
+        1000,
+        1000,
+        1024,
+    )
 
 
 # -- cluster page ------------------------------------------------------------
@@ -274,12 +281,12 @@ def tag_state(page: SharedClusterState, tag: bytes) -> tuple[object, ...]:
     """Return the full state of a sharing tag, including whose contacts node 3 acts for."""
     responsibilities = (
         page.is_active_for_tag(tag),
-        page.is_responsible_for(tag, 3),
-        page.is_responsible_for(tag, 1),
+        page.is_responsible_for_record(tag, 3),
+        page.is_responsible_for_record(tag, 1),
     )
     return (
         page.has_sharing_tag(tag),
-        page.sharing_tag_epoch(tag),
+        page.sharing_tag_state_version(tag),
         responsibilities,
         page.expiry_cutoffs(tag),
     )
@@ -315,9 +322,9 @@ def test_tombstone_cutoff_and_incarnation_round_trip():
     page = SharedClusterState.create(None, 3)
     page.set_expiry_cutoffs(2**64 - 1, 2**63, 5)
     assert page.expiry_cutoffs() == (3, 5, 2**64 - 1)
-    assert (page.fully_replicated_version(), page.clusterer_start_epoch()) == (2**63, 0)
-    page.set_clusterer_start_epoch(1_800_000_000_000)
-    assert page.clusterer_start_epoch() == 1_800_000_000_000
+    assert (page.replication_watermark(), page.clusterer_run_id()) == (2**63, 0)
+    page.set_clusterer_run_id(1_800_000_000_000)
+    assert page.clusterer_run_id() == 1_800_000_000_000
 
 
 def test_sync_state_is_per_cluster():
@@ -340,7 +347,7 @@ def test_number_of_tags_and_clusters_is_limited():
         page.set_sharing_tag_state(tag.encode(), number + 1, active=number % 2 == 0)
     for number in clusters:
         page.set_synced(number, number % 2 == 0)
-    assert [page.sharing_tag_epoch(tag.encode()) for tag in tags] == list(
+    assert [page.sharing_tag_state_version(tag.encode()) for tag in tags] == list(
         range(1, MAX_SHARING_TAGS + 1)
     )
     assert [page.is_active_for_tag(tag.encode()) for tag in tags] == [True, False] * (
@@ -361,8 +368,8 @@ def test_crash_in_set_tag_leaves_the_old_or_the_new_state():
     for kill in crash_points(1):
         page.set_sharing_tag_state(b"vip", 5, active=True)
         kill(page.set_sharing_tag_state, b"vip", 6, False)
-        assert (page.sharing_tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) in {
+        assert (page.sharing_tag_state_version(b"vip"), page.is_active_for_tag(b"vip")) in {
             (5, True),
             (6, False),
         }
-    assert (page.sharing_tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) == (6, False)
+    assert (page.sharing_tag_state_version(b"vip"), page.is_active_for_tag(b"vip")) == (6, False)

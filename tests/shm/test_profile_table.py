@@ -51,7 +51,7 @@ def run_sweep(table: ProfileTable) -> list[bytes]:
             if key:
                 keys.append(key)
             else:
-                table.free_abandoned_slot(member)
+                table.free_member_slot_left_by_crash(member)
     table.free_empty_entries(0, table.profile_entry_capacity, NOW)
     return keys
 
@@ -63,10 +63,10 @@ def groups(table: ProfileTable) -> list[tuple[bytes, int, int]]:
 def test_join_and_leave_change_the_size():
     table = ProfileTable.create(None, 10, 10)
     for number in range(5):
-        assert table.join(KEY, did(number), 7, 5, NOW)
+        assert table.add_dialog_within_limit(KEY, did(number), 7, 5, NOW)
     for may_be_in in (False, True):
-        assert not table.join(KEY, did(5), 7, 5, NOW, may_be_in)
-    assert table.join(KEY, did(4), 7, 5, NOW, True), "it is already a member"
+        assert not table.add_dialog_within_limit(KEY, did(5), 7, 5, NOW, may_be_in)
+    assert table.add_dialog_within_limit(KEY, did(4), 7, 5, NOW, True), "it is already a member"
     assert [table.counts_by_prefix(prefix, NOW) for prefix in (b"caller\0", b"alice")] == [
         [(KEY, 5, 0)],
         [],
@@ -78,7 +78,7 @@ def test_join_and_leave_change_the_size():
     assert table.remove_member(KEY, did(0), NOW)
     assert not table.remove_member(KEY, did(0), NOW)
     assert not table.remove_member(b"caller\0bob", did(1), NOW)
-    assert table.join(KEY, did(5), 7, 5, NOW)
+    assert table.add_dialog_within_limit(KEY, did(5), 7, 5, NOW)
     parts = list(iter_batches(table.scan_members, 2))
     assert max(map(len, parts)) == 2
     assert {row[1:] for row in chain(*parts)} == {(KEY, did(n), 7, NOW) for n in range(1, 6)}
@@ -87,7 +87,7 @@ def test_join_and_leave_change_the_size():
 def test_corrupt_count_does_not_underflow():
     table = ProfileTable.create(None, 10, 10)
     for number in range(2):
-        assert table.join(KEY, did(number), 7, 2, NOW)
+        assert table.add_dialog_within_limit(KEY, did(number), 7, 2, NOW)
     counts = range(
         table.profile_entries_offset + DIALOG_COUNT_OFFSET,
         table.member_slots_offset,
@@ -98,12 +98,12 @@ def test_corrupt_count_does_not_underflow():
     for number in range(2):
         table.remove_member(KEY, did(number), NOW)
     assert table.member_count(KEY, NOW) == 0
-    assert table.join(KEY, did(2), 7, 2, NOW)
+    assert table.add_dialog_within_limit(KEY, did(2), 7, 2, NOW)
 
 
 def test_scan_over_empty_slots_is_incremental():
     table = ProfileTable.create(None, 10, 5_000)
-    assert table.join(KEY, did(1), 7, 0, NOW)
+    assert table.add_dialog_within_limit(KEY, did(1), 7, 0, NOW)
     keys, cursor, parts = [], 0, 0
     while parts == 0 or cursor:
         rows, cursor = table.scan_members(cursor, 20)
@@ -116,9 +116,9 @@ def test_scan_over_empty_slots_is_incremental():
 def test_rejected_first_member_creates_no_group():
     table = ProfileTable.create(None, 10, 10)
     assert table.store_peer_count(KEY, 2, 1, 3, NOW + 10, NOW)
-    assert not table.join(KEY, did(1), 0, 3, NOW)
+    assert not table.add_dialog_within_limit(KEY, did(1), 0, 3, NOW)
     assert groups(table) == [(KEY, 0, 3)]
-    assert table.join(KEY, did(1), 0, 4, NOW)
+    assert table.add_dialog_within_limit(KEY, did(1), 0, 4, NOW)
     assert table.member_count(KEY, NOW) == 4
     assert table.member_count(KEY, NOW + 10) == 1, "the peer's count has expired"
 
@@ -134,7 +134,7 @@ def test_peer_is_counted_once_after_another_peer_count_expires(silent):
 
 def test_counts_of_other_nodes():
     table = ProfileTable.create(None, 10, 10)
-    assert table.join(KEY, did(1), 0, 0, NOW)
+    assert table.add_dialog_within_limit(KEY, did(1), 0, 0, NOW)
     for node in range(2, 9):
         for count in (99, node):  # the last count wins
             assert table.store_peer_count(KEY, node, 5, count, NOW + 10, NOW)
@@ -160,7 +160,9 @@ def test_counts_of_other_nodes():
 
 def test_full_table_rejects_additions_and_keeps_its_contents():
     table = ProfileTable.create(None, 10, 10)
-    members = until_full(lambda number: table.join(b"all\0", did(number), 0, 0, NOW))
+    members = until_full(
+        lambda number: table.add_dialog_within_limit(b"all\0", did(number), 0, 0, NOW)
+    )
     assert table.member_count(b"all\0", NOW) == members == len(table.list_members(b"all\0"))
     for number in range(members):
         table.remove_member(b"all\0", did(number), NOW)
@@ -176,14 +178,14 @@ def test_colliding_keys_are_distinct_and_keys_have_1_to_128_bytes():
     keys = [b"p\x00026765", b"p\x00047747", b"x" * 128]
     assert table.hash_profile_key(keys[0]) == table.hash_profile_key(keys[1])
     for key in keys:
-        assert table.join(key, did(1), 0, 1, NOW)
+        assert table.add_dialog_within_limit(key, did(1), 0, 1, NOW)
     taken_over = ProfileTable.from_arena(table.arena)
     assert sorted(groups(taken_over)) == [(key, 1, 0) for key in keys]
-    assert taken_over.join(keys[0], did(2), 0, 0, NOW)
+    assert taken_over.add_dialog_within_limit(keys[0], did(2), 0, 0, NOW)
     assert [table.remove_member(key, did(2), NOW) for key in keys[::-1]] == [False, False, True]
     for key, member in ((b"x" * 129, did(1)), (b"", did(1)), (KEY, b"short")):
         with pytest.raises(ShmError, match="bytes"):
-            table.join(key, member, 0, 0, NOW)
+            table.add_dialog_within_limit(key, member, 0, 0, NOW)
 
 
 def names_by_slot(
@@ -202,7 +204,7 @@ def test_every_group_slot_is_usable_and_swept():
         (b"p\0%d" % number for number in range(4_000)), table.hash_profile_key, 256
     )
     for key in keys:
-        assert table.join(key, did(1), 0, 0, NOW)
+        assert table.add_dialog_within_limit(key, did(1), 0, 0, NOW)
         assert table.store_peer_count(key, 2, 1, 2, NOW + 1, NOW)
     assert run_sweep(table).count(keys[-1]) == 1
     for key in keys[0], keys[-1]:
@@ -226,15 +228,15 @@ def test_every_member_slot_is_usable():
     table, hash32, now = ProfileTable.create(None, 10, 10), 0xFFFF_FFFF, 1_800_000_000
     dids = names_by_slot(map(did, range(2_000)), lambda each: hash64(each, 255), 128)
     for each in dids * 2:
-        assert table.join(KEY, each, hash32, 0, now, True)
+        assert table.add_dialog_within_limit(KEY, each, hash32, 0, now, True)
     assert [*chain(*iter_batches(table.scan_members, 1))] == [
         (slot, KEY, each, hash32, now) for slot, each in enumerate(dids)
     ]
-    assert not any(map(table.free_abandoned_slot, range(128))), (
+    assert not any(map(table.free_member_slot_left_by_crash, range(128))), (
         "slots of live members are not freed"
     )
     assert table.remove_member(KEY, dids[0], now)
-    assert table.join(b"other", dids[0], 0, 0, now)  # in the same slot
+    assert table.add_dialog_within_limit(b"other", dids[0], 0, 0, now)  # in the same slot
     assert [table.remove_member(KEY, each, now) for each in dids] == [False] + [True] * 127
 
 
@@ -251,9 +253,9 @@ def test_group_is_removed_when_its_last_peer_count_drops_to_zero():
 
 
 OPERATIONS: dict[str, tuple[int, Callable[[ProfileTable], object]]] = {
-    "the first joins": (0, lambda table: table.join(KEY, did(9), 1, 3, NOW)),
-    "one more joins": (2, lambda table: table.join(KEY, did(9), 1, 3, NOW)),
-    "one too many": (3, lambda table: table.join(KEY, did(9), 1, 3, NOW)),
+    "the first joins": (0, lambda table: table.add_dialog_within_limit(KEY, did(9), 1, 3, NOW)),
+    "one more joins": (2, lambda table: table.add_dialog_within_limit(KEY, did(9), 1, 3, NOW)),
+    "one too many": (3, lambda table: table.add_dialog_within_limit(KEY, did(9), 1, 3, NOW)),
     "one of two leaves": (2, lambda table: table.remove_member(KEY, did(0), NOW)),
     "the last leaves": (1, lambda table: table.remove_member(KEY, did(0), NOW)),
     "a peer speaks": (1, lambda table: table.store_peer_count(KEY, 3, 1, 4, NOW + 5, NOW)),
@@ -273,7 +275,7 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
     for kill in crash_points(2):
         table = ProfileTable.create(None, 10, 10)
         for number in range(before):
-            table.join(KEY, did(number), 1, 0, NOW)
+            table.add_dialog_within_limit(KEY, did(number), 1, 0, NOW)
         if operation == "a peer count drops to zero":
             table.store_peer_count(KEY, 2, 1, 4, NOW + 5, NOW)
         kill(action, table)
@@ -283,7 +285,7 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
             sizes_by_key = {key: count for key, count, _ in groups(table)}
             assert sizes_by_key.get(KEY, 0) == len(table.list_members(KEY))
         # Any later user of the group finds it consistent.
-        table.join(KEY, did(50), 1, 0, NOW)
+        table.add_dialog_within_limit(KEY, did(50), 1, 0, NOW)
         own = {key: count for key, count, _ in groups(table)}
         assert own.get(KEY, 0) == len(table.list_members(KEY))
         assert run_sweep(table) == [KEY] * len(table.list_members(KEY))
@@ -307,10 +309,10 @@ def test_crash_during_crash_repair_is_repaired_too():
     for first in range(3, 16, 4):
         for kill in crash_points(2):
             table = ProfileTable.create(None, 10, 10)
-            table.join(KEY, did(0), 1, 0, NOW)
-            killed_at(first, table.join, KEY, did(1), 1, 0, NOW)
-            kill(table.join, KEY, did(2), 1, 0, NOW)
-            table.join(KEY, did(3), 1, 0, NOW)
+            table.add_dialog_within_limit(KEY, did(0), 1, 0, NOW)
+            killed_at(first, table.add_dialog_within_limit, KEY, did(1), 1, 0, NOW)
+            kill(table.add_dialog_within_limit, KEY, did(2), 1, 0, NOW)
+            table.add_dialog_within_limit(KEY, did(3), 1, 0, NOW)
             run_sweep(table)
             assert table.member_count(KEY, NOW) == len(table.list_members(KEY))
 
@@ -323,7 +325,12 @@ def test_limit_is_exact_under_a_race(limit):
     def contend(index: int) -> int:
         return sum(
             retry_on_lock_timeout(
-                table.join, key, did(index << 32 | at << 16 | number), 1, limit, NOW
+                table.add_dialog_within_limit,
+                key,
+                did(index << 32 | at << 16 | number),
+                1,
+                limit,
+                NOW,
             )
             for at, key in enumerate(keys)
             for number in range(10 * limit // 4 + 1)
@@ -350,9 +357,9 @@ def test_only_changed_counts_are_reported():
     assert (counts.changed_counts(), counts.used_profile_entry_count) == ({}, 1), (
         "a peer's members are not counted as local"
     )
-    table.join(b"p\0a", dialog_id(1), 1, 0, STARTED_AT)
-    table.join(b"p\0a", dialog_id(2), 1, 0, STARTED_AT)
-    table.join(b"p\0b", dialog_id(3), 1, 0, STARTED_AT)
+    table.add_dialog_within_limit(b"p\0a", dialog_id(1), 1, 0, STARTED_AT)
+    table.add_dialog_within_limit(b"p\0a", dialog_id(2), 1, 0, STARTED_AT)
+    table.add_dialog_within_limit(b"p\0b", dialog_id(3), 1, 0, STARTED_AT)
     assert counts.changed_counts() == {b"p\0a": 2, b"p\0b": 1}
     assert (counts.changed_counts(), counts.used_profile_entry_count) == ({}, 3)
     table.remove_member(b"p\0a", dialog_id(1), STARTED_AT)
@@ -364,7 +371,7 @@ def test_only_changed_counts_are_reported():
         key for n in range(9_999) if table.hash_profile_key(key := b"%d" % n) & 255 == slot
     )
     table.remove_member(b"p\0a", dialog_id(2), STARTED_AT)
-    table.join(alike, dialog_id(2), 1, 0, STARTED_AT)
+    table.add_dialog_within_limit(alike, dialog_id(2), 1, 0, STARTED_AT)
     assert counts.changed_counts() == {b"p\0a": 0, alike: 1}, (
         "the same count, but for another group"
     )
@@ -374,7 +381,7 @@ def test_changes_in_first_and_last_group_slot_are_reported():
     table, keys = ProfileTable.create(None, 16, 256), [b"p\0%d" % n for n in range(4_000)]
     key_by_slot = {table.hash_profile_key(key) % table.profile_entry_capacity: key for key in keys}
     for slot in (0, table.profile_entry_capacity - 1):
-        assert table.join(key_by_slot[slot], dialog_id(slot), 1, 0, STARTED_AT)
+        assert table.add_dialog_within_limit(key_by_slot[slot], dialog_id(slot), 1, 0, STARTED_AT)
     assert ProfileCountTracker(table).changed_counts() == {
         key_by_slot[0]: 1,
         key_by_slot[table.profile_entry_capacity - 1]: 1,
@@ -393,7 +400,7 @@ def test_reported_changes_match_a_model_under_random_operations():
         if inside and rng.random() < 0.55:
             assert table.remove_member(key, dialog_id(inside.pop()), STARTED_AT)
         elif sum(map(len, members.values())) < 400:
-            assert table.join(key, dialog_id(number), 1, 0, STARTED_AT)
+            assert table.add_dialog_within_limit(key, dialog_id(number), 1, 0, STARTED_AT)
             inside.add(number)
         if rng.random() < 0.1:
             reported.update(counts.changed_counts())

@@ -13,7 +13,7 @@ from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.location_table import LocationTable
 from proxy.shm.query_cache_table import QueryCacheTable
-from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
+from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shards import ShardTable
 from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
@@ -38,7 +38,7 @@ def test_every_kind_of_table_can_be_checked(tmp_path, kind):
     table = kind.create(str(tmp_path / "table"), 64)
     assert table.commit(b"key", 0, b"payload", 1, 1)
     report = check_table_file(table.arena.path)
-    assert (report.kind, report.records, report.errors) == (kind.FILE_KIND.decode(), 1, [])
+    assert (report.kind, report.record_count, report.errors) == (kind.FILE_TYPE_TAG.decode(), 1, [])
     table.close()
 
 
@@ -64,12 +64,14 @@ def test_free_list_pointing_to_a_smaller_slot_is_reported_and_rebuilt(table):
     table.arena.put_u32(
         table.slabs.free_list_lock_offset(LARGEST, 1) + layout.LOCK_BYTES, free >> 5
     )
-    assert check_table(table).errors == [f"a free list of 65536 leads to {free}, which is not free"]
+    assert check_hash_table_consistency(table).errors == [
+        f"a free list of 65536 leads to {free}, which is not free"
+    ]
     assert check_table_file(shutil.copy(table.arena.path, table.arena.path + "2")).ok, (
         "a restart rebuilds the free lists"
     )
     put(table, large, b"x" * 65_000)
-    assert (check_table(table).errors, table.read(large)) == ([], b"x" * 65_000)
+    assert (check_hash_table_consistency(table).errors, table.read(large)) == ([], b"x" * 65_000)
 
 
 def test_slots_exist_only_in_pages_with_a_valid_descriptor(table):
@@ -80,10 +82,10 @@ def test_slots_exist_only_in_pages_with_a_valid_descriptor(table):
     for invalid_offset in (-4, 4 * slabs.page_count):
         table.arena.put_u32(slabs.page_table_offset + invalid_offset, word)
     offsets = (0, 408 * 160, 409 * 160, 32, page, 408 * 160 - page, slabs.page_count * page)
-    assert [slabs.slot_size(first + at) for at in offsets] == [160, 160, 0, 0, 0, 0, 0]
+    assert [slabs.slot_size_at_offset(first + at) for at in offsets] == [160, 160, 0, 0, 0, 0, 0]
     for damaged in (word ^ 1 << 16, 0x5A_A3_04_02, 0x5A_82_01_26):  # check, list, size
         table.arena.put_u32(slabs.page_table_offset, damaged)
-        assert (slabs.slot_size(first), slabs.page_size_class(0)) == (0, -1)
+        assert (slabs.slot_size_at_offset(first), slabs.page_size_class(0)) == (0, -1)
 
 
 def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
@@ -102,7 +104,11 @@ def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
         reclaimed = [reclaim_leaked_slots(table, 1) for _ in range(9)]
     finally:
         end(pid)
-    assert (max(reclaimed), sum(reclaimed), check_table(table).leaked_slots) == (1, 3, 1)
+    assert (max(reclaimed), sum(reclaimed), check_hash_table_consistency(table).leaked_slots) == (
+        1,
+        3,
+        1,
+    )
 
 
 @pytest.mark.parametrize("link", [None, 0xFFFF_FFF0], ids=["cycle", "beyond the file"])
@@ -124,10 +130,10 @@ def test_scan_unlinks_a_record_longer_than_its_slot(make_table):
     keys = colliding_keys(table, 2, 1_029)
     for key in (*keys, *colliding_keys(table, 1, 5)):
         put(table, key, b"record")
-    assert check_table(table)[1:3] == (3, 3)
+    assert check_hash_table_consistency(table)[1:3] == (3, 3)
     table.arena.put_u32(slot_of(table, keys[1]) + layout.PAYLOAD_LENGTH_OFFSET, 128)
     assert table.scan_bucket(1_029) == [(keys[0], b"record")]
-    assert (table.count, check_table(table).errors) == (2, [])
+    assert (table.count, check_hash_table_consistency(table).errors) == (2, [])
 
 
 def test_scavenger_corrects_a_cached_record_count_that_is_too_low(make_table):
@@ -156,7 +162,10 @@ def test_empty_pages_are_released_only_when_exhausted_and_unlocked(make_table):
     descriptors = {
         table.arena.u32(slabs.page_table_offset + 4 * page) for page in range(slabs.page_count)
     }
-    assert ({word >> 8 & 0xFF for word in descriptors if word}, table.recovered_lock_count) == (
+    assert (
+        {word >> 8 & 0xFF for word in descriptors if word},
+        table.recovered_abandoned_lock_count,
+    ) == (
         {1},
         1,
     )
@@ -180,5 +189,5 @@ def test_growing_record_does_not_take_the_last_slot_of_a_larger_class(make_table
             put(table, key, bytes(30_000))
     for number in range(0, stored, 2):
         put(table, b"%d" % number, bytes(30_001))
-    report = check_table(restarted(table))
-    assert report.free_slots + report.records == report.total_slots
+    report = check_hash_table_consistency(restarted(table))
+    assert report.free_slots + report.record_count == report.total_slots

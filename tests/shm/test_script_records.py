@@ -7,7 +7,7 @@ import pytest
 from proxy.limits import counters as ids
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.repair import check_table, reclaim_leaked_slots
+from proxy.shm.repair import check_hash_table_consistency, reclaim_leaked_slots
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.versions.hlc import HybridClock
 from tests.support.shm.processes import crash_points
@@ -40,7 +40,7 @@ def test_crash_leaves_the_old_or_the_new_value(tmp_path, change):
         assert table.get("other") == b"untouched"
         assert table.increment("counted") == 1
         reclaim_leaked_slots(records, 1_000_000)
-        assert check_table(records).ok
+        assert check_hash_table_consistency(records).ok
         records.close()
         again = ScriptRecordStore.open_and_recover(path)
         assert ScriptTable("x", again, 60, writer).get(key) == values[-1]

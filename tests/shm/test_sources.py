@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from proxy.errors import ShmError
 from proxy.limits.source import parse_source_key
 from proxy.shm.flood_sources import (
-    FLAG_OTHER_SOURCE_EVICTED,
-    SOURCE_ALLOWED,
-    SOURCE_BANNED,
-    SOURCE_OVER_LIMIT,
+    VERDICT_FLAG_TABLE_ENTRY_EVICTED,
+    VERDICT_SOURCE_ALLOWED,
+    VERDICT_SOURCE_BANNED,
+    VERDICT_SOURCE_OVER_LIMIT,
     FloodSourceTable,
 )
 
@@ -55,7 +55,7 @@ def test_source_exceeding_the_density_is_reported_once(steps):
         counts[source, now // 1_000] += 1
         over = counts[source, now // 1_000] == 6
         assert sources.count_datagram(source, now) == (
-            SOURCE_OVER_LIMIT if over else SOURCE_ALLOWED
+            VERDICT_SOURCE_OVER_LIMIT if over else VERDICT_SOURCE_ALLOWED
         )
 
 
@@ -66,18 +66,18 @@ def test_ban_expires_and_resets_the_count(unit):
         None, 64, sampling_interval_ms=unit, max_datagrams_per_interval=5
     )
     source = parse_source_key("192.0.2.1")
-    assert [sources.count_datagram(source, START) for _ in range(6)] == [SOURCE_ALLOWED] * 5 + [
-        SOURCE_OVER_LIMIT
-    ]
+    assert [sources.count_datagram(source, START) for _ in range(6)] == [
+        VERDICT_SOURCE_ALLOWED
+    ] * 5 + [VERDICT_SOURCE_OVER_LIMIT]
     assert sources.ban(source, START + 2_500)
     assert sources.list_bans(START) == [(source, 2_500)]
     assert {sources.count_datagram(source, START + wait) for wait in range(0, 2_500, 7)} == {
-        SOURCE_BANNED
+        VERDICT_SOURCE_BANNED
     }
-    assert sources.count_datagram(parse_source_key("192.0.2.2"), START) == SOURCE_ALLOWED
+    assert sources.count_datagram(parse_source_key("192.0.2.2"), START) == VERDICT_SOURCE_ALLOWED
     assert [sources.count_datagram(source, START + 2_500) for _ in range(6)] == [
-        SOURCE_ALLOWED
-    ] * 5 + [SOURCE_OVER_LIMIT]
+        VERDICT_SOURCE_ALLOWED
+    ] * 5 + [VERDICT_SOURCE_OVER_LIMIT]
     assert sources.list_bans(START + 2_500) == []
 
 
@@ -89,9 +89,9 @@ def test_a_ban_can_be_lifted():
     assert not sources.lift_ban(source, START)
     sources.ban(source, START + 9_000)
     assert sources.lift_ban(source, START)
-    assert [sources.count_datagram(source, START) for _ in range(6)] == [SOURCE_ALLOWED] * 5 + [
-        SOURCE_OVER_LIMIT
-    ]
+    assert [sources.count_datagram(source, START) for _ in range(6)] == [
+        VERDICT_SOURCE_ALLOWED
+    ] * 5 + [VERDICT_SOURCE_OVER_LIMIT]
     assert not sources.ban(parse_source_key("192.0.2.99"), START + 1)  # never seen
     assert not sources.lift_ban(parse_source_key("192.0.2.99"), START)
 
@@ -106,14 +106,14 @@ def test_full_set_evicts_the_least_active_source():
     sources.count_datagram(banned, START)
     sources.ban(banned, START + 60_000)
     # A source from an earlier time unit is evicted first, at no loss; then always the least active.
-    assert sources.count_datagram(others[0], START) == SOURCE_ALLOWED
+    assert sources.count_datagram(others[0], START) == VERDICT_SOURCE_ALLOWED
     assert [sources.count_datagram(source, START) for source in others[1:]] == [
-        FLAG_OTHER_SOURCE_EVICTED
+        VERDICT_FLAG_TABLE_ENTRY_EVICTED
     ] * 7
-    assert sources.count_datagram(banned, START) == SOURCE_BANNED
-    assert sources.count_datagram(busy, START) == SOURCE_ALLOWED
-    assert sources.count_datagram(busy, START) == SOURCE_ALLOWED
-    assert sources.count_datagram(busy, START) == SOURCE_OVER_LIMIT
+    assert sources.count_datagram(banned, START) == VERDICT_SOURCE_BANNED
+    assert sources.count_datagram(busy, START) == VERDICT_SOURCE_ALLOWED
+    assert sources.count_datagram(busy, START) == VERDICT_SOURCE_ALLOWED
+    assert sources.count_datagram(busy, START) == VERDICT_SOURCE_OVER_LIMIT
 
 
 def test_ban_that_expires_first_is_evicted():
@@ -122,11 +122,13 @@ def test_ban_that_expires_first_is_evicted():
     for number, source in enumerate(four):
         sources.count_datagram(source, START)
         sources.ban(source, START + 10_000 - number)
-    assert sources.count_datagram(fifth, START) == FLAG_OTHER_SOURCE_EVICTED
+    assert sources.count_datagram(fifth, START) == VERDICT_FLAG_TABLE_ENTRY_EVICTED
     assert {source for source, _ in sources.list_bans(START)} == set(four[:3])
-    assert sources.count_datagram(fifth, START) == SOURCE_ALLOWED  # it has not inherited the ban
-    assert sources.count_datagram(sixth, START) == FLAG_OTHER_SOURCE_EVICTED
-    assert sources.count_datagram(four[3], START) == FLAG_OTHER_SOURCE_EVICTED
+    assert (
+        sources.count_datagram(fifth, START) == VERDICT_SOURCE_ALLOWED
+    )  # it has not inherited the ban
+    assert sources.count_datagram(sixth, START) == VERDICT_FLAG_TABLE_ENTRY_EVICTED
+    assert sources.count_datagram(four[3], START) == VERDICT_FLAG_TABLE_ENTRY_EVICTED
 
 
 def test_spoofed_flood_does_not_hide_a_real_flooder():
@@ -138,7 +140,7 @@ def test_spoofed_flood_does_not_hide_a_real_flooder():
         sources.count_datagram(parse_source_key("10.0.0.0") + number, START)
         if number % 100 == 0:
             verdicts[sources.count_datagram(flooder, START)] += 1
-    assert verdicts[SOURCE_OVER_LIMIT] == 1
+    assert verdicts[VERDICT_SOURCE_OVER_LIMIT] == 1
 
 
 def test_invalid_table_parameters_are_rejected():
@@ -161,10 +163,10 @@ def test_inherited_table_keeps_its_counts():
         seed=0x1234_5678_9ABC,
     )
     source = parse_source_key("192.0.2.1")
-    assert {sources.count_datagram(source, START) for _ in range(300)} == {SOURCE_ALLOWED}
+    assert {sources.count_datagram(source, START) for _ in range(300)} == {VERDICT_SOURCE_ALLOWED}
     assert (
         FloodSourceTable.from_arena(sources.arena).count_datagram(source, START)
-        == SOURCE_OVER_LIMIT
+        == VERDICT_SOURCE_OVER_LIMIT
     )
 
 

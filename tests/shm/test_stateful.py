@@ -12,7 +12,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, rule
 
 from proxy.errors import TableFull
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check_table, reclaim_leaked_slots
+from proxy.shm.repair import check_hash_table_consistency, reclaim_leaked_slots
 from tests.support.shm.processes import killed_at
 
 KEYS = st.sampled_from([b"k%d" % number for number in range(24)])
@@ -104,10 +104,10 @@ class TableModel(RuleBasedStateMachine):
         rows, cursor = self.table.scan(0, 1000)
         assert cursor == 0
         assert sorted(rows) == sorted((key, value[0]) for key, value in self.model.items())
-        report = check_table(self.table)
+        report = check_hash_table_consistency(self.table)
         assert report.errors == []
-        assert report.free_slots + report.records + report.leaked_slots == report.total_slots
-        assert self.table.gauge_total == sum(units for _, _, units in self.model.values())
+        assert report.free_slots + report.record_count + report.leaked_slots == report.total_slots
+        assert self.table.statistics_total == sum(units for _, _, units in self.model.values())
 
 
 TestTableModel = TableModel.TestCase

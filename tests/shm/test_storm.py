@@ -18,7 +18,7 @@ from functools import partial
 
 from proxy.errors import LockTimeout
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
+from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from tests.support.shm.processes import child_processes, spawn, wait
 
 SECONDS = float(os.environ.get("SIPHERD_SHM_STORM", "5"))
@@ -106,9 +106,9 @@ def test_no_committed_record_is_lost_or_torn_under_kills(make_table):
     for pipe in (end for pair in pipes for end in pair):
         os.close(pipe)
     reclaim_leaked_slots(table, 10_000_000)
-    report = check_table(table)
+    report = check_hash_table_consistency(table)
     assert (report.errors, report.leaked_slots) == ([], 0)
-    assert report.free_slots + report.records == report.total_slots
+    assert report.free_slots + report.record_count == report.total_slots
 
 
 def test_optimistic_commits_lose_no_update(make_table):
@@ -127,7 +127,9 @@ def test_optimistic_commits_lose_no_update(make_table):
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(4)]] == [0] * 4
     assert table.read_with_commit_stamp(b"counter")[0] == b"6000"
-    assert check_table(table).leaked_slots == reclaim_leaked_slots(table, 1_000_000)
+    assert check_hash_table_consistency(table).leaked_slots == reclaim_leaked_slots(
+        table, 1_000_000
+    )
 
 
 def test_check_during_concurrent_writes_finds_no_error(make_table):
@@ -137,7 +139,7 @@ def test_check_during_concurrent_writes_finds_no_error(make_table):
     with child_processes(partial(write, table, 0, 0, sink), partial(write, table, 1, 0, sink)):
         for _ in range(20):
             report = check_table_file(table.arena.path)
-            assert (report.in_use, report.errors) == (True, [])
+            assert (report.is_file_in_use, report.errors) == (True, [])
             # A slot whose list was busy is left to the scavenger.
             assert report.leaked_slots < 100
     os.close(sink)

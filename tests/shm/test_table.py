@@ -15,11 +15,11 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import ChangeReader, make_table_change
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.earliest_expiry import earliest_expiry
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
+from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from proxy.shm.shared_byte_string import SharedByteString
 from tests.support.shm.processes import colliding_keys, crash_points
 from tests.support.shm.table_records import fill, put, restarted, slot_of
@@ -34,8 +34,8 @@ def test_record_insert_update_and_delete(table):
         assert table.commit(b"alice", commit_stamp, payload, expires_at, units)
         stored, commit_stamp = table.read_with_commit_stamp(b"alice")
         assert (stored, table.expires_at(b"alice")) == (payload, expires_at)
-        assert (table.count, table.gauge_total) == (payload is not None, units)
-        assert commit_stamp == (table.last_commit_stamp if payload else 0)
+        assert (table.count, table.statistics_total) == (payload is not None, units)
+        assert commit_stamp == (table.stamp_of_last_written_record if payload else 0)
         commit_stamps.add(commit_stamp)
     assert len(commit_stamps) == 601
     assert not table.commit(b"alice", max(commit_stamps), b"three", 1, 1), (
@@ -59,14 +59,14 @@ def test_payloads_of_every_size_round_trip(table, size):
     put(table, b"alice", payload)
     assert table.read_with_commit_stamp(b"alice")[0] == payload
     assert table.scan(0, 99) == ([(b"alice", payload)], 0)
-    assert check_table(table).errors == []
+    assert check_hash_table_consistency(table).errors == []
     assert table.used_bytes == table.slabs.pages_offset + layout.PAGE_BYTES * (1 + (size > 32_768))
 
 
 def test_record_too_large_for_any_slot_is_rejected(table):
     with pytest.raises(ShmError, match="exceeds 65536"):
         table.commit(b"alice", 0, bytes(65_536 - 40 - 4), 1, 1)
-    assert check_table(table).leaked_slots == 0
+    assert check_hash_table_consistency(table).leaked_slots == 0
 
 
 def test_full_table_keeps_its_records_and_accepts_updates(make_table):
@@ -92,7 +92,7 @@ def test_full_table_keeps_its_records_and_accepts_updates(make_table):
             put(table, b"eleventh", None)
         put(table, b"3", b"x")
     reclaim_leaked_slots(table, 1_000_000)
-    report = check_table(table)
+    report = check_hash_table_consistency(table)
     assert (table.count, report.ok, report.leaked_slots) == (10, True, 0)
 
 
@@ -104,7 +104,7 @@ def test_when_nothing_new_fits_every_record_can_still_be_replaced(make_table, si
         for number in range(stored):
             put(table, b"%d" % number, payload)
         assert table.count == stored
-    report = check_table(table)
+    report = check_hash_table_consistency(table)
     assert (report.ok, report.leaked_slots) == (True, 0)
 
 
@@ -122,7 +122,7 @@ def test_empty_pages_are_reused_for_other_slot_sizes(make_table, restarts):
     for number in range(900):
         put(table, b"n%d" % number, bytes(100))
     assert table.read_with_commit_stamp(b"meanwhile")[0] == b"a larger slot rather than none"
-    report = check_table(table)
+    report = check_hash_table_consistency(table)
     assert (report.ok, report.leaked_slots, table.count) == (True, 0, 901)
 
 
@@ -155,8 +155,8 @@ def test_running_out_of_pages_keeps_existing_records(make_table):
     for name, size in ((b"0", 29_000), (b"1", 28_000), (b"2", 10)):  # a larger slot will do
         put(table, name, None)
         put(table, b"for " + name, bytes(size))
-    report = check_table(table)
-    assert (report.ok, report.leaked_slots, report.free_slots + report.records) == (
+    report = check_hash_table_consistency(table)
+    assert (report.ok, report.leaked_slots, report.free_slots + report.record_count) == (
         True,
         0,
         report.total_slots,
@@ -172,7 +172,7 @@ def test_a_small_table_has_room_for_records_of_every_size(make_table):
             assert table.commit(
                 b"%d" % number, table.read_with_commit_stamp(b"%d" % number)[1], None, 0, 0
             )
-    assert check_table(table).ok
+    assert check_hash_table_consistency(table).ok
 
 
 @pytest.mark.parametrize("limit", [1, 7, 9_000])
@@ -211,13 +211,13 @@ def test_scan_step_is_short_even_over_empty_buckets(make_table):
 
 
 def test_each_kind_of_commit_reports_its_change_ring_position(table):
-    table.enable_change_log(ChangeRing.create(), 5)
+    table.enable_change_log(TableChangeRing.create(), 5)
     positions = [table.last_change_ring_position]
     for payload in (b"one", b"two", None):
         put(table, b"alice", payload)
         positions.append(table.last_change_ring_position)
     assert positions == sorted({*positions})
-    table.set_timestamp_for_older_versions(1 << 40)
+    table.set_legacy_no_loss_until_time(1 << 40)
     assert table.arena.u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 32) == 1 << 40, (
         "the offset that earlier versions read"
     )
@@ -236,7 +236,7 @@ def test_table_survives_close_and_attach(tmp_path):
     table = LocationTable.create(path, 1000, seed=3, boot_id=BOOT, created_at=5)
     for number in range(500):
         table.commit(b"k%d" % number, 0, b"v%d" % number, 100 + number, 2)
-    table.set_timestamp_for_older_versions(0)  # stored in a separate header word
+    table.set_legacy_no_loss_until_time(0)  # stored in a separate header word
     table.close(clean=True)
     for boot, clean, same in (
         (BOOT, True, True),
@@ -248,13 +248,15 @@ def test_table_survives_close_and_attach(tmp_path):
         assert again.crash_recovery_result == layout.RecoveryResult(
             500, 0, 0, was_clean=clean, same_boot=same
         )
-        assert (again.count, again.gauge_total) == (500, 1000)
+        assert (again.count, again.statistics_total) == (500, 1000)
         assert again.read_with_commit_stamp(b"k77")[0] == b"v77"
         assert again.expires_at(b"k77") == 177
-        header = layout.read_header(again.arena, again.FILE_KIND, layout.TABLE_LAYOUT_DESCRIPTION)
+        header = layout.read_header(
+            again.arena, again.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION
+        )
         assert header[1:5] == (3, 5, boot, False)
         again.close()
-    assert header.open_count == 5, "counts how often the table was opened"
+    assert header.times_opened == 5, "counts how often the table was opened"
 
 
 def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table, tmp_path):
@@ -284,7 +286,7 @@ def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table,
         (9, 0, 0),
         (9, 2_700),
     )
-    assert check_table(again).ok
+    assert check_hash_table_consistency(again).ok
     again.close()
 
 
@@ -298,7 +300,11 @@ def test_attach_reclaims_slots_left_unlinked_by_a_dead_writer(make_table):
     table.arena.put_u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 8, 0)  # the cached record count
     again = restarted(table)
     assert again.crash_recovery_result[:3] == (1, 0, 2)
-    assert (fill(again, b"x"), check_table(again).ok, check_table(again).leaked_slots) == (
+    assert (
+        fill(again, b"x"),
+        check_hash_table_consistency(again).ok,
+        check_hash_table_consistency(again).leaked_slots,
+    ) == (
         2,
         True,
         0,
@@ -394,12 +400,22 @@ def test_check_works_on_live_and_closed_tables(table):
     for number in range(30):
         put(table, b"k%d" % number, b"v", units=2)
     live = check_table_file(path)
-    assert (live.in_use, live.records, live.gauge_total, live.errors) == (True, 30, 60, [])
+    assert (live.is_file_in_use, live.record_count, live.statistics_total, live.errors) == (
+        True,
+        30,
+        60,
+        [],
+    )
     table.close()
     before = Path(path).read_bytes()
     idle = check_table_file(path)
-    assert (idle.in_use, idle.records, idle.leaked_slots, idle.ok) == (False, 30, 0, True)
-    assert idle.free_slots + idle.records == idle.total_slots
+    assert (idle.is_file_in_use, idle.record_count, idle.leaked_slots, idle.ok) == (
+        False,
+        30,
+        0,
+        True,
+    )
+    assert idle.free_slots + idle.record_count == idle.total_slots
     assert Path(path).read_bytes() == before
 
 
@@ -413,7 +429,9 @@ def test_check_reports_a_duplicate_key(table):
         older + layout.SLOT_CHECKSUM_OFFSET, layout.SLOT_SIZES[0] - layout.SLOT_CHECKSUM_OFFSET
     )
     table.arena.put(newer + layout.SLOT_CHECKSUM_OFFSET, record)
-    assert check_table(table).errors == [f"bucket 5: two records have the key {keys[0]!r}"]
+    assert check_hash_table_consistency(table).errors == [
+        f"bucket 5: two records have the key {keys[0]!r}"
+    ]
 
 
 def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
@@ -423,10 +441,10 @@ def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
     free = live + layout.SLOT_SIZES[0]
     for at in (live, free):
         table.arena.put_u32(
-            at + layout.SLOT_NEXT_LINK_OFFSET, at >> layout.SLOT_REF_TO_OFFSET_SHIFT
+            at + layout.SLOT_NEXT_LINK_OFFSET, at >> layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET
         )
     ends = {"bucket 5: its chain has a loop", f"the slot at {free} is free twice"}
-    assert ends <= {*check_table(table).errors}
+    assert ends <= {*check_hash_table_consistency(table).errors}
 
 
 def test_free_list_pointing_to_a_live_record_does_not_reuse_its_slot(table):
@@ -438,10 +456,10 @@ def test_free_list_pointing_to_a_live_record_does_not_reuse_its_slot(table):
         + layout.LOCK_BYTES,
         slot,
     )
-    assert "which is not free" in check_table(table).errors[0]
+    assert "which is not free" in check_hash_table_consistency(table).errors[0]
     put(table, keys[1], b"new")
     assert [table.read(key) for key in keys] == [b"old", b"new"]
-    report = check_table(table)
+    report = check_hash_table_consistency(table)
     assert (report.ok, report.leaked_slots, report.total_slots) == (
         True,
         0,
@@ -484,7 +502,7 @@ def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
         *loaded, was_clean=False, same_boot=True
     )
     assert {key: again.read_with_commit_stamp(key)[0] for key in values} == values
-    assert check_table(again).ok
+    assert check_hash_table_consistency(again).ok
     again.close()
 
 
@@ -529,7 +547,7 @@ def test_only_one_version_of_a_record_is_recovered(tmp_path):
     table.close()
     again = LocationTable.open_and_recover(str(path))
     assert again.count == 4
-    assert check_table(again).ok
+    assert check_hash_table_consistency(again).ok
     again.close()
 
 
@@ -563,9 +581,10 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
         put(table, key, b"old")
     last = table.slabs.read_linked_slot_offset(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(
-        last + layout.SLOT_NEXT_LINK_OFFSET, (last + leads) >> layout.SLOT_REF_TO_OFFSET_SHIFT
+        last + layout.SLOT_NEXT_LINK_OFFSET,
+        (last + leads) >> layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET,
     )
-    ring = ChangeRing.create()
+    ring = TableChangeRing.create()
     table.enable_change_log(ring, 5)
     reader = ChangeReader(ring)
     assert not reads(table, keys[0])
@@ -573,14 +592,18 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
         make_table_change(5, b"", table.hash_key(keys[0]) & table.lock_stripe_mask)
     ]
     assert [table.read_with_commit_stamp(key)[0] for key in keys] == [None, None, left]
-    assert check_table(table).ok
+    assert check_hash_table_consistency(table).ok
 
 
 def test_gauges_and_report_count_users_and_contacts(table):
-    for key, units in ((b"alice", 2), (b"bob", 1), (b"gone", layout.TOMBSTONE_GAUGE_VALUE)):
+    for key, units in (
+        (b"alice", 2),
+        (b"bob", 1),
+        (b"gone", layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR),
+    ):
         put(table, key, b"record", units)
     assert table.count_aors_and_bindings() == (2, 3)
-    report = check_table(table)._replace(leaked_slots=4)
+    report = check_hash_table_consistency(table)._replace(leaked_slots=4)
     assert report.labelled_counts() == {
         "users": 2,
         "contacts": 3,

@@ -231,7 +231,7 @@ class Invariants:
                 self._check_tag_change(
                     node, key, tag, previous.activation_epoch if previous is not None else 0
                 )
-        backlog = cluster.replication.backlog
+        backlog = cluster.replication.backlog_of_local_changes
         if (
             backlog.next_change_position - backlog.oldest_change_position
             > cluster.settings.backlog_capacity

@@ -12,7 +12,7 @@ from proxy.cluster.frames import Frame
 from proxy.cluster.link import LinkReceiver, PeerLink
 from proxy.cluster.tags import SharingTags
 from proxy.dialog.replica import is_dialog_tombstone
-from proxy.errors import ReplicationDeltaBaseMissing
+from proxy.errors import RecordVersionForDeltaMissing
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from tests.simulation.node import Node
@@ -54,12 +54,12 @@ def _accept_any_tag_epoch(self: SharingTags, epoch: int, known: int) -> bool:
 def _merge_last_arrival_wins(
     self: MemoryStore, table: int, key: bytes, body: bytes, cutoffs: object
 ) -> bytes | None:
-    codec, local_body = self.codecs[table], self.records.get((table, key))
+    codec, local_body = self.record_codec_by_table_id[table], self.records.get((table, key))
     full_body = codec.expand_delta(body, local_body)
-    codec.last_merge_used_both_records = False
+    codec.last_merge_mixed_local_and_peer = False
     self.record_body_before_last_merge = local_body
     if full_body is None:
-        raise ReplicationDeltaBaseMissing("a delta record")
+        raise RecordVersionForDeltaMissing("a delta record")
     if local_body == full_body:
         return None
     self.commit(table, key, full_body, "applied")

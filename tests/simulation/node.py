@@ -55,7 +55,9 @@ class Node:
     def boot(self, now: int, keeps_tables: bool) -> None:
         """Start the node, with its old tables or with empty ones."""
         synced = (
-            keeps_tables and self.incarnation > 0 and self.cluster.anti_entropy.has_complete_copy
+            keeps_tables
+            and self.incarnation > 0
+            and self.cluster.anti_entropy.has_completed_initial_sync
         )
         if not keeps_tables:
             self.store = MemoryStore(CHANGE_RING_CAPACITY)
@@ -96,17 +98,17 @@ class Node:
         self, aor: bytes, contact: bytes, cseq: int, expires: int, flags: int, now: int
     ) -> int:
         stored = self._bindings(aor)
-        floor = max((binding.version for binding in stored), default=0)
+        floor = max((binding.replication_version for binding in stored), default=0)
         fresh = Binding(contact, b"" if flags else b"call-" + contact, 0 if flags else cseq)
-        fresh.version = self.worker_clock.next_version(self.wall(now), floor)
-        fresh.origin = self.number
-        fresh.expires = expires
+        fresh.replication_version = self.worker_clock.next_version(self.wall(now), floor)
+        fresh.origin_node = self.number
+        fresh.expires_at = expires
         fresh.flags = flags
         others = [] if contact == WILDCARD_CONTACT else stored
         self.write_bindings(
             aor, [binding for binding in others if binding.contact != contact], fresh
         )
-        return fresh.version
+        return fresh.replication_version
 
     def write_bindings(self, aor: bytes, others: list[Binding], fresh: Binding) -> None:
         """Commit a location record. A mutation overrides this to drop tombstones."""
@@ -146,7 +148,7 @@ class Node:
         self.store.commit(DESTINATIONS, key, body, "edge")
 
     def _next_version(self, table: int, body: bytes | None, now: int) -> int:
-        floor = 0 if body is None else CODECS[table].highest_version(body)
+        floor = 0 if body is None else CODECS[table].highest_replication_version(body)
         return self.worker_clock.next_version(self.wall(now), floor)
 
     def sweep(self, now: int) -> None:
@@ -157,7 +159,7 @@ class Node:
             tombstone_cutoff_version=replication.fully_replicated_version()
         )
         for (table, key), body in list(self.store.records.items()):
-            remaining = CODECS[table].remove_expired_parts(
+            remaining = CODECS[table].copy_without_expired_entries(
                 body, *(dialog_cutoffs if table == DIALOGS else cutoffs)
             )
             if remaining is not body:

@@ -6,10 +6,10 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE_FLAG
-from proxy.dialog.layout import CREATED_MS_OFFSET, OWNER_NODE_OFFSET, VERSION_OFFSET
-from proxy.dialog.outcome import answer_certainty_rank, end_certainty_rank
+from proxy.dialog.layout import CREATED_MS_OFFSET, OWNER_NODE_OFFSET, REPLICATION_VERSION_OFFSET
+from proxy.dialog.outcome import certainty_of_call_answer, certainty_of_call_end
 from proxy.dialog.record import read_dialog_id
-from proxy.dialog.replica import cdr_write_progress, is_dialog_tombstone
+from proxy.dialog.replica import is_dialog_tombstone, rank_by_cdr_write_state
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import TOMBSTONE_FLAG as BINDING_TOMBSTONE_FLAG
 from proxy.registrar.layout import WILDCARD_CONTACT
@@ -56,19 +56,25 @@ def _binding_parts(key: bytes, bindings: list[Binding]) -> dict[Part, State]:
 
 def _binding_state(binding: Binding) -> State:
     removed = binding.flags & BINDING_TOMBSTONE_FLAG != 0
-    rank = (binding.version, binding.origin)
-    return State(rank, removed, 0 if removed else binding.expires, binding.version, binding.origin)
+    rank = (binding.replication_version, binding.origin_node)
+    return State(
+        rank,
+        removed,
+        0 if removed else binding.expires_at,
+        binding.replication_version,
+        binding.origin_node,
+    )
 
 
 def _dialog_state(body: bytes) -> State:
-    version, owner = get_u64(body, VERSION_OFFSET), get_u16(body, OWNER_NODE_OFFSET)
+    version, owner = get_u64(body, REPLICATION_VERSION_OFFSET), get_u16(body, OWNER_NODE_OFFSET)
     rank = (
         get_u64(body, CREATED_MS_OFFSET),
         read_dialog_id(body),
-        answer_certainty_rank(body),
+        certainty_of_call_answer(body),
         # an answered call ends leg by leg
-        0 if answer_certainty_rank(body) else end_certainty_rank(body),
-        cdr_write_progress(body),
+        0 if certainty_of_call_answer(body) else certainty_of_call_end(body),
+        rank_by_cdr_write_state(body),
         version,
         owner,
     )

@@ -20,14 +20,14 @@ FULL_RUN_TIMERS = ClusterTimers(
     snapshot_timeout_ms=1_500,
     resync_interval_ms=2_500,
     first_resync_delay_ms=900,
-    seed_fallback_delay_ms=1_200,
-    counts_report_interval_ms=200,
-    full_counts_report_interval_ms=1_500,
-    peer_count_ttl_ms=4_000,
-    quota_report_interval_ms=600,
-    quota_lease_ms=20_000,
+    seed_node_snapshot_wait_ms=1_200,
+    changed_limit_counts_interval_ms=200,
+    all_limit_counts_interval_ms=1_500,
+    received_limit_count_ttl_ms=4_000,
+    gateway_quota_report_interval_ms=600,
+    gateway_quota_lease_ms=20_000,
     min_tombstone_age_s=6,
-    max_record_lifetime_s=0,
+    max_replicated_record_lifetime_s=0,
 )
 FULL_SECOND_MS = 1_000
 SHORT_SECOND_MS = 333
@@ -58,7 +58,7 @@ class Shape:
             if not name.endswith("_s")
         }
         # Remove tombstones as soon as every node has them, as in a nearly full table.
-        return ClusterTimers(**times, min_tombstone_age_s=0, max_record_lifetime_s=0)
+        return ClusterTimers(**times, min_tombstone_age_s=0, max_replicated_record_lifetime_s=0)
 
 
 def choose_shape(rng: Random) -> Shape:

@@ -75,7 +75,7 @@ class Simulation:
                 node=number,
                 peers=tuple(n for n in numbers if n != number),
                 tables=tuple(CODECS),
-                seed=number == 1,
+                is_seed_node=number == 1,
                 tags=("vip", "vip2"),
                 timers=timers,
                 max_clock_lead_ms=self.shape.ms(3_000),
@@ -143,8 +143,8 @@ class Simulation:
         """Hook a node's cluster code so that the invariant checks see its events."""
         cluster = node.cluster
         replication = cluster.replication
-        extend = replication.backlog.extend
-        skip = replication.backlog.mark_changes_lost
+        extend = replication.backlog_of_local_changes.extend
+        skip = replication.backlog_of_local_changes.mark_changes_lost
         invariants = self.invariants
 
         def on_changes(entries: bytes, count: int) -> None:
@@ -154,12 +154,12 @@ class Simulation:
 
         def on_changes_lost() -> None:
             invariants.change_log[node.number, node.incarnation].append({})
-            replication.backlog.extend = extend  # type: ignore[method-assign]
+            replication.backlog_of_local_changes.extend = extend  # type: ignore[method-assign]
             skip()
-            replication.backlog.extend = on_changes  # type: ignore[method-assign]
+            replication.backlog_of_local_changes.extend = on_changes  # type: ignore[method-assign]
 
-        replication.backlog.extend = on_changes  # type: ignore[method-assign]
-        replication.backlog.mark_changes_lost = on_changes_lost  # type: ignore[method-assign]
+        replication.backlog_of_local_changes.extend = on_changes  # type: ignore[method-assign]
+        replication.backlog_of_local_changes.mark_changes_lost = on_changes_lost  # type: ignore[method-assign]
         for kind, handler in list(cluster._frame_handlers.items()):
             cluster._frame_handlers[kind] = self._wrap_handler(node, kind, handler)
 
@@ -409,16 +409,18 @@ class Simulation:
             {
                 n
                 for node in self.nodes.values()
-                for n in node.cluster.cluster_wide_counts.local_counts
+                for n in node.cluster.profile_and_rate_limit_counts.local_counts
             }
         )
         for kind, name in names:
             expected = sum(
-                n.cluster.cluster_wide_counts.local_counts.get((kind, name), 0)
+                n.cluster.profile_and_rate_limit_counts.local_counts.get((kind, name), 0)
                 for n in self.nodes.values()
             )
             for node in self.nodes.values():
-                total = node.cluster.cluster_wide_counts.cluster_total(kind, name, self.now)
+                total = node.cluster.profile_and_rate_limit_counts.cluster_total(
+                    kind, name, self.now
+                )
                 if total != expected:
                     return f"I9 node {node.number} counts {total} of {name!r}, there are {expected}"
         return ""

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from proxy.api.request import Policy, Request
-from proxy.dialog.decoded import decode
-from proxy.dialog.layout import NEXT_CHECK_TIME_OFFSET, STATE_OFFSET
-from proxy.dialog.record import dialog_gauge_increment
+from proxy.dialog.decoded import decode_dialog_record
+from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
+from proxy.dialog.record import packed_dialog_count_increment
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -43,12 +43,14 @@ class Node:
     def __init__(self, directory: Path, number: int, policy: Policy | None = None) -> None:
         directory.mkdir()
         self.world = World(directory, policy, dialogs=dialog_settings({"dialogs": "500"}))
-        self.world.node = number
+        self.world.node_id = number
         self.world.trying_delay_s = 3.0
         self.world.start_worker()
         assert self.world.worker.dialog_tracker is not None
         self.store = self.world.worker.dialog_tracker.store
-        self.store.rules = DialogTrackingSettings(node=number, replicated=True, anycast=True)
+        self.store.rules = DialogTrackingSettings(
+            node_id=number, replicated=True, is_anycast_cluster=True
+        )
         self.table = self.world.dialog_table
         self.table.begin_dialog_id_epoch(number)
         self.table.set_opensips_hash_size(4_096)
@@ -71,11 +73,11 @@ class Node:
         """Merge dialog records replicated from the other node."""
         for key, remote in records:
             local, commit_stamp = self.table.read_with_commit_stamp(key)
-            body = merge_peer_record(self.codec, local, remote, (self.world.node, 0, 0, 0))
+            body = merge_peer_record(self.codec, local, remote, (self.world.node_id, 0, 0, 0))
             if body is not None:
                 due, units = (
-                    get_u32(body, NEXT_CHECK_TIME_OFFSET),
-                    dialog_gauge_increment(body[STATE_OFFSET]),
+                    get_u32(body, NEXT_TIMER_CHECK_AT_S_OFFSET),
+                    packed_dialog_count_increment(body[STATE_OFFSET]),
                 )
                 assert self.table.commit(key, commit_stamp, body, due, units)
 
@@ -185,7 +187,7 @@ def test_every_call_ends_on_both_nodes(tmp_path, lag_s):
     calls = AnycastCalls(tmp_path, 47, lag_s)
     calls.run()
     for node in calls.nodes:
-        states = [decode(*row).state for row in node.table.scan(0, 500)[0]]
+        states = [decode_dialog_record(*row).state for row in node.table.scan(0, 500)[0]]
         assert states == [DialogState.DELETED] * CALLS
 
 
@@ -193,7 +195,7 @@ def test_invite_retransmitted_to_both_nodes_makes_one_dialog(tmp_path):
     calls = AnycastCalls(tmp_path, 47, 0.3, retransmissions=2)
     calls.run()
     for node in calls.nodes:
-        dialog_records = [decode(*row) for row in node.table.scan(0, 500)[0]]
+        dialog_records = [decode_dialog_record(*row) for row in node.table.scan(0, 500)[0]]
         assert [
             (dialog_record.state, dialog_record.end_reason_text) for dialog_record in dialog_records
         ] == [(DialogState.DELETED, "Downstream BYE")] * CALLS
@@ -209,7 +211,9 @@ def test_call_keeps_ringing_if_only_one_node_gets_the_180(tmp_path):
     ]
     assert statuses == [{180, 200}] * CALLS
     for node in calls.nodes:
-        end_reasons = [decode(*row).end_reason_text for row in node.table.scan(0, 500)[0]]
+        end_reasons = [
+            decode_dialog_record(*row).end_reason_text for row in node.table.scan(0, 500)[0]
+        ]
         assert end_reasons == ["Downstream BYE"] * CALLS
 
 
@@ -241,9 +245,9 @@ def test_node_without_responses_does_not_route_to_voicemail(tmp_path, after_s, s
         one.world.deliver(bob.reply(status, "INVITE"), BOB)
     two.merge_records(one.changed_records())
     assert two.world.wait(200) == []
-    assert two.world.remaining_state() == (0, 0, 0)
+    assert two.world.transaction_and_timer_counts() == (0, 0, 0)
     (row,) = two.table.scan(0, 500)[0]
-    assert decode(*row).state == DialogState.EARLY + statuses.count(200)
+    assert decode_dialog_record(*row).state == DialogState.EARLY + statuses.count(200)
 
 
 class TwoPhones:
@@ -335,7 +339,7 @@ def test_late_invite_at_other_node_is_not_forwarded(tmp_path, hangs_up):
     two.merge_records(node.changed_records())
     assert two.world.deliver(invite, ALICE) == []
     assert two.world.wait(40) == []
-    assert two.world.remaining_state() == (0, 0, 0)
+    assert two.world.transaction_and_timer_counts() == (0, 0, 0)
     assert two.changed_records() == node.table.scan(0, 500)[0]
 
 
@@ -346,6 +350,6 @@ def test_node_that_takes_over_continues_after_ring_timeout(tmp_path):
     bob.received.append(node.world.deliver(invite, ALICE)[0].message)
     node.world.deliver(bob.reply(180, "INVITE"), BOB)
     two.merge_records(node.changed_records())
-    two.world.worker.features[CallTracker].take_over_invite(parse(invite))
+    two.world.worker.features[CallTracker].take_over_orphaned_invite(parse(invite))
     two.world.deliver(invite, ALICE)
     assert VOICEMAIL in {datagram.to for datagram in two.world.wait(10.5)}

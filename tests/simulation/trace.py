@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from zlib import crc32
 
-from proxy.cluster.frames import FRAME_HEADER_BYTES, decode
+from proxy.cluster.frames import FRAME_HEADER_BYTES, decode_frame
 from proxy.cluster.messages import FrameKind
 from proxy.errors import BadClusterFrame
 
@@ -50,7 +50,7 @@ def _is_heartbeat(data: object) -> bool:
 
 def _describe_frame(source: int, target: int, data: bytes) -> str:
     try:
-        frame = decode(data)
+        frame = decode_frame(data)
     except BadClusterFrame as error:
         return f"{source}>{target} {error}"
     is_known = frame.kind in FrameKind.__members__.values()

@@ -138,7 +138,7 @@ class Workload:
     def _set_count(self, node: Node) -> None:
         kind = self.rng.choice((COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT))
         count = self.rng.randint(0, 5)
-        node.cluster.cluster_wide_counts.set_local_count(
+        node.cluster.profile_and_rate_limit_counts.set_local_count(
             kind, self.rng.choice((b"trunk", b"alice")), count
         )
 

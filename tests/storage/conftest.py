@@ -124,7 +124,9 @@ def new_url(
     # it vacuums each database every minute and syncs all after a kill
     if isinstance(server, PostgreSql):
         server.resume_or_restart()
-        server.sql("".join(f"DROP DATABASE IF EXISTS {name} WITH (FORCE);" for name in names))
+        server.execute_sql(
+            "".join(f"DROP DATABASE IF EXISTS {name} WITH (FORCE);" for name in names)
+        )
 
 
 @pytest.fixture

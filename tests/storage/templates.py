@@ -31,14 +31,14 @@ class Templates:
         if server not in self.statements:
             server.prepare_empty_database(TEMPLATE)
             self.statements[server] = copying(server)
-        server.sql(self.statements[server].format(database))
+        server.execute_sql(self.statements[server].format(database))
         return server.database_url(database)
 
 
 def copying(server: SqlServer) -> str:
     if isinstance(server, PostgreSql):
         return f"CREATE DATABASE {{0}} OWNER {USER} TEMPLATE {TEMPLATE}"
-    tables = server.sql("SHOW TABLES", TEMPLATE).split()
+    tables = server.execute_sql("SHOW TABLES", TEMPLATE).split()
     return ";".join(
         [
             "CREATE DATABASE {0} CHARACTER SET utf8mb4; USE {0}",

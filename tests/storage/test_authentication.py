@@ -127,7 +127,7 @@ def test_nullable_latin1_subscriber_table_is_handled(
     """A custom latin1 table with plaintext passwords and NULLs where OpenSIPS allows none."""
     url = mariadb.url("odd")
     create_tables(url)
-    mariadb.sql(
+    mariadb.execute_sql(
         "ALTER TABLE subscriber CONVERT TO CHARACTER SET latin1,"
         " MODIFY password CHAR(25) NULL, MODIFY ha1 CHAR(64) NULL;"
         " INSERT INTO subscriber (username, domain, password, ha1) VALUES"
@@ -256,7 +256,7 @@ def trunking(url: str, make_node: MakeNode, tmp_path: Path) -> StorageNode:
 
 def options_status_line(phone: Phone) -> str:
     """Send OPTIONS and return the response's status line."""
-    phone.send(phone.request("OPTIONS", "sip:sales@example.net"))
+    phone.send(phone.build_request("OPTIONS", "sip:sales@example.net"))
     return phone.receive_final_response().start_line
 
 
@@ -295,7 +295,7 @@ def test_failed_reload_reports_error_and_keeps_old_rows(
 ) -> None:
     url = mariadb.url("lists")
     create_tables(url)
-    mariadb.sql("INSERT INTO domain (domain) VALUES ('example.net')", "lists")
+    mariadb.execute_sql("INSERT INTO domain (domain) VALUES ('example.net')", "lists")
     node = make_node(f'urls = ["{url}"]\nwait_seconds = 1.0').start()
     wait_for(lambda: node.ctl("domain_dump")["Domains"])
     mariadb.signal(signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""CDRs are written to OpenSIPS' `acc` and `missed_calls` tables exactly once."""
+"""CDRs are written to OpenSIPS' `acc` and `missed_calls_table` tables exactly once."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def start(make_node: MakeNode, directory: Path, url: str):
 
 
 def make_missed_call(caller: Phone, callee: Phone) -> None:
-    invite = caller.invite(f"sip:bob@{callee.address}")
+    invite = caller.build_invite(f"sip:bob@{callee.address}")
     caller.send(invite)
     callee.respond(callee.expect(method="INVITE"), 486, "Busy Here")
     caller.ack_failure(invite, caller.expect(486))
@@ -85,7 +85,7 @@ def test_each_cdr_is_written_once_after_database_outage(
     node = start(make_node, tmp_path, url)
     caller, callee = sides(node)
     Call(caller, callee, 1).hang_up(caller)
-    wait_for(lambda: mariadb.sql("SELECT COUNT(*) FROM records.acc") == "1\n")
+    wait_for(lambda: mariadb.execute_sql("SELECT COUNT(*) FROM records.acc") == "1\n")
     mariadb.stop()
     Call(caller, callee, 2).hang_up(caller)
     file = tmp_path / "calls.jsonl"
@@ -96,7 +96,7 @@ def test_each_cdr_is_written_once_after_database_outage(
     node.start()
     mariadb.start()
     ids = "SELECT GROUP_CONCAT(from_tag ORDER BY from_tag) FROM records.acc"
-    wait_for(lambda: mariadb.sql(ids) == "c1,c2,c3\n")
+    wait_for(lambda: mariadb.execute_sql(ids) == "c1,c2,c3\n")
 
 
 @only_on("mariadb")

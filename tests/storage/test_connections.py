@@ -45,7 +45,7 @@ def address(mariadb: MariaDb, proxy: DatabaseProxy) -> str:
     """The URL of a database with tables, through the proxy."""
     url = mariadb.url("proxied")
     create_tables(url)
-    mariadb.sql("DELETE FROM location", "proxied")
+    mariadb.execute_sql("DELETE FROM location", "proxied")
     return url.replace(str(mariadb.port), str(proxy.port))
 
 
@@ -112,7 +112,7 @@ def test_unknown_error_marks_database_unavailable(make_database, proxy, log, cod
     """Examples are a MySQL group without quorum and ProxySQL without a backend."""
     database = make_database()
     proxy.injected_errors = [InjectedSqlError("^COMMIT$", code)]
-    row = schema.uri.insert().values(username="a", domain="b", uri_user="c")
+    row = schema.uri_table.insert().values(username="a", domain="b", uri_user="c")
     with pytest.raises(DatabaseUnavailable):
         database.run_in_transaction(lambda connection: connection.execute(row))
     assert [event for _, event, _ in log.events] == ["database is down"]
@@ -127,7 +127,7 @@ def test_register_gets_503_after_unknown_commit_error(
     proxy.injected_errors = [InjectedSqlError("^COMMIT$", 54321)]
     assert phone.try_register("alice") == 503
     proxy.injected_errors = []
-    wait_for(lambda: "alice" in mariadb.sql("SELECT username FROM location", "proxied"))
+    wait_for(lambda: "alice" in mariadb.execute_sql("SELECT username FROM location", "proxied"))
     wait_for(lambda: phone.try_register("alice", cseq=2) == 200)
 
 
@@ -181,13 +181,13 @@ def test_session_limits_apply_and_trigger_clears_stale_hashes(sql_server, log):
 
 
 def test_tables_are_created_with_forced_primary_keys(mariadb):
-    mariadb.sql("SET GLOBAL innodb_force_primary_key = ON")
+    mariadb.execute_sql("SET GLOBAL innodb_force_primary_key = ON")
     try:
         url = mariadb.url("with_keys")
         create_tables(url)
         assert check_database(url) == []
     finally:
-        mariadb.sql("SET GLOBAL innodb_force_primary_key = OFF")
+        mariadb.execute_sql("SET GLOBAL innodb_force_primary_key = OFF")
 
 
 # -- Short version of loadtests/reliability/outage.py: a dead and a hung database under load -------

@@ -87,7 +87,7 @@ def test_hung_database_causes_only_503(sql_server, make_node, make_phone):
 def test_rejected_database_login_is_outage_and_hides_password(mariadb, make_node, make_phone):
     url = mariadb.url("login")
     create_tables(url)
-    mariadb.sql(f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY 'another'")
+    mariadb.execute_sql(f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY 'another'")
     try:
         node = make_node(f'urls = ["{url}"]\n{WRITE_BACK}\ninterval_seconds = 0.1').start()
         phone = make_phone(node)
@@ -110,7 +110,7 @@ def test_a_full_disk_is_an_outage(mariadb, make_node, make_phone):
     """A full MEMORY table gives the same error as a full disk: 1114, table is full."""
     url = mariadb.url("full")
     create_tables(url)
-    mariadb.sql(
+    mariadb.execute_sql(
         "ALTER TABLE location MODIFY contact VARCHAR(2000), MODIFY kv_store VARCHAR(2000);"
         "SET max_heap_table_size = 16384; ALTER TABLE location ENGINE = MEMORY, MAX_ROWS = 2",
         "full",
@@ -125,7 +125,7 @@ def test_a_full_disk_is_an_outage(mariadb, make_node, make_phone):
     assert statuses[-1] == 503
     confirmed = {f"u{number}" for number, status in enumerate(statuses) if status == 200}
     assert confirmed <= usernames(url)
-    mariadb.sql("ALTER TABLE location ENGINE = InnoDB", "full")
+    mariadb.execute_sql("ALTER TABLE location ENGINE = InnoDB", "full")
     wait_for(lambda: usernames(url) == {f"u{n}" for n in range(len(statuses))}, 30)
 
 
@@ -177,7 +177,7 @@ def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make
     name = mode.replace("-", "_")
     url = mariadb.url(name)
     create_tables(url)
-    mariadb.sql(
+    mariadb.execute_sql(
         "ALTER TABLE location CONVERT TO CHARACTER SET latin1;"
         f"ALTER TABLE location ADD CHECK (username <> 'poison');\n{TRIGGER}",
         name,
@@ -200,7 +200,7 @@ def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make
     assert "barred by the operator" in node.log
     assert "database is down" not in node.log
     assert phone.try_register("barred", cseq=2) == 500, "every retry is rejected"
-    mariadb.sql("DROP TRIGGER judge", name)
+    mariadb.execute_sql("DROP TRIGGER judge", name)
     assert phone.try_register("barred", cseq=3) == 200
     assert usernames(url) == {"alice", "bob", "carol", "barred"}
 

@@ -87,13 +87,13 @@ def test_read_only_database_causes_503_until_writable(mariadb, make_node, make_p
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     account = f"'{USER}'@'127.0.0.1'"
-    mariadb.sql(
+    mariadb.execute_sql(
         f"REVOKE ALL ON *.* FROM {account}; GRANT SELECT ON *.* TO {account}; KILL USER {USER}"
     )
     assert phone.try_register("bob") == 503
     mariadb.create_user()
     wait_for(lambda: phone.try_register("carol") == 200, 30)
-    assert mariadb.sql("SELECT COUNT(*) FROM location", "readonly") == "3\n"
+    assert mariadb.execute_sql("SELECT COUNT(*) FROM location", "readonly") == "3\n"
 
 
 def test_locked_sqlite_file_causes_503_until_unlocked(tmp_path, make_node, make_phone):

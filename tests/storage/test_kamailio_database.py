@@ -142,7 +142,7 @@ def run_kamailio(kind: str, kamailio_url: str, tmp_path: Path, request) -> Calla
     url, driver = make_url(kamailio_url), DRIVERS[kind][1]
     location = f"sqlite://{url.database}"
     if kind != "sqlite":  # Kamailio cannot parse the usual test password
-        request.getfixturevalue(kind).sql(
+        request.getfixturevalue(kind).execute_sql(
             "DROP USER IF EXISTS kamailio; CREATE USER kamailio SUPERUSER PASSWORD 'plain'"
             if kind == "postgresql"
             else "GRANT ALL ON *.* TO kamailio@'127.0.0.1' IDENTIFIED BY 'plain'"
@@ -185,7 +185,7 @@ def routing_results(port: int, requests=REQUESTS) -> dict[tuple[str, str], str]:
     results = {}
     for source, uri in requests:
         with Phone("caller", ("127.0.0.1", port), source) as phone:
-            phone.send(phone.request("OPTIONS", f"sip:{uri}"))
+            phone.send(phone.build_request("OPTIONS", f"sip:{uri}"))
             results[source, uri] = phone.receive_final_response().start_line.removeprefix(
                 "SIP/2.0 200 "
             )

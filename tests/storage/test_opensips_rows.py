@@ -42,9 +42,9 @@ class Database:
     def __init__(self, mariadb: MariaDb, name: str) -> None:
         self.server, self.name, self.url = mariadb, name, mariadb.url(name)
         create_tables(self.url)
-        mariadb.sql(RECORDED.read_text(), name)
+        mariadb.execute_sql(RECORDED.read_text(), name)
         soon = int(time.time()) + 3_600
-        mariadb.sql(
+        mariadb.execute_sql(
             f"UPDATE location SET expires = {soon}; UPDATE dialog SET timeout = {soon}", name
         )
 
@@ -66,7 +66,7 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     (node.directory / "policy.py").write_text(POLICY)
     caller, callee = sides(node)
     for name, side in (("caller", caller), ("callee", callee)):
-        database.server.sql(
+        database.server.execute_sql(
             f"UPDATE dialog SET {name}_contact = '{side.contact[1:-1]}',"
             f" {name}_sock = 'udp:127.0.0.1:{node.port}'",
             database.name,
@@ -114,18 +114,21 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     assert kinds[b"Cct"] == kinds[b"cct"] == (b"1", b"")
     assert send_in_dialog(callee, "BYE", 7, did) == 200
     wait_for(
-        lambda: "answered@" not in database.server.sql("SELECT callid FROM dialog", database.name)
+        lambda: (
+            "answered@"
+            not in database.server.execute_sql("SELECT callid FROM dialog", database.name)
+        )
     )
 
 
 def test_opensips_only_columns_are_preserved(database, make_node, make_phone):
     bob = "username = 'bob'"
     more = "cflags = 'PUSH', flags = 4, kv_store = '{\"color\":7}'"
-    database.server.sql(f"UPDATE location SET {more} WHERE {bob}", database.name)
+    database.server.execute_sql(f"UPDATE location SET {more} WHERE {bob}", database.name)
     node = make_node(f'urls = ["{database.url}"]\n{WRITE_THROUGH}')
     phone = make_phone(node)
     condition = f"contact = 'sip:bob@{phone.address}'"
-    database.server.sql(f"UPDATE location SET {condition} WHERE {bob}", database.name)
+    database.server.execute_sql(f"UPDATE location SET {condition} WHERE {bob}", database.name)
     before = database.row("location", bob)
     node.start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
@@ -142,7 +145,7 @@ def test_domain_case_and_trailing_dot_are_normalised(database, make_node, make_p
     phone = make_phone(node)
     bob = "username = 'bob'"
     written = f"domain = 'Example.COM.', contact = 'sip:bob@{phone.address}'"
-    database.server.sql(f"UPDATE location SET {written} WHERE {bob}", database.name)
+    database.server.execute_sql(f"UPDATE location SET {written} WHERE {bob}", database.name)
     node.start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
     assert node.is_registered("bob@example.com")
@@ -151,7 +154,7 @@ def test_domain_case_and_trailing_dot_are_normalised(database, make_node, make_p
 
 
 def test_check_reports_differences_from_opensips(database, tmp_path):
-    database.server.sql(
+    database.server.execute_sql(
         "UPDATE location SET domain = NULL, kv_store = NULL,"
         " last_modified = FROM_UNIXTIME(expires - 45);"
         "INSERT INTO subscriber (username, domain, password) VALUES ('eve', 'example.com', 'x')",
@@ -184,7 +187,7 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
 
 def test_use_domain_false_keeps_domain_null(database, make_node, make_phone):
     """With `use_domain` 0, OpenSIPS identifies and hashes users by name only."""
-    database.server.sql("UPDATE location SET domain = NULL", database.name)
+    database.server.execute_sql("UPDATE location SET domain = NULL", database.name)
     node = make_node(f'urls = ["{database.url}"]\n{WRITE_THROUGH}\nuse_domain = false').start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
     phone = make_phone(node)
@@ -207,16 +210,18 @@ def test_row_deleted_while_stopped_stays_deleted(database, make_node, make_phone
     for is_restored in (False, True):
         assert node.stop() == 0
         removed_user = "ben" if is_restored else "ann"
-        database.server.sql(
+        database.server.execute_sql(
             f"DELETE FROM location WHERE username = '{removed_user}'", database.name
         )
         if is_restored:  # simulates restoring an old backup
-            database.server.sql("DELETE FROM sipherd_removed", database.name)
+            database.server.execute_sql("DELETE FROM sipherd_removed", database.name)
         node.start()
         wait_for(lambda: node.ctl("db_status")["loaded"])
         assert not node.is_registered("ann@example.com")
         assert node.is_registered("ben@example.com")
-    wait_for(lambda: "ben" in database.server.sql("SELECT username FROM location", database.name))
+    wait_for(
+        lambda: "ben" in database.server.execute_sql("SELECT username FROM location", database.name)
+    )
 
 
 # -- A database created by the OpenSIPS 3.x scripts, with unusual rows from real phones -----------
@@ -370,7 +375,7 @@ def test_upgrade_reports_what_it_cannot_fix(mariadb, make_node):
     """OpenSIPS 2.2 stores `expires` as a date, and a narrow column loses registrations."""
     url = mariadb.url("narrow_and_old")
     create_tables(url)
-    mariadb.sql(
+    mariadb.execute_sql(
         "ALTER TABLE location DROP COLUMN kv_store, MODIFY contact CHAR(255),"
         " MODIFY expires DATETIME NOT NULL;"
         " UPDATE version SET table_version = 1011 WHERE table_name = 'location';"
@@ -390,15 +395,15 @@ def test_upgrade_reports_what_it_cannot_fix(mariadb, make_node):
     assert upgrade_tables(url) == []
     node = make_node(f'urls = ["{url}"]\nmode = "single-instance-sql-write-back"').start()
     wait_for(lambda: "location.expires is a date" in node.log)
-    assert mariadb.sql("SELECT COUNT(*) FROM location", "narrow_and_old") == "1\n"
+    assert mariadb.execute_sql("SELECT COUNT(*) FROM location", "narrow_and_old") == "1\n"
     assert node.ctl("ul_dump")["Domains"][0]["AORs"] == []
 
 
 @pytest.mark.parametrize("word", ["never", "2030-01-01 00:00:00", b"\xff", "1e9"])
 def test_non_numeric_expires_counts_as_expired(word):
-    row = dict.fromkeys([column.name for column in schema.location.columns])
+    row = dict.fromkeys([column.name for column in schema.location_table.columns])
     row |= {"contact": "sip:a@b", "username": "a", "expires": word}
     reader = LocationRowReader(b"example.com", lambda _: 0)
-    assert reader.read_binding(row)[1].expires == 1
-    assert reader.read_binding(row | {"expires": "1900000000"})[1].expires == 1_900_000_000
-    assert reader.read_binding(row | {"expires": 0})[1].expires == 0, "0 means permanent"
+    assert reader.read_binding(row)[1].expires_at == 1
+    assert reader.read_binding(row | {"expires": "1900000000"})[1].expires_at == 1_900_000_000
+    assert reader.read_binding(row | {"expires": 0})[1].expires_at == 0, "0 means permanent"

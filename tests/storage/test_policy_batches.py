@@ -15,7 +15,7 @@ import pytest
 from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
 from proxy.limits.bounds import MAX_SQL_RESULT_BYTES
 from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
-from proxy.limits.measures import METRIC_COLUMN_COUNT
+from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS
 from proxy.shm.process_table import ProcessTable
 from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery
 from workers.storage import database, driver_statements, policy_sql_pool
@@ -32,7 +32,7 @@ FAILED = QueryStatus.FAILED
 
 
 def make_pool(readers: list[PolicySqlSession]) -> PolicySqlPool:
-    slots = ProcessTable.create(None, 1, METRIC_COLUMN_COUNT)
+    slots = ProcessTable.create(None, 1, SHM_COLUMNS_FOR_ALL_METRICS)
     context: Any = SimpleNamespace(
         log=RecordingLog(), process_table_row=0, tables=SimpleNamespace(process_table=slots)
     )
@@ -79,7 +79,7 @@ def test_a_failing_execution_does_not_fail_the_others(url, run_batch):
 
 def test_a_result_that_is_too_large_does_not_reach_the_next_execution(url, run_batch):
     sizes = [1, MAX_SQL_RESULT_BYTES + 1, 2, 3, MAX_SQL_RESULT_BYTES + 1]
-    large = QueryStatus.TOO_LARGE
+    large = QueryStatus.RESULT_TOO_LARGE
     for _ in range(2):
         results = run_batch([url], "SELECT repeat(chr(120), :v) AS v", sizes)
         assert results == [b"x", large, b"xx", b"xxx", large]
@@ -108,7 +108,7 @@ def test_each_execution_of_a_batch_is_counted(mariadb, monkeypatch):
     monkeypatch.setattr(database, "SLOW_QUERY_S", -1.0)
     log: Any = RecordingLog()
     for url in (mariadb.url("batches"), "sqlite://"):
-        counters = ProcessTable.create(None, 1, METRIC_COLUMN_COUNT).counters(0)
+        counters = ProcessTable.create(None, 1, SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
         session = PolicySqlSession(url, log, True, partial(database.count_statement, counters))
         session.query("SELECT :v", [{"v": 1}] * 3, 30.0, False, [])
         with pytest.raises(database.SqlStatementRejected):

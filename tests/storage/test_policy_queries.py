@@ -70,7 +70,7 @@ def policy(node: StorageNode, url: str) -> None:
 
 def reason(phone: Phone, user: str) -> str:
     """Send OPTIONS for a user and return the policy's reason phrase."""
-    phone.send(phone.request("OPTIONS", f"sip:{user}@example.com"))
+    phone.send(phone.build_request("OPTIONS", f"sip:{user}@example.com"))
     return next_reason(phone)
 
 
@@ -119,7 +119,7 @@ def test_slow_queries_do_not_block_registrations(url, engine, make_node, make_ph
     phone, slow = make_phone(node), make_phone(node)
     storage_pid = node.storage_pid()
     for _ in range(12):
-        slow.send(slow.request("OPTIONS", "sip:slow@example.com"))
+        slow.send(slow.build_request("OPTIONS", "sip:slow@example.com"))
     phone.send(build_register("alice", phone.port))
     assert next_reason(phone) == "OK", "the 200 waits for its own write, not for the slow queries"
     reasons = [next_reason(slow) for _ in range(12)]

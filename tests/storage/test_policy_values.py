@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import text
 
 from proxy.features.lookups.sql_query import decode_sql_query, encode_sql_query
-from proxy.features.lookups.typed_columns import typed_field_to_column
+from proxy.features.lookups.typed_columns import decode_sql_value_with_type
 from proxy.storage.queries import QueryStatus
 from workers.runtime.logs import Log
 from workers.storage import policy_sql
@@ -75,7 +75,7 @@ def test_postgresql_values_are_in_its_text_format(postgresql, open_session):
     with pytest.raises(StatementTimeout):
         run_query(session, "SELECT pg_sleep(9)", {}, 0.05)
     _, rows = run_query(session, "SELECT true, 1, 0.50, 0.5::float8, 1::text", {}, 3.0, True)
-    seen = map(typed_field_to_column, rows[1])
+    seen = map(decode_sql_value_with_type, rows[1])
     assert list(map(repr, seen)) == list(map(repr, (True, 1, Decimal("0.50"), 0.5, "1")))
 
 
@@ -92,10 +92,13 @@ def test_oversized_result_is_not_buffered(sql_server, open_session):
     if "postgres" in sql_server.scheme:
         many_rows, source = f"SELECT {source}", "generate_series(1, 300)"
     large_rows = f"SELECT repeat(:letter, 100000) FROM {source} LIMIT 300"
-    assert run_query(session, many_rows, {}, 9.0) == (QueryStatus.TOO_LARGE, [])
+    assert run_query(session, many_rows, {}, 9.0) == (QueryStatus.RESULT_TOO_LARGE, [])
     tracemalloc.start()
     try:
-        assert run_query(session, large_rows, {"letter": "x"}, 9.0) == (QueryStatus.TOO_LARGE, [])
+        assert run_query(session, large_rows, {"letter": "x"}, 9.0) == (
+            QueryStatus.RESULT_TOO_LARGE,
+            [],
+        )
         assert tracemalloc.get_traced_memory()[1] < 3_000_000, "the whole result has 30 MB"
     finally:
         tracemalloc.stop()

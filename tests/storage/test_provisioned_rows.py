@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import text
 
 from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
-from proxy.storage.row_messages import decode, encode_sync_response
+from proxy.storage.row_messages import decode_row_sync_message, encode_sync_response
 from tests.storage.conftest import only_on
 from tests.storage.templates import Templates
 from tests.support.storage.sharing import LOG
@@ -60,7 +60,7 @@ class Node:
             message = encode_sync_response(
                 1, other.rows.build_sync_response(first, self.rows.record_index.bucket_checksums)
             )
-            response: Any = decode(message)[2]
+            response: Any = decode_row_sync_message(message)[2]
             self.rows.apply_sync_response(response)
             first = response.next_bucket_index
             if not first:

@@ -16,8 +16,13 @@ from urllib.parse import quote
 import pytest
 
 from loadtests.machine.ports import free_port
-from loadtests.nodes.api_client import TOKEN, ApiClient, ApiResponse, control_settings
-from loadtests.nodes.api_effects import ProvisioningEffectsCheck, routing_settings
+from loadtests.nodes.api_client import (
+    API_BEARER_TOKEN,
+    ApiClient,
+    ApiResponse,
+    build_control_section_toml,
+)
+from loadtests.nodes.api_effects import ProvisioningEffectsCheck, write_policy_and_build_settings
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
@@ -33,7 +38,9 @@ StartNode = Callable[..., tuple[ApiClient, StorageNode]]
 def start_api_node(node: StorageNode, urls: list[str], more: str = "") -> ApiClient:
     shared_fork_server().preload_module("workers.control.api.endpoint")
     api = ApiClient(free_port())
-    node.configure(f"urls = {urls!r}\nlist_bytes = 4096", control_settings(api.port) + more)
+    node.configure(
+        f"urls = {urls!r}\nlist_bytes = 4096", build_control_section_toml(api.port) + more
+    )
     node.start()
     wait_for(api.is_up)
     return api
@@ -58,8 +65,8 @@ def shared(tmp_path_factory) -> Iterator[tuple[ApiClient, StorageNode, Path]]:
     node = StorageNode(directory, "")
     try:
         api = start_api_node(node, [url])
-        api.expect(201, "PUT", ALICE, {"password": SECRET})
-        api.expect(201, "PUT", "gateways/north", GATEWAY)
+        api.request_and_assert_status(201, "PUT", ALICE, {"password": SECRET})
+        api.request_and_assert_status(201, "PUT", "gateways/north", GATEWAY)
         yield api, node, directory / "users.db"
     finally:
         node.cleanup()
@@ -79,10 +86,10 @@ def assert_problem(reply: ApiResponse, status: int, field: str = "") -> None:
 
 
 def test_each_kind_of_write_is_in_effect_when_the_response_arrives(start, tmp_path):
-    api, node = start(routing_settings(tmp_path))
+    api, node = start(write_policy_and_build_settings(tmp_path))
     ProvisioningEffectsCheck(api, [("127.0.0.1", node.port)]).run()
     assert "provisioned" in node.log
-    assert not re.search(r"bob's|tenant|[0-9a-f]{32}|" + TOKEN, node.log)
+    assert not re.search(r"bob's|tenant|[0-9a-f]{32}|" + API_BEARER_TOKEN, node.log)
 
 
 def rule(*names: str, **more: object) -> dict[str, object]:
@@ -170,8 +177,8 @@ def test_user_is_returned_without_credentials(shared):
         "domain": "example.com",
         "algorithms": ["MD5", "SHA-256", "SHA-512-256"],
     }
-    assert api.expect(200, "GET", "users/alice%40Example.COM.") == alice
-    assert api.expect(200, "GET", "users") == {"items": [alice], "next": None}
+    assert api.request_and_assert_status(200, "GET", "users/alice%40Example.COM.") == alice
+    assert api.request_and_assert_status(200, "GET", "users") == {"items": [alice], "next": None}
 
 
 def test_commands_are_served_while_api_requests_wait_for_the_database(shared):
@@ -193,16 +200,24 @@ def test_lists_are_paged_without_gaps(start):
     api, _ = start()
     ids = [f"{name}@{domain}.example" for name in ("100", "bob", "zoë") for domain in "abc"]
     batch = {"put": [{"id": user_id, "password": "x"} for user_id in ids]}
-    assert api.expect(200, "PATCH", "users", batch) == {"created": 9, "updated": 0, "deleted": 0}
-    api.expect(
+    assert api.request_and_assert_status(200, "PATCH", "users", batch) == {
+        "created": 9,
+        "updated": 0,
+        "deleted": 0,
+    }
+    api.request_and_assert_status(
         200, "PATCH", "aliases", {"put": [{"id": user_id, "user": user_id} for user_id in ids]}
     )
     names = [f"gw{number}" for number in range(9)]
-    api.expect(200, "PATCH", "gateways", {"put": [{"id": name, **GATEWAY} for name in names]})
+    api.request_and_assert_status(
+        200, "PATCH", "gateways", {"put": [{"id": name, **GATEWAY} for name in names]}
+    )
     for resource, expected in (("users", ids), ("aliases", ids), ("gateways", names)):
         listed, after = [], ""
         while after is not None:
-            page = api.expect(200, "GET", f"{resource}?limit=4&after={quote(after)}")
+            page = api.request_and_assert_status(
+                200, "GET", f"{resource}?limit=4&after={quote(after)}"
+            )
             listed, after = listed + [item["id"] for item in page["items"]], page["next"]
         assert listed == expected
 
@@ -220,15 +235,17 @@ def test_concurrent_writes_of_one_record_leave_one_record(start, rows):
 @only_on("sqlite")
 def test_route_shared_with_another_group_is_split(start, engine, rows):
     api, _ = start()
-    api.expect(200, "PATCH", "gateways", {"put": [{"id": n, **GATEWAY} for n in ("a", "b")]})
+    api.request_and_assert_status(
+        200, "PATCH", "gateways", {"put": [{"id": n, **GATEWAY} for n in ("a", "b")]}
+    )
     with engine.begin() as connection:
         columns = "dr_rules (groupid, prefix, gwlist)"
         connection.exec_driver_sql(f"INSERT INTO {columns} VALUES ('1;2', '33 1', 'a=5')")
-    route = api.expect(200, "GET", "routes/1/331")
+    route = api.request_and_assert_status(200, "GET", "routes/1/331")
     assert route["rules"][0]["gateways"] == [{"name": "a", "weight": 5}]
     route["rules"][0]["gateways"].append({"name": "b", "weight": 1})
-    assert api.expect(200, "PUT", "routes/1/331", route) == route
-    api.expect(201, "PUT", "routes/1/-", rule("b"))
+    assert api.request_and_assert_status(200, "PUT", "routes/1/331", route) == route
+    api.request_and_assert_status(201, "PUT", "routes/1/-", rule("b"))
     rules = rows("SELECT groupid, prefix, gwlist FROM dr_rules ORDER BY ruleid")
     expected = [("2", "33 1", "a=5"), ("1", "331", "a=5,b"), ("1", "", "b")]
     assert [tuple(row.values()) for row in rules] == expected
@@ -243,14 +260,18 @@ def test_users_and_aliases_are_written_to_kamailio_tables(start, engine, rows):
         connection.exec_driver_sql("ALTER TABLE domain DROP COLUMN accept_subdomain")
         connection.exec_driver_sql("ALTER TABLE address RENAME COLUMN ip TO ip_addr")
     api, _ = start()
-    assert api.expect(201, "PUT", ALICE, {"password": "old"})["algorithms"] == ["MD5"]
-    api.expect(200, "PUT", ALICE, {"password": "new"})
+    assert api.request_and_assert_status(201, "PUT", ALICE, {"password": "old"})["algorithms"] == [
+        "MD5"
+    ]
+    api.request_and_assert_status(200, "PUT", ALICE, {"password": "new"})
     ha1 = hashlib.md5(b"alice:example.com:new").hexdigest()
     assert rows("SELECT ha1, password FROM subscriber") == [{"ha1": ha1, "password": ""}]
-    api.expect(201, "PUT", "aliases/100@example.com", {"user": "alice@example.com"})
-    api.expect(204, "DELETE", ALICE)
+    api.request_and_assert_status(
+        201, "PUT", "aliases/100@example.com", {"user": "alice@example.com"}
+    )
+    api.request_and_assert_status(204, "DELETE", ALICE)
     assert rows("SELECT * FROM dbaliases") == []
-    api.expect(201, "PUT", "domains/example.net")
+    api.request_and_assert_status(201, "PUT", "domains/example.net")
     reply = api.request("PUT", "domains/example.net", {"accept_subdomain": True})
     assert_problem(reply, 409, "accept_subdomain")
     assert_problem(api.request("GET", "addresses"), 409)
@@ -259,10 +280,10 @@ def test_users_and_aliases_are_written_to_kamailio_tables(start, engine, rows):
 @only_on("mariadb")
 def test_names_that_the_database_confuses_are_rejected(start):
     api, _ = start()
-    api.expect(201, "PUT", ALICE, {"password": SECRET})
+    api.request_and_assert_status(201, "PUT", ALICE, {"password": SECRET})
     assert_problem(api.request("PUT", "users/Alice@example.com", {"password": "x"}), 409, "id")
     assert_problem(api.request("DELETE", "users/Alice@example.com"), 404)
-    api.expect(201, "PUT", "gateways/north", GATEWAY)
+    api.request_and_assert_status(201, "PUT", "gateways/north", GATEWAY)
     assert_problem(api.request("PUT", "gateways/NORTH", GATEWAY), 409, "body")
 
 
@@ -279,9 +300,9 @@ def test_database_error_does_not_reveal_the_row(start, engine):
 @only_on("sqlite")
 def test_every_database_is_written_or_none(start, rows, mariadb):
     api, _ = start("", mariadb.prepare_empty_database("second_api"))
-    api.expect(201, "PUT", ALICE, {"password": SECRET})
-    assert mariadb.sql("SELECT username FROM subscriber", "second_api") == "alice\n"
-    mariadb.sql("DROP DATABASE second_api")
+    api.request_and_assert_status(201, "PUT", ALICE, {"password": SECRET})
+    assert mariadb.execute_sql("SELECT username FROM subscriber", "second_api") == "alice\n"
+    mariadb.execute_sql("DROP DATABASE second_api")
     assert_problem(api.request("DELETE", ALICE), 503)
     assert rows("SELECT username FROM subscriber") == [{"username": "alice"}]
-    api.expect(200, "GET", ALICE)
+    api.request_and_assert_status(200, "GET", ALICE)

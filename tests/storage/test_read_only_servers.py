@@ -51,7 +51,7 @@ def pair() -> Iterator[tuple[PostgreSql, PostgreSql]]:
 
         first = start(None)
         first.prepare_empty_database("sip")
-        first.sql("SET ROLE sipherd; CREATE TABLE notes (note text)", "sip")
+        first.execute_sql("SET ROLE sipherd; CREATE TABLE notes (note text)", "sip")
         yield first, start(first)
 
 
@@ -63,7 +63,7 @@ def start_node(make_node, *urls: str):
 
 
 def write_note(phone: Phone, note: str) -> str:
-    phone.send(phone.request("OPTIONS", f"sip:{note}@example.com"))
+    phone.send(phone.build_request("OPTIONS", f"sip:{note}@example.com"))
     return phone.receive_final_response("OPTIONS").start_line.removeprefix("SIP/2.0 200 ")
 
 
@@ -83,7 +83,7 @@ def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_
         assert phone.try_register(f"user{number}") == 200
         assert write_note(phone, "after") == "written"
     assert len(second.registered_cseq_by_user("sip")) == 9
-    assert second.sql("SELECT count(*) FROM notes", "sip") == "9\n"
+    assert second.execute_sql("SELECT count(*) FROM notes", "sip") == "9\n"
     assert node.log.count("rows loaded") == 2, "once from each primary"
     assert database.fetch_rows(text("SELECT inet_server_port()")) == [(second.port,)]
     assert list(writable_urls(urls)) == urls[1:]
@@ -92,7 +92,7 @@ def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_
     second.stop()
     assert database.fetch_rows(text("SELECT inet_server_port()")) == [(first.port,)]
     database.close()
-    first.sql("SELECT pg_promote()")
+    first.execute_sql("SELECT pg_promote()")
     wait_for(lambda: phone.try_register("back") == 200)
     wait_for(lambda: write_note(phone, "back") == "written")  # each query thread reconnects itself
 
@@ -106,7 +106,7 @@ def test_read_only_mariadb_is_not_written_even_by_a_privileged_user(
     node = start_node(make_node, url)
     assert make_phone(node).try_register("stored") == 200
     node.stop()
-    mariadb.sql("SET GLOBAL read_only = 1")
+    mariadb.execute_sql("SET GLOBAL read_only = 1")
     try:
         node = start_node(make_node, url)
         phone = make_phone(node)
@@ -118,7 +118,7 @@ def test_read_only_mariadb_is_not_written_even_by_a_privileged_user(
         with pytest.raises(SipherdError, match="is read-only"):
             list(writable_urls([url]))
     finally:
-        mariadb.sql("SET GLOBAL read_only = 0")
+        mariadb.execute_sql("SET GLOBAL read_only = 0")
     wait_for(lambda: len(rows("SELECT * FROM location")) == 2)
     wait_for(lambda: write_note(phone, "kept") == "written")
     assert node.log.count("rows loaded") == 1

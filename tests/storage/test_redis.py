@@ -195,7 +195,7 @@ def test_change_stream_reports_whether_it_is_complete(redis_server):
     assert (store.last_write_time(), store.change_feed_end_position()) == (9, "9-1")
     assert store.read_change_feed("7-0") == ({b"b": b"version", b"c": b"version"}, "9-1", True)
     redis_server.run_admin_command("XDEL", "sipherd:changes", "7-0")
-    assert not store.read_change_feed("7-0").is_complete, "other entries may have been deleted too"
+    assert not store.read_change_feed("7-0").has_no_gaps, "other entries may have been deleted too"
     store.close()
 
 

@@ -14,10 +14,10 @@ def test_two_servers_keep_confirmed_bindings_under_faults(shared_store, tmp_path
 def test_reconnected_server_loads_bindings_written_by_other(shared_store, make_node, make_phone):
     """The server learns of the other's registrations without a restart."""
     url = shared_store.prepare_empty_database("cut")
-    cable = shared_store.make_proxy()
+    cable = shared_store.make_tcp_proxy()
     by_cable = (
         url.replace(f":{shared_store.port}/", f":{cable.port}/")
-        + shared_store.short_timeout_url_suffix
+        + shared_store.url_query_for_short_timeout
     )
     with run_proxy_in_thread(cable):
         nodes = []

@@ -14,7 +14,7 @@ from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import Packet, build_register
 from tests.storage.conftest import Rows, only_on
-from workers.storage.row_writer import REFRESH_UPDATE_PARAMETERS, BulkContactRefresher
+from workers.storage.row_writer import SQL_PARAMETER_NAMES_FOR_REFRESH, BulkContactRefresher
 
 WRITE_THROUGH = "single-instance-sql-write-through"
 WRITE_BACK = "single-instance-sql-write-back"
@@ -117,7 +117,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
     for number in range(20):
         one, other = phones[number % 2], phones[1 - number % 2]
         assert one.try_register(f"u{number}") == 200
-        other.send(other.invite(f"u{number}"))
+        other.send(other.build_invite(f"u{number}"))
         request_line = f"INVITE sip:u{number}@{one.address} "
         assert one.receive_matching(
             lambda data, request_line=request_line: data.start_line.startswith(request_line)
@@ -152,7 +152,7 @@ def test_sql_only_without_database_responds_503(tmp_path, make_node, make_phone)
     node = make_node('urls = ["mysql://u:p@127.0.0.1:1/x"]\nmode = "sql-only"\nwait_seconds = 1')
     phone = make_phone(node.start())
     assert phone.try_register("alice") == 503
-    phone.send(phone.invite("alice"))
+    phone.send(phone.build_invite("alice"))
     statuses = [Packet(phone.receive_raw(WAIT_TIMEOUT_S) or b"").status for _ in range(2)]
     assert statuses in ([100, 503], [503, 503]), (
         "a 100 if the lookup is slow; the 503 is retransmitted"
@@ -255,7 +255,9 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
     change(engine, insert + ",".join(f"({n}, 'sip:{n}', 1, '{old}\"}}')" for n in range(1, 1_001)))
     refresher = BulkContactRefresher(engine.dialect)
     values = dict(
-        zip(REFRESH_UPDATE_PARAMETERS, (0, old, 7, 8, "2026-01-02 03:04:05", new), strict=True)
+        zip(
+            SQL_PARAMETER_NAMES_FOR_REFRESH, (0, old, 7, 8, "2026-01-02 03:04:05", new), strict=True
+        )
     )
     good = [(n, *list(values.values())[1:]) for n in range(1, 1_001)]
     with engine.connect() as connection:
@@ -268,7 +270,7 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
         assert not refresher.refresh_rows(connection, good), "the rows already have the new version"
         connection.rollback()
     (totals,) = rows("SELECT COUNT(*) AS n, MIN(expires) AS e, MAX(cseq) AS c FROM location")
-    assert tuple(totals.values()) == (1_000, 7, 8)
+    assert tuple(totals.template_substitutions()) == (1_000, 7, 8)
     assert rows(f"SELECT 1 FROM location WHERE kv_store <> '{new}\"}}'") == []
 
 

@@ -13,7 +13,7 @@ from zlib import crc32
 
 import pytest
 
-from proxy.cluster.frames import Frame, encode, encode_records
+from proxy.cluster.frames import Frame, encode_frame, encode_records
 from proxy.cluster.messages import FrameKind
 from proxy.dialog.states import DialogState, EndReason
 from proxy.limits import counters, measures
@@ -39,7 +39,8 @@ NUMBERS = {
     "READ_ADDRESS_TABLE=14 READ_CLUSTER_NODES=15 POLICY_SQL_QUERY=16 "
     "READ_STORED_HA1_ALGORITHMS=17 RELOAD_GATEWAYS=18 REGISTER=20 LOOK_UP_BINDINGS=21 "
     "PROVISIONING_SYNC_FROM_PEER=30",
-    QueryStatus: "ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY_QUERIES=4 TIMED_OUT=5",
+    QueryStatus: "ANSWERED=0 UNAVAILABLE=1 FAILED=2 RESULT_TOO_LARGE=3 TOO_MANY_QUERIES=4 "
+    "TIMED_OUT=5",
     InternalMessage: "DATABASE_WRITES_COMMITTED=1 STORAGE_RESULT=2 CREDENTIALS_RESULT=3 "
     "RELOAD_CACHED_TABLE=4 DIALOG_TIMER_EXPIRED=5 CLUSTER_COMMAND=6 HTTP_RESULT=8 "
     "REQUEST_SEND_FAILED=9 PROBE_GATEWAY=10 NAT_PING_RESPONSES=12 REGISTER_TRUNK=13 "
@@ -74,7 +75,7 @@ RELEASED_MESSAGES = {
     "ClusterHeartbeat": "1100000000000000 0b00000000000000 ffffffffffffffff 0500000000000000 01 "
     "00 0200 01"
     "0200 0200 01 0300 00 0100 0000000000000010 0300 03 766970",
-    "CountsReport": "0200 0300000000000000 01 05 7472756e6b 0000000000010000 02 00",
+    "ProfileAndRateCountsReport": "0200 0300000000000000 01 05 7472756e6b 0000000000010000 02 00",
     "QuotaReportMessage": "010000000000000000100300000002000100040000001e0000000f0000000e00"
     "00000200000001000000056e6f727468",
     "QuotaAssignmentMessage": (
@@ -99,7 +100,7 @@ def test_cluster_messages_keep_their_encoding(message: Any) -> None:
 
 def test_frames_and_storage_queries_keep_their_encoding() -> None:
     body = encode_records(b"head", [(1, b"key", b"body")])
-    assert encode(Frame(3, 1, 1, 2, 9, 17, body)) == bytes.fromhex(
+    assert encode_frame(Frame(3, 1, 1, 2, 9, 17, body)) == bytes.fromhex(
         "53500103 2c00 0100 0100 0200 0000 0000 1b000000 0900000000000000 1100000000000000"
         "d302991f cebd4104 68656164 01000000 13000000 0100 0300 04000000 6b6579 626f6479"
     )
@@ -112,22 +113,25 @@ def test_frames_and_storage_queries_keep_their_encoding() -> None:
 def test_shared_files_keep_their_layouts() -> None:
     released = dict(part.split("=") for part in LAYOUTS.split())
     modules = {name: import_module(f"proxy.shm.{name}") for name in released}
-    checksums = {name: str(crc32(module.FILE_LAYOUT.encode())) for name, module in modules.items()}
+    checksums = {
+        name: str(crc32(module.FILE_LAYOUT_DESCRIPTION.encode()))
+        for name, module in modules.items()
+    }
     assert checksums == released
-    assert " ".join(module.FILE_KIND.decode() for module in modules.values()) == KINDS
+    assert " ".join(module.FILE_TYPE_TAG.decode() for module in modules.values()) == KINDS
 
 
 def test_statistics_keep_their_names_and_columns() -> None:
     released = STATISTICS.read_text().split()
     assert list(counters.COUNTER_NAMES[: len(released)]) == released
     columns = [
-        measures.FIRST_SENT_METHOD_COLUMN,
-        measures.FIRST_RECEIVED_STATUS_COLUMN,
-        measures.FIRST_SENT_STATUS_COLUMN,
-        measures.FIRST_QUEUE_TIME_COLUMN,
+        measures.BASE_COLUMN_OF_REQUESTS_SENT,
+        measures.BASE_COLUMN_OF_RESPONSES_RECEIVED,
+        measures.BASE_COLUMN_OF_RESPONSES_SENT,
+        measures.BASE_COLUMN_OF_QUEUE_TIMES,
     ]
-    first = measures.FIRST_RECEIVED_METHOD_COLUMN
-    assert " ".join(measures.COUNTED_SIP_METHODS + measures.HISTOGRAM_MESSAGE_CLASSES) == (
+    first = measures.BASE_COLUMN_OF_REQUESTS_RECEIVED
+    assert " ".join(measures.COUNTED_SIP_METHODS + measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM) == (
         "ACK BYE CANCEL INFO INVITE MESSAGE NOTIFY OPTIONS PRACK PUBLISH REFER REGISTER SUBSCRIBE "
         "UPDATE other REGISTER INVITE OPTIONS other request response"
     )
@@ -144,8 +148,8 @@ def test_statistics_keep_their_names_and_columns() -> None:
     ]
     assert [getattr(gateway_table, name) for name in counts] == list(range(8))
     assert (
-        measures.FIRST_PROCESSING_TIME_COLUMN - first,
-        measures.FIRST_COLUMN_AFTER_HISTOGRAMS - first,
+        measures.BASE_COLUMN_OF_PROCESSING_TIMES - first,
+        measures.SHM_COLUMN_AFTER_HISTOGRAMS - first,
     ) == (
         1_245,
         1_320,

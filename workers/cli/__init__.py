@@ -7,7 +7,7 @@ import sys
 
 from proxy.errors import ConfigError, ExitStatus, SipherdError
 from workers.cli.command_line import run_command
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
+from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.system.pure_python import select_compiled_or_source
 
 # raised by Rust extension modules when out of memory; not importable
@@ -54,7 +54,7 @@ def main() -> None:
 
 def _roll_back_upgrade(reason: str) -> None:
     """Roll back to the previous program version if this one failed during a live upgrade."""
-    if UPGRADE_STATE_FD_ENV_VAR in os.environ and DRY_RUN_ENV_VAR not in os.environ:
+    if UPGRADE_STATE_FD_ENV_VAR in os.environ and UPGRADE_DRY_RUN_ENV_VAR not in os.environ:
         from workers.cli.start import roll_back_upgrade
 
         roll_back_upgrade(reason)

@@ -44,7 +44,7 @@ class CdrMerger:
     def __init__(self, encoding: str | None, messages: TextIO) -> None:
         self._encoding = encoding
         self._diagnostics_stream = messages
-        self._cdrs_read = 0
+        self._input_cdr_count = 0
         self._problem_count = 0  # in the current file
         self._has_non_cdr_text = False
         self.has_read_all_cdrs = True  # False if a CDR may have been skipped
@@ -62,12 +62,16 @@ class CdrMerger:
                 calls += 1
                 superseded += versions - 1
         output.flush()
-        duplicates = self._cdrs_read - calls - superseded
+        duplicates = self._input_cdr_count - calls - superseded
         counts = f"{calls} calls, {duplicates} duplicate and {superseded} superseded CDRs"
-        print(f"{self._cdrs_read} CDRs read: {counts}.", file=self._diagnostics_stream)
+        print(f"{self._input_cdr_count} CDRs read: {counts}.", file=self._diagnostics_stream)
 
     def _read_rows(self, name: str) -> Iterator[tuple[str, int, float, bytes]]:
-        self._problem_count, self._has_non_cdr_text, cdrs_read_before = 0, False, self._cdrs_read
+        self._problem_count, self._has_non_cdr_text, cdrs_read_before = (
+            0,
+            False,
+            self._input_cdr_count,
+        )
         report = partial(self._report_problem, name)
         try:
             with open(os.dup(0) if name == STANDARD_INPUT else name, "rb") as file:
@@ -81,7 +85,7 @@ class CdrMerger:
                             )
                         )
                         continue
-                    self._cdrs_read += 1
+                    self._input_cdr_count += 1
                     yield (
                         call_key_of_cdr(cdr),
                         cdr_precedence(cdr),
@@ -90,7 +94,7 @@ class CdrMerger:
                     )
         except OSError as error:
             raise SipherdError(f"{name}: {error.strerror}") from None
-        if self._cdrs_read == cdrs_read_before and self._has_non_cdr_text:
+        if self._input_cdr_count == cdrs_read_before and self._has_non_cdr_text:
             report(
                 SkippedInput(
                     0, "no CDR found; each CDR must be a JSON object", PROBLEM_DAMAGED_DATA

@@ -70,7 +70,7 @@ class CdrReader:
         self._report_problem = report
         self._buffered_text = ""
         self._read_position = 0
-        self._buffer_first_line = 1  # line number at which `_buffered_text` starts
+        self._line_number_at_buffer_start = 1  # line number at which `_buffered_text` starts
         self._is_at_end_of_file = False
 
     def __iter__(self) -> Iterator[CdrFields]:
@@ -141,7 +141,7 @@ class CdrReader:
                 and len(self._buffered_text) - self._read_position < MAX_CDR_CHARS
             ):
                 chunk = next(self._chunks, None)
-                self._buffer_first_line = self._line_number_at(self._read_position)
+                self._line_number_at_buffer_start = self._line_number_at(self._read_position)
                 self._buffered_text, self._read_position = (
                     self._buffered_text[self._read_position :] + (chunk or ""),
                     0,
@@ -153,7 +153,7 @@ class CdrReader:
             self._read_position = match.end()
 
     def _line_number_at(self, position: int) -> int:
-        return self._buffer_first_line + self._buffered_text.count("\n", 0, position)
+        return self._line_number_at_buffer_start + self._buffered_text.count("\n", 0, position)
 
     def _read_text(self, file: io.BufferedReader, encoding: str | None) -> Iterator[str]:
         """Yield the file's text in chunks, decompressed and with normalized line ends."""

@@ -51,19 +51,19 @@ class Subcommand(NamedTuple):
     name: str
     handler: Callable[..., int | None]
     arguments: tuple[SubcommandArgument, ...]
-    free_args_usage: str  # usage text for free-form arguments, which may look like options
+    usage_of_unparsed_args: str  # usage text for free-form arguments, which may look like options
 
 
 COMMANDS: Final[list[Subcommand]] = []
 
 
-def command(
-    name: str, *arguments: SubcommandArgument, free_args_usage: str = ""
+def register_subcommand(
+    name: str, *arguments: SubcommandArgument, usage_of_unparsed_args: str = ""
 ) -> Callable[[CommandFunctionT], CommandFunctionT]:
     """Register the decorated function as a subcommand; its docstring is the help text."""
 
     def register(handler: CommandFunctionT) -> CommandFunctionT:
-        COMMANDS.append(Subcommand(name, handler, arguments, free_args_usage))
+        COMMANDS.append(Subcommand(name, handler, arguments, usage_of_unparsed_args))
         return handler
 
     return register
@@ -81,7 +81,7 @@ CONFIG_ARGUMENT: Final = declare_argument(
     default=DEFAULT_CONFIG_PATH,
     help="configuration file (default: %(default)s)",
 )
-USER_ARGUMENT: Final = declare_argument("user", help="USER@DOMAIN, or USER in the first domain")
+SIP_USER_ARGUMENT: Final = declare_argument("user", help="USER@DOMAIN, or USER in the first domain")
 
 
 class PrintVersionAction(Action):
@@ -89,9 +89,9 @@ class PrintVersionAction(Action):
 
     def __call__(self, parser: ArgumentParser, *_: Any) -> None:
         """Print the version and installation directory, then exit."""
-        from workers.system.version import PROGRAM_DIRECTORY, VERSION
+        from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 
-        print(f"sipherd {VERSION} in {PROGRAM_DIRECTORY}")
+        print(f"sipherd {VERSION} in {INSTALLATION_DIRECTORY}")
         parser.exit()
 
 
@@ -142,10 +142,8 @@ def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
         parser.set_defaults(handler=command.handler)
         for names, options in command.arguments:
             parser.add_argument(*names, **options)
-        if command.free_args_usage:
-            parser.usage = (
-                f"{parser.format_usage().partition(': ')[2].strip()} {command.free_args_usage}"
-            )
+        if command.usage_of_unparsed_args:
+            parser.usage = f"{parser.format_usage().partition(': ')[2].strip()} {command.usage_of_unparsed_args}"
             parser.set_defaults(words=[])
     return main_parser
 
@@ -166,25 +164,25 @@ def _make_parser(
     return parser
 
 
-@command("run", CONFIG_ARGUMENT)
-def run(config: Path) -> None:
+@register_subcommand("run", CONFIG_ARGUMENT)
+def run_server(config: Path) -> None:
     """Run the server in the foreground."""
     quick_commands.run(config)
 
 
-@command("stop", CONFIG_ARGUMENT)
+@register_subcommand("stop", CONFIG_ARGUMENT)
 def stop(config: Path) -> int:
     """Stop the server and wait for it to exit. A frozen server is killed."""
     return quick_commands.stop(config)
 
 
-@command("reload", CONFIG_ARGUMENT)
+@register_subcommand("reload", CONFIG_ARGUMENT)
 def reload(config: Path) -> int:
     """Reload the configuration and the policy. Exit status 1 if the reload is rejected."""
     return quick_commands.reload(config)
 
 
-@command("check", CONFIG_ARGUMENT)
+@register_subcommand("check", CONFIG_ARGUMENT)
 def check(config: Path) -> None:
     """Check the configuration and the policy. Errors are printed, with exit status 1."""
     settings = _load_config_file(config)
@@ -195,7 +193,7 @@ def check(config: Path) -> None:
     code = compile_script(file)
     script = run_script(code, file)
     warnings = lint_script(code, script, file, settings, warnings=True)
-    if messages := [*settings.streams.origin_errors, *warnings]:
+    if messages := [*settings.streams.websocket_origin_errors, *warnings]:
         raise ConfigError(messages)
     print(f"{config}: no errors.")
     if settings.tls.certificate is not None:
@@ -223,7 +221,7 @@ def check(config: Path) -> None:
             print(f"{config}: the address {host} is currently not assigned to this host.")
 
 
-@command(
+@register_subcommand(
     "keygen",
     declare_argument(
         "file",
@@ -255,7 +253,7 @@ def keygen(file: Path, node: str) -> None:
     print(f'peer_keys = {{ {node} = "{public_key}" }}')
 
 
-@command(
+@register_subcommand(
     "convert",
     declare_argument("script", type=Path, help="opensips.cfg or kamailio.cfg"),
     declare_argument(
@@ -288,7 +286,7 @@ def convert(script: Path, directory: Path, names: list[str], compare: str | None
     return convert_script(script, directory, names, compare)
 
 
-@command("ctl", CONFIG_ARGUMENT, free_args_usage="METHOD [VALUE ...]")
+@register_subcommand("ctl", CONFIG_ARGUMENT, usage_of_unparsed_args="METHOD [VALUE ...]")
 def ctl(config: Path, words: list[str]) -> int:
     """Send a management command to the running server.
 
@@ -299,10 +297,10 @@ def ctl(config: Path, words: list[str]) -> int:
     if not words:
         print("sipherd: missing method: `sipherd ctl help` lists the methods.", file=sys.stderr)
         return EXIT_USAGE
-    return quick_commands.ctl(config, words[0], words[1:])
+    return quick_commands.run_control_command(config, words[0], words[1:])
 
 
-@command(
+@register_subcommand(
     "health",
     CONFIG_ARGUMENT,
     declare_argument(
@@ -315,16 +313,16 @@ def health(config: Path, watch: bool) -> int:
     Exit status 0: serving. 1: not serving. 2: serving, but impaired or not synchronised with the
     database or the cluster. 3: unknown. 4: impaired, and a healthier node should take over.
     """
-    return quick_commands.health(config, watch)
+    return quick_commands.print_health(config, watch)
 
 
-@command("pid", CONFIG_ARGUMENT)
+@register_subcommand("pid", CONFIG_ARGUMENT)
 def pid(config: Path) -> int:
     """Print the PID of the supervisor. Exit status 3 if no server is running."""
-    return quick_commands.pid(config)
+    return quick_commands.print_supervisor_pid(config)
 
 
-@command("db create", CONFIG_ARGUMENT)
+@register_subcommand("db create", CONFIG_ARGUMENT)
 def db_create(config: Path) -> None:
     """Create missing tables in each database of [storage] urls."""
     from workers.storage import setup
@@ -332,7 +330,7 @@ def db_create(config: Path) -> None:
     _run_on_each_database(config, setup.create_tables)
 
 
-@command("db upgrade", CONFIG_ARGUMENT)
+@register_subcommand("db upgrade", CONFIG_ARGUMENT)
 def db_upgrade(config: Path) -> None:
     """Add missing tables and columns, and update the table versions."""
     from workers.storage import setup
@@ -340,7 +338,7 @@ def db_upgrade(config: Path) -> None:
     _run_on_each_database(config, setup.upgrade_tables)
 
 
-@command("db check", CONFIG_ARGUMENT)
+@register_subcommand("db check", CONFIG_ARGUMENT)
 def db_check(config: Path) -> None:
     """Report schema problems, invalid rows and differences from OpenSIPS' behaviour.
 
@@ -368,7 +366,7 @@ def db_check(config: Path) -> None:
         raise SystemExit(1)
 
 
-@command("db add-user", USER_ARGUMENT, CONFIG_ARGUMENT)
+@register_subcommand("db add-user", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_add_user(user: str, config: Path) -> None:
     """Add a user or change a password. The password is prompted for, or read from stdin."""
     from workers.storage import subscribers
@@ -386,10 +384,10 @@ def db_add_user(user: str, config: Path) -> None:
             print(f"{outcome}.")
     finally:  # even if a later database is unreachable
         if is_changed:
-            _notify_server(config, "auth_drop", {"user": name, "realm": domain})
+            _invalidate_server_cache(config, "auth_drop", {"user": name, "realm": domain})
 
 
-@command("db remove-user", USER_ARGUMENT, CONFIG_ARGUMENT)
+@register_subcommand("db remove-user", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_remove_user(user: str, config: Path) -> None:
     """Remove a user, including aliases and registrations. Exit status 1 if not found."""
     from workers.storage import subscribers
@@ -406,11 +404,15 @@ def db_remove_user(user: str, config: Path) -> None:
         print(f"{name}@{domain} removed.")
     finally:  # even if a later database is unreachable
         if is_found:
-            _notify_server(config, "auth_drop", {"user": name, "realm": domain, "removed": "1"})
-            _notify_server(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
+            _invalidate_server_cache(
+                config, "auth_drop", {"user": name, "realm": domain, "removed": "1"}
+            )
+            _invalidate_server_cache(
+                config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"}
+            )
 
 
-@command("db users", CONFIG_ARGUMENT)
+@register_subcommand("db users", CONFIG_ARGUMENT)
 def db_users(config: Path) -> None:
     """List the users, one per line."""
     from workers.storage import subscribers
@@ -419,7 +421,7 @@ def db_users(config: Path) -> None:
         print(user)
 
 
-@command(
+@register_subcommand(
     "db import",
     declare_argument("file", help="a CSV file, or - for standard input"),
     declare_argument(
@@ -449,7 +451,7 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
         for url in _writable_urls(settings):
             database = f"database {settings.storage.urls.index(url)}"
             try:
-                outcomes = users.write(url)
+                outcomes = users.write_to_database(url)
             except SipherdError as error:
                 raise SipherdError(f"nothing was imported into {database}: {error}") from None
             written_users.update(
@@ -466,10 +468,10 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
         for params in (
             invalidations if len(invalidations) <= MAX_USERS_BEFORE_FULL_CACHE_FLUSH else [{}]
         ):
-            _notify_server(config, "auth_drop", params)
+            _invalidate_server_cache(config, "auth_drop", params)
 
 
-@command("db export", CONFIG_ARGUMENT)
+@register_subcommand("db export", CONFIG_ARGUMENT)
 def db_export(config: Path) -> None:
     """Write the users and their password hashes to standard output as CSV."""
     from workers.provisioning.user_csv import export_users
@@ -510,7 +512,7 @@ def _prompt_password_twice() -> str:
         print("The passwords were empty or did not match.", file=sys.stderr)
 
 
-def _notify_server(config: Path, method: str, params: dict[str, str]) -> None:
+def _invalidate_server_cache(config: Path, method: str, params: dict[str, str]) -> None:
     """Send a cache invalidation command to the server, if it is running.
 
     It is not an error if the server does not know the entry.
@@ -521,14 +523,14 @@ def _notify_server(config: Path, method: str, params: dict[str, str]) -> None:
         send_command(runtime_dir(config), method, params)
 
 
-@command("db rows", CONFIG_ARGUMENT)
-def db_rows(config: Path) -> None:
+@register_subcommand("db rows", CONFIG_ARGUMENT)
+def db_list_rows(config: Path) -> None:
     """List users, domains, addresses and gateways as input for `db diff` on another node."""
     for line in _list_provisioned_rows(_load_config_file(config)):
         print(line)
 
 
-@command(
+@register_subcommand(
     "db diff",
     declare_argument(
         "file",
@@ -596,7 +598,7 @@ def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -
     return message_count
 
 
-@command(
+@register_subcommand(
     "cdr merge",
     declare_argument(
         "files", nargs="+", metavar="FILE", help="a CDR file, also compressed; - is standard input"
@@ -615,7 +617,7 @@ def cdr_merge(files: list[str], encoding: str | None) -> int:
     return merge_files(files, encoding)
 
 
-@command(
+@register_subcommand(
     "table check",
     declare_argument("file", nargs="?", type=Path, help="table file (default: the location table)"),
     CONFIG_ARGUMENT,
@@ -634,6 +636,6 @@ def table_check(file: Path | None, config: Path) -> None:
         print(f"{file}: {fault}")
     summary = ", ".join(f"{value} {name}" for name, value in report.labelled_counts().items())
     verdict = "no errors" if report.ok else f"{len(report.errors)} errors"
-    print(f"{file}: {verdict}; {summary}{'; in use' if report.in_use else ''}.")
+    print(f"{file}: {verdict}; {summary}{'; in use' if report.is_file_in_use else ''}.")
     if not report.ok:
         raise SystemExit(1)

@@ -1,4 +1,6 @@
-"""`sipherd run`, `stop`, `health`, `pid` and `ctl`, which must start fast for scripts."""
+"""`sipherd run`, `stop`, `print_health`, `print_supervisor_pid` and `run_control_command`, which
+must start fast for scripts.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +70,7 @@ def reload(config: Path) -> int:
     return 0
 
 
-def health(config: Path, watch: bool = False) -> int:
+def print_health(config: Path, watch: bool = False) -> int:
     """Print the server's health as one line, and return its `HealthStatus` as the exit status.
 
     With `watch`, print a line prefixed with the status code whenever the code changes.
@@ -89,7 +91,7 @@ def health(config: Path, watch: bool = False) -> int:
     return report.status
 
 
-def pid(config: Path) -> int:
+def print_supervisor_pid(config: Path) -> int:
     """Print the supervisor's PID, the target for signals."""
     from workers.tables.runtime_dir import supervisor_pid
 
@@ -102,7 +104,7 @@ def pid(config: Path) -> int:
     return 0
 
 
-def ctl(config: Path, method: str, params: list[str]) -> int:
+def run_control_command(config: Path, method: str, params: list[str]) -> int:
     """Send a control command and print the result: tables on a terminal, otherwise JSON."""
     if method == "help":
         return _print_ctl_help(" ".join(params).removeprefix("mi_cmd="))

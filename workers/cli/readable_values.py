@@ -6,7 +6,7 @@ import time
 from typing import Any, Final
 
 from proxy.dialog.states import DialogState
-from proxy.registrar.methods import ALL_METHODS, METHOD_BITS, OTHER_METHOD_BIT
+from proxy.registrar.methods import ALL_METHODS_MASK, METHOD_BITS, OTHER_METHOD_BIT
 
 _UNIX_TIME_FIELD_NAMES: Final = frozenset({"Started", "lifetime", "opened", "since", "until"})
 # The result already has these as local time too.
@@ -52,7 +52,7 @@ def _readable_number(name: str, number: int, fields: dict[str, Any]) -> Any:
 
 
 def _format_method_mask(mask: int) -> str:
-    if mask == ALL_METHODS:
+    if mask == ALL_METHODS_MASK:
         return "all"
     bits = {**METHOD_BITS, "others": OTHER_METHOD_BIT}
     return ", ".join(name for name, bit in bits.items() if mask & bit)

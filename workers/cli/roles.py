@@ -6,7 +6,7 @@ from workers import clusterer, storage
 from workers.runtime.child import ChildSpec
 from workers.settings.sections import Config
 from workers.system.stream_listeners import stream_endpoints
-from workers.tables.streams import STREAMS_ROLE
+from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
 STORAGE_SHUTDOWN_GRACE_S = 10.0  # the last changes have to be written
 
@@ -46,9 +46,9 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
     if stream_endpoints(config):
         optional_specs.append(
             ChildSpec(
-                STREAMS_ROLE,
+                STREAMS_PROCESS_ROLE_NAME,
                 "workers.streams.process",
-                count=config.streams.processes,
+                process_count=config.streams.processes,
                 shutdown_grace_s=grace_s,
             )
         )
@@ -65,7 +65,7 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
         ChildSpec(
             "udp worker",
             "workers.udp.process",
-            count=config.workers.udp,
+            process_count=config.workers.udp,
             reads_sip_udp_sockets=True,
             shutdown_grace_s=grace_s,
         ),

@@ -26,22 +26,22 @@ from workers.supervisor.slots import ChildProcesses
 from workers.supervisor.system import RealSystemCalls
 from workers.supervisor.systemd import SystemdNotifier, take_systemd_fds
 from workers.supervisor.upgrade import report_dry_run_success
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
+from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.supervisor.upgrade_restore import (
     adopt_inherited_children,
     adopt_inherited_resources,
-    decode_saved_config_revision,
+    decode_config_saved_for_rollback,
 )
 from workers.supervisor.upgrade_state import UpgradeState
 from workers.system import priority
 from workers.system.pure_python import PURE_PYTHON_ENV_VAR, is_compiled
-from workers.system.version import PROGRAM_DIRECTORY, VERSION
+from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 
 
 def run(file: Path) -> int:
     """Implement `sipherd run`: load the configuration, run the server, return the exit status."""
     try:
-        config = _config_before_rollback() or load_config(file)
+        config = _config_before_failed_upgrade() or load_config(file)
     except ConfigError as error:
         error.exit_status = ExitStatus.BAD_CONFIGURATION
         raise
@@ -51,10 +51,10 @@ def run(file: Path) -> int:
 def start_server(config: Config) -> int:
     """Run the server with `config` and return the exit status."""
     require_compiled_modules(config)
-    return serve(config, build_child_specs(config))
+    return run_supervisor(config, build_child_specs(config))
 
 
-def serve(config: Config, specs: list[ChildSpec]) -> int:
+def run_supervisor(config: Config, specs: list[ChildSpec]) -> int:
     """Run the supervisor and return its exit status. `specs` describes the child processes that it
     must start.
     """
@@ -70,7 +70,7 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
         # import now, while a failure can still roll back to the previous version
         spec.load_entry_point()
     state = upgrade_state.read_upgrade_state(os.environ)
-    if DRY_RUN_ENV_VAR in os.environ:
+    if UPGRADE_DRY_RUN_ENV_VAR in os.environ:
         return _dry_run_upgrade(config, specs, state)
     try:
         resources = adopt_inherited_resources(
@@ -80,8 +80,8 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     except Exception as error:  # noqa: BLE001 - after any error, the previous version must resume
         reason = str(error) if isinstance(error, SipherdError) else repr(error)
         roll_back_upgrade(reason, systemd_notifier.environment)
-    upgrade_state.accept_upgrade_state(state, os.environ)
-    resources.tables.process_table.set_version(0, VERSION, PROGRAM_DIRECTORY)
+    upgrade_state.close_or_adopt_inherited_fds(state, os.environ)
+    resources.tables.process_table.set_program_version(0, VERSION, INSTALLATION_DIRECTORY)
     resources.log.notice("took over", version=VERSION, children=len(children.slots))
     if state.is_reload_pending:
         os.kill(os.getpid(), signal.SIGHUP)  # blocked until the supervisor polls for signals
@@ -139,12 +139,12 @@ def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState
     return 0
 
 
-def _config_before_rollback() -> Config | None:
+def _config_before_failed_upgrade() -> Config | None:
     """Return the configuration in use before a rolled-back upgrade, or None if there is none."""
     if UPGRADE_STATE_FD_ENV_VAR not in os.environ:
         return None
     program = upgrade_state.read_upgrade_state(os.environ).restored_program
-    return None if program is None else decode_saved_config_revision(program).config
+    return None if program is None else decode_config_saved_for_rollback(program).config
 
 
 def roll_back_upgrade(reason: str, environment: Mapping[str, str] = {}) -> NoReturn:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.cluster.messages import FrameKind
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
-from proxy.limits.counters import MESSAGES_LOST_TO_FULL_INBOX
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
+from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.clusterer.nodes import links_to_reachable_peers
 from workers.runtime.anycast_messages import (
@@ -29,7 +29,7 @@ class AnycastRelay:
 
     def __init__(self, process_context: ChildProcessContext, clusters: dict[int, Cluster]) -> None:
         self._process_context = process_context
-        self._clusters = clusters
+        self._clusters_by_id = clusters
         self._counters = process_context.tables.process_table.counters(
             process_context.process_table_row
         )
@@ -37,12 +37,16 @@ class AnycastRelay:
     def register_frame_handlers(self, cluster: Cluster) -> None:
         """Register the handlers for the SIP messages that a cluster's peers relay."""
         cluster.register_frame_handler(FrameKind.ANYCAST_HANDOVER, self._on_relayed_frame)
-        cluster.register_frame_handler(FrameKind.ANYCAST_DATAGRAM_COPY, self._on_copy_frame)
+        cluster.register_frame_handler(
+            FrameKind.ANYCAST_DATAGRAM_COPY, self._on_broadcast_sip_message
+        )
 
     def _on_relayed_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         self._deliver_to_local_worker(AnycastDatagram.decode(frame.body))
 
-    def _on_copy_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+    def _on_broadcast_sip_message(
+        self, link: PeerLink, frame: Frame, _now: int, _wall: int
+    ) -> None:
         message = (
             bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,))
             + link.peer_node_id.to_bytes(2, "little")
@@ -54,21 +58,21 @@ class AnycastRelay:
         else:
             worker_indexes = [self._find_owning_worker(frame.body)]
         for worker_index in worker_indexes:
-            self._push_to_worker(worker_index, INTERNAL_MESSAGE_LISTENER_ID, b"", message)
+            self._push_to_worker(worker_index, LISTENER_ID_FOR_IPC_MESSAGES, b"", message)
 
-    def send(self, message: bytes) -> None:
+    def relay_to_peers(self, message: bytes) -> None:
         """Relay a SIP message from a local worker to the anycast node that it is addressed to, or
         to all peers if it is a broadcast. If the addressed node is unreachable, a local worker
         handles the message instead.
         """
         if message[0] == ANYCAST_BROADCAST_MESSAGE_TYPE:
-            for cluster, link in links_to_reachable_peers(self._clusters.values()):
+            for cluster, link in links_to_reachable_peers(self._clusters_by_id.values()):
                 cluster.outbox.send_frame(link, FrameKind.ANYCAST_DATAGRAM_COPY, 0, message[1:])
         elif message[0] == ANYCAST_DATAGRAM_MESSAGE_TYPE:
             self._send_to_node(int.from_bytes(message[1:3], "little"), message[3:])
 
     def _send_to_node(self, node: int, body: bytes) -> None:
-        for cluster in self._clusters.values():
+        for cluster in self._clusters_by_id.values():
             link = cluster.link_by_peer.get(node)
             if link is not None and link.next_hop_node_id:
                 cluster.outbox.send_frame(link, FrameKind.ANYCAST_HANDOVER, 0, body)
@@ -77,7 +81,7 @@ class AnycastRelay:
 
     def _deliver_to_local_worker(self, datagram: AnycastDatagram) -> None:
         # otherwise the nodes have different listeners
-        if datagram.listener < len(self._process_context.listeners):
+        if datagram.listener_index < len(self._process_context.listeners):
             self._push_to_worker(self._find_owning_worker(datagram.data), *datagram)
 
     def _find_owning_worker(self, data: bytes) -> int:
@@ -91,4 +95,4 @@ class AnycastRelay:
         if inbox.push(listener, sockaddr, 0, data):
             wake_inbox_owner(inbox, self._process_context.inbox_eventfds[worker_index])
         else:
-            self._counters.add(MESSAGES_LOST_TO_FULL_INBOX)
+            self._counters.add(IPC_MESSAGES_LOST_TO_FULL_INBOX)

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import zmq
 from zmq.utils import z85
 
-from proxy.cluster.cluster_outbox import DATA_CHANNEL, HEARTBEAT_CHANNEL
+from proxy.cluster.cluster_outbox import DATA_SOCKET_ID, HEARTBEAT_SOCKET_ID
 from proxy.cluster.frames import FRAME_HEADER_BYTES
 from proxy.errors import SipherdError
 from proxy.limits import bounds
@@ -23,11 +23,11 @@ from workers.clusterer.poller import ZmqEpollPoller, has_message
 from workers.settings.value_types import Endpoint
 
 # in the order in which they are read
-CHANNELS_IN_READ_ORDER: Final = (HEARTBEAT_CHANNEL, DATA_CHANNEL)
+CHANNELS_IN_READ_ORDER: Final = (HEARTBEAT_SOCKET_ID, DATA_SOCKET_ID)
 # Queue sizes per peer. The data queue holds a full send window plus a busy second of history
 # events, because a lost change delays all later ones. A queued heartbeat is obsolete once the next
 # one is due.
-QUEUE_SIZE_BY_CHANNEL: Final = {DATA_CHANNEL: 400, HEARTBEAT_CHANNEL: 4}
+QUEUE_SIZE_BY_CHANNEL: Final = {DATA_SOCKET_ID: 400, HEARTBEAT_SOCKET_ID: 4}
 RECONNECT_INTERVAL_MS: Final = 100
 MAX_RECONNECT_INTERVAL_MS: Final = 200  # short, so that a returning node is connected at once
 # Connect timeout. TCP's own backoff doubles up to minutes, which would hide that a link has
@@ -56,7 +56,7 @@ CURVE_MECHANISM: Final = b"CURVE"
 NULL_MECHANISM: Final = b"NULL"
 _ZAP_VERSION: Final = b"1.0"
 ZAP_REJECTION: Final = [b"400", b"not on the list"]
-_NO_NODES: Final[frozenset[int]] = frozenset()
+_EMPTY_NODE_ID_SET: Final[frozenset[int]] = frozenset()
 
 
 class ZapAuthenticator:
@@ -68,7 +68,7 @@ class ZapAuthenticator:
 
     def __init__(self, uses_curve: bool) -> None:
         self.uses_curve = uses_curve
-        self._node_ids_by_user: dict[bytes, frozenset[int]] = {}
+        self._node_ids_by_zap_user_id: dict[bytes, frozenset[int]] = {}
 
     def set_peers(self, peers: Mapping[int, Endpoint], keys: Mapping[int, str]) -> None:
         """Replace the allowed peers. Messages on connections of removed peers are then rejected."""
@@ -78,17 +78,17 @@ class ZapAuthenticator:
                 node_ids_by_user.setdefault(url.host.encode(), set()).add(node)
             elif node in keys:
                 node_ids_by_user.setdefault(keys[node].encode(), set()).add(node)
-        self._node_ids_by_user = {
+        self._node_ids_by_zap_user_id = {
             name: frozenset(nodes) for name, nodes in node_ids_by_user.items()
         }
 
-    def node_ids_for_user(self, user: bytes) -> frozenset[int]:
+    def node_ids_for_zap_user_id(self, user: bytes) -> frozenset[int]:
         """Return the node IDs that an authenticated connection may use as the sender of its frames.
 
         `user` is the connection's ZeroMQ user ID: its public key or, without keys, its source
         address.
         """
-        return self._node_ids_by_user.get(user, _NO_NODES)
+        return self._node_ids_by_zap_user_id.get(user, _EMPTY_NODE_ID_SET)
 
     def handle_zap_request(self, request: list[bytes]) -> tuple[list[bytes], str]:
         """Decide whether a connecting client is an allowed peer (ZeroMQ ZAP authentication).
@@ -103,16 +103,18 @@ class ZapAuthenticator:
         request_id, _domain, address, _identity, mechanism = fields[1:6]
         address = address.removeprefix(b"::ffff:")
         user = self._user_id_of_client(mechanism, address, fields[6:])
-        status = [b"200", b"OK"] if self.node_ids_for_user(user) else ZAP_REJECTION
+        status = [b"200", b"OK"] if self.node_ids_for_zap_user_id(user) else ZAP_REJECTION
         reply = [
             *envelope,
             _ZAP_VERSION,
             request_id,
             *status,
-            user if self.node_ids_for_user(user) else b"",
+            user if self.node_ids_for_zap_user_id(user) else b"",
             b"",
         ]
-        return reply, "" if self.node_ids_for_user(user) else address.decode("ascii", "replace")
+        return reply, "" if self.node_ids_for_zap_user_id(user) else address.decode(
+            "ascii", "replace"
+        )
 
     def _user_id_of_client(
         self, mechanism: bytes, address: bytes, credentials: list[bytes]
@@ -127,7 +129,7 @@ class ZapAuthenticator:
 class PeerAddress(NamedTuple):
     """A peer's node ID, listening address and CURVE public key (None if it has none)."""
 
-    node: int
+    node_id: int
     url: Endpoint
     public_key: str | None
 
@@ -140,10 +142,10 @@ def channel_url(endpoint: Endpoint, channel: int) -> str:
 class ClusterBus:
     """All ZeroMQ connections between this node and its cluster peers."""
 
-    def __init__(self, node: int, bind_endpoint: Endpoint, secret_key: str | None) -> None:
-        self.node = node
+    def __init__(self, own_node_id: int, bind_endpoint: Endpoint, secret_key: str | None) -> None:
+        self.own_node_id = own_node_id
         self.bind_endpoint = bind_endpoint
-        self.counters: Counter[str] = Counter()
+        self.traffic_counters: Counter[str] = Counter()
         self._rejected_addresses: list[str] = []
         self._secret_key = secret_key
         self._public_key = derive_public_key(secret_key) if secret_key is not None else ""
@@ -163,14 +165,14 @@ class ClusterBus:
         # monitors that report which peer rejected our authentication
         self._auth_monitors: dict[ZmqSocket, int] = {}
         self._peers_rejecting_our_auth: set[int] = set()
-        self._socket_monitor_serial = 0
+        self._created_socket_monitor_count = 0
         try:
             for channel in CHANNELS_IN_READ_ORDER:
                 self._open_router(channel)
         except zmq.ZMQError as error:
             self._context.destroy(linger=0)
             raise SipherdError(
-                f"[cluster] cannot bind {channel_url(bind_endpoint, DATA_CHANNEL)} "
+                f"[cluster] cannot bind {channel_url(bind_endpoint, DATA_SOCKET_ID)} "
                 "and the next port: "
                 f"{error.strerror}."
             ) from None
@@ -181,7 +183,7 @@ class ClusterBus:
         socket = self._context.socket(zmq.ROUTER)
         self._router_sockets[channel] = socket
         _set_common_options(
-            socket, receive_queue_size=QUEUE_SIZE_BY_CHANNEL[DATA_CHANNEL], send_queue_size=1
+            socket, receive_queue_size=QUEUE_SIZE_BY_CHANNEL[DATA_SOCKET_ID], send_queue_size=1
         )
         socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a reconnecting node replaces its old connection
         socket.setsockopt(zmq.BACKLOG, LISTEN_BACKLOG)
@@ -200,7 +202,7 @@ class ClusterBus:
         _set_common_options(
             socket, receive_queue_size=1, send_queue_size=QUEUE_SIZE_BY_CHANNEL[channel]
         )
-        socket.setsockopt(zmq.ROUTING_ID, str(self.node).encode())
+        socket.setsockopt(zmq.ROUTING_ID, str(self.own_node_id).encode())
         socket.setsockopt(zmq.IMMEDIATE, 1)  # queue nothing for a disconnected node
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_INTERVAL_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_INTERVAL_MS)
@@ -209,12 +211,12 @@ class ClusterBus:
             socket.curve_serverkey = peer.public_key.encode()
             socket.curve_publickey = self._public_key.encode()
             socket.curve_secretkey = self._secret_key.encode()
-        self._socket_monitor_serial += (
+        self._created_socket_monitor_count += (
             1  # a unique name, because that of a just closed monitor is still in use
         )
-        name = f"inproc://door-{self._socket_monitor_serial}"
+        name = f"inproc://door-{self._created_socket_monitor_count}"
         monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH, name)
-        self._auth_monitors[monitor] = peer.node
+        self._auth_monitors[monitor] = peer.node_id
         self.poller.register(monitor)
         source = Endpoint(self.bind_endpoint.host, 0)
         socket.connect(f"tcp://{source};{channel_url(peer.url, channel).removeprefix('tcp://')}")
@@ -294,15 +296,15 @@ class ClusterBus:
                 raise zmq.Again
             socket.send(frame, zmq.NOBLOCK)
         except zmq.Again:
-            self.counters[
-                "dropped_beats" if channel == HEARTBEAT_CHANNEL else "dropped_frames"
+            self.traffic_counters[
+                "dropped_beats" if channel == HEARTBEAT_SOCKET_ID else "dropped_frames"
             ] += 1
             self._send_failing_since.setdefault(node_and_channel, SEND_FAILURE_TIME_UNSET)
             return False
         if self._send_failing_since:
             self._send_failing_since.pop(node_and_channel, None)
-        self.counters["sent"] += 1
-        self.counters["sent_bytes"] += len(frame)
+        self.traffic_counters["sent"] += 1
+        self.traffic_counters["sent_bytes"] += len(frame)
         return True
 
     def receive(self, limit: int, ready_sockets: Container[object]) -> list[bytes]:
@@ -326,16 +328,16 @@ class ClusterBus:
 
     def _accept_frame(self, parts: list[zmq.Frame], accepted_frames: list[bytes]) -> None:
         frame = parts[-1].bytes
-        self.counters["received"] += 1
-        self.counters["received_bytes"] += len(frame)
+        self.traffic_counters["received"] += 1
+        self.traffic_counters["received_bytes"] += len(frame)
         if len(parts) != 2 or len(frame) < FRAME_HEADER_BYTES:
-            self.counters["bad_frames"] += 1
+            self.traffic_counters["bad_frames"] += 1
             return
-        allowed_node_ids = self._authenticator.node_ids_for_user(_zap_user_id(parts[-1]))
+        allowed_node_ids = self._authenticator.node_ids_for_zap_user_id(_zap_user_id(parts[-1]))
         sender, hops = frame[8] | frame[9] << 8, frame[12]
         # A relayed frame keeps its original sender, which the relaying node has verified.
         if not allowed_node_ids or (not hops and sender not in allowed_node_ids):
-            self.counters["impostors"] += 1
+            self.traffic_counters["impostors"] += 1
             return
         accepted_frames.append(frame)
 
@@ -354,7 +356,7 @@ class ClusterBus:
                 self._rejected_addresses.append(rejected_address)
         for monitor in self._socket_monitors:
             while monitor in ready_sockets and _receive_nowait(monitor):
-                self.counters["refused_connections"] += 1
+                self.traffic_counters["refused_connections"] += 1
 
         for monitor, node in self._auth_monitors.items():
             while monitor in ready_sockets and _receive_nowait(monitor):

@@ -37,7 +37,7 @@ class MaxContactsEnforcer:
         ):
             return
         try:
-            removed = self._location_editor.remove_excess_merged_bindings(
+            removed = self._location_editor.enforce_binding_limit_after_merge(
                 aor, limit, (local_record, peer_record), wall_ms()
             )
         except ShmError:  # the peer applies the same limit

@@ -16,7 +16,7 @@ from proxy.dialog.layout import OWNER_NODE_OFFSET, SHARING_TAG_INDEX
 from proxy.dialog.profiles import BUILTIN_PROFILES, GATEWAY_QUOTA_KEY_PREFIX
 from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dialog_string
 from proxy.errors import ShmError
-from proxy.limits.counters import PEER_COUNTERS_DROPPED
+from proxy.limits.counters import LIMIT_COUNTS_FROM_PEERS_DROPPED
 from proxy.shm import pipe_view
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.group_counts import ProfileCountTracker
@@ -25,7 +25,7 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import clusters_sharing_profile_counts
-from workers.settings.contents import DIALOGS_DATA_NAME, RATE_LIMITS_DATA_NAME
+from workers.settings.contents import CLUSTER_CONTENTS_DIALOGS, CLUSTER_CONTENTS_RATE_LIMITS
 
 COUNTS_FROM_PEERS_PER_BATCH: Final = 500  # peer counts applied per iteration, about 2 ms of work
 PROFILED_DIALOGS_PER_SCAN_BATCH: Final = 2_000
@@ -36,7 +36,7 @@ PLACEHOLDER_PEER_START_EPOCH: Final = (
 )
 
 
-class ProfileAndRateLimitCountSync:
+class ClusterCountExchange:
     """Shares dialog profile counts and rate-limit counts with the other nodes.
 
     Local counts are read from the shared tables and passed to each cluster. The counts of peers are
@@ -47,28 +47,32 @@ class ProfileAndRateLimitCountSync:
         self, process_context: ChildProcessContext, clusters: Mapping[int, Cluster]
     ) -> None:
         tables, config = process_context.tables, process_context.config
-        contents = {item.id: config.replicated_contents(item) for item in config.cluster.clusters}
+        contents = {item.id: config.replicated_data_kinds(item) for item in config.cluster.clusters}
         self._clusters = clusters
         self._rate_limit_table = tables.rate_limits
         self._counters = tables.process_table.counters(process_context.process_table_row)
         self._rate_limit_cluster_ids = [
-            number for number, item in contents.items() if RATE_LIMITS_DATA_NAME in item
+            number for number, item in contents.items() if CLUSTER_CONTENTS_RATE_LIMITS in item
         ]
         self._dialog_cluster_ids = [
-            number for number, item in contents.items() if DIALOGS_DATA_NAME in item
+            number for number, item in contents.items() if CLUSTER_CONTENTS_DIALOGS in item
         ]
         self._profile_cluster_ids = clusters_sharing_profile_counts(config)
-        self._pipes_with_nonzero_count: set[bytes] = set()  # pipes that had a nonzero count
-        self._publish_state_by_cluster: dict[int, tuple[Cluster, bool]] = {}
+        self._rate_limits_with_nonzero_count: set[bytes] = set()  # pipes that had a nonzero count
+        self._cluster_and_disabled_flag_by_id: dict[int, tuple[Cluster, bool]] = {}
         self._local_profile_counts: LocalDialogProfileCounts | None = None
-        if self._profile_cluster_ids and tables.profiles is not None and tables.dialogs is not None:
+        if (
+            self._profile_cluster_ids
+            and tables.dialog_profiles is not None
+            and tables.dialogs is not None
+        ):
             active_call_counter = None
-            if self._dialog_cluster_ids and tables.cluster is not None:
+            if self._dialog_cluster_ids and tables.cluster_state is not None:
                 active_call_counter = ActiveCallCounter(
-                    tables.cluster, tables.dialogs, bool(config.dialog.sharing_tag)
+                    tables.cluster_state, tables.dialogs, bool(config.dialog.sharing_tag)
                 )
             self._local_profile_counts = LocalDialogProfileCounts(
-                tables.profiles, active_call_counter
+                tables.dialog_profiles, active_call_counter
             )
         profile_names = config.dialog.profiles + config.dialog.profiles_no_value
         self._profile_names = {*BUILTIN_PROFILES, *(name.encode() for name in profile_names)}
@@ -78,7 +82,7 @@ class ProfileAndRateLimitCountSync:
         the peers. Called five times a second.
         """
         if self._rate_limit_cluster_ids:
-            self._publish_pipe_counts(now)
+            self._publish_rate_limit_counts(now)
         if self._local_profile_counts is not None:
             self._publish_profile_counts(self._local_profile_counts)
 
@@ -89,7 +93,7 @@ class ProfileAndRateLimitCountSync:
         """
         has_more = False
         for cluster in self._clusters.values():
-            updates = cluster.cluster_wide_counts.drain_peer_count_updates(
+            updates = cluster.profile_and_rate_limit_counts.drain_peer_count_updates(
                 COUNTS_FROM_PEERS_PER_BATCH, now
             )
             has_more |= len(updates) == COUNTS_FROM_PEERS_PER_BATCH
@@ -100,11 +104,11 @@ class ProfileAndRateLimitCountSync:
     def _apply_updates(
         self, cluster: Cluster, updates: list[tuple[int, int, bytes, int]], now: int, wall: int
     ) -> None:
-        dialog_peers = self._dialog_peers()
-        expires_at = (wall + cluster.cluster_wide_counts.peer_count_ttl_ms) // 1000
+        dialog_peers = self._peers_replicating_dialogs()
+        expires_at = (wall + cluster.profile_and_rate_limit_counts.peer_count_ttl_ms) // 1000
         for node, kind, name, count in updates:
             if kind == COUNT_KIND_RATE_LIMIT:
-                pipe_view.store_peer_count(
+                pipe_view.store_peer_request_count(
                     self._rate_limit_table, name, node, PLACEHOLDER_PEER_START_EPOCH, count, now
                 )
             elif (
@@ -116,30 +120,34 @@ class ProfileAndRateLimitCountSync:
                     self._local_profile_counts, name, node, count, expires_at, wall // 1000
                 )
 
-    def _publish_pipe_counts(self, now: int) -> None:
+    def _publish_rate_limit_counts(self, now: int) -> None:
         counts = dict(pipe_view.local_pipe_counts(self._rate_limit_table, now))
         for cluster_id in self._rate_limit_cluster_ids:
             cluster = self._clusters.get(cluster_id)
             if cluster is None:
                 continue
             for name, count in counts.items():
-                cluster.cluster_wide_counts.set_local_count(COUNT_KIND_RATE_LIMIT, name, count)
-                if name not in self._pipes_with_nonzero_count:
-                    self._load_peer_pipe_counts(cluster, name, now)
-            for name in self._pipes_with_nonzero_count - counts.keys():
-                cluster.cluster_wide_counts.set_local_count(COUNT_KIND_RATE_LIMIT, name, 0)
-        self._pipes_with_nonzero_count = set(counts)
+                cluster.profile_and_rate_limit_counts.set_local_count(
+                    COUNT_KIND_RATE_LIMIT, name, count
+                )
+                if name not in self._rate_limits_with_nonzero_count:
+                    self._load_peer_rate_limit_counts(cluster, name, now)
+            for name in self._rate_limits_with_nonzero_count - counts.keys():
+                cluster.profile_and_rate_limit_counts.set_local_count(
+                    COUNT_KIND_RATE_LIMIT, name, 0
+                )
+        self._rate_limits_with_nonzero_count = set(counts)
 
-    def _load_peer_pipe_counts(self, cluster: Cluster, name: bytes, now: int) -> None:
+    def _load_peer_rate_limit_counts(self, cluster: Cluster, name: bytes, now: int) -> None:
         """Store the request counts already received from peers in the local rate limit pipe `name`.
 
         The pipe may have been created on this node after those counts arrived.
         """
         for node in cluster.link_by_peer:
-            if count := cluster.cluster_wide_counts.count_from_peer(
+            if count := cluster.profile_and_rate_limit_counts.count_from_peer(
                 node, COUNT_KIND_RATE_LIMIT, name, now
             ):
-                pipe_view.store_peer_count(
+                pipe_view.store_peer_request_count(
                     self._rate_limit_table, name, node, PLACEHOLDER_PEER_START_EPOCH, count, now
                 )
 
@@ -151,16 +159,19 @@ class ProfileAndRateLimitCountSync:
                 continue
             listener = (
                 cluster,
-                COUNT_KIND_DIALOG_PROFILE in cluster.cluster_wide_counts.disabled_count_kinds,
+                COUNT_KIND_DIALOG_PROFILE
+                in cluster.profile_and_rate_limit_counts.disabled_count_kinds,
             )
-            is_published = self._publish_state_by_cluster.get(cluster_id) == listener
-            self._publish_state_by_cluster[cluster_id] = listener
+            is_published = self._cluster_and_disabled_flag_by_id.get(cluster_id) == listener
+            self._cluster_and_disabled_flag_by_id[cluster_id] = listener
             for key, count in (
                 changed if is_published else profile_counts.published_counts
             ).items():
-                cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, key, count)
+                cluster.profile_and_rate_limit_counts.set_local_count(
+                    COUNT_KIND_DIALOG_PROFILE, key, count
+                )
 
-    def _dialog_peers(self) -> set[int]:
+    def _peers_replicating_dialogs(self) -> set[int]:
         """Return the IDs of the peers that replicate their dialogs to this node.
 
         Their calls are already in the local dialog profile counts, so their reported counts must
@@ -189,13 +200,13 @@ class ProfileAndRateLimitCountSync:
         try:
             can_store = profile_counts.can_store_peer_count(
                 key
-            ) and profile_counts.table.store_peer_count(
+            ) and profile_counts.profile_table.store_peer_count(
                 key, node, PLACEHOLDER_PEER_START_EPOCH, count, expires_at, now_s
             )
         except ShmError:  # the peer sends the count again
             can_store = False
         if not can_store and count:
-            self._counters.add(PEER_COUNTERS_DROPPED, 1)
+            self._counters.add(LIMIT_COUNTS_FROM_PEERS_DROPPED, 1)
 
 
 class LocalDialogProfileCounts:
@@ -203,14 +214,18 @@ class LocalDialogProfileCounts:
     are replicated, only the calls for which this node is active are counted.
     """
 
-    def __init__(self, table: ProfileTable, active_call_counter: ActiveCallCounter | None) -> None:
-        self.table = table
+    def __init__(
+        self, profile_table: ProfileTable, active_call_counter: ActiveCallCounter | None
+    ) -> None:
+        self.profile_table = profile_table
         self.published_counts: dict[bytes, int] = {}
         self._active_call_counter = active_call_counter  # None if all calls in the table are local
-        self._count_tracker = ProfileCountTracker(table)
+        self._profile_change_tracker = ProfileCountTracker(profile_table)
         self._dialog_count_by_profile_key: dict[bytes, int] = {}
-        self._new_peer_entry_count = 0  # groups created for peers since the last count
-        self._last_publish_covered_all_calls = (
+        self._entries_added_for_peers_since_poll = (
+            0  # groups created for peers since the last count
+        )
+        self._was_active_for_all_calls = (
             active_call_counter is None
         )  # the published counts covered all calls at the last poll
 
@@ -219,37 +234,38 @@ class LocalDialogProfileCounts:
 
         Part of the table is reserved for local calls.
         """
-        if self.table.has_profile_entry(key):
+        if self.profile_table.has_profile_entry(key):
             return True
         if (
-            self._count_tracker.used_profile_entry_count + self._new_peer_entry_count
-            >= MAX_PROFILE_TABLE_FRACTION_FOR_PEERS * self.table.profile_entry_capacity
+            self._profile_change_tracker.used_profile_entry_count
+            + self._entries_added_for_peers_since_poll
+            >= MAX_PROFILE_TABLE_FRACTION_FOR_PEERS * self.profile_table.profile_entry_capacity
         ):
             return False
-        self._new_peer_entry_count += 1
+        self._entries_added_for_peers_since_poll += 1
         return True
 
     def poll_changed_counts(self) -> dict[bytes, int]:
         """Return the dialog profile counts that have changed since the previous poll."""
-        changed = self._count_tracker.changed_counts()
+        changed = self._profile_change_tracker.changed_counts()
         updates = {
             key: count
             for key, count in changed.items()
             if not key.startswith(GATEWAY_QUOTA_KEY_PREFIX)
         }
-        self._new_peer_entry_count = 0
+        self._entries_added_for_peers_since_poll = 0
         _apply_count_changes(self._dialog_count_by_profile_key, updates)
         is_active_for_all = (
             True
             if self._active_call_counter is None
             else self._active_call_counter.is_active_node_for_all_calls()
         )
-        if is_active_for_all and self._last_publish_covered_all_calls:
+        if is_active_for_all and self._was_active_for_all_calls:
             _apply_count_changes(self.published_counts, updates)
             return updates
-        self._last_publish_covered_all_calls = bool(is_active_for_all)
+        self._was_active_for_all_calls = bool(is_active_for_all)
         if is_active_for_all is None and self._active_call_counter is not None:
-            active_counts = self._active_call_counter.count_next_batch(self.table)
+            active_counts = self._active_call_counter.count_next_batch(self.profile_table)
             return {} if active_counts is None else self._replace_counts(active_counts)
         return self._replace_counts(
             dict(self._dialog_count_by_profile_key) if is_active_for_all else {}
@@ -275,7 +291,7 @@ class ActiveCallCounter:
         self, cluster_state: SharedClusterState, dialogs: DialogTable, all_have_tags: bool
     ) -> None:
         self._cluster_state = cluster_state
-        self._dialogs = dialogs
+        self._dialog_table = dialogs
         self._all_calls_have_sharing_tags = all_have_tags
         self._scan_cursor = 0
         self._counts_of_scan_in_progress: Counter[bytes] = Counter()
@@ -290,7 +306,8 @@ class ActiveCallCounter:
         if not self._all_calls_have_sharing_tags:
             return None
         active_flags = {
-            self._cluster_state.is_active_for_tag(tag.encode()) for tag in self._cluster_state.tags
+            self._cluster_state.is_active_for_tag(tag.encode())
+            for tag in self._cluster_state.sharing_tags
         }
         return active_flags.pop() if len(active_flags) == 1 else None
 
@@ -316,10 +333,10 @@ class ActiveCallCounter:
         return dict(counts)
 
     def _is_active_node_for_call(self, did: bytes, dialog_hash: int) -> bool:
-        for _, payload, _ in self._dialogs.bucket_records(dialog_hash):
+        for _, payload, _ in self._dialog_table.bucket_records(dialog_hash):
             if is_record_well_formed(payload) and read_dialog_id(payload) == did:
                 tag = read_dialog_string(payload, SHARING_TAG_INDEX)
-                return self._cluster_state.is_responsible_for(
+                return self._cluster_state.is_responsible_for_record(
                     tag, get_u16(payload, OWNER_NODE_OFFSET)
                 )
         return False

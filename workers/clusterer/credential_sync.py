@@ -44,7 +44,7 @@ class CredentialCacheInvalidator:
     """
 
     def __init__(self, topology: ClusterTopology) -> None:
-        self._topology = topology
+        self._cluster_topology = topology
         self._pending_invalidations: dict[bytes, _PendingInvalidation] = {}
         self._recently_applied_invalidations: deque[bytes] = deque(
             maxlen=_RETRANSMIT_BATCH_SIZE
@@ -62,7 +62,7 @@ class CredentialCacheInvalidator:
         """
         if message[:1] != _INVALIDATION_MESSAGE_PREFIX:
             return False
-        body, topology = message[1:], self._topology
+        body, topology = message[1:], self._cluster_topology
         peers = {peer for cluster in topology.clusters.values() for peer in cluster.link_by_peer}
         if len(self._pending_invalidations) >= _MAX_PENDING_INVALIDATIONS:
             del self._pending_invalidations[next(iter(self._pending_invalidations))]
@@ -86,7 +86,7 @@ class CredentialCacheInvalidator:
         """
         routes = [
             item
-            for item in links_to_reachable_peers(self._topology.clusters.values())
+            for item in links_to_reachable_peers(self._cluster_topology.clusters.values())
             if item[1].peer_node_id in peers
         ]
         for cluster, link in routes:
@@ -96,7 +96,7 @@ class CredentialCacheInvalidator:
     def _on_invalidation_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         if frame.body not in self._recently_applied_invalidations:
             apply_credential_invalidation(
-                self._topology.process_context, _decode_invalidation(frame.body)
+                self._cluster_topology.process_context, _decode_invalidation(frame.body)
             )
             self._recently_applied_invalidations.append(frame.body)
         self._transmit(FrameKind.DROP_CREDENTIALS_ACK, frame.body, {link.peer_node_id})

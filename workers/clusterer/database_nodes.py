@@ -16,7 +16,7 @@ from workers.clusterer.nodes import parse_node_rows
 from workers.clusterer.operator_commands import ClusterCommandExecutor
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
-from workers.runtime.storage_client import storage_mailbox
+from workers.runtime.storage_client import mailbox_for_storage_queries
 
 QUERY_TIMEOUT_MS: Final = 2_000  # query timeout before a retry
 NODE_LIST_POLL_INTERVAL_MS: Final = 10_000  # interval between reads of the table
@@ -38,14 +38,14 @@ class NodeListLoader:
         # the rows last applied by this process
         self._applied_node_rows: list[list[str | None]] | None = None
         self._waiting_reload_command_ids: list[int] = []  # commands that wait for the query result
-        self._has_replayed_saved_commands = False
+        self._has_loaded_cached_node_list = False
 
     def tick(self, now: int) -> None:
         """Query the `clusterer` database table for the node list when a poll or a retry is due."""
         if not self._uses_database:
             return
-        if not self._has_replayed_saved_commands:
-            self._has_replayed_saved_commands = True
+        if not self._has_loaded_cached_node_list:
+            self._has_loaded_cached_node_list = True
             saved_rows = self._topology.saved_state.node_rows
             if saved_rows is not None:
                 self._topology.set_nodes(parse_node_rows(saved_rows)[0])
@@ -60,7 +60,9 @@ class NodeListLoader:
             query = StorageQuery(
                 QueryKind.READ_CLUSTER_NODES, CLUSTERER_PSEUDO_WORKER_INDEX, self._query_id, []
             )
-            storage_mailbox(self._topology.process_context).put(encode_storage_query(query))
+            mailbox_for_storage_queries(self._topology.process_context).put(
+                encode_storage_query(query)
+            )
 
     def reload(self, command_id: int) -> None:
         """Start rereading the node list from the database for the `clusterer_reload` command, which

@@ -3,21 +3,21 @@ cimport cython
 from proxy.dialog.fields cimport list_profile_keys
 from proxy.dialog.profiles cimport DialogProfiles
 from proxy.dialog.record cimport (
-    dialog_gauge_increment, is_record_well_formed, read_dialog_id, read_dialog_string,
+    packed_dialog_count_increment, is_record_well_formed, read_dialog_id, read_dialog_string,
 )
 from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
 from proxy.sip.grammar cimport find_byte
 from workers.clusterer.adapter cimport ReplicationAdapter
 
-cdef int CREATED_MS_OFFSET, NEXT_CHECK_TIME_OFFSET, FLAGS_OFFSET, OWNER_NODE_OFFSET
+cdef int CREATED_MS_OFFSET, NEXT_TIMER_CHECK_AT_S_OFFSET, FLAGS_OFFSET, OWNER_NODE_OFFSET
 cdef int PROFILE_COUNT_OFFSET
-cdef int STATE_OFFSET, VERSION_OFFSET
-cdef int STATE_DELETED, PROFILES_INDEX
-cdef unsigned int MIN_STALE_CALL_AGE_MS, FLAG_UNMATCHED_MESSAGE_RECORD
+cdef int STATE_OFFSET, REPLICATION_VERSION_OFFSET
+cdef int DIALOG_STATE_DELETED, PROFILES_INDEX
+cdef unsigned int MIN_STALE_CALL_AGE_MS, FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL
 cdef bytes EMPTY_RECORD
 
 
-cdef class DialogAdapter(ReplicationAdapter):
+cdef class DialogReplicationAdapter(ReplicationAdapter):
     cdef public object get_stale_call_cutoff_ms
     cdef unsigned int _node
     cdef DialogProfiles _profiles
@@ -32,7 +32,7 @@ cdef class DialogAdapter(ReplicationAdapter):
     @cython.locals(tombstone=bytearray)
     cdef _end_stale_call(self, bytes key, bytes body)
     @cython.locals(memberships=list, profile=bytes, p="const unsigned char *", name_end=Py_ssize_t)
-    cdef list _memberships(self, bytes payload)
+    cdef list _profile_memberships(self, bytes payload)
     @cython.locals(new_membership=tuple)
     cdef _join_profiles(self, list new_memberships, list old_memberships, unsigned int hash32,
         unsigned long long now)

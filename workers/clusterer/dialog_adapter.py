@@ -9,31 +9,35 @@ import cython
 from proxy.dialog.fields import list_profile_keys
 from proxy.dialog.layout import (
     CREATED_MS_OFFSET,
-    FLAG_UNMATCHED_MESSAGE_RECORD,
+    FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
     FLAGS_OFFSET,
-    NEXT_CHECK_TIME_OFFSET,
+    NEXT_TIMER_CHECK_AT_S_OFFSET,
     NO_DEADLINE,
     OWNER_NODE_OFFSET,
     PROFILE_COUNT_OFFSET,
     PROFILES_INDEX,
+    REPLICATION_VERSION_OFFSET,
     STATE_OFFSET,
-    VERSION_OFFSET,
 )
 from proxy.dialog.peer_sync import is_stale_peer_call, make_stale_call_tombstone
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import (
-    dialog_gauge_increment,
     is_record_well_formed,
+    packed_dialog_count_increment,
     read_dialog_id,
     read_dialog_string,
 )
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError, TableFull
-from proxy.limits.counters import CORRUPT_RECORDS, LOCK_TIMEOUTS, PROFILE_TABLE_FULL_ERRORS
+from proxy.limits.counters import (
+    CORRUPT_SHM_RECORDS,
+    DIALOG_PROFILE_TABLE_FULL_ERRORS,
+    LOCK_TIMEOUTS,
+)
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.process_table import Counters
-from proxy.shm.table_ids import DIALOGS
+from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.versions.hlc import HybridClock
 from workers.clusterer.adapter import ReplicationAdapter
 from workers.system.clocks import wall_ms
@@ -42,12 +46,12 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u64
     from proxy.sip.grammar import find_byte
 
-STATE_DELETED = int(DialogState.DELETED)
+DIALOG_STATE_DELETED = int(DialogState.DELETED)
 MIN_STALE_CALL_AGE_MS = 1_000  # a younger call cannot have ended and been forgotten
 EMPTY_RECORD = b""
 
 
-class DialogAdapter(ReplicationAdapter):
+class DialogReplicationAdapter(ReplicationAdapter):
     """Replication adapter for the dialog table, which also maintains profile membership.
 
     Each node has its own dialog profile table, which is not replicated. This adapter adds the calls
@@ -59,7 +63,7 @@ class DialogAdapter(ReplicationAdapter):
     def __init__(
         self, table: DialogTable, profiles: DialogProfiles, counters: Counters, node: int = 1
     ) -> None:
-        super().__init__(DIALOGS, table, DialogCodec())
+        super().__init__(DIALOGS_TABLE_ID, table, DialogCodec())
         # returns the creation time before which a call that is missing here has ended
         self.get_stale_call_cutoff_ms: Callable[[], int] = int
         self._node = node
@@ -73,7 +77,7 @@ class DialogAdapter(ReplicationAdapter):
         """
         if self.codec.is_valid_key(key) and self.codec.is_valid_body(payload):
             return payload
-        self._counters.add(CORRUPT_RECORDS, 1)
+        self._counters.add(CORRUPT_SHM_RECORDS, 1)
         return None
 
     def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
@@ -83,9 +87,9 @@ class DialogAdapter(ReplicationAdapter):
         crash in between thus leaves an extra member, which is cleaned up later, and never a missing
         one.
         """
-        next_check_at = get_u32(body, NEXT_CHECK_TIME_OFFSET)
-        gauge_increment = dialog_gauge_increment(body[STATE_OFFSET])
-        if payload is None and get_u32(body, FLAGS_OFFSET) & FLAG_UNMATCHED_MESSAGE_RECORD:
+        next_check_at = get_u32(body, NEXT_TIMER_CHECK_AT_S_OFFSET)
+        gauge_increment = packed_dialog_count_increment(body[STATE_OFFSET])
+        if payload is None and get_u32(body, FLAGS_OFFSET) & FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL:
             next_check_at = 0  # the timekeeper applies it
         elif payload is None and self._is_stale_call(key, body):
             self._end_stale_call(key, body)
@@ -94,7 +98,10 @@ class DialogAdapter(ReplicationAdapter):
             payload = EMPTY_RECORD
         if _profile_membership_key(payload) == _profile_membership_key(body):
             return self.table.commit(key, commit_stamp, body, next_check_at, gauge_increment)
-        old_memberships, new_memberships = self._memberships(payload), self._memberships(body)
+        old_memberships, new_memberships = (
+            self._profile_memberships(payload),
+            self._profile_memberships(body),
+        )
         now = wall_ms() // 1_000
         self._join_profiles(new_memberships, old_memberships, self.table.hash_key(key), now)
         is_done = self.table.commit(key, commit_stamp, body, next_check_at, gauge_increment)
@@ -115,21 +122,21 @@ class DialogAdapter(ReplicationAdapter):
     def _end_stale_call(self, key: bytes, body: bytes) -> None:
         tombstone = make_stale_call_tombstone(body)
         put_u16(tombstone, OWNER_NODE_OFFSET, self._node)
-        version = HybridClock().next_version(wall_ms(), get_u64(body, VERSION_OFFSET))
-        put_u64(tombstone, VERSION_OFFSET, version)
+        version = HybridClock().next_version(wall_ms(), get_u64(body, REPLICATION_VERSION_OFFSET))
+        put_u64(tombstone, REPLICATION_VERSION_OFFSET, version)
         self.table.commit(key, 0, bytes(tombstone), NO_DEADLINE, 0)
 
-    def _memberships(self, payload: bytes) -> list[tuple[bytes, bytes]]:
+    def _profile_memberships(self, payload: bytes) -> list[tuple[bytes, bytes]]:
         """Return (profile key, dialog ID) for each dialog profile that a live call belongs to.
 
         Profiles that are not configured on this node are omitted.
         """
         memberships: list[tuple[bytes, bytes]] = []
-        if payload and payload[STATE_OFFSET] != STATE_DELETED:
+        if payload and payload[STATE_OFFSET] != DIALOG_STATE_DELETED:
             for profile in list_profile_keys(payload):
                 p = profile
                 name_end = find_byte(p, 0, len(profile), 0)
-                if self._profiles.has_value_by_profile.get(p[:name_end]) == (
+                if self._profiles.takes_value_by_profile_name.get(p[:name_end]) == (
                     name_end + 1 < len(profile)
                 ):
                     memberships.append((profile, read_dialog_id(payload)))
@@ -145,11 +152,11 @@ class DialogAdapter(ReplicationAdapter):
         for new_membership in new_memberships:
             try:
                 if new_membership not in old_memberships:
-                    self._profiles.table.join(
+                    self._profiles.table.add_dialog_within_limit(
                         new_membership[0], new_membership[1], hash32, 0, now, True
                     )
             except TableFull:
-                self._counters.add(PROFILE_TABLE_FULL_ERRORS, 1)
+                self._counters.add(DIALOG_PROFILE_TABLE_FULL_ERRORS, 1)
             except LockTimeout:
                 self._counters.add(LOCK_TIMEOUTS, 1)
 
@@ -162,7 +169,7 @@ class DialogAdapter(ReplicationAdapter):
         for old_membership in old_memberships:
             try:
                 if old_membership not in new_memberships:
-                    self._profiles.remove_member(old_membership[0], old_membership[1], now)
+                    self._profiles.remove_dialog(old_membership[0], old_membership[1], now)
             except ShmError:  # the profile sweep removes it later
                 self._counters.add(LOCK_TIMEOUTS, 1)
 
@@ -171,6 +178,10 @@ def _profile_membership_key(payload: bytes) -> bytes:
     """Return a byte string that identifies a dialog record's profile memberships, so that two
     records can be compared cheaply.
     """
-    if not payload or payload[STATE_OFFSET] == STATE_DELETED or not payload[PROFILE_COUNT_OFFSET]:
+    if (
+        not payload
+        or payload[STATE_OFFSET] == DIALOG_STATE_DELETED
+        or not payload[PROFILE_COUNT_OFFSET]
+    ):
         return EMPTY_RECORD
     return read_dialog_id(payload) + read_dialog_string(payload, PROFILES_INDEX)

@@ -13,9 +13,9 @@ from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.limits.counters import REQUESTS_RECEIVED, RESPONSES_RECEIVED
 from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
-from proxy.shm.table_ids import DIALOGS
-from proxy.versions.hlc import version_milliseconds
-from workers.clusterer.dialog_adapter import DialogAdapter
+from proxy.shm.table_ids import DIALOGS_TABLE_ID
+from proxy.versions.hlc import version_timestamp_ms
+from workers.clusterer.dialog_adapter import DialogReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 from workers.clusterer.topology import ClusterTopology
 
@@ -30,16 +30,20 @@ class DialogPeerStatePublisher:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._process_context = topology.process_context
-        self._peer_watches: list[PeerDialogSyncTracker] = []
+        self._sync_trackers: list[PeerDialogSyncTracker] = []
         self._next_publish_at = self._next_heartbeat_check_at = 0
-        topology.cluster_created_callbacks.append(self._watch_cluster)
+        topology.cluster_created_callbacks.append(self._start_tracking_dialog_sync)
 
-    def _watch_cluster(self, cluster: Cluster) -> None:
-        store = cluster.replication.store
-        adapter = store.adapters.get(DIALOGS) if isinstance(store, ReplicatedTableStore) else None
-        if isinstance(adapter, DialogAdapter):
+    def _start_tracking_dialog_sync(self, cluster: Cluster) -> None:
+        store = cluster.replication.replicated_tables
+        adapter = (
+            store.adapters.get(DIALOGS_TABLE_ID)
+            if isinstance(store, ReplicatedTableStore)
+            else None
+        )
+        if isinstance(adapter, DialogReplicationAdapter):
             wait_ms = self._process_context.config.cluster.peer_wait_seconds * 1_000
-            self._peer_watches.append(PeerDialogSyncTracker(cluster, wait_ms))
+            self._sync_trackers.append(PeerDialogSyncTracker(cluster, wait_ms))
             adapter.get_stale_call_cutoff_ms = self._stale_call_cutoff_ms
             self._next_publish_at = self._next_heartbeat_check_at = 0
 
@@ -49,12 +53,12 @@ class DialogPeerStatePublisher:
         Also align the clock for call durations (`SteadyClock`) with the peers.
         """
         tables = self._process_context.tables
-        if now < self._next_heartbeat_check_at or not self._peer_watches:
+        if now < self._next_heartbeat_check_at or not self._sync_trackers:
             return
         self._next_heartbeat_check_at = now + HEARTBEAT_CHECK_INTERVAL_MS
-        assert tables.cluster is not None
-        previous_state = tables.cluster.peer_sync_state()
-        is_late = any(watch.is_heartbeat_late(now) for watch in self._peer_watches)
+        assert tables.cluster_state is not None
+        previous_state = tables.cluster_state.peer_sync_state()
+        is_late = any(watch.is_heartbeat_late(now) for watch in self._sync_trackers)
         if now < self._next_publish_at and not (is_late and previous_state == PEERS_IN_SYNC):
             return
         assert tables.dialogs is not None
@@ -62,34 +66,34 @@ class DialogPeerStatePublisher:
         messages = sum(
             map(tables.process_table.counter_total, (REQUESTS_RECEIVED, RESPONSES_RECEIVED))
         )
-        state = max(watch.update(now, messages) for watch in self._peer_watches)
+        state = max(watch.update(now, messages) for watch in self._sync_trackers)
         if (state == PEERS_IN_SYNC) != (previous_state in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)):
             is_in_sync = state == PEERS_IN_SYNC
             self._process_context.log.info(
                 "wait for peers over" if is_in_sync else "waiting for peers"
             )
-        tables.cluster.set_peer_sync_state(
+        tables.cluster_state.set_peer_sync_state(
             PEERS_HEARTBEAT_LATE if is_late and state == PEERS_IN_SYNC else state
         )
-        if all(watch.has_all_peer_changes for watch in self._peer_watches):
+        if all(watch.has_all_peer_changes for watch in self._sync_trackers):
             replicated_ms = min(
-                self._replicated_until_ms(watch.cluster, wall) for watch in self._peer_watches
+                self._replicated_until_ms(watch.cluster, wall) for watch in self._sync_trackers
             )
             DialogReplicationTimestamps(tables.dialogs).on_synced(
                 wall, replicated_ms, self._peers_hash
             )
         clock = SteadyClock(tables.dialogs)
-        clock.advance(
-            self._peer_watches[0].steady_clock_lag_ms(
+        clock.advance_to_match_peer_node(
+            self._sync_trackers[0].dialog_clock_correction_ms(
                 self._process_context.config.dialog.sharing_tag, now
             )
         )
-        for watch in self._peer_watches:
-            watch.cluster.steady_clock_base_ms = clock.offset_from_monotonic_ms
+        for watch in self._sync_trackers:
+            watch.cluster.dialog_clock_minus_monotonic_ms = clock.offset_from_monotonic_ms
 
     @property
     def _peers_hash(self) -> int:
-        return sum(watch.peer_ids_hash for watch in self._peer_watches)
+        return sum(watch.peer_ids_hash for watch in self._sync_trackers)
 
     @staticmethod
     def _replicated_until_ms(cluster: Cluster, wall: int) -> int:
@@ -97,7 +101,7 @@ class DialogPeerStatePublisher:
 
         The result is at most the current time minus the permitted clock skew between nodes.
         """
-        replicated_ms = version_milliseconds(cluster.replication.fully_replicated_version())
+        replicated_ms = version_timestamp_ms(cluster.replication.fully_replicated_version())
         return max(0, min(replicated_ms, wall - cluster.settings.max_clock_lead_ms))
 
     def _stale_call_cutoff_ms(self) -> int:
@@ -111,10 +115,10 @@ class DialogPeerStatePublisher:
         new calls look old.
         """
         table = self._process_context.tables.dialogs
-        if table is None or all(watch.has_all_peer_changes for watch in self._peer_watches):
+        if table is None or all(watch.has_all_peer_changes for watch in self._sync_trackers):
             return 0
         offset = max(
-            watch.cluster.membership.worst_clock_offset_ms(0) for watch in self._peer_watches
+            watch.cluster.membership.worst_clock_offset_ms(0) for watch in self._sync_trackers
         )
         return max(
             0, DialogReplicationTimestamps(table).replicated_until_ms(self._peers_hash) - offset

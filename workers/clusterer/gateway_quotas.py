@@ -1,7 +1,7 @@
 """Storage of this node's gateway channel quotas and usage in the shared profile table.
 
-Each gateway has a dedicated entry in the dialog profile table. A call acquires a channel by joining
-that entry and releases it by leaving, which is as crash-safe as any other profile membership.
+Each gateway has a dedicated entry in the dialog profile table. A call holds one of the gateway's
+channels for as long as it is listed in that entry. This is as crash-safe as any other profile.
 
 The quota is stored indirectly, as the number of channels that the other nodes hold. The table
 includes that number in its limit check. A worker therefore checks the current quota and acquires a
@@ -16,9 +16,9 @@ from typing import Final
 
 from proxy.cluster.quota_leader import GatewayUsage
 from proxy.dialog.profiles import (
+    COUNT_WHEN_QUOTA_IS_FULL,
     GATEWAY_CALLS_PROFILE,
     GATEWAY_QUOTA_KEY_PREFIX,
-    QUOTA_ENCODING_BASE,
     gateway_quota_key,
 )
 from proxy.errors import ShmError
@@ -32,8 +32,8 @@ from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_ent
 # pseudo node ID that holds all channels outside our quota
 OTHER_NODES_PLACEHOLDER_NODE_ID: Final = 1
 NEVER_EXPIRES: Final = 0xFFFF_FFFF
-UNLIMITED_QUOTA: Final = QUOTA_ENCODING_BASE - 1
-GATEWAY_KEY_PREFIX: Final = GATEWAY_CALLS_PROFILE + b"\0"
+UNLIMITED_QUOTA: Final = COUNT_WHEN_QUOTA_IS_FULL - 1
+PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS: Final = GATEWAY_CALLS_PROFILE + b"\0"
 NODE_ID_OFFSET_IN_DIALOG_ID: Final = 12
 
 
@@ -56,8 +56,10 @@ class GatewayChannelCounters:
         self._last_rejection_count_by_gateway: dict[bytes, int] = {}
         self._quota_by_gateway: dict[bytes, int] = {}  # quotas as stored for the workers
         # quotas that could not be stored yet
-        self._unstored_quota_by_gateway: dict[bytes, int] = {}
-        self._call_scan = GatewayCallCountScanner(profile_table, process_context.config.node.id)
+        self._quota_to_retry_storing_by_gateway: dict[bytes, int] = {}
+        self._call_count_scanner = GatewayCallCountScanner(
+            profile_table, process_context.config.node.id
+        )
 
     def gateway_usage(self, departed_nodes: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
         """Return the usage of each gateway that has a call limit. Return None until the calls have
@@ -79,16 +81,16 @@ class GatewayChannelCounters:
             for n, limit in limits.items()
             if limit < UNLIMITED_QUOTA or n in self._quota_by_gateway
         }
-        if not self._call_scan.tick(frozenset(limits), departed_nodes, time.monotonic()):
+        if not self._call_count_scanner.tick(frozenset(limits), departed_nodes, time.monotonic()):
             return None
-        for name, quota in list(self._unstored_quota_by_gateway.items()):
+        for name, quota in list(self._quota_to_retry_storing_by_gateway.items()):
             self.set_quota(name, quota)
         return {
             name: GatewayUsage(
                 limit,
                 self._channels_in_use(name),
                 self._rejections_since_last_read(name),
-                self._call_scan.orphaned_call_count_by_gateway[name],
+                self._call_count_scanner.orphaned_call_count_by_gateway[name],
             )
             for name, limit in limits.items()
         }
@@ -98,7 +100,7 @@ class GatewayChannelCounters:
         node's share of the gateway's cluster-wide call limit. Return the number of channels (calls)
         that this node is using.
         """
-        channels_elsewhere = QUOTA_ENCODING_BASE - min(quota, UNLIMITED_QUOTA)
+        channels_elsewhere = COUNT_WHEN_QUOTA_IS_FULL - min(quota, UNLIMITED_QUOTA)
         now = int(time.time())
         try:
             self._profile_table.store_peer_count(
@@ -113,9 +115,9 @@ class GatewayChannelCounters:
             self._process_context.tables.process_table.counters(
                 self._process_context.process_table_row
             ).add(LOCK_TIMEOUTS)
-            self._unstored_quota_by_gateway[name] = quota
+            self._quota_to_retry_storing_by_gateway[name] = quota
         else:
-            self._unstored_quota_by_gateway.pop(name, None)
+            self._quota_to_retry_storing_by_gateway.pop(name, None)
             self._quota_by_gateway[name] = min(quota, UNLIMITED_QUOTA)
         return self._channels_in_use(name)
 
@@ -126,10 +128,10 @@ class GatewayChannelCounters:
         quota. To be safe, all channels of the old quota are then reported as occupied.
         """
         quota = self._quota_by_gateway.get(name, 0)
-        if name in self._unstored_quota_by_gateway:
+        if name in self._quota_to_retry_storing_by_gateway:
             return quota
         size = self._profile_table.member_count(gateway_quota_key(name), int(time.time()))
-        return max(0, size - (QUOTA_ENCODING_BASE - quota))
+        return max(0, size - (COUNT_WHEN_QUOTA_IS_FULL - quota))
 
     def _cluster_call_limit(self, name: bytes) -> int:
         """Return a gateway's cluster-wide call limit."""
@@ -173,8 +175,8 @@ class GatewayCallCountScanner:
     def __init__(self, members: ProfileTable, node: int) -> None:
         self.orphaned_call_count_by_gateway: Counter[bytes] = Counter()
         self._profile_table = members
-        self._node = node
-        self._scanned_gateways_and_dead_nodes: tuple[frozenset[bytes], frozenset[int]] = (
+        self._own_node_id = node
+        self._gateways_and_dead_nodes_of_scan: tuple[frozenset[bytes], frozenset[int]] = (
             frozenset(),
             frozenset(),
         )
@@ -195,8 +197,8 @@ class GatewayCallCountScanner:
         """
         if self._first_scan_at < 0:
             self._first_scan_at = now
-        if (gateway_names, dead_nodes) != self._scanned_gateways_and_dead_nodes:
-            self._scanned_gateways_and_dead_nodes = (gateway_names, dead_nodes)
+        if (gateway_names, dead_nodes) != self._gateways_and_dead_nodes_of_scan:
+            self._gateways_and_dead_nodes_of_scan = (gateway_names, dead_nodes)
             self._has_completed_a_scan = False
             self._next_scan_at = self._cursor = 0
             self._orphan_counts_of_current_scan.clear()
@@ -209,10 +211,10 @@ class GatewayCallCountScanner:
         )
         for _, key, did, dialog_hash, _ in rows:
             if (
-                key.startswith(GATEWAY_KEY_PREFIX)
-                and key[len(GATEWAY_KEY_PREFIX) :] in gateway_names
+                key.startswith(PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS)
+                and key[len(PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS) :] in gateway_names
             ):
-                self._claim_channel_or_count_orphan(key, did, dialog_hash)
+                self._assign_channel_or_count_dead_node_call(key, did, dialog_hash)
         if self._cursor == 0:
             self.orphaned_call_count_by_gateway, self._orphan_counts_of_current_scan = (
                 self._orphan_counts_of_current_scan,
@@ -228,14 +230,18 @@ class GatewayCallCountScanner:
             self._next_scan_at = now + self.RESCAN_INTERVAL_S if is_needed else float("inf")
         return self._has_completed_a_scan
 
-    def _claim_channel_or_count_orphan(self, key: bytes, did: bytes, dialog_hash: int) -> None:
+    def _assign_channel_or_count_dead_node_call(
+        self, key: bytes, did: bytes, dialog_hash: int
+    ) -> None:
         node = get_u16(did, NODE_ID_OFFSET_IN_DIALOG_ID)
-        if node == self._node:
+        if node == self._own_node_id:
             try:
-                self._profile_table.join(
+                self._profile_table.add_dialog_within_limit(
                     GATEWAY_QUOTA_KEY_PREFIX + key, did, dialog_hash, 0, int(time.time()), True
                 )
             except ShmError:  # the table is full or locked
                 self._needs_rescan = True
-        elif node in self._scanned_gateways_and_dead_nodes[1]:
-            self._orphan_counts_of_current_scan[key[len(GATEWAY_KEY_PREFIX) :]] += 1
+        elif node in self._gateways_and_dead_nodes_of_scan[1]:
+            self._orphan_counts_of_current_scan[
+                key[len(PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS) :]
+            ] += 1

@@ -36,7 +36,7 @@ def local_impairment_severity(process_context: ChildProcessContext) -> NodeImpai
     if tables.worker_table.is_stopping:
         return NodeImpairmentSeverity.STOPPING
     if storage.get("away") and config.auth.enabled:  # only cached credentials still work
-        return NodeImpairmentSeverity.TOTAL
+        return NodeImpairmentSeverity.NO_SERVICE
     return worst_severity(list_impairments(storage, tables.periodic_task_runs))
 
 
@@ -96,15 +96,15 @@ class NodeHealthExchange:
     """
 
     def __init__(self, topology: ClusterTopology) -> None:
-        self._process_context, self._clusters = topology.process_context, topology.clusters
+        self._process_context, self._clusters_by_id = topology.process_context, topology.clusters
         self._failover_decider = FailoverDecider()
         self._takeover_node_id = 0
         self._severity_and_expiry_by_peer: dict[
             int, tuple[int, int]
         ] = {}  # by node ID: severity and its expiry
-        topology.cluster_created_callbacks.append(self._register_handler)
+        topology.cluster_created_callbacks.append(self._subscribe_to_health_frames)
 
-    def _register_handler(self, cluster: Cluster) -> None:
+    def _subscribe_to_health_frames(self, cluster: Cluster) -> None:
         cluster.register_frame_handler(FrameKind.HEALTH, self._on_health_frame)
 
     def _on_health_frame(self, link: PeerLink, frame: Frame, now: int, _wall: int) -> None:
@@ -120,7 +120,7 @@ class NodeHealthExchange:
         serving.
         """
         settings = self._process_context.config.cluster
-        cluster = self._clusters.get(settings.id)
+        cluster = self._clusters_by_id.get(settings.id)
         if cluster is None:
             return 0
         local_severity_level, peers = local_impairment_severity(self._process_context), {}
@@ -128,7 +128,11 @@ class NodeHealthExchange:
             if local_severity_level:
                 cluster.outbox.send_frame(link, FrameKind.HEALTH, 0, bytes((local_severity_level,)))
             heartbeat = cluster.membership.peers[node].last_heartbeat
-            if link.next_hop_node_id and heartbeat is not None and heartbeat.has_complete_copy:
+            if (
+                link.next_hop_node_id
+                and heartbeat is not None
+                and heartbeat.has_completed_initial_sync
+            ):
                 severity, expires_at = self._severity_and_expiry_by_peer.get(node, (0, 0))
                 peers[node] = severity if now < expires_at else NodeImpairmentSeverity.NONE
         virtual_ip_tags = [name for name, tag in settings.tags.items() if tag.address is not None]

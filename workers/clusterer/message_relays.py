@@ -9,20 +9,22 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import Frame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
-from proxy.limits.counters import HISTORY_EVENTS_LOST
+from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from proxy.shm.history_codec import split_events
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.clusterer.nodes import links_to_reachable_peers
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
-from workers.runtime.storage_client import storage_mailbox
+from workers.runtime.storage_client import mailbox_for_storage_queries
 
 PROVISIONED_ROWS_MESSAGE_PREFIX: Final = bytes((InternalMessage.PROVISIONED_ROWS,))
 BROADCAST_NODE_ID: Final = 0
-SINGLE_EVENT_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
-EVENT_BATCH_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT_BATCH,))
-MAX_QUEUED_EVENTS: Final = 10_000
-EVENT_BATCH_SIZE: Final = 100  # events sent per call, because a socket drops what exceeds its queue
+HISTORY_EVENT_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
+HISTORY_BATCH_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT_BATCH,))
+MAX_QUEUED_HISTORY_EVENTS: Final = 10_000
+HISTORY_EVENTS_PER_BATCH: Final = (
+    100  # events sent per call, because a socket drops what exceeds its queue
+)
 
 
 class ProvisioningSyncRelay:
@@ -33,11 +35,11 @@ class ProvisioningSyncRelay:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
-        self._is_enabled = bool(topology.process_context.config.cluster.provisioned)
+        self._is_row_replication_enabled = bool(topology.process_context.config.cluster.provisioned)
         topology.cluster_created_callbacks.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
-        if self._is_enabled:
+        if self._is_row_replication_enabled:
             cluster.register_frame_handler(FrameKind.PROVISIONED_ROWS, self._on_rows_frame)
 
     def _on_rows_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
@@ -50,7 +52,7 @@ class ProvisioningSyncRelay:
             link.peer_node_id,
             [frame.body],
         )
-        storage_mailbox(self._topology.process_context).put(encode_storage_query(query))
+        mailbox_for_storage_queries(self._topology.process_context).put(encode_storage_query(query))
 
     def send(self, message: bytes) -> bool:
         """Send a provisioning replication message to one peer or to all peers.
@@ -75,7 +77,7 @@ class HistoryEventRelay:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
-        self._queued_events: deque[bytes] = deque(maxlen=MAX_QUEUED_EVENTS)
+        self._queued_events: deque[bytes] = deque(maxlen=MAX_QUEUED_HISTORY_EVENTS)
         self.has_backlog = False  # more events are ready than were sent
         self._counters = topology.process_context.tables.process_table.counters(
             topology.process_context.process_table_row
@@ -97,13 +99,13 @@ class HistoryEventRelay:
         if events is not None:
             for body in bodies:
                 if not events.push(0, b"", 0, body):
-                    self._counters.add(HISTORY_EVENTS_LOST)
+                    self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST)
 
     def send(self, message: bytes) -> bool:
         """Queue history events for all peers; return False if the message is of another kind."""
-        if message[:1] == SINGLE_EVENT_MESSAGE_PREFIX:
+        if message[:1] == HISTORY_EVENT_MESSAGE_PREFIX:
             self._queue_for_peers([message[1:]])
-        elif message[:1] != EVENT_BATCH_MESSAGE_PREFIX:
+        elif message[:1] != HISTORY_BATCH_MESSAGE_PREFIX:
             return False
         elif not self._send_batch(message[1:]):
             self._queue_for_peers(split_events(message[1:]))
@@ -127,12 +129,12 @@ class HistoryEventRelay:
         return True
 
     def _queue_for_peers(self, bodies: list[bytes]) -> None:
-        if (overflow := len(self._queued_events) + len(bodies) - MAX_QUEUED_EVENTS) > 0:
-            self._counters.add(HISTORY_EVENTS_LOST, overflow)
+        if (overflow := len(self._queued_events) + len(bodies) - MAX_QUEUED_HISTORY_EVENTS) > 0:
+            self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST, overflow)
         self._queued_events.extend(bodies)
-        self.tick(len(bodies))
+        self.send_queued_events(len(bodies))
 
-    def tick(self, limit: int = EVENT_BATCH_SIZE) -> None:
+    def send_queued_events(self, limit: int = HISTORY_EVENTS_PER_BATCH) -> None:
         """Send up to `limit` of the oldest queued history events to the peers, if any is
         reachable.
         """

@@ -14,7 +14,7 @@ from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 
 DEFAULT_PING_RETRIES: Final = 3  # the default, as in OpenSIPS' table
-NO_DATABASE_ID: Final = -1
+DB_ID_OF_NODE_NOT_IN_TABLE: Final = -1
 SEED_NODE_FLAG: Final = "seed"
 CLUSTERER_COLUMN_COUNT: Final = 10
 
@@ -28,12 +28,12 @@ class ClusterNode(NamedTuple):
     node_id: int
     url: Endpoint
     enabled: bool = True
-    no_ping_retries: int = DEFAULT_PING_RETRIES
+    ping_retry_count: int = DEFAULT_PING_RETRIES
     priority: int = DEFAULT_NODE_PRIORITY
     sip_addr: str = ""
     is_seed_node: bool = False
     description: str = ""
-    db_id: int = NO_DATABASE_ID
+    db_id: int = DB_ID_OF_NODE_NOT_IN_TABLE
 
 
 def configured_nodes(config: Config) -> list[ClusterNode]:
@@ -89,7 +89,7 @@ def _node_from_row(row: list[str | None]) -> ClusterNode:
         node,
         parse_cluster_url(row[3]),
         enabled=state != 0,
-        no_ping_retries=retries,
+        ping_retry_count=retries,
         priority=priority,
         sip_addr=row[7] or "",
         is_seed_node=SEED_NODE_FLAG in (row[8] or "").replace(",", " ").split(),
@@ -106,8 +106,8 @@ def node_failure_timeout_ms(config: Config, local_node: ClusterNode) -> int:
     """Return how many milliseconds without a heartbeat make a peer count as down.
 
     If this node is defined in the `clusterer` table, the configured timeout is scaled by the
-    `no_ping_retries` column of its row.
+    `ping_retry_count` column of its row.
     """
-    if local_node.db_id == NO_DATABASE_ID:
+    if local_node.db_id == DB_ID_OF_NODE_NOT_IN_TABLE:
         return config.cluster.silence_ms
-    return config.cluster.silence_ms * local_node.no_ping_retries // DEFAULT_PING_RETRIES
+    return config.cluster.silence_ms * local_node.ping_retry_count // DEFAULT_PING_RETRIES

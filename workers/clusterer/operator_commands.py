@@ -15,16 +15,16 @@ from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.contents import (
     OPENSIPS_CAPABILITY_BY_COUNTER_TYPE,
-    OPENSIPS_CAPABILITY_BY_TABLE,
+    OPENSIPS_CAPABILITY_BY_TABLE_ID,
 )
 
-MAX_COMMAND_RESULTS: Final = 32
-EMPTY_ERROR_MESSAGE: Final = ""
+MAX_STORED_COMMAND_RESULTS: Final = 32
+NO_ERROR: Final = ""
 REMOVE_NODE_COMMAND: Final = "remove_node"
 # Commands that persist until the server stops, even across clusterer restarts. A later command
-# replaces an earlier one whose arguments are equal apart from `STATUS_ARGUMENT_NAME`.
+# replaces an earlier one whose arguments are equal apart from `ENABLE_OR_DISABLE_ARGUMENT_NAME`.
 COMMANDS_REPLAYED_AFTER_RESTART: Final = {"set_status", "set_cap_status", REMOVE_NODE_COMMAND}
-STATUS_ARGUMENT_NAME: Final = "status"
+ENABLE_OR_DISABLE_ARGUMENT_NAME: Final = "status"
 
 
 class ClusterCommandError(Exception):
@@ -44,14 +44,14 @@ class ClusterCommandExecutor:
         report_soon: Callable[[], None],
     ) -> None:
         self._topology = topology
-        self._activate_tag_in_cluster = activate
-        self._request_status_report = report_soon
+        self._tag_activation_callback = activate
+        self._status_report_callback = report_soon
         # reloads the nodes; takes the request number
-        self.reload_nodes: Callable[[int], None] = self.publish_command_result
-        self.results: dict[str, str] = {}  # the latest results; "" means success
+        self.node_list_reload_callback: Callable[[int], None] = self.publish_command_result
+        self.error_by_command_id: dict[str, str] = {}  # the latest results; "" means success
         self._handler_by_command_name: dict[str, Callable[..., None]] = {
-            "set_status": self._set_status,
-            "set_cap_status": self._set_capability_status,
+            "set_status": self._set_node_enabled,
+            "set_cap_status": self._set_capability_enabled,
             REMOVE_NODE_COMMAND: self._remove_node,
             "activate": self._activate_sharing_tag,
             "synchronize": self._resync_table,
@@ -63,32 +63,32 @@ class ClusterCommandExecutor:
         messages to other nodes.
         """
         if message[:1] != bytes((InternalMessage.CLUSTER_COMMAND,)):
-            self._topology.anycast_relay.send(message)
+            self._topology.anycast_relay.relay_to_peers(message)
             return
         request: dict[str, Any] = orjson.loads(message[1:])
         request_id: int = request["number"]
         if request["name"] == "reload":
-            self.reload_nodes(request_id)
+            self.node_list_reload_callback(request_id)
             return
         try:
             self._handler_by_command_name[request["name"]](**request["arguments"])
         except ClusterCommandError as error:
             self.publish_command_result(request_id, str(error))
         else:
-            self._save_if_persistent(request["name"], request["arguments"])
+            self._save_command_for_replay(request["name"], request["arguments"])
             self.publish_command_result(request_id)
 
-    def _save_if_persistent(self, name: str, arguments: dict[str, Any]) -> None:
+    def _save_command_for_replay(self, name: str, arguments: dict[str, Any]) -> None:
         if name not in COMMANDS_REPLAYED_AFTER_RESTART:
             return
         saved_state = self._topology.saved_state
         other_commands = [
             persistent_command
-            for persistent_command in saved_state.persistent_commands
+            for persistent_command in saved_state.operator_commands_in_effect
             if _command_without_status(*persistent_command)
             != _command_without_status(name, arguments)
         ]
-        saved_state.persistent_commands = [*other_commands, (name, arguments)]
+        saved_state.operator_commands_in_effect = [*other_commands, (name, arguments)]
         saved_state.write()
 
     def replay_saved_commands(self) -> None:
@@ -96,7 +96,7 @@ class ClusterCommandExecutor:
 
         This covers commands with a lasting effect, such as disabling or removing a node.
         """
-        for name, arguments in self._topology.saved_state.persistent_commands:
+        for name, arguments in self._topology.saved_state.operator_commands_in_effect:
             if name in COMMANDS_REPLAYED_AFTER_RESTART:
                 with suppress(ClusterCommandError, TypeError):
                     self._handler_by_command_name[name](**arguments)
@@ -108,21 +108,21 @@ class ClusterCommandExecutor:
         saved_state = self._topology.saved_state
         remaining = [
             persistent_command
-            for persistent_command in saved_state.persistent_commands
+            for persistent_command in saved_state.operator_commands_in_effect
             if persistent_command[0] != REMOVE_NODE_COMMAND
         ]
-        if remaining != saved_state.persistent_commands:
-            saved_state.persistent_commands = remaining
+        if remaining != saved_state.operator_commands_in_effect:
+            saved_state.operator_commands_in_effect = remaining
             saved_state.write()
 
-    def publish_command_result(self, command_id: int, failure: str = EMPTY_ERROR_MESSAGE) -> None:
+    def publish_command_result(self, command_id: int, failure: str = NO_ERROR) -> None:
         """Add the result of an operator command to the clusterer's status report, where the control
         process waits for it. `failure` is the error message, or empty on success.
         """
-        self.results[str(command_id)] = failure
-        while len(self.results) > MAX_COMMAND_RESULTS:
-            del self.results[next(iter(self.results))]
-        self._request_status_report()
+        self.error_by_command_id[str(command_id)] = failure
+        while len(self.error_by_command_id) > MAX_STORED_COMMAND_RESULTS:
+            del self.error_by_command_id[next(iter(self.error_by_command_id))]
+        self._status_report_callback()
 
     def _get_cluster(self, cluster: int) -> Cluster:
         local_cluster = self._topology.clusters.get(cluster)
@@ -130,7 +130,7 @@ class ClusterCommandExecutor:
             raise ClusterCommandError("Cluster not found")
         return local_cluster
 
-    def _set_status(self, cluster: int, node: int, status: bool) -> None:
+    def _set_node_enabled(self, cluster: int, node: int, status: bool) -> None:
         topology = self._topology
         self._get_cluster(cluster)
         if topology.find_node(cluster, node) is None:
@@ -141,15 +141,15 @@ class ClusterCommandExecutor:
             topology.disabled_nodes.add((cluster, node))
         topology.set_nodes(topology.nodes)
 
-    def _set_capability_status(self, cluster: int, capability: str, status: bool) -> None:
+    def _set_capability_enabled(self, cluster: int, capability: str, status: bool) -> None:
         local_cluster = self._get_cluster(cluster)
-        for table in local_cluster.settings.all_tables:
-            if OPENSIPS_CAPABILITY_BY_TABLE[table] == capability:
+        for table in local_cluster.settings.all_replicated_table_ids:
+            if OPENSIPS_CAPABILITY_BY_TABLE_ID[table] == capability:
                 local_cluster.set_table_replication(table, status, self._topology.last_tick_at)
                 return
         for kind in self._topology.replicated_counter_types(cluster):
             if OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[kind] == capability:
-                local_cluster.cluster_wide_counts.set_enabled(kind, status)
+                local_cluster.profile_and_rate_limit_counts.set_exchange_enabled(kind, status)
                 return
         raise ClusterCommandError("Capability not found")
 
@@ -176,10 +176,14 @@ class ClusterCommandExecutor:
         ]
         if not clusters:
             raise ClusterCommandError("Sharing tag not found")
-        self._activate_tag_in_cluster(clusters[0], name)
+        self._tag_activation_callback(clusters[0], name)
 
     def _resync_table(self, table: int) -> None:
-        clusters = [b for b in self._topology.clusters.values() if table in b.settings.all_tables]
+        clusters = [
+            b
+            for b in self._topology.clusters.values()
+            if table in b.settings.all_replicated_table_ids
+        ]
         if not clusters:
             raise ClusterCommandError(
                 "No cluster of this node replicates this data: see [cluster] contents"
@@ -190,4 +194,6 @@ class ClusterCommandExecutor:
 
 
 def _command_without_status(name: str, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-    return name, {key: value for key, value in arguments.items() if key != STATUS_ARGUMENT_NAME}
+    return name, {
+        key: value for key, value in arguments.items() if key != ENABLE_OR_DISABLE_ARGUMENT_NAME
+    }

@@ -12,10 +12,10 @@ from collections.abc import Container
 from typing import Any, Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.shm.table_ids import CLUSTER_CHANGE_READER_ID
+from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_CLUSTER
 from workers.clusterer import saved_state
 from workers.clusterer.bus import ClusterBus
-from workers.clusterer.counts import ProfileAndRateLimitCountSync
+from workers.clusterer.counts import ClusterCountExchange
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
 from workers.clusterer.database_nodes import NodeListLoader
 from workers.clusterer.dialog_peers import DialogPeerStatePublisher
@@ -47,13 +47,13 @@ SHUTDOWN_ACK_WAIT_S: Final = 1.0  # at shutdown, how long to wait for the peers'
 
 MIN_TICK_INTERVAL_MS: Final = 1  # minimum average interval between ticks
 # ticks that can be saved up, so that a change after an idle period is sent at once
-TICK_BURST_ALLOWANCE_MS: Final = 4
+MAX_TICK_CREDIT_FROM_IDLE_TIME_MS: Final = 4
 # Under load the loop sleeps between iterations to batch changes. It sleeps this many times the CPU
 # time of the last iteration, which caps its CPU share, but never longer than a peer may lag.
-BATCH_SLEEP_TO_CPU_TIME_RATIO: Final = 10
+SLEEP_MS_PER_MS_OF_CPU_TIME: Final = 10
 MAX_SLEEP_BETWEEN_BATCHES_MS: Final = 25
 MIN_SLEEP_BETWEEN_BATCHES_MS: Final = 5
-MIN_RECORDS_FOR_BATCH_SLEEP: Final = 8  # records per iteration that count as load
+MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES: Final = 8  # records per iteration that count as load
 CPU_TIME_BEFORE_YIELDING_NS: Final = 300_000  # CPU time after which the process yields
 
 
@@ -79,7 +79,8 @@ class ReplicationLoopPacer:
         steps may run back to back, so that a new change is sent at once.
         """
         self.next_tick_at = (
-            min(max(self.next_tick_at, now - TICK_BURST_ALLOWANCE_MS), now) + MIN_TICK_INTERVAL_MS
+            min(max(self.next_tick_at, now - MAX_TICK_CREDIT_FROM_IDLE_TIME_MS), now)
+            + MIN_TICK_INTERVAL_MS
         )
 
     def sleep_ms_before_next_batch(
@@ -95,10 +96,14 @@ class ReplicationLoopPacer:
         new_records, self._sent_record_count = sent_records - self._sent_record_count, sent_records
         newly_applied = applied_records - self._applied_record_count
         self._applied_record_count = applied_records
-        if new_records >= MIN_RECORDS_FOR_BATCH_SLEEP:
-            sleep_ms = BATCH_SLEEP_TO_CPU_TIME_RATIO * iteration_ns // 1_000_000
+        if new_records >= MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES:
+            sleep_ms = SLEEP_MS_PER_MS_OF_CPU_TIME * iteration_ns // 1_000_000
             return min(max(sleep_ms, MIN_SLEEP_BETWEEN_BATCHES_MS), MAX_SLEEP_BETWEEN_BATCHES_MS)
-        return MIN_SLEEP_BETWEEN_BATCHES_MS if newly_applied >= MIN_RECORDS_FOR_BATCH_SLEEP else 0
+        return (
+            MIN_SLEEP_BETWEEN_BATCHES_MS
+            if newly_applied >= MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES
+            else 0
+        )
 
 
 class ClustererProcess:
@@ -110,45 +115,56 @@ class ClustererProcess:
         assert process_context.clusterer_mailbox is not None
         self.process_context = process_context
         self.mailbox = process_context.clusterer_mailbox
-        self.change_ring = process_context.tables.changes
-        self.change_ring_eventfd = process_context.change_reader_eventfds[CLUSTER_CHANGE_READER_ID]
-        self.saved_state = saved_state.load_saved_state(process_context, wall_ms())
+        self.table_change_ring = process_context.tables.change_ring
+        self.table_change_ring_eventfd = process_context.eventfds_of_change_readers[
+            CHANGE_LOG_READER_ID_FOR_CLUSTER
+        ]
+        self.state_kept_across_restarts = saved_state.load_saved_state(process_context, wall_ms())
         key = config.cluster.key_file
         secret = None if config.cluster.insecure or key is None else read_cluster_secret_key(key)
         self.bus = ClusterBus(config.node.id, config.cluster.bind, secret)
-        self.topology = ClusterTopology(
-            process_context, self.bus, self.saved_state, self.request_immediate_tick
+        self.cluster_topology = ClusterTopology(
+            process_context, self.bus, self.state_kept_across_restarts, self.request_immediate_tick
         )
-        self.provisioning_relay = ProvisioningSyncRelay(self.topology)
-        self.history_event_relay = HistoryEventRelay(self.topology)
-        self.credential_invalidator = CredentialCacheInvalidator(self.topology)
-        self.dialog_peer_publisher = DialogPeerStatePublisher(self.topology)
-        self.clusters, self.table_stores = self.topology.clusters, self.topology.table_stores
+        self.relay_for_provisioning_messages = ProvisioningSyncRelay(self.cluster_topology)
+        self.relay_for_history_events = HistoryEventRelay(self.cluster_topology)
+        self.credential_invalidator = CredentialCacheInvalidator(self.cluster_topology)
+        self.publisher_of_dialog_sync_state = DialogPeerStatePublisher(self.cluster_topology)
+        self.clusters_by_id, self.replicated_table_stores = (
+            self.cluster_topology.clusters,
+            self.cluster_topology.table_stores,
+        )
         self.command_executor = ClusterCommandExecutor(
-            self.topology, self.activate_tag, self._request_status_report
+            self.cluster_topology, self.activate_sharing_tag, self._schedule_immediate_status_report
         )
-        self.node_list_loader = NodeListLoader(self.topology, self.command_executor)
-        self.command_executor.reload_nodes = self.node_list_loader.reload
-        self.status_reporter = ClusterStatusReporter(self.topology, self.command_executor.results)
-        self.sharing_tag_manager = SharingTagManager(process_context, self.clusters)
-        self.profile_and_rate_count_sync = ProfileAndRateLimitCountSync(
-            process_context, self.clusters
+        self.node_list_loader = NodeListLoader(self.cluster_topology, self.command_executor)
+        self.command_executor.node_list_reload_callback = self.node_list_loader.reload
+        self.status_reporter = ClusterStatusReporter(
+            self.cluster_topology, self.command_executor.error_by_command_id
         )
-        self.tick_pacer = ReplicationLoopPacer()
+        self.sharing_tag_manager = SharingTagManager(process_context, self.clusters_by_id)
+        self.syncer_of_profile_and_rate_counts = ClusterCountExchange(
+            process_context, self.clusters_by_id
+        )
+        self.replication_loop_pacer = ReplicationLoopPacer()
         self.should_yield_cpu = False  # busy enough that the CPU should be yielded
         self.next_tick_at = self.next_status_report_at = self.next_sharing_tag_check_at = (
             self.next_profile_and_rate_sync_at
         ) = 0
         self.last_status_report_at = 0
-        self.are_sharing_tags_settled = False  # as of the last check
-        self.timer_slack_ms = 0  # how long a report or tag check may be delayed to share a wake-up
+        self.has_no_pending_tag_failover = False  # as of the last check
+        self.max_delay_of_periodic_work_ms = (
+            0  # how long a report or tag check may be delayed to share a wake-up
+        )
         # records sent and applied: now, and at the last report
-        self.replicated_record_count = self.record_count_at_last_report = 0
-        self.poller_between_batches = ZmqEpollPoller()  # the events that interrupt a batching sleep
+        self.replicated_record_count = self.replicated_count_at_last_status_report = 0
+        self.poller_for_shutdown_events = (
+            ZmqEpollPoller()
+        )  # the events that interrupt a batching sleep
         for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd):
-            self.poller_between_batches.register(fd)
+            self.poller_for_shutdown_events.register(fd)
             self.bus.poller.register(fd)
-        for fd in (self.change_ring_eventfd, self.mailbox.eventfd, process_context.wakeup_fd):
+        for fd in (self.table_change_ring_eventfd, self.mailbox.eventfd, process_context.wakeup_fd):
             # edge-triggered, because they are never read
             self.bus.poller.register(fd, select.EPOLLIN | select.EPOLLET)
         if self.sharing_tag_manager.address_watch_fd >= 0:
@@ -156,9 +172,9 @@ class ClustererProcess:
         if secret is None:
             process_context.log.warning("nodes are not authenticated", bind=config.cluster.bind)
         if not config.cluster.from_database:
-            self.topology.set_nodes(configured_nodes(config))
+            self.cluster_topology.set_nodes(configured_nodes(config))
             self.command_executor.replay_saved_commands()
-        process_context.prepare_reload = self.prepare_reload
+        process_context.reload_prepare_callback = self.prepare_reload
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare to reload the cluster's node list and keys. Return the function that applies the
@@ -168,10 +184,10 @@ class ClustererProcess:
         nodes = None if cluster.from_database else configured_nodes(process_context.config)
 
         def commit() -> None:
-            self.topology.peer_public_keys = dict(cluster.peer_keys)
+            self.cluster_topology.peer_public_keys = dict(cluster.peer_keys)
             if nodes is not None:
                 self.command_executor.clear_node_removals()
-            self.topology.set_nodes(self.topology.nodes if nodes is None else nodes)
+            self.cluster_topology.set_nodes(self.cluster_topology.nodes if nodes is None else nodes)
 
         return commit
 
@@ -191,30 +207,34 @@ class ClustererProcess:
 
     def _wait_for_work(self) -> set[Any]:
         """Wait for work and return the sockets and descriptors that are ready."""
-        sleep_ms = self._batch_sleep_ms()
+        sleep_ms = self._sleep_ms_before_next_batch()
         if sleep_ms:
             self.next_tick_at = 0
-            return self.poller_between_batches.poll(sleep_ms) or self.bus.poller.poll(0)
-        poll_timeout = self.prepare_poll_timeout_ms()
+            return self.poller_for_shutdown_events.poll(sleep_ms) or self.bus.poller.poll(0)
+        poll_timeout = self.arm_wakeups_and_get_poll_timeout_ms()
         if poll_timeout == 0 and self.should_yield_cpu:
             yield_cpu()
         return self.bus.poller.poll(poll_timeout)
 
-    def _batch_sleep_ms(self) -> int:
+    def _sleep_ms_before_next_batch(self) -> int:
         """Return how many ms to sleep so that record changes accumulate and are sent as a batch.
 
         Return 0 if the load is low, or while a peer waits for a full copy (snapshot) of a table.
         """
-        clusters = self.clusters.values()
+        clusters = self.clusters_by_id.values()
         sent = sum(cluster.outbox.counters["records"] for cluster in clusters)
         applied = sum(cluster.outbox.counters["applied"] for cluster in clusters)
         self.replicated_record_count = sent + applied
-        sleep_ms = self.tick_pacer.sleep_ms_before_next_batch(sent, applied, time.thread_time_ns())
+        sleep_ms = self.replication_loop_pacer.sleep_ms_before_next_batch(
+            sent, applied, time.thread_time_ns()
+        )
         is_peer_waiting = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
-        self.should_yield_cpu = is_peer_waiting or self.tick_pacer.last_iteration_exceeded_cpu_limit
+        self.should_yield_cpu = (
+            is_peer_waiting or self.replication_loop_pacer.last_iteration_exceeded_cpu_limit
+        )
         return 0 if is_peer_waiting else sleep_ms  # the peer is waiting for snapshot frames
 
-    def prepare_poll_timeout_ms(self) -> int:
+    def arm_wakeups_and_get_poll_timeout_ms(self) -> int:
         """Return how many ms the main loop may wait for events.
 
         If it will sleep, other processes are asked to wake it when they send a message or change a
@@ -224,23 +244,24 @@ class ClustererProcess:
         if not self.mailbox.prepare_to_sleep():
             return 0
         other_timers_at = (
-            min(self.next_status_report_at, self.next_sharing_tag_check_at) + self.timer_slack_ms
+            min(self.next_status_report_at, self.next_sharing_tag_check_at)
+            + self.max_delay_of_periodic_work_ms
         )
         wait_ms = max(
             0, min(self.next_tick_at, other_timers_at, now + IDLE_PERIODIC_CHECK_INTERVAL_MS) - now
         )
         if wait_ms > MIN_TICK_INTERVAL_MS and not self._request_wakeup_on_change():
-            self.next_tick_at = self.tick_pacer.next_tick_at
+            self.next_tick_at = self.replication_loop_pacer.next_tick_at
             wait_ms = max(0, self.next_tick_at - now)
         return wait_ms
 
     def _request_wakeup_on_change(self) -> bool:
-        if not self.table_stores:
+        if not self.replicated_table_stores:
             return True
-        if not all(store.has_read_all_changes for store in self.table_stores):
+        if not all(store.has_read_all_changes for store in self.replicated_table_stores):
             return False
-        return self.change_ring.request_reader_wakeup(
-            CLUSTER_CHANGE_READER_ID, self.table_stores[0].change_ring_position
+        return self.table_change_ring.request_reader_wakeup(
+            CHANGE_LOG_READER_ID_FOR_CLUSTER, self.replicated_table_stores[0].change_ring_position
         )
 
     def run_iteration(self, ready_sockets: Container[object]) -> None:
@@ -248,10 +269,12 @@ class ClustererProcess:
         frames from peer nodes, run the timers, and send the queued frames.
         """
         self.process_context.heartbeat()
-        self.change_ring.cancel_reader_wakeup(CLUSTER_CHANGE_READER_ID)
+        self.table_change_ring.cancel_reader_wakeup(CHANGE_LOG_READER_ID_FOR_CLUSTER)
         now = monotonic_ms()
-        if self.change_ring_eventfd in ready_sockets:
-            self.next_tick_at = min(self.next_tick_at, max(now, self.tick_pacer.next_tick_at))
+        if self.table_change_ring_eventfd in ready_sockets:
+            self.next_tick_at = min(
+                self.next_tick_at, max(now, self.replication_loop_pacer.next_tick_at)
+            )
         if (
             self.sharing_tag_manager.address_watch_fd in ready_sockets
             or now >= self.next_sharing_tag_check_at
@@ -261,11 +284,13 @@ class ClustererProcess:
             self._on_message(message)
         self.bus.authenticate_peers(ready_sockets)
         if self.receive_frames(now, ready_sockets):
-            deadline = min(cluster.next_deadline() for cluster in self.clusters.values())
-            self.next_tick_at = min(self.next_tick_at, max(deadline, self.tick_pacer.next_tick_at))
+            deadline = min(cluster.next_deadline() for cluster in self.clusters_by_id.values())
+            self.next_tick_at = min(
+                self.next_tick_at, max(deadline, self.replication_loop_pacer.next_tick_at)
+            )
             self.sharing_tag_manager.publish_tag_states()
-            self.are_sharing_tags_settled = self.sharing_tag_manager.are_sharing_tags_settled
-            if not self.are_sharing_tags_settled:
+            self.has_no_pending_tag_failover = self.sharing_tag_manager.has_no_pending_tag_failover
+            if not self.has_no_pending_tag_failover:
                 self.next_sharing_tag_check_at = min(
                     self.next_sharing_tag_check_at, now + SHARING_TAG_CHECK_INTERVAL_MS
                 )
@@ -274,10 +299,10 @@ class ClustererProcess:
             self.tick(now)
         self.send_frames()
         # wake the readers of changes received from peers
-        self.process_context.change_ring_reader_waker.wake()
+        self.process_context.waker_for_table_change_readers.wake()
         is_idle = self.is_idle
-        self.timer_slack_ms = (
-            IDLE_TICK_INTERVAL_MS if is_idle and self.are_sharing_tags_settled else 0
+        self.max_delay_of_periodic_work_ms = (
+            IDLE_TICK_INTERVAL_MS if is_idle and self.has_no_pending_tag_failover else 0
         )
         if not is_idle:
             self.next_status_report_at = min(
@@ -288,10 +313,10 @@ class ClustererProcess:
                 now,
                 now + IDLE_PERIODIC_CHECK_INTERVAL_MS,
             )
-            self.record_count_at_last_report = self.replicated_record_count
+            self.replicated_count_at_last_status_report = self.replicated_record_count
             self.node_list_loader.tick(now)
-            self.dialog_peer_publisher.tick(now, wall_ms())
-            self.history_event_relay.tick()
+            self.publisher_of_dialog_sync_state.tick(now, wall_ms())
+            self.relay_for_history_events.send_queued_events()
             self.credential_invalidator.retransmit_unacknowledged(now)
             self.bus.reopen_failed_connections(now)
             self.status_reporter.tick(now, wall_ms())
@@ -302,13 +327,13 @@ class ClustererProcess:
         pending, so that the next report can be postponed.
         """
         return (
-            self.replicated_record_count == self.record_count_at_last_report
+            self.replicated_record_count == self.replicated_count_at_last_status_report
             and not self.process_context.config.cluster.from_database
             and not self.bus.has_failed_send
-            and not self.history_event_relay.has_backlog
+            and not self.relay_for_history_events.has_backlog
             and all(
-                cluster.is_idle and not cluster.outbox.log_events
-                for cluster in self.clusters.values()
+                cluster.is_idle and not cluster.outbox.events_to_log
+                for cluster in self.clusters_by_id.values()
             )
         )
 
@@ -320,9 +345,9 @@ class ClustererProcess:
             frames = self.bus.receive(FRAME_RECEIVE_BATCH_SIZE, ready_sockets)
             wall = wall_ms()
             for frame in frames:
-                cluster = self.clusters.get(frame[6] | frame[7] << 8)
+                cluster = self.clusters_by_id.get(frame[6] | frame[7] << 8)
                 if cluster is None:
-                    self.bus.counters["bad_frames"] += 1
+                    self.bus.traffic_counters["bad_frames"] += 1
                 else:
                     cluster.on_frame(frame, now, wall)
                     if self.should_yield_cpu or len(frames) > 1:
@@ -336,17 +361,17 @@ class ClustererProcess:
         """Run each cluster's timers and replication, and exchange dialog profile and rate-limit
         counts with the peers.
         """
-        self.topology.last_tick_at = now
-        self.tick_pacer.on_tick(now)
+        self.cluster_topology.last_tick_at = now
+        self.replication_loop_pacer.on_tick(now)
         wall = wall_ms()
         if now >= self.next_profile_and_rate_sync_at:  # before the clusters' tick, which sends them
             self.next_profile_and_rate_sync_at = (
-                now + DEFAULT_CLUSTER_TIMERS.counts_report_interval_ms
+                now + DEFAULT_CLUSTER_TIMERS.changed_limit_counts_interval_ms
             )
-            self.profile_and_rate_count_sync.publish_local_counts(now)
-        has_more = self.profile_and_rate_count_sync.apply_peer_counts(now, wall)
+            self.syncer_of_profile_and_rate_counts.publish_local_counts(now)
+        has_more = self.syncer_of_profile_and_rate_counts.apply_peer_counts(now, wall)
         due_at = min(
-            (cluster.tick(now, wall) for cluster in self.clusters.values()),
+            (cluster.tick(now, wall) for cluster in self.clusters_by_id.values()),
             default=now + IDLE_TICK_INTERVAL_MS,
         )
         if due_at > now:  # otherwise work is pending now
@@ -359,7 +384,7 @@ class ClustererProcess:
         """Send the replication and heartbeat messages (frames) that each cluster has queued to the
         peer nodes.
         """
-        for cluster in self.clusters.values():
+        for cluster in self.clusters_by_id.values():
             for node, channel, frame in cluster.drain_outbox():
                 self.bus.send(node, channel, frame)
 
@@ -371,7 +396,7 @@ class ClustererProcess:
         """
         self.next_tick_at = self.next_sharing_tag_check_at = 0
 
-    def _request_status_report(self) -> None:
+    def _schedule_immediate_status_report(self) -> None:
         """Make the main loop publish the clusterer's status at once. A control command is waiting
         for its result, which is part of that status.
         """
@@ -379,7 +404,7 @@ class ClustererProcess:
         # so that the counts reflect every command, even one that is soon undone
         self.next_tick_at = self.next_profile_and_rate_sync_at = 0
 
-    def activate_tag(self, cluster: Cluster, tag: str) -> None:
+    def activate_sharing_tag(self, cluster: Cluster, tag: str) -> None:
         """Make this node active for a sharing tag."""
         cluster.activate_sharing_tag(tag, monotonic_ms(), wall_ms())
         self.sharing_tag_manager.publish_tag_states()
@@ -389,21 +414,21 @@ class ClustererProcess:
         """Activate or release sharing tags according to which virtual IP addresses this node has.
         This runs before any other work.
         """
-        self.dialog_peer_publisher.tick(now, wall_ms())
+        self.publisher_of_dialog_sync_state.tick(now, wall_ms())
         if self.sharing_tag_manager.tick(now, wall_ms()):
             self.next_tick_at = 0
-        self.are_sharing_tags_settled = self.sharing_tag_manager.are_sharing_tags_settled
+        self.has_no_pending_tag_failover = self.sharing_tag_manager.has_no_pending_tag_failover
         self.next_sharing_tag_check_at = now + (
             IDLE_PERIODIC_CHECK_INTERVAL_MS
-            if self.are_sharing_tags_settled
+            if self.has_no_pending_tag_failover
             else SHARING_TAG_CHECK_INTERVAL_MS
         )
 
     def _on_message(self, message: bytes) -> None:
         """Dispatch a message from another process of this node."""
         handlers = (
-            self.provisioning_relay.send,
-            self.history_event_relay.send,
+            self.relay_for_provisioning_messages.send,
+            self.relay_for_history_events.send,
             self.credential_invalidator.send,
             self.node_list_loader.on_query_result,
         )
@@ -425,10 +450,10 @@ class ClustererProcess:
                 break
         deadline = time.monotonic() + SHUTDOWN_ACK_WAIT_S
         while time.monotonic() < deadline and any(
-            map(_has_unacked_changes, self.clusters.values())
+            map(_has_unacked_changes, self.clusters_by_id.values())
         ):
             self._shutdown_iteration()
-        for cluster in self.clusters.values():
+        for cluster in self.clusters_by_id.values():
             cluster.announce_shutdown(accepts_no_calls=not self._has_workers())
         self.send_frames()
         self.status_reporter.tick(monotonic_ms(), wall_ms())
@@ -446,7 +471,7 @@ class ClustererProcess:
 
 def _has_unacked_changes(cluster: Cluster) -> bool:
     """Return True if a reachable peer has not yet acknowledged all local changes."""
-    head = cluster.replication.backlog.next_change_position
+    head = cluster.replication.backlog_of_local_changes.next_change_position
     links = cluster.link_by_peer.values()
     return any(
         link.next_hop_node_id

@@ -14,30 +14,30 @@ from proxy.registrar.commit import commit_location_record
 from proxy.registrar.replica import BindingsCodec
 from proxy.script_tables.bans import apply_ban_record
 from proxy.script_tables.codec import ScriptRecordCodec
-from proxy.script_tables.table import commit_with_eviction as commit_script
+from proxy.script_tables.table import write_record_evicting_if_full as commit_script
 from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.location_table import LocationTable
 from proxy.shm.script_records import ScriptRecordStore
-from proxy.shm.table_ids import GATEWAY_STATES, LOCATION
+from proxy.shm.table_ids import GATEWAY_STATES_TABLE_ID, LOCATION_TABLE_ID
 from workers.clusterer.adapter import ReplicationAdapter
 from workers.clusterer.contact_limit import MaxContactsEnforcer
-from workers.clusterer.dialog_adapter import DialogAdapter
+from workers.clusterer.dialog_adapter import DialogReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.contents import REPLICATED_DATA_KINDS
 
 # above any table's bucket count, so that a cursor can also encode the table
-SCAN_CURSOR_STRIDE_PER_TABLE: Final = 1 << 32
+SCAN_CURSOR_VALUES_PER_TABLE: Final = 1 << 32
 
 
-class LocationAdapter(ReplicationAdapter):
+class BindingsReplicationAdapter(ReplicationAdapter):
     """Gives cluster replication access to the location table, or to another table whose records
     have the same format (a list of bindings).
     """
 
-    def __init__(self, table: LocationTable, table_id: int = LOCATION) -> None:
+    def __init__(self, table: LocationTable, table_id: int = LOCATION_TABLE_ID) -> None:
         super().__init__(table_id, table, BindingsCodec())
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
@@ -55,7 +55,7 @@ class LocationAdapter(ReplicationAdapter):
         return commit_location_record(self.table, key, commit_stamp, body)
 
 
-class RegistrationAdapter(LocationAdapter):
+class RegistrarReplicationAdapter(BindingsReplicationAdapter):
     """Replication adapter for the location table, which also enforces `max_contacts`."""
 
     def __init__(self, process_context: ChildProcessContext) -> None:
@@ -69,13 +69,13 @@ class RegistrationAdapter(LocationAdapter):
         self._contact_limit.enforce(key, local, remote)
 
 
-class GatewayStateAdapter(ReplicationAdapter):
+class GatewayStateReplicationAdapter(ReplicationAdapter):
     """Gives cluster replication access to the table of gateway states, which holds operator
     overrides and health check results. In a conflict, the last write wins.
     """
 
     def __init__(self, table: DestinationHealthTable) -> None:
-        super().__init__(GATEWAY_STATES, table, LastWriterWinsCodec())
+        super().__init__(GATEWAY_STATES_TABLE_ID, table, LastWriterWinsCodec())
         self._gateway_state_table = table
 
     def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
@@ -87,14 +87,16 @@ class GatewayStateAdapter(ReplicationAdapter):
         return commit_state_record(self._gateway_state_table, key, commit_stamp, body)
 
 
-class ScriptTableAdapter(ReplicationAdapter):
+class ScriptTableReplicationAdapter(ReplicationAdapter):
     """Gives cluster replication access to the policy's key-value tables (script tables) and to the
     bans of source addresses by flood protection.
     """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         tables = process_context.tables.script_tables
-        super().__init__(table_ids.SCRIPT_TABLES, next(iter(tables.values())), ScriptRecordCodec())
+        super().__init__(
+            table_ids.SCRIPT_TABLES_TABLE_ID, next(iter(tables.values())), ScriptRecordCodec()
+        )
         self._process_context = process_context
         self._tables = list(tables.values())
         self._tables_by_name = {name.encode(): table for name, table in tables.items()}
@@ -112,11 +114,11 @@ class ScriptTableAdapter(ReplicationAdapter):
         """Return the next batch of records in a scan of all script tables, and the cursor at which
         to continue.
         """
-        table_index, bucket = divmod(cursor, SCAN_CURSOR_STRIDE_PER_TABLE)
+        table_index, bucket = divmod(cursor, SCAN_CURSOR_VALUES_PER_TABLE)
         rows, next_bucket = self._tables[table_index].scan(bucket, limit)
         if next_bucket:
-            return rows, table_index * SCAN_CURSOR_STRIDE_PER_TABLE + next_bucket
-        return rows, (table_index + 1) % len(self._tables) * SCAN_CURSOR_STRIDE_PER_TABLE
+            return rows, table_index * SCAN_CURSOR_VALUES_PER_TABLE + next_bucket
+        return rows, (table_index + 1) % len(self._tables) * SCAN_CURSOR_VALUES_PER_TABLE
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the script table record to send to peers, or None if the record is invalid.
@@ -142,24 +144,36 @@ class ScriptTableAdapter(ReplicationAdapter):
         return is_committed
 
 
-def create_script_table_adapter(process_context: ChildProcessContext) -> ScriptTableAdapter | None:
+def create_script_table_adapter(
+    process_context: ChildProcessContext,
+) -> ScriptTableReplicationAdapter | None:
     """Create the object through which the cluster replicates the policy's key-value tables. Return
     None if there are no such tables.
     """
-    return ScriptTableAdapter(process_context) if process_context.tables.script_tables else None
+    return (
+        ScriptTableReplicationAdapter(process_context)
+        if process_context.tables.script_tables
+        else None
+    )
 
 
-def _create_subscription_adapter(process_context: ChildProcessContext) -> LocationAdapter | None:
+def _create_subscription_adapter(
+    process_context: ChildProcessContext,
+) -> BindingsReplicationAdapter | None:
     """Return the adapter for subscriptions, or None if there is no subscription table."""
     table = process_context.tables.subscriptions
-    return None if table is None else LocationAdapter(table, table_ids.SUBSCRIPTIONS)
+    return (
+        None
+        if table is None
+        else BindingsReplicationAdapter(table, table_ids.SUBSCRIPTIONS_TABLE_ID)
+    )
 
 
-def create_dialog_adapter(process_context: ChildProcessContext) -> DialogAdapter | None:
+def create_dialog_adapter(process_context: ChildProcessContext) -> DialogReplicationAdapter | None:
     """Create the object through which the cluster replicates the dialog table. Return None if
     dialog tracking is disabled.
     """
-    table, profile_table = process_context.tables.dialogs, process_context.tables.profiles
+    table, profile_table = process_context.tables.dialogs, process_context.tables.dialog_profiles
     if table is None or profile_table is None:
         return None
     settings = process_context.config.dialog
@@ -167,7 +181,7 @@ def create_dialog_adapter(process_context: ChildProcessContext) -> DialogAdapter
     profiles = DialogProfiles(
         profile_table, settings.profiles, settings.profiles_no_value, uses_quotas
     )
-    return DialogAdapter(
+    return DialogReplicationAdapter(
         table,
         profiles,
         process_context.tables.process_table.counters(process_context.process_table_row),
@@ -178,15 +192,15 @@ def create_dialog_adapter(process_context: ChildProcessContext) -> DialogAdapter
 ADAPTER_FACTORY_BY_TABLE: Final[
     dict[int, Callable[[ChildProcessContext], ReplicationAdapter | None]]
 ] = {
-    table_ids.LOCATION: RegistrationAdapter,
-    table_ids.DIALOGS: create_dialog_adapter,
-    table_ids.SUBSCRIPTIONS: _create_subscription_adapter,
-    table_ids.STORED_REQUESTS: lambda process_context: LocationAdapter(
-        process_context.tables.stored_requests, table_ids.STORED_REQUESTS
+    table_ids.LOCATION_TABLE_ID: RegistrarReplicationAdapter,
+    table_ids.DIALOGS_TABLE_ID: create_dialog_adapter,
+    table_ids.SUBSCRIPTIONS_TABLE_ID: _create_subscription_adapter,
+    table_ids.STORED_REQUESTS_TABLE_ID: lambda process_context: BindingsReplicationAdapter(
+        process_context.tables.requests_awaiting_phones, table_ids.STORED_REQUESTS_TABLE_ID
     ),
-    table_ids.SCRIPT_TABLES: create_script_table_adapter,
-    table_ids.GATEWAY_STATES: lambda process_context: GatewayStateAdapter(
-        process_context.tables.destinations
+    table_ids.SCRIPT_TABLES_TABLE_ID: create_script_table_adapter,
+    table_ids.GATEWAY_STATES_TABLE_ID: lambda process_context: GatewayStateReplicationAdapter(
+        process_context.tables.gateway_states
     ),
 }
 
@@ -200,5 +214,5 @@ def open_replicated_table_store(
     ]
     adapters = [ADAPTER_FACTORY_BY_TABLE[table](process_context) for table in table_ids]
     return ReplicatedTableStore(
-        process_context.tables.changes, [kind for kind in adapters if kind is not None]
+        process_context.tables.change_ring, [kind for kind in adapters if kind is not None]
     )

@@ -17,11 +17,11 @@ from proxy.shm.history import EventKind, HistoryEvent
 from workers.clusterer.handover import NodeHealthExchange
 from workers.clusterer.saved_state import WRITE_RETRY_DELAY_MS
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.impairments import STATUS_KEY_FOR_FAILOVER_TARGET
+from workers.runtime.impairments import STATUS_KEY_FOR_HEALTHIER_NODE_ID
 from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
-STAT_ID_BY_BUS_COUNTER: Final = {
+STAT_ID_BY_CLUSTER_LINK_COUNTER: Final = {
     "sent": ids.CLUSTER_FRAMES_SENT,
     "sent_bytes": ids.CLUSTER_BYTES_SENT,
     "received": ids.CLUSTER_FRAMES_RECEIVED,
@@ -29,12 +29,12 @@ STAT_ID_BY_BUS_COUNTER: Final = {
     "dropped_frames": ids.CLUSTER_FRAMES_DROPPED,
     "dropped_beats": ids.CLUSTER_HEARTBEATS_DROPPED,
     "bad_frames": ids.CLUSTER_BAD_FRAMES,
-    "impostors": ids.FRAMES_WITH_SPOOFED_NODE_ID,
+    "impostors": ids.CLUSTER_FRAMES_WITH_SPOOFED_NODE_ID,
     "refused_connections": ids.CLUSTER_CONNECTIONS_REFUSED,
 }
 STAT_ID_BY_CLUSTER_COUNTER: Final = {
     "bad_frames": ids.CLUSTER_BAD_FRAMES,
-    "stale_frames": ids.CLUSTER_STALE_FRAMES,
+    "stale_frames": ids.CLUSTER_FRAMES_FROM_BEFORE_RESTART,
     "unknown_frames": ids.CLUSTER_UNKNOWN_FRAMES,
     "relayed": ids.CLUSTER_FRAMES_RELAYED,
     "resends": ids.REPLICATION_BATCHES_RESENT,
@@ -42,11 +42,11 @@ STAT_ID_BY_CLUSTER_COUNTER: Final = {
     "records": ids.CLUSTER_RECORDS_SENT,
     "applied": ids.CLUSTER_RECORDS_APPLIED,
     "refused": ids.CLUSTER_RECORDS_NOT_APPLIED,
-    "counts_refused": ids.PEER_COUNTERS_DROPPED,
-    "clock_leads": ids.BATCHES_REJECTED_FOR_CLOCK_SKEW,
+    "counts_refused": ids.LIMIT_COUNTS_FROM_PEERS_DROPPED,
+    "clock_leads": ids.REPLICATION_BATCHES_WITH_CLOCK_SKEW,
     "hellos_refused": ids.CLUSTER_HANDSHAKES_REJECTED,
-    "overruns": ids.CHANGE_RING_OVERRUNS,
-    "snapshots": ids.CLUSTER_SNAPSHOTS,
+    "overruns": ids.REPLICATION_RING_BUFFER_OVERRUNS,
+    "snapshots": ids.CLUSTER_SNAPSHOTS_TRANSFERRED,
     "snapshots_failed": ids.CLUSTER_SNAPSHOTS_FAILED,
     "repaired": ids.CLUSTER_RECORDS_REPAIRED,
 }
@@ -65,43 +65,45 @@ class ClusterStatusReporter:
 
     def __init__(self, topology: ClusterTopology, command_results: dict[str, str]) -> None:
         self._topology = topology
-        self._command_results = command_results  # results of control commands
+        self._control_command_results = command_results  # results of control commands
         self._counters = topology.process_context.tables.process_table.counters(
             topology.process_context.process_table_row
         )
         self._last_reported_counter_values: dict[int, Counter[str]] = {}
-        self._health_exchange = NodeHealthExchange(topology)
+        self._health_exchange_with_peers = NodeHealthExchange(topology)
         self._next_save_retry_at = 0
         self._startup_grace_ends_at = -1
-        self._has_never_seen_peer = False  # this node has never seen a peer
-        self._last_warned_at: dict[tuple[object, ...], int] = {}
+        self._has_never_seen_any_peer = False  # this node has never seen a peer
+        self._last_logged_at_by_warning: dict[tuple[object, ...], int] = {}
 
     def tick(self, now: int, wall: int) -> None:
         """Update the cluster statistics, log new cluster events, save the clusterer's state file
         and write the status report that `sipherd ctl` reads.
         """
         topology = self._topology
-        self._update_counters(0, topology.bus.counters, STAT_ID_BY_BUS_COUNTER)
+        self._update_counters(
+            0, topology.peer_connections.traffic_counters, STAT_ID_BY_CLUSTER_LINK_COUNTER
+        )
         for cluster_id, cluster in topology.clusters.items():
             self._update_counters(cluster_id, cluster.outbox.counters, STAT_ID_BY_CLUSTER_COUNTER)
             self._log_cluster_events(cluster_id, cluster)
-        for address in topology.bus.pop_rejected_client_addresses():
+        for address in topology.peer_connections.pop_rejected_client_addresses():
             self._warn_rate_limited(now, "cluster connection rejected", source=address)
-        for node in topology.bus.pop_peers_that_rejected_our_auth():
+        for node in topology.peer_connections.pop_peers_that_rejected_our_auth():
             self._warn_rate_limited(now, "this node is refused", by=node)
         self._save_sync_state(now)
         self._log_peer_changes(now, wall)
-        self._write_status_page(now, wall)
+        self._write_status_to_shared_memory(now, wall)
 
     def _warn_rate_limited(self, now: int, event: str, **fields: object) -> None:
         """Log a warning at most once a minute, because a rejected peer retries every 2 seconds."""
-        self._last_warned_at = {
+        self._last_logged_at_by_warning = {
             warning: warned_at
-            for warning, warned_at in self._last_warned_at.items()
+            for warning, warned_at in self._last_logged_at_by_warning.items()
             if now - warned_at < REPEATED_WARNING_INTERVAL_MS
         }
-        if (event, *fields.values()) not in self._last_warned_at:
-            self._last_warned_at[event, *fields.values()] = now
+        if (event, *fields.values()) not in self._last_logged_at_by_warning:
+            self._last_logged_at_by_warning[event, *fields.values()] = now
             self._topology.process_context.log.warning(event, **fields)
 
     def _update_counters(self, source: int, counts: Counter[str], columns: dict[str, int]) -> None:
@@ -131,7 +133,7 @@ class ClusterStatusReporter:
         synced = sorted(
             cluster_id
             for cluster_id, cluster in clusters.items()
-            if cluster.anti_entropy.has_complete_copy
+            if cluster.anti_entropy.has_completed_initial_sync
         )
         if clusters and synced != saved_state.synced_clusters:
             saved_state.synced_clusters = synced
@@ -150,10 +152,12 @@ class ClusterStatusReporter:
         reachable = {link.peer_node_id for link in links if link.next_hop_node_id}
         if self._startup_grace_ends_at < 0:
             self._startup_grace_ends_at = now + PEER_DISCOVERY_GRACE_MS
-            self._has_never_seen_peer = saved_state.reachable_peers is None
+            self._has_never_seen_any_peer = saved_state.reachable_peers is None
         was_reachable = {*(saved_state.reachable_peers or ())}
         if now < self._startup_grace_ends_at:
-            if self._has_never_seen_peer and reachable - was_reachable:  # seen for the first time
+            if (
+                self._has_never_seen_any_peer and reachable - was_reachable
+            ):  # seen for the first time
                 saved_state.reachable_peers = sorted(reachable | was_reachable)
                 saved_state.write()
             return
@@ -161,22 +165,22 @@ class ClusterStatusReporter:
         # log before saving, so that a crash repeats the event rather than losing it
         for node in sorted(lost | reachable - was_reachable):
             kind = EventKind.NODE_LOST if node in lost else EventKind.NODE_BACK
-            self._topology.process_context.log.add_to_history(
+            self._topology.process_context.log.add_to_event_history(
                 HistoryEvent(kind, wall, b"node %d" % node)
             )
         if sorted(reachable) != saved_state.reachable_peers:
             saved_state.reachable_peers = sorted(reachable)
             saved_state.write()
 
-    def _write_status_page(self, now: int, wall: int) -> None:
+    def _write_status_to_shared_memory(self, now: int, wall: int) -> None:
         topology = self._topology
         page = topology.process_context.tables.cluster_status
         assert page is not None
         page_data: dict[str, Any] = {
             "at": wall,
             "epoch": topology.saved_state.start_epoch,
-            "answers": self._command_results,
-            STATUS_KEY_FOR_FAILOVER_TARGET: self._health_exchange.tick(now),
+            "answers": self._control_command_results,
+            STATUS_KEY_FOR_HEALTHIER_NODE_ID: self._health_exchange_with_peers.tick(now),
             "clusters": [
                 self._format_cluster_status(cluster, now) for cluster in topology.clusters.values()
             ],
@@ -190,9 +194,9 @@ class ClusterStatusReporter:
         return {
             "status": status.cluster_status(cluster, now),
             "list": self._format_node_list(cluster, now),
-            "topology": status.clusterer_list_topology(cluster, now),
+            "topology": status.node_neighbours_report(cluster, now),
             "capabilities": self._format_capabilities(cluster),
-            "tags": status.clusterer_list_shtags(cluster),
+            "tags": status.sharing_tags_report(cluster),
         }
 
     def _format_node_list(self, cluster: Cluster, now: int) -> dict[str, Any]:
@@ -203,7 +207,7 @@ class ClusterStatusReporter:
         """
         topology = self._topology
         cluster_id = cluster.settings.cluster
-        listing: dict[str, Any] = status.clusterer_list(cluster, now)
+        listing: dict[str, Any] = status.peer_links_report(cluster, now)
         rows = {row["node_id"]: row for row in listing["Nodes"]}
         nodes = []
         for node in sorted(topology.nodes, key=lambda cluster_node: cluster_node.node_id):
@@ -224,9 +228,9 @@ class ClusterStatusReporter:
         return {**listing, "Nodes": nodes}
 
     def _format_capabilities(self, cluster: Cluster) -> dict[str, Any]:
-        listing: dict[str, Any] = status.clusterer_list_cap(cluster)
+        listing: dict[str, Any] = status.replicated_tables_report(cluster)
         for kind in self._topology.replicated_counter_types(cluster.settings.cluster):
-            is_disabled = kind in cluster.cluster_wide_counts.disabled_count_kinds
+            is_disabled = kind in cluster.profile_and_rate_limit_counts.disabled_count_kinds
             # Counts are refreshed continuously, so they never need a sync.
             listing["Capabilities"].append(
                 {

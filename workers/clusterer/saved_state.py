@@ -20,13 +20,13 @@ import orjson
 
 from workers.runtime.child import ChildProcessContext
 from workers.settings.contents import (
-    DIALOGS_DATA_NAME,
-    GATEWAY_STATES_DATA_NAME,
-    LOCATION_DATA_NAME,
+    CLUSTER_CONTENTS_DIALOGS,
+    CLUSTER_CONTENTS_GATEWAY_STATES,
+    CLUSTER_CONTENTS_LOCATION,
+    CLUSTER_CONTENTS_SCRIPT_TABLES,
+    CLUSTER_CONTENTS_STORED_REQUESTS,
+    CLUSTER_CONTENTS_SUBSCRIPTIONS,
     REPLICATED_DATA_KINDS,
-    SCRIPT_TABLES_DATA_NAME,
-    STORED_REQUESTS_DATA_NAME,
-    SUBSCRIPTIONS_DATA_NAME,
 )
 
 STATE_FILE_NAME: Final = "cluster.json"
@@ -50,12 +50,12 @@ class ClustererSavedState:
     process_context: ChildProcessContext
     file: Path
     start_epoch: int
-    table_hash_seeds: list[int] = field(default_factory=list)
+    replicated_table_hash_seeds: list[int] = field(default_factory=list)
     synced_clusters: list[int] = field(default_factory=list)
     reachable_peers: list[int] | None = None  # the peers that were reachable
     node_rows: NodeRows | None = None  # the node rows last read from the database
     # commands that persist until the server stops
-    persistent_commands: list[SavedOperatorCommand] = field(default_factory=list)
+    operator_commands_in_effect: list[SavedOperatorCommand] = field(default_factory=list)
     write_error: str = ""  # error message of the last failed write
 
     def write(self) -> None:
@@ -75,11 +75,11 @@ class ClustererSavedState:
         path = self.file.with_suffix(".new")
         data = {
             "epoch": self.start_epoch,
-            "tables": self.table_hash_seeds,
+            "tables": self.replicated_table_hash_seeds,
             "synced": self.synced_clusters,
             "reached": self.reachable_peers,
             "nodes": self.node_rows,
-            "standing": self.persistent_commands,
+            "standing": self.operator_commands_in_effect,
         }
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
         with os.fdopen(fd, "wb") as output:
@@ -97,20 +97,20 @@ def load_saved_state(process_context: ChildProcessContext, wall: int) -> Cluster
     """
     file = process_context.config.node.runtime_dir / STATE_FILE_NAME
     saved = _read_state_file(file)
-    epoch, cluster_state = saved.get("epoch"), process_context.tables.cluster
+    epoch, cluster_state = saved.get("epoch"), process_context.tables.cluster_state
     saved_epoch = epoch if isinstance(epoch, int) and epoch < MAX_START_EPOCH else 0
-    last_epoch = 0 if cluster_state is None else cluster_state.clusterer_start_epoch()
+    last_epoch = 0 if cluster_state is None else cluster_state.clusterer_run_id()
     saved_state = ClustererSavedState(
         process_context, file, max(saved_epoch + 1, last_epoch + 1, wall)
     )
     if last_epoch:  # only the clusterer has restarted, not the server
-        saved_state.persistent_commands = _parse_commands(saved.get("standing"))
+        saved_state.operator_commands_in_effect = _parse_commands(saved.get("standing"))
     reached = saved.get("reached")
     if isinstance(reached, list):
         saved_state.reachable_peers = [item for item in reached if isinstance(item, int)]
-    saved_state.table_hash_seeds = read_table_hash_seeds(process_context)
+    saved_state.replicated_table_hash_seeds = read_replicated_table_hash_seeds(process_context)
     # Tables that were recreated since are empty, whatever was synced before.
-    if saved.get("tables") == saved_state.table_hash_seeds:
+    if saved.get("tables") == saved_state.replicated_table_hash_seeds:
         synced = saved.get("synced")
         saved_state.synced_clusters = [item for item in _as_list(synced) if isinstance(item, int)]
     nodes = saved.get("nodes")
@@ -120,32 +120,32 @@ def load_saved_state(process_context: ChildProcessContext, wall: int) -> Cluster
     return saved_state
 
 
-def read_table_hash_seeds(process_context: ChildProcessContext) -> list[int]:
+def read_replicated_table_hash_seeds(process_context: ChildProcessContext) -> list[int]:
     """Return the hash seed of each replicated table. A changed seed shows that a table was
     recreated.
     """
     table_names = [
         kind.name
         for kind in REPLICATED_DATA_KINDS
-        if kind.table_id and process_context.config.is_content_replicated(kind.name)
+        if kind.table_id and process_context.config.is_data_kind_replicated(kind.name)
     ]
     scripts = (
         process_context.tables.script_tables.values()
-        if SCRIPT_TABLES_DATA_NAME in table_names
+        if CLUSTER_CONTENTS_SCRIPT_TABLES in table_names
         else ()
     )
     table_by_name = {
-        LOCATION_DATA_NAME: process_context.tables.location,
-        DIALOGS_DATA_NAME: process_context.tables.dialogs,
-        GATEWAY_STATES_DATA_NAME: process_context.tables.destinations,
-        SUBSCRIPTIONS_DATA_NAME: process_context.tables.subscriptions,
-        STORED_REQUESTS_DATA_NAME: process_context.tables.stored_requests,
+        CLUSTER_CONTENTS_LOCATION: process_context.tables.location,
+        CLUSTER_CONTENTS_DIALOGS: process_context.tables.dialogs,
+        CLUSTER_CONTENTS_GATEWAY_STATES: process_context.tables.gateway_states,
+        CLUSTER_CONTENTS_SUBSCRIPTIONS: process_context.tables.subscriptions,
+        CLUSTER_CONTENTS_STORED_REQUESTS: process_context.tables.requests_awaiting_phones,
     }
     tables = [
-        *(table_by_name[name] for name in table_names if name != SCRIPT_TABLES_DATA_NAME),
+        *(table_by_name[name] for name in table_names if name != CLUSTER_CONTENTS_SCRIPT_TABLES),
         *scripts,
     ]
-    return [0 if table is None else table.seed for table in tables]
+    return [0 if table is None else table.hash_seed for table in tables]
 
 
 def _as_list(value: object) -> list[Any]:

@@ -4,26 +4,26 @@ from libc.stdint cimport uint64_t
 from proxy.versions.record_codec cimport RecordCodec, merge_peer_record
 from proxy.cluster.change_encoder cimport ChangeEncoder
 from proxy.shm.change_reader cimport ChangeReader
-from proxy.shm.changes cimport ChangeRing
+from proxy.shm.changes cimport TableChangeRing
 from proxy.shm.table cimport SharedHashTable
 from workers.clusterer.adapter cimport ReplicationAdapter
 
-cdef int MAX_COMMIT_ATTEMPTS, PREFETCH_BATCH_SIZE, SCAN_CURSOR_POSITION_BITS, _CHANGES_LOST
+cdef int MAX_COMMIT_ATTEMPTS, PREFETCH_BATCH_SIZE, SCAN_CURSOR_POSITION_BITS, _CHANGES_LOST_SENTINEL
 cdef int _RING_ENTRY_OVERWRITTEN
-cdef int _RING_ENTRY_STRIPE_CHANGED, _RING_NO_ENTRY_YET
+cdef int _RING_ENTRY_CHANGED_KEYS_UNKNOWN, _RING_NO_ENTRY_YET
 cdef long long SCAN_CURSOR_POSITION_MASK
 
 
 @cython.final
 cdef class ReplicatedTableStore:
-    cdef readonly dict adapters, codecs
+    cdef readonly dict adapters, record_codec_by_table_id
     cdef readonly tuple tables
-    cdef list _all_adapters
+    cdef list _adapters_of_all_tables
     cdef readonly bytes record_body_before_last_merge
     cdef ChangeReader _change_reader
-    cdef set _own_write_ring_positions
+    cdef set _ring_positions_of_own_writes
 
-    @cython.locals(reader=ChangeReader, ring=ChangeRing, keys=list, state=int, table=int,
+    @cython.locals(reader=ChangeReader, ring=TableChangeRing, keys=list, state=int, table=int,
                    adapter=ReplicationAdapter, count=Py_ssize_t)
     cpdef Py_ssize_t read_changes(
         self, Py_ssize_t limit, long long now, ChangeEncoder encoder

@@ -11,10 +11,10 @@ from proxy.cluster.store import CHANGES_LOST_SENTINEL, ExpiryCutoffs
 from proxy.errors import LockTimeout
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import (
-    ENTRY_LOCK_STRIPE_CHANGED,
+    ENTRY_ANY_RECORD_IN_STRIPE_CHANGED,
     ENTRY_NOT_YET_WRITTEN,
     ENTRY_OVERWRITTEN,
-    ChangeRing,
+    TableChangeRing,
 )
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
 from workers.clusterer.adapter import ReplicationAdapter
@@ -23,9 +23,9 @@ MAX_COMMIT_ATTEMPTS = 64  # high, so that a peer's change wins against a busy ph
 PREFETCH_BATCH_SIZE = 32  # records prefetched together
 SCAN_CURSOR_POSITION_BITS = 40  # the bits above these hold the table index
 SCAN_CURSOR_POSITION_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be computed as a C int
-_CHANGES_LOST = CHANGES_LOST_SENTINEL
+_CHANGES_LOST_SENTINEL = CHANGES_LOST_SENTINEL
 _RING_ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
-_RING_ENTRY_STRIPE_CHANGED = ENTRY_LOCK_STRIPE_CHANGED
+_RING_ENTRY_CHANGED_KEYS_UNKNOWN = ENTRY_ANY_RECORD_IN_STRIPE_CHANGED
 _RING_NO_ENTRY_YET = ENTRY_NOT_YET_WRITTEN
 
 
@@ -36,24 +36,26 @@ class ReplicatedTableStore:
     position.
     """
 
-    def __init__(self, changes: ChangeRing, adapters: list[ReplicationAdapter]) -> None:
-        self._all_adapters = adapters
+    def __init__(self, changes: TableChangeRing, adapters: list[ReplicationAdapter]) -> None:
+        self._adapters_of_all_tables = adapters
         self.exclude_tables(set())
-        self.codecs: dict[int, RecordCodec] = {
+        self.record_codec_by_table_id: dict[int, RecordCodec] = {
             adapter.table_id: adapter.codec for adapter in adapters
         }
         # the record body before the last `ReplicatedTableStore.merge_peer_record`
         self.record_body_before_last_merge: bytes | None = None
         self._change_reader = ChangeReader(changes)
         # end positions of the ring entries for changes applied here
-        self._own_write_ring_positions: set[int] = set()
+        self._ring_positions_of_own_writes: set[int] = set()
 
     def exclude_tables(self, tables: set[int]) -> None:
         """Set the tables that are not replicated because a peer does not support them.
 
         The given set replaces the previous one.
         """
-        included = [adapter for adapter in self._all_adapters if adapter.table_id not in tables]
+        included = [
+            adapter for adapter in self._adapters_of_all_tables if adapter.table_id not in tables
+        ]
         self.adapters = {adapter.table_id: adapter for adapter in included}
         self.tables = tuple(sorted(self.adapters))
 
@@ -87,22 +89,22 @@ class ReplicatedTableStore:
             state = reader.read_next_entry(now)
             if state == _RING_NO_ENTRY_YET:
                 break
-            table = ring.table
+            table = ring.last_read_table_id
             if state == _RING_ENTRY_OVERWRITTEN or (
-                state == _RING_ENTRY_STRIPE_CHANGED and table in self.adapters
+                state == _RING_ENTRY_CHANGED_KEYS_UNKNOWN and table in self.adapters
             ):
                 self._skip_to_ring_head()
-                return _CHANGES_LOST
+                return _CHANGES_LOST_SENTINEL
             if adapter is None or adapter.table_id != table or len(keys) == PREFETCH_BATCH_SIZE:
                 self._encode_records(adapter, keys, encoder)
                 adapter = self.adapters.get(table)
             if (
-                self._own_write_ring_positions
-                and ring.next_position in self._own_write_ring_positions
+                self._ring_positions_of_own_writes
+                and ring.next_read_position in self._ring_positions_of_own_writes
             ):
-                self._own_write_ring_positions.discard(ring.next_position)
+                self._ring_positions_of_own_writes.discard(ring.next_read_position)
             elif adapter is not None:
-                keys.append(ring.key)
+                keys.append(ring.last_read_key)
                 count += 1
         self._encode_records(adapter, keys, encoder)
         return count
@@ -117,7 +119,7 @@ class ReplicatedTableStore:
             return 0
         adapter.table.prefetch(keys)
         for key in keys:
-            encoder.set_current_record(adapter.table_id, key)
+            encoder.select_record_to_encode(adapter.table_id, key)
             table = adapter.table_for_key(key)
             payload = None if table is None else table.read(key)
             encoder.add_record_if_changed(
@@ -128,7 +130,7 @@ class ReplicatedTableStore:
 
     def _skip_to_ring_head(self) -> None:
         self._change_reader.skip_to_ring_head()
-        self._own_write_ring_positions.clear()
+        self._ring_positions_of_own_writes.clear()
 
     def read_record(self, table: int, key: bytes) -> bytes | None:
         """Return a record's current body, or None if it does not exist."""
@@ -165,16 +167,18 @@ class ReplicatedTableStore:
             return None
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = records.read(key)
-            commit_stamp = records.last_read_commit_stamp
+            commit_stamp = records.stamp_of_last_read_record
             local = None if payload is None else adapter.body_to_replicate(key, payload)
             self.record_body_before_last_merge = local
             merged = merge_peer_record(adapter.codec, local, body, cutoffs)
             if merged is None:
                 return None
             if adapter.commit(key, commit_stamp, payload, merged):
-                if not self._change_reader.skip_own_change(key, records.last_change_ring_position):
-                    self._own_write_ring_positions.add(records.last_change_ring_position)
-                if local is not None and adapter.codec.last_merge_used_both_records:
+                if not self._change_reader.skip_own_change(
+                    key, records.ring_position_of_last_write
+                ):
+                    self._ring_positions_of_own_writes.add(records.ring_position_of_last_write)
+                if local is not None and adapter.codec.last_merge_mixed_local_and_peer:
                     adapter.on_records_merged(key, local, body)
                 return merged
         raise LockTimeout(

@@ -16,14 +16,14 @@ from typing import Final
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
-from proxy.cluster.tags import EPOCH_NODE_ID_MASK, SharingTagState
+from proxy.cluster.tags import NODE_ID_MASK_IN_TAG_EPOCH, SharingTagState
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext
-from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
+from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.tables.dialogs import opensips_hash_size
 
-EXPIRY_CUTOFF_PUBLISH_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
+DELETION_CUTOFF_UPDATE_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
 
 
 class SharingTagManager:
@@ -35,14 +35,14 @@ class SharingTagManager:
     def __init__(
         self, process_context: ChildProcessContext, clusters: Mapping[int, Cluster]
     ) -> None:
-        cluster_state = process_context.tables.cluster
+        cluster_state = process_context.tables.cluster_state
         assert cluster_state is not None
         self._log = process_context.log
         self._cluster_state: SharedClusterState = cluster_state
         self._location_table = process_context.tables.location
         self._dialog_table, self._config = process_context.tables.dialogs, process_context.config
         self._clusters = clusters
-        self._virtual_ip_by_tag: dict[str, Address] = {
+        self._virtual_ip_by_tag: dict[str, IpAddress] = {
             name: ipaddress.ip_address(tag.address)
             for member in process_context.config.cluster.clusters
             for name, tag in member.tags.items()
@@ -54,7 +54,7 @@ class SharingTagManager:
         self._split_brain_peer_by_tag: dict[str, int] = {}
         # clusters whose tags have been restored after a restart
         self._clusters_with_restored_tags: set[int] = set()
-        self._next_expiry_cutoff_publish_at = 0
+        self._next_deletion_cutoff_update_ms = 0
         self._address_watcher = self._open_address_watcher() if self._virtual_ip_by_tag else None
 
     def _open_address_watcher(self) -> NetlinkAddressWatcher | None:
@@ -83,17 +83,17 @@ class SharingTagManager:
                 self._restore_tag_states(cluster)
         if self._address_watcher is not None:
             self._address_watcher.read_pending_messages()
-            if self._address_watcher.table.is_complete:
+            if self._address_watcher.table.has_all_addresses:
                 self._sync_tags_with_virtual_ips(self._address_watcher, now, wall)
         self._take_over_tags(now, wall)
         changed = self.publish_tag_states()
-        if now >= self._next_expiry_cutoff_publish_at:
-            self._next_expiry_cutoff_publish_at = now + EXPIRY_CUTOFF_PUBLISH_INTERVAL_MS
-            self._publish_expiry_cutoffs(wall)
+        if now >= self._next_deletion_cutoff_update_ms:
+            self._next_deletion_cutoff_update_ms = now + DELETION_CUTOFF_UPDATE_INTERVAL_MS
+            self._publish_record_deletion_cutoffs(wall)
         return changed
 
     @property
-    def are_sharing_tags_settled(self) -> bool:
+    def has_no_pending_tag_failover(self) -> bool:
         """True if every node that holds a sharing tag is reachable and still in the cluster.
 
         Otherwise this node may have to take a tag over, so the tags are checked more often.
@@ -122,12 +122,12 @@ class SharingTagManager:
         """
         for name in cluster.sharing_tags.names:
             tag = name.encode()
-            epoch = self._cluster_state.sharing_tag_epoch(tag)
+            epoch = self._cluster_state.sharing_tag_state_version(tag)
             if epoch:
                 cluster.sharing_tags.restore_saved_state(
                     name, epoch, _previously_active_node(self._cluster_state, tag)
                 )
-        self._cluster_state.set_clusterer_start_epoch(cluster.outbox.node_start_epoch)
+        self._cluster_state.set_clusterer_run_id(cluster.outbox.node_start_epoch)
 
     def _sync_tags_with_virtual_ips(
         self, address_watcher: NetlinkAddressWatcher, now: int, wall: int
@@ -157,7 +157,7 @@ class SharingTagManager:
                 cluster.deactivate_sharing_tag(name, now, wall)
 
     def _warn_on_split_brain(
-        self, name: str, address: Address, active_node: int, cluster: Cluster
+        self, name: str, address: IpAddress, active_node: int, cluster: Cluster
     ) -> None:
         """Log a warning if this node has a sharing tag's virtual IP but a peer holds the tag.
 
@@ -190,7 +190,7 @@ class SharingTagManager:
         if not is_ip_local and self._cluster_state.is_active_for_tag(tag):
             self._log.warning("virtual IP lost", address=self._virtual_ip_by_tag[name], tag=name)
             self._cluster_state.set_sharing_tag_state(
-                tag, self._cluster_state.sharing_tag_epoch(tag), False
+                tag, self._cluster_state.sharing_tag_state_version(tag), False
             )
 
     def publish_tag_states(self) -> bool:
@@ -203,7 +203,10 @@ class SharingTagManager:
             for name in cluster.sharing_tags.names:
                 tag, tag_state = name.encode(), cluster.sharing_tags.get(name)
                 is_active = cluster.sharing_tags.is_active(name)
-                if (cluster_state.sharing_tag_epoch(tag), cluster_state.is_active_for_tag(tag)) != (
+                if (
+                    cluster_state.sharing_tag_state_version(tag),
+                    cluster_state.is_active_for_tag(tag),
+                ) != (
                     tag_state.activation_epoch,
                     is_active,
                 ):
@@ -214,7 +217,7 @@ class SharingTagManager:
                 cluster_state.set_synced(cluster_id, is_synced)
         return changed
 
-    def _publish_expiry_cutoffs(self, wall: int) -> None:
+    def _publish_record_deletion_cutoffs(self, wall: int) -> None:
         """Write to shared memory the time limits (expiry cutoffs) from which the other processes
         decide whether a replicated record may be deleted.
 
@@ -234,7 +237,9 @@ class SharingTagManager:
             if size != self._dialog_table.opensips_hash_size:
                 self._dialog_table.set_opensips_hash_size(size)
         table_clusters = [
-            cluster for cluster in self._clusters.values() if cluster.settings.all_tables
+            cluster
+            for cluster in self._clusters.values()
+            if cluster.settings.all_replicated_table_ids
         ]
         if table_clusters:
             has_excess = has_excess_tombstones(self._location_table)
@@ -298,6 +303,6 @@ def _previously_active_node(cluster_state: SharedClusterState, tag: bytes) -> in
     The result is derived from the cluster state in shared memory.
     """
     if cluster_state.is_active_for_tag(tag):
-        return cluster_state.node
-    claimed_by = cluster_state.sharing_tag_epoch(tag) & EPOCH_NODE_ID_MASK
-    return 0 if claimed_by == cluster_state.node else claimed_by
+        return cluster_state.local_node_id
+    claimed_by = cluster_state.sharing_tag_state_version(tag) & NODE_ID_MASK_IN_TAG_EPOCH
+    return 0 if claimed_by == cluster_state.local_node_id else claimed_by

@@ -19,7 +19,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.cluster_rules import build_cluster_protocol_settings, gateway_quota_cluster_id
 from workers.settings.contents import (
-    OPENSIPS_CAPABILITY_BY_TABLE,
+    OPENSIPS_CAPABILITY_BY_TABLE_ID,
     REPLICATED_DATA_KINDS,
     TABLE_IDS_UNKNOWN_TO_V0_1,
 )
@@ -34,15 +34,15 @@ class ClusterTopology:
     def __init__(
         self,
         process_context: ChildProcessContext,
-        bus: ClusterBus,
+        peer_connections: ClusterBus,
         saved_state: ClustererSavedState,
         wake: Callable[[], None],
     ) -> None:
         self.process_context = process_context
-        self.bus = bus
+        self.peer_connections = peer_connections
         self.saved_state = saved_state
         self.wake_main_loop = wake  # wakes the main loop
-        self.version_clock = HybridClock(
+        self.record_version_clock = HybridClock(
             process_context.config.cluster.max_clock_lead_seconds * 1_000
         )
         self.clusters: dict[int, Cluster] = {}
@@ -84,7 +84,7 @@ class ClusterTopology:
             is_member = cluster_node is not None and cluster_node.enabled and not is_disabled
             if is_member != cluster.enabled:
                 cluster.set_enabled(is_member)
-        self.bus.set_peers(urls, self.peer_public_keys)
+        self.peer_connections.set_peers(urls, self.peer_public_keys)
         if not self.process_context.config.cluster.insecure:
             for node in sorted(set(urls) - set(self.peer_public_keys)):
                 self.process_context.log.error("no public key for node", node=node)
@@ -116,11 +116,11 @@ class ClusterTopology:
         """
         config = self.process_context.config
         member = next(item for item in config.cluster.clusters if item.id == cluster)
-        contents = config.replicated_contents(member)
+        contents = config.replicated_data_kinds(member)
         return [
-            item.counter_type
+            item.counter_type_on_wire
             for item in REPLICATED_DATA_KINDS
-            if item.counter_type and item.name in contents
+            if item.counter_type_on_wire and item.name in contents
         ]
 
     def _get_or_create_cluster(
@@ -130,26 +130,28 @@ class ClusterTopology:
             return self.clusters[cluster_settings.id]
         config = self.process_context.config
         store = open_replicated_table_store(
-            self.process_context, sorted(config.replicated_contents(cluster_settings))
+            self.process_context, sorted(config.replicated_data_kinds(cluster_settings))
         )
         settings = replace(
             build_cluster_protocol_settings(config, cluster_settings, peers),
-            tables=tuple(sorted(store.codecs.keys() - TABLE_IDS_UNKNOWN_TO_V0_1)),
-            optional_tables=tuple(sorted(store.codecs.keys() & TABLE_IDS_UNKNOWN_TO_V0_1)),
+            tables=tuple(sorted(store.record_codec_by_table_id.keys() - TABLE_IDS_UNKNOWN_TO_V0_1)),
+            optional_tables=tuple(
+                sorted(store.record_codec_by_table_id.keys() & TABLE_IDS_UNKNOWN_TO_V0_1)
+            ),
             secret_fingerprint=make_secret_fingerprint(
                 self.process_context.secret, cluster_settings.id
             ),
-            table_names=OPENSIPS_CAPABILITY_BY_TABLE,
+            table_names=OPENSIPS_CAPABILITY_BY_TABLE_ID,
         )
         was_synced = cluster_settings.id in self.saved_state.synced_clusters
-        profile_table = self.process_context.tables.profiles
+        profile_table = self.process_context.tables.dialog_profiles
         channel_counters = None
         if profile_table is not None and cluster_settings.id == gateway_quota_cluster_id(config):
             channel_counters = GatewayChannelCounters(self.process_context, profile_table)
         cluster = Cluster(
             settings,
             store,
-            self.version_clock,
+            self.record_version_clock,
             self.saved_state.start_epoch,
             was_synced,
             channel_counters,

@@ -29,14 +29,14 @@ from proxy.dialog.rejection_sources import (
     REJECTED_NO_GATEWAY,
     REJECTED_NO_REGISTERED_PHONE,
 )
-from proxy.shm.event_ring import normalize_search_name
+from proxy.shm.event_ring import normalize_search_key
 from proxy.shm.history import EventKind, HistoryEvent
 from workers.control.commands.command import decode_for_json
 
 REQUEST_TERMINATED_STATUS: Final = 487
 # prefix of the commands that originate calls; a user would have a domain
 B2B_COMMAND_PREFIX: Final = b"b2b_"
-REJECTION_TEXT_BY_PARTY: Final = {
+TEMPLATE_BY_REJECTION_SOURCE: Final = {
     REJECTED_BY_PHONE: "the callee responded {said}",
     REJECTED_NO_ANSWER: "no answer",
     REJECTED_NO_REGISTERED_PHONE: "not reached: no phone is registered",
@@ -53,7 +53,7 @@ REJECTION_TEXT_BY_PARTY: Final = {
     REJECTED_BY_POLICY: "rejected locally: {said}",
     REJECTED_BY_CALL_LIMIT + PARKED_CALLS_PROFILE: "rejected locally: the parking slot is occupied",
 }
-NAMED_REJECTION_TEXT_BY_PARTY: Final = {
+TEMPLATE_WITH_NAME_BY_REJECTION_SOURCE: Final = {
     REJECTED_BY_GATEWAY: "rejected by gateway {name}: {said}",
     REJECTED_BY_REMOTE_SERVER: "rejected by {name}: {said}",
     REJECTED_BY_CALL_LIMIT: 'rejected locally: the limit "{name}" was reached',
@@ -115,13 +115,13 @@ def format_event_sentence(
     elif event.kind in TEMPLATE_BY_EVENT_KIND:
         agent = f" ({formatter.format_text(event.phrase)})" if event.phrase else ""
         sentence = TEMPLATE_BY_EVENT_KIND[EventKind(event.kind)].format(
-            source=source, agent=agent, lasting=format_duration(event.seconds), node=event.node
+            source=source, agent=agent, lasting=format_duration(event.duration_s), node=event.node
         )
     else:  # an event type from a newer version
         sentence = f"event {event.kind}"
     if event.occurrences > 1:
         sentence += f", {event.occurrences} times since {format_clock_time(event.at_ms // 1_000)}"
-    if event.kind != EventKind.CALL and normalize_search_name(search_term) != normalize_search_name(
+    if event.kind != EventKind.CALL and normalize_search_key(search_term) != normalize_search_key(
         event.user
     ):
         return f"{formatter.format_name(event.user)}: {sentence}"
@@ -133,16 +133,16 @@ def _describe_call(
 ) -> str:
     subject = formatter.format_name(event.user)
     other_party = formatter.format_name(event.callee_aor)
-    is_transferor = b"@" in event.transferred_by and normalize_search_name(
+    is_transferor = b"@" in event.transferred_by and normalize_search_key(
         search_term
-    ) == normalize_search_name(event.transferred_by)
+    ) == normalize_search_key(event.transferred_by)
     if is_transferor:
         action = f"transferred {subject} to {other_party}"
-    elif search_term and normalize_search_name(search_term) == normalize_search_name(
+    elif search_term and normalize_search_key(search_term) == normalize_search_key(
         event.callee_aor
     ):
         action = f"{subject} called"
-    elif search_term and normalize_search_name(search_term) == normalize_search_name(event.user):
+    elif search_term and normalize_search_key(search_term) == normalize_search_key(event.user):
         action = f"called {other_party}"
     else:
         action = f"{subject} called {other_party}"
@@ -157,7 +157,7 @@ def _describe_call(
         if event.gateways
         else ""
     )
-    return f"{action}, talked for {format_duration(event.seconds)}{via_gateway}"
+    return f"{action}, talked for {format_duration(event.duration_s)}{via_gateway}"
 
 
 def format_rejection_sentence(
@@ -175,9 +175,9 @@ def format_rejection_sentence(
             if event.code == REQUEST_TERMINATED_STATUS
             else f"ended with {response}"
         )
-    if event.rejected_by in REJECTION_TEXT_BY_PARTY:
-        return REJECTION_TEXT_BY_PARTY[event.rejected_by].format(said=response)
-    for kind, template in NAMED_REJECTION_TEXT_BY_PARTY.items():
+    if event.rejected_by in TEMPLATE_BY_REJECTION_SOURCE:
+        return TEMPLATE_BY_REJECTION_SOURCE[event.rejected_by].format(said=response)
+    for kind, template in TEMPLATE_WITH_NAME_BY_REJECTION_SOURCE.items():
         if event.rejected_by.startswith(kind):
             name = event.rejected_by[len(kind) :]
             formatted_name = (

@@ -15,28 +15,28 @@ from typing import Final, NoReturn
 from workers.control.connections import LimitedConnectionServer
 from workers.runtime.child import ChildProcessContext
 
-MAX_FORKS: Final = 4  # further commands wait for a free slot
-FORK_TIMEOUT_S: Final = 60.0
-FORK_NICENESS: Final = 5  # gives `/health` priority over the forks
+MAX_FORKED_PROCESSES: Final = 4  # further commands wait for a free slot
+FORKED_PROCESS_TIMEOUT_S: Final = 60.0
+FORKED_PROCESS_NICENESS: Final = 5  # gives `/health` priority over the forks
 
-ResponseBody = bytes | mmap  # an mmap lets a large result be paged in as it is sent
+CommandResponseBody = bytes | mmap  # an mmap lets a large result be paged in as it is sent
 
 
-class ForkRunner:
+class ForkedProcessRunner:
     """Runs functions in forked processes, each with a snapshot of this process's memory."""
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
         # the parent's connections, which each fork closes
-        self.servers_to_close_in_fork: list[LimitedConnectionServer] = []
-        self._fork_semaphore = asyncio.Semaphore(MAX_FORKS)
+        self.servers_to_close_in_child: list[LimitedConnectionServer] = []
+        self._child_process_semaphore = asyncio.Semaphore(MAX_FORKED_PROCESSES)
 
-    async def run_in_fork(self, function: Callable[[], bytes]) -> ResponseBody:
+    async def run_in_child_process(self, function: Callable[[], bytes]) -> CommandResponseBody:
         """Run `function` in a forked child process and return the bytes that it returns.
 
         Raise OSError if the child crashes and TimeoutError if it takes too long.
         """
-        async with self._fork_semaphore:
+        async with self._child_process_semaphore:
             output_fd = os.memfd_create("answer")
             try:
                 pid = os.fork()
@@ -53,9 +53,9 @@ class ForkRunner:
         """Run `function` in the forked child, write its output to the memfd and exit."""
         status = 1
         try:
-            os.nice(FORK_NICENESS)
+            os.nice(FORKED_PROCESS_NICENESS)
             self._process_context.disable_heartbeat()
-            for inherited_server in self.servers_to_close_in_fork:
+            for inherited_server in self.servers_to_close_in_child:
                 inherited_server.close_sockets_after_fork()
             with os.fdopen(output_fd, "wb") as file:
                 file.write(function())
@@ -74,7 +74,7 @@ async def _wait_for_exit(pid: int) -> int:
     try:
         pidfd = os.pidfd_open(pid)
         loop.add_reader(pidfd, exited.set)
-        async with asyncio.timeout(FORK_TIMEOUT_S):
+        async with asyncio.timeout(FORKED_PROCESS_TIMEOUT_S):
             await exited.wait()
     finally:
         if pidfd >= 0:

@@ -20,7 +20,11 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
-from workers.runtime.impairments import STATUS_KEY_FOR_FAILOVER_TARGET, Impairment, list_impairments
+from workers.runtime.impairments import (
+    STATUS_KEY_FOR_HEALTHIER_NODE_ID,
+    Impairment,
+    list_impairments,
+)
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.runtime_dir import is_runtime_dir_in_use
 
@@ -39,7 +43,7 @@ WORKER_HUNG_AFTER_MS: Final = 2_000
 SUPERVISOR_HUNG_AFTER_MS: Final = 10_000
 CLUSTER_STATUS_STALE_MS: Final = 5_000  # time without a status update from the clusterer
 # a heartbeat age this large means that the peer left cleanly
-HEARTBEAT_AGE_MEANING_PEER_LEFT_MS: Final = 10**11
+MIN_HEARTBEAT_AGE_OF_DEPARTED_PEER_MS: Final = 10**11
 # A process that is being replaced or was suspended must reappear within this many checks. The
 # checks take longer on a machine that is too busy to schedule this process in time.
 MAX_CHECK_ATTEMPTS: Final = 15
@@ -115,18 +119,26 @@ def evaluate_health(sources: HealthCheckInputs, now_ms: int, wall_ms: int) -> He
     """Evaluate a server's health from its shared memory. `now_ms` is monotonic time."""
     if reasons := _not_serving_reason(sources, now_ms):
         return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {reasons}")
-    storage = _read_json_page(sources.storage_status) if _has_process(sources, "storage") else {}
-    cluster = None if sources.cluster_status is None else _read_json_page(sources.cluster_status)
+    storage = (
+        _read_json_from_shared_memory(sources.storage_status)
+        if _has_process(sources, "storage")
+        else {}
+    )
+    cluster = (
+        None
+        if sources.cluster_status is None
+        else _read_json_from_shared_memory(sources.cluster_status)
+    )
     impairments = list_impairments(storage, sources.fault_conditions)
     reasons = "; ".join(impairment.reason for impairment in impairments)
     if (
         cluster
-        and cluster.get(STATUS_KEY_FOR_FAILOVER_TARGET)
+        and cluster.get(STATUS_KEY_FOR_HEALTHIER_NODE_ID)
         and not _is_cluster_status_stale(cluster, wall_ms)
     ):
         reasons = reasons or _not_synced_reason(storage, cluster, wall_ms)
         if reasons:  # otherwise the fault has just ended
-            target_node = cluster[STATUS_KEY_FOR_FAILOVER_TARGET]
+            target_node = cluster[STATUS_KEY_FOR_HEALTHIER_NODE_ID]
             reason = f"impaired, handing over to node {target_node}: {reasons}"
             return HealthCheckResult(HealthStatus.HANDING_OVER, reason, impairments)
     if reasons:
@@ -277,7 +289,7 @@ def database_not_loaded_reason(sources: HealthCheckInputs) -> str:
     """
     if not _has_process(sources, "storage"):
         return ""
-    storage = _read_json_page(sources.storage_status)
+    storage = _read_json_from_shared_memory(sources.storage_status)
     is_database_down = storage and all(item["state"] == "down" for item in storage["databases"])
     return (
         ""
@@ -313,7 +325,7 @@ def _heartbeat_ages_ms(sources: HealthCheckInputs, now_ms: int) -> dict[int, int
         if worker_table.get_command(index) is not WorkerCommand.SERVE:
             continue
         row = sources.process_table.read_row(FIRST_WORKER_PROCESS_TABLE_ROW + index)
-        if worker_table.phase(index) is WorkerPhase.SERVING and _has_heartbeat(row):
+        if worker_table.lifecycle_phase(index) is WorkerPhase.SERVING and _has_heartbeat(row):
             ages[index] = max(0, now_ms - row.last_heartbeat_at)
     return ages
 
@@ -364,7 +376,7 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
     for peer in cluster["peers"]:
         last_heard_ms = peer["heard_ms_ago"]
         if not peer["next_hop"] and (
-            last_heard_ms is None or last_heard_ms < HEARTBEAT_AGE_MEANING_PEER_LEFT_MS
+            last_heard_ms is None or last_heard_ms < MIN_HEARTBEAT_AGE_OF_DEPARTED_PEER_MS
         ):
             duration = "" if last_heard_ms is None else f" for {last_heard_ms / 1_000:.0f} s"
             active_tags = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")
@@ -384,6 +396,6 @@ def _has_process(sources: HealthCheckInputs, role: str) -> bool:
     )
 
 
-def _read_json_page(page: SharedByteString) -> dict[str, Any]:
+def _read_json_from_shared_memory(page: SharedByteString) -> dict[str, Any]:
     content: dict[str, Any] = json.loads(page.read() or b"{}")
     return content

@@ -20,7 +20,7 @@ from urllib.parse import parse_qsl
 import h11
 
 from workers.control.commands import CommandRegistry
-from workers.control.forks import ForkRunner, ResponseBody
+from workers.control.forks import CommandResponseBody, ForkedProcessRunner
 from workers.control.health import current_health, get_health_sources
 from workers.control.http_endpoint import (
     BASIC_CHALLENGE,
@@ -39,7 +39,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
 
 # the request handler that also serves `sipherd ctl`
-RpcHandler = Callable[[bytes], Awaitable[ResponseBody]]
+RpcHandler = Callable[[bytes], Awaitable[CommandResponseBody]]
 OPENSIPS_MI_URL_PATHS: Final = {b"/mi", b"/mi/"}
 STATUS_PAGE_PATH: Final = b"/"
 JSON_CONTENT_TYPE: Final = "application/json"
@@ -65,7 +65,7 @@ MAX_FORM_FIELDS: Final = 20
 class HttpCommandEndpoint(HttpEndpoint):
     """The HTTP endpoint for management commands and the status page."""
 
-    bind_ok_and_failed_log_messages = (
+    log_messages_for_bind_result = (
         "management interface listening",
         "management interface cannot listen",
     )
@@ -78,18 +78,18 @@ class HttpCommandEndpoint(HttpEndpoint):
         address: Endpoint,
         run: RpcHandler,
         commands: CommandRegistry,
-        forks: ForkRunner,
+        forks: ForkedProcessRunner,
     ) -> None:
         super().__init__(address, process_context.log)
         self._process_context = process_context
-        self._handle_rpc, self._commands, self._fork_runner = run, commands, forks
+        self._json_rpc_handler, self._commands, self._forked_process_runner = run, commands, forks
         settings = process_context.config.control
         self._expected_authorization = b""
         if settings.password:
             credentials = f"{settings.username}:{settings.password}".encode()
             self._expected_authorization = b"Basic " + base64.b64encode(credentials)
 
-    def check_request(self, request: h11.Request) -> None:
+    def reject_if_not_allowed(self, request: h11.Request) -> None:
         """Reject requests with a wrong path, method or credentials, and cross-site requests."""
         headers = dict(request.headers)
         if request_path(request) == STATUS_PAGE_PATH:
@@ -142,12 +142,12 @@ class HttpCommandEndpoint(HttpEndpoint):
                 raise HttpRejection(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None
         if not body.strip():
             raise HttpRejection(HTTPStatus.BAD_REQUEST)
-        if response := await self._handle_rpc(body):
+        if response := await self._json_rpc_handler(body):
             return HttpResponse(HTTPStatus.OK, response, JSON_CONTENT_TYPE)
         return HttpResponse(HTTPStatus.ACCEPTED, b"")
 
     async def _serve_status_page(self, fields: dict[str, str], is_post: bool) -> HttpResponse:
-        commands, run_in_fork = self._commands, self._fork_runner.run_in_fork
+        commands, run_in_fork = self._commands, self._forked_process_runner.run_in_child_process
         if is_post:
             outcome = bytes(await run_in_fork(partial(run_button_action, commands, fields)))
             if not outcome.startswith(STATUS_PAGE_PATH):

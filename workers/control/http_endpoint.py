@@ -20,7 +20,7 @@ import h11
 
 from proxy.limits.source import parse_source_key
 from workers.control.connections import BufferedSocketStream, LimitedConnectionServer
-from workers.control.forks import ResponseBody
+from workers.control.forks import CommandResponseBody
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -82,7 +82,7 @@ class HttpResponse(NamedTuple):
     """An HTTP response: status, body, content type and extra headers."""
 
     status: HTTPStatus
-    body: ResponseBody
+    body: CommandResponseBody
     content_type: str = TEXT_PLAIN
     headers: tuple[tuple[str, str], ...] = ()
     # the client may still be sending a body, which is discarded
@@ -133,7 +133,7 @@ class HttpEndpoint(ABC):
     """Base class for the control process's HTTP listeners. Subclasses handle the requests."""
 
     # log messages for listening and for failing to listen
-    bind_ok_and_failed_log_messages: ClassVar[tuple[str, str]]
+    log_messages_for_bind_result: ClassVar[tuple[str, str]]
     max_connections: ClassVar[int]
     response_timeout_s: ClassVar[float]  # time allowed for the client to read the response
 
@@ -147,7 +147,7 @@ class HttpEndpoint(ABC):
         )  # active wrong-password delays, by source
 
     @abstractmethod
-    def check_request(self, request: h11.Request) -> None:
+    def reject_if_not_allowed(self, request: h11.Request) -> None:
         """Raise `HttpRejection` if this endpoint does not accept the request."""
 
     @abstractmethod
@@ -167,7 +167,7 @@ class HttpEndpoint(ABC):
     async def serve(self) -> None:
         """Accept connections for the lifetime of the process."""
         await _keep_listening(
-            self._address, self.connections, self.bind_ok_and_failed_log_messages, self._log
+            self._address, self.connections, self.log_messages_for_bind_result, self._log
         )
 
     async def handle_connection(self, stream: BufferedSocketStream) -> None:
@@ -205,7 +205,7 @@ class HttpEndpoint(ABC):
             >= MAX_AUTH_DELAYS_PER_SOURCE
         ):
             raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, Retry_After="1")
-        self.check_request(request)
+        self.reject_if_not_allowed(request)
 
     async def _delay_failed_auth(self, stream: BufferedSocketStream, user: str) -> None:
         """Log a wrong HTTP password and delay the response, to slow down password guessing.
@@ -303,7 +303,7 @@ async def _discard_rest_of_request(stream: BufferedSocketStream) -> None:
 
 def _serialize_response(
     http: h11.Connection, response: HttpResponse, has_body: bool
-) -> Iterator[ResponseBody]:
+) -> Iterator[CommandResponseBody]:
     """Serialize an HTTP response into the byte chunks to send."""
     headers = [
         ("Content-Type", response.content_type),

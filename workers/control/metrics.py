@@ -32,7 +32,7 @@ from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE_FIELD,
     CALLS_ANSWERED_COUNTER,
     CALLS_ATTEMPTED_COUNTER,
-    CALLS_RUNG_COUNTER,
+    CALLS_RINGING_OR_ANSWERED_COUNTER,
     IS_DOWN_FIELD,
     OTHER_STATUS_FAILURES_COUNTER,
     OVER_CALL_LIMIT_COUNTER,
@@ -41,7 +41,7 @@ from proxy.shm.gateway_table import (
     RESPONSE_TIMEOUTS_COUNTER,
 )
 from proxy.shm.process_table import ProcessTable
-from workers.control.forks import ForkRunner
+from workers.control.forks import ForkedProcessRunner
 from workers.control.health import HealthStatus, current_health, get_health_sources
 from workers.control.http_endpoint import (
     HttpEndpoint,
@@ -129,7 +129,7 @@ GATEWAY_COUNTER_DEFINITIONS: Final = {
         CALLS_ANSWERED_COUNTER,
         "Calls that the gateway answered. Divide by attempts for the answer-seizure ratio (ASR).",
     ),
-    "rang": (CALLS_RUNG_COUNTER, "Calls to the gateway that rang or were answered."),
+    "rang": (CALLS_RINGING_OR_ANSWERED_COUNTER, "Calls to the gateway that rang or were answered."),
     "unheard": (
         RESPONSE_TIMEOUTS_COUNTER,
         "Requests to the gateway that timed out without any response.",
@@ -174,7 +174,7 @@ class GatewayMetricsCollector:
             "Concurrent calls on the gateway, across all nodes.",
             labels=["gateway"],
         )
-        profiles = self._process_context.tables.profiles
+        profiles = self._process_context.tables.dialog_profiles
         for name in rows:
             key = GATEWAY_CALLS_PROFILE + b"\0" + name.encode()
             calls.add_metric(
@@ -254,8 +254,12 @@ MICROSECONDS_PER_SECOND: Final = 1_000_000
 def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
     """Yield counters of received and sent messages, by method and by status code."""
     for direction, by_method, by_code in (
-        ("received", measures.FIRST_RECEIVED_METHOD_COLUMN, measures.FIRST_RECEIVED_STATUS_COLUMN),
-        ("sent", measures.FIRST_SENT_METHOD_COLUMN, measures.FIRST_SENT_STATUS_COLUMN),
+        (
+            "received",
+            measures.BASE_COLUMN_OF_REQUESTS_RECEIVED,
+            measures.BASE_COLUMN_OF_RESPONSES_RECEIVED,
+        ),
+        ("sent", measures.BASE_COLUMN_OF_REQUESTS_SENT, measures.BASE_COLUMN_OF_RESPONSES_SENT),
     ):
         requests = CounterMetricFamily(
             f"sipherd_requests_{direction}",
@@ -273,7 +277,7 @@ def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
         for index in range(measures.STATUS_CODE_COUNT):
             count = process_table.counter_total(by_code + index)
             if count:
-                responses.add_metric([str(measures.FIRST_STATUS_CODE + index)], count)
+                responses.add_metric([str(measures.LOWEST_SIP_STATUS_CODE + index)], count)
         yield responses
 
 
@@ -283,20 +287,20 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
         "sipherd_queue_delay_seconds",
         "Time from the kernel receiving a message to a worker reading it.",
     )
-    queue_delay.add_metric([], *_read_histogram(process_table, measures.FIRST_QUEUE_TIME_COLUMN))
+    queue_delay.add_metric([], *_read_histogram(process_table, measures.BASE_COLUMN_OF_QUEUE_TIMES))
     yield queue_delay
     processing_time = HistogramMetricFamily(
         "sipherd_message_seconds",
         "Time from the kernel receiving a message to the worker sending the resulting messages.",
         labels=["kind"],
     )
-    for class_index, kind in enumerate(measures.HISTOGRAM_MESSAGE_CLASSES):
+    for class_index, kind in enumerate(measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM):
         processing_time.add_metric(
             [kind],
             *_read_histogram(
                 process_table,
-                measures.FIRST_PROCESSING_TIME_COLUMN
-                + class_index * measures.COLUMNS_PER_HISTOGRAM,
+                measures.BASE_COLUMN_OF_PROCESSING_TIMES
+                + class_index * measures.SHM_COLUMNS_PER_HISTOGRAM,
             ),
         )
     yield processing_time
@@ -379,14 +383,14 @@ class NodePrometheusCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Read and yield all metric families."""
-        yield from self._statistic_metrics()
+        yield from self._metrics_from_node_statistics()
         yield from _message_counters(self._process_context.tables.process_table)
         yield from _latency_histograms(self._process_context.tables.process_table)
         yield collect_kernel_drops(self._process_context.config.listen.udp)
         yield from self._health_metrics()
         yield from self._process_metrics()
         yield from self._worker_metrics()
-        yield from self._profile_metrics()
+        yield from self._dialog_profile_metrics()
         yield from self._gateway_collector.collect()
         yield from self._database_metrics()
         yield from self._cluster_metrics()
@@ -400,7 +404,7 @@ class NodePrometheusCollector(Collector):
         """
         return []
 
-    def _statistic_metrics(self) -> Iterator[Metric]:
+    def _metrics_from_node_statistics(self) -> Iterator[Metric]:
         for name, value in self._statistics.read_node_wide_values().items():
             family = CounterMetricFamily if is_monotonic_counter(name) else GaugeMetricFamily
             help_text = statistic_descriptions().get(name, f"The statistic {name}.")
@@ -456,7 +460,7 @@ class NodePrometheusCollector(Collector):
         yield _build_gauge(
             "process_edition",
             "Configuration revision that the process is using.",
-            [(label, reload_state.get_active_revision(row.row)) for label, row in rows],
+            [(label, reload_state.get_active_revision(row.row_index)) for label, row in rows],
         )
         committed_revision_number = reload_state.committed_revision_number
         yield _build_gauge(
@@ -490,8 +494,11 @@ class NodePrometheusCollector(Collector):
                 [({"generation": str(item)}, value) for item, value in counts.items()],
             )
 
-    def _profile_metrics(self) -> Iterator[Metric]:
-        table, settings = self._process_context.tables.profiles, self._process_context.config.dialog
+    def _dialog_profile_metrics(self) -> Iterator[Metric]:
+        table, settings = (
+            self._process_context.tables.dialog_profiles,
+            self._process_context.config.dialog,
+        )
         if table is None:
             return
         sizes = {name.encode(): 0 for name in (*settings.profiles, *settings.profiles_no_value)}
@@ -563,7 +570,7 @@ METRICS_CACHE_TTL_S: Final = 1.0
 METRICS_PATH: Final = b"/metrics"
 HEALTH_PATH: Final = b"/health"
 LIVENESS_PATH: Final = b"/live"  # fails only if a restart could help
-ALLOWED_METHODS: Final = {
+ALLOWED_HTTP_METHODS_BY_PATH: Final = {
     METRICS_PATH: (b"GET", b"HEAD"),
     HEALTH_PATH: (b"GET", b"HEAD", b"OPTIONS"),
     LIVENESS_PATH: (b"GET", b"HEAD"),
@@ -579,7 +586,7 @@ class MetricsEndpoint(HttpEndpoint):
     metrics are cached for one second, measured by `clock`, so frequent scrapes are cheap.
     """
 
-    bind_ok_and_failed_log_messages = (
+    log_messages_for_bind_result = (
         "metrics endpoint listening",
         "metrics endpoint cannot listen",
     )
@@ -590,23 +597,23 @@ class MetricsEndpoint(HttpEndpoint):
         self,
         process_context: ChildProcessContext,
         address: Endpoint,
-        forks: ForkRunner,
+        forks: ForkedProcessRunner,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(address, process_context.log)
         self._process_context = process_context
-        self._run_in_fork = forks.run_in_fork
+        self._run_in_child_process = forks.run_in_child_process
         self._collector = NodePrometheusCollector(process_context)
-        self._health_sources = get_health_sources(process_context.tables)
+        self._health_check_inputs = get_health_sources(process_context.tables)
         self._clock = clock
         self._cached_metrics = b""
         self._rendered_at = float("-inf")
 
-    def check_request(self, request: h11.Request) -> None:
+    def reject_if_not_allowed(self, request: h11.Request) -> None:
         """Raise `HttpRejection` unless the HTTP request is for the metrics or health paths and uses
         a read-only method that its path allows.
         """
-        if request.method not in ALLOWED_METHODS.get(request_path(request), ()):
+        if request.method not in ALLOWED_HTTP_METHODS_BY_PATH.get(request_path(request), ()):
             raise HttpRejection(
                 HTTPStatus.NOT_FOUND, "Only GET /metrics, /health and /live are available here."
             )
@@ -619,7 +626,7 @@ class MetricsEndpoint(HttpEndpoint):
     ) -> HttpResponse:
         """Return the metrics for `/metrics`, and the health status for the other paths."""
         if path != METRICS_PATH:
-            health = current_health(self._health_sources)
+            health = current_health(self._health_check_inputs)
             is_alive = health.status is not HealthStatus.NOT_SERVING
             is_ok = is_alive if path == LIVENESS_PATH else health.is_ready
             status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
@@ -627,7 +634,9 @@ class MetricsEndpoint(HttpEndpoint):
         now = self._clock()
         if now - self._rendered_at >= METRICS_CACHE_TTL_S:
             try:
-                self._cached_metrics = bytes(await self._run_in_fork(self._collector.render_text))
+                self._cached_metrics = bytes(
+                    await self._run_in_child_process(self._collector.render_text)
+                )
             except (OSError, TimeoutError) as error:
                 self._log.error("metrics failed", error=repr(error))
                 return HttpResponse(

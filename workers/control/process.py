@@ -25,7 +25,7 @@ from workers.control.connections import (
     LimitedConnectionServer,
     ReadLimitExceeded,
 )
-from workers.control.forks import ForkRunner, ResponseBody
+from workers.control.forks import CommandResponseBody, ForkedProcessRunner
 from workers.runtime.child import ChildProcessContext
 from workers.system.wakeups import EventfdWakeupListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
@@ -33,7 +33,7 @@ from workers.tables.runtime_dir import CONTROL_SOCKET
 if TYPE_CHECKING:
     from workers.control.http_endpoint import HttpEndpoint
 
-MAX_LINE_BYTES: Final = 1 << 20
+MAX_JSON_RPC_LINE_BYTES: Final = 1 << 20
 MAX_CONNECTIONS: Final = 64
 LISTEN_BACKLOG: Final = 100
 MAX_BATCH_REQUESTS: Final = 100  # requests in one JSON-RPC batch
@@ -103,7 +103,9 @@ def _serve_http(
         # import prometheus-client and h11 only if they are needed
         from workers.control.metrics import MetricsEndpoint
 
-        http_endpoints.append(MetricsEndpoint(process_context, metrics, endpoint.fork_runner))
+        http_endpoints.append(
+            MetricsEndpoint(process_context, metrics, endpoint.child_process_runner)
+        )
     if command_address is not None:
         from workers.control.http_commands import HttpCommandEndpoint
 
@@ -118,10 +120,12 @@ def _serve_http(
                 command_address,
                 endpoint.handle_request_line,
                 endpoint.commands,
-                endpoint.fork_runner,
+                endpoint.child_process_runner,
             )
         )
-    endpoint.fork_runner.servers_to_close_in_fork += [item.connections for item in http_endpoints]
+    endpoint.child_process_runner.servers_to_close_in_child += [
+        item.connections for item in http_endpoints
+    ]
     loop = asyncio.get_running_loop()
     return [(item, loop.create_task(item.serve())) for item in http_endpoints]
 
@@ -162,9 +166,9 @@ class JsonRpcServer:
         self.connections = LimitedConnectionServer(
             CONTROL_SOCKET, MAX_CONNECTIONS, self._handle_connection, process_context.log
         )
-        self.fork_runner = ForkRunner(process_context)
-        self.fork_runner.servers_to_close_in_fork.append(self.connections)
-        process_context.prepare_reload = lambda _: self.commands.recreate_command_groups
+        self.child_process_runner = ForkedProcessRunner(process_context)
+        self.child_process_runner.servers_to_close_in_child.append(self.connections)
+        process_context.reload_prepare_callback = lambda _: self.commands.recreate_command_groups
 
     def on_callback_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log an exception raised by an event loop callback, and close all client connections.
@@ -181,7 +185,7 @@ class JsonRpcServer:
             await asyncio.sleep(0)  # let other connections run between pipelined requests
             try:
                 async with asyncio.timeout(CONNECTION_IDLE_TIMEOUT_S):
-                    line = await stream.read_until(b"\n", MAX_LINE_BYTES)
+                    line = await stream.read_until(b"\n", MAX_JSON_RPC_LINE_BYTES)
             except ReadLimitExceeded:
                 await stream.send(
                     _encode_line(_error_response(None, INVALID_REQUEST, "Request too long"))
@@ -192,12 +196,14 @@ class JsonRpcServer:
                 async with asyncio.timeout(CONNECTION_IDLE_TIMEOUT_S):
                     await stream.send(response)
 
-    async def handle_request_line(self, line: bytes) -> ResponseBody:
+    async def handle_request_line(self, line: bytes) -> CommandResponseBody:
         """Return the response to a request line, or b"" for a notification or blank line."""
         if self._can_run_without_fork(line):
             return self._execute_line(line)
         try:
-            return await self.fork_runner.run_in_fork(partial(self._execute_line, line))
+            return await self.child_process_runner.run_in_child_process(
+                partial(self._execute_line, line)
+            )
         except (OSError, TimeoutError) as error:
             reason = str(error) or "timed out"
             self._log.error("command failed", asked=line[:MAX_LOGGED_REQUEST_BYTES], error=reason)
@@ -270,7 +276,7 @@ class JsonRpcServer:
             response = _encode_line(
                 _error_response(request_id, INTERNAL_ERROR, f"Internal error: {error!r}")
             )
-        self._process_context.change_ring_reader_waker.wake()
+        self._process_context.waker_for_table_change_readers.wake()
         return response if "id" in request else b""
 
 

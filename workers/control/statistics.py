@@ -75,7 +75,7 @@ def _counter_descriptions() -> Iterator[tuple[str, str]]:
     for node, next_node in zip(body, [*body[1:], None], strict=True):
         if isinstance(node, ast.AnnAssign) and isinstance(node.value, ast.Call):
             call = node.value
-            if ast.unparse(call.func) == "counter":
+            if ast.unparse(call.func) == "declare_counter":
                 text = ast.literal_eval(next_node.value) if isinstance(next_node, ast.Expr) else ""
                 yield ast.literal_eval(call.args[0]), " ".join(text.split())
 
@@ -89,7 +89,7 @@ class NodeStatistics:
 
     def select_values(self, selectors: list[str]) -> dict[str, int]:
         """Return the statistics that match `selectors`: "all", "group:", "group:name" or "name"."""
-        all_values = {**self.read_node_wide_values(), **self._private_memory(selectors)}
+        all_values = {**self.read_node_wide_values(), **self._read_pkmem_statistics(selectors)}
         return {
             name: value for name, value in all_values.items() if _matches_selector(name, selectors)
         }
@@ -105,11 +105,11 @@ class NodeStatistics:
         """Reset the matching counters to zero. Return False if no statistic matches."""
         columns = [
             column
-            for name, column in counters.COLUMN_BY_NAME.items()
+            for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items()
             if _matches_selector(name, selectors)
         ]
         for column in columns:
-            if column not in counters.GAUGE_COLUMNS:
+            if column not in counters.SHM_COLUMNS_OF_GAUGES:
                 self._process_table.reset_counter(column)
         policy_counters = self._policy_counters()
         for name in policy_counters.values():
@@ -121,7 +121,7 @@ class NodeStatistics:
         """Return all node-wide statistics, which excludes per-process memory."""
         counter_values = {
             name: self._process_table.counter_total(column)
-            for name, column in counters.COLUMN_BY_NAME.items()
+            for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items()
         }
         policy_values = {
             f"{POLICY_COUNTER_PREFIX}{name}": value
@@ -162,7 +162,7 @@ class NodeStatistics:
             "sipherd:location_capacity": location.capacity,
             **self._dialog_gauges(),
             **self._peer_node_counts(),
-            "sipherd:inbox_used_bytes": self._inbox_bytes(),
+            "sipherd:inbox_used_bytes": self._queued_bytes_in_worker_inboxes(),
         }
 
     def _slow_message_count(self) -> int:
@@ -175,15 +175,15 @@ class NodeStatistics:
         )
         return sum(
             self._process_table.counter_total(
-                measures.FIRST_PROCESSING_TIME_COLUMN
-                + kind * measures.COLUMNS_PER_HISTOGRAM
+                measures.BASE_COLUMN_OF_PROCESSING_TIMES
+                + kind * measures.SHM_COLUMNS_PER_HISTOGRAM
                 + bucket
             )
-            for kind in range(measures.MESSAGE_CLASS_COUNT)
+            for kind in range(measures.PROCESSING_TIME_HISTOGRAM_COUNT)
             for bucket in range(first_bucket, measures.HISTOGRAM_BUCKET_COUNT)
         )
 
-    def _private_memory(self, selectors: list[str]) -> dict[str, int]:
+    def _read_pkmem_statistics(self, selectors: list[str]) -> dict[str, int]:
         """Return the `pkmem:` memory statistics of each process.
 
         Return {} without reading them if none of the requested statistic names in `selectors` could
@@ -193,12 +193,12 @@ class NodeStatistics:
         if not any(selector.startswith(prefixes) for selector in selectors):
             return {}
         return {
-            f"{PKMEM_GROUP_PREFIX}{row.row}-{name}": value
+            f"{PKMEM_GROUP_PREFIX}{row.row_index}-{name}": value
             for row in self._process_table.occupied_rows()
             for name, value in read_private_memory_stats(row.pid).items()
         }
 
-    def _inbox_bytes(self) -> int:
+    def _queued_bytes_in_worker_inboxes(self) -> int:
         """Return the total bytes queued in the inboxes of all workers."""
         process_context = self._process_context
         active_slots = process_context.tables.worker_table.active_slots()
@@ -249,10 +249,10 @@ def _matches_selector(name: str, selectors: list[str]) -> bool:
 
 def is_monotonic_counter(name: str) -> bool:
     """Return True if a statistic is a monotonic counter rather than a gauge."""
-    column = counters.COLUMN_BY_NAME.get(name)
+    column = counters.SHM_COLUMN_BY_COUNTER_NAME.get(name)
     if column is None:
         return name in COMPUTED_COUNTER_NAMES or name.startswith(POLICY_COUNTER_PREFIX)
-    return column not in counters.GAUGE_COLUMNS
+    return column not in counters.SHM_COLUMNS_OF_GAUGES
 
 
 def read_private_memory_stats(pid: int) -> dict[str, int]:

@@ -49,7 +49,9 @@ from workers.tables.runtime_dir import DAILY_STATS_FILE, TRACED_MESSAGES_FILE
 MAX_EVENTS_SHOWN: Final = 60
 MAX_FAILURES_SHOWN: Final = 12  # distinct causes of failure to show
 MAX_EVENTS_SCANNED: Final = 3_000  # recent failures or calls to scan
-REJECTED_CALLS_BEFORE_ALERT: Final = 3  # consecutive rejected calls that indicate a gateway problem
+GATEWAY_REJECTIONS_BEFORE_ALERT: Final = (
+    3  # consecutive rejected calls that indicate a gateway problem
+)
 HOUR_MS: Final = 3_600_000
 MAX_MESSAGES_SHOWN: Final = 200  # per call
 MAX_PROFILE_VALUES_SHOWN: Final = 20  # per profile; the values with the most calls are shown
@@ -62,7 +64,7 @@ STATE_CSS_CLASSES: Final = {
     PHONE_STATE_PUSH_ONLY: "wait",
     PHONE_STATE_OFFLINE: "dim",
 }
-PHONE_STATE_LABELS: Final = {
+PHONE_REACHABILITY_LABELS: Final = {
     PHONE_STATE_REACHABLE: "online",
     PHONE_STATE_PUSH_ONLY: "reachable by push",
     PHONE_STATE_OFFLINE: "offline",
@@ -79,15 +81,15 @@ class StatusPage:
         health: HealthCheckResult,
     ) -> None:
         self._process_context = process_context
-        self._commands = commands
-        self._health = health
+        self._management_commands = commands
+        self._node_health = health
         # whether action buttons are shown
         self._shows_action_buttons = process_context.config.control.changes
         self._history_commands = HistoryCommands(process_context)
-        self._history = self._history_commands.open_history_or_empty()
+        self._event_history = self._history_commands.open_history_or_empty()
         self._now_unix_s = int(time.time())
         self._gateways_rejecting_calls = _find_gateways_rejecting_calls(
-            self._history, self._now_unix_s * 1_000
+            self._event_history, self._now_unix_s * 1_000
         )
 
     def render(self, fields: Mapping[str, str]) -> bytes:
@@ -95,7 +97,7 @@ class StatusPage:
         query = fields.get("q", "").strip()
         gateways = self._run_command("gateway_list").get("Gateways", [])
         if self._shows_action_buttons and ("end" in fields or "gateway" in fields):
-            body = _render_confirmation(fields)
+            body = _render_confirmation_prompt(fields)
         elif query:
             body = self._render_search_results(query, gateways)
         elif "phones" in fields:
@@ -120,7 +122,7 @@ class StatusPage:
     def _run_command(self, name: str, *params: Any) -> dict[str, Any]:
         """Run a management command and return its result, or {} if it fails."""
         with suppress(CommandError):
-            result = self._commands.call(name, list(params))
+            result = self._management_commands.call(name, list(params))
             return result if isinstance(result, dict) else {"": result}
         return {}
 
@@ -136,7 +138,7 @@ class StatusPage:
     # -- Headline ---------------------------------------------------------------------------------
 
     def _render_headline(self, gateways: list[dict[str, Any]]) -> str:
-        problems = [] if self._health.status == 0 else [self._health.reason]
+        problems = [] if self._node_health.status == 0 else [self._node_health.reason]
         for gateway in gateways:
             name = gateway["name"]
             if gateway["enabled"] and not gateway["up"]:
@@ -162,7 +164,7 @@ class StatusPage:
                 self._render_traced_calls(b""),
                 markup.render_charts(samples, self._now_unix_s),
                 self._render_gateways(gateways),
-                self._render_profiles(),
+                self._render_dialog_profiles(),
                 self._render_nodes(),
                 self._render_databases(),
             )
@@ -172,7 +174,8 @@ class StatusPage:
         """Yield the latest failure for each cause, with the number of similar failures."""
         failures = list(
             islice(
-                self._history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED
+                self._event_history.newest_events_in_category(EventCategory.FAILURES),
+                MAX_EVENTS_SCANNED,
             )
         )
         failures = [
@@ -202,7 +205,9 @@ class StatusPage:
         time_cell = format_clock_time(event.last_occurrence_ms // 1_000)
         if event.call_id and event.call_id != search_term:
             time_cell = render_search_link(decode_for_json(event.call_id), time_cell)
-        description = describe_history_event(self._history, event, search_term, HTML_FORMATTER)
+        description = describe_history_event(
+            self._event_history, event, search_term, HTML_FORMATTER
+        )
         return time_cell, description, event.category == EventCategory.FAILURES
 
     def _render_gateways(self, gateways: list[dict[str, Any]]) -> str:
@@ -239,7 +244,7 @@ class StatusPage:
             return "down"
         return "rejecting" if gateway["name"] in self._gateways_rejecting_calls else "up"
 
-    def _render_profiles(self) -> str:
+    def _render_dialog_profiles(self) -> str:
         rows: list[HtmlTableRow] = []
         for profile in self._run_command("list_all_profiles").get("Profiles", []):
             name = profile["name"]
@@ -279,13 +284,13 @@ class StatusPage:
         result = self._run_command("phone_list", aor_filter, MAX_PHONES_SHOWN)
         counts = " ".join(
             f"<span class={STATE_CSS_CLASSES.get(state, 'bad')}>"
-            f"● {result[state]} {PHONE_STATE_LABELS.get(state, state)}</span>"
+            f"● {result[state]} {PHONE_REACHABILITY_LABELS.get(state, state)}</span>"
             for state in reversed(PHONE_STATE_ORDER)
         )
         rows = [
             (
                 f"<span class={STATE_CSS_CLASSES.get(item['state'], 'bad')}>"
-                f"● {PHONE_STATE_LABELS.get(item['state'], item['state'])}</span>",
+                f"● {PHONE_REACHABILITY_LABELS.get(item['state'], item['state'])}</span>",
                 render_search_link(item["phone"]),
                 escape_html(item["since"]),
                 escape_html(item["from"]),
@@ -314,7 +319,7 @@ class StatusPage:
         subject = decode_for_json(names[0]) if names else query
         dialogs = self._run_command("dlg_find", subject).get("Dialogs", [])
         calls = [self._call_row(item, query) for item in dialogs]
-        events = self._history.search(subject.encode(), MAX_EVENTS_SHOWN)
+        events = self._event_history.search(subject.encode(), MAX_EVENTS_SHOWN)
         gateway = [item for item in gateways if item["name"] == subject]
         if gateway:
             events = self._gateway_events(subject.encode(), events)
@@ -325,7 +330,7 @@ class StatusPage:
             gateway or ladder or any(decode_for_json(item.call_id) == subject for item in events)
         )
         notice = "<p>No phone is registered under this name.</p>" if is_phone else ""
-        oldest_ms = self._history.oldest_event_ms()
+        oldest_ms = self._event_history.oldest_event_ms()
         event_rows = [self._event_row(item, subject.encode()) for item in events]
         return "".join(
             [
@@ -381,7 +386,7 @@ class StatusPage:
             item
             for category in categories
             for item in islice(
-                self._history.newest_events_in_category(category), MAX_EVENTS_SCANNED
+                self._event_history.newest_events_in_category(category), MAX_EVENTS_SCANNED
             )
             if item.kind == EventKind.CALL and name in item.gateways.split()
         ]
@@ -447,7 +452,7 @@ def _find_gateways_rejecting_calls(history: History, now_ms: int) -> dict[str, s
         name.decode(): f"rejected the last {count} calls"
         + format_sip_status_suffix(failures.get(name))
         for name, count in rejections.items()
-        if count >= REJECTED_CALLS_BEFORE_ALERT
+        if count >= GATEWAY_REJECTIONS_BEFORE_ALERT
     }
 
 
@@ -471,7 +476,7 @@ def format_sip_status_suffix(event: HistoryEvent | None) -> str:
     return f": {event.code} {phrase}".rstrip()
 
 
-def _render_confirmation(fields: Mapping[str, str]) -> str:
+def _render_confirmation_prompt(fields: Mapping[str, str]) -> str:
     """Render the confirmation prompt for ending a call or disabling a gateway."""
     if "end" in fields:
         prompt, label = "End this call?", "End call"

@@ -19,22 +19,24 @@ _KEMI_SCRIPT_PATTERN: Final = re.compile(
 )
 
 
-def run(script: Path, directory: Path, names: list[str], program: str | None = None) -> int:
+def run(
+    script: Path, directory: Path, define_options: list[str], program: str | None = None
+) -> int:
     """Convert a script, print a summary and the next steps, and return the exit status."""
     if not script.is_file():
         raise SipherdError(f"{script} is not a file: give the path of opensips.cfg or kamailio.cfg")
-    defined = dict(_parse_define_option(item) for item in names)
+    defined = dict(_parse_define_option(item) for item in define_options)
     if program:
         from workers.convert.compare.comparison import compare_servers
 
         return 0 if compare_servers(script, defined, program) else 1
     result = convert_script(script, defined, read_interface_addresses())
-    if not result.has_routes:
+    if not result.has_main_request_route:
         raise SipherdError(_explain_missing_routes(script))
     _write_converted_files(result, directory)
     print("\n".join([f"{result.summary}.", *result.general_notes]))
     decisions = [
-        item for item in result.line_reports if item.entry.verdict == VERDICT_NEEDS_DECISION
+        item for item in result.line_reports if item.report_entry.verdict == VERDICT_NEEDS_DECISION
     ]
     if decisions:
         print(f"{directory / 'convert.txt'} lists the lines that need your decision first.")
@@ -79,15 +81,19 @@ def _write_converted_files(result: ConversionResult, directory: Path) -> None:
     Raise SipherdError, writing none of them, if any of these files already exists.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    files = {name: directory / name for name in (*result.files, "test_routing.py")}
+    files = {
+        name: directory / name for name in (*result.output_text_by_file_name, "test_routing.py")
+    }
     for path in files.values():
         if path.exists():
             raise SipherdError(f"{path} already exists: choose another directory with -o")
-    for name, text in result.files.items():
-        files[name].touch(result.file_mode)
+    for name, text in result.output_text_by_file_name.items():
+        files[name].touch(result.output_file_permissions)
         files[name].write_text(text, "utf-8", "backslashreplace")
     try:
-        tests = generate_policy_tests(directory, result.domain, result.files["routing.py"])
+        tests = generate_policy_tests(
+            directory, result.primary_sip_domain, result.output_text_by_file_name["routing.py"]
+        )
     except (ConfigError, MemoryError, RecursionError) as error:  # Python's parser has limits too
         raise SipherdError(
             f"the result in {directory} needs editing before it loads: {error}"

@@ -31,7 +31,7 @@ from workers.convert.script.tokens import TokenizedSource
 from workers.convert.settings.builder import SettingsBuilder
 from workers.convert.settings.required import add_required_settings
 from workers.convert.tables.mappings import SEVERITIES
-from workers.convert.tables.settings import find_setting
+from workers.convert.tables.settings import find_setting_conversion_rule
 
 RECURSION_LIMIT: Final = 20_000  # each `else if` is one level deeper
 
@@ -39,20 +39,24 @@ RECURSION_LIMIT: Final = 20_000  # each `else if` is one level deeper
 class ConversionResult(NamedTuple):
     """Result of a conversion: the generated files, the per-line verdicts and a summary."""
 
-    files: dict[str, str]
+    output_text_by_file_name: dict[str, str]
     line_reports: list[SourceLineVerdict]
     summary: str
     general_notes: list[str]  # general notes that belong to no line
-    domain: str
-    has_routes: bool
-    file_mode: int  # file mode, so a database password stays as protected as it was
+    primary_sip_domain: str
+    has_main_request_route: bool
+    output_file_permissions: int  # file mode, so a database password stays as protected as it was
     referenced_files: dict[str, Path]  # such as dispatcher.list, by their names in the script
 
 
 def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> None:
     """Report the lines that could not be parsed, and the route blocks that were not translated."""
     translated = {
-        first for first, _, _ in (*report.verdicts_with_line_ranges, *report.overriding_verdicts)
+        first
+        for first, _, _ in (
+            *report.verdicts_with_line_ranges,
+            *report.forced_verdicts_with_line_ranges,
+        )
     }
     routes = {(block.route_type, block.name): block for block in parsed.blocks}
     for first, last in parsed.unparsed_lines:
@@ -61,7 +65,7 @@ def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> 
         if block.first_line in translated:
             continue
         lines, title = (block.first_line, block.last_line), f"{block.route_type}[{block.name}]"
-        if block.name and block.route_type in ROUTE_TYPES_RUN_BY_REFERENCE:
+        if block.name and block.route_type in ROUTE_TYPES_RUN_ONLY_IF_NAMED:
             report.record_verdict(*lines, VERDICT_NOTHING_TO_DO, f"no converted route uses {title}")
         elif block.body or block.syntax_error:
             severity = severity_of_unconverted_route(block, routes)
@@ -71,15 +75,20 @@ def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> 
             report.record_verdict(*lines, VERDICT_NOTHING_TO_DO, "the route is empty")
 
 
-def _list_general_problems(settings: SettingsBuilder, policy: str) -> list[str]:
+def _list_problems_without_script_line(settings: SettingsBuilder, policy: str) -> list[str]:
     """Return report notes on problems of the whole conversion, which belong to no script line."""
     gaps = [NOTE_UNCONVERTED_STATEMENTS] if "NotImplementedError(" in policy else []
     if kinds := " and ".join(settings.pending_tls_listeners):
         gaps.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
-    if "anchor_media(" in policy and not settings.sections.get("media", {}).keys() & _RELAY_KEYS:
+    if (
+        "anchor_media(" in policy
+        and not settings.sections.get("media", {}).keys() & _MEDIA_RELAY_SETTING_NAMES
+    ):
         gaps.append(NOTE_NO_MEDIA_RELAY)
     values = settings.script_setting_values
-    names_database = any(find_setting(name, "").conversion_mode == "database" for name in values)
+    names_database = any(
+        find_setting_conversion_rule(name, "").conversion_mode == "database" for name in values
+    )
     if (_DATABASE_USE_PATTERN.search(policy) or "domain.so" in values) and not names_database:
         gaps.append(NOTE_NO_DATABASE)
     if settings.is_kamailio and re.search(r"(?i)sql_query\(\s*.*\b(?:location|dialog)\b", policy):
@@ -90,7 +99,9 @@ def _list_general_problems(settings: SettingsBuilder, policy: str) -> list[str]:
         gaps.append("Check the TLS destinations: their certificates must now name their hosts.")
     if values.keys() & {"topoh.so", "topos.so"} and "hide_topology(" not in policy:
         gaps.append("Call request.hide_topology() in routing.py: the original hides every call.")
-    if settings.get_setting("dialog", "cdr_file") and not _TRACKING_PATTERN.search(policy):
+    if settings.get_setting("dialog", "cdr_file") and not _DIALOG_TRACKING_CALL_PATTERN.search(
+        policy
+    ):
         gaps.append(NOTE_DIALOGS_NOT_TRACKED)
     return gaps
 
@@ -130,10 +141,13 @@ def _convert(
     routes_text = searchable_text([line for lines in routes for line in lines], {})
     settings.convert_global_settings(parsed.settings, routes_text)
     translator, route_report = translate_routes(
-        parsed.blocks, preprocessor.lines, preprocessor.defines, settings.constants
+        parsed.blocks,
+        preprocessor.lines,
+        preprocessor.defines,
+        settings.constants_for_route_translation,
     )
     report.verdicts_with_line_ranges += route_report.verdicts_with_line_ranges
-    report.overriding_verdicts += route_report.overriding_verdicts
+    report.forced_verdicts_with_line_ranges += route_report.forced_verdicts_with_line_ranges
     title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
     periodic = find_periodic_routes(parsed.blocks, parsed.settings)
     clock = build_periodic_functions(
@@ -146,11 +160,11 @@ def _convert(
     remarks += [NOTE_SQL_LIMITS] * (".sql_query(" in policy)
     remarks += [NOTE_NO_LISTEN_ADDRESS] * (not settings.listeners)
     remarks += add_required_settings(settings, policy, translator.constants)
-    sends_bye = _BYE_AT_TIMEOUT_KEY in translator.constants
+    sends_bye = _SCRIPT_SENDS_TIMEOUT_BYE_MARKER in translator.constants
     if settings.get_setting("dialog", "enabled") and not sends_bye:
         remarks.append(NOTE_MAXIMUM_CALL_DURATION)
     line_reports = _collect_line_reports(preprocessor, report, source)
-    gaps = _list_general_problems(settings, policy)
+    gaps = _list_problems_without_script_line(settings, policy)
     remarks += gaps
     if preprocessor.is_m4_expanded:
         remarks.append(f"{script.name} was preprocessed with m4.")
@@ -180,7 +194,7 @@ NOTE_MAXIMUM_CALL_DURATION: Final = (
     "Changed: a call ends with BYEs after [dialog] default_timeout, by default 12 hours. The"
     " original left it up."
 )
-_BYE_AT_TIMEOUT_KEY: Final = "the script ends calls at their timeout"
+_SCRIPT_SENDS_TIMEOUT_BYE_MARKER: Final = "the script ends calls at their timeout"
 
 NOTE_SQL_LIMITS: Final = (
     "Changed: an SQL query that takes over 2 to 3 s or has over 200 rows fails, and its request"
@@ -196,7 +210,7 @@ NOTE_NO_LISTEN_ADDRESS: Final = (
     " cannot reach 127.0.0.1."
 )
 
-_RELAY_KEYS: Final = {"rtpengine", "table"}  # in [media]
+_MEDIA_RELAY_SETTING_NAMES: Final = {"rtpengine", "table"}  # in [media]
 NOTE_NO_MEDIA_RELAY: Final = (
     "Set [media] rtpengine in sipherd.toml: without it, media flows directly between endpoints."
 )
@@ -211,9 +225,11 @@ _DATABASE_USE_PATTERN: Final = re.compile(
     r"check_user=False(?!,\s*password=)"  # authorize() with the table subscriber
     r"|\.(?:(?:check_source_address|check_trusted|routes|sql_query|translate)\(|source_group)"
 )
-_TRACKING_PATTERN: Final = re.compile(r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)")
+_DIALOG_TRACKING_CALL_PATTERN: Final = re.compile(
+    r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)"
+)
 # Route types that run only if another route names them.
-ROUTE_TYPES_RUN_BY_REFERENCE: Final = ("route", "failure_route", "branch_route", "onreply_route")
+ROUTE_TYPES_RUN_ONLY_IF_NAMED: Final = ("route", "failure_route", "branch_route", "onreply_route")
 
 
 def _collect_line_reports(
@@ -232,11 +248,18 @@ def _collect_line_reports(
     for remark in preprocessor.notes:
         verdict = VERDICT_NEEDS_DECISION if remark.needs_manual_review else VERDICT_NOTHING_TO_DO
         verdicts.setdefault(remark.line.location, []).append(ReportEntry(verdict, remark.text))
-    lines = {line.location: line for line in preprocessor.all_lines if line.location in verdicts}
-    return [SourceLineVerdict(line, _merge_verdicts(verdicts[key])) for key, line in lines.items()]
+    lines = {
+        line.location: line
+        for line in preprocessor.active_and_skipped_lines
+        if line.location in verdicts
+    }
+    return [
+        SourceLineVerdict(line, _merge_report_entries_of_line(verdicts[key]))
+        for key, line in lines.items()
+    ]
 
 
-def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
+def _merge_report_entries_of_line(entries: list[ReportEntry]) -> ReportEntry:
     """Merge all conversion report entries for one script line into a single entry.
 
     Entries that ask the operator for a decision are joined and get the highest of their severities.

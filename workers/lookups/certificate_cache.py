@@ -43,7 +43,7 @@ class CertificateCache:
     ) -> None:
         self._settings = settings
         self._trust_store = TrustStore(settings)
-        self._download_certificate = download
+        self._certificate_downloader = download
         self._counters = counters
         self._log = log
         # Failures have their own cache, so that invented URLs cannot evict valid certificates.
@@ -61,7 +61,7 @@ class CertificateCache:
             return
         self._settings = settings
         self._failed_results_by_url.clear()
-        if settings.trust_id != self._trust_store.trust_id:
+        if settings.trust_settings_id != self._trust_store.trust_settings_id:
             self._trust_store = TrustStore(settings)
             self._valid_results_by_url.clear()
 
@@ -94,7 +94,7 @@ class CertificateCache:
         self._counters.add(STIR_CERTIFICATE_FETCHES, 1)
         try:
             async with asyncio.timeout(DOWNLOAD_TIMEOUT_S):
-                data = await self._download_certificate(url, self._settings.repositories)
+                data = await self._certificate_downloader(url, self._settings.repositories)
             result = self._trust_store.validate(data, time.time())
         except TimeoutError:
             result = _build_fetch_failure_result("the download timed out")

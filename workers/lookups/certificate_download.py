@@ -61,7 +61,7 @@ async def download_certificate(
     raise FetchError(problem)
 
 
-class _AbortingResponse(aiohttp.ClientResponse):
+class _QuickCloseHttpResponse(aiohttp.ClientResponse):
     """A response that closes its connection at once when its `async with` block ends.
 
     An orderly TLS shutdown waits for the server, which could then keep many of our sockets open.
@@ -82,7 +82,7 @@ class _AbortingResponse(aiohttp.ClientResponse):
         await super().wait_for_close()
 
 
-class RepositoryClient:
+class CertificateRepositoryClient:
     """The DNS and HTTP client that downloads STIR/SHAKEN certificates.
 
     It shares no threads or connections with other lookups. The SIP caller chooses the certificate
@@ -96,7 +96,7 @@ class RepositoryClient:
                 limit=0, force_close=True, ssl=ssl.create_default_context()
             ),
             headers={"User-Agent": "sipherd", "Accept-Encoding": "identity"},
-            response_class=_AbortingResponse,
+            response_class=_QuickCloseHttpResponse,
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),

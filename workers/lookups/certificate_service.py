@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 
 from workers.lookups.certificate_cache import CertificateCache, CertificateCallback
-from workers.lookups.certificate_download import RepositoryClient, download_certificate
+from workers.lookups.certificate_download import CertificateRepositoryClient, download_certificate
 from workers.runtime.child import ChildProcessContext
 
 
@@ -18,7 +18,7 @@ class CertificateService:
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
-        self._client = RepositoryClient()
+        self._client = CertificateRepositoryClient()
         download = partial(download_certificate, resolve=self._client.resolve, get=self._client.get)
         counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self._cache = CertificateCache(

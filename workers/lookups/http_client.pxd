@@ -16,7 +16,7 @@ cdef class HttpConnection:
     cdef HttpClient client
     cdef object origin, sock
     cdef bint is_open
-    cdef bytes unsent_request_bytes
+    cdef bytes unsent_request_data
     cdef HttpExchange exchange
     cdef HttpResponseParser parser
     cdef readonly double idle_since
@@ -41,7 +41,7 @@ cdef class HttpClient:
         self, str url, bytes body, str content_type, double seconds, object callback,
         bint may_retry)
     cdef finish(self, HttpExchange exchange, int status, bytes body, object error)
-    cdef _set_timer(self, double deadline)
+    cdef _schedule_timeout_check(self, double deadline)
     @cython.locals(now=double, earliest=double, exchange=HttpExchange)
     cpdef _on_timer(self)
     cdef connect(self, HttpExchange exchange)

@@ -87,7 +87,7 @@ class HttpConnection:
         self.sock = sock
         self.is_open = True
         # the rest of a request that the socket has not accepted yet
-        self.unsent_request_bytes = b""
+        self.unsent_request_data = b""
         self.exchange: HttpExchange | None = None
         self.parser: HttpResponseParser | None = None  # None until the response begins
         self.idle_since = 0.0
@@ -99,20 +99,20 @@ class HttpConnection:
         """
         self.exchange, self.parser, exchange.connection = exchange, None, self
         self._write(exchange.request)
-        if self.unsent_request_bytes:
+        if self.unsent_request_data:
             asyncio.get_running_loop().add_writer(self.sock.fileno(), self.on_writable)
 
     def on_writable(self) -> None:
         """Send more of a request that did not fit into the socket's buffer."""
-        self._write(self.unsent_request_bytes)
-        if self.is_open and not self.unsent_request_bytes:
+        self._write(self.unsent_request_data)
+        if self.is_open and not self.unsent_request_data:
             asyncio.get_running_loop().remove_writer(self.sock.fileno())
 
     def _write(self, data: bytes) -> None:
         try:
-            self.unsent_request_bytes = data[self.sock.send(data) :]
+            self.unsent_request_data = data[self.sock.send(data) :]
         except _WOULD_BLOCK_ERRORS:
-            self.unsent_request_bytes = data
+            self.unsent_request_data = data
         except OSError:
             self._on_connection_lost(False)
 
@@ -140,7 +140,7 @@ class HttpConnection:
             self.client.finish(exchange, 0, b"", error)
             return
         self.exchange = None
-        if parser.is_reusable and not self.unsent_request_bytes:
+        if parser.is_connection_reusable and not self.unsent_request_data:
             self.client.keep_connection_for_reuse(self)
         else:
             self.close()
@@ -168,9 +168,9 @@ class HttpConnection:
             return
         loop = asyncio.get_running_loop()
         loop.remove_reader(self.sock.fileno())
-        if self.unsent_request_bytes:
+        if self.unsent_request_data:
             loop.remove_writer(self.sock.fileno())
-        self.is_open, self.exchange, self.unsent_request_bytes = False, None, b""
+        self.is_open, self.exchange, self.unsent_request_data = False, None, b""
         if isinstance(self.sock, ssl.SSLSocket):
             _send_close_notify(self.sock)
         self.sock.close()
@@ -214,7 +214,7 @@ class HttpClient:
         exchange = HttpExchange(origin, request, callback, time.monotonic() + seconds, may_retry)
         self._active_exchanges.add(exchange)
         if exchange.deadline < self._timeout_check_at:
-            self._set_timer(exchange.deadline)
+            self._schedule_timeout_check(exchange.deadline)
         idle = self._idle_connections.get(origin)
         while idle:
             connection = idle.pop()
@@ -235,7 +235,7 @@ class HttpClient:
             exchange.connect_task = exchange.connection = None
             exchange.callback(status, body, error)
 
-    def _set_timer(self, deadline: float) -> None:
+    def _schedule_timeout_check(self, deadline: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timeout_check_at = deadline
@@ -253,7 +253,9 @@ class HttpClient:
         self._timer, self._timeout_check_at = None, inf
         # even if all have expired, because a callback may raise an exception
         if self._active_exchanges:
-            self._set_timer(now + MIN_TIMEOUT_CHECK_INTERVAL_S if expired else earliest)
+            self._schedule_timeout_check(
+                now + MIN_TIMEOUT_CHECK_INTERVAL_S if expired else earliest
+            )
         for exchange in expired:
             exchange.abort()
             self.finish(exchange, 0, b"", TimeoutError())

@@ -5,7 +5,7 @@ cdef class HttpResponseParser:
     cdef readonly Py_ssize_t max_body_bytes
     cdef readonly int status
     cdef readonly bytes body
-    cdef readonly bint is_reusable
+    cdef readonly bint is_connection_reusable
     cdef object _parser_state, _remaining_bytes
     cdef bytes _unparsed
     cpdef bint feed(self, bytes data) except -1

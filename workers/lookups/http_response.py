@@ -37,7 +37,9 @@ class HttpResponseParser:
         self.max_body_bytes = max_body_bytes
         self.status = 0
         self.body = b""
-        self.is_reusable = False  # whether the connection can carry another request afterwards
+        self.is_connection_reusable = (
+            False  # whether the connection can carry another request afterwards
+        )
         self._parser_state = STATE_READING_HEADERS
         self._unparsed = b""
         self._remaining_bytes = 0  # bytes of the body, of the chunk, or allowed for trailers
@@ -54,7 +56,7 @@ class HttpResponseParser:
                     raise ValueError("the response has too long a head or line")
                 return False
         if self._unparsed:  # it would be mistaken for the response to the next request
-            self.is_reusable = False
+            self.is_connection_reusable = False
         return True
 
     @property
@@ -101,7 +103,7 @@ class HttpResponseParser:
             values[name] = values[name] + b"," + value.strip() if name in values else value.strip()
         connection = values.get(b"connection", b"")
         is_persistent = status_line[1] == b"1" or b"keep-alive" in connection
-        self.is_reusable = is_persistent and b"close" not in connection
+        self.is_connection_reusable = is_persistent and b"close" not in connection
         length, coding = values.get(b"content-length"), values.get(b"transfer-encoding")
         if self.status in _STATUSES_WITHOUT_BODY:
             self._parser_state = STATE_COMPLETE
@@ -115,7 +117,7 @@ class HttpResponseParser:
             self._remaining_bytes = int(length)
             self._parser_state = STATE_READING_BODY if self._remaining_bytes else STATE_COMPLETE
         else:
-            self._parser_state, self.is_reusable = STATE_READING_BODY_UNTIL_CLOSE, False
+            self._parser_state, self.is_connection_reusable = STATE_READING_BODY_UNTIL_CLOSE, False
             self._remaining_bytes = self.max_body_bytes + 1
 
     def _parse_body_bytes(self) -> bool:
@@ -125,7 +127,7 @@ class HttpResponseParser:
         self.body += data
         self._remaining_bytes -= len(data)
         if len(self.body) > self.max_body_bytes:
-            self._parser_state, self.is_reusable = STATE_COMPLETE, False
+            self._parser_state, self.is_connection_reusable = STATE_COMPLETE, False
         elif not self._remaining_bytes:
             self._parser_state = (
                 STATE_READING_CHUNK_END

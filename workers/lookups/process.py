@@ -23,16 +23,16 @@ from proxy.features.lookups.http_lookup import (
     LOOKUP_RESPONSE_TOO_LARGE,
     LOOKUP_TIMED_OUT,
     LOOKUP_UNREACHABLE,
-    PUSH_SERVICE_PSEUDO_URL,
+    PUSH_NOTIFICATION_URL_MARKER,
     HttpLookupRequest,
     encode_http_result,
     url_host_for_log,
 )
-from proxy.features.stir_shaken.certificates import CERTIFICATE_PSEUDO_URL_PREFIX, CertificateResult
+from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_URL_PREFIX, CertificateResult
 from workers.lookups.http_client import HttpClient
 from workers.lookups.unknown_tokens import (
-    PUSH_NOT_SENT_STATUS,
     UNKNOWN_DEVICE_TOKEN_STATUS,
+    VOIP_TOKEN_NOT_ALLOWED_STATUS,
     is_device_token_unknown,
 )
 from workers.lookups.webhook import WebhookSender
@@ -46,12 +46,12 @@ if TYPE_CHECKING:
     from workers.lookups.certificate_service import CertificateService
     from workers.lookups.push_services import PushServiceClient
 
-MAILBOX_BATCH_SIZE: Final = 64
+QUERIES_PER_QUEUE_READ: Final = 64
 HEARTBEAT_INTERVAL_S: Final = 0.2  # heartbeat interval; also catches queries whose wake-up was lost
 RESULT_RESEND_INTERVAL_S: Final = 0.005  # retry interval for delivering a result to a busy worker
 # minimum interval between warnings about one push service
 PUSH_FAILURE_WARNING_INTERVAL_S: Final = 60.0
-PUSH_TOKEN_ERROR_STATUSES: Final = (UNKNOWN_DEVICE_TOKEN_STATUS, PUSH_NOT_SENT_STATUS)
+PUSH_TOKEN_ERROR_STATUSES: Final = (UNKNOWN_DEVICE_TOKEN_STATUS, VOIP_TOKEN_NOT_ALLOWED_STATUS)
 
 
 def run(process_context: ChildProcessContext) -> int:
@@ -69,9 +69,9 @@ class HttpLookupService:
     asked.
     """
 
-    def __init__(self, process_context: ChildProcessContext, mailbox: Mailbox) -> None:
+    def __init__(self, process_context: ChildProcessContext, query_queue: Mailbox) -> None:
         self.process_context = process_context
-        self.mailbox = mailbox
+        self.query_queue = query_queue
         self.settings = process_context.config.lookups
         self.result_sender = RetryingInboxSender(process_context)
         self.is_result_resend_scheduled = False
@@ -82,7 +82,7 @@ class HttpLookupService:
         self.push_client: PushServiceClient | None = None
         self.next_warning_at_by_push_service: dict[str, float] = {}  # by service
         self.stop_event = asyncio.Event()
-        self.certificates: CertificateService | None = None
+        self._certificate_service: CertificateService | None = None
 
     async def serve(self) -> int:
         """Run the main loop: process the mailbox and send heartbeats until stopped."""
@@ -98,14 +98,16 @@ class HttpLookupService:
         loop = asyncio.get_running_loop()
         webhook: set[asyncio.Task[None]] = set()
         if self.process_context.config.webhook.url:
-            webhook.add(asyncio.create_task(WebhookSender(self.process_context).serve()))
+            webhook.add(
+                asyncio.create_task(WebhookSender(self.process_context).deliver_events_forever())
+            )
         loop.set_exception_handler(self.process_context.log.on_asyncio_exception)
         for fd in (self.process_context.stop_fd, self.process_context.supervisor_liveness_fd):
             loop.add_reader(fd, self.stop_event.set)
-        loop.add_reader(self.mailbox.eventfd, self.drain_mailbox)
+        loop.add_reader(self.query_queue.eventfd, self.start_queued_queries)
         while not self.stop_event.is_set():
             self.process_context.heartbeat()
-            self.drain_mailbox()
+            self.start_queued_queries()
             self.client.close_idle_connections()
             for task in webhook:
                 if task.done():
@@ -119,17 +121,17 @@ class HttpLookupService:
         await self.client.close()
         if self.push_client is not None:
             await self.push_client.client.aclose()
-        if self.certificates is not None:
-            await self.certificates.close()
+        if self._certificate_service is not None:
+            await self._certificate_service.close()
         return 0
 
-    def drain_mailbox(self) -> None:
+    def start_queued_queries(self) -> None:
         """Start an HTTP request for every query that the workers have queued for this process."""
-        self.mailbox.clear_wakeup()
+        self.query_queue.clear_wakeup()
         while True:
-            for data in self.mailbox.pop_messages(MAILBOX_BATCH_SIZE):
+            for data in self.query_queue.pop_messages(QUERIES_PER_QUEUE_READ):
                 self.start_query(HttpLookupRequest.decode(data))
-            if self.mailbox.prepare_to_sleep():
+            if self.query_queue.prepare_to_sleep():
                 return
 
     def certificate_service(self) -> CertificateService:
@@ -138,11 +140,11 @@ class HttpLookupService:
         It is created on demand because a configuration reload can enable verification after
         startup.
         """
-        if self.certificates is None:
+        if self._certificate_service is None:
             from workers.lookups.certificate_service import CertificateService
 
-            self.certificates = CertificateService(self.process_context)
-        return self.certificates
+            self._certificate_service = CertificateService(self.process_context)
+        return self._certificate_service
 
     def send_certificate(self, query: HttpLookupRequest, result: CertificateResult) -> None:
         """Send the result of a certificate lookup to its worker."""
@@ -154,7 +156,7 @@ class HttpLookupService:
         if self.process_context.config.stir.authorities is None:
             self.send_result(query, 0, LOOKUP_UNREACHABLE)
         else:
-            url = query.url.removeprefix(CERTIFICATE_PSEUDO_URL_PREFIX)
+            url = query.url.removeprefix(CERTIFICATE_LOOKUP_URL_PREFIX)
             self.certificate_service().get(url, partial(self.send_certificate, query))
 
     def start_query(self, query: HttpLookupRequest) -> None:
@@ -163,17 +165,17 @@ class HttpLookupService:
         If the limit on concurrent requests is reached, send the worker the failure
         `LOOKUP_LIMIT_EXCEEDED` instead. The time limit covers everything from DNS to the last byte.
         """
-        if query.url.startswith(CERTIFICATE_PSEUDO_URL_PREFIX):
+        if query.url.startswith(CERTIFICATE_LOOKUP_URL_PREFIX):
             self.start_certificate_lookup(query)
         elif (
-            query.url == PUSH_SERVICE_PSEUDO_URL
+            query.url == PUSH_NOTIFICATION_URL_MARKER
             and len(self.push_tasks) < self.process_context.config.push.at_once
         ):
             task = asyncio.create_task(self.send_push_and_report_result(query))
             self.push_tasks.add(task)
             task.add_done_callback(self.push_tasks.discard)
         elif (
-            query.url != PUSH_SERVICE_PSEUDO_URL
+            query.url != PUSH_NOTIFICATION_URL_MARKER
             and self.active_lookup_count < self.settings.at_once
         ):
             self.active_lookup_count += 1
@@ -251,12 +253,12 @@ class HttpLookupService:
         status, and `failure` is an error code if there was no usable response. If the worker's
         inbox is full, delivery is retried for a while.
         """
-        if query.url == PUSH_SERVICE_PSEUDO_URL and not 200 <= status < 300:
+        if query.url == PUSH_NOTIFICATION_URL_MARKER and not 200 <= status < 300:
             self._log_push_failure(query, status, FAILURE_TEXT_BY_CODE[failure])
         data = encode_http_result(query.lookup_id, status, failure, body)
         self.result_sender.send(query.worker_index, InternalMessage.HTTP_RESULT, data)
         if self.result_sender.pending_messages and not self.is_result_resend_scheduled:
-            self._retry_deliveries()
+            self._resend_undelivered_results()
 
     def _log_push_failure(self, query: HttpLookupRequest, status: int, reason: str) -> None:
         """Log a failed push, at most once a minute per service; token errors are not logged."""
@@ -270,9 +272,11 @@ class HttpLookupService:
                 "push failed", service=provider, code=status, reason=reason
             )
 
-    def _retry_deliveries(self) -> None:
+    def _resend_undelivered_results(self) -> None:
         """Retry undelivered results, and schedule another retry if any remain."""
         self.result_sender.retry_pending(time.monotonic())
         self.is_result_resend_scheduled = len(self.result_sender.pending_messages) > 0
         if self.is_result_resend_scheduled:
-            asyncio.get_running_loop().call_later(RESULT_RESEND_INTERVAL_S, self._retry_deliveries)
+            asyncio.get_running_loop().call_later(
+                RESULT_RESEND_INTERVAL_S, self._resend_undelivered_results
+            )

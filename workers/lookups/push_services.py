@@ -16,8 +16,8 @@ import jwt
 import orjson
 
 from workers.lookups.unknown_tokens import (
-    PUSH_NOT_SENT_STATUS,
     UNKNOWN_DEVICE_TOKEN_STATUS,
+    VOIP_TOKEN_NOT_ALLOWED_STATUS,
     is_device_token_unknown,
 )
 from workers.settings.push import (
@@ -68,8 +68,8 @@ def _create_http2_client() -> httpx2.AsyncClient:
 class PushAuthToken:
     """Auth token for one push service, renewed when it expires or the service rejects it."""
 
-    def __init__(self, create_token: Callable[[int], Awaitable[str]]) -> None:
-        self.create_token = create_token
+    def __init__(self, token_factory: Callable[[int], Awaitable[str]]) -> None:
+        self.token_factory = token_factory
         self.token = ""
         self.created_at = 0.0
         # backoff before the next renewal while tokens keep being rejected
@@ -92,7 +92,7 @@ class PushAuthToken:
                 raise ConnectionError("authentication at the push service failed")
             if not 0 <= now - self.created_at < max_age_s:  # the clock may have been set back
                 try:
-                    self.token, self.created_at = await self.create_token(int(now)), now
+                    self.token, self.created_at = await self.token_factory(int(now)), now
                 except BaseException:  # includes the cancellation of a push that has timed out
                     self.retry_renewal_at = time.monotonic() + AUTH_TOKEN_RETRY_DELAY_S
                     raise
@@ -164,7 +164,7 @@ class PushServiceClient:
         if push["event"] == "cancel":
             return 200
         if is_voip and not is_call:
-            return PUSH_NOT_SENT_STATUS
+            return VOIP_TOKEN_NOT_ALLOWED_STATUS
         base_url = self.base_url_by_provider[push["provider"]]
         url = f"{base_url}/3/device/{quote(str(push['prid']), safe='')}"
         headers = {

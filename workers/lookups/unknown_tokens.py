@@ -8,7 +8,7 @@ from typing import Final
 
 UNKNOWN_DEVICE_TOKEN_STATUS: Final = 410  # the push service no longer knows the token
 # a VoIP token may only announce calls, and this push was for a message
-PUSH_NOT_SENT_STATUS: Final = 405
+VOIP_TOKEN_NOT_ALLOWED_STATUS: Final = 405
 
 # Found in APNs and FCM responses when a device token is expired or invalid.
 BAD_DEVICE_TOKEN_ERROR_TEXTS: Final = (

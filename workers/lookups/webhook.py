@@ -37,7 +37,7 @@ MAX_EVENT_BATCH_BYTES: Final = 1 << 20
 # statuses that may mean an event itself is invalid
 INVALID_EVENT_HTTP_STATUSES: Final = {400, 413, 422}
 # later events to try after a rejected one, before trying the newest
-MAX_EVENTS_TRIED_AFTER_REJECTION: Final = 9
+MAX_LATER_EVENTS_TO_PROBE_SERVER: Final = 9
 
 
 class WebhookSender:
@@ -53,11 +53,11 @@ class WebhookSender:
         self.outbox_file_inode = 0
         self.batch_size = process_context.config.webhook.batch  # current batch size
         # accepted out of order; reused to test the server
-        self.events_accepted_out_of_order: list[UndeliveredEvent] = []
+        self.accepted_probe_events: list[UndeliveredEvent] = []
         self.backoff_s = 0.0
         self.retry_at = 0.0
 
-    async def serve(self) -> None:
+    async def deliver_events_forever(self) -> None:
         """Deliver events as they arrive; never returns."""
         import aiohttp
 
@@ -155,16 +155,16 @@ class WebhookSender:
         """
         assert self.outbox is not None
         probe_events = (
-            *self.events_accepted_out_of_order,
-            *self.outbox.pending_events(MAX_EVENTS_TRIED_AFTER_REJECTION + 1),
-            *self.outbox.newest_event_as_list(),
+            *self.accepted_probe_events,
+            *self.outbox.pending_events(MAX_LATER_EVENTS_TO_PROBE_SERVER + 1),
+            *self.outbox.newest_event_or_empty_list(),
         )
         for probe_event in dict.fromkeys(probe_events):
             if (
                 probe_event.sequence_number > rejected_event[0].sequence_number
                 and 200 <= await self.post_batch(session, [probe_event]) < 300
             ):
-                self.events_accepted_out_of_order = [probe_event]
+                self.accepted_probe_events = [probe_event]
                 return await self.post_batch(session, rejected_event) in INVALID_EVENT_HTTP_STATUSES
         return False
 

@@ -17,8 +17,13 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED
 from proxy.shm.named_values import encode_pairs
-from proxy.shm.table_ids import DIALOGS, LOCATION, NOTIFIER_CHANGE_READER_ID, SUBSCRIPTIONS
-from proxy.sip.address import address_from_uri_target
+from proxy.shm.table_ids import (
+    CHANGE_LOG_READER_ID_FOR_NOTIFIER,
+    DIALOGS_TABLE_ID,
+    LOCATION_TABLE_ID,
+    SUBSCRIPTIONS_TABLE_ID,
+)
+from proxy.sip.address import parse_hostport_with_uri_params
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_aor
@@ -42,12 +47,12 @@ if TYPE_CHECKING:
     from proxy.subscriptions.subscriptions import Subscriptions
     from workers.runtime.child import ChildProcessContext
 
-CHANGE_RING_POLL_INTERVAL_MS: Final = 100
+TABLE_CHANGES_POLL_INTERVAL_MS: Final = 100
 IDLE_SLEEP_MS: Final = 2_000  # sleep time without subscriptions or changes; the next change ends it
-PROCESS_ALIVE_CHECK_INTERVAL_S: Final = 1.0  # interval for checking which processes are alive
+SIBLING_EXIT_CHECK_INTERVAL_S: Final = 1.0  # interval for checking which processes are alive
 MAX_TABLE_CHANGES_PER_ITERATION: Final = 10_000  # change ring entries per iteration
 RECORDS_PER_TABLE_SCAN_BATCH: Final = 500  # records per scan batch
-TABLES_WATCHED_FOR_CHANGES: Final = (DIALOGS, SUBSCRIPTIONS, LOCATION)
+TABLES_WATCHED_FOR_CHANGES: Final = (DIALOGS_TABLE_ID, SUBSCRIPTIONS_TABLE_ID, LOCATION_TABLE_ID)
 
 
 def run(process_context: ChildProcessContext) -> int:
@@ -55,7 +60,7 @@ def run(process_context: ChildProcessContext) -> int:
     subscriptions = create_subscription_store(process_context, HybridClock())
     dialogs = process_context.tables.dialogs
     assert dialogs is not None
-    wakeup_fd = process_context.change_reader_eventfds[NOTIFIER_CHANGE_READER_ID]
+    wakeup_fd = process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_NOTIFIER]
     return run_periodic_loop(
         process_context,
         NotifierProcess(process_context, subscriptions, dialogs).run_iteration,
@@ -76,21 +81,21 @@ class NotifierProcess:
         self._process_context = process_context
         self._subscriptions = subscriptions
         self._dialog_table = calls
-        self._cluster_state = process_context.tables.cluster
-        self._table_change_reader = ChangeReader(process_context.tables.changes)
+        self._cluster_state = process_context.tables.cluster_state
+        self._table_change_reader = ChangeReader(process_context.tables.change_ring)
         self._counters = process_context.tables.process_table.counters(
             process_context.process_table_row
         )
         self._notifier: Notifier | None = None  # None while there are no subscriptions
         self._is_call_index_complete = False  # the call index is complete
-        self._next_process_alive_check_at = 0.0
-        self._indexed_domain_config: tuple[
+        self._next_sibling_exit_check_at = 0.0
+        self._settings_used_for_call_index: tuple[
             object, ...
         ] = ()  # the domain configuration that the index is based on
         self._sharing_tag_change_count = (
             0 if self._cluster_state is None else self._cluster_state.sharing_tag_change_count()
         )
-        self._live_processes: set[int] = set()
+        self._live_sibling_pids: set[int] = set()
         # calls may have ended before this node took them over
         self._must_ping_existing_dialogs = not process_context.predecessor_last_heartbeat_at
         self._last_seen_table_change_position = -1  # the change ring's head at the last iteration
@@ -100,7 +105,7 @@ class NotifierProcess:
     def run_iteration(self, now: float, wall_ms: int) -> int:
         """Run one loop iteration and return the milliseconds until the next."""
         ring = self._table_change_reader.ring
-        ring.cancel_reader_wakeup(NOTIFIER_CHANGE_READER_ID)
+        ring.cancel_reader_wakeup(CHANGE_LOG_READER_ID_FOR_NOTIFIER)
         self.tick(now, wall_ms)
         previous_position = self._last_seen_table_change_position
         self._last_seen_table_change_position = ring.head_position
@@ -108,9 +113,9 @@ class NotifierProcess:
             self._notifier is not None or self._last_seen_table_change_position != previous_position
         )
         if is_busy or not ring.request_reader_wakeup(
-            NOTIFIER_CHANGE_READER_ID, self._last_seen_table_change_position
+            CHANGE_LOG_READER_ID_FOR_NOTIFIER, self._last_seen_table_change_position
         ):
-            return CHANGE_RING_POLL_INTERVAL_MS
+            return TABLE_CHANGES_POLL_INTERVAL_MS
         return IDLE_SLEEP_MS
 
     def tick(self, now: float, wall_ms: int) -> None:
@@ -122,8 +127,8 @@ class NotifierProcess:
             self._publish_watchers_at_subscription_limit([])
             return
         try:
-            if now >= self._next_process_alive_check_at:
-                self._next_process_alive_check_at = now + PROCESS_ALIVE_CHECK_INTERVAL_S
+            if now >= self._next_sibling_exit_check_at:
+                self._next_sibling_exit_check_at = now + SIBLING_EXIT_CHECK_INTERVAL_S
                 self._check_if_notifies_must_be_resent(now)
             if self._notifier is None:
                 self._notifier, self._is_call_index_complete = self._create_notifier(), False
@@ -156,7 +161,7 @@ class NotifierProcess:
             self._is_responsible_for_watcher,
             self._ask_worker_to_send_notify,
             self._ask_worker_to_ping_dialog,
-            self._get_expiry_cutoffs,
+            self._get_subscription_expiry_cutoffs,
         )
         shows_callers = self._process_context.config.dialog.lamps_show_callers
         return Notifier(
@@ -173,14 +178,16 @@ class NotifierProcess:
         streams = self._process_context.stream_tables
         if (
             streams is None
-            or phone.push_client
+            or phone.push_notification_data
             or phone.origin != self._process_context.config.node.id
         ):
             return True
-        address = address_from_uri_target(phone.received)
+        address = parse_hostport_with_uri_params(phone.received)
         if address is None or not address.flow or streams.flow_tables.is_open(address.flow):
             return True
-        return phone.other_flow is not None and self._is_phone_reachable(phone.other_flow)
+        return phone.fallback_outbound_flow is not None and self._is_phone_reachable(
+            phone.fallback_outbound_flow
+        )
 
     def _check_if_notifies_must_be_resent(self, now: float) -> None:
         """Check whether BLF subscribers must be notified again although no dialog or subscription
@@ -197,17 +204,17 @@ class NotifierProcess:
         names = (config.node.domains, generation, config.dialog.lamps_show_callers)
         live_pids = {row.pid for row in self._process_context.tables.process_table.occupied_rows()}
         tags = 0 if self._cluster_state is None else self._cluster_state.sharing_tag_change_count()
-        if names != self._indexed_domain_config:
+        if names != self._settings_used_for_call_index:
             self._notifier = None
         elif self._notifier is not None and (
-            tags != self._sharing_tag_change_count or self._live_processes - live_pids
+            tags != self._sharing_tag_change_count or self._live_sibling_pids - live_pids
         ):
             self._notifier.resend_recent_notifies(now, tags != self._sharing_tag_change_count)
         self._must_ping_existing_dialogs |= tags != self._sharing_tag_change_count
-        if live_pids - self._live_processes:
+        if live_pids - self._live_sibling_pids:
             self._watchers_at_subscription_limit = None
-        self._indexed_domain_config = names
-        self._live_processes = live_pids
+        self._settings_used_for_call_index = names
+        self._live_sibling_pids = live_pids
         self._sharing_tag_change_count = tags
 
     def _rebuild_call_index(self, notifier: Notifier, now: float, wall_s: int) -> None:
@@ -215,10 +222,10 @@ class NotifierProcess:
         and the list of users that are watched by BLF.
         """
         self._table_change_reader.skip_to_ring_head()
-        notifier.user_calls.clear()
+        notifier.calls_by_user.clear()
         parties: set[bytes] = set()
         for key, payload in self._iter_records(self._dialog_table):
-            parties |= notifier.user_calls.update_call(key, payload)
+            parties |= notifier.calls_by_user.update_call(key, payload)
         for aor in {watched_aor(key) for key, _ in self._iter_records(self._subscriptions.table)}:
             notifier.on_watched_user_found_by_scan(aor, now, wall_s)
         notifier.on_call_change(parties, now)
@@ -226,7 +233,7 @@ class NotifierProcess:
     def _iter_records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
         for records in iter_batches(table.scan, RECORDS_PER_TABLE_SCAN_BATCH):
             yield from records
-            self._process_context.heartbeat_and_yield()
+            self._process_context.heartbeat_and_yield_cpu()
 
     def _pass_table_changes_to_notifier(self, notifier: Notifier, now: float, wall_s: int) -> bool:
         """Pass new changes of dialogs, subscriptions and registrations to the notifier.
@@ -243,18 +250,18 @@ class NotifierProcess:
             if state == ENTRY_NOT_YET_WRITTEN:
                 break
             if state == ENTRY_OVERWRITTEN or (
-                state != ENTRY_RECORD_CHANGED and ring.table in changed
+                state != ENTRY_RECORD_CHANGED and ring.last_read_table_id in changed
             ):
                 return False
-            if ring.table in changed:
-                changed[ring.table].add(ring.key)
-        for key in changed[DIALOGS]:
+            if ring.last_read_table_id in changed:
+                changed[ring.last_read_table_id].add(ring.last_read_key)
+        for key in changed[DIALOGS_TABLE_ID]:
             notifier.on_call_change(
-                notifier.user_calls.update_call(key, self._dialog_table.read(key)), now
+                notifier.calls_by_user.update_call(key, self._dialog_table.read(key)), now
             )
-        for key in changed[SUBSCRIPTIONS]:
+        for key in changed[SUBSCRIPTIONS_TABLE_ID]:
             notifier.on_subscription_change(watched_aor(key), now)
-        for aor in changed[LOCATION]:
+        for aor in changed[LOCATION_TABLE_ID]:
             notifier.on_registration_change(aor, now, wall_s)
         return True
 
@@ -271,8 +278,8 @@ class NotifierProcess:
             )
 
     def _is_responsible_for_watcher(self, watcher: Binding) -> bool:
-        return self._cluster_state is None or self._cluster_state.is_responsible_for(
-            watcher.tag, watcher.origin
+        return self._cluster_state is None or self._cluster_state.is_responsible_for_record(
+            watcher.sharing_tag, watcher.origin_node
         )
 
     def _ask_worker_to_send_notify(self, notification: Notification) -> bool:
@@ -287,9 +294,9 @@ class NotifierProcess:
             self._process_context, call_id, InternalMessage.PING_DIALOG, key
         )
 
-    def _get_expiry_cutoffs(self, wall_s: int) -> BindingExpiryCutoffs:
+    def _get_subscription_expiry_cutoffs(self, wall_s: int) -> BindingExpiryCutoffs:
         if self._cluster_state is None:
-            return standalone_expiry_cutoffs(self._subscriptions.node, wall_s)
+            return standalone_expiry_cutoffs(self._subscriptions.node_id, wall_s)
         node, grace, tombstone_cutoff = self._cluster_state.expiry_cutoffs(
             self._subscriptions.sharing_tag
         )

@@ -33,7 +33,7 @@ class Problem(Exception):
         ]
         super().__init__(detail or "; ".join(map(": ".join, self.errors)) or status.phrase)
 
-    def document(self) -> dict[str, Any]:
+    def to_problem_json(self) -> dict[str, Any]:
         """Return the body of the `application/problem+json` response."""
         return {
             "type": "about:blank",

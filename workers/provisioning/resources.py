@@ -10,7 +10,7 @@ from pydantic import BaseModel, Field, TypeAdapter, create_model
 
 from workers.provisioning import models
 from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST, RequestBody
-from workers.provisioning.store import Store
+from workers.provisioning.store import ProvisioningRecordStore
 from workers.provisioning.table_stores import AddressStore, DomainStore, GatewayStore, RouteStore
 from workers.provisioning.user_stores import AliasStore, UserStore
 
@@ -28,17 +28,17 @@ class PathParameter:
 
 
 @dataclass(frozen=True)
-class Resource:
+class ApiResource:
     """One kind of record in the provisioning API, such as users or gateways: its URL, request body
     model and database access class. A record's id is its URL path parameters, joined by slashes.
     """
 
     name: str  # the first segment of the URL
     singular_name: str
-    store_class: type[Store[Any]]
+    store_class: type[ProvisioningRecordStore[Any]]
     body_model: type[RequestBody]
     id_type: Any
-    parameters: tuple[PathParameter, ...]
+    path_parameters: tuple[PathParameter, ...]
 
     @cached_property
     def record_model(self) -> type[RequestBody]:
@@ -63,7 +63,7 @@ class Resource:
 
 
 _API_RESOURCE_DEFINITIONS: Final = (
-    Resource(
+    ApiResource(
         "users",
         "user",
         UserStore,
@@ -71,7 +71,7 @@ _API_RESOURCE_DEFINITIONS: Final = (
         models.UserId,
         (PathParameter("user", models.UserId, "USER@DOMAIN", "alice@example.com"),),
     ),
-    Resource(
+    ApiResource(
         "aliases",
         "alias",
         AliasStore,
@@ -79,7 +79,7 @@ _API_RESOURCE_DEFINITIONS: Final = (
         models.UserId,
         (PathParameter("alias", models.UserId, "NUMBER@DOMAIN", "+12125550100@example.com"),),
     ),
-    Resource(
+    ApiResource(
         "domains",
         "domain",
         DomainStore,
@@ -87,7 +87,7 @@ _API_RESOURCE_DEFINITIONS: Final = (
         models.DomainId,
         (PathParameter("name", models.DomainId, "The domain name", "example.net"),),
     ),
-    Resource(
+    ApiResource(
         "addresses",
         "address_group",
         AddressStore,
@@ -95,7 +95,7 @@ _API_RESOURCE_DEFINITIONS: Final = (
         models.AddressGroupId,
         (PathParameter("group", models.AddressGroupId, "The group number, 0 to 65535", "1"),),
     ),
-    Resource(
+    ApiResource(
         "gateways",
         "gateway",
         GatewayStore,
@@ -103,7 +103,7 @@ _API_RESOURCE_DEFINITIONS: Final = (
         models.GatewayId,
         (PathParameter("name", models.GatewayId, "The gateway's name", "north"),),
     ),
-    Resource(
+    ApiResource(
         "routes",
         "route",
         RouteStore,

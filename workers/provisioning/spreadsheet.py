@@ -36,7 +36,7 @@ class CsvRow(NamedTuple):
     more cells than the header.
     """
 
-    line: int
+    line_number: int
     cells: dict[str, str]
     has_extra_cells: bool
 

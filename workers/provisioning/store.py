@@ -18,13 +18,13 @@ BodyT = TypeVar("BodyT", bound=RequestBody)
 
 
 class RecordToWrite(NamedTuple, Generic[BodyT]):
-    """A record to write. `path` is its position in a PATCH batch, for error messages, and is empty
-    for a PUT.
+    """A record to write. `location_in_batch` is its position in a PATCH batch, for error messages,
+    and is empty for a PUT.
     """
 
     id: str
     body: BodyT
-    path: FieldPath = ()
+    location_in_batch: FieldPath = ()
 
 
 class RecordPage(NamedTuple):
@@ -46,7 +46,7 @@ class ChangedRecords:
     table: str = ""  # a table that the server keeps in memory as a whole
 
 
-class Store(ABC, Generic[BodyT]):
+class ProvisioningRecordStore(ABC, Generic[BodyT]):
     """Base class that reads and writes one kind of provisioning API record, such as users, within
     one database transaction.
 
@@ -55,13 +55,15 @@ class Store(ABC, Generic[BodyT]):
 
     table_name: ClassVar[str]
 
-    def __init__(self, connection: Connection, config: Config, changes: ChangedRecords) -> None:
+    def __init__(
+        self, connection: Connection, config: Config, changed_records: ChangedRecords
+    ) -> None:
         self.connection = connection
         self.config = config
-        self.changes = changes
+        self.changed_records = changed_records
 
     @staticmethod
-    def canonical_id(record_id: str, config: Config) -> str:
+    def normalize_record_id(record_id: str, config: Config) -> str:
         """Return a record id in the normalized form in which it is stored, such as a domain in
         lower case. Raise ValueError if the id is invalid.
         """
@@ -72,7 +74,7 @@ class Store(ABC, Generic[BodyT]):
         """Return a record, or None if it does not exist."""
 
     @abstractmethod
-    def page(self, after: str, limit: int) -> RecordPage:
+    def list_records(self, after: str, limit: int) -> RecordPage:
         """Return up to `limit` records that follow the id `after`."""
 
     @abstractmethod

@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final
 from sqlalchemy import Connection, bindparam, column, delete, insert, inspect, table, text, update
 
 from proxy.features.auth.address_groups import AddressRow, parse_address_row
-from proxy.gateways.routes import WEIGHTED_ORDER_LETTER, WeightedDestinationNames
+from proxy.gateways.routes import SORT_ALGORITHM_BY_WEIGHT, WeightedDestinationNames
 from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.shared_row_lists import pack_rows
@@ -42,10 +42,10 @@ from workers.provisioning.problems import (
 from workers.provisioning.store import (
     BodyT,
     ChangedRecords,
+    ProvisioningRecordStore,
     RecordJson,
     RecordPage,
     RecordToWrite,
-    Store,
 )
 from workers.settings.sections import Config
 from workers.storage import gateway_rows
@@ -54,16 +54,16 @@ from workers.storage.query_handlers import ADDRESS_COLUMNS, DOMAIN_COLUMNS
 from workers.storage.row_writer import split_into_write_chunks
 
 MAX_ADDRESS_GROUP_ID: Final = 65_535
-MAX_URI_CHARS: Final = 128  # the width of `dr_gateways.address`
-MAX_GWLIST_CHARS: Final = 255  # the width of `dr_rules.gwlist`
+MAX_URI_CHARS: Final = 128  # the width of `dr_gateways_table.address`
+MAX_GWLIST_CHARS: Final = 255  # the width of `dr_rules_table.gwlist`
 GATEWAY_PROBE_MODES: Final = ("never", "while_down", "always")  # indexed by `probe_mode`
 
 Row = dict[str, Any]
 
 
-class TableStore(Store[BodyT]):
+class TableStore(ProvisioningRecordStore[BodyT]):
     """Base class for provisioning API access to a table that is read as a whole, such as `domain`
-    or `dr_rules`. One API record may consist of several rows.
+    or `dr_rules_table`. One API record may consist of several rows.
     """
 
     primary_key_column: ClassVar[str] = "id"
@@ -118,7 +118,7 @@ class TableStore(Store[BodyT]):
         )
         return {"id": record_id, **self.rows_to_record(rows)}
 
-    def page(self, after: str, limit: int) -> RecordPage:
+    def list_records(self, after: str, limit: int) -> RecordPage:
         """Return up to `limit` records that follow the id `after`, sorted by id as text."""
         ids = sorted(item for item in self._rows_by_record_id if item > after)
         items = [document for item in ids[:limit] if (document := self.get(item))]
@@ -134,7 +134,7 @@ class TableStore(Store[BodyT]):
         new_rows: list[Row] = []
         for entry in entries:
             rows = [
-                self._adapt_row_to_table_columns(row, entry.path)
+                self._adapt_row_to_table_columns(row, entry.location_in_batch)
                 for row in self.record_to_rows(entry)
             ]
             old_rows = self.pop_record_rows(entry.id)
@@ -148,7 +148,7 @@ class TableStore(Store[BodyT]):
             self.connection.execute(insert(self._table), new_rows)
         if entries and self.columns_copied_to_shared_memory:
             self._check_rows_fit_in_shared_memory()
-        self.changes.table = self.table_name
+        self.changed_records.table = self.table_name
         return created_count
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
@@ -157,7 +157,7 @@ class TableStore(Store[BodyT]):
         """
         exists = record_id in self._rows_by_record_id
         self._delete_rows(self.pop_record_rows(record_id))
-        self.changes.table = self.table_name
+        self.changed_records.table = self.table_name
         return exists
 
     def _update_rows(self, changes: list[tuple[Row, Row]]) -> None:
@@ -208,7 +208,7 @@ class DomainStore(TableStore[Domain]):
     columns_copied_to_shared_memory = DOMAIN_COLUMNS
 
     @staticmethod
-    def canonical_id(record_id: str, config: Config) -> str:
+    def normalize_record_id(record_id: str, config: Config) -> str:
         """Return the domain in lower case and without a trailing dot."""
         return normalize_domain(record_id.encode()).decode()
 
@@ -216,7 +216,7 @@ class DomainStore(TableStore[Domain]):
         """Return the API id of the record that a `domain` row belongs to, which is the domain
         name.
         """
-        return [self.canonical_id(read_text_column(row, "domain"), self.config)]
+        return [self.normalize_record_id(read_text_column(row, "domain"), self.config)]
 
     def rows_to_record(self, rows: list[Row]) -> RecordJson:
         """Convert a domain's database row to the fields of its API response."""
@@ -243,7 +243,7 @@ class AddressStore(TableStore[AddressGroup]):
     columns_copied_to_shared_memory = ADDRESS_COLUMNS
 
     @staticmethod
-    def canonical_id(record_id: str, config: Config) -> str:
+    def normalize_record_id(record_id: str, config: Config) -> str:
         """Return the id of an address group after checking that this group number fits its database
         column.
         """
@@ -289,19 +289,19 @@ def _parse_address(row: Row) -> AddressRow:
 
 
 class GatewayStore(TableStore[Gateway]):
-    """Reads and writes gateways in the database table `dr_gateways`."""
+    """Reads and writes gateways in the database table `dr_gateways_table`."""
 
     table_name = "dr_gateways"
     column_missing_in_kamailio = "state"
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
-        """Return the API id of the record that a `dr_gateways` row belongs to, which is the gateway
-        name.
+        """Return the API id of the record that a `dr_gateways_table` row belongs to, which is the
+        gateway name.
         """
         return [read_text_column(row, "gwid")]
 
     def rows_to_record(self, rows: list[Row]) -> RecordJson:
-        """Convert a gateway's `dr_gateways` row to the fields of its API response."""
+        """Convert a gateway's `dr_gateways_table` row to the fields of its API response."""
         row = rows[0]
         mode = read_text_column(row, "probe_mode")
         return {
@@ -315,13 +315,14 @@ class GatewayStore(TableStore[Gateway]):
         }
 
     def record_to_rows(self, entry: RecordToWrite[Gateway]) -> list[Row]:
-        """Convert a gateway from the API to its `dr_gateways` row, returned as a one-element
+        """Convert a gateway from the API to its `dr_gateways_table` row, returned as a one-element
         list.
         """
         body = entry.body
         if len(body.address) > MAX_URI_CHARS:
             raise invalid_value_problem(
-                (*entry.path, "address"), f"exceeds {MAX_URI_CHARS} characters with sip:"
+                (*entry.location_in_batch, "address"),
+                f"exceeds {MAX_URI_CHARS} characters with sip:",
             )
         row = body.model_dump(include={"address", "strip", "socket", "attrs", "description"})
         return [
@@ -350,12 +351,14 @@ class GatewayStore(TableStore[Gateway]):
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete a gateway, unless a route or a carrier uses it."""
-        if record_id in self._rows_by_record_id and (user := self._usage_by_gateway.get(record_id)):
+        if record_id in self._rows_by_record_id and (
+            user := self._referrer_description_by_gateway.get(record_id)
+        ):
             raise conflict_problem(path, f"gateway {record_id} is used by {user}")
         return super().delete(record_id, path)
 
     @cached_property
-    def _usage_by_gateway(self) -> dict[str, str]:
+    def _referrer_description_by_gateway(self) -> dict[str, str]:
         """For each gateway that is in use, a description of one route or carrier that uses it."""
         usage = {}
         for row in _read_rows_if_table_exists(self.connection, "dr_carriers"):
@@ -368,8 +371,8 @@ class GatewayStore(TableStore[Gateway]):
 
 
 class RouteStore(TableStore[Route]):
-    """Reads and writes routes in the database table `dr_rules`, where one row can belong to several
-    routing groups.
+    """Reads and writes routes in the database table `dr_rules_table`, where one row can belong to
+    several routing groups.
     """
 
     table_name = "dr_rules"
@@ -377,15 +380,16 @@ class RouteStore(TableStore[Route]):
     primary_key_column = "ruleid"
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
-        """Return the API ids of the routes that a `dr_rules` row belongs to: one "GROUP/PREFIX" for
-        each routing group that the row lists.
+        """Return the API ids of the routes that a `dr_rules_table` row belongs to: one
+        "GROUP/PREFIX" for each routing group that the row lists.
         """
         prefix = gateway_rows.parse_prefix_column(row, "prefix") or EMPTY_ROUTE_PREFIX_IN_URL
         _rule_priority(row)  # raises for a row that `rows_to_record` could not convert
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
     def pop_record_rows(self, record_id: str) -> list[Row]:
-        """Return the `dr_rules` rows that belong only to this route, to be overwritten or deleted.
+        """Return the `dr_rules_table` rows that belong only to this route, to be overwritten or
+        deleted.
 
         A row that also serves other routing groups stays, with this route's group removed from it.
         """
@@ -398,14 +402,14 @@ class RouteStore(TableStore[Route]):
         return own_rows
 
     def rows_to_record(self, rows: list[Row]) -> RecordJson:
-        """Convert the `dr_rules` rows of one route to the fields of its API response."""
+        """Convert the `dr_rules_table` rows of one route to the fields of its API response."""
         rules = [
             {
                 "gateways": [
                     {"name": name, "weight": weight} for name, weight in _split_gwlist(row)
                 ],
                 "order": "weight"
-                if read_text_column(row, "sort_alg").upper() == WEIGHTED_ORDER_LETTER
+                if read_text_column(row, "sort_alg").upper() == SORT_ALGORITHM_BY_WEIGHT
                 else "listed",
                 "priority": _rule_priority(row),
                 **{
@@ -418,14 +422,16 @@ class RouteStore(TableStore[Route]):
         return {"rules": rules}
 
     def record_to_rows(self, entry: RecordToWrite[Route]) -> list[Row]:
-        """Convert a route from the API to `dr_rules` rows, one for each of its rules."""
+        """Convert a route from the API to `dr_rules_table` rows, one for each of its rules."""
         group, _, prefix = entry.id.partition("/")
         return [
             {
                 "groupid": group,
                 "prefix": "" if prefix == EMPTY_ROUTE_PREFIX_IN_URL else prefix,
-                "gwlist": self._format_gwlist(rule, (*entry.path, "rules", index, "gateways")),
-                "sort_alg": WEIGHTED_ORDER_LETTER if rule.order == "weight" else "N",
+                "gwlist": self._format_gwlist(
+                    rule, (*entry.location_in_batch, "rules", index, "gateways")
+                ),
+                "sort_alg": SORT_ALGORITHM_BY_WEIGHT if rule.order == "weight" else "N",
                 **rule.model_dump(include={"priority", "timerec", "attrs", "description"}),
             }
             for index, rule in enumerate(entry.body.rules)

@@ -20,7 +20,7 @@ from workers.provisioning.models import HOST_REGEX
 from workers.provisioning.spreadsheet import CsvRow, Sheet, write_csv
 from workers.settings.sections import Config
 from workers.storage import subscribers
-from workers.storage.query_handlers import SELECT_SUBSCRIBERS, build_domains_query, row_to_fields
+from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, build_domains_query, row_to_fields
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import (
     DIGEST_HEX_LENGTH_BY_COLUMN,
@@ -65,7 +65,7 @@ class TerminalProgressLine:
 
 class UserImport:
     """An import of SIP users from a CSV file. The constructor parses and validates all rows, and
-    raises SipherdError if any is invalid. `write` then stores the users in a database.
+    raises SipherdError if any is invalid. `write_to_database` then stores the users in a database.
     """
 
     def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
@@ -79,8 +79,8 @@ class UserImport:
         self._line_numbers_by_warning: dict[str, list[int]] = {}
         self._line_number_by_user: dict[tuple[str, str], int] = {}
         self._users: dict[tuple[str, str], UserWrite] = {}
-        self._sheet = Sheet(data, USER_CSV_COLUMNS, encoding)
-        if not {"password", *DIGEST_HEX_LENGTH_BY_COLUMN} & {*self._sheet.columns}:
+        self._csv_sheet = Sheet(data, USER_CSV_COLUMNS, encoding)
+        if not {"password", *DIGEST_HEX_LENGTH_BY_COLUMN} & {*self._csv_sheet.columns}:
             raise SipherdError("the header has no column password or ha1")
         run_in_db_transaction(config.storage.sql_urls[0], self._read_domains_and_domainless_users)
         try:
@@ -92,7 +92,7 @@ class UserImport:
         """Return warnings about CSV rows that can be imported but may contain an error, such as an
         empty domain.
         """
-        warnings = [*self._sheet.warnings]
+        warnings = [*self._csv_sheet.warnings]
         if not self._users:
             warnings.append("the file has a header but no users")
         for warning, lines in self._line_numbers_by_warning.items():
@@ -111,7 +111,7 @@ class UserImport:
             warnings.append(f"{omitted:,} more domains are not served")
         return warnings
 
-    def write(self, url: str) -> dict[tuple[str, str], WriteOutcome]:
+    def write_to_database(self, url: str) -> dict[tuple[str, str], WriteOutcome]:
         """Write all users to a database in one transaction, and return the outcome for each."""
         users = list(self._users.values())
         outcomes: list[WriteOutcome] = []
@@ -127,7 +127,7 @@ class UserImport:
         try:
             run_in_db_transaction(url, transaction)
         except UserRejected as error:
-            user = users[error.index]
+            user = users[error.position_in_batch]
             raise SipherdError(
                 f"line {self._line_number_by_user[user.name, user.domain]}: {error}"
             ) from None
@@ -139,22 +139,22 @@ class UserImport:
         """Read from the database this server's SIP domains and the names of the users that are
         stored without a domain. Both are needed to interpret the CSV rows.
         """
-        if inspect(connection).has_table(schema.domain.name):
+        if inspect(connection).has_table(schema.domain_table.name):
             rows = [row_to_fields(row) for row in connection.execute(build_domains_query([]))]
             self._served_domains.load_rows(rows)
-        user = schema.subscriber.c
+        user = schema.subscriber_table.c
         names = connection.scalars(select(user.username).where(user.domain == ""))
         self._users_without_domain = set(names)
         return []
 
     def _parse_all_csv_records(self) -> None:
         errors = []
-        for record in self._sheet.records():
-            self._progress.show("Reading lines", record.line, self._sheet.line_count)
+        for record in self._csv_sheet.records():
+            self._progress.show("Reading lines", record.line_number, self._csv_sheet.line_count)
             try:
                 self._add_user_record(record)
             except SipherdError as error:
-                errors.append(f"line {record.line}: {error}")
+                errors.append(f"line {record.line_number}: {error}")
         if omitted := len(errors[MAX_REPORTED_PROBLEMS:]):
             errors[MAX_REPORTED_PROBLEMS:] = [f"{omitted:,} more lines have errors"]
         if errors:
@@ -172,7 +172,7 @@ class UserImport:
                     f"the {column} is a number that a spreadsheet has rounded; "
                     "format the column as text and enter it again"
                 )
-        key = self._parse_name(record)
+        key = self._parse_username_and_domain(record)
         for column in ("username", "password"):
             if not unicodedata.is_normalized("NFC", record.cells.get(column, "")):
                 warning = f"the {column} has combining accents, which phones may not send that way"
@@ -184,9 +184,9 @@ class UserImport:
             raise SipherdError(
                 f"line {self._line_number_by_user[key]} has the same user with other credentials"
             )
-        self._line_number_by_user.setdefault(key, record.line)
+        self._line_number_by_user.setdefault(key, record.line_number)
 
-    def _parse_name(self, record: CsvRow) -> tuple[str, str]:
+    def _parse_username_and_domain(self, record: CsvRow) -> tuple[str, str]:
         name, domain = record.cells["username"].strip(), record.cells.get("domain", "").strip()
         if not name:
             raise SipherdError("the username is empty")
@@ -246,7 +246,7 @@ class UserImport:
         return UserWrite(name, domain, hashes)
 
     def _add_warning(self, text: str, record: CsvRow) -> None:
-        self._line_numbers_by_warning.setdefault(text, []).append(record.line)
+        self._line_numbers_by_warning.setdefault(text, []).append(record.line_number)
 
 
 def export_users(url: str, config: Config) -> str:
@@ -255,8 +255,8 @@ def export_users(url: str, config: Config) -> str:
 
     def read_users(connection: Connection) -> list[str]:
         # Read in pages, because the database ends a transaction that is idle for some seconds.
-        row_id, last_id = schema.subscriber.c.id, -1
-        page = SELECT_SUBSCRIBERS.order_by(row_id).limit(subscribers.ROWS_PER_STATEMENT)
+        row_id, last_id = schema.subscriber_table.c.id, -1
+        page = ALL_SUBSCRIBERS_QUERY.order_by(row_id).limit(subscribers.ROWS_PER_STATEMENT)
         while rows := connection.execute(page.where(row_id > last_id)).mappings().all():
             users.extend(_exported_cells(row, config.auth.calculate_ha1) for row in rows)
             last_id = rows[-1]["id"]

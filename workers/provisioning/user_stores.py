@@ -14,10 +14,15 @@ from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import Alias, User
 from workers.provisioning.problems import FieldPath, conflict_problem, invalid_value_problem
-from workers.provisioning.store import RecordJson, RecordPage, RecordToWrite, Store
+from workers.provisioning.store import (
+    ProvisioningRecordStore,
+    RecordJson,
+    RecordPage,
+    RecordToWrite,
+)
 from workers.settings.sections import Config
 from workers.storage import subscribers
-from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_sql_condition
+from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition
 from workers.storage.subscribers import UserRejected, UserWrite, WriteOutcome
 
 DIGEST_ALGORITHM_BY_COLUMN: Final = {
@@ -25,7 +30,10 @@ DIGEST_ALGORITHM_BY_COLUMN: Final = {
     "ha1_sha256": "SHA-256",
     "ha1_sha512t256": "SHA-512-256",
 }
-_subscriber_columns, _alias_columns = schema.subscriber.c, schema.dbaliases.c
+_subscriber_table_columns, _dbaliases_table_columns = (
+    schema.subscriber_table.c,
+    schema.dbaliases_table.c,
+)
 
 Row = Mapping[Any, Any]
 
@@ -54,7 +62,7 @@ def _format_user_id(name: str, domain: str) -> str:
 
 
 def _read_page(
-    store: Store[Any],
+    store: ProvisioningRecordStore[Any],
     query: Select[Any],
     key: tuple[ColumnElement[str], ColumnElement[str]],
     render: Callable[[Row], RecordJson],
@@ -75,21 +83,21 @@ def _read_page(
     return RecordPage([render(row) for row in rows[:limit]], cursor)
 
 
-class UserStore(Store[User]):
+class UserStore(ProvisioningRecordStore[User]):
     """Reads and writes users in the database table `subscriber`."""
 
     table_name = "subscriber"
-    canonical_id = staticmethod(_canonical_user)
+    normalize_record_id = staticmethod(_canonical_user)
 
     def get(self, record_id: str) -> RecordJson | None:
         """Return a user without its credentials."""
         row = subscribers.find_user(self.connection, *_split_user_id(record_id))
         return None if row is None else self._render(row)
 
-    def page(self, after: str, limit: int) -> RecordPage:
+    def list_records(self, after: str, limit: int) -> RecordPage:
         """Return up to `limit` users that follow the id `after`, sorted by username and domain."""
-        key = _subscriber_columns.username, _subscriber_columns.domain
-        return _read_page(self, SELECT_SUBSCRIBERS, key, self._render, after, limit)
+        key = _subscriber_table_columns.username, _subscriber_table_columns.domain
+        return _read_page(self, ALL_SUBSCRIBERS_QUERY, key, self._render, after, limit)
 
     def put(self, entries: Sequence[RecordToWrite[User]]) -> int:
         """Create the given users, or change the credentials of existing ones. Return how many were
@@ -102,8 +110,12 @@ class UserStore(Store[User]):
             )
         except UserRejected as error:
             problem = invalid_value_problem if error.field == "password" else conflict_problem
-            raise problem((*entries[error.index].path, error.field), str(error)) from None
-        self.changes.changed_users_and_aliases.update((user.name, user.domain) for user in users)
+            raise problem(
+                (*entries[error.position_in_batch].location_in_batch, error.field), str(error)
+            ) from None
+        self.changed_records.changed_users_and_aliases.update(
+            (user.name, user.domain) for user in users
+        )
         return outcomes.count(WriteOutcome.ADDED)
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
@@ -113,11 +125,11 @@ class UserStore(Store[User]):
         user = _split_user_id(record_id)
         aliases = subscribers.delete_user(self.connection, *user)
         # Also if the row is gone, because the request may repeat one that failed after its commit.
-        self.changes.changed_users_and_aliases.add(user)
+        self.changed_records.changed_users_and_aliases.add(user)
         if aliases is None:
             return False
-        self.changes.removed_users.add(user)
-        self.changes.changed_users_and_aliases.update(aliases)
+        self.changed_records.removed_users.add(user)
+        self.changed_records.changed_users_and_aliases.update(aliases)
         return True
 
     def _build_user_write(self, entry: RecordToWrite[User]) -> UserWrite:
@@ -125,7 +137,7 @@ class UserStore(Store[User]):
         body, auth = entry.body, self.config.auth
         if body.password and body.ha1:
             raise invalid_value_problem(
-                (*entry.path, "ha1"), "give either password or ha1, not both"
+                (*entry.location_in_batch, "ha1"), "give either password or ha1, not both"
             )
         if not body.password:
             return UserWrite(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {})
@@ -134,7 +146,9 @@ class UserStore(Store[User]):
                 name, domain, auth.realm or domain, body.password, auth.calculate_ha1
             )
         except SipherdError as error:
-            raise invalid_value_problem((*entry.path, "password"), str(error)) from None
+            raise invalid_value_problem(
+                (*entry.location_in_batch, "password"), str(error)
+            ) from None
 
     def _render(self, row: Row) -> RecordJson:
         record_id = _format_user_id(row["username"], row["domain"])
@@ -151,11 +165,11 @@ class UserStore(Store[User]):
         }
 
 
-class AliasStore(Store[Alias]):
+class AliasStore(ProvisioningRecordStore[Alias]):
     """Reads and writes aliases in the database table `dbaliases`."""
 
     table_name = "dbaliases"
-    canonical_id = staticmethod(_canonical_user)
+    normalize_record_id = staticmethod(_canonical_user)
 
     def get(self, record_id: str) -> RecordJson | None:
         """Return the API record of the alias with the id `record_id`, or None if it does not
@@ -165,10 +179,10 @@ class AliasStore(Store[Alias]):
         rows = [row for row in self._matching_rows(record_id) if row["alias_username"] == name]
         return self._render(rows[0]) if rows else None
 
-    def page(self, after: str, limit: int) -> RecordPage:
+    def list_records(self, after: str, limit: int) -> RecordPage:
         """Return up to `limit` aliases that follow the id `after`, sorted by name and domain."""
-        key = _alias_columns.alias_username, _alias_columns.alias_domain
-        return _read_page(self, select(schema.dbaliases), key, self._render, after, limit)
+        key = _dbaliases_table_columns.alias_username, _dbaliases_table_columns.alias_domain
+        return _read_page(self, select(schema.dbaliases_table), key, self._render, after, limit)
 
     def put(self, entries: Sequence[RecordToWrite[Alias]]) -> int:
         """Create the given aliases, or point existing ones to other users. Return how many were
@@ -178,11 +192,13 @@ class AliasStore(Store[Alias]):
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete the alias with the id `record_id`. Return False if it does not exist."""
-        self.changes.changed_users_and_aliases.add(_split_user_id(record_id))
+        self.changed_records.changed_users_and_aliases.add(_split_user_id(record_id))
         if self.get(record_id) is None:
             return False
         ids = [row["id"] for row in self._matching_rows(record_id)]
-        self.connection.execute(delete(schema.dbaliases).where(_alias_columns.id.in_(ids)))
+        self.connection.execute(
+            delete(schema.dbaliases_table).where(_dbaliases_table_columns.id.in_(ids))
+        )
         return True
 
     def _put_one(self, entry: RecordToWrite[Alias]) -> bool:
@@ -190,10 +206,10 @@ class AliasStore(Store[Alias]):
         try:
             username, domain = _split_user_id(_canonical_user(entry.body.user, self.config))
         except ValueError as error:
-            raise invalid_value_problem((*entry.path, "user"), str(error)) from None
+            raise invalid_value_problem((*entry.location_in_batch, "user"), str(error)) from None
         if subscribers.find_user(self.connection, username, domain) is None:
             raise conflict_problem(
-                (*entry.path, "user"), f"user {username}@{domain} does not exist"
+                (*entry.location_in_batch, "user"), f"user {username}@{domain} does not exist"
             )
         alias_username, alias_domain = _split_user_id(entry.id)
         rows = self._matching_rows(entry.id)
@@ -201,15 +217,15 @@ class AliasStore(Store[Alias]):
             reason = (
                 f"the database cannot distinguish it from {self._render(other_case_rows[0])['id']}"
             )
-            raise conflict_problem((*entry.path, "id"), reason)
+            raise conflict_problem((*entry.location_in_batch, "id"), reason)
         values = {"username": username, "domain": domain}
         if rows:
-            is_existing_row = _alias_columns.id.in_([row["id"] for row in rows])
-            self.connection.execute(update(schema.dbaliases).where(is_existing_row), values)
+            is_existing_row = _dbaliases_table_columns.id.in_([row["id"] for row in rows])
+            self.connection.execute(update(schema.dbaliases_table).where(is_existing_row), values)
         else:
             values |= {"alias_username": alias_username, "alias_domain": alias_domain}
-            self.connection.execute(insert(schema.dbaliases), values)
-        self.changes.changed_users_and_aliases.add((alias_username, alias_domain))
+            self.connection.execute(insert(schema.dbaliases_table), values)
+        self.changed_records.changed_users_and_aliases.add((alias_username, alias_domain))
         return not rows
 
     def _matching_rows(self, record_id: str) -> Sequence[Row]:
@@ -218,10 +234,10 @@ class AliasStore(Store[Alias]):
         """
         name, domain = _split_user_id(record_id)
         match = and_(
-            _alias_columns.alias_username == name,
-            domain_sql_condition(_alias_columns.alias_domain, domain),
+            _dbaliases_table_columns.alias_username == name,
+            domain_sql_condition(_dbaliases_table_columns.alias_domain, domain),
         )
-        return self.connection.execute(select(schema.dbaliases).where(match)).mappings().all()
+        return self.connection.execute(select(schema.dbaliases_table).where(match)).mappings().all()
 
     @staticmethod
     def _render(row: Row) -> RecordJson:

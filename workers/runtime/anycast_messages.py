@@ -26,13 +26,13 @@ SOCKADDR_BYTES: Final = (16, 28)  # of IPv4 and IPv6
 class AnycastDatagram(NamedTuple):
     """A received datagram with its listener and source address, for passing to another node."""
 
-    listener: int
+    listener_index: int
     sockaddr: bytes
     data: bytes
 
     def encode(self) -> bytes:
         """Serialize the datagram for transfer to another node."""
-        return bytes((self.listener, len(self.sockaddr))) + self.sockaddr + self.data
+        return bytes((self.listener_index, len(self.sockaddr))) + self.sockaddr + self.data
 
     @classmethod
     def decode(cls, body: bytes) -> AnycastDatagram:

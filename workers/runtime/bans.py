@@ -44,7 +44,7 @@ class SourceBanManager:
         self._trusted_networks = trusted
         self._ban_duration_s = seconds
         self._counters = counters
-        self._log = log
+        self._logger = log
         self._cluster_ban_table = shared
         self._max_wrong_passwords = wrong_passwords
 
@@ -102,13 +102,13 @@ class SourceBanManager:
         name = format_source_key(source).encode()
         banned_ms = int(seconds * 1_000)
         # Record the event first: if this process is killed here, the next one repeats the ban.
-        self._log.add_to_history(
+        self._logger.add_to_event_history(
             HistoryEvent(EventKind.BANNED, wall_ms(), name, source=name, duration_ms=banned_ms)
         )
         if not self._flood_source_table.insert_and_ban(source, now_ms + banned_ms, now_ms):
             return False
         self._counters.add(ids.FLOOD_BANS, 1)
-        self._log.warning("source banned", source=name, **reason, seconds=seconds)
+        self._logger.warning("source banned", source=name, **reason, seconds=seconds)
         return True
 
 

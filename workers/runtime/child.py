@@ -15,10 +15,10 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ConfigError, ShmError, SipherdError
-from proxy.limits.counters import HISTORY_EVENTS_LOST
+from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from workers.settings.sections import Config
 from workers.system.priority import yield_cpu
-from workers.system.wakeups import ChangeRingReaderWaker
+from workers.system.wakeups import WakerOfChangeRingReaders
 
 if TYPE_CHECKING:
     from proxy.sip.address import Address
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from workers.runtime.mailbox import Mailbox
     from workers.runtime.revision import SharedConfigReloadState
     from workers.tables.shared_files import SharedTables
-    from workers.tables.streams import StreamTables
+    from workers.tables.streams import SharedStreamTransportResources
 
 
 from pathlib import Path
@@ -57,13 +57,12 @@ class ChildProcessContext:
     __slots__ = (
         "_config_reload_applier",
         "_heartbeat_disabled",
-        "_record_heartbeat",
-        "_report_ready",
-        "change_reader_eventfds",
-        "change_ring_reader_waker",
+        "_heartbeat_writer",
+        "_on_ready_callback",
         "clusterer_mailbox",
         "config",
         "config_reload_state",
+        "eventfds_of_change_readers",
         "inbox_eventfds",
         "index",
         "is_first_process_of_role",
@@ -72,11 +71,11 @@ class ChildProcessContext:
         "log",
         "log_levels",
         "lookups_mailbox",
-        "neighbour_worker_sockets",
+        "other_worker_sockets_by_fd",
         "policy_bytecode",
         "predecessor_last_heartbeat_at",
-        "prepare_reload",
         "process_table_row",
+        "reload_prepare_callback",
         "role",
         "secret",
         "sockets",
@@ -84,6 +83,7 @@ class ChildProcessContext:
         "stream_tables",
         "supervisor_liveness_fd",
         "tables",
+        "waker_for_table_change_readers",
         "wakeup_fd",
     )
 
@@ -93,15 +93,15 @@ class ChildProcessContext:
     is_first_process_of_role: bool  # first of the children of this role that were started together
     process_table_row: int  # row in tables.process_table
     # per listener, another worker's sockets, read if that worker stalls
-    neighbour_worker_sockets: list[list[int]]
+    other_worker_sockets_by_fd: list[list[int]]
     sockets: list[list[int]]  # per listener, the descriptors this child reads and sends by
     listeners: list[Address]
     # by worker index: its number for each of `listeners`, or -1
     listener_ids_by_draining_worker: dict[int, tuple[int, ...]]
     inbox_eventfds: list[int]  # one per worker index
-    change_reader_eventfds: list[int]  # one per reader of the change ring
+    eventfds_of_change_readers: list[int]  # one per reader of the change ring
     # to be woken after a change, before this process sleeps
-    change_ring_reader_waker: ChangeRingReaderWaker
+    waker_for_table_change_readers: WakerOfChangeRingReaders
     wakeup_fd: int  # eventfd that wakes this process from a long sleep (wakeups.py)
     # time of the previous process's last heartbeat; 0 if there was none
     predecessor_last_heartbeat_at: float
@@ -113,31 +113,32 @@ class ChildProcessContext:
     clusterer_mailbox: Mailbox | None  # mailbox of the cluster replication process
     lookups_mailbox: Mailbox | None  # mailbox of the HTTP lookup process
     # tables shared with the streams (TCP/TLS/WebSocket) processes, if any
-    stream_tables: StreamTables | None
+    stream_tables: SharedStreamTransportResources | None
     log_levels: SharedLogLevels  # log levels
     # shared state through which a reload offers a configuration revision
     config_reload_state: SharedConfigReloadState
     policy_bytecode: bytes  # the policy, compiled
     # prepares for a new configuration revision; run() may replace it
-    prepare_reload: ReloadPrepareCallback
+    reload_prepare_callback: ReloadPrepareCallback
 
     def __init__(self, ready: Callable[[], object], **values: object) -> None:
         for name, value in values.items():
             setattr(self, name, value)
-        self._report_ready: Callable[[], object] | None = ready
-        self._record_heartbeat = self.tables.process_table.record_heartbeat
-        self.change_ring_reader_waker = ChangeRingReaderWaker(
-            self.tables.changes, getattr(self, "change_reader_eventfds", [])
+        self._on_ready_callback: Callable[[], object] | None = ready
+        self._heartbeat_writer = self.tables.process_table.record_heartbeat
+        self.waker_for_table_change_readers = WakerOfChangeRingReaders(
+            self.tables.change_ring, getattr(self, "eventfds_of_change_readers", [])
         )
         self._config_reload_applier = ConfigReloadApplier(
             self.config_reload_state, self.process_table_row
         )
-        self.prepare_reload = _prepare_noop_reload
+        self.reload_prepare_callback = _prepare_noop_reload
         self._heartbeat_disabled = False
         count_lost = partial(
-            self.tables.process_table.counters(self.process_table_row).add, HISTORY_EVENTS_LOST
+            self.tables.process_table.counters(self.process_table_row).add,
+            CALL_AND_REGISTRATION_EVENTS_LOST,
         )
-        self.log.set_event_inbox(self.tables.history_event_inbox, count_lost)
+        self.log.set_event_history_queue(self.tables.history_event_inbox, count_lost)
 
     def disable_heartbeat(self) -> None:
         """Turn off heartbeats and configuration reloads in this process.
@@ -154,16 +155,16 @@ class ChildProcessContext:
         if self._heartbeat_disabled:
             return
         self.heartbeat_without_reload()
-        if self._report_ready is not None:
-            self._report_ready()
-            self._report_ready = None
-        self._config_reload_applier.poll(self)
+        if self._on_ready_callback is not None:
+            self._on_ready_callback()
+            self._on_ready_callback = None
+        self._config_reload_applier.prepare_or_apply_pending_reload(self)
 
     def heartbeat_without_reload(self) -> None:
         """Update the heartbeat without applying a pending reload."""
-        self._record_heartbeat(self.process_table_row, time.monotonic_ns() // 1_000_000)
+        self._heartbeat_writer(self.process_table_row, time.monotonic_ns() // 1_000_000)
 
-    def heartbeat_and_yield(self) -> None:
+    def heartbeat_and_yield_cpu(self) -> None:
         """Update the heartbeat and yield the CPU between two chunks of long-running work."""
         self.heartbeat()
         yield_cpu()
@@ -179,7 +180,7 @@ class ChildProcessContext:
     @property
     def is_ready(self) -> bool:
         """True once the process has sent its first heartbeat."""
-        return self._report_ready is None
+        return self._on_ready_callback is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +192,7 @@ class ChildSpec:
     role: str
     # or the name of a module with a `run` function
     entry_point: Callable[[ChildProcessContext], int] | str
-    count: int = 1
+    process_count: int = 1
     reads_sip_udp_sockets: bool = False
     shutdown_grace_s: float = 5.0
     upgrade_grace_s: float = 0.0  # extra time to finish its work when an upgrade replaces it
@@ -212,7 +213,7 @@ class ChildSpec:
         """Return the process title of child `index`, as shown by `ps`."""
         return (
             self.role
-            if self.count == 1 and not self.reads_sip_udp_sockets
+            if self.process_count == 1 and not self.reads_sip_udp_sockets
             else f"{self.role} {index + 1}"
         )
 
@@ -280,7 +281,7 @@ class ConfigReloadApplier:
         self._reload_commit_callback: ReloadCommitCallback | None = None
         reload_state.set_active_revision(row, reload_state.committed_revision_number)
 
-    def poll(self, process_context: ChildProcessContext) -> None:
+    def prepare_or_apply_pending_reload(self, process_context: ChildProcessContext) -> None:
         """Take this process's next step in a configuration reload: prepare for a new configuration
         when the supervisor proposes one, and apply it once the supervisor commits it.
         """
@@ -323,7 +324,7 @@ class ConfigReloadApplier:
                     revision.config,
                     revision.policy_bytecode,
                 )
-            self._reload_commit_callback = process_context.prepare_reload(
+            self._reload_commit_callback = process_context.reload_prepare_callback(
                 self._context_with_new_config
             )
         except Exception as error:  # noqa: BLE001 - after any error, the old revision stays in use

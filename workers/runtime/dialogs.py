@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore
@@ -24,7 +24,7 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.logs import Log
 from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
-from workers.tables.dialogs import dialog_ping_intervals_and_timeouts
+from workers.tables.dialogs import make_dialog_timer_settings
 
 EARLY_DIALOG_TIME_BEYOND_TIMER_C_S: Final = (
     120  # added to Timer C: the wait after a CANCEL, plus a margin
@@ -35,7 +35,7 @@ def create_dialog_tracker(
     process_context: ChildProcessContext, clock: HybridClock
 ) -> DialogTracker | None:
     """Create the dialog tracker for a process, or return None if dialog tracking is off."""
-    table, profile_table = process_context.tables.dialogs, process_context.tables.profiles
+    table, profile_table = process_context.tables.dialogs, process_context.tables.dialog_profiles
     if table is None or profile_table is None:
         return None
     table.slabs.preferred_free_list = process_context.process_table_row
@@ -47,7 +47,7 @@ def create_dialog_tracker(
     )
     counters = process_context.tables.process_table.counters(process_context.process_table_row)
     return DialogTracker(
-        DialogStore(table, profiles, rules, clock, counters, process_context.tables.cluster)
+        DialogStore(table, profiles, rules, clock, counters, process_context.tables.cluster_state)
     )
 
 
@@ -63,7 +63,7 @@ def create_subscription_store(
 def dialog_rules_from_config(process_context: ChildProcessContext) -> DialogTrackingSettings:
     """Build the dialog tracking rules from a child process's configuration."""
     config = process_context.config
-    nodes = config.is_content_replicated("dialogs"), config.cluster.anycast
+    nodes = config.is_data_kind_replicated("dialogs"), config.cluster.anycast
     return build_dialog_rules(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)
 
 
@@ -79,16 +79,16 @@ def build_dialog_rules(
     cluster replicates dialogs, and `anycast` whether its nodes share an anycast address.
     """
     return DialogTrackingSettings(
-        node=node,
+        node_id=node,
         tracks_all_calls=settings.automatic,
         refuse_when_full=settings.when_full == "refuse",
-        default_timeout=settings.default_timeout,
-        timer_settings=dialog_ping_intervals_and_timeouts(settings),
+        default_max_call_duration_s=settings.default_timeout,
+        timer_settings=make_dialog_timer_settings(settings),
         rejects_requests_after_end=settings.late_requests == "refuse",
         setup_timeout_s=timer_c + EARLY_DIALOG_TIME_BEYOND_TIMER_C_S,
         replicated=replicated,
-        anycast=anycast,
-        tag=settings.sharing_tag.encode(),
+        is_anycast_cluster=anycast,
+        default_sharing_tag=settings.sharing_tag.encode(),
     )
 
 
@@ -110,7 +110,7 @@ class DialogStateLogger:
 
     def _on_state_changed(self, key: bytes, old_state: int, payload: bytes) -> None:
         """Log a dialog state change at debug level."""
-        record = decode(key, payload)
+        record = decode_dialog_record(key, payload)
         self._log.debug(
             "dialog state changed",
             id=record.did,
@@ -127,7 +127,7 @@ def enable_dialog_tracking(
     process_context: ChildProcessContext, worker: WorkerContext
 ) -> DialogStateLogger:
     """Enable dialog tracking in a worker and register its internal message handlers."""
-    tracker = create_dialog_tracker(process_context, worker.version_clock)
+    tracker = create_dialog_tracker(process_context, worker.record_version_clock)
     set_dialog_tracker(worker, tracker)
     if tracker is not None:
         bridges = enable_bridging(worker, tracker)
@@ -145,13 +145,13 @@ def enable_dialog_tracking(
             add_pickup_branch, worker
         )
         subscriptions = tracker.subscriptions = create_subscription_store(
-            process_context, worker.version_clock
+            process_context, worker.record_version_clock
         )
         notify_sender = NotifySender(worker, subscriptions)
         worker.internal_message_handlers[int(InternalMessage.SEND_DIALOG_NOTIFY)] = (
             notify_sender.send_or_queue_notify
         )
         worker.internal_message_handlers[int(InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT)] = (
-            notify_sender.set_watchers_at_subscription_limit
+            notify_sender.store_subscribers_at_limit
         )
     return DialogStateLogger(process_context.log)

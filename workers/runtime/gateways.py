@@ -56,7 +56,7 @@ class GatewaySetDefinition:
 
     selection_order: str
     probe_interval_s: int
-    keep_uri: bool
+    keeps_request_uri: bool
     database_table: str = ""
     database_set_id: int = 0
     members: list[GatewayEntry] = field(default_factory=list)
@@ -92,7 +92,7 @@ class GatewayDefinitionSource:
         """Rebuild the gateway sets if the configuration or the gateway data loaded from the
         database has changed. Return True if they were rebuilt.
         """
-        generation = self._gateway_table.gateway_file_version
+        generation = self._gateway_table.db_gateway_list_version
         if _has_same_gateways(sets, self._configured_sets):
             self._configured_sets = sets
         if sets is self._configured_sets and generation == self._gateway_snapshot_generation:
@@ -106,7 +106,7 @@ class GatewayDefinitionSource:
                     return False
             else:
                 self._gateway_snapshot_generation = generation
-                self.data_from_database = orjson.loads(self.route_snapshot.extra_data)
+                self.data_from_database = orjson.loads(self.route_snapshot.encoded_metadata)
         self._configured_sets = sets
         self.gateway_sets = build_gateway_set_definitions(sets, self.data_from_database)
         return True
@@ -145,7 +145,7 @@ def build_gateway_set_definitions(
         item for gateway_set in sets.values() if has_tables for item in gateway_set.members.items()
     ]
     accounts = {
-        name: carrier_account_settings(build_gateway_entry(name, member))
+        name: settings_shared_across_sets(build_gateway_entry(name, member))
         for name, member in configured_gateways
     }
     for section_name, gateway_set in sets.items():
@@ -177,7 +177,7 @@ def build_gateway_set_definitions(
     return groups
 
 
-def carrier_account_settings(entry: GatewayEntry) -> dict[str, Any]:
+def settings_shared_across_sets(entry: GatewayEntry) -> dict[str, Any]:
     """Return a gateway's carrier account settings as a dict of field name to value.
 
     These settings describe this server's account with the carrier. They include the credentials,
@@ -262,20 +262,22 @@ def build_gateways(
     for set_name, group in source.gateway_sets.items():
         members = []
         for entry in group.members:
-            gateway = gateway_cache.get((entry, group.keep_uri))
+            gateway = gateway_cache.get((entry, group.keeps_request_uri))
             if gateway is None:
                 try:
                     row = table.find_or_allocate_row(entry.name.encode(), now)
                 except TableFull:
                     continue
-                gateway = gateway_cache[entry, group.keep_uri] = Gateway(entry, row, group.keep_uri)
+                gateway = gateway_cache[entry, group.keeps_request_uri] = Gateway(
+                    entry, row, group.keeps_request_uri
+                )
             members.append(gateway)
         is_dispatcher_set = group.database_table == DISPATCHER_TABLE
         sets[set_name] = GatewaySet(
             members, SELECTION_ORDERS_BY_NAME[group.selection_order], is_dispatcher_set
         )
         if group.database_table == DR_GATEWAYS_TABLE and source.route_snapshot is not None:
-            router = build_dynamic_router(
+            router = build_router_from_dr_rules(
                 source.route_snapshot, source.data_from_database, members, table
             )
     gateways = Gateways(sets, table, random_float, router)
@@ -289,14 +291,14 @@ def build_gateways(
     return gateways
 
 
-def build_dynamic_router(
+def build_router_from_dr_rules(
     route_table: RouteTable,
     table_data: Mapping[str, Any],
     members: list[Gateway],
     table: GatewayTable,
 ) -> DynamicRouter:
     """Build the `DynamicRouter`, the equivalent of OpenSIPS' drouting module. It selects gateways
-    from the `dr_gateways` table by the number prefix rules in `dr_rules`.
+    from the `dr_gateways_table` table by the number prefix rules in `dr_rules_table`.
     """
     carriers = {name: Carrier(*item) for name, item in table_data["carriers"].items()}
     now, rows = int(time.time()), {}
@@ -316,7 +318,7 @@ def build_dynamic_router(
 
 
 def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
-    """Return a placeholder `GatewayEntry` named "#NAME" for a carrier in `dr_carriers`.
+    """Return a placeholder `GatewayEntry` named "#NAME" for a carrier in `dr_carriers_table`.
 
     It lets an operator enable and disable the carrier in the same way as a gateway.
     """
@@ -324,23 +326,23 @@ def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
 
 
 def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
-    """Decode a JSON list of dynamic routing rules (`dr_rules`), as stored for one routing group and
-    number prefix.
+    """Decode a JSON list of dynamic routing rules (`dr_rules_table`), as stored for one routing
+    group and number prefix.
     """
     return [DynamicRoutingRule(*fields) for fields in orjson.loads(value)]
 
 
-def register_advertised_hostnames(worker: WorkerContext, gateway_sets: GatewaySetsByName) -> None:
+def add_advertised_hosts_as_local(worker: WorkerContext, gateway_sets: GatewaySetsByName) -> None:
     """Make a worker treat the host names that this server advertises to gateways as local.
 
     The names come from the gateways' `our_name` setting.
     """
     members = (entry for group in gateway_sets.values() for entry in group.members)
-    worker.identity.add_host_names(
+    worker.server_identity.add_host_names(
         {member.our_name.encode() for member in members if member.our_name}
     )
     worker.registrar.rules.domains.add_hosts(
-        [host for host, _ in worker.identity.advertised_name_by_hostport]
+        [host for host, _ in worker.server_identity.advertised_name_by_hostport]
     )
 
 

@@ -17,7 +17,7 @@ from proxy.shm.node_conditions import CDR_FILE_ERRNO_KEY, read_health_value
 # in the storage process's status: the reasons, by name
 STATUS_KEY_FOR_IMPAIRMENTS: Final = "impairments"
 # in the clusterer's status: a healthier node's ID, or 0
-STATUS_KEY_FOR_FAILOVER_TARGET: Final = "hand_over_to"
+STATUS_KEY_FOR_HEALTHIER_NODE_ID: Final = "hand_over_to"
 
 
 class NodeImpairmentSeverity(enum.IntEnum):
@@ -27,17 +27,17 @@ class NodeImpairmentSeverity(enum.IntEnum):
     """
 
     NONE = 0  # nothing that a failover would improve
-    PARTIAL = 1  # calls work, but with outdated data or without CDRs
-    TOTAL = 2  # requests are rejected
+    DEGRADED_SERVICE = 1  # calls work, but with outdated data or without CDRs
+    NO_SERVICE = 2  # requests are rejected
     STOPPING = 3
 
 
 # The names are the values of the label `cause` of the metric `sipherd_impaired`.
 SEVERITY_BY_IMPAIRMENT: Final = {
-    "tables": NodeImpairmentSeverity.TOTAL,
-    "gateways": NodeImpairmentSeverity.PARTIAL,
-    "provisioning": NodeImpairmentSeverity.PARTIAL,
-    "cdr_file": NodeImpairmentSeverity.PARTIAL,
+    "tables": NodeImpairmentSeverity.NO_SERVICE,
+    "gateways": NodeImpairmentSeverity.DEGRADED_SERVICE,
+    "provisioning": NodeImpairmentSeverity.DEGRADED_SERVICE,
+    "cdr_file": NodeImpairmentSeverity.DEGRADED_SERVICE,
     # the file has the CDRs, and the tables catch up from it
     "cdr_tables": NodeImpairmentSeverity.NONE,
 }

@@ -12,8 +12,8 @@ import time
 from collections import deque
 from typing import Final
 
-from proxy.constants import CALL_PICKUP_IPC_TYPE, DIALOG_WORK_DUE_IPC_TYPE
-from proxy.limits.counters import MESSAGES_LOST_TO_FULL_INBOX
+from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, CALL_PICKUP_IPC_TYPE
+from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE_TYPE
@@ -64,7 +64,7 @@ class InternalMessage(enum.IntEnum):
     DIALOG_TIMER_EXPIRED = 5  # a timer is due in the dialog with this key
     CALL_PICKUP = CALL_PICKUP_IPC_TYPE  # call pickup: add a branch to a ringing call
     # like DIALOG_TIMER_EXPIRED, but sent by another worker for bridged legs
-    BRIDGED_LEG_WORK_DUE = DIALOG_WORK_DUE_IPC_TYPE
+    BRIDGED_LEG_WORK_DUE = BRIDGED_LEG_ACTION_DUE_IPC_TYPE
     PING_DIALOG = 15  # ping both legs of the dialog with this key
 
 
@@ -103,7 +103,7 @@ def count_lost_message(process_context: ChildProcessContext) -> None:
     timekeeper process logs this counter.
     """
     process_context.tables.process_table.counters(process_context.process_table_row).add(
-        MESSAGES_LOST_TO_FULL_INBOX, 1
+        IPC_MESSAGES_LOST_TO_FULL_INBOX, 1
     )
 
 
@@ -116,22 +116,22 @@ def get_worker_inbox(process_context: ChildProcessContext, worker_index: int) ->
     inbox = inboxes[worker_index]
     if inbox is None:
         directory = process_context.config.node.runtime_dir
-        inbox = inboxes[worker_index] = Inbox.open_shared(
+        inbox = inboxes[worker_index] = Inbox.open_as_sender(
             str(directory / inbox_file_name(worker_index))
         )
     return inbox
 
 
-def get_draining_calls(
+def get_call_set_of_draining_worker(
     process_context: ChildProcessContext, worker_index: int
 ) -> DrainingWorkerCalls:
     """Return the shared-memory set of calls that a draining worker still owns. The file is mapped
     on first use.
     """
-    calls = process_context.tables.draining_calls[worker_index]
+    calls = process_context.tables.calls_of_draining_workers[worker_index]
     if calls is None:
         path = process_context.config.node.runtime_dir / draining_calls_file_name(worker_index)
-        calls = process_context.tables.draining_calls[worker_index] = (
+        calls = process_context.tables.calls_of_draining_workers[worker_index] = (
             DrainingWorkerCalls.open_shared(str(path))
         )
     return calls
@@ -144,9 +144,9 @@ def worker_index_for_call(process_context: ChildProcessContext, call_id_hash: in
     """
     tables = process_context.tables
     for slot in tables.worker_table.draining_slots():
-        if get_draining_calls(process_context, slot).contains_call(call_id_hash):
+        if get_call_set_of_draining_worker(process_context, slot).contains_call(call_id_hash):
             return slot
-    return tables.call_id_shards.owning_worker(call_id_hash)
+    return tables.worker_by_call_id_shard.owning_worker(call_id_hash)
 
 
 def send_to_worker_of_call(

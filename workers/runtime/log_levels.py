@@ -18,7 +18,7 @@ FIRST_WORKER_PROCESS_TABLE_ROW: Final = 16
 MAX_PROCESS_TABLE_ROWS: Final = FIRST_WORKER_PROCESS_TABLE_ROW + MAX_WORKER_SLOTS
 # OpenSIPS' numbers
 LEVEL_NUMBER_BY_NAME: Final = {"error": -1, "warning": 1, "notice": 2, "info": 3, "debug": 4}
-_UNSIGNED_LOG_LEVEL_BIAS: Final = 8  # levels are stored as unsigned bytes
+_ADDED_TO_MAKE_LEVEL_UNSIGNED: Final = 8  # levels are stored as unsigned bytes
 
 
 class SharedLogLevels:
@@ -37,13 +37,13 @@ class SharedLogLevels:
         is None.
         """
         for index in range(MAX_PROCESS_TABLE_ROWS) if row is None else (row,):
-            self.levels[index] = level + _UNSIGNED_LOG_LEVEL_BIAS
+            self.levels[index] = level + _ADDED_TO_MAKE_LEVEL_UNSIGNED
 
     def get_level(self, row: int) -> int:
         """Return the numeric log level (OpenSIPS numbering) of the process in this process table
         row.
         """
-        return self.levels[row] - _UNSIGNED_LOG_LEVEL_BIAS
+        return self.levels[row] - _ADDED_TO_MAKE_LEVEL_UNSIGNED
 
 
 def create_memfd(size: int) -> int:
@@ -59,4 +59,4 @@ def log_level_threshold(level: str) -> int:
 
     A process writes a log line of that level if its own log level byte is at least this value.
     """
-    return LEVEL_NUMBER_BY_NAME[level] + _UNSIGNED_LOG_LEVEL_BIAS
+    return LEVEL_NUMBER_BY_NAME[level] + _ADDED_TO_MAKE_LEVEL_UNSIGNED

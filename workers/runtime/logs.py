@@ -75,8 +75,8 @@ class LoggerSettings:
     """
 
     process_name: str
-    log_level_table_row: int
-    is_json: bool
+    row_in_log_level_table: int
+    uses_json_format: bool
 
 
 class Log:
@@ -90,43 +90,45 @@ class Log:
         self, settings: LoggerSettings, log_levels: SharedLogLevels, write: LogLineWriter
     ) -> None:
         self.settings = settings
-        self.dropped_lines = 0  # lines that found the pipe full
-        self._reported_dropped_lines = 0
+        self.dropped_line_count = 0  # lines that found the pipe full
+        self._reported_dropped_line_count = 0
         self._log_level_by_process = log_levels.levels
-        self._write = write
+        self._line_writer = write
         self._rate_limiter = LogRateLimiter()
         self._pid = os.getpid()
         self._event_history_queue: Inbox | None = None
-        self._on_history_event_lost: Callable[[], object] = int
+        self._on_event_history_push_failed: Callable[[], object] = int
 
     # -- event history ----------------------------------------------------------------------------
 
-    def set_event_inbox(self, events: Inbox | None, count_lost: Callable[[], object]) -> None:
-        """Set the shared-memory queue to which `add_to_history` sends events.
+    def set_event_history_queue(
+        self, events: Inbox | None, count_lost: Callable[[], object]
+    ) -> None:
+        """Set the shared-memory queue to which `add_to_event_history` sends events.
 
         None disables the event history. `count_lost` is called for each event that cannot be
         queued.
         """
-        self._event_history_queue, self._on_history_event_lost = events, count_lost
+        self._event_history_queue, self._on_event_history_push_failed = events, count_lost
 
     @property
-    def is_history_enabled(self) -> bool:
+    def is_event_history_enabled(self) -> bool:
         """True if the event history is enabled; check this before building an event."""
         return self._event_history_queue is not None
 
-    def add_to_history(self, event: HistoryEvent) -> None:
+    def add_to_event_history(self, event: HistoryEvent) -> None:
         """Queue an event, such as a registration, for the event history and for the webhook."""
         inbox = self._event_history_queue
         if inbox is not None and not inbox.push(0, b"", 0, event.encode()):
-            self._on_history_event_lost()
+            self._on_event_history_push_failed()
 
     # -- lines ------------------------------------------------------------------------------------
 
     def is_level_enabled(self, level: str) -> bool:
         """Return True if lines of `level` are logged; check before building a costly line."""
-        return self._log_level_by_process[self.settings.log_level_table_row] >= log_level_threshold(
-            level
-        )
+        return self._log_level_by_process[
+            self.settings.row_in_log_level_table
+        ] >= log_level_threshold(level)
 
     def debug(self, event: str, **fields: object) -> None:
         """Log at debug level: details for developers."""
@@ -161,7 +163,7 @@ class Log:
             except MemoryError:  # memory may be available again immediately
                 self._write_line(level, event, fields)
         except (OSError, MemoryError):
-            self.dropped_lines += 1
+            self.dropped_line_count += 1
 
     def _write_line(self, level: str, event: str, fields: dict[str, object]) -> None:
         suppressed = self._rate_limiter.admit_line(event, time.monotonic())
@@ -169,16 +171,16 @@ class Log:
             return
         if suppressed:
             fields["suppressed"] = suppressed
-        if unreported := self.dropped_lines - self._reported_dropped_lines:
+        if unreported := self.dropped_line_count - self._reported_dropped_line_count:
             fields["dropped_lines"] = unreported
-        render = format_json_log_line if self.settings.is_json else format_text_log_line
+        render = format_json_log_line if self.settings.uses_json_format else format_text_log_line
         line = render(
             datetime.now(UTC), level, f"{self.settings.process_name}[{self._pid}]", event, fields
         )
-        if self._write(line):
-            self._reported_dropped_lines += unreported
+        if self._line_writer(line):
+            self._reported_dropped_line_count += unreported
         else:
-            self.dropped_lines += 1
+            self.dropped_line_count += 1
 
 
 def format_text_log_line(
@@ -208,7 +210,7 @@ def format_json_log_line(
         "event": _to_text(event),
     }
     # shorten the values, because truncated JSON is invalid
-    for format_value in (_json_value, _truncate_value, _ellipsis_placeholder):
+    for format_value in (_json_value, _truncate_value, _replace_with_ellipsis):
         extra_fields = {
             f"{key}_" if key in common_fields else key: format_value(value)
             for key, value in fields.items()
@@ -224,7 +226,7 @@ def _truncate_value(value: object) -> object:
     return _to_text(value)[:256]
 
 
-def _ellipsis_placeholder(value: object) -> object:
+def _replace_with_ellipsis(value: object) -> object:
     return "..."
 
 
@@ -293,8 +295,8 @@ class LogSink:
 
     def __init__(self, file: Path | None, backlog: bytes = b"") -> None:
         self._socket: socket.socket | None = None
-        self._unwritten_bytes = bytearray(backlog)
-        self.dropped_lines = 0
+        self._write_buffer = bytearray(backlog)
+        self.dropped_line_count = 0
         self._file = file
         self._fd = _open_stderr() if file is None else _open_file(file)
         if stat.S_ISSOCK(os.fstat(self._fd).st_mode):
@@ -303,12 +305,12 @@ class LogSink:
     @property
     def has_backlog(self) -> bool:
         """True if lines are buffered because the destination is slow."""
-        return bool(self._unwritten_bytes)
+        return bool(self._write_buffer)
 
     @property
     def backlog(self) -> bytes:
         """The buffered lines that have not been written yet."""
-        return bytes(self._unwritten_bytes)
+        return bytes(self._write_buffer)
 
     def reopen(self) -> str:
         """Reopen the log file after rotation; return an error message, or "" on success."""
@@ -327,18 +329,18 @@ class LogSink:
 
         Return False if the buffer is full and the lines were dropped.
         """
-        if len(self._unwritten_bytes) + len(lines) > MAX_UNWRITTEN_LOG_BYTES:
-            self.dropped_lines += lines.count(b"\n")
+        if len(self._write_buffer) + len(lines) > MAX_UNWRITTEN_LOG_BYTES:
+            self.dropped_line_count += lines.count(b"\n")
             return False
-        self._unwritten_bytes += lines
+        self._write_buffer += lines
         self.flush()
         return True
 
     def flush(self) -> None:
         """Write as many buffered log lines as the destination accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
-            while self._unwritten_bytes:
-                chunk = bytes(self._unwritten_bytes[:65_536])
+            while self._write_buffer:
+                chunk = bytes(self._write_buffer[:65_536])
                 try:
                     written = self._send(chunk)
                 except BlockingIOError:
@@ -347,8 +349,8 @@ class LogSink:
                     if error.errno in TRANSIENT_WRITE_ERRNOS:
                         return
                     written = len(chunk)  # the reader is gone, so the error cannot be reported
-                    self.dropped_lines += chunk.count(b"\n")
-                del self._unwritten_bytes[:written]
+                    self.dropped_line_count += chunk.count(b"\n")
+                del self._write_buffer[:written]
 
     def _send(self, chunk: bytes) -> int:
         if self._socket is not None:

@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from dataclasses import dataclass
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.shm.arena import Arena
 from proxy.shm.inbox import Inbox
 from workers.system.wakeups import wake_inbox_owner
@@ -14,7 +14,7 @@ from workers.system.wakeups import wake_inbox_owner
 
 def push_and_wake(inbox: Inbox, eventfd: int, data: bytes) -> bool:
     """Append an internal message to a ring and wake its reader; False if the ring is full."""
-    if not inbox.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, data):
+    if not inbox.push(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, data):
         return False
     wake_inbox_owner(inbox, eventfd)
     return True

@@ -14,7 +14,9 @@ from proxy.shm.gateway_table import GatewayTable
 from workers.runtime.gateways import is_gateway_enabled, set_enabled_override
 from workers.settings.media import RELAY_SET_SEPARATOR, MediaSettings
 
-RTPENGINE_ROWS_SNAPSHOT_KEY: Final = "engines"  # snapshot key for the rows of the rtpengine table
+TABLE_DATA_KEY_FOR_RTPENGINE_ROWS: Final = (
+    "engines"  # snapshot key for the rows of the rtpengine table
+)
 
 MediaRelaySets = dict[int, list[GatewayEntry]]
 
@@ -27,7 +29,7 @@ def build_media_relay_sets(
     Each entry's `uri` is the relay's ng protocol address.
     """
     relay_sets: MediaRelaySets = {}
-    stored = table_data.get(RTPENGINE_ROWS_SNAPSHOT_KEY, ()) if settings.table else ()
+    stored = table_data.get(TABLE_DATA_KEY_FOR_RTPENGINE_ROWS, ()) if settings.table else ()
     for spec in (*settings.rtpengine, *stored):
         set_id, _, relay = spec.rpartition(RELAY_SET_SEPARATOR)
         address, _, weight = relay.partition("=")
@@ -43,7 +45,9 @@ def iter_media_relays(sets: MediaRelaySets) -> Iterator[GatewayEntry]:
     return (entry for members in sets.values() for entry in members)
 
 
-def build_relay_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int, list[Gateway]]:
+def wrap_media_relays_as_gateways(
+    sets: MediaRelaySets, table: GatewayTable
+) -> dict[int, list[Gateway]]:
     """Build a `Gateway` object for each media relay and return them by relay set. Relays are
     modelled as gateways so that they can be disabled in the same way. Each object refers to the
     relay's state in shared memory.

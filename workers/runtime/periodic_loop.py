@@ -28,7 +28,7 @@ def run_periodic_loop(
     while True:
         process_context.heartbeat()
         wait_ms = tick(time.monotonic(), time.time_ns() // 1_000_000)
-        process_context.change_ring_reader_waker.wake()
+        process_context.waker_for_table_change_readers.wake()
         ready = [fd for fd, _ in poll.poll(min(wait_ms, int(1_000 * process_context.max_sleep_s)))]
         if ready == [wakeup.fileno()]:
             wakeup.clear_wakeup()

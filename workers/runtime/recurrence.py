@@ -1,4 +1,4 @@
-"""Time recurrences of routing rules: `dr_rules.timerec`, OpenSIPS' form of RFC 2445.
+"""Time recurrences of routing rules: `dr_rules_table.timerec`, OpenSIPS' form of RFC 2445.
 
 `timezone|dtstart|dtend|duration|freq|until|interval|byday|bymonthday|byyearday|byweekno|bymonth`
 
@@ -72,9 +72,9 @@ _BYDAY_PATTERN: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
 _DATETIME_PATTERN: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
 
 
-class TimeBasedRuleSource(Protocol):
+class RoutingRuleProvider(Protocol):
     """The interface of an object that provides the routing rules loaded from the database, together
-    with their time conditions (the `timerec` column of `dr_rules`).
+    with their time conditions (the `timerec` column of `dr_rules_table`).
     """
 
     route_snapshot: RouteTable | None
@@ -82,23 +82,23 @@ class TimeBasedRuleSource(Protocol):
 
 
 class TimeBasedRuleActivator:
-    """Keeps track of which time conditions of routing rules (`dr_rules.timerec`) apply now.
+    """Keeps track of which time conditions of routing rules (`dr_rules_table.timerec`) apply now.
 
     The result is stored as one flag per time recurrence in the routing snapshot.
     """
 
     def __init__(self) -> None:
-        self._route_snapshot: RouteTable | None = None
+        self._last_seen_route_table: RouteTable | None = None
         self._time_condition_predicates: list[TimePredicate] = []
 
-    def update_active_flags(self, source: TimeBasedRuleSource, wall: int) -> None:
+    def update_active_flags(self, source: RoutingRuleProvider, wall: int) -> None:
         """Recompute which time conditions (`timerec`) of the routing rules apply now. Call this
         once a second.
         """
         if source.route_snapshot is None:
             return
-        if source.route_snapshot is not self._route_snapshot:
-            self._route_snapshot = source.route_snapshot
+        if source.route_snapshot is not self._last_seen_route_table:
+            self._last_seen_route_table = source.route_snapshot
             self._time_condition_predicates = [
                 parse_timerec(item) for item in source.data_from_database["times"]
             ]

@@ -20,16 +20,16 @@ from workers.runtime.log_levels import MAX_PROCESS_TABLE_ROWS, create_memfd
 from workers.settings.sections import Config
 
 CONFIG_RELOAD_SHM_BYTES: Final = 4 << 20
-_PROPOSED_REVISION_HEADER_INDEX: Final = 0  # the number of the last proposed revision
-_FINISHED_REVISION_HEADER_INDEX: Final = 1  # the last revision committed or withdrawn
-_COMMITTED_REVISION_HEADER_INDEX: Final = 2  # the number of the committed revision
-_CONFIG_LENGTH_HEADER_INDEX: Final = 3
+_INDEX_OF_PROPOSED_REVISION: Final = 0  # the number of the last proposed revision
+_INDEX_OF_LAST_DECIDED_REVISION: Final = 1  # the last revision committed or withdrawn
+_INDEX_OF_COMMITTED_REVISION: Final = 2  # the number of the committed revision
+_INDEX_OF_CONFIG_LENGTH: Final = 3
 # per row from here: 2 * the last revision voted on, plus 1 for yes
-_PROCESS_VOTES_HEADER_INDEX: Final = 4
-_PROCESS_REVISIONS_HEADER_INDEX: Final = (
-    _PROCESS_VOTES_HEADER_INDEX + MAX_PROCESS_TABLE_ROWS
+_INDEX_OF_VOTES_BY_PROCESS: Final = 4
+_INDEX_OF_REVISIONS_BY_PROCESS: Final = (
+    _INDEX_OF_VOTES_BY_PROCESS + MAX_PROCESS_TABLE_ROWS
 )  # per row: the revision that the process runs
-_HEADER_U32_COUNT: Final = _PROCESS_REVISIONS_HEADER_INDEX + MAX_PROCESS_TABLE_ROWS
+_HEADER_U32_COUNT: Final = _INDEX_OF_REVISIONS_BY_PROCESS + MAX_PROCESS_TABLE_ROWS
 SUPERVISOR_PROCESS_TABLE_ROW: Final = 0
 _REVISION_DATA_OFFSET: Final = 4 * _HEADER_U32_COUNT
 
@@ -65,8 +65,8 @@ class SharedConfigReloadState:
         self._mmap = mmap.mmap(self.fd, CONFIG_RELOAD_SHM_BYTES)
         self._header_u32s = memoryview(self._mmap)[:_REVISION_DATA_OFFSET].cast("I")
         if fd is None:
-            self._header_u32s[_PROPOSED_REVISION_HEADER_INDEX] = self._header_u32s[
-                _FINISHED_REVISION_HEADER_INDEX
+            self._header_u32s[_INDEX_OF_PROPOSED_REVISION] = self._header_u32s[
+                _INDEX_OF_LAST_DECIDED_REVISION
             ] = first
             self._commit(first)
 
@@ -80,12 +80,12 @@ class SharedConfigReloadState:
         text = revision.to_bytes()
         if len(text) > CONFIG_RELOAD_SHM_BYTES - _REVISION_DATA_OFFSET:
             raise ConfigError(["The configuration and its routing script are too large."])
-        self._header_u32s[_CONFIG_LENGTH_HEADER_INDEX] = len(text)
+        self._header_u32s[_INDEX_OF_CONFIG_LENGTH] = len(text)
         self._mmap[_REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET + len(text)] = text
 
     def propose_new_config(self) -> None:
         """Ask every process to prepare for the new configuration written by `store_revision()`."""
-        self._header_u32s[_PROPOSED_REVISION_HEADER_INDEX] += 1
+        self._header_u32s[_INDEX_OF_PROPOSED_REVISION] += 1
 
     def commit_or_abort_reload(self, should_commit: bool) -> None:
         """End a configuration reload by telling all processes to apply or discard the new revision.
@@ -93,20 +93,22 @@ class SharedConfigReloadState:
         They apply it if `should_commit` is True.
         """
         if should_commit:
-            self._commit(self._header_u32s[_PROPOSED_REVISION_HEADER_INDEX])
-        self._header_u32s[_FINISHED_REVISION_HEADER_INDEX] = self._header_u32s[
-            _PROPOSED_REVISION_HEADER_INDEX
+            self._commit(self._header_u32s[_INDEX_OF_PROPOSED_REVISION])
+        self._header_u32s[_INDEX_OF_LAST_DECIDED_REVISION] = self._header_u32s[
+            _INDEX_OF_PROPOSED_REVISION
         ]
 
     def _commit(self, revision_number: int) -> None:
-        self._header_u32s[_COMMITTED_REVISION_HEADER_INDEX] = revision_number
+        self._header_u32s[_INDEX_OF_COMMITTED_REVISION] = revision_number
         self.set_active_revision(SUPERVISOR_PROCESS_TABLE_ROW, revision_number)
 
-    def can_process_apply_config(self, row: int) -> bool | None:
+    def is_config_accepted_by_process(self, process_table_row: int) -> bool | None:
         """Return True if a process can apply the new configuration, False if it cannot, or None if
         it has not responded yet.
         """
-        revision_number, ready = divmod(self._header_u32s[_PROCESS_VOTES_HEADER_INDEX + row], 2)
+        revision_number, ready = divmod(
+            self._header_u32s[_INDEX_OF_VOTES_BY_PROCESS + process_table_row], 2
+        )
         return bool(ready) if revision_number == self.proposed_revision_number else None
 
     # -- every process -----------------------------------------------------------------------------
@@ -118,7 +120,7 @@ class SharedConfigReloadState:
         return ConfigRevision.from_bytes(
             self._mmap[
                 _REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET
-                + self._header_u32s[_CONFIG_LENGTH_HEADER_INDEX]
+                + self._header_u32s[_INDEX_OF_CONFIG_LENGTH]
             ]
         )
 
@@ -127,30 +129,34 @@ class SharedConfigReloadState:
         """The number of the latest configuration revision that the supervisor has asked the
         processes to prepare for.
         """
-        return self._header_u32s[_PROPOSED_REVISION_HEADER_INDEX]
+        return self._header_u32s[_INDEX_OF_PROPOSED_REVISION]
 
     @property
     def last_committed_or_aborted_revision(self) -> int:
         """The number of the last configuration revision that a reload applied or discarded."""
-        return self._header_u32s[_FINISHED_REVISION_HEADER_INDEX]
+        return self._header_u32s[_INDEX_OF_LAST_DECIDED_REVISION]
 
     @property
     def committed_revision_number(self) -> int:
         """The number of the configuration revision that all processes are meant to run."""
-        return self._header_u32s[_COMMITTED_REVISION_HEADER_INDEX]
+        return self._header_u32s[_INDEX_OF_COMMITTED_REVISION]
 
-    def get_active_revision(self, row: int) -> int:
+    def get_active_revision(self, process_table_row: int) -> int:
         """Return the number of the configuration revision that a process is running."""
-        return self._header_u32s[_PROCESS_REVISIONS_HEADER_INDEX + row]
+        return self._header_u32s[_INDEX_OF_REVISIONS_BY_PROCESS + process_table_row]
 
-    def set_active_revision(self, row: int, revision_number: int) -> None:
+    def set_active_revision(self, process_table_row: int, revision_number: int) -> None:
         """Record which configuration revision a process is running."""
-        self._header_u32s[_PROCESS_REVISIONS_HEADER_INDEX + row] = revision_number
+        self._header_u32s[_INDEX_OF_REVISIONS_BY_PROCESS + process_table_row] = revision_number
 
-    def report_prepare_result(self, row: int, revision_number: int, ready: bool) -> None:
+    def report_prepare_result(
+        self, process_table_row: int, revision_number: int, ready: bool
+    ) -> None:
         """Report to the supervisor whether a process can apply a new configuration revision.
 
         `process_table_row` identifies the process, and `revision_number` identifies the
         revision.
         """
-        self._header_u32s[_PROCESS_VOTES_HEADER_INDEX + row] = 2 * revision_number + ready
+        self._header_u32s[_INDEX_OF_VOTES_BY_PROCESS + process_table_row] = (
+            2 * revision_number + ready
+        )

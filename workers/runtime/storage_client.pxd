@@ -1,11 +1,11 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
-from proxy.core.pending cimport Pending
+from proxy.core.pending cimport PendingResult
 from workers.runtime.mailbox cimport push_and_wake
 
 @cython.final
 cdef class InFlightStorageQuery:
-    cdef Pending result_future
+    cdef PendingResult result_future
     cdef list rows
     cdef double expires_at
 
@@ -14,12 +14,12 @@ cdef class StorageClient:
     cdef readonly object process_context
     cdef readonly WorkerContext worker
     cdef public double query_timeout_s
-    cdef public bint is_enabled
+    cdef public bint has_storage_process
     cdef readonly long long last_query_id
     cdef readonly dict in_flight_queries
     @cython.locals(message=bytes)
-    cpdef query(self, object kind, list fields, Pending pending, double seconds=*)
-    cpdef enqueue_query(self, bytes message, Pending pending)
+    cpdef query(self, object kind, list fields, PendingResult pending, double seconds=*)
+    cpdef enqueue_query(self, bytes message, PendingResult pending)
     @cython.locals(in_flight=InFlightStorageQuery)
     cpdef on_result_part(self, bytes data)
     @cython.locals(in_flight=InFlightStorageQuery)

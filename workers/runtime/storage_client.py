@@ -1,10 +1,11 @@
 """A worker's non-blocking client for database queries, which the storage process runs.
 
-Each query has an ID and a `Pending`, the future that receives its result. The result arrives in one
-or more messages in the worker's inbox.
+Each query has an ID and a `PendingResult`, the future that receives its result. The result arrives
+in one or more messages in the worker's inbox.
 
-If a query times out, its `Pending` is finished with `TIMED_OUT`. If the result arrives later and
-the `Pending` can still use it, the `Pending` is finished a second time with that result.
+If a query times out, its `PendingResult` is finished with `TIMED_OUT`. If the result arrives later
+and the `PendingResult` can still use it, the `PendingResult` is finished a second time with that
+result.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from typing import Final, NamedTuple
 import orjson
 
 from proxy.core.context import WorkerContext
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
-from proxy.shm.table_ids import LOCATION, STORAGE_CHANGE_READER_ID
+from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE, LOCATION_TABLE_ID
 from proxy.storage.queries import (
     FieldValues,
     QueryStatus,
@@ -50,7 +51,7 @@ class StorageResult(NamedTuple):
 class InFlightStorageQuery:
     """A storage query that has been sent, with the result rows received so far."""
 
-    def __init__(self, result_future: Pending, expires_at: float) -> None:
+    def __init__(self, result_future: PendingResult, expires_at: float) -> None:
         self.result_future = result_future
         self.rows: list[FieldValues] = []
         self.expires_at = expires_at
@@ -92,14 +93,14 @@ def _is_storage_ready(process_context: ChildProcessContext) -> bool:
         return bool(text)
     status = orjson.loads(text)
     is_all_down = all(database["state"] == "down" for database in status["databases"])
-    return is_all_down or status["loaded"] or LOCATION in status["tables"]
+    return is_all_down or status["loaded"] or LOCATION_TABLE_ID in status["tables"]
 
 
-def storage_mailbox(process_context: ChildProcessContext) -> Mailbox:
+def mailbox_for_storage_queries(process_context: ChildProcessContext) -> Mailbox:
     """Return the mailbox in which the storage process receives queries."""
     return Mailbox(
-        process_context.tables.storage_queries,
-        process_context.change_reader_eventfds[STORAGE_CHANGE_READER_ID],
+        process_context.tables.storage_query_inbox,
+        process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE],
     )
 
 
@@ -108,7 +109,7 @@ class StorageQueryRetryTimer(TimerOwner):
     until the query times out.
     """
 
-    def __init__(self, client: StorageClient, message: bytes, result_future: Pending) -> None:
+    def __init__(self, client: StorageClient, message: bytes, result_future: PendingResult) -> None:
         self.client = client
         self.message = message
         self.result_future = result_future
@@ -135,22 +136,24 @@ class StorageClient:
         self.process_context = process_context
         self.worker = worker
         self.query_timeout_s = process_context.config.storage.wait_seconds
-        self.is_enabled = process_context.config.needs_storage_process
+        self.has_storage_process = process_context.config.needs_storage_process
         self.last_query_id = first & QUERY_ID_MASK
         self.in_flight_queries: dict[int, InFlightStorageQuery] = {}
         worker.internal_message_handlers[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
-    def query(self, kind: int, fields: FieldValues, pending: Pending, seconds: float = 0.0) -> None:
+    def query(
+        self, kind: int, fields: FieldValues, pending: PendingResult, seconds: float = 0.0
+    ) -> None:
         """Send a database query to the storage process. The future `pending` receives a
         `StorageResult`, or `TIMED_OUT`.
 
         `seconds` is the time limit; 0 means the configured timeout. The result is
         `STORAGE_UNAVAILABLE_RESULT` if storage is not in use.
         """
-        if not self.is_enabled:
+        if not self.has_storage_process:
             pending.finish(STORAGE_UNAVAILABLE_RESULT)
             return
-        if not self.worker.pending_operations.try_add_with_timeout(
+        if not self.worker.pending_policy_operations.try_add_with_timeout(
             pending, seconds or self.query_timeout_s, self.worker.now
         ):
             return
@@ -164,12 +167,12 @@ class StorageClient:
         )
         self.enqueue_query(message, pending)
 
-    def enqueue_query(self, message: bytes, pending: Pending) -> None:
+    def enqueue_query(self, message: bytes, pending: PendingResult) -> None:
         """Send the encoded query `message` to the storage process. If that process's queue is full,
         start a timer to try again. `pending` is the future that awaits the result.
         """
-        wake_fd = self.process_context.change_reader_eventfds[STORAGE_CHANGE_READER_ID]
-        if not push_and_wake(self.process_context.tables.storage_queries, wake_fd, message):
+        wake_fd = self.process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE]
+        if not push_and_wake(self.process_context.tables.storage_query_inbox, wake_fd, message):
             retry_timer = StorageQueryRetryTimer(self, message, pending)
             self.worker.transaction_layer.timers.start(
                 self.worker.now, QUERY_RESEND_DELAY_S, retry_timer, 0

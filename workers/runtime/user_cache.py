@@ -19,7 +19,7 @@ from workers.runtime.internal_messages import (
     count_lost_message,
     send_internal_message,
 )
-from workers.runtime.storage_client import storage_mailbox
+from workers.runtime.storage_client import mailbox_for_storage_queries
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
 from workers.tables.users import (
@@ -108,7 +108,7 @@ def apply_credential_invalidation(
     if tables is None:
         return
     if invalidation.table_to_reload:
-        _request_reload(process_context, invalidation.table_to_reload)
+        _request_cached_table_reload(process_context, invalidation.table_to_reload)
         return
     cache = get_subscriber_cache(process_context, tables)
     if not invalidation.user:
@@ -133,13 +133,15 @@ def apply_credential_invalidation(
             )
 
 
-def _request_reload(process_context: ChildProcessContext, table: str) -> None:
+def _request_cached_table_reload(process_context: ChildProcessContext, table: str) -> None:
     """Start reloading the domain, address or routing table after another node has changed it.
 
     If both nodes use the same database, this node's copy in memory would otherwise be outdated.
     """
     if table in CACHED_TABLE_ID_BY_NAME:
-        worker = process_context.tables.call_id_shards.owning_worker(0)  # any active worker will do
+        worker = process_context.tables.worker_by_call_id_shard.owning_worker(
+            0
+        )  # any active worker will do
         send_internal_message(
             process_context,
             worker,
@@ -150,5 +152,5 @@ def _request_reload(process_context: ChildProcessContext, table: str) -> None:
         gateway.table == DR_GATEWAYS_TABLE for gateway in process_context.config.gateways.values()
     ):
         query = StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])
-        if not storage_mailbox(process_context).put(encode_storage_query(query)):
+        if not mailbox_for_storage_queries(process_context).put(encode_storage_query(query)):
             count_lost_message(process_context)

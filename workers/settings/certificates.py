@@ -52,12 +52,15 @@ ERROR_HINT_BY_WRONG_PEM_LABEL: Final = {
 }
 PRIVATE_KEY_PEM_LABEL: Final = "PRIVATE KEY"
 ENCRYPTED_KEY_PEM_LABEL: Final = "ENCRYPTED PRIVATE KEY"
-_PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
+_PEM_BLOCK_PATTERN: Final = re.compile(
+    r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL
+)
 _PEM_WHITESPACE_PATTERN: Final = re.compile(
     r"\\[nr]|\s"
 )  # some tools store PEM on one line, with literal \n
 _DER_LENGTH_REGEX: Final = rb"(?:[\x00-\x7f]|\x81.|\x82..|\x83...)"
-_DER_SIGNATURES: Final = [  # leading bytes of DER files, with the matching PEM label
+# leading bytes of DER files, with the matching PEM label
+_DER_FILE_PREFIXES_WITH_PEM_LABELS: Final = [
     (re.compile(rb"\x30" + _DER_LENGTH_REGEX + inside, re.DOTALL), label)
     for inside, label in (
         (rb"\x02\x01\x03\x30", "PKCS12"),
@@ -87,11 +90,11 @@ def _read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
     if "-----BEGIN " not in text:
         return [
             (label, _first_der_element(data))
-            for start, label in _DER_SIGNATURES
+            for start, label in _DER_FILE_PREFIXES_WITH_PEM_LABELS
             if start.match(data)
         ][:1]
     blocks = []
-    for label, body in _PEM_BLOCK.findall(text):
+    for label, body in _PEM_BLOCK_PATTERN.findall(text):
         if ":" in body:  # headers mean that the block is encrypted (RFC 1421)
             blocks.append((ENCRYPTED_KEY_PEM_LABEL, b""))
             continue
@@ -144,7 +147,7 @@ def _read_certificates(path: Path) -> list[bytes]:
 class CertificateKeyPair:
     """A certificate chain (DER) with its private key (PEM)."""
 
-    path: Path
+    certificate_path: Path
     chain: tuple[bytes, ...]  # leaf certificate first
     private_key_pem: bytes
 
@@ -191,17 +194,19 @@ class CertificateKeyPair:
             try:
                 context.load_cert_chain(certificate, key)
             except ssl.SSLError as error:
-                raise CertificateError(f"{self.path} {_describe_ssl_error(error)}.") from None
+                raise CertificateError(
+                    f"{self.certificate_path} {_describe_ssl_error(error)}."
+                ) from None
 
-    def with_sorted_chain(self, issuer: Any) -> CertificateKeyPair:
+    def with_sorted_chain(self, issuer_of_leaf: Any) -> CertificateKeyPair:
         """Return a copy with each certificate before its issuer, as old phones require."""
         unsorted = {item: _subject_and_issuer(item) for item in self.chain[1:]}
         chain = [self.chain[0]]
         while next_issuer := next(
-            (item for item, names in unsorted.items() if names[0] == issuer), None
+            (item for item, names in unsorted.items() if names[0] == issuer_of_leaf), None
         ):
             chain.append(next_issuer)
-            issuer = unsorted.pop(next_issuer)[1]
+            issuer_of_leaf = unsorted.pop(next_issuer)[1]
         return replace(self, chain=(*chain, *unsorted))
 
 
@@ -265,7 +270,7 @@ def _inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
         client.load_verify_locations(cadata=b"".join(pair.chain))
         client_end = handshake_in_memory(server, client)
     except ssl.SSLError as error:
-        raise CertificateError(f"{pair.path} {_describe_ssl_error(error)}.") from None
+        raise CertificateError(f"{pair.certificate_path} {_describe_ssl_error(error)}.") from None
     details: dict[str, Any] = client_end.getpeercert() or {}
     names = [value for kind, value in details.get("subjectAltName", ()) if kind == "DNS"]
     if not names:
@@ -392,12 +397,12 @@ class TlsContexts:
             )
             if now < info.not_before:
                 yield (
-                    f"{pair.path} is not valid before {valid_from}: clients reject it until then"
+                    f"{pair.certificate_path} is not valid before {valid_from}: clients reject it until then"
                 )
             elif now >= info.not_after:
-                yield f"{pair.path} expired on {valid_until}: clients reject it"
+                yield f"{pair.certificate_path} expired on {valid_until}: clients reject it"
             elif info.not_after - now < EXPIRY_WARNING_DAYS * DAY_S:
-                yield f"{pair.path} expires on {valid_until}"
+                yield f"{pair.certificate_path} expires on {valid_until}"
 
 
 def _client_context(settings: TlsSettings, pairs: list[CertificateKeyPair]) -> ssl.SSLContext:

@@ -18,7 +18,7 @@ from workers.settings.value_types import (
     Endpoint,
     FilePath,
     Milliseconds,
-    Section,
+    SettingsSection,
     WholeNumber,
     WholeSeconds,
     parse_endpoint,
@@ -134,11 +134,11 @@ def _expand_provisioned_tables(value: object) -> object:
     return value
 
 
-def _normalize_home_address(value: str) -> str:
+def _normalize_home_site_address(value: str) -> str:
     return str(parse_endpoint(value))
 
 
-class SharingTagSettings(Section):
+class SharingTagSettings(SettingsSection):
     """Activation of a sharing tag on this node: by a local IP address or by a command."""
 
     address: Annotated[StrictStr, AfterValidator(_normalize_ip)] | None = None
@@ -159,23 +159,25 @@ ReplicatedDataName = Annotated[
     AfterValidator(_validate_replicated_data_name),
     SettingUnitAnnotation(", ".join(f'`"{name}"`' for name in REPLICATED_DATA_NAMES)),
 ]
-NodeNumber = Annotated[int, BeforeValidator(_parse_node_id)]
+ValidatedNodeId = Annotated[int, BeforeValidator(_parse_node_id)]
 NodeUrl = Annotated[Endpoint, BeforeValidator(_parse_config_url), SettingUnitAnnotation("tcp URL")]
 PublicKey = Annotated[StrictStr, AfterValidator(_validate_public_key)]
-HomeAddress = Annotated[StrictStr, AfterValidator(_normalize_home_address)]
+HomeSiteSipAddress = Annotated[StrictStr, AfterValidator(_normalize_home_site_address)]
 ProvisionedTableName = Annotated[StrictStr, AfterValidator(_validate_table_name)]
 SharingTagName = Annotated[StrictStr, AfterValidator(_validate_sharing_tag_name)]
-SharingTagSettingValue = Annotated[SharingTagSettings, BeforeValidator(_parse_sharing_tag_setting)]
+ParsedSharingTagSettings = Annotated[
+    SharingTagSettings, BeforeValidator(_parse_sharing_tag_setting)
+]
 
 
-class ClusterMembershipSettings(Section):
+class ClusterMembershipSettings(SettingsSection):
     """Membership of this node in one cluster."""
 
     id: Annotated[WholeNumber, Field(ge=1, le=65_535)] = 1
     """Cluster ID (OpenSIPS' `cluster_id`)."""
 
     peers: Annotated[
-        dict[NodeNumber, NodeUrl],
+        dict[ValidatedNodeId, NodeUrl],
         SettingUnitAnnotation("up to 63 nodes"),
         Field(examples=[{2: "tcp://10.0.0.2:5555"}]),
         RELOADABLE,
@@ -196,14 +198,14 @@ class ClusterMembershipSettings(Section):
     """
 
     tags: Annotated[
-        dict[SharingTagName, SharingTagSettingValue],
+        dict[SharingTagName, ParsedSharingTagSettings],
         SettingUnitAnnotation("up to 64 tags"),
         Field(examples=[{"vip": {"address": "10.0.0.10"}}]),
     ] = Field(default={})
     """Sharing tags, which select the active node; see docs/cluster.md#sharing-tags."""
 
     homes: Annotated[
-        dict[HomeAddress, tuple[NodeNumber, ...]],
+        dict[HomeSiteSipAddress, tuple[ValidatedNodeId, ...]],
         SettingUnitAnnotation("addresses with lists of nodes"),
         Field(examples=[{"10.0.0.10:5060": [1, 2], "10.1.0.10:5060": [3, 4]}]),
     ] = Field(default={})
@@ -212,7 +214,7 @@ class ClusterMembershipSettings(Section):
     """
 
     @model_validator(mode="after")
-    def _check_one_home_per_node(self) -> Self:
+    def _check_one_home_site_per_node(self) -> Self:
         nodes = [node for home in self.homes.values() for node in home]
         if len(set(nodes)) != len(nodes):
             raise ValueError("homes lists a node twice")
@@ -240,7 +242,7 @@ class ClusterSettings(ClusterMembershipSettings):
     """
 
     peer_keys: Annotated[
-        dict[NodeNumber, PublicKey],
+        dict[ValidatedNodeId, PublicKey],
         SettingUnitAnnotation("40 characters each"),
         Field(examples=[{2: "the 40-character public key of node 2"}]),
         RELOADABLE,
@@ -283,7 +285,7 @@ class ClusterSettings(ClusterMembershipSettings):
     """
 
     seed_fallback_interval: Annotated[WholeSeconds, Field(ge=0, le=3_600)] = (
-        DEFAULT_CLUSTER_TIMERS.seed_fallback_delay_ms // 1_000
+        DEFAULT_CLUSTER_TIMERS.seed_node_snapshot_wait_ms // 1_000
     )
     """How long a seed node waits for a synchronised peer."""
 

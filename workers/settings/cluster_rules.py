@@ -16,10 +16,10 @@ from workers.settings.cluster import (
     read_cluster_secret_key,
 )
 from workers.settings.contents import (
-    DIALOG_PROFILES_DATA_NAME,
-    DIALOGS_DATA_NAME,
-    LOCATION_DATA_NAME,
-    SUBSCRIPTIONS_DATA_NAME,
+    CLUSTER_CONTENTS_DIALOG_PROFILES,
+    CLUSTER_CONTENTS_DIALOGS,
+    CLUSTER_CONTENTS_LOCATION,
+    CLUSTER_CONTENTS_SUBSCRIPTIONS,
 )
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -33,11 +33,11 @@ def clusters_sharing_profile_counts(config: Config) -> list[int]:
     Clusters that replicate the dialogs themselves are excluded, because each node counts those
     locally.
     """
-    contents = {item.id: config.replicated_contents(item) for item in config.cluster.clusters}
+    contents = {item.id: config.replicated_data_kinds(item) for item in config.cluster.clusters}
     return [
         n
         for n, item in contents.items()
-        if DIALOG_PROFILES_DATA_NAME in item and DIALOGS_DATA_NAME not in item
+        if CLUSTER_CONTENTS_DIALOG_PROFILES in item and CLUSTER_CONTENTS_DIALOGS not in item
     ]
 
 
@@ -51,7 +51,7 @@ def gateway_quota_cluster_id(config: Config) -> int:
     cluster_ids = [
         cluster.id
         for cluster in clusters
-        if DIALOGS_DATA_NAME in config.replicated_contents(cluster)
+        if CLUSTER_CONTENTS_DIALOGS in config.replicated_data_kinds(cluster)
     ]
     return min(clusters_sharing_profile_counts(config) or cluster_ids, default=0)
 
@@ -63,7 +63,7 @@ def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
     During that time, a peer that missed a record's deletion could replicate the record again.
     """
     lifetimes = [config.max_registration_seconds]
-    if DIALOGS_DATA_NAME in contents:
+    if CLUSTER_CONTENTS_DIALOGS in contents:
         lifetimes.append(config.dialog.default_timeout)
     return max(lifetimes)
 
@@ -78,15 +78,17 @@ def build_cluster_protocol_settings(
     cluster_timers = ClusterTimers(
         heartbeat_interval_ms=cluster.beat_ms,
         peer_failure_timeout_ms=cluster.silence_ms,
-        seed_fallback_delay_ms=cluster.seed_fallback_interval * 1_000,
+        seed_node_snapshot_wait_ms=cluster.seed_fallback_interval * 1_000,
         resync_interval_ms=cluster.repair_seconds * 1_000,
-        max_record_lifetime_s=_max_record_lifetime_s(config, config.replicated_contents(member)),
+        max_replicated_record_lifetime_s=_max_record_lifetime_s(
+            config, config.replicated_data_kinds(member)
+        ),
     )
     return ClusterProtocolSettings(
         config.node.id,
         peers,
         cluster=member.id,
-        seed=member.seed,
+        is_seed_node=member.seed,
         tags=tuple(member.tags),
         timers=cluster_timers,
         allows_relay_via_peers=cluster.enable_rerouting,
@@ -107,7 +109,7 @@ def find_cluster_config_errors(config: Config) -> list[SettingProblem]:
         return errors
     return [
         *_check_node_cluster_settings(config),
-        *_check_keys(cluster),
+        *_check_encryption_keys(cluster),
         *_check_clusters(config),
         *_check_sharing_tags(config),
     ]
@@ -151,7 +153,7 @@ def _check_node_cluster_settings(config: Config) -> Iterator[SettingProblem]:
         yield path, "[cluster] has both peers and from_database: use only one of them"
 
 
-def _check_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]:
+def _check_encryption_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]:
     if cluster.insecure:
         if cluster.key_file is not None or cluster.peer_keys:
             path = ("cluster", "insecure")
@@ -220,14 +222,14 @@ def _check_clusters(config: Config) -> Iterator[SettingProblem]:
                 (*path, "peers"),
                 f"{name} peers: at most {bounds.MAX_CLUSTER_NODES - 1} are allowed",
             )
-        yield from _check_replicated_contents(config, member, name, (*path, "contents"))
+        yield from _check_data_can_be_replicated(config, member, name, (*path, "contents"))
 
 
-def _check_replicated_contents(
+def _check_data_can_be_replicated(
     config: Config, member: ClusterMembershipSettings, name: str, path: tuple[str, ...]
 ) -> Iterator[SettingProblem]:
     contents = member.contents or ()
-    if LOCATION_DATA_NAME in contents and config.storage.mode == SQL_ONLY:
+    if CLUSTER_CONTENTS_LOCATION in contents and config.storage.mode == SQL_ONLY:
         yield (
             path,
             (
@@ -235,9 +237,15 @@ def _check_replicated_contents(
                 "cannot be replicated"
             ),
         )
-    if config.registrar.match_call_id and LOCATION_DATA_NAME in config.replicated_contents(member):
+    if config.registrar.match_call_id and CLUSTER_CONTENTS_LOCATION in config.replicated_data_kinds(
+        member
+    ):
         message = "has location, but bindings cannot be replicated with [registrar] match_call_id"
         yield path, f"{name} contents {message}"
-    for content in (DIALOGS_DATA_NAME, SUBSCRIPTIONS_DATA_NAME, DIALOG_PROFILES_DATA_NAME):
+    for content in (
+        CLUSTER_CONTENTS_DIALOGS,
+        CLUSTER_CONTENTS_SUBSCRIPTIONS,
+        CLUSTER_CONTENTS_DIALOG_PROFILES,
+    ):
         if content in contents and not config.dialog.enabled:
             yield path, f"{name} contents has {content}, but [dialog] is not enabled"

@@ -18,14 +18,14 @@ from workers.settings.phones import LocationSettings
 from workers.settings.push import PushSettings
 from workers.settings.storage import DialogSettings, StorageSettings
 
-LOCATION_DATA_NAME: Final = "location"
-DIALOGS_DATA_NAME: Final = "dialogs"
-DIALOG_PROFILES_DATA_NAME: Final = "profiles"
-RATE_LIMITS_DATA_NAME: Final = "limits"
-GATEWAY_STATES_DATA_NAME: Final = "destinations"
-SUBSCRIPTIONS_DATA_NAME: Final = "subscriptions"
-STORED_REQUESTS_DATA_NAME: Final = "waking"
-SCRIPT_TABLES_DATA_NAME: Final = "tables"
+CLUSTER_CONTENTS_LOCATION: Final = "location"
+CLUSTER_CONTENTS_DIALOGS: Final = "dialogs"
+CLUSTER_CONTENTS_DIALOG_PROFILES: Final = "profiles"
+CLUSTER_CONTENTS_RATE_LIMITS: Final = "limits"
+CLUSTER_CONTENTS_GATEWAY_STATES: Final = "destinations"
+CLUSTER_CONTENTS_SUBSCRIPTIONS: Final = "subscriptions"
+CLUSTER_CONTENTS_STORED_REQUESTS: Final = "waking"
+CLUSTER_CONTENTS_SCRIPT_TABLES: Final = "tables"
 
 
 class ReplicationConfig(Protocol):
@@ -89,66 +89,71 @@ class ReplicatedDataKind:
     # whether it is replicated if `contents` is omitted
     is_replicated_by_default: Callable[[ReplicationConfig], bool]
     table_id: int = 0  # table id in the change ring and in frames; never reused
-    counter_type: int = 0  # counter type in frames
-    added_after_0_1: bool = False  # added after 0.1.0, so it must be hidden from 0.1.0 nodes
+    counter_type_on_wire: int = 0  # counter type in frames
+    is_newer_than_release_0_1: bool = (
+        False  # added after 0.1.0, so it must be hidden from 0.1.0 nodes
+    )
 
 
 REPLICATED_DATA_KINDS: Final = (
     ReplicatedDataKind(
-        LOCATION_DATA_NAME,
+        CLUSTER_CONTENTS_LOCATION,
         "usrloc-contact-repl",
         _has_location_in_memory,
-        table_id=table_ids.LOCATION,
+        table_id=table_ids.LOCATION_TABLE_ID,
     ),
     ReplicatedDataKind(
-        DIALOGS_DATA_NAME, "dialog-dlg-repl", _tracks_dialogs, table_id=table_ids.DIALOGS
+        CLUSTER_CONTENTS_DIALOGS,
+        "dialog-dlg-repl",
+        _tracks_dialogs,
+        table_id=table_ids.DIALOGS_TABLE_ID,
     ),
     ReplicatedDataKind(
-        GATEWAY_STATES_DATA_NAME,
+        CLUSTER_CONTENTS_GATEWAY_STATES,
         "destination-status-repl",
         _always_replicated,
-        table_id=table_ids.GATEWAY_STATES,
+        table_id=table_ids.GATEWAY_STATES_TABLE_ID,
     ),
     ReplicatedDataKind(
-        *(SUBSCRIPTIONS_DATA_NAME, "presence", _tracks_dialogs),
-        table_id=table_ids.SUBSCRIPTIONS,
-        added_after_0_1=True,
+        *(CLUSTER_CONTENTS_SUBSCRIPTIONS, "presence", _tracks_dialogs),
+        table_id=table_ids.SUBSCRIPTIONS_TABLE_ID,
+        is_newer_than_release_0_1=True,
     ),
     ReplicatedDataKind(
-        STORED_REQUESTS_DATA_NAME,
+        CLUSTER_CONTENTS_STORED_REQUESTS,
         "push-call-repl",
         _has_stored_requests,
-        table_id=table_ids.STORED_REQUESTS,
-        added_after_0_1=True,
+        table_id=table_ids.STORED_REQUESTS_TABLE_ID,
+        is_newer_than_release_0_1=True,
     ),
     ReplicatedDataKind(
-        SCRIPT_TABLES_DATA_NAME,
+        CLUSTER_CONTENTS_SCRIPT_TABLES,
         "htable-repl",
         _has_script_tables_or_bans,
-        table_id=table_ids.SCRIPT_TABLES,
-        added_after_0_1=True,
+        table_id=table_ids.SCRIPT_TABLES_TABLE_ID,
+        is_newer_than_release_0_1=True,
     ),
     ReplicatedDataKind(
-        DIALOG_PROFILES_DATA_NAME,
+        CLUSTER_CONTENTS_DIALOG_PROFILES,
         "dialog-prof-repl",
         _tracks_dialogs,
-        counter_type=COUNT_KIND_DIALOG_PROFILE,
+        counter_type_on_wire=COUNT_KIND_DIALOG_PROFILE,
     ),
     ReplicatedDataKind(
-        RATE_LIMITS_DATA_NAME,
+        CLUSTER_CONTENTS_RATE_LIMITS,
         "ratelimit-pipe-repl",
         _always_replicated,
-        counter_type=COUNT_KIND_RATE_LIMIT,
+        counter_type_on_wire=COUNT_KIND_RATE_LIMIT,
     ),
 )
 TABLE_IDS_UNKNOWN_TO_V0_1: Final = frozenset(
-    each.table_id for each in REPLICATED_DATA_KINDS if each.added_after_0_1
+    each.table_id for each in REPLICATED_DATA_KINDS if each.is_newer_than_release_0_1
 )
-OPENSIPS_CAPABILITY_BY_TABLE: Final = {
+OPENSIPS_CAPABILITY_BY_TABLE_ID: Final = {
     each.table_id: each.opensips_capability_name for each in REPLICATED_DATA_KINDS if each.table_id
 }
 OPENSIPS_CAPABILITY_BY_COUNTER_TYPE: Final = {
-    each.counter_type: each.opensips_capability_name
+    each.counter_type_on_wire: each.opensips_capability_name
     for each in REPLICATED_DATA_KINDS
-    if each.counter_type
+    if each.counter_type_on_wire
 }

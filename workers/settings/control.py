@@ -7,10 +7,10 @@ from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_valida
 
 from workers.settings.declaration import SettingUnitAnnotation
 from workers.settings.value_types import (
-    Bytes,
     Endpoint,
     Secret,
-    Section,
+    SettingsSection,
+    SizeInBytes,
     WholeNumber,
     parse_endpoint,
 )
@@ -22,7 +22,7 @@ def _parse_control_address(value: object) -> object:
     return parse_endpoint(value, CONTROL_PORT)
 
 
-class ControlSettings(Section):
+class ControlSettings(SettingsSection):
     """HTTP management interface (MI) and status page; see docs/operate.md#mi-over-http."""
 
     http: Annotated[
@@ -55,7 +55,7 @@ class ControlSettings(Section):
     it.
     """
 
-    history_bytes: Annotated[Bytes, Field(ge=0, le=1 << 34)] = 0
+    history_bytes: Annotated[SizeInBytes, Field(ge=0, le=1 << 34)] = 0
     """Size of the history file, at least 1 MiB. When it is full, the oldest events are overwritten.
     0: 640 bytes per AoR of `[location] capacity`, enough for about a day.
     """

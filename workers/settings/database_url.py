@@ -171,7 +171,9 @@ def _parse_key_value_url(parts: SplitResult, backend: KeyValueBackend, directory
         elif name not in TIMEOUT_OPTIONS or not value.replace(".", "", 1).isdecimal():
             option_names = ", ".join((*TIMEOUT_OPTIONS, *TLS_FILE_OPTIONS))
             raise ValueError(f"has unknown options after the ?; valid options are {option_names}")
-    if hint := missing_packages_hint(backend.pip_extra, **{backend.package: backend.package}):
+    if hint := missing_packages_hint(
+        backend.pip_extra, **{backend.required_package_name: backend.required_package_name}
+    ):
         raise ValueError(hint)
     return parts._replace(query=urlencode(options)).geturl()
 

@@ -20,7 +20,7 @@ from workers.settings.cross_checks import find_cross_setting_errors
 from workers.settings.sections import Config
 from workers.settings.toml_file import DEFAULT_RUNTIME_DIR, parse_config_toml, read_config_text
 from workers.settings.toml_lines import find_key_lines, line_of_key
-from workers.settings.value_types import Section
+from workers.settings.value_types import SettingsSection
 
 
 def load_config(path: Path) -> Config:
@@ -127,7 +127,7 @@ def _contains_table(value: object) -> bool:
     """Return True if a value is or contains a TOML table, which could hold a password."""
     if isinstance(value, list):
         return any(map(_contains_table, value))
-    return isinstance(value, (dict, Section))
+    return isinstance(value, (dict, SettingsSection))
 
 
 def _unknown_key_message(name: str, loc: tuple[int | str, ...], value: object) -> str:

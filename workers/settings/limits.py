@@ -9,7 +9,7 @@ from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import (
     Milliseconds,
     NetworkAddress,
-    Section,
+    SettingsSection,
     WholeNumber,
     WholeSeconds,
 )
@@ -17,7 +17,7 @@ from workers.settings.value_types import (
 RateLimitAlgorithm = Literal["TAILDROP", "RED", "SBT", "HISTORY", "NETWORK", "FEEDBACK"]
 
 
-class TransactionLimitSettings(Section):
+class TransactionLimitSettings(SettingsSection):
     """Transaction limits of each worker."""
 
     transactions: Annotated[WholeNumber, Field(ge=16, le=10_000_000), RELOADABLE] = 500_000
@@ -32,15 +32,15 @@ class TransactionLimitSettings(Section):
     """
 
 
-class RateLimitPipeSettings(Section):
+class RateLimitPipeSettings(SettingsSection):
     """A named rate limit (pipe)."""
 
     name: Annotated[StrictStr, Field(min_length=1, max_length=bounds.MAX_RATE_LIMIT_NAME_BYTES)]
-    limit: Annotated[WholeNumber, Field(ge=0, le=bounds.MAX_RATE_LIMIT)]
+    limit: Annotated[WholeNumber, Field(ge=0, le=bounds.MAX_RATE_LIMIT_REQUEST_COUNT)]
     algorithm: RateLimitAlgorithm | None = None
 
 
-class RatelimitSettings(Section):
+class RatelimitSettings(SettingsSection):
     """Rate limits (pipes); see docs/limits.md."""
 
     capacity: Annotated[WholeNumber, Field(ge=16, le=65_536)] = 1_024
@@ -92,7 +92,7 @@ class RatelimitSettings(Section):
         return self
 
 
-class FloodSettings(Section):
+class FloodSettings(SettingsSection):
     """Flood protection; see docs/limits.md#flood-protection-pike."""
 
     enabled: StrictBool = False
@@ -132,7 +132,7 @@ class FloodSettings(Section):
         return self.enabled or self.wrong_passwords > 0
 
 
-class OverloadSettings(Section):
+class OverloadSettings(SettingsSection):
     """Overload control; see docs/limits.md#overload-control."""
 
     target_ms: Annotated[Milliseconds, Field(ge=1, le=1_000), RELOADABLE] = 5

@@ -5,7 +5,7 @@ from typing import Annotated, Final, Literal
 from pydantic import BeforeValidator, Field, StrictStr
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
-from workers.settings.value_types import Section, parse_endpoint
+from workers.settings.value_types import SettingsSection, parse_endpoint
 
 DEFAULT_RTPENGINE_NG_PORT: Final = 2223
 OPENSIPS_DEFAULT_RTPENGINE_PORT: Final = 22222  # the port that OpenSIPS assumes if none is given
@@ -40,7 +40,7 @@ MediaRelayAddress = Annotated[
 ]
 
 
-class MediaSettings(Section):
+class MediaSettings(SettingsSection):
     """Media relays (rtpengine); see docs/media.md."""
 
     rtpengine: Annotated[

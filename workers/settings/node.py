@@ -12,13 +12,13 @@ from proxy.limits import bounds
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import (
     SIP_PORT,
-    Bytes,
     Domain,
     Endpoint,
     FilePath,
     ListenAddress,
     Seconds,
-    Section,
+    SettingsSection,
+    SizeInBytes,
     TlsAddress,
     WholeNumber,
     WsAddress,
@@ -36,7 +36,7 @@ PUBLIC_EXAMPLE_SECRETS = (
 )
 
 
-class NodeSettings(Section):
+class NodeSettings(SettingsSection):
     """Identity of this node."""
 
     id: Annotated[WholeNumber, Field(ge=1, le=65_535)] = 1
@@ -67,7 +67,7 @@ class NodeSettings(Section):
     """
 
 
-class ListenSettings(Section):
+class ListenSettings(SettingsSection):
     """Listening addresses; see docs/transports.md for TLS and WebSocket."""
 
     udp: Annotated[tuple[ListenAddress, ...], Field(min_length=1, max_length=64), RELOADABLE] = (
@@ -97,7 +97,7 @@ class ListenSettings(Section):
     certificate`.
     """
 
-    receive_buffer: Annotated[Bytes, Field(ge=65_536, le=1 << 30)] = 4 << 20
+    receive_buffer: Annotated[SizeInBytes, Field(ge=65_536, le=1 << 30)] = 4 << 20
     """Receive buffer of each worker's socket; 4 MiB hold about 5,000 messages. A warning is logged
     if the kernel grants less; see docs/install.md#systemd.
     """
@@ -126,13 +126,13 @@ class ListenSettings(Section):
         return self
 
 
-class WorkerSettings(Section):
+class WorkerSettings(SettingsSection):
     """Worker processes."""
 
     udp: Annotated[WholeNumber, Field(ge=1, le=64), RELOADABLE] = 2
     """Number of SIP worker processes. More than one per CPU core brings no gain."""
 
-    inbox_bytes: Annotated[Bytes, Field(ge=262_144, le=1 << 30)] = 4 << 20
+    inbox_bytes: Annotated[SizeInBytes, Field(ge=262_144, le=1 << 30)] = 4 << 20
     """Size of each worker's inbox, the ring buffer for messages from other workers."""
 
     slow_seconds: Annotated[Seconds, Field(ge=0.5, le=3_600), RELOADABLE] = 2.0
@@ -166,7 +166,7 @@ class WorkerSettings(Section):
     """
 
 
-class LogSettings(Section):
+class LogSettings(SettingsSection):
     """Logging."""
 
     level: Annotated[Literal["debug", "info", "notice", "warning", "error"], RELOADABLE] = "info"
@@ -194,7 +194,7 @@ CounterName = Annotated[
 ]
 
 
-class MetricSettings(Section):
+class MetricSettings(SettingsSection):
     """Prometheus metrics; see docs/monitoring.md#prometheus-metrics."""
 
     listen: Annotated[

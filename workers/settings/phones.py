@@ -6,12 +6,12 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, Field, StrictBool, StrictStr, model_validator
 
 from workers.settings.declaration import RELOADABLE
-from workers.settings.value_types import Fraction, Section, WholeNumber, WholeSeconds
+from workers.settings.value_types import Fraction, SettingsSection, WholeNumber, WholeSeconds
 
 MAX_EXPIRES_SECONDS = 2**32 - 1
 
 
-class LocationSettings(Section):
+class LocationSettings(SettingsSection):
     """The location table, which stores registrations."""
 
     capacity: Annotated[WholeNumber, Field(ge=16, le=100_000_000)] = 100_000
@@ -27,7 +27,7 @@ class LocationSettings(Section):
     """
 
 
-class RegistrarSettings(Section):
+class RegistrarSettings(SettingsSection):
     """Registrar. The expiry settings must satisfy `min_expires` ≤ `default_expires` ≤
     `max_expires`.
     """
@@ -94,7 +94,7 @@ class RegistrarSettings(Section):
         return self
 
 
-class NatSettings(Section):
+class NatSettings(SettingsSection):
     """NAT traversal."""
 
     ping: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 30
@@ -118,7 +118,7 @@ DigestAlgorithm = Literal[
 ]
 
 
-class AuthSettings(Section):
+class AuthSettings(SettingsSection):
     """Digest authentication; see docs/authentication.md."""
 
     enabled: StrictBool = False

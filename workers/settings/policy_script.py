@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_PERIODIC_JOBS
-from workers.settings.script_modules import collect_used_names, find_local_modules
+from workers.settings.script_modules import collect_identifiers_used_by_script, find_local_modules
 from workers.settings.text_files import decode_text_file
 
 if TYPE_CHECKING:
@@ -177,7 +177,7 @@ def run_script(
         raise ConfigError([message]) from error
     finally:
         sys.modules.pop(module.__name__, None)
-    used_names = collect_used_names(module_code, namespace)
+    used_names = collect_identifiers_used_by_script(module_code, namespace)
     modules = (namespace, *find_local_modules(namespace).values())
     registrations = [handler for names in modules for handler in _registered_handlers(names)]
     if registrations:

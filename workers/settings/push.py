@@ -10,7 +10,7 @@ from workers.settings.declaration import RELOADABLE
 from workers.settings.extras import missing_packages_hint
 from workers.settings.value_types import (
     FilePath,
-    Section,
+    SettingsSection,
     WholeNumber,
     WholeSeconds,
     require_readable_file,
@@ -61,7 +61,7 @@ def _validate_apple_key(value: Path) -> Path:
     return _validate_key_file(value)
 
 
-class PushSettings(Section):
+class PushSettings(SettingsSection):
     """Push notifications for mobile apps (RFC 8599); see docs/mobile.md."""
 
     url: Annotated[StrictStr, AfterValidator(validate_http_url)] = ""

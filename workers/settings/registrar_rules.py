@@ -80,9 +80,9 @@ def registrar_options(config: Config) -> dict[str, Any]:
     """
     return {
         **dict(config.registrar),
-        "use_domain": config.distinguishes_domains,
+        "use_domain": config.is_domain_part_of_user_identity,
         "tag": config.location.sharing_tag.encode(),
-        "replicated": config.is_content_replicated("location")
+        "replicated": config.is_data_kind_replicated("location")
         or config.storage.mode in MIRRORED_TO_DB_MODES,
         "node": config.node.id,
         "push": build_push_rules(config),

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from workers.settings.declaration import RELOADABLE
 from workers.settings.sections import Config
-from workers.settings.value_types import Section
+from workers.settings.value_types import SettingsSection
 
 _RESTART_REQUIRED_TEXT: Final = (
     "cannot be changed while the server is running: restart it, or restore the old value"
@@ -23,7 +23,7 @@ RELOADABLE_SETTINGS: Final[dict[str, frozenset[str]]] = {
         if RELOADABLE in field.metadata
     )
     for section, model in Config.model_fields.items()
-    if isinstance(model.annotation, type) and issubclass(model.annotation, Section)
+    if isinstance(model.annotation, type) and issubclass(model.annotation, SettingsSection)
 }
 
 
@@ -99,7 +99,7 @@ def changed_settings(old: Config, new: Config) -> list[tuple[str, str]]:
     changes = []
     for section in type(old).model_fields:
         old_section, new_section = getattr(old, section), getattr(new, section)
-        if isinstance(old_section, Section):
+        if isinstance(old_section, SettingsSection):
             # the dumps include advertised addresses
             old_values, now = old_section.model_dump(), new_section.model_dump()
             changes += [(section, name) for name, value in old_values.items() if now[name] != value]

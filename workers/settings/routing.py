@@ -7,12 +7,12 @@ from pydantic import AfterValidator, Field, StrictBool, model_validator
 
 from workers.settings.declaration import RELOADABLE
 from workers.settings.value_types import (
-    Bytes,
     EmergencyDestination,
     FilePath,
     NameServer,
     Seconds,
-    Section,
+    SettingsSection,
+    SizeInBytes,
     WholeNumber,
     WholeSeconds,
     require_readable_file,
@@ -28,8 +28,8 @@ def default_policy_path(package: Path) -> Path:
 DEFAULT_SCRIPT = default_policy_path(Path(__file__).resolve().parents[1])
 
 
-class RoutingSettings(Section):
-    """The policy (routing script)."""
+class RoutingSettings(SettingsSection):
+    """Settings for the policy (routing script)."""
 
     script: Annotated[FilePath, AfterValidator(require_readable_file), RELOADABLE] = DEFAULT_SCRIPT
     """The routing policy, a Python file; see docs/policy.md."""
@@ -51,7 +51,7 @@ class RoutingSettings(Section):
     """
 
 
-class ResolverSettings(Section):
+class ResolverSettings(SettingsSection):
     """DNS resolution of next hops (RFC 3263: NAPTR, SRV, then A and AAAA). An address family is
     used only if `[listen] udp` has an address of that family.
     """
@@ -80,8 +80,8 @@ class ResolverSettings(Section):
         return self
 
 
-class HttpLookupSettings(Section):
-    """The lookups process, which makes HTTP requests for the policy."""
+class HttpLookupSettings(SettingsSection):
+    """Settings for the lookups process, which makes HTTP requests for the policy."""
 
     enabled: StrictBool = False
     """Enable `http_get` and `http_post`. `[push]` and `[webhook]` start the process automatically.
@@ -91,5 +91,5 @@ class HttpLookupSettings(Section):
     at_once: Annotated[WholeNumber, Field(ge=1, le=10_000)] = 100
     """Maximum number of concurrent HTTP requests. Further ones fail immediately."""
 
-    answer_bytes: Annotated[Bytes, Field(ge=256, le=65_536)] = 16_384
+    answer_bytes: Annotated[SizeInBytes, Field(ge=256, le=65_536)] = 16_384
     """Maximum size of an HTTP response. A larger one counts as a failure."""

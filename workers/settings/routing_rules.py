@@ -15,13 +15,13 @@ from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import Counters
 from proxy.shm.script_records import ScriptRecordStore
-from proxy.sip.digest_algorithms import DIGEST_NAMES
+from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID
 from workers.settings.sections import Config
 
 
 def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
     """Apply the configured timers, transaction limit and emergency numbers to a worker."""
-    worker.emergency_matcher = build_emergency_matcher(config)
+    worker.emergency_call_matcher = build_emergency_matcher(config)
     worker.timer_c_s = float(config.limits.timer_c_seconds)
     worker.dns_failover_timeout_s = config.resolver.failover_seconds
     worker.invite_timeout_s = float(config.routing.answer_seconds)
@@ -54,7 +54,7 @@ def build_script_tables(
     and return them by name. `files` holds the shared memory of each table.
     """
     table_context = ScriptTableContext(
-        config.node.id, worker.version_clock, lambda: worker.wall_ms, worker.counters
+        config.node.id, worker.record_version_clock, lambda: worker.wall_ms, worker.counters
     )
     return {
         name: ScriptTable(name, files[name], table_settings.seconds, table_context)
@@ -67,7 +67,7 @@ def build_auth_rules(config: Config, host: bytes) -> AuthenticationRules:
     the default realm if `[node] domains` is empty.
     """
     domains, settings = config.node.domains, config.auth
-    algorithm_ids = {name.decode(): number for number, name in DIGEST_NAMES.items()}
+    algorithm_ids = {name.decode(): number for number, name in ALGORITHM_NAME_BY_ID.items()}
     return AuthenticationRules(
         algorithms=tuple(algorithm_ids[name] for name in settings.algorithms),
         realm=settings.realm.encode(),

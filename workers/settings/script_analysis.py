@@ -22,7 +22,7 @@ from proxy.core.reply import Reply
 from proxy.routing.request import Request
 from workers.settings.policy_script import RoutingScript, read_script_source
 from workers.settings.script_modules import find_local_modules
-from workers.settings.script_types import ClassMember, FunctionNode, describe_members_of_type
+from workers.settings.script_types import ClassMember, FunctionNode, describe_class_members
 
 HANDLER_PARAMETER_TYPES: Final = {
     "on_request": (Request,),
@@ -59,11 +59,11 @@ class ScriptAnalysis:
     """
 
     def __init__(self, script: RoutingScript, path: Path) -> None:
-        self.finds_handlers_by_function_name = script.handlers is None
-        registrations = () if script.handlers is None else script.handlers.registrations
+        self.are_handlers_found_by_name = script.handlers is None
+        registrations = () if script.handlers is None else script.handlers.registered_handlers
         # the decorator of each handler, by the file and line at which its definition starts
         self._decorator_by_file_and_line = {
-            _definition_location(item.function): item.kind for item in registrations
+            _definition_location(item.function): item.decorator_name for item in registrations
         }
         self.request_handlers: list[FunctionNode] = []  # those with @sipherd.on_request
         self.sources = [ParsedSource(path, ast.parse(read_script_source(path)), script.namespace)]
@@ -139,10 +139,10 @@ class ScriptAnalysis:
             decorator = self._decorator_by_file_and_line.get((str(source.path), first_line), "")
             if decorator == "on_request":
                 self.request_handlers.append(node)
-            if self.finds_handlers_by_function_name:
-                self.parameter_types[node] = _declared_parameter_types(node, is_handler)
+            if self.are_handlers_found_by_name:
+                self.parameter_types[node] = _parameter_types_by_handler_name(node, is_handler)
             else:
-                self.parameter_types[node] = _public_parameter_types(node, decorator)
+                self.parameter_types[node] = _parameter_types_by_decorator(node, decorator)
             enclosing = self.enclosing_function(node)
             self._local_names.setdefault(enclosing, set()).add(node.name)
             self._nested_functions.setdefault((enclosing, node.name), node)
@@ -260,7 +260,7 @@ class ScriptAnalysis:
             or (owner := self.infer_expression_type(node.value)) is None
         ):
             return None
-        return describe_members_of_type(owner).get(node.attr)
+        return describe_class_members(owner).get(node.attr)
 
     def static_value(self, node: ast.expr) -> object:
         """Return the value of an expression if it is known without running it, else None."""
@@ -347,7 +347,7 @@ def _definition_location(function: Callable[..., object]) -> tuple[str, int]:
     return code.co_filename, code.co_firstlineno
 
 
-def _public_parameter_types(function: FunctionNode, decorator: str) -> dict[str, type]:
+def _parameter_types_by_decorator(function: FunctionNode, decorator: str) -> dict[str, type]:
     """Return the policy API classes of a function's parameters, as given by its `sipherd` decorator
     or its annotations.
     """
@@ -363,12 +363,12 @@ def _public_parameter_types(function: FunctionNode, decorator: str) -> dict[str,
     return types
 
 
-def _is_every_decorator(decorator: ast.expr) -> bool:
+def _is_periodic_job_decorator(decorator: ast.expr) -> bool:
     """Return True if a decorator is `@every(...)`, which makes a function periodic."""
     return isinstance(decorator, ast.Call) and ast.unparse(decorator.func).endswith("every")
 
 
-def _declared_parameter_types(function: FunctionNode, is_top_level: bool) -> dict[str, type]:
+def _parameter_types_by_handler_name(function: FunctionNode, is_top_level: bool) -> dict[str, type]:
     """Return the policy API classes of a function's parameters, as given by their positions in a
     handler or by annotations.
     """
@@ -377,7 +377,7 @@ def _declared_parameter_types(function: FunctionNode, is_top_level: bool) -> dic
         kinds = HANDLER_PARAMETER_TYPES[function.name]
         pairs = zip(arguments, kinds, strict=False)
         return {parameter.arg: kind for parameter, kind in pairs if kind is not bytes}
-    if any(map(_is_every_decorator, function.decorator_list)):
+    if any(map(_is_periodic_job_decorator, function.decorator_list)):
         return {parameter.arg: Server for parameter in arguments[:1]}
     types: dict[str, type] = {}
     for parameter in (*arguments, *function.args.kwonlyargs):

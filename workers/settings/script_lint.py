@@ -32,7 +32,7 @@ from workers.settings.script_analysis import (
 )
 from workers.settings.script_modules import walk_code_objects
 from workers.settings.script_open_relay import find_open_relays
-from workers.settings.script_types import describe_members_of_type
+from workers.settings.script_types import describe_class_members
 from workers.settings.script_warnings import find_lint_warnings, is_starred_argument
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ OPTIONAL_AWAIT_METHODS: Final = {"http_post", "relay", "send_request", "sql_exec
 # used by tests that drive a coroutine manually
 COROUTINE_METHODS: Final = {"__await__", "close", "send", "throw"}
 # the method that changes a read-only property
-SETTER_BY_PROPERTY: Final = {
+CHANGE_METHOD_BY_READ_ONLY_PROPERTY: Final = {
     "uri": "change_uri",
     "from_uri": "change_from",
     "from_name": "change_from",
@@ -180,7 +180,7 @@ def _find_unknown_attributes(analysis: ScriptAnalysis) -> Iterator[LintError]:
         kind = analysis.infer_expression_type(item.value)
         if kind is None or item.attr in assigned_names:
             continue
-        known_names = {*dir(kind), *describe_members_of_type(kind)}
+        known_names = {*dir(kind), *describe_class_members(kind)}
         if item.attr not in known_names and not issubclass(kind, Enum):
             is_api_object = analysis.infer_api_class(item.value) is not None
             owner = (
@@ -199,7 +199,7 @@ def _find_read_only_assignments(analysis: ScriptAnalysis) -> Iterator[LintError]
             member = analysis.resolve_api_member(node)
             if member is not None and member.is_read_only:
                 hint = (
-                    f": use {SETTER_BY_PROPERTY[name]}()"
+                    f": use {CHANGE_METHOD_BY_READ_ONLY_PROPERTY[name]}()"
                     if (name := _property_with_setter(node))
                     else ""
                 )
@@ -213,7 +213,14 @@ def _property_with_setter(node: ast.Attribute) -> str:
 
     Return "" if there is none.
     """
-    return next((name for name in ast.unparse(node).split(".") if name in SETTER_BY_PROPERTY), "")
+    return next(
+        (
+            name
+            for name in ast.unparse(node).split(".")
+            if name in CHANGE_METHOD_BY_READ_ONLY_PROPERTY
+        ),
+        "",
+    )
 
 
 def _is_assigned(node: ast.Attribute) -> bool:
@@ -226,7 +233,7 @@ def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
         if not isinstance(call.func, ast.Attribute):
             continue
         owner = analysis.infer_api_class(call.func.value)
-        member = None if owner is None else describe_members_of_type(owner).get(call.func.attr)
+        member = None if owner is None else describe_class_members(owner).get(call.func.attr)
         if member is None or member.signature is None:
             continue
         signature = member.signature
@@ -281,7 +288,7 @@ def _functions_returning_awaitables(analysis: ScriptAnalysis) -> set[ast.AST]:
     returner_by_call = {
         call: returner
         for call in analysis.call_nodes
-        if (returner := _function_returning_call_result(analysis, call))
+        if (returner := _find_sync_function_returning_call(analysis, call))
     }
     pending = [
         returner
@@ -299,7 +306,7 @@ def _functions_returning_awaitables(analysis: ScriptAnalysis) -> set[ast.AST]:
     return wrappers
 
 
-def _is_server_or_request(analysis: ScriptAnalysis, node: ast.expr) -> bool:
+def _is_server_or_request_object(analysis: ScriptAnalysis, node: ast.expr) -> bool:
     """Return True if an expression is certainly a `Server` or a `Request`."""
     return analysis.infer_api_class(node) in API_SERVER_AND_REQUEST_CLASSES
 
@@ -307,7 +314,9 @@ def _is_server_or_request(analysis: ScriptAnalysis, node: ast.expr) -> bool:
 def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set[ast.AST]) -> str:
     """Return the name of the called function if it returns an awaitable, otherwise ""."""
     function = call.func
-    if isinstance(function, ast.Attribute) and _is_server_or_request(analysis, function.value):
+    if isinstance(function, ast.Attribute) and _is_server_or_request_object(
+        analysis, function.value
+    ):
         member = analysis.resolve_api_member(function)
         is_awaitable = function.attr in OPTIONAL_AWAIT_METHODS or (
             member is not None and member.is_awaitable
@@ -326,7 +335,7 @@ def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set
     return ""
 
 
-def _function_returning_call_result(analysis: ScriptAnalysis, call: ast.Call) -> ast.AST | None:
+def _find_sync_function_returning_call(analysis: ScriptAnalysis, call: ast.Call) -> ast.AST | None:
     """Return the non-async function whose `return` statement returns the result of the call `call`,
     or None if there is none.
     """
@@ -335,13 +344,13 @@ def _function_returning_call_result(analysis: ScriptAnalysis, call: ast.Call) ->
         if isinstance(ancestor, ast.Return):
             function = analysis.enclosing_function(ancestor)
             return function if isinstance(function, ast.FunctionDef) else None
-        if not _propagates_value(ancestor, node):
+        if not _parent_may_evaluate_to_child(ancestor, node):
             return None
         node = ancestor
     return None
 
 
-def _propagates_value(node: ast.AST, child: ast.AST) -> bool:
+def _parent_may_evaluate_to_child(node: ast.AST, child: ast.AST) -> bool:
     """Return True if the value of `child` can become the value of its parent `node`."""
     if isinstance(node, ast.IfExp):
         return child is not node.test
@@ -353,7 +362,7 @@ def _propagates_value(node: ast.AST, child: ast.AST) -> bool:
 def _is_await_missing(analysis: ScriptAnalysis, node: ast.AST, await_optional: bool) -> bool:
     """Return True if an awaitable is discarded, or used as if it were its result."""
     parent = analysis.parent_node(node)
-    while parent is not None and _propagates_value(parent, node):
+    while parent is not None and _parent_may_evaluate_to_child(parent, node):
         node, parent = parent, analysis.parent_node(parent)
     if isinstance(parent, ast.Expr):
         return not await_optional
@@ -364,7 +373,7 @@ def _is_await_missing(analysis: ScriptAnalysis, node: ast.AST, await_optional: b
     if isinstance(parent, ast.Assign | ast.AnnAssign):
         target = parent.target if isinstance(parent, ast.AnnAssign) else parent.targets[0]
         return isinstance(target, ast.Name) and _is_never_awaited(analysis, target, await_optional)
-    return _consumes_value(parent, node)
+    return _parent_operates_on_child_value(parent, node)
 
 
 def _is_never_awaited(analysis: ScriptAnalysis, target: ast.Name, await_optional: bool) -> bool:
@@ -375,7 +384,7 @@ def _is_never_awaited(analysis: ScriptAnalysis, target: ast.Name, await_optional
         isinstance(ancestor, ast.Await) for use in uses for ancestor in analysis.ancestor_nodes(use)
     ):
         return False
-    if any(_consumes_value(analysis.parent_node(use), use) for use in uses):
+    if any(_parent_operates_on_child_value(analysis.parent_node(use), use) for use in uses):
         # The result of `relay` may be read after the script has awaited something else.
         return (
             not await_optional
@@ -384,7 +393,7 @@ def _is_never_awaited(analysis: ScriptAnalysis, target: ast.Name, await_optional
     return not uses and not await_optional
 
 
-def _consumes_value(node: ast.AST | None, child: ast.AST) -> bool:
+def _parent_operates_on_child_value(node: ast.AST | None, child: ast.AST) -> bool:
     """Return True if the AST node `node` operates on the value of its child expression `child`, as
     a comparison or an `if` does, rather than just passing it on.
     """
@@ -406,7 +415,7 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
     nodes = (node for text in analysis.sources for node in ast.walk(text.tree))
     attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     for call in analysis.call_nodes:
-        if not isinstance(call.func, ast.Attribute) or not _is_server_or_request(
+        if not isinstance(call.func, ast.Attribute) or not _is_server_or_request_object(
             analysis, call.func.value
         ):
             continue
@@ -439,7 +448,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
     risk = (
         "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
         "if `request.came_by_our_route` is true"
-        if analysis.finds_handlers_by_function_name
+        if analysis.are_handlers_found_by_name
         else "forwards any sender's request to the host in its Request-URI. Authenticate the "
         "sender first, or pass targets"
     )
@@ -482,7 +491,7 @@ def _find_unknown_sharing_tags(
 CallArguments = dict[str, object]  # a call's arguments by name; None if not statically known
 
 
-def _as_str(value: object) -> str:
+def _argument_to_str_or_empty(value: object) -> str:
     """Return a str or bytes argument as str, or "" for any other value."""
     if isinstance(value, bytes):
         return value.decode(errors="replace")
@@ -490,7 +499,7 @@ def _as_str(value: object) -> str:
 
 
 def _check_gateway_set(arguments: CallArguments, config: Config) -> str:
-    name = _as_str(arguments.get("gateways"))
+    name = _argument_to_str_or_empty(arguments.get("gateways"))
     tables = {
         set_name
         for set_name, item in config.gateways.items()
@@ -520,7 +529,7 @@ def _check_dialogs_enabled(arguments: CallArguments, config: Config) -> str:
 
 
 def _check_dialog_profile(arguments: CallArguments, config: Config) -> str:
-    name, dialog = _as_str(arguments.get("name")), config.dialog
+    name, dialog = _argument_to_str_or_empty(arguments.get("name")), config.dialog
     names = {*dialog.profiles, *dialog.profiles_no_value}
     if not dialog.enabled or not name or name in names or name.encode() in BUILTIN_PROFILES:
         return _check_dialogs_enabled(arguments, config)
@@ -529,13 +538,17 @@ def _check_dialog_profile(arguments: CallArguments, config: Config) -> str:
 
 def _check_dialog_profile_value(arguments: CallArguments, config: Config) -> str:
     needs_value = (
-        _as_str(arguments.get("name")) in config.dialog.profiles and "value" not in arguments
+        _argument_to_str_or_empty(arguments.get("name")) in config.dialog.profiles
+        and "value" not in arguments
     )
     return "the profile needs a value" if needs_value else _check_dialog_profile(arguments, config)
 
 
 def _check_rate_limit_pipe(arguments: CallArguments, config: Config) -> str:
-    name, names = _as_str(arguments.get("name")), {pipe.name for pipe in config.ratelimit.pipes}
+    name, names = (
+        _argument_to_str_or_empty(arguments.get("name")),
+        {pipe.name for pipe in config.ratelimit.pipes},
+    )
     if not name or name in names or "limit" in arguments:
         return ""
     return (
@@ -544,7 +557,7 @@ def _check_rate_limit_pipe(arguments: CallArguments, config: Config) -> str:
 
 
 def _check_script_table_declared(arguments: CallArguments, config: Config) -> str:
-    name, names = _as_str(arguments.get("name")), set(config.tables)
+    name, names = _argument_to_str_or_empty(arguments.get("name")), set(config.tables)
     return (
         f"there is no [tables.{name}]{_did_you_mean(name, names)}"
         if name and name not in names
@@ -557,7 +570,7 @@ def _check_flood_protection_enabled(arguments: CallArguments, config: Config) ->
 
 
 def _check_counter_declared(arguments: CallArguments, config: Config) -> str:
-    name, names = _as_str(arguments.get("name")), set(config.metrics.counters)
+    name, names = _argument_to_str_or_empty(arguments.get("name")), set(config.metrics.counters)
     if not name or name in names:
         return ""
     return f"[metrics] counters does not list {name}{_did_you_mean(name, names)}"
@@ -586,7 +599,7 @@ def _check_sql_execute(arguments: CallArguments, config: Config) -> str:
 def _check_sql_statement(
     arguments: CallArguments, encode: Callable[[str, dict[str, SqlParameterValue], float], object]
 ) -> str:
-    statement = _as_str(arguments.get("statement"))
+    statement = _argument_to_str_or_empty(arguments.get("statement"))
     values: dict[str, SqlParameterValue] = dict.fromkeys(set(arguments) - {"statement", "timeout"})
     try:
         if statement:

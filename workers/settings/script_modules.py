@@ -17,7 +17,9 @@ PYTHON_LIBRARY_DIRECTORIES: Final = [
 ]
 
 
-def collect_used_names(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
+def collect_identifiers_used_by_script(
+    script: CodeType, namespace: dict[str, object]
+) -> frozenset[str]:
     """Return all names and attributes used by a script and its local modules' functions."""
     codes = [script]
     for names in find_local_modules(namespace).values():

@@ -59,7 +59,7 @@ ValuesByVariableName = dict[str, object]
 def find_open_relays(analysis: ScriptAnalysis) -> list[ast.Call]:
     """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
     tracer = _RelayPathTracer(analysis)
-    if not analysis.finds_handlers_by_function_name:
+    if not analysis.are_handlers_found_by_name:
         for handler in () if _changes_destination_host(analysis) else analysis.request_handlers:
             tracer.trace_return_values(handler)
         return list(tracer.open_relays)
@@ -87,13 +87,13 @@ class _RelayPathTracer:
     """
 
     def __init__(self, analysis: ScriptAnalysis) -> None:
-        self._analysis = analysis
-        self._request_attributes = (
+        self._policy_analysis = analysis
+        self._forged_request_attributes = (
             _SIMULATED_REQUEST_ATTRIBUTES
-            if analysis.finds_handlers_by_function_name
+            if analysis.are_handlers_found_by_name
             else _FOREIGN_DOMAIN_REQUEST
         )
-        self._returns_by_function: dict[FunctionNode, list[object]] = {}
+        self._return_values_by_function: dict[FunctionNode, list[object]] = {}
         self._return_value_stack: list[
             list[object]
         ] = []  # return values of the functions being traced
@@ -103,14 +103,14 @@ class _RelayPathTracer:
         """Simulate a policy function and return the values that it can return; the list is empty if
         it always raises.
         """
-        if function not in self._returns_by_function:
-            self._returns_by_function[function] = [_UNKNOWN_VALUE]  # for recursive calls
+        if function not in self._return_values_by_function:
+            self._return_values_by_function[function] = [_UNKNOWN_VALUE]  # for recursive calls
             self._return_value_stack.append([])
             falls_through = self._trace_block(function.body, {})
-            self._returns_by_function[function] = self._return_value_stack.pop() + (
+            self._return_values_by_function[function] = self._return_value_stack.pop() + (
                 [None] if falls_through else []
             )
-        return self._returns_by_function[function]
+        return self._return_values_by_function[function]
 
     def _trace_block(self, block: list[ast.stmt], variables: ValuesByVariableName) -> bool:
         """Simulate a block of policy statements. Return True if execution can reach the end of the
@@ -134,7 +134,7 @@ class _RelayPathTracer:
                 variables[name] = self._evaluate(value, variables)
             case ast.Expr(value=ast.Await(value=ast.Call() as call) | (ast.Call() as call)):
                 self._evaluate(call, variables)
-                function = self._analysis.resolve_called_function(call)
+                function = self._policy_analysis.resolve_called_function(call)
                 return function is None or bool(self.trace_return_values(function))
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 pass
@@ -184,7 +184,7 @@ class _RelayPathTracer:
             case ast.Name(id=name, ctx=ast.Store()):
                 variables[name] = _UNKNOWN_VALUE
             case ast.Name():
-                constant_value = self._analysis.static_value(node)
+                constant_value = self._policy_analysis.static_value(node)
                 return constant_value if isinstance(constant_value, int) else _UNKNOWN_VALUE
             case ast.Await(value=value):
                 return self._evaluate(value, variables)
@@ -200,8 +200,8 @@ class _RelayPathTracer:
                 operands = self._evaluate(left, variables), self._evaluate(right, variables)
                 return _evaluate_comparison(comparison, *operands)
             case ast.Attribute(value=owner, attr=name):
-                if self._analysis.infer_api_class(owner) in API_REQUEST_CLASSES:
-                    return self._request_attributes.get(name, _UNKNOWN_VALUE)
+                if self._policy_analysis.infer_api_class(owner) in API_REQUEST_CLASSES:
+                    return self._forged_request_attributes.get(name, _UNKNOWN_VALUE)
                 if self._evaluate(owner, variables) is _UNTRUSTED_SOURCE_SENTINEL:
                     return _UNTRUSTED_SOURCE_SENTINEL
             case ast.Call():
@@ -223,7 +223,7 @@ class _RelayPathTracer:
     def _evaluate_call(self, call: ast.Call, variables: ValuesByVariableName) -> object:
         for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
             self._evaluate(argument, variables)
-        if function := self._analysis.resolve_called_function(call):
+        if function := self._policy_analysis.resolve_called_function(call):
             return _value_if_all_equal(self.trace_return_values(function))
         if self._is_relay_without_targets(call):
             self.open_relays[call] = None
@@ -235,7 +235,7 @@ class _RelayPathTracer:
     def _is_relay_without_targets(self, call: ast.Call) -> bool:
         match call.func:
             case ast.Attribute(value=owner, attr="relay") if (
-                self._analysis.infer_api_class(owner) in API_REQUEST_CLASSES
+                self._policy_analysis.infer_api_class(owner) in API_REQUEST_CLASSES
             ):
                 routing_keywords = ("targets", "next_hop", None)
                 routing_arguments = [

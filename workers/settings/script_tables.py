@@ -9,7 +9,7 @@ from pydantic import AfterValidator, Field, StrictStr
 
 from proxy.limits import bounds
 from workers.settings.declaration import RELOADABLE
-from workers.settings.value_types import Section, WholeNumber, WholeSeconds
+from workers.settings.value_types import SettingsSection, WholeNumber, WholeSeconds
 
 _TABLE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_-]+")
 
@@ -23,7 +23,7 @@ def _validate_name(value: str) -> str:
 TableName = Annotated[StrictStr, AfterValidator(_validate_name)]
 
 
-class TableSettings(Section):
+class TableSettings(SettingsSection):
     """A shared key-value table for the policy; see docs/policy.md#tables."""
 
     seconds: Annotated[WholeSeconds, Field(ge=0, le=315_360_000), RELOADABLE] = 3_600

@@ -42,7 +42,7 @@ class ClassMember(NamedTuple):
 
 
 @cache
-def describe_members_of_type(cls: type) -> dict[str, ClassMember]:
+def describe_class_members(cls: type) -> dict[str, ClassMember]:
     """Return the attributes and methods of `cls` by name. The result is empty unless `cls` is
     `str`, `bytes` or one of sipherd's classes.
     """
@@ -55,7 +55,7 @@ def describe_members_of_type(cls: type) -> dict[str, ClassMember]:
         return members
     for base in reversed(cls.__bases__):
         if base.__module__.startswith(SIPHERD_MODULE_PREFIXES):
-            members |= describe_members_of_type(base)
+            members |= describe_class_members(base)
     source = SOURCE_ROOT_DIRECTORY.joinpath(*cls.__module__.split(".")).with_suffix(".py")
     if not source.exists():
         return members
@@ -68,7 +68,7 @@ def describe_members_of_type(cls: type) -> dict[str, ClassMember]:
             for module, name_list, single_name in CIMPORT_PATTERN.findall(text)
             for name in (name_list or single_name).split(",")
         }
-        members |= _pxd_fields(text, cls, names)
+        members |= _parse_public_fields_from_pxd(text, cls, names)
     for node in tree.body:
         if isinstance(node, ast.ClassDef) and node.name == cls.__name__:
             members |= dict(_members_defined_in_class_body(node, cls, names, members))
@@ -84,11 +84,13 @@ def _imported_names(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
             yield from _imported_names(node.body)
 
 
-def _pxd_fields(text: str, owner: type, names: Mapping[str, str]) -> dict[str, ClassMember]:
+def _parse_public_fields_from_pxd(
+    text: str, owner: type, names: Mapping[str, str]
+) -> dict[str, ClassMember]:
     """Return the public attributes that a .pxd file declares for a class."""
     _, _, body = text.partition(f"cdef class {owner.__name__}")
     return {
-        name.strip(): ClassMember(_resolve_type(kind, owner, names))
+        name.strip(): ClassMember(_find_class_by_name(kind, owner, names))
         for kind, name_list in PXD_FIELD_PATTERN.findall(body.partition("\ncdef class ")[0])
         for name in name_list.split(",")
     }
@@ -129,7 +131,10 @@ def _members_defined_in_class_body(
                     item.arg: _resolve_annotation(item.annotation, owner, names)[0]
                     for item in (*node.args.args, *node.args.kwonlyargs)
                 }
-                yield node.name, ClassMember(result_type, _signature(node.args, kinds), is_awaited)
+                yield (
+                    node.name,
+                    ClassMember(result_type, _build_method_signature(node.args, kinds), is_awaited),
+                )
 
 
 def _resolve_annotation(
@@ -146,10 +151,12 @@ def _resolve_annotation(
             return _resolve_annotation(node.value, owner, names)
         last = node.slice.elts[-1] if isinstance(node.slice, ast.Tuple) else node.slice
         return _resolve_annotation(last, owner, names)[0], True
-    return (_resolve_type(node.id, owner, names) if isinstance(node, ast.Name) else None), False
+    return (
+        _find_class_by_name(node.id, owner, names) if isinstance(node, ast.Name) else None
+    ), False
 
 
-def _resolve_type(name: str, owner: type, names: Mapping[str, str]) -> type | None:
+def _find_class_by_name(name: str, owner: type, names: Mapping[str, str]) -> type | None:
     """Resolve a class name in the module of `owner`. Return None if it is unknown."""
     if name in BUILTIN_TYPES:
         return BUILTIN_TYPES[name]
@@ -162,7 +169,9 @@ def _resolve_type(name: str, owner: type, names: Mapping[str, str]) -> type | No
     return resolved if isinstance(resolved, type) else None
 
 
-def _signature(arguments: ast.arguments, parameter_types: Mapping[str, type | None]) -> Signature:
+def _build_method_signature(
+    arguments: ast.arguments, parameter_types: Mapping[str, type | None]
+) -> Signature:
     """Build a method's signature without `self`, annotated with the parameter types."""
     positional = arguments.posonlyargs + arguments.args
     first_optional = len(positional) - len(arguments.defaults)

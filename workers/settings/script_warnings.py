@@ -15,7 +15,7 @@ from workers.settings.script_blocking import blocking_call_warnings
 
 STRING_TYPES: Final[tuple[type, ...]] = (str, bytes)
 TYPE_DESCRIPTIONS: Final[dict[type, str]] = {str: "str", bytes: "bytes", int: "an int"}
-PARAMETER_DESCRIPTIONS: Final[dict[object, str]] = {
+DESCRIPTION_BY_PARAMETER_TYPE: Final[dict[object, str]] = {
     int: "a number",
     float: "a number",
     list: "a list",
@@ -31,17 +31,23 @@ def find_lint_warnings(analysis: ScriptAnalysis) -> Iterator[LintWarning]:
     for text in analysis.sources:
         for node in ast.walk(text.tree):
             if isinstance(node, ast.Compare) and len(node.ops) == 1:
-                yield from _check_comparison(analysis, node.left, node.ops[0], node.comparators[0])
+                yield from _check_str_bytes_mix_in_comparison(
+                    analysis, node.left, node.ops[0], node.comparators[0]
+                )
             elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Add):
-                yield from _check_concatenation(analysis, node, node.left, node.right)
-                yield from _check_concatenation(analysis, node, node.right, node.left)
+                yield from _check_str_bytes_mix_in_concatenation(
+                    analysis, node, node.left, node.right
+                )
+                yield from _check_str_bytes_mix_in_concatenation(
+                    analysis, node, node.right, node.left
+                )
             elif isinstance(node, ast.BinOp | ast.FormattedValue):
-                yield from _check_formatting(analysis, node)
+                yield from _check_bytes_in_string_formatting(analysis, node)
             elif isinstance(node, ast.Attribute):
                 yield from _check_uncalled_method(analysis, node)
             elif isinstance(node, ast.Call):
-                yield from _check_formatting(analysis, node)
-                yield from _check_string_arguments(analysis, node)
+                yield from _check_bytes_in_string_formatting(analysis, node)
+                yield from _check_str_bytes_mix_in_arguments(analysis, node)
                 yield from _check_argument_types(analysis, node)
                 yield from _check_called_property(analysis, node)
                 yield from blocking_call_warnings(analysis, node)
@@ -49,15 +55,18 @@ def find_lint_warnings(analysis: ScriptAnalysis) -> Iterator[LintWarning]:
                 yield from _check_match_statement(analysis, node)
 
 
-def _check_comparison(
+def _check_str_bytes_mix_in_comparison(
     analysis: ScriptAnalysis, left: ast.expr, operator: ast.cmpop, right: ast.expr
 ) -> Iterator[LintWarning]:
     if isinstance(operator, ast.Eq | ast.NotEq) and analysis.infer_expression_type(left) is None:
         left, right = right, left
     elif not isinstance(operator, ast.Eq | ast.NotEq | ast.In | ast.NotIn):
         return
-    kind, values = analysis.infer_expression_type(left), _static_values(analysis, right)
-    if kind in TYPE_DESCRIPTIONS and _all_have_str_bytes_mismatch(values, kind):
+    kind, values = (
+        analysis.infer_expression_type(left),
+        _values_known_without_running(analysis, right),
+    )
+    if kind in TYPE_DESCRIPTIONS and _are_all_of_opposite_string_type(values, kind):
         if kind is int and isinstance(left, ast.Subscript):
             explanation, suggestion = (
                 "an element of bytes is an int,",
@@ -66,12 +75,14 @@ def _check_comparison(
         else:
             explanation, suggestion = (
                 _describe_type(left, kind),
-                _format_literal_as_type(kind, values[0]),
+                _format_as_str_or_bytes_literal(kind, values[0]),
             )
         yield left, f"{explanation} and can never equal {values[0]!r}: write {suggestion}"
 
 
-def _check_formatting(analysis: ScriptAnalysis, node: ast.expr) -> Iterator[LintWarning]:
+def _check_bytes_in_string_formatting(
+    analysis: ScriptAnalysis, node: ast.expr
+) -> Iterator[LintWarning]:
     """Warn about bytes in an f-string, or in the arguments of `%`, `str` or `str.format`."""
     for value in _formatted_values(analysis, node):
         if analysis.infer_expression_type(value) is bytes:
@@ -100,11 +111,13 @@ def _formatted_values(analysis: ScriptAnalysis, node: ast.expr) -> list[ast.expr
 def _check_match_statement(analysis: ScriptAnalysis, node: ast.Match) -> Iterator[LintWarning]:
     for part in (part for case in node.cases for part in ast.walk(case.pattern)):
         if isinstance(part, ast.MatchValue):
-            for _, message in _check_comparison(analysis, node.subject, ast.Eq(), part.value):
+            for _, message in _check_str_bytes_mix_in_comparison(
+                analysis, node.subject, ast.Eq(), part.value
+            ):
                 yield part.value, message
 
 
-def _static_values(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
+def _values_known_without_running(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
     """Return the values that the linter can determine for an expression without running it. The
     list has one value per element for a collection that cannot change, and otherwise just the
     expression's own value.
@@ -137,23 +150,25 @@ def _is_collection_never_modified(analysis: ScriptAnalysis, node: ast.expr) -> b
     return True
 
 
-def _all_have_str_bytes_mismatch(values: list[object], kind: type) -> bool:
+def _are_all_of_opposite_string_type(values: list[object], kind: type) -> bool:
     """Return True if `kind` is str and all values are bytes, or the other way round."""
     return bool(values) and {type(value) for value in values} <= {*STRING_TYPES} - {kind}
 
 
-def _check_concatenation(
+def _check_str_bytes_mix_in_concatenation(
     analysis: ScriptAnalysis, node: ast.expr, left: ast.expr, right: ast.expr
 ) -> Iterator[LintWarning]:
     kind, values = analysis.infer_expression_type(left), [analysis.static_value(right)]
-    if kind in STRING_TYPES and _all_have_str_bytes_mismatch(values, kind):
+    if kind in STRING_TYPES and _are_all_of_opposite_string_type(values, kind):
         yield (
             node,
-            f"{_describe_type(left, kind)}: write {_format_literal_as_type(kind, values[0])}",
+            f"{_describe_type(left, kind)}: write {_format_as_str_or_bytes_literal(kind, values[0])}",
         )
 
 
-def _check_string_arguments(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
+def _check_str_bytes_mix_in_arguments(
+    analysis: ScriptAnalysis, call: ast.Call
+) -> Iterator[LintWarning]:
     function = call.func
     if not isinstance(function, ast.Attribute) or function.attr in BYTES_METHODS_TAKING_STR:
         return
@@ -161,12 +176,12 @@ def _check_string_arguments(analysis: ScriptAnalysis, call: ast.Call) -> Iterato
     if kind is None or kind not in STRING_TYPES:
         return
     for argument in call.args:
-        values = _static_values(analysis, argument)
-        if _all_have_str_bytes_mismatch(values, kind):
+        values = _values_known_without_running(analysis, argument)
+        if _are_all_of_opposite_string_type(values, kind):
             yield (
                 call,
                 f"{_describe_type(function.value, kind)}: write "
-                f"{_format_literal_as_type(kind, values[0])}",
+                f"{_format_as_str_or_bytes_literal(kind, values[0])}",
             )
 
 
@@ -195,12 +210,12 @@ def _check_argument_types(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[
     ]
     for name, node in pairs:
         kind, value = parameters[name].annotation, analysis.static_value(node)
-        if kind in PARAMETER_DESCRIPTIONS and isinstance(value, STRING_TYPES):
-            text = _format_literal_as_type(int, value)
+        if kind in DESCRIPTION_BY_PARAMETER_TYPE and isinstance(value, STRING_TYPES):
+            text = _format_as_str_or_bytes_literal(int, value)
             hint = f"write {text}" if text.isdigit() else f"{value!r} is not one"
             yield (
                 call,
-                f"`{ast.unparse(call.func)}` takes {PARAMETER_DESCRIPTIONS[kind]} as "
+                f"`{ast.unparse(call.func)}` takes {DESCRIPTION_BY_PARAMETER_TYPE[kind]} as "
                 f"`{name}`: {hint}",
             )
 
@@ -221,7 +236,7 @@ def _describe_type(node: ast.expr, kind: type) -> str:
     return f"`{ast.unparse(node)}` is {TYPE_DESCRIPTIONS[kind]}"
 
 
-def _format_literal_as_type(string_type: type, literal: object) -> str:
+def _format_as_str_or_bytes_literal(string_type: type, literal: object) -> str:
     """Format a string value as a Python literal of type `string_type`, for a suggested fix in a
     lint warning.
     """

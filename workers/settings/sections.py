@@ -34,10 +34,10 @@ from workers.settings.stir import StirSettings
 from workers.settings.storage import DialogSettings, StorageSettings
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.tracing import TraceSettings
-from workers.settings.value_types import Section
+from workers.settings.value_types import SettingsSection
 from workers.settings.webhook import WebhookSettings
 
-AnySection = TypeVar("AnySection", bound=Section)
+AnySection = TypeVar("AnySection", bound=SettingsSection)
 
 
 class _LazyValidation:
@@ -46,9 +46,9 @@ class _LazyValidation:
     """
 
     def __get_pydantic_core_schema__(
-        self, section: type[Section], handler: GetCoreSchemaHandler
+        self, section: type[SettingsSection], handler: GetCoreSchemaHandler
     ) -> CoreSchema:
-        def validate(value: Any, info: ValidationInfo) -> Section:
+        def validate(value: Any, info: ValidationInfo) -> SettingsSection:
             return section.model_validate(value, context=info.context)
 
         return core_schema.with_info_plain_validator_function(validate)
@@ -62,7 +62,7 @@ def _default_section(section: type[AnySection]) -> Any:
     return Field(default_factory=section.model_construct)
 
 
-class Config(Section):
+class Config(SettingsSection):
     """The complete configuration. `path` is the file that it was read from."""
 
     node: LazilyValidatedSection[NodeSettings] = _default_section(NodeSettings)
@@ -119,7 +119,7 @@ class Config(Section):
         return self
 
     @property
-    def distinguishes_domains(self) -> bool:
+    def is_domain_part_of_user_identity(self) -> bool:
         """True if equal usernames in different domains are different users.
 
         They are when authentication is enabled, unless `[auth] use_domain` is false. Without
@@ -156,7 +156,7 @@ class Config(Section):
             has_urls or needs_database or bool(self.control.api_token) or self.storage.mode != NO_DB
         )
 
-    def replicated_contents(self, member: ClusterMembershipSettings) -> frozenset[str]:
+    def replicated_data_kinds(self, member: ClusterMembershipSettings) -> frozenset[str]:
         """Return the kinds of data that the cluster `member` replicates, such as "location" and
         "dialogs".
 
@@ -168,10 +168,10 @@ class Config(Section):
             kind.name for kind in REPLICATED_DATA_KINDS if kind.is_replicated_by_default(self)
         )
 
-    def is_content_replicated(self, content: str) -> bool:
+    def is_data_kind_replicated(self, content: str) -> bool:
         """Return True if any of this node's clusters replicates the kind of data named `content`,
         such as "location".
         """
         return any(
-            content in self.replicated_contents(cluster) for cluster in self.cluster.clusters
+            content in self.replicated_data_kinds(cluster) for cluster in self.cluster.clusters
         )

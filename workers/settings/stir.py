@@ -11,10 +11,12 @@ from pydantic import AfterValidator, Field, StrictStr
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.extras import missing_packages_hint
-from workers.settings.value_types import FilePath, Seconds, Section, WholeSeconds
+from workers.settings.value_types import FilePath, Seconds, SettingsSection, WholeSeconds
 
 FILE_PATH_SETTING_NAMES: Final = ("key", "authorities", "revoked")
-MAX_FILE_BYTES: Final = 1 << 20  # a reload passes the contents to all processes in shared memory
+MAX_KEY_OR_CERTIFICATE_FILE_BYTES: Final = (
+    1 << 20
+)  # a reload passes the contents to all processes in shared memory
 
 _CERTIFICATE_URL_PATTERN: Final = re.compile(r"https?://[!#-;=?-~]{1,500}")
 _HOST_PORT_PATTERN: Final = re.compile(r"(?:[a-z0-9_.-]+|\[[0-9a-f:.]+\])(?::\d{1,5})?")
@@ -35,12 +37,12 @@ def _normalize_repository(value: str) -> str:
     return host
 
 
-CertificateRepository = Annotated[
+CertificateRepositoryHost = Annotated[
     StrictStr, AfterValidator(_normalize_repository), SettingUnitAnnotation("host")
 ]
 
 
-class StirSettings(Section):
+class StirSettings(SettingsSection):
     """STIR/SHAKEN caller ID signing and verification; see docs/stir-shaken.md."""
 
     key: Annotated[FilePath | None, Field(examples=["/etc/sipherd/shaken.key"]), RELOADABLE] = None
@@ -70,7 +72,7 @@ class StirSettings(Section):
     """How long a call waits for a certificate that is not cached."""
 
     repositories: Annotated[
-        tuple[CertificateRepository, ...], Field(max_length=100), RELOADABLE
+        tuple[CertificateRepositoryHost, ...], Field(max_length=100), RELOADABLE
     ] = ()
     """Hosts from which certificates may be fetched with plain HTTP, on any port and at private
     addresses. This is meant for tests. With `host:port`, only that port is exempt."""
@@ -88,7 +90,7 @@ class StirSettings(Section):
         }
 
     @property
-    def trust_id(self) -> str:
+    def trust_settings_id(self) -> str:
         """A hash of the trusted authorities, revocation lists and repositories, which changes
         whenever any of them does.
         """
@@ -99,7 +101,7 @@ class StirSettings(Section):
 
 def _read_size_limited_file(path: Path) -> bytes:
     with path.open("rb") as file:
-        return file.read(MAX_FILE_BYTES + 1)
+        return file.read(MAX_KEY_OR_CERTIFICATE_FILE_BYTES + 1)
 
 
 def stir_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -133,8 +135,8 @@ def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[t
         yield name, f"cannot be read: {error.strerror}"
         return
     for name, data in contents.items():
-        if len(data) > MAX_FILE_BYTES:
-            yield name, f"is larger than {MAX_FILE_BYTES:,} bytes"
+        if len(data) > MAX_KEY_OR_CERTIFICATE_FILE_BYTES:
+            yield name, f"is larger than {MAX_KEY_OR_CERTIFICATE_FILE_BYTES:,} bytes"
             continue
         try:
             stir_files.LOADERS_BY_SETTING[name](data)

@@ -19,10 +19,10 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from workers.settings.text_files import decode_text_file
 
-T = TypeVar("T")
+ParsedItemT = TypeVar("ParsedItemT")
 
 # `cryptography` parses lazily, and not all of its errors are ValueErrors.
-PARSE_ERRORS: Final = (
+CRYPTOGRAPHY_PARSE_EXCEPTIONS: Final = (
     ValueError,
     TypeError,
     UnsupportedAlgorithm,
@@ -54,12 +54,14 @@ def load_signing_key(data: bytes) -> ec.EllipticCurvePrivateKey:
 
 def load_certificates(data: bytes) -> list[x509.Certificate]:
     """Return the certificates in a file, in their order."""
-    return _load_all(data, "CERTIFICATE", "certificate", x509.load_der_x509_certificate)
+    return _parse_pem_or_der_items(
+        data, "CERTIFICATE", "certificate", x509.load_der_x509_certificate
+    )
 
 
 def load_crls(data: bytes) -> list[x509.CertificateRevocationList]:
     """Return the revocation lists in a file."""
-    return _load_all(data, "CRL", "revocation list", _load_crl)
+    return _parse_pem_or_der_items(data, "CRL", "revocation list", _load_crl)
 
 
 def _load_crl(der: bytes) -> x509.CertificateRevocationList:
@@ -103,13 +105,15 @@ def revoked_certificate_ids(crl: x509.CertificateRevocationList) -> set[Certific
     return revoked
 
 
-def _load_all(data: bytes, label: str, description: str, load: Callable[[bytes], T]) -> list[T]:
+def _parse_pem_or_der_items(
+    data: bytes, label: str, description: str, load: Callable[[bytes], ParsedItemT]
+) -> list[ParsedItemT]:
     blocks = _der_blocks(data, label, description)
     loaded = []
     for number, block in enumerate(blocks, 1):
         try:
             loaded.append(load(block))
-        except PARSE_ERRORS:
+        except CRYPTOGRAPHY_PARSE_EXCEPTIONS:
             if block is data:
                 raise ValueError(f"contains no {description} in PEM or DER") from None
             raise ValueError(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from proxy.core.context import WorkerContext
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.stir_shaken.certificates import SignerCertificateCache
 from proxy.features.stir_shaken.feature import StirShaken
@@ -20,7 +20,7 @@ def apply_stir_settings(
     settings: StirSettings,
     worker: WorkerContext,
     secret: bytes,
-    start_lookup: Callable[[str], Pending] | None = None,
+    start_lookup: Callable[[str], PendingResult] | None = None,
 ) -> None:
     """Install, update or remove the STIR/SHAKEN feature of a worker.
 
@@ -44,11 +44,11 @@ def apply_stir_settings(
             _start_certificate_download, worker, settings.timeout_seconds
         )
         certificates = SignerCertificateCache(
-            start_lookup, es256.create_signature_check, settings.trust_id
+            start_lookup, es256.create_signature_verifier, settings.trust_settings_id
         )
         feature.verifier = VerificationService(certificates, settings.fresh_seconds)
     worker.features[StirShaken] = feature
 
 
-def _start_certificate_download(worker: WorkerContext, timeout_s: float, url: str) -> Pending:
+def _start_certificate_download(worker: WorkerContext, timeout_s: float, url: str) -> PendingResult:
     return worker.features[HttpLookupClient].start_lookup(url, None, "", timeout_s, worker.now)

@@ -20,7 +20,7 @@ from proxy.features.stir_shaken.verdict import (
 )
 from workers.settings.stir import StirSettings
 from workers.settings.stir_files import (
-    PARSE_ERRORS,
+    CRYPTOGRAPHY_PARSE_EXCEPTIONS,
     certificate_id,
     load_certificates,
     load_crls,
@@ -30,7 +30,7 @@ from workers.settings.stir_files import (
 VALID_CERTIFICATE_CACHE_S: Final = 86_400
 FAILED_CERTIFICATE_CACHE_S: Final = 10
 MAX_CHAIN_LENGTH: Final = 6
-TN_AUTH_LIST: Final = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")  # RFC 8226 §9
+TN_AUTH_LIST_OID: Final = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")  # RFC 8226 §9
 _PROVIDER_CODE_PATTERN: Final = re.compile(rb"[ -~]{1,64}")
 
 
@@ -52,7 +52,7 @@ class TrustStore:
 
     def __init__(self, settings: StirSettings) -> None:
         contents = settings.file_contents
-        self.trust_id = settings.trust_id
+        self.trust_settings_id = settings.trust_settings_id
         self._authorities = verification.Store(load_certificates(contents["authorities"]))
         crls = load_crls(contents["revoked"]) if "revoked" in contents else []
         self._revoked_certificate_ids = {
@@ -74,14 +74,14 @@ class TrustStore:
             return failed_certificate_result(
                 STATUS_UNSUPPORTED_CREDENTIAL, f"the certificate {error}", now
             )
-        except PARSE_ERRORS:
+        except CRYPTOGRAPHY_PARSE_EXCEPTIONS:
             return failed_certificate_result(
                 STATUS_UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now
             )
         expiry_times = [item.not_valid_after_utc.timestamp() for item in chain]
         expires_at = min(now + VALID_CERTIFICATE_CACHE_S, *expiry_times)
         return CertificateResult(
-            STATUS_VERIFIED, expires_at, "", public_key, provider, self.trust_id
+            STATUS_VERIFIED, expires_at, "", public_key, provider, self.trust_settings_id
         )
 
     def _build_chain(
@@ -125,7 +125,7 @@ def _public_key_of(leaf: x509.Certificate) -> str:
 def _service_provider_code(leaf: x509.Certificate) -> str:
     """Return the service provider code, which must be the only entry of the TNAuthList."""
     try:
-        der = leaf.extensions.get_extension_for_oid(TN_AUTH_LIST).value.public_bytes()
+        der = leaf.extensions.get_extension_for_oid(TN_AUTH_LIST_OID).value.public_bytes()
     except x509.ExtensionNotFound:
         raise _CertificateRejected("has no TNAuthList") from None
     code = der[6:]

@@ -17,18 +17,18 @@ from proxy.storage.modes import (
 )
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import (
-    Bytes,
     DatabaseUrl,
     FilePath,
     ProfileName,
     Seconds,
-    Section,
+    SettingsSection,
+    SizeInBytes,
     WholeNumber,
     WholeSeconds,
 )
 
 
-class StorageSettings(Section):
+class StorageSettings(SettingsSection):
     """Databases; see docs/storage.md. A URL is `sqlite:///file`,
     `mysql://user:password@host/database` (MariaDB and MySQL), `postgresql://…` or, for
     registrations only, `redis://:password@host/0`. In a password, write `%`, `@`, `:` and `/` as
@@ -77,7 +77,7 @@ class StorageSettings(Section):
     requests get 503 immediately.
     """
 
-    list_bytes: Annotated[Bytes, Field(ge=4_096, le=1 << 30)] = 1 << 20
+    list_bytes: Annotated[SizeInBytes, Field(ge=4_096, le=1 << 30)] = 1 << 20
     """Shared memory for each of the tables `domain`, `address` and `dialplan`."""
 
     @model_validator(mode="after")
@@ -117,7 +117,7 @@ class StorageSettings(Section):
         return tuple(url for url in self.urls if not backend_for_url(url))
 
 
-class DialogSettings(Section):
+class DialogSettings(SettingsSection):
     """Dialog tracking; see docs/dialogs.md."""
 
     enabled: StrictBool = False
@@ -194,7 +194,9 @@ class DialogSettings(Section):
     """
 
     cdr_tables: StrictBool = False
-    """Also write CDRs to the table `acc` or `missed_calls` of each database in `[storage]`."""
+    """Also write CDRs to the table `acc` or `missed_calls_table` of each database in
+    `[storage]`.
+    """
 
     cdr_variables: Annotated[
         tuple[StrictStr, ...],

@@ -8,22 +8,24 @@ from pydantic import AfterValidator, Field, StrictBool, StrictStr, model_validat
 
 from workers.settings.declaration import SettingUnitAnnotation
 from workers.settings.value_types import (
-    Bytes,
     FilePath,
     NetworkAddress,
-    Section,
+    SettingsSection,
+    SizeInBytes,
     WholeNumber,
     WholeSeconds,
     require_readable_file,
 )
 
-FDS_RESERVED_FOR_OTHER_USES = 1_000  # file descriptors that a process needs besides its connections
+FDS_RESERVED_BESIDES_CONNECTIONS = (
+    1_000  # file descriptors that a process needs besides its connections
+)
 MAX_CONNECTIONS = 131_072  # per process
 
 DEFAULT_PORTS = {"http": 80, "https": 443}  # browsers omit these in Origin
 
 
-def _normalize_origin(value: str) -> str:
+def _normalize_websocket_origin(value: str) -> str:
     """Normalize a URL to the form that browsers send in Origin (RFC 6454 §6.2).
 
     Raise ValueError for a value that could never match.
@@ -46,38 +48,38 @@ def _normalize_origin(value: str) -> str:
     return f"{http_scheme}://{host}" if is_default_port else f"{http_scheme}://{host}:{port}"
 
 
-def _normalize_origin_leniently(value: str) -> str:
+def _normalize_websocket_origin_if_valid(value: str) -> str:
     """Normalize an allowed WebSocket Origin URL from the configuration. An invalid value is
     returned unchanged; only `sipherd check` reports it as an error.
     """
     try:
-        return _normalize_origin(value)
+        return _normalize_websocket_origin(value)
     except ValueError:
         return value
 
 
-Origin = Annotated[StrictStr, AfterValidator(_normalize_origin_leniently)]
+WebSocketOrigin = Annotated[StrictStr, AfterValidator(_normalize_websocket_origin_if_valid)]
 ReadableFile = Annotated[FilePath, AfterValidator(require_readable_file)]
 
 
 def max_connections_by_rlimit() -> int:
     """Return how many connections the file descriptor limit allows."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    return max(files - FDS_RESERVED_FOR_OTHER_USES, 100)
+    return max(files - FDS_RESERVED_BESIDES_CONNECTIONS, 100)
 
 
-def _default_connections() -> int:
+def _default_max_connections() -> int:
     return min(max_connections_by_rlimit(), 100_000)
 
 
-class StreamSettings(Section):
+class StreamSettings(SettingsSection):
     """TCP, TLS and WebSocket connections; see docs/transports.md#connection-limits-and-timeouts."""
 
     processes: Annotated[WholeNumber, Field(ge=1, le=4)] = 1
     """Number of processes that handle connections. One serves about 50,000 phones over TLS."""
 
     connections: Annotated[WholeNumber, Field(ge=1, le=MAX_CONNECTIONS)] = Field(
-        default_factory=_default_connections, examples=[100_000]
+        default_factory=_default_max_connections, examples=[100_000]
     )
     """Maximum number of connections per process. If omitted, the open file limit minus 1,000, at
     most 100,000.
@@ -94,7 +96,7 @@ class StreamSettings(Section):
     servers that pass the client address in X-Forwarded-For.
     """
 
-    origins: Annotated[tuple[Origin, ...], SettingUnitAnnotation("URL")] = ()
+    origins: Annotated[tuple[WebSocketOrigin, ...], SettingUnitAnnotation("URL")] = ()
     """Origins that may open WebSocket connections, such as `"https://phone.example.com"`. Empty:
     any origin.
     """
@@ -116,7 +118,7 @@ class StreamSettings(Section):
     docs/transports.md#transport-selection. 0: use UDP for any size.
     """
 
-    unsent_bytes: Annotated[Bytes, Field(ge=65_536, le=1 << 26)] = 1 << 18
+    unsent_bytes: Annotated[SizeInBytes, Field(ge=65_536, le=1 << 26)] = 1 << 18
     """Maximum unsent data per connection. A peer that exceeds it by not reading is disconnected."""
 
     memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = (
@@ -125,25 +127,25 @@ class StreamSettings(Section):
     """Memory limit per process. A TLS connection takes about 17 kB."""
 
     @property
-    def origin_errors(self) -> list[str]:
+    def websocket_origin_errors(self) -> list[str]:
         """An error message for each entry of `origins` that can never match."""
         errors = []
         for origin in self.origins:
             try:
-                _normalize_origin(origin)
+                _normalize_websocket_origin(origin)
             except ValueError as error:
                 errors.append(f'[streams] origins: "{origin}" {error}.')
         return errors
 
 
-class CertificatePair(Section):
+class CertificatePair(SettingsSection):
     """A certificate chain and its private key."""
 
     certificate: ReadableFile
     key: ReadableFile | None = None
 
 
-class TlsSettings(Section):
+class TlsSettings(SettingsSection):
     """TLS certificates and options; see docs/transports.md."""
 
     certificate: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/fullchain.pem"])] = (

@@ -15,10 +15,12 @@ from workers.settings.text_files import read_text
 from workers.settings.toml_lines import find_key_lines, line_of_key
 
 DEFAULT_RUNTIME_DIR: Final = "var"
-LINE_SYNTAX_HINT: Final = "each line must be a [section], a name = value pair or a # comment"
+HINT_FOR_INVALID_TOML_LINE: Final = (
+    "each line must be a [section], a name = value pair or a # comment"
+)
 SYNTAX_ERROR_HINTS: Final = {
-    "Invalid statement": LINE_SYNTAX_HINT,
-    "Expected '=' after a key in a key/value pair": LINE_SYNTAX_HINT,
+    "Invalid statement": HINT_FOR_INVALID_TOML_LINE,
+    "Expected '=' after a key in a key/value pair": HINT_FOR_INVALID_TOML_LINE,
     "Invalid value": "strings need quotes, and booleans are true or false",
     "Cannot overwrite a value": "the setting appears twice",
     "Expected newline or end of document after a statement": "only a # comment may follow a value",
@@ -56,7 +58,7 @@ def runtime_dir(path: Path) -> Path:
     try:
         node = tomllib.loads(text).get("node", {})
     except tomllib.TOMLDecodeError:
-        node = _node_section_from_invalid_toml(text)
+        node = _salvage_runtime_dir_setting(text)
     value = (
         node.get("runtime_dir", DEFAULT_RUNTIME_DIR)
         if isinstance(node, dict)
@@ -69,7 +71,7 @@ def runtime_dir(path: Path) -> Path:
     return Path(os.path.normpath(path.parent / value))
 
 
-def _node_section_from_invalid_toml(text: str) -> object:
+def _salvage_runtime_dir_setting(text: str) -> object:
     """Extract `[node] runtime_dir` from a file that is not valid TOML as a whole."""
     if line_number := find_key_lines(text).get(("node", "runtime_dir")):
         with suppress(tomllib.TOMLDecodeError):

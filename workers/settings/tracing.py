@@ -5,7 +5,7 @@ from typing import Annotated, Final
 from pydantic import AfterValidator, Field, StrictStr
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
-from workers.settings.value_types import Section, WholeSeconds, parse_endpoint
+from workers.settings.value_types import SettingsSection, WholeSeconds, parse_endpoint
 
 HEP_PORT: Final = 9060
 HEP_TRANSPORTS: Final = ("udp", "tcp")
@@ -19,7 +19,7 @@ def normalize_hep_collector(value: str) -> str:
     return f"{transport}:{parse_endpoint(address, HEP_PORT)}"
 
 
-class TraceSettings(Section):
+class TraceSettings(SettingsSection):
     """SIP tracing to Homer or another HEP collector; see docs/tracing.md."""
 
     hep: Annotated[

@@ -218,10 +218,10 @@ Fraction = Annotated[float, Field(strict=True, allow_inf_nan=False)]
 Seconds = Annotated[Fraction, SettingUnitAnnotation("s")]
 WholeSeconds = Annotated[WholeNumber, SettingUnitAnnotation("s")]
 Milliseconds = Annotated[WholeNumber, SettingUnitAnnotation("ms")]
-Bytes = Annotated[WholeNumber, SettingUnitAnnotation("bytes")]
+SizeInBytes = Annotated[WholeNumber, SettingUnitAnnotation("bytes")]
 
 
-class Section(BaseModel):
+class SettingsSection(BaseModel):
     """Base class for a configuration section: immutable, and unknown keys are errors."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)

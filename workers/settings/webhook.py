@@ -8,7 +8,7 @@ from pydantic import AfterValidator, Field
 
 from workers.settings.declaration import RELOADABLE
 from workers.settings.push import validate_http_url
-from workers.settings.value_types import Bytes, Secret, Section, WholeNumber
+from workers.settings.value_types import Secret, SettingsSection, SizeInBytes, WholeNumber
 
 EventName = Literal[
     "registered",
@@ -106,7 +106,7 @@ def _validate_secret(value: str) -> str:
     return value
 
 
-class WebhookSettings(Section):
+class WebhookSettings(SettingsSection):
     """Event delivery by webhook; see docs/webhook.md."""
 
     url: Annotated[
@@ -134,7 +134,7 @@ class WebhookSettings(Section):
     batch: Annotated[WholeNumber, Field(ge=1, le=1_000), RELOADABLE] = 100
     """Maximum number of events per request."""
 
-    queue_bytes: Annotated[Bytes, Field(ge=1 << 20, le=1 << 30)] = 1 << 26
+    queue_bytes: Annotated[SizeInBytes, Field(ge=1 << 20, le=1 << 30)] = 1 << 26
     """Size of the file that queues undelivered events. When it is full, the oldest events are
     dropped.
     """

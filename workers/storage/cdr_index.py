@@ -1,4 +1,4 @@
-"""An index that keeps one row per call in `acc` and `missed_calls`.
+"""An index that keeps one row per call in `acc` and `missed_calls_table`.
 
 Several nodes may write a CDR for the same call, and those tables have no column for the dialog ID.
 The extra table `sipherd_cdr_index` therefore records how to find the row of each recent call.
@@ -24,11 +24,11 @@ from proxy.storage import schema
 
 CDR_INDEX_RETENTION_S: Final = 7 * 86_400
 COLUMNS_IDENTIFYING_A_CDR: Final = ("callid", "from_tag", "to_tag", "sip_code", "time")
-_cdr_index_table: Final = schema.cdr_index
+_cdr_index_table: Final = schema.cdr_index_table
 
 
 class CdrRow(NamedTuple):
-    """A CDR, and the row that it becomes in `acc` or `missed_calls`."""
+    """A CDR, and the row that it becomes in `acc` or `missed_calls_table`."""
 
     cdr: CdrFields
     table_name: str

@@ -24,10 +24,10 @@ class CdrFilePosition(NamedTuple):
     The file is identified by the dialog ID of its first call, and the point by a byte offset.
     """
 
-    first_dialog_id: str
+    dialog_id_of_first_cdr: str
     byte_offset: int
     # end time of that call; identifies older files once this one is deleted
-    first_call_end_ms: int = 0
+    end_time_of_first_cdr_ms: int = 0
 
 
 class CdrFileReader:
@@ -36,7 +36,7 @@ class CdrFileReader:
     def __init__(self, path: Path) -> None:
         self.path = path
         # Stays open between batches, because seeking in it decompresses it from its start.
-        self._open_compressed_file: tuple[CdrFilePosition, BufferedIOBase] | None = None
+        self._cached_compressed_file: tuple[CdrFilePosition, BufferedIOBase] | None = None
 
     def read_after(
         self, start: CdrFilePosition | None
@@ -48,19 +48,22 @@ class CdrFileReader:
         """
         with ExitStack() as stack:
             files = self._open_files(stack, start is not None)
-            ids = [file_start.first_dialog_id for file_start, _, _ in files]
+            ids = [file_start.dialog_id_of_first_cdr for file_start, _, _ in files]
             first_index = (
-                ids.index(start.first_dialog_id) if start and start.first_dialog_id in ids else 0
+                ids.index(start.dialog_id_of_first_cdr)
+                if start and start.dialog_id_of_first_cdr in ids
+                else 0
             )
             for file_start, path, file in files[first_index:]:
                 if (
                     start
-                    and file_start.first_call_end_ms < start.first_call_end_ms
+                    and file_start.end_time_of_first_cdr_ms < start.end_time_of_first_cdr_ms
                     and path != self.path
                 ):
                     continue
                 is_resuming = (
-                    start is not None and start.first_dialog_id == file_start.first_dialog_id
+                    start is not None
+                    and start.dialog_id_of_first_cdr == file_start.dialog_id_of_first_cdr
                 )
                 position = start.byte_offset if start and is_resuming else 0
                 source = (
@@ -88,7 +91,7 @@ class CdrFileReader:
         copies_by_start: dict[CdrFilePosition, list[tuple[Path, BufferedIOBase]]] = {}
         for path, _ in paths:
             if includes_compressed or not _is_compressed(path):
-                file = stack.enter_context(_open(path))
+                file = stack.enter_context(_open_plain_or_gzip(path))
                 if file_start := _start_position(file):
                     copies_by_start.setdefault(file_start, []).append((path, file))
         if paths != self._list_files():  # a file may have been missed
@@ -102,25 +105,28 @@ class CdrFileReader:
         return [(path, path.stat().st_ino) for path in paths if path.is_file()]
 
     def _get_compressed_file(self, file_start: CdrFilePosition, path: Path) -> BufferedIOBase:
-        if self._open_compressed_file is None or self._open_compressed_file[0] != file_start:
+        if self._cached_compressed_file is None or self._cached_compressed_file[0] != file_start:
             self._close_unused_compressed_file(None)
-            self._open_compressed_file = file_start, _open(path)
-            if _start_position(self._open_compressed_file[1]) != file_start:
+            self._cached_compressed_file = file_start, _open_plain_or_gzip(path)
+            if _start_position(self._cached_compressed_file[1]) != file_start:
                 self._close_unused_compressed_file(None)
                 raise OSError("the CDR files are being rotated")
-        return self._open_compressed_file[1]
+        return self._cached_compressed_file[1]
 
     def _close_unused_compressed_file(self, in_use: BufferedIOBase | None) -> None:
-        if self._open_compressed_file is not None and self._open_compressed_file[1] is not in_use:
-            self._open_compressed_file[1].close()
-            self._open_compressed_file = None
+        if (
+            self._cached_compressed_file is not None
+            and self._cached_compressed_file[1] is not in_use
+        ):
+            self._cached_compressed_file[1].close()
+            self._cached_compressed_file = None
 
 
 def _is_compressed(path: Path) -> bool:
     return path.suffix == ".gz"
 
 
-def _open(path: Path) -> BufferedIOBase:
+def _open_plain_or_gzip(path: Path) -> BufferedIOBase:
     return gzip.GzipFile(path, "rb") if _is_compressed(path) else path.open("rb")
 
 

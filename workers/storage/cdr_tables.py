@@ -1,4 +1,4 @@
-"""Copies CDRs to the `acc` and `missed_calls` tables, in the format that OpenSIPS uses.
+"""Copies CDRs to the `acc` and `missed_calls_table` tables, in the format that OpenSIPS uses.
 
 The CDR file has one line per call. Each database follows the file at its own pace and stores its
 position in the same transaction as the rows. Every call is therefore written exactly once, even
@@ -29,15 +29,15 @@ from workers.storage.database_clock import DatabaseClock
 CDR_FILE_POLL_INTERVAL_S: Final = 1.0
 # delay before retrying a database that rejected the rows
 REJECTED_WRITE_RETRY_DELAY_S: Final = 30.0
-# added to the node id for the row that stores `first_call_end_ms`
-CALL_END_TIME_PROGRESS_ROW_OFFSET: Final = 1 << 30
-_copy_progress_table_columns: Final = schema.cdr_export_progress.c
+# added to the node id for the row that stores `end_time_of_first_cdr_ms`
+ROW_ID_BASE_FOR_CALL_END_TIME: Final = 1 << 30
+_export_progress_columns: Final = schema.cdr_export_progress_table.c
 
 
 def _cdr_to_row(
     cdr: CdrFields, table: Table, clock: DatabaseClock, ascii_only: bool
 ) -> dict[str, Any]:
-    """Build the `acc` or `missed_calls` row for a CDR.
+    """Build the `acc` or `missed_calls_table` row for a CDR.
 
     Extra columns are filled from the CDR fields or variables of the same name. With `ascii_only`,
     text is escaped to ASCII.
@@ -96,11 +96,11 @@ class CdrTableWriter:
             if self._cdr_file_path
         }
         # the `_file_stat_signature` when each database last caught up
-        self._last_copied_file_stat_by_database: dict[Database, tuple[int, int, int]] = {}
+        self._file_stat_when_db_caught_up: dict[Database, tuple[int, int, int]] = {}
         # by database and table name: a description of the columns, and the table built from it
         self._tables: dict[tuple[Engine, str], tuple[str, Table]] = {}
         # why a database has not taken the latest CDRs
-        self.error_by_database: dict[Database, str] = {}
+        self.write_error_by_database: dict[Database, str] = {}
 
     def tick(self, now: float) -> bool:
         """Copy new CDRs from the CDR file to each database whose poll interval has passed.
@@ -114,25 +114,25 @@ class CdrTableWriter:
             self._next_copy_at_by_database[database] = now + CDR_FILE_POLL_INTERVAL_S
             try:
                 state = _file_stat_signature(self._cdr_file_path)
-                if self._last_copied_file_stat_by_database.get(database) == state:
+                if self._file_stat_when_db_caught_up.get(database) == state:
                     continue
                 if not database.is_writable():
                     continue
                 has_written = self._write_batch(database)
-                self.error_by_database.pop(database, None)
+                self.write_error_by_database.pop(database, None)
                 if has_written:
                     self._next_copy_at_by_database[database] = now
                     has_more = True
                 else:
-                    self._last_copied_file_stat_by_database[database] = state
+                    self._file_stat_when_db_caught_up[database] = state
             except SqlStatementRejected as error:
                 self._next_copy_at_by_database[database] = now + REJECTED_WRITE_RETRY_DELAY_S
-                self.error_by_database[database] = str(error)
+                self.write_error_by_database[database] = str(error)
                 self._process_context.log.error(
                     "cannot write CDRs, will retry", database=database.name, reason=error
                 )
             except DatabaseUnavailable as error:  # for example, its disk is full
-                self.error_by_database[database] = str(error)
+                self.write_error_by_database[database] = str(error)
             except OSError:
                 continue
         return has_more
@@ -154,14 +154,14 @@ class CdrTableWriter:
         self, reader: CdrFileReader, connection: Connection, ascii_only: bool = False
     ) -> bool:
         node = self._process_context.config.node.id
-        schema.cdr_export_progress.create(connection, checkfirst=True)
-        is_local_node = _copy_progress_table_columns.id.in_(
-            (node, node + CALL_END_TIME_PROGRESS_ROW_OFFSET)
+        schema.cdr_export_progress_table.create(connection, checkfirst=True)
+        is_local_node = _export_progress_columns.id.in_(
+            (node, node + ROW_ID_BASE_FOR_CALL_END_TIME)
         )
         query = (
-            select(_copy_progress_table_columns.first, _copy_progress_table_columns.position)
+            select(_export_progress_columns.first, _export_progress_columns.position)
             .where(is_local_node)
-            .order_by(_copy_progress_table_columns.id)
+            .order_by(_export_progress_columns.id)
         )
         progress_rows = connection.execute(query).all()
         first_ms = (
@@ -180,12 +180,12 @@ class CdrTableWriter:
             # A bulk insert uses the columns of its first row, and calls differ in their variables.
             for _, group in groupby(rows, key=tuple):
                 connection.execute(insert(table), list(group))
-        connection.execute(delete(schema.cdr_export_progress).where(is_local_node))
+        connection.execute(delete(schema.cdr_export_progress_table).where(is_local_node))
         new_progress = [
-            (node, next_position.first_dialog_id, next_position.byte_offset),
-            (node + CALL_END_TIME_PROGRESS_ROW_OFFSET, "", next_position.first_call_end_ms),
+            (node, next_position.dialog_id_of_first_cdr, next_position.byte_offset),
+            (node + ROW_ID_BASE_FOR_CALL_END_TIME, "", next_position.end_time_of_first_cdr_ms),
         ]
-        connection.execute(insert(schema.cdr_export_progress).values(new_progress))
+        connection.execute(insert(schema.cdr_export_progress_table).values(new_progress))
         return True
 
     def _rows_by_table(
@@ -198,7 +198,7 @@ class CdrTableWriter:
         for cdr in cdrs:
             name = "missed_calls" if cdr["answer"] is None else "acc"
             rows.append(CdrRow(cdr, name, _cdr_to_row(cdr, tables[name], clock, ascii_only)))
-        if self._process_context.config.is_content_replicated("dialogs"):
+        if self._process_context.config.is_data_kind_replicated("dialogs"):
             rows = select_new_rows(connection, tables, rows)
         for name, table in tables.items():
             yield table, [row.values for row in rows if row.table_name == name]

@@ -20,7 +20,7 @@ class DatabaseUnavailable(Exception):
     """The database cannot be used now. Its circuit breaker schedules the next attempt."""
 
 
-class ReadOnlyDatabase(DatabaseUnavailable):
+class DatabaseReadOnlyError(DatabaseUnavailable):
     """A write failed because the database server is a standby or is set to read-only. Nothing was
     written; queries still work.
     """
@@ -37,7 +37,7 @@ class CircuitBreaker:
         # jitter from 0 to 1, so that nodes do not all reconnect at once
         self._random_jitter = random_float
         self.consecutive_failure_count = 0
-        self.failure_streak = 0
+        self.failure_count_for_backoff = 0
         self.failed_at = 0.0
         self.retry_at = 0.0
         self.is_enabled = True  # set by the operator with db_set
@@ -56,10 +56,14 @@ class CircuitBreaker:
 
     def record_failure(self, now: float) -> None:
         """Record a failure and schedule the next attempt with exponential backoff."""
-        self.failure_streak = (
-            self.failure_streak + 1 if now - self.failed_at < BACKOFF_RESET_AFTER_S else 1
+        self.failure_count_for_backoff = (
+            self.failure_count_for_backoff + 1
+            if now - self.failed_at < BACKOFF_RESET_AFTER_S
+            else 1
         )
-        delay = min(MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.failure_streak - 1, 10))
+        delay = min(
+            MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.failure_count_for_backoff - 1, 10)
+        )
         self.consecutive_failure_count += 1
         self.failed_at = now
         self.retry_at = now + delay * (0.5 + self._random_jitter() / 2)
@@ -85,7 +89,7 @@ class MonitoredDatabase:
         self.is_read_only = False  # result of the last role check
         self.conflict_retry_count = 0  # operations retried after a conflict
         self._is_outage_logged = False  # whether the outage has been logged
-        self._is_outage_from_failed_write = False  # whether a failed write caused the outage
+        self._has_write_failed_in_outage = False  # whether a failed write caused the outage
         # None: no probe; False: probe running; True: probe succeeded
         self._has_probe_succeeded: bool | None = None
 
@@ -136,9 +140,9 @@ class MonitoredDatabase:
         A database that rejects writes, such as a full or read-only one, is not reported as
         recovered after a mere read.
         """
-        if self._is_outage_logged and (is_write or not self._is_outage_from_failed_write):
+        if self._is_outage_logged and (is_write or not self._has_write_failed_in_outage):
             self.log.notice("database is up again", database=self.name)
-            self._is_outage_logged = self._is_outage_from_failed_write = False
+            self._is_outage_logged = self._has_write_failed_in_outage = False
         self.breaker.record_success()
         self._has_probe_succeeded = None
 
@@ -147,7 +151,7 @@ class MonitoredDatabase:
 
         `is_write` says whether the operation was a write.
         """
-        self._is_outage_from_failed_write |= is_write
+        self._has_write_failed_in_outage |= is_write
         if not self._is_outage_logged:
             self._is_outage_logged = True
             self.log.error("database is down", database=self.name, error=self.last_error)

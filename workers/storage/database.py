@@ -19,7 +19,11 @@ from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
 from proxy.limits.measures import SLOW_OPERATION_THRESHOLD_US
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase, ReadOnlyDatabase
+from workers.storage.circuit_breaker import (
+    DatabaseReadOnlyError,
+    DatabaseUnavailable,
+    MonitoredDatabase,
+)
 from workers.storage.database_errors import (
     DatabaseErrorKind,
     attach_sqlstate,
@@ -76,7 +80,7 @@ class UnsupportedCharacters(SqlStatementRejected):
 
 
 EXCEPTION_BY_ERROR_KIND: Final = {
-    DatabaseErrorKind.STATEMENT: SqlStatementRejected,
+    DatabaseErrorKind.INVALID_STATEMENT: SqlStatementRejected,
     DatabaseErrorKind.SCHEMA: SqlSchemaMismatch,
     DatabaseErrorKind.CHARSET: UnsupportedCharacters,
     DatabaseErrorKind.TIMEOUT: StatementTimeout,
@@ -129,7 +133,7 @@ class Database(MonitoredDatabase):
 
         Raises:
             DatabaseUnavailable: The database is down.
-            ReadOnlyDatabase: The operation writes to a read-only server. This is a
+            DatabaseReadOnlyError: The operation writes to a read-only server. This is a
                 subclass of `DatabaseUnavailable`.
             SqlStatementRejected: The database rejects a statement.
         """
@@ -148,7 +152,7 @@ class Database(MonitoredDatabase):
             except SQLAlchemyError as error:
                 if is_read_only_error(error) and not self._is_opened_read_only:
                     self._apply_read_only_check_result(is_read_only=True)
-                    raise ReadOnlyDatabase(self.last_error) from None
+                    raise DatabaseReadOnlyError(self.last_error) from None
                 error_kind = self._classify_error(error, read_only)
                 self.last_error = database_error_text(error)
                 if error_kind in EXCEPTION_BY_ERROR_KIND:
@@ -281,7 +285,7 @@ class Database(MonitoredDatabase):
             return DatabaseErrorKind.CONFLICT
         if error_kind is DatabaseErrorKind.UNKNOWN:
             return (
-                DatabaseErrorKind.STATEMENT
+                DatabaseErrorKind.INVALID_STATEMENT
                 if self.runs_policy_sql
                 else DatabaseErrorKind.UNAVAILABLE
             )

@@ -18,7 +18,7 @@ class DatabaseErrorKind(enum.Enum):
     CONFLICT = "again"  # conflict with another transaction; retry
     TIMEOUT = "slow"  # aborted by a timeout or by an administrator
     SCHEMA = "schema"  # a table, a column or a privilege is missing
-    STATEMENT = "statement"  # the statement is invalid, but the database is healthy
+    INVALID_STATEMENT = "statement"  # the statement is invalid, but the database is healthy
     CHARSET = "letters"  # a string has characters outside the column's character set
     UNKNOWN = "unclear"  # treated as a bad statement or an outage, depending on who wrote the SQL
 
@@ -41,7 +41,7 @@ _MYSQL_CODES_BY_ERROR_KIND: Final[dict[DatabaseErrorKind, set[int]]] = {
     # Includes missing table privileges and broken triggers or views.
     DatabaseErrorKind.SCHEMA: {1054, 1136, 1142, 1143, 1146, 1356, 1364, 1370, 1449, 1932},
     # Invalid values, duplicate keys, constraint violations and trigger errors.
-    DatabaseErrorKind.STATEMENT: {
+    DatabaseErrorKind.INVALID_STATEMENT: {
         1048, 1062, 1064, 1118, 1149, 1169, 1216, 1217, 1235, 1264, 1265, 1292, 1300, 1305, 1365,
         1367, 1406, 1411, 1451, 1452, 1526, 1586, 1644, 1690, 1748, 3140, 3819, 4025,
     },
@@ -53,7 +53,7 @@ _SQLITE_CODES_BY_ERROR_KIND: Final[dict[DatabaseErrorKind, set[int]]] = {
     DatabaseErrorKind.CONFLICT: {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED},
     DatabaseErrorKind.TIMEOUT: {sqlite3.SQLITE_INTERRUPT},
     DatabaseErrorKind.UNKNOWN: {sqlite3.SQLITE_READONLY, sqlite3.SQLITE_AUTH},
-    DatabaseErrorKind.STATEMENT: {
+    DatabaseErrorKind.INVALID_STATEMENT: {
         sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_MISMATCH,
         sqlite3.SQLITE_RANGE, sqlite3.SQLITE_TOOBIG,
     },
@@ -74,14 +74,14 @@ _POSTGRESQL_ERROR_KIND_BY_SQLSTATE: Final = {
     "42P01": DatabaseErrorKind.SCHEMA,
     "42703": DatabaseErrorKind.SCHEMA,
     "42501": DatabaseErrorKind.SCHEMA,  # insufficient privilege
-    "21": DatabaseErrorKind.STATEMENT,
+    "21": DatabaseErrorKind.INVALID_STATEMENT,
     "22021": DatabaseErrorKind.CHARSET,
     "22P05": DatabaseErrorKind.CHARSET,
-    "22": DatabaseErrorKind.STATEMENT,
-    "23": DatabaseErrorKind.STATEMENT,
-    "42": DatabaseErrorKind.STATEMENT,
-    "44": DatabaseErrorKind.STATEMENT,
-    "P0": DatabaseErrorKind.STATEMENT,  # raised by a trigger
+    "22": DatabaseErrorKind.INVALID_STATEMENT,
+    "23": DatabaseErrorKind.INVALID_STATEMENT,
+    "42": DatabaseErrorKind.INVALID_STATEMENT,
+    "44": DatabaseErrorKind.INVALID_STATEMENT,
+    "P0": DatabaseErrorKind.INVALID_STATEMENT,  # raised by a trigger
     # All other states are unknown, such as a read-only transaction (25006).
 }
 # SQLSTATEs caused by a row or a trigger, whatever the error number: values, keys, a view's check
@@ -109,7 +109,7 @@ def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
         return (
             DatabaseErrorKind.UNAVAILABLE
             if "timeout" in type(error).__name__.lower()
-            else DatabaseErrorKind.STATEMENT
+            else DatabaseErrorKind.INVALID_STATEMENT
         )
     if error.connection_invalidated:
         return DatabaseErrorKind.UNAVAILABLE
@@ -123,12 +123,12 @@ def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
         return _classify_postgresql_error(error.orig)
     arguments: tuple[Any, ...] = getattr(error.orig, "args", ())
     if len(arguments) < 2:  # raised by the driver, not the server
-        return DatabaseErrorKind.STATEMENT
+        return DatabaseErrorKind.INVALID_STATEMENT
     state = getattr(error.orig, "sqlstate", "")
     if _TRIGGER_SQLSTATE_PATTERN.match(state):
-        return DatabaseErrorKind.STATEMENT
+        return DatabaseErrorKind.INVALID_STATEMENT
     unknown = (
-        DatabaseErrorKind.STATEMENT
+        DatabaseErrorKind.INVALID_STATEMENT
         if _ROW_ERROR_SQLSTATE_PATTERN.match(state)
         else DatabaseErrorKind.UNKNOWN
     )
@@ -150,7 +150,7 @@ def _classify_postgresql_error(error: Any) -> DatabaseErrorKind:
         return (
             DatabaseErrorKind.UNAVAILABLE
             if "OperationalError" in kinds
-            else DatabaseErrorKind.STATEMENT
+            else DatabaseErrorKind.INVALID_STATEMENT
         )
     matches = (
         error_kind

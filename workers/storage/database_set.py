@@ -14,14 +14,14 @@ from sqlalchemy import Connection
 from sqlalchemy.sql.expression import Executable
 
 from proxy.shm.change_reader import TableChange
-from proxy.shm.table_ids import DIALOGS, LOCATION
+from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.storage.backends import backend_for_url
 from proxy.storage.modes import MIRRORED_TO_DB_MODES, NO_DB
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.dialog_mirror import DialogSqlMirror
-from workers.storage.kamailio_schema import has_kamailio_location
+from workers.storage.kamailio_schema import has_kamailio_location_table
 from workers.storage.key_value_mirror import KeyValueServerGroup, LocationKeyValueMirror
 from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import record_version_for_time
@@ -30,7 +30,7 @@ from workers.storage.record_store import store_class_for_url
 from workers.storage.store_group import DatabaseFailoverGroup, MirroredDatabase
 
 # margin, because a change gets its version before it is committed and queued
-UNCOMMITTED_CHANGE_MARGIN_S: Final = 60
+MAX_CHANGE_QUEUEING_DELAY_S: Final = 60
 
 ResultT = TypeVar("ResultT")
 
@@ -68,7 +68,7 @@ class DatabaseSet:
                     )
                 )
         sql_stores = [store for store in self.mirrored_databases if store not in key_value_stores]
-        self.database_groups = [
+        self.failover_groups = [
             kind(stores, settings.policy, process_context.log, self.loaded_tables)
             for kind, stores in (
                 (KeyValueServerGroup, key_value_stores),
@@ -76,7 +76,9 @@ class DatabaseSet:
             )
             if stores
         ]
-        self.all_changes_queued_as_of = 0  # Unix time up to which all changes have been queued
+        self.changes_queued_until_unix_time = (
+            0  # Unix time up to which all changes have been queued
+        )
         self._round_robin_index = 0
         # In the other modes, the mirror of `location` imports Kamailio's contacts.
         self._needs_kamailio_import = settings.mode == NO_DB
@@ -135,14 +137,14 @@ class DatabaseSet:
     @property
     def active_databases(self) -> list[MirroredDatabase]:
         """The databases that currently receive writes."""
-        return [store for group in self.database_groups for store in group.active_databases]
+        return [store for group in self.failover_groups for store in group.active_databases]
 
     @property
     def has_active_databases(self) -> bool:
         """True if, for each configured kind of database (SQL, key-value), at least one database is
         currently receiving writes.
         """
-        return all(group.active_databases for group in self.database_groups)
+        return all(group.active_databases for group in self.failover_groups)
 
     def are_tables_loaded(self, tables: set[int]) -> bool:
         """Return True if the in-memory tables with these IDs have been loaded from their databases.
@@ -151,15 +153,15 @@ class DatabaseSet:
         stored there count as loaded, so that they are not waited for.
         """
         missing = tables - self.loaded_tables
-        if len(self.database_groups) == 1:
+        if len(self.failover_groups) == 1:
             return not missing
         return not any(
-            group.mirrors_any_table(missing) and not group.is_down for group in self.database_groups
+            group.mirrors_any_table(missing) and not group.is_down for group in self.failover_groups
         )
 
     def select_active_databases(self) -> None:
         """Choose the databases that receive writes and sync them with the in-memory tables."""
-        for group in self.database_groups:
+        for group in self.failover_groups:
             group.select_active_databases()
 
     def schedule_dialog_table_rewrite(self) -> None:
@@ -167,7 +169,7 @@ class DatabaseSet:
         for mirrored_table in self.mirrored_tables:
             if isinstance(mirrored_table, DialogSqlMirror):
                 mirrored_table.needs_full_table_rewrite = True
-                mirrored_table.retry_at = 0.0
+                mirrored_table.next_sync_attempt_at = 0.0
                 mirrored_table.discard_cached_database_state()
 
     def resync_table(self, table_id: int) -> None:
@@ -178,7 +180,7 @@ class DatabaseSet:
         for mirrored_table in self.mirrored_tables:
             if mirrored_table.table_id == table_id:
                 mirrored_table.discard_cached_database_state()
-        for group in self.database_groups:
+        for group in self.failover_groups:
             group.active_databases = []
         self.select_active_databases()
 
@@ -194,13 +196,13 @@ class DatabaseSet:
                     change for change in changes if change.table == mirrored_table.table_id
                 ]
                 mirrored_table.queue_changed_keys(
-                    [change.key for change in table_changes if change.stripe < 0]
+                    [change.key for change in table_changes if change.lock_stripe_index < 0]
                 )
                 for change in table_changes:
-                    if change.stripe >= 0:
-                        mirrored_table.queue_hash_table_section(change.stripe)
+                    if change.lock_stripe_index >= 0:
+                        mirrored_table.queue_records_of_lock_stripe(change.lock_stripe_index)
 
-    def queue_all_records(self) -> None:
+    def queue_all_records_for_writing(self) -> None:
         """Queue every in-memory record to be written to each database whose copy of it is outdated.
 
         This is needed when notifications of table changes were missed.
@@ -209,16 +211,16 @@ class DatabaseSet:
             if mirrored_table.is_in_sync:
                 mirrored_table.queue_all_records()
 
-    def continue_rescan(self) -> bool:
+    def rescan_recovered_databases_step(self) -> bool:
         """Run one step of rereading databases that were down, to find how they differ from memory.
 
         Return True if more steps remain.
         """
-        return any(group.continue_rescan() for group in self.database_groups)
+        return any(group.continue_rescan() for group in self.failover_groups)
 
     def poll_remote_changes(self, now: float) -> None:
         """Poll the databases for changes that other nodes have made."""
-        for group in self.database_groups:
+        for group in self.failover_groups:
             group.poll_remote_changes(now)
         if len(self.databases) > 1:
             # This also keeps the servers' roles current, so that queries go to the primary.
@@ -233,7 +235,7 @@ class DatabaseSet:
             return
         with suppress(DatabaseUnavailable):
             try:
-                if database.run_in_transaction(has_kamailio_location, read_only=True):
+                if database.run_in_transaction(has_kamailio_location_table, read_only=True):
                     LocationSqlMirror(self.process_context, database).import_kamailio_contacts()
             except SqlStatementRejected as error:
                 self.process_context.log.warning("cannot read the table location", reason=error)
@@ -248,10 +250,10 @@ class DatabaseSet:
         """
         group = next(
             database_group
-            for database_group in self.database_groups
+            for database_group in self.failover_groups
             if database_group.mirrors_any_table({table_id})
         )
-        return group.flush(table_id, self.all_changes_queued_as_of)
+        return group.flush(table_id, self.changes_queued_until_unix_time)
 
     def pop_rejected_writes(self) -> set[int]:
         """Return and clear the registration writes that every database in use has rejected.
@@ -262,7 +264,7 @@ class DatabaseSet:
             mirror
             for store in self.active_databases
             for mirror in store.mirrors
-            if mirror.table_id == LOCATION
+            if mirror.table_id == LOCATION_TABLE_ID
         ]
         rejected = (
             set.intersection(*(mirror.hashes_of_rejected_writes for mirror in mirrors))
@@ -286,8 +288,8 @@ class DatabaseSet:
         """
         config, versions = self.process_context.config, {}
         for table_id, combine, max_lifetime_s in (
-            (LOCATION, min, config.max_registration_seconds),
-            (DIALOGS, max, config.dialog.default_timeout),
+            (LOCATION_TABLE_ID, min, config.max_registration_seconds),
+            (DIALOGS_TABLE_ID, max, config.dialog.default_timeout),
         ):
             fully_written_times = [
                 mirrored_table.last_fully_written_at
@@ -295,14 +297,14 @@ class DatabaseSet:
                 if mirrored_table.table_id == table_id
             ]
             if fully_written_times:
-                written_until = combine(fully_written_times) - UNCOMMITTED_CHANGE_MARGIN_S
+                written_until = combine(fully_written_times) - MAX_CHANGE_QUEUEING_DELAY_S
                 versions[str(table_id)] = record_version_for_time(
                     max(written_until, now - max_lifetime_s, 0)
                 )
         return versions
 
     @property
-    def is_in_sync(self) -> bool:
+    def is_memory_synced_with_databases(self) -> bool:
         """True if the in-memory tables have been synchronized with every database that currently
         receives writes.
         """
@@ -321,7 +323,7 @@ class DatabaseSet:
         return [
             {
                 "url": store.database.name,
-                "state": "down" if self._is_down_or_no_writable_database(store) else "up",
+                "state": "down" if self._is_failing_or_in_down_group(store) else "up",
                 "allowed": store.database.breaker.is_enabled,
                 "in_use": store in active,
                 "current": store.is_up_to_date,
@@ -332,12 +334,12 @@ class DatabaseSet:
             for store in self.mirrored_databases
         ]
 
-    def _is_down_or_no_writable_database(self, store: MirroredDatabase) -> bool:
+    def _is_failing_or_in_down_group(self, store: MirroredDatabase) -> bool:
         """Return True if the last operation on a database failed, or if no database of its failover
         group accepts writes.
         """
         is_group_down = any(
-            store in group.mirrored_databases and group.is_down for group in self.database_groups
+            store in group.mirrored_databases and group.is_down for group in self.failover_groups
         )
         return is_group_down or bool(store.database.breaker.consecutive_failure_count)
 
@@ -357,7 +359,7 @@ def _create_sql_mirrors(
     mirrors: list[MirroredTable[Any]] = []
     if process_context.config.storage.mode in MIRRORED_TO_DB_MODES and stores_location:
         mirrors.append(LocationSqlMirror(process_context, database))
-    dialogs, profiles = process_context.tables.dialogs, process_context.tables.profiles
+    dialogs, profiles = process_context.tables.dialogs, process_context.tables.dialog_profiles
     if (
         process_context.config.dialog.is_stored_in_database
         and dialogs is not None

@@ -6,11 +6,11 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog.deadlines import confirm_without_ack, next_check_time
-from proxy.dialog.decoded import DialogRecord, decode, encode
+from proxy.dialog.deadlines import confirm_dialog_without_ack, next_check_time
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_gauge_increment, is_record_well_formed, read_dialog_id
+from proxy.dialog.record import is_record_well_formed, packed_dialog_count_increment, read_dialog_id
 from proxy.dialog.rows import (
     STATES_STORED_IN_DATABASE,
     ascii_only_row,
@@ -31,17 +31,17 @@ from proxy.registrar.rows import LocationRow
 from proxy.shm.continuity import no_records_lost_since_ms
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.table_ids import DIALOGS
+from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage import statements
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch
 from workers.storage.mirror import SqlMirror, record_version_for_time
-from workers.tables.dialogs import add_dialog_to_profiles, dialog_ping_intervals_and_timeouts
+from workers.tables.dialogs import add_dialog_to_profiles, make_dialog_timer_settings
 
 ROWS_PER_PAGE: Final = 1_000  # rows may be large
-MAX_FUTURE_TIMESTAMP_S: Final = 86_400
+MAX_TIMESTAMP_AHEAD_OF_CLOCK_S: Final = 86_400
 BAD_SCHEMA_RETRY_DELAY_S: Final = 15.0  # delay before retrying a table with the wrong schema
 
 
@@ -54,28 +54,28 @@ class DialogSqlMirror(SqlMirror):
 
     version_column = statements.DIALOG_VERSION_COLUMN
     rows_per_page = ROWS_PER_PAGE
-    failure_marks_database_down = False
+    is_required_for_database_health = False
 
     def __init__(
         self,
         process_context: ChildProcessContext,
         database: Database,
-        dialogs: DialogTable,
+        in_memory_dialog_table: DialogTable,
         profiles: ProfileTable,
     ) -> None:
-        super().__init__(process_context, database, DIALOGS, dialogs)
+        super().__init__(process_context, database, DIALOGS_TABLE_ID, in_memory_dialog_table)
         settings = process_context.config.dialog
-        self.dialogs = dialogs
+        self.in_memory_dialog_table = in_memory_dialog_table
         self.profile_table = profiles
         self.configured_dialog_profiles = DialogProfiles(
             profiles, settings.profiles, settings.profiles_no_value
         )
         self.node_id = process_context.config.node.id
-        self.replicates_dialogs = process_context.config.is_content_replicated("dialogs")
+        self.replicates_dialogs = process_context.config.is_data_kind_replicated("dialogs")
         self.clock = HybridClock()
         # rewrite all active dialogs and delete all other rows
         self.needs_full_table_rewrite = False
-        self.record_version_at_startup = record_version_for_time(
+        self.startup_time_as_record_version = record_version_for_time(
             int(process_context.tables.process_table.read_row(0).started_at)
         )
 
@@ -85,7 +85,7 @@ class DialogSqlMirror(SqlMirror):
         A dialog has one row while it is active. Return None if nothing has to be written.
         """
         versions = self.db_state_by_key.get(key, NO_KNOWN_ROWS).versions_by_row_id
-        if payload is None or not self._is_dialog_in_stored_state(payload):
+        if payload is None or not self._should_dialog_have_database_row(payload):
             return RowChanges([], versions, [], None) if versions else None
         version = stored_version(payload)
         if version < self.record_version_at_last_shutdown and not versions:
@@ -97,7 +97,7 @@ class DialogSqlMirror(SqlMirror):
         ):
             return None
         try:
-            row = dialog_row(decode(key, payload))
+            row = dialog_row(decode_dialog_record(key, payload))
         except CorruptRecord as error:
             self.report_bad_record("row refused", key, error)
             return None
@@ -120,7 +120,7 @@ class DialogSqlMirror(SqlMirror):
                 self.table.commit(key, commit_stamp, None, 0, 0)
 
     @staticmethod
-    def _is_dialog_in_stored_state(payload: bytes | None) -> bool:
+    def _should_dialog_have_database_row(payload: bytes | None) -> bool:
         return (
             payload is not None
             and is_record_well_formed(payload)
@@ -132,12 +132,12 @@ class DialogSqlMirror(SqlMirror):
 
         Registrations are still written.
         """
-        if self.is_in_sync or not self.retry_at:
+        if self.is_in_sync or not self.next_sync_attempt_at:
             self.process_context.log.error(
                 "dialogs not written", database=self.database.name, error=error
             )
         self.discard_cached_database_state()
-        self.retry_at = time.monotonic() + BAD_SCHEMA_RETRY_DELAY_S
+        self.next_sync_attempt_at = time.monotonic() + BAD_SCHEMA_RETRY_DELAY_S
         return DatabaseUnavailable(str(error))
 
     def escape_row_to_ascii(self, row: LocationRow) -> LocationRow:
@@ -155,7 +155,7 @@ class DialogSqlMirror(SqlMirror):
         for key, known_rows in (
             list(self.db_state_by_key.items()) if self.needs_full_table_rewrite else ()
         ):
-            if self._is_dialog_in_stored_state(self.table.read_with_commit_stamp(key)[0]):
+            if self._should_dialog_have_database_row(self.table.read_with_commit_stamp(key)[0]):
                 self.db_state_by_key[key] = known_rows._replace(
                     static_fields_digest=COMMIT_OUTCOME_UNKNOWN_SENTINEL
                 )
@@ -198,7 +198,7 @@ class DialogSqlMirror(SqlMirror):
 
     def _load_dialog(self, record: DialogRecord, row: LocationRow) -> bool:
         now = int(time.time())
-        if record.version > record_version_for_time(now + MAX_FUTURE_TIMESTAMP_S):
+        if record.version > record_version_for_time(now + MAX_TIMESTAMP_AHEAD_OF_CLOCK_S):
             raise CorruptRecord("the dialog row has a version from the future: check the clocks")
         while record.state in STATES_STORED_IN_DATABASE:
             payload, commit_stamp = self.table.read_with_commit_stamp(record.key)
@@ -208,27 +208,30 @@ class DialogSqlMirror(SqlMirror):
                 if version_floor >= (
                     record.version
                     or max(
-                        read_version_before_external_edit(row) + 1, self.record_version_at_startup
+                        read_version_before_external_edit(row) + 1,
+                        self.startup_time_as_record_version,
                     )
                 ):
                     return False
                 if not record.version:
-                    record = dialog_record_from_row(row, decode(record.key, payload))
+                    record = dialog_record_from_row(row, decode_dialog_record(record.key, payload))
             elif payload is None and self._has_ended(record):
                 return False
             if not record.version:
                 self._take_ownership(record, now, version_floor)
-            confirm_without_ack(record)  # the ACK reaches the callee before it reaches the database
+            confirm_dialog_without_ack(
+                record
+            )  # the ACK reaches the callee before it reaches the database
             record.next_check_at = next_check_time(
-                record, now, dialog_ping_intervals_and_timeouts(self.process_context.config.dialog)
+                record, now, make_dialog_timer_settings(self.process_context.config.dialog)
             )
-            encoded = encode(record)
+            encoded = encode_dialog_record(record)
             if self.table.commit(
                 record.key,
                 commit_stamp,
                 encoded,
                 record.next_check_at,
-                dialog_gauge_increment(encoded[STATE_OFFSET]),
+                packed_dialog_count_increment(encoded[STATE_OFFSET]),
             ):
                 hash32 = self.table.hash_key(record.key)
                 add_dialog_to_profiles(

@@ -21,7 +21,7 @@ import orjson
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.replica import BindingsCodec
-from proxy.registrar.rows import VERSION_CLOCK_TICKS_PER_SECOND
+from proxy.registrar.rows import BINDING_VERSION_TICKS_PER_SECOND
 
 BINDINGS_CODEC: Final = BindingsCodec()
 DOCUMENT_JSON_PREFIX: Final = b'{"version":"'
@@ -48,14 +48,14 @@ def compute_document_version(record: bytes) -> bytes:
 
     Records with equal contents get the same version on every node.
     """
-    BINDINGS_CODEC.compute_fingerprints(record)
+    BINDINGS_CODEC.compute_hashes_for_sync_check(record)
     return b"%016x%016x" % (
-        BINDINGS_CODEC.highest_version(record),
+        BINDINGS_CODEC.highest_replication_version(record),
         (BINDINGS_CODEC.live_data_fingerprint + 3 * BINDINGS_CODEC.tombstone_fingerprint) & MASK_64,
     )
 
 
-def version_has_newer_contact_change(version: bytes, known_version: bytes) -> bool:
+def has_newer_contact_change(version: bytes, known_version: bytes) -> bool:
     """Compare two versions of an AoR's stored registrations. Return True if `version` includes a
     more recent contact change than `known_version`.
 
@@ -79,12 +79,12 @@ def encode_location_document(
 ) -> LocationDocument:
     """Build the JSON document that stores a valid location record in a key-value database.
 
-    `max_registration_s` is the maximum registration time, which determines how long removed
+    `max_contact_lifetime_s` is the maximum registration time, which determines how long removed
     contacts are remembered.
     """
     bindings = decode(record)
     contacts = {
-        binding.contact.decode("utf-8", "replace"): _format_expiry(binding.expires)
+        binding.contact.decode("utf-8", "replace"): _format_expiry(binding.expires_at)
         for binding in bindings
         if not binding.flags & TOMBSTONE_FLAG
     }
@@ -106,19 +106,21 @@ def _document_expiry(bindings: Iterable[Binding], max_registration_s: int) -> in
     """Return the Unix time at which an AoR's document expires, or 0 if a contact is permanent.
 
     The document must outlive all its contacts and tombstones (markers of removed contacts). A
-    tombstone is kept for `max_registration_s` after the removal, because the removed contact cannot
-    be valid for longer.
+    tombstone is kept for `max_contact_lifetime_s` after the removal, because the removed contact
+    cannot be valid for longer.
     """
     expires_at = 0
     for binding in bindings:
         if binding.flags & TOMBSTONE_FLAG:
             expires_at = max(
-                expires_at, binding.version // VERSION_CLOCK_TICKS_PER_SECOND + max_registration_s
+                expires_at,
+                binding.replication_version // BINDING_VERSION_TICKS_PER_SECOND
+                + max_registration_s,
             )
-        elif binding.expires == 0:
+        elif binding.expires_at == 0:
             return 0
         else:
-            expires_at = max(expires_at, binding.expires)
+            expires_at = max(expires_at, binding.expires_at)
     return expires_at + DOCUMENT_TTL_MARGIN_S
 
 

@@ -29,7 +29,7 @@ from proxy.shm.arena import Arena
 from proxy.storage.queries import StorageQuery
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, gateway_snapshot_path
-from workers.runtime.media_relays import RTPENGINE_ROWS_SNAPSHOT_KEY
+from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.storage import kamailio_lcr, kamailio_rows
@@ -58,12 +58,12 @@ class ConfiguredGatewayTables(NamedTuple):
     """The gateway and media relay tables that a configuration uses."""
 
     gateway_sets: Mapping[str, GatewaySetSettings]
-    uses_relay_table: bool  # whether the `rtpengine` table is used
+    uses_rtpengine_table: bool  # whether the `rtpengine` table is used
 
     @property
     def has_tables(self) -> bool:
         """True if at least one table has to be loaded."""
-        return self.uses_relay_table or any(
+        return self.uses_rtpengine_table or any(
             gateway_set.table for gateway_set in self.gateway_sets.values()
         )
 
@@ -94,11 +94,11 @@ class GatewayTableLoader:
         self._is_load_requested = False
         self.load_error = ""  # why the last load was rejected
         # snapshots kept open so that other processes can open them
-        self._open_route_snapshots: list[RouteTable] = []
+        self._route_snapshots_kept_open: list[RouteTable] = []
         self._gateway_state_table.set_loading_from_db(False)  # any previous loader has exited
-        self._publish_last_snapshot()
+        self._publish_gateways_saved_on_disk()
 
-    def _publish_last_snapshot(self) -> None:
+    def _publish_gateways_saved_on_disk(self) -> None:
         """Make all processes use the gateway data that was last saved on disk.
 
         Calls can then be routed even if the database is down at startup. The newest intact snapshot
@@ -110,12 +110,12 @@ class GatewayTableLoader:
         )
         for generation in reversed(generations):
             with suppress(ShmError):  # incomplete after a crash or power failure
-                self._open_route_snapshots.append(
+                self._route_snapshots_kept_open.append(
                     RouteTable(
                         Arena.open_exclusive(str(gateway_snapshot_path(directory, generation)))
                     )
                 )
-                self._gateway_state_table.publish_gateway_file_version(generation)
+                self._gateway_state_table.publish_db_gateway_list_version(generation)
                 return
 
     def request_load(self, _query: StorageQuery) -> None:
@@ -157,12 +157,12 @@ class GatewayTableLoader:
             added = {
                 set_name: gateway_set
                 for set_name, gateway_set in proposed.gateway_sets.items()
-                if _gateway_set_uses_new_table(gateway_set, current.gateway_sets.get(set_name))
+                if _gateway_set_switches_db_table(gateway_set, current.gateway_sets.get(set_name))
             }
-            has_more = bool(added) or proposed.uses_relay_table > current.uses_relay_table
+            has_more = bool(added) or proposed.uses_rtpengine_table > current.uses_rtpengine_table
             combined = ConfiguredGatewayTables(
                 {**current.gateway_sets, **added},
-                current.uses_relay_table or proposed.uses_relay_table,
+                current.uses_rtpengine_table or proposed.uses_rtpengine_table,
             )
             self._tables_for_new_config = combined if has_more else None
             self._is_load_requested |= has_more
@@ -224,8 +224,8 @@ class GatewayTableLoader:
         return lambda connection: _read_gateway_tables(connection, configured_tables, config)
 
     def _publish(self, loaded_tables: LoadedGatewayTables) -> None:
-        self._write_snapshot(loaded_tables.rules, loaded_tables.metadata)
-        parser = loaded_tables.parser
+        self._write_snapshot(loaded_tables.encoded_routing_rules, loaded_tables.snapshot_metadata)
+        parser = loaded_tables.row_parser
         for row_error in parser.errors[:MAX_LOGGED_ROW_ERRORS]:
             self._process_context.log.error("gateway row ignored", **row_error._asdict())
         for row_warning in parser.warnings[:MAX_LOGGED_ROW_ERRORS]:
@@ -233,7 +233,7 @@ class GatewayTableLoader:
         self._process_context.log.info(
             "gateways loaded",
             gateways=loaded_tables.gateway_count,
-            prefixes=len(loaded_tables.rules),
+            prefixes=len(loaded_tables.encoded_routing_rules),
             ignored=len(parser.errors),
         )
 
@@ -241,21 +241,21 @@ class GatewayTableLoader:
         self, rules: dict[tuple[int, bytes], bytes], metadata: dict[str, Any]
     ) -> None:
         directory: Path = self._process_context.config.node.runtime_dir
-        generation = self._gateway_state_table.gateway_file_version + 1
+        generation = self._gateway_state_table.db_gateway_list_version + 1
         path = gateway_snapshot_path(directory, generation)
         path.unlink(missing_ok=True)
         encoded_metadata = orjson.dumps(
             metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS
         )
-        self._open_route_snapshots.append(
+        self._route_snapshots_kept_open.append(
             RouteTable.create_table_file(str(path), rules, len(metadata["times"]), encoded_metadata)
         )
-        self._gateway_state_table.publish_gateway_file_version(generation)
-        del self._open_route_snapshots[:-MAX_SNAPSHOT_FILES]
+        self._gateway_state_table.publish_db_gateway_list_version(generation)
+        del self._route_snapshots_kept_open[:-MAX_SNAPSHOT_FILES]
         gateway_snapshot_path(directory, generation - MAX_SNAPSHOT_FILES).unlink(missing_ok=True)
 
 
-def _gateway_set_uses_new_table(
+def _gateway_set_switches_db_table(
     new_set: GatewaySetSettings, old_set: GatewaySetSettings | None
 ) -> bool:
     """Return True if a gateway set's new settings name a database table that its old settings did
@@ -284,13 +284,13 @@ def _snapshot_generation(snapshot_path: Path) -> int:
 class LoadedGatewayTables(NamedTuple):
     """The routing data read from the gateway tables, ready to be written to a snapshot file.
 
-    `parser` holds the errors and warnings about invalid rows.
+    `row_parser` holds the errors and warnings about invalid rows.
     """
 
-    parser: GatewayRowParser
+    row_parser: GatewayRowParser
     gateway_count: int
-    rules: dict[tuple[int, bytes], bytes]
-    metadata: dict[str, Any]
+    encoded_routing_rules: dict[tuple[int, bytes], bytes]
+    snapshot_metadata: dict[str, Any]
 
 
 class _GatewayTableReader:
@@ -305,8 +305,8 @@ class _GatewayTableReader:
 
     @cached_property
     def lcr_tables(self) -> kamailio_lcr.LcrTables | None:
-        """Kamailio's `lcr_*` tables if they are used in place of a missing or empty `dr_gateways`
-        table; otherwise None.
+        """Kamailio's `lcr_*` tables if they are used in place of a missing or empty
+        `dr_gateways_table` table; otherwise None.
         """
         if self._has_rows(DR_GATEWAYS_TABLE) or not self._has_rows("lcr_gw"):
             return None
@@ -363,8 +363,10 @@ def _read_gateway_tables(
     groups: dict[str, dict[int, Any]] = {}
     metadata: dict[str, Any] = {"groups": groups, "carriers": {}, "users": {}}
     rules: dict[tuple[int, bytes], bytes] = {}
-    if configured_tables.uses_relay_table:
-        metadata[RTPENGINE_ROWS_SNAPSHOT_KEY] = reader.parse_media_relays(source.rows("rtpengine"))
+    if configured_tables.uses_rtpengine_table:
+        metadata[TABLE_DATA_KEY_FOR_RTPENGINE_ROWS] = reader.parse_media_relays(
+            source.rows("rtpengine")
+        )
     for set_name, group in sets.items():
         if not group.table:
             continue
@@ -402,7 +404,7 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
             skipped_rows += _dialplan_row_errors(_iter_table_rows(connection, "dialplan"))
         configured_tables = configured_gateway_tables(config)
         if configured_tables.has_tables:
-            reader = _read_gateway_tables(connection, configured_tables, config).parser
+            reader = _read_gateway_tables(connection, configured_tables, config).row_parser
             skipped_rows += reader.errors
             row_warnings = reader.warnings
         messages = [f"{table} {row} is ignored: {reason}" for table, row, reason in skipped_rows]

@@ -14,12 +14,12 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Final
 
-from proxy.gateways.routes import WEIGHTED_ORDER_LETTER
+from proxy.gateways.routes import SORT_ALGORITHM_BY_WEIGHT
 from workers.storage.gateway_rows import InvalidRowReport, Row, read_text_column
 
 LCR_TABLE_NAMES: Final = ("lcr_gw", "lcr_rule", "lcr_rule_target")
 _SIPS_SCHEME: Final = 2
-_TRANSPORTS: Final = {1: "udp", 2: "tcp", 3: "tls", 4: "sctp"}
+_TRANSPORT_BY_LCR_CODE: Final = {1: "udp", 2: "tcp", 3: "tls", 4: "sctp"}
 _RULE_CONDITION_COLUMNS: Final = ("from_uri", "request_uri", "mt_tvalue")
 
 
@@ -44,7 +44,7 @@ class LcrTables:
             "dr_gateways": [_convert_gateway(row, now) for row in gateways],
             "dr_rules": converted_rules,
             "dr_carriers": [
-                {"carrierid": name, "gwlist": members, "sort_alg": WEIGHTED_ORDER_LETTER}
+                {"carrierid": name, "gwlist": members, "sort_alg": SORT_ALGORITHM_BY_WEIGHT}
                 for members, name in self._carriers.items()
             ],
             "dr_groups": [],
@@ -60,7 +60,8 @@ class LcrTables:
             elif rule["enabled"]:
                 by_prefix[rule["lcr_id"], read_text_column(rule, "prefix")].append(rule)
         own_lists = {
-            key: self._gateway_list(prefix_rules) for key, prefix_rules in by_prefix.items()
+            key: self._gateways_in_failover_order(prefix_rules)
+            for key, prefix_rules in by_prefix.items()
         }
         for (group, prefix), prefix_rules in by_prefix.items():
             destinations: list[str] = []
@@ -76,7 +77,7 @@ class LcrTables:
                 "gwlist": gwlist,
             }
 
-    def _gateway_list(self, rules: list[Row]) -> list[str]:
+    def _gateways_in_failover_order(self, rules: list[Row]) -> list[str]:
         """Return the names of the gateways that the `lcr` rules of one prefix route to, in failover
         order. Gateways with equal priority are combined into one carrier, listed as "#NAME".
         """
@@ -100,8 +101,8 @@ def _gateway_name(gateway_id: int) -> str:
 
 
 def _convert_gateway(row: Row, now: int) -> Row:
-    """Convert a row of Kamailio's `lcr_gw` table to a `dr_gateways` row. The gateway is disabled if
-    Kamailio has marked it as defunct (out of service) until after the Unix time `now`.
+    """Convert a row of Kamailio's `lcr_gw` table to a `dr_gateways_table` row. The gateway is
+    disabled if Kamailio has marked it as defunct (out of service) until after the Unix time `now`.
     """
     host = read_text_column(row, "ip_addr") or read_text_column(row, "hostname")
     if ":" in host and not host.startswith("["):
@@ -109,8 +110,8 @@ def _convert_gateway(row: Row, now: int) -> Row:
     uri = ("sips:" if row["uri_scheme"] == _SIPS_SCHEME else "sip:") + host
     if row["port"]:
         uri += f":{row['port']}"
-    if row["transport"] in _TRANSPORTS:
-        uri += f";transport={_TRANSPORTS[row['transport']]}"
+    if row["transport"] in _TRANSPORT_BY_LCR_CODE:
+        uri += f";transport={_TRANSPORT_BY_LCR_CODE[row['transport']]}"
     return {
         "id": row["id"],
         "gwid": _gateway_name(row["id"]),

@@ -49,7 +49,7 @@ TABLES_SHARED_WITH_OPENSIPS: Final = frozenset(
 KAMAILIO_ONLY_TABLES: Final = frozenset(
     {"acc_cdrs", "domain_attrs", "lcr_gw", "location_attrs", "trusted", "uacreg"}
 )
-OPENSIPS_PASSWORD_WIDTH: Final = 25
+OPENSIPS_PASSWORD_COLUMN_WIDTH: Final = 25
 
 
 class KamailioSchemaDetector:
@@ -101,7 +101,7 @@ class KamailioSchemaDetector:
             item["name"]: getattr(item["type"], "length", None)
             for item in self._columns_by_table["subscriber"]
         }
-        is_narrow = widths.get("password") == OPENSIPS_PASSWORD_WIDTH
+        is_narrow = widths.get("password") == OPENSIPS_PASSWORD_COLUMN_WIDTH
         return has_other_kamailio_tables or not (is_narrow or "rpid" in columns)
 
     def _column_names(self, table: str) -> list[str]:
@@ -160,7 +160,7 @@ _COLUMNS_REQUIRED_ONLY_BY_OPENSIPS: Final = {
 }
 
 
-def has_kamailio_location(connection: Connection) -> bool:
+def has_kamailio_location_table(connection: Connection) -> bool:
     """Return True if the `location` table exists and is Kamailio's."""
     inspector = inspect(connection)
     return inspector.has_table("location") and any(

@@ -16,8 +16,8 @@ from proxy.limits import counters as ids
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.record import binding_count
-from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
-from proxy.shm.table_ids import LOCATION
+from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
+from proxy.shm.table_ids import LOCATION_TABLE_ID
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase
 from workers.storage.documents import (
@@ -25,8 +25,8 @@ from workers.storage.documents import (
     compute_document_version,
     decode_location_document,
     encode_location_document,
+    has_newer_contact_change,
     read_document_version,
-    version_has_newer_contact_change,
 )
 from workers.storage.mirror import record_version_for_time
 from workers.storage.mirrored_table import MirroredTable
@@ -36,7 +36,7 @@ from workers.storage.store_group import DatabaseFailoverGroup, MirroredDatabase
 DOCUMENTS_PER_REQUEST: Final = 500  # documents per request
 MAX_WRITE_ATTEMPTS: Final = 50  # write conflicts before the rest is left for the next flush
 MAX_CHANGE_FEED_BATCHES_PER_POLL: Final = 10
-MAX_FUTURE_TIMESTAMP_S: Final = 86_400  # documents further in the future are ignored
+MAX_TIMESTAMP_AHEAD_OF_CLOCK_S: Final = 86_400  # documents further in the future are ignored
 
 ResultT = TypeVar("ResultT")
 
@@ -47,11 +47,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     It remembers the version of each AoR's document in the store.
     """
 
-    poll_interval_s = 0.1
+    remote_change_poll_interval_s = 0.1
     table_name = "location"
 
     def __init__(self, process_context: ChildProcessContext, store: KeyValueLocationStore) -> None:
-        super().__init__(process_context, store, LOCATION, process_context.tables.location)
+        super().__init__(process_context, store, LOCATION_TABLE_ID, process_context.tables.location)
         self.store = store
         self.node_id = process_context.config.node.id
         self.store_generation_at_last_scan = 0  # the store's generation at the last full scan
@@ -60,7 +60,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.is_standby = False
 
     @property
-    def max_registration_s(self) -> int:
+    def max_contact_lifetime_s(self) -> int:
         """The maximum lifetime of a contact, in seconds."""
         return self.process_context.config.max_registration_seconds
 
@@ -79,12 +79,12 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """Write all pending changes. Raise `DatabaseUnavailable` if the key-value store is down."""
         while self.keys_to_write:
             keys = list(islice(self.keys_to_write, DOCUMENTS_PER_REQUEST))
-            self._write(keys)
+            self._write_aors_to_store(keys)
             for key in keys:
                 self.keys_to_write.pop(key, None)
             self.process_context.heartbeat()
 
-    def _write(self, keys: list[bytes]) -> None:
+    def _write_aors_to_store(self, keys: list[bytes]) -> None:
         """Write the location records of these AoRs to the key-value store.
 
         If another node has changed a document first, it is merged with the local record and the
@@ -100,13 +100,13 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 if keys_to_read:
                     conflicts |= zip(
                         keys_to_read,
-                        self._run_store_operation(self.store.read_documents, keys_to_read),
+                        self._run_store_operation(self.store.read_location_documents, keys_to_read),
                         strict=True,
                     )
                 keys = [
                     key
                     for key, text in conflicts.items()
-                    if self._merge_and_check_write_needed(key, text, unmerged_records)
+                    if self._merge_document_and_check_if_stale(key, text, unmerged_records)
                 ]
                 if not keys:
                     return
@@ -117,7 +117,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 self.db_state_by_key.pop(key, None)  # so that the next write reads them again
         raise DatabaseUnavailable("too many concurrent writes to the same records")
 
-    def _merge_and_check_write_needed(
+    def _merge_document_and_check_if_stale(
         self, key: bytes, document: bytes, unmerged_records: dict[bytes, bytes]
     ) -> bool:
         """Merge an AoR's stored document into memory; return True if it must be written again.
@@ -130,7 +130,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         try:
             return self._merge_document(key, document)
         except ShmError:
-            stored_record = BINDINGS_CODEC.remove_expired_parts(
+            stored_record = BINDINGS_CODEC.copy_without_expired_entries(
                 decode_location_document(document) or b"",
                 *self._binding_expiry_cutoffs(int(time.time())),
             )
@@ -167,12 +167,12 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             known_version = self.db_state_by_key.get(key, b"")
             if version == known_version:
                 continue
-            if force_write or version_has_newer_contact_change(version, known_version):
+            if force_write or has_newer_contact_change(version, known_version):
                 changes.append(
                     ConditionalDocumentWrite(
                         key,
                         known_version,
-                        encode_location_document(record, version, self.max_registration_s),
+                        encode_location_document(record, version, self.max_contact_lifetime_s),
                     )
                 )
             else:
@@ -205,9 +205,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         stored_record = decode_location_document(document)
         now = int(time.time())
-        if stored_record is not None and BINDINGS_CODEC.highest_version(
+        if stored_record is not None and BINDINGS_CODEC.highest_replication_version(
             stored_record
-        ) >= record_version_for_time(now + MAX_FUTURE_TIMESTAMP_S):
+        ) >= record_version_for_time(now + MAX_TIMESTAMP_AHEAD_OF_CLOCK_S):
             self.report_bad_record(
                 "row not loaded",
                 key,
@@ -246,7 +246,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             )
             if merged is local_record:
                 return local_record
-            remaining = BINDINGS_CODEC.remove_expired_parts(merged, *cutoffs)
+            remaining = BINDINGS_CODEC.copy_without_expired_entries(merged, *cutoffs)
             if remaining is None and local_record is None:
                 return None
             if (
@@ -260,7 +260,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
 
     def _binding_expiry_cutoffs(self, now: int) -> BindingExpiryCutoffs:
         return BindingExpiryCutoffs(
-            self.node_id, now, 0, record_version_for_time(now - self.max_registration_s)
+            self.node_id, now, 0, record_version_for_time(now - self.max_contact_lifetime_s)
         )
 
     def poll_remote_changes(self) -> None:
@@ -268,7 +268,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
 
         If the store may have lost data, a full rescan is started.
         """
-        if self.store_generation_at_last_scan != self.store.generation:
+        if self.store_generation_at_last_scan != self.store.possible_data_loss_count:
             self.start_rescan()
         for _ in range(MAX_CHANGE_FEED_BATCHES_PER_POLL if self.change_feed_position else 0):
             versions, self.change_feed_position, is_complete = self._run_store_operation(
@@ -291,7 +291,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         for start in range(0, len(keys), DOCUMENTS_PER_REQUEST):
             batch = keys[start : start + DOCUMENTS_PER_REQUEST]
             for key, document in zip(
-                batch, self._run_store_operation(self.store.read_documents, batch), strict=True
+                batch,
+                self._run_store_operation(self.store.read_location_documents, batch),
+                strict=True,
             ):
                 try:
                     if self._merge_document(key, document):
@@ -309,12 +311,14 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         was_standby = self.is_standby
         self.discard_cached_database_state()
-        contacts_before = self.table.gauge_total % TOMBSTONE_GAUGE_VALUE
+        contacts_before = self.table.statistics_total % COUNT_INCREMENT_PER_UNREGISTERED_AOR
         self.start_rescan()
         while not was_standby and self.continue_rescan():
             self.process_context.heartbeat()
         self.is_in_sync = True
-        return abs(self.table.gauge_total % TOMBSTONE_GAUGE_VALUE - contacts_before)
+        return abs(
+            self.table.statistics_total % COUNT_INCREMENT_PER_UNREGISTERED_AOR - contacts_before
+        )
 
     def enter_standby(self) -> None:
         """Put this key-value store on standby because another one now receives the writes.
@@ -339,9 +343,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         in-memory table.
         """
         self.change_feed_position = ""
-        self.database_rescan_iterator = self._rescan()
+        self.database_rescan_iterator = self._rescan_store_in_steps()
 
-    def _rescan(self) -> Iterator[bool]:
+    def _rescan_store_in_steps(self) -> Iterator[bool]:
         """Read the whole key-value store in steps and bring it in sync with the in-memory table.
 
         The other nodes' registrations are loaded first, and then all local records are queued for
@@ -350,7 +354,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.rows_not_fitting_in_memory = 0
         self.db_state_by_key = {}
         self.change_feed_position = self._run_store_operation(self.store.change_feed_end_position)
-        self.store_generation_at_last_scan = self.store.generation
+        self.store_generation_at_last_scan = self.store.possible_data_loss_count
         cursor = ""
         while True:
             keys, cursor = self._run_store_operation(self.store.scan_aors, cursor)
@@ -361,7 +365,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         if self.rows_not_fitting_in_memory:
             fields = {"rows": self.rows_not_fitting_in_memory, "capacity": self.table.capacity}
             self.process_context.log.error("row not loaded", reason="location table full", **fields)
-        self.counters.add(ids.FULL_COMPARISONS_WITH_DATABASE)
+        self.counters.add(ids.TABLE_COMPARISONS_WITH_DATABASE)
         for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
             yield True

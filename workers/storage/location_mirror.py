@@ -16,7 +16,7 @@ from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_bindings, commit_location_record
 from proxy.registrar.contact_id import legacy_contact_id
 from proxy.registrar.layout import TOMBSTONE_FLAG
-from proxy.registrar.opensips_fields import OpensipsDataCache
+from proxy.registrar.opensips_fields import OpensipsOnlyFieldsCache
 from proxy.registrar.record import binding_count
 from proxy.registrar.replica import BindingsCodec
 from proxy.registrar.row_differences import (
@@ -28,7 +28,7 @@ from proxy.registrar.row_differences import (
     merge_loaded_bindings,
     tombstone_removes_binding,
 )
-from proxy.registrar.row_refreshes import plan_location_writes, static_fields_digest
+from proxy.registrar.row_refreshes import digest_without_refreshed_fields, plan_location_writes
 from proxy.registrar.rows import (
     COLUMN_WIDTHS,
     LocationRow,
@@ -39,7 +39,7 @@ from proxy.registrar.rows import (
     split_aor,
 )
 from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
-from proxy.shm.table_ids import LOCATION
+from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage import schema, statements
 from proxy.storage.rejected_writes import aor_change_hash
 from workers.runtime.child import ChildProcessContext
@@ -51,12 +51,12 @@ from workers.storage.database_errors import (
     database_error_text,
 )
 from workers.storage.kamailio_rows import convert_location
-from workers.storage.kamailio_schema import has_kamailio_location
+from workers.storage.kamailio_schema import has_kamailio_location_table
 from workers.storage.mirror import (
     RowChangedExternally,
     SqlMirror,
     WriteBatch,
-    default_domain,
+    default_sip_domain,
     implied_domain_of_location_rows,
     record_version_for_time,
 )
@@ -74,7 +74,7 @@ FULL_ROW_WRITES_AFTER_CONFLICT_S: Final = 15.0
 MAX_FUTURE_TIMESTAMP_S: Final = 86_400  # a row further in the future comes from a wrong clock
 LoadedBinding = tuple[int, int, Binding]  # row id, version and binding
 # a tombstone is timestamped before its commit makes it visible
-UNCOMMITTED_TOMBSTONE_MARGIN_S: Final = 30
+MAX_TOMBSTONE_COMMIT_DELAY_S: Final = 30
 TOMBSTONE_PURGE_INTERVAL_S: Final = 60
 TOMBSTONE_TABLE_RETRY_S: Final = 60.0
 _SELECT_KAMAILIO_LOCATION_BATCH: Final = text(
@@ -99,9 +99,9 @@ class ContactTombstoneTable:
         self, process_context: ChildProcessContext, database: Database, clock: DatabaseClock
     ) -> None:
         self.process_context, self.database, self.clock = process_context, database, clock
-        self.is_usable = False
+        self.is_table_accessible = False
         kind = dialect_family(database.engine.dialect)
-        self._upsert = statements.upsert_tombstone(kind)
+        self._upsert_statement = statements.upsert_tombstone(kind)
         self._last_read_db_time = 0  # in database time
         self._next_purge_at = 0
         self._retry_at = 0.0
@@ -118,11 +118,11 @@ class ContactTombstoneTable:
         except SQLAlchemyError as error:
             self._mark_table_unusable(database_error_text(error))
         else:
-            self.is_usable = True
+            self.is_table_accessible = True
             self._unusable_reason = ""
 
     def _mark_table_unusable(self, reason: str) -> None:
-        self.is_usable = False
+        self.is_table_accessible = False
         self._retry_at = time.monotonic() + TOMBSTONE_TABLE_RETRY_S
         if reason != self._unusable_reason:
             self._unusable_reason = reason
@@ -134,7 +134,7 @@ class ContactTombstoneTable:
         """Record removed contacts in the tombstone table, within the transaction that deletes their
         `location` rows.
         """
-        if removed_contacts and self.is_usable:
+        if removed_contacts and self.is_table_accessible:
             try:
                 self._write(connection, removed_contacts)
             except SQLAlchemyError as error:
@@ -149,21 +149,21 @@ class ContactTombstoneTable:
                 "id": legacy_contact_id(aor, binding_key(tombstone)),
                 "aor": aor,
                 "record": encode([tombstone]),
-                "version": tombstone.version,
+                "version": tombstone.replication_version,
                 "noted_at": now,
             }
             for aor, tombstone in removed_contacts
         ]
-        connection.execute(self._upsert, sorted(rows, key=itemgetter("id")))
+        connection.execute(self._upsert_statement, sorted(rows, key=itemgetter("id")))
 
     def read_new_tombstones(self) -> list[tuple[bytes, bytes]]:
         """Return the tombstones written to the database since the previous read.
 
         Each is an (AoR, location record) pair that marks a removed contact.
         """
-        if not self.is_usable and time.monotonic() >= self._retry_at:
+        if not self.is_table_accessible and time.monotonic() >= self._retry_at:
             self.find_or_create()
-        if not self.is_usable:
+        if not self.is_table_accessible:
             return []
         try:
             now, rows = self.database.run_in_transaction(self._read)
@@ -181,14 +181,14 @@ class ContactTombstoneTable:
             purge_before = now - self.process_context.config.max_registration_seconds
             connection.execute(statements.delete_old_tombstones(), {"before": purge_before})
             self._next_purge_at = now + TOMBSTONE_PURGE_INTERVAL_S
-        since = max(self._last_read_db_time - UNCOMMITTED_TOMBSTONE_MARGIN_S, 0)
+        since = max(self._last_read_db_time - MAX_TOMBSTONE_COMMIT_DELAY_S, 0)
         return now, connection.execute(statements.select_tombstones(), {"since": since}).all()
 
 
 def _ensure_tombstone_table(connection: Connection) -> None:
-    if not inspect(connection).has_table(schema.removed_contacts.name):
-        schema.removed_contacts.create(connection)
-    connection.execute(select(schema.removed_contacts.c.id).limit(1)).all()
+    if not inspect(connection).has_table(schema.removed_contacts_table.name):
+        schema.removed_contacts_table.create(connection)
+    connection.execute(select(schema.removed_contacts_table.c.id).limit(1)).all()
 
 
 class LocationSqlMirror(SqlMirror):
@@ -198,22 +198,26 @@ class LocationSqlMirror(SqlMirror):
     rows_per_page = statements.ROWS_PER_PAGE
 
     def __init__(self, process_context: ChildProcessContext, database: Database) -> None:
-        super().__init__(process_context, database, LOCATION, process_context.tables.location)
-        self.match_call_id = process_context.config.registrar.match_call_id
+        super().__init__(
+            process_context, database, LOCATION_TABLE_ID, process_context.tables.location
+        )
+        self.matches_contacts_by_call_id = process_context.config.registrar.match_call_id
         self.node_id = process_context.config.node.id
         self.clock = DatabaseClock(database.engine.dialect)
         self._apply_domain_settings()
-        replicated = process_context.config.is_content_replicated("location")
+        replicated = process_context.config.is_data_kind_replicated("location")
         # With replication, a loaded row must not get a version that beats a peer's later change.
         self.max_future_timestamp_s = 0 if replicated else MAX_FUTURE_TIMESTAMP_S
-        self.write_full_rows_until = 0.0  # until then, whole rows are written instead of refreshes
+        self.full_row_writes_end_at = 0.0  # until then, whole rows are written instead of refreshes
         self._contact_refresh_writer = BulkContactRefresher(database.engine.dialect)
         self.tombstone_table = ContactTombstoneTable(process_context, database, self.clock)
         self.has_username_index = False  # whether `username` has an index
         self.is_kamailio_table = False  # such a table is read once and never written
-        self.rows_not_fitting_in_memory = 0  # rows that did not fit into the in-memory table
-        self.opensips_column_cache = OpensipsDataCache()
-        self.record_version_at_startup = record_version_for_time(
+        self.count_of_rows_not_fitting_in_memory = (
+            0  # rows that did not fit into the in-memory table
+        )
+        self.preserved_opensips_column_values = OpensipsOnlyFieldsCache()
+        self.startup_time_as_record_version = record_version_for_time(
             int(process_context.tables.process_table.read_row(0).started_at)
         )
 
@@ -223,7 +227,9 @@ class LocationSqlMirror(SqlMirror):
         """
         self.omitted_domain = implied_domain_of_location_rows(self.process_context)
         self.reader = LocationRowReader(
-            default_domain(self.process_context), self.clock.to_unix_time, not self.omitted_domain
+            default_sip_domain(self.process_context),
+            self.clock.to_unix_time,
+            not self.omitted_domain,
         )
 
     def on_reload(self) -> None:
@@ -259,21 +265,21 @@ class LocationSqlMirror(SqlMirror):
             return None
         known_rows, as_time = self.db_state_by_key.get(key), self.clock.to_datetime_string
         row_changes = compute_row_changes(
-            key, known_rows, stored, as_time, self.match_call_id, self.omitted_domain
+            key, known_rows, stored, as_time, self.matches_contacts_by_call_id, self.omitted_domain
         )
         if row_changes is None:
             return None
-        self.opensips_column_cache.restore_rows(key, row_changes.rows_to_write)
+        self.preserved_opensips_column_values.restore_rows(key, row_changes.rows_to_write)
         if (
-            row_changes.known_rows_after_write is None
+            row_changes.database_rows_after_write is None
             or payload is None
-            or not row_changes.known_rows_after_write.row_ids_and_versions
+            or not row_changes.database_rows_after_write.row_ids_and_versions
         ):
-            self.opensips_column_cache.discard_aor(key)
+            self.preserved_opensips_column_values.discard_aor(key)
             return row_changes
         return row_changes._replace(
-            known_rows_after_write=row_changes.known_rows_after_write._replace(
-                static_fields_digest=static_fields_digest(payload)
+            database_rows_after_write=row_changes.database_rows_after_write._replace(
+                static_fields_digest=digest_without_refreshed_fields(payload)
             )
         )
 
@@ -289,14 +295,14 @@ class LocationSqlMirror(SqlMirror):
             bindings = [
                 binding
                 for identity, binding in zip(
-                    binding_contact_ids(name, stored_bindings, self.match_call_id),
+                    binding_contact_ids(name, stored_bindings, self.matches_contacts_by_call_id),
                     stored_bindings,
                     strict=True,
                 )
-                if binding.version >= self.record_version_at_last_shutdown
+                if binding.replication_version >= self.record_version_at_last_shutdown
                 or binding.flags & TOMBSTONE_FLAG
                 or identity in rows
-                or binding.version in rows.values()
+                or binding.replication_version in rows.values()
             ]
             payload, commit_stamp = self.table.read_with_commit_stamp(key)
             if len(bindings) == len(stored_bindings) or payload is None:
@@ -313,14 +319,14 @@ class LocationSqlMirror(SqlMirror):
         A registration that was only refreshed gets an update of a few columns, which is cheaper
         than writing the whole row.
         """
-        if time.monotonic() < self.write_full_rows_until:
+        if time.monotonic() < self.full_row_writes_end_at:
             return super().build_write_batch(keys)
         refreshed, known_rows, other_keys = plan_location_writes(
             keys, self.table, self.db_state_by_key, self.node_id, self.clock.to_datetime_string
         )
         batch = WriteBatch()
-        batch.contact_rows_to_refresh = refreshed
-        batch.rows_after_commit_by_key.update(known_rows)
+        batch.refresh_only_updates = refreshed
+        batch.expected_rows_by_record_key.update(known_rows)
         for key, payload in other_keys:
             self.add_to_batch(batch, key, payload)
         return batch
@@ -331,10 +337,10 @@ class LocationSqlMirror(SqlMirror):
 
         Most batches contain only refreshes.
         """
-        if batch.contact_rows_to_refresh and not self._contact_refresh_writer.refresh_rows(
-            connection, batch.contact_rows_to_refresh
+        if batch.refresh_only_updates and not self._contact_refresh_writer.refresh_rows(
+            connection, batch.refresh_only_updates
         ):
-            self.write_full_rows_until = time.monotonic() + FULL_ROW_WRITES_AFTER_CONFLICT_S
+            self.full_row_writes_end_at = time.monotonic() + FULL_ROW_WRITES_AFTER_CONFLICT_S
             raise RowChangedExternally
         if batch.tombstones:
             self._delete_rows_by_contact(connection, batch.tombstones)
@@ -365,7 +371,7 @@ class LocationSqlMirror(SqlMirror):
             aor, binding = self.reader.read_binding(row)
             for key, removed in tombstones:
                 if key == aor and tombstone_removes_binding(removed, binding):
-                    removed_version = self._record_version_as_hex(removed.version)
+                    removed_version = self._record_version_as_hex(removed.replication_version)
                     deletions.append({"identity": row["contact_id"], "known": removed_version})
         for chunk in split_into_write_chunks(deletions, DELETE_CHUNK_ROWS):
             connection.execute(self._delete_statement, chunk)
@@ -380,10 +386,10 @@ class LocationSqlMirror(SqlMirror):
         """Report a `location` row that the database rejected, so that its REGISTER fails."""
         super().on_write_rejected(key, batch, error)
         versions = [read_kv_store_version(row["kv_store"]) for row in batch.rows_to_upsert]
-        versions += [tombstone.version for _, tombstone in batch.tombstones]
+        versions += [tombstone.replication_version for _, tombstone in batch.tombstones]
         self.hashes_of_rejected_writes.update(aor_change_hash(key, version) for version in versions)
 
-    def replacement_rows_by_deleted_id(self, batch: WriteBatch) -> dict[int, LocationRow]:
+    def map_deleted_ids_to_new_rows(self, batch: WriteBatch) -> dict[int, LocationRow]:
         """Find the `location` rows that `batch` deletes and writes again under another ID. Return
         the new rows, keyed by the ID of the deleted row for the same contact.
 
@@ -415,7 +421,7 @@ class LocationSqlMirror(SqlMirror):
         Kamailio's, its contacts are only imported.
         """
         try:
-            self.is_kamailio_table = self.database.run_in_transaction(has_kamailio_location)
+            self.is_kamailio_table = self.database.run_in_transaction(has_kamailio_location_table)
             if self.is_kamailio_table:
                 return self._import_from_kamailio_table()
             self.has_username_index = self.database.run_in_transaction(self._inspect_table)
@@ -424,7 +430,7 @@ class LocationSqlMirror(SqlMirror):
         self.process_context.heartbeat()
         self.tombstone_table.find_or_create()
         self.process_context.heartbeat()
-        self.rows_not_fitting_in_memory = 0
+        self.count_of_rows_not_fitting_in_memory = 0
         return super().reconcile_with_database()
 
     def _import_from_kamailio_table(self) -> int:
@@ -448,20 +454,20 @@ class LocationSqlMirror(SqlMirror):
 
         A contact that has re-registered here since is newer and is kept.
         """
-        reader = LocationRowReader(default_domain(self.process_context), int)
+        reader = LocationRowReader(default_sip_domain(self.process_context), int)
         changed, last_id = 0, -1
         while rows := self.database.fetch_rows(_SELECT_KAMAILIO_LOCATION_BATCH, after=last_id):
             now, last_id = int(time.time()), rows[-1].id
             for row in rows:
                 key, binding = reader.read_binding(convert_location(row._mapping))
-                binding.version, binding.origin = (
-                    record_version_for_time(min(binding.modified, now)),
+                binding.replication_version, binding.origin_node = (
+                    record_version_for_time(min(binding.modified_at, now)),
                     self.node_id,
                 )
                 try:
                     changed += self._merge_bindings(key, [binding], now)
                 except TableFull:
-                    self.rows_not_fitting_in_memory += 1
+                    self.count_of_rows_not_fitting_in_memory += 1
                 except (CorruptRecord, ShmError) as error:
                     self.report_bad_record("row not loaded", key, error)
             self.process_context.heartbeat_without_reload()
@@ -484,7 +490,7 @@ class LocationSqlMirror(SqlMirror):
 
         The count of rows that did not fit into memory is reset. Kamailio's table is not reread.
         """
-        self.rows_not_fitting_in_memory = 0
+        self.count_of_rows_not_fitting_in_memory = 0
         if not self.is_kamailio_table:
             super().start_rescan()
 
@@ -492,8 +498,11 @@ class LocationSqlMirror(SqlMirror):
         """After the whole SQL `location` table has been read, log how many rows did not fit into
         the in-memory table, if any.
         """
-        if self.rows_not_fitting_in_memory:
-            fields = {"rows": self.rows_not_fitting_in_memory, "capacity": self.table.capacity}
+        if self.count_of_rows_not_fitting_in_memory:
+            fields = {
+                "rows": self.count_of_rows_not_fitting_in_memory,
+                "capacity": self.table.capacity,
+            }
             self.process_context.log.error("row not loaded", reason="location table full", **fields)
 
     def _inspect_table(self, connection: Connection) -> bool:
@@ -504,11 +513,12 @@ class LocationSqlMirror(SqlMirror):
         """
         self.clock.fetch_server_time(connection)
         try:
-            indexes = inspect(connection).get_indexes(schema.location.name)
+            indexes = inspect(connection).get_indexes(schema.location_table.name)
         except NoSuchTableError:
             return False  # reading the rows will report the missing table
         self.clock.uses_local_time = (
-            connection.execute(statements.select_any_opensips_contact()).first() is not None
+            connection.execute(statements.select_one_contact_written_by_opensips()).first()
+            is not None
         )
         return any(index["column_names"][:1] == ["username"] for index in indexes)
 
@@ -522,7 +532,7 @@ class LocationSqlMirror(SqlMirror):
         for key, record in self.tombstone_table.read_new_tombstones():
             if (
                 BINDINGS_CODEC.is_valid_body(record)
-                and BINDINGS_CODEC.highest_version(record) < max_version
+                and BINDINGS_CODEC.highest_replication_version(record) < max_version
             ):
                 with suppress(ShmError):
                     self._apply_tombstone(key, record)
@@ -547,11 +557,13 @@ class LocationSqlMirror(SqlMirror):
         bindings_by_aor: dict[bytes, list[LoadedBinding]] = {}
         for row in rows:
             key, binding = self.reader.read_binding(row)
-            self.opensips_column_cache.store_row(key, row)
-            binding.version = binding.version or self._version_for_opensips_row(key, binding)
-            binding.origin = binding.origin or self.node_id
+            self.preserved_opensips_column_values.store_row(key, row)
+            binding.replication_version = (
+                binding.replication_version or self._version_for_opensips_row(key, binding)
+            )
+            binding.origin_node = binding.origin_node or self.node_id
             bindings_by_aor.setdefault(key, []).append(
-                (int(row["contact_id"]), binding.version, binding)
+                (int(row["contact_id"]), binding.replication_version, binding)
             )
         return sum(self._load_aor(key, loaded) for key, loaded in bindings_by_aor.items())
 
@@ -567,15 +579,17 @@ class LocationSqlMirror(SqlMirror):
         gets at least the startup version and so takes precedence. Only one of the two servers runs
         at a time, so OpenSIPS wrote the row while sipherd was stopped.
         """
-        version = record_version_for_time(binding.modified) or 1
+        version = record_version_for_time(binding.modified_at) or 1
         payload = self.table.read_with_commit_stamp(key)[0]
         stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
         for stored_binding in stored:
             if (
                 self._is_same_contact(stored_binding, binding)
-                and version != stored_binding.version < self.record_version_at_startup
+                and version
+                != stored_binding.replication_version
+                < self.startup_time_as_record_version
             ):
-                return max(version, self.record_version_at_startup)
+                return max(version, self.startup_time_as_record_version)
         return version
 
     def _load_aor(self, key: bytes, loaded_bindings: list[LoadedBinding]) -> bool:
@@ -592,11 +606,11 @@ class LocationSqlMirror(SqlMirror):
         max_version = record_version_for_time(now + self.max_future_timestamp_s)
         bindings = [binding for _, _, binding in loaded_bindings]
         for binding in bindings:
-            binding.version = min(binding.version, max_version)
+            binding.replication_version = min(binding.replication_version, max_version)
         try:
             changed = self._merge_bindings(key, bindings, now)
         except TableFull:
-            self.rows_not_fitting_in_memory += len(loaded_bindings)
+            self.count_of_rows_not_fitting_in_memory += len(loaded_bindings)
             return False
         except (CorruptRecord, ShmError) as error:
             self.report_bad_record("row not loaded", key, error)
@@ -620,7 +634,7 @@ class LocationSqlMirror(SqlMirror):
 
     def _is_same_contact(self, first: Binding, second: Binding) -> bool:
         if (
-            self.match_call_id
+            self.matches_contacts_by_call_id
             and first.call_id != second.call_id
             and not first.flags & TOMBSTONE_FLAG
         ):

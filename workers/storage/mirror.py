@@ -22,7 +22,7 @@ from proxy.registrar.row_differences import (
 from proxy.registrar.row_refreshes import RefreshUpdateParameters
 from proxy.registrar.rows import LocationRow
 from proxy.shm.table import SharedHashTable
-from proxy.storage.statements import VersionColumn, delete_unless_newer, select_page
+from proxy.storage.statements import VersionColumn, delete_row_unless_newer, select_page
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected
@@ -38,7 +38,7 @@ from workers.system.clocks import wall_ms
 
 RECORD_VERSION_COUNTER_BITS: Final = 16
 ROWS_PER_RESCAN_STEP: Final = 500  # rows read per rescan step
-RECORDS_PER_RESCAN_STEP: Final = 2_000  # records checked per rescan step
+MEMORY_RECORDS_PER_RESCAN_STEP: Final = 2_000  # records checked per rescan step
 
 
 class RowChangedExternally(Exception):
@@ -48,17 +48,17 @@ class RowChangedExternally(Exception):
 class WriteBatch:
     """The SQL row changes that are written together in one transaction.
 
-    `rows_after_commit_by_key` holds the rows that each in-memory record will have in the database
-    after the commit.
+    `expected_rows_by_record_key` holds the rows that each in-memory record will have in the
+    database after the commit.
     """
 
     def __init__(self) -> None:
         self.rows_to_upsert: list[LocationRow] = []
-        self.contact_rows_to_refresh: list[RefreshUpdateParameters] = []
+        self.refresh_only_updates: list[RefreshUpdateParameters] = []
         self.rows_to_delete: list[dict[str, Any]] = []
         self.tombstones: list[tuple[bytes, Binding]] = []  # tombstones to publish for other nodes
         # None: the record has no rows left
-        self.rows_after_commit_by_key: dict[bytes, KnownDatabaseRows | None] = {}
+        self.expected_rows_by_record_key: dict[bytes, KnownDatabaseRows | None] = {}
 
     def split_by_row(self, new_row_by_deleted_id: dict[int, LocationRow]) -> Iterator[WriteBatch]:
         """Split a rejected write batch into small batches, so one bad row cannot block the rest.
@@ -109,8 +109,8 @@ def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
     mirror.on_all_rows_read()
     mirror.poll_remote_changes()  # rows that other nodes removed do not count as missing
     keys = list(mirror.db_state_by_key)
-    for start in range(0, len(keys), RECORDS_PER_RESCAN_STEP):
-        for key in keys[start : start + RECORDS_PER_RESCAN_STEP]:
+    for start in range(0, len(keys), MEMORY_RECORDS_PER_RESCAN_STEP):
+        for key in keys[start : start + MEMORY_RECORDS_PER_RESCAN_STEP]:
             known_rows = mirror.db_state_by_key.get(key)
             if known_rows is None:
                 continue
@@ -156,9 +156,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         self.record_version_at_last_shutdown = 0
         (key,) = self.version_column.table.primary_key.columns
         self.id_column = key.name
-        self._is_version_column_binary = isinstance(self.version_column.version_prefix, bytes)
+        self._is_version_column_binary = isinstance(self.version_column.marker_prefix, bytes)
         self._row_upserter = BulkRowUpserter(self.version_column, database.engine.dialect)
-        self._delete_statement = delete_unless_newer(
+        self._delete_statement = delete_row_unless_newer(
             self.version_column, dialect_family(database.engine.dialect)
         )
 
@@ -186,7 +186,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """
         raise NotImplementedError
 
-    def replacement_rows_by_deleted_id(self, batch: WriteBatch) -> dict[int, LocationRow]:
+    def map_deleted_ids_to_new_rows(self, batch: WriteBatch) -> dict[int, LocationRow]:
         """Return, for each row that a write batch deletes, the new row that replaces it, keyed by
         the deleted row's ID.
         """
@@ -229,7 +229,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         the records in half and retry, to isolate the bad one.
         """
         batch = self.build_write_batch(keys)
-        if not batch.rows_after_commit_by_key:
+        if not batch.expected_rows_by_record_key:
             return
         try:
             self._commit(batch)
@@ -239,9 +239,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
                 self._write_records(keys[:middle])
                 self._write_records(keys[middle:])
             else:
-                self._write_as_ascii(keys[0])
+                self._retry_write_escaped_to_ascii(keys[0])
 
-    def _write_as_ascii(self, key: bytes) -> None:
+    def _retry_write_escaped_to_ascii(self, key: bytes) -> None:
         """Retry the write of a record that the database has rejected.
 
         This time the text is escaped to ASCII and each row is written separately. A row that is
@@ -250,7 +250,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         batch = self.build_write_batch([key])
         batch.rows_to_upsert = [self.escape_row_to_ascii(row) for row in batch.rows_to_upsert]
         is_complete = True
-        for row_batch in batch.split_by_row(self.replacement_rows_by_deleted_id(batch)):
+        for row_batch in batch.split_by_row(self.map_deleted_ids_to_new_rows(batch)):
             try:
                 self._commit(row_batch)
             except SqlStatementRejected as error:
@@ -280,7 +280,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         if row_changes is not None:
             batch.rows_to_upsert += row_changes.rows_to_write
             batch.tombstones += [(key, tombstone) for tombstone in row_changes.unwritten_tombstones]
-            batch.rows_after_commit_by_key[key] = row_changes.known_rows_after_write
+            batch.expected_rows_by_record_key[key] = row_changes.database_rows_after_write
             for identity, version in row_changes.rows_to_delete.items():
                 batch.rows_to_delete.append(
                     {"identity": identity, "known": self._record_version_as_hex(version)}
@@ -289,7 +289,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
     def _commit(self, batch: WriteBatch) -> None:
         """Commit a write batch, with rows in key order so that two nodes cannot deadlock."""
         batch.rows_to_upsert.sort(key=itemgetter(self.id_column))
-        batch.contact_rows_to_refresh.sort()
+        batch.refresh_only_updates.sort()
         batch.rows_to_delete.sort(key=itemgetter("identity"))
         try:
             self.database.run_in_transaction(
@@ -298,7 +298,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         except BaseException as error:
             if not isinstance(error, RowChangedExternally):
                 self.counters.add(ids.STORAGE_FAILURES)
-            for key, known_rows in batch.rows_after_commit_by_key.items():
+            for key, known_rows in batch.expected_rows_by_record_key.items():
                 self.db_state_by_key[key] = union_of_known_rows(
                     self.db_state_by_key.get(key), known_rows
                 )
@@ -308,13 +308,13 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         self._remember_written_rows(batch)
         self.counters.add(ids.STORAGE_TRANSACTIONS)
         self.counters.add(
-            ids.STORAGE_ROWS_WRITTEN, len(batch.rows_to_upsert) + len(batch.contact_rows_to_refresh)
+            ids.STORAGE_ROWS_WRITTEN, len(batch.rows_to_upsert) + len(batch.refresh_only_updates)
         )
         self.counters.add(ids.STORAGE_ROWS_DELETED, len(batch.rows_to_delete))
 
     def _remember_written_rows(self, batch: WriteBatch) -> None:
         """Remember which rows each record has in the database after a batch is written."""
-        for key, known_rows in batch.rows_after_commit_by_key.items():
+        for key, known_rows in batch.expected_rows_by_record_key.items():
             if known_rows is None:
                 self.db_state_by_key.pop(key, None)
             else:
@@ -381,7 +381,7 @@ def record_version_for_time(seconds: int) -> int:
     return seconds * 1_000 << RECORD_VERSION_COUNTER_BITS
 
 
-def default_domain(process_context: ChildProcessContext) -> bytes:
+def default_sip_domain(process_context: ChildProcessContext) -> bytes:
     """Return the SIP domain to assume for database rows that have none: the first local domain, or
     else the first listener's address.
     """
@@ -394,4 +394,4 @@ def implied_domain_of_location_rows(process_context: ChildProcessContext) -> byt
     """Return the default SIP domain if `location` rows are stored without it (`[storage]
     use_domain` is off), otherwise b"".
     """
-    return b"" if process_context.config.storage.use_domain else default_domain(process_context)
+    return b"" if process_context.config.storage.use_domain else default_sip_domain(process_context)

@@ -13,7 +13,7 @@ from workers.storage.circuit_breaker import MonitoredDatabase
 
 RECORDS_PER_TABLE_SCAN_BATCH: Final = 2_000  # records scanned at a time
 # surplus pending keys that are tolerated before pruning
-SURPLUS_QUEUED_KEYS_BEFORE_PRUNING: Final = 20_000
+MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE: Final = 20_000
 
 # what is known about a record's copy in the database
 DatabaseRecordStateT = TypeVar("DatabaseRecordStateT")
@@ -28,8 +28,8 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
 
     table_name: str  # table name for the log
     # if this table is unusable, the whole database counts as down
-    failure_marks_database_down = True
-    poll_interval_s: ClassVar[float] = 1.0
+    is_required_for_database_health = True
+    remote_change_poll_interval_s: ClassVar[float] = 1.0
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         # hashes of the changes that the database rejected
         self.hashes_of_rejected_writes: set[int] = set()
         self.last_fully_written_at = 0  # Unix time at which the database last had all changes
-        self.retry_at = 0.0
+        self.next_sync_attempt_at = 0.0
         self.next_remote_change_poll_at = 0.0
 
     # -- Implemented for each kind of database ---------------------------------------------------
@@ -94,7 +94,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         self.keys_to_write.update(dict.fromkeys(keys))
         if (
             len(self.keys_to_write)
-            > self.table.count + len(self.db_state_by_key) + SURPLUS_QUEUED_KEYS_BEFORE_PRUNING
+            > self.table.count + len(self.db_state_by_key) + MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE
         ):
             self._prune_keys_to_write()
 
@@ -109,7 +109,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
             if key in self.db_state_by_key or table.read_with_commit_stamp(key)[0] is not None
         }
 
-    def queue_hash_table_section(self, stripe: int) -> None:
+    def queue_records_of_lock_stripe(self, stripe: int) -> None:
         """Queue all records of one stripe (a section of the hash table) for writing.
 
         This is used when any record of the stripe may have changed.
@@ -128,7 +128,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         """Queue every in-memory record to be written to the database if its stored copy is
         outdated.
         """
-        self.counters.add(ids.FULL_COMPARISONS_WITH_DATABASE)
+        self.counters.add(ids.TABLE_COMPARISONS_WITH_DATABASE)
         for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
         self.queue_changed_keys(list(self.db_state_by_key))

@@ -25,7 +25,7 @@ from workers.storage.setup import run_in_db_transaction
 MAX_SAMPLED_ROWS: Final = 100_000  # rows examined per table
 # a DATETIME has no zone, and zones differ by multiples of 15 minutes
 UTC_OFFSET_GRANULARITY_S: Final = 900
-MAX_HASH_BITS: Final = 24
+MAX_DIALOG_HASH_SIZE_LOG2: Final = 24
 OPENSIPS_DEFAULT_DIALOG_HASH_SIZE: Final = 4_096
 
 CompatibilityCheck = Callable[[Connection, Config], Iterator[str]]
@@ -39,7 +39,7 @@ def find_opensips_differences(url: str, config: Config) -> list[str]:
     def operation(connection: Connection) -> list[str]:
         kamailio = KamailioSchemaDetector(connection)
         tables = kamailio.existing_tables - (
-            kamailio.kamailio_table_names - {schema.subscriber.name}
+            kamailio.kamailio_table_names - {schema.subscriber_table.name}
         )
         return [
             message
@@ -59,7 +59,7 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
     """Inspect the `location` rows that OpenSIPS wrote, and yield a message for each way in which
     sipherd's configuration would treat them differently.
     """
-    table, settings = schema.location.c, config.registrar
+    table, settings = schema.location_table.c, config.registrar
     columns = (table.username, table.domain, table.expires, table.last_modified, table.kv_store)
     rows = [
         row
@@ -79,7 +79,7 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
     if max_contacts > settings.max_contacts:
         yield f"a user has {max_contacts} contacts: set [registrar] max_contacts = {max_contacts}"
     short = sum(
-        0 < _registration_lifetime_from_row_s(row) % UTC_OFFSET_GRANULARITY_S < settings.min_expires
+        0 < _registration_lifetime_s(row) % UTC_OFFSET_GRANULARITY_S < settings.min_expires
         for row in rows
     )
     if short and settings.short_expires == "refuse":
@@ -90,7 +90,7 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
         )
 
 
-def _registration_lifetime_from_row_s(row: Any) -> int:
+def _registration_lifetime_s(row: Any) -> int:
     """Return a `location` row's `expires` minus its `last_modified`, in seconds.
 
     This is the contact's registration lifetime plus an error. `last_modified` is a DATETIME without
@@ -110,7 +110,7 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
     """Inspect the `dialog` rows that OpenSIPS wrote, and yield a message for each way in which
     sipherd's configuration would treat them differently.
     """
-    table, settings = schema.dialog.c, config.dialog
+    table, settings = schema.dialog_table.c, config.dialog
     columns = (table.dlg_id, table.callid, table.profiles, table.vars, table.caller_sock)
     rows = [row for row in _sample_rows(connection, *columns) if not read_row_version(row._mapping)]
     if rows and not settings.is_stored_in_database:
@@ -120,7 +120,7 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
         )
     hash_sizes = [
         1 << bits
-        for bits in range(MAX_HASH_BITS + 1)
+        for bits in range(MAX_DIALOG_HASH_SIZE_LOG2 + 1)
         if all(
             opensips_hash(_to_bytes(row.callid)) & (1 << bits) - 1 == row.dlg_id >> 32
             for row in rows
@@ -153,7 +153,7 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
 
 def _check_subscriber_rows(connection: Connection, config: Config) -> Iterator[str]:
     """Yield a message if subscribers have only plaintext passwords that would be ignored."""
-    table = schema.subscriber.c
+    table = schema.subscriber_table.c
     plaintext_query = select(func.count()).where(table.ha1 == "", table.password != "")
     count = connection.execute(plaintext_query).scalar_one()
     if count and not config.auth.calculate_ha1:
@@ -165,7 +165,7 @@ def _to_bytes(value: Any) -> bytes:
 
 
 COMPATIBILITY_CHECKS: Final[tuple[tuple[Any, CompatibilityCheck], ...]] = (
-    (schema.location, _check_location_rows),
-    (schema.dialog, _check_dialog_rows),
-    (schema.subscriber, _check_subscriber_rows),
+    (schema.location_table, _check_location_rows),
+    (schema.dialog_table, _check_dialog_rows),
+    (schema.subscriber_table, _check_subscriber_rows),
 )

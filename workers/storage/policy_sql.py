@@ -43,7 +43,7 @@ class PolicySqlSession:
         is_read_only: bool,
         count: StatementCounterCallback = lambda _: None,
     ) -> None:
-        self._count_statement = count
+        self._statement_counter_callback = count
         self.database = Database(url, log, is_read_only, runs_policy_sql=True)
         self._backend_name = self.database.url.get_backend_name()
         self._postgresql_executor = None
@@ -54,11 +54,11 @@ class PolicySqlSession:
         else:  # PostgreSQL needs the transaction for its time limit, because of pgbouncer
             self.database.uses_autocommit = is_read_only
 
-    def write(self, statement: str, values: SqlParameters, seconds: float) -> int:
+    def write(self, statement: str, values: SqlParameters, timeout_s: float) -> int:
         """Execute a write within `timeout_s` and return the number of affected rows."""
 
         def operation(connection: Connection) -> int:
-            self.database.set_query_limits(connection, seconds, 1)
+            self.database.set_query_limits(connection, timeout_s, 1)
             if self._postgresql_executor is not None:
                 return self._postgresql_executor.execute(connection, statement, values)
             return connection.execute(text(statement), values).rowcount
@@ -69,7 +69,7 @@ class PolicySqlSession:
         self,
         statement: str,
         parameters: Sequence[SqlParameters],
-        seconds: float,
+        timeout_s: float,
         is_typed: bool,
         results: list[StatusAndRows],
     ) -> None:
@@ -84,17 +84,17 @@ class PolicySqlSession:
         `timeout_s` is the time limit. Column values are encoded as text, or with their type if
         `is_typed` is set.
         """
-        deadline = time.monotonic() + seconds
+        deadline = time.monotonic() + timeout_s
 
         def operation(connection: Connection) -> None:
-            self.database.set_query_limits(connection, seconds, MAX_SQL_ROWS + 1)
+            self.database.set_query_limits(connection, timeout_s, MAX_SQL_ROWS + 1)
             remaining = parameters[len(results) :]
             result_sets = self._execute(connection, statement, remaining, is_typed)
             with translating_driver_errors(connection), closing(result_sets):
                 for names, rows in result_sets:
                     encoded = encode_result_rows(names, rows, is_typed)
                     if encoded is None:  # advancing to the next result would buffer the rest
-                        results.append((QueryStatus.TOO_LARGE, []))
+                        results.append((QueryStatus.RESULT_TOO_LARGE, []))
                         return
                     results.append((QueryStatus.ANSWERED, encoded))
                     if time.monotonic() > deadline:
@@ -112,7 +112,7 @@ class PolicySqlSession:
         if self._postgresql_executor is not None:
             return self._postgresql_executor.query(connection, statement, parameters, is_typed)
         run = query_sqlite if self._backend_name == "sqlite" else query_mysql
-        return run(connection, statement, parameters, self._count_statement)
+        return run(connection, statement, parameters, self._statement_counter_callback)
 
     def _run(self, operation: Callable[[Connection], ResultT]) -> ResultT:
         while True:

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from proxy.features.lookups.sql_query import SqlParameterValue, decode_sql_query
 from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery
 from workers.runtime.child import ChildProcessContext
-from workers.storage.circuit_breaker import DatabaseUnavailable, ReadOnlyDatabase
+from workers.storage.circuit_breaker import DatabaseReadOnlyError, DatabaseUnavailable
 from workers.storage.database import (
     Database,
     SqlStatementRejected,
@@ -55,7 +55,7 @@ class PolicySqlJob(NamedTuple):
     query: StorageQuery
     statement: str
     parameters: dict[str, SqlParameterValue]
-    deadline: float
+    monotonic_deadline_s: float
 
 
 PolicySqlBatch = list[PolicySqlJob]  # executions of one statement with one time limit
@@ -69,7 +69,7 @@ class StatementBatchingState:
 
     batching_allowed_at: float
     # held while a batch runs
-    running_batch_lock: threading.Lock = field(default_factory=threading.Lock)
+    batch_execution_lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class PolicySqlPool:
@@ -91,7 +91,7 @@ class PolicySqlPool:
         self._lock = threading.Lock()  # for the next two attributes
         self._queued_query_count = 0
         # Queued batches that can take more jobs, by kind, time limit and statement.
-        self._unfilled_query_batches: dict[tuple[int, float, str], PolicySqlBatch] = {}
+        self._batches_accepting_jobs: dict[tuple[int, float, str], PolicySqlBatch] = {}
         # those that have run at least once
         self._batching_state_by_statement: dict[str, StatementBatchingState] = {}
 
@@ -110,13 +110,13 @@ class PolicySqlPool:
         key = (query.kind, seconds, statement)
         with self._lock:
             self._queued_query_count += 1
-            batch = self._unfilled_query_batches.get(key)
+            batch = self._batches_accepting_jobs.get(key)
             if batch is not None and len(batch) < MAX_JOBS_PER_BATCH:
                 batch.append(job)
                 return
             batch = [job]
             if query.kind != QueryKind.POLICY_SQL_WRITE and self._batching_state(statement, now):
-                self._unfilled_query_batches[key] = batch
+                self._batches_accepting_jobs[key] = batch
         self.batch_queue.put(batch)
         if len(self.threads) < MAX_QUERY_THREADS:
             thread = threading.Thread(target=self.run_thread, daemon=True)
@@ -149,11 +149,13 @@ class PolicySqlPool:
             batch = self.wait_for_next_batch(databases)
             previous = self._batching_state(batch[0].statement, time.monotonic())
             wait_s = MAX_BATCH_WAIT_S if len(batch) < MAX_JOBS_PER_BATCH else 0
-            is_locked = previous is not None and previous.running_batch_lock.acquire(timeout=wait_s)
+            is_locked = previous is not None and previous.batch_execution_lock.acquire(
+                timeout=wait_s
+            )
             self.stop_adding_to_batch(batch)
             self._run_batch(readers, writers, batch)
             if previous is not None and is_locked:
-                previous.running_batch_lock.release()
+                previous.batch_execution_lock.release()
 
     def _run_batch(
         self,
@@ -165,14 +167,14 @@ class PolicySqlPool:
         send the results to the workers.
         """
         started_at = time.monotonic()
-        jobs = [job for job in batch if job.deadline > started_at]
+        jobs = [job for job in batch if job.monotonic_deadline_s > started_at]
         if not jobs:
             return
         if jobs[0].query.kind == QueryKind.POLICY_SQL_WRITE:
-            results = [self.run_write(writers, jobs[0], jobs[0].deadline - started_at)]
+            results = [self.run_write(writers, jobs[0], jobs[0].monotonic_deadline_s - started_at)]
         else:
             seconds = (
-                ceil((jobs[-1].deadline - started_at) / QUERY_TIMEOUT_GRANULARITY_S)
+                ceil((jobs[-1].monotonic_deadline_s - started_at) / QUERY_TIMEOUT_GRANULARITY_S)
                 * QUERY_TIMEOUT_GRANULARITY_S
             )
             results = self.run_queries(readers, jobs, seconds)
@@ -209,9 +211,9 @@ class PolicySqlPool:
         """Stop adding SQL queries to a batch, because the batch is about to be executed."""
         with self._lock:
             self._queued_query_count -= len(batch)
-            self._unfilled_query_batches = {
+            self._batches_accepting_jobs = {
                 key: open_batch
-                for key, open_batch in self._unfilled_query_batches.items()
+                for key, open_batch in self._batches_accepting_jobs.items()
                 if open_batch is not batch
             }
 
@@ -274,7 +276,7 @@ class PolicySqlPool:
                 continue
             try:
                 count = writer.write(job.statement, job.parameters, timeout_s)
-            except ReadOnlyDatabase:
+            except DatabaseReadOnlyError:
                 continue
             except DatabaseUnavailable:
                 break

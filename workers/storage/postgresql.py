@@ -32,7 +32,7 @@ class Utf8Loader(Loader):
         return bytes(data).decode("utf-8", "replace")
 
 
-class TimeoutConnection(psycopg.Connection[Any]):
+class ConnectionWithReadTimeout(psycopg.Connection[Any]):
     """A psycopg connection with a client-side timeout, the only way to detect a hung server."""
 
     timeout_s = 0.0
@@ -79,7 +79,7 @@ def make_postgresql_engine(
         poolclass=NullPool,
         use_native_hstore=False,  # avoids an OID query on each connection
     )
-    kind = type("Connection", (TimeoutConnection,), {"timeout_s": read_timeout_s})
+    kind = type("Connection", (ConnectionWithReadTimeout,), {"timeout_s": read_timeout_s})
     event.listen(engine, "do_connect", partial(_connect, kind))
     settings = [
         f"SET LOCAL statement_timeout = {round(read_timeout_s * 1_000)}",
@@ -93,7 +93,7 @@ def make_postgresql_engine(
 
 
 def _connect(
-    connection_class: type[TimeoutConnection],
+    connection_class: type[ConnectionWithReadTimeout],
     _: Any,
     __: Any,
     connect_args: Any,
@@ -107,8 +107,8 @@ def _connect(
 
 
 def _connect_to_primary(
-    connection_class: type[TimeoutConnection], connect_args: Any, connect_kwargs: Any
-) -> TimeoutConnection:
+    connection_class: type[ConnectionWithReadTimeout], connect_args: Any, connect_kwargs: Any
+) -> ConnectionWithReadTimeout:
     """Connect to the primary among a URL's hosts, or else to a standby, which can serve queries."""
     if (
         "," in connect_kwargs.get("host", "") + connect_kwargs.get("hostaddr", "")

@@ -24,7 +24,11 @@ from proxy.limits import counters as ids
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import mark_no_records_lost_since
 from proxy.shm.table import SharedHashTable
-from proxy.shm.table_ids import DIALOGS, LOCATION, STORAGE_CHANGE_READER_ID
+from proxy.shm.table_ids import (
+    CHANGE_LOG_READER_ID_FOR_STORAGE,
+    DIALOGS_TABLE_ID,
+    LOCATION_TABLE_ID,
+)
 from proxy.storage.modes import (
     DIALOG_MODE_DELAYED,
     DIALOG_MODE_SHUTDOWN,
@@ -38,7 +42,7 @@ from proxy.storage.queries import (
     decode_storage_query,
 )
 from proxy.storage.rejected_writes import RejectedWriteLog
-from proxy.storage.status import DELETIONS_WRITTEN_JSON_KEY
+from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.impairments import STATUS_KEY_FOR_IMPAIRMENTS
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
@@ -54,13 +58,17 @@ from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import SqlMirror
 from workers.storage.policy_sql_pool import PolicySqlPool
 from workers.storage.provisioning import ProvisioningReplicator
-from workers.storage.query_handlers import BUILTIN_QUERIES, USER_FIELD_COUNT, StorageQueryHandler
+from workers.storage.query_handlers import (
+    BUILTIN_QUERIES,
+    FIELD_COUNT_OF_USER_QUERY,
+    StorageQueryHandler,
+)
 from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
 from workers.storage.subscriber_preload import SubscriberPreloader
 from workers.storage.table_check import RequiredSqlTableChecker
-from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
+from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.system.priority import use_batch_scheduling
 
 MAX_TABLE_CHANGES_PER_TICK: Final = 5_000  # changes per transaction
@@ -91,10 +99,10 @@ class VirtualIpTakeoverWatcher:
         config = process_context.config
         self._process_context, self._database_set = process_context, database_set
         self._next_poll_at = 0.0
-        self._ownership_by_virtual_ip: dict[Address, bool] = {}
+        self._ownership_by_virtual_ip: dict[IpAddress, bool] = {}
         self._address_watcher: NetlinkAddressWatcher | None = None
-        if config.storage.mode in MIRRORED_TO_DB_MODES and not config.is_content_replicated(
-            contents.LOCATION_DATA_NAME
+        if config.storage.mode in MIRRORED_TO_DB_MODES and not config.is_data_kind_replicated(
+            contents.CLUSTER_CONTENTS_LOCATION
         ):
             with suppress(OSError):  # without netlink, the operator has to run `ul_sync`
                 self._address_watcher = NetlinkAddressWatcher()
@@ -107,7 +115,7 @@ class VirtualIpTakeoverWatcher:
             return
         self._next_poll_at = now + VIRTUAL_IP_POLL_INTERVAL_S
         self._address_watcher.read_pending_messages()
-        if not self._address_watcher.table.is_complete:
+        if not self._address_watcher.table.has_all_addresses:
             return
         has_address = self._address_watcher.table.has_address
         hosts = {ip.host for ip in self._process_context.config.listen.udp}
@@ -141,26 +149,28 @@ class StorageProcess:
     def __init__(self, process_context: ChildProcessContext) -> None:
         settings = process_context.config.storage
         self.process_context = process_context
-        self.change_ring = process_context.tables.changes
-        self.query_inbox = process_context.tables.storage_queries
+        self.table_change_ring = process_context.tables.change_ring
+        self.query_inbox = process_context.tables.storage_query_inbox
         self.shared_status_buffer = process_context.tables.storage_status
-        self.rejected_write_log = RejectedWriteLog(
+        self.log_of_writes_rejected_by_db = RejectedWriteLog(
             process_context.tables.registrations_rejected_by_db
         )
         self.counters = process_context.tables.process_table.counters(
             process_context.process_table_row
         )
-        self.wake_fd = process_context.change_reader_eventfds[STORAGE_CHANGE_READER_ID]
+        self.wake_fd = process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE]
         self.is_write_through = settings.mode in SYNCHRONOUS_WRITE_MODES
         self.write_interval_s_by_table = db_write_interval_by_table(process_context.config)
         self.wakes_on_table_change = 0.0 in self.write_interval_s_by_table.values()
         self.next_write_at_by_table = dict.fromkeys(self.write_interval_s_by_table, 0.0)
-        self.tables: dict[int, SharedHashTable] = {LOCATION: process_context.tables.location}
+        self.memory_tables_by_id: dict[int, SharedHashTable] = {
+            LOCATION_TABLE_ID: process_context.tables.location
+        }
         if process_context.tables.dialogs is not None:
-            self.tables[DIALOGS] = process_context.tables.dialogs
-        for table in self.tables.values():
+            self.memory_tables_by_id[DIALOGS_TABLE_ID] = process_context.tables.dialogs
+        for table in self.memory_tables_by_id.values():
             mark_no_records_lost_since(table, int(time.time()))
-        self.table_change_reader = ChangeReader(self.change_ring)
+        self.table_change_reader = ChangeReader(self.table_change_ring)
         self.database_set = DatabaseSet(process_context)
         self.database_set.loaded_tables.update(
             orjson.loads(self.shared_status_buffer.read() or b"{}").get("tables", ())
@@ -177,7 +187,7 @@ class StorageProcess:
         self.policy_sql_pool.wake_fd = self.wake_fd
         self.cdr_writer = CdrTableWriter(process_context, self.database_set.databases)
         self.gateway_loader = GatewayTableLoader(process_context, self.database_set.databases)
-        process_context.prepare_reload = self.prepare_reload
+        process_context.reload_prepare_callback = self.prepare_reload
         self.provisioning_replicator = ProvisioningReplicator(
             process_context, RowCacheInvalidator(process_context, self.gateway_loader), self.wake_fd
         )
@@ -187,7 +197,9 @@ class StorageProcess:
                 process_context, self.database_set, self.query_handler
             )
         self.handler_by_query_kind = self._build_query_handlers()
-        poll_intervals = [table.poll_interval_s for table in self.database_set.mirrored_tables]
+        poll_intervals = [
+            table.remote_change_poll_interval_s for table in self.database_set.mirrored_tables
+        ]
         self.idle_sleep_s = min([MAX_IDLE_SLEEP_S, *poll_intervals])
         self.next_active_db_selection_at = 0.0
         self.next_status_publish_at = 0.0
@@ -199,7 +211,7 @@ class StorageProcess:
     def _build_query_handlers(self) -> dict[int, Callable[[StorageQuery], None]]:
         """Return the handler of each kind of query that other processes may send."""
         handlers: dict[int, Callable[[StorageQuery], None]] = {
-            QueryKind.FLUSH_PENDING_WRITES: self._flush_now,
+            QueryKind.FLUSH_PENDING_WRITES: self._handle_ul_flush_command,
             QueryKind.COMPARE_TABLE_WITH_DATABASE: self._handle_ul_sync_command,
             QueryKind.SYNC_DIALOGS: self._handle_dlg_db_sync_command,
             QueryKind.RESTORE_DIALOGS: self._handle_dlg_restore_db_command,
@@ -244,12 +256,12 @@ class StorageProcess:
         while True:
             is_busy = self.tick(time.monotonic())
             process_context.heartbeat()
-            process_context.change_ring_reader_waker.wake()
+            process_context.waker_for_table_change_readers.wake()
             if is_busy or not self._arm_wakeups_before_sleep():
                 ready = poll.poll(0)
             else:
                 ready = poll.poll(self.poll_timeout_s() * 1_000)
-            self.change_ring.cancel_reader_wakeup(STORAGE_CHANGE_READER_ID)
+            self.table_change_ring.cancel_reader_wakeup(CHANGE_LOG_READER_ID_FOR_STORAGE)
             self.query_inbox.cancel_wakeup_request()
             for fd, _ in ready:
                 if fd in exit_fds:
@@ -260,8 +272,8 @@ class StorageProcess:
     def _arm_wakeups_before_sleep(self) -> bool:
         if not self.query_inbox.request_wakeup():
             return False
-        return not self.wakes_on_table_change or self.change_ring.request_reader_wakeup(
-            STORAGE_CHANGE_READER_ID, self.table_change_reader.position
+        return not self.wakes_on_table_change or self.table_change_ring.request_reader_wakeup(
+            CHANGE_LOG_READER_ID_FOR_STORAGE, self.table_change_reader.position
         )
 
     def poll_timeout_s(self) -> float:
@@ -299,7 +311,7 @@ class StorageProcess:
         """Write table changes and run the periodic tasks; return True if more work is waiting."""
         change_count = 0
         if self.write_interval_s_by_table:
-            change_count = self.read_change_ring(now)
+            change_count = self.queue_table_changes_for_db(now)
             if (
                 now >= self.next_active_db_selection_at
                 or not self.database_set.has_active_databases
@@ -336,12 +348,13 @@ class StorageProcess:
                     store.database.is_available()
             self.publish_status()
         has_more = (
-            self.subscriber_preloader.tick(int(time.time())) or self.database_set.continue_rescan()
+            self.subscriber_preloader.preload_next_batch(int(time.time()))
+            or self.database_set.rescan_recovered_databases_step()
         )
         has_more = self.cdr_writer.tick(now) or has_more
         return has_more or change_count == MAX_TABLE_CHANGES_PER_TICK
 
-    def read_change_ring(self, now: float) -> int:
+    def queue_table_changes_for_db(self, now: float) -> int:
         """Read the new entries of the shared log of table changes and queue them for the databases.
 
         Return the number of entries read.
@@ -355,9 +368,9 @@ class StorageProcess:
                 "change ring overrun", remedy="comparing the whole table"
             )
             self.table_change_reader.skip_to_ring_head()
-            self.database_set.queue_all_records()
+            self.database_set.queue_all_records_for_writing()
         if len(changes) < MAX_TABLE_CHANGES_PER_TICK:
-            self.database_set.all_changes_queued_as_of = int(time.time())
+            self.database_set.changes_queued_until_unix_time = int(time.time())
         return len(changes)
 
     def _flush_tables(self, tables: set[int]) -> bool:
@@ -370,9 +383,13 @@ class StorageProcess:
         for table_id in sorted(tables):  # registrations first
             if not self.database_set.flush(table_id):
                 is_written = False
-            elif table_id == LOCATION:
-                self.rejected_write_log.add(self.database_set.pop_rejected_writes(), position)
-                self.change_ring.set_processed_position(STORAGE_CHANGE_READER_ID, position)
+            elif table_id == LOCATION_TABLE_ID:
+                self.log_of_writes_rejected_by_db.add(
+                    self.database_set.pop_rejected_writes(), position
+                )
+                self.table_change_ring.set_processed_position(
+                    CHANGE_LOG_READER_ID_FOR_STORAGE, position
+                )
                 if self.is_write_through:
                     broadcast_to_workers(
                         self.process_context, InternalMessage.DATABASE_WRITES_COMMITTED, b""
@@ -394,10 +411,10 @@ class StorageProcess:
             )
             if not have_workers_exited:
                 select.select([], [], [], 0.01)
-        while self.read_change_ring(time.monotonic()):
+        while self.queue_table_changes_for_db(time.monotonic()):
             pass
         if self._flush_tables(set(self.write_interval_s_by_table)):
-            if have_workers_exited and self.database_set.is_in_sync:
+            if have_workers_exited and self.database_set.is_memory_synced_with_databases:
                 all_mirrors = [
                     item for store in self.database_set.active_databases for item in store.mirrors
                 ]
@@ -432,7 +449,10 @@ class StorageProcess:
             if query.kind in POLICY_SQL_QUERY_KINDS:
                 policy_sql_count += 1
                 self.policy_sql_pool.submit(query)
-            elif query.kind == QueryKind.SUBSCRIBER and len(query.fields) == USER_FIELD_COUNT:
+            elif (
+                query.kind == QueryKind.SUBSCRIBER
+                and len(query.fields) == FIELD_COUNT_OF_USER_QUERY
+            ):
                 users.append(query)
             elif query.kind in self.handler_by_query_kind:
                 self.handler_by_query_kind[query.kind](query)
@@ -441,7 +461,7 @@ class StorageProcess:
             self.subscriber_preloader.count_lookups(len(users), time.monotonic())
         return 0 < policy_sql_count == len(messages)
 
-    def _flush_now(self, _query: StorageQuery) -> None:
+    def _handle_ul_flush_command(self, _query: StorageQuery) -> None:
         """Handle the `ul_flush` command: write all pending changes to the databases now.
 
         The outcome is reported in the storage status.
@@ -452,24 +472,24 @@ class StorageProcess:
 
     def _flush_all_tables(self) -> None:
         """Write all changes made so far, in all mirrored tables."""
-        while self.read_change_ring(time.monotonic()) == MAX_TABLE_CHANGES_PER_TICK:
+        while self.queue_table_changes_for_db(time.monotonic()) == MAX_TABLE_CHANGES_PER_TICK:
             pass
         is_written = self._flush_tables(set(self.write_interval_s_by_table))
-        self.last_flush_succeeded = is_written and self.database_set.is_in_sync
+        self.last_flush_succeeded = is_written and self.database_set.is_memory_synced_with_databases
 
     def _handle_ul_sync_command(self, query: StorageQuery) -> None:
         """Handle the `ul_sync` command: synchronize the registrations with the `location` table.
 
         Rows written by other servers are loaded, and rows that are missing are written.
         """
-        self.database_set.resync_table(LOCATION)
-        self._flush_now(query)
+        self.database_set.resync_table(LOCATION_TABLE_ID)
+        self._handle_ul_flush_command(query)
 
     def _handle_dlg_db_sync_command(self, query: StorageQuery) -> None:
         """Load the rows that other writers added to the `dialog` table (`dlg_db_sync`)."""
         self._flush_all_tables()
-        self.database_set.resync_table(DIALOGS)
-        self._flush_now(query)
+        self.database_set.resync_table(DIALOGS_TABLE_ID)
+        self._handle_ul_flush_command(query)
 
     def _handle_dlg_restore_db_command(self, query: StorageQuery) -> None:
         """Handle the `dlg_restore_db` command: write all active dialogs to the `dialog` table again
@@ -477,7 +497,7 @@ class StorageProcess:
         """
         self.database_set.schedule_dialog_table_rewrite()
         self.database_set.select_active_databases()
-        self._flush_now(query)
+        self._handle_ul_flush_command(query)
 
     def handle_db_set_command(self, query: StorageQuery) -> None:
         """Handle the `db_set` command, which enables or disables the use of one database.
@@ -503,12 +523,12 @@ class StorageProcess:
                         set(self.write_interval_s_by_table)
                     ),
                     "lists": True,  # this version supports all list queries of workers
-                    "away": any(group.is_down for group in self.database_set.database_groups),
+                    "away": any(group.is_down for group in self.database_set.failover_groups),
                     "tables": sorted(self.database_set.loaded_tables),
                     "flushes": self.flush_count,
                     "pending": self.database_set.pending_write_count,
                     "written": self.last_flush_succeeded,
-                    DELETIONS_WRITTEN_JSON_KEY: self.database_set.tombstone_purge_cutoff_by_table(
+                    JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS: self.database_set.tombstone_purge_cutoff_by_table(
                         int(time.time())
                     ),
                     "databases": self.database_set.status_per_database(),
@@ -535,7 +555,7 @@ class StorageProcess:
             )
         if failure := self.provisioning_replicator.describe_failure():
             impairments["provisioning"] = f"provisioned rows are not replicated: {failure}"
-        for database, failure in self.cdr_writer.error_by_database.items():
+        for database, failure in self.cdr_writer.write_error_by_database.items():
             impairments["cdr_tables"] = f"CDRs cannot be copied to {database.name}: {failure}"
         return impairments
 
@@ -548,12 +568,12 @@ def db_write_interval_by_table(config: Config) -> dict[int, float]:
     storage, dialog = config.storage, config.dialog
     schedule = {}
     if storage.mode in MIRRORED_TO_DB_MODES:
-        schedule[LOCATION] = (
+        schedule[LOCATION_TABLE_ID] = (
             0.0 if storage.mode in SYNCHRONOUS_WRITE_MODES else storage.interval_seconds
         )
     if dialog.is_stored_in_database:
         periods = {DIALOG_MODE_DELAYED: float(dialog.db_update_period), DIALOG_MODE_SHUTDOWN: inf}
-        schedule[DIALOGS] = periods.get(dialog.db_mode, 0.0)
+        schedule[DIALOGS_TABLE_ID] = periods.get(dialog.db_mode, 0.0)
     return schedule
 
 

@@ -35,7 +35,7 @@ from proxy.storage.schema import BINDING_URI_COLUMN_NAME
 
 ROWS_PER_PAGE: Final = 1_000  # rows read per query
 # prefix of bind parameters that hold a column's current value, not its new one
-KEY_PARAM_PREFIX: Final = "row "
+CURRENT_VALUE_BIND_PARAM_PREFIX: Final = "row "
 
 ColumnValues = tuple[Any, ...]
 
@@ -55,7 +55,7 @@ class ScannedRowRange(NamedTuple):
 
     content_hash: int  # hash of the rows' contents
     record_ids: array[int]  # record id of each row
-    checksums: array[int]
+    record_checksums: array[int]
 
 
 class TableScanResult(NamedTuple):
@@ -64,15 +64,15 @@ class TableScanResult(NamedTuple):
     """
 
     record_ids: set[int]
-    checksums: dict[int, int]  # checksums of the records that exist
+    checksum_by_record_id: dict[int, int]  # checksums of the records that exist
     keys_by_record_id: dict[int, list[str]]  # keys of the records whose rows were re-read
 
     def add_page(self, page: ScannedRowRange) -> None:
         """Add the record ids and checksums of one scanned range of rows to this result."""
         self.record_ids.update(page.record_ids)
-        for record_id, checksum in zip(page.record_ids, page.checksums, strict=True):
-            self.checksums[record_id] = combine_checksums(
-                self.checksums.get(record_id, 0), checksum
+        for record_id, checksum in zip(page.record_ids, page.record_checksums, strict=True):
+            self.checksum_by_record_id[record_id] = combine_checksums(
+                self.checksum_by_record_id.get(record_id, 0), checksum
             )
 
 
@@ -106,9 +106,9 @@ class ProvisionedTable:
         self._key_column_indexes = [self.columns.index(item) for item in self.key_columns]
         self._table: TableClause = table_clause(name, *map(column, columns))
         c = self._table.c
-        self._select_rows = select(*(c[item] for item in (*identity, *self.columns)))
+        self._all_rows_query = select(*(c[item] for item in (*identity, *self.columns)))
         self._row_match_condition = and_(
-            *(c[item] == bindparam(f"{KEY_PARAM_PREFIX}{item}") for item in identity)
+            *(c[item] == bindparam(f"{CURRENT_VALUE_BIND_PARAM_PREFIX}{item}") for item in identity)
         )
 
     def record_key_of_row(self, values: Sequence[Any]) -> list[str]:
@@ -138,14 +138,14 @@ class ProvisionedTable:
             driver: Any = connection.connection.driver_connection
             decode, driver.text_factory = driver.text_factory, bytes
             try:
-                self._scan_row_ranges(connection, previous_pages, pages, result)
+                self._scan_pages_for_changes(connection, previous_pages, pages, result)
             finally:
                 driver.text_factory = decode
         else:
-            self._scan_row_ranges(connection, previous_pages, pages, result)
+            self._scan_pages_for_changes(connection, previous_pages, pages, result)
         return pages, result
 
-    def _scan_row_ranges(
+    def _scan_pages_for_changes(
         self,
         connection: Connection,
         previous_pages: Mapping[int, ScannedRowRange],
@@ -154,7 +154,7 @@ class ProvisionedTable:
     ) -> None:
         seen_ids = set(result.record_ids)
         for page_number, page_rows in groupby(
-            self._iter_raw_rows(connection), self._row_range_number
+            self._iter_raw_rows(connection), self._page_number_of_row
         ):
             rows = list(page_rows)
             # Hash the repr, because -1 and -2 have the same hash and PostgreSQL arrays and JSON
@@ -190,18 +190,20 @@ class ProvisionedTable:
         """Iterate over all rows of the table."""
         return map(self._split_primary_key_and_values, self._iter_raw_rows(connection))
 
-    def _row_range_number(self, row: Sequence[Any]) -> int:
+    def _page_number_of_row(self, row: Sequence[Any]) -> int:
         return row[0] // ROWS_PER_PAGE if isinstance(row[0], int) else 0
 
     def _iter_raw_rows(self, connection: Connection) -> Iterator[Sequence[Any]]:
         """Yield all raw rows in primary key order, paged if the key is a single column."""
         key_column = self._table.c[self.primary_key[0]]
         if len(self.primary_key) > 1:
-            yield from connection.execute(self._select_rows.order_by(key_column)).all()
+            yield from connection.execute(self._all_rows_query.order_by(key_column)).all()
             return
-        rows = connection.execute(self._select_rows.order_by(key_column).limit(ROWS_PER_PAGE)).all()
+        rows = connection.execute(
+            self._all_rows_query.order_by(key_column).limit(ROWS_PER_PAGE)
+        ).all()
         next_page_query = (
-            self._select_rows.where(key_column > bindparam("after"))
+            self._all_rows_query.where(key_column > bindparam("after"))
             .order_by(key_column)
             .limit(ROWS_PER_PAGE)
         )
@@ -226,7 +228,7 @@ class ProvisionedTable:
         """
         record_ids = {record_id_for_key(self.name, key) for key in keys}
         key_column = self._table.c[self.key_columns[0]]
-        query = self._select_rows.where(key_column.in_(sorted({key[0] for key in keys})))
+        query = self._all_rows_query.where(key_column.in_(sorted({key[0] for key in keys})))
         rows_by_record_id: dict[int, list[ProvisionedRow]] = defaultdict(list)
         for row in map(self._split_primary_key_and_values, connection.execute(query)):
             if (
@@ -235,7 +237,7 @@ class ProvisionedTable:
                 rows_by_record_id[record_id].append(row)
         return rows_by_record_id
 
-    def record_checksum(self, rows: Sequence[ProvisionedRow]) -> int:
+    def checksum_of_record(self, rows: Sequence[ProvisionedRow]) -> int:
         """Return one checksum over all database rows of a provisioned record, such as a user. Nodes
         compare these checksums to find differences. The result is 0 if there are no rows.
         """
@@ -264,7 +266,7 @@ class ProvisionedTable:
             inserts = [{name: row[index] for index, name in common_columns} for row in peer_rows]
             names = [
                 {
-                    KEY_PARAM_PREFIX + name: value
+                    CURRENT_VALUE_BIND_PARAM_PREFIX + name: value
                     for name, value in zip(self.primary_key, item.primary_key, strict=True)
                 }
                 for item in local_rows

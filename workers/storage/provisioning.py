@@ -18,11 +18,11 @@ from typing import Any, Final
 
 from proxy.storage.queries import StorageQuery
 from proxy.storage.row_messages import (
-    ROOT_HASH_ANNOUNCEMENT,
+    ALL_ROWS_HASH_ANNOUNCEMENT,
     ROW_SYNC_REQUEST,
     RowSyncResponse,
-    decode,
-    encode_root_hash_announcement,
+    decode_row_sync_message,
+    encode_all_rows_hash_announcement,
     encode_sync_request,
     encode_sync_response,
     table_names_hash,
@@ -33,7 +33,7 @@ from workers.runtime.internal_messages import (
     InternalMessage,
     send_internal_message,
 )
-from workers.storage.circuit_breaker import DatabaseUnavailable, ReadOnlyDatabase
+from workers.storage.circuit_breaker import DatabaseReadOnlyError, DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.provisioning_state import ChangedKeysByTable, ProvisioningSyncState
 from workers.storage.row_caches import RowCacheInvalidator
@@ -127,14 +127,16 @@ class ProvisioningSyncThread:
     ) -> None:
         self._log = process_context.log
         self._peer_message_queue, self._post_to_main_loop = inbound, post_to_loop
-        self._urls = cycle(process_context.config.storage.sql_urls)
-        self._sync_state_factory = partial(
+        self._database_url_cycle = cycle(process_context.config.storage.sql_urls)
+        self._replication_state_factory = partial(
             ProvisioningSyncState,
             node_id=process_context.config.node.id,
-            tables=tables,
+            provisioned_tables_by_name=tables,
             log=process_context.log,
         )
-        self._sync_state = self._sync_state_factory(next(self._urls))
+        self._row_replication_state = self._replication_state_factory(
+            next(self._database_url_cycle)
+        )
         self._table_names_hash = table_names_hash(tables)
         self._next_table_scan_at = self._next_data_hash_broadcast_at = 0.0
         self._sync_requested_at_by_peer: dict[int, float] = {}
@@ -156,17 +158,20 @@ class ProvisioningSyncThread:
         is_loaded = False
         while True:
             try:
-                database = self._sync_state.writable_database
+                database = self._row_replication_state.writable_database
                 if database.is_standby():
-                    raise ReadOnlyDatabase(database.last_error)
+                    raise DatabaseReadOnlyError(database.last_error)
                 if not is_loaded:
-                    self._sync_state.load_replication_state(wall_ms())
+                    self._row_replication_state.load_replication_state(wall_ms())
                     is_loaded = True
                 self._run_iteration()
                 self.failure_reason = self._replication_failure_reason()
-            except ReadOnlyDatabase:
-                self._sync_state.close()
-                self._sync_state, is_loaded = self._sync_state_factory(next(self._urls)), False
+            except DatabaseReadOnlyError:
+                self._row_replication_state.close()
+                self._row_replication_state, is_loaded = (
+                    self._replication_state_factory(next(self._database_url_cycle)),
+                    False,
+                )
                 self._pause(RETRY_DELAY_AFTER_ERROR_S)
             except DatabaseUnavailable as error:
                 self.failure_reason = self._last_error = str(error)
@@ -178,18 +183,18 @@ class ProvisioningSyncThread:
             except Exception as error:  # noqa: BLE001 - nothing would restart this thread
                 self._log.error("table replication failed", reason=repr(error))
                 self.failure_reason = self._last_error = repr(error)
-                self._sync_state.writable_database.drop_connection()
-                self._sync_state.read_only_database.drop_connection()
+                self._row_replication_state.writable_database.drop_connection()
+                self._row_replication_state.read_only_database.drop_connection()
                 self._pause(RETRY_DELAY_AFTER_ERROR_S)
 
     def _replication_failure_reason(self) -> str:
         """Return why this node may lack rows that its peers have, or "" if there is no reason."""
-        for reason in self._sync_state.replication_errors.values():
+        for reason in self._row_replication_state.replication_errors.values():
             return reason
         for node in self._peers_with_different_table_list:
             return f"node {node} has a different [cluster] provisioned"
         if all(
-            root == self._sync_state.record_index.root_hash
+            root == self._row_replication_state.record_index.root_hash
             for root in self._data_hash_by_peer.values()
         ):
             return ""
@@ -210,11 +215,13 @@ class ProvisioningSyncThread:
     def _run_iteration(self) -> None:
         now = time.monotonic()
         if now >= self._next_table_scan_at:
-            readable = set(self._sync_state.tables)
-            if changes := self._sync_state.scan_for_changes(wall_ms()):
+            readable = set(self._row_replication_state.provisioned_tables_by_name)
+            if changes := self._row_replication_state.scan_for_changes(wall_ms()):
                 self._report_changes("local row changes detected", changes)
                 self._next_data_hash_broadcast_at = 0.0
-            if self._sync_state.tables.keys() - readable:  # `sipherd db create` has added a table
+            if (
+                self._row_replication_state.provisioned_tables_by_name.keys() - readable
+            ):  # `sipherd db create` has added a table
                 self._sync_backoff_by_peer.clear()
                 self._has_caught_up_with_peer = False
             scan_duration_s = time.monotonic() - now
@@ -226,8 +233,8 @@ class ProvisioningSyncThread:
             self._post_to_main_loop(
                 (
                     BROADCAST_NODE_ID,
-                    encode_root_hash_announcement(
-                        self._table_names_hash, self._sync_state.record_index.root_hash
+                    encode_all_rows_hash_announcement(
+                        self._table_names_hash, self._row_replication_state.record_index.root_hash
                     ),
                 )
             )
@@ -237,7 +244,7 @@ class ProvisioningSyncThread:
 
     def _on_message(self, node: int, message: bytes) -> None:
         try:
-            kind, table_names_hash, content = decode(message)
+            kind, table_names_hash, content = decode_row_sync_message(message)
         except ValueError as error:
             self._log.debug("invalid table replication message", node=node, reason=error)
             return
@@ -247,7 +254,7 @@ class ProvisioningSyncThread:
                 self._log.error("node replicates different tables", node=node)
             return
         self._peers_with_different_table_list.discard(node)
-        if kind == ROOT_HASH_ANNOUNCEMENT and isinstance(content, int):
+        if kind == ALL_ROWS_HASH_ANNOUNCEMENT and isinstance(content, int):
             self._data_hash_by_peer[node] = content
             self._sync_if_different(node)
         elif kind == ROW_SYNC_REQUEST and isinstance(content, tuple):
@@ -255,7 +262,8 @@ class ProvisioningSyncThread:
                 (
                     node,
                     encode_sync_response(
-                        self._table_names_hash, self._sync_state.build_sync_response(*content)
+                        self._table_names_hash,
+                        self._row_replication_state.build_sync_response(*content),
                     ),
                 )
             )
@@ -268,9 +276,12 @@ class ProvisioningSyncThread:
         No request is sent if a recent sync with that peer brought no new rows.
         """
         now = time.monotonic()
-        root_hashes = (self._data_hash_by_peer[node], self._sync_state.record_index.root_hash)
+        root_hashes = (
+            self._data_hash_by_peer[node],
+            self._row_replication_state.record_index.root_hash,
+        )
         if root_hashes[0] == root_hashes[1]:
-            self._sync_state.clear_record_errors()
+            self._row_replication_state.clear_record_errors()
             self._has_caught_up_with_peer, self._last_error = True, ""
         if (
             root_hashes[0] == root_hashes[1]
@@ -285,7 +296,7 @@ class ProvisioningSyncThread:
 
     def _send_sync_request(self, node: int, first_bucket: int) -> None:
         self._sync_requested_at_by_peer[node] = time.monotonic()
-        checksums: array[int] = self._sync_state.record_index.bucket_checksums
+        checksums: array[int] = self._row_replication_state.record_index.bucket_checksums
         self._post_to_main_loop(
             (node, encode_sync_request(self._table_names_hash, first_bucket, checksums))
         )
@@ -294,7 +305,7 @@ class ProvisioningSyncThread:
         self._sync_requested_at_by_peer.pop(node, None)
         if response.next_bucket_index:  # the peer prepares the next batch meanwhile
             self._send_sync_request(node, response.next_bucket_index)
-        if changes := self._sync_state.apply_sync_response(response):
+        if changes := self._row_replication_state.apply_sync_response(response):
             self._report_changes("rows received from node", changes, node=node)
         if response.next_bucket_index:
             return
@@ -303,7 +314,7 @@ class ProvisioningSyncThread:
         backoff_until = time.monotonic() + BACKOFF_AFTER_EMPTY_SYNC_S
         self._sync_backoff_by_peer[node] = (
             self._data_hash_by_peer.get(node, 0),
-            self._sync_state.record_index.root_hash,
+            self._row_replication_state.record_index.root_hash,
             backoff_until,
         )
         if changes:

@@ -31,7 +31,7 @@ from proxy.storage.row_messages import (
     RowSyncResponse,
     encoded_record_size,
 )
-from proxy.storage.statements import upsert_provisioned_state
+from proxy.storage.statements import upsert_provisioned_row_version
 from workers.runtime.logs import Log
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.provisioned_table import (
@@ -56,9 +56,9 @@ _TABLE_UPDATE_TIMES_QUERY: Final = text(
     " FROM information_schema.tables"
     " WHERE table_schema = DATABASE() AND table_name IN :tables ORDER BY table_name"
 ).bindparams(bindparam("tables", expanding=True))
-RecordKeys = list[list[str]]
-ChangedKeysByTable = dict[str, RecordKeys]
-_replication_state_table = schema.provisioned_row_versions
+KeyColumnValuesPerRecord = list[list[str]]
+ChangedKeysByTable = dict[str, KeyColumnValuesPerRecord]
+_replication_state_table = schema.provisioned_row_versions_table
 _replication_state_columns = _replication_state_table.c
 
 
@@ -70,12 +70,14 @@ class ProvisioningSyncState:
     restored backup therefore has matching state, and a killed process resumes where it stopped.
     """
 
-    def __init__(self, url: str, node_id: int, tables: Sequence[str], log: Log) -> None:
+    def __init__(
+        self, url: str, node_id: int, provisioned_tables_by_name: Sequence[str], log: Log
+    ) -> None:
         self.read_only_database = Database(url, log, is_read_only=True)
         self.writable_database = Database(url, log)
         self.node_id, self.log = node_id, log
-        self.record_index = ProvisionedRecordIndex(tables)
-        self.tables: dict[str, ProvisionedTable] = {}
+        self.record_index = ProvisionedRecordIndex(provisioned_tables_by_name)
+        self.provisioned_tables_by_name: dict[str, ProvisionedTable] = {}
         self._never_scanned_tables: set[str] = set()  # tables that have never been scanned
         self._mass_delete_time_by_table: dict[str, int] = {}
         # why a table (record ID 0) or a record is not replicated, by table name and record ID
@@ -85,9 +87,9 @@ class ProvisioningSyncState:
         # records to recheck even if their pages are unchanged
         self._record_ids_to_recheck: dict[str, set[int]] = {}
         # database-specific value that changes on every write
-        self._last_database_write_marker: Any = None
+        self._last_database_change_token: Any = None
         # changes not yet reported; kept across failures
-        self._unreported_changes: ChangedKeysByTable = {}
+        self._changed_keys_not_yet_returned: ChangedKeysByTable = {}
 
     # -- Replication state -------------------------------------------------------------------------
 
@@ -96,7 +98,7 @@ class ProvisioningSyncState:
         replication state table. That table is created if it is missing.
         """
         self.writable_database.run_in_transaction(
-            lambda connection: _prepare_state_table(connection, now_ms)
+            lambda connection: _prepare_replication_state_table(connection, now_ms)
         )
         last_id: int | None = -1
         while last_id is not None:
@@ -104,7 +106,7 @@ class ProvisioningSyncState:
                 partial(self._load_replication_state_batch, after_id=last_id)
             )
         self._never_scanned_tables = {
-            name for name, states in self.record_index.tables.items() if not states
+            name for name, states in self.record_index.record_states_by_table.items() if not states
         }
 
     def _load_replication_state_batch(self, connection: Connection, after_id: int) -> int | None:
@@ -122,7 +124,7 @@ class ProvisioningSyncState:
         )
         rows = connection.execute(query).all()
         for record_id, table, *state in rows:
-            if table in self.record_index.tables:
+            if table in self.record_index.record_states_by_table:
                 self.record_index.set_record_state(table, record_id, ProvisionedRecordState(*state))
         return rows[-1].id if len(rows) == 10 * ROWS_PER_PAGE else None
 
@@ -145,11 +147,11 @@ class ProvisioningSyncState:
             }
             for table, key, state in states
         ]
-        connection.execute(upsert_provisioned_state(dialect_family(connection.dialect)), rows)
+        connection.execute(upsert_provisioned_row_version(dialect_family(connection.dialect)), rows)
 
     # -- Local changes -----------------------------------------------------------------------------
 
-    def scan_for_changes(self, now_ms: int) -> dict[str, RecordKeys]:
+    def scan_for_changes(self, now_ms: int) -> dict[str, KeyColumnValuesPerRecord]:
         """Find the provisioned records that have changed in the local database since the last scan,
         and return their keys by table.
         """
@@ -159,57 +161,65 @@ class ProvisioningSyncState:
         ):
             return {}
         # if this scan fails, the next one runs unconditionally
-        marker, self._last_database_write_marker = self._last_database_write_marker, None
-        for name in self.record_index.tables:
+        marker, self._last_database_change_token = self._last_database_change_token, None
+        for name in self.record_index.record_states_by_table:
             try:
                 self._scan_table(name, now_ms)
             except (SqlStatementRejected, SipherdError) as error:
                 # otherwise every sync response would fail on this table
-                self.tables.pop(name, None)
+                self.provisioned_tables_by_name.pop(name, None)
                 self._log_not_replicated(name, 0, error)
             else:
                 self.replication_errors.pop((name, 0), None)
         # changes may be newer than the token, and undoing them would then go unnoticed
-        if not self._unreported_changes:
-            self._last_database_write_marker = marker
-        return self._pop_unreported_changes()
+        if not self._changed_keys_not_yet_returned:
+            self._last_database_change_token = marker
+        return self._pop_changed_keys()
 
-    def _pop_unreported_changes(self) -> ChangedKeysByTable:
-        changes, self._unreported_changes = self._unreported_changes, {}
+    def _pop_changed_keys(self) -> ChangedKeysByTable:
+        changes, self._changed_keys_not_yet_returned = self._changed_keys_not_yet_returned, {}
         return changes
 
     def _tables_may_have_changed(self, connection: Connection) -> bool:
         """Return True if any table may have changed. This runs every second and must be cheap."""
-        marker = _read_database_write_marker(connection, list(self.record_index.tables))
-        has_changed = bool(marker != self._last_database_write_marker)
-        self._last_database_write_marker = marker
+        marker = _read_database_change_token(
+            connection, list(self.record_index.record_states_by_table)
+        )
+        has_changed = bool(marker != self._last_database_change_token)
+        self._last_database_change_token = marker
         return has_changed
 
     def _scan_table(self, name: str, now_ms: int) -> None:
         previous_pages = self._scanned_row_ranges_by_table.pop(name, {})
         ids_to_recheck = self._record_ids_to_recheck.pop(name, set())
         if not previous_pages:
-            ids_to_recheck.update(self.record_index.tables[name])
-        self.tables[name], (pages, scan_result) = self.read_only_database.run_in_transaction(
-            partial(
-                _scan_table_for_changes,
-                name=name,
-                previous_pages=previous_pages,
-                ids_to_recheck=ids_to_recheck,
+            ids_to_recheck.update(self.record_index.record_states_by_table[name])
+        self.provisioned_tables_by_name[name], (pages, scan_result) = (
+            self.read_only_database.run_in_transaction(
+                partial(
+                    _scan_table_for_changes,
+                    name=name,
+                    previous_pages=previous_pages,
+                    ids_to_recheck=ids_to_recheck,
+                )
             )
         )
         changed = self.record_index.changed_record_ids(
-            name, scan_result.record_ids, scan_result.checksums
+            name, scan_result.record_ids, scan_result.checksum_by_record_id
         )
-        deleted_ids = {record_id for record_id in changed if record_id not in scan_result.checksums}
+        deleted_ids = {
+            record_id for record_id in changed if record_id not in scan_result.checksum_by_record_id
+        }
         if self._is_deletion_deferred(
             name, len(deleted_ids), sum(len(page.record_ids) for page in pages.values()), now_ms
         ):
             self._record_ids_to_recheck[name] = deleted_ids
-            changed = [record_id for record_id in changed if record_id in scan_result.checksums]
+            changed = [
+                record_id for record_id in changed if record_id in scan_result.checksum_by_record_id
+            ]
         for chunk in split_into_write_chunks(changed):
             keys = self._update_record_replication_states(name, chunk, scan_result, now_ms)
-            self._unreported_changes.setdefault(name, []).extend(keys)
+            self._changed_keys_not_yet_returned.setdefault(name, []).extend(keys)
         self._never_scanned_tables.discard(name)
         # stored last, so that a failed scan is repeated
         self._scanned_row_ranges_by_table[name] = pages
@@ -238,7 +248,7 @@ class ProvisioningSyncState:
 
     def _update_record_replication_states(
         self, table: str, record_ids: Sequence[int], scan_result: TableScanResult, now_ms: int
-    ) -> RecordKeys:
+    ) -> KeyColumnValuesPerRecord:
         """Store the version and checksums of provisioned records whose rows have changed in the
         local database. Return the values of each record's key columns.
 
@@ -261,13 +271,13 @@ class ProvisioningSyncState:
                 query.where(_replication_state_columns.id.in_(record_ids))
             )
         }
-        keys: RecordKeys = []
+        keys: KeyColumnValuesPerRecord = []
         changed_records: list[tuple[list[str], int, int]] = []
         restored: dict[int, ProvisionedRecordState] = {}
         for record_id in record_ids:
             key, state = stored_states.get(record_id, ([], STATE_OF_UNKNOWN_RECORD))
             key = scan_result.keys_by_record_id.get(record_id, key)
-            local_checksum = scan_result.checksums.get(record_id, 0)
+            local_checksum = scan_result.checksum_by_record_id.get(record_id, 0)
             keys.append(key)
             if key and local_checksum != state.local_database_checksum:
                 changed_records.append((key, record_id, local_checksum))
@@ -283,7 +293,7 @@ class ProvisioningSyncState:
         self, table: str, changed_records: Sequence[tuple[list[str], int, int]], now_ms: int
     ) -> None:
         """Assign new versions to records that were changed locally, and store them."""
-        states = self.record_index.tables[table]
+        states = self.record_index.record_states_by_table[table]
         new_states = []
         for key, record_id, checksum in changed_records:
             version = initial_record_version(self.node_id)
@@ -315,7 +325,8 @@ class ProvisioningSyncState:
         size = 0
         # records in an average bucket
         records_per_bucket = (
-            1 + sum(map(len, self.record_index.tables.values())) // SYNC_BUCKET_COUNT
+            1
+            + sum(map(len, self.record_index.record_states_by_table.values())) // SYNC_BUCKET_COUNT
         )
         buckets_per_query = min(
             max(RECORDS_PER_QUERY // records_per_bucket, 1), RECORDS_PER_QUERY // 2
@@ -344,7 +355,10 @@ class ProvisioningSyncState:
     def _make_sync_response(
         self, records: list[ProvisionedRecord], next_bucket: int
     ) -> RowSyncResponse:
-        columns = {item: self.tables[item].columns for item in {r.table for r in records}}
+        columns = {
+            item: self.provisioned_tables_by_name[item].columns
+            for item in {r.table for r in records}
+        }
         return RowSyncResponse(columns, records, next_bucket)
 
     def _read_records_in_hash_buckets(
@@ -361,19 +375,19 @@ class ProvisioningSyncState:
         query = select(
             _replication_state_columns.table_name, _replication_state_columns.row_key
         ).where(in_buckets)
-        keys: dict[str, RecordKeys] = defaultdict(list)
+        keys: dict[str, KeyColumnValuesPerRecord] = defaultdict(list)
         for name, key in connection.execute(query):
-            if name in self.tables:
+            if name in self.provisioned_tables_by_name:
                 keys[name].append(orjson.loads(key))
         records_by_bucket: dict[int, list[ProvisionedRecord]] = defaultdict(list)
         for name, table_keys in keys.items():
-            table = self.tables[name]
+            table = self.provisioned_tables_by_name[name]
             rows = table.fetch_records(connection, table_keys)
             for key in table_keys:
                 record_id = record_id_for_key(name, key)
-                state = self.record_index.tables[name].get(record_id)
+                state = self.record_index.record_states_by_table[name].get(record_id)
                 record_rows = rows.get(record_id, [])
-                if state is not None and state.local_database_checksum == table.record_checksum(
+                if state is not None and state.local_database_checksum == table.checksum_of_record(
                     record_rows
                 ):
                     values = [list(row.values) for row in record_rows]
@@ -383,7 +397,7 @@ class ProvisioningSyncState:
                     records_by_bucket[record_bucket_index(record_id)].append(record)
         return records_by_bucket
 
-    def apply_sync_response(self, response: RowSyncResponse) -> dict[str, RecordKeys]:
+    def apply_sync_response(self, response: RowSyncResponse) -> dict[str, KeyColumnValuesPerRecord]:
         """Write the provisioned records from a peer to the local database if they are newer.
 
         Return the keys of the changed records by table.
@@ -391,14 +405,16 @@ class ProvisioningSyncState:
         records_by_table: dict[str, list[ProvisionedRecord]] = defaultdict(list)
         for record in response.records:
             record_id = record_id_for_key(record.table, record.key)
-            if record.table in self.tables and self.record_index.needs_update(
+            if record.table in self.provisioned_tables_by_name and self.record_index.needs_update(
                 record.table, record_id, record.version, record.checksum
             ):
                 records_by_table[record.table].append(record)
         for name, records in records_by_table.items():
             for chunk in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
-                self._apply_records(self.tables[name], response.columns[name], chunk)
-        return self._pop_unreported_changes()
+                self._apply_records(
+                    self.provisioned_tables_by_name[name], response.columns[name], chunk
+                )
+        return self._pop_changed_keys()
 
     def _apply_records(
         self, table: ProvisionedTable, columns: list[str], records: Sequence[ProvisionedRecord]
@@ -421,11 +437,11 @@ class ProvisioningSyncState:
             record_id = record_id_for_key(table.name, key)
             self.record_index.set_record_state(table.name, record_id, state)
             self.replication_errors.pop((table.name, record_id), None)
-            self._unreported_changes.setdefault(table.name, []).append(key)
+            self._changed_keys_not_yet_returned.setdefault(table.name, []).append(key)
             # If this write is undone before the next scan, pages and checksums would look
             # unchanged.
             self._record_ids_to_recheck.setdefault(table.name, set()).add(record_id)
-            self._last_database_write_marker = None
+            self._last_database_change_token = None
 
     def _write_records(
         self,
@@ -441,9 +457,9 @@ class ProvisioningSyncState:
         for record in records:
             record_id = record_id_for_key(table.name, record.key)
             rows = local_rows.get(record_id, [])
-            state = self.record_index.tables[table.name].get(record_id)
+            state = self.record_index.record_states_by_table[table.name].get(record_id)
             # otherwise it was just changed locally
-            if table.record_checksum(rows) == (state.local_database_checksum if state else 0):
+            if table.checksum_of_record(rows) == (state.local_database_checksum if state else 0):
                 pairs.append((rows, record.rows))
                 accepted.append(record)
         table.replace_records(connection, columns, pairs)
@@ -451,7 +467,7 @@ class ProvisioningSyncState:
         stored = table.fetch_records(connection, keys)
         new_states = []
         for record in accepted:
-            local_checksum = table.record_checksum(
+            local_checksum = table.checksum_of_record(
                 stored.get(record_id_for_key(table.name, record.key), [])
             )
             new_states.append(
@@ -495,7 +511,7 @@ def _scan_table_for_changes(
     return table, table.scan_for_changed_records(connection, previous_pages, ids_to_recheck)
 
 
-def _read_database_write_marker(connection: Connection, tables: list[str]) -> Any:
+def _read_database_change_token(connection: Connection, tables: list[str]) -> Any:
     """Return a value that changes whenever one of the tables is written to."""
     if connection.dialect.name == "sqlite":
         # data_version is comparable only within one connection.
@@ -521,7 +537,7 @@ def _read_database_write_marker(connection: Connection, tables: list[str]) -> An
     return connection.exec_driver_sql(f"CHECKSUM TABLE {names}").all()
 
 
-def _prepare_state_table(connection: Connection, now_ms: int) -> None:
+def _prepare_replication_state_table(connection: Connection, now_ms: int) -> None:
     """Create the replication state table if it is missing, and purge old deletions."""
     if not inspect(connection).has_table(_replication_state_table.name):
         _replication_state_table.create(connection)

@@ -37,12 +37,12 @@ from workers.storage.kamailio_rows import (
 )
 
 ROWS_PER_RESULT_MESSAGE: Final = 200
-USER_FIELD_COUNT: Final = 2  # username and domain
+FIELD_COUNT_OF_USER_QUERY: Final = 2  # username and domain
 
-_subscriber_columns, _uri_columns, _alias_columns = (
-    schema.subscriber.c,
-    schema.uri.c,
-    schema.dbaliases.c,
+_subscriber_table_columns, _uri_table_columns, _alias_table_columns = (
+    schema.subscriber_table.c,
+    schema.uri_table.c,
+    schema.dbaliases_table.c,
 )
 
 
@@ -95,57 +95,66 @@ SUBSCRIBER_COLUMNS: Final = (
     "ha1_sha512t256",
     "ha1b",
 )
-SELECT_SUBSCRIBERS: Final[Select[Any]] = select(literal_column("*")).select_from(schema.subscriber)
+ALL_SUBSCRIBERS_QUERY: Final[Select[Any]] = select(literal_column("*")).select_from(
+    schema.subscriber_table
+)
 DOMAIN_COLUMNS: Final = ("domain", "attrs", "accept_subdomain")
 ADDRESS_COLUMNS: Final = ("grp", "ip", "mask", "port", "proto", "pattern", "context_info")
 
 
 def _select_subscriber(fields: FieldValues) -> Executable:
-    return SELECT_SUBSCRIBERS.where(
-        *_user_conditions(_subscriber_columns.username, _subscriber_columns.domain, fields)
+    return ALL_SUBSCRIBERS_QUERY.where(
+        *_user_conditions(
+            _subscriber_table_columns.username, _subscriber_table_columns.domain, fields
+        )
     )
 
 
 def _select_subscribers_by_name(names: Sequence[str], domain: bytes | None) -> Executable:
     """Build a query for several subscribers of one domain. None matches any domain."""
-    query = SELECT_SUBSCRIBERS.where(_subscriber_columns.username.in_(names))
+    query = ALL_SUBSCRIBERS_QUERY.where(_subscriber_table_columns.username.in_(names))
     return (
         query
         if domain is None
-        else query.where(domain_sql_condition(_subscriber_columns.domain, _decode_field(domain)))
+        else query.where(
+            domain_sql_condition(_subscriber_table_columns.domain, _decode_field(domain))
+        )
     )
 
 
 def _select_from_uri_table(fields: FieldValues) -> Executable:
-    return select(_uri_columns.username, _uri_columns.uri_user).where(
-        *_user_conditions(_uri_columns.username, _uri_columns.domain, fields)
+    return select(_uri_table_columns.username, _uri_table_columns.uri_user).where(
+        *_user_conditions(_uri_table_columns.username, _uri_table_columns.domain, fields)
     )
 
 
 def _select_aliases(fields: FieldValues) -> Executable:
     query = select(
-        _alias_columns.alias_username,
-        _alias_columns.alias_domain,
-        _alias_columns.username,
-        _alias_columns.domain,
+        _alias_table_columns.alias_username,
+        _alias_table_columns.alias_domain,
+        _alias_table_columns.username,
+        _alias_table_columns.domain,
     )
     if not fields:
         return query
     return query.where(
-        *_user_conditions(_alias_columns.alias_username, _alias_columns.alias_domain, fields)
+        *_user_conditions(
+            _alias_table_columns.alias_username, _alias_table_columns.alias_domain, fields
+        )
     )
 
 
-def _select_digest_hashes_in_use(_fields: FieldValues) -> Executable:
+def _select_digest_algorithms_in_use(_fields: FieldValues) -> Executable:
     return select(
-        exists().where(_subscriber_columns.ha1_sha256 != ""),
-        exists().where(_subscriber_columns.ha1_sha512t256 != ""),
+        exists().where(_subscriber_table_columns.ha1_sha256 != ""),
+        exists().where(_subscriber_table_columns.ha1_sha512t256 != ""),
     )
 
 
 # Kamailio has no column for SHA-256 and stores such a hash in `ha1`.
 _SELECT_KAMAILIO_DIGEST_HASH_TYPES: Final[Executable] = select(
-    exists().where(func.length(_subscriber_columns.ha1) == SHA256_HEX_DIGITS), literal_column("0")
+    exists().where(func.length(_subscriber_table_columns.ha1) == SHA256_HEX_DIGITS),
+    literal_column("0"),
 )
 
 
@@ -154,31 +163,35 @@ def build_domains_query(_fields: FieldValues) -> Executable:
 
     The columns are not named, because the table has fewer of them in OpenSIPS 3.5.
     """
-    return select(literal_column("*")).select_from(schema.domain)
+    return select(literal_column("*")).select_from(schema.domain_table)
 
 
 def _select_addresses(_fields: FieldValues) -> Executable:
-    return select(literal_column("*")).select_from(schema.address)
+    return select(literal_column("*")).select_from(schema.address_table)
 
 
 def _select_dialplan(_fields: FieldValues) -> Executable:
-    return select(literal_column("*")).select_from(schema.dialplan).order_by(schema.dialplan.c.id)
+    return (
+        select(literal_column("*"))
+        .select_from(schema.dialplan_table)
+        .order_by(schema.dialplan_table.c.id)
+    )
 
 
 def _select_cluster_nodes(_fields: FieldValues) -> Executable:
-    return select(*schema.clusterer.c).order_by(schema.clusterer.c.id)
+    return select(*schema.clusterer_table.c).order_by(schema.clusterer_table.c.id)
 
 
 BUILTIN_QUERIES: Final[dict[int, tuple[int, Callable[[FieldValues], Executable]]]] = {
     # query type: (minimum number of fields, statement builder)
-    QueryKind.SUBSCRIBER: (USER_FIELD_COUNT, _select_subscriber),
-    QueryKind.READ_URI_TABLE: (USER_FIELD_COUNT, _select_from_uri_table),
+    QueryKind.SUBSCRIBER: (FIELD_COUNT_OF_USER_QUERY, _select_subscriber),
+    QueryKind.READ_URI_TABLE: (FIELD_COUNT_OF_USER_QUERY, _select_from_uri_table),
     QueryKind.ALIASES: (0, _select_aliases),
     QueryKind.DOMAINS: (0, build_domains_query),
     QueryKind.READ_ADDRESS_TABLE: (0, _select_addresses),
     QueryKind.DIALPLAN: (0, _select_dialplan),
     QueryKind.READ_CLUSTER_NODES: (0, _select_cluster_nodes),
-    QueryKind.READ_STORED_HA1_ALGORITHMS: (0, _select_digest_hashes_in_use),
+    QueryKind.READ_STORED_HA1_ALGORITHMS: (0, _select_digest_algorithms_in_use),
 }
 
 # queries whose tables or columns are optional
@@ -250,11 +263,11 @@ class StorageQueryHandler:
         by_domain: dict[bytes | None, list[StorageQuery]] = defaultdict(list)
         for query in queries:
             by_domain[query.fields[1]].append(query)
-        for domain, storage_queries in by_domain.items():
-            if len(storage_queries) == 1 or not self._look_up_subscribers_of_domain(
-                domain, storage_queries
+        for domain, storage_query_inbox in by_domain.items():
+            if len(storage_query_inbox) == 1 or not self._look_up_subscribers_of_domain(
+                domain, storage_query_inbox
             ):
-                for query in storage_queries:
+                for query in storage_query_inbox:
                     self.handle_query(query)
 
     def _look_up_subscribers_of_domain(

@@ -46,18 +46,18 @@ class ChangeFeedBatch(NamedTuple):
     """A batch from a key-value store's change feed, the log of which AoRs were written.
 
     It holds the new document version of each AoR and the position at which to continue reading.
-    `is_complete` is False if the store has already discarded some of the changes.
+    `has_no_gaps` is False if the store has already discarded some of the changes.
     """
 
     versions_by_aor: dict[bytes, bytes]
-    next_position: str
-    is_complete: bool
+    next_read_position: str
+    has_no_gaps: bool
 
 
 class KeyValueLocationStore(MonitoredDatabase, ABC):
     """Base class for a key-value server, or a proxy for several, that holds registrations.
 
-    `generation` increases whenever the server may have lost data.
+    `possible_data_loss_count` increases whenever the server may have lost data.
     """
 
     unavailable_exceptions: tuple[type[Exception], ...]
@@ -65,7 +65,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
     def __init__(self, url: str, log: Log) -> None:
         super().__init__(redact_url(make_url(url)), log)
         self.url = url
-        self.generation = 0
+        self.possible_data_loss_count = 0
         self.counters: Counters | None = None  # the calling process's statistics
         self._server_run_id = ""
         self._is_connected = False
@@ -92,7 +92,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
         """
 
     @abstractmethod
-    def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
+    def read_location_documents(self, aors: Sequence[bytes]) -> list[bytes]:
         """Return the document of each AoR, or b"" if it has none."""
 
     @abstractmethod
@@ -164,7 +164,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
         self._is_connected = True
         if run_id != self._server_run_id:
             self._server_run_id = run_id
-            self.generation += 1
+            self.possible_data_loss_count += 1
 
     def on_failure(self, is_write: bool = False) -> None:
         """Record a failed operation on the key-value store and mark the store as down.
@@ -186,7 +186,7 @@ def store_class_for_url(url: str) -> type[KeyValueLocationStore] | None:
     backend = backend_for_url(url)
     if backend is None:
         return None
-    kind: type[KeyValueLocationStore] = import_module(backend.module).Store
+    kind: type[KeyValueLocationStore] = import_module(backend.backend_module_name).Store
     return kind
 
 

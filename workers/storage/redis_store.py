@@ -31,7 +31,7 @@ LOCATION_KEY_PREFIX: Final = b"sipherd:location:"
 CHANGE_STREAM_KEY: Final = "sipherd:changes"
 # a node that misses more changes than this re-reads everything
 MAX_CHANGE_STREAM_ENTRIES: Final = 100_000
-ENTRIES_PER_REDIS_REQUEST: Final = 1_000  # stream entries or keys per request
+REDIS_READ_BATCH_SIZE: Final = 1_000  # stream entries or keys per request
 STREAM_START_ID: Final = "0-0"
 NOEVICTION_MEMORY_POLICY: Final = "noeviction"
 
@@ -109,7 +109,7 @@ class Store(KeyValueLocationStore):
             for index, text in zip(conflicts[::2], conflicts[1::2], strict=True)
         }
 
-    def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
+    def read_location_documents(self, aors: Sequence[bytes]) -> list[bytes]:
         """Return the bindings of each AoR, as the JSON document stored in Redis. The document is
         b"" if the AoR's key is missing or does not hold a string.
         """
@@ -120,7 +120,7 @@ class Store(KeyValueLocationStore):
     def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
         """Return the next batch of AoRs and the next cursor, using SCAN."""
         next_cursor, keys = self._client.scan(
-            int(cursor or 0), match=LOCATION_KEY_PREFIX + b"*", count=ENTRIES_PER_REDIS_REQUEST
+            int(cursor or 0), match=LOCATION_KEY_PREFIX + b"*", count=REDIS_READ_BATCH_SIZE
         )
         return [key.removeprefix(LOCATION_KEY_PREFIX) for key in keys], str(next_cursor) if int(
             next_cursor
@@ -146,7 +146,7 @@ class Store(KeyValueLocationStore):
         so the batch is marked as incomplete.
         """
         entries = self._client.xrange(
-            CHANGE_STREAM_KEY, min=feed_position, count=ENTRIES_PER_REDIS_REQUEST + 1
+            CHANGE_STREAM_KEY, min=feed_position, count=REDIS_READ_BATCH_SIZE + 1
         )
         is_complete = feed_position == STREAM_START_ID or bool(
             entries and entries[0][0].decode() == feed_position

@@ -52,7 +52,7 @@ class RowCacheInvalidator:
         """Reload or invalidate this node's cached copies of the database rows that have changed."""
         for name in CACHED_TABLE_ID_BY_NAME.keys() & changes.keys():
             # any active worker will do
-            worker = self._process_context.tables.call_id_shards.owning_worker(0)
+            worker = self._process_context.tables.worker_by_call_id_shard.owning_worker(0)
             list_id = bytes((CACHED_TABLE_ID_BY_NAME[name],))
             send_internal_message(
                 self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, list_id

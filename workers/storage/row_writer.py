@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from sqlalchemy import ClauseElement, Connection, Dialect
 
-from proxy.registrar.row_refreshes import REFRESH_UPDATE_PARAMETERS, RefreshUpdateParameters
+from proxy.registrar.row_refreshes import SQL_PARAMETER_NAMES_FOR_REFRESH, RefreshUpdateParameters
 from proxy.registrar.rows import LocationRow
 from proxy.storage import statements
 
@@ -27,12 +27,14 @@ class BulkRowUpserter:
         self._sql, names = _compile_positional(
             statements.upsert_unless_older(rows, dialect_family(dialect)), dialect
         )
-        self._row_to_tuple = itemgetter(*names)
+        self._sql_parameter_getter = itemgetter(*names)
 
     def upsert_rows(self, connection: Connection, rows: Sequence[LocationRow]) -> None:
         """Insert the rows, or update the existing rows with the same keys."""
         for chunk in split_into_write_chunks(rows):
-            connection.exec_driver_sql(self._sql, [self._row_to_tuple(row) for row in chunk])
+            connection.exec_driver_sql(
+                self._sql, [self._sql_parameter_getter(row) for row in chunk]
+            )
 
 
 class BulkContactRefresher:
@@ -41,7 +43,7 @@ class BulkContactRefresher:
     def __init__(self, dialect: Dialect) -> None:
         kind = dialect_family(dialect)
         self._sql, names = _compile_positional(statements.update_refreshed_contact(kind), dialect)
-        self._row_to_tuple = itemgetter(*map(REFRESH_UPDATE_PARAMETERS.index, names))
+        self._sql_parameter_getter = itemgetter(*map(SQL_PARAMETER_NAMES_FOR_REFRESH.index, names))
         self._expected_rowcount_per_update = 2 if kind == "mysql" else 1
 
     def refresh_rows(self, connection: Connection, rows: Sequence[RefreshUpdateParameters]) -> bool:
@@ -52,7 +54,7 @@ class BulkContactRefresher:
         """
         updated_count = 0
         for chunk in split_into_write_chunks(rows):
-            values = [self._row_to_tuple(row) for row in chunk]
+            values = [self._sql_parameter_getter(row) for row in chunk]
             updated_count += connection.exec_driver_sql(self._sql, values).rowcount
         return updated_count == self._expected_rowcount_per_update * len(rows)
 
@@ -67,7 +69,7 @@ def split_into_write_chunks(
 
 def dialect_family(dialect: Dialect) -> str:
     """Return which SQL syntax an SQLAlchemy dialect uses: "sqlite", "postgresql" or "mysql"."""
-    return dialect.name if dialect.name in statements.ON_CONFLICT_INSERT_BY_DIALECT else "mysql"
+    return dialect.name if dialect.name in statements.UPSERT_BUILDER_BY_DIALECT else "mysql"
 
 
 def _compile_positional(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:

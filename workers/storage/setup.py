@@ -40,7 +40,7 @@ from workers.storage.row_writer import dialect_family
 
 MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
 MIN_TEXT_COLUMN_WIDTH: Final = COLUMN_WIDTHS["contact"]
-_version_table_columns: Final = schema.version.c
+_version_table_columns: Final = schema.version_table.c
 
 
 PASSWORD_TRIGGER_NAME: Final = "sipherd_one_password"
@@ -62,7 +62,10 @@ def _create_password_trigger(connection: Connection) -> list[str]:
     """
     kamailio = KamailioSchemaDetector(connection)
     # In Kamailio's database, the table is never created if it is missing.
-    if kamailio.is_kamailio_database or schema.subscriber.name in kamailio.kamailio_table_names:
+    if (
+        kamailio.is_kamailio_database
+        or schema.subscriber_table.name in kamailio.kamailio_table_names
+    ):
         return []
     kind = dialect_family(connection.dialect)
     if connection.exec_driver_sql(
@@ -93,7 +96,7 @@ def password_trigger_sql(dialect_name: str) -> str:
     When `ha1` changes, the trigger clears the other hashes that were not changed with it.
     `dialect_name` is the SQL dialect.
     """
-    table = schema.subscriber.name
+    table = schema.subscriber_table.name
     if dialect_name == "sqlite":
         assignments = ", ".join(
             f"{name} = CASE WHEN NEW.{name} = OLD.{name} THEN '' ELSE {name} END"
@@ -226,7 +229,7 @@ def _create_missing_tables(connection: Connection) -> list[str]:
         table
         for table in schema.METADATA.sorted_tables
         if table.name not in kamailio.existing_tables
-        and not _is_reserved_for_kamailio(table, kamailio)
+        and not _is_table_name_used_by_kamailio(table, kamailio)
     ]
     schema.METADATA.create_all(connection, tables=missing_tables, checkfirst=False)
     for table in missing_tables:
@@ -235,7 +238,7 @@ def _create_missing_tables(connection: Connection) -> list[str]:
     return [f"table {table.name} created" for table in missing_tables]
 
 
-def _is_reserved_for_kamailio(table: Table, kamailio: KamailioSchemaDetector) -> bool:
+def _is_table_name_used_by_kamailio(table: Table, kamailio: KamailioSchemaDetector) -> bool:
     """Return True if sipherd must not create this table because the database is Kamailio's.
 
     This applies to the tables whose names Kamailio also uses.
@@ -265,10 +268,10 @@ def _upgrade_schema(connection: Connection) -> list[str]:
             connection.exec_driver_sql(f"ALTER TABLE {table.name} ADD COLUMN {clause}")
             messages.append(f"column {table.name}.{column.name} added")
     messages += _update_table_schema_versions(connection)
-    if schema.location not in _managed_table_versions(connection):
+    if schema.location_table not in _managed_table_versions(connection):
         return messages
-    names = {index["name"] for index in inspect(connection).get_indexes(schema.location.name)}
-    for index in schema.location.indexes:
+    names = {index["name"] for index in inspect(connection).get_indexes(schema.location_table.name)}
+    for index in schema.location_table.indexes:
         if index.name not in names:
             index.create(connection)
             messages.append(f"index {index.name} of location created")
@@ -316,7 +319,7 @@ def _schema_problems(connection: Connection) -> list[str]:
             if not column.info.get("optional")
         ]
     faults += [problem for _, problem in _incompatible_columns(connection)]
-    if schema.version.name not in existing_tables:
+    if schema.version_table.name not in existing_tables:
         return [*faults, "table version is missing"]
     versions, kamailio = _read_table_schema_versions(connection), KamailioSchemaDetector(connection)
     for table, version in () if kamailio.is_kamailio_database else managed_versions.items():
@@ -360,7 +363,9 @@ def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]
     inspector = inspect(connection)
     existing_tables = set(inspector.get_table_names())
     versions = (
-        _read_table_schema_versions(connection) if schema.version.name in existing_tables else {}
+        _read_table_schema_versions(connection)
+        if schema.version_table.name in existing_tables
+        else {}
     )
     missing_columns = []
     for table in _managed_table_versions(connection):
@@ -401,13 +406,13 @@ def _type_mismatch(actual_type: TypeEngine[Any], expected_type: TypeEngine[Any])
 def _set_table_schema_version(connection: Connection, table: Table) -> None:
     version = schema.TABLE_VERSIONS[table]
     result = connection.execute(
-        update(schema.version)
+        update(schema.version_table)
         .where(_version_table_columns.table_name == table.name)
         .values(table_version=version)
     )
     if not result.rowcount:
         connection.execute(
-            insert(schema.version).values(table_name=table.name, table_version=version)
+            insert(schema.version_table).values(table_name=table.name, table_version=version)
         )
 
 
@@ -424,10 +429,10 @@ def list_record_checksums(url: str, tables: Sequence[str]) -> list[str]:
     Each line has a record's table, its key as JSON and a checksum of its rows. It contains no
     passwords or password hashes.
     """
-    return run_in_db_transaction(url, lambda item: list(_checksum_lines(item, tables)))
+    return run_in_db_transaction(url, lambda item: list(_iter_record_checksum_lines(item, tables)))
 
 
-def _checksum_lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:
+def _iter_record_checksum_lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:
     existing_tables = set(inspect(connection).get_table_names())
     for name in (item for item in names if item in existing_tables):
         table = ProvisionedTable(connection, name)

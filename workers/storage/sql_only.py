@@ -18,7 +18,7 @@ from proxy.limits.counters import ROWS_REJECTED_BY_DATABASE
 from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.history_events import RegistrationEventLogger, expiry_event
-from proxy.registrar.opensips_fields import OpensipsDataCache
+from proxy.registrar.opensips_fields import OpensipsOnlyFieldsCache
 from proxy.registrar.row_differences import KnownDatabaseRows, compute_row_changes, make_known_rows
 from proxy.registrar.rows import COLUMN_WIDTHS, LocationRowReader, ascii_only_row, split_aor
 from proxy.registrar.save import RegisterResult, Registrar
@@ -28,7 +28,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri
 from proxy.storage import statements
 from proxy.storage.queries import QueryStatus, StorageQuery
-from proxy.storage.schema import location
+from proxy.storage.schema import location_table
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.settings.registrar_rules import build_registrar_rules
@@ -37,14 +37,14 @@ from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected, Un
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_set import DatabaseSet
 from workers.storage.mirror import (
-    default_domain,
+    default_sip_domain,
     implied_domain_of_location_rows,
     record_version_for_time,
 )
 from workers.storage.query_handlers import StorageQueryHandler
 from workers.storage.row_writer import BulkRowUpserter, dialect_family
 from workers.system.clocks import wall_ms
-from workers.tables.location import create_scratch_location_table
+from workers.tables.location import create_private_location_table
 from workers.tables.users import DOMAIN_CACHED_TABLE_ID
 
 CONTACT_EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
@@ -57,36 +57,42 @@ class SqlOnlyRegistrar:
         self,
         process_context: ChildProcessContext,
         database_set: DatabaseSet,
-        query_handler: StorageQueryHandler,
+        worker_query_handler: StorageQueryHandler,
     ) -> None:
         self.process_context = process_context
         self.database_set = database_set
-        self.query_handler = query_handler
+        self.worker_query_handler = worker_query_handler
         self.counters = process_context.tables.process_table.counters(
             process_context.process_table_row
         )
-        self.match_call_id = process_context.config.registrar.match_call_id
-        self.scratch_location_table: LocationTable = create_scratch_location_table(
+        self.matches_contacts_by_call_id = process_context.config.registrar.match_call_id
+        self.location_table_for_current_aor: LocationTable = create_private_location_table(
             process_context.config, f"storage-{process_context.process_table_row}"
         )
         self.apply_settings()
-        self.contacts_query = statements.select_user_contacts(lock=False)
-        self.contacts_query_with_row_lock = statements.select_user_contacts(lock=True)
+        self.contacts_query = statements.select_user_contacts(for_update=False)
+        self.contacts_query_with_row_lock = statements.select_user_contacts(for_update=True)
         self.row_upserter_by_sql_dialect: dict[str, BulkRowUpserter] = {}
-        self.db_clock_by_sql_dialect: dict[str, DatabaseClock] = {}
-        self.opensips_column_cache = OpensipsDataCache()  # for the rows that were read last
+        self.time_converter_by_sql_dialect: dict[str, DatabaseClock] = {}
+        self.preserved_opensips_column_values = (
+            OpensipsOnlyFieldsCache()
+        )  # for the rows that were read last
         self.next_expiry_sweep_at = 0.0
 
     def apply_settings(self) -> None:
         """Rebuild the registrar from the current configuration, at startup and after a reload."""
         self.domain, self.omitted_domain = (
-            default_domain(self.process_context),
+            default_sip_domain(self.process_context),
             implied_domain_of_location_rows(self.process_context),
         )
         rules = build_registrar_rules(self.process_context)
         event_logger = RegistrationEventLogger(self.process_context.log).log_change
         self.registrar = Registrar(
-            self.scratch_location_table, rules, HybridClock(), LocationErrorCounts(), event_logger
+            self.location_table_for_current_aor,
+            rules,
+            HybridClock(),
+            LocationErrorCounts(),
+            event_logger,
         )
         self.domains_generation = 0  # generation of the `domain` list in use
 
@@ -99,19 +105,21 @@ class SqlOnlyRegistrar:
             aor = self.registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_addr.uri))
             result = self._save_with_ascii_fallback(message, aor, source, listener)
         except DatabaseUnavailable:
-            self.query_handler.send_result(query, QueryStatus.UNAVAILABLE, [])
+            self.worker_query_handler.send_result(query, QueryStatus.UNAVAILABLE, [])
         except (SqlSchemaMismatch, BadMessage) as error:
             self.process_context.log.error("register failed", error=error)
-            self.query_handler.send_result(query, QueryStatus.FAILED, [])
+            self.worker_query_handler.send_result(query, QueryStatus.FAILED, [])
         except SqlStatementRejected as error:
             self.counters.add(ROWS_REJECTED_BY_DATABASE)
-            self.process_context.log.error("row refused", table=location.name, key=aor, error=error)
-            self.query_handler.send_result(
+            self.process_context.log.error(
+                "row refused", table=location_table.name, key=aor, error=error
+            )
+            self.worker_query_handler.send_result(
                 query, QueryStatus.ANSWERED, [[b"500", reason_phrase(500), b""]]
             )
         else:
             row: list[bytes | None] = [b"%d" % result.status, result.reason, result.headers]
-            self.query_handler.send_result(query, QueryStatus.ANSWERED, [row])
+            self.worker_query_handler.send_result(query, QueryStatus.ANSWERED, [row])
 
     def _refresh_domains(self) -> None:
         """Reload the registrar's local domains from the shared-memory copy of the `domain` table,
@@ -151,11 +159,11 @@ class SqlOnlyRegistrar:
         ascii_only: bool = False,
     ) -> RegisterResult:
         stored, known_rows = self._read_bindings(connection, aor, lock_rows=True)
-        self._store_in_scratch_location_table(aor, stored)
+        self._store_in_table_for_current_aor(aor, stored)
         now_ms = wall_ms()
         result = self.registrar.save(message, address_from_sockaddr(source), listener, now_ms)
-        payload, _ = self.scratch_location_table.read_with_commit_stamp(aor)
-        self._store_in_scratch_location_table(aor, [])
+        payload, _ = self.location_table_for_current_aor.read_with_commit_stamp(aor)
+        self._store_in_table_for_current_aor(aor, [])
         if result.is_record_changed:
             bindings = decode(payload) if payload is not None else []
             self._write_changes(connection, aor, known_rows, bindings, ascii_only)
@@ -168,25 +176,27 @@ class SqlOnlyRegistrar:
         username = user.decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
         query = self.contacts_query_with_row_lock if lock_rows else self.contacts_query
         reader = LocationRowReader(
-            self.domain, self._get_database_clock(connection).to_unix_time, not self.omitted_domain
+            self.domain, self._get_time_converter(connection).to_unix_time, not self.omitted_domain
         )
         bindings, versions = [], {}
-        self.opensips_column_cache = OpensipsDataCache()
+        self.preserved_opensips_column_values = OpensipsOnlyFieldsCache()
         for result_row in connection.execute(query, {"username": username}).all():
             row = dict(result_row._mapping)
             key, binding = reader.read_binding(row)
             if key == aor:
-                binding.version = binding.version or record_version_for_time(binding.modified)
+                binding.replication_version = (
+                    binding.replication_version or record_version_for_time(binding.modified_at)
+                )
                 bindings.append(binding)
-                versions[int(row["contact_id"])] = binding.version
-                self.opensips_column_cache.store_row(aor, row)
+                versions[int(row["contact_id"])] = binding.replication_version
+                self.preserved_opensips_column_values.store_row(aor, row)
         return bindings, make_known_rows(versions.items())
 
-    def _store_in_scratch_location_table(self, aor: bytes, bindings: list[Binding]) -> None:
+    def _store_in_table_for_current_aor(self, aor: bytes, bindings: list[Binding]) -> None:
         commit_bindings(
-            self.scratch_location_table,
+            self.location_table_for_current_aor,
             aor,
-            self.scratch_location_table.read_with_commit_stamp(aor)[1],
+            self.location_table_for_current_aor.read_with_commit_stamp(aor)[1],
             bindings,
         )
 
@@ -198,13 +208,18 @@ class SqlOnlyRegistrar:
         bindings: list[Binding],
         ascii_only: bool,
     ) -> None:
-        as_time = self._get_database_clock(connection).to_datetime_string
+        as_time = self._get_time_converter(connection).to_datetime_string
         change = compute_row_changes(
-            aor, stored_rows, bindings, as_time, self.match_call_id, self.omitted_domain
+            aor,
+            stored_rows,
+            bindings,
+            as_time,
+            self.matches_contacts_by_call_id,
+            self.omitted_domain,
         )
         if change is None:
             return
-        self.opensips_column_cache.restore_rows(aor, change.rows_to_write)
+        self.preserved_opensips_column_values.restore_rows(aor, change.rows_to_write)
         if change.rows_to_delete:
             deletions = [
                 {"identity": identity, "known": f"{version:016x}"}
@@ -212,7 +227,8 @@ class SqlOnlyRegistrar:
             ]
             kind = dialect_family(connection.dialect)
             connection.execute(
-                statements.delete_unless_newer(statements.LOCATION_VERSION_COLUMN, kind), deletions
+                statements.delete_row_unless_newer(statements.LOCATION_VERSION_COLUMN, kind),
+                deletions,
             )
         if change.rows_to_write:
             dialect = connection.dialect
@@ -237,15 +253,15 @@ class SqlOnlyRegistrar:
             )
             rows: list[list[bytes | None]] = [[encode(bindings)]] if bindings else []
         except DatabaseUnavailable:
-            self.query_handler.send_result(query, QueryStatus.UNAVAILABLE, [])
+            self.worker_query_handler.send_result(query, QueryStatus.UNAVAILABLE, [])
         # a caller can dial such characters, but no row can contain them
         except UnsupportedCharacters:
-            self.query_handler.send_result(query, QueryStatus.ANSWERED, [])
+            self.worker_query_handler.send_result(query, QueryStatus.ANSWERED, [])
         except (SqlStatementRejected, CorruptRecord) as error:
             self.process_context.log.error("lookup failed", error=error)
-            self.query_handler.send_result(query, QueryStatus.FAILED, [])
+            self.worker_query_handler.send_result(query, QueryStatus.FAILED, [])
         else:
-            self.query_handler.send_result(query, QueryStatus.ANSWERED, rows)
+            self.worker_query_handler.send_result(query, QueryStatus.ANSWERED, rows)
 
     def delete_expired_contacts(self, now: float) -> None:
         """Delete expired rows periodically. Any number of servers may do this concurrently."""
@@ -254,12 +270,12 @@ class SqlOnlyRegistrar:
         self.next_expiry_sweep_at = now + CONTACT_EXPIRY_SWEEP_INTERVAL_S
         try:
             for aor, binding in self.database_set.run_in_transaction(self._delete_expired):
-                self.process_context.log.add_to_history(expiry_event(aor, binding))
+                self.process_context.log.add_to_event_history(expiry_event(aor, binding))
         except (DatabaseUnavailable, SqlStatementRejected) as error:
             self.process_context.log.debug("expired rows not deleted", error=error)
 
     def _delete_expired(self, connection: Connection) -> list[tuple[bytes, Binding]]:
-        clock = self._get_database_clock(connection)
+        clock = self._get_time_converter(connection)
         now = clock.fetch_server_time(connection)
         reader = LocationRowReader(self.domain, clock.to_unix_time, not self.omitted_domain)
         expired_rows = connection.execute(statements.select_expired_contacts(), {"now": now}).all()
@@ -270,14 +286,14 @@ class SqlOnlyRegistrar:
             if connection.execute(delete, {"identity": row.contact_id, "now": now}).rowcount
         ]
 
-    def _get_database_clock(self, connection: Connection) -> DatabaseClock:
+    def _get_time_converter(self, connection: Connection) -> DatabaseClock:
         """Return the converter between Unix time and DATETIME for a connection's SQL dialect.
 
         There is one per dialect, because the configured databases may be of different types.
         """
         name = connection.dialect.name
-        if name not in self.db_clock_by_sql_dialect:
+        if name not in self.time_converter_by_sql_dialect:
             clock = DatabaseClock(connection.dialect)
             clock.fetch_server_time(connection)
-            self.db_clock_by_sql_dialect[name] = clock
-        return self.db_clock_by_sql_dialect[name]
+            self.time_converter_by_sql_dialect[name] = clock
+        return self.time_converter_by_sql_dialect[name]

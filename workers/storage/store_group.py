@@ -46,13 +46,13 @@ class MirroredDatabase:
             database.breaker.consecutive_failure_count or (database.is_read_only and self.mirrors)
         )
 
-    def requires_table(self, mirror: MirroredTable[Any]) -> bool:
+    def is_write_failure_fatal(self, mirror: MirroredTable[Any]) -> bool:
         """Return True if a failed write of `mirror`'s table must take this database out of use.
 
-        That is the case if the mirror sets `failure_marks_database_down`, which the dialog mirror
-        does not. It is also the case if the database itself is down or read-only.
+        That is the case if the mirror sets `is_required_for_database_health`, which the dialog
+        mirror does not. It is also the case if the database itself is down or read-only.
         """
-        return mirror.failure_marks_database_down or self.is_unusable
+        return mirror.is_required_for_database_health or self.is_unusable
 
 
 class DatabaseFailoverGroup:
@@ -121,7 +121,7 @@ class DatabaseFailoverGroup:
             for mirror in store.mirrors:
                 if (
                     mirror.table_id not in self.loaded_tables
-                    and mirror.retry_at <= time.monotonic()
+                    and mirror.next_sync_attempt_at <= time.monotonic()
                 ):
                     with suppress(DatabaseUnavailable):
                         self._load_table_from_database(mirror)
@@ -136,12 +136,12 @@ class DatabaseFailoverGroup:
         for mirror in store.mirrors:
             if mirror.is_in_sync and store in self.active_databases:
                 continue
-            if mirror.retry_at > time.monotonic():
+            if mirror.next_sync_attempt_at > time.monotonic():
                 continue
             try:
                 self._sync_table_with_database(mirror)
             except DatabaseUnavailable:
-                if store.requires_table(mirror):
+                if store.is_write_failure_fatal(mirror):
                     return False
         return True
 
@@ -153,7 +153,7 @@ class DatabaseFailoverGroup:
             mirror.poll_remote_changes()
             mirror.start_rescan()
         mirror.flush()
-        mirror.retry_at = 0.0
+        mirror.next_sync_attempt_at = 0.0
 
     def continue_rescan(self) -> bool:
         """Run one step of rereading the databases after an outage; True if more remains."""
@@ -172,7 +172,7 @@ class DatabaseFailoverGroup:
         for store in self.active_databases:
             for mirror in store.mirrors:
                 if mirror.is_in_sync and now >= mirror.next_remote_change_poll_at:
-                    mirror.next_remote_change_poll_at = now + mirror.poll_interval_s
+                    mirror.next_remote_change_poll_at = now + mirror.remote_change_poll_interval_s
                     with suppress(DatabaseUnavailable):
                         mirror.poll_remote_changes()
 
@@ -193,7 +193,7 @@ class DatabaseFailoverGroup:
                     mirror.flush()
                     mirror.set_last_fully_written_at(queued_until)
                 except DatabaseUnavailable:
-                    is_written = is_written and not store.requires_table(mirror)
+                    is_written = is_written and not store.is_write_failure_fatal(mirror)
         if is_written:
             return True
         working = [store for store in self.active_databases if not store.is_unusable]

@@ -21,7 +21,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
-from workers.storage.query_handlers import SELECT_SUBSCRIBERS, row_to_fields
+from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, row_to_fields
 from workers.tables.users import build_query_cache
 
 # individual lookups within LOOKUP_COUNT_WINDOW_S that trigger a preload
@@ -33,9 +33,9 @@ MAX_PRELOADED_SHARE_OF_CACHE: Final = 3 / 4
 # minimum interval between preloads, as a share of the cache TTL
 PRELOAD_INTERVAL_AS_FRACTION_OF_TTL: Final = 3 / 4
 
-_subscriber_id_column: Final = schema.subscriber.c.id
+_subscriber_id_column: Final = schema.subscriber_table.c.id
 _SELECT_SUBSCRIBER_BATCH: Final = (
-    SELECT_SUBSCRIBERS.where(_subscriber_id_column > bindparam("after"))
+    ALL_SUBSCRIBERS_QUERY.where(_subscriber_id_column > bindparam("after"))
     .order_by(_subscriber_id_column)
     .limit(ROWS_PER_PAGE)
 )
@@ -90,7 +90,7 @@ class SubscriberPreloader:
         except (DatabaseUnavailable, SqlStatementRejected):
             return
 
-    def tick(self, wall: int) -> bool:
+    def preload_next_batch(self, wall: int) -> bool:
         """Load the next batch of subscribers into the credential cache if a preload is running.
 
         Return True if more rows may follow.

@@ -32,7 +32,7 @@ from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage import schema
 from proxy.storage.queries import encode_column_value
 from workers.settings.sections import Config
-from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_sql_condition
+from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition
 from workers.storage.row_writer import dialect_family, split_into_write_chunks
 from workers.storage.setup import run_in_db_transaction
 
@@ -41,7 +41,7 @@ DIGEST_HEX_LENGTH_BY_COLUMN: Final = {"ha1": 32, "ha1_sha256": 64, "ha1_sha512t2
 MAX_NAME_CHARS: Final = 64  # the width of the columns `username` and `domain`
 ROWS_PER_STATEMENT: Final = 2_000  # per statement
 
-_subscriber_columns = schema.subscriber.c
+_subscriber_columns = schema.subscriber_table.c
 
 
 class UserWrite(NamedTuple):
@@ -70,12 +70,13 @@ class WriteOutcome(enum.Enum):
 class UserRejected(SipherdError):
     """Raised when a user cannot be stored in the `subscriber` table.
 
-    `index` is the user's position in the list being written, and `field` names the invalid field.
+    `position_in_batch` is the user's position in the list being written, and `field` names the
+    invalid field.
     """
 
-    def __init__(self, index: int, field: str, reason: str) -> None:
+    def __init__(self, position_in_batch: int, field: str, reason: str) -> None:
         super().__init__(reason)
-        self.index, self.field = index, field
+        self.position_in_batch, self.field = position_in_batch, field
 
 
 def local_domains(config: Config) -> tuple[str, ...]:
@@ -153,7 +154,7 @@ def build_password_write(
 
 def find_user(connection: Connection, name: str, domain: str) -> RowMapping | None:
     """Return a user's row, or None. The name is case-sensitive even if the database is not."""
-    rows = connection.execute(SELECT_SUBSCRIBERS.where(_user_condition(name, domain))).mappings()
+    rows = connection.execute(ALL_SUBSCRIBERS_QUERY.where(_user_condition(name, domain))).mappings()
     return next((row for row in rows.all() if _column_text(row["username"]) == name), None)
 
 
@@ -164,18 +165,18 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[tuple[st
     """
     if _conflicting_username(connection, name, domain):
         return None
-    removal = delete(schema.subscriber).where(_user_condition(name, domain))
+    removal = delete(schema.subscriber_table).where(_user_condition(name, domain))
     if not connection.execute(removal).rowcount:
         return None
     aliases = []
     existing_tables = set(inspect(connection).get_table_names())
-    for table in (schema.dbaliases, schema.uri):
+    for table in (schema.dbaliases_table, schema.uri_table):
         if table.name in existing_tables:
             columns = table.c
             is_same_user = and_(
                 columns.username == name, domain_sql_condition(columns.domain, domain)
             )
-            if table is schema.dbaliases:
+            if table is schema.dbaliases_table:
                 query = select(columns.alias_username, columns.alias_domain).where(is_same_user)
                 aliases = [
                     (_column_text(user), _column_text(host))
@@ -224,21 +225,21 @@ class _SubscriberBatchWriter:
             for column in inspect(connection).get_columns("subscriber")
         }
         # Other schema versions lack some of the credential columns.
-        self._empty_credential_columns = {
+        self._blank_value_by_credential_column = {
             name: "" for name in ("password", *DIGEST_HEX_LENGTH_BY_COLUMN) if name in types
         }
         is_unlimited = connection.dialect.name == "sqlite"
         self._password_column_width = (
             None if is_unlimited else getattr(types["password"], "length", None)
         )
-        self._is_single_user_batch = len(users) == 1
+        self._is_writing_only_one_user = len(users) == 1
         self._stored_rows_by_user: dict[tuple[str, str], list[RowMapping]] = {}
-        self._casefolded_users: set[tuple[str, str]] = set()
+        self._stored_users_casefolded: set[tuple[str, str]] = set()
         query = select(
             _subscriber_columns.id,
             _subscriber_columns.username,
             _subscriber_columns.domain,
-            *(_subscriber_columns[n] for n in self._empty_credential_columns),
+            *(_subscriber_columns[n] for n in self._blank_value_by_credential_column),
         )
         query = query.where(_subscriber_columns.username.in_(bindparam("names", expanding=True)))
         for names in split_into_write_chunks(
@@ -247,9 +248,9 @@ class _SubscriberBatchWriter:
             for row in connection.execute(query, {"names": names}).mappings():
                 key = _column_text(row["username"]), _normalize_domain_column(row["domain"])
                 self._stored_rows_by_user.setdefault(key, []).append(row)
-                self._casefolded_users.add((key[0].casefold(), key[1]))
-        self.inserts: list[dict[str, Any]] = []
-        self.updates: list[dict[str, Any]] = []
+                self._stored_users_casefolded.add((key[0].casefold(), key[1]))
+        self.rows_to_insert: list[dict[str, Any]] = []
+        self.rows_to_update: list[dict[str, Any]] = []
 
     def plan_user_write(self, index: int, user: UserWrite) -> WriteOutcome:
         """Decide whether a user must be inserted, updated or left alone, and return that outcome.
@@ -260,7 +261,7 @@ class _SubscriberBatchWriter:
         given = {
             name: value
             for name, value in user.credentials.items()
-            if name in self._empty_credential_columns
+            if name in self._blank_value_by_credential_column
         }
         if user.credentials and not given:
             raise UserRejected(index, "ha1", "the table has no column for these hashes")
@@ -269,15 +270,15 @@ class _SubscriberBatchWriter:
         self._check_credentials(index, given)
         for row in rows:
             identity = {"id": row["id"], "username": row["username"], "domain": row["domain"]}
-            self.updates.append(identity | self._empty_credential_columns | given)
+            self.rows_to_update.append(identity | self._blank_value_by_credential_column | given)
         if rows:
             return WriteOutcome.CHANGED
-        self._check_new_name(index, user)
-        self.inserts.append(
+        self._reject_conflicting_username(index, user)
+        self.rows_to_insert.append(
             {
                 "username": user.name,
                 "domain": user.domain,
-                **self._empty_credential_columns,
+                **self._blank_value_by_credential_column,
                 **given,
             }
         )
@@ -285,27 +286,29 @@ class _SubscriberBatchWriter:
 
     def flush(self) -> None:
         """Execute the collected inserts and updates of `subscriber` rows."""
-        if not self.inserts and not self.updates:
+        if not self.rows_to_insert and not self.rows_to_update:
             self._connection.execute(select(1))  # keeps the transaction from being idle
-        for statement, rows in self._statements():
+        for statement, rows in self._build_write_statements():
             if rows:
                 self._connection.execute(statement, rows)
-        self.inserts, self.updates = [], []
+        self.rows_to_insert, self.rows_to_update = [], []
 
-    def _statements(self) -> list[tuple[Executable, list[dict[str, Any]]]]:
+    def _build_write_statements(self) -> list[tuple[Executable, list[dict[str, Any]]]]:
         """Return (SQL statement, rows) pairs that write the collected `subscriber` rows."""
-        inserts = insert(schema.subscriber), self.inserts
-        if len(self.updates) > 1 and dialect_family(self._connection.dialect) == "mysql":
+        inserts = insert(schema.subscriber_table), self.rows_to_insert
+        if len(self.rows_to_update) > 1 and dialect_family(self._connection.dialect) == "mysql":
             # Its driver sends many INSERTs as one statement, but each UPDATE as a round trip.
-            upsert = mysql.insert(schema.subscriber)
-            values = {name: upsert.inserted[name] for name in self._empty_credential_columns}
-            return [(upsert.on_duplicate_key_update(values), self.updates), inserts]
-        update_statement = update(schema.subscriber).where(
+            upsert = mysql.insert(schema.subscriber_table)
+            values = {
+                name: upsert.inserted[name] for name in self._blank_value_by_credential_column
+            }
+            return [(upsert.on_duplicate_key_update(values), self.rows_to_update), inserts]
+        update_statement = update(schema.subscriber_table).where(
             _subscriber_columns.id == bindparam("row_id")
         )
         rows = [
-            {"row_id": row["id"], **{n: row[n] for n in self._empty_credential_columns}}
-            for row in self.updates
+            {"row_id": row["id"], **{n: row[n] for n in self._blank_value_by_credential_column}}
+            for row in self.rows_to_update
         ]
         return [(update_statement, rows), inserts]
 
@@ -321,7 +324,7 @@ class _SubscriberBatchWriter:
         if password.endswith(" ") and dialect_family(self._connection.dialect) == "mysql":
             raise UserRejected(index, "password", "the column password drops trailing spaces")
 
-    def _check_new_name(self, index: int, user: UserWrite) -> None:
+    def _reject_conflicting_username(self, index: int, user: UserWrite) -> None:
         """Raise UserRejected if the database treats a new username as equal to an existing name.
 
         This happens with case-insensitive columns, for example. In a bulk write, the database is
@@ -330,8 +333,8 @@ class _SubscriberBatchWriter:
         """
         name, domain = user.name, user.domain
         if (
-            not self._is_single_user_batch
-            and (name.casefold(), domain) not in self._casefolded_users
+            not self._is_writing_only_one_user
+            and (name.casefold(), domain) not in self._stored_users_casefolded
         ):
             return
         if conflicting_name := _conflicting_username(self._connection, name, domain):

@@ -19,9 +19,9 @@ TABLE_CHECK_INTERVAL_S: Final = 10.0
 CHECK_INTERVAL_AFTER_FAILURE_S: Final = 1.0  # while a table is missing or a query has failed
 # Only some policies use these tables, so they are checked after a query has failed.
 OPTIONAL_TABLE_BY_QUERY_KIND: Final[dict[int, Table]] = {
-    QueryKind.SUBSCRIBER: schema.subscriber,
-    QueryKind.READ_URI_TABLE: schema.uri,
-    QueryKind.ALIASES: schema.dbaliases,
+    QueryKind.SUBSCRIBER: schema.subscriber_table,
+    QueryKind.READ_URI_TABLE: schema.uri_table,
+    QueryKind.ALIASES: schema.dbaliases_table,
 }
 
 
@@ -32,7 +32,7 @@ class RequiredSqlTableChecker:
 
     def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
         self._process_context, self._databases = process_context, databases
-        self._checked_tables: list[str] = []
+        self._table_names_in_last_check: list[str] = []
         self._next_check_at = 0.0
         self.missing_tables: list[str] = []
 
@@ -48,8 +48,8 @@ class RequiredSqlTableChecker:
             for kind in failed_queries & OPTIONAL_TABLE_BY_QUERY_KIND.keys()
         }
         tables = {item.name: item for item in (*self._required_tables(), *failed.values())}
-        is_known = [*tables] == self._checked_tables
-        self._checked_tables = [*tables]
+        is_known = [*tables] == self._table_names_in_last_check
+        self._table_names_in_last_check = [*tables]
         delay = (
             0.0
             if failed or self.missing_tables
@@ -75,9 +75,9 @@ class RequiredSqlTableChecker:
         if read_health_value(
             self._process_context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY
         ):
-            tables.append(schema.subscriber)
+            tables.append(schema.subscriber_table)
         if self._process_context.config.storage.mode == SQL_ONLY:
-            tables.append(schema.location)
+            tables.append(schema.location_table)
         return tables
 
     def _can_read(self, table: Table) -> bool:

@@ -18,23 +18,23 @@ cdef class StreamConnection(TimerOwner):
     cdef readonly ConnectionCallbacks loop
     cdef readonly int fd
     cdef readonly int listener
-    cdef public Address source
-    cdef public object source_key
+    cdef public Address peer_address
+    cdef public object peer_ip_key_for_limits
     cdef readonly bint is_outbound
     cdef public int state
-    cdef public TlsLayer tls
-    cdef public object websocket_upgrade
+    cdef public TlsLayer tls_layer
+    cdef public object websocket_upgrade_handler
     cdef public object websocket_reader
     cdef readonly SipStreamFramer framer
     cdef public bytes input_buffer
-    cdef public bint is_handshake_queued
-    cdef public Address destination
+    cdef public bint is_queued_for_handshake_step
+    cdef public Address outbound_connect_address
     cdef public double last_received_at
     cdef public double partial_message_since
     cdef public bint has_received_message
     cdef public bytes output
     cdef list output_chunks_after_first
-    cdef public bytes unsent
+    cdef public bytes bytes_awaiting_writable_socket
     cdef public double last_request_at
     cdef public dict ringing_deadline_by_branch
     cdef public bint is_half_closed

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 # Connection states. The handshakes come in this order, and most connections skip some.
 STATE_CONNECTING: Final = 0  # outbound TCP connect in progress
-STATE_AWAITING_PROXY_HEADER: Final = 1  # waiting for the PROXY protocol header
+STATE_AWAITING_PROXY_PROTOCOL_HEADER: Final = 1  # waiting for the PROXY protocol header
 STATE_TLS_HANDSHAKE: Final = 2  # TLS handshake
 STATE_WEBSOCKET_UPGRADE: Final = 3  # HTTP upgrade to WebSocket
 STATE_OPEN: Final = 4
@@ -50,30 +50,32 @@ class StreamConnection(TimerOwner):
         loop: ConnectionCallbacks,
         fd: int,
         listener: int,
-        source: Address,
+        peer_address: Address,
         is_outbound: bool,
         now: float,
     ) -> None:
         self.loop = loop
         self.fd = fd
         self.listener = listener
-        self.source = source
-        self.source_key = 0  # source key for the per-source connection limit
+        self.peer_address = peer_address
+        self.peer_ip_key_for_limits = 0  # source key for the per-source connection limit
         self.is_outbound = is_outbound
         self.state = STATE_OPEN
-        self.tls: TlsLayer | None = None
-        self.websocket_upgrade: WebSocketUpgrade | None = None
+        self.tls_layer: TlsLayer | None = None
+        self.websocket_upgrade_handler: WebSocketUpgrade | None = None
         self.websocket_reader: WebSocketFrameReader | None = None
         self.framer = SipStreamFramer()
         self.input_buffer = b""  # received but not yet processed
-        self.is_handshake_queued = False  # queued for handshake processing
-        self.destination: Address | None = None  # destination of an outbound connection
+        self.is_queued_for_handshake_step = False  # queued for handshake processing
+        self.outbound_connect_address: Address | None = (
+            None  # destination of an outbound connection
+        )
         self.last_received_at = now  # time of the last received bytes
         self.partial_message_since = 0.0  # start time of an incomplete message; 0: none
         self.has_received_message = False  # a complete message has been received
         self.output = b""  # to be written at the end of the loop iteration
         self.output_chunks_after_first: list[bytes] | None = None  # further output chunks
-        self.unsent = b""  # bytes that the socket has not accepted yet
+        self.bytes_awaiting_writable_socket = b""  # bytes that the socket has not accepted yet
         self.last_request_at = 0.0  # time of the last request sent on this connection
         # deadlines of ringing calls, by branch
         self.ringing_deadline_by_branch: dict[bytes, float] | None = None
@@ -86,7 +88,7 @@ class StreamConnection(TimerOwner):
     @property
     def flow_table_slot(self) -> int:
         """The connection's slot in the flow table."""
-        return self.source.flow >> 32 & 0xFFFFFF
+        return self.peer_address.flow >> 32 & 0xFFFFFF
 
     def extract_messages(self, data: bytes) -> list[bytes]:
         """Feed received bytes to the connection's framer and return the SIP messages they complete.
@@ -129,7 +131,7 @@ class StreamConnection(TimerOwner):
         They are the queued output followed, where applicable, by a WebSocket close frame and a TLS
         close_notify.
         """
-        if self.state != STATE_OPEN or self.unsent:
+        if self.state != STATE_OPEN or self.bytes_awaiting_writable_socket:
             return b""
         if (
             self.websocket_reader is not None
@@ -140,7 +142,7 @@ class StreamConnection(TimerOwner):
                 websocket.build_frame(websocket.OPCODE_CLOSE, reason.to_bytes(2, "big"))
             )
         output = self.take_output()
-        return output if self.tls is None else output + self.tls.close_notify()
+        return output if self.tls_layer is None else output + self.tls_layer.close_notify()
 
     def framing_error(self) -> BadMessage | None:
         """Return the framing error that prevents further reading, or None."""
@@ -178,21 +180,23 @@ class StreamConnection(TimerOwner):
         Until the connection is in the OPEN state, only handshake data is returned.
         """
         if self.state != STATE_OPEN:
-            return b"" if self.tls is None else self.tls.encrypt(b"")
+            return b"" if self.tls_layer is None else self.tls_layer.encrypt(b"")
         data, self.output = self.output, b""
         if self.output_chunks_after_first is not None:
             data += b"".join(self.output_chunks_after_first)
             self.output_chunks_after_first = None
-        return data if self.tls is None else self.tls.encrypt(data)
+        return data if self.tls_layer is None else self.tls_layer.encrypt(data)
 
     def free_buffers(self) -> None:
         """Free the buffers of a closed connection, which timers still reference for a while."""
         self.framer = SipStreamFramer()
-        self.input_buffer = self.output = self.unsent = b""
-        self.websocket_reader = self.websocket_upgrade = None
-        self.tls = None
+        self.input_buffer = self.output = self.bytes_awaiting_writable_socket = b""
+        self.websocket_reader = self.websocket_upgrade_handler = None
+        self.tls_layer = None
         self.output_chunks_after_first = None
 
     def has_output(self) -> bool:
         """Return True if there is output to write."""
-        return len(self.output) > 0 or (self.tls is not None and len(self.tls.pending_output) > 0)
+        return len(self.output) > 0 or (
+            self.tls_layer is not None and len(self.tls_layer.pending_output) > 0
+        )

@@ -19,7 +19,7 @@ from workers.streams.socket_calls cimport (
     transmit,
 )
 
-cdef int FD_MASK_IN_PACKED_EPOLL_EVENT, INTERNAL_MESSAGE_LISTENER_ID, ACK_METHOD_FIRST_BYTE
+cdef int FD_MASK_IN_PACKED_EPOLL_EVENT, LISTENER_ID_FOR_IPC_MESSAGES, ACK_METHOD_FIRST_BYTE
 cdef int CANCEL_METHOD_FIRST_BYTE
 cdef int PROVISIONAL_STATUS_FIRST_DIGIT, STATE_CLOSED, STATE_CONNECTING, STATE_OPEN
 cdef int EPOLL_WRITABLE
@@ -34,7 +34,7 @@ cdef class StreamLoop(OpenConnections):
     cdef readonly Inbox inbox
     cdef readonly int wake_fd
     cdef readonly dict listeners
-    cdef public object handshaker
+    cdef public object connection_handshaker
     cdef readonly list pending_writes
     cdef readonly object pending_handshakes
     cdef readonly bint is_accepting
@@ -49,20 +49,20 @@ cdef class StreamLoop(OpenConnections):
     @cython.locals(offset=Py_ssize_t, size=Py_ssize_t, message=bytes)
     cpdef _process_plaintext(self, StreamConnection connection, bytes data)
     @cython.locals(message=bytes)
-    cpdef _process_fragments(self, StreamConnection connection, bytes data)
+    cpdef _reassemble_and_dispatch(self, StreamConnection connection, bytes data)
     @cython.locals(scan=HeaderScan, call="unsigned int")
     cpdef _on_message(self, StreamConnection connection, bytes message)
     @cython.locals(inbox=Inbox, data=bytes, connection=StreamConnection)
-    cpdef _queue_worker_messages(self)
+    cpdef _queue_messages_from_workers(self)
     @cython.locals(scan=HeaderScan)
-    cpdef _track_sent_message(self, StreamConnection connection, bytes data)
-    cpdef _track_ringing_from_response(
+    cpdef _update_transactions_on_send(self, StreamConnection connection, bytes data)
+    cpdef _update_ringing_calls(
         self, StreamConnection connection, HeaderScan scan, bytes data
     )
-    cpdef _queue_message(self, StreamConnection connection, bytes message)
+    cpdef _queue_outgoing_message(self, StreamConnection connection, bytes message)
     @cython.locals(connections=list, output=list, index=Py_ssize_t, connection=StreamConnection)
     cpdef flush(self)
-    cpdef bytes _take_output(self, StreamConnection connection)
+    cpdef bytes _pop_pending_output(self, StreamConnection connection)
     cpdef write(self, StreamConnection connection, bytes data)
     @cython.locals(sent=Py_ssize_t)
     cpdef bytes _write_to_socket(self, StreamConnection connection, bytes data)

@@ -12,7 +12,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.errors import BadMessage
 from proxy.limits import counters as ids
 from proxy.sip.address import uncached_address_from_sockaddr
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 EPOLL_WRITABLE: Final = select.EPOLLOUT
 FD_MASK_IN_PACKED_EPOLL_EVENT: Final = 0x7FFFFFFF
-# `HeaderScan.method_kind` of an ACK, which gets no response
+# `HeaderScan.ack_or_cancel_marker` of an ACK, which gets no response
 ACK_METHOD_FIRST_BYTE: Final = ord("A")
 CANCEL_METHOD_FIRST_BYTE: Final = ord("C")
 STATUS_CODE_OFFSET: Final = len("SIP/2.0 ")  # offset of the status code in a response
@@ -89,7 +89,7 @@ class StreamLoop(OpenConnections):
         dispatcher: WorkerDispatcher,
         listeners: tuple[StreamListener, ...],
         admission: ConnectionAdmission,
-        handshaker: ConnectionHandshaker,
+        connection_handshaker: ConnectionHandshaker,
         counters: Counters,
         log: Log,
     ) -> None:
@@ -97,7 +97,7 @@ class StreamLoop(OpenConnections):
         self.inbox = mailbox.inbox
         self.wake_fd = mailbox.eventfd
         self.listeners = {listener.fd: listener for listener in listeners}
-        self.handshaker = handshaker
+        self.connection_handshaker = connection_handshaker
         self.pending_writes: list[StreamConnection] = []  # connections with queued output
         # connections with handshake data to process
         self.pending_handshakes: deque[StreamConnection] = deque()
@@ -143,7 +143,7 @@ class StreamLoop(OpenConnections):
         # kernel's code and ours evict each other from the CPU cache.
         for connection in connections:
             self._process_input(connection)
-        self._queue_worker_messages()
+        self._queue_messages_from_workers()
         self.timers.fire_due(self.now)
         self.flush()
         for listener in ready_listeners:
@@ -171,7 +171,7 @@ class StreamLoop(OpenConnections):
             deadline = self.timers.next_deadline()
             if deadline is not None:
                 timeout_s = min(timeout_s, max(deadline - time.monotonic(), 0.0))
-        events = wait_epoll(self.poll_fd, timeout_s)
+        events = wait_epoll(self.epoll_fd, timeout_s)
         self.inbox.cancel_wakeup_request()
         return events
 
@@ -188,7 +188,9 @@ class StreamLoop(OpenConnections):
             peer = uncached_address_from_sockaddr(accepted[1])
             connection = self.add_connection(accepted[0], listener, peer, is_outbound=False)
             if connection is not None:
-                connection.state = self.handshaker.start_inbound_handshake(connection, listener)
+                connection.state = self.connection_handshaker.start_inbound_handshake(
+                    connection, listener
+                )
                 if connection.state != STATE_OPEN:
                     self.begin_handshake(connection, HANDSHAKE_TIMEOUT_S)
                     # the client's first bytes have arrived (see `open_socket`)
@@ -213,8 +215,8 @@ class StreamLoop(OpenConnections):
             connection.input_buffer = data
             return True
         connection.input_buffer += data
-        if not connection.is_handshake_queued:
-            connection.is_handshake_queued = True
+        if not connection.is_queued_for_handshake_step:
+            connection.is_queued_for_handshake_step = True
             self.pending_handshakes.append(connection)
         return False
 
@@ -222,16 +224,16 @@ class StreamLoop(OpenConnections):
         """Continue a connection's PROXY, TLS or WebSocket handshake with its received data."""
         if connection.state == STATE_CLOSED:
             return
-        connection.is_handshake_queued = False
+        connection.is_queued_for_handshake_step = False
         received, connection.input_buffer = connection.input_buffer, b""
         try:
-            rest = self.handshaker.continue_handshake(connection, received)
+            rest = self.connection_handshaker.continue_handshake(connection, received)
         except (ssl.SSLError, BadMessage) as error:
             self.counters.add(ids.TLS_OR_WS_HANDSHAKES_FAILED, 1)
-            self.write(connection, self._take_output(connection))
+            self.write(connection, self._pop_pending_output(connection))
             self.close(connection, error.reason or "TLS error")
             return
-        output = self._take_output(connection)
+        output = self._pop_pending_output(connection)
         self.write(connection, output)
         if connection.state == STATE_OPEN:
             self.end_handshake(connection)
@@ -241,20 +243,20 @@ class StreamLoop(OpenConnections):
                 send_quick_ack(connection.fd)
         if connection.is_half_closed:
             self._close_if_drained(connection)
-        elif connection.tls is not None and connection.tls.is_peer_closed:
+        elif connection.tls_layer is not None and connection.tls_layer.is_peer_closed:
             self._on_end_of_input(connection)
 
     def _process_input(self, connection: StreamConnection) -> None:
         """Decrypt a connection's received data and dispatch the complete messages."""
         data, connection.input_buffer = connection.input_buffer, b""
-        if connection.tls is not None:
+        if connection.tls_layer is not None:
             try:
-                data = connection.tls.decrypt(data)
+                data = connection.tls_layer.decrypt(data)
             except ssl.SSLError as error:
                 self.close(connection, error.reason or "TLS")
                 return
         self._process_plaintext(connection, data)
-        if connection.tls is not None and connection.tls.is_peer_closed:
+        if connection.tls_layer is not None and connection.tls_layer.is_peer_closed:
             self._on_end_of_input(connection)
 
     def _process_plaintext(self, connection: StreamConnection, data: bytes) -> None:
@@ -268,13 +270,13 @@ class StreamLoop(OpenConnections):
             self._on_message(connection, message)
             offset += len(message)
         if offset < size:
-            self._process_fragments(connection, data[offset:])
+            self._reassemble_and_dispatch(connection, data[offset:])
         elif size:  # a partial TLS record yields no plaintext and must not reset the timer
             connection.partial_message_since = 0.0
         if connection.has_output():
             self.pending_writes.append(connection)
 
-    def _process_fragments(self, connection: StreamConnection, data: bytes) -> None:
+    def _reassemble_and_dispatch(self, connection: StreamConnection, data: bytes) -> None:
         """Reassemble SIP messages from received data and dispatch them. This is the slow path, for
         data that is not simply a sequence of complete SIP messages.
 
@@ -299,31 +301,33 @@ class StreamLoop(OpenConnections):
         """Reply to a CRLF or STUN keepalive, or dispatch a complete SIP message to a worker."""
         if message is KEEPALIVE_PING:
             self.counters.add(ids.CONNECTION_PINGS_SENT, 1)
-            self._queue_message(connection, CRLF_KEEPALIVE_PONG)
+            self._queue_outgoing_message(connection, CRLF_KEEPALIVE_PONG)
             return
         if message[0] < 2:
-            response = stun_binding_response(message, connection.source)
+            response = stun_binding_response(message, connection.peer_address)
             if response:
-                self._queue_message(connection, response)
+                self._queue_outgoing_message(connection, response)
             return
         connection.has_received_message = True
         scan = scan_headers(message)
         call = scan.call_id_hash
-        if scan.branch_start and scan.method_kind != ACK_METHOD_FIRST_BYTE:
+        if scan.branch_start and scan.ack_or_cancel_marker != ACK_METHOD_FIRST_BYTE:
             if not is_response(message):
-                self.pending_inbound_requests.track_request(connection, scan, message, self.now)
+                self.pending_received_sip_requests.track_request(
+                    connection, scan, message, self.now
+                )
             elif connection.last_request_at > 0:
-                self.pending_outbound_requests.on_response(connection, scan, message)
-                self._track_ringing_from_response(connection, scan, message)
+                self.pending_sent_sip_requests.on_response(connection, scan, message)
+                self._update_ringing_calls(connection, scan, message)
         self.dispatcher.dispatch(
-            call, connection.listener, connection.source, self.wall_ns, message
+            call, connection.listener, connection.peer_address, self.wall_ns, message
         )
 
     def _on_framing_error(self, connection: StreamConnection, framing_error: BadMessage) -> None:
         """Send an error response for a framing error if possible, and close the connection."""
         partial = bytes(connection.framer.partial_message or b"")
         response = (
-            build_parse_error_response(partial, framing_error, connection.source)
+            build_parse_error_response(partial, framing_error, connection.peer_address)
             if b"\r\n\r\n" in partial
             else None
         )
@@ -334,40 +338,46 @@ class StreamLoop(OpenConnections):
             or connection.websocket_reader.close_code != CLOSE_NORMAL
         ):
             self.counters.add(ids.CONNECTIONS_CLOSED_FOR_BAD_SIP, 1)
-        self.write(connection, self._take_output(connection))
+        self.write(connection, self._pop_pending_output(connection))
         self.close(connection, framing_error.reason)
 
     # -- output --------------------------------------------------------------------------------
 
-    def _queue_worker_messages(self) -> None:
+    def _queue_messages_from_workers(self) -> None:
         """Queue the outgoing messages from workers on their connections."""
         inbox = self.inbox
         for _ in range(MAX_EVENTS_PER_ITERATION):
             data = inbox.pop_next()
             if data is None:
                 return
-            if inbox.listener == INTERNAL_MESSAGE_LISTENER_ID:
+            if inbox.last_read_listener == LISTENER_ID_FOR_IPC_MESSAGES:
                 self._close_flow(int.from_bytes(data, "little"))
                 continue
-            connection = self.find_or_connect(inbox.sockaddr, inbox.listener)
+            connection = self.find_or_connect(inbox.last_read_sockaddr, inbox.last_read_listener)
             if connection is None and is_response(data):
-                connection = self.connect_for_response(data, inbox.sockaddr, inbox.listener)
+                connection = self.connect_for_response(
+                    data, inbox.last_read_sockaddr, inbox.last_read_listener
+                )
             if connection is None or (connection.is_half_closed and not is_response(data)):
                 self.counters.add(ids.MESSAGES_TO_CLOSED_CONNECTIONS, 1)
                 self.dispatcher.report_unsent_request(data)
             else:
                 data = ensure_content_length(data)
-                self._track_sent_message(connection, data)
-                self._queue_message(connection, data)
+                self._update_transactions_on_send(connection, data)
+                self._queue_outgoing_message(connection, data)
 
     def _close_flow(self, flow: int) -> None:
         """Close the connection with this flow ID at an operator's request."""
         slot = flow >> 32 & 0xFFFFFF
-        connection = self.connection_by_slot[slot] if slot < len(self.connection_by_slot) else None
-        if connection is not None and connection.source.flow == flow:
+        connection = (
+            self.connection_by_flow_table_slot[slot]
+            if slot < len(self.connection_by_flow_table_slot)
+            else None
+        )
+        if connection is not None and connection.peer_address.flow == flow:
             self.close(connection, "closed by an operator")
 
-    def _track_sent_message(self, connection: StreamConnection, data: bytes) -> None:
+    def _update_transactions_on_send(self, connection: StreamConnection, data: bytes) -> None:
         """Update the connection's pending transactions for a SIP message that is about to be sent
         on it.
 
@@ -376,17 +386,19 @@ class StreamLoop(OpenConnections):
         This process retransmits each inbound request to a worker until the worker responds.
         An outgoing response ends these retransmissions for the matching request.
         """
-        scan = scan_branch_and_method(data, self.pending_inbound_requests.pending_cancel_count > 0)
-        if scan.branch_start == 0 or scan.method_kind == ACK_METHOD_FIRST_BYTE:
+        scan = scan_branch_and_method(
+            data, self.pending_received_sip_requests.pending_cancel_count > 0
+        )
+        if scan.branch_start == 0 or scan.ack_or_cancel_marker == ACK_METHOD_FIRST_BYTE:
             return
         if is_response(data):
-            self.pending_inbound_requests.on_response(connection, scan, data)
-            self._track_ringing_from_response(connection, scan, data)
+            self.pending_received_sip_requests.on_response(connection, scan, data)
+            self._update_ringing_calls(connection, scan, data)
         else:
             connection.last_request_at = self.now
-            self.pending_outbound_requests.track_request(connection, scan, data, self.now)
+            self.pending_sent_sip_requests.track_request(connection, scan, data, self.now)
 
-    def _track_ringing_from_response(
+    def _update_ringing_calls(
         self, connection: StreamConnection, scan: HeaderScan, data: bytes
     ) -> None:
         """Record from a SIP response whether a call is still ringing on this connection.
@@ -397,12 +409,15 @@ class StreamLoop(OpenConnections):
         if data[STATUS_CODE_OFFSET] == PROVISIONAL_STATUS_FIRST_DIGIT:
             deadline = self.now + self.connection_limiter.limits.ringing_call_idle_timeout_s
             connection.track_ringing_call(data[scan.branch_start : scan.branch_end], deadline)
-        elif connection.ringing_deadline_by_branch and scan.method_kind != CANCEL_METHOD_FIRST_BYTE:
+        elif (
+            connection.ringing_deadline_by_branch
+            and scan.ack_or_cancel_marker != CANCEL_METHOD_FIRST_BYTE
+        ):
             connection.ringing_deadline_by_branch.pop(
                 data[scan.branch_start : scan.branch_end], None
             )
 
-    def _queue_message(self, connection: StreamConnection, message: bytes) -> None:
+    def _queue_outgoing_message(self, connection: StreamConnection, message: bytes) -> None:
         """Queue a message to be written at the end of this loop iteration."""
         if not connection.output:
             self.pending_writes.append(connection)
@@ -413,14 +428,14 @@ class StreamLoop(OpenConnections):
         if not self.pending_writes:
             return
         connections, self.pending_writes = self.pending_writes, []
-        output = [self._take_output(connection) for connection in connections]
+        output = [self._pop_pending_output(connection) for connection in connections]
         for index, connection in enumerate(connections):
             if output[index]:
                 self.write(connection, output[index])
             if connection.is_half_closed:
                 self._close_if_drained(connection)
 
-    def _take_output(self, connection: StreamConnection) -> bytes:
+    def _pop_pending_output(self, connection: StreamConnection) -> bytes:
         """Return a connection's pending output; on a TLS error, close it and return b""."""
         try:
             return connection.take_output()
@@ -434,15 +449,16 @@ class StreamLoop(OpenConnections):
         """
         if connection.state == STATE_CLOSED:
             return
-        if connection.unsent:
-            connection.unsent += data
+        if connection.bytes_awaiting_writable_socket:
+            connection.bytes_awaiting_writable_socket += data
         elif data:
-            connection.unsent = self._write_to_socket(connection, data)
-            if connection.unsent:
+            connection.bytes_awaiting_writable_socket = self._write_to_socket(connection, data)
+            if connection.bytes_awaiting_writable_socket:
                 self._update_epoll_mask(connection)
         if (
-            connection.unsent
-            and len(connection.unsent) > self.connection_limiter.limits.max_unsent_bytes
+            connection.bytes_awaiting_writable_socket
+            and len(connection.bytes_awaiting_writable_socket)
+            > self.connection_limiter.limits.max_unsent_bytes
         ):
             self.counters.add(ids.STALLED_CONNECTIONS_CLOSED, 1)
             self.close(connection, "peer is not reading")
@@ -463,16 +479,18 @@ class StreamLoop(OpenConnections):
                 self.close(connection, "connection attempt failed")
                 return
             try:
-                connection.state = self.handshaker.start_outbound_handshake(connection)
+                connection.state = self.connection_handshaker.start_outbound_handshake(connection)
             except (ValueError, ssl.SSLError):  # the name from a Via may be invalid
                 self.close(connection, "invalid TLS server name")
                 return
             if connection.state == STATE_OPEN:
                 self.end_handshake(connection)
-            self.write(connection, self._take_output(connection))
-        elif connection.unsent:
-            connection.unsent = self._write_to_socket(connection, connection.unsent)
-        if not connection.unsent:
+            self.write(connection, self._pop_pending_output(connection))
+        elif connection.bytes_awaiting_writable_socket:
+            connection.bytes_awaiting_writable_socket = self._write_to_socket(
+                connection, connection.bytes_awaiting_writable_socket
+            )
+        if not connection.bytes_awaiting_writable_socket:
             self._update_epoll_mask(connection)
             if connection.is_half_closed:
                 self._close_if_drained(connection)
@@ -485,7 +503,10 @@ class StreamLoop(OpenConnections):
         """
         if connection.state != STATE_CLOSED:
             mask = 0 if connection.is_half_closed else select.EPOLLIN
-            self.poller.modify(connection.fd, mask | (EPOLL_WRITABLE if connection.unsent else 0))
+            self.poller.modify(
+                connection.fd,
+                mask | (EPOLL_WRITABLE if connection.bytes_awaiting_writable_socket else 0),
+            )
 
     # -- closing -------------------------------------------------------------------------------
 
@@ -504,7 +525,7 @@ class StreamLoop(OpenConnections):
 
     def _close_if_drained(self, connection: StreamConnection) -> None:
         """Close a half-closed connection once no responses are outstanding."""
-        if not connection.is_handshake_queued and not (
+        if not connection.is_queued_for_handshake_step and not (
             connection.state == STATE_OPEN and self.may_peer_expect_more_data(connection)
         ):
             self.close(connection, "closed by the peer")
@@ -533,7 +554,7 @@ class StreamLoop(OpenConnections):
             )
             return
         idle_s = now - connection.last_received_at
-        if self.flows.has_registration(connection.source.flow):
+        if self.flows.has_registration(connection.peer_address.flow):
             timeout_s = self.connection_limiter.limits.registered_idle_timeout_s
         else:
             timeout_s = (
@@ -547,6 +568,6 @@ class StreamLoop(OpenConnections):
             return
         if connection.websocket_reader is not None:
             # browser scripts cannot ping, and HTTP proxies close idle connections
-            self.handshaker.send_websocket_ping(connection)
+            self.connection_handshaker.send_websocket_ping(connection)
             self.pending_writes.append(connection)
         self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)

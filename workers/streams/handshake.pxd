@@ -4,13 +4,14 @@ from proxy.sip.address cimport Address, address_with_transport
 from workers.streams.connection cimport StreamConnection
 from workers.streams.tls cimport TlsLayer
 
-cdef int STATE_TLS_HANDSHAKE, STATE_AWAITING_PROXY_HEADER, STATE_OPEN, STATE_WEBSOCKET_UPGRADE
+cdef int STATE_TLS_HANDSHAKE, STATE_AWAITING_PROXY_PROTOCOL_HEADER, STATE_OPEN
+cdef int STATE_WEBSOCKET_UPGRADE
 
 
 @cython.final
 cdef class ConnectionHandshaker:
     cdef readonly object trusted_proxies
-    cdef readonly object origins
+    cdef readonly object allowed_websocket_origins
     cdef readonly object certificates
     cpdef int start_inbound_handshake(self, StreamConnection connection, object listener) except -1
     cpdef int start_outbound_handshake(self, StreamConnection connection) except -1

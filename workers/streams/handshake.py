@@ -12,7 +12,7 @@ from proxy.streams import websocket
 from proxy.streams.proxy_protocol import ProxyHeaderError, parse_proxy_header
 from proxy.streams.websocket import WebSocketFrameReader
 from workers.streams.connection import (
-    STATE_AWAITING_PROXY_HEADER,
+    STATE_AWAITING_PROXY_PROTOCOL_HEADER,
     STATE_OPEN,
     STATE_TLS_HANDSHAKE,
     STATE_WEBSOCKET_UPGRADE,
@@ -35,7 +35,7 @@ class ConnectionHandshaker:
 
     def __init__(self, settings: StreamSettings, certificates: TlsContexts | None) -> None:
         self.trusted_proxies = TrustedNetworks(settings.proxies)
-        self.origins = settings.origins
+        self.allowed_websocket_origins = settings.origins
         self.certificates = certificates
 
     def start_inbound_handshake(
@@ -44,35 +44,43 @@ class ConnectionHandshaker:
         """Start the handshakes of a newly accepted connection, and return its initial `STATE_*`
         value. A connection from a trusted load balancer first waits for the PROXY protocol header.
         """
-        if connection.source_key in self.trusted_proxies:
-            return STATE_AWAITING_PROXY_HEADER
+        if connection.peer_ip_key_for_limits in self.trusted_proxies:
+            return STATE_AWAITING_PROXY_PROTOCOL_HEADER
         return self._start_tls_if_required(connection)
 
     def start_outbound_handshake(self, connection: StreamConnection) -> int:
         """Start the TLS handshake of a newly established outbound connection, if its transport is
         secure. Return the connection's new state, `STATE_TLS_HANDSHAKE` or `STATE_OPEN`.
         """
-        if not TRANSPORT_SPECS[connection.source.transport].is_secure:
+        if not TRANSPORT_SPECS[connection.peer_address.transport].is_secure:
             return STATE_OPEN
         assert self.certificates is not None
-        name = connection.destination.name.decode() if connection.destination else None
-        connection.tls = TlsLayer(self.certificates.client, is_server=False, name=name or None)
-        connection.tls.do_handshake(b"")
+        name = (
+            connection.outbound_connect_address.tls_server_name.decode()
+            if connection.outbound_connect_address
+            else None
+        )
+        connection.tls_layer = TlsLayer(
+            self.certificates.client, is_server=False, name=name or None
+        )
+        connection.tls_layer.do_handshake(b"")
         return STATE_TLS_HANDSHAKE
 
     def _start_tls_if_required(self, connection: StreamConnection) -> int:
-        if TRANSPORT_SPECS[connection.source.transport].is_secure:
+        if TRANSPORT_SPECS[connection.peer_address.transport].is_secure:
             assert self.certificates is not None
             assert self.certificates.server is not None
-            connection.tls = TlsLayer(self.certificates.server, is_server=True)
+            connection.tls_layer = TlsLayer(self.certificates.server, is_server=True)
             return STATE_TLS_HANDSHAKE
         return self._start_websocket_if_required(connection)
 
     def _start_websocket_if_required(self, connection: StreamConnection) -> int:
-        if TRANSPORT_SPECS[connection.source.transport].is_websocket:
+        if TRANSPORT_SPECS[connection.peer_address.transport].is_websocket:
             from workers.streams import websocket_upgrade  # import h11 only if WebSocket is used
 
-            connection.websocket_upgrade = websocket_upgrade.WebSocketUpgrade(self.origins)
+            connection.websocket_upgrade_handler = websocket_upgrade.WebSocketUpgrade(
+                self.allowed_websocket_origins
+            )
             return STATE_WEBSOCKET_UPGRADE
         return STATE_OPEN
 
@@ -82,10 +90,10 @@ class ConnectionHandshaker:
         Once all handshakes are complete, return the received bytes that follow them. Raise
         ssl.SSLError or BadMessage if a handshake fails.
         """
-        if connection.state == STATE_AWAITING_PROXY_HEADER:
+        if connection.state == STATE_AWAITING_PROXY_PROTOCOL_HEADER:
             data = self._read_proxy_header(connection, data)
         if connection.state == STATE_TLS_HANDSHAKE:
-            tls = connection.tls
+            tls = connection.tls_layer
             assert tls is not None
             rest = tls.do_handshake(data)
             if rest is None:
@@ -94,8 +102,8 @@ class ConnectionHandshaker:
             self._store_peer_certificate_names(connection, tls)
             data = tls.decrypt(rest) if rest else b""
             connection.state = self._start_websocket_if_required(connection)
-        elif connection.state == STATE_WEBSOCKET_UPGRADE and connection.tls is not None:
-            data = connection.tls.decrypt(data)
+        elif connection.state == STATE_WEBSOCKET_UPGRADE and connection.tls_layer is not None:
+            data = connection.tls_layer.decrypt(data)
         if connection.state == STATE_WEBSOCKET_UPGRADE:
             data = self._continue_websocket_upgrade(connection, data)
         return data
@@ -104,7 +112,7 @@ class ConnectionHandshaker:
         try:
             parsed = parse_proxy_header(data)
         except ProxyHeaderError as error:
-            if not TRANSPORT_SPECS[connection.source.transport].is_websocket:
+            if not TRANSPORT_SPECS[connection.peer_address.transport].is_websocket:
                 raise BadMessage(str(error)) from None
             parsed = 0, None  # an HTTP proxy, which uses X-Forwarded-For instead
         if parsed is None:
@@ -121,24 +129,30 @@ class ConnectionHandshaker:
         `connection.source`. Messages received on the connection carry that address object, and
         therefore the names.
         """
-        source, names = connection.source, tls.peer_names
+        source, names = connection.peer_address, tls.peer_subject_alt_names
         if names and not connection.is_outbound:
             name = ",".join(names).encode()
-            connection.source = address_with_transport(source, source.transport, source.flow, name)
+            connection.peer_address = address_with_transport(
+                source, source.transport, source.flow, name
+            )
 
     def _continue_websocket_upgrade(self, connection: StreamConnection, data: bytes) -> bytes:
-        upgrade = connection.websocket_upgrade
+        upgrade = connection.websocket_upgrade_handler
         assert upgrade is not None
         is_upgraded = upgrade.feed(data) if data else None
         if is_upgraded is None:
             return b""
-        if is_upgraded and upgrade.forwarded_for and connection.source_key in self.trusted_proxies:
+        if (
+            is_upgraded
+            and upgrade.forwarded_for
+            and connection.peer_ip_key_for_limits in self.trusted_proxies
+        ):
             is_upgraded = self._apply_forwarded_for(connection, upgrade)
         connection.queue_bytes(upgrade.response)
         connection.state = STATE_OPEN  # so that the HTTP response is written
         if not is_upgraded:
             raise BadMessage("not a SIP WebSocket handshake")
-        connection.websocket_upgrade = None
+        connection.websocket_upgrade_handler = None
         connection.websocket_reader = WebSocketFrameReader()
         return upgrade.trailing_data
 
@@ -153,7 +167,7 @@ class ConnectionHandshaker:
         reply = None
         for host in reversed(upgrade.forwarded_for):
             try:
-                reply = parse_address(host, connection.source.port)
+                reply = parse_address(host, connection.peer_address.port)
             except ValueError:
                 break
             if source_key_from_sockaddr(reply.sockaddr) not in self.trusted_proxies:

@@ -24,12 +24,12 @@ cdef class OpenConnections(ConnectionCallbacks):
     cdef readonly object log
     cdef readonly Timers timers
     cdef readonly TimerQueue idle_check_timers
-    cdef readonly StreamRetransmitter pending_inbound_requests
-    cdef readonly StreamRetransmitter pending_outbound_requests
+    cdef readonly StreamRetransmitter pending_received_sip_requests
+    cdef readonly StreamRetransmitter pending_sent_sip_requests
     cdef readonly object poller
-    cdef readonly int poll_fd
+    cdef readonly int epoll_fd
     cdef readonly dict connections
-    cdef readonly list connection_by_slot
+    cdef readonly list connection_by_flow_table_slot
     cdef readonly list free_flow_table_slots
     cdef readonly dict connection_by_address
     cdef readonly dict connections_in_handshake

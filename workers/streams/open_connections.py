@@ -84,20 +84,20 @@ class OpenConnections(ConnectionCallbacks):
         self.timers = Timers()
         self.idle_check_timers = self.timers.get_queue_for_duration(IDLE_CHECK_INTERVAL_S)
         max_pending_request_bytes = connection_limiter.limits.max_pending_request_bytes
-        self.pending_inbound_requests = StreamRetransmitter(
+        self.pending_received_sip_requests = StreamRetransmitter(
             self.timers, max_pending_request_bytes, self._resend_request_to_worker
         )
         # requests that we sent; never retransmitted
-        self.pending_outbound_requests = StreamRetransmitter(
+        self.pending_sent_sip_requests = StreamRetransmitter(
             self.timers,
             max_pending_request_bytes,
             self._resend_request_to_worker,
             RETRANSMIT_TIMEOUT_S,
         )
         self.poller = select.epoll()
-        self.poll_fd = self.poller.fileno()
+        self.epoll_fd = self.poller.fileno()
         self.connections: dict[int, StreamConnection] = {}  # by descriptor
-        self.connection_by_slot: list[StreamConnection | None] = []
+        self.connection_by_flow_table_slot: list[StreamConnection | None] = []
         self.free_flow_table_slots: list[int] = []
         # by peer address, for messages without a flow ID
         self.connection_by_address: dict[bytes, StreamConnection] = {}
@@ -116,10 +116,10 @@ class OpenConnections(ConnectionCallbacks):
         """
         if connection.state == STATE_CLOSED:
             return False
-        self.counters.add(ids.STREAM_REQUESTS_RESENT_TO_WORKER, 1)
+        self.counters.add(ids.TCP_REQUESTS_RESENT_TO_WORKER, 1)
         call = datagram_call_id_hash(message)
         # Use timestamp 0, because the request was not actually received again.
-        self.dispatcher.dispatch(call, connection.listener, connection.source, 0, message)
+        self.dispatcher.dispatch(call, connection.listener, connection.peer_address, 0, message)
         return True
 
     def add_connection(
@@ -132,14 +132,14 @@ class OpenConnections(ConnectionCallbacks):
             self.log.warning(
                 "connection limit reached",
                 source=peer.hostport,
-                open=self.connection_limiter.open_count,
+                open=self.connection_limiter.open_connection_count,
             )
             os.close(fd)
             return None
         slot = (
             self.free_flow_table_slots.pop()
             if self.free_flow_table_slots
-            else len(self.connection_by_slot)
+            else len(self.connection_by_flow_table_slot)
         )
         wall_s = self.wall_ns // 1_000_000_000
         flow_id = self.flows.add_connection(
@@ -147,11 +147,11 @@ class OpenConnections(ConnectionCallbacks):
         )
         source = address_with_transport(peer, listener.transport, flow_id)
         connection = StreamConnection(self, fd, listener.listener_id, source, is_outbound, self.now)
-        connection.source_key = source_key
-        if slot == len(self.connection_by_slot):
-            self.connection_by_slot.append(connection)
+        connection.peer_ip_key_for_limits = source_key
+        if slot == len(self.connection_by_flow_table_slot):
+            self.connection_by_flow_table_slot.append(connection)
         else:
-            self.connection_by_slot[slot] = connection
+            self.connection_by_flow_table_slot[slot] = connection
         self.connections[connection.fd] = connection
         self.connection_by_address.setdefault(
             sockaddr_with_transport(peer, listener.transport), connection
@@ -161,7 +161,7 @@ class OpenConnections(ConnectionCallbacks):
         )
         self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
         self.counters.add(ids.CONNECTIONS_OPENED, 1)
-        self.counters.set(ids.CONNECTIONS_OPEN, self.connection_limiter.open_count)
+        self.counters.set(ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count)
         return connection
 
     def begin_handshake(self, connection: StreamConnection, timeout_s: float) -> None:
@@ -201,11 +201,13 @@ class OpenConnections(ConnectionCallbacks):
         if not self.connection_limiter.try_admit(source_key):
             self.counters.add(ids.CONNECTIONS_REJECTED, 1)
             raise BadMessage("too many connections from this source", 503)
-        self.connection_limiter.release_connection(connection.source_key)
-        source = connection.source
-        connection.source_key = source_key
+        self.connection_limiter.release_connection(connection.peer_ip_key_for_limits)
+        source = connection.peer_address
+        connection.peer_ip_key_for_limits = source_key
         self.remove_from_address_index(connection)
-        connection.source = address_with_transport(client_address, source.transport, source.flow)
+        connection.peer_address = address_with_transport(
+            client_address, source.transport, source.flow
+        )
         self.connection_by_address.setdefault(
             sockaddr_with_transport(client_address, source.transport), connection
         )
@@ -225,8 +227,12 @@ class OpenConnections(ConnectionCallbacks):
                 address_from_sockaddr(sockaddr), listener
             )
         slot = flow >> 32 & 0xFFFFFF
-        connection = self.connection_by_slot[slot] if slot < len(self.connection_by_slot) else None
-        if connection is None or connection.source.flow != flow:
+        connection = (
+            self.connection_by_flow_table_slot[slot]
+            if slot < len(self.connection_by_flow_table_slot)
+            else None
+        )
+        if connection is None or connection.peer_address.flow != flow:
             return None
         return connection
 
@@ -238,7 +244,7 @@ class OpenConnections(ConnectionCallbacks):
         although their certificate names their domain, so a new TLS connection would fail
         verification.
         """
-        if destination.name == destination.host:
+        if destination.tls_server_name == destination.host:
             existing: StreamConnection | None = self.connection_by_address.get(
                 sockaddr_with_transport(destination, destination.transport)
             )
@@ -285,7 +291,7 @@ class OpenConnections(ConnectionCallbacks):
         if connection is not None:
             connection.state = STATE_CONNECTING
             self.connection_by_address[destination.sockaddr] = connection
-            connection.destination = destination
+            connection.outbound_connect_address = destination
             self.begin_handshake(connection, CONNECT_TIMEOUT_S)
         return connection
 
@@ -313,16 +319,20 @@ class OpenConnections(ConnectionCallbacks):
         """Return True if the peer may still be waiting for data on this connection."""
         return (
             connection.has_output()
-            or len(connection.unsent) > 0
+            or len(connection.bytes_awaiting_writable_socket) > 0
             or connection.has_ringing_call(self.now)
-            or self.pending_inbound_requests.has_pending_request(connection)
+            or self.pending_received_sip_requests.has_pending_request(connection)
         )
 
     def remove_from_address_index(self, connection: StreamConnection) -> None:
         """Remove a connection from the address index, so that it is not reused."""
-        host_name = b"" if connection.destination is None else connection.destination.sockaddr
+        host_name = (
+            b""
+            if connection.outbound_connect_address is None
+            else connection.outbound_connect_address.sockaddr
+        )
         for destination in (
-            sockaddr_with_transport(connection.source, connection.source.transport),
+            sockaddr_with_transport(connection.peer_address, connection.peer_address.transport),
             host_name,
         ):
             if self.connection_by_address.get(destination) is connection:
@@ -333,7 +343,7 @@ class OpenConnections(ConnectionCallbacks):
         has no response yet.
         """
         if self.awaits_response(connection, self.now):
-            for data in self.pending_outbound_requests.drop_connection(connection):
+            for data in self.pending_sent_sip_requests.drop_connection(connection):
                 self.dispatcher.report_unsent_request(data)
 
     def close(self, connection: StreamConnection, reason: str) -> None:
@@ -341,13 +351,13 @@ class OpenConnections(ConnectionCallbacks):
         if connection.state == STATE_CLOSED:
             return
         if (
-            connection.destination is not None
+            connection.outbound_connect_address is not None
             and connection.last_request_at
             and connection.state != STATE_OPEN
         ):
-            self.log_connect_failure(connection.destination, reason)
+            self.log_connect_failure(connection.outbound_connect_address, reason)
         else:
-            self.log.debug("connection closed", source=connection.source.hostport, why=reason)
+            self.log.debug("connection closed", source=connection.peer_address.hostport, why=reason)
         with suppress(OSError):  # the peer may already be gone
             output = connection.pop_final_bytes_before_close()
             if output:
@@ -356,15 +366,15 @@ class OpenConnections(ConnectionCallbacks):
         connection.state = STATE_CLOSED
         self.flows.mark_connection_closed(connection.flow_table_slot)
         del self.connections[connection.fd]
-        self.connection_by_slot[connection.flow_table_slot] = None
+        self.connection_by_flow_table_slot[connection.flow_table_slot] = None
         self.free_flow_table_slots.append(connection.flow_table_slot)
         self.remove_from_address_index(connection)
         os.close(connection.fd)  # also removes it from epoll
-        self.connection_limiter.release_connection(connection.source_key)
+        self.connection_limiter.release_connection(connection.peer_ip_key_for_limits)
         self.fail_pending_requests(connection)
         connection.free_buffers()
         self.counters.add(ids.CONNECTIONS_CLOSED, 1)
-        self.counters.set(ids.CONNECTIONS_OPEN, self.connection_limiter.open_count)
+        self.counters.set(ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count)
 
 
 def _flow_id_from_sockaddr(sockaddr: bytes) -> int:

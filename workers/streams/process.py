@@ -13,7 +13,7 @@ from proxy.constants import TRANSPORT_SPECS
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from proxy.limits.source import TrustedNetworks
-from proxy.shm.flows import STREAMS_PROCESS_STOPPED
+from proxy.shm.flows import STREAMS_PROCESS_STATE_STOPPED
 from proxy.streams.admission import ConnectionAdmission, StreamLimits
 from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
@@ -28,10 +28,12 @@ from workers.system import memory, priority
 from workers.system.descriptors import raise_open_file_limit
 
 HEARTBEAT_INTERVAL_S = 0.1
-GC_THRESHOLD = 50_000  # net allocations between GC runs; freed objects leave no cycles
+ALLOCATIONS_BETWEEN_GC_RUNS = (
+    50_000  # net allocations between GC runs; freed objects leave no cycles
+)
 BAN_CHECK_INTERVAL_S = 1.0
 CERT_CHECK_INTERVAL_S = 60.0  # interval between checks for renewed certificates
-LATE_REREGISTER_GRACE_S = 60.0  # grace beyond the longest registration, for late refreshes
+IDLE_GRACE_AFTER_MAX_EXPIRES_S = 60.0  # grace beyond the longest registration, for late refreshes
 MAX_PENDING_REQUEST_BYTES = 8 << 20
 
 
@@ -39,14 +41,14 @@ def run(process_context: ChildProcessContext) -> int:
     """Run a streams process and return its exit status."""
     memory.set_memory_limit(process_context.config.streams.memory_mb)
     raise_open_file_limit()
-    process = StreamsProcess(process_context)
+    process = StreamTransportProcess(process_context)
     gc.freeze()
-    gc.set_threshold(GC_THRESHOLD)
+    gc.set_threshold(ALLOCATIONS_BETWEEN_GC_RUNS)
     priority.use_batch_scheduling()
     return process.serve()
 
 
-class StreamsProcess:
+class StreamTransportProcess:
     """The process that owns TCP, TLS and WebSocket connections on behalf of the SIP workers.
 
     It runs the event loop, and applies renewed certificates, bans and configuration reloads.
@@ -55,23 +57,25 @@ class StreamsProcess:
     def __init__(self, process_context: ChildProcessContext) -> None:
         assert process_context.stream_tables is not None
         self.process_context = process_context
-        self.flows = process_context.stream_tables.flow_tables.tables[process_context.index]
-        self.dispatcher = WorkerDispatcher(process_context)
+        self.flow_table = process_context.stream_tables.flow_tables.tables[process_context.index]
+        self.dispatcher_to_workers = WorkerDispatcher(process_context)
         self.loop = StreamLoop(
-            self.flows,
-            process_context.stream_tables.mailboxes[process_context.index],
-            self.dispatcher,
+            self.flow_table,
+            process_context.stream_tables.outgoing_message_queues[process_context.index],
+            self.dispatcher_to_workers,
             process_context.stream_tables.listeners,
             ConnectionAdmission(build_stream_limits(process_context.config)),
-            self.build_handshaker(process_context),
+            self.build_tls_ws_proxy_handshaker(process_context),
             process_context.tables.process_table.counters(process_context.process_table_row),
             process_context.log,
         )
-        self.tls_file_states = stat_tls_files(process_context.config)
+        self.tls_file_metadata = stat_tls_files(process_context.config)
         self.update_cert_days_left()
-        process_context.prepare_reload = self.prepare_reload
+        process_context.reload_prepare_callback = self.prepare_reload
 
-    def build_handshaker(self, process_context: ChildProcessContext) -> ConnectionHandshaker:
+    def build_tls_ws_proxy_handshaker(
+        self, process_context: ChildProcessContext
+    ) -> ConnectionHandshaker:
         """Build the object that performs the PROXY, TLS and WebSocket handshakes of new
         connections. Raise CertificateError if a configured certificate cannot be used.
         """
@@ -93,11 +97,13 @@ class StreamsProcess:
         """Update the certificate expiry gauge and load changed certificates if they are valid."""
         self.update_cert_days_left()
         file_states = stat_tls_files(self.process_context.config)
-        if file_states == self.tls_file_states:
+        if file_states == self.tls_file_metadata:
             return
-        self.tls_file_states = file_states
+        self.tls_file_metadata = file_states
         try:
-            self.loop.handshaker = self.build_handshaker(self.process_context)
+            self.loop.connection_handshaker = self.build_tls_ws_proxy_handshaker(
+                self.process_context
+            )
         except (SipherdError, OSError) as error:
             self.process_context.log.error("cannot reload certificate", reason=error)
             return
@@ -116,26 +122,26 @@ class StreamsProcess:
         loop.connection_limiter.banned_sources = banned
         if banned - previously_banned:
             for connection in list(loop.connections.values()):
-                if connection.source_key in banned:
+                if connection.peer_ip_key_for_limits in banned:
                     loop.close(connection, "banned")
 
     def update_cert_days_left(self) -> int:
         """Update the gauge of days until the first certificate expires, and return that number."""
-        certificates = self.loop.handshaker.certificates
+        certificates = self.loop.connection_handshaker.certificates
         days = 0 if certificates is None else certificates.days_until_expiry
         if self.process_context.index == 0:
-            self.loop.counters.set(counters.CERTIFICATE_DAYS_LEFT, days)
+            self.loop.counters.set(counters.TLS_CERTIFICATE_DAYS_LEFT, days)
         return days
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
-        handshaker = self.build_handshaker(process_context)
+        handshaker = self.build_tls_ws_proxy_handshaker(process_context)
         limits = build_stream_limits(process_context.config)
 
         def commit() -> None:
-            self.loop.handshaker = handshaker
+            self.loop.connection_handshaker = handshaker
             self.loop.connection_limiter.limits = limits
-            self.tls_file_states = stat_tls_files(process_context.config)
+            self.tls_file_metadata = stat_tls_files(process_context.config)
             self.update_cert_days_left()
 
         return commit
@@ -145,7 +151,7 @@ class StreamsProcess:
         process_context, loop = self.process_context, self.loop
         for fd in (loop.wake_fd, process_context.stop_fd, process_context.supervisor_liveness_fd):
             loop.poller.register(fd, select.EPOLLIN | select.EPOLLET)
-        self.flows.reset()
+        self.flow_table.reset()
         heartbeat_at = 0.0
         certs_checked_at = bans_checked_at = loop.now
         events: list[int] = []
@@ -154,7 +160,7 @@ class StreamsProcess:
             if loop.now - heartbeat_at >= HEARTBEAT_INTERVAL_S:
                 heartbeat_at = loop.now
                 process_context.heartbeat()
-                self.dispatcher.refresh_draining_workers()
+                self.dispatcher_to_workers.refresh_draining_workers()
             if loop.now - bans_checked_at >= BAN_CHECK_INTERVAL_S:
                 bans_checked_at = loop.now
                 self.enforce_bans()
@@ -162,7 +168,7 @@ class StreamsProcess:
                 certs_checked_at = loop.now
                 self.reload_certificates()
             if other_fds:
-                self.flows.set_process_state(STREAMS_PROCESS_STOPPED)
+                self.flow_table.set_streams_process_state(STREAMS_PROCESS_STATE_STOPPED)
                 return 0
             events = loop.wait_for_events(HEARTBEAT_INTERVAL_S)
 
@@ -197,7 +203,7 @@ def build_stream_limits(config: Config) -> StreamLimits:
         is_source_exempt=exempt.__contains__,
         max_pending_request_bytes=MAX_PENDING_REQUEST_BYTES,
         max_unsent_bytes=settings.unsent_bytes,
-        registered_idle_timeout_s=config.registrar.max_expires + LATE_REREGISTER_GRACE_S,
+        registered_idle_timeout_s=config.registrar.max_expires + IDLE_GRACE_AFTER_MAX_EXPIRES_S,
         ringing_call_idle_timeout_s=config.limits.timer_c_seconds + RETRANSMIT_TIMEOUT_S,
         idle_timeout_s=settings.idle_seconds,
     )

@@ -17,7 +17,7 @@ from typing import Final
 SSL_CTRL_SET_TICKET_KEYS: Final = 59  # SSL_CTRL_SET_TLSEXT_TICKET_KEYS in openssl/ssl.h
 # Python versions whose SSLContext is known to start with its SSL_CTX (PySSLContext in
 # Modules/_ssl.c).
-SUPPORTED_PYTHON_VERSIONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
+PYTHON_VERSIONS_WITH_SSL_CTX_ACCESS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
 
 
 def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bool:
@@ -32,7 +32,7 @@ def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bo
     if (
         file is None
         or sys.implementation.name != "cpython"
-        or sys.version_info[:2] not in SUPPORTED_PYTHON_VERSIONS
+        or sys.version_info[:2] not in PYTHON_VERSIONS_WITH_SSL_CTX_ACCESS
     ):
         return False
     ssl_ctx_ctrl = getattr(ctypes.CDLL(file), "SSL_CTX_ctrl", None)

@@ -116,7 +116,7 @@ class TlsLayer:
         return output + _outgoing_bio.read()
 
     @property
-    def peer_names(self) -> tuple[str, ...]:
+    def peer_subject_alt_names(self) -> tuple[str, ...]:
         """The subjectAltName values in the peer's certificate, if it was verified."""
         certificate: dict[str, Any] = self.ssl_object.getpeercert() or {}
         names = certificate.get("subjectAltName", ())

@@ -9,8 +9,8 @@ from proxy.sip.address cimport Address
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int INTERNAL_MESSAGE_LISTENER_ID, DATAGRAMS_TO_OTHER_WORKERS, MESSAGES_LOST_TO_FULL_INBOX
-cdef bytes SIP_STATUS_LINE_PREFIX, UNSENT_REQUEST_MESSAGE_PREFIX
+cdef int LISTENER_ID_FOR_IPC_MESSAGES, DATAGRAMS_TO_OTHER_WORKERS, IPC_MESSAGES_LOST_TO_FULL_INBOX
+cdef bytes SIP_STATUS_LINE_PREFIX, PREFIX_OF_SEND_FAILURE_REPORT
 
 
 @cython.final

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
-from proxy.limits.counters import DATAGRAMS_TO_OTHER_WORKERS, MESSAGES_LOST_TO_FULL_INBOX
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
+from proxy.limits.counters import DATAGRAMS_TO_OTHER_WORKERS, IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import InternalMessage, get_draining_calls, get_worker_inbox
+from workers.runtime.internal_messages import (
+    InternalMessage,
+    get_call_set_of_draining_worker,
+    get_worker_inbox,
+)
 from workers.system.wakeups import wake_inbox_owners
 
 SIP_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
-UNSENT_REQUEST_MESSAGE_PREFIX: Final = bytes([InternalMessage.REQUEST_SEND_FAILED])
+PREFIX_OF_SEND_FAILURE_REPORT: Final = bytes([InternalMessage.REQUEST_SEND_FAILED])
 
 
 class WorkerDispatcher:
@@ -29,7 +33,7 @@ class WorkerDispatcher:
         self.process_context = process_context
         self.worker_table = process_context.tables.worker_table
         self.inboxes = process_context.tables.inboxes
-        self.call_id_shard_table = process_context.tables.call_id_shards
+        self.call_id_shard_table = process_context.tables.worker_by_call_id_shard
         self.counters = process_context.tables.process_table.counters(
             process_context.process_table_row
         )
@@ -39,11 +43,11 @@ class WorkerDispatcher:
 
     def refresh_draining_workers(self) -> None:
         """Refresh the list of draining workers if the worker table has changed."""
-        version = self.worker_table.version
+        version = self.worker_table.commands_version
         if version != self.seen_worker_table_version:
             self.seen_worker_table_version = version
             self.draining_workers = [
-                (n, get_draining_calls(self.process_context, n))
+                (n, get_call_set_of_draining_worker(self.process_context, n))
                 for n in self.worker_table.draining_slots()
             ]
 
@@ -60,10 +64,10 @@ class WorkerDispatcher:
         if not data.startswith(SIP_STATUS_LINE_PREFIX):
             self._push_to_worker_inbox(
                 datagram_call_id_hash(data),
-                INTERNAL_MESSAGE_LISTENER_ID,
+                LISTENER_ID_FOR_IPC_MESSAGES,
                 b"",
                 0,
-                UNSENT_REQUEST_MESSAGE_PREFIX + data,
+                PREFIX_OF_SEND_FAILURE_REPORT + data,
             )
 
     def _push_to_worker_inbox(
@@ -75,7 +79,7 @@ class WorkerDispatcher:
             self.counters.add(DATAGRAMS_TO_OTHER_WORKERS, 1)
             self.inboxes_to_wake[worker_index] = inbox
         else:
-            self.counters.add(MESSAGES_LOST_TO_FULL_INBOX, 1)
+            self.counters.add(IPC_MESSAGES_LOST_TO_FULL_INBOX, 1)
 
     def _find_owning_worker(self, call_id_hash: int) -> int:
         for worker_index, draining_calls in self.draining_workers:

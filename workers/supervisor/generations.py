@@ -58,17 +58,17 @@ class WorkerGenerations:
         children: ChildProcesses,
         spawn: Callable[[ChildSlot], None],
     ) -> None:
-        self._resources = resources
+        self._supervisor_resources = resources
         self._worker_table = resources.tables.worker_table
         self._log = resources.log
-        self._system_calls = system
-        self._slots = children.slots
+        self._os_interface = system
+        self._child_process_slots = children.slots
         self._spawn_child = spawn
         *self.draining_generations, self.serving_generation = children.generations
         self.starting_generation: WorkerGeneration | None = None
         self.last_generation_number = max(generation.number for generation in children.generations)
         self.target_worker_count = len(self.serving_generation.slots)
-        self._is_worker_handover_deferred = False
+        self._must_wait_for_start_handover = False
         self.new_generation_abort_reason = ""  # why the last incoming generation was abandoned
 
     # -- queries -----------------------------------------------------------------------------------
@@ -107,7 +107,7 @@ class WorkerGenerations:
         """True if all newly started workers are ready to take over from the serving ones."""
         slots = self.starting_generation.slots if self.starting_generation is not None else []
         return bool(slots) and all(
-            slot.pid and self._worker_table.phase(slot.index) for slot in slots
+            slot.pid and self._worker_table.lifecycle_phase(slot.index) for slot in slots
         )
 
     def is_slot_in_new_generation(self, slot: ChildSlot) -> bool:
@@ -124,8 +124,8 @@ class WorkerGenerations:
         """
         worker_table = self._worker_table
         return all(
-            worker_table.phase(slot.index) is WorkerPhase.EMPTY
-            and worker_table.acked_table_version(slot.index) >= self.serving_generation.version
+            worker_table.lifecycle_phase(slot.index) is WorkerPhase.EMPTY
+            and worker_table.acked_commands_version(slot.index) >= self.serving_generation.version
             for all_generation in self.all_generations
             for slot in all_generation.running_slots
         )
@@ -151,12 +151,12 @@ class WorkerGenerations:
         `start_handover()` is called. Raise `SipherdError`, with nothing changed, if their sockets
         or files cannot be opened.
         """
-        number, now = self.last_generation_number + 1, self._system_calls.now()
-        worker_indexes = self._free_worker_indexes(worker_count)
+        number, now = self.last_generation_number + 1, self._os_interface.now()
+        worker_indexes = self._find_unused_worker_indexes(worker_count)
         try:
-            self._resources.allocate_for_workers(endpoints, worker_indexes)
+            self._supervisor_resources.open_worker_sockets_and_files(endpoints, worker_indexes)
         except SipherdError:
-            self._resources.close_unused_sockets(self._endpoints_in_use())
+            self._supervisor_resources.close_unused_sockets(self._endpoints_in_use())
             raise
         spec = self.serving_generation.slots[0].spec
         slots = [
@@ -169,12 +169,12 @@ class WorkerGenerations:
         for slot in slots:
             slot.respawn_at = now  # retried if the fork below fails
             self._worker_table.init_slot(slot.index, number, WorkerCommand.INITIALIZE)
-        self._slots += slots
+        self._child_process_slots += slots
         (
             self.starting_generation,
             self.last_generation_number,
             self.new_generation_abort_reason,
-            self._is_worker_handover_deferred,
+            self._must_wait_for_start_handover,
         ) = (
             incoming,
             number,
@@ -186,7 +186,7 @@ class WorkerGenerations:
         for slot in slots:
             self._spawn_child(slot)
 
-    def _free_worker_indexes(self, count: int) -> list[int]:
+    def _find_unused_worker_indexes(self, count: int) -> list[int]:
         used = {slot.index for generation in self.all_generations for slot in generation.slots}
         return [index for index in range(MAX_WORKER_SLOTS) if index not in used][:count]
 
@@ -209,8 +209,8 @@ class WorkerGenerations:
         )
         incoming.endpoints = ()
         self._log.error("new workers aborted", generation=incoming.number, reason=reason)
-        self._stop_generation(incoming, self._system_calls.now())
-        self._resources.close_unused_sockets(self._endpoints_in_use())
+        self._stop_generation(incoming, self._os_interface.now())
+        self._supervisor_resources.close_unused_sockets(self._endpoints_in_use())
 
     # -- the hand-over -----------------------------------------------------------------------------
 
@@ -248,20 +248,22 @@ class WorkerGenerations:
         for slot in incoming.slots:
             slot.was_ever_ready = True  # no way back now: a worker that exits is restarted
         incoming.version = self.publish_worker_commands()
-        incoming.state = WorkerGenerationState.TAKING_OVER
-        incoming.deadline = self._system_calls.now() + WORKER_HANDOVER_TIMEOUT_S
+        incoming.state = WorkerGenerationState.REPLACING_OLD_WORKERS
+        incoming.deadline = self._os_interface.now() + WORKER_HANDOVER_TIMEOUT_S
 
     def _complete_handover(self, now: float, command: WorkerCommand = WorkerCommand.SERVE) -> None:
         """Finish the hand-over: the new workers read the sockets and the old ones drain."""
         old, new = self.serving_generation, self.starting_generation
         assert new is not None
-        self._resources.bind_sockets(len(new.slots))
-        self._resources.tables.call_id_shards.distribute_shards([slot.index for slot in new.slots])
+        self._supervisor_resources.bind_sockets(len(new.slots))
+        self._supervisor_resources.tables.worker_by_call_id_shard.distribute_shards(
+            [slot.index for slot in new.slots]
+        )
         for slot in new.slots:
             self._worker_table.set_command(slot.index, command)
         self.publish_worker_commands()
-        self._resources.store_sockets_in_systemd()
-        ringing_s = self._resources.config.limits.timer_c_seconds
+        self._supervisor_resources.store_sockets_in_systemd()
+        ringing_s = self._supervisor_resources.config.limits.timer_c_seconds
         deadline = now + ringing_s + DRAIN_TIME_BEYOND_TIMER_C_S
         self.draining_generations.append(old)
         old.state, old.deadline = WorkerGenerationState.DRAINING, deadline
@@ -309,13 +311,10 @@ class WorkerGenerations:
         self.target_worker_count = max(1, min(self.target_worker_count + delta, MAX_WORKERS))
 
     def _advance_new_generation(self, generation: WorkerGeneration, now: float) -> None:
-        if generation.state is WorkerGenerationState.TAKING_OVER:
-            if (
-                self._have_workers_seen_command_version(generation.version)
-                or now >= generation.deadline
-            ):
+        if generation.state is WorkerGenerationState.REPLACING_OLD_WORKERS:
+            if self._have_workers_read_commands(generation.version) or now >= generation.deadline:
                 self._complete_handover(now)
-        elif self.is_new_generation_ready and not self._is_worker_handover_deferred:
+        elif self.is_new_generation_ready and not self._must_wait_for_start_handover:
             self.start_handover()
         elif now >= generation.deadline and not self.is_new_generation_ready:
             self.abandon_new_generation(f"not ready within {BOOT_DEADLINE_S:.0f} s")
@@ -324,21 +323,20 @@ class WorkerGenerations:
         if not generation.running_slots:
             self._remove_generation(generation)
         elif generation.state is WorkerGenerationState.DRAINING:
-            phases = {self._worker_table.phase(slot.index) for slot in generation.running_slots}
+            phases = {
+                self._worker_table.lifecycle_phase(slot.index) for slot in generation.running_slots
+            }
             if phases == {WorkerPhase.EMPTY} or now >= generation.deadline:
                 self._begin_closing_generation(generation, now)
-        elif generation.state is WorkerGenerationState.CLOSING:
-            if (
-                self._have_workers_seen_command_version(generation.version)
-                or now >= generation.deadline
-            ):
+        elif generation.state is WorkerGenerationState.STOPPING_MESSAGE_DELIVERY:
+            if self._have_workers_read_commands(generation.version) or now >= generation.deadline:
                 self._stop_generation(generation, now)
         # abandoned, but the exit command was not sent
         elif generation.state is not WorkerGenerationState.EXITING:
             self._stop_generation(generation, now)
         elif now >= generation.deadline:
             for slot in generation.running_slots:
-                self._system_calls.kill(slot.pid, signal.SIGKILL)
+                self._os_interface.kill(slot.pid, signal.SIGKILL)
             generation.deadline = NO_DEADLINE
 
     def _begin_closing_generation(self, generation: WorkerGeneration, now: float) -> None:
@@ -349,7 +347,7 @@ class WorkerGenerations:
             self._worker_table.set_command(slot.index, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES)
         generation.version = self.publish_worker_commands()
         generation.state, generation.deadline = (
-            WorkerGenerationState.CLOSING,
+            WorkerGenerationState.STOPPING_MESSAGE_DELIVERY,
             now + GENERATION_CLOSE_TIMEOUT_S,
         )
         if active_calls:
@@ -373,13 +371,13 @@ class WorkerGenerations:
         """Remove a generation whose workers have all exited; safe to repeat after a failure."""
         generation.endpoints = ()
         for slot in generation.slots:
-            if slot in self._slots:
-                self._slots.remove(slot)
+            if slot in self._child_process_slots:
+                self._child_process_slots.remove(slot)
             fd, slot.stop_fd = slot.stop_fd, -1
             if fd >= 0:
                 os.close(fd)
         self.publish_worker_commands()
-        self._resources.close_unused_sockets(self._endpoints_in_use())
+        self._supervisor_resources.close_unused_sockets(self._endpoints_in_use())
         self.draining_generations.remove(generation)
         self._log.notice("old workers exited", generation=generation.number)
 
@@ -389,7 +387,7 @@ class WorkerGenerations:
         """Begin shutdown: make all workers reject new requests."""
         if (
             self.starting_generation is not None
-            and self.starting_generation.state is WorkerGenerationState.TAKING_OVER
+            and self.starting_generation.state is WorkerGenerationState.REPLACING_OLD_WORKERS
         ):
             self._complete_handover(now, WorkerCommand.REJECT_NEW_REQUESTS)
         elif self.starting_generation is not None:
@@ -417,19 +415,19 @@ class WorkerGenerations:
             for slot in all_generation.slots:
                 if slot.is_expected_to_exit and not slot.pid:
                     self._worker_table.set_command(slot.index, WorkerCommand.NO_WORKER)
-        version = self._worker_table.increment_table_version()
+        version = self._worker_table.increment_commands_version()
         for all_generation in self.all_generations:
             for slot in all_generation.running_slots:
                 wake_child(slot)
         return version
 
-    def _have_workers_seen_command_version(self, version: int) -> bool:
+    def _have_workers_read_commands(self, version: int) -> bool:
         """Return True if all serving and draining workers have read the supervisor's commands.
 
         `version` is the version of the shared worker table that contains those commands.
         """
         return all(
-            self._worker_table.acked_table_version(slot.index) >= version
+            self._worker_table.acked_commands_version(slot.index) >= version
             for item in (*self.draining_generations, self.serving_generation)
             if item.state is not WorkerGenerationState.EXITING
             for slot in item.running_slots
@@ -468,13 +466,13 @@ def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]
         (spec, index)
         for spec in specs
         if not spec.reads_sip_udp_sockets
-        for index in range(spec.count)
+        for index in range(spec.process_count)
     ]
     workers = [
         create_worker_slot(spec, worker_index, 1, worker_index)
         for spec in specs
         if spec.reads_sip_udp_sockets
-        for worker_index in range(spec.count)
+        for worker_index in range(spec.process_count)
     ]
     slots = [ChildSlot(spec, index, row) for row, (spec, index) in enumerate(other_children, 1)]
     first_generation = WorkerGeneration(1, endpoints, workers, WorkerGenerationState.SERVING)

@@ -31,12 +31,12 @@ from workers.supervisor.restarts import (
     record_child_failure,
 )
 from workers.supervisor.slots import ChildProcesses, ChildSlot, ProcessExit
-from workers.supervisor.sockets import has_listening_address
-from workers.supervisor.steps import ProcedureGenerator, WaitCondition
+from workers.supervisor.sockets import is_any_listen_address_local
+from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, SystemCalls, describe_error
 from workers.supervisor.upgrade import LiveUpgradeProcedure
 from workers.supervisor.validation import ValidationProcess
-from workers.system.version import PROGRAM_DIRECTORY, VERSION
+from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 
 if TYPE_CHECKING:
     from workers.supervisor.generations import WorkerGenerations
@@ -66,7 +66,7 @@ class ReloadUpgradeScheduler:
         generations: WorkerGenerations,
         slots: list[ChildSlot],
     ) -> None:
-        self._generations = generations
+        self._worker_generations = generations
         self._validation_process = ValidationProcess(system)
         self._reload_procedure = ReloadProcedure(
             resources, generations, slots, self._validation_process
@@ -76,25 +76,25 @@ class ReloadUpgradeScheduler:
             generations,
             slots,
             self._validation_process,
-            lambda: self._reload_procedure in self._queue,
+            lambda: self._reload_procedure in self._queued_reloads_and_upgrades,
         )
-        self._queue: list[Callable[[], ProcedureGenerator[None]]] = []
+        self._queued_reloads_and_upgrades: list[Callable[[], ReloadOrUpgradeSteps[None]]] = []
         # None: must be started or restarted
-        self._running_procedure: ProcedureGenerator[None] | None = None
-        self._wait_condition: WaitCondition
-        self._wait_deadline: float
+        self._running_reload_or_upgrade: ReloadOrUpgradeSteps[None] | None = None
+        self._condition_for_next_step: WaitCondition
+        self._deadline_for_next_step: float
 
     def queue_reload(self) -> None:
         """Queue a reload of the configuration and the policy."""
-        self._enqueue(self._reload_procedure)
+        self._queue_reload_or_upgrade(self._reload_procedure)
 
     def queue_upgrade(self) -> None:
         """Queue a live upgrade to the currently installed program version."""
-        self._enqueue(self._upgrade_procedure.dry_run_and_exec)
+        self._queue_reload_or_upgrade(self._upgrade_procedure.dry_run_and_exec)
 
-    def _enqueue(self, procedure: Callable[[], ProcedureGenerator[None]]) -> None:
-        if procedure not in self._queue:
-            self._queue.append(procedure)
+    def _queue_reload_or_upgrade(self, procedure: Callable[[], ReloadOrUpgradeSteps[None]]) -> None:
+        if procedure not in self._queued_reloads_and_upgrades:
+            self._queued_reloads_and_upgrades.append(procedure)
 
     def kill_validation_process(self) -> None:
         """Kill any running validation process because the server is stopping."""
@@ -106,43 +106,53 @@ class ReloadUpgradeScheduler:
 
     def next_deadline(self, now: float) -> float:
         """Return the latest time at which `tick` must be called again."""
-        if self._running_procedure is None:
+        if self._running_reload_or_upgrade is None:
             return now
         return min(
-            self._generations.next_deadline(now),
-            self._wait_deadline,
-            now + self._wait_condition.poll_interval_s,
+            self._worker_generations.next_deadline(now),
+            self._deadline_for_next_step,
+            now + self._condition_for_next_step.poll_interval_s,
         )
 
     def tick(self, now: float) -> None:
         """Move any running worker replacement, reload or upgrade on to its next step."""
-        self._generations.tick(now)
-        if self._running_procedure is None:
-            self._resume_running_procedure(None, now)
-        while (condition_met := self._wait_condition.condition()) or now >= self._wait_deadline:
-            self._resume_running_procedure(condition_met, now)
+        self._worker_generations.tick(now)
+        if self._running_reload_or_upgrade is None:
+            self._resume_reload_or_upgrade(None, now)
+        while (
+            condition_met := self._condition_for_next_step.condition()
+        ) or now >= self._deadline_for_next_step:
+            self._resume_reload_or_upgrade(condition_met, now)
 
-    def _resume_running_procedure(self, condition_met: bool | None, now: float) -> None:
+    def _resume_reload_or_upgrade(self, condition_met: bool | None, now: float) -> None:
         """Run the current reload or upgrade until it next has to wait for something.
 
         `condition_met` is True if the awaited condition holds, False on timeout, and None to start
         the procedure. An exception aborts the reload or upgrade.
         """
-        steps, self._running_procedure = self._running_procedure or self._run_queue(), None
-        self._wait_condition = next(steps) if condition_met is None else steps.send(condition_met)
-        self._wait_deadline = now + self._wait_condition.timeout_s
-        self._running_procedure = steps
+        steps, self._running_reload_or_upgrade = (
+            self._running_reload_or_upgrade or self._run_queued_reloads_and_upgrades(),
+            None,
+        )
+        self._condition_for_next_step = (
+            next(steps) if condition_met is None else steps.send(condition_met)
+        )
+        self._deadline_for_next_step = now + self._condition_for_next_step.timeout_s
+        self._running_reload_or_upgrade = steps
 
-    def _run_queue(self) -> ProcedureGenerator[None]:
+    def _run_queued_reloads_and_upgrades(self) -> ReloadOrUpgradeSteps[None]:
         yield from self._upgrade_procedure.finish_in_new_version()
         while True:
-            yield WaitCondition(self._can_start_next_procedure)
-            yield from self._queue.pop(0)()
+            yield WaitCondition(self._can_start_reload_or_upgrade)
+            yield from self._queued_reloads_and_upgrades.pop(0)()
 
-    def _can_start_next_procedure(self) -> bool:
-        if not self._queue:
-            self._generations.apply_target_worker_count()
-        return bool(self._queue) and self._generations.can_start_generation
+    def _can_start_reload_or_upgrade(self) -> bool:
+        if not self._queued_reloads_and_upgrades:
+            self._worker_generations.apply_target_worker_count()
+        return (
+            bool(self._queued_reloads_and_upgrades)
+            and self._worker_generations.can_start_generation
+        )
 
 
 class SupervisorStage(enum.Enum):
@@ -179,20 +189,20 @@ class Supervisor:
     ) -> None:
         self.resources = resources
         self.log = resources.log
-        self.slots = children.slots
+        self.child_process_slots = children.slots
         # inherited from the previous version in an upgrade
-        has_children = any(slot.pid for slot in self.slots)
-        self.lifecycle = (
+        has_children = any(slot.pid for slot in self.child_process_slots)
+        self.lifecycle_state = (
             SupervisorState(
                 SupervisorStage.RUNNING, last_announced_lifecycle_stage=SupervisorStage.RUNNING
             )
             if has_children
             else SupervisorState()
         )
-        self._system_calls = system
-        self.generations = WorkerGenerations(resources, system, children, self._spawn)
+        self._os_interface = system
+        self.worker_generations = WorkerGenerations(resources, system, children, self._spawn)
         self.reload_scheduler = ReloadUpgradeScheduler(
-            resources, system, self.generations, self.slots
+            resources, system, self.worker_generations, self.child_process_slots
         )
         self._heartbeats_checked_at = self._watchdog_pinged_at = system.now()
         # Events read from the kernel are not delivered again, so they stay queued until handled.
@@ -204,15 +214,15 @@ class Supervisor:
 
     def run(self) -> int:
         """Run until stopped and return the exit status."""
-        if self.lifecycle.stage is SupervisorStage.STARTING:
+        if self.lifecycle_state.stage is SupervisorStage.STARTING:
             self._spawn_all()
-        while not self.lifecycle.is_finished:
+        while not self.lifecycle_state.is_finished:
             try:
                 self._run_iteration()
                 self._failed_iterations = 0
             except Exception as error:  # noqa: BLE001 - nothing would restart the supervisor
                 self._on_iteration_error(error)
-        return self.lifecycle.exit_status
+        return self.lifecycle_state.exit_status
 
     def _spawn_all(self) -> None:
         """Fork all child processes at startup.
@@ -230,25 +240,25 @@ class Supervisor:
                 else 2
             )
 
-        for slot in sorted(self.slots, key=start_order):
+        for slot in sorted(self.child_process_slots, key=start_order):
             self._spawn(slot)
 
     def _run_iteration(self) -> None:
-        self._system_calls.wait(self._seconds_to_next_deadline(), self._pending_signals)
+        self._os_interface.wait(self._seconds_to_next_deadline(), self._pending_signals)
         while self._pending_signals:
             self._on_signal(self._pending_signals[0])
             self._pending_signals.popleft()
-        now = self._system_calls.now()
+        now = self._os_interface.now()
         # first, so a child that exits right after start-up counts as started
         self._mark_ready_children(now)
-        self._system_calls.reap_children(self._unhandled_child_exits)
+        self._os_interface.reap_children(self._unhandled_child_exits)
         while self._unhandled_child_exits:
             self._on_child_exit(self._unhandled_child_exits[0], now)
             self._unhandled_child_exits.popleft()
         self._check_heartbeats(now)
         self._respawn_due_children(now)
         self._advance_lifecycle_stage(now)
-        if self.lifecycle.stage is SupervisorStage.RUNNING:
+        if self.lifecycle_state.stage is SupervisorStage.RUNNING:
             self.reload_scheduler.tick(now)
         self._flush_log()
 
@@ -258,14 +268,16 @@ class Supervisor:
         """
         sink = self.resources.log_output.sink
         sink.flush()
-        if sink.dropped_lines:
+        if sink.dropped_line_count:
             own_counters = self.resources.tables.process_table.counters(0)
-            own_counters.add(counters.LOG_LINES_DROPPED, sink.dropped_lines)
-            self._unreported_dropped_log_lines += sink.dropped_lines
+            own_counters.add(counters.LOG_LINES_DROPPED, sink.dropped_line_count)
+            self._unreported_dropped_log_lines += sink.dropped_line_count
         if self._unreported_dropped_log_lines and not sink.has_backlog:
             self.log.warning("log lines dropped", lines=self._unreported_dropped_log_lines)
             self._unreported_dropped_log_lines = 0
-        sink.dropped_lines = 0  # also if the warning was dropped, which would otherwise repeat it
+        sink.dropped_line_count = (
+            0  # also if the warning was dropped, which would otherwise repeat it
+        )
 
     def _on_iteration_error(self, error: Exception) -> None:
         """Log an exception in the supervisor's main loop, which then continues.
@@ -288,14 +300,16 @@ class Supervisor:
     def _seconds_to_next_deadline(self) -> float:
         if self._failed_iterations:
             return PAUSE_AFTER_LOOP_ERROR_S
-        now = self._system_calls.now()
+        now = self._os_interface.now()
         deadlines = [self._heartbeats_checked_at + HEARTBEAT_CHECK_INTERVAL_S]
-        deadlines += [slot.respawn_at for slot in self.slots if slot.respawn_at is not None]
-        if self.lifecycle.stage_deadline is not None:
-            deadlines.append(self.lifecycle.stage_deadline)
-        if self.lifecycle.stage is SupervisorStage.DRAINING:
+        deadlines += [
+            slot.respawn_at for slot in self.child_process_slots if slot.respawn_at is not None
+        ]
+        if self.lifecycle_state.stage_deadline is not None:
+            deadlines.append(self.lifecycle_state.stage_deadline)
+        if self.lifecycle_state.stage is SupervisorStage.DRAINING:
             deadlines.append(now + WORKER_DRAIN_POLL_INTERVAL_S)
-        if self.lifecycle.stage is SupervisorStage.RUNNING:
+        if self.lifecycle_state.stage is SupervisorStage.RUNNING:
             deadlines.append(self.reload_scheduler.next_deadline(now))
         if self.resources.log_output.sink.has_backlog:
             deadlines.append(now + LOG_FLUSH_INTERVAL_S)
@@ -306,7 +320,7 @@ class Supervisor:
     def _on_signal(self, signal_number: int) -> None:
         if signal_number in signals.STOP_SIGNALS:
             self._on_stop_signal(signal_number)
-        elif signal_number in signals.QUIT_SIGNALS:
+        elif signal_number in signals.IMMEDIATE_STOP_SIGNALS:
             self.log.notice("stopping immediately", signal=signal.Signals(signal_number).name)
             self._enter_stopping_stage(0.0)
         elif signal_number in signals.RELOAD_SIGNALS:
@@ -316,38 +330,40 @@ class Supervisor:
         elif signal_number in signals.REOPEN_LOG_SIGNALS:
             self._reopen_log()
         elif signal_number in signals.ADD_WORKER_SIGNALS | signals.REMOVE_WORKER_SIGNALS:
-            self.generations.adjust_target_worker_count(
+            self.worker_generations.adjust_target_worker_count(
                 1 if signal_number in signals.ADD_WORKER_SIGNALS else -1
             )
 
     def _on_stop_signal(self, signal_number: int) -> None:
         name = signal.Signals(signal_number).name
-        if self.lifecycle.stage in SHUTDOWN_STAGES:
+        if self.lifecycle_state.stage in SHUTDOWN_STAGES:
             self.log.notice("stopping immediately on second signal", signal=name)
             self._enter_stopping_stage(0.0)
             return
         config = self.resources.config
         # If the addresses have failed over to another node, no response can arrive here.
-        drain_s = config.workers.drain_seconds if has_listening_address(config.listen.udp) else 0.0
+        drain_s = (
+            config.workers.drain_seconds if is_any_listen_address_local(config.listen.udp) else 0.0
+        )
         self.log.notice("stopping", signal=name, drain_s=drain_s, grace_s=self._shutdown_grace_s)
-        self.lifecycle.stage_deadline = self._system_calls.now() + drain_s
-        self.lifecycle.stage = SupervisorStage.DRAINING
+        self.lifecycle_state.stage_deadline = self._os_interface.now() + drain_s
+        self.lifecycle_state.stage = SupervisorStage.DRAINING
 
     @property
     def _shutdown_grace_s(self) -> float:
-        return max(slot.spec.shutdown_grace_s for slot in self.slots)
+        return max(slot.spec.shutdown_grace_s for slot in self.child_process_slots)
 
     def _enter_stopping_stage(self, grace_s: float) -> None:
-        self.lifecycle.stage_deadline = self._system_calls.now() + grace_s
-        self.lifecycle.stage = SupervisorStage.STOPPING
+        self.lifecycle_state.stage_deadline = self._os_interface.now() + grace_s
+        self.lifecycle_state.stage = SupervisorStage.STOPPING
 
     def _announce_lifecycle_stage(self, now: float) -> None:
         """Tell the children and systemd that the server is now running, draining or stopping.
 
         Each stage is announced once. If that fails, the next loop iteration tries again.
         """
-        stage = self.lifecycle.stage
-        if stage in {SupervisorStage.STARTING, self.lifecycle.last_announced_lifecycle_stage}:
+        stage = self.lifecycle_state.stage
+        if stage in {SupervisorStage.STARTING, self.lifecycle_state.last_announced_lifecycle_stage}:
             return
         if stage is SupervisorStage.RUNNING:
             self.resources.store_sockets_in_systemd()
@@ -357,14 +373,14 @@ class Supervisor:
             self.resources.systemd_notifier.notify_stopping()
             self.reload_scheduler.kill_validation_process()
             if stage is SupervisorStage.DRAINING:
-                self.generations.reject_new_requests(now)
+                self.worker_generations.reject_new_requests(now)
             else:
                 self._stop_children()
-        self.lifecycle.last_announced_lifecycle_stage = stage
+        self.lifecycle_state.last_announced_lifecycle_stage = stage
 
     def _stop_children(self) -> None:
-        self.generations.stop_all_workers()
-        for slot in self.slots:
+        self.worker_generations.stop_all_workers()
+        for slot in self.child_process_slots:
             slot.respawn_at = None
             if slot.pid:
                 wake_child(slot)
@@ -378,15 +394,22 @@ class Supervisor:
     # Child exits and restarts
 
     def _on_child_exit(self, exit: ProcessExit, now: float) -> None:
-        slot = next((child_slot for child_slot in self.slots if child_slot.pid == exit.pid), None)
+        slot = next(
+            (child_slot for child_slot in self.child_process_slots if child_slot.pid == exit.pid),
+            None,
+        )
         self.reload_scheduler.on_process_exit(exit)
         if slot is None:  # an inherited process that is not one of the supervised children
             return
-        if slot.exit_deadline is not None and self.lifecycle.stage not in SHUTDOWN_STAGES:
+        if slot.exit_deadline is not None and self.lifecycle_state.stage not in SHUTDOWN_STAGES:
             self._restart_after_upgrade(slot, exit)
             return
-        stopping = self.lifecycle.stage is SupervisorStage.STOPPING or slot.is_expected_to_exit
-        stopping |= self.lifecycle.stage is SupervisorStage.DRAINING and exit.code == ExitCode.OK
+        stopping = (
+            self.lifecycle_state.stage is SupervisorStage.STOPPING or slot.is_expected_to_exit
+        )
+        stopping |= (
+            self.lifecycle_state.stage is SupervisorStage.DRAINING and exit.code == ExitCode.OK
+        )
         decision = decide_restart(exit, slot, stopping, now)
         self.resources.tables.process_table.release_row(slot.row)
         # it may have died just before waking the reader of its messages
@@ -407,24 +430,24 @@ class Supervisor:
             )
         elif isinstance(
             decision, StopServerDecision
-        ) and self.generations.is_slot_in_new_generation(slot):
-            self.generations.abandon_new_generation(decision.reason)
+        ) and self.worker_generations.is_slot_in_new_generation(slot):
+            self.worker_generations.abandon_new_generation(decision.reason)
         elif isinstance(decision, StopServerDecision):
             self.log.error("giving up", reason=decision.reason)
-            self.lifecycle.exit_status = 1
+            self.lifecycle_state.exit_status = 1
             self._enter_stopping_stage(slot.spec.shutdown_grace_s)
         elif isinstance(decision, ExpectedExit):
             slot.respawn_at = None
-            self.lifecycle.is_clean_shutdown &= (
-                exit.signal is None or self.lifecycle.stage not in SHUTDOWN_STAGES
+            self.lifecycle_state.is_clean_shutdown &= (
+                exit.signal is None or self.lifecycle_state.stage not in SHUTDOWN_STAGES
             )
             self._clear_gauges(slot)
             if slot.is_expected_to_exit:
-                self.generations.publish_worker_commands()
+                self.worker_generations.publish_worker_commands()
 
     def _restart_after_upgrade(self, slot: ChildSlot, exit: ProcessExit) -> None:
         slot.pid, slot.exit_deadline = 0, None
-        slot.heartbeat_at = slot.respawn_at = self._system_calls.now()
+        slot.heartbeat_at = slot.respawn_at = self._os_interface.now()
         self.resources.tables.process_table.release_row(slot.row)
         self._clear_gauges(slot)
         self._spawn(slot)
@@ -432,7 +455,7 @@ class Supervisor:
 
     def _clear_gauges(self, slot: ChildSlot) -> None:
         row = self.resources.tables.process_table.counters(slot.row)
-        for gauge in counters.GAUGE_COLUMNS:
+        for gauge in counters.SHM_COLUMNS_OF_GAUGES:
             row.set(gauge, 0)
 
     def _restart_child(self, slot: ChildSlot, delay_s: float, now: float) -> None:
@@ -444,14 +467,14 @@ class Supervisor:
             self._spawn(slot)
 
     def _respawn_due_children(self, now: float) -> None:
-        if self.lifecycle.stage is SupervisorStage.STOPPING:
+        if self.lifecycle_state.stage is SupervisorStage.STOPPING:
             return
-        for slot in self.slots:
+        for slot in self.child_process_slots:
             if slot.respawn_at is not None and slot.respawn_at <= now:
                 self._spawn(slot)
 
     def _spawn(self, slot: ChildSlot) -> None:
-        now = self._system_calls.now()
+        now = self._os_interface.now()
         slot.respawn_at = now + FORK_RETRY_DELAY_S  # remains in effect if the code below fails
         slot.ready_at = slot.sigabrt_sent_at = slot.exit_deadline = None
         try:
@@ -459,20 +482,20 @@ class Supervisor:
                 self.resources.tables.worker_table.reset_phase(slot.index)
             slot.spec.load_entry_point()
             self.resources.open_stop_eventfd(slot)
-            pid = self._system_calls.fork(partial(self._child_main, slot))
+            pid = self._os_interface.fork(partial(self._child_main, slot))
         except RESOURCE_SHORTAGE_ERRORS as error:
             self.log.error("cannot fork", what=slot.process_title, reason=describe_error(error))
             return
         slot.pid, slot.respawn_at = pid, None
         slot.started_at = slot.heartbeat_at = now
         slot.last_heartbeat_value = 0
-        slot.program_number = self.resources.live_upgrade_history.current_program_number
+        slot.program_number = self.resources.live_upgrade_history.exec_sequence_number
 
     def _child_main(self, slot: ChildSlot) -> int:
         """Run a child's entry point in the forked process and return its exit status."""
         try:
             child = self.resources.init_forked_child(
-                slot, self.slots, self.generations.all_generations
+                slot, self.child_process_slots, self.worker_generations.all_generations
             )
             return run_child_entry_point(child, slot.spec)
         except RESOURCE_SHORTAGE_ERRORS as error:
@@ -484,8 +507,8 @@ class Supervisor:
     # Heartbeat monitoring
 
     def _mark_ready_children(self, now: float) -> None:
-        self.resources.read_ready_pids(self._ready_pids)
-        for slot in self.slots:
+        self.resources.collect_ready_child_pids(self._ready_pids)
+        for slot in self.child_process_slots:
             if slot.pid in self._ready_pids:
                 slot.ready_at = slot.heartbeat_at = now
                 slot.was_ever_ready = True
@@ -493,20 +516,20 @@ class Supervisor:
                     "process is up", what=slot.process_title, after_s=now - slot.started_at
                 )
         self._ready_pids.clear()
-        if self.lifecycle.stage is SupervisorStage.STARTING and all(
-            slot.ready_at for slot in self.slots
+        if self.lifecycle_state.stage is SupervisorStage.STARTING and all(
+            slot.ready_at for slot in self.child_process_slots
         ):
-            self.lifecycle.stage = SupervisorStage.RUNNING
+            self.lifecycle_state.stage = SupervisorStage.RUNNING
 
     def _startup_log_fields(self) -> dict[str, object]:
         listeners = self.resources.config.listen.by_transport.items()
         return {
             **{name: ",".join(map(str, endpoints)) for name, endpoints in listeners if endpoints},
-            "workers": len(self.generations.serving_generation.slots),
+            "workers": len(self.worker_generations.serving_generation.slots),
             "registered": self.resources.tables.location.count_aors_and_bindings()[0],
             "capacity": self.resources.tables.location.capacity,
             "version": VERSION,
-            "folder": PROGRAM_DIRECTORY,
+            "folder": INSTALLATION_DIRECTORY,
         }
 
     def _check_heartbeats(self, now: float) -> None:
@@ -519,7 +542,7 @@ class Supervisor:
         hang_s = self.resources.config.workers.hang_seconds
         # the machine was suspended, so missed heartbeats do not count
         was_suspended = elapsed_s > HEARTBEAT_CHECK_INTERVAL_S + hang_s / 2
-        for slot in self.slots:
+        for slot in self.child_process_slots:
             if not slot.pid:
                 continue
             last_heartbeat_at = self.resources.tables.process_table.read_row(
@@ -540,23 +563,26 @@ class Supervisor:
             < self.resources.systemd_notifier.watchdog_ping_interval_s
         ):
             return
-        if all(slot.heartbeat_at > self._watchdog_pinged_at or not slot.pid for slot in self.slots):
+        if all(
+            slot.heartbeat_at > self._watchdog_pinged_at or not slot.pid
+            for slot in self.child_process_slots
+        ):
             self._watchdog_pinged_at = now
             self.resources.systemd_notifier.notify_watchdog()
 
     def _kill_child_if_hung(self, slot: ChildSlot, now: float, hang_timeout_s: float) -> None:
         if slot.exit_deadline is not None and now >= slot.exit_deadline:
-            self._system_calls.kill(slot.pid, signal.SIGKILL)
+            self._os_interface.kill(slot.pid, signal.SIGKILL)
         elif slot.sigabrt_sent_at is not None:
             if now - slot.sigabrt_sent_at >= HUNG_CHILD_TRACEBACK_GRACE_S:
-                self._system_calls.kill(slot.pid, signal.SIGKILL)
+                self._os_interface.kill(slot.pid, signal.SIGKILL)
         elif now - slot.heartbeat_at > hang_timeout_s:
             slot.sigabrt_sent_at = now
             self.log.error(
                 "process hangs", what=slot.process_title, silent_s=now - slot.heartbeat_at
             )
             self.resources.tables.process_table.counters(0).add(counters.PROCESS_HANGS)
-            self._system_calls.kill(slot.pid, signal.SIGABRT)
+            self._os_interface.kill(slot.pid, signal.SIGABRT)
         elif (
             slot.spec.reads_sip_udp_sockets
             and slot.ready_at is not None
@@ -570,31 +596,34 @@ class Supervisor:
             slot.is_slow_heartbeat_logged = True
             self.log.warning("process is slow", what=slot.process_title, silent_s=heartbeat_age_s)
             self.resources.tables.process_table.counters(0).add(counters.SLOW_EVENT_LOOP_ITERATIONS)
-            self._system_calls.kill(slot.pid, signals.DUMP_STACK_SIGNAL)
+            self._os_interface.kill(slot.pid, signals.DUMP_STACK_SIGNAL)
 
     # Shutdown
 
     def _advance_lifecycle_stage(self, now: float) -> None:
         self._announce_lifecycle_stage(now)
-        if self.lifecycle.stage is SupervisorStage.DRAINING and (
-            self.generations.are_all_workers_drained
-            or now >= (self.lifecycle.stage_deadline or now)
+        if self.lifecycle_state.stage is SupervisorStage.DRAINING and (
+            self.worker_generations.are_all_workers_drained
+            or now >= (self.lifecycle_state.stage_deadline or now)
         ):
             self._enter_stopping_stage(self._shutdown_grace_s)
             self._announce_lifecycle_stage(now)
-        if self.lifecycle.stage is not SupervisorStage.STOPPING:
+        if self.lifecycle_state.stage is not SupervisorStage.STOPPING:
             return
-        running = [slot for slot in self.slots if slot.pid]
+        running = [slot for slot in self.child_process_slots if slot.pid]
         if not running:
             self._finish_shutdown()
-        elif self.lifecycle.stage_deadline is not None and now >= self.lifecycle.stage_deadline:
+        elif (
+            self.lifecycle_state.stage_deadline is not None
+            and now >= self.lifecycle_state.stage_deadline
+        ):
             for slot in running:
-                self._system_calls.kill(slot.pid, signal.SIGKILL)
-            self.lifecycle.stage_deadline = None  # the kernel does the rest
+                self._os_interface.kill(slot.pid, signal.SIGKILL)
+            self.lifecycle_state.stage_deadline = None  # the kernel does the rest
 
     def _finish_shutdown(self) -> None:
-        self.lifecycle.stage, self.lifecycle.is_finished = SupervisorStage.STOPPED, True
+        self.lifecycle_state.stage, self.lifecycle_state.is_finished = SupervisorStage.STOPPED, True
         self.resources.log_output.forward_child_lines()
         self.resources.tables.process_table.release_row(0)
-        self.resources.tables.close(clean=self.lifecycle.is_clean_shutdown)
-        self.log.notice("stopped", clean=self.lifecycle.is_clean_shutdown)
+        self.resources.tables.close(clean=self.lifecycle_state.is_clean_shutdown)
+        self.log.notice("stopped", clean=self.lifecycle_state.is_clean_shutdown)

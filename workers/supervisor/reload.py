@@ -27,7 +27,7 @@ from workers.settings.reloadable import (
     restart_required_errors,
 )
 from workers.supervisor.slots import ChildSlot
-from workers.supervisor.steps import ProcedureGenerator, WaitCondition
+from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
 from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, ValidationProcess
 from workers.system import memory, priority
@@ -56,22 +56,22 @@ class ReloadProcedure:
     which takes effect only if all of them succeed.
     """
 
-    resources: SupervisorResources
-    generations: WorkerGenerations
-    slots: list[ChildSlot]
+    supervisor_resources: SupervisorResources
+    worker_generations: WorkerGenerations
+    child_slots: list[ChildSlot]
     validation_process: ValidationProcess
 
-    def run_steps(self) -> ProcedureGenerator[None]:
+    def run_steps(self) -> ReloadOrUpgradeSteps[None]:
         """Run one reload as a generator that yields the conditions it waits for.
 
         The files are validated, the new configuration is offered to all processes, and it is then
         committed or rejected.
         """
-        outcome_buffer = self.resources.tables.reload_outcome
+        outcome_buffer = self.supervisor_resources.tables.reload_outcome
         outcome = ReloadOutcome.read(outcome_buffer)
         outcome._replace(begun=outcome.begun + 1).write(outcome_buffer)
         try:
-            self.resources.systemd_notifier.notify_reloading()
+            self.supervisor_resources.systemd_notifier.notify_reloading()
             revision = yield from self._validate()
             replaces_workers = self._start_workers_if_needed(revision.config)
             yield from self._ask_processes_to_prepare(replaces_workers)
@@ -82,9 +82,9 @@ class ReloadProcedure:
         else:
             yield WaitCondition(partial(self._commit, revision, replaces_workers))
 
-    def _validate(self) -> ProcedureGenerator[ConfigRevision]:
+    def _validate(self) -> ReloadOrUpgradeSteps[ConfigRevision]:
         """Validate the configuration files in a separate process and return the new revision."""
-        resources = self.resources
+        resources = self.supervisor_resources
         validate = partial(
             validate_config_files,
             resources.config_reload_state,
@@ -105,23 +105,25 @@ class ReloadProcedure:
 
     def _start_workers_if_needed(self, config: Config) -> bool:
         """Start new workers if their count or UDP listeners change; return True if so."""
-        serving = self.generations.serving_generation
+        serving = self.worker_generations.serving_generation
         count = target_worker_count(config, len(serving.slots))
         if (config.listen.udp, count) == (serving.endpoints, len(serving.slots)):
-            self.generations.target_worker_count = count
+            self.worker_generations.target_worker_count = count
             return False
-        self.generations.start_generation("reload", count, config.listen.udp, hold_handover=True)
+        self.worker_generations.start_generation(
+            "reload", count, config.listen.udp, hold_handover=True
+        )
         return True
 
-    def _ask_processes_to_prepare(self, replaces_workers: bool) -> ProcedureGenerator[None]:
+    def _ask_processes_to_prepare(self, replaces_workers: bool) -> ReloadOrUpgradeSteps[None]:
         """Ask all processes to prepare for the new configuration, and wait for their results.
 
         `replaces_workers` is True if the reload starts new workers, which must then become ready
         too. Raise SipherdError if a process cannot apply the configuration or does not respond in
         time.
         """
-        self.resources.config_reload_state.propose_new_config()
-        self.resources.wake_all_children()
+        self.supervisor_resources.config_reload_state.propose_new_config()
+        self.supervisor_resources.wake_all_children()
         yield WaitCondition(
             lambda: (
                 bool(self._rejection_reason(replaces_workers))
@@ -139,8 +141,8 @@ class ReloadProcedure:
 
     def _rejection_reason(self, replaces_workers: bool) -> str:
         """Return why a process could not apply the new configuration, or "" if none failed."""
-        if replaces_workers and self.generations.starting_generation is None:
-            return f"new workers: {self.generations.new_generation_abort_reason}"
+        if replaces_workers and self.worker_generations.starting_generation is None:
+            return f"new workers: {self.worker_generations.new_generation_abort_reason}"
         rejecting = self._process_names_with_prepare_result(False)
         return (
             f"{rejecting} cannot apply the configuration: see its log message" if rejecting else ""
@@ -151,7 +153,7 @@ class ReloadProcedure:
 
         The result is "" if all of them have.
         """
-        awaits_workers = replaces_workers and not self.generations.is_new_generation_ready
+        awaits_workers = replaces_workers and not self.worker_generations.is_new_generation_ready
         return self._process_names_with_prepare_result(None) or (
             "the new workers" if awaits_workers else ""
         )
@@ -163,26 +165,26 @@ class ReloadProcedure:
         selects the processes that have not voted yet. Processes that still run an older program
         version do not vote and are left out.
         """
-        resources = self.resources
+        resources = self.supervisor_resources
         return ", ".join(
             slot.process_title
-            for slot in self.slots
+            for slot in self.child_slots
             if slot.pid
-            and slot.program_number == resources.live_upgrade_history.current_program_number
-            and resources.config_reload_state.can_process_apply_config(slot.row) is vote
+            and slot.program_number == resources.live_upgrade_history.exec_sequence_number
+            and resources.config_reload_state.is_config_accepted_by_process(slot.row) is vote
         )
 
     def _commit(self, revision: ConfigRevision, replaces_workers: bool) -> bool:
-        resources = self.resources
+        resources = self.supervisor_resources
         old_config = resources.config
         changes_policy = not is_same_policy_bytecode(
             resources.policy_bytecode, revision.policy_bytecode
         )
-        resources.apply_revision(revision)
+        resources.apply_config_revision(revision)
         resources.config_reload_state.commit_or_abort_reload(should_commit=True)
         resources.wake_all_children()
         if replaces_workers:
-            self.generations.start_handover()
+            self.worker_generations.start_handover()
         resources.systemd_notifier.notify_ready(
             f"running, edition {resources.config_reload_state.committed_revision_number}"
         )
@@ -198,12 +200,12 @@ class ReloadProcedure:
             changed=summary,
         )
         self._publish_outcome(change_summary=summary)
-        for slot in self.slots:
+        for slot in self.child_slots:
             if (
                 changed
                 and slot.pid
                 and not slot.is_expected_to_exit
-                and slot.program_number != resources.live_upgrade_history.current_program_number
+                and slot.program_number != resources.live_upgrade_history.exec_sequence_number
             ):
                 resources.log.warning("older process keeps its settings", what=slot.process_title)
         # counted last, so the log already has the details
@@ -211,10 +213,10 @@ class ReloadProcedure:
         return True
 
     def _reject(self, reasons: list[str]) -> bool:
-        resources = self.resources
+        resources = self.supervisor_resources
         resources.config_reload_state.commit_or_abort_reload(should_commit=False)
-        if self.generations.starting_generation is not None:
-            self.generations.abandon_new_generation("the reload was rejected")
+        if self.worker_generations.starting_generation is not None:
+            self.worker_generations.abandon_new_generation("the reload was rejected")
         resources.systemd_notifier.notify_ready("running, last reload rejected")
         for reason in reasons[:MAX_REPORTED_ERRORS]:
             resources.log.error(
@@ -234,7 +236,7 @@ class ReloadProcedure:
         self, change_summary: str = "", rejection_reasons: tuple[str, ...] = ()
     ) -> None:
         """Write the result of the reload to shared memory, where `sipherd reload` reads it."""
-        resources = self.resources
+        resources = self.supervisor_resources
         started_count = ReloadOutcome.read(resources.tables.reload_outcome).begun
         outcome = ReloadOutcome(
             started_count,

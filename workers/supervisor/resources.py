@@ -40,7 +40,7 @@ from workers.supervisor.steering import attach_call_id_steering
 from workers.supervisor.systemd import SystemdNotifier, close_unused_fds
 from workers.supervisor.upgrade_state import LiveUpgradeHistory
 from workers.system import priority
-from workers.system.version import PROGRAM_DIRECTORY, VERSION
+from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 from workers.system.wakeups import signal_eventfd
 from workers.tables.limits import create_configured_rate_limit_pipes
 from workers.tables.runtime_dir import (
@@ -49,9 +49,9 @@ from workers.tables.runtime_dir import (
     prepare_runtime_dir,
 )
 from workers.tables.shared_files import SharedTables, open_shared_tables
-from workers.tables.streams import STREAMS_ROLE, StreamTables
+from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME, SharedStreamTransportResources
 
-SUPERVISOR_TITLE: Final = "supervisor"
+SUPERVISOR_PROCESS_TITLE: Final = "supervisor"
 LOOKUPS_MAILBOX_BYTES: Final = 1 << 20  # mailbox size for HTTP queries
 # mailbox size for the clusterer: operator commands and table rows
 CLUSTERER_MAILBOX_BYTES: Final = 1 << 18
@@ -83,7 +83,9 @@ class LogOutput:
     def create_supervisor_log(self) -> Log:
         """Create the supervisor's logger, which writes directly to stderr or the log file."""
         return Log(
-            LoggerSettings(SUPERVISOR_TITLE, 0, self.is_json), self.log_levels, self.sink.write
+            LoggerSettings(SUPERVISOR_PROCESS_TITLE, 0, self.is_json),
+            self.log_levels,
+            self.sink.write,
         )
 
     def create_child_log(self, slot: ChildSlot, count_dropped: Callable[[], object]) -> Log:
@@ -112,17 +114,17 @@ class SupervisorResources:
     config: Config
     log_output: LogOutput
     log: Log
-    lock_fd: int
-    socket_groups: dict[Endpoint, ReuseportSocketGroup]
+    runtime_dir_lock_fd: int
+    reuseport_groups_by_endpoint: dict[Endpoint, ReuseportSocketGroup]
     inbox_eventfds: list[int]
     lookups_mailbox: Mailbox | None
     clusterer_mailbox: Mailbox | None
-    stream_tables: StreamTables | None
-    change_reader_eventfds: list[int]
+    stream_tables: SharedStreamTransportResources | None
+    eventfds_of_change_readers: list[int]
     tables: SharedTables
-    secret: bytes
+    node_secret: bytes
     # never written to: EOF tells the children that the supervisor is gone
-    liveness_pipe: tuple[int, int]
+    supervisor_liveness_pipe: tuple[int, int]
     child_nice_value: int  # nice value of children once they are ready
     readiness_pipe: tuple[int, int]  # pipe to which each child writes its PID when it is ready
     policy_bytecode: bytes  # the policy, compiled
@@ -131,11 +133,11 @@ class SupervisorResources:
     systemd_notifier: SystemdNotifier
     live_upgrade_history: LiveUpgradeHistory = field(default_factory=LiveUpgradeHistory)
     # wakes all processes of this program version
-    wakeup_fd: int = field(default_factory=lambda: _eventfd())
+    eventfd_for_waking_children: int = field(default_factory=lambda: _create_eventfd())
     _readiness_pipe_buffer: bytearray = field(
-        default_factory=lambda: bytearray(signals.MAX_READ_BYTES_WITHOUT_ALLOCATION)
+        default_factory=lambda: bytearray(signals.ALLOCATION_FREE_READ_BUFFER_BYTES)
     )
-    _readiness_buffer_unread_bytes: int = 0  # unprocessed bytes in `_readiness_pipe_buffer`
+    _unread_byte_count_in_buffer: int = 0  # unprocessed bytes in `_readiness_pipe_buffer`
 
     @classmethod
     def open(
@@ -150,30 +152,35 @@ class SupervisorResources:
         script = compile_script(config.routing.script)
         prepare_runtime_dir(config.node.runtime_dir)
         lock_fd = lock_runtime_dir(config.node.runtime_dir)
-        groups = _open_socket_groups(config, log, systemd_fds)
+        groups = _open_reuseport_socket_groups(config, log, systemd_fds)
         attach_call_id_steering(groups.values(), config.workers.udp, log)
         tables = open_shared_tables(config, log)
         tables.process_table.claim_row(
-            0, os.getpid(), SUPERVISOR_TITLE, int(time.time()), VERSION, PROGRAM_DIRECTORY
+            0,
+            os.getpid(),
+            SUPERVISOR_PROCESS_TITLE,
+            int(time.time()),
+            VERSION,
+            INSTALLATION_DIRECTORY,
         )
         return cls(
             config=config,
             log_output=log_output,
             log=log,
-            lock_fd=lock_fd,
-            socket_groups=groups,
-            inbox_eventfds=[_eventfd() for _ in range(MAX_WORKER_SLOTS)],
+            runtime_dir_lock_fd=lock_fd,
+            reuseport_groups_by_endpoint=groups,
+            inbox_eventfds=[_create_eventfd() for _ in range(MAX_WORKER_SLOTS)],
             lookups_mailbox=Mailbox.open(LOOKUPS_MAILBOX_BYTES)
             if config.needs_lookup_process
             else None,
             clusterer_mailbox=Mailbox.open(CLUSTERER_MAILBOX_BYTES)
             if config.cluster.is_clustering_enabled
             else None,
-            stream_tables=StreamTables.open(config),
-            change_reader_eventfds=[_eventfd() for _ in range(MAX_RING_READERS)],
+            stream_tables=SharedStreamTransportResources.open(config),
+            eventfds_of_change_readers=[_create_eventfd() for _ in range(MAX_RING_READERS)],
             tables=tables,
-            secret=load_or_create_node_secret(config),
-            liveness_pipe=os.pipe2(os.O_CLOEXEC),
+            node_secret=load_or_create_node_secret(config),
+            supervisor_liveness_pipe=os.pipe2(os.O_CLOEXEC),
             child_nice_value=priority.INITIAL_NICE,
             readiness_pipe=os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC),
             policy_bytecode=script,
@@ -188,9 +195,9 @@ class SupervisorResources:
         old_fd, slot.stop_fd = slot.stop_fd, -1
         if old_fd >= 0:
             os.close(old_fd)
-        slot.stop_fd = _eventfd()
+        slot.stop_fd = _create_eventfd()
 
-    def read_ready_pids(self, ready_pids: set[int]) -> None:
+    def collect_ready_child_pids(self, ready_pids: set[int]) -> None:
         """Add the PIDs of children that have reported readiness to `ready_pids`.
 
         Data read from the pipe stays buffered until it has been added, so an exception loses
@@ -198,24 +205,24 @@ class SupervisorResources:
         """
         has_more = True
         while has_more:
-            if not self._readiness_buffer_unread_bytes:
+            if not self._unread_byte_count_in_buffer:
                 try:
-                    self._readiness_buffer_unread_bytes = os.readv(
+                    self._unread_byte_count_in_buffer = os.readv(
                         self.readiness_pipe[0], [self._readiness_pipe_buffer]
                     )
                 except BlockingIOError:
                     return
-            has_more = self._readiness_buffer_unread_bytes == len(self._readiness_pipe_buffer)
-            offsets = range(0, self._readiness_buffer_unread_bytes, _PID_STRUCT.size)
+            has_more = self._unread_byte_count_in_buffer == len(self._readiness_pipe_buffer)
+            offsets = range(0, self._unread_byte_count_in_buffer, _PID_STRUCT.size)
             ready_pids.update(
                 [
                     _PID_STRUCT.unpack_from(self._readiness_pipe_buffer, start)[0]
                     for start in offsets
                 ]
             )
-            self._readiness_buffer_unread_bytes = 0
+            self._unread_byte_count_in_buffer = 0
 
-    def allocate_for_workers(
+    def open_worker_sockets_and_files(
         self, endpoints: Iterable[Endpoint], worker_indexes: list[int]
     ) -> None:
         """Open the sockets and shared-memory files that a new generation of workers needs.
@@ -225,10 +232,10 @@ class SupervisorResources:
         """
         workers = self.config.workers
         for endpoint in endpoints:
-            group = self.socket_groups.get(endpoint)
+            group = self.reuseport_groups_by_endpoint.get(endpoint)
             if group is None:
                 receive_buffer = self.config.listen.receive_buffer
-                self.socket_groups[endpoint] = open_socket_group(
+                self.reuseport_groups_by_endpoint[endpoint] = open_socket_group(
                     endpoint, len(worker_indexes), receive_buffer, []
                 )
             else:
@@ -244,22 +251,22 @@ class SupervisorResources:
         Also update the BPF program with which the kernel distributes datagrams among the workers by
         Call-ID.
         """
-        for group in self.socket_groups.values():
+        for group in self.reuseport_groups_by_endpoint.values():
             try:
                 group.bind()
             except OSError as error:
                 self.log.error("cannot bind socket", address=group.endpoint, reason=error.strerror)
-        attach_call_id_steering(self.socket_groups.values(), worker_count, self.log)
+        attach_call_id_steering(self.reuseport_groups_by_endpoint.values(), worker_count, self.log)
 
     def close_unused_sockets(self, endpoints_in_use: set[Endpoint]) -> None:
         """Close the sockets that no worker reads or will read."""
-        for endpoint, group in list(self.socket_groups.items()):
+        for endpoint, group in list(self.reuseport_groups_by_endpoint.items()):
             if endpoint in endpoints_in_use:
-                group.close_unbound()
+                group.close_unbound_sockets()
             else:
                 self.systemd_notifier.remove_stored_fds(fd_store_name(endpoint))
                 group.close()
-                del self.socket_groups[endpoint]
+                del self.reuseport_groups_by_endpoint[endpoint]
 
     def init_forked_child(
         self, slot: ChildSlot, siblings: list[ChildSlot], generations: list[WorkerGeneration]
@@ -271,7 +278,7 @@ class SupervisorResources:
         signals.init_child_signals()
         faulthandler.enable(all_threads=False)
         faulthandler.register(signals.DUMP_STACK_SIGNAL, all_threads=False)
-        os.close(self.liveness_pipe[1])
+        os.close(self.supervisor_liveness_pipe[1])
         os.close(self.readiness_pipe[0])
         self.log_output.pipe.close_read_end_in_child()
         for sibling in siblings:
@@ -279,7 +286,7 @@ class SupervisorResources:
                 os.close(sibling.stop_fd)
         now = int(time.time())
         self.tables.process_table.claim_row(
-            slot.row, os.getpid(), slot.process_title, now, VERSION, PROGRAM_DIRECTORY
+            slot.row, os.getpid(), slot.process_title, now, VERSION, INSTALLATION_DIRECTORY
         )
         process_counters = self.tables.process_table.counters(slot.row)
         generation = next(item for item in generations if slot.generation in {0, item.number})
@@ -288,7 +295,7 @@ class SupervisorResources:
             self._worker_socket_fds(slot, generation, 1),
         )
         self._close_sockets_except(set(chain(*sockets, *neighbours)))
-        if self.stream_tables is not None and slot.spec.role != STREAMS_ROLE:
+        if self.stream_tables is not None and slot.spec.role != STREAMS_PROCESS_ROLE_NAME:
             self.stream_tables.stop_listening()
         return ChildProcessContext(
             ready=self._report_child_ready,
@@ -298,20 +305,22 @@ class SupervisorResources:
             is_first_process_of_role=slot.position_in_generation == 0,
             process_table_row=slot.row,
             sockets=sockets,
-            neighbour_worker_sockets=neighbours,
+            other_worker_sockets_by_fd=neighbours,
             listeners=[Address.parse(e.host.encode(), e.port) for e in generation.endpoints],
-            listener_ids_by_draining_worker=_map_listeners_to_old_workers(generation, generations),
+            listener_ids_by_draining_worker=_listener_numbers_by_old_worker(
+                generation, generations
+            ),
             inbox_eventfds=self.inbox_eventfds,
             lookups_mailbox=self.lookups_mailbox,
             clusterer_mailbox=self.clusterer_mailbox,
             stream_tables=self.stream_tables,
-            change_reader_eventfds=self.change_reader_eventfds,
-            wakeup_fd=self.wakeup_fd,
+            eventfds_of_change_readers=self.eventfds_of_change_readers,
+            wakeup_fd=self.eventfd_for_waking_children,
             predecessor_last_heartbeat_at=slot.heartbeat_at if slot.was_ever_ready else 0.0,
             tables=self.tables,
             stop_fd=slot.stop_fd,
-            supervisor_liveness_fd=self.liveness_pipe[0],
-            secret=self.secret,
+            supervisor_liveness_fd=self.supervisor_liveness_pipe[0],
+            secret=self.node_secret,
             log=self.log_output.create_child_log(
                 slot, partial(process_counters.add, counters.LOG_LINES_DROPPED)
             ),
@@ -320,7 +329,7 @@ class SupervisorResources:
             policy_bytecode=self.policy_bytecode,
         )
 
-    def apply_revision(self, revision: ConfigRevision) -> None:
+    def apply_config_revision(self, revision: ConfigRevision) -> None:
         """Apply a new configuration revision in the supervisor; later forks inherit it."""
         old, new = self.config, revision.config
         self.config, self.policy_bytecode = new, revision.policy_bytecode
@@ -330,13 +339,13 @@ class SupervisorResources:
 
     def wake_all_children(self) -> None:
         """Wake every child process immediately."""
-        signal_eventfd(self.wakeup_fd)
+        signal_eventfd(self.eventfd_for_waking_children)
         for worker_index in self.tables.worker_table.active_slots():
             signal_eventfd(self.inbox_eventfds[worker_index])
 
     def store_sockets_in_systemd(self) -> None:
         """Store the UDP sockets in systemd's descriptor store, to survive a supervisor crash."""
-        for endpoint, group in self.socket_groups.items():
+        for endpoint, group in self.reuseport_groups_by_endpoint.items():
             name = fd_store_name(endpoint)
             self.systemd_notifier.remove_stored_fds(name)  # drop any previously stored descriptors
             self.systemd_notifier.store_fds(name, group.fds)
@@ -347,29 +356,29 @@ class SupervisorResources:
         os.write(self.readiness_pipe[1], _PID_STRUCT.pack(os.getpid()))
 
     def _worker_socket_fds(
-        self, slot: ChildSlot, generation: WorkerGeneration, worker_offset: int
+        self, slot: ChildSlot, generation: WorkerGeneration, positions_after_slot: int
     ) -> list[list[int]]:
         """Return the UDP socket descriptors of a worker, as one list per listener.
 
-        With `worker_offset` 0, return the sockets of the worker in `slot`. With 1, return the
-        sockets of the next worker in `generation`, which the worker in `slot` also reads when
+        With `positions_after_slot` 0, return the sockets of the worker in `slot`. With 1, return
+        the sockets of the next worker in `generation`, which the worker in `slot` also reads when
         that next worker falls behind.
         """
-        if not slot.generation or worker_offset >= len(generation.slots):
+        if not slot.generation or positions_after_slot >= len(generation.slots):
             return []
-        reader = (slot.position_in_generation + worker_offset) % len(generation.slots)
+        reader = (slot.position_in_generation + positions_after_slot) % len(generation.slots)
         return [
-            self.socket_groups[endpoint].fds[reader :: len(generation.slots)]
+            self.reuseport_groups_by_endpoint[endpoint].fds[reader :: len(generation.slots)]
             for endpoint in generation.endpoints
         ]
 
     def _close_sockets_except(self, needed_fds: set[int]) -> None:
-        for group in self.socket_groups.values():
+        for group in self.reuseport_groups_by_endpoint.values():
             for fd in set(group.fds) - needed_fds:
                 os.close(fd)
 
 
-def _map_listeners_to_old_workers(
+def _listener_numbers_by_old_worker(
     generation: WorkerGeneration, generations: list[WorkerGeneration]
 ) -> dict[int, tuple[int, ...]]:
     """Map the listener numbers of `generation` to the numbers that each older worker uses.
@@ -392,7 +401,7 @@ def _map_listeners_to_old_workers(
     return listener_maps
 
 
-def _open_socket_groups(
+def _open_reuseport_socket_groups(
     config: Config, log: Log, systemd_fds: dict[str, list[int]]
 ) -> dict[Endpoint, ReuseportSocketGroup]:
     receive_buffer = config.listen.receive_buffer
@@ -420,5 +429,5 @@ def _open_socket_groups(
     return groups
 
 
-def _eventfd() -> int:
+def _create_eventfd() -> int:
     return os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)

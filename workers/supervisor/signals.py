@@ -17,25 +17,25 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
-QUIT_SIGNALS: Final = frozenset({signal.SIGQUIT})
+IMMEDIATE_STOP_SIGNALS: Final = frozenset({signal.SIGQUIT})
 RELOAD_SIGNALS: Final = frozenset({signal.SIGHUP})
 REOPEN_LOG_SIGNALS: Final = frozenset({signal.SIGUSR1})
 ADD_WORKER_SIGNALS: Final = frozenset({signal.SIGTTIN})
 REMOVE_WORKER_SIGNALS: Final = frozenset({signal.SIGTTOU})
 UPGRADE_SIGNALS: Final = frozenset({signal.SIGUSR2})
-COMMAND_SIGNALS: Final = (
+OPERATOR_COMMAND_SIGNALS: Final = (
     STOP_SIGNALS
-    | QUIT_SIGNALS
+    | IMMEDIATE_STOP_SIGNALS
     | RELOAD_SIGNALS
     | REOPEN_LOG_SIGNALS
     | ADD_WORKER_SIGNALS
     | REMOVE_WORKER_SIGNALS
     | UPGRADE_SIGNALS
 )
-SUPERVISOR_SIGNALS: Final = COMMAND_SIGNALS | {signal.SIGCHLD}
+SUPERVISOR_SIGNALS: Final = OPERATOR_COMMAND_SIGNALS | {signal.SIGCHLD}
 # A child is stopped only through its stop_fd: signals that a terminal or init system sends to the
 # whole process group must not kill a worker that the supervisor wants to stop gracefully.
-SIGNALS_IGNORED_BY_CHILDREN: Final = COMMAND_SIGNALS
+SIGNALS_IGNORED_BY_CHILDREN: Final = OPERATOR_COMMAND_SIGNALS
 
 # Makes a child dump its stack and continue; no sipherd timer uses this signal.
 DUMP_STACK_SIGNAL: Final = signal.SIGVTALRM
@@ -45,7 +45,7 @@ _SIGSET_BYTES: Final = 128
 _SIGINFO_BYTES: Final = 128
 # Bytes to read at once from a source that cannot be reread. CPython caches integers up to 256; a
 # larger result would need an allocation, which could fail after the data has been consumed.
-MAX_READ_BYTES_WITHOUT_ALLOCATION: Final = 256
+ALLOCATION_FREE_READ_BUFFER_BYTES: Final = 256
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -88,8 +88,8 @@ class SupervisorPoller:
 
     def __init__(self) -> None:
         self.signal_fd = _signal_fd(SUPERVISOR_SIGNALS)
-        self._siginfo_buffer = bytearray(MAX_READ_BYTES_WITHOUT_ALLOCATION)
-        self._buffered_bytes = 0
+        self._siginfo_buffer = bytearray(ALLOCATION_FREE_READ_BUFFER_BYTES)
+        self._siginfo_byte_count = 0
         self._read_callbacks: dict[int, Callable[[], None]] = {}
         self._poll = select.poll()
         self._poll.register(self.signal_fd, select.POLLIN)
@@ -116,13 +116,13 @@ class SupervisorPoller:
         The raw data stays buffered until it is decoded, so that an exception cannot lose a signal.
         """
         while True:
-            if not self._buffered_bytes:
+            if not self._siginfo_byte_count:
                 try:
-                    self._buffered_bytes = os.readv(self.signal_fd, [self._siginfo_buffer])
+                    self._siginfo_byte_count = os.readv(self.signal_fd, [self._siginfo_buffer])
                 except BlockingIOError:
                     return
-            offsets = range(0, self._buffered_bytes, _SIGINFO_BYTES)
+            offsets = range(0, self._siginfo_byte_count, _SIGINFO_BYTES)
             signal_numbers.extend(
                 [struct.unpack_from("=I", self._siginfo_buffer, start)[0] for start in offsets]
             )
-            self._buffered_bytes = 0
+            self._siginfo_byte_count = 0

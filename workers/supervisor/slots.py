@@ -85,10 +85,10 @@ class WorkerGenerationState(enum.Enum):
     """
 
     PREPARING = "preparing"  # its workers start alongside the serving ones
-    TAKING_OVER = "taking over"  # the serving workers are handing over to it
+    REPLACING_OLD_WORKERS = "taking over"  # the serving workers are handing over to it
     SERVING = "serving"
     DRAINING = "draining"  # it has handed over and still has calls in progress
-    CLOSING = "closing"  # the other processes stop sending to it
+    STOPPING_MESSAGE_DELIVERY = "closing"  # the other processes stop sending to it
     EXITING = "leaving"  # its processes are exiting
 
 

@@ -58,7 +58,7 @@ class ReuseportSocketGroup:
                 sock.detach()
             self.bound_socket_count += 1
 
-    def close_unbound(self) -> None:
+    def close_unbound_sockets(self) -> None:
         """Close the sockets that were never bound."""
         while len(self.fds) > self.bound_socket_count:
             os.close(self.fds.pop())
@@ -115,7 +115,7 @@ def _adopt_socket(fd: int, endpoint: Endpoint) -> socket.socket:
     raise SocketError(f"inherited descriptor {fd} is not the socket for udp {endpoint}.")
 
 
-def has_listening_address(endpoints: Sequence[Endpoint]) -> bool:
+def is_any_listen_address_local(endpoints: Sequence[Endpoint]) -> bool:
     """Return True if this machine still has at least one of the listening addresses.
 
     It may have none if a virtual IP has moved to another node. Loopback addresses are ignored,

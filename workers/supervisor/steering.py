@@ -34,9 +34,9 @@ class BpfCallIdSearchLimits(NamedTuple):
     """
 
     # from the start; upstream proxies put their Via and Record-Route first
-    max_bytes_from_start: int
+    max_bytes_from_message_start: int
     # after a partial match of the name, such as "Caller" or Call-Info
-    max_bytes_after_false_match: int
+    max_bytes_after_partial_name_match: int
     max_call_id_bytes: int  # length of the Call-ID, including its terminator
 
 
@@ -49,17 +49,15 @@ CALL_ID_HEADER_PREFIX: Final = b"\r\nCall-ID: "
 CALL_ID_SEARCH_START_OFFSET: Final = 64  # bytes skipped: the start line and the first Via
 # one of any 8 consecutive offsets has four bytes of the header name
 CALL_ID_SEARCH_STRIDE_BYTES: Final = 8
-CALL_ID_SEARCH_BLOCK_BYTES: Final = 8 * CALL_ID_SEARCH_STRIDE_BYTES
+BYTES_SEARCHED_PER_LENGTH_CHECK: Final = 8 * CALL_ID_SEARCH_STRIDE_BYTES
 BPF_WORD_BYTES: Final = 4
 # BPF scratch memory cells
-BPF_SCRATCH_SLOT_CALL_ID_HASH, BPF_SCRATCH_SLOT_HEADER_OFFSET, BPF_SCRATCH_SLOT_CALL_ID_LENGTH = (
-    range(3)
-)
+BPF_SLOT_FOR_CALL_ID_HASH, BPF_SLOT_FOR_HEADER_OFFSET, BPF_SLOT_FOR_CALL_ID_LENGTH = range(3)
 INVALID_SOCKET_INDEX: Final = 0xFFFF_FFFF  # not a valid socket index, so the kernel chooses
 
 BPF_LET_KERNEL_CHOOSE_SOCKET: Final = (bpf.OP_RETURN_CONSTANT, 0, 0, INVALID_SOCKET_INDEX)
 CALL_ID_HEADER_AS_32_BIT_WORDS: Final = tuple(
-    bpf.bpf_word(CALL_ID_HEADER_PREFIX[at : at + BPF_WORD_BYTES])
+    bpf.bytes_to_bpf_word(CALL_ID_HEADER_PREFIX[at : at + BPF_WORD_BYTES])
     for at in range(CALL_ID_SEARCH_STRIDE_BYTES)
 )
 
@@ -79,15 +77,15 @@ def build_steering_program(
     code += [BPF_LET_KERNEL_CHOOSE_SOCKET, (bpf.OP_LOAD_PACKET_WORD, 0, 0, 0)]
     for method_prefix in (b"REGI", b"OPTI"):
         code += [
-            (bpf.OP_JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(method_prefix)),
+            (bpf.OP_JUMP_IF_EQUAL, 0, 1, bpf.bytes_to_bpf_word(method_prefix)),
             BPF_LET_KERNEL_CHOOSE_SOCKET,
         ]
     code += [
         (bpf.OP_SET_INDEX_REGISTER, 0, 0, CALL_ID_SEARCH_START_OFFSET - CALL_ID_SEARCH_STRIDE_BYTES)
     ]
     for search, search_bytes in (
-        ("first", limits.max_bytes_from_start - CALL_ID_SEARCH_START_OFFSET),
-        ("second", limits.max_bytes_after_false_match),
+        ("first", limits.max_bytes_from_message_start - CALL_ID_SEARCH_START_OFFSET),
+        ("second", limits.max_bytes_after_partial_name_match),
     ):
         code += [
             *_bpf_search_call_id_header(search, search_bytes),
@@ -105,15 +103,17 @@ def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[Instructio
     They leave the position of the match in the BPF index register.
     """
     code: list[InstructionOrLabel] = []
-    for block in range(search_bytes // CALL_ID_SEARCH_BLOCK_BYTES):
+    for block in range(search_bytes // BYTES_SEARCHED_PER_LENGTH_CHECK):
         code += [(bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0), (bpf.OP_SUBTRACT_INDEX_REGISTER, 0, 0, 0)]
         # a load past the end makes the program return 0
         min_length = (
-            CALL_ID_SEARCH_STRIDE_BYTES + CALL_ID_SEARCH_BLOCK_BYTES + len(CALL_ID_HEADER_PREFIX)
+            CALL_ID_SEARCH_STRIDE_BYTES
+            + BYTES_SEARCHED_PER_LENGTH_CHECK
+            + len(CALL_ID_HEADER_PREFIX)
         )
         code += [(bpf.OP_JUMP_IF_AT_LEAST, 1, 0, min_length), BPF_LET_KERNEL_CHOOSE_SOCKET]
         match_label = f"{label} {block}"
-        for _ in range(CALL_ID_SEARCH_BLOCK_BYTES // CALL_ID_SEARCH_STRIDE_BYTES):
+        for _ in range(BYTES_SEARCHED_PER_LENGTH_CHECK // CALL_ID_SEARCH_STRIDE_BYTES):
             code += [
                 *_bpf_advance_offset(CALL_ID_SEARCH_STRIDE_BYTES),
                 (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, 0),
@@ -154,7 +154,7 @@ def _bpf_check_call_id_header_name() -> list[InstructionOrLabel]:
         ]
     parts = (0, 4, len(CALL_ID_HEADER_PREFIX) - BPF_WORD_BYTES)
     for remaining_instructions, offset in zip((4, 2, 0), parts, strict=True):
-        part = bpf.bpf_word(CALL_ID_HEADER_PREFIX[offset : offset + BPF_WORD_BYTES])
+        part = bpf.bytes_to_bpf_word(CALL_ID_HEADER_PREFIX[offset : offset + BPF_WORD_BYTES])
         code += [
             (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, offset),
             (bpf.OP_JUMP_IF_EQUAL, 0, remaining_instructions + 1, part),
@@ -165,22 +165,22 @@ def _bpf_check_call_id_header_name() -> list[InstructionOrLabel]:
 def _bpf_hash_call_id(max_bytes: int) -> list[InstructionOrLabel]:
     """Return BPF instructions that hash the Call-ID value, up to a space or the end of the line."""
     code: list[InstructionOrLabel] = [
-        (bpf.OP_STORE_INDEX_REGISTER, 0, 0, BPF_SCRATCH_SLOT_HEADER_OFFSET),
+        (bpf.OP_STORE_INDEX_REGISTER, 0, 0, BPF_SLOT_FOR_HEADER_OFFSET),
         (bpf.OP_SET_INDEX_REGISTER, 0, 0, FNV_OFFSET_BASIS),
     ]
     for offset in range(0, max_bytes, BPF_WORD_BYTES):
         code += [
-            (bpf.OP_STORE_INDEX_REGISTER, 0, 0, BPF_SCRATCH_SLOT_CALL_ID_HASH),
-            (bpf.OP_LOAD_INDEX_REGISTER, 0, 0, BPF_SCRATCH_SLOT_HEADER_OFFSET),
+            (bpf.OP_STORE_INDEX_REGISTER, 0, 0, BPF_SLOT_FOR_CALL_ID_HASH),
+            (bpf.OP_LOAD_INDEX_REGISTER, 0, 0, BPF_SLOT_FOR_HEADER_OFFSET),
         ]
         code += [
             (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, len(CALL_ID_HEADER_PREFIX) + offset),
-            (bpf.OP_STORE_SCRATCH, 0, 0, BPF_SCRATCH_SLOT_CALL_ID_LENGTH),
+            (bpf.OP_STORE_SCRATCH, 0, 0, BPF_SLOT_FOR_CALL_ID_LENGTH),
         ]
-        code += [(bpf.OP_LOAD_INDEX_REGISTER, 0, 0, BPF_SCRATCH_SLOT_CALL_ID_HASH)]
+        code += [(bpf.OP_LOAD_INDEX_REGISTER, 0, 0, BPF_SLOT_FOR_CALL_ID_HASH)]
         for shift in (24, 16, 8, 0):
             code += [
-                (bpf.OP_LOAD_SCRATCH, 0, 0, BPF_SCRATCH_SLOT_CALL_ID_LENGTH),
+                (bpf.OP_LOAD_SCRATCH, 0, 0, BPF_SLOT_FOR_CALL_ID_LENGTH),
                 (bpf.OP_SHIFT_RIGHT, 0, 0, shift),
             ]
             code += [(bpf.OP_AND, 0, 0, 0xFF), (bpf.OP_JUMP_IF_ABOVE, 1, 0, ord(" "))]

@@ -29,4 +29,4 @@ class WaitCondition:
     poll_interval_s: float = NO_DEADLINE  # polling interval if nothing else wakes the supervisor
 
 
-ProcedureGenerator = Generator[WaitCondition, bool, T]
+ReloadOrUpgradeSteps = Generator[WaitCondition, bool, T]

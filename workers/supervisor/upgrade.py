@@ -22,9 +22,9 @@ from workers.runtime.child import BOOT_DEADLINE_S
 from workers.supervisor.generations import wake_child
 from workers.supervisor.reload import target_worker_count
 from workers.supervisor.slots import ChildProcesses, ChildSlot, ProcessExit
-from workers.supervisor.steps import ProcedureGenerator, WaitCondition
+from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR
+from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR
 from workers.supervisor.upgrade_restore import build_upgrade_state
 from workers.supervisor.upgrade_state import (
     ProgramCommand,
@@ -34,8 +34,8 @@ from workers.supervisor.upgrade_state import (
 )
 from workers.supervisor.validation import ValidationProcess
 from workers.system.pure_python import unset_pure_python_env_var
-from workers.system.version import PROGRAM_DIRECTORY, VERSION
-from workers.tables.streams import STREAMS_ROLE
+from workers.system.version import INSTALLATION_DIRECTORY, VERSION
+from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
 if TYPE_CHECKING:
     from workers.supervisor.generations import WorkerGenerations
@@ -55,21 +55,21 @@ class LiveUpgradeProcedure:
     processes.
     """
 
-    resources: SupervisorResources
-    generations: WorkerGenerations
-    slots: list[ChildSlot]
-    validation_process: ValidationProcess
+    supervisor_resources: SupervisorResources
+    worker_generations: WorkerGenerations
+    child_slots: list[ChildSlot]
+    dry_run_process: ValidationProcess
     is_reload_pending: Callable[[], bool]
 
     # -- the old version ---------------------------------------------------------------------------
 
-    def dry_run_and_exec(self) -> ProcedureGenerator[None]:
+    def dry_run_and_exec(self) -> ReloadOrUpgradeSteps[None]:
         """Begin a live upgrade: test the installed program version, then exec it.
 
         The test is a dry run of the takeover in a separate process. If it fails, the error is
         logged and the running version continues.
         """
-        resources, log = self.resources, self.resources.log
+        resources, log = self.supervisor_resources, self.supervisor_resources.log
         try:
             version = yield from self._dry_run(
                 resources.live_upgrade_history.start_command,
@@ -84,40 +84,48 @@ class LiveUpgradeProcedure:
             )
         except (SipherdError, *RESOURCE_SHORTAGE_ERRORS) as error:
             log.error("upgrade refused", reason=describe_error(error), version=VERSION)
-            self._increment_counter(counters.UPGRADES_REFUSED)
+            self._increment_counter(counters.SERVER_UPGRADES_REJECTED)
 
     def _dry_run(
         self, program: ProgramCommand, state: UpgradeState, timeout_s: float
-    ) -> ProcedureGenerator[str]:
+    ) -> ReloadOrUpgradeSteps[str]:
         """Test in a separate process whether another program version could take over this server.
 
         Return the version that it reports, or raise `SipherdError` if the test fails.
         """
-        exit, lines = yield from self.validation_process.run(
+        exit, lines = yield from self.dry_run_process.run(
             partial(_exec_dry_run, program, state), timeout_s
         )
         return parse_dry_run_result(exit, lines)
 
     def _build_upgrade_state(self) -> UpgradeState:
-        generations = [*self.generations.draining_generations, self.generations.serving_generation]
+        generations = [
+            *self.worker_generations.draining_generations,
+            self.worker_generations.serving_generation,
+        ]
         return build_upgrade_state(
-            self.resources, ChildProcesses(self.slots, generations), self.is_reload_pending()
+            self.supervisor_resources,
+            ChildProcesses(self.child_slots, generations),
+            self.is_reload_pending(),
         )
 
     # -- the new version ---------------------------------------------------------------------------
 
-    def finish_in_new_version(self) -> ProcedureGenerator[None]:
+    def finish_in_new_version(self) -> ReloadOrUpgradeSteps[None]:
         """Complete a live upgrade after the exec, by replacing the old version's child processes.
 
         If a new child fails to start, the upgrade is rolled back. Do nothing if this program was
         not started by an upgrade.
         """
-        resources, history = self.resources, self.resources.live_upgrade_history
+        resources, history = (
+            self.supervisor_resources,
+            self.supervisor_resources.live_upgrade_history,
+        )
         if history.inherited_upgrade_state is None:
             return
         if history.rollback_reason:
             resources.log.error("upgrade failed", reason=history.rollback_reason, version=VERSION)
-            self._increment_counter(counters.UPGRADES_FAILED)
+            self._increment_counter(counters.SERVER_UPGRADES_FAILED)
             history.rollback_reason = ""
         previous = history.rollback_target
         try:
@@ -127,9 +135,9 @@ class LiveUpgradeProcedure:
                     "upgraded",
                     version=VERSION,
                     before=previous.command.version,
-                    folder=PROGRAM_DIRECTORY,
+                    folder=INSTALLATION_DIRECTORY,
                 )
-                self._increment_counter(counters.UPGRADES)
+                self._increment_counter(counters.SERVER_UPGRADES)
         except SipherdError as error:
             yield from self._roll_back(history.inherited_upgrade_state, str(error))
         history.inherited_upgrade_state = None
@@ -139,13 +147,15 @@ class LiveUpgradeProcedure:
             unset_pure_python_env_var()
             resources.systemd_notifier.notify_ready(f"running, version {VERSION}")
 
-    def _replace_all_children(self) -> ProcedureGenerator[None]:
+    def _replace_all_children(self) -> ReloadOrUpgradeSteps[None]:
         """Replace all children with processes of this version.
 
         Roles that are new in this version start first, because they replace nothing. Then come the
         workers, as one generation, and then the other children one at a time.
         """
-        while remaining := [slot for slot in self.slots if not self._is_child_upgrade_done(slot)]:
+        while remaining := [
+            slot for slot in self.child_slots if not self._is_child_upgrade_done(slot)
+        ]:
             slot = min(
                 remaining,
                 key=lambda slot: (not self._child_runs_current_version(slot), not slot.generation),
@@ -156,7 +166,10 @@ class LiveUpgradeProcedure:
                 yield from self._replace_child(slot)
 
     def _child_runs_current_version(self, slot: ChildSlot) -> bool:
-        return slot.program_number == self.resources.live_upgrade_history.current_program_number
+        return (
+            slot.program_number
+            == self.supervisor_resources.live_upgrade_history.exec_sequence_number
+        )
 
     def _is_child_upgrade_done(self, slot: ChildSlot) -> bool:
         """Return True if a live upgrade does not need to replace this child process, or has already
@@ -168,15 +181,15 @@ class LiveUpgradeProcedure:
         is_done = (
             slot.ready_at is not None
             if self._child_runs_current_version(slot)
-            else slot.role == STREAMS_ROLE
+            else slot.role == STREAMS_PROCESS_ROLE_NAME
         )
         return is_done or slot.is_expected_to_exit
 
-    def _replace_workers(self) -> ProcedureGenerator[None]:
+    def _replace_workers(self) -> ReloadOrUpgradeSteps[None]:
         """Start a new set (generation) of workers, as many as configured, to replace the running
         ones.
         """
-        generations, config = self.generations, self.resources.config
+        generations, config = self.worker_generations, self.supervisor_resources.config
         # old generations may have to be cut short first
         yield WaitCondition(lambda: generations.can_start_generation)
         count = target_worker_count(config, len(generations.serving_generation.slots))
@@ -185,14 +198,14 @@ class LiveUpgradeProcedure:
         if generations.new_generation_abort_reason:
             raise SipherdError(f"new workers: {generations.new_generation_abort_reason}")
 
-    def _replace_child(self, slot: ChildSlot) -> ProcedureGenerator[None]:
+    def _replace_child(self, slot: ChildSlot) -> ReloadOrUpgradeSteps[None]:
         """Replace one child process with a process of the new program version, and wait for it.
 
         The old process, if there is one, is stopped first. Raise SipherdError if the new one does
         not start.
         """
         grace_s = slot.spec.shutdown_grace_s + slot.spec.upgrade_grace_s
-        now = self.validation_process.system.now()
+        now = self.dry_run_process.system_calls.now()
         if slot.pid and not self._child_runs_current_version(slot):
             wake_child(slot)
             slot.exit_deadline = now + grace_s
@@ -210,11 +223,11 @@ class LiveUpgradeProcedure:
         if not self._is_child_upgrade_done(slot):
             raise SipherdError(f"{slot.process_title} could not start")
 
-    def _roll_back(self, received_state: UpgradeState, reason: str) -> ProcedureGenerator[None]:
+    def _roll_back(self, received_state: UpgradeState, reason: str) -> ReloadOrUpgradeSteps[None]:
         """Undo a failed live upgrade by exec'ing the previous program version. Return only if that
         is impossible.
         """
-        log, previous = self.resources.log, received_state.rollback_target
+        log, previous = self.supervisor_resources.log, received_state.rollback_target
         failure = f"version {VERSION}: {reason}"
         try:
             if previous is None:  # this is already the rolled-back version
@@ -226,18 +239,18 @@ class LiveUpgradeProcedure:
             if version != program.version:
                 raise SipherdError(f"{program} has been replaced by version {version}")
             previous_roles = {child.role for child in received_state.children}
-            for slot in self.slots:
+            for slot in self.child_slots:
                 if slot.pid and slot.role not in previous_roles:
-                    self.validation_process.system.kill(slot.pid, signal.SIGKILL)
+                    self.dry_run_process.system_calls.kill(slot.pid, signal.SIGKILL)
                     # the previous version does not know this slot
-                    self.resources.tables.process_table.release_row(slot.row)
+                    self.supervisor_resources.tables.process_table.release_row(slot.row)
             state = build_rollback_state(self._build_upgrade_state(), received_state, failure)
-            exec_with_state(program, state, self.resources.systemd_notifier.environment)
+            exec_with_state(program, state, self.supervisor_resources.systemd_notifier.environment)
         except (SipherdError, *RESOURCE_SHORTAGE_ERRORS) as error:
             log.error("upgrade not undone", reason=describe_error(error))
 
     def _increment_counter(self, counter_index: int) -> None:
-        self.resources.tables.process_table.counters(0).add(counter_index)
+        self.supervisor_resources.tables.process_table.counters(0).add(counter_index)
 
 
 # -- the dry run -----------------------------------------------------------------------------------
@@ -249,7 +262,7 @@ def _exec_dry_run(program: ProgramCommand, state: UpgradeState, report_fd: int) 
     """
     os.dup2(report_fd, 1)
     os.dup2(report_fd, 2)
-    exec_with_state(program, state, {DRY_RUN_ENV_VAR: "1"})
+    exec_with_state(program, state, {UPGRADE_DRY_RUN_ENV_VAR: "1"})
 
 
 def parse_dry_run_result(exit: ProcessExit, lines: list[str]) -> str:

@@ -7,4 +7,4 @@ from __future__ import annotations
 from typing import Final
 
 UPGRADE_STATE_FD_ENV_VAR: Final = "SIPHERD_HANDOVER"  # descriptor of the hand-over state
-DRY_RUN_ENV_VAR: Final = "SIPHERD_TRIAL"  # dry run: only check that the takeover would work
+UPGRADE_DRY_RUN_ENV_VAR: Final = "SIPHERD_TRIAL"  # dry run: only check that the takeover would work

@@ -27,10 +27,10 @@ from workers.supervisor.sockets import ReuseportSocketGroup, adopt_inherited_soc
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import (
     COUNTER_NAMES_IN_V0_1,
-    FORMAT_VERSION,
     IPC_VERSION,
+    UPGRADE_STATE_FORMAT_VERSION,
     LiveUpgradeHistory,
-    PreviousProgram,
+    PreviousServerVersion,
     SavedChild,
     SavedWorkerGeneration,
     UpgradeState,
@@ -38,24 +38,24 @@ from workers.supervisor.upgrade_state import (
 from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.inherited import inherit_tables, mapped_files
 from workers.tables.runtime_dir import load_or_create_node_secret
-from workers.tables.streams import STREAMS_ROLE, StreamTables
+from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME, SharedStreamTransportResources
 
-LOG_LEVELS_FD_STATE_KEY: Final = "levels"
-LOOKUPS_MAILBOX_STATE_KEY: Final = "lookups"
-CLUSTERER_MAILBOX_STATE_KEY: Final = "orders"
-INBOX_EVENTFDS_STATE_KEY: Final = "inboxes"
-CHANGE_READER_EVENTFDS_STATE_KEY: Final = "readers"
+STATE_KEY_FOR_LOG_LEVELS_FD: Final = "levels"
+STATE_KEY_FOR_LOOKUPS_MAILBOX: Final = "lookups"
+STATE_KEY_FOR_CLUSTERER_MAILBOX: Final = "orders"
+STATE_KEY_FOR_INBOX_EVENTFDS: Final = "inboxes"
+STATE_KEY_FOR_CHANGE_READER_EVENTFDS: Final = "readers"
 
 
-def build_rollback_target(resources: SupervisorResources) -> PreviousProgram:
+def build_rollback_target(resources: SupervisorResources) -> PreviousServerVersion:
     """Record what is needed to return to the running program version if an upgrade fails.
 
     That is its command line, its configuration, and the shared memory through which its processes
     coordinate reloads.
     """
     revision = ConfigRevision(resources.config, resources.policy_bytecode)
-    return PreviousProgram(
-        program_number=resources.live_upgrade_history.current_program_number,
+    return PreviousServerVersion(
+        program_number=resources.live_upgrade_history.exec_sequence_number,
         command=resources.live_upgrade_history.symlink_free_start_command,
         config_revision=base64.b64encode(revision.to_bytes()).decode(),
         config_reload_state_fd=resources.config_reload_state.fd,
@@ -68,12 +68,12 @@ def build_upgrade_state(
     """Build the `UpgradeState` to hand over to the next program version."""
     files = {name: arena.descriptor for name, arena in mapped_files(resources.tables).items()}
     events = {
-        INBOX_EVENTFDS_STATE_KEY: tuple(resources.inbox_eventfds),
-        CHANGE_READER_EVENTFDS_STATE_KEY: tuple(resources.change_reader_eventfds),
+        STATE_KEY_FOR_INBOX_EVENTFDS: tuple(resources.inbox_eventfds),
+        STATE_KEY_FOR_CHANGE_READER_EVENTFDS: tuple(resources.eventfds_of_change_readers),
     }
     for name, mailbox in (
-        (LOOKUPS_MAILBOX_STATE_KEY, resources.lookups_mailbox),
-        (CLUSTERER_MAILBOX_STATE_KEY, resources.clusterer_mailbox),
+        (STATE_KEY_FOR_LOOKUPS_MAILBOX, resources.lookups_mailbox),
+        (STATE_KEY_FOR_CLUSTERER_MAILBOX, resources.clusterer_mailbox),
     ):
         if mailbox is not None:
             files[name], eventfd = mailbox.fds
@@ -81,13 +81,15 @@ def build_upgrade_state(
     streams = resources.stream_tables
     if streams is not None:
         files.update(streams.file_descriptors())
-        events[STREAMS_ROLE] = tuple(item.eventfd for item in streams.mailboxes)
+        events[STREAMS_PROCESS_ROLE_NAME] = tuple(
+            item.eventfd for item in streams.outgoing_message_queues
+        )
     log_output = resources.log_output
     return UpgradeState(
-        format_version=FORMAT_VERSION,
+        format_version=UPGRADE_STATE_FORMAT_VERSION,
         ipc_version=IPC_VERSION,
         pid=os.getpid(),
-        program_number=resources.live_upgrade_history.current_program_number + 1,
+        program_number=resources.live_upgrade_history.exec_sequence_number + 1,
         command=resources.live_upgrade_history.start_command,
         rollback_target=resources.live_upgrade_history.rollback_target
         or build_rollback_target(resources),
@@ -98,13 +100,16 @@ def build_upgrade_state(
         counters=COUNTER_NAMES_IN_V0_1,
         revision_number=resources.config_reload_state.committed_revision_number,
         nice=resources.child_nice_value,
-        lock_fd=resources.lock_fd,
-        files={**files, LOG_LEVELS_FD_STATE_KEY: log_output.log_levels.fd},
-        sockets={str(item): tuple(group.fds) for item, group in resources.socket_groups.items()},
+        lock_fd=resources.runtime_dir_lock_fd,
+        files={**files, STATE_KEY_FOR_LOG_LEVELS_FD: log_output.log_levels.fd},
+        sockets={
+            str(item): tuple(group.fds)
+            for item, group in resources.reuseport_groups_by_endpoint.items()
+        },
         eventfds=events,
         pipes={
             "log": log_output.pipe.fds,
-            "life": resources.liveness_pipe,
+            "life": resources.supervisor_liveness_pipe,
             "ready": resources.readiness_pipe,
         },
         children=tuple(map(SavedChild.model_validate, children.slots)),
@@ -124,23 +129,25 @@ def adopt_inherited_resources(
     upgrade_state.check_compatibility()
     if differences := restart_required_errors(upgrade_state.settings, config):
         raise SipherdError(f"{config.path}: {'; '.join(differences)}")
-    log_output = _adopt_log_output(config, upgrade_state)
+    log_output = _restore_log_pipe_and_sink(config, upgrade_state)
     log = log_output.create_supervisor_log()
     reload_state, script = _adopt_config_revision(config, upgrade_state)
     return SupervisorResources(
         config=config,
         log_output=log_output,
         log=log,
-        lock_fd=upgrade_state.lock_fd,
-        socket_groups=_adopt_socket_groups(upgrade_state),
-        inbox_eventfds=list(upgrade_state.eventfds[INBOX_EVENTFDS_STATE_KEY]),
-        lookups_mailbox=_adopt_mailbox(upgrade_state, LOOKUPS_MAILBOX_STATE_KEY),
-        clusterer_mailbox=_adopt_mailbox(upgrade_state, CLUSTERER_MAILBOX_STATE_KEY),
-        stream_tables=_adopt_stream_tables(config, upgrade_state),
-        change_reader_eventfds=list(upgrade_state.eventfds[CHANGE_READER_EVENTFDS_STATE_KEY]),
+        runtime_dir_lock_fd=upgrade_state.lock_fd,
+        reuseport_groups_by_endpoint=_adopt_socket_groups(upgrade_state),
+        inbox_eventfds=list(upgrade_state.eventfds[STATE_KEY_FOR_INBOX_EVENTFDS]),
+        lookups_mailbox=_restore_ipc_mailbox(upgrade_state, STATE_KEY_FOR_LOOKUPS_MAILBOX),
+        clusterer_mailbox=_restore_ipc_mailbox(upgrade_state, STATE_KEY_FOR_CLUSTERER_MAILBOX),
+        stream_tables=_restore_tcp_listeners_and_tables(config, upgrade_state),
+        eventfds_of_change_readers=list(
+            upgrade_state.eventfds[STATE_KEY_FOR_CHANGE_READER_EVENTFDS]
+        ),
         tables=inherit_tables(upgrade_state.files, SharedFileOpenContext(directory, config, log)),
-        secret=load_or_create_node_secret(config),
-        liveness_pipe=upgrade_state.pipes["life"],
+        node_secret=load_or_create_node_secret(config),
+        supervisor_liveness_pipe=upgrade_state.pipes["life"],
         child_nice_value=upgrade_state.nice,
         readiness_pipe=upgrade_state.pipes["ready"],
         policy_bytecode=script,
@@ -162,7 +169,7 @@ def _adopt_config_revision(
     if upgrade_state.restored_program is not None:
         return SharedConfigReloadState(
             fd=upgrade_state.restored_program.config_reload_state_fd
-        ), decode_saved_config_revision(upgrade_state.restored_program).policy_bytecode
+        ), decode_config_saved_for_rollback(upgrade_state.restored_program).policy_bytecode
     reload_state = SharedConfigReloadState(first=upgrade_state.revision_number + 1)
     if upgrade_state.rollback_target is not None:
         previous_board = SharedConfigReloadState(
@@ -176,7 +183,7 @@ def _adopt_config_revision(
     return reload_state, compile_script(config.routing.script)
 
 
-def decode_saved_config_revision(program: PreviousProgram) -> ConfigRevision:
+def decode_config_saved_for_rollback(program: PreviousServerVersion) -> ConfigRevision:
     """Decode the configuration and policy that a program version saved before an upgrade.
 
     Only that same version can decode them, so this is used after a rollback.
@@ -184,15 +191,15 @@ def decode_saved_config_revision(program: PreviousProgram) -> ConfigRevision:
     return ConfigRevision.from_bytes(base64.b64decode(program.config_revision))
 
 
-def _adopt_log_output(config: Config, upgrade_state: UpgradeState) -> LogOutput:
-    log_levels = SharedLogLevels(fd=upgrade_state.files[LOG_LEVELS_FD_STATE_KEY])
+def _restore_log_pipe_and_sink(config: Config, upgrade_state: UpgradeState) -> LogOutput:
+    log_levels = SharedLogLevels(fd=upgrade_state.files[STATE_KEY_FOR_LOG_LEVELS_FD])
     sink = LogSink(config.log.file, upgrade_state.log_backlog.encode("latin-1"))
     return LogOutput(
         log_levels, LogPipe(upgrade_state.pipes["log"]), sink, config.log.format == "json"
     )
 
 
-def _adopt_mailbox(upgrade_state: UpgradeState, name: str) -> Mailbox | None:
+def _restore_ipc_mailbox(upgrade_state: UpgradeState, name: str) -> Mailbox | None:
     if name not in upgrade_state.files:
         return None
     return Mailbox.from_inherited_fds(
@@ -200,15 +207,20 @@ def _adopt_mailbox(upgrade_state: UpgradeState, name: str) -> Mailbox | None:
     )
 
 
-def _adopt_stream_tables(config: Config, upgrade_state: UpgradeState) -> StreamTables | None:
+def _restore_tcp_listeners_and_tables(
+    config: Config, upgrade_state: UpgradeState
+) -> SharedStreamTransportResources | None:
     """Take over the previous version's listeners and shared tables for TCP, TLS and WebSocket.
 
     If the previous version had none, create them from the configuration.
     """
     if not upgrade_state.streams:
-        return StreamTables.open(config)
-    return StreamTables.from_descriptors(
-        config, upgrade_state.streams, upgrade_state.files, upgrade_state.eventfds[STREAMS_ROLE]
+        return SharedStreamTransportResources.open(config)
+    return SharedStreamTransportResources.from_descriptors(
+        config,
+        upgrade_state.streams,
+        upgrade_state.files,
+        upgrade_state.eventfds[STREAMS_PROCESS_ROLE_NAME],
     )
 
 
@@ -241,7 +253,7 @@ def adopt_inherited_children(
         (spec, index)
         for spec in specs
         if spec.role not in known_roles
-        for index in range(spec.count)
+        for index in range(spec.process_count)
     ]
     for new_row, (spec, index) in enumerate(added, row + 1):
         # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.

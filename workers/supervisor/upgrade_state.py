@@ -18,11 +18,11 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from workers.supervisor.slots import WorkerGenerationState
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
+from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.system import priority
 from workers.system.version import VERSION
 
-FORMAT_VERSION: Final = 1
+UPGRADE_STATE_FORMAT_VERSION: Final = 1
 # Version of the communication between a node's processes, apart from file layouts: messages,
 # queries, mailboxes. Increment it when old and new processes would be incompatible.
 IPC_VERSION: Final = 2
@@ -130,7 +130,7 @@ class SavedWorkerGeneration(UpgradeStateModel):
     version: int
 
 
-class PreviousProgram(UpgradeStateModel):
+class PreviousServerVersion(UpgradeStateModel):
     """The program version that ran before an upgrade and is the rollback target."""
 
     program_number: Annotated[int, Field(alias="number")]
@@ -150,9 +150,9 @@ class UpgradeState(UpgradeStateModel):
     # sequence number of the program that takes over
     program_number: Annotated[int, Field(alias="image")]
     command: ProgramCommand  # the command that started the server
-    rollback_target: Annotated[PreviousProgram | None, Field(alias="before")]
+    rollback_target: Annotated[PreviousServerVersion | None, Field(alias="before")]
     # in a rollback: the saved state of the program being restored
-    restored_program: Annotated[PreviousProgram | None, Field(alias="own")]
+    restored_program: Annotated[PreviousServerVersion | None, Field(alias="own")]
     rollback_reason: Annotated[str, Field(alias="failed")]
     is_reload_pending: Annotated[bool, Field(alias="reload_asked")]
     settings: dict[str, dict[str, Any]] = Field(repr=False)
@@ -195,7 +195,7 @@ class UpgradeState(UpgradeStateModel):
 
     def check_compatibility(self) -> None:
         """Raise `SipherdError` if the state is incompatible or a descriptor has the wrong type."""
-        if (self.format_version, self.ipc_version) != (FORMAT_VERSION, IPC_VERSION):
+        if (self.format_version, self.ipc_version) != (UPGRADE_STATE_FORMAT_VERSION, IPC_VERSION):
             raise SipherdError(
                 "the running version uses a different inter-process protocol: restart the server "
                 "instead"
@@ -268,12 +268,12 @@ def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
     except (OSError, ValueError) as error:
         detail = error.title if isinstance(error, ValidationError) else str(error)
         raise SipherdError(f"the upgrade state cannot be read: {detail}") from None
-    if state.pid != (os.getppid() if DRY_RUN_ENV_VAR in environment else os.getpid()):
+    if state.pid != (os.getppid() if UPGRADE_DRY_RUN_ENV_VAR in environment else os.getpid()):
         raise SipherdError("the upgrade state belongs to another process")
     return state
 
 
-def accept_upgrade_state(
+def close_or_adopt_inherited_fds(
     upgrade_state: UpgradeState, environment: MutableMapping[str, str]
 ) -> None:
     """Finish taking over the file descriptors inherited in a live upgrade.
@@ -325,7 +325,7 @@ class LiveUpgradeHistory:
     It provides the command for the next upgrade and the information needed for a rollback.
     """
 
-    current_program_number: int = 1  # how many programs have run in this process
+    exec_sequence_number: int = 1  # how many programs have run in this process
     start_command: ProgramCommand = field(default_factory=ProgramCommand.from_current_process)
     symlink_free_start_command: ProgramCommand = field(
         default_factory=lambda: ProgramCommand.from_current_process().with_symlinks_resolved()
@@ -335,7 +335,7 @@ class LiveUpgradeHistory:
     rollback_reason: str = ""  # reason for a rollback to this version
 
     @property
-    def rollback_target(self) -> PreviousProgram | None:
+    def rollback_target(self) -> PreviousServerVersion | None:
         """The program version to return to if the upgrade fails, or None if there is none."""
         return (
             None

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import SipherdError
 from workers.supervisor import signals
-from workers.supervisor.steps import ProcedureGenerator, WaitCondition
+from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
 
 if TYPE_CHECKING:
@@ -31,14 +31,14 @@ class ValidationProcess:
     A crash or hang during that test therefore cannot harm the running server.
     """
 
-    def __init__(self, system: SystemCalls) -> None:
-        self.system = system
+    def __init__(self, system_calls: SystemCalls) -> None:
+        self.system_calls = system_calls
         self._pid = 0
         self._exit_status: ProcessExit | None = None
 
     def run(
         self, validate: Callable[[int], int], timeout_s: float, idle_priority_s: float = 0.0
-    ) -> ProcedureGenerator[tuple[ProcessExit, list[str]]]:
+    ) -> ReloadOrUpgradeSteps[tuple[ProcessExit, list[str]]]:
         """Run `validate` in a forked process; return its exit status and the lines it wrote.
 
         `validate` receives the file descriptor to which it writes those lines. If the process is
@@ -49,7 +49,7 @@ class ValidationProcess:
         try:
             self._fork(validate, write_fd)
             if idle_priority_s and not (yield WaitCondition(self._has_exited, idle_priority_s)):
-                self.system.restore_normal_priority(self._pid)
+                self.system_calls.restore_normal_priority(self._pid)
             if not (yield WaitCondition(self._has_exited, timeout_s - idle_priority_s)):
                 self.kill()
                 yield WaitCondition(self._has_exited)
@@ -63,7 +63,7 @@ class ValidationProcess:
     def _fork(self, validate: Callable[[int], int], report_fd: int) -> None:
         self._exit_status = None
         try:
-            self._pid = self.system.fork(partial(run_validation, validate, report_fd))
+            self._pid = self.system_calls.fork(partial(run_validation, validate, report_fd))
         except RESOURCE_SHORTAGE_ERRORS as error:
             reason = f"cannot fork the validation process: {describe_error(error)}"
             raise SipherdError(reason) from None
@@ -81,7 +81,7 @@ class ValidationProcess:
     def kill(self) -> None:
         """Kill the validation process if it is running."""
         if self._pid and self._exit_status is None:
-            self.system.kill(self._pid, signal.SIGKILL)
+            self.system_calls.kill(self._pid, signal.SIGKILL)
 
 
 def _read_output_lines(output_fd: int) -> list[str]:

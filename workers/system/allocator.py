@@ -3,7 +3,7 @@ nothing, so Python's default allocator stays in use.
 """
 
 
-def install() -> None:
+def install_object_allocator() -> None:
     """Do nothing in plain Python. The compiled version in allocator.pyx installs sipherd's own
     memory allocator for Python objects.
     """

@@ -8,8 +8,8 @@ cache, so a new object usually gets memory that is still in the CPU's cache.
 
 Blocks of one size share a page, and 64 pages form a region. Under high load a region is one
 transparent huge page, so a growing number of transactions causes few page faults. It counts against
-RLIMIT_DATA only while it is in use. Larger objects, and those that existed before `install`, stay
-with Python's allocator. The GIL protects all state.
+RLIMIT_DATA only while it is in use. Larger objects, and those that existed before
+`install_object_allocator`, stay with Python's allocator. The GIL protects all state.
 """
 
 from libc.stdint cimport uint64_t
@@ -282,7 +282,7 @@ cdef void flush_caches() noexcept:
         size_classes[size_class].cache_space = CACHE_BYTES // (size_class * UNIT_BYTES)
 
 
-def install():
+def install_object_allocator():
     """Allocate this process's objects here from now on, unless the address space is limited."""
     global heap
     cdef char *reserved

@@ -41,7 +41,7 @@ OP_RETURN_ACCUMULATOR: Final = 0x16
 Instruction = tuple[int, int, int, int]  # code, jump if true, jump if false, operand
 
 
-def bpf_word(text: bytes) -> int:
+def bytes_to_bpf_word(text: bytes) -> int:
     """Return four bytes as the big-endian integer that a BPF `OP_LOAD_PACKET_WORD` instruction
     yields.
     """

@@ -43,8 +43,8 @@ MAX_NETLINK_MESSAGES_PER_READ: Final = 64  # maximum read per loop iteration
 # maximum number of messages discarded before a dump
 MAX_MESSAGES_DISCARDED_BEFORE_DUMP: Final = 10_000
 
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
-Network = ipaddress.IPv4Network | ipaddress.IPv6Network
+IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
+IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class LocalAddressTable:
@@ -53,11 +53,11 @@ class LocalAddressTable:
     def __init__(self) -> None:
         self._link_state_by_interface: dict[int, bool] = {}  # interface: is it up and running
         # By interface. It may have an address several times, each with another prefix.
-        self._addresses_by_interface: dict[int, dict[Address, set[int]]] = {}
+        self._addresses_by_interface: dict[int, dict[IpAddress, set[int]]] = {}
         self._pending_netlink_dumps: list[int] = []  # pending dumps, the current one first
         self._netlink_sequence_number = 0
         self._is_dump_interrupted = False
-        self.has_failed = False  # the dump failed and must be requested again
+        self.has_netlink_dump_failed = False  # the dump failed and must be requested again
 
     def start_netlink_dump(self) -> None:
         """Clear the table and prepare to fetch all interfaces and addresses from the kernel again.
@@ -68,10 +68,10 @@ class LocalAddressTable:
         self._addresses_by_interface.clear()
         self._pending_netlink_dumps = list(_DUMP_REQUEST_TYPES)
         self._netlink_sequence_number += 1
-        self._is_dump_interrupted = self.has_failed = False
+        self._is_dump_interrupted = self.has_netlink_dump_failed = False
 
     @property
-    def is_complete(self) -> bool:
+    def has_all_addresses(self) -> bool:
         """True once the kernel has sent its full list of interfaces and addresses.
 
         Until then, addresses may be missing from the table.
@@ -90,21 +90,21 @@ class LocalAddressTable:
             + body
         )
 
-    def has_address(self, address: Address) -> bool:
+    def has_address(self, address: IpAddress) -> bool:
         """Return True if an address is usable on this machine."""
         return any(
             address in addresses and self._link_state_by_interface.get(interface, False)
             for interface, addresses in self._addresses_by_interface.items()
         )
 
-    def interface_index_of_address(self, address: Address) -> int:
+    def interface_index_of_address(self, address: IpAddress) -> int:
         """Return the index of the interface that has an address, or 0 if none has."""
         for interface, addresses in self._addresses_by_interface.items():
             if address in addresses:
                 return interface
         return 0
 
-    def network_of_address(self, address: Address) -> Network | None:
+    def network_of_address(self, address: IpAddress) -> IpNetwork | None:
         """Return the widest network configured for a local address, or None if it is not local."""
         for addresses in self._addresses_by_interface.values():
             if address in addresses:
@@ -126,7 +126,7 @@ class LocalAddressTable:
                 self._is_dump_interrupted |= bool(flags & NLM_F_DUMP_INTR)
                 has_more |= kind in (NLMSG_DONE, NLMSG_ERROR) and self._on_dump_done(kind)
             self._apply_message(kind, data[offset + _NLMSGHDR.size : offset + length])
-            offset += _aligned(length)
+            offset += _round_up_to_4_bytes(length)
         return has_more
 
     def _on_dump_done(self, kind: int) -> bool:
@@ -135,7 +135,7 @@ class LocalAddressTable:
         Return True if the next listing must now be requested.
         """
         if kind == NLMSG_ERROR or self._is_dump_interrupted:
-            self.has_failed = True
+            self.has_netlink_dump_failed = True
             return False
         self._pending_netlink_dumps.pop(0)
         return bool(self._pending_netlink_dumps)
@@ -171,7 +171,7 @@ class LocalAddressTable:
             addresses[address] = other_prefixes
 
 
-def _aligned(length: int) -> int:
+def _round_up_to_4_bytes(length: int) -> int:
     return (length + 3) & ~3
 
 
@@ -183,10 +183,10 @@ def parse_netlink_attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
         if not _RTATTR.size <= length <= len(data) - offset:
             return
         yield kind, data[offset + _RTATTR.size : offset + length]
-        offset += _aligned(length)
+        offset += _round_up_to_4_bytes(length)
 
 
-def _unpack_ip_address(family: int, packed: bytes) -> Address | None:
+def _unpack_ip_address(family: int, packed: bytes) -> IpAddress | None:
     if family == socket.AF_INET and len(packed) == 4:
         return ipaddress.IPv4Address(packed)
     if family == socket.AF_INET6 and len(packed) == 16:
@@ -214,7 +214,7 @@ class NetlinkAddressWatcher:
 
     def read_pending_messages(self) -> None:
         """Read pending netlink messages into the address table."""
-        if self.table.has_failed:
+        if self.table.has_netlink_dump_failed:
             self._request_dump()
         for _ in range(MAX_NETLINK_MESSAGES_PER_READ):
             try:
@@ -239,7 +239,7 @@ class NetlinkAddressWatcher:
         """
         for _ in range(MAX_NETLINK_MESSAGES_PER_READ):
             self.read_pending_messages()
-            if self.table.is_complete:
+            if self.table.has_all_addresses:
                 return
 
     def _receive(self) -> tuple[bytes, int, int]:

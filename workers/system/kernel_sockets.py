@@ -49,7 +49,7 @@ def format_proc_net_address(address: Endpoint) -> str:
     return f"{''.join(words)}:{address.port:04x}".upper()
 
 
-def receive_queue_bytes(proc_net_text: str, hex_addresses: Iterable[str]) -> int:
+def sum_udp_receive_queue_bytes(proc_net_text: str, hex_addresses: Iterable[str]) -> int:
     """Return the total bytes in the receive queues of the UDP sockets bound to `hex_addresses`,
     given the text of /proc/net/udp.
     """

@@ -44,7 +44,7 @@ class MemoryTrimmer:
     """
 
     def __init__(self, trim: Callable[[int], int] = _release_free_memory) -> None:
-        self._trim = trim
+        self._trim_function = trim
         self._peak_transaction_count = 0
 
     def record_transaction_count(self, transaction_count: int) -> None:
@@ -58,4 +58,4 @@ class MemoryTrimmer:
             and transaction_count * USAGE_DROP_FACTOR_TRIGGERING_TRIM < self._peak_transaction_count
         ):
             self._peak_transaction_count = transaction_count
-            self._trim(0)
+            self._trim_function(0)

@@ -17,7 +17,7 @@ import os
 from contextlib import suppress
 from typing import Final
 
-NICE_VALUE_DECREMENT: Final = 10  # steps of nice
+PRIORITY_BOOST_NICE_STEPS: Final = 10  # steps of nice
 MIN_NICE: Final = -20
 # the nice value that the program was given
 INITIAL_NICE: Final = os.getpriority(os.PRIO_PROCESS, 0)
@@ -31,7 +31,7 @@ def current_nice() -> int:
 def raise_priority() -> None:
     """Raise this process's priority, which children inherit. Needs CAP_SYS_NICE or LimitNICE."""
     with suppress(PermissionError):
-        os.setpriority(os.PRIO_PROCESS, 0, max(MIN_NICE, INITIAL_NICE - NICE_VALUE_DECREMENT))
+        os.setpriority(os.PRIO_PROCESS, 0, max(MIN_NICE, INITIAL_NICE - PRIORITY_BOOST_NICE_STEPS))
 
 
 def restore_priority(nice: int) -> None:

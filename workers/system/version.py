@@ -11,7 +11,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
-NEXT_VERSION: Final = "0.2.0"
+NEXT_RELEASE_VERSION: Final = "0.2.0"
 # the commit of the previous release
 LAST_RELEASE_COMMIT: Final = "3722b72abb9e1cac051dffa4ab369ce73370a49f"
 SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
@@ -33,9 +33,7 @@ def git_clone_version(clone: Path) -> str:
             ).stdout.split()
         except (OSError, subprocess.CalledProcessError):
             continue
-        return (
-            f"{NEXT_VERSION}.dev{len(fields) if LAST_RELEASE_COMMIT in commits else 0}+g{fields[0]}"
-        )
+        return f"{NEXT_RELEASE_VERSION}.dev{len(fields) if LAST_RELEASE_COMMIT in commits else 0}+g{fields[0]}"
     return ""
 
 
@@ -47,6 +45,6 @@ def _installed_package_version() -> str:
 
 
 VERSION: Final = git_clone_version(SOURCE_ROOT) or _installed_package_version()
-PROGRAM_DIRECTORY: Final = (
+INSTALLATION_DIRECTORY: Final = (
     sys.prefix if SOURCE_ROOT.is_relative_to(sys.prefix) else str(SOURCE_ROOT)
 )

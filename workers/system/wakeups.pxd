@@ -1,14 +1,14 @@
 cimport cython
 from libc.stdint cimport uint32_t
 
-from proxy.shm.changes cimport ChangeRing
+from proxy.shm.changes cimport TableChangeRing
 from proxy.shm.inbox cimport Inbox
 
 @cython.final
-cdef class ChangeRingReaderWaker:
-    cdef readonly ChangeRing changes
-    cdef readonly list eventfds
-    cdef unsigned long long ring_position_at_last_wakeup
+cdef class WakerOfChangeRingReaders:
+    cdef readonly TableChangeRing change_ring
+    cdef readonly list reader_eventfds
+    cdef unsigned long long write_position_at_last_wakeup
     @cython.locals(reader=Py_ssize_t)
     cpdef wake(self)
 

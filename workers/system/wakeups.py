@@ -9,20 +9,20 @@ from __future__ import annotations
 import os
 import select
 
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.inbox import Inbox
 
 
-class ChangeRingReaderWaker:
+class WakerOfChangeRingReaders:
     """Wakes the processes that follow the change ring, the shared log of table writes.
 
     Each of these readers sleeps on an eventfd of its own.
     """
 
-    def __init__(self, changes: ChangeRing, eventfds: list[int]) -> None:
-        self.changes = changes
-        self.eventfds = eventfds
-        self.ring_position_at_last_wakeup = 0  # change ring position at the last wake-up
+    def __init__(self, change_ring: TableChangeRing, reader_eventfds: list[int]) -> None:
+        self.change_ring = change_ring
+        self.reader_eventfds = reader_eventfds
+        self.write_position_at_last_wakeup = 0  # change ring position at the last wake-up
 
     def wake(self) -> None:
         """Wake the processes that are waiting for new entries in the shared log of table writes
@@ -30,12 +30,12 @@ class ChangeRingReaderWaker:
 
         Do nothing unless this process has written to the ring since the previous wake-up.
         """
-        if self.changes.last_appended_position == self.ring_position_at_last_wakeup:
+        if self.change_ring.last_appended_position == self.write_position_at_last_wakeup:
             return
-        self.ring_position_at_last_wakeup = self.changes.last_appended_position
-        for reader in range(len(self.eventfds)):
-            if self.changes.is_reader_sleeping(reader):
-                signal_eventfd(self.eventfds[reader])
+        self.write_position_at_last_wakeup = self.change_ring.last_appended_position
+        for reader in range(len(self.reader_eventfds)):
+            if self.change_ring.is_reader_sleeping(reader):
+                signal_eventfd(self.reader_eventfds[reader])
 
 
 class EventfdWakeupListener:

@@ -12,7 +12,7 @@ from workers.settings.sections import Config
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_post_upgrade_table_opener,
+    make_inherited_table_opener,
 )
 
 CLUSTER_STATE_FILE: Final = "cluster.state"
@@ -22,7 +22,7 @@ CLUSTER_STATUS_BYTES: Final = (
 )  # enough for all peers of all clusters; unused space costs nothing
 
 
-def _open_cluster_state(context: SharedFileOpenContext) -> SharedClusterState | None:
+def _create_tag_and_sync_state_file(context: SharedFileOpenContext) -> SharedClusterState | None:
     """Create the shared memory file for the node's cluster state, or None if clustering is off.
 
     All sharing tags start in backup state.
@@ -32,7 +32,7 @@ def _open_cluster_state(context: SharedFileOpenContext) -> SharedClusterState | 
         return None
     # Until the clocks have been compared, assume the maximum allowed skew.
     grace_s = DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 2 * cluster.max_clock_lead_seconds
-    path = context.path_for_fresh_file(CLUSTER_STATE_FILE)
+    path = context.delete_old_file_and_get_path(CLUSTER_STATE_FILE)
     return SharedClusterState.create(
         path, node, cluster.sharing_tag_names, cluster.cluster_ids, grace_s
     )
@@ -46,21 +46,23 @@ def inherit_cluster_state(arena: Arena, config: Config) -> SharedClusterState:
     )
 
 
-def _open_cluster_status(context: SharedFileOpenContext) -> SharedByteString | None:
+def _create_status_report_file(context: SharedFileOpenContext) -> SharedByteString | None:
     """Create the shared file for the clusterer's status report; None if clustering is off."""
     if not context.config.cluster.is_clustering_enabled:
         return None
     return SharedByteString.create(
-        context.path_for_fresh_file(CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES
+        context.delete_old_file_and_get_path(CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES
     )
 
 
 SHARED_FILE_SPECS: Final = (
-    SharedFileSpec("cluster", CLUSTER_STATE_FILE, _open_cluster_state, inherit_cluster_state),
+    SharedFileSpec(
+        "cluster_state", CLUSTER_STATE_FILE, _create_tag_and_sync_state_file, inherit_cluster_state
+    ),
     SharedFileSpec(
         "cluster_status",
         CLUSTER_STATUS_FILE,
-        _open_cluster_status,
-        make_post_upgrade_table_opener(SharedByteString),
+        _create_status_report_file,
+        make_inherited_table_opener(SharedByteString),
     ),
 )

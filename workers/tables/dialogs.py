@@ -13,10 +13,10 @@ from typing import Final
 
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.deadlines import DialogTimerSettings
-from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_gauge_increment, read_dialog_id
+from proxy.dialog.record import packed_dialog_count_increment, read_dialog_id
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord, TableFull
 from proxy.limits.bounds import MAX_GATEWAYS, MAX_PROFILES_PER_DIALOG
@@ -30,24 +30,24 @@ from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_post_upgrade_table_opener,
+    make_inherited_table_opener,
 )
 from workers.tables.persistent import open_persistent_table
 
 DIALOGS_FILE: Final = "dialogs.table"
-PROFILES_FILE: Final = "profiles.table"  # its name in an in-place upgrade
+DIALOG_PROFILES_FILE: Final = "profiles.table"  # its name in an in-place upgrade
 DIALOGS_PER_SCAN_BATCH: Final = 1_000
 
 
-def dialog_ping_intervals_and_timeouts(settings: DialogSettings) -> DialogTimerSettings:
+def make_dialog_timer_settings(settings: DialogSettings) -> DialogTimerSettings:
     """Return the timer values of the `[dialog]` settings: the OPTIONS and re-INVITE ping intervals,
     the race condition timeout and the delete delay.
     """
     return DialogTimerSettings(
         options_ping_interval_s=settings.options_ping_interval,
         reinvite_ping_interval_s=settings.reinvite_ping_interval,
-        race_condition_timeout_s=settings.race_condition_timeout,
-        delete_delay=settings.delete_delay,
+        cancel_2xx_race_timeout_s=settings.race_condition_timeout,
+        ended_dialog_retention_s=settings.delete_delay,
     )
 
 
@@ -57,7 +57,7 @@ def _open_dialogs(context: SharedFileOpenContext) -> DialogTable | None:
     if not settings.enabled:
         return None
     table = open_persistent_table(
-        context, DIALOGS_FILE, DialogTable, settings.capacity, _pack_early_and_active_counts
+        context, DIALOGS_FILE, DialogTable, settings.capacity, _dialog_count_increment
     )
     table.arena.cache_as_single_pages()
     table.begin_dialog_id_epoch(int(time.time()))
@@ -71,16 +71,16 @@ def opensips_hash_size(settings: DialogSettings) -> int:
     return 1 << settings.hash_size.bit_length() - 1
 
 
-def _pack_early_and_active_counts(payload: bytes) -> int:
+def _dialog_count_increment(payload: bytes) -> int:
     """Return what a serialized dialog adds to the counts of early and active dialogs. Both counts
     are packed into one integer.
 
     The dialog table sums these integers to count its early and active dialogs.
     """
-    return dialog_gauge_increment(payload[STATE_OFFSET])
+    return packed_dialog_count_increment(payload[STATE_OFFSET])
 
 
-def _open_profiles(context: SharedFileOpenContext) -> ProfileTable | None:
+def _create_dialog_profile_table(context: SharedFileOpenContext) -> ProfileTable | None:
     """Create the shared table of dialog profile counts and fill it from the stored dialogs.
 
     Return None if dialog tracking is disabled.
@@ -106,33 +106,38 @@ def _open_profiles(context: SharedFileOpenContext) -> ProfileTable | None:
         profiles_per_call * capacity * 2,
         seed=secrets.randbits(63),
     )
-    configured = DialogProfiles(profiles, settings.profiles, settings.profiles_no_value)
-    membership_count = _rebuild_dialog_profiles(profiles, configured, table)
+    configured_profiles = DialogProfiles(profiles, settings.profiles, settings.profiles_no_value)
+    membership_count = _rebuild_dialog_profiles(profiles, configured_profiles, table)
     if membership_count:
         context.log.info("dialog profiles rebuilt", members=membership_count)
     return profiles
 
 
 def _rebuild_dialog_profiles(
-    profiles: ProfileTable, configured: DialogProfiles, table: DialogTable
+    profiles: ProfileTable, configured_profiles: DialogProfiles, table: DialogTable
 ) -> int:
     """Add every live dialog to its profiles; return the number of memberships."""
     membership_count, now = 0, int(time.time())
     for records in iter_batches(table.scan, DIALOGS_PER_SCAN_BATCH):
         for key, payload in records:
             try:
-                record = decode(key, payload)
+                record = decode_dialog_record(key, payload)
             except CorruptRecord:
                 continue
             membership_count += add_dialog_to_profiles(
-                profiles, configured, record, read_dialog_id(payload), table.hash_key(key), now
+                profiles,
+                configured_profiles,
+                record,
+                read_dialog_id(payload),
+                table.hash_key(key),
+                now,
             )
     return membership_count
 
 
 def add_dialog_to_profiles(
     profiles: ProfileTable,
-    configured: DialogProfiles,
+    configured_profiles: DialogProfiles,
     record: DialogRecord,
     did: bytes,
     hash32: int,
@@ -140,14 +145,14 @@ def add_dialog_to_profiles(
 ) -> int:
     """Add a dialog to the dialog profiles listed in its record, unless it is already a member.
 
-    Profiles that are not in `configured`, the profiles of the configuration, are skipped. `did` is
-    the dialog ID. Return the number of profiles that the dialog now belongs to.
+    Profiles that are not in `configured_profiles`, the profiles of the configuration, are skipped.
+    `did` is the dialog ID. Return the number of profiles that the dialog now belongs to.
     """
     membership_count = 0
     for name, value in record.profiles if record.state != DialogState.DELETED else ():
-        if configured.has_value_by_profile.get(name) == (len(value) > 0):
+        if configured_profiles.takes_value_by_profile_name.get(name) == (len(value) > 0):
             try:
-                profiles.join(name + b"\0" + value, did, hash32, 0, now, True)
+                profiles.add_dialog_within_limit(name + b"\0" + value, did, hash32, 0, now, True)
             except TableFull:
                 continue
             membership_count += 1
@@ -156,11 +161,14 @@ def add_dialog_to_profiles(
 
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
-        *("dialogs", DIALOGS_FILE, _open_dialogs, make_post_upgrade_table_opener(DialogTable)),
+        *("dialogs", DIALOGS_FILE, _open_dialogs, make_inherited_table_opener(DialogTable)),
         is_persistent=True,
-        change_ring_table_id=table_ids.DIALOGS,
+        table_id_in_change_log=table_ids.DIALOGS_TABLE_ID,
     ),
     SharedFileSpec(
-        "profiles", PROFILES_FILE, _open_profiles, make_post_upgrade_table_opener(ProfileTable)
+        "dialog_profiles",
+        DIALOG_PROFILES_FILE,
+        _create_dialog_profile_table,
+        make_inherited_table_opener(ProfileTable),
     ),
 )

@@ -25,7 +25,7 @@ class SharedFileOpenContext:
     boot_id: bytes = field(default_factory=read_boot_id)
     opened_tables: dict[str, Any] = field(default_factory=dict)  # by field name of `SharedTables`
 
-    def path_for_fresh_file(self, name: str) -> str:
+    def delete_old_file_and_get_path(self, name: str) -> str:
         """Delete any old file with this name and return the path for a new one."""
         path = self.directory / name
         path.unlink(missing_ok=True)
@@ -43,11 +43,11 @@ class SharedFileSpec:
 
     shared_tables_field_name: str  # field name in `SharedTables`
     file_name: str
-    open: Callable[[SharedFileOpenContext], Any]
-    open_after_upgrade: Callable[[Arena, Config], Any]
+    startup_opener: Callable[[SharedFileOpenContext], Any]
+    upgrade_opener: Callable[[Arena, Config], Any]
     is_persistent: bool = False  # survives a server restart
     # table ID in the change ring, for storage and replication; 0: none
-    change_ring_table_id: int = 0
+    table_id_in_change_log: int = 0
 
 
 def declare_transient_file(
@@ -60,12 +60,12 @@ def declare_transient_file(
     return SharedFileSpec(
         tables_attribute,
         file_name,
-        lambda context: table_class.create(context.path_for_fresh_file(file_name), *size),
-        make_post_upgrade_table_opener(table_class),
+        lambda context: table_class.create(context.delete_old_file_and_get_path(file_name), *size),
+        make_inherited_table_opener(table_class),
     )
 
 
-def make_post_upgrade_table_opener(table_class: Any) -> Callable[[Arena, Config], Any]:
+def make_inherited_table_opener(table_class: Any) -> Callable[[Arena, Config], Any]:
     """Return a function that opens a table of class `table_class` during an in-place upgrade.
 
     The function takes the memory mapping inherited from the running server and does not modify it.

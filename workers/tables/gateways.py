@@ -10,10 +10,10 @@ from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.gateway_table import GatewayTable
 from workers.tables.file_specs import declare_transient_file
-from workers.tables.persistent import declare_persistent_file
+from workers.tables.persistent import make_persistent_file_spec
 
 
-def _count_undeleted_gateway_state(body: bytes) -> int:
+def _one_unless_gateway_state_deleted(body: bytes) -> int:
     """Return how many gateway states a stored record counts as: 1, or 0 if it only marks a
     deletion.
     """
@@ -21,14 +21,14 @@ def _count_undeleted_gateway_state(body: bytes) -> int:
 
 
 SHARED_FILE_SPECS: Final = (
-    declare_persistent_file(
+    make_persistent_file_spec(
         *(
-            "destinations",
+            "gateway_states",
             "destinations.table",
             DestinationHealthTable,
             bounds.MAX_GATEWAY_TABLE_ROWS,
         ),
-        *(_count_undeleted_gateway_state, table_ids.GATEWAY_STATES),
+        *(_one_unless_gateway_state_deleted, table_ids.GATEWAY_STATES_TABLE_ID),
     ),
     declare_transient_file("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),
 )

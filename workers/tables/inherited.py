@@ -47,7 +47,7 @@ def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     }
     files |= {
         draining_calls_file_name(worker_index): item
-        for worker_index, item in enumerate(tables.draining_calls)
+        for worker_index, item in enumerate(tables.calls_of_draining_workers)
     }
     return {name: item.arena for name, item in files.items() if item is not None}
 
@@ -77,28 +77,28 @@ def inherit_tables(fds: Mapping[str, int], context: SharedFileOpenContext) -> Sh
     def table_in(file: SharedFileSpec) -> Any:
         if file.file_name in fds:
             return inherit_file(
-                file.file_name, lambda arena: file.open_after_upgrade(arena, context.config)
+                file.file_name, lambda arena: file.upgrade_opener(arena, context.config)
             )
-        return file.open(context)
+        return file.startup_opener(context)
 
     tables = open_tables_from_specs(context, table_in)
     for index in range(MAX_WORKER_SLOTS):
         if inbox_file_name(index) in fds and draining_calls_file_name(index) in fds:
             tables.inboxes[index] = inherit_file(inbox_file_name(index), Inbox.from_arena)
-            tables.draining_calls[index] = inherit_file(
+            tables.calls_of_draining_workers[index] = inherit_file(
                 draining_calls_file_name(index), DrainingWorkerCalls.from_arena
             )
     last_table = tables.process_table
     for number in count(2):
         name, missing = (
             _counters_file_name(number),
-            measures.METRIC_COLUMN_COUNT - tables.process_table.column_count,
+            measures.SHM_COLUMNS_FOR_ALL_METRICS - tables.process_table.counter_count_in_all_files,
         )
         if name in fds:
             last_table.extra_counters_table = inherit_file(name, ProcessTable.from_arena)
         elif missing > 0:
             last_table.extra_counters_table = ProcessTable.create(
-                context.path_for_fresh_file(name), tables.process_table.row_count, missing
+                context.delete_old_file_and_get_path(name), tables.process_table.row_count, missing
             )
         else:
             break

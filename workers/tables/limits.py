@@ -16,7 +16,7 @@ from workers.settings.sections import Config
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_post_upgrade_table_opener,
+    make_inherited_table_opener,
 )
 
 RATE_LIMIT_TABLE_FILE: Final = "limits.table"
@@ -31,11 +31,11 @@ def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
     """
     settings = context.config.ratelimit
     path, timing = (
-        context.path_for_fresh_file(RATE_LIMIT_TABLE_FILE),
+        context.delete_old_file_and_get_path(RATE_LIMIT_TABLE_FILE),
         build_rate_limit_timing(settings),
     )
     pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
-    pipe_view.set_pid_gains(pipes, PidGains())
+    pipe_view.set_pid_controller_gains(pipes, PidGains())
     create_configured_rate_limit_pipes(pipes, context.config)
     return pipes
 
@@ -45,10 +45,10 @@ def build_rate_limit_timing(settings: RatelimitSettings) -> PipeTiming:
     settings.
     """
     return PipeTiming(
-        timer_interval_ms=settings.timer_interval * 1_000,
+        counting_interval_ms=settings.timer_interval * 1_000,
         window_size_ms=settings.window_size * 1_000,
-        slot_period_ms=settings.slot_period,
-        is_limit_per_interval=settings.limit_per_interval,
+        time_slot_length_ms=settings.slot_period,
+        is_limit_per_interval_not_second=settings.limit_per_interval,
         idle_expiry_ms=settings.expire_time * 1_000,
     )
 
@@ -67,7 +67,7 @@ def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable
     if not settings.can_ban:
         return None
     return FloodSourceTable.create(
-        context.path_for_fresh_file(FLOOD_SOURCE_TABLE_FILE),
+        context.delete_old_file_and_get_path(FLOOD_SOURCE_TABLE_FILE),
         settings.capacity,
         sampling_interval_ms=settings.sampling_time_unit * 1_000,
         max_datagrams_per_interval=settings.reqs_density_per_unit
@@ -82,12 +82,12 @@ SHARED_FILE_SPECS: Final = (
         "rate_limits",
         RATE_LIMIT_TABLE_FILE,
         _open_rate_limit_table,
-        make_post_upgrade_table_opener(RateLimitTable),
+        make_inherited_table_opener(RateLimitTable),
     ),
     SharedFileSpec(
         "flood_sources",
         FLOOD_SOURCE_TABLE_FILE,
         _open_flood_source_table,
-        make_post_upgrade_table_opener(FloodSourceTable),
+        make_inherited_table_opener(FloodSourceTable),
     ),
 )

@@ -6,30 +6,30 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.registrar.record import binding_count, location_gauge_increment
+from proxy.registrar.record import amount_for_binding_count_gauge, binding_count
 from proxy.shm import table_ids
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
-from workers.tables.persistent import declare_persistent_file
+from workers.tables.persistent import make_persistent_file_spec
 
 LOCATION_FILE: Final = "location.table"
 # a stored request needs the space of this many registrations
-TABLE_SLOTS_PER_STORED_REQUEST: Final = 4
+TABLE_SLOTS_PER_PENDING_SIP_REQUEST: Final = 4
 # ringing calls stored for worker recovery if push is not used
 DEFAULT_MAX_RINGING_CALLS: Final = 2_500
-SCRATCH_LOCATION_TABLE_CAPACITY: Final = 4_096
+PRIVATE_LOCATION_TABLE_CAPACITY: Final = 4_096
 
 
 def _count_contacts(payload: bytes) -> int:
     """Return the number of registered contacts in the serialized record of an AoR."""
-    return location_gauge_increment(payload, binding_count(payload))
+    return amount_for_binding_count_gauge(payload, binding_count(payload))
 
 
-def create_scratch_location_table(config: Config, name: str) -> LocationTable:
+def create_private_location_table(config: Config, name: str) -> LocationTable:
     """Create a small process-private location table for records fetched from a database."""
     path = config.node.runtime_dir / f"{name}.private"
     path.unlink(missing_ok=True)
-    table = LocationTable.create(str(path), SCRATCH_LOCATION_TABLE_CAPACITY, bytes_per_record=2_048)
+    table = LocationTable.create(str(path), PRIVATE_LOCATION_TABLE_CAPACITY, bytes_per_record=2_048)
     path.unlink()
     return table
 
@@ -39,34 +39,34 @@ def _subscription_capacity(config: Config) -> int:
     return config.dialog.capacity if config.dialog.enabled else 0
 
 
-def _stored_request_capacity(config: Config) -> int:
+def _pending_sip_request_table_capacity(config: Config) -> int:
     """Return the capacity of the shared table of pending SIP requests.
 
     A request is stored there while a push notification wakes the phone, and while a call rings, so
     that the call survives a worker crash.
     """
-    return TABLE_SLOTS_PER_STORED_REQUEST * (
+    return TABLE_SLOTS_PER_PENDING_SIP_REQUEST * (
         config.push.calls if config.push.supported_providers else DEFAULT_MAX_RINGING_CALLS
     )
 
 
 SHARED_FILE_SPECS: Final = (
-    declare_persistent_file(
+    make_persistent_file_spec(
         *("location", LOCATION_FILE, LocationTable, lambda config: config.location.capacity),
-        *(_count_contacts, table_ids.LOCATION),
+        *(_count_contacts, table_ids.LOCATION_TABLE_ID),
     ),
-    declare_persistent_file(
+    make_persistent_file_spec(
         *("subscriptions", "subscriptions.table", LocationTable, _subscription_capacity),
-        *(_count_contacts, table_ids.SUBSCRIPTIONS),
+        *(_count_contacts, table_ids.SUBSCRIPTIONS_TABLE_ID),
     ),
-    declare_persistent_file(
+    make_persistent_file_spec(
         *(
-            "stored_requests",
+            "requests_awaiting_phones",
             "waking.table",
             LocationTable,
-            _stored_request_capacity,
+            _pending_sip_request_table_capacity,
             _count_contacts,
-            table_ids.STORED_REQUESTS,
+            table_ids.STORED_REQUESTS_TABLE_ID,
         ),
     ),
 )

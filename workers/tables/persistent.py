@@ -12,27 +12,27 @@ from typing import Final, TypeVar
 from proxy.errors import ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.continuity import copy_record_loss_state, reset_time_if_records_were_lost
+from proxy.shm.continuity import copy_record_loss_state, init_no_records_lost_since
 from workers.settings.sections import Config
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_post_upgrade_table_opener,
+    make_inherited_table_opener,
 )
 
 MAX_QUARANTINED_FILES: Final = 3
 RECORDS_PER_COPY_BATCH: Final = 1_000
 FileT = TypeVar("FileT")
 TableType = TypeVar("TableType", bound=FileBackedHashTable)
-RecordCountFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
+UnitsPerRecordFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
 
 
-def declare_persistent_file(
+def make_persistent_file_spec(
     tables_attribute: str,
     file_name: str,
     table_class: type[TableType],
     capacity: int | Callable[[Config], int],
-    count_record: RecordCountFunction,
+    units_per_record: UnitsPerRecordFunction,
     change_table_id: int,
 ) -> SharedFileSpec:
     """Return the `SharedFileSpec` for a shared-memory table file that survives a restart. The table
@@ -45,7 +45,7 @@ def declare_persistent_file(
     def open_table(context: SharedFileOpenContext) -> TableType | None:
         table_capacity = capacity if isinstance(capacity, int) else capacity(context.config)
         return (
-            open_persistent_table(context, file_name, table_class, table_capacity, count_record)
+            open_persistent_table(context, file_name, table_class, table_capacity, units_per_record)
             if table_capacity
             else None
         )
@@ -54,9 +54,9 @@ def declare_persistent_file(
         tables_attribute,
         file_name,
         open_table,
-        make_post_upgrade_table_opener(table_class),
+        make_inherited_table_opener(table_class),
         is_persistent=True,
-        change_ring_table_id=change_table_id,
+        table_id_in_change_log=change_table_id,
     )
 
 
@@ -65,15 +65,15 @@ def open_persistent_table(
     name: str,
     table_class: type[TableType],
     capacity: int,
-    count_record: RecordCountFunction,
+    units_per_record: UnitsPerRecordFunction,
 ) -> TableType:
     """Open or create a shared table that survives a server restart.
 
     A timestamp in the table says since when its contents are complete. An intact file keeps that
     timestamp. A new or damaged file gets the current time.
     """
-    table = open_and_resize_table(context, name, table_class, capacity, count_record)
-    reset_time_if_records_were_lost(table, time.time())
+    table = open_and_resize_table(context, name, table_class, capacity, units_per_record)
+    init_no_records_lost_since(table, time.time())
     return table
 
 
@@ -82,7 +82,7 @@ def open_and_resize_table(
     name: str,
     table_class: type[TableType],
     capacity: int,
-    count_record: RecordCountFunction,
+    units_per_record: UnitsPerRecordFunction,
 ) -> TableType:
     """Open a persistent table and resize it to `capacity`, unless its records would not fit."""
     path, log = context.directory / name, context.log
@@ -105,7 +105,7 @@ def open_and_resize_table(
     try:
         for records in iter_batches(table.scan, RECORDS_PER_COPY_BATCH):
             for key, payload in records:
-                resized.commit(key, 0, payload, table.expires_at(key), count_record(payload))
+                resized.commit(key, 0, payload, table.expires_at(key), units_per_record(payload))
     except TableFull:
         resized.close()
         new_path.unlink()

@@ -18,7 +18,7 @@ from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.script_records import ScriptRecordStore
 from workers.settings.sections import Config
 from workers.tables.file_specs import SharedFileSpec
-from workers.tables.persistent import declare_persistent_file
+from workers.tables.persistent import make_persistent_file_spec
 
 BANS_TABLE_NAME: Final = ""  # name of the flood guard's ban table
 RECORDS_PER_TABLE_SCAN_BATCH: Final = 1_000
@@ -33,13 +33,13 @@ def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
     if config.flood.can_ban:
         capacities[BANS_TABLE_NAME] = MAX_BANNED_ADDRESSES
     return [
-        declare_persistent_file(
+        make_persistent_file_spec(
             name,
             script_table_file_name(name),
             ScriptRecordStore,
             item,
-            _count_script_record,
-            table_ids.SCRIPT_TABLES,
+            _count_unless_tombstone,
+            table_ids.SCRIPT_TABLES_TABLE_ID,
         )
         for name, item in capacities.items()
     ]
@@ -66,6 +66,6 @@ def restore_bans(
             apply_ban_record(sources, trusted, name, body, *times)
 
 
-def _count_script_record(body: bytes) -> int:
+def _count_unless_tombstone(body: bytes) -> int:
     """Return 1 if a stored script record has a value, or 0 if it is a tombstone."""
     return int(len(decode_or_empty_record(body).node_values) > 0)

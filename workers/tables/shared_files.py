@@ -19,7 +19,7 @@ from typing import Any, Final
 from proxy.errors import ShmError
 from proxy.limits import measures
 from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_POLICY_METRICS
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.draining_calls import DrainingWorkerCalls
@@ -55,7 +55,7 @@ from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
     declare_transient_file,
-    make_post_upgrade_table_opener,
+    make_inherited_table_opener,
 )
 from workers.tables.script_tables import declare_script_table_files, restore_bans
 from workers.tables.users import AccessControlTables
@@ -69,11 +69,11 @@ HISTORY_EVENT_QUEUE_FILE: Final = "events.ring"
 PROCESS_TABLE_FILE: Final = "processes.table"
 
 
-def _open_process_table(context: SharedFileOpenContext) -> ProcessTable:
+def _create_child_process_table(context: SharedFileOpenContext) -> ProcessTable:
     """Create the process table, which holds the supervisor's children and their counters."""
-    path = context.path_for_fresh_file(PROCESS_TABLE_FILE)
+    path = context.delete_old_file_and_get_path(PROCESS_TABLE_FILE)
     return ProcessTable.create(
-        path, MAX_PROCESS_TABLE_ROWS, measures.METRIC_COLUMN_COUNT, boot_id=context.boot_id
+        path, MAX_PROCESS_TABLE_ROWS, measures.SHM_COLUMNS_FOR_ALL_METRICS, boot_id=context.boot_id
     )
 
 
@@ -86,11 +86,11 @@ def _open_event_queue(context: SharedFileOpenContext) -> Inbox | None:
         return None
     with suppress(ShmError):
         events = Inbox.attach(str(context.directory / HISTORY_EVENT_QUEUE_FILE))
-        if events.size == HISTORY_EVENT_QUEUE_BYTES:
+        if events.capacity_bytes == HISTORY_EVENT_QUEUE_BYTES:
             return events
         events.arena.close()
     return Inbox.create(
-        context.path_for_fresh_file(HISTORY_EVENT_QUEUE_FILE), HISTORY_EVENT_QUEUE_BYTES
+        context.delete_old_file_and_get_path(HISTORY_EVENT_QUEUE_FILE), HISTORY_EVENT_QUEUE_BYTES
     )
 
 
@@ -104,30 +104,34 @@ SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
     SharedFileSpec(
         "process_table",
         PROCESS_TABLE_FILE,
-        _open_process_table,
-        make_post_upgrade_table_opener(ProcessTable),
+        _create_child_process_table,
+        make_inherited_table_opener(ProcessTable),
     ),
     declare_transient_file("worker_table", "workers.table", WorkerTable),
-    declare_transient_file("call_id_shards", "shards.table", ShardTable, 1),
+    declare_transient_file("worker_by_call_id_shard", "shards.table", ShardTable, 1),
     declare_transient_file(
         "periodic_task_runs", "runs.state", NamedSharedIntegers, 2 * MAX_PERIODIC_JOBS
     ),
     declare_transient_file(
         "policy_counters", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS
     ),
-    declare_transient_file("changes", "changes.ring", ChangeRing, CHANGE_RING_CAPACITY_UNITS),
-    declare_transient_file("storage_queries", "questions.ring", Inbox, STORAGE_QUERY_QUEUE_BYTES),
+    declare_transient_file(
+        "change_ring", "changes.ring", TableChangeRing, CHANGE_RING_CAPACITY_UNITS
+    ),
+    declare_transient_file(
+        "storage_query_inbox", "questions.ring", Inbox, STORAGE_QUERY_QUEUE_BYTES
+    ),
     declare_transient_file("storage_status", "storage.state", SharedByteString),
     declare_transient_file("registrations_rejected_by_db", "refusals.state", SharedByteString),
     declare_transient_file("reload_outcome", RELOAD_STATE_FILE, SharedByteString),
     declare_transient_file("traces", "traces.state", SharedByteString),
     declare_transient_file("tracer_inbox", "traced.ring", Inbox, TRACED_MESSAGE_QUEUE_BYTES),
-    declare_transient_file("revision_with_hep_disabled", "trace-off.state", SharedByteString),
+    declare_transient_file("hep_disabled_in_config_revision", "trace-off.state", SharedByteString),
     SharedFileSpec(
         "history_event_inbox",
         HISTORY_EVENT_QUEUE_FILE,
         _open_event_queue,
-        make_post_upgrade_table_opener(Inbox),
+        make_inherited_table_opener(Inbox),
         is_persistent=True,
     ),
 )
@@ -143,35 +147,35 @@ class SharedTables:
     location: LocationTable
     process_table: ProcessTable
     worker_table: WorkerTable
-    call_id_shards: ShardTable
+    worker_by_call_id_shard: ShardTable
     periodic_task_runs: NamedSharedIntegers  # run state of the policy's periodic tasks
     policy_counters: NamedSharedIntegers  # the policy's custom counters
     rate_limits: RateLimitTable
     flood_sources: FloodSourceTable | None  # None: no flood guard
-    changes: ChangeRing
-    storage_queries: Inbox  # queries for the storage process
+    change_ring: TableChangeRing
+    storage_query_inbox: Inbox  # queries for the storage process
     storage_status: SharedByteString  # status of the storage process
     history_event_inbox: Inbox | None  # events for the history, which the timekeeper writes
     registrations_rejected_by_db: SharedByteString  # registrations that the database rejected
     reload_outcome: SharedByteString  # result of the last reload
     cluster_status: SharedByteString | None  # status of the clusterer; None: no [cluster]
-    cluster: SharedClusterState | None  # sharing tag states and sync status
+    cluster_state: SharedClusterState | None  # sharing tag states and sync status
     gateways: GatewayTable
-    destinations: DestinationHealthTable  # gateway states set by nodes and operators
-    stored_requests: LocationTable  # stored requests that wait for phones
+    gateway_states: DestinationHealthTable  # gateway states set by nodes and operators
+    requests_awaiting_phones: LocationTable  # stored requests that wait for phones
     traces: SharedByteString  # the active traces
     tracer_inbox: Inbox  # traced messages and commands for the tracer
     # configuration revision in which a command disabled [trace] hep, if any
-    revision_with_hep_disabled: SharedByteString
+    hep_disabled_in_config_revision: SharedByteString
     dialogs: DialogTable | None  # None: dialog tracking is disabled
-    profiles: ProfileTable | None
+    dialog_profiles: ProfileTable | None
     subscriptions: LocationTable | None  # BLF subscriptions
     query_cache: QueryCacheTable | None  # database query cache; None: no database is used
     domain_and_address_rows: SharedRowLists | None
     dialplan_rows: SharedRowLists | None
     nonces: NonceTable | None  # None: authentication is disabled
     inboxes: list[Inbox | None]  # per worker slot, created on first use
-    draining_calls: list[DrainingWorkerCalls | None]
+    calls_of_draining_workers: list[DrainingWorkerCalls | None]
     script_tables: dict[str, ScriptRecordStore]  # script tables by name
 
     @property
@@ -196,12 +200,15 @@ class SharedTables:
         There are two: its inbox, and the set of Call-IDs it still handles once replaced. They are
         emptied if they exist.
         """
-        inbox, draining_calls = self.inboxes[worker_index], self.draining_calls[worker_index]
+        inbox, draining_calls = (
+            self.inboxes[worker_index],
+            self.calls_of_draining_workers[worker_index],
+        )
         if inbox is None or draining_calls is None:
             self.inboxes[worker_index] = Inbox.create(
                 str(directory / inbox_file_name(worker_index)), inbox_bytes
             )
-            self.draining_calls[worker_index] = DrainingWorkerCalls.create(
+            self.calls_of_draining_workers[worker_index] = DrainingWorkerCalls.create(
                 str(directory / draining_calls_file_name(worker_index))
             )
         else:
@@ -220,8 +227,8 @@ class SharedTables:
         using one of them.
         """
         persistent = (
-            *(self.location, self.dialogs, self.subscriptions, self.destinations),
-            *(self.query_cache, self.stored_requests, *self.script_tables.values()),
+            *(self.location, self.dialogs, self.subscriptions, self.gateway_states),
+            *(self.query_cache, self.requests_awaiting_phones, *self.script_tables.values()),
         )
         for table in persistent:
             if table is not None:
@@ -262,10 +269,10 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
         ),
     ]:
         path.unlink(missing_ok=True)
-    tables = open_tables_from_specs(context, lambda file: file.open(context))
+    tables = open_tables_from_specs(context, lambda file: file.startup_opener(context))
     restore_bans(config, tables.script_tables, tables.flood_sources)
     workers = range(config.workers.udp)
-    tables.call_id_shards.distribute_shards(list(workers))
+    tables.worker_by_call_id_shard.distribute_shards(list(workers))
     for worker_index in workers:
         tables.prepare_worker_slot(worker_index, context.directory, config.workers.inbox_bytes)
         tables.worker_table.init_slot(worker_index, 1, WorkerCommand.SERVE)
@@ -285,19 +292,19 @@ def open_tables_from_specs(
     for file in SHARED_FILE_SPECS:
         opened[file.shared_tables_field_name] = open_file(file)
     for file in SHARED_FILE_SPECS:
-        if file.change_ring_table_id and opened[file.shared_tables_field_name] is not None:
+        if file.table_id_in_change_log and opened[file.shared_tables_field_name] is not None:
             opened[file.shared_tables_field_name].enable_change_log(
-                opened["changes"], file.change_ring_table_id
+                opened["change_ring"], file.table_id_in_change_log
             )
     scripts = {}
     for file in declare_script_table_files(context.config):
         scripts[file.shared_tables_field_name] = open_file(file)
         scripts[file.shared_tables_field_name].enable_change_log(
-            opened["changes"], file.change_ring_table_id
+            opened["change_ring"], file.table_id_in_change_log
         )
     return SharedTables(
         **opened,
         inboxes=[None] * MAX_WORKER_SLOTS,
-        draining_calls=[None] * MAX_WORKER_SLOTS,
+        calls_of_draining_workers=[None] * MAX_WORKER_SLOTS,
         script_tables=scripts,
     )

@@ -15,14 +15,14 @@ from workers.runtime.mailbox import Mailbox
 from workers.settings.sections import Config
 from workers.system.stream_listeners import StreamListener, open_stream_listeners, stream_endpoints
 
-STREAMS_ROLE: Final = "streams"  # role name of the streams processes
+STREAMS_PROCESS_ROLE_NAME: Final = "streams"  # role name of the streams processes
 MAX_STREAMS_PROCESSES: Final = 8  # slots for streams processes, both serving and exiting
 TLS_TICKET_KEY_BYTES: Final = 80  # OpenSSL's format: key name, HMAC key and AES key
 OUTGOING_QUEUE_BYTES: Final = 16 << 20  # queue of outgoing messages per streams process
 
 
 @dataclass(frozen=True, slots=True)
-class StreamTables:
+class SharedStreamTransportResources:
     """The resources that all processes share for TCP, TLS and WebSocket connections.
 
     These are the listening sockets and, for each streams process, a queue of outgoing messages and
@@ -30,12 +30,12 @@ class StreamTables:
     """
 
     listeners: tuple[StreamListener, ...]
-    mailboxes: tuple[Mailbox, ...]
+    outgoing_message_queues: tuple[Mailbox, ...]
     flow_tables: FlowTables
     tls_ticket_key: bytes = field(default_factory=lambda: secrets.token_bytes(TLS_TICKET_KEY_BYTES))
 
     @classmethod
-    def open(cls, config: Config) -> StreamTables | None:
+    def open(cls, config: Config) -> SharedStreamTransportResources | None:
         """Open the configured stream listeners and tables; None if there are no listeners.
 
         May raise SipherdError.
@@ -61,7 +61,7 @@ class StreamTables:
         sockets: Mapping[str, int],
         files: Mapping[str, int],
         eventfds: tuple[int, ...],
-    ) -> StreamTables:
+    ) -> SharedStreamTransportResources:
         """Rebuild the shared TCP, TLS and WebSocket resources from the file descriptors inherited
         in a live upgrade. Existing connections stay open.
         """
@@ -89,7 +89,8 @@ class StreamTables:
     def file_descriptors(self) -> dict[str, int]:
         """Return the descriptors of the queues and flow tables, by file name."""
         rings = {
-            _outgoing_queue_name(n): mailbox.fds[0] for n, mailbox in enumerate(self.mailboxes)
+            _outgoing_queue_name(n): mailbox.fds[0]
+            for n, mailbox in enumerate(self.outgoing_message_queues)
         }
         tables = {
             _flow_table_name(n): e.arena.descriptor for n, e in enumerate(self.flow_tables.tables)

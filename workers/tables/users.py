@@ -19,7 +19,7 @@ from workers.settings.phones import AuthSettings
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_post_upgrade_table_opener,
+    make_inherited_table_opener,
 )
 from workers.tables.persistent import attach_existing_file, create_table_file
 
@@ -62,7 +62,7 @@ def build_query_cache(settings: AuthSettings, tables: AccessControlTables) -> Us
         tables.query_cache,
         ttl=settings.cache_ttl,
         negative_ttl=settings.negative_ttl,
-        stale_seconds=settings.stale_seconds,
+        max_age_while_db_down_s=settings.stale_seconds,
     )
 
 
@@ -78,7 +78,9 @@ def _open_query_cache(context: SharedFileOpenContext) -> QueryCacheTable | None:
     )
 
 
-def _open_row_lists(name: str, count: int, context: SharedFileOpenContext) -> SharedRowLists | None:
+def _open_db_table_copies(
+    name: str, count: int, context: SharedFileOpenContext
+) -> SharedRowLists | None:
     """Open a shared file that holds full copies of small database tables, such as `domain`.
 
     Return None if no database is used.
@@ -99,7 +101,7 @@ def _open_row_lists(name: str, count: int, context: SharedFileOpenContext) -> Sh
     )
 
 
-def _open_nonces(context: SharedFileOpenContext) -> NonceTable | None:
+def _open_used_nonce_table(context: SharedFileOpenContext) -> NonceTable | None:
     """Open the nonce table; return None unless authentication and a database are in use."""
     auth = context.config.auth
 
@@ -143,7 +145,7 @@ def _reuse_or_create_file(
         if matches_settings(file):
             return file
         file.close()
-    return create(context.path_for_fresh_file(name))
+    return create(context.delete_old_file_and_get_path(name))
 
 
 SHARED_FILE_SPECS: Final = (
@@ -151,30 +153,32 @@ SHARED_FILE_SPECS: Final = (
         "query_cache",
         DB_QUERY_CACHE_FILE,
         _open_query_cache,
-        make_post_upgrade_table_opener(QueryCacheTable),
+        make_inherited_table_opener(QueryCacheTable),
         is_persistent=True,
     ),
     SharedFileSpec(
         "domain_and_address_rows",
         DOMAIN_AND_ADDRESS_LISTS_FILE,
-        partial(_open_row_lists, DOMAIN_AND_ADDRESS_LISTS_FILE, TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE),
-        make_post_upgrade_table_opener(SharedRowLists),
+        partial(
+            _open_db_table_copies, DOMAIN_AND_ADDRESS_LISTS_FILE, TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE
+        ),
+        make_inherited_table_opener(SharedRowLists),
         is_persistent=True,
     ),
     SharedFileSpec(
         *(
             "dialplan_rows",
             DIALPLAN_LIST_FILE,
-            partial(_open_row_lists, DIALPLAN_LIST_FILE, TABLE_COUNT_IN_DIALPLAN_FILE),
-            make_post_upgrade_table_opener(SharedRowLists),
+            partial(_open_db_table_copies, DIALPLAN_LIST_FILE, TABLE_COUNT_IN_DIALPLAN_FILE),
+            make_inherited_table_opener(SharedRowLists),
         ),
         is_persistent=True,
     ),
     SharedFileSpec(
         "nonces",
         NONCES_FILE,
-        _open_nonces,
-        make_post_upgrade_table_opener(NonceTable),
+        _open_used_nonce_table,
+        make_inherited_table_opener(NonceTable),
         is_persistent=True,
     ),
 )

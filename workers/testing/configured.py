@@ -12,7 +12,7 @@ from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.context import WorkerContext
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL
+from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_loads
 from proxy.features.media.bypass import configure_media_bypass
@@ -31,7 +31,7 @@ from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.transaction.timers import TimerOwner
-from workers.runtime.media_relays import build_media_relay_sets, build_relay_gateways
+from workers.runtime.media_relays import build_media_relay_sets, wrap_media_relays_as_gateways
 from workers.settings.media import MediaSettings
 from workers.settings.registrar_rules import registrar_options
 from workers.settings.routing_rules import (
@@ -93,7 +93,7 @@ def apply_config(
     table = LocationTable.create(str(directory / "waking.table"), MAX_REQUESTS_AWAITING_PUSH)
     worker.features[RequestStore] = RequestStore(worker, table, os.getpid())
     if config.push.supported_providers:
-        web[PUSH_SERVICE_PSEUDO_URL] = (200, b"")
+        web[PUSH_NOTIFICATION_URL_MARKER] = (200, b"")
         worker.features[PushNotifier] = PushNotifier(worker, worker.features[RequestStore])
     if CallTracker in worker.features and (config.media.rtpengine or config.media.table):
         FakeMediaRelays(fake_worker, config.media)
@@ -184,9 +184,9 @@ class FakeMediaRelays:
         )
         table = GatewayTable.create(None, sum(map(len, sets.values())))
         self._relay_client = MediaRelayClient(worker, table, self._respond_to_ng_command, "kit")
-        self._relay_client.set_relays(build_relay_gateways(sets, table))
+        self._relay_client.set_relays(wrap_media_relays_as_gateways(sets, table))
         install_media(worker, MediaAnchor(worker, self._relay_client))
-        worker.features[MediaAnchor].music_file = settings.music
+        worker.features[MediaAnchor].music_on_hold_path = settings.music
         configure_media_bypass(worker, settings.when_unavailable)
 
     def _respond_to_ng_command(self, relay_address: str, datagram: bytes) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 
 from proxy.core.context import WorkerContext
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.features.lookups.http_lookup import HttpLookup, HttpLookupClient, HttpResult
-from proxy.features.stir_shaken.certificates import CERTIFICATE_PSEUDO_URL_PREFIX
+from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_URL_PREFIX
 from workers.settings.stir import StirSettings
 from workers.settings.stir_rules import apply_stir_settings
-from workers.testing.fake_worker import SECRET
+from workers.testing.fake_worker import SIGNING_SECRET
 
 
 def enable_stir_shaken(settings: StirSettings, worker: WorkerContext) -> None:
@@ -18,11 +18,11 @@ def enable_stir_shaken(settings: StirSettings, worker: WorkerContext) -> None:
     checked against the real clock, not the simulated one.
     """
 
-    def start_lookup(url: str) -> Pending:
+    def start_lookup(url: str) -> PendingResult:
         from workers.settings.stir_trust import TrustStore  # needs the optional cryptography
 
         web = worker.features[HttpLookupClient]
-        url = url.removeprefix(CERTIFICATE_PSEUDO_URL_PREFIX)
+        url = url.removeprefix(CERTIFICATE_LOOKUP_URL_PREFIX)
         result = web.start_lookup(url, None, "", settings.timeout_seconds, worker.now).outcome()
         if not result.failure:
             validated = TrustStore(settings).validate(result.body, time.time())
@@ -31,4 +31,4 @@ def enable_stir_shaken(settings: StirSettings, worker: WorkerContext) -> None:
         lookup.finish(result)
         return lookup
 
-    apply_stir_settings(settings, worker, SECRET, start_lookup)
+    apply_stir_settings(settings, worker, SIGNING_SECRET, start_lookup)

@@ -19,9 +19,9 @@ from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
+    add_advertised_hosts_as_local,
     build_gateways,
     decode_routing_rules,
-    register_advertised_hostnames,
     sync_gateway_disabled_flags,
 )
 from workers.settings.gateways import GatewaySetSettings
@@ -43,33 +43,33 @@ class FakeGateways:
         routes: Mapping[str, Sequence[str]],
     ) -> None:
         self._fake_worker = fake_worker
-        self._table = GatewayTable.create(None, MAX_GATEWAYS)
+        self._gateway_state_table = GatewayTable.create(None, MAX_GATEWAYS)
         validated = {name: GatewaySetSettings.model_validate(item) for name, item in sets.items()}
-        source = GatewayDefinitionSource(Path(), self._table)
+        source = GatewayDefinitionSource(Path(), self._gateway_state_table)
         source.reload_if_changed(validated)
         fake_worker.worker.features[Gateways] = gateways = build_gateways(
-            source, self._table, lambda: 0.0
+            source, self._gateway_state_table, lambda: 0.0
         )
         gateways.load_timeouts(validated)
-        register_advertised_hostnames(fake_worker.worker, source.gateway_sets)
+        add_advertised_hosts_as_local(fake_worker.worker, source.gateway_sets)
         if routes:
-            gateways.router = _build_fake_router(gateways, routes)
-        sync_gateway_disabled_flags(source, self._table, None)
+            gateways.dynamic_router = _build_fake_router(gateways, routes)
+        sync_gateway_disabled_flags(source, self._gateway_state_table, None)
         GatewayAddresses(fake_worker.worker).refresh_addresses()
 
     def set_gateway_state(
         self, name: str, up: bool | None, enabled: bool | None, calls: int | None
     ) -> None:
         """Set a gateway's up state, enabled flag and call count; None leaves a value unchanged."""
-        row = self._table.find_row(name.encode())
+        row = self._gateway_state_table.find_row(name.encode())
         if row < 0:
             raise SipherdError(f"unknown gateway {name}")
         if up is not None:
             health.set_gateway_health(
-                self._table, row, not up, b"", self._fake_worker.worker.wall_ms
+                self._gateway_state_table, row, not up, b"", self._fake_worker.worker.wall_ms
             )
         if enabled is not None:
-            self._table.write_u32(row, IS_DISABLED_FIELD, not enabled)
+            self._gateway_state_table.write_u32(row, IS_DISABLED_FIELD, not enabled)
         if calls is not None:
             self._set_call_count(name, calls)
 

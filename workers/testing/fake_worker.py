@@ -37,7 +37,7 @@ from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.sip.address import Address, address_from_uri_target, address_with_transport
+from proxy.sip.address import Address, address_with_transport, parse_hostport_with_uri_params
 from proxy.sip.message import Message, parse
 from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.transaction.layer import TransactionLayer
@@ -47,21 +47,21 @@ from workers.runtime.dialogs import build_dialog_rules
 from workers.settings.policy_script import RoutingScript
 from workers.settings.storage import DialogSettings
 
-SECRET: Final = b"sixteen bytes or more"
-TRANSPORT_ERROR: Final = int(Stimulus.TRANSPORT_ERROR)
-WALL_MS: Final = 1_700_000_000_000
+SIGNING_SECRET: Final = b"sixteen bytes or more"
+TRANSPORT_ERROR_STIMULUS: Final = int(Stimulus.TRANSPORT_ERROR)
+START_UNIX_TIME_MS: Final = 1_700_000_000_000
 
 
 class RecordingLog:
     """Logger that stores log lines and history events in memory for tests to inspect."""
 
-    is_history_enabled = True
+    is_event_history_enabled = True
 
     def __init__(self) -> None:
         self.history_events: list[HistoryEvent] = []  # for the history
         self.events: list[tuple[str, str, dict[str, object]]] = []
 
-    def add_to_history(self, event: HistoryEvent) -> None:
+    def add_to_event_history(self, event: HistoryEvent) -> None:
         """Store a history event."""
         self.history_events.append(event)
 
@@ -102,18 +102,18 @@ class FakeWorker:
         listeners: tuple[str, ...] = ("192.0.2.100:5060",),
         streams: tuple[str, ...] = (),  # like listeners, prefixed with tcp:, tls:, ws: or wss:
         domains: tuple[bytes, ...] = (b"example.com",),
-        capacity: int = 1000,
+        transaction_capacity: int = 1000,
         names: dict[bytes, tuple[Address, ...]] | None = None,
         dialogs: DialogSettings | None = None,
         cluster: SharedClusterState | None = None,
         **rules: Any,
     ) -> None:
         self.location = LocationTable.create(str(directory / "location.table"), 1000)
-        self.process_table = ProcessTable.create(None, 4, measures.METRIC_COLUMN_COUNT)
+        self.process_table = ProcessTable.create(None, 4, measures.SHM_COLUMNS_FOR_ALL_METRICS)
         self.counters = self.process_table.counters(3)
-        self.pipes = RateLimitTable.create(None, 64, PipeTiming())
+        self.rate_limit_table = RateLimitTable.create(None, 64, PipeTiming())
         self.dialogs = dialogs
-        self.node = 1
+        self.node_id = 1
         self.cluster = cluster
         if dialogs is not None:
             self.dialog_table = DialogTable.create(
@@ -126,26 +126,26 @@ class FakeWorker:
             )
         self.declared_rate_limits: dict[str, RateLimitPipeConfig] = {}
         self.listeners = [address(text.partition("=")[0]) for text in listeners]
-        self.advertised = [address(text.rpartition("=")[2]) for text in listeners]
+        self.advertised_addresses = [address(text.rpartition("=")[2]) for text in listeners]
         self.streams: tuple[Address, ...] = ()
         for transport_name, _, text in (stream.partition(":") for stream in streams):
             local, _, advertised = text.rpartition("=")
             self.streams += (address(f"{local or advertised};transport={transport_name}"),)
-            self.advertised.append(address(f"{advertised};transport={transport_name}"))
+            self.advertised_addresses.append(address(f"{advertised};transport={transport_name}"))
         self.domains = domains
         self.script = script
-        self.capacity = capacity
+        self.transaction_capacity = transaction_capacity
         self.names = names or {}
-        self.rules = RegistrarRules(
+        self.registrar_rules = RegistrarRules(
             [*domains, *(listener.host for listener in self.listeners)],
             **{"expires_jitter": 0.0, **rules},
         )
         self.log = RecordingLog()
-        self.now = self.started = 1000.0
-        self.unreachable: set[Address] = set()
-        self.delays_dns = False
+        self.now = self.start_time = 1000.0
+        self.unreachable_addresses: set[Address] = set()
+        self.is_dns_delayed = False
         self.trying_delay_s = 0.0  # no delay, so a test always gets the 100 Trying first
-        self.cores: list[ProxyCore] = []  # the last one is current
+        self.proxy_cores: list[ProxyCore] = []  # the last one is current
         self.dns_queries: list[tuple[bytes, bytes, Callable[[Any], None]]] = []
         self.start_worker()
 
@@ -155,34 +155,34 @@ class FakeWorker:
         workers are kept in `proxy_cores`, so that no cleanup code runs for them, just as in a
         killed process.
         """
-        return self.cores[-1]
+        return self.proxy_cores[-1]
 
     def start_worker(self) -> None:
         """Start a fresh worker with no transaction state, as after a kill -9."""
-        self.layer = TransactionLayer(TimerConfig(), self.capacity)
+        self.layer = TransactionLayer(TimerConfig(), self.transaction_capacity)
         is_multihomed = len(self.listeners) > 1
         select_listeners = self._listeners_for if is_multihomed else None
         identity = ServerIdentity(
-            self.listeners, self.domains, self.streams, self.advertised, select_listeners
+            self.listeners, self.domains, self.streams, self.advertised_addresses, select_listeners
         )
         self.worker = create_worker_context(
             self.layer,
-            Signer(SECRET),
+            Signer(SIGNING_SECRET),
             identity,
             self.location,
-            self.rules,
+            self.registrar_rules,
             self.counters,
             self.log,
             self.resolve,
             181.0,
         )
         self.worker.features[Ratelimit] = Ratelimit(
-            self.pipes, self.declared_rate_limits, "TAILDROP", self.counters
+            self.rate_limit_table, self.declared_rate_limits, "TAILDROP", self.counters
         )
         if self.dialogs is not None:
-            tracker = self._create_tracker(self.dialogs, self.worker)
+            tracker = self._create_dialog_tracker(self.dialogs, self.worker)
             tracker.subscriptions = Subscriptions(
-                self.subscription_table, self.worker.version_clock
+                self.subscription_table, self.worker.record_version_clock
             )
             set_dialog_tracker(self.worker, tracker)
             self.bridge_manager = enable_bridging(self.worker, tracker)
@@ -194,10 +194,10 @@ class FakeWorker:
             self.script.uses_transfers,
         )
         self.worker.trying_delay_s = self.trying_delay_s
-        self.cores.append(ProxyCore(self.worker, self.script.on_request))
+        self.proxy_cores.append(ProxyCore(self.worker, self.script.on_request))
         self.core.policy_rewrites_caller_id = self.script.may_rewrite_from_header
         if self.dialogs is not None:
-            self.bridge_manager.resume_transfer = partial(resume_transfer, self.core)
+            self.bridge_manager.resume_transfer_callback = partial(resume_transfer, self.core)
         self.sync_clock()
 
     def _listeners_for(self, destination: Address) -> int:
@@ -208,23 +208,30 @@ class FakeWorker:
             1 << i for i, address in indexed if network and address.host.startswith(network + b".")
         )
 
-    def _create_tracker(self, settings: DialogSettings, worker: WorkerContext) -> DialogTracker:
+    def _create_dialog_tracker(
+        self, settings: DialogSettings, worker: WorkerContext
+    ) -> DialogTracker:
         """Create a dialog tracker from `[dialog]` settings."""
         profiles = DialogProfiles(self.profile_table, settings.profiles, settings.profiles_no_value)
-        rules = build_dialog_rules(settings, node=self.node, timer_c=181)
+        rules = build_dialog_rules(settings, node=self.node_id, timer_c=181)
         store = DialogStore(
-            self.dialog_table, profiles, rules, worker.version_clock, self.counters, self.cluster
+            self.dialog_table,
+            profiles,
+            rules,
+            worker.record_version_clock,
+            self.counters,
+            self.cluster,
         )
         return DialogTracker(store)
 
     def sync_clock(self) -> None:
         """Set the worker's clocks to the simulated time `now`."""
-        self.worker.set_time(self.now, WALL_MS + round((self.now - 1000.0) * 1000))
+        self.worker.set_time(self.now, START_UNIX_TIME_MS + round((self.now - 1000.0) * 1000))
 
     def resolve(
         self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]
     ) -> None:
-        """Resolve a host from `names`, immediately or, with `delays_dns`, in
+        """Resolve a host from `names`, immediately or, with `is_dns_delayed`, in
         `complete_dns_queries`.
         """
         literal_address = hop_address_if_ip_literal(NextHop(host, port, transport))
@@ -232,7 +239,7 @@ class FakeWorker:
             callback(NextHopResult((literal_address,)))
             return
         self.dns_queries.append((host, transport, callback))
-        if not self.delays_dns:
+        if not self.is_dns_delayed:
             self.complete_dns_queries()
 
     def complete_dns_queries(self) -> None:
@@ -250,19 +257,22 @@ class FakeWorker:
     def deliver(self, data: bytes, source: Address, listener: int = 0) -> list[Sent]:
         """Deliver a datagram to the proxy and return the messages it sends as a result."""
         self.core.receive(data, source, listener)
-        return self.collect()
+        return self.collect_sent_messages()
 
-    def collect(self) -> list[Sent]:
+    def collect_sent_messages(self) -> list[Sent]:
         """Remove and return the messages that the proxy has queued for sending. A message to an
-        address in `unreachable` is not returned; its transaction gets a transport error instead.
+        address in `unreachable_addresses` is not returned; its transaction gets a transport error
+        instead.
         """
         sent: list[Sent] = []
         while self.layer.outbox:
             outbox, self.layer.outbox = self.layer.outbox, []
             for data, destination, listener, transaction in outbox:
-                if destination in self.unreachable:
+                if destination in self.unreachable_addresses:
                     if transaction is not None:
-                        self.layer.run_transition(transaction, TRANSPORT_ERROR, None, self.now)
+                        self.layer.run_transition(
+                            transaction, TRANSPORT_ERROR_STIMULUS, None, self.now
+                        )
                 else:
                     sent.append(Sent(self.now, data, destination, listener))
         return sent
@@ -278,19 +288,19 @@ class FakeWorker:
             self.now = max(self.now, deadline)
             self.sync_clock()
             self.layer.timers.fire_due(self.now)
-            sent += self.collect()
+            sent += self.collect_sent_messages()
         self.now = end
         self.sync_clock()
         return sent
 
-    def remaining_state(self) -> tuple[int, int, int]:
+    def transaction_and_timer_counts(self) -> tuple[int, int, int]:
         """Return the numbers of server transactions, client transactions and timers."""
         layer = self.layer
         return len(layer.server_transactions), len(layer.client_transactions), len(layer.timers)
 
     def count(self, name: str) -> int:
         """Return the value of a statistic, given its OpenSIPS name."""
-        return self.process_table.counter_total(ids.COLUMN_BY_NAME[name])
+        return self.process_table.counter_total(ids.SHM_COLUMN_BY_COUNTER_NAME[name])
 
 
 class Sent:
@@ -342,7 +352,7 @@ class Sent:
 
 def address(text: str) -> Address:
     """Parse host:port or [host]:port, with an optional `;transport=`, into an `Address`."""
-    if parsed := address_from_uri_target(text.encode()):
+    if parsed := parse_hostport_with_uri_params(text.encode()):
         return parsed
     host, _, port = text.rpartition(":")
     return Address.parse(host.encode(), int(port))

@@ -22,8 +22,8 @@ from workers.settings.policy_script import (
     run_script,
 )
 
-# the name of the `MixedTextChecker` in the policy
-CHECKER_GLOBAL_NAME: Final = "__sipherd_mixed_text__"
+# the name of the `BytesStrMixChecker` in the policy
+BYTES_STR_CHECKER_GLOBAL_NAME: Final = "__sipherd_mixed_text__"
 _COMPARISON_OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "Eq": operator.eq,
     "NotEq": operator.ne,
@@ -33,19 +33,19 @@ _COMPARISON_OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
 _CONTAINER_TYPES: Final = (tuple, list, set, frozenset, dict)
 
 
-class MixedTextChecker:
+class BytesStrMixChecker:
     """Run-time checks that find where a policy mixes bytes with str.
 
-    The policy is compiled with calls to these checks. The `report` callback is called once per
+    The policy is compiled with calls to these checks. The `on_problem` callback is called once per
     problem, with its location and description.
     """
 
     def __init__(self, path: Path) -> None:
-        self.report: Callable[[str, str], None] | None = None
+        self.on_problem: Callable[[str, str], None] | None = None
         self._path = path
-        self._reported_problems: set[tuple[int, str]] = set()
+        self._reported_lines_and_problems: set[tuple[int, str]] = set()
 
-    def compare(self, line: int, name: str, left: object, right: Any) -> object:
+    def check_comparison(self, line: int, name: str, left: object, right: Any) -> object:
         """Evaluate a comparison in the policy, and report it if it compares bytes with str."""
         operands = right if name.endswith("In") and isinstance(right, _CONTAINER_TYPES) else [right]
         kinds = {type(item) for item in operands} & {str, bytes}
@@ -53,7 +53,7 @@ class MixedTextChecker:
             self._report_once(line, "bytes are compared with str, and are never equal")
         return _COMPARISON_OPERATORS[name](left, right)
 
-    def formatted(self, line: int, value: object) -> object:
+    def check_formatted_value(self, line: int, value: object) -> object:
         """Report `value` if it is bytes that the policy is about to format into a str, and return
         it unchanged.
         """
@@ -61,22 +61,22 @@ class MixedTextChecker:
             self._report_once(line, "bytes are formatted into a str as b'...'")
         return value
 
-    def modulo(self, line: int, left: Any, right: object) -> object:
+    def check_percent_formatting(self, line: int, left: Any, right: object) -> object:
         """Return `left % right`, and report bytes that are formatted into a str."""
         if isinstance(left, str) and "%r" not in left:
             for value in right if isinstance(right, tuple) else (right,):
-                self.formatted(line, value)
+                self.check_formatted_value(line, value)
         return left % right
 
     def _report_once(self, line: int, problem: str) -> None:
-        if self.report is not None and (line, problem) not in self._reported_problems:
-            self._reported_problems.add((line, problem))
-            self.report(f"{self._path}:{line}", problem)
+        if self.on_problem is not None and (line, problem) not in self._reported_lines_and_problems:
+            self._reported_lines_and_problems.add((line, problem))
+            self.on_problem(f"{self._path}:{line}", problem)
 
 
-class _Instrumenter(ast.NodeTransformer):
+class _BytesStrCheckInserter(ast.NodeTransformer):
     """Rewrites a policy's syntax tree so that comparisons and string formatting go through
-    `MixedTextChecker`, which reports where bytes are mixed with str.
+    `BytesStrMixChecker`, which reports where bytes are mixed with str.
     """
 
     def visit(self, node: ast.AST) -> ast.AST:
@@ -85,10 +85,12 @@ class _Instrumenter(ast.NodeTransformer):
             case ast.Compare(left=left, ops=[comparison], comparators=[right]):
                 if (name := type(comparison).__name__) in _COMPARISON_OPERATORS:
                     return _build_checker_call(
-                        MixedTextChecker.compare, node, ast.Constant(name), left, right
+                        BytesStrMixChecker.check_comparison, node, ast.Constant(name), left, right
                     )
             case ast.BinOp(left=left, op=ast.Mod(), right=right):
-                return _build_checker_call(MixedTextChecker.modulo, node, left, right)
+                return _build_checker_call(
+                    BytesStrMixChecker.check_percent_formatting, node, left, right
+                )
             case ast.FormattedValue() if node.conversion not in (ord("r"), ord("a")):
                 node.value = _wrap_formatted_value(node.value)
             case ast.Call(func=ast.Name(id="str"), args=[value], keywords=[]):
@@ -103,29 +105,35 @@ class _Instrumenter(ast.NodeTransformer):
 
 def _wrap_formatted_value(value: ast.expr) -> ast.expr:
     is_starred = isinstance(value, ast.Starred)
-    return value if is_starred else _build_checker_call(MixedTextChecker.formatted, value, value)
+    return (
+        value
+        if is_starred
+        else _build_checker_call(BytesStrMixChecker.check_formatted_value, value, value)
+    )
 
 
 def _build_checker_call(
     method: Callable[..., object], original: ast.expr, *arguments: ast.expr
 ) -> ast.expr:
-    function = ast.Attribute(ast.Name(CHECKER_GLOBAL_NAME, ast.Load()), method.__name__, ast.Load())
+    function = ast.Attribute(
+        ast.Name(BYTES_STR_CHECKER_GLOBAL_NAME, ast.Load()), method.__name__, ast.Load()
+    )
     call = ast.Call(function, [ast.Constant(original.lineno), *arguments], [])
     return ast.copy_location(call, original)
 
 
-def load_checked_policy(path: Path) -> tuple[RoutingScript, MixedTextChecker]:
+def load_policy_with_bytes_str_checks(path: Path) -> tuple[RoutingScript, BytesStrMixChecker]:
     """Load a policy for a test. A policy for the first version of the API, recognised by an
     `on_request` function without a decorator, gets run-time checks that report where it mixes bytes
     with str.
     """
     compile_script(path)  # raises ConfigError for an unreadable file or a syntax error
-    checker = MixedTextChecker(path)
+    checker = BytesStrMixChecker(path)
     tree = ast.parse(read_script_source(path))
     functions = [item for item in tree.body if isinstance(item, ast.AsyncFunctionDef)]
     if not any(item.name == "on_request" and not item.decorator_list for item in functions):
         return load_policy(path), checker
-    _Instrumenter().visit(tree)
+    _BytesStrCheckInserter().visit(tree)
     ast.fix_missing_locations(tree)
     code = marshal.dumps(compile(tree, str(path), "exec", dont_inherit=True))
-    return run_script(code, path, {CHECKER_GLOBAL_NAME: checker}), checker
+    return run_script(code, path, {BYTES_STR_CHECKER_GLOBAL_NAME: checker}), checker

@@ -33,9 +33,9 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from proxy.api.password_source import PolicyPasswordSource
-from proxy.api.policy_tasks import PolicyTasks
+from proxy.api.policy_tasks import PolicyEventHandlers
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES, UDP
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.errors import BadMessage, SipherdError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
@@ -51,7 +51,7 @@ from proxy.features.lookups.http_lookup import (
     failed_http_result,
 )
 from proxy.features.lookups.sql_query import PolicySqlClient, decode_sql_query
-from proxy.features.lookups.typed_columns import column_to_typed_field
+from proxy.features.lookups.typed_columns import encode_sql_value_with_type
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.bounds import MAX_SQL_ROWS
 from proxy.shm.nonce_table import NonceTable
@@ -78,8 +78,15 @@ from workers.testing.configured import (
     start_periodic_tasks,
 )
 from workers.testing.fake_gateways import FakeGateways
-from workers.testing.fake_worker import SECRET, WALL_MS, FakeWorker, RecordingLog, Sent, address
-from workers.testing.mixed_text import load_checked_policy
+from workers.testing.fake_worker import (
+    SIGNING_SECRET,
+    START_UNIX_TIME_MS,
+    FakeWorker,
+    RecordingLog,
+    Sent,
+    address,
+)
+from workers.testing.mixed_text import load_policy_with_bytes_str_checks
 
 CALLER = "192.0.2.1:5060"
 Headers = Mapping[str, str]
@@ -100,7 +107,7 @@ class FakeDatabase:
         """Run SQL statements such as CREATE TABLE and INSERT to fill the database."""
         self.connection.executescript(statements)
 
-    def ask(self, kind: int, fields: FieldValues, pending: Pending, seconds: float) -> None:
+    def ask(self, kind: int, fields: FieldValues, pending: PendingResult, seconds: float) -> None:
         """Record a policy's SQL query and complete the future `pending` with its result at once."""
         _, statement, values = decode_sql_query(fields)
         self.asked.append((statement, dict(values)))
@@ -132,8 +139,8 @@ class FakeDatabase:
         except sqlite3.Error:
             return StorageResult(QueryStatus.FAILED, [])
         if len(rows) > MAX_SQL_ROWS:
-            return StorageResult(QueryStatus.TOO_LARGE, [])
-        encode = column_to_typed_field if is_typed else encode_column_value
+            return StorageResult(QueryStatus.RESULT_TOO_LARGE, [])
+        encode = encode_sql_value_with_type if is_typed else encode_column_value
         names: FieldValues = [column[0].encode() for column in cursor.description]
         return StorageResult(
             QueryStatus.ANSWERED,
@@ -142,11 +149,11 @@ class FakeDatabase:
 
 
 DIALOG_CAPACITY: Final = 1_000  # dialog capacity in tests, regardless of the configured one
-TABLE_ENTRIES: Final = 1_000
+AUTH_TABLE_CAPACITY: Final = 1_000
 _DIGEST_PARAM_PATTERN: Final = re.compile(rb'(\w+)=("[^"]*"|[^,]*)')
 
 
-class FakeRows(NamedTuple):
+class FakeQueryResult(NamedTuple):
     """A query result in the form that the storage process returns."""
 
     status: int
@@ -160,11 +167,11 @@ class FakeUsers:
         self.passwords = passwords
         self.aliases: dict[str, str] = {}
 
-    def ask(self, kind: bytes, fields: list[bytes | None], pending: Pending) -> None:
+    def ask(self, kind: bytes, fields: list[bytes | None], pending: PendingResult) -> None:
         """Handle a subscriber or alias query by completing the future `pending` with the result at
         once.
         """
-        pending.finish(FakeRows(0, self.rows(kind, fields)))
+        pending.finish(FakeQueryResult(0, self.rows(kind, fields)))
 
     def rows(self, kind: bytes, fields: list[bytes | None]) -> list[list[bytes | None]]:
         """Return the rows that the database would have for a subscriber or alias query."""
@@ -185,18 +192,18 @@ def enable_authentication(
     settings = config.auth.model_copy(update={"calculate_ha1": True})
     config = config.model_copy(update={"auth": settings})
     worker = fake_worker.worker
-    table = QueryCacheTable.create(str(directory / "answers.table"), TABLE_ENTRIES)
-    user_cache = UserCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
+    table = QueryCacheTable.create(str(directory / "answers.table"), AUTH_TABLE_CAPACITY)
+    user_cache = UserCache(table, ttl=600, negative_ttl=30, max_age_while_db_down_s=86_400)
     worker.features[PolicyServices].find_password = fake_worker.script.find_password
     send_query = PolicyPasswordSource(worker, users.ask).send_user_query
     worker.features[UserLookup] = UserLookup(worker, user_cache, send_query, lambda key: None)
     lifetime_ms = settings.nonce_lifetime * 1_000
     worker.features[Authentication] = Authentication(
-        build_auth_rules(config, worker.identity.default_host),
+        build_auth_rules(config, worker.server_identity.default_host),
         DigestNonceIssuer(
-            SECRET, 1, lifetime_ms=lifetime_ms, binds_nonce_to_source=settings.bind_source
+            SIGNING_SECRET, 1, lifetime_ms=lifetime_ms, binds_nonce_to_source=settings.bind_source
         ),
-        NonceTable.create(None, TABLE_ENTRIES, lifetime_ms, WALL_MS - lifetime_ms),
+        NonceTable.create(None, AUTH_TABLE_CAPACITY, lifetime_ms, START_UNIX_TIME_MS - lifetime_ms),
         worker.features[UserLookup],
     )
 
@@ -281,7 +288,7 @@ def _dialog_settings_for_test(
     return settings.model_copy(update=options) if is_enabled else None
 
 
-def _report_mixed_text(log: RecordingLog, location: str, problem: str) -> None:
+def _report_bytes_mixed_with_str(log: RecordingLog, location: str, problem: str) -> None:
     log.warning("bytes mixed with text", at=location, problem=problem)
     print(f"{location}: {problem}", file=sys.stderr)
 
@@ -328,7 +335,7 @@ class PolicyKit:
             options["listeners"] = tuple(listeners)
         directory = Path(tempfile.mkdtemp(prefix="sipherd-policy-"))
         self._finalizer = weakref.finalize(self, shutil.rmtree, directory, True)
-        policy, checker = load_checked_policy(Path(script or config.routing.script))
+        policy, checker = load_policy_with_bytes_str_checks(Path(script or config.routing.script))
         self.world = FakeWorker(
             directory,
             policy,
@@ -344,17 +351,17 @@ class PolicyKit:
             enable_authentication(self.world, self.users, config, directory)
         sets: dict[str, Any] = {**config.gateways, **(gateways or {})}
         self._gateways = FakeGateways(self.world, sets, routes or {})
-        self._address_rows: list[list[bytes | None]] = []
+        self._address_table_rows: list[list[bytes | None]] = []
         self._dialplan_rows: list[list[bytes | None]] = []
         self._install_fakes(directory, None if settings is None else config.metrics.counters)
         if settings is not None:
             apply_config(config, self.world, directory, self.web.answers)
         start_periodic_tasks(self.world)
-        checker.report = partial(_report_mixed_text, self.world.log)
-        self._policy_tasks = PolicyTasks(self.world.worker)
+        checker.on_problem = partial(_report_bytes_mixed_with_str, self.world.log)
+        self._policy_tasks = PolicyEventHandlers(self.world.worker)
         self._policy_tasks.set_handlers(policy.on_start, policy.on_event)
         self._request_serial = 0
-        self._callees: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
+        self._callees_by_call_id_and_port: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
         self._sent_invites: list[tuple[Message, Address, int]] = []
 
     def _install_fakes(self, directory: Path, counters: Sequence[str] | None) -> None:
@@ -386,7 +393,7 @@ class PolicyKit:
             self._build_request("REGISTER", f"sip:{domain}", aor, aor, source_address, lines)
         )
         worker = self.world.worker
-        listener = worker.identity.listeners[0].hostport
+        listener = worker.server_identity.listeners[0].hostport
         result = worker.registrar.save(message, address(source_address), listener, worker.wall_ms)
         if result.status != 200:
             raise SipherdError(f"{contact} cannot be registered: {result.reason.decode()}")
@@ -396,8 +403,8 @@ class PolicyKit:
         ip, _, mask = network.partition("/")
         bits = mask or ("128" if ":" in ip else "32")
         row = [str(group), ip, bits, str(port), "any", None, info]
-        self._address_rows.append([None if item is None else item.encode() for item in row])
-        self.world.worker.features[AddressGroups].replace_entries(self._address_rows)
+        self._address_table_rows.append([None if item is None else item.encode() for item in row])
+        self.world.worker.features[AddressGroups].replace_entries(self._address_table_rows)
 
     def add_rule(
         self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = ""
@@ -518,14 +525,14 @@ class PolicyKit:
     def advance(self, seconds: float) -> list[Sent]:
         """Advance the clock, firing timers on time, and return what the proxy sends."""
         self._policy_tasks.run_start_handlers()
-        return self._ack_failures(self.world.collect() + self.world.wait(seconds))
+        return self._ack_failures(self.world.collect_sent_messages() + self.world.wait(seconds))
 
     def event(self, name: str, /, **data: object) -> list[Sent]:
         """Pass an event to the policy's `on_event` handlers and return what the proxy sends."""
         self._policy_tasks.run_start_handlers()
         fields = {"type": name, "time": self.world.worker.wall, "node": 1, "data": data}
         self._policy_tasks.on_event(orjson.dumps(fields))
-        return self.world.collect()
+        return self.world.collect_sent_messages()
 
     # -- results --------------------------------------------------------------------------------
 
@@ -543,7 +550,9 @@ class PolicyKit:
 
     def _callee_to_tag(self, request: Message, destination: Address) -> str:
         """Return a To tag unique to each callee (RFC 3261 §8.2.6.2), even behind one address."""
-        callees = self._callees.setdefault((request.call_id, destination.port), [])
+        callees = self._callees_by_call_id_and_port.setdefault(
+            (request.call_id, destination.port), []
+        )
         callee = (destination.host, request.request_uri)
         if callee not in callees:
             callees.append(callee)
@@ -564,7 +573,7 @@ class PolicyKit:
     def _deliver(self, data: bytes, source: Address, listener: int) -> list[Sent]:
         self._policy_tasks.run_start_handlers()
         if source.transport != UDP and not listener:
-            listener = self.world.worker.identity.find_compatible_listener(source, 0)
+            listener = self.world.worker.server_identity.find_compatible_listener(source, 0)
         return self._ack_failures(self.world.deliver(data, source, listener))
 
     def _ack_failures(self, sent: list[Sent]) -> list[Sent]:

@@ -48,23 +48,23 @@ class CdrFileHealthCheck:
         self._counters = process_context.tables.process_table.counters(
             process_context.process_table_row
         )
-        self._last_failed_and_written_counts = self._get_failed_and_written_counts()
+        self._last_failed_and_written_cdr_counts = self._get_failed_and_written_cdr_counts()
         self._unhealthy_until = 0.0
 
-    def _get_failed_and_written_counts(self) -> tuple[int, int]:
+    def _get_failed_and_written_cdr_counts(self) -> tuple[int, int]:
         return self._counters.get(CDR_FAILURES), self._counters.get(CDR_WRITTEN)
 
     def tick(self, now: float) -> None:
         """Check whether the CDR file is writable, judging by the file system and by recent write
         failures, and publish the result for the health check.
         """
-        (failures, written), self._last_failed_and_written_counts = (
-            self._last_failed_and_written_counts,
-            self._get_failed_and_written_counts(),
+        (failures, written), self._last_failed_and_written_cdr_counts = (
+            self._last_failed_and_written_cdr_counts,
+            self._get_failed_and_written_cdr_counts(),
         )
-        if self._last_failed_and_written_counts[0] > failures:
+        if self._last_failed_and_written_cdr_counts[0] > failures:
             self._unhealthy_until = now + UNHEALTHY_AFTER_WRITE_FAILURE_S
-        elif self._last_failed_and_written_counts[1] > written:
+        elif self._last_failed_and_written_cdr_counts[1] > written:
             self._unhealthy_until = 0.0
         dialog, error = self._process_context.config.dialog, 0
         if dialog.enabled and dialog.cdr_file is not None:

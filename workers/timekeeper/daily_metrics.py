@@ -23,10 +23,10 @@ class DailyMetricsSampler:
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
-        self._path: Path = process_context.config.node.runtime_dir / DAILY_STATS_FILE
-        self._samples = load_metric_samples(self._path)
+        self._sample_file_path: Path = process_context.config.node.runtime_dir / DAILY_STATS_FILE
+        self._samples = load_metric_samples(self._sample_file_path)
         self._next_update_at = 0
-        self.failures_since_update = 0  # since the last update
+        self.failure_events_since_update = 0  # since the last update
 
     def tick(self, wall: int) -> None:
         """Write the call, registration and failure counts into the latest five-minute sample.
@@ -43,20 +43,20 @@ class DailyMetricsSampler:
         samples = [item for item in self._samples if wall - DAY_S < item[0] <= wall]
         if samples and wall < samples[-1][0] + METRIC_SAMPLE_INTERVAL_S:
             sample_time, *_, failures = samples.pop()
-            sample = [sample_time, *now, failures + self.failures_since_update]
+            sample = [sample_time, *now, failures + self.failure_events_since_update]
         else:
-            sample = [wall, *now, self.failures_since_update]
-        self.failures_since_update = 0
+            sample = [wall, *now, self.failure_events_since_update]
+        self.failure_events_since_update = 0
         if self._samples[-1:] != [sample]:
             self._samples = [*samples, sample]
             self._write()
 
     def _write(self) -> None:
         """Replace the sample file atomically; on failure, only log a warning."""
-        path = self._path.with_suffix(".new")
+        path = self._sample_file_path.with_suffix(".new")
         try:
             path.write_bytes(orjson.dumps(self._samples))
-            os.replace(path, self._path)
+            os.replace(path, self._sample_file_path)
         except OSError as error:
             self._process_context.log.warning(
                 "cannot write status page graphs", reason=error.strerror

@@ -59,20 +59,20 @@ class DialogExpirySweep(DialogSweep):
         """Return True if ended calls must be passed to the webhook before they are removed."""
         webhook = None if self._event_history_writer is None else self._event_history_writer.webhook
         return webhook is not None and (
-            webhook.is_subscribed_to_call_events or not webhook.is_ready
+            webhook.is_subscribed_to_call_events or not webhook.can_accept_events
         )
 
-    def on_live_dialog_timer(self, dialog: Dialog) -> None:
+    def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
         """Notify the worker that owns the Call-ID that a timer is due in a live dialog."""
         send_to_worker_of_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
 
-    def on_call_cleanup_due(self, dialog: Dialog) -> None:
+    def send_byes_and_release_media(self, dialog: Dialog) -> None:
         """Tell the worker that owns an ended call to send any pending BYEs, release the media
         session and end the call bridged to it.
         """
-        self.on_live_dialog_timer(dialog)
+        self.on_ongoing_dialog_timer(dialog)
 
     def on_ended_dialog_timer(self, dialog: Dialog) -> None:
         """Queue an ended dialog so that its CDR is written and it is removed. If its worker still
@@ -81,21 +81,21 @@ class DialogExpirySweep(DialogSweep):
         payload, store = dialog.encoded_record, self._dialog_store
         if self._event_history_writer is not None:
             self._event_history_writer.record_ended_call(dialog.key, payload)
-        if is_dialog_removable(payload, store.wall, store.rules.delete_delay):
+        if is_dialog_removable(payload, store.wall, store.rules.ended_dialog_retention_s):
             self._ended_dialogs.append(dialog)
             self._queued_ended_dialog_bytes += len(payload)
         else:
-            self.on_call_cleanup_due(dialog)
+            self.send_byes_and_release_media(dialog)
 
-    def on_batch_done(self) -> None:
+    def on_dialog_batch_processed(self) -> None:
         """Write the queued CDRs once enough have accumulated to justify a disk sync, then yield the
         CPU. Called after each batch of the dialog scan.
         """
         if self._event_history_writer is not None:
-            self._event_history_writer.replicate_calls()
+            self._event_history_writer.replicate_answered_call_events()
         if self._queued_ended_dialog_bytes >= ENDED_DIALOG_BYTES_PER_CDR_WRITE:
             self.on_sweep_done()
-        self._process_context.heartbeat_and_yield()
+        self._process_context.heartbeat_and_yield_cpu()
 
     def on_sweep_done(self) -> None:
         """Write the CDRs of the ended dialogs that the scan has found, and remove those dialogs."""
@@ -141,10 +141,10 @@ class DialogExpirySweep(DialogSweep):
         """Pass CDRs to the webhook; return False if it cannot take them yet."""
         assert self._event_history_writer is not None
         webhook = self._event_history_writer.webhook
-        for cdr in map(orjson.loads, lines if webhook.is_ready else ()):
+        for cdr in map(orjson.loads, lines if webhook.can_accept_events else ()):
             answered_ms, ended_ms = round((cdr["answer"] or 0) * 1_000), round(cdr["end"] * 1_000)
             webhook.queue_call_ended(cdr, answered_ms, ended_ms)
-        return webhook.is_ready
+        return webhook.can_accept_events
 
     def _write_cdrs(self, file: CdrFile, lines: list[bytes]) -> bool:
         file.open()  # loads the recently written dialog IDs

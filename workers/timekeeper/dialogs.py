@@ -10,7 +10,7 @@ from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE
 from proxy.limits.counters import LEAKED_SHM_SLOTS_RECLAIMED
 from proxy.shm.repair import reclaim_leaked_slots
-from proxy.shm.table_ids import DIALOGS
+from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
 from proxy.storage.status import deletions_written_up_to_version
 from proxy.versions.hlc import HybridClock
@@ -23,10 +23,10 @@ from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 from workers.timekeeper.webhook import AnsweredCallReporter
 
 # sweep rate: a large table is swept less often than a small one
-SWEEP_RECORDS_PER_SECOND: Final = 20_000
+DIALOGS_SCANNED_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 5.0
-SLOTS_CHECKED_FOR_LEAKS_PER_TICK: Final = 1_000
-TABLE_SCAN_CHUNKS_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
+SHM_SLOTS_CHECKED_FOR_LEAKS_PER_TICK: Final = 1_000
+MAX_CLEANUP_BATCHES_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
 # time for changes begun by the previously active node to replicate
 REPLICATION_WAIT_AFTER_FAILOVER_S: Final = 1.0
 
@@ -61,9 +61,9 @@ class DialogMaintenance:
                 process_context, self._dialog_tracker.store, history.webhook
             )
         self._next_sweep_at = 0.0
-        self._cluster_state = process_context.tables.cluster
+        self._cluster_state = process_context.tables.cluster_state
         self._sharing_tag_change_count = 0
-        process_context.prepare_reload = self.prepare_reload
+        process_context.reload_prepare_callback = self.prepare_reload
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare the dialog settings of a reloaded configuration, without applying them yet.
@@ -79,11 +79,11 @@ class DialogMaintenance:
         return commit
 
     @property
-    def reports_answered_calls(self) -> bool:
+    def is_answered_call_webhook_enabled(self) -> bool:
         """True if answered calls are reported to the webhook."""
         return self._answered_call_reporter is not None and self._answered_call_reporter.is_enabled
 
-    def report_answered_calls(self, now: float, wall_ms: int) -> None:
+    def report_answered_calls_to_webhook(self, now: float, wall_ms: int) -> None:
         """Report newly answered calls; called several times a second."""
         if self._answered_call_reporter is not None:
             self._answered_call_reporter.tick(now, wall_ms)
@@ -96,20 +96,20 @@ class DialogMaintenance:
             return
         store = self._dialog_tracker.store
         store.set_time(wall_ms, now)
-        SteadyClock(store.table).save_clock_step(wall_ms, int(now * 1_000))
-        recovered = reclaim_leaked_slots(store.table, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
-        self._process_context.heartbeat_and_yield()
+        SteadyClock(store.table).save_system_clock_adjustment(wall_ms, int(now * 1_000))
+        recovered = reclaim_leaked_slots(store.table, SHM_SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
+        self._process_context.heartbeat_and_yield_cpu()
         if recovered:
             store.counters.add(LEAKED_SHM_SLOTS_RECLAIMED, recovered)
         self._check_sharing_tags(now)
         is_sweep_due = self._sweep_schedule.is_sweep_needed(store.wall)
-        chunk_count = TABLE_SCAN_CHUNKS_PER_SECOND if is_sweep_due else 1
+        chunk_count = MAX_CLEANUP_BATCHES_PER_SECOND if is_sweep_due else 1
         if is_sweep_due and now >= self._next_sweep_at:
-            period_s = min(MAX_SWEEP_INTERVAL_S, store.table.count / SWEEP_RECORDS_PER_SECOND)
+            period_s = min(MAX_SWEEP_INTERVAL_S, store.table.count / DIALOGS_SCANNED_PER_SECOND)
             self._next_sweep_at = now + period_s
             self._expiry_sweep.process_due_dialogs()
         if self._cluster_state is not None and store.rules.replicated and store.table.count:
-            replicated_version = self._cluster_state.fully_replicated_version()
+            replicated_version = self._cluster_state.replication_watermark()
             purge_version = max(replicated_version, self._cluster_state.expiry_cutoffs()[2])
             if self._process_context.config.dialog.db_mode in {
                 DIALOG_MODE_REALTIME,
@@ -118,19 +118,21 @@ class DialogMaintenance:
                 purge_version = min(
                     purge_version,
                     deletions_written_up_to_version(
-                        self._process_context.tables.storage_status.read(), DIALOGS
+                        self._process_context.tables.storage_status.read(), DIALOGS_TABLE_ID
                     ),
                 )
-            max_batches = SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE
-            for _ in range(max_batches if self._expiry_sweep.is_table_nearly_full else chunk_count):
+            max_batches = DIALOGS_SCANNED_PER_SECOND // TOMBSTONE_BATCH_SIZE
+            for _ in range(
+                max_batches if self._expiry_sweep.is_dialog_table_nearly_full else chunk_count
+            ):
                 self._expiry_sweep.sweep_tombstones(purge_version, replicated_version)
-                self._process_context.heartbeat_and_yield()
+                self._process_context.heartbeat_and_yield_cpu()
                 if self._expiry_sweep.tombstone_cursor == 0:
                     break
         removed = 0
         for _ in range(chunk_count):
             removed += self._expiry_sweep.remove_stale_profile_members()
-            self._process_context.heartbeat_and_yield()
+            self._process_context.heartbeat_and_yield_cpu()
             if self._expiry_sweep.profile_member_cursor == 0:
                 break
         if removed:

@@ -21,7 +21,7 @@ def open_event_file(
     new size and copy the events over.
     """
     existing = attach_existing_file(path, kind.open_exclusive, log_error)
-    if existing is not None and existing.file_bytes == size:
+    if existing is not None and existing.file_size_bytes == size:
         return existing
     temporary = path.with_suffix(".new")
     temporary.unlink(missing_ok=True)

@@ -14,7 +14,7 @@ import orjson
 
 from proxy.cluster.destinations import (
     RECORD_KIND_GATEWAY_HEALTH,
-    RECORD_KIND_NODE_SITE,
+    RECORD_KIND_SITE_NAME_OF_NODE,
     GatewayStateRecord,
     GatewayStateStore,
 )
@@ -22,7 +22,7 @@ from proxy.errors import ShmError
 from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
-from proxy.shm.flows import STREAMS_PROCESS_ACCEPTING
+from proxy.shm.flows import STREAMS_PROCESS_STATE_ACCEPTING
 from proxy.shm.gateway_table import (
     CONSECUTIVE_TIMEOUTS_FIELD,
     IS_DOWN_FIELD,
@@ -62,30 +62,32 @@ class GatewayHealthMonitor:
         self, process_context: ChildProcessContext, history: EventHistoryWriter | None = None
     ) -> None:
         tables = process_context.tables
-        self._history_writer = history
+        self._event_history_writer = history
         self._process_context = process_context
         self._gateway_table: GatewayTable = tables.gateways
         self._gateway_definitions = GatewayDefinitionSource(
             process_context.config.node.runtime_dir, tables.gateways
         )
         self._node_id = process_context.config.node.id
-        self._site = process_context.config.node.site.encode()
-        self._state_store = GatewayStateStore(tables.destinations, self._node_id, HybridClock())
+        self._own_site_name = process_context.config.node.site.encode()
+        self._gateway_state_store = GatewayStateStore(
+            tables.gateway_states, self._node_id, HybridClock()
+        )
         # per gateway: the down state last shared within the site
         self._replicated_down_flag_by_gateway: dict[str, int] = {}
         self._health_record_version_by_gateway: dict[
             str, int
         ] = {}  # per gateway: the version of that shared state
         # superseded operator overrides
-        self._outdated_enable_overrides: set[GatewayStateRecord] = set()
+        self._outdated_operator_overrides: set[GatewayStateRecord] = set()
         self._last_ping_at: dict[str, float] = {}
         # pings since the last response
         self._unanswered_pings: defaultdict[str, int] = defaultdict(int)
         self._ping_sequence_number = 0
         self._next_health_replication_at = 0.0
         self._this_node_sends_pings = self._is_tcp_tls_ready = False
-        self._time_condition_updater = TimeBasedRuleActivator()
-        self._register_scheduler = OutboundRegisterScheduler(process_context)
+        self._time_based_rule_activator = TimeBasedRuleActivator()
+        self._outbound_register_scheduler = OutboundRegisterScheduler(process_context)
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Schedule OPTIONS pings to the gateways whose ping interval has passed.
@@ -105,10 +107,10 @@ class GatewayHealthMonitor:
                 self._process_context.tables.process_table.counters(
                     self._process_context.process_table_row
                 ).add(LOCK_TIMEOUTS)
-            self._time_condition_updater.update_active_flags(
+            self._time_based_rule_activator.update_active_flags(
                 self._gateway_definitions, wall_ms // 1_000
             )
-            self._register_scheduler.start_due_registrations(
+            self._outbound_register_scheduler.start_due_registrations(
                 self._gateway_definitions.gateway_sets,
                 self._this_node_sends_pings,
                 wall_ms // 1_000,
@@ -120,7 +122,8 @@ class GatewayHealthMonitor:
         """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
         streams = self._process_context.stream_tables
         return streams is None or any(
-            table.state == STREAMS_PROCESS_ACCEPTING for table in streams.flow_tables.tables
+            table.streams_process_state == STREAMS_PROCESS_STATE_ACCEPTING
+            for table in streams.flow_tables.tables
         )
 
     # -- OPTIONS pings ------------------------------------------------------------------------
@@ -181,20 +184,22 @@ class GatewayHealthMonitor:
     # -- other nodes --------------------------------------------------------------------------
 
     def _sync_health_with_cluster(self, wall_ms: int) -> None:
-        state_store = self._state_store
-        self._outdated_enable_overrides = find_outdated_enable_overrides(
-            self._gateway_definitions, state_store, self._outdated_enable_overrides, wall_ms
+        state_store = self._gateway_state_store
+        self._outdated_operator_overrides = find_outdated_enable_overrides(
+            self._gateway_definitions, state_store, self._outdated_operator_overrides, wall_ms
         )
         sync_gateway_disabled_flags(self._gateway_definitions, self._gateway_table, state_store)
         if not self._gateway_definitions.gateway_sets:
             self._this_node_sends_pings = False
             return
-        state_store.write_state(RECORD_KIND_NODE_SITE, b"%d" % self._node_id, self._site, wall_ms)
-        self._this_node_sends_pings = self._should_ping_for_site()
+        state_store.write_state(
+            RECORD_KIND_SITE_NAME_OF_NODE, b"%d" % self._node_id, self._own_site_name, wall_ms
+        )
+        self._this_node_sends_pings = self._should_this_node_send_pings()
         record_by_name = {
             item.gateway_or_node_key[-1]: item
             for item in state_store.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
-            if item.gateway_or_node_key[0] == self._site
+            if item.gateway_or_node_key[0] == self._own_site_name
         }
         for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets):
             name = entry.name.encode()
@@ -221,9 +226,11 @@ class GatewayHealthMonitor:
                 self._record_state_change(name, row, is_down)
                 payload = bytes((is_down,)) + self._gateway_table.down_reason(row)
                 state_store.write_state(
-                    RECORD_KIND_GATEWAY_HEALTH, self._site + b"\0" + name, payload, wall_ms
+                    RECORD_KIND_GATEWAY_HEALTH, self._own_site_name + b"\0" + name, payload, wall_ms
                 )
-                record = state_store.get(RECORD_KIND_GATEWAY_HEALTH, self._site + b"\0" + name)
+                record = state_store.get(
+                    RECORD_KIND_GATEWAY_HEALTH, self._own_site_name + b"\0" + name
+                )
             if record is not None:
                 self._health_record_version_by_gateway[entry.name] = record.version
             self._replicated_down_flag_by_gateway[entry.name] = is_down
@@ -232,9 +239,9 @@ class GatewayHealthMonitor:
         """Record a gateway-down or gateway-up event in the history."""
         kind = EventKind.GATEWAY_DOWN if is_down else EventKind.GATEWAY_UP
         reason = self._gateway_table.down_reason(row) if is_down else b""
-        if self._history_writer is not None:
+        if self._event_history_writer is not None:
             at_ms = self._gateway_table.read_u64(row, STATE_CHANGED_AT_FIELD) * 1_000
-            self._history_writer.record_event(HistoryEvent(kind, at_ms, name, phrase=reason))
+            self._event_history_writer.record_event(HistoryEvent(kind, at_ms, name, phrase=reason))
 
     def _apply_replicated_health_state(
         self, name: str, row: int, record: GatewayStateRecord, wall_ms: int
@@ -256,11 +263,11 @@ class GatewayHealthMonitor:
                 state, gateway=name, reason=reason, found_by=detected_by
             )
 
-    def _should_ping_for_site(self) -> bool:
+    def _should_this_node_send_pings(self) -> bool:
         """Return True if this node is the one in its site (data centre) that sends OPTIONS pings to
         the gateways.
         """
-        cluster_state = self._process_context.tables.cluster
+        cluster_state = self._process_context.tables.cluster_state
         tag = self._process_context.config.dialog.sharing_tag.encode()
         if cluster_state is None:
             return True
@@ -268,10 +275,11 @@ class GatewayHealthMonitor:
             return cluster_state.is_active_for_tag(tag)
         sites = {
             int(item.gateway_or_node_key[0]): item.payload
-            for item in self._state_store.records_of_kind(RECORD_KIND_NODE_SITE)
+            for item in self._gateway_state_store.records_of_kind(RECORD_KIND_SITE_NAME_OF_NODE)
         }
         return not any(
-            node < self._node_id and sites.get(node) == self._site for node in self._live_peers()
+            node < self._node_id and sites.get(node) == self._own_site_name
+            for node in self._live_peers()
         )
 
     def _live_peers(self) -> set[int]:

@@ -1,5 +1,5 @@
 from proxy.dialog.ended_call cimport encode_call_event
-from proxy.shm.history_codec cimport add_answered_call, is_answered_call
+from proxy.shm.history_codec cimport add_answered_call_to_history, is_answered_call
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 
 cdef int CREATED_MS_OFFSET, FLAGS_OFFSET, NODE_ID_OFFSET

@@ -17,7 +17,7 @@ from proxy.dialog.layout import (
     FLAGS_OFFSET,
 )
 from proxy.errors import ShmError
-from proxy.limits.counters import HISTORY_EVENTS_LOST
+from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from proxy.registrar.binding import decode as bindings_in
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.history_events import expiry_event
@@ -25,7 +25,12 @@ from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.record import binding_count
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventCategory, History, HistoryEvent
-from proxy.shm.history_codec import NODE_ID_OFFSET, add_answered_call, is_answered_call, join_events
+from proxy.shm.history_codec import (
+    NODE_ID_OFFSET,
+    add_answered_call_to_history,
+    is_answered_call,
+    join_events,
+)
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
@@ -41,11 +46,11 @@ EXPIRED_EVENTS_PER_BATCH: Final = 1_000
 MAX_EVENTS_PER_TICK: Final = 20_000
 EVENTS_PER_CPU_YIELD: Final = 64
 # rejections may fill at most 1/4 of the file per retention period
-REJECTION_EVENT_QUOTA_DIVISOR: Final = 4
+FILE_SIZE_TO_REJECTION_QUOTA_RATIO: Final = 4
 TYPICAL_EVENT_BYTES: Final = 160
-STATUS_OK: Final = 200
+SIP_STATUS_OK: Final = 200
 MAX_CALLS_IN_DUPLICATE_FILTER: Final = 20_000  # ended calls remembered as already recorded
-CALL_EVENTS_PER_MESSAGE: Final = 40  # the longest events then stay below 64 KiB
+CALL_EVENTS_PER_REPLICATION_BATCH: Final = 40  # the longest events then stay below 64 KiB
 HOUR_MS: Final = 3_600_000
 HISTORY_BYTES_PER_PHONE: Final = 640  # four events per day
 
@@ -75,10 +80,12 @@ class EventHistoryWriter:
         self._next_file_open_attempt_at = self._last_tick_at = 0.0
         self._file_open_failure_count = 0
         # ended calls, the oldest first
-        self._recorded_calls: OrderedDict[tuple[bytes, int], None] = OrderedDict()
+        self._recorded_unanswered_call_keys: OrderedDict[tuple[bytes, int], None] = OrderedDict()
         self._call_events_to_replicate: list[bytes] = []
         # A flood of rejected requests with made-up user names must not displace useful events.
-        self._rejected_request_quota_bytes = self._file_size_bytes / REJECTION_EVENT_QUOTA_DIVISOR
+        self._bytes_left_for_rejection_events = (
+            self._file_size_bytes / FILE_SIZE_TO_REJECTION_QUOTA_RATIO
+        )
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Open the files, record queued events and expire old ones; called once a second."""
@@ -98,10 +105,10 @@ class EventHistoryWriter:
                 self._process_context.log.warning("cannot write history", reason=error)
         self._drain_event_queue()
         if self._history is not None:
-            quota_bytes = self._file_size_bytes / REJECTION_EVENT_QUOTA_DIVISOR
+            quota_bytes = self._file_size_bytes / FILE_SIZE_TO_REJECTION_QUOTA_RATIO
             refill = quota_bytes * (now - self._last_tick_at) / (self._retention_hours * 3_600)
-            self._rejected_request_quota_bytes = min(
-                quota_bytes, self._rejected_request_quota_bytes + refill
+            self._bytes_left_for_rejection_events = min(
+                quota_bytes, self._bytes_left_for_rejection_events + refill
             )
             self._last_tick_at = now
             self._history.delete_older_than(
@@ -120,7 +127,7 @@ class EventHistoryWriter:
             or self._retention_hours == 0
             or self._file_open_failure_count > MAX_OUTBOX_OPEN_FAILURES
         )
-        return is_settled and self.webhook.is_ready
+        return is_settled and self.webhook.can_accept_events
 
     def _drain_event_queue(self) -> None:
         """Move the events that other processes have queued into the history and the webhook outbox.
@@ -131,7 +138,7 @@ class EventHistoryWriter:
         events = self._process_context.tables.history_event_inbox
         if events is None:
             return
-        if not self._can_record_events and events.used_bytes < events.size // 2:
+        if not self._can_record_events and events.used_bytes < events.capacity_bytes // 2:
             return
         for index in range(MAX_EVENTS_PER_TICK):
             body = events.peek()
@@ -143,7 +150,7 @@ class EventHistoryWriter:
                     and is_answered_call(body)
                     and get_u16(body, NODE_ID_OFFSET)
                 ):
-                    add_answered_call(self._history.ring, body)  # from a peer
+                    add_answered_call_to_history(self._history.ring_buffer, body)  # from a peer
                 else:
                     self._dispatch_event(HistoryEvent.decode(body))
             except ShmError:  # possibly an event from another program version
@@ -151,7 +158,7 @@ class EventHistoryWriter:
             finally:
                 events.consume_peeked()
             if index % EVENTS_PER_CPU_YIELD == 0:
-                self._process_context.heartbeat_and_yield()
+                self._process_context.heartbeat_and_yield_cpu()
 
     def close(self) -> None:
         """Close the history file."""
@@ -166,7 +173,7 @@ class EventHistoryWriter:
         if self._can_record_events:
             self._dispatch_event(event)
         else:
-            self._process_context.log.add_to_history(event)
+            self._process_context.log.add_to_event_history(event)
 
     def _dispatch_event(self, event: HistoryEvent) -> None:
         """Store an event in the history. If it occurred on this node, also pass it to the webhook
@@ -180,7 +187,7 @@ class EventHistoryWriter:
         """Return True unless the event is a duplicate of a rejected-request event that is already
         in the history.
         """
-        is_rejection = event.code not in (0, STATUS_OK)
+        is_rejection = event.code not in (0, SIP_STATUS_OK)
         return (
             not is_rejection
             or self._history is None
@@ -189,22 +196,22 @@ class EventHistoryWriter:
 
     def _store_event(self, event: HistoryEvent) -> None:
         if event.category == EventCategory.FAILURES:
-            self.daily_metrics_sampler.failures_since_update += event.occurrences
+            self.daily_metrics_sampler.failure_events_since_update += event.occurrences
         if self._history is None:
             return
-        is_rejection = event.code not in (0, STATUS_OK)
-        if is_rejection and self._rejected_request_quota_bytes <= 0:
+        is_rejection = event.code not in (0, SIP_STATUS_OK)
+        if is_rejection and self._bytes_left_for_rejection_events <= 0:
             return
         if event.node == 0:
             event = event._replace(node=self._process_context.config.node.id)
             self._replicate_event(event.encode())
         if self._history.add(event) and is_rejection:
-            self._rejected_request_quota_bytes -= TYPICAL_EVENT_BYTES
+            self._bytes_left_for_rejection_events -= TYPICAL_EVENT_BYTES
 
     def _replicate_event(self, body: bytes) -> None:
         mailbox = self._process_context.clusterer_mailbox
         if mailbox is not None and not mailbox.put(bytes((InternalMessage.HISTORY_EVENT,)) + body):
-            self._counters.add(HISTORY_EVENTS_LOST)
+            self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST)
 
     def record_ended_call(self, key: bytes, payload: bytes) -> None:
         """Add an ended call to the event history, unless it is already there.
@@ -217,7 +224,7 @@ class EventHistoryWriter:
             return
         body = encode_call_event(key, payload, self._node_id)
         if is_answered_call(body):
-            if add_answered_call(self._history.ring, body):
+            if add_answered_call_to_history(self._history.ring_buffer, body):
                 self._call_events_to_replicate.append(body)
         elif self._mark_call_recorded_if_new((key, get_u64(payload, CREATED_MS_OFFSET))):
             event = HistoryEvent.decode(body)
@@ -225,16 +232,16 @@ class EventHistoryWriter:
             if event.rejected_by or event.code not in (401, 407):
                 self._store_event(event._replace(node=0))
 
-    def replicate_calls(self) -> None:
+    def replicate_answered_call_events(self) -> None:
         """Send the newly recorded history events of answered calls to the other cluster nodes."""
         calls, self._call_events_to_replicate = self._call_events_to_replicate, []
         mailbox = self._process_context.clusterer_mailbox
         if mailbox is None:
             return
-        for start in range(0, len(calls), CALL_EVENTS_PER_MESSAGE):
-            batch = calls[start : start + CALL_EVENTS_PER_MESSAGE]
+        for start in range(0, len(calls), CALL_EVENTS_PER_REPLICATION_BATCH):
+            batch = calls[start : start + CALL_EVENTS_PER_REPLICATION_BATCH]
             if not mailbox.put(bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + join_events(batch)):
-                self._counters.add(HISTORY_EVENTS_LOST, len(batch))
+                self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST, len(batch))
 
     def _mark_call_recorded_if_new(self, call: tuple[bytes, int]) -> bool:
         """Mark an unanswered call as recorded in the event history, and return True if it was not
@@ -242,11 +249,11 @@ class EventHistoryWriter:
 
         The periodic scan of the dialog table reports the same call until its dialog is removed.
         """
-        if call in self._recorded_calls:
+        if call in self._recorded_unanswered_call_keys:
             return False
-        self._recorded_calls[call] = None
-        if len(self._recorded_calls) > MAX_CALLS_IN_DUPLICATE_FILTER:
-            self._recorded_calls.popitem(last=False)
+        self._recorded_unanswered_call_keys[call] = None
+        if len(self._recorded_unanswered_call_keys) > MAX_CALLS_IN_DUPLICATE_FILTER:
+            self._recorded_unanswered_call_keys.popitem(last=False)
         return True
 
 
@@ -262,5 +269,5 @@ def expired_binding_events(
         expiry_event(aor, binding)
         for binding in bindings_in(payload)
         if not binding.flags & TOMBSTONE_FLAG
-        and cutoffs.is_expired(binding.expires, binding.origin)
+        and cutoffs.is_expired(binding.expires_at, binding.origin_node)
     ]

@@ -21,7 +21,7 @@ from workers.system.kernel_sockets import (
     PROC_NET_UDP_FILES,
     format_proc_net_address,
     read_proc_file,
-    receive_queue_bytes,
+    sum_udp_receive_queue_bytes,
 )
 
 SOCKET_QUEUE_SAMPLE_INTERVAL_S: Final = 0.2  # queues fill and empty in less than a second
@@ -70,7 +70,7 @@ class SystemLoadSampler:
         self._last_cpu_ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
         self._cpu_load = 0.0
         self._next_cpu_sample_at = 0.0
-        self._next_rate_limit_expiry_at = 0.0
+        self._next_idle_rate_limit_cleanup_at = 0.0
         self._pid_controller_states: dict[bytes, PidControllerState] = {}
         self.has_load_based_rate_limits = False
 
@@ -78,8 +78,8 @@ class SystemLoadSampler:
         """Sample the sockets' receive queues and, once a second, the CPU load, if a rate limit
         depends on them.
         """
-        if now >= self._next_rate_limit_expiry_at:
-            self._next_rate_limit_expiry_at = now + IDLE_RATE_LIMIT_CLEANUP_INTERVAL_S
+        if now >= self._next_idle_rate_limit_cleanup_at:
+            self._next_idle_rate_limit_cleanup_at = now + IDLE_RATE_LIMIT_CLEANUP_INTERVAL_S
             self._rate_limit_table.remove_idle_pipes(int(now * 1_000))
         if now >= self._next_cpu_sample_at:
             self.has_load_based_rate_limits = any(
@@ -97,7 +97,7 @@ class SystemLoadSampler:
             for listener in self._process_context.config.listen.udp
         }
         queued_bytes = sum(
-            receive_queue_bytes(read_proc_file(path), names) for path in PROC_NET_UDP_FILES
+            sum_udp_receive_queue_bytes(read_proc_file(path), names) for path in PROC_NET_UDP_FILES
         )
         if now >= self._next_cpu_sample_at:
             self._next_cpu_sample_at = now + CPU_SAMPLE_INTERVAL_S
@@ -105,7 +105,7 @@ class SystemLoadSampler:
             self._cpu_load = cpu_load_between(self._last_cpu_ticks, ticks)
             self._last_cpu_ticks = ticks
             self.update_feedback_rate_limits(self._cpu_load, int(now * 1_000))
-        pipe_view.store_load_sample(
+        pipe_view.store_cpu_and_queue_load(
             self._rate_limit_table, self._cpu_load, queued_bytes, int(now * 1_000)
         )
 
@@ -114,7 +114,7 @@ class SystemLoadSampler:
 
         One step of a PID controller moves the CPU load towards the pipe's configured limit.
         """
-        gains = pipe_view.get_pid_gains(self._rate_limit_table)
+        gains = pipe_view.get_pid_controller_gains(self._rate_limit_table)
         pid_states: dict[bytes, PidControllerState] = {}
         for pipe in pipe_view.list_pipes(
             self._rate_limit_table, now_ms, algorithms.ALGORITHM_CPU_FEEDBACK
@@ -143,8 +143,8 @@ class CpuUsageAverage:
     """Moving average of CPU usage over a fixed number of samples."""
 
     def __init__(self, window_size: int, workers: int, all_processes: int) -> None:
-        self.gauge_ids = workers, all_processes  # the gauges that publish it
-        self._window_size = window_size
+        self.published_metric_ids = workers, all_processes  # the gauges that publish it
+        self._max_sample_count = window_size
         self._samples: deque[CpuUsage] = deque()
         self._cpu_percent_sums = [0.0, 0.0]
 
@@ -152,7 +152,7 @@ class CpuUsageAverage:
         """Add a sample, dropping the oldest one if the window is full."""
         cpu_usage = (
             self._samples.popleft()
-            if len(self._samples) == self._window_size
+            if len(self._samples) == self._max_sample_count
             else CpuUsage(0.0, 0.0)
         )
         self._samples.append(usage)
@@ -189,11 +189,11 @@ class ProcessCpuSampler:
         self, process_context: ChildProcessContext, time_of: Callable[[int], int] = cpu_time_ns
     ) -> None:
         self._process_context = process_context
-        self._read_cpu_time_ns = time_of
+        self._cpu_time_ns_getter = time_of
         self._process_table = process_context.tables.process_table
-        self._counters = self._process_table.counters(process_context.process_table_row)
+        self._published_metrics = self._process_table.counters(process_context.process_table_row)
         self._cpu_ns_by_pid: dict[int, int] = {}  # CPU time by PID
-        self._averages = (
+        self._cpu_usage_averages = (
             CpuUsageAverage(1, counters.WORKER_LOAD_PERCENT, counters.TOTAL_LOAD_PERCENT),
             CpuUsageAverage(
                 SAMPLES_PER_MINUTE,
@@ -215,12 +215,14 @@ class ProcessCpuSampler:
             return
         self._last_sample_at = now
         self._sample(elapsed_s)
-        for average in self._averages:
-            for column, value in zip(average.gauge_ids, average.percentages, strict=True):
-                self._counters.set(column, value)
+        for average in self._cpu_usage_averages:
+            for column, value in zip(
+                average.published_metric_ids, average.percentages, strict=True
+            ):
+                self._published_metrics.set(column, value)
         used_bytes = self._process_context.tables.location.used_bytes
-        if used_bytes > self._counters.get(counters.LOCATION_TABLE_PEAK_BYTES):
-            self._counters.set(counters.LOCATION_TABLE_PEAK_BYTES, used_bytes)
+        if used_bytes > self._published_metrics.get(counters.LOCATION_TABLE_PEAK_BYTES):
+            self._published_metrics.set(counters.LOCATION_TABLE_PEAK_BYTES, used_bytes)
 
     def _sample(self, elapsed_s: float) -> None:
         """Measure each process's CPU usage since the last sample and add it to the moving averages.
@@ -230,7 +232,7 @@ class ProcessCpuSampler:
         previous_cpu_ns, self._cpu_ns_by_pid = self._cpu_ns_by_pid, {}
         workers, all_processes = [], []
         for row, pid in self._process_table.pids().items():
-            cpu_ns = self._cpu_ns_by_pid[pid] = self._read_cpu_time_ns(pid)
+            cpu_ns = self._cpu_ns_by_pid[pid] = self._cpu_time_ns_getter(pid)
             if pid not in previous_cpu_ns or cpu_ns < previous_cpu_ns[pid]:  # new, or gone
                 continue
             percent = 100 * (cpu_ns - previous_cpu_ns[pid]) / 1e9 / elapsed_s
@@ -239,5 +241,5 @@ class ProcessCpuSampler:
                 workers.append(percent)
         if all_processes:
             usage = CpuUsage(mean(workers), mean(all_processes))
-            for average in self._averages:
+            for average in self._cpu_usage_averages:
                 average.add_sample(usage)

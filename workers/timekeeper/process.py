@@ -27,12 +27,15 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.repair import reclaim_leaked_slots
-from proxy.shm.table_ids import LOCATION
+from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage.modes import MIRRORED_TO_DB_MODES
 from proxy.storage.status import deletions_written_up_to_version
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.periodic_loop import run_periodic_loop
-from workers.settings.contents import GATEWAY_STATES_DATA_NAME, SCRIPT_TABLES_DATA_NAME
+from workers.settings.contents import (
+    CLUSTER_CONTENTS_GATEWAY_STATES,
+    CLUSTER_CONTENTS_SCRIPT_TABLES,
+)
 from workers.timekeeper.cdr_probe import CdrFileHealthCheck
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.gateways import GatewayHealthMonitor
@@ -74,7 +77,7 @@ def run(process_context: ChildProcessContext) -> int:
         load_sampler.tick(now)
         cpu_sampler.tick(now)
         gateways.tick(now, wall_ms)
-        dialogs.report_answered_calls(now, wall_ms)
+        dialogs.report_answered_calls_to_webhook(now, wall_ms)
         if now >= next_tick_at:
             next_tick_at = now + TICK_INTERVAL_S
             history.tick(now, wall_ms)
@@ -82,12 +85,13 @@ def run(process_context: ChildProcessContext) -> int:
             dialogs.tick(now, wall_ms)
             cdr_probe.tick(now)
         has_gateways = (
-            process_context.config.gateways or process_context.tables.gateways.gateway_file_version
+            process_context.config.gateways
+            or process_context.tables.gateways.db_gateway_list_version
         )
         if (
             load_sampler.has_load_based_rate_limits
             or has_gateways
-            or dialogs.reports_answered_calls
+            or dialogs.is_answered_call_webhook_enabled
         ):
             return int(SOCKET_QUEUE_SAMPLE_INTERVAL_S * 1_000)
         return max(1, ceil(1_000 * (next_tick_at - time.monotonic())))
@@ -107,7 +111,7 @@ class TableSweeper:
         self._counters = process_context.tables.process_table.counters(
             process_context.process_table_row
         )
-        self._is_location_replicated = process_context.config.is_content_replicated("location")
+        self._is_location_replicated = process_context.config.is_data_kind_replicated("location")
         self._tombstone_collector = TombstoneCollector(self._location_table)
         self._sweep_schedule = ExpirySweepSchedule(process_context, self._location_table)
         self._next_sweep_at = self._next_tombstone_sweep_at = 0.0
@@ -116,19 +120,19 @@ class TableSweeper:
     def tick(self, now: float, now_wall: int) -> None:
         """Remove expired records from the shared tables and log errors; runs once a second."""
         recovered = reclaim_leaked_slots(self._location_table, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
-        self._process_context.heartbeat_and_yield()
+        self._process_context.heartbeat_and_yield_cpu()
         if recovered:
             self._counters.add(counters.LEAKED_SHM_SLOTS_RECLAIMED, recovered)
             # Not only after a crash: a freed slot whose list is locked is also left to the
             # scavenger.
             self._process_context.log.debug("table slots reclaimed", slots=recovered)
         dialogs = self._process_context.tables.dialogs
-        repairs = self._location_table.recovered_lock_count + (
-            0 if dialogs is None else dialogs.recovered_lock_count
+        repairs = self._location_table.recovered_abandoned_lock_count + (
+            0 if dialogs is None else dialogs.recovered_abandoned_lock_count
         )
         self._counters.set(counters.LOCKS_RECOVERED_AFTER_CRASH, repairs)
         self._error_logger.tick(now)
-        self._process_context.heartbeat_and_yield()
+        self._process_context.heartbeat_and_yield_cpu()
         if now >= self._next_sweep_at:
             period_s = min(
                 MAX_SWEEP_INTERVAL_S, self._location_table.count / SWEEP_RECORDS_PER_SECOND
@@ -151,22 +155,22 @@ class TableSweeper:
         cutoff = self._binding_expiry_cutoffs(now_wall).tombstone_cutoff
         for _ in range(SWEEP_RECORDS_PER_SECOND // RECORDS_PER_TOMBSTONE_SCAN_BATCH):
             self._tombstone_collector.scan_next_batch(cutoff, RECORDS_PER_TOMBSTONE_SCAN_BATCH)
-            self._process_context.heartbeat_and_yield()
+            self._process_context.heartbeat_and_yield_cpu()
             if not self._tombstone_collector.is_scanning:
                 break
-        if self._tombstone_collector.deleted_unreplicated_count:
+        if self._tombstone_collector.deleted_before_replication_count:
             self._counters.add(
                 counters.TOMBSTONES_DROPPED_UNREPLICATED,
-                self._tombstone_collector.deleted_unreplicated_count,
+                self._tombstone_collector.deleted_before_replication_count,
             )
-            self._tombstone_collector.deleted_unreplicated_count = 0
+            self._tombstone_collector.deleted_before_replication_count = 0
 
     def _purge_deleted_gateway_states(self, now_wall: int) -> None:
         """Purge deleted gateway state records once every node has received the deletion."""
         tables = self._process_context.tables
-        cutoff = self._version_received_by_all_nodes(GATEWAY_STATES_DATA_NAME)
+        cutoff = self._version_received_by_all_nodes(CLUSTER_CONTENTS_GATEWAY_STATES)
         try:
-            destinations.sweep_tombstones(tables.destinations, now_wall, cutoff)
+            destinations.sweep_tombstones(tables.gateway_states, now_wall, cutoff)
         except LockTimeout:  # the next sweep finds them again
             self._counters.add(counters.LOCK_TIMEOUTS)
 
@@ -174,16 +178,20 @@ class TableSweeper:
         """Remove expired entries from the policies' script tables."""
         tables = self._process_context.tables
         node_id, grace_s = self._process_context.config.node.id, 0
-        if tables.cluster is not None:
-            node_id, grace_s, _ = tables.cluster.expiry_cutoffs()
-        cutoffs = node_id, grace_s, self._version_received_by_all_nodes(SCRIPT_TABLES_DATA_NAME)
+        if tables.cluster_state is not None:
+            node_id, grace_s, _ = tables.cluster_state.expiry_cutoffs()
+        cutoffs = (
+            node_id,
+            grace_s,
+            self._version_received_by_all_nodes(CLUSTER_CONTENTS_SCRIPT_TABLES),
+        )
         for records in tables.script_tables.values():
             try:
                 script_table.delete_expired_records(
                     records,
                     cutoffs,
                     time.time_ns() // 1_000_000,
-                    self._process_context.heartbeat_and_yield,
+                    self._process_context.heartbeat_and_yield_cpu,
                 )
             except LockTimeout:  # the next sweep finds them again
                 self._counters.add(counters.LOCK_TIMEOUTS)
@@ -195,10 +203,10 @@ class TableSweeper:
         `data_kind` names the replicated table. Only tombstones below this version may be purged;
         otherwise a node could bring back a deleted entry that has no expiry.
         """
-        nodes = self._process_context.tables.cluster
-        if nodes is None or not self._process_context.config.is_content_replicated(data_kind):
+        nodes = self._process_context.tables.cluster_state
+        if nodes is None or not self._process_context.config.is_data_kind_replicated(data_kind):
             return MAX_RECORD_VERSION
-        return min(nodes.fully_replicated_version(), nodes.expiry_cutoffs()[2])
+        return min(nodes.replication_watermark(), nodes.expiry_cutoffs()[2])
 
     def expire_lookup_cache(self, now_wall: int) -> None:
         """Remove expired entries from the cache of database lookups."""
@@ -210,7 +218,7 @@ class TableSweeper:
         ):
             for key in keys:
                 self._expire_cache_entry(access_tables.query_cache, key, now_wall)
-            self._process_context.heartbeat_and_yield()
+            self._process_context.heartbeat_and_yield_cpu()
         reclaim_leaked_slots(access_tables.query_cache, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
 
     def _expire_cache_entry(self, cache: QueryCacheTable, key: bytes, now_wall: int) -> None:
@@ -230,7 +238,7 @@ class TableSweeper:
         ):
             for key in keys:
                 expired += self._expire_aor_bindings(key, cutoffs)
-            self._process_context.heartbeat_and_yield()
+            self._process_context.heartbeat_and_yield_cpu()
         self._counters.add(counters.CONTACTS_EXPIRED, expired)
         return expired
 
@@ -242,15 +250,15 @@ class TableSweeper:
         """
         config, tables = self._process_context.config, self._process_context.tables
         cutoffs = standalone_expiry_cutoffs(config.node.id, now_wall)
-        if tables.cluster is not None and self._is_location_replicated:
-            node, grace, tombstone_cutoff = tables.cluster.expiry_cutoffs(
+        if tables.cluster_state is not None and self._is_location_replicated:
+            node, grace, tombstone_cutoff = tables.cluster_state.expiry_cutoffs(
                 config.location.sharing_tag.encode()
             )
             cutoffs = BindingExpiryCutoffs(node, now_wall, grace, tombstone_cutoff)
         if config.storage.mode in MIRRORED_TO_DB_MODES:
             tombstone_cutoff = min(
                 cutoffs.tombstone_cutoff,
-                deletions_written_up_to_version(tables.storage_status.read(), LOCATION),
+                deletions_written_up_to_version(tables.storage_status.read(), LOCATION_TABLE_ID),
             )
             cutoffs = cutoffs._replace(tombstone_cutoff=tombstone_cutoff)
         return cutoffs
@@ -283,9 +291,9 @@ class ErrorCounterLogger:
             for column in (
                 counters.LOCATION_TABLE_FULL_ERRORS,
                 counters.REJECTED_AT_TRANSACTION_LIMIT,
-                counters.MESSAGES_LOST_TO_FULL_INBOX,
+                counters.IPC_MESSAGES_LOST_TO_FULL_INBOX,
                 counters.DATAGRAMS_DROPPED_BY_KERNEL,
-                counters.CORRUPT_RECORDS,
+                counters.CORRUPT_SHM_RECORDS,
                 counters.RATE_LIMIT_TABLE_FULL_ERRORS,
                 counters.TOMBSTONES_DROPPED_UNREPLICATED,
             )
@@ -302,11 +310,11 @@ class ErrorCounterLogger:
             counters.REJECTED_AT_TRANSACTION_LIMIT, now
         ):
             log.error("too many transactions", refused=rejected)
-        if lost := self._increase_since_last_logged(counters.MESSAGES_LOST_TO_FULL_INBOX, now):
+        if lost := self._increase_since_last_logged(counters.IPC_MESSAGES_LOST_TO_FULL_INBOX, now):
             log.error("inbox full", lost=lost)
         if lost := self._increase_since_last_logged(counters.DATAGRAMS_DROPPED_BY_KERNEL, now):
             log.error("receive queue full", lost=lost)
-        if corrupt := self._increase_since_last_logged(counters.CORRUPT_RECORDS, now):
+        if corrupt := self._increase_since_last_logged(counters.CORRUPT_SHM_RECORDS, now):
             log.error("record unreadable", times=corrupt)
         if lost_removals := self._increase_since_last_logged(
             counters.TOMBSTONES_DROPPED_UNREPLICATED, now

@@ -76,7 +76,7 @@ class OutboundRegisterScheduler:
                 register_budget -= self._register(entry, row, wall)
 
     def _should_this_node_register(self, entry: GatewayEntry, is_active_node: bool) -> bool:
-        cluster_state, tag = self._process_context.tables.cluster, entry.tag.encode()
+        cluster_state, tag = self._process_context.tables.cluster_state, entry.tag.encode()
         return (
             cluster_state.is_active_for_tag(tag)
             if cluster_state is not None and cluster_state.has_sharing_tag(tag)
@@ -93,7 +93,7 @@ class OutboundRegisterScheduler:
         registration = self._build_registration(entry)
         is_new = self._gateway_table.read_u64(
             row, REGISTRATION_ACCOUNT_HASH_FIELD
-        ) != _carrier_account_settings_hash(registration.entry)
+        ) != _carrier_account_settings_hash(registration.gateway)
         if not is_new and not self._is_register_due(row, wall):
             return False
         if (
@@ -106,8 +106,12 @@ class OutboundRegisterScheduler:
             and self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD)
             in FAILED_REGISTRATION_STATES
         )
-        attempt = 1 + previous.attempt if previous is not None and has_failed and not is_new else 1
-        self._send_register(registration._replace(attempt=attempt), row, STATE_REGISTERING, wall)
+        attempt = (
+            1 + previous.attempt_number if previous is not None and has_failed and not is_new else 1
+        )
+        self._send_register(
+            registration._replace(attempt_number=attempt), row, STATE_REGISTERING, wall
+        )
         return True
 
     def _is_register_due(self, row: int, wall: int) -> bool:
@@ -152,7 +156,7 @@ class OutboundRegisterScheduler:
 
         There is no retry: if the request fails, the binding at the carrier simply expires.
         """
-        row = self._gateway_table.find_row(previous.entry.name.encode())
+        row = self._gateway_table.find_row(previous.gateway.name.encode())
         cseq = previous.cseq + CSEQS_RESERVED_PER_REGISTRATION
         if row >= 0:
             self._gateway_table.write_u32(row, REGISTER_CSEQ_FIELD, cseq)
@@ -184,13 +188,13 @@ class OutboundRegisterScheduler:
             table.write_u32(row, REGISTRATION_STATE_FIELD, old_state)
             return
         table.write_u64(row, REGISTERED_AT_FIELD, wall)
-        if registration.entry.register:
+        if registration.gateway.register:
             table.write_u64(
                 row,
                 REGISTRATION_ACCOUNT_HASH_FIELD,
-                _carrier_account_settings_hash(registration.entry),
+                _carrier_account_settings_hash(registration.gateway),
             )
-            self._sent_registrations[registration.entry.name] = registration
+            self._sent_registrations[registration.gateway.name] = registration
 
     def _send_to_worker(self, registration: GatewayRegistration) -> bool:
         call_id = registration.call_id.encode()
@@ -204,5 +208,5 @@ class OutboundRegisterScheduler:
 
 def _carrier_account_settings_hash(entry: GatewayEntry) -> int:
     """Return a hash of a gateway's account settings that is stable across restarts."""
-    text = orjson.dumps(entry.registration_values)
+    text = orjson.dumps(entry.outbound_registration_settings)
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "little")

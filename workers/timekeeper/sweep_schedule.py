@@ -25,8 +25,8 @@ class ExpirySweepSchedule:
 
     def __init__(self, process_context: ChildProcessContext, table: SharedHashTable) -> None:
         self._process_context = process_context
-        self._table = table
-        self._last_seen_table_change_position = -1  # change ring position at the last check
+        self._table_to_sweep = table
+        self._change_log_position_at_last_check = -1  # change ring position at the last check
         self._earliest_expiry_at = -1  # earliest record deadline; -1 if unknown
 
     def is_sweep_needed(self, now: int) -> bool:
@@ -34,20 +34,20 @@ class ExpirySweepSchedule:
 
         `now` must be in the same time unit as the table's expiry times.
         """
-        head = self._process_context.tables.changes.head_position
-        if head != self._last_seen_table_change_position:
-            self._last_seen_table_change_position, self._earliest_expiry_at = head, -1
+        head = self._process_context.tables.change_ring.head_position
+        if head != self._change_log_position_at_last_check:
+            self._change_log_position_at_last_check, self._earliest_expiry_at = head, -1
             return True
         if self._earliest_expiry_at < 0:
-            self._earliest_expiry_at = self._earliest_deadline()
+            self._earliest_expiry_at = self._scan_for_earliest_expiry()
         return now >= self._earliest_expiry_at
 
-    def _earliest_deadline(self) -> int:
+    def _scan_for_earliest_expiry(self) -> int:
         earliest, cursor = NO_EXPIRY, -1
         while cursor:
             chunk_earliest, cursor = earliest_expiry(
-                self._table, max(cursor, 0), HASH_BUCKETS_PER_SCAN_CHUNK
+                self._table_to_sweep, max(cursor, 0), HASH_BUCKETS_PER_SCAN_CHUNK
             )
             earliest = min(earliest, chunk_earliest)
-            self._process_context.heartbeat_and_yield()
+            self._process_context.heartbeat_and_yield_cpu()
         return earliest

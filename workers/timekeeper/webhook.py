@@ -15,7 +15,7 @@ import orjson
 
 from proxy.dialog.call_detail import build_cdr, decode_utf8_for_json, ms_to_seconds
 from proxy.dialog.cdr_fields import CallDetailRecord
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import ANSWERED_MS_OFFSET
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica import is_dialog_tombstone
@@ -28,7 +28,7 @@ from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RE
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.little_endian import get_u64
 from proxy.shm.outbox import EVENT_ID_BYTES, EventOutbox
-from proxy.shm.table_ids import DIALOGS
+from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.shm.wanted_events import read_events_handled_by_policy
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
@@ -48,22 +48,26 @@ MAX_EVENTS_IN_DUPLICATE_FILTER: Final = 20_000  # IDs of the events already sent
 # maximum delay between a call's answer and its detection
 MAX_ANSWER_DETECTION_DELAY_MS: Final = 10_000
 
-BINDING_FIELDS: Final = {"aor": "user", "source": "source", "user_agent": "phrase"}
-RESPONSE_FIELDS: Final = {"code": "code", "refused_by": "rejected_by", "phrase": "phrase"}
+REGISTRATION_EVENT_FIELDS: Final = {"aor": "user", "source": "source", "user_agent": "phrase"}
+EVENT_FIELDS_FOR_SIP_RESPONSE: Final = {
+    "code": "code",
+    "refused_by": "rejected_by",
+    "phrase": "phrase",
+}
 # Per event kind: the webhook event name, and its fields mapped to `HistoryEvent` attributes.
 NAME_AND_FIELDS_BY_EVENT_KIND: Final[dict[int, tuple[str, dict[str, str]]]] = {
-    EventKind.REGISTERED: ("registered", BINDING_FIELDS),
-    EventKind.MOVED: ("moved", BINDING_FIELDS),
-    EventKind.UNREGISTERED: ("unregistered", BINDING_FIELDS),
-    EventKind.EXPIRED: ("expired", BINDING_FIELDS),
+    EventKind.REGISTERED: ("registered", REGISTRATION_EVENT_FIELDS),
+    EventKind.MOVED: ("moved", REGISTRATION_EVENT_FIELDS),
+    EventKind.UNREGISTERED: ("unregistered", REGISTRATION_EVENT_FIELDS),
+    EventKind.EXPIRED: ("expired", REGISTRATION_EVENT_FIELDS),
     EventKind.REFUSED: (
         "registration_refused",
-        {"aor": "user", "source": "source"} | RESPONSE_FIELDS,
+        {"aor": "user", "source": "source"} | EVENT_FIELDS_FOR_SIP_RESPONSE,
     ),
     EventKind.CALL: (
         "call_failed",
         {"call_id": "call_id", "caller": "caller", "callee": "callee", "source": "source"}
-        | RESPONSE_FIELDS
+        | EVENT_FIELDS_FOR_SIP_RESPONSE
         | {"gateways": "gateways", "number": "number"},
     ),
     EventKind.GATEWAY_DOWN: ("gateway_down", {"gateway": "user", "reason": "phrase"}),
@@ -99,7 +103,7 @@ class WebhookOutboxWriter:
         self._events_handled_by_policy: frozenset[str] = frozenset()
         self._event_ids_sent_to_policy: dict[str, None] = {}  # event IDs, the oldest first
         # used only without an outbox, which otherwise stores this time
-        self._processed_until_ms = 0
+        self._answered_calls_reported_until_ms = 0
 
     def tick(self, now: float) -> None:
         """Open the webhook's outbox file if a webhook URL is configured; otherwise delete the
@@ -123,7 +127,7 @@ class WebhookOutboxWriter:
                 self._process_context.log.warning("cannot queue webhook events", reason=error)
 
     @property
-    def is_ready(self) -> bool:
+    def can_accept_events(self) -> bool:
         """True if events can be passed to this writer now, False while the outbox is being opened.
 
         The writer is ready if the outbox file is open, if no webhook is configured, or if opening
@@ -139,13 +143,17 @@ class WebhookOutboxWriter:
     @property
     def answered_calls_reported_until_ms(self) -> int:
         """The wall-clock time up to which answered calls have been reported; 0 if unknown."""
-        return self._processed_until_ms if self.outbox is None else self.outbox.processed_until_ms
+        return (
+            self._answered_calls_reported_until_ms
+            if self.outbox is None
+            else self.outbox.events_queued_until_ms
+        )
 
     @answered_calls_reported_until_ms.setter
     def answered_calls_reported_until_ms(self, wall_ms: int) -> None:
-        self._processed_until_ms = wall_ms
+        self._answered_calls_reported_until_ms = wall_ms
         if self.outbox is not None:
-            self.outbox.processed_until_ms = wall_ms
+            self.outbox.events_queued_until_ms = wall_ms
 
     def _does_webhook_want_event(self, name: str) -> bool:
         return self.outbox is not None and name in self._webhook_event_names
@@ -243,10 +251,10 @@ class AnsweredCallReporter:
         self._cdr_variables = [
             name.encode() for name in process_context.config.dialog.cdr_variables
         ]
-        self._table_change_reader = ChangeReader(process_context.tables.changes)
+        self._table_change_reader = ChangeReader(process_context.tables.change_ring)
         # the whole table was scanned; only changes matter now
         self._has_scanned_all_dialogs = False
-        self._sharing_tag_change_count = 0
+        self._sharing_tag_changes_at_last_tick = 0
         self._min_answer_time_to_report_ms = 0
         self._reported_answer_times: dict[
             bytes, int
@@ -262,10 +270,12 @@ class AnsweredCallReporter:
         if not self.is_enabled:
             self._has_scanned_all_dialogs = False
             return
-        cluster = self._process_context.tables.cluster
+        cluster = self._process_context.tables.cluster_state
         tags = 0 if cluster is None else cluster.sharing_tag_change_count()
-        is_up_to_date = self._has_scanned_all_dialogs and tags == self._sharing_tag_change_count
-        self._sharing_tag_change_count = tags
+        is_up_to_date = (
+            self._has_scanned_all_dialogs and tags == self._sharing_tag_changes_at_last_tick
+        )
+        self._sharing_tag_changes_at_last_tick = tags
         self._min_answer_time_to_report_ms = (
             self._webhook_writer.answered_calls_reported_until_ms or wall_ms
         ) - MAX_ANSWER_DETECTION_DELAY_MS
@@ -279,7 +289,7 @@ class AnsweredCallReporter:
             for records in iter_batches(self._dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH):
                 for key, payload in records:
                     self._report_if_answered(key, payload)
-                self._process_context.heartbeat_and_yield()
+                self._process_context.heartbeat_and_yield_cpu()
         self._has_scanned_all_dialogs = True
         self._webhook_writer.answered_calls_reported_until_ms = wall_ms
 
@@ -296,11 +306,11 @@ class AnsweredCallReporter:
             if state == ENTRY_NOT_YET_WRITTEN:
                 break
             if state == ENTRY_OVERWRITTEN or (
-                state != ENTRY_RECORD_CHANGED and ring.table == DIALOGS
+                state != ENTRY_RECORD_CHANGED and ring.last_read_table_id == DIALOGS_TABLE_ID
             ):
                 return False
-            if ring.table == DIALOGS:
-                changed[ring.key] = None
+            if ring.last_read_table_id == DIALOGS_TABLE_ID:
+                changed[ring.last_read_key] = None
         for key in changed:
             self._report_if_answered(key, self._dialog_store.read_record(key)[0])
         return True
@@ -316,5 +326,5 @@ class AnsweredCallReporter:
         if not is_late and self._dialog_store.is_responsible_for(payload):
             self._reported_answer_times[key] = answered_ms
             self._webhook_writer.queue_call_started(
-                build_cdr(decode(key, payload), self._cdr_variables), answered_ms
+                build_cdr(decode_dialog_record(key, payload), self._cdr_variables), answered_ms
             )

@@ -16,7 +16,7 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
-from proxy.tracing.traces import STATUS_PAGE_COLLECTOR, Trace
+from proxy.tracing.traces import STATUS_PAGE_AS_TRACE_DESTINATION, Trace
 
 MAX_BUFFERED_BYTES: Final = 4 << 20  # buffer for a collector that is slow or not yet connected
 ON_DEMAND_TRACE_RECONNECT_DELAY_S: Final = 0.1  # connect retry interval for an on-demand trace
@@ -32,15 +32,15 @@ class TraceCollector:
     Once the trace is over, `trace_end_reason` says why.
     """
 
-    def __init__(self, trace: Trace, socket_family_and_type: int = socket.SOCK_DGRAM) -> None:
-        self.trace = trace
-        self.dropped_packets = 0  # dropped packets not yet added to the counter
+    def __init__(self, sip_trace: Trace, socket_family_and_type: int = socket.SOCK_DGRAM) -> None:
+        self.sip_trace = sip_trace
+        self.dropped_packet_count = 0  # dropped packets not yet added to the counter
         self.trace_end_reason = ""
         self.sock: socket.socket | None = None
         # status page traces are only stored by the tracer
-        if trace.collector == STATUS_PAGE_COLLECTOR:
+        if sip_trace.collector == STATUS_PAGE_AS_TRACE_DESTINATION:
             return
-        host, _, port = trace.collector.partition(":")[2].rpartition(":")
+        host, _, port = sip_trace.collector.partition(":")[2].rpartition(":")
         self.address = (host.strip("[]"), int(port))
         self.socket_family_and_type = (
             socket.AF_INET6 if ":" in self.address[0] else socket.AF_INET,
@@ -85,11 +85,11 @@ class UdpHepCollector(TraceCollector):
                 self.sock.send(packet)
                 return
             except ConnectionRefusedError:
-                self.dropped_packets += 1
-                if self.trace.ends_at:
+                self.dropped_packet_count += 1
+                if self.sip_trace.ends_at:
                     self.trace_end_reason = "the collector is not listening"
             except OSError as error:  # buffer full or no route
-                self.dropped_packets += 1
+                self.dropped_packet_count += 1
                 if error.errno != errno.EAGAIN:  # connect() may have failed
                     self.close()
                 return
@@ -101,7 +101,7 @@ class TcpHepCollector(TraceCollector):
     def __init__(self, trace: Trace, now: float) -> None:
         super().__init__(trace, socket.SOCK_STREAM)
         self.queued_packets: deque[bytes] = deque()
-        self.unsent_bytes = b""  # unsent remainder of partly written packets
+        self.remainder_of_partial_write = b""  # unsent remainder of partly written packets
         self.unsent_packet_count = 0  # number of packets in that write
         self.buffered_bytes = 0  # total buffered bytes
         self.is_connected = False
@@ -111,7 +111,7 @@ class TcpHepCollector(TraceCollector):
     def send(self, packet: bytes) -> None:
         """Queue a HEP packet until `poll()`, or drop it if the buffer is full."""
         if self.buffered_bytes + len(packet) > MAX_BUFFERED_BYTES:
-            self.dropped_packets += 1
+            self.dropped_packet_count += 1
             return
         self.queued_packets.append(packet)
         self.buffered_bytes += len(packet)
@@ -148,29 +148,29 @@ class TcpHepCollector(TraceCollector):
 
     def _write(self) -> None:
         assert self.sock is not None
-        while self.queued_packets or self.unsent_bytes:
-            if not self.unsent_bytes:
-                self.unsent_bytes, self.unsent_packet_count = (
+        while self.queued_packets or self.remainder_of_partial_write:
+            if not self.remainder_of_partial_write:
+                self.remainder_of_partial_write, self.unsent_packet_count = (
                     b"".join(self.queued_packets),
                     len(self.queued_packets),
                 )
                 self.queued_packets.clear()
-            sent = self.sock.send(self.unsent_bytes)
-            self.unsent_bytes = self.unsent_bytes[sent:]
+            sent = self.sock.send(self.remainder_of_partial_write)
+            self.remainder_of_partial_write = self.remainder_of_partial_write[sent:]
             self.buffered_bytes -= sent
 
     def _on_disconnect(self, now: float, reason: str) -> None:
         """Handle a lost connection: drop partly sent packets, keep the rest for the next one."""
         self.close()
-        if self.unsent_bytes:
-            self.dropped_packets += self.unsent_packet_count
-            self.buffered_bytes -= len(self.unsent_bytes)
-            self.unsent_bytes = b""
-        if self.trace.ends_at and (self.is_connected or now >= self.connect_deadline):
+        if self.remainder_of_partial_write:
+            self.dropped_packet_count += self.unsent_packet_count
+            self.buffered_bytes -= len(self.remainder_of_partial_write)
+            self.remainder_of_partial_write = b""
+        if self.sip_trace.ends_at and (self.is_connected or now >= self.connect_deadline):
             self.trace_end_reason = reason
         self.is_connected = False
         self.next_connect_at = now + (
-            ON_DEMAND_TRACE_RECONNECT_DELAY_S if self.trace.ends_at else RECONNECT_INTERVAL_S
+            ON_DEMAND_TRACE_RECONNECT_DELAY_S if self.sip_trace.ends_at else RECONNECT_INTERVAL_S
         )
 
 
@@ -183,6 +183,6 @@ def create_trace_collector(trace: Trace, now: float) -> TraceCollector:
         return TcpHepCollector(trace, now)
     return (
         TraceCollector(trace)
-        if trace.collector == STATUS_PAGE_COLLECTOR
+        if trace.collector == STATUS_PAGE_AS_TRACE_DESTINATION
         else UdpHepCollector(trace)
     )

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import bounds
 from proxy.limits.counters import MESSAGES_TRACED, TRACED_MESSAGES_LOST
 from proxy.tracing import hep
 from proxy.tracing.traces import (
     CONFIG_FILE_TRACE_NAME,
     OUTGOING_MESSAGE_FLAG,
-    STATUS_PAGE_COLLECTOR,
+    STATUS_PAGE_AS_TRACE_DESTINATION,
     Trace,
     decode_traces,
     encode_traces,
@@ -61,19 +61,21 @@ class Tracer:
             process_context.process_table_row
         )
         self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
-        self._is_permanent_hep_trace_enabled = (
-            process_context.tables.revision_with_hep_disabled.read() != self._config_revision
+        self._is_configured_hep_trace_enabled = (
+            process_context.tables.hep_disabled_in_config_revision.read() != self._config_revision
         )  # [trace] hep
         # the bit of the last trace that began
         self._last_allocated_trace_mask_bit = MASK_BIT_OF_CONFIGURED_HEP_TRACE
         # left by a previous tracer, whose TCP connections are gone
         for trace in decode_traces(self._shared_active_trace_list.read()):
-            if trace.ends_at and trace.collector.startswith(("udp:", STATUS_PAGE_COLLECTOR)):
+            if trace.ends_at and trace.collector.startswith(
+                ("udp:", STATUS_PAGE_AS_TRACE_DESTINATION)
+            ):
                 self._collectors[trace.number] = create_trace_collector(trace, time.monotonic())
                 self._last_allocated_trace_mask_bit = trace.number
         self._traced_message_recorder = TracedMessageRecorder(process_context)
-        self._set_permanent_hep_collector(process_context.config.trace.hep)
-        process_context.prepare_reload = self._prepare_reload
+        self._set_configured_hep_collector(process_context.config.trace.hep)
+        process_context.reload_prepare_callback = self._prepare_reload
 
     @property
     def _config_revision(self) -> bytes:
@@ -90,8 +92,8 @@ class Tracer:
         hep_address = process_context.config.trace.hep
 
         def commit() -> None:
-            self._is_permanent_hep_trace_enabled = True
-            self._set_permanent_hep_collector(hep_address)
+            self._is_configured_hep_trace_enabled = True
+            self._set_configured_hep_collector(hep_address)
 
         return commit
 
@@ -102,19 +104,19 @@ class Tracer:
         """
         messages, wall = self._traced_message_ring.pop_batch(MESSAGES_PER_BATCH), wall_ms // 1_000
         for trace_mask, addresses, moment_ns, data in messages:
-            if trace_mask == INTERNAL_MESSAGE_LISTENER_ID:
+            if trace_mask == LISTENER_ID_FOR_IPC_MESSAGES:
                 self._on_command(data, now)
             else:
                 self._send_message_to_collectors(trace_mask, addresses, moment_ns, data)
         for collector in list(self._collectors.values()):
             collector.poll(now)
-            self._counters.add(TRACED_MESSAGES_LOST, collector.dropped_packets)
-            collector.dropped_packets = 0
-            if 0 < collector.trace.ends_at <= wall:
+            self._counters.add(TRACED_MESSAGES_LOST, collector.dropped_packet_count)
+            collector.dropped_packet_count = 0
+            if 0 < collector.sip_trace.ends_at <= wall:
                 collector.trace_end_reason = "time limit reached"
             if collector.trace_end_reason:
                 self._end_trace(collector)
-        self._traced_message_recorder.tick(now, wall)
+        self._traced_message_recorder.delete_expired_messages(now, wall)
         if len(messages) == MESSAGES_PER_BATCH:
             return 0
         return MESSAGE_BATCH_INTERVAL_MS if self._collectors else IDLE_SLEEP_MS
@@ -158,12 +160,12 @@ class Tracer:
                 )
         elif "end" in fields:
             for collector in list(self._collectors.values()):
-                if collector.trace.name == fields["end"]:
+                if collector.sip_trace.name == fields["end"]:
                     collector.trace_end_reason = "stopped by command"
                     self._end_trace(collector)
         else:
-            self._is_permanent_hep_trace_enabled = fields["on"]
-            self._set_permanent_hep_collector(self._process_context.config.trace.hep)
+            self._is_configured_hep_trace_enabled = fields["on"]
+            self._set_configured_hep_collector(self._process_context.config.trace.hep)
 
     def _allocate_trace_mask_bit(self) -> int:
         bit = self._last_allocated_trace_mask_bit
@@ -185,26 +187,26 @@ class Tracer:
 
     def _end_trace(self, collector: TraceCollector) -> None:
         collector.close()
-        del self._collectors[collector.trace.number]
+        del self._collectors[collector.sip_trace.number]
         self._process_context.log.notice(
-            "trace ended", name=collector.trace.name, reason=collector.trace_end_reason
+            "trace ended", name=collector.sip_trace.name, reason=collector.trace_end_reason
         )
         self._publish_active_traces()
 
-    def _set_permanent_hep_collector(self, hep_address: str | None) -> None:
+    def _set_configured_hep_collector(self, hep_address: str | None) -> None:
         """Start, change or stop the trace to the `[trace] hep` collector."""
-        self._process_context.tables.revision_with_hep_disabled.write(
-            b"" if self._is_permanent_hep_trace_enabled else self._config_revision
+        self._process_context.tables.hep_disabled_in_config_revision.write(
+            b"" if self._is_configured_hep_trace_enabled else self._config_revision
         )
         previous = self._collectors.get(MASK_BIT_OF_CONFIGURED_HEP_TRACE)
         if previous is not None and (
-            not self._is_permanent_hep_trace_enabled or previous.trace.collector != hep_address
+            not self._is_configured_hep_trace_enabled or previous.sip_trace.collector != hep_address
         ):
             previous.close()
             del self._collectors[MASK_BIT_OF_CONFIGURED_HEP_TRACE]
         if (
             hep_address is not None
-            and self._is_permanent_hep_trace_enabled
+            and self._is_configured_hep_trace_enabled
             and MASK_BIT_OF_CONFIGURED_HEP_TRACE not in self._collectors
         ):
             trace = Trace(MASK_BIT_OF_CONFIGURED_HEP_TRACE, CONFIG_FILE_TRACE_NAME, hep_address)
@@ -219,6 +221,6 @@ class Tracer:
         The workers also check the list once a second.
         """
         self._shared_active_trace_list.write(
-            encode_traces([collector.trace for collector in self._collectors.values()])
+            encode_traces([collector.sip_trace for collector in self._collectors.values()])
         )
         broadcast_to_workers(self._process_context, InternalMessage.TRACES_CHANGED, b"")

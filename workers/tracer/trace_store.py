@@ -25,19 +25,19 @@ class TracedMessageRecorder:
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
-        self._path = process_context.config.node.runtime_dir / TRACED_MESSAGES_FILE
+        self._trace_file_path = process_context.config.node.runtime_dir / TRACED_MESSAGES_FILE
         self._file: TracedMessageStore | None = None
         self._next_expiry_check_at = 0.0
         self._has_file_error = False
-        if self._path.exists():
-            self._open()
+        if self._trace_file_path.exists():
+            self._open_trace_file()
 
     def store_message(self, source: bytes, destination: bytes, at_us: int, message: bytes) -> None:
         """Store a traced message with its source and destination sockaddrs."""
         if self._process_context.config.control.history_hours == 0:
             return
         if self._file is None and not self._has_file_error:
-            self._open()
+            self._open_trace_file()
         offsets = find_call_id_offsets(message)
         if self._file is None or offsets <= 0:
             return
@@ -50,7 +50,7 @@ class TracedMessageRecorder:
             TracedMessage(at_us, source_hostport, destination_hostport, call_id, message)
         )
 
-    def tick(self, now: float, wall_s: int) -> None:
+    def delete_expired_messages(self, now: float, wall_s: int) -> None:
         """Remove the stored messages that are older than `[control] history_hours`."""
         if now < self._next_expiry_check_at:
             return
@@ -60,20 +60,20 @@ class TracedMessageRecorder:
         if self._file is not None and hours == 0:
             self._file.close()
             self._file = None
-            self._path.unlink(missing_ok=True)
+            self._trace_file_path.unlink(missing_ok=True)
         elif self._file is not None:
             self._file.delete_older_than(
                 wall_s * 1_000_000 - hours * HOUR_US, EXPIRED_MESSAGES_PER_BATCH
             )
 
-    def _open(self) -> None:
+    def _open_trace_file(self) -> None:
         try:
-            if not self._path.exists():
-                TracedMessageStore.create(str(self._path), TRACE_FILE_BYTES).close()
-            self._file = TracedMessageStore.open_exclusive(str(self._path))
+            if not self._trace_file_path.exists():
+                TracedMessageStore.create(str(self._trace_file_path), TRACE_FILE_BYTES).close()
+            self._file = TracedMessageStore.open_exclusive(str(self._trace_file_path))
         except (ShmError, OSError) as error:
             self._has_file_error = True
             self._process_context.log.warning("cannot store traced messages", reason=error)
             # ShmRefused: a previous tracer still owns the file
             if not isinstance(error, ShmUnavailable):
-                self._path.unlink(missing_ok=True)
+                self._trace_file_path.unlink(missing_ok=True)

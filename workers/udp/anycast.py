@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
 
 SIP_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
-INVITE_RELATED_METHODS: Final = (b"CANCEL ", b"ACK ", b"INVITE ")
+INVITE_ACK_CANCEL_PREFIXES: Final = (b"CANCEL ", b"ACK ", b"INVITE ")
 DIALOG_ID_PARAM: Final = b";did="  # in this server's Route header
 TOPOLOGY_HIDING_PARAM: Final = b";th="  # in a Contact rewritten by topology hiding
 BRANCH_PARAM: Final = b";branch="
@@ -81,7 +81,7 @@ class AnycastRouter:
         # this node's Via values, up to the node ID
         self.via_prefixes_without_node_id: list[bytes] = []
 
-    def update_via_prefixes(self) -> None:
+    def recompute_cluster_via_prefixes(self) -> None:
         """Recompute the Via prefixes that identify responses to this anycast cluster's requests.
 
         There is one prefix per listener. It is the listener's Via value, cut off before the node
@@ -90,7 +90,7 @@ class AnycastRouter:
         """
         suffix_length = len(b"%d" % self.node_id + BRANCH_PARAM)
         self.via_prefixes_without_node_id = [
-            via[5:-suffix_length] for via in self.worker.identity.via_prefixes
+            via[5:-suffix_length] for via in self.worker.server_identity.via_prefixes
         ]
 
     def forward_if_owned_by_other_node(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
@@ -143,7 +143,7 @@ class AnycastRouter:
             data,
         )
 
-    def on_message_broadcast_by_peer(self, node_and_message: bytes) -> None:
+    def on_sip_broadcast_from_peer(self, node_and_message: bytes) -> None:
         """Handle a copy of a SIP message that another anycast node has sent to all nodes.
 
         For an INVITE, remember that the sending node is handling it. A CANCEL ends the matching
@@ -198,20 +198,20 @@ class AnycastRouter:
         try:
             node = (
                 self._invite_owner_node(request)
-                if request.startswith(INVITE_RELATED_METHODS)
+                if request.startswith(INVITE_ACK_CANCEL_PREFIXES)
                 else 0
             )
             if (
                 node == 0
-                and self.worker.features[TopologyHiding].used_by_policy
-                and self._awaits_topology_hiding_dialog(request)
+                and self.worker.features[TopologyHiding].policy_uses_topology_hiding
+                and self._is_topology_hiding_dialog_missing(request)
             ):
                 return OWNER_NODE_UNKNOWN
         except SipherdError:  # the core reports the error; raising here would crash the worker
             node = 0
         return node or _nonce_issuer_node_id(request)
 
-    def _awaits_topology_hiding_dialog(self, request: bytes) -> bool:
+    def _is_topology_hiding_dialog_missing(self, request: bytes) -> bool:
         """Return True if a request belongs to a topology hiding dialog that has not been replicated
         to this node yet.
         """
@@ -220,7 +220,7 @@ class AnycastRouter:
             return False
         has_hiding_param = TOPOLOGY_HIDING_PARAM in move_user_part_to_parameters(
             message.request_uri
-        ) or decode_b2bua_tag(self.worker.signer, message.to_tag)
+        ) or decode_b2bua_tag(self.worker.branch_and_route_signer, message.to_tag)
         return bool(has_hiding_param) and unhide_request(self.worker, message) is None
 
     def _invite_owner_node(self, request: bytes) -> int:
@@ -233,10 +233,10 @@ class AnycastRouter:
         if tracker is None:
             return 0
         message = parse(request)
-        dialog = tracker.match_invite(message, message.branch)
+        dialog = tracker.find_dialog_created_by_invite(message, message.branch)
         if dialog is None:
             dialog = tracker.match_dialog(message)
-            if dialog is not None and _is_initial_ack(message, dialog):
+            if dialog is not None and _is_ack_for_initial_invite(message, dialog):
                 return 0
         if dialog is None:
             node = (
@@ -309,7 +309,7 @@ class RequestAwaitingDialog(TimerOwner):
         self.router.send_to_node(node if node > 0 else self.router.node_id, self.datagram)
 
 
-def _is_initial_ack(message: Message, call: Dialog) -> bool:
+def _is_ack_for_initial_invite(message: Message, call: Dialog) -> bool:
     """Return True if a message is the caller's ACK for the 2xx to the initial INVITE."""
     invite_cseq = get_u32(call.encoded_record, INVITE_CSEQ_OFFSET)
     return message.method == "ACK" and call.from_caller and message.cseq == invite_cseq
@@ -333,9 +333,9 @@ def setup_anycast_router(
     if not process_context.config.cluster.anycast:
         return None
     router = existing_router or AnycastRouter(process_context, worker)
-    router.update_via_prefixes()
+    router.recompute_cluster_via_prefixes()
     worker.send_to_anycast_peers = router.broadcast_message_to_peers
     worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE] = (
-        router.on_message_broadcast_by_peer
+        router.on_sip_broadcast_from_peer
     )
     return router

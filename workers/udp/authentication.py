@@ -16,7 +16,7 @@ import orjson
 
 from proxy.api.password_source import PolicyPasswordSource
 from proxy.core.context import WorkerContext
-from proxy.core.pending import Pending, TimedOut
+from proxy.core.pending import PendingResult, TimedOutResult
 from proxy.errors import ShmError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
@@ -30,7 +30,7 @@ from proxy.features.auth.user_queries import (
 )
 from proxy.features.policy_tools.dialplan import Dialplan
 from proxy.features.policy_tools.toolbox import PolicyServices
-from proxy.shm.shared_row_lists import Row, pack_row_chunk, unpack_rows
+from proxy.shm.shared_row_lists import DatabaseRow, pack_row_chunk, unpack_rows
 from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
@@ -68,9 +68,9 @@ INCREMENTAL_TASK_STEP_INTERVAL_S: Final = 0.01
 ROWS_SERIALIZED_PER_BATCH: Final = 500
 MISSING_TABLE_RETRY_S: Final = 300.0  # a missing table will not appear within five seconds
 # interval between checks of which digest hashes the users have
-DIGEST_ALGORITHM_QUERY_INTERVAL_S: Final = 300.0
+STORED_HA1_TYPES_QUERY_INTERVAL_S: Final = 300.0
 
-StorageQueryFunction = Callable[[int, list[ColumnValue], Pending], None]
+StorageQueryFunction = Callable[[int, list[ColumnValue], PendingResult], None]
 
 
 class DatabaseTableCacheLoader:
@@ -85,12 +85,12 @@ class DatabaseTableCacheLoader:
         process_context: ChildProcessContext,
         tables: AccessControlTables,
         worker: WorkerContext,
-        send_query: StorageQueryFunction,
+        query_sender: StorageQueryFunction,
     ) -> None:
         self.process_context = process_context
         self.tables = tables
         self.worker = worker
-        self.send_query = send_query
+        self.query_sender = query_sender
         self.applied_version_by_table = dict.fromkeys(QUERY_KIND_BY_CACHED_TABLE_ID, 0)
         self.next_query_at_by_table = dict.fromkeys(
             QUERY_KIND_BY_CACHED_TABLE_ID,
@@ -102,11 +102,11 @@ class DatabaseTableCacheLoader:
         self.available_digest_hashes: tuple[bool, bool, bool] | None = None
         self.is_worker_serving = False
         self.content_hash_by_table: dict[int, int] = {}  # content hashes of the lists in use
-        self.tables_being_applied: set[int] = set()
-        self.table_load_count = 0  # number of list loads by this worker
+        self.table_ids_loading_from_shm: set[int] = set()
+        self.started_shm_write_count = 0  # number of list loads by this worker
         # per list: the last load that was published
-        self.last_published_load_id_by_table: dict[int, int] = {}
-        self.loads_not_yet_in_shared_memory = 0  # number of loads that are not yet published
+        self.last_shm_write_number_by_table: dict[int, int] = {}
+        self.unfinished_shm_write_count = 0  # number of loads that are not yet published
 
     def tick(self) -> None:
         """Run the once-per-second update of the domain, address and dialplan lists.
@@ -147,16 +147,16 @@ class DatabaseTableCacheLoader:
         Only those algorithms are offered in challenges. The query is skipped if the policy supplies
         the passwords, because the `subscriber` table need not exist then.
         """
-        self.next_digest_algorithm_query_at = self.worker.now + DIGEST_ALGORITHM_QUERY_INTERVAL_S
+        self.next_digest_algorithm_query_at = self.worker.now + STORED_HA1_TYPES_QUERY_INTERVAL_S
         auth = self.worker.features.get(Authentication)
         if auth is not None and auth.uses_policy_passwords:
             self.are_digest_algorithms_known = True
             return
-        pending = Pending()
+        pending = PendingResult()
         pending.waiter = QueryCallbackAdapter(self.on_digest_algorithm_query_result)
-        self.send_query(QueryKind.READ_STORED_HA1_ALGORITHMS, [], pending)
+        self.query_sender(QueryKind.READ_STORED_HA1_ALGORITHMS, [], pending)
 
-    def on_digest_algorithm_query_result(self, pending: Pending) -> None:
+    def on_digest_algorithm_query_result(self, pending: PendingResult) -> None:
         """Handle the result of the query for which digest algorithms the subscribers have password
         hashes. Retry later if it failed.
         """
@@ -184,10 +184,10 @@ class DatabaseTableCacheLoader:
         for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
             shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
             is_new = shared_lists.generation(list_index) != self.applied_version_by_table[list_id]
-            if is_new and list_id not in self.tables_being_applied:
+            if is_new and list_id not in self.table_ids_loading_from_shm:
                 self._run_incrementally(self._apply_table_rows(list_id))
 
-    def on_sync_request(self, reply_address: bytes) -> None:
+    def on_database_sync_request(self, reply_address: bytes) -> None:
         """Handle a request to confirm that this worker uses the latest database contents.
 
         The confirmation goes to `reply_address` once all earlier queries have their results and the
@@ -199,14 +199,14 @@ class DatabaseTableCacheLoader:
 
         def on_result(_result: Any) -> None:
             IncrementalTaskTimer(
-                self.worker, self._confirm_when_tables_applied(reply_address)
+                self.worker, self._reply_when_tables_up_to_date(reply_address)
             ).on_timer(0, self.worker.now)
 
-        self.send_query(QueryKind.SUBSCRIBER, [b"", b""], PendingTableQuery(on_result))
+        self.query_sender(QueryKind.SUBSCRIBER, [b"", b""], PendingTableQuery(on_result))
 
-    def _confirm_when_tables_applied(self, reply_address: bytes) -> Iterator[None]:
+    def _reply_when_tables_up_to_date(self, reply_address: bytes) -> Iterator[None]:
         self.apply_updates_from_shared_memory()
-        while self.loads_not_yet_in_shared_memory or self.tables_being_applied:
+        while self.unfinished_shm_write_count or self.table_ids_loading_from_shm:
             yield
             self.apply_updates_from_shared_memory()
         confirm_latest_data_applied(self.process_context, reply_address)
@@ -242,7 +242,7 @@ class DatabaseTableCacheLoader:
         no result arrives.
         """
         self.next_query_at_by_table[list_id] = self.worker.now + QUERY_RETRY_DELAY_S
-        self.send_query(
+        self.query_sender(
             QUERY_KIND_BY_CACHED_TABLE_ID[list_id],
             [],
             PendingTableQuery(partial(self.on_table_loaded, list_id)),
@@ -252,7 +252,7 @@ class DatabaseTableCacheLoader:
         """Handle the result of a query for the domain, address or dialplan list: rows, a failure or
         a timeout.
         """
-        if isinstance(result, TimedOut):
+        if isinstance(result, TimedOutResult):
             self.next_query_at_by_table[list_id] = self.worker.now + TIMED_OUT_QUERY_RETRY_DELAY_S
         if result and result.status == QueryStatus.FAILED:
             self.next_query_at_by_table[list_id] = self.worker.now + MISSING_TABLE_RETRY_S
@@ -263,22 +263,22 @@ class DatabaseTableCacheLoader:
             self.next_query_at_by_table[list_id] = float("inf")
             self._run_incrementally(self.write_table_to_shared_memory(list_id, result.rows))
 
-    def write_table_to_shared_memory(self, list_id: int, rows: list[Row]) -> Iterator[None]:
+    def write_table_to_shared_memory(self, list_id: int, rows: list[DatabaseRow]) -> Iterator[None]:
         """Write the rows of a domain, address or dialplan list to shared memory for all workers.
 
         This generator yields between chunks of rows, so that SIP messages can be handled. It writes
         nothing if a more recent query result has been written in the meantime.
         """
-        load_number = self.table_load_count = self.table_load_count + 1
+        load_number = self.started_shm_write_count = self.started_shm_write_count + 1
         data = [len(rows).to_bytes(4, "little")]
-        self.loads_not_yet_in_shared_memory += 1
+        self.unfinished_shm_write_count += 1
         for start in range(0, len(rows), ROWS_SERIALIZED_PER_BATCH):
             data.append(pack_row_chunk(rows[start : start + ROWS_SERIALIZED_PER_BATCH]))
             yield
-        self.loads_not_yet_in_shared_memory -= 1
-        if load_number < self.last_published_load_id_by_table.get(list_id, 0):
+        self.unfinished_shm_write_count -= 1
+        if load_number < self.last_shm_write_number_by_table.get(list_id, 0):
             return
-        self.last_published_load_id_by_table[list_id] = load_number
+        self.last_shm_write_number_by_table[list_id] = load_number
         try:
             shared_lists, start = self.tables.locate_shared_table_copy(list_id)
             shared_lists.publish_encoded_rows(start, b"".join(data))
@@ -297,15 +297,15 @@ class DatabaseTableCacheLoader:
         generation, data = published
         if list_id == DOMAIN_CACHED_TABLE_ID:
             rows = list(unpack_rows(data))
-            self.worker.identity.domains.load_rows(rows)
+            self.worker.server_identity.domains.load_rows(rows)
             self.worker.registrar.rules.domains.load_rows(rows)
         elif hash(data) != self.content_hash_by_table.get(list_id):
             rules: AddressGroups | Dialplan = self.worker.features[PolicyServices].dialplan
             if list_id == ADDRESS_CACHED_TABLE_ID:
                 rules = self.worker.features[AddressGroups]
-            self.tables_being_applied.add(list_id)
+            self.table_ids_loading_from_shm.add(list_id)
             yield from rules.replace_rules_in_steps(unpack_rows(data))
-            self.tables_being_applied.discard(list_id)
+            self.table_ids_loading_from_shm.discard(list_id)
             self.content_hash_by_table[list_id] = hash(data)
             if self.process_context.is_first_process_of_role:
                 self._log_invalid_rows(TABLE_NAME_BY_CACHED_TABLE_ID[list_id], rules)
@@ -316,29 +316,29 @@ class DatabaseTableCacheLoader:
         log = self.process_context.log
         for reason in rules.bad_row_errors:
             log.warning("row ignored", table=table, reason=reason)
-        if rules.bad_rows:
-            log.warning("rows ignored", table=table, rows=rules.bad_rows)
+        if rules.bad_row_count:
+            log.warning("rows ignored", table=table, rows=rules.bad_row_count)
 
 
 class IncrementalTaskTimer(TimerOwner):
     """Timer that runs a long task one step at a time, so the worker can handle messages."""
 
-    def __init__(self, worker: WorkerContext, steps: Iterator[None]) -> None:
+    def __init__(self, worker: WorkerContext, remaining_steps: Iterator[None]) -> None:
         self.worker = worker
-        self.steps = steps
+        self.remaining_steps = remaining_steps
 
     def on_timer(self, timer: int, now: float) -> None:
         """Run the next step of the long task, and restart the timer unless the task has
         finished.
         """
-        for _ in self.steps:
+        for _ in self.remaining_steps:
             self.worker.transaction_layer.timers.start(
                 now, INCREMENTAL_TASK_STEP_INTERVAL_S, self, timer
             )
             return
 
 
-class PendingTableQuery(Pending):
+class PendingTableQuery(PendingResult):
     """A pending database query for the domain, address or dialplan list, whose result is used even
     if it arrives after the timeout.
     """
@@ -351,19 +351,19 @@ class PendingTableQuery(Pending):
         """Complete the query and pass its result to the callback. This may happen twice: with
         `TIMED_OUT`, and again if the real result arrives late.
         """
-        Pending.finish(self, result)
+        PendingResult.finish(self, result)
         self.callback(result)
 
 
 class QueryCallbackAdapter:
-    """Lets a plain callback wait for a `Pending`, the worker's kind of future. The future calls
-    `resume` when it finishes, which calls the callback.
+    """Lets a plain callback wait for a `PendingResult`, the worker's kind of future. The future
+    calls `resume` when it finishes, which calls the callback.
     """
 
-    def __init__(self, callback: Callable[[Pending], None]) -> None:
+    def __init__(self, callback: Callable[[PendingResult], None]) -> None:
         self.callback = callback
 
-    def resume(self, pending: Pending) -> None:
+    def resume(self, pending: PendingResult) -> None:
         """Pass `pending`, the future of a database query that has completed or timed out, to the
         callback.
         """
@@ -382,7 +382,7 @@ def setup_database_access(
     settings = process_context.config.auth
     user_cache = build_query_cache(process_context.config.auth, tables)
 
-    def ask_kind(kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
+    def ask_kind(kind: bytes, fields: list[ColumnValue], pending: PendingResult) -> None:
         send_query(USER_QUERY_KINDS[kind], fields, pending)
 
     ask_policy = PolicyPasswordSource(worker, ask_kind).send_user_query
@@ -390,8 +390,8 @@ def setup_database_access(
         worker, user_cache, ask_policy, partial(send_credentials_to_other_workers, process_context)
     )
     if tables.nonces is not None:
-        rules = auth_rules_for_child(process_context)
-        nonces = create_nonces(process_context, settings)
+        rules = auth_rules_from_config(process_context)
+        nonces = create_nonce_issuer(process_context, settings)
         worker.features[Authentication] = Authentication(
             rules, nonces, tables.nonces, worker.features[UserLookup]
         )
@@ -403,7 +403,7 @@ def setup_database_access(
         loader.query_table(data[0])
     )
     worker.internal_message_handlers[int(InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)] = (
-        loader.on_sync_request
+        loader.on_database_sync_request
     )
     loader.apply_updates_from_shared_memory()
     return loader
@@ -416,7 +416,7 @@ def apply_auth_settings(process_context: ChildProcessContext, worker: WorkerCont
         return
     users, authentication = worker.features.get(UserLookup), worker.features.get(Authentication)
     assert users is not None
-    users.cache = build_query_cache(settings, tables)
+    users.user_cache = build_query_cache(settings, tables)
     if authentication is None:
         return
     nonces = authentication.nonce_issuer
@@ -425,11 +425,11 @@ def apply_auth_settings(process_context: ChildProcessContext, worker: WorkerCont
         settings.bind_source,
     )
     worker.features[Authentication] = Authentication(
-        auth_rules_for_child(process_context), nonces, authentication.used_nonces, users
+        auth_rules_from_config(process_context), nonces, authentication.used_nonces, users
     )
 
 
-def create_nonces(
+def create_nonce_issuer(
     process_context: ChildProcessContext, settings: AuthSettings
 ) -> DigestNonceIssuer:
     """Create a worker's digest nonce generator. Its nonces never collide with those of another
@@ -440,11 +440,11 @@ def create_nonces(
         process_context.config.node.id * WORKER_IDS_PER_NODE + process_context.index,
         lifetime_ms=settings.nonce_lifetime * 1_000,
         binds_nonce_to_source=settings.bind_source,
-        node=process_context.config.node.id if process_context.config.cluster.anycast else 0,
+        node_id=process_context.config.node.id if process_context.config.cluster.anycast else 0,
     )
 
 
-def auth_rules_for_child(process_context: ChildProcessContext) -> AuthenticationRules:
+def auth_rules_from_config(process_context: ChildProcessContext) -> AuthenticationRules:
     """Build the digest authentication rules from the configuration."""
     return build_auth_rules(process_context.config, process_context.listeners[0].host)
 

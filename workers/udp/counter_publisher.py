@@ -12,7 +12,7 @@ from proxy.limits import counters as ids
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.shm.process_table import Counters
 from proxy.transaction.layer import TransactionLayer
-from proxy.transaction.states import TransactionStat
+from proxy.transaction.states import TransactionStatisticIndex
 from workers.udp.resolver import DnsResolver
 
 if TYPE_CHECKING:
@@ -21,28 +21,40 @@ if TYPE_CHECKING:
 # A column of TransactionLayer.tallies and the counter it goes into.
 TRANSACTION_COUNTERS: Final = (
     *(
-        (TransactionStat.SENT_BY_STATUS_CLASS + digit, ids.TRANSACTIONS_BY_STATUS_CLASS + digit)
+        (
+            TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS + digit,
+            ids.BASE_COLUMN_OF_NXX_TRANSACTIONS + digit,
+        )
         for digit in range(2, 7)
     ),
-    (TransactionStat.REQUESTS_RESENT_AFTER_T1, ids.FIRST_REQUEST_RETRANSMISSIONS),
-    (TransactionStat.REQUESTS_RESENT_AFTER_T1 + 1, ids.SECOND_REQUEST_RETRANSMISSIONS),
-    (TransactionStat.REQUESTS_RESENT_AFTER_T1 + 2, ids.THIRD_REQUEST_RETRANSMISSIONS),
-    (TransactionStat.REQUESTS_RESENT_AFTER_T2, ids.REQUEST_RETRANSMISSIONS_AT_T2),
-    (TransactionStat.RESPONSE_RESENT, ids.RESPONSE_RETRANSMISSIONS),
-    (TransactionStat.CLIENT_TIMEOUTS, ids.CLIENT_TRANSACTION_TIMEOUTS),
+    (TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS, ids.REQUESTS_RETRANSMITTED_1ST_TIME),
+    (
+        TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS + 1,
+        ids.REQUESTS_RETRANSMITTED_2ND_TIME,
+    ),
+    (
+        TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS + 2,
+        ids.REQUESTS_RETRANSMITTED_3RD_TIME,
+    ),
+    (
+        TransactionStatisticIndex.LATER_REQUEST_RETRANSMISSIONS,
+        ids.REQUESTS_RETRANSMITTED_AFTER_3RD_TIME,
+    ),
+    (TransactionStatisticIndex.RESPONSE_RESENT, ids.RESPONSE_RETRANSMISSIONS),
+    (TransactionStatisticIndex.CLIENT_TIMEOUTS, ids.CLIENT_TRANSACTION_TIMEOUTS),
 )
-DNS_AND_LOCATION_COUNTERS: Final = (
+DNS_AND_LOCATION_TABLE_COUNTER_IDS: Final = (
     ids.DNS_QUERIES,
     ids.DNS_SLOW_QUERIES,
     ids.DNS_FAILURES,
     ids.LOCATION_TABLE_FULL_ERRORS,
     ids.LOCK_TIMEOUTS,
-    ids.CORRUPT_RECORDS,
+    ids.CORRUPT_SHM_RECORDS,
     ids.SHM_WRITE_CONFLICTS,
 )
 PUBLISHED_COUNTERS: Final = (
     *(counter for _, counter in TRANSACTION_COUNTERS),
-    *DNS_AND_LOCATION_COUNTERS,
+    *DNS_AND_LOCATION_TABLE_COUNTER_IDS,
 )
 KERNEL_DROP_COUNTER_MODULUS: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
 
@@ -138,7 +150,7 @@ class WorkerCounterPublisher:
             self._resolver.query_count,
             self._resolver.slow_query_count,
             self._resolver.failure_count,
-            location_errors.table_full,
+            location_errors.table_full_errors,
             location_errors.lock_timeouts,
             location_errors.corrupt_records,
             location_errors.commit_conflicts,

@@ -77,11 +77,11 @@ class DatagramSocket(BatchSocket):
     def __init__(self, fd: int, listener: int) -> None:
         self.fd = fd
         self.listener = listener
-        self.guard = None
+        self.flood_guard = None
         self.anycast_router: Any = None
-        self.waited_ns = 0
+        self.last_batch_queue_delay_ns = 0
         self.last_send_errno = 0
-        self._full_batches = 0
+        self._consecutive_full_batch_count = 0
         self._socket = socket.socket(fileno=fd)
         self._socket.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
 
@@ -102,12 +102,18 @@ class DatagramSocket(BatchSocket):
         worker that owns their call.
         """
         datagrams = self._read_datagrams(min(limit, MAX_DATAGRAMS_PER_READ), now_ns)
-        self.waited_ns = min(max(now_ns - datagrams[0][0], 0), max_wait_ns) if datagrams else 0
-        received_ns = now_ns - self.waited_ns
-        self._full_batches = self._full_batches + 1 if len(datagrams) == limit else 0
-        should_spread = self._full_batches >= OVERLOADED_AFTER_FULL_BATCH_COUNT
+        self.last_batch_queue_delay_ns = (
+            min(max(now_ns - datagrams[0][0], 0), max_wait_ns) if datagrams else 0
+        )
+        received_ns = now_ns - self.last_batch_queue_delay_ns
+        self._consecutive_full_batch_count = (
+            self._consecutive_full_batch_count + 1 if len(datagrams) == limit else 0
+        )
+        should_spread = self._consecutive_full_batch_count >= OVERLOADED_AFTER_FULL_BATCH_COUNT
         for _, source, data in datagrams:
-            if self.guard is not None and is_dropped_by_flood_guard(self.guard, source, data):
+            if self.flood_guard is not None and is_dropped_by_flood_guard(
+                self.flood_guard, source, data
+            ):
                 continue
             if (
                 self.anycast_router is not None
@@ -115,10 +121,10 @@ class DatagramSocket(BatchSocket):
             ):
                 continue
             if (
-                dispatch.keepalive_responses is not None
+                dispatch.received_keepalive_responses is not None
                 and (pong := parse_ping_response(data)) >= 0
             ):
-                dispatch.keepalive_responses.append(pong)
+                dispatch.received_keepalive_responses.append(pong)
                 continue
             datagram = (self.listener, source, received_ns, data)
             if should_spread or not is_stateless_request(data):
@@ -173,21 +179,21 @@ class DatagramSocket(BatchSocket):
                 self.last_send_errno = error.errno or 0
                 failed.append(entry)
 
-    def _send(self, data: bytes, name: tuple[str | int, ...]) -> None:
+    def _send(self, data: bytes, destination: tuple[str | int, ...]) -> None:
         """Send one datagram, waiting up to `SEND_TIMEOUT_MS` if the send buffer is full."""
         try:
-            self._socket.sendto(data, socket.MSG_DONTWAIT, name)
+            self._socket.sendto(data, socket.MSG_DONTWAIT, destination)
         except BlockingIOError:
             poll = select.poll()
             poll.register(self.fd, select.POLLOUT)
             poll.poll(SEND_TIMEOUT_MS)
-            self._socket.sendto(data, socket.MSG_DONTWAIT, name)
+            self._socket.sendto(data, socket.MSG_DONTWAIT, destination)
 
 
-def _to_raw_sockaddr(name: tuple[str, int] | tuple[str, int, int, int]) -> bytes:
+def _to_raw_sockaddr(address: tuple[str, int] | tuple[str, int, int, int]) -> bytes:
     """Convert a Python socket address tuple into raw sockaddr bytes."""
-    raw = parse_address(name[0].partition("%")[0].encode(), name[1]).sockaddr
-    return raw if len(name) == 2 else raw[:24] + struct.pack("=I", name[3])
+    raw = parse_address(address[0].partition("%")[0].encode(), address[1]).sockaddr
+    return raw if len(address) == 2 else raw[:24] + struct.pack("=I", address[3])
 
 
 def _to_socket_tuple(address: Address) -> tuple[str | int, ...]:

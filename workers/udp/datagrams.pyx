@@ -196,7 +196,7 @@ cdef class SystemPoller(Poller):
             return 0
         for i in range(count):
             self.ready_fds[i] = events[i].data.fd
-            self.ready_masks[i] = events[i].events
+            self.ready_event_masks[i] = events[i].events
         return count
 
     cpdef double monotonic(self) except? -1:
@@ -223,7 +223,7 @@ cdef class DatagramSocket(BatchSocket):
     cdef char *controls
     cdef bytes last_source
     cdef public object anycast_router  # intercepts datagrams that belong to another anycast node
-    cdef int full_batches
+    cdef int consecutive_full_batch_count
     cdef int used_headers  # headers of `incoming` whose length the kernel may have changed
     cdef char *timestamp_buffer
 
@@ -231,7 +231,7 @@ cdef class DatagramSocket(BatchSocket):
         self.fd = fd
         self.listener = listener
         self.last_source = b""
-        self.guard = self.anycast_router = None
+        self.flood_guard = self.anycast_router = None
         self.incoming = <mmsghdr *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(mmsghdr))
         self.outgoing = <mmsghdr *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(mmsghdr))
         self.in_iovecs = <iovec *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(iovec))
@@ -273,18 +273,18 @@ cdef class DatagramSocket(BatchSocket):
 
         This worker's datagrams are appended to `batch` as (listener, sockaddr, received_ns, data),
         the format of an inbox. The others are handed off, and NAT keepalive responses are recorded.
-        `waited_ns` is set to the first datagram's queueing time, from its kernel timestamp and
-        capped at `max_wait_ns`; the others are assumed to have arrived with it. Raises OSError for
-        unrecoverable socket errors.
+        `last_batch_queue_delay_ns` is set to the first datagram's wait, from its kernel timestamp
+        and capped at `max_wait_ns`; the others are assumed to have arrived with it. Raises OSError
+        for unrecoverable socket errors.
         """
         cdef int i, count, should_spread
         cdef bytes data, source
-        cdef FloodGuard guard = self.guard
+        cdef FloodGuard guard = self.flood_guard
         cdef object anycast = self.anycast_router
-        cdef list ping_responses = dispatch.keepalive_responses
+        cdef list ping_responses = dispatch.received_keepalive_responses
         cdef int64_t received_ns, ping_response
         cdef object received_ns_object  # received_ns as one Python object shared by the batch
-        self.waited_ns = 0
+        self.last_batch_queue_delay_ns = 0
         self.incoming[0].msg_hdr.msg_controllen = TIMESTAMP_BYTES
         limit = min(limit, MAX_DATAGRAMS_PER_READ)
         for i in range(self.used_headers):
@@ -296,10 +296,12 @@ cdef class DatagramSocket(BatchSocket):
             if errno in (EAGAIN, EINTR, ECONNREFUSED):
                 return 0
             raise OSError(errno, os.strerror(errno))
-        self.waited_ns = min(max(now_ns - self.stamped_ns(now_ns), 0), max_wait_ns)
-        received_ns_object = received_ns = now_ns - self.waited_ns
-        self.full_batches = self.full_batches + 1 if count == limit else 0
-        should_spread = self.full_batches >= OVERLOADED_AFTER_FULL_BATCH_COUNT
+        self.last_batch_queue_delay_ns = min(max(now_ns - self.stamped_ns(now_ns), 0), max_wait_ns)
+        received_ns_object = received_ns = now_ns - self.last_batch_queue_delay_ns
+        self.consecutive_full_batch_count = (
+            self.consecutive_full_batch_count + 1 if count == limit else 0
+        )
+        should_spread = self.consecutive_full_batch_count >= OVERLOADED_AFTER_FULL_BATCH_COUNT
         for i in range(count):
             if guard is not None and flood_guard_drops(
                 guard, <const unsigned char *>&self.sources[i], self.buffers + i * BUFFER_BYTES,

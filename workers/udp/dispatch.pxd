@@ -22,13 +22,13 @@ cdef class DrainingWorker:
 @cython.final
 cdef class CallDispatcher:
     cdef readonly int worker_index
-    cdef public ShardTable shard_table
+    cdef public ShardTable call_id_shard_table
     cdef readonly list inboxes
-    cdef readonly list eventfds
+    cdef readonly list worker_wakeup_fds
     cdef readonly Counters counters
     cdef readonly dict workers_to_wake
     cdef readonly list draining_workers
-    cdef public list keepalive_responses
+    cdef public list received_keepalive_responses
     cpdef bint pass_stateful_request_to_owner_worker(
         self, int listener, bytes sockaddr, bytes data
     ) except *

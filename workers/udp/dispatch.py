@@ -21,7 +21,7 @@ from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from workers.system.wakeups import wake_inbox_owners
 
 PASSED_TO_OTHER_WORKER_COUNTER_ID = ids.DATAGRAMS_TO_OTHER_WORKERS
-INBOX_FULL_COUNTER_ID = ids.MESSAGES_LOST_TO_FULL_INBOX
+INBOX_FULL_COUNTER_ID = ids.IPC_MESSAGES_LOST_TO_FULL_INBOX
 FIRST_STREAM_LISTENER_ID = constants.FIRST_STREAM_LISTENER_ID
 
 
@@ -54,24 +54,24 @@ class CallDispatcher:
     def __init__(
         self,
         worker_index: int,
-        shard_table: ShardTable,
+        call_id_shard_table: ShardTable,
         inboxes: list[Inbox | None],
-        eventfds: list[int],
+        worker_wakeup_fds: list[int],
         counters: Counters,
     ) -> None:
         self.worker_index = worker_index
-        self.shard_table = shard_table
+        self.call_id_shard_table = call_id_shard_table
         self.inboxes = inboxes
-        self.eventfds = eventfds
+        self.worker_wakeup_fds = worker_wakeup_fds
         self.counters = counters
         self.workers_to_wake: dict[int, Inbox] = {}
         self.draining_workers: list[DrainingWorker] | None = None
         # NAT keepalive responses; None if they are not collected
-        self.keepalive_responses: list[int] | None = None
+        self.received_keepalive_responses: list[int] | None = None
 
     def owns_call_id(self, call_id: bytes) -> bool:
         """Return True if this worker owns new calls with this Call-ID."""
-        return self.shard_table.owning_worker(hash_call_id(call_id)) == self.worker_index
+        return self.call_id_shard_table.owning_worker(hash_call_id(call_id)) == self.worker_index
 
     def set_draining_workers(self, draining_workers: list[DrainingWorker]) -> None:
         """Set the old workers that are still finishing calls, so that the messages of those calls
@@ -101,7 +101,7 @@ class CallDispatcher:
             call_id_hash, listener, sockaddr, received_ns, data
         ):
             return True
-        owner = self.shard_table.owning_worker(call_id_hash)
+        owner = self.call_id_shard_table.owning_worker(call_id_hash)
         if owner == self.worker_index or owner >= len(self.inboxes):
             return False
         inbox = self.inboxes[owner]
@@ -151,4 +151,4 @@ class CallDispatcher:
 
     def wake_sleeping_workers(self) -> None:
         """Wake the workers whose inboxes have received datagrams, if they are asleep."""
-        wake_inbox_owners(self.workers_to_wake, self.eventfds)
+        wake_inbox_owners(self.workers_to_wake, self.worker_wakeup_fds)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.sip.scanner import datagram_call_id_hash
-from proxy.transaction.layer import OutboxEntry, TransactionLayer
+from proxy.transaction.layer import QueuedOutgoingDatagram, TransactionLayer
 
 
-class DrainingCallIdPublisher:
+class RetiringWorkerCallIdPublisher:
     """Publishes the Call-IDs that an old worker is still handling after being replaced.
 
     The new workers, which now read the sockets, pass datagrams of these calls back to it.
@@ -31,7 +31,7 @@ class DrainingCallIdPublisher:
         ):
             self.published_call_id_hashes.add(call_id_hash)
 
-    def publish_call_ids_in_outbox(self, outbox: list[OutboxEntry]) -> None:
+    def publish_call_ids_in_outbox(self, outbox: list[QueuedOutgoingDatagram]) -> None:
         """Register the Call-IDs of a draining worker's outgoing messages in shared memory.
 
         This is done before sending, so that the new workers, which receive the responses, pass them
@@ -41,7 +41,7 @@ class DrainingCallIdPublisher:
             if transaction is not None:
                 self.publish_call(transaction.call_id_hash or datagram_call_id_hash(data))
 
-    def unpublish_finished_calls(self) -> None:
+    def remove_finished_calls_from_shared_set(self) -> None:
         """Remove the calls with no transactions left from a draining worker's shared call set.
 
         The new workers then stop passing messages of those calls to this worker.

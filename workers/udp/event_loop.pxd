@@ -10,21 +10,22 @@ from workers.udp.dispatch cimport CallDispatcher
 from workers.udp.loop_io cimport BatchSocket, Poller
 from workers.udp.stream_sender cimport StreamSender
 from workers.udp.traffic cimport TrafficStats
-from workers.system.wakeups cimport ChangeRingReaderWaker
+from workers.system.wakeups cimport WakerOfChangeRingReaders
 
-cdef int DATAGRAMS_FROM_OTHER_WORKERS, WORKER_WAKEUPS_BY_INBOX, DATAGRAMS_READ_FOR_OTHER_WORKER
+cdef int DATAGRAMS_FROM_OTHER_WORKERS, WORKER_WAKEUPS_BY_IPC_MESSAGE
+cdef int DATAGRAMS_READ_FOR_OTHER_WORKER
 cdef int RECEIVED_DATAGRAMS
-cdef int SEND_ERRORS, SENT_DATAGRAMS, DATAGRAMS_DROPPED_AFTER_STALL, EVENT_LOOP_ITERATIONS
-cdef int MAX_DATAGRAMS_PER_BATCH, EPOLL_NOT_CALLED, TRANSPORT_ERROR
-cdef double TIMER_SLACK_S, SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S, TIMEOUT_CHECK_INTERVAL_S
-cdef double ONE_SECOND_S
+cdef int SEND_ERRORS, SENT_DATAGRAMS, DATAGRAMS_DROPPED_AFTER_WORKER_STALL, EVENT_LOOP_ITERATIONS
+cdef int MAX_DATAGRAMS_PER_BATCH, EVENT_COUNT_IF_NOT_POLLED, TRANSPORT_ERROR_STIMULUS
+cdef double TIMER_SLACK_S, SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S, TIMEOUT_CALLBACK_INTERVAL_S
+cdef double PERIODIC_TASK_INTERVAL_S
 cdef double DISCARD_QUEUE_AFTER_STALL_S
 cdef double EPOLL_INTERVAL_UNDER_LOAD_S, MAX_PROCESSING_TIME_BEFORE_SEND_S, _HEARTBEAT_INTERVAL_S
 cdef Py_ssize_t MIN_DATAGRAMS_PER_BATCH
 
 @cython.final
 cdef class WorkerEventLoop:
-    cdef readonly ProxyCore core
+    cdef readonly ProxyCore proxy_core
     cdef readonly WorkerContext worker
     cdef readonly TransactionLayer transaction_layer
     cdef readonly Counters counters
@@ -33,12 +34,12 @@ cdef class WorkerEventLoop:
     cdef public Poller poller
     cdef int ready_epoll_event_count
     cdef readonly dict socket_by_listener
-    cdef readonly CallDispatcher dispatcher
-    cdef readonly Inbox inbox
+    cdef readonly CallDispatcher call_dispatcher
+    cdef readonly Inbox ipc_inbox
     cdef readonly int wake_fd
-    cdef readonly ChangeRingReaderWaker change_ring_reader_waker
+    cdef readonly WakerOfChangeRingReaders waker_for_table_change_readers
     cdef readonly object resolver
-    cdef dict dns_lookups, dns_queries
+    cdef dict active_dns_lookups, waiting_lookups_by_dns_query
     cdef readonly FloodGuard flood_guard
     cdef readonly list timeout_check_callbacks
     cdef double next_timeout_check_at
@@ -48,29 +49,29 @@ cdef class WorkerEventLoop:
     cdef double sockets_emptied_at
     cdef readonly TrafficStats traffic_stats
     cdef readonly long long queue_delay_ns
-    cdef readonly long long delay_in_unemptied_queues_ns
+    cdef readonly long long oldest_backlog_wait_ns
     cdef readonly double last_received_at
     cdef double last_timers_run_at
-    cdef public double max_sleep_s
+    cdef public double max_next_sleep_s
     cdef public StreamSender stream_sender
-    cdef public object draining_call_id_publisher
+    cdef public object call_id_publisher_while_draining
     cdef Py_ssize_t pending_keepalive_response_count
-    cdef bint may_sleep_to_batch_keepalives, has_backlog
+    cdef bint may_wait_for_more_keepalive_responses, has_unread_datagrams
     cdef double next_epoll_under_load_at
     cdef readonly Py_ssize_t batch_size
-    cdef double cpu_time_after_last_full_batch
-    cdef public dict neighbour_worker_sockets
-    cdef public list readable_neighbour_sockets
+    cdef double cpu_seconds_after_last_full_batch
+    cdef public dict other_worker_sockets_by_fd
+    cdef public list readable_other_worker_sockets
     cdef readonly dict read_handler_by_fd
     cdef list ready_read_handlers
     @cython.locals(other_events=list, now=double)
-    cpdef list run_until_other_event_or_heartbeat(self, double last_heartbeat_at)
+    cpdef list run_until_unhandled_event_or_heartbeat(self, double last_heartbeat_at)
     @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, inbox_batch=list, stalled_s=double,
                    received_ns="long long", inbox_received_ns="long long", elapsed_s=double)
     cpdef bint run_iteration(self) except *
     cdef _run_ready_handlers(self)
     @cython.locals(response_count=Py_ssize_t)
-    cdef _decide_sleep_to_batch_keepalives(self, Py_ssize_t count, bint has_backlog)
+    cdef _decide_wait_for_keepalive_responses(self, Py_ssize_t count, bint has_backlog)
     @cython.locals(count=Py_ssize_t, received=Py_ssize_t, now=double, max_wait_ns="long long",
                    sock=BatchSocket)
     cdef Py_ssize_t receive_batch(self, long long now_ns, list batch) except -1
@@ -84,14 +85,14 @@ cdef class WorkerEventLoop:
     @cython.locals(wall_ns="long long")
     cdef long long _update_clocks(self) except? 0
     @cython.locals(count=Py_ssize_t, sock=BatchSocket)
-    cdef Py_ssize_t _read_next_worker_sockets(
+    cdef Py_ssize_t _read_other_worker_sockets(
         self, long long now_ns, long long max_wait_ns, list batch
     ) except -1
     @cython.locals(count=Py_ssize_t)
     cdef _discard_stale_datagrams(self, double stalled_s)
     cpdef run_timers(self, double now)
     @cython.locals(outbox=list, datagrams=list, failed=list, sender=BatchSocket)
-    cpdef send_outbox(self)
+    cpdef send_queued_messages(self)
     @cython.locals(transaction=Transaction)
     cpdef on_send_failures(self, list failed)
     @cython.locals(other_events=list)

@@ -15,24 +15,24 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID, TRANSPORT_NAMES
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES, TRANSPORT_NAMES
 from proxy.core.proxy_core import ProxyCore
 from proxy.limits.counters import (
-    DATAGRAMS_DROPPED_AFTER_STALL,
+    DATAGRAMS_DROPPED_AFTER_WORKER_STALL,
     DATAGRAMS_FROM_OTHER_WORKERS,
     DATAGRAMS_READ_FOR_OTHER_WORKER,
     EVENT_LOOP_ITERATIONS,
     RECEIVED_DATAGRAMS,
     SEND_ERRORS,
     SENT_DATAGRAMS,
-    WORKER_WAKEUPS_BY_INBOX,
+    WORKER_WAKEUPS_BY_IPC_MESSAGE,
 )
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
-from proxy.transaction.layer import OutboxEntry
+from proxy.transaction.layer import QueuedOutgoingDatagram
 from proxy.transaction.states import Stimulus
-from workers.system.wakeups import ChangeRingReaderWaker
+from workers.system.wakeups import WakerOfChangeRingReaders
 from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
 from workers.udp.stream_sender import StreamSender
 from workers.udp.traffic import TrafficStats
@@ -40,7 +40,7 @@ from workers.udp.traffic import TrafficStats
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
     from workers.udp.dispatch import CallDispatcher
-    from workers.udp.draining import DrainingCallIdPublisher
+    from workers.udp.draining import RetiringWorkerCallIdPublisher
     from workers.udp.resolver import DnsResolver
 
 EpollEvent = tuple[int, int]  # a descriptor and its epoll event mask
@@ -52,16 +52,16 @@ HEARTBEAT_INTERVAL_S = 0.1  # maximum sleep between heartbeats while the worker 
 _HEARTBEAT_INTERVAL_S = HEARTBEAT_INTERVAL_S  # a C constant for compiled code
 # after a stall this long, queued datagrams are considered stale
 DISCARD_QUEUE_AFTER_STALL_S = 2.0
-ONE_SECOND_S = 1.0
+PERIODIC_TASK_INTERVAL_S = 1.0
 # seconds to let NAT keepalive responses accumulate, saving wake-ups
 SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S = 0.002
-TIMEOUT_CHECK_INTERVAL_S = 0.05  # seconds between timeout checks
+TIMEOUT_CALLBACK_INTERVAL_S = 0.05  # seconds between timeout checks
 TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
 # poll interval for DNS and media relay sockets under constant load
 EPOLL_INTERVAL_UNDER_LOAD_S = 0.005
-EPOLL_NOT_CALLED = -1
+EVENT_COUNT_IF_NOT_POLLED = -1
 MAX_MESSAGE_BYTES_IN_LOG = 80  # bytes of a message shown in the log
-TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
+TRANSPORT_ERROR_STIMULUS = int(Stimulus.TRANSPORT_ERROR)
 
 
 class WorkerEventLoop:
@@ -71,35 +71,35 @@ class WorkerEventLoop:
 
     def __init__(
         self,
-        core: ProxyCore,
+        proxy_core: ProxyCore,
         sockets: list[DatagramSocket],
-        dispatcher: CallDispatcher,
-        inbox: Inbox,
+        call_dispatcher: CallDispatcher,
+        ipc_inbox: Inbox,
         wake_fd: int,
-        change_ring_reader_waker: ChangeRingReaderWaker,
+        waker_for_table_change_readers: WakerOfChangeRingReaders,
         resolver: DnsResolver,
         poller: Poller,
     ) -> None:
-        self.core = core
-        self.worker = core.worker
-        self.transaction_layer = core.worker.transaction_layer
-        self.counters = core.worker.counters
+        self.proxy_core = proxy_core
+        self.worker = proxy_core.worker
+        self.transaction_layer = proxy_core.worker.transaction_layer
+        self.counters = proxy_core.worker.counters
         self.sockets = sockets
         self.sockets_being_read: list[DatagramSocket] = []  # the sockets currently being read
         self.poller = poller
         # events in the poller that the next iteration is to handle
-        self.ready_epoll_event_count = EPOLL_NOT_CALLED
+        self.ready_epoll_event_count = EVENT_COUNT_IF_NOT_POLLED
         self.socket_by_listener = {sock.listener: sock for sock in reversed(sockets)}
-        self.dispatcher = dispatcher
-        self.inbox = inbox
+        self.call_dispatcher = call_dispatcher
+        self.ipc_inbox = ipc_inbox
         self.wake_fd = wake_fd
-        self.change_ring_reader_waker = change_ring_reader_waker
+        self.waker_for_table_change_readers = waker_for_table_change_readers
         self.resolver = resolver
-        self.dns_lookups = resolver.active_lookups
-        self.dns_queries = resolver.waiting_lookups_by_dns_query
+        self.active_dns_lookups = resolver.active_lookups
+        self.waiting_lookups_by_dns_query = resolver.waiting_lookups_by_dns_query
         # the next worker's sockets, read when epoll reports them
-        self.neighbour_worker_sockets: dict[int, DatagramSocket] = {}
-        self.readable_neighbour_sockets: list[DatagramSocket] = []
+        self.other_worker_sockets_by_fd: dict[int, DatagramSocket] = {}
+        self.readable_other_worker_sockets: list[DatagramSocket] = []
         # by descriptor: called in the iteration after epoll has found it readable
         self.read_handler_by_fd: dict[int, Callable[[], None]] = {}
         self.ready_read_handlers: list[Callable[[], None]] = []
@@ -113,24 +113,24 @@ class WorkerEventLoop:
         self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
         self.traffic_stats = TrafficStats(self.counters)
         self.queue_delay_ns = 0  # queueing time of the oldest datagram in this iteration
-        self.delay_in_unemptied_queues_ns = 0  # that delay, for queues that were not emptied
+        self.oldest_backlog_wait_ns = 0  # that delay, for queues that were not emptied
         self.last_received_at = 0.0  # time of the last received message
         self.last_timers_run_at = 0.0  # time when timers were last run
         # maximum duration of the next sleep; reset after each sleep
-        self.max_sleep_s = _HEARTBEAT_INTERVAL_S
+        self.max_next_sleep_s = _HEARTBEAT_INTERVAL_S
         self.stream_sender: StreamSender | None = None  # None if only UDP is configured
         # NAT keepalive responses not yet processed by the pinger
         self.pending_keepalive_response_count = 0
         # only NAT keepalive responses arrived, and more will follow
-        self.may_sleep_to_batch_keepalives = False
+        self.may_wait_for_more_keepalive_responses = False
         # set while draining: publishes calls before sending
-        self.draining_call_id_publisher: DrainingCallIdPublisher | None = None
-        self.has_backlog = False  # the last iteration left datagrams in a socket
+        self.call_id_publisher_while_draining: RetiringWorkerCallIdPublisher | None = None
+        self.has_unread_datagrams = False  # the last iteration left datagrams in a socket
         self.next_epoll_under_load_at = 0.0
         self.batch_size = MAX_DATAGRAMS_PER_BATCH  # current batch size
-        self.cpu_time_after_last_full_batch = 0.0  # CPU time after the last full batch
+        self.cpu_seconds_after_last_full_batch = 0.0  # CPU time after the last full batch
 
-    def run_until_other_event_or_heartbeat(self, last_heartbeat_at: float) -> list[EpollEvent]:
+    def run_until_unhandled_event_or_heartbeat(self, last_heartbeat_at: float) -> list[EpollEvent]:
         """Run the event loop until the caller must handle an epoll event or send a heartbeat.
 
         Return the events of the descriptors that this loop does not handle itself. After handling
@@ -139,10 +139,10 @@ class WorkerEventLoop:
         Return [] once a heartbeat interval has passed since `last_heartbeat_at`.
         """
         while True:
-            other_events = None if self.has_backlog else self.wait_for_events()
+            other_events = None if self.has_unread_datagrams else self.wait_for_events()
             now = self.worker.now
             if (
-                self.ready_epoll_event_count == EPOLL_NOT_CALLED
+                self.ready_epoll_event_count == EVENT_COUNT_IF_NOT_POLLED
                 and now >= self.next_epoll_under_load_at
             ):
                 # Under overload the queues never empty, so epoll would never be polled.
@@ -169,8 +169,8 @@ class WorkerEventLoop:
         self.last_iteration_at = self.worker.now
         batch: list[IncomingDatagram] = []
         count = self.receive_batch(received_ns, batch)
-        is_full = self.has_backlog = self.delay_in_unemptied_queues_ns > 0
-        inbox_batch = self.inbox.pop_batch(self.batch_size)
+        is_full = self.has_unread_datagrams = self.oldest_backlog_wait_ns > 0
+        inbox_batch = self.ipc_inbox.pop_batch(self.batch_size)
         if inbox_batch:
             self.counters.add(DATAGRAMS_FROM_OTHER_WORKERS, len(inbox_batch))
             inbox_received_ns = inbox_batch[0][2]
@@ -187,28 +187,28 @@ class WorkerEventLoop:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(EVENT_LOOP_ITERATIONS, 1)
-            self._decide_sleep_to_batch_keepalives(count, is_full)
+            self._decide_wait_for_keepalive_responses(count, is_full)
             return is_full  # only keepalive responses or handed-off datagrams: nothing to do
         self.last_timers_run_at = self.worker.now
         if self.ready_read_handlers:
             self._run_ready_handlers()
         if inbox_batch:
             self.traffic_stats.count_received(inbox_batch)
-            self.core.receive_batch(inbox_batch)
+            self.proxy_core.receive_batch(inbox_batch)
         if batch:
             self.traffic_stats.count_received(batch)
-            self.core.receive_batch(batch)
+            self.proxy_core.receive_batch(batch)
         self.run_timers(self.worker.now)
-        self.change_ring_reader_waker.wake()
+        self.waker_for_table_change_readers.wake()
         if self.transaction_layer.outbox:
-            self.send_outbox()
+            self.send_queued_messages()
         if count or inbox_batch:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(EVENT_LOOP_ITERATIONS, 1)
             elapsed_s = self.poller.monotonic() - self.worker.now
             self.traffic_stats.record_latency(self.queue_delay_ns, int(elapsed_s * 1e9))
-        self._adapt_batch_size(self.delay_in_unemptied_queues_ns > 0)
+        self._adapt_batch_size(self.oldest_backlog_wait_ns > 0)
         return is_full
 
     def _run_ready_handlers(self) -> None:
@@ -217,41 +217,41 @@ class WorkerEventLoop:
             try:
                 self.ready_read_handlers.pop()()
             except Exception as error:  # noqa: BLE001 - one call must not end a worker
-                self.core.log_internal_error(error)
+                self.proxy_core.log_internal_error(error)
 
-    def _decide_sleep_to_batch_keepalives(self, count: int, has_backlog: bool) -> None:
+    def _decide_wait_for_keepalive_responses(self, count: int, has_backlog: bool) -> None:
         """Decide whether the worker may sleep briefly so that NAT keepalive responses accumulate.
 
         Handling these responses in batches saves wake-ups. Sleeping is allowed if there is no
         backlog and all `count` datagrams received in this iteration were keepalive responses. The
-        decision is stored in `may_sleep_to_batch_keepalives`.
+        decision is stored in `may_wait_for_more_keepalive_responses`.
         """
-        response_count = len(self.dispatcher.keepalive_responses or ())
-        self.may_sleep_to_batch_keepalives = (
+        response_count = len(self.call_dispatcher.received_keepalive_responses or ())
+        self.may_wait_for_more_keepalive_responses = (
             not has_backlog and response_count == self.pending_keepalive_response_count + count
         )
         self.pending_keepalive_response_count = response_count
 
-    def process_internal_messages(self) -> list[IncomingDatagram]:
+    def process_ipc_messages_at_startup(self) -> list[IncomingDatagram]:
         """Process the control messages that other processes have queued for this worker while it
         starts. SIP datagrams in the same queue are not processed, but returned to the caller.
         """
         self._update_clocks()
-        messages = self.inbox.pop_batch(MAX_DATAGRAMS_PER_BATCH)
-        self.core.receive_batch(
-            [item for item in messages if item[0] == INTERNAL_MESSAGE_LISTENER_ID]
+        messages = self.ipc_inbox.pop_batch(MAX_DATAGRAMS_PER_BATCH)
+        self.proxy_core.receive_batch(
+            [item for item in messages if item[0] == LISTENER_ID_FOR_IPC_MESSAGES]
         )
         self.run_timers(self.worker.now)
-        return [item for item in messages if item[0] != INTERNAL_MESSAGE_LISTENER_ID]
+        return [item for item in messages if item[0] != LISTENER_ID_FOR_IPC_MESSAGES]
 
     def _adapt_batch_size(self, is_full: bool) -> None:
         """Adapt the number of datagrams per batch to the CPU time that a batch takes.
 
         No output is sent until the whole batch is processed, so long batches add latency.
         """
-        previous = self.cpu_time_after_last_full_batch
-        self.cpu_time_after_last_full_batch = time.thread_time() if is_full else 0.0
-        cpu_s = self.cpu_time_after_last_full_batch - previous if previous > 0 else 0.0
+        previous = self.cpu_seconds_after_last_full_batch
+        self.cpu_seconds_after_last_full_batch = time.thread_time() if is_full else 0.0
+        cpu_s = self.cpu_seconds_after_last_full_batch - previous if previous > 0 else 0.0
         if cpu_s > MAX_PROCESSING_TIME_BEFORE_SEND_S:
             self.batch_size = max(self.batch_size // 2, MIN_DATAGRAMS_PER_BATCH)
         elif cpu_s < MAX_PROCESSING_TIME_BEFORE_SEND_S / 4:
@@ -267,21 +267,25 @@ class WorkerEventLoop:
         # Cap queueing times, because the wall clock may have been changed.
         max_wait_ns = int((now - self.sockets_emptied_at) * 1e9)
         count = 0
-        self.queue_delay_ns = self.delay_in_unemptied_queues_ns = 0
+        self.queue_delay_ns = self.oldest_backlog_wait_ns = 0
         for sock in self.sockets_being_read:
             if not self._may_be_readable(sock):
                 continue
-            received = sock.receive(self.dispatcher, now_ns, max_wait_ns, batch, self.batch_size)
+            received = sock.receive(
+                self.call_dispatcher, now_ns, max_wait_ns, batch, self.batch_size
+            )
             if received:
                 count += received
-                self._record_queue_delay(sock.waited_ns, received == self.batch_size)
-        self.ready_epoll_event_count = EPOLL_NOT_CALLED
-        if self.delay_in_unemptied_queues_ns == 0:
+                self._record_queue_delay(
+                    sock.last_batch_queue_delay_ns, received == self.batch_size
+                )
+        self.ready_epoll_event_count = EVENT_COUNT_IF_NOT_POLLED
+        if self.oldest_backlog_wait_ns == 0:
             self.sockets_emptied_at = now
-        if self.readable_neighbour_sockets:
-            count += self._read_next_worker_sockets(now_ns, max_wait_ns, batch)
+        if self.readable_other_worker_sockets:
+            count += self._read_other_worker_sockets(now_ns, max_wait_ns, batch)
         if len(batch) < count:
-            self.dispatcher.wake_sleeping_workers()
+            self.call_dispatcher.wake_sleeping_workers()
         return count
 
     def _may_be_readable(self, sock: BatchSocket) -> bool:
@@ -291,7 +295,7 @@ class WorkerEventLoop:
         for index in range(self.ready_epoll_event_count):
             if self.poller.ready_fds[index] == sock.fd:
                 return True
-        return self.ready_epoll_event_count == EPOLL_NOT_CALLED
+        return self.ready_epoll_event_count == EVENT_COUNT_IF_NOT_POLLED
 
     def _record_queue_delay(self, waited_ns: int, is_full: bool) -> None:
         """Record how long the oldest message of a received batch had been queued.
@@ -301,19 +305,19 @@ class WorkerEventLoop:
         """
         self.queue_delay_ns = max(self.queue_delay_ns, waited_ns)
         if is_full:
-            self.delay_in_unemptied_queues_ns = max(self.delay_in_unemptied_queues_ns, waited_ns, 1)
+            self.oldest_backlog_wait_ns = max(self.oldest_backlog_wait_ns, waited_ns, 1)
 
     def _report_queue_delay(self, now_ns: int) -> None:
         """Tell overload control how long messages are currently waiting in this worker's queues."""
         shedder = self.worker.load_shedder
         delay_s, backlog_delay_s = (
             self.queue_delay_ns / 1e9,
-            self.delay_in_unemptied_queues_ns / 1e9,
+            self.oldest_backlog_wait_ns / 1e9,
         )
         shedder.observe_queue_delay(delay_s, backlog_delay_s, self.worker.now)
         shedder.set_age_cutoffs(delay_s, backlog_delay_s, now_ns)
 
-    def _read_next_worker_sockets(
+    def _read_other_worker_sockets(
         self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]
     ) -> int:
         """Read datagrams from the sockets of another worker, namely the next one in the sequence of
@@ -324,11 +328,11 @@ class WorkerEventLoop:
         read.
         """
         count = 0
-        for sock in self.readable_neighbour_sockets:
+        for sock in self.readable_other_worker_sockets:
             count += sock.receive(
-                self.dispatcher, now_ns, max_wait_ns, batch, MAX_DATAGRAMS_PER_BATCH
+                self.call_dispatcher, now_ns, max_wait_ns, batch, MAX_DATAGRAMS_PER_BATCH
             )
-        self.readable_neighbour_sockets = []
+        self.readable_other_worker_sockets = []
         self.counters.add(DATAGRAMS_READ_FOR_OTHER_WORKER, count)
         return count
 
@@ -340,16 +344,16 @@ class WorkerEventLoop:
         now could undo a newer registration made on that node.
         """
         count = 0
-        for sock in (*self.sockets_being_read, *self.neighbour_worker_sockets.values()):
+        for sock in (*self.sockets_being_read, *self.other_worker_sockets_by_fd.values()):
             count += sock.discard_queued()
-        self.counters.add(DATAGRAMS_DROPPED_AFTER_STALL, count)
+        self.counters.add(DATAGRAMS_DROPPED_AFTER_WORKER_STALL, count)
         self.worker.log.warning("stood still", seconds=round(stalled_s, 1), dropped=count)
 
     def set_flood_guard(self, guard: FloodGuard | None) -> None:
         """Install a new flood guard on all sockets, after a configuration change."""
         self.flood_guard = guard
-        for sock in (*self.sockets, *self.neighbour_worker_sockets.values()):
-            sock.guard = guard
+        for sock in (*self.sockets, *self.other_worker_sockets_by_fd.values()):
+            sock.flood_guard = guard
 
     def _update_clocks(self) -> int:
         """Update the worker's and the flood guard's clocks; return the wall time in nanoseconds."""
@@ -366,26 +370,26 @@ class WorkerEventLoop:
         try:
             if now >= self.transaction_layer.timers.next_wakeup_time():
                 self.transaction_layer.timers.fire_due(now)
-            if self.dns_lookups or self.dns_queries:
+            if self.active_dns_lookups or self.waiting_lookups_by_dns_query:
                 self.resolver.process_timeouts()
             if now >= self.next_timeout_check_at:
-                self.next_timeout_check_at = now + TIMEOUT_CHECK_INTERVAL_S
+                self.next_timeout_check_at = now + TIMEOUT_CALLBACK_INTERVAL_S
                 for check_timeouts in self.timeout_check_callbacks:
                     check_timeouts(now)
         except Exception as error:  # noqa: BLE001 - one transaction must not end a worker
-            self.core.log_internal_error(error)
+            self.proxy_core.log_internal_error(error)
         if now >= self.next_once_per_second_run_at:
-            self.next_once_per_second_run_at = now + ONE_SECOND_S
+            self.next_once_per_second_run_at = now + PERIODIC_TASK_INTERVAL_S
             for task in self.once_per_second_tasks:
                 task()
 
-    def send_outbox(self) -> None:
+    def send_queued_messages(self) -> None:
         """Send all queued outgoing messages, each through the socket of its listener."""
         outbox = self.transaction_layer.outbox
         self.transaction_layer.outbox = []
-        if self.draining_call_id_publisher is not None:
-            self.draining_call_id_publisher.publish_call_ids_in_outbox(outbox)
-        failed: list[OutboxEntry] = []
+        if self.call_id_publisher_while_draining is not None:
+            self.call_id_publisher_while_draining.publish_call_ids_in_outbox(outbox)
+        failed: list[QueuedOutgoingDatagram] = []
         datagrams = (
             outbox
             if self.stream_sender is None
@@ -404,7 +408,7 @@ class WorkerEventLoop:
         if failed:
             self.on_send_failures(failed)
 
-    def on_send_failures(self, failed: list[OutboxEntry]) -> None:
+    def on_send_failures(self, failed: list[QueuedOutgoingDatagram]) -> None:
         """Log failed sends and signal a transport error to their transactions (RFC 3261
         §17.1.4).
         """
@@ -420,10 +424,10 @@ class WorkerEventLoop:
             if transaction is not None:
                 try:
                     self.transaction_layer.run_transition(
-                        transaction, TRANSPORT_ERROR, None, self.worker.now
+                        transaction, TRANSPORT_ERROR_STIMULUS, None, self.worker.now
                     )
                 except Exception as error:  # noqa: BLE001 - as in run_timers
-                    self.core.log_internal_error(error)
+                    self.proxy_core.log_internal_error(error)
 
     def describe_send_failure(self, address: Address, listener: int) -> str:
         """Return a log text that explains why a message could not be sent."""
@@ -434,14 +438,14 @@ class WorkerEventLoop:
 
     def wait_for_events(self) -> list[EpollEvent] | None:
         """Sleep until an event arrives; return the events this loop does not handle, if any."""
-        if self.may_sleep_to_batch_keepalives:
-            self.may_sleep_to_batch_keepalives = False
+        if self.may_wait_for_more_keepalive_responses:
+            self.may_wait_for_more_keepalive_responses = False
             time.sleep(SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S)
-        if not self.inbox.request_wakeup():
+        if not self.ipc_inbox.request_wakeup():
             return None
         other_events = self._poll(self.poll_timeout_s())
-        self.max_sleep_s = _HEARTBEAT_INTERVAL_S
-        self.inbox.cancel_wakeup_request()
+        self.max_next_sleep_s = _HEARTBEAT_INTERVAL_S
+        self.ipc_inbox.cancel_wakeup_request()
         return other_events
 
     def _poll(self, timeout_s: float) -> list[EpollEvent] | None:
@@ -455,14 +459,14 @@ class WorkerEventLoop:
             if self._is_socket_being_read(fd):
                 continue
             if fd == self.wake_fd:
-                self.counters.add(WORKER_WAKEUPS_BY_INBOX, 1)
+                self.counters.add(WORKER_WAKEUPS_BY_IPC_MESSAGE, 1)
             elif fd in self.read_handler_by_fd:
                 self.ready_read_handlers.append(self.read_handler_by_fd[fd])
-            elif fd in self.neighbour_worker_sockets:
-                self.readable_neighbour_sockets.append(self.neighbour_worker_sockets[fd])
+            elif fd in self.other_worker_sockets_by_fd:
+                self.readable_other_worker_sockets.append(self.other_worker_sockets_by_fd[fd])
             else:
                 other_events = other_events or []
-                other_events.append((fd, self.poller.ready_masks[index]))
+                other_events.append((fd, self.poller.ready_event_masks[index]))
         return other_events
 
     def _is_socket_being_read(self, fd: int) -> bool:
@@ -475,7 +479,7 @@ class WorkerEventLoop:
         """Return how long the worker may sleep, in seconds."""
         if self.transaction_layer.outbox:  # messages caused by a failed send
             return 0.0
-        wait_s = self.max_sleep_s
+        wait_s = self.max_next_sleep_s
         now = self.poller.monotonic()
         if wait_s > _HEARTBEAT_INTERVAL_S:
             wait_s = min(wait_s, self.next_once_per_second_run_at - now)

@@ -12,15 +12,15 @@ from proxy.features.media.bypass import configure_media_bypass
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
+    add_advertised_hosts_as_local,
     build_gateways,
-    register_advertised_hostnames,
     sync_gateway_disabled_flags,
 )
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.media_relays import RTPENGINE_ROWS_SNAPSHOT_KEY, build_media_relay_sets
+from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS, build_media_relay_sets
 from workers.runtime.worker_sync import confirm_latest_data_applied
 from workers.settings.sections import Config
-from workers.udp.media import MediaRelayUpdater
+from workers.udp.media import MediaRelayListUpdater
 
 
 class GatewayUpdater:
@@ -30,7 +30,7 @@ class GatewayUpdater:
         self,
         process_context: ChildProcessContext,
         worker: WorkerContext,
-        media_relay_updater: MediaRelayUpdater | None,
+        media_relay_updater: MediaRelayListUpdater | None,
     ) -> None:
         tables = process_context.tables
         self._process_context = process_context
@@ -41,9 +41,9 @@ class GatewayUpdater:
             process_context.config.node.runtime_dir, tables.gateways
         )
         self._gateway_state_store = GatewayStateStore(
-            tables.destinations, process_context.config.node.id, worker.version_clock
+            tables.gateway_states, process_context.config.node.id, worker.record_version_clock
         )
-        self._addresses = GatewayAddresses(worker)
+        self._gateway_ip_addresses = GatewayAddresses(worker)
         worker.internal_message_handlers[int(InternalMessage.PROBE_GATEWAY)] = GatewayProber(
             worker
         ).start_probe
@@ -69,7 +69,7 @@ class GatewayUpdater:
             self._gateway_definitions.data_from_database
         )  # an old snapshot lacks newly configured sets
         has_relays = (
-            RTPENGINE_ROWS_SNAPSHOT_KEY in table_data
+            TABLE_DATA_KEY_FOR_RTPENGINE_ROWS in table_data
             or not self._process_context.config.media.table
         )
         is_loaded = has_relays and table_sets <= table_data.get("groups", {}).keys()
@@ -80,7 +80,7 @@ class GatewayUpdater:
         IP addresses. Called once a second and after a reload.
         """
         self.apply_updates_from_shared_memory()
-        self._addresses.refresh_addresses()
+        self._gateway_ip_addresses.refresh_addresses()
 
     def apply_updates_from_shared_memory(self) -> None:
         """Rebuild the worker's gateways and media relays if their definitions have changed."""
@@ -93,10 +93,10 @@ class GatewayUpdater:
             gateways.load_timeouts(config.gateways)
             sync_gateway_disabled_flags(self._gateway_definitions, table, self._gateway_state_store)
             # their addresses are protected from the first request on
-            self._addresses.refresh_addresses()
+            self._gateway_ip_addresses.refresh_addresses()
         if is_new or config is not self._config:  # a reload resets the worker's local host names
             self._config = config
-            register_advertised_hostnames(self._worker, self._gateway_definitions.gateway_sets)
+            add_advertised_hosts_as_local(self._worker, self._gateway_definitions.gateway_sets)
             if self._media_relay_updater is not None:
                 self._media_relay_updater.set_relays_and_hold_music(
                     build_media_relay_sets(

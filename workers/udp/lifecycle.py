@@ -21,7 +21,7 @@ from proxy.features.sql_location.delayed_responses import DelayedRegisterRespons
 from proxy.limits.counters import REJECTED_DURING_SHUTDOWN
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.transaction.states import TransactionState
-from workers.udp.draining import DrainingCallIdPublisher
+from workers.udp.draining import RetiringWorkerCallIdPublisher
 
 if TYPE_CHECKING:
     from proxy.api.request import Policy
@@ -40,7 +40,7 @@ RETRY_AFTER_RANGE_S: Final = (
     15,
 )  # seconds; by then another node has the address, or this one is back
 TIMESPEC_STRUCT: Final = struct.Struct("qq")
-DRAINING_COMMANDS: Final = frozenset(
+COMMANDS_THAT_START_DRAINING: Final = frozenset(
     {WorkerCommand.DRAIN, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES}
 )
 
@@ -55,7 +55,7 @@ class WorkerLifecycle:
         poller: select.epoll,
         counter_publisher: WorkerCounterPublisher,
         draining_workers: list[DrainingWorker],
-        reinstall_policy_callback: Callable[[], None],
+        on_request_rejection_change: Callable[[], None],
     ) -> None:
         self.process_context = process_context
         self.counter_publisher = counter_publisher
@@ -74,7 +74,7 @@ class WorkerLifecycle:
         self.rejecting_requests_since = self.last_final_invite_response_at = 0.0
         self.pending_invite_count = 0  # INVITEs without a final response
         # called when rejecting starts or stops
-        self.reinstall_policy_callback = reinstall_policy_callback
+        self.on_request_rejection_change = on_request_rejection_change
 
     # -- before serving ----------------------------------------------------------------------------
 
@@ -112,17 +112,20 @@ class WorkerLifecycle:
         """Execute and acknowledge the supervisor's current command. Return False if the worker must
         exit.
         """
-        version = self.worker_table.version
+        version = self.worker_table.commands_version
         command = self.worker_table.get_command(self.worker_index)
         if command is not self.current_supervisor_command:
             previous, self.current_supervisor_command = self.current_supervisor_command, command
             if previous is WorkerCommand.INITIALIZE and command is not WorkerCommand.EXIT:
                 self._start_serving()
-            if command in DRAINING_COMMANDS and previous not in DRAINING_COMMANDS:
+            if (
+                command in COMMANDS_THAT_START_DRAINING
+                and previous not in COMMANDS_THAT_START_DRAINING
+            ):
                 self._drain()
             elif command is WorkerCommand.REJECT_NEW_REQUESTS:
                 self.rejecting_requests_since = self.worker.now
-                self.reinstall_policy_callback()
+                self.on_request_rejection_change()
         if version != self.seen_worker_table_version:
             self.on_worker_table_change()
         if command is WorkerCommand.EXIT:
@@ -131,7 +134,7 @@ class WorkerLifecycle:
             self._report_drain_progress()
         if version != self.seen_worker_table_version:
             self.seen_worker_table_version = version
-            self.worker_table.ack_table_version(self.worker_index, version)
+            self.worker_table.ack_commands_version(self.worker_index, version)
         return True
 
     def _start_serving(self) -> None:
@@ -168,16 +171,16 @@ class WorkerLifecycle:
         calls in progress.
         """
         self.counter_publisher.stop_counting_kernel_drops()
-        dispatch = self.event_loop.dispatcher
+        dispatch = self.event_loop.call_dispatcher
         # keep the old mapping; the shared one now belongs to the new workers
-        dispatch.shard_table = dispatch.shard_table.copy()
-        draining_calls = self.process_context.tables.draining_calls[self.worker_index]
+        dispatch.call_id_shard_table = dispatch.call_id_shard_table.copy()
+        draining_calls = self.process_context.tables.calls_of_draining_workers[self.worker_index]
         assert draining_calls is not None
-        self.event_loop.draining_call_id_publisher = DrainingCallIdPublisher(
+        self.event_loop.call_id_publisher_while_draining = RetiringWorkerCallIdPublisher(
             draining_calls, self.worker.transaction_layer
         )
         self.event_loop.once_per_second_tasks.append(
-            self.event_loop.draining_call_id_publisher.unpublish_finished_calls
+            self.event_loop.call_id_publisher_while_draining.remove_finished_calls_from_shared_set
         )
 
     def on_worker_table_change(self) -> None:
@@ -190,7 +193,7 @@ class WorkerLifecycle:
         worker_table = self.worker_table
         # a worker index may have been reused by a newer generation
         generation = worker_table.generation(self.worker_index)
-        self.event_loop.dispatcher.set_draining_workers(
+        self.event_loop.call_dispatcher.set_draining_workers(
             [
                 item
                 for item in self.draining_workers
@@ -198,7 +201,7 @@ class WorkerLifecycle:
                 and worker_table.generation(item.worker_index) < generation
             ]
         )
-        if self.current_supervisor_command in DRAINING_COMMANDS:
+        if self.current_supervisor_command in COMMANDS_THAT_START_DRAINING:
             retained_listeners = worker_table.listeners_kept_while_draining(self.worker_index)
             self._set_sockets_to_read(
                 [
@@ -207,7 +210,7 @@ class WorkerLifecycle:
                     if retained_listeners >> item.listener & 1
                 ]
             )
-            self.reinstall_policy_callback()
+            self.on_request_rejection_change()
 
     # -- remaining work ----------------------------------------------------------------------------
 
@@ -233,7 +236,7 @@ class WorkerLifecycle:
             or worker.now - self.rejecting_requests_since < SHUTDOWN_RESPONSE_WAIT_S
         )
         return (
-            worker.pending_operations.count
+            worker.pending_policy_operations.count
             + delayed_count
             + (worker.transaction_layer.count_pending_transactions() if counts_transactions else 0)
         )
@@ -267,7 +270,7 @@ class WorkerLifecycle:
         if self.current_supervisor_command is WorkerCommand.REJECT_NEW_REQUESTS:
             return reject_new_requests(policy, None, self.worker.counters)
         if (
-            self.current_supervisor_command in DRAINING_COMMANDS
+            self.current_supervisor_command in COMMANDS_THAT_START_DRAINING
             and self.event_loop.sockets_being_read
         ):
             closing = frozenset(item.listener for item in self.event_loop.sockets_being_read)

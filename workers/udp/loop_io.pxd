@@ -6,7 +6,7 @@ from workers.udp.dispatch cimport CallDispatcher
 cdef class Poller:
     cdef public object epoll
     cdef int ready_fds[16]
-    cdef unsigned int ready_masks[16]
+    cdef unsigned int ready_event_masks[16]
     @cython.locals(events=list, count=int, index=int)
     cpdef int wait(self, double timeout_s) except -1
     cpdef double monotonic(self) except? -1
@@ -14,8 +14,8 @@ cdef class Poller:
 
 cdef class BatchSocket:
     cdef public int fd, listener, last_send_errno
-    cdef public int64_t waited_ns
-    cdef public FloodGuard guard
+    cdef public int64_t last_batch_queue_delay_ns
+    cdef public FloodGuard flood_guard
     cpdef int receive(
         self, CallDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch, int limit
     ) except -1

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     import select
 
     from proxy.shm.flood_guard import FloodGuard
-    from proxy.transaction.layer import OutboxEntry
+    from proxy.transaction.layer import QueuedOutgoingDatagram
     from workers.udp.dispatch import CallDispatcher
 
 IncomingDatagram = tuple[int, bytes, int, bytes]  # listener, sockaddr, receive time in ns, data
@@ -29,14 +29,16 @@ class Poller:
     def __init__(self, epoll: select.epoll) -> None:
         self.epoll = epoll
         if not cython.compiled:
-            self.ready_fds, self.ready_masks = [0] * MAX_EPOLL_EVENTS, [0] * MAX_EPOLL_EVENTS
+            self.ready_fds, self.ready_event_masks = [0] * MAX_EPOLL_EVENTS, [0] * MAX_EPOLL_EVENTS
 
     def wait(self, timeout_s: float) -> int:
-        """Wait for events, store them in `ready_fds` and `ready_masks`, and return their number."""
+        """Wait for events, store them in `ready_fds` and `ready_event_masks`, and return their
+        number.
+        """
         events = self.epoll.poll(timeout_s, MAX_EPOLL_EVENTS)
         count = min(len(events), MAX_EPOLL_EVENTS)
         for index in range(count):
-            self.ready_fds[index], self.ready_masks[index] = events[index]
+            self.ready_fds[index], self.ready_event_masks[index] = events[index]
         return count
 
     def monotonic(self) -> float:
@@ -53,9 +55,9 @@ class BatchSocket:
 
     fd: int
     listener: int
-    waited_ns: int  # queueing time of the first datagram of the last batch
+    last_batch_queue_delay_ns: int  # queueing time of the first datagram of the last batch
     last_send_errno: int  # errno of the last failed send
-    guard: FloodGuard | None
+    flood_guard: FloodGuard | None
 
     def receive(
         self,
@@ -71,7 +73,9 @@ class BatchSocket:
         """
         raise NotImplementedError
 
-    def send(self, outbox: list[OutboxEntry], failed: list[OutboxEntry]) -> None:
+    def send(
+        self, outbox: list[QueuedOutgoingDatagram], failed: list[QueuedOutgoingDatagram]
+    ) -> None:
         """Send the entries of `outbox`, and append those that fail permanently to `failed`."""
         raise NotImplementedError
 

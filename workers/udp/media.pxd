@@ -4,7 +4,7 @@ cdef int MAX_RESPONSES_PER_READ
 
 @cython.final
 cdef class MediaRelaySockets:
-    cdef object _watch_socket
+    cdef object _socket_opened_callback
     cdef dict _fd_by_relay_address
     cdef readonly dict socket_by_fd
     cpdef send(self, str relay_address, bytes datagram)

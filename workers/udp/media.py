@@ -18,10 +18,10 @@ from proxy.shm.gateway_table import IS_DISABLED_FIELD
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.media_relays import (
     MediaRelaySets,
-    build_relay_gateways,
     is_relay_enabled,
     is_relay_enabled_in_any_set,
     iter_media_relays,
+    wrap_media_relays_as_gateways,
 )
 from workers.settings.media import DEFAULT_RTPENGINE_NG_PORT
 from workers.settings.value_types import parse_endpoint
@@ -35,7 +35,7 @@ class MediaRelaySockets:
     """Connected UDP sockets to media relays, so that only the relays' datagrams are received."""
 
     def __init__(self, watch: Callable[[int], None]) -> None:
-        self._watch_socket = watch
+        self._socket_opened_callback = watch
         self._fd_by_relay_address: dict[str, int] = {}
         self.socket_by_fd: dict[int, socket.socket] = {}
 
@@ -61,7 +61,7 @@ class MediaRelaySockets:
             raise
         fd = self._fd_by_relay_address[relay_address] = sock.fileno()
         self.socket_by_fd[fd] = sock
-        self._watch_socket(fd)
+        self._socket_opened_callback(fd)
         return fd
 
     def receive(self, fd: int, client: MediaRelayClient, core: ProxyCore) -> None:
@@ -81,7 +81,7 @@ class MediaRelaySockets:
                 return
 
 
-class MediaRelayUpdater:
+class MediaRelayListUpdater:
     """Keeps a worker's media relay sets and their enabled state up to date."""
 
     def __init__(
@@ -90,26 +90,26 @@ class MediaRelayUpdater:
         worker: WorkerContext,
         sockets: MediaRelaySockets,
     ) -> None:
-        self._gateway_table = process_context.tables.gateways
+        self._relay_status_table = process_context.tables.gateways
         self._relay_sets: MediaRelaySets = {}
         # (set, relay) pairs disabled in that set but enabled in another
-        self._relays_disabled_in_some_sets: set[tuple[int, str]] | None = None
-        self._state_store = GatewayStateStore(
-            process_context.tables.destinations,
+        self._partly_disabled_set_relay_pairs: set[tuple[int, str]] | None = None
+        self._relay_enabled_states = GatewayStateStore(
+            process_context.tables.gateway_states,
             process_context.config.node.id,
-            worker.version_clock,
+            worker.record_version_clock,
         )
         name = f"{process_context.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
-        self._relay_client = MediaRelayClient(worker, self._gateway_table, sockets.send, name)
-        self._media_anchor = MediaAnchor(worker, self._relay_client)
-        install_media(worker, self._media_anchor)
+        self._relay_client = MediaRelayClient(worker, self._relay_status_table, sockets.send, name)
+        self._media_anchoring_feature = MediaAnchor(worker, self._relay_client)
+        install_media(worker, self._media_anchoring_feature)
 
     def set_relays_and_hold_music(self, sets: MediaRelaySets, music: str) -> None:
         """Set the media relays for new calls and the music on hold file."""
-        self._media_anchor.music_file = music
-        self._media_anchor.relays_with_playback_error.clear()
+        self._media_anchoring_feature.music_on_hold_path = music
+        self._media_anchoring_feature.relays_with_playback_error.clear()
         self._relay_sets = sets
-        self._relays_disabled_in_some_sets = None
+        self._partly_disabled_set_relay_pairs = None
         self.tick()
 
     def tick(self) -> None:
@@ -117,7 +117,7 @@ class MediaRelayUpdater:
 
         This is called once a second and whenever the list of relays changes.
         """
-        sets, state_store = self._relay_sets, self._state_store
+        sets, state_store = self._relay_sets, self._relay_enabled_states
         disabled = {
             (set_id, entry.uri)
             for set_id, entries in sets.items()
@@ -125,13 +125,15 @@ class MediaRelayUpdater:
             if not is_relay_enabled(set_id, entry, state_store)
             and is_relay_enabled_in_any_set(sets, entry, state_store)
         }
-        if disabled != self._relays_disabled_in_some_sets:
-            self._relays_disabled_in_some_sets = disabled
-            self._relay_client.set_relays(build_relay_gateways(sets, self._gateway_table), disabled)
+        if disabled != self._partly_disabled_set_relay_pairs:
+            self._partly_disabled_set_relay_pairs = disabled
+            self._relay_client.set_relays(
+                wrap_media_relays_as_gateways(sets, self._relay_status_table), disabled
+            )
         for entry in iter_media_relays(sets):
-            row = self._gateway_table.find_row(entry.name.encode())
+            row = self._relay_status_table.find_row(entry.name.encode())
             if row >= 0:
-                self._gateway_table.write_u32(
+                self._relay_status_table.write_u32(
                     row,
                     IS_DISABLED_FIELD,
                     not is_relay_enabled_in_any_set(sets, entry, state_store),

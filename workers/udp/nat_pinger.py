@@ -37,15 +37,17 @@ class NatPinger:
     ) -> None:
         self.process_context = process_context
         self.worker = worker
-        self.dispatcher, self.traffic_stats = loop.dispatcher, loop.traffic_stats
+        self.datagram_dispatcher, self.traffic_stats = loop.call_dispatcher, loop.traffic_stats
         self.next_tick_at = 0.0
-        self.call_id = b""
+        self.call_id_of_pings = b""
         registrar = worker.registrar
         self.ping_scheduler = NatPingScheduler(
-            registrar.table,
-            LocationEditor(registrar.table, registrar.rules, registrar.version_clock),
-            worker.identity.listener_by_socket,
-            process_context.tables.cluster,
+            registrar.location_table,
+            LocationEditor(
+                registrar.location_table, registrar.rules, registrar.record_version_clock
+            ),
+            worker.server_identity.listener_by_socket,
+            process_context.tables.cluster_state,
         )
         worker.nat_ping_scheduler = self.ping_scheduler
         worker.internal_message_handlers[int(InternalMessage.NAT_PING_RESPONSES)] = (
@@ -60,14 +62,14 @@ class NatPinger:
         self.next_tick_at = now + TICK_INTERVAL_S
         workers = self.process_context.tables.worker_table.active_slots()
         # while tracing, responses must take the normal path to be seen
-        is_enabled = interval and self.traffic_stats.trace_tap is None
-        responses, self.dispatcher.keepalive_responses = (
-            self.dispatcher.keepalive_responses,
+        is_enabled = interval and self.traffic_stats.sip_trace_tap is None
+        responses, self.datagram_dispatcher.received_keepalive_responses = (
+            self.datagram_dispatcher.received_keepalive_responses,
             [] if is_enabled else None,
         )
         if responses:
             self._on_keepalive_responses(responses, workers)
-        if not interval or not self.worker.registrar.table.count:
+        if not interval or not self.worker.registrar.location_table.count:
             return
         if self.process_context.index not in workers:
             return  # this worker is draining
@@ -105,8 +107,8 @@ class NatPinger:
 
     def _apply_config(self) -> None:
         """Apply the current configuration to the NAT pings."""
-        self.ping_scheduler.location_editor.rules = self.worker.registrar.rules
-        self.ping_scheduler.listeners = self.worker.identity.listener_by_socket
+        self.ping_scheduler.location_editor.registrar_rules = self.worker.registrar.rules
+        self.ping_scheduler.listeners = self.worker.server_identity.listener_by_socket
         config = self.process_context.config
         self.ping_scheduler.via_node_parameter = (
             b";node=%d" % config.node.id if config.cluster.anycast else b""
@@ -117,12 +119,13 @@ class NatPinger:
 
         Random Call-IDs are tried until one hashes to this worker. Return b"" if none is found.
         """
-        shards = self.process_context.tables.call_id_shards
+        shards = self.process_context.tables.worker_by_call_id_shard
         for _ in range(MAX_CALL_ID_GENERATION_ATTEMPTS):
             if (
-                self.call_id
-                and shards.owning_worker(hash_call_id(self.call_id)) == self.process_context.index
+                self.call_id_of_pings
+                and shards.owning_worker(hash_call_id(self.call_id_of_pings))
+                == self.process_context.index
             ):
-                return self.call_id
-            self.call_id = b"nat-" + secrets.token_hex(8).encode()
+                return self.call_id_of_pings
+            self.call_id_of_pings = b"nat-" + secrets.token_hex(8).encode()
         return b""

@@ -18,17 +18,17 @@ import select
 from typing import TYPE_CHECKING, Final
 
 from proxy.limits.counters import EVENT_LOOP_ITERATIONS, RECEIVED_DATAGRAMS
-from proxy.limits.measures import COUNTED_SIP_METHODS, FIRST_RECEIVED_METHOD_COLUMN
+from proxy.limits.measures import BASE_COLUMN_OF_REQUESTS_RECEIVED, COUNTED_SIP_METHODS
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
     from workers.udp.event_loop import WorkerEventLoop
 
-STOP_WATCHING_ABOVE_BATCH_SIZE: Final = 4  # datagrams per iteration above which helping stops
+MAX_DATAGRAM_BATCH_TO_KEEP_HELPING: Final = 4  # datagrams per iteration above which helping stops
 # datagrams per iteration at or below which helping starts
-START_WATCHING_UP_TO_BATCH_SIZE: Final = 2
+MAX_DATAGRAM_BATCH_TO_START_HELPING: Final = 2
 OPTIONS_AND_REGISTER_COUNTER_IDS: Final = tuple(
-    FIRST_RECEIVED_METHOD_COLUMN + COUNTED_SIP_METHODS.index(each)
+    BASE_COLUMN_OF_REQUESTS_RECEIVED + COUNTED_SIP_METHODS.index(each)
     for each in ("OPTIONS", "REGISTER")
 )
 
@@ -67,7 +67,7 @@ class NeighbourWorkerSocketWatcher:
             counters.get(counter) for counter in OPTIONS_AND_REGISTER_COUNTER_IDS
         )
         should_watch = is_serving and should_read_neighbour_sockets(
-            bool(self.loop.neighbour_worker_sockets),
+            bool(self.loop.other_worker_sockets_by_fd),
             iterations - self.last_loop_iteration_count,
             datagrams - self.last_datagram_count,
             stateless_requests - self.last_stateless_request_count,
@@ -81,16 +81,16 @@ class NeighbourWorkerSocketWatcher:
             datagrams,
             stateless_requests,
         )
-        if should_watch and not self.loop.neighbour_worker_sockets:
+        if should_watch and not self.loop.other_worker_sockets_by_fd:
             for fd, sock in self.sockets.items():
-                sock.guard = self.loop.flood_guard
+                sock.flood_guard = self.loop.flood_guard
                 sock.anycast_router = self.loop.sockets[0].anycast_router
                 self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
-            self.loop.neighbour_worker_sockets = self.sockets
-        elif not should_watch and self.loop.neighbour_worker_sockets:
+            self.loop.other_worker_sockets_by_fd = self.sockets
+        elif not should_watch and self.loop.other_worker_sockets_by_fd:
             for fd in self.sockets:
                 self.poller.unregister(fd)
-            self.loop.neighbour_worker_sockets, self.loop.readable_neighbour_sockets = {}, []
+            self.loop.other_worker_sockets_by_fd, self.loop.readable_other_worker_sockets = {}, []
 
 
 def should_read_neighbour_sockets(
@@ -107,7 +107,11 @@ def should_read_neighbour_sockets(
     """
     return (
         datagrams
-        <= (STOP_WATCHING_ABOVE_BATCH_SIZE if is_watching else START_WATCHING_UP_TO_BATCH_SIZE)
+        <= (
+            MAX_DATAGRAM_BATCH_TO_KEEP_HELPING
+            if is_watching
+            else MAX_DATAGRAM_BATCH_TO_START_HELPING
+        )
         * iterations
         and datagrams <= 2 * stateless_requests
     )

@@ -26,7 +26,7 @@ def build_overload_rules(config: Config) -> OverloadRules:
     )
 
 
-def random_shedding_salt() -> int:
+def random_salt_for_load_shedding() -> int:
     """Return a random salt, so that each process sheds a different subset of requests."""
     return int.from_bytes(os.urandom(4), "little")
 
@@ -41,7 +41,7 @@ class OverloadLogger:
         self._overload_duration_s = 0  # duration of the current overload
         self._seconds_without_shedding = 0  # trailing seconds without load shedding
 
-    def tick(self) -> None:
+    def log_overload_start_or_end(self) -> None:
         """Check the shedding rate and log the start or end of an overload; call once a second."""
         shed_fraction = self._load_shedder.shed_fraction
         if not self._overload_duration_s:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 
 from proxy.api.periodic_tasks import PeriodicJobs
-from proxy.api.policy_tasks import PolicyTasks
+from proxy.api.policy_tasks import PolicyEventHandlers
 from proxy.api.worker import create_worker_context
 from proxy.constants import TCP, TRANSPORT_NAMES, UDP
 from proxy.core.context import WorkerContext
@@ -30,12 +30,12 @@ from proxy.features.push.wake_up import PushNotifier
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore
-from proxy.limits.counters import MESSAGES_LOST_TO_FULL_INBOX
+from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.location_table import LocationTable
 from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, publish_health_value
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.process_table import Counters
-from proxy.shm.table_ids import STORAGE_CHANGE_READER_ID
+from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
 from proxy.shm.wanted_events import publish_events_handled_by_policy
 from proxy.shm.worker_table import WorkerCommand
 from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_WRITE_MODES
@@ -50,7 +50,7 @@ from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
 from workers.settings.policy_script import RoutingScript, run_script
 from workers.system import allocator, memory, priority
 from workers.system.memory import MemoryTrimmer
-from workers.tables.location import create_scratch_location_table
+from workers.tables.location import create_private_location_table
 from workers.udp.authentication import setup_database_access
 from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket, SystemPoller
@@ -59,14 +59,14 @@ from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.gateways import GatewayUpdater
 from workers.udp.lifecycle import WorkerLifecycle
 from workers.udp.loop_io import Poller
-from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
+from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 from workers.udp.nat_pinger import NatPinger
 from workers.udp.neighbours import NeighbourWorkerSocketWatcher
-from workers.udp.overload import OverloadLogger, random_shedding_salt
+from workers.udp.overload import OverloadLogger, random_salt_for_load_shedding
 from workers.udp.request_recovery import StoredRequestRecovery
 from workers.udp.resolver import DnsResolver, SocketStateCallback
 from workers.udp.revision import WorkerConfigRevision
-from workers.udp.scheduling import LoadBasedSchedulingSwitch
+from workers.udp.scheduling import CpuSchedulingPolicySwitch
 from workers.udp.socket_filter import LoadSheddingSocketFilter
 from workers.udp.stream_sender import StreamSender, on_request_unsent
 from workers.udp.tracing import TraceTapInstaller
@@ -97,14 +97,14 @@ class UdpWorker:
         counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self.memory_trimmer = MemoryTrimmer()
         sockets = wrap_datagram_sockets(process_context.sockets)
-        dispatch = _create_dispatcher(process_context, counters)
+        dispatch = _create_datagram_dispatcher(process_context, counters)
         self.poller = select.epoll()
         self.resolver = create_resolver(process_context, self.watch_socket)
         self.watched_fds: set[int] = set()
         limits = process_context.config.limits
         timers = TimerConfig(timer_c=float(limits.timer_c_seconds))
         self.transaction_layer = TransactionLayer(timers, limits.transactions)
-        self.worker = create_worker_context(
+        self.worker_context = create_worker_context(
             self.transaction_layer,
             Signer(process_context.secret),
             revision.server_identity,
@@ -115,22 +115,24 @@ class UdpWorker:
             self.resolver.resolve,
             timers.timer_c,
         )
-        self.dialog_state_logger = enable_dialog_tracking(process_context, self.worker)
-        self.worker.hand_over_to_call_id_owner = dispatch.pass_stateful_request_to_owner_worker
+        self.dialog_state_logger = enable_dialog_tracking(process_context, self.worker_context)
+        self.worker_context.hand_over_to_call_id_owner = (
+            dispatch.pass_stateful_request_to_owner_worker
+        )
         self._setup_http_lookups()
         self.policy_script = revision.policy_script
         self.replaced_policy_scripts: list[RoutingScript] = []
         self.loop = WorkerEventLoop(
-            ProxyCore(self.worker, self.policy_script.on_request),
+            ProxyCore(self.worker_context, self.policy_script.on_request),
             sockets,
             dispatch,
             process_context.tables.inbox(process_context.index),
             process_context.inbox_eventfds[process_context.index],
-            process_context.change_ring_reader_waker,
+            process_context.waker_for_table_change_readers,
             self.resolver,
             poller_class(self.poller),
         )
-        error_counts = self.worker.registrar.error_counts
+        error_counts = self.worker_context.registrar.error_counts
         self.counter_publisher = WorkerCounterPublisher(
             counters, self.transaction_layer, self.resolver, error_counts, sockets
         )
@@ -142,12 +144,12 @@ class UdpWorker:
             _find_draining_workers(process_context),
             self._install_policy,
         )
-        next_sockets = wrap_datagram_sockets(process_context.neighbour_worker_sockets)
-        self.neighbour_socket_watcher = NeighbourWorkerSocketWatcher(
+        next_sockets = wrap_datagram_sockets(process_context.other_worker_sockets_by_fd)
+        self.next_worker_socket_watcher = NeighbourWorkerSocketWatcher(
             next_sockets, self.loop, self.poller
         )
         self._setup_features(revision)
-        process_context.prepare_reload = self.prepare_reload
+        process_context.reload_prepare_callback = self.prepare_reload
 
     def _setup_features(self, revision: WorkerConfigRevision) -> None:
         """Set up overload control, dialogs, media relays, storage, gateways and the worker's other
@@ -157,7 +159,7 @@ class UdpWorker:
         self._setup_overload_control()
         self._setup_dialog_tasks()
         self._setup_media_relays()
-        self._setup_nat_push_and_home_routing()
+        self._setup_phone_reachability()
         self._setup_storage()
         self._setup_policy_tasks()
         self._apply_config_revision(revision)
@@ -169,13 +171,15 @@ class UdpWorker:
         """
         process_context = self.process_context
         if process_context.lookups_mailbox is not None:
-            self.worker.features[HttpLookupClient] = create_http_lookup_client(
-                process_context, process_context.lookups_mailbox, self.worker
+            self.worker_context.features[HttpLookupClient] = create_http_lookup_client(
+                process_context, process_context.lookups_mailbox, self.worker_context
             )
 
     def _schedule_once_per_second_tasks(self) -> None:
         """Schedule the once-a-second tasks that every worker has."""
-        tracing = TraceTapInstaller(self.process_context, self.worker, self.loop.traffic_stats)
+        tracing = TraceTapInstaller(
+            self.process_context, self.worker_context, self.loop.traffic_stats
+        )
         self.loop.once_per_second_tasks.extend(
             [
                 self.counter_publisher.copy_counters_to_shared_memory,
@@ -187,15 +191,21 @@ class UdpWorker:
 
     def _setup_gateways(self) -> None:
         """Set up the once-per-second update of the gateways and their state."""
-        self.gateways = GatewayUpdater(self.process_context, self.worker, self.media_relay_updater)
+        self.gateways = GatewayUpdater(
+            self.process_context, self.worker_context, self.media_relay_updater
+        )
         self.loop.once_per_second_tasks.append(self.gateways.tick)
 
     def _setup_overload_control(self) -> None:
         """Set up overload control: load shedding, its logging and the socket filter."""
-        process_context, loop, shedder = self.process_context, self.loop, self.worker.load_shedder
-        shedder.hash_salt = random_shedding_salt()
+        process_context, loop, shedder = (
+            self.process_context,
+            self.loop,
+            self.worker_context.load_shedder,
+        )
+        shedder.hash_salt = random_salt_for_load_shedding()
         loop.once_per_second_tasks.append(
-            OverloadLogger(shedder, loop.counters, process_context.log).tick
+            OverloadLogger(shedder, loop.counters, process_context.log).log_overload_start_or_end
         )
         socket_filter = LoadSheddingSocketFilter(
             shedder, lambda: loop.sockets_being_read, loop.counters, process_context.log
@@ -205,58 +215,62 @@ class UdpWorker:
     def _setup_media_relays(self) -> None:
         """Set up the media relay sockets and updater; requires dialog tracking."""
         self.media_relay_sockets = MediaRelaySockets(self._watch_media_relay_socket)
-        self.media_relay_updater: MediaRelayUpdater | None = None
-        if CallTracker in self.worker.features:
-            self.media_relay_updater = MediaRelayUpdater(
-                self.process_context, self.worker, self.media_relay_sockets
+        self.media_relay_updater: MediaRelayListUpdater | None = None
+        if CallTracker in self.worker_context.features:
+            self.media_relay_updater = MediaRelayListUpdater(
+                self.process_context, self.worker_context, self.media_relay_sockets
             )
             self.loop.once_per_second_tasks.append(self.media_relay_updater.tick)
 
     def _watch_media_relay_socket(self, fd: int) -> None:
         """Have the event loop read a new media relay socket."""
-        client = self.worker.features[MediaAnchor].relay_client
+        client = self.worker_context.features[MediaAnchor].relay_client
         self.loop.read_handler_by_fd[fd] = partial(
-            self.media_relay_sockets.receive, fd, client, self.loop.core
+            self.media_relay_sockets.receive, fd, client, self.loop.proxy_core
         )
         self.poller.register(fd, select.EPOLLIN)
 
-    def _setup_nat_push_and_home_routing(self) -> None:
+    def _setup_phone_reachability(self) -> None:
         """Set up the features that reach phones behind NAT, on other nodes or by push.
 
         These are NAT keepalives, routing via a contact's home node, push notifications, and sending
         over TCP, TLS and WebSocket connections.
         """
         self.loop.timeout_check_callbacks.append(
-            NatPinger(self.process_context, self.worker, self.loop).tick
+            NatPinger(self.process_context, self.worker_context, self.loop).tick
         )
-        self.worker.features[HomeNodeRouter] = build_home_node_router(
-            self.process_context, self.worker.signer
+        self.worker_context.features[HomeNodeRouter] = build_router_via_registering_node(
+            self.process_context, self.worker_context.branch_and_route_signer
         )
-        self.stored_requests = self.worker.features[RequestStore] = RequestStore(
-            self.worker, self.process_context.tables.stored_requests, os.getpid()
+        self.stored_requests = self.worker_context.features[RequestStore] = RequestStore(
+            self.worker_context, self.process_context.tables.requests_awaiting_phones, os.getpid()
         )
         if self.process_context.config.push.supported_providers:
-            self.worker.features[PushNotifier] = PushNotifier(self.worker, self.stored_requests)
+            self.worker_context.features[PushNotifier] = PushNotifier(
+                self.worker_context, self.stored_requests
+            )
         streams = self.process_context.stream_tables
         if streams is not None:
-            self.worker.flow_tables = streams.flow_tables
+            self.worker_context.open_connection_tables = streams.flow_tables
             limit = self.process_context.config.streams.udp_bytes
-            if limit and TRANSPORT_NAMES[TCP] in self.worker.identity.transports:
-                self.worker.large_request_tcp_selector = LargeRequestTcpSelector(limit)
+            if limit and TRANSPORT_NAMES[TCP] in self.worker_context.server_identity.transports:
+                self.worker_context.tcp_selector_for_large_requests = LargeRequestTcpSelector(limit)
             self.loop.stream_sender = StreamSender(streams)
-            on_unsent = partial(on_request_unsent, self.worker)
-            self.worker.internal_message_handlers[int(InternalMessage.REQUEST_SEND_FAILED)] = (
-                on_unsent
-            )
+            on_unsent = partial(on_request_unsent, self.worker_context)
+            self.worker_context.internal_message_handlers[
+                int(InternalMessage.REQUEST_SEND_FAILED)
+            ] = on_unsent
 
     def _setup_storage(self) -> None:
         """Set up the storage client and the configured features that depend on the database."""
-        process_context, worker, loop = self.process_context, self.worker, self.loop
+        process_context, worker, loop = self.process_context, self.worker_context, self.loop
         self.storage_client = StorageClient(process_context, worker, os.getpid() << 16)
         worker.features[PolicySqlClient] = PolicySqlClient(
             self.storage_client.query, worker.counters, worker.log
         )
-        sql_only_client = _setup_sql_only_client(process_context, worker, self.storage_client)
+        sql_only_client = _setup_sql_only_location_client(
+            process_context, worker, self.storage_client
+        )
         if sql_only_client is not None:
             loop.timeout_check_callbacks.append(sql_only_client.expire_fetched_records)
         self.database_lists = setup_database_access(
@@ -304,24 +318,24 @@ class UdpWorker:
             USES_SUBSCRIBER_DB_KEY,
             reads_subscribers,
         )
-        revision.apply(self.worker, self.loop)
+        revision.apply(self.worker_context, self.loop)
         self._install_policy()
 
     def _install_policy(self) -> None:
         """Install the policy in the core, wrapped to reject new requests if the worker is
         stopping.
         """
-        self.loop.core.policy = self.lifecycle.wrap_policy_for_draining(
+        self.loop.proxy_core.policy = self.lifecycle.wrap_policy_for_draining(
             self.policy_script.on_request
         )
-        self.loop.core.policy_rewrites_caller_id = self.policy_script.may_rewrite_from_header
+        self.loop.proxy_core.policy_rewrites_caller_id = self.policy_script.may_rewrite_from_header
 
     def _setup_policy_tasks(self) -> None:
         """Set up the policy's handlers that have no request: timers, start-up and events."""
-        self.periodic_tasks = create_task_scheduler(self.process_context, self.worker)
+        self.periodic_tasks = create_task_scheduler(self.process_context, self.worker_context)
         self.loop.once_per_second_tasks.append(self._run_periodic_tasks)
-        self.policy_tasks = PolicyTasks(self.worker)
-        self.worker.internal_message_handlers[InternalMessage.POLICY_EVENT] = (
+        self.policy_tasks = PolicyEventHandlers(self.worker_context)
+        self.worker_context.internal_message_handlers[InternalMessage.POLICY_EVENT] = (
             self.policy_tasks.on_event
         )
 
@@ -351,24 +365,24 @@ class UdpWorker:
         self.wait_for_initial_data()
         if not lifecycle.wait_until_started():
             return 0
-        recovery = StoredRequestRecovery(process_context, loop.core, self.stored_requests)
+        recovery = StoredRequestRecovery(process_context, loop.proxy_core, self.stored_requests)
         recovery.resume_orphaned_requests()
         loop.timeout_check_callbacks.append(recovery.tick)
-        scheduling = LoadBasedSchedulingSwitch(loop.counters, set_tuned_for_throughput)
+        scheduling = CpuSchedulingPolicySwitch(loop.counters, set_batch_scheduling_and_huge_pages)
         loop.run_iteration()
         while True:
-            if self.worker.now - last_checked_at >= HEARTBEAT_INTERVAL_S:
-                last_checked_at = self.worker.now
+            if self.worker_context.now - last_checked_at >= HEARTBEAT_INTERVAL_S:
+                last_checked_at = self.worker_context.now
                 process_context.heartbeat()
                 scheduling.update()
                 keeps_running = lifecycle.execute_supervisor_command()
-                self.neighbour_socket_watcher.start_or_stop_watching(
+                self.next_worker_socket_watcher.start_or_stop_watching(
                     lifecycle.current_supervisor_command is WorkerCommand.SERVE
                 )
                 if not keeps_running:
                     return self.finish_and_exit()
-                loop.max_sleep_s = self.max_sleep_s()
-            ready = loop.run_until_other_event_or_heartbeat(last_checked_at)
+                loop.max_next_sleep_s = self.max_sleep_s()
+            ready = loop.run_until_unhandled_event_or_heartbeat(last_checked_at)
             for fd, events in ready:
                 if fd == process_context.supervisor_liveness_fd:
                     return 0
@@ -382,12 +396,15 @@ class UdpWorker:
 
     def max_sleep_s(self) -> float:
         """Return the maximum idle sleep in seconds; it is longer when no timeouts are pending."""
-        worker, config = self.worker, self.process_context.config
-        table, delayed = worker.registrar.table, worker.features.get(DelayedRegisterResponses)
+        worker, config = self.worker_context, self.process_context.config
+        table, delayed = (
+            worker.registrar.location_table,
+            worker.features.get(DelayedRegisterResponses),
+        )
         is_busy = (
             worker.now - self.loop.last_received_at < IDLE_TIME_BEFORE_LONG_SLEEP_S
             or self.lifecycle.current_supervisor_command is not WorkerCommand.SERVE
-            or worker.pending_operations.count
+            or worker.pending_policy_operations.count
             or self.resolver.active_lookups
             or SqlOnlyLocationClient in worker.features
             or (delayed is not None and delayed.queue)
@@ -402,13 +419,13 @@ class UdpWorker:
 
     def on_socket_event(self, fd: int, events: int) -> None:
         """Handle an epoll event on a DNS socket."""
-        self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
+        self.worker_context.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         # Socket errors, such as ECONNREFUSED, are consumed by reading.
         readable, writable = bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
         try:
             self.resolver.process_ready_socket(fd, readable, writable)
         except Exception as error:  # noqa: BLE001 - one request must not end a worker
-            self.loop.core.log_internal_error(error)
+            self.loop.proxy_core.log_internal_error(error)
 
     def wait_for_initial_data(self) -> None:
         """Wait at start-up until the domains, addresses, dialplan and gateways are loaded from the
@@ -423,13 +440,14 @@ class UdpWorker:
         buffered: list[tuple[int, bytes, int, bytes]] = []
         sources = () if self.database_lists is None else (self.database_lists, self.gateways)
         while not all(source.is_initial_load_done for source in sources):
-            buffered += self.loop.process_internal_messages()
+            buffered += self.loop.process_ipc_messages_at_startup()
             for source in sources:
                 # now, rather than at the next once-per-second check
                 source.apply_updates_from_shared_memory()
             if len(buffered) > MAX_DATAGRAMS_BUFFERED_AT_STARTUP:
                 self.loop.counters.add(
-                    MESSAGES_LOST_TO_FULL_INBOX, len(buffered) - MAX_DATAGRAMS_BUFFERED_AT_STARTUP
+                    IPC_MESSAGES_LOST_TO_FULL_INBOX,
+                    len(buffered) - MAX_DATAGRAMS_BUFFERED_AT_STARTUP,
                 )
                 del buffered[MAX_DATAGRAMS_BUFFERED_AT_STARTUP:]
             if not self.lifecycle.wait_for_supervisor(STARTUP_POLL_INTERVAL_MS):
@@ -444,14 +462,14 @@ class UdpWorker:
                 break
         # in case something was published since the last check
         self.gateways.apply_updates_from_shared_memory()
-        self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
+        self.worker_context.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         self.policy_tasks.run_start_handlers()
-        self.loop.core.receive_batch(buffered)
+        self.loop.proxy_core.receive_batch(buffered)
 
     def finish_and_exit(self) -> int:
         """Process the remaining queued messages and return the exit code 0."""
         for _ in range(MAX_SHUTDOWN_ITERATIONS):
-            if not self.loop.run_iteration() and self.loop.inbox.is_empty:
+            if not self.loop.run_iteration() and self.loop.ipc_inbox.is_empty:
                 break
         self.counter_publisher.copy_counters_to_shared_memory()
         return 0
@@ -462,7 +480,7 @@ class UdpWorker:
 
     def _setup_dialog_tasks(self) -> None:
         """Register the periodic tasks of dialog tracking, if it is enabled."""
-        tracker = self.worker.dialog_tracker
+        tracker = self.worker_context.dialog_tracker
         if tracker is not None:
             self.loop.timeout_check_callbacks.append(tracker.store.retry_failed_commits)
             self.loop.once_per_second_tasks.append(
@@ -503,7 +521,7 @@ def create_task_scheduler(
 ) -> PeriodicJobs:
     """Create the scheduler for the policy's periodic tasks."""
     process_table = process_context.tables.process_table
-    cluster_state = process_context.tables.cluster
+    cluster_state = process_context.tables.cluster_state
 
     def is_active_for_tag(tag: str) -> bool:
         return cluster_state is None or cluster_state.is_active_for_tag(tag.encode())
@@ -523,9 +541,11 @@ def wrap_datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
     return [DatagramSocket(fd, number) for number, fds in enumerate(listeners) for fd in fds]
 
 
-def _create_dispatcher(process_context: ChildProcessContext, counters: Counters) -> CallDispatcher:
+def _create_datagram_dispatcher(
+    process_context: ChildProcessContext, counters: Counters
+) -> CallDispatcher:
     """Create the dispatcher that passes datagrams to the workers that own their calls."""
-    shards, inboxes = process_context.tables.call_id_shards, process_context.tables.inboxes
+    shards, inboxes = process_context.tables.worker_by_call_id_shard, process_context.tables.inboxes
     return CallDispatcher(
         process_context.index, shards, inboxes, process_context.inbox_eventfds, counters
     )
@@ -536,13 +556,13 @@ def _select_location_table(process_context: ChildProcessContext) -> LocationTabl
     stored only in the database, return a scratch table private to this worker.
     """
     if process_context.config.storage.mode == SQL_ONLY:
-        return create_scratch_location_table(
+        return create_private_location_table(
             process_context.config, f"worker-{process_context.index + 1}"
         )
     return process_context.tables.location
 
 
-def build_home_node_router(
+def build_router_via_registering_node(
     process_context: ChildProcessContext, signer: Signer
 ) -> HomeNodeRouter | None:
     """Create the router that forwards requests via the node through which a phone registered.
@@ -562,7 +582,10 @@ def build_home_node_router(
 
 def _find_draining_workers(process_context: ChildProcessContext) -> list[DrainingWorker]:
     """Return the older workers that may still be draining calls."""
-    inboxes, draining_calls = process_context.tables.inboxes, process_context.tables.draining_calls
+    inboxes, draining_calls = (
+        process_context.tables.inboxes,
+        process_context.tables.calls_of_draining_workers,
+    )
     return [
         DrainingWorker(worker_index, calls, inbox, listeners)
         for worker_index, listeners in process_context.listener_ids_by_draining_worker.items()
@@ -576,7 +599,7 @@ def _retry_after_header(process_context: ChildProcessContext) -> bytes:
     return b"Retry-After: %d\r\n" % max(1, process_context.config.registrar.retry_after)
 
 
-def _setup_sql_only_client(
+def _setup_sql_only_location_client(
     process_context: ChildProcessContext, worker: WorkerContext, storage_client: StorageClient
 ) -> SqlOnlyLocationClient | None:
     """Set up the client that accesses bindings directly in the database. Return None unless the
@@ -602,13 +625,13 @@ def setup_delayed_register_responses(
     if settings.mode not in SYNCHRONOUS_WRITE_MODES:
         return None
     delayed_responses = DelayedRegisterResponses(
-        process_context.tables.changes,
-        STORAGE_CHANGE_READER_ID,
+        process_context.tables.change_ring,
+        CHANGE_LOG_READER_ID_FOR_STORAGE,
         settings.wait_seconds,
         settings.parked,
         _retry_after_header(process_context),
         process_context.tables.process_table.counters(process_context.process_table_row),
-        worker.version_clock,
+        worker.record_version_clock,
         RejectedWritesCache(process_context.tables.registrations_rejected_by_db),
     )
     worker.features[DelayedRegisterResponses] = delayed_responses
@@ -629,7 +652,7 @@ def create_http_lookup_client(
         process_context.index,
         first_id,
         mailbox.put,
-        worker.pending_operations,
+        worker.pending_policy_operations,
         worker.counters,
         worker.log,
     )
@@ -656,7 +679,7 @@ def create_resolver(
     )
 
 
-def set_tuned_for_throughput(is_enabled: bool) -> None:
+def set_batch_scheduling_and_huge_pages(is_enabled: bool) -> None:
     """Tune this process for throughput if `is_enabled`, by using batch scheduling (SCHED_BATCH) and
     huge pages. Otherwise tune it for low latency, by turning both off.
     """
@@ -670,7 +693,7 @@ def set_tuned_for_throughput(is_enabled: bool) -> None:
 def run(process_context: ChildProcessContext) -> int:
     """Run a UDP worker process and return its exit code."""
     memory.set_memory_limit(process_context.config.workers.memory_mb)
-    allocator.install()
+    allocator.install_object_allocator()
     worker = UdpWorker(process_context, SystemPoller)
     gc.freeze()
     gc.disable()  # the core's objects form reference cycles only while a transaction exists

@@ -43,12 +43,15 @@ class StoredRequestRecovery:
     """
 
     def __init__(
-        self, process_context: ChildProcessContext, core: ProxyCore, request_store: RequestStore
+        self,
+        process_context: ChildProcessContext,
+        proxy_core: ProxyCore,
+        request_store: RequestStore,
     ) -> None:
         self.process_context = process_context
-        self.core = core
+        self.proxy_core = proxy_core
         self.request_store = request_store
-        self.cluster_state = process_context.tables.cluster
+        self.cluster_state = process_context.tables.cluster_state
         self.sharing_tag = process_context.config.location.sharing_tag.encode()
         self.last_expiry_sweep_at = 0.0
         self.cluster_sync_deadline = 0.0  # until then, a node that is not synced resumes nothing
@@ -57,17 +60,17 @@ class StoredRequestRecovery:
         if self.cluster_state is not None:
             addresses = _virtual_ips(process_context)
             self.virtual_ip_watcher = VirtualIpWatcher(
-                core, self.cluster_state, addresses, self._on_sharing_tag_change
+                proxy_core, self.cluster_state, addresses, self._on_sharing_tag_change
             )
-        self.call_takeover: CallTakeover | None = None
-        if CallTracker in core.worker.features:
-            core.worker.features[CallTracker].bridge_manager.resume_transfer = partial(
-                resume_transfer, core
+        self.orphaned_call_takeover: CallTakeover | None = None
+        if CallTracker in proxy_core.worker.features:
+            proxy_core.worker.features[
+                CallTracker
+            ].bridge_manager.resume_transfer_callback = partial(resume_transfer, proxy_core)
+            self.orphaned_call_takeover = CallTakeover(
+                proxy_core, request_store.worker_pid, self._is_call_owned_by_this_worker
             )
-            self.call_takeover = CallTakeover(
-                core, request_store.pid, self._is_call_owned_by_this_worker
-            )
-            self.call_takeover.virtual_ip_watcher = self.virtual_ip_watcher
+            self.orphaned_call_takeover.virtual_ip_watcher = self.virtual_ip_watcher
 
     def tick(self, now: float = 0.0) -> None:
         """Run the periodic work: react to a failover by taking over or giving up pending requests,
@@ -77,11 +80,11 @@ class StoredRequestRecovery:
             self.virtual_ip_watcher.poll()
             if self.is_waiting_for_cluster_sync:
                 self._on_sharing_tag_change()
-            if self.call_takeover is not None:
-                self.call_takeover.tick()
-        if self.core.worker.now >= self.last_expiry_sweep_at + EXPIRY_SWEEP_INTERVAL_S:
-            self.last_expiry_sweep_at = self.core.worker.now
-            if self.request_store.table.count:
+            if self.orphaned_call_takeover is not None:
+                self.orphaned_call_takeover.tick()
+        if self.proxy_core.worker.now >= self.last_expiry_sweep_at + EXPIRY_SWEEP_INTERVAL_S:
+            self.last_expiry_sweep_at = self.proxy_core.worker.now
+            if self.request_store.shared_request_table.count:
                 self.request_store.delete_expired_requests(self._expiry_cutoffs())
 
     def resume_orphaned_requests(self) -> None:
@@ -89,8 +92,8 @@ class StoredRequestRecovery:
 
         Each worker takes those whose Call-ID it owns.
         """
-        self.core.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
-        self.cluster_sync_deadline = self.core.worker.now + MAX_CLUSTER_SYNC_WAIT_S
+        self.proxy_core.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
+        self.cluster_sync_deadline = self.proxy_core.worker.now + MAX_CLUSTER_SYNC_WAIT_S
         self._on_sharing_tag_change()
 
     def _on_sharing_tag_change(self) -> None:
@@ -105,26 +108,33 @@ class StoredRequestRecovery:
             for cluster in self.process_context.config.cluster.clusters
         )
         self.is_waiting_for_cluster_sync = (
-            not is_synced and self.core.worker.now < self.cluster_sync_deadline
+            not is_synced and self.proxy_core.worker.now < self.cluster_sync_deadline
         )
         if self.is_waiting_for_cluster_sync:
             return
-        if self.call_takeover is not None:
-            self.call_takeover.resume_orphaned_calls()
+        if self.orphaned_call_takeover is not None:
+            self.orphaned_call_takeover.resume_orphaned_calls()
         for row in (
-            self.request_store.list_stored_requests() if self.request_store.table.count else ()
+            self.request_store.list_stored_requests()
+            if self.request_store.shared_request_table.count
+            else ()
         ):
             if self._is_orphaned(row) and self._is_call_owned_by_this_worker(
-                datagram_call_id_hash(row.data)
+                datagram_call_id_hash(row.raw_message)
             ):
                 try:
-                    request, source = parse(row.data), address_from_sockaddr(row.sockaddr)
+                    request, source = (
+                        parse(row.raw_message),
+                        address_from_sockaddr(row.source_sockaddr),
+                    )
                     expires_at = self.request_store.stored_request_expiry(
                         stored_request_key(request)
                     )
-                    resume_stored_request(self.core, request, source, row.listener, expires_at)
+                    resume_stored_request(
+                        self.proxy_core, request, source, row.listener, expires_at
+                    )
                 except Exception as error:  # noqa: BLE001 - one request must not cost the others
-                    self.core.log_internal_error(error)
+                    self.proxy_core.log_internal_error(error)
 
     def _is_call_owned_by_this_worker(self, call_id_hash: int) -> bool:
         return (
@@ -140,8 +150,10 @@ class StoredRequestRecovery:
         if self.cluster_state is None:
             is_responsible = is_own_node
         else:
-            is_responsible = self.cluster_state.is_responsible_for(self.sharing_tag, row.owner_node)
-        is_other_worker = is_own_node and row.owner_pid != self.request_store.pid
+            is_responsible = self.cluster_state.is_responsible_for_record(
+                self.sharing_tag, row.owner_node
+            )
+        is_other_worker = is_own_node and row.owner_pid != self.request_store.worker_pid
         return is_responsible and not (is_other_worker and _is_process_alive(row.owner_pid))
 
     def _expiry_cutoffs(self) -> BindingExpiryCutoffs:

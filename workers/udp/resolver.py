@@ -30,7 +30,7 @@ from proxy.core.next_hop.dns_cache import (
 )
 from proxy.core.next_hop.locate import (
     NextHop,
-    NextHopLookup,
+    NextHopLookupGenerator,
     NextHopResult,
     address_if_ip_literal,
     hop_address_if_ip_literal,
@@ -66,20 +66,20 @@ class _ActiveLookup:
     __slots__ = (
         "callbacks",
         "deadline",
+        "dns_query_results",
         "hop",
         "pending_query_count",
-        "results",
         "rfc3263_lookup_generator",
     )
 
     def __init__(
-        self, hop: NextHop, rfc3263_lookup_generator: NextHopLookup, deadline: float
+        self, hop: NextHop, rfc3263_lookup_generator: NextHopLookupGenerator, deadline: float
     ) -> None:
         self.hop = hop
         self.rfc3263_lookup_generator = rfc3263_lookup_generator
         self.deadline = deadline
         self.callbacks: list[LookupCallback] = []
-        self.results: list[DnsResult] = []
+        self.dns_query_results: list[DnsResult] = []
         self.pending_query_count = 0
 
 
@@ -136,7 +136,7 @@ class DnsResolver:
         self._lookup_timeout_s = 5 * timeout if deadline is None else deadline
         self._max_outstanding_queries = outstanding
         self._address_families = tuple(families)
-        self._transports = tuple(transports)
+        self._supported_sip_transports = tuple(transports)
         self._socket_watch_callback = on_socket
         self._hosts_file = WatchedFile(hosts_file)
         self._hosts = read_hosts_file(hosts_file)
@@ -144,7 +144,7 @@ class DnsResolver:
         self._search_list_file = WatchedFile(servers_file)
         self._search_list = read_search_list(servers_file)
         self._clock = clock
-        self._random_fraction = random_float
+        self._random_float_generator = random_float
         self._cache = DnsCache() if cache is None else cache
         self._cares_channel: Any = None
         self._cares_channel_opened_at = 0.0
@@ -224,7 +224,10 @@ class DnsResolver:
             callback(NextHopResult((), DNS_QUEUE_FULL))
             return
         search = locate_sip_server(
-            hop, self._random_fraction, self._address_families, self._transports
+            hop,
+            self._random_float_generator,
+            self._address_families,
+            self._supported_sip_transports,
         )
         lookup = _ActiveLookup(hop, search, self._clock() + self._lookup_timeout_s)
         lookup.callbacks.append(callback)
@@ -292,16 +295,16 @@ class DnsResolver:
             self._start_queries(lookup, queries)
             if lookup.pending_query_count:
                 return
-            results = tuple(lookup.results)
+            results = tuple(lookup.dns_query_results)
 
     def _start_queries(self, lookup: _ActiveLookup, queries: tuple[DnsQuery, ...]) -> None:
-        lookup.results = [DnsResult(failed=True)] * len(queries)
+        lookup.dns_query_results = [DnsResult(failed=True)] * len(queries)
         lookup.pending_query_count = 0
         now = self._clock()
         for index, query in enumerate(queries):
             cached = self._cache.get(query, now)
             if cached is not None:
-                lookup.results[index] = cached
+                lookup.dns_query_results[index] = cached
                 continue
             lookup.pending_query_count += 1
             waiting = self.waiting_lookups_by_dns_query.get(query)
@@ -319,11 +322,11 @@ class DnsResolver:
         if have_servers_changed or now - self._cares_channel_opened_at >= self._cache.negative_ttl:
             self._close_cares_channel()
             for lookup in self.waiting_lookups_by_dns_query:  # includes this query
-                self._submit_query(lookup)
+                self._pass_query_to_cares(lookup)
         else:
-            self._submit_query(query)
+            self._pass_query_to_cares(query)
 
-    def _submit_query(self, query: DnsQuery) -> None:
+    def _pass_query_to_cares(self, query: DnsQuery) -> None:
         def on_result(result: Any, error: int | None) -> None:
             # Called from inside c-ares, which is not reentrant, so only queue the result.
             self._undelivered_results.append((query, result, error))
@@ -380,10 +383,10 @@ class DnsResolver:
             for lookup, index in self.waiting_lookups_by_dns_query.pop(query, ()):
                 if self.active_lookups.get(lookup.hop) is not lookup:
                     continue  # this lookup has timed out
-                lookup.results[index] = dns_result
+                lookup.dns_query_results[index] = dns_result
                 lookup.pending_query_count -= 1
                 if lookup.pending_query_count == 0:
-                    self._advance_lookup(lookup, tuple(lookup.results))
+                    self._advance_lookup(lookup, tuple(lookup.dns_query_results))
 
     def _finish_lookup(self, lookup: _ActiveLookup, result: NextHopResult) -> None:
         del self.active_lookups[lookup.hop]

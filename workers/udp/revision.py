@@ -65,7 +65,7 @@ class WorkerConfigRevision:
         the configuration.
         """
         process_context, config = self.process_context, self.process_context.config
-        worker.identity, worker.registrar.rules = self.server_identity, self.registrar_rules
+        worker.server_identity, worker.registrar.rules = self.server_identity, self.registrar_rules
         worker.features[Ratelimit] = self.rate_limiter
         apply_stir_settings(config.stir, worker, process_context.secret)
         configure_for_policy(
@@ -80,7 +80,7 @@ class WorkerConfigRevision:
         worker.load_shedder.apply_settings(build_overload_rules(config))
         services = worker.features[PolicyServices]
         services.find_password = self.policy_script.find_password
-        services.owns_call_id = loop.dispatcher.owns_call_id
+        services.is_call_id_owned_by_worker = loop.call_dispatcher.owns_call_id
         services.bans = self.ban_manager
         services.custom_counters = PolicyCounters(
             process_context.tables.policy_counters, config.metrics.counters

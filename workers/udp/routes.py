@@ -67,8 +67,8 @@ class ListenerSelector:
         self._listener_hosts = {
             number: _parse_ip_address(address.host) for number, address in listeners.items()
         }
-        self._query_kernel_route = query_route
-        self._read_local_addresses = own_addresses
+        self._kernel_route_finder = query_route
+        self._local_address_reader = own_addresses
         self._clock = clock
         self._local_addresses = LocalAddressTable()
         self._listener_bitmask_by_destination: dict[bytes, int] = {}
@@ -81,13 +81,13 @@ class ListenerSelector:
             now >= self._cache_expires_at
             or len(self._listener_bitmask_by_destination) >= MAX_CACHED_KERNEL_ROUTES
         ):
-            self._local_addresses = self._read_local_addresses()
+            self._local_addresses = self._local_address_reader()
             self._listener_bitmask_by_destination.clear()
             self._cache_expires_at = now + KERNEL_ROUTE_CACHE_TTL_S
         bitmask = self._listener_bitmask_by_destination.get(address.host)
         if bitmask is None:
             bitmask = self._listener_bitmask_by_destination[address.host] = (
-                self._listeners_for_kernel_route(self._query_kernel_route(address.host))
+                self._listeners_for_kernel_route(self._kernel_route_finder(address.host))
             )
         return bitmask
 

@@ -22,16 +22,16 @@ HIGH_LOAD_MESSAGES_PER_ITERATION: Final = 6
 LOW_LOAD_MESSAGES_PER_ITERATION: Final = 5
 
 
-class LoadBasedSchedulingSwitch:
+class CpuSchedulingPolicySwitch:
     """Switches a worker to the kernel's SCHED_BATCH policy while its load is high. It calls
     `sched_batch_setter` with True when the load becomes high, and with False when it is low again.
     """
 
-    def __init__(self, counters: Counters, set_batching: Callable[[bool], None]) -> None:
+    def __init__(self, counters: Counters, sched_batch_setter: Callable[[bool], None]) -> None:
         self._counters = counters
-        self._set_batching = set_batching
-        self._is_batching = False
-        self._messages, self._iterations = self._read_counters()
+        self._sched_batch_setter = sched_batch_setter
+        self._uses_sched_batch = False
+        self._previous_message_count, self._previous_loop_iteration_count = self._read_counters()
 
     def update(self) -> None:
         """Compute the average number of messages per event loop iteration since the previous call,
@@ -41,14 +41,16 @@ class LoadBasedSchedulingSwitch:
         messages, iterations = self._read_counters()
         limit = (
             LOW_LOAD_MESSAGES_PER_ITERATION
-            if self._is_batching
+            if self._uses_sched_batch
             else HIGH_LOAD_MESSAGES_PER_ITERATION
         )
-        is_high = messages - self._messages > limit * (iterations - self._iterations)
-        self._messages, self._iterations = messages, iterations
-        if is_high != self._is_batching:
-            self._is_batching = is_high
-            self._set_batching(is_high)
+        is_high = messages - self._previous_message_count > limit * (
+            iterations - self._previous_loop_iteration_count
+        )
+        self._previous_message_count, self._previous_loop_iteration_count = messages, iterations
+        if is_high != self._uses_sched_batch:
+            self._uses_sched_batch = is_high
+            self._sched_batch_setter(is_high)
 
     def _read_counters(self) -> tuple[int, int]:
         get = self._counters.get

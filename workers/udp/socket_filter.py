@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 ACCEPT_PACKET: Final = 0xFFFFFFFF
 UDP_PAYLOAD_OFFSET: Final = 8  # offset after the UDP header
-REGISTER_METHOD_AS_32_BIT_WORDS: Final = tuple(map(bpf.bpf_word, (b"REGI", b"STER")))
+REGISTER_METHOD_AS_32_BIT_WORDS: Final = tuple(map(bpf.bytes_to_bpf_word, (b"REGI", b"STER")))
 FILTER_UPDATE_INTERVAL_S: Final = 0.1
 # out of 65,536; below this the filter costs more than it saves
 MIN_DROP_THRESHOLD_FOR_BPF_FILTER: Final = 1_024
@@ -110,7 +110,7 @@ class LoadSheddingSocketFilter:
         self._load_shedder = shedder
         self._counters = counters
         self._log = log
-        self._get_sockets_being_read = reading
+        self._active_sockets_getter = reading
         self._updated_at = 0.0
         self._drop_threshold = 0  # threshold of the attached filters
         self._last_drop_count = 0
@@ -127,12 +127,13 @@ class LoadSheddingSocketFilter:
         self._count_filtered_drops()
         shedder = self._load_shedder
         drop_threshold = int(
-            shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction
+            shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH)
+            * shedder.silent_drop_fraction
         )
         if drop_threshold < MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
             if (
                 self._drop_threshold
-                or self._get_sockets_being_read() is not self._unfiltered_sockets
+                or self._active_sockets_getter() is not self._unfiltered_sockets
             ):
                 self.remove_filters()
         elif abs(drop_threshold - self._drop_threshold) >= MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
@@ -144,7 +145,7 @@ class LoadSheddingSocketFilter:
         """
         self._count_filtered_drops()
         self._drop_threshold = 0
-        self._unfiltered_sockets = self._get_sockets_being_read()
+        self._unfiltered_sockets = self._active_sockets_getter()
         for unfiltered_socket in self._unfiltered_sockets:
             detach_socket_filter(unfiltered_socket.fd)
 
@@ -154,7 +155,7 @@ class LoadSheddingSocketFilter:
         self._drop_threshold = drop_threshold
         code = build_shedding_filter(self._load_shedder.hash_salt, drop_threshold)
         try:
-            for socket in self._get_sockets_being_read():
+            for socket in self._active_sockets_getter():
                 attach_socket_filter(socket.fd, code)
         except OSError as error:  # the worker then drops them itself, as time allows
             self._log.warning("cannot attach overload filter", reason=error)
@@ -169,4 +170,4 @@ class LoadSheddingSocketFilter:
             self._counters.add(SHED_BY_KERNEL_FILTER, dropped)
 
     def _kernel_drop_total(self) -> int:
-        return sum(socket.kernel_drop_count() for socket in self._get_sockets_being_read())
+        return sum(socket.kernel_drop_count() for socket in self._active_sockets_getter())

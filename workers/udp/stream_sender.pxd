@@ -7,14 +7,14 @@ from proxy.sip.address cimport Address
 from proxy.streams.header_scan cimport is_response
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int STREAMS_PROCESS_ACCEPTING
+cdef int STREAMS_PROCESS_STATE_ACCEPTING
 
 
 @cython.final
 cdef class StreamSender:
-    cdef readonly FlowTables flow_tables
+    cdef readonly FlowTables open_connection_tables
     cdef readonly list inboxes
-    cdef readonly list eventfds
+    cdef readonly list streams_process_eventfds
     cdef readonly dict processes_to_wake
     cdef list deferred_responses
     @cython.locals(datagrams=list, entry=tuple, address=Address, data=bytes)
@@ -23,4 +23,4 @@ cdef class StreamSender:
     cpdef send_responses(self, list failed)
     @cython.locals(address=Address, fallback=Address, flow=uint64_t, process_index=int, inbox=Inbox)
     cdef queue_for_streams_process(self, tuple entry, list failed)
-    cdef int _process_for_address(self, Address address) except -2
+    cdef int _select_streams_process(self, Address address) except -2

@@ -12,14 +12,14 @@ from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.sip.patching import response_address_for_closed_flow
 from proxy.streams.header_scan import is_response
-from proxy.transaction.layer import OutboxEntry
+from proxy.transaction.layer import QueuedOutgoingDatagram
 from proxy.transaction.states import Stimulus
 from workers.system.wakeups import wake_inbox_owners
 
 if TYPE_CHECKING:
-    from workers.tables.streams import StreamTables
+    from workers.tables.streams import SharedStreamTransportResources
 
-STREAMS_PROCESS_ACCEPTING = states.STREAMS_PROCESS_ACCEPTING
+STREAMS_PROCESS_STATE_ACCEPTING = states.STREAMS_PROCESS_STATE_ACCEPTING
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
@@ -29,16 +29,18 @@ class StreamSender:
     Each message is queued for the process that holds its connection.
     """
 
-    def __init__(self, streams: StreamTables) -> None:
-        self.flow_tables: FlowTables = streams.flow_tables
-        self.inboxes = [mailbox.inbox for mailbox in streams.mailboxes]
-        self.eventfds = [mailbox.eventfd for mailbox in streams.mailboxes]
+    def __init__(self, streams: SharedStreamTransportResources) -> None:
+        self.open_connection_tables: FlowTables = streams.flow_tables
+        self.inboxes = [mailbox.inbox for mailbox in streams.outgoing_message_queues]
+        self.streams_process_eventfds = [
+            mailbox.eventfd for mailbox in streams.outgoing_message_queues
+        ]
         self.processes_to_wake: dict[int, Inbox] = {}
-        self.deferred_responses: list[OutboxEntry] = []
+        self.deferred_responses: list[QueuedOutgoingDatagram] = []
 
     def send_requests(
-        self, outbox: list[OutboxEntry], failed: list[OutboxEntry]
-    ) -> list[OutboxEntry]:
+        self, outbox: list[QueuedOutgoingDatagram], failed: list[QueuedOutgoingDatagram]
+    ) -> list[QueuedOutgoingDatagram]:
         """Pass the TCP, TLS and WebSocket requests in `outbox` to the streams processes.
 
         Return the UDP messages in `outbox`, which the caller must send. Requests that cannot be
@@ -48,7 +50,7 @@ class StreamSender:
         crashes between the two calls, the original request has had no response and is therefore
         retransmitted.
         """
-        datagrams: list[OutboxEntry] = []
+        datagrams: list[QueuedOutgoingDatagram] = []
         for entry in outbox:
             address: Address = entry[1]
             data: bytes = entry[0]
@@ -60,7 +62,7 @@ class StreamSender:
                 self.queue_for_streams_process(entry, failed)
         return datagrams
 
-    def send_responses(self, failed: list[OutboxEntry]) -> None:
+    def send_responses(self, failed: list[QueuedOutgoingDatagram]) -> None:
         """Send the TCP, TLS and WebSocket responses that `send_requests` has held back.
 
         Then wake the streams processes that have messages to send.
@@ -70,22 +72,24 @@ class StreamSender:
             self.deferred_responses = []
             for entry in responses:
                 self.queue_for_streams_process(entry, failed)
-        wake_inbox_owners(self.processes_to_wake, self.eventfds)
+        wake_inbox_owners(self.processes_to_wake, self.streams_process_eventfds)
 
-    def queue_for_streams_process(self, entry: OutboxEntry, failed: list[OutboxEntry]) -> None:
+    def queue_for_streams_process(
+        self, entry: QueuedOutgoingDatagram, failed: list[QueuedOutgoingDatagram]
+    ) -> None:
         """Queue an outgoing SIP message for the TCP/TLS/WebSocket process that has, or will open,
         the connection to its destination.
         """
         address: Address = entry[1]
         flow = address.flow
-        if flow and not self.flow_tables.is_open(flow):
+        if flow and not self.open_connection_tables.is_open(flow):
             fallback = self._fallback_destination(entry[0], address)
             if fallback is None:
                 failed.append(entry)
                 return
             address = fallback
             flow = address.flow
-        process_index = flow >> 56 if flow else self._process_for_address(address)
+        process_index = flow >> 56 if flow else self._select_streams_process(address)
         if process_index < 0:
             failed.append(entry)
             return
@@ -103,19 +107,21 @@ class StreamSender:
         """
         if not is_response(data):
             return None
-        if self.flow_tables.accepts_responses(closed_address.flow):
+        if self.open_connection_tables.accepts_responses(closed_address.flow):
             return closed_address
         return response_address_for_closed_flow(data, closed_address)
 
-    def _process_for_address(self, address: Address) -> int:
+    def _select_streams_process(self, address: Address) -> int:
         """Return the index of the streams process that is to open connections to `address`, or -1
         if none is accepting connections.
 
         The choice is stable, so that one connection is reused.
         """
-        tables: list[FlowTable] = self.flow_tables.tables
+        tables: list[FlowTable] = self.open_connection_tables.tables
         accepting = [
-            table.process_index for table in tables if table.state == STREAMS_PROCESS_ACCEPTING
+            table.process_index
+            for table in tables
+            if table.streams_process_state == STREAMS_PROCESS_STATE_ACCEPTING
         ]
         return accepting[hash(address.sockaddr) % len(accepting)] if accepting else -1
 

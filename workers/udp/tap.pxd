@@ -5,7 +5,7 @@ from proxy.shm.process_table cimport Counters
 from proxy.sip.address cimport Address
 from proxy.tracing.selection cimport TraceSelector
 
-cdef int LOWEST_FIRST_BYTE_OF_SIP_MESSAGE, INTERNAL_MESSAGE_LISTENER_ID, OUTGOING_MESSAGE_FLAG
+cdef int LOWEST_FIRST_BYTE_OF_SIP_MESSAGE, LISTENER_ID_FOR_IPC_MESSAGES, OUTGOING_MESSAGE_FLAG
 cdef int TRACE_DROPS_COUNTER_ID
 cdef long long SECOND_NS, MIN_TIMESTAMP_INCREMENT_NS
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import counters as ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import Counters
@@ -48,7 +48,7 @@ class TraceTap:
         dropped = 0
         for listener, sockaddr, received_ns, data in batch:
             if (
-                listener == INTERNAL_MESSAGE_LISTENER_ID
+                listener == LISTENER_ID_FOR_IPC_MESSAGES
                 or len(data) == 0
                 or data[0] < LOWEST_FIRST_BYTE_OF_SIP_MESSAGE
             ):

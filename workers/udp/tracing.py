@@ -48,13 +48,16 @@ class TraceTapInstaller:
 
         The `TraceTap` is rebuilt only if the active traces or the listeners have changed.
         """
-        identity = self.worker.identity
+        identity = self.worker.server_identity
         if self.applied_trace_list_version == (self.active_traces.write_count, identity):
             return
         self.applied_trace_list_version = (self.active_traces.write_count, identity)
-        traces, current_tap = decode_traces(self.active_traces.read()), self.traffic_stats.trace_tap
+        traces, current_tap = (
+            decode_traces(self.active_traces.read()),
+            self.traffic_stats.sip_trace_tap,
+        )
         if not traces:
-            self.traffic_stats.trace_tap = None
+            self.traffic_stats.sip_trace_tap = None
             return
         selector = TraceSelector(traces)
         if current_tap is not None:
@@ -62,6 +65,6 @@ class TraceTapInstaller:
         listener_sockaddrs = tuple(
             listener.sockaddr[: 28 if listener.is_v6 else 16] for listener in identity.listeners
         )
-        self.traffic_stats.trace_tap = TraceTap(
+        self.traffic_stats.sip_trace_tap = TraceTap(
             self.tracer_inbox, selector, listener_sockaddrs, self.traffic_stats.counters
         )

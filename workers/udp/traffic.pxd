@@ -4,22 +4,23 @@ from workers.udp.tap cimport TraceTap
 
 ctypedef const unsigned char *Bytes
 
-cdef int INTERNAL_MESSAGE_LISTENER_ID
-cdef int RECEIVED_BY_METHOD_COUNTER_BASE, SENT_BY_METHOD_COUNTER_BASE
-cdef int RECEIVED_BY_STATUS_COUNTER_BASE
-cdef int SENT_BY_STATUS_COUNTER_BASE
-cdef int FIRST_QUEUE_TIME_COLUMN
-cdef int FIRST_PROCESSING_TIME_COLUMN
-cdef int MESSAGE_CLASS_COUNT, COLUMNS_PER_HISTOGRAM, HISTOGRAM_BUCKET_COUNT, OTHER_METHOD_INDEX
-cdef int OTHER_REQUEST_MESSAGE_CLASS
-cdef int RESPONSE_MESSAGE_CLASS, POSSIBLE_BYTE_VALUES
+cdef int LISTENER_ID_FOR_IPC_MESSAGES
+cdef int RECEIVED_REQUEST_COUNTERS_BASE, SENT_REQUEST_COUNTERS_BASE
+cdef int RECEIVED_RESPONSE_COUNTERS_BASE
+cdef int SENT_RESPONSE_COUNTERS_BASE
+cdef int BASE_COLUMN_OF_QUEUE_TIMES
+cdef int BASE_COLUMN_OF_PROCESSING_TIMES
+cdef int PROCESSING_TIME_HISTOGRAM_COUNT, SHM_COLUMNS_PER_HISTOGRAM, HISTOGRAM_BUCKET_COUNT
+cdef int OTHER_METHOD_INDEX
+cdef int LATENCY_CATEGORY_OTHER_REQUEST
+cdef int LATENCY_CATEGORY_RESPONSE, BYTE_VALUE_COUNT
 cdef int MAX_METHOD_NAME_BYTES
 cdef int METHOD_BY_FIRST_BYTE[256]
 cdef int FIRST_BYTES[14]
 cdef int SECOND_BYTES[14]
 cdef int THIRD_BYTES[14]
 cdef int NAME_LENGTHS[14]
-cdef int CLASS_BY_METHOD[15]
+cdef int LATENCY_CATEGORY_BY_METHOD[15]
 cdef long long BUCKET_BOUNDS_US[14]
 
 @cython.locals(p=Bytes, index=int)
@@ -32,8 +33,8 @@ cpdef int histogram_bucket(long long time_us) except -1
 @cython.final
 cdef class TrafficStats:
     cdef readonly Counters counters
-    cdef public TraceTap trace_tap
-    cdef int received_count_by_message_class[5]
+    cdef public TraceTap sip_trace_tap
+    cdef int received_count_by_latency_category[5]
     @cython.locals(listener=int, data=bytes, code=int, method=int)
     cpdef count_received(self, list batch)
     @cython.locals(response="long long")

@@ -8,36 +8,40 @@ from __future__ import annotations
 
 import cython
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import measures
 from proxy.shm.process_table import Counters
 from proxy.sip.address import Address
 from proxy.transaction.layer import Transaction
 from workers.udp.tap import TraceTap
 
-RECEIVED_BY_METHOD_COUNTER_BASE = measures.FIRST_RECEIVED_METHOD_COLUMN
-SENT_BY_METHOD_COUNTER_BASE = measures.FIRST_SENT_METHOD_COLUMN
-RECEIVED_BY_STATUS_COUNTER_BASE = measures.FIRST_RECEIVED_STATUS_COLUMN - measures.FIRST_STATUS_CODE
-SENT_BY_STATUS_COUNTER_BASE = measures.FIRST_SENT_STATUS_COLUMN - measures.FIRST_STATUS_CODE
-FIRST_QUEUE_TIME_COLUMN = measures.FIRST_QUEUE_TIME_COLUMN
-FIRST_PROCESSING_TIME_COLUMN = measures.FIRST_PROCESSING_TIME_COLUMN
-MESSAGE_CLASS_COUNT = measures.MESSAGE_CLASS_COUNT
-COLUMNS_PER_HISTOGRAM = measures.COLUMNS_PER_HISTOGRAM
+RECEIVED_REQUEST_COUNTERS_BASE = measures.BASE_COLUMN_OF_REQUESTS_RECEIVED
+SENT_REQUEST_COUNTERS_BASE = measures.BASE_COLUMN_OF_REQUESTS_SENT
+RECEIVED_RESPONSE_COUNTERS_BASE = (
+    measures.BASE_COLUMN_OF_RESPONSES_RECEIVED - measures.LOWEST_SIP_STATUS_CODE
+)
+SENT_RESPONSE_COUNTERS_BASE = (
+    measures.BASE_COLUMN_OF_RESPONSES_SENT - measures.LOWEST_SIP_STATUS_CODE
+)
+BASE_COLUMN_OF_QUEUE_TIMES = measures.BASE_COLUMN_OF_QUEUE_TIMES
+BASE_COLUMN_OF_PROCESSING_TIMES = measures.BASE_COLUMN_OF_PROCESSING_TIMES
+PROCESSING_TIME_HISTOGRAM_COUNT = measures.PROCESSING_TIME_HISTOGRAM_COUNT
+SHM_COLUMNS_PER_HISTOGRAM = measures.SHM_COLUMNS_PER_HISTOGRAM
 HISTOGRAM_BUCKET_COUNT = measures.HISTOGRAM_BUCKET_COUNT
 OTHER_METHOD_INDEX = measures.SIP_METHOD_COUNT - 1
-OTHER_REQUEST_MESSAGE_CLASS = measures.HISTOGRAM_MESSAGE_CLASSES.index("other request")
-RESPONSE_MESSAGE_CLASS = measures.HISTOGRAM_MESSAGE_CLASSES.index("response")
+LATENCY_CATEGORY_OTHER_REQUEST = measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("other request")
+LATENCY_CATEGORY_RESPONSE = measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("response")
 MAX_METHOD_NAME_BYTES = 12  # longest method name in bytes, plus a margin
-POSSIBLE_BYTE_VALUES = 256
+BYTE_VALUE_COUNT = 256
 if not cython.compiled:
-    METHOD_BY_FIRST_BYTE = [OTHER_METHOD_INDEX] * POSSIBLE_BYTE_VALUES
+    METHOD_BY_FIRST_BYTE = [OTHER_METHOD_INDEX] * BYTE_VALUE_COUNT
     NAME_LENGTHS = [0] * OTHER_METHOD_INDEX
     FIRST_BYTES = [0] * OTHER_METHOD_INDEX
     SECOND_BYTES = [0] * OTHER_METHOD_INDEX
     THIRD_BYTES = [0] * OTHER_METHOD_INDEX
-    CLASS_BY_METHOD = [OTHER_REQUEST_MESSAGE_CLASS] * (OTHER_METHOD_INDEX + 1)
+    LATENCY_CATEGORY_BY_METHOD = [LATENCY_CATEGORY_OTHER_REQUEST] * (OTHER_METHOD_INDEX + 1)
     BUCKET_BOUNDS_US = [0] * HISTOGRAM_BUCKET_COUNT
-for byte in range(POSSIBLE_BYTE_VALUES):
+for byte in range(BYTE_VALUE_COUNT):
     METHOD_BY_FIRST_BYTE[byte] = OTHER_METHOD_INDEX
 for position in range(OTHER_METHOD_INDEX - 1, -1, -1):
     name = measures.COUNTED_SIP_METHODS[position].encode()
@@ -46,11 +50,11 @@ for position in range(OTHER_METHOD_INDEX - 1, -1, -1):
     SECOND_BYTES[position] = name[1]
     THIRD_BYTES[position] = name[2]
 for position, method in enumerate(measures.COUNTED_SIP_METHODS):
-    has_own_class = method in measures.HISTOGRAM_MESSAGE_CLASSES
-    CLASS_BY_METHOD[position] = (
-        measures.HISTOGRAM_MESSAGE_CLASSES.index(method)
+    has_own_class = method in measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM
+    LATENCY_CATEGORY_BY_METHOD[position] = (
+        measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index(method)
         if has_own_class
-        else OTHER_REQUEST_MESSAGE_CLASS
+        else LATENCY_CATEGORY_OTHER_REQUEST
     )
 for position, bound_us in enumerate(measures.HISTOGRAM_BUCKET_BOUNDS_US):
     BUCKET_BOUNDS_US[position] = bound_us
@@ -100,11 +104,11 @@ class TrafficStats:
 
     def __init__(self, counters: Counters) -> None:
         self.counters = counters
-        self.trace_tap: TraceTap | None = None  # set while a trace is active
+        self.sip_trace_tap: TraceTap | None = None  # set while a trace is active
         if not cython.compiled:
-            self.received_count_by_message_class = [0] * MESSAGE_CLASS_COUNT
-        for kind in range(MESSAGE_CLASS_COUNT):
-            self.received_count_by_message_class[kind] = 0
+            self.received_count_by_latency_category = [0] * PROCESSING_TIME_HISTOGRAM_COUNT
+        for kind in range(PROCESSING_TIME_HISTOGRAM_COUNT):
+            self.received_count_by_latency_category[kind] = 0
 
     def count_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Count a batch of received SIP messages, and copy them to the tracer if a trace is
@@ -113,32 +117,32 @@ class TrafficStats:
         for listener, _, _, data in batch:
             code = status_code_of(data)
             if code:
-                self.counters.add(RECEIVED_BY_STATUS_COUNTER_BASE + code, 1)
-                self.received_count_by_message_class[RESPONSE_MESSAGE_CLASS] += 1
-            elif listener != INTERNAL_MESSAGE_LISTENER_ID:
+                self.counters.add(RECEIVED_RESPONSE_COUNTERS_BASE + code, 1)
+                self.received_count_by_latency_category[LATENCY_CATEGORY_RESPONSE] += 1
+            elif listener != LISTENER_ID_FOR_IPC_MESSAGES:
                 method = method_index(data)
-                self.counters.add(RECEIVED_BY_METHOD_COUNTER_BASE + method, 1)
-                self.received_count_by_message_class[CLASS_BY_METHOD[method]] += 1
-        if self.trace_tap is not None:
-            self.trace_tap.trace_received(batch)
+                self.counters.add(RECEIVED_REQUEST_COUNTERS_BASE + method, 1)
+                self.received_count_by_latency_category[LATENCY_CATEGORY_BY_METHOD[method]] += 1
+        if self.sip_trace_tap is not None:
+            self.sip_trace_tap.trace_received(batch)
 
     def count_keepalive_responses(self, responses: list[int]) -> None:
         """Count the responses to NAT keepalive pings by status code. Each item of `responses` is
         `status << 32 | ping ID`.
         """
         for response in responses:
-            self.counters.add(RECEIVED_BY_STATUS_COUNTER_BASE + (response >> 32), 1)
+            self.counters.add(RECEIVED_RESPONSE_COUNTERS_BASE + (response >> 32), 1)
 
     def count_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Count the outgoing SIP messages, and copy them to the tracer if a trace is active."""
         for data, _, _, _ in outbox:
             code = status_code_of(data)
             if code:
-                self.counters.add(SENT_BY_STATUS_COUNTER_BASE + code, 1)
+                self.counters.add(SENT_RESPONSE_COUNTERS_BASE + code, 1)
             else:
-                self.counters.add(SENT_BY_METHOD_COUNTER_BASE + method_index(data), 1)
-        if self.trace_tap is not None:
-            self.trace_tap.trace_sent(outbox)
+                self.counters.add(SENT_REQUEST_COUNTERS_BASE + method_index(data), 1)
+        if self.sip_trace_tap is not None:
+            self.sip_trace_tap.trace_sent(outbox)
 
     def record_latency(self, waited_ns: int, processing_ns: int) -> None:
         """Add the messages of the event loop iteration that has just ended to the latency
@@ -146,17 +150,17 @@ class TrafficStats:
         took to process them.
         """
         total = 0
-        for kind in range(MESSAGE_CLASS_COUNT):
-            count = self.received_count_by_message_class[kind]
+        for kind in range(PROCESSING_TIME_HISTOGRAM_COUNT):
+            count = self.received_count_by_latency_category[kind]
             if count:
                 total += count
-                self.received_count_by_message_class[kind] = 0
+                self.received_count_by_latency_category[kind] = 0
                 self._add_to_histogram(
-                    FIRST_PROCESSING_TIME_COLUMN + kind * COLUMNS_PER_HISTOGRAM,
+                    BASE_COLUMN_OF_PROCESSING_TIMES + kind * SHM_COLUMNS_PER_HISTOGRAM,
                     count,
                     (waited_ns + processing_ns) // 1_000,
                 )
-        self._add_to_histogram(FIRST_QUEUE_TIME_COLUMN, total, waited_ns // 1_000)
+        self._add_to_histogram(BASE_COLUMN_OF_QUEUE_TIMES, total, waited_ns // 1_000)
 
     def _add_to_histogram(self, first_column: int, count: int, time_us: int) -> None:
         """Add `count` observations of `time_us` to the histogram whose first bucket is the counter

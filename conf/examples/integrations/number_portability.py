@@ -10,7 +10,7 @@ import re
 import sipherd
 
 LOOKUP_URL = "http://127.0.0.1:8080/lrn/"
-E164 = re.compile(r"\+[1-9][0-9]{6,14}")
+E164_NUMBER_PATTERN = re.compile(r"\+[1-9][0-9]{6,14}")
 
 
 @sipherd.on_request("INVITE")
@@ -22,7 +22,7 @@ async def call(request: sipherd.Request) -> None:
         if not request.is_emergency:
             # Drop the caller's own parameters: a forged rn would route the call elsewhere.
             number = request.uri.user.partition(";")[0]
-            if not E164.fullmatch(number):
+            if not E164_NUMBER_PATTERN.fullmatch(number):
                 request.reply(404)
                 return
             request.change_uri(user=number + await portability_parameters(request, number))
@@ -36,4 +36,4 @@ async def portability_parameters(request: sipherd.Request, number: str) -> str:
         return ";npdi"
     entry = response.json() if response.ok else None
     routing_number = str(entry.get("rn")) if isinstance(entry, dict) else ""
-    return f";npdi;rn={routing_number}" if E164.fullmatch(routing_number) else ""
+    return f";npdi;rn={routing_number}" if E164_NUMBER_PATTERN.fullmatch(routing_number) else ""

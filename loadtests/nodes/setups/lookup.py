@@ -4,8 +4,9 @@ counter.
 
 import sipherd
 
-SOURCE, WEB_SERVICE, GATEWAY = "table", "127.0.0.1:8080", "127.0.0.2:5060"  # set by the benchmark
-QUERY = "SELECT gateway FROM numbers WHERE number = :number"
+# set by the benchmark
+LOOKUP_BACKEND, HTTP_HOST_PORT, GATEWAY = "table", "127.0.0.1:8080", "127.0.0.2:5060"
+SQL_TO_FIND_GATEWAY = "SELECT gateway FROM numbers WHERE number = :number"
 MAX_CALLS_PER_NUMBER = 1_000_000
 
 
@@ -13,10 +14,10 @@ MAX_CALLS_PER_NUMBER = 1_000_000
 async def call(request: sipherd.Request) -> None:
     number = request.uri.user
     gateway: object = None
-    if SOURCE == "sql":
-        gateway = (await request.sql_query(QUERY, number=number)).first.get("gateway")
-    elif SOURCE == "http":
-        response = await request.http_get(f"http://{WEB_SERVICE}/gateway?number={number}")
+    if LOOKUP_BACKEND == "sql":
+        gateway = (await request.sql_query(SQL_TO_FIND_GATEWAY, number=number)).first.get("gateway")
+    elif LOOKUP_BACKEND == "http":
+        response = await request.http_get(f"http://{HTTP_HOST_PORT}/gateway?number={number}")
         gateway = response.body.decode() if response.ok else None
     elif request.table("calls").increment(number) < MAX_CALLS_PER_NUMBER:
         gateway = GATEWAY

@@ -19,7 +19,7 @@ def provider_policy(statement: str = "", uses_lcr: bool = False) -> str:
     """Return the example provider policy, with the Python `statement` executed before each call is
     routed.
 
-    With `uses_lcr`, the carriers are selected by the rules in `dr_rules`.
+    With `uses_lcr`, the carriers are selected by the rules in `dr_rules_table`.
     """
     policy: str = re.findall(r"^```python\n(.*?)^```", TUTORIAL_POLICY.read_text(), re.M | re.S)[0]
     if statement:
@@ -36,10 +36,10 @@ def trunk_policy() -> str:
     return (SETUPS_DIR / "trunk.py").read_text()
 
 
-def lookup_policy(source: str, web_service: str, gateway: str) -> str:
+def build_gateway_lookup_policy(source: str, web_service: str, gateway: str) -> str:
     """Return the policy that finds each call's gateway in `source`: "sql", "http" or "table"."""
-    values = f"SOURCE, WEB_SERVICE, GATEWAY = {source!r}, {web_service!r}, {gateway!r}"
-    return replace_once((SETUPS_DIR / "lookup.py").read_text(), r"^SOURCE, .*", values)
+    values = f"LOOKUP_BACKEND, HTTP_HOST_PORT, GATEWAY = {source!r}, {web_service!r}, {gateway!r}"
+    return replace_once((SETUPS_DIR / "lookup.py").read_text(), r"^LOOKUP_BACKEND, .*", values)
 
 
 def replace_once(text: str, pattern: str, replacement: str) -> str:

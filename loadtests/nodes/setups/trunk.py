@@ -8,7 +8,7 @@ ASSERTED_IDENTITY = "<sip:+49305550@example.com>"
 
 
 @sipherd.on_request("INVITE")
-async def call(request: sipherd.Request) -> None:
+async def route_pbx_call(request: sipherd.Request) -> None:
     pbx = request.check_source_address(PBX_GROUP)
     if pbx is None:
         request.reply(403)

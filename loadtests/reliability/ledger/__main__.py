@@ -31,11 +31,11 @@ from typing import Final
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.reliability.ledger import audit, setup
-from loadtests.reliability.ledger.agent import Agent, describe_message
+from loadtests.reliability.ledger.agent import UserAgent, describe_message
 from loadtests.reliability.ledger.pair import ProviderPair
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
-from loadtests.results.command import Report, build_option_parser, run_and_report
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
 DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
 INJECTOR_BY_FAULT_NAME: Final = {
@@ -55,23 +55,23 @@ CALL_DRAIN_TIMEOUT_S: Final = 120.0  # after the last fault
 MAX_PRINTED_CALL_TRACES: Final = 20  # failed calls whose messages are printed
 PHONE_NUMBERS_PER_CALL: Final = 3
 # added to a call's planned duration, to estimate the number of users
-MAX_EXTRA_FAULT_DURATION_S: Final = 30.0
+MAX_RECOVERY_TIME_PER_FAULT_S: Final = 30.0
 
 
-class AgentNetwork:
+class UserAgentSocketDriver:
     """Connects the test's simulated user agents to real sockets and to the real clock."""
 
     def __init__(self, seed: int) -> None:
         self.scheduler = Scheduler()
         self.scheduler.now = time.monotonic()
         self._selector = selectors.DefaultSelector()
-        self._sockets: dict[Agent, socket.socket] = {}
-        self.traffic = Traffic(self.scheduler, self._send, seed)
+        self._sockets: dict[UserAgent, socket.socket] = {}
+        self.simulated_agents_and_calls = Traffic(self.scheduler, self._send, seed)
         # by call: the time and a summary of each message
         self.message_log_by_call: dict[Call | None, list[tuple[float, str]]] = defaultdict(list)
-        for agent in self.traffic.agents.values():
+        for agent in self.simulated_agents_and_calls.agents.values():
             self._open_socket(agent)
-        self.traffic.on_new_agent = self._open_socket
+        self.simulated_agents_and_calls.on_new_agent = self._open_socket
 
     def run_until(self, is_done: Callable[[], bool]) -> None:
         """Exchange messages until a condition holds, which is checked twice a second."""
@@ -91,30 +91,30 @@ class AgentNetwork:
             self._close_socket(agent)
         self._selector.close()
 
-    def _open_socket(self, agent: Agent) -> None:
+    def _open_socket(self, agent: UserAgent) -> None:
         sock = self._sockets[agent] = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         sock.bind(agent.address)
         self._selector.register(sock, selectors.EVENT_READ, agent)
         if agent.role == "phone":
             self.scheduler.call_later(PHONE_SOCKET_LIFETIME_S, self._close_socket, agent)
 
-    def _close_socket(self, agent: Agent) -> None:
+    def _close_socket(self, agent: UserAgent) -> None:
         with self._sockets.pop(agent) as sock:
             self._selector.unregister(sock)
 
-    def _send(self, agent: Agent, data: bytes) -> None:
+    def _send(self, agent: UserAgent, data: bytes) -> None:
         self._record_message(agent, "sends", data)
         with suppress(OSError, KeyError):  # no node has the address, or the phone is gone
             self._sockets[agent].sendto(data, (VIRTUAL_IP, 5060))
 
-    def _receive(self, agent: Agent) -> None:
+    def _receive(self, agent: UserAgent) -> None:
         with suppress(BlockingIOError, KeyError):
             data = self._sockets[agent].recv(65_535)
             self._record_message(agent, "gets", data)
             agent.receive(data)
 
-    def _record_message(self, agent: Agent, verb: str, data: bytes) -> None:
-        call = self.traffic.find_call_of_message(agent, data)
+    def _record_message(self, agent: UserAgent, verb: str, data: bytes) -> None:
+        call = self.simulated_agents_and_calls.find_call_of_message(agent, data)
         self.message_log_by_call[call].append(
             (self.scheduler.now, describe_message(agent, verb, data))
         )
@@ -136,14 +136,14 @@ def find_leftover_call_state(pair: ProviderPair) -> Iterator[str]:
                 yield f"stuck count: {calls} for {name} on node {node.node_number}"
 
 
-def audit_calls(network: AgentNetwork, pair: ProviderPair) -> audit.AuditResult:
+def audit_calls(network: UserAgentSocketDriver, pair: ProviderPair) -> audit.AuditResult:
     """Compare the calls that the user agents observed with the CDR files of both nodes."""
 
     def was_unreplicated(call: Call) -> bool:
         times = [timestamp for timestamp, _ in network.message_log_by_call[call]]
         return any(
             abs(timestamp - cut) <= MAX_REPLICATION_LAG_S
-            for cut in pair.replication_cut_times
+            for cut in pair.replication_outage_start_times
             for timestamp in times
         )
 
@@ -156,7 +156,9 @@ def audit_calls(network: AgentNetwork, pair: ProviderPair) -> audit.AuditResult:
         )
 
     files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
-    return audit.audit_traffic(network.traffic, files, was_unreplicated, was_in_split_brain)
+    return audit.audit_traffic(
+        network.simulated_agents_and_calls, files, was_unreplicated, was_in_split_brain
+    )
 
 
 def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
@@ -171,7 +173,9 @@ def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
         pair.wait_until_stable()
 
 
-def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namespace) -> None:
+def place_calls(
+    network: UserAgentSocketDriver, pair: ProviderPair, args: argparse.Namespace
+) -> None:
     """Keep placing calls until the last fault has been injected and is over. Then wait until all
     calls have ended and their CDRs are written.
     """
@@ -179,11 +183,11 @@ def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namesp
 
     def place_call() -> None:
         if not faults.done():
-            network.traffic.start_call()
+            network.simulated_agents_and_calls.start_call()
             network.scheduler.call_later(rng.expovariate(args.rate), place_call)
 
     def is_finished() -> bool:
-        if not all(call.has_ended for call in network.traffic.calls.values()):
+        if not all(call.has_ended for call in network.simulated_agents_and_calls.calls.values()):
             return False
         return not audit_calls(network, pair).lacks_cdrs and not any(find_leftover_call_state(pair))
 
@@ -196,13 +200,13 @@ def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namesp
     network.run_until(lambda: time.monotonic() > deadline or is_finished())
 
 
-def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
-    longest_s = (args.faults.count(",") + 1) * (args.seconds + MAX_EXTRA_FAULT_DURATION_S)
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
+    longest_s = (args.faults.count(",") + 1) * (args.seconds + MAX_RECOVERY_TIME_PER_FAULT_S)
     with (
         NamespaceNetwork() as network,
         closing(ProviderPair(network, directory, args.keepalived)) as pair,
         network.in_namespace(PHONES_NAMESPACE),
-        closing(AgentNetwork(args.seed)) as agent_network,
+        closing(UserAgentSocketDriver(args.seed)) as agent_network,
     ):
         with ThreadPoolExecutor(1) as thread:  # the carriers must respond to health checks
             users = int(PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
@@ -219,7 +223,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)
     for violation in verdict.violations[:MAX_PRINTED_CALL_TRACES]:
         messages = agent_network.message_log_by_call[
-            violation.call and (violation.call.transferred_call or violation.call)
+            violation.call and (violation.call.call_before_transfer or violation.call)
         ]
         print(
             violation,
@@ -227,7 +231,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
             sep="\n",
             file=sys.stderr,
         )
-    calls = agent_network.traffic.calls.values()
+    calls = agent_network.simulated_agents_and_calls.calls.values()
     report = {
         "calls": len(calls),
         "answered": sum(bool(call.answered_legs) for call in calls),

@@ -9,7 +9,7 @@ from itertools import count
 from typing import Final
 
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import SDP, T1, T2, TRANSACTION_TIMEOUT_S, Packet
+from loadtests.phones.wire import SAMPLE_AUDIO_SDP, T1, T2, TRANSACTION_TIMEOUT_S, Packet
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 DOMAIN: Final = "example.com"
@@ -30,7 +30,7 @@ ResponseHandler = Callable[[int, Packet | None], object]
 class Leg:
     """One user agent's side of an INVITE dialog. A time is 0 until the event has happened."""
 
-    agent: Agent
+    agent: UserAgent
     call_id: str
     from_header: str  # the From header of this side's requests
     to_header: str
@@ -41,8 +41,8 @@ class Leg:
     remote_cseq: int = 0
     invite_final_status: int = 0  # of the initial INVITE
     final_response_at: float = 0.0
-    acked_at: float = 0.0
-    last_acked_at: float = 0.0  # later than `acked_at` if the 2xx was retransmitted
+    first_acked_at: float = 0.0
+    last_acked_at: float = 0.0  # later than `first_acked_at` if the 2xx was retransmitted
     ended_at: float = 0.0
     end_cause: str = ""  # "own BYE", "BYE", "CANCEL", "rejection" or "no ACK"
     bye_status: int = 0  # the response to its own BYE
@@ -70,14 +70,14 @@ class Transaction:
 
     request: Packet
     leg: Leg | None = None
-    message: bytes = b""
+    retransmission_bytes: bytes = b""
     status: int = 0  # of the latest response
     is_retransmitting: bool = False
     on_response: ResponseHandler = lambda *_: None
     ack_by_to_tag: dict[str, bytes] = field(default_factory=dict)  # by the response's To tag
 
 
-class Agent:
+class UserAgent:
     """A simulated SIP user agent (a phone, a carrier or a voicemail server) that sends all its
     requests to one proxy.
     """
@@ -88,15 +88,15 @@ class Agent:
         user: str,
         address: Address,
         scheduler: Scheduler,
-        send: Callable[[Agent, bytes], object],
+        send: Callable[[UserAgent, bytes], object],
     ) -> None:
         self.role, self.user, self.address, self.scheduler = role, user, address, scheduler
-        self.challenges_calls = False
+        self.requires_auth_for_calls = False
         self.is_offline = False
         self.on_incoming_call: Callable[[Leg, Packet], object] = lambda leg, _: (
             self.send_final_response(leg, 404)
         )
-        self._send = send
+        self._send_callback = send
         self._hostport = "{}:{}".format(*address)
         self._contact = f"Contact: <sip:{user}@{self._hostport}>\r\n"
         self._unique_id_counter = count(1)
@@ -116,7 +116,7 @@ class Agent:
         elif message.method == "ACK":
             self._on_ack(message)
         elif existing := self._server_transactions.get((message.branch, message.method)):
-            self._transmit(existing.message)
+            self._transmit(existing.retransmission_bytes)
         else:
             server = self._server_transactions[message.branch, message.method] = Transaction(
                 message
@@ -128,13 +128,13 @@ class Agent:
     def register(self, on_response: ResponseHandler) -> None:
         """Register this agent's contact for an hour."""
         leg = self._new_leg(f"<sip:{self.user}@{DOMAIN}>", f"sip:{DOMAIN}")
-        self.request(leg, "REGISTER", on_response, "Expires: 3600\r\n")
+        self.send_request(leg, "REGISTER", on_response, "Expires: 3600\r\n")
 
     def dial(self, number: str, host: str, headers: str = "") -> Leg:
         """Send an INVITE and return the caller's leg."""
         leg = self._new_leg(f"<sip:{number}@{host}>", f"sip:{number}@{host}")
         self._legs[leg.call_id, leg.from_header.rpartition("=")[2]] = leg
-        self.request(leg, "INVITE", partial(self._on_invite_response, leg), headers)
+        self.send_request(leg, "INVITE", partial(self._on_invite_response, leg), headers)
         return leg
 
     def cancel(self, leg: Leg) -> None:
@@ -152,7 +152,7 @@ class Agent:
                 leg.bye_status, leg.bye_completed_at = status, self.scheduler.now
 
         if leg.is_up:
-            self.request(leg, "BYE", on_response)
+            self.send_request(leg, "BYE", on_response)
             leg.end("own BYE")
 
     def reinvite(self, leg: Leg, on_final: Callable[[int], object]) -> None:
@@ -164,9 +164,9 @@ class Agent:
                 on_final(status)
 
         leg.is_reinviting = True
-        self.request(leg, "INVITE", on_response)
+        self.send_request(leg, "INVITE", on_response)
 
-    def request(
+    def send_request(
         self,
         leg: Leg,
         method: str,
@@ -185,9 +185,11 @@ class Agent:
                 and credentials.store_challenge(response)
             ):
                 auth_header = credentials.authorization_header(
-                    method, leg.remote_target, self._new_token()
+                    method, leg.remote_target, self._new_unique_id()
                 )
-                self.request(leg, method, on_response, headers, auth_header, challenge_count + 1)
+                self.send_request(
+                    leg, method, on_response, headers, auth_header, challenge_count + 1
+                )
             else:
                 on_response(status, response)
 
@@ -198,23 +200,23 @@ class Agent:
             leg.invite = client
         self._start_client_transaction(client)
 
-    def _new_token(self) -> str:
+    def _new_unique_id(self) -> str:
         return f"{self.user.lstrip('+')}-{next(self._unique_id_counter)}"
 
     def _new_leg(self, remote: str, target: str) -> Leg:
         host = DOMAIN if self.role == "phone" else self.address[0]
-        local = f"<sip:{self.user}@{host}>;tag={self._new_token()}"
-        return Leg(self, f"id-{self._new_token()}", local, remote, target, self.scheduler.now)
+        local = f"<sip:{self.user}@{host}>;tag={self._new_unique_id()}"
+        return Leg(self, f"id-{self._new_unique_id()}", local, remote, target, self.scheduler.now)
 
     def _build_request(self, leg: Leg, method: str, cseq: int, headers: str = "") -> bytes:
         route = "".join(f"Route: {item}\r\n" for item in leg.route_set)
         contact = "" if method in ("ACK", "BYE") else self._contact
         return (
             f"{method} {leg.remote_target} SIP/2.0\r\n"
-            f"Via: SIP/2.0/UDP {self._hostport};branch=z9hG4bK{self._new_token()};rport\r\n"
+            f"Via: SIP/2.0/UDP {self._hostport};branch=z9hG4bK{self._new_unique_id()};rport\r\n"
             f"Max-Forwards: 70\r\n{route}From: {leg.from_header}\r\nTo: {leg.to_header}\r\n"
             f"Call-ID: {leg.call_id}\r\nCSeq: {cseq} {method}\r\n"
-            f"{contact}{headers}{_build_body_with_headers(has_sdp=method == 'INVITE')}"
+            f"{contact}{headers}{_build_final_headers_and_body(has_sdp=method == 'INVITE')}"
         ).encode()
 
     def _start_client_transaction(self, transaction: Transaction) -> None:
@@ -254,12 +256,12 @@ class Agent:
             next_at = min(self.scheduler.now + interval_s, deadline)
             self.scheduler.call_at(next_at, transmit, min(2 * interval_s, max_interval_s))
 
-        transaction.message, transaction.is_retransmitting = data, True
+        transaction.retransmission_bytes, transaction.is_retransmitting = data, True
         transmit(T1)
 
     def _transmit(self, data: bytes) -> None:
         if data and not self.is_offline:
-            self._send(self, data)
+            self._send_callback(self, data)
 
     def _on_response(self, response: Packet) -> None:
         client = self._client_transactions.get((response.branch, response.method))
@@ -300,7 +302,7 @@ class Agent:
                 )
                 leg.local_cseq = int(_cseq(response))
             leg.to_header, leg.route_set = response.get("to"), response.route[::-1]
-        leg.remote_target = response.target or leg.remote_target
+        leg.remote_target = response.contact_uri or leg.remote_target
         transaction.ack_by_to_tag[tag] = self._build_request(leg, "ACK", int(_cseq(response)))
         self._transmit(transaction.ack_by_to_tag[tag])
         if is_unwanted:
@@ -312,7 +314,7 @@ class Agent:
         elif not leg.invite_final_status:
             leg.invite_final_status, leg.final_response_at = status, self.scheduler.now
             if status == 200:
-                leg.acked_at = leg.final_response_at
+                leg.first_acked_at = leg.final_response_at
                 leg.on_event("answered")
             else:
                 leg.end("rejection")
@@ -354,12 +356,14 @@ class Agent:
             self._respond(transaction, 482)  # a merged request (RFC 3261 §8.2.2.2)
             return
         self._invite_transactions[_invite_key(request)] = transaction
-        if self.challenges_calls and not request.get("proxy-authorization"):
+        if self.requires_auth_for_calls and not request.get("proxy-authorization"):
             self._respond(transaction, 407, CHALLENGE_HEADER)
             return
-        tag = self._new_token()
+        tag = self._new_unique_id()
         local, remote = f"{request.get('to')};tag={tag}", request.get("from")
-        leg = Leg(self, request.get("call-id"), local, remote, request.target, self.scheduler.now)
+        leg = Leg(
+            self, request.get("call-id"), local, remote, request.contact_uri, self.scheduler.now
+        )
         leg.route_set, leg.remote_cseq, leg.invite = request.route, int(_cseq(request)), transaction
         transaction.leg = self._legs[leg.call_id, tag] = leg
         self._respond(transaction, 100)
@@ -379,7 +383,7 @@ class Agent:
             if request.method == "INVITE":
                 self._invite_transactions[_invite_key(request)] = transaction
                 leg.remote_target, leg.received_reinvite_count = (
-                    request.target or leg.remote_target,
+                    request.contact_uri or leg.remote_target,
                     leg.received_reinvite_count + 1,
                 )
             self._respond(transaction, 200)
@@ -398,8 +402,8 @@ class Agent:
         leg = server.leg
         if leg is not None and leg.invite is server:
             leg.last_acked_at = self.scheduler.now
-        if leg is not None and leg.is_up and not leg.acked_at:
-            leg.acked_at = self.scheduler.now
+        if leg is not None and leg.is_up and not leg.first_acked_at:
+            leg.first_acked_at = self.scheduler.now
             leg.on_event("acked")
 
     def _respond(self, transaction: Transaction, status: int, headers: str = "") -> None:
@@ -407,13 +411,13 @@ class Agent:
         is_invite = request.method == "INVITE"
         to = request.get("to")
         if status > 100 and not request.tag("to"):
-            to = f"{to};tag={self._new_token()}" if leg is None else leg.from_header
+            to = f"{to};tag={self._new_unique_id()}" if leg is None else leg.from_header
         copied = ("via", "record-route", "from", "call-id", "cseq")
         lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers if name in copied)
         contact = self._contact if is_invite and 100 < status < 300 else ""
-        body = _build_body_with_headers(has_sdp=is_invite and status == 200)
+        body = _build_final_headers_and_body(has_sdp=is_invite and status == 200)
         data = f"SIP/2.0 {status} Status\r\n{lines}To: {to}\r\n{contact}{headers}{body}".encode()
-        transaction.status, transaction.message = status, data
+        transaction.status, transaction.retransmission_bytes = status, data
         if is_invite and status >= 200:
             self._send_reliably(transaction, data, T2, self._on_missing_ack, transaction)
         else:
@@ -422,11 +426,11 @@ class Agent:
     def _on_missing_ack(self, transaction: Transaction) -> None:
         """End a dialog whose 2xx was never acknowledged (RFC 3261 §13.3.1.4)."""
         if transaction.status == 200 and transaction.leg is not None and transaction.leg.is_up:
-            self.request(transaction.leg, "BYE", lambda *_: None)
+            self.send_request(transaction.leg, "BYE", lambda *_: None)
             transaction.leg.end("no ACK")
 
 
-def describe_message(agent: Agent, verb: str, data: bytes) -> str:
+def describe_message(agent: UserAgent, verb: str, data: bytes) -> str:
     """Return one line about a message for a trace, such as "north gets 200 (1 BYE)"."""
     message, name = Packet(data), agent.user if agent.role == "phone" else agent.role
     summary = message.start_line.removeprefix("SIP/2.0 ") if message.status else message.method
@@ -441,18 +445,18 @@ def _invite_key(request: Packet) -> tuple[str, str, str]:
     return request.get("call-id"), request.tag("from"), _cseq(request)
 
 
-def _build_body_with_headers(has_sdp: bool) -> str:
+def _build_final_headers_and_body(has_sdp: bool) -> str:
     if not has_sdp:
         return "Content-Length: 0\r\n\r\n"
-    return f"{ALLOW_HEADER}Content-Type: application/sdp\r\nContent-Length: {len(SDP)}\r\n\r\n{SDP}"
+    return f"{ALLOW_HEADER}Content-Type: application/sdp\r\nContent-Length: {len(SAMPLE_AUDIO_SDP)}\r\n\r\n{SAMPLE_AUDIO_SDP}"
 
 
 def _build_cancel_or_failure_ack(method: str, invite: Packet, to: str = "") -> bytes:
     """Build the CANCEL for an INVITE, or the ACK for its failure response."""
-    route = "".join(f"Route: {item}\r\n" for item in invite.all("route"))
+    route = "".join(f"Route: {item}\r\n" for item in invite.header_values("route"))
     return (
         f"{method} {invite.uri} SIP/2.0\r\nVia: {invite.get('via')}\r\nMax-Forwards: 70\r\n{route}"
         f"From: {invite.get('from')}\r\nTo: {to or invite.get('to')}\r\n"
         f"Call-ID: {invite.get('call-id')}\r\nCSeq: {_cseq(invite)} {method}\r\n"
-        f"{_build_body_with_headers(has_sdp=False)}"
+        f"{_build_final_headers_and_body(has_sdp=False)}"
     ).encode()

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
-from loadtests.reliability.ledger.traffic import CALL_KINDS, Call, Traffic
+from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, Traffic
 from proxy.dialog.supersession import call_key_of_cdr, cdr_precedence
 
 RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
@@ -35,7 +35,7 @@ class Violation(NamedTuple):
         if self.call is None:
             return self.text
         return (
-            f"{self.call.number} {'hidden ' * self.call.hides_topology}{self.call.kind}: "
+            f"{self.call.dialled_number} {'hidden ' * self.call.hides_topology}{self.call.scenario_name}: "
             f"{self.text}"
         )
 
@@ -76,7 +76,7 @@ def audit_traffic(
         cdrs[traffic.find_call_by_dialled_uri(cdr["callee"])].append(cdr)
     violations, permitted_failures = [], 0
     for call in traffic.calls.values():
-        original_call = call.transferred_call or call
+        original_call = call.call_before_transfer or call
         has_failed = any(
             any(find_call_violations(x))
             for x in (original_call, original_call.transfer_target_call)
@@ -98,9 +98,11 @@ def audit_traffic(
 def find_call_violations(call: Call) -> Iterator[str]:
     """Yield the ways in which a call did not go as planned for its parties."""
     yield from (f"failed: {problem}" for problem in call.problems)
-    if call.problems or (call.transferred_call is not None and call.transferred_call.problems):
+    if call.problems or (
+        call.call_before_transfer is not None and call.call_before_transfer.problems
+    ):
         return
-    kind, answered = CALL_KINDS[call.kind], call.answered_legs
+    kind, answered = CALL_SCENARIOS[call.scenario_name], call.answered_legs
     expected = 200 if kind.roles_allowed_to_answer else kind.callee_response_status or 487
     if call.caller is not None and call.caller.invite_final_status != expected:
         yield f"failed: the caller got {call.caller.invite_final_status} instead of {expected}"
@@ -114,7 +116,7 @@ def find_call_violations(call: Call) -> Iterator[str]:
 
 
 def _find_teardown_violations(call: Call, callee: Leg) -> Iterator[str]:
-    original_call = call.transferred_call or call
+    original_call = call.call_before_transfer or call
     for name, leg in (("caller", call.caller), ("callee", callee)):
         if leg is None:
             continue
@@ -143,7 +145,7 @@ def _find_ringing_violations(call: Call) -> Iterator[str]:
             leg.invite_final_status == 487 and caller_done_at and leg.final_response_at > limit
         ):
             yield f"left ringing: {leg.agent.role}"
-    if call.kind == "unanswered" and len(call.callees) > 1:
+    if call.scenario_name == "unanswered" and len(call.callees) > 1:
         ringing_s = call.callees[-1].started_at - call.callees[0].started_at
         if (
             not RING_TIMEOUT_S - MAX_FAILOVER_DELAY_S
@@ -176,13 +178,13 @@ def find_cdr_violations(
 
 
 def _find_billing_violations(call: Call, callee: Leg, cdr: Cdr, is_split: bool) -> Iterator[str]:
-    original_call = call.transferred_call or call
+    original_call = call.call_before_transfer or call
     legs = [
         original_call.caller,
         *(original_call.transfer_target_call or original_call).answered_legs,
     ]
     last_at = max(max(leg.ended_at, leg.bye_completed_at) for leg in legs if leg is not None)
-    confirmed_at = callee.acked_at if call.caller is None else call.caller.final_response_at
+    confirmed_at = callee.first_acked_at if call.caller is None else call.caller.final_response_at
     if is_split:  # the node that writes the CDR may have seen only a retransmission
         confirmed_at = max(confirmed_at, callee.last_acked_at)
     min_duration_s = original_call.hung_up_at - confirmed_at
@@ -197,7 +199,7 @@ def _find_billing_violations(call: Call, callee: Leg, cdr: Cdr, is_split: bool) 
     role = callee.agent.role
     if cdr["gateways"].rpartition(" ")[2] != ("" if role == "phone" else role):
         yield f"gateway wrong: {role} answered, but it says {_summarize_cdr(cdr)}"
-    elif role != "phone" and cdr["number"] != call.number:
+    elif role != "phone" and cdr["number"] != call.dialled_number:
         yield f"number wrong: it says {cdr['number']!r}"
     if call.billed_user and cdr["billed_to"] != f"{call.billed_user}@{DOMAIN}":
         yield f"payer wrong: it says {cdr['billed_to']!r}"

@@ -27,7 +27,7 @@ from workers.storage.setup import create_tables, run_in_db_transaction
 from workers.storage.subscribers import build_password_write, write_users
 
 ROUTER_IP: Final = "192.0.2.1"
-WAIT_TIMEOUT_S: Final = 60.0
+NODE_STATE_CHANGE_TIMEOUT_S: Final = 60.0
 
 
 class ProviderNode(Sipherd):
@@ -37,7 +37,7 @@ class ProviderNode(Sipherd):
         directory.mkdir()
         super().__init__(directory, port=5060)
         self.network, self.node_number = network, node_number
-        self.public_key = generate_key_pair(directory / "cluster.key")
+        self.cluster_public_key = generate_key_pair(directory / "cluster.key")
         self.cdr_file = directory / setup.CDR_FILE
         self.database_url = f"sqlite:///{self.runtime_dir}/sipherd.db"
         self._keepalived_processes: list[subprocess.Popen[bytes]] = []
@@ -48,7 +48,7 @@ class ProviderNode(Sipherd):
 
     def configure(self, peer: ProviderNode) -> None:
         """Write the configuration and the policy, and create the database."""
-        text = setup.build_config(self.node_number, self.directory, peer.public_key)
+        text = setup.build_config(self.node_number, self.directory, peer.cluster_public_key)
         self.config_path.write_text(f"{text}[workers]\nudp = 2\n{NO_LOAD_SHEDDING_TOML}")
         (self.directory / "routing.py").write_text(setup.build_policy())
         create_tables(self.database_url)
@@ -67,14 +67,16 @@ class ProviderNode(Sipherd):
         self.runtime_dir.mkdir()
         create_tables(self.database_url)
 
-    def command(self) -> list[str]:
-        return self.network.command_in_namespace(self.node_number, super().command())
+    def server_command_line(self) -> list[str]:
+        return self.network.command_in_namespace(self.node_number, super().server_command_line())
 
     def wait_until_healthy(self) -> None:
         """Wait until the node's health check reports that it handles requests and is
         synchronised.
         """
-        if not wait_until(lambda: self._health() is HealthStatus.SERVING, WAIT_TIMEOUT_S, 0.2):
+        if not wait_until(
+            lambda: self._health() is HealthStatus.SERVING, NODE_STATE_CHANGE_TIMEOUT_S, 0.2
+        ):
             raise ServerFailed(f"node {self.node_number}: {check_health(self.runtime_dir).reason}")
 
     def _health(self) -> HealthStatus:
@@ -148,14 +150,14 @@ class ProviderNode(Sipherd):
             for argv in commands:
                 command = self.network.command_in_namespace(self.node_number, argv)
                 self._keepalived_processes.append(
-                    subprocess.Popen(command, cwd=self.root, stdout=log, stderr=log)
+                    subprocess.Popen(command, cwd=self.source_root, stdout=log, stderr=log)
                 )
 
     def stop_keepalived(self, is_clean: bool) -> None:
         """Stop keepalived. Only after a clean stop has it released the virtual IP."""
         if is_clean and self._keepalived_processes:
             self._keepalived_processes[-1].terminate()
-            self._keepalived_processes[-1].wait(WAIT_TIMEOUT_S)
+            self._keepalived_processes[-1].wait(NODE_STATE_CHANGE_TIMEOUT_S)
         while self._keepalived_processes:
             process = self._keepalived_processes.pop()
             if process.poll() is None:
@@ -176,23 +178,23 @@ class ProviderPair:
         self.nodes = [
             ProviderNode(network, directory / str(node_ip), node_ip) for node_ip in setup.NODE_IPS
         ]
-        self.active, self.standby = self.nodes
+        self.active_node, self.standby_node = self.nodes
         self._uses_keepalived = uses_keepalived
         # in monotonic time: when replication was cut, and when both nodes received traffic
-        self.replication_cut_times: list[float] = []
+        self.replication_outage_start_times: list[float] = []
         self.split_brain_periods: list[tuple[float, float]] = []
 
     def start(self, users: int) -> None:
         """Start both servers with `users` subscribers, and wait until those have been replicated to
         the standby.
         """
-        self.active.configure(self.standby)
-        self.standby.configure(self.active)
-        self.active.add_users(users)
+        self.active_node.configure(self.standby_node)
+        self.standby_node.configure(self.active_node)
+        self.active_node.add_users(users)
         for node in self.nodes:
             self._boot(node)
         if not self._uses_keepalived:
-            self._move_virtual_ip_to(self.active)
+            self._move_virtual_ip_to(self.active_node)
         self.wait_until_stable()
 
     def close(self) -> None:
@@ -208,10 +210,12 @@ class ProviderPair:
             for node in self.nodes:
                 node.wait_until_healthy()
         if not wait_until(
-            lambda: sum(x.has_virtual_ip for x in self.nodes) == 1, WAIT_TIMEOUT_S, 0.2
+            lambda: sum(x.has_virtual_ip for x in self.nodes) == 1, NODE_STATE_CHANGE_TIMEOUT_S, 0.2
         ):
             raise ServerFailed("the virtual IP is not on exactly one node")
-        self.active, self.standby = sorted(self.nodes, key=lambda node: not node.has_virtual_ip)
+        self.active_node, self.standby_node = sorted(
+            self.nodes, key=lambda node: not node.has_virtual_ip
+        )
 
     def _boot(self, node: ProviderNode) -> None:
         node.configure_linux_bridge_port("master", "br0")
@@ -231,8 +235,8 @@ class ProviderPair:
 
     def _power_off(self, node: ProviderNode, successor: ProviderNode) -> None:
         node.configure_linux_bridge_port("nomaster")
-        self.replication_cut_times.append(time.monotonic())
-        node.freeze()  # killing takes seconds on a busy machine
+        self.replication_outage_start_times.append(time.monotonic())
+        node.suspend_all_processes()  # killing takes seconds on a busy machine
         self._simulate_keepalived_failover(successor, 0.8)
         node.stop_keepalived(is_clean=False)
         node.kill_all_processes()
@@ -246,21 +250,21 @@ class ProviderPair:
 
     def inject_virtual_ip_move(self, seconds: float) -> None:
         """Move the virtual IP, while both servers keep running."""
-        self.active.stop_keepalived(is_clean=True)
-        self._simulate_keepalived_failover(self.standby)
+        self.active_node.stop_keepalived(is_clean=True)
+        self._simulate_keepalived_failover(self.standby_node)
         time.sleep(seconds)
         if self._uses_keepalived:
-            self.active.start_keepalived()
+            self.active_node.start_keepalived()
 
     def inject_power_loss(self, seconds: float) -> None:
         """Cut the power of the active node."""
-        self._power_off(self.active, self.standby)
+        self._power_off(self.active_node, self.standby_node)
         time.sleep(seconds)
-        self._boot(self.active)
+        self._boot(self.active_node)
 
     def inject_worker_crashes(self, seconds: float) -> None:
         """Kill each worker of the active node."""
-        for pid in self.active.worker_pids():
+        for pid in self.active_node.worker_pids():
             processes.kill_tree(pid)
             time.sleep(seconds / 2)
 
@@ -268,58 +272,58 @@ class ProviderPair:
         """Stop the active server cleanly. Its virtual IP is moved to the other node first, as
         happens under systemd.
         """
-        self.active.stop_keepalived(is_clean=True)
-        self._simulate_keepalived_failover(self.standby)
-        self.active.stop(WAIT_TIMEOUT_S)
+        self.active_node.stop_keepalived(is_clean=True)
+        self._simulate_keepalived_failover(self.standby_node)
+        self.active_node.stop(NODE_STATE_CHANGE_TIMEOUT_S)
         time.sleep(seconds)
-        self._boot(self.active)
+        self._boot(self.active_node)
 
     def inject_disk_wipe(self, seconds: float) -> None:
         """Erase the standby's disk, as if it had been replaced."""
-        self._power_off(self.standby, self.active)
-        self.standby.erase_disk()
+        self._power_off(self.standby_node, self.active_node)
+        self.standby_node.erase_disk()
         time.sleep(seconds)
-        self._boot(self.standby)
+        self._boot(self.standby_node)
 
     def inject_node_isolation(self, seconds: float) -> None:
         """Disconnect the standby node from the network for `seconds`, so that it also claims the
         virtual IP.
         """
-        self.standby.configure_linux_bridge_port("nomaster")
+        self.standby_node.configure_linux_bridge_port("nomaster")
         time.sleep(0.8)
         if not self._uses_keepalived:
-            self.standby.set_virtual_ip(True)
+            self.standby_node.set_virtual_ip(True)
         time.sleep(seconds)
-        self.standby.configure_linux_bridge_port("master", "br0")
-        self._simulate_keepalived_failover(self.active, 0.3)
+        self.standby_node.configure_linux_bridge_port("master", "br0")
+        self._simulate_keepalived_failover(self.active_node, 0.3)
 
     def inject_split_brain(self, seconds: float) -> None:
         """Cause a split brain: cut the link between the nodes while the router sends traffic to
         each in turn.
         """
         started_at = time.monotonic()
-        self.replication_cut_times.append(started_at)
+        self.replication_outage_start_times.append(started_at)
         for node in self.nodes:
             node.configure_linux_bridge_port("type", "bridge_slave", "isolated", "on")
-        for node in (self.standby, self.active, self.standby):
+        for node in (self.standby_node, self.active_node, self.standby_node):
             if not self._uses_keepalived:
                 node.set_virtual_ip(True)
                 node.announce_virtual_ip()
             time.sleep(seconds / 3)
         for node in self.nodes:
             node.configure_linux_bridge_port("type", "bridge_slave", "isolated", "off")
-        self._simulate_keepalived_failover(self.active, 0.3)
+        self._simulate_keepalived_failover(self.active_node, 0.3)
         self.wait_until_stable()
         self.split_brain_periods.append((started_at, time.monotonic()))
 
     def inject_unwritable_cdr_file(self, seconds: float) -> None:
         """Make the active node's CDR file unwritable. keepalived must move the virtual IP."""
-        file = self.active.cdr_file
+        file = self.active_node.cdr_file
         file.touch()
         file.rename(f"{file}.{time.monotonic_ns()}")
         file.mkdir()
         if self._uses_keepalived and not wait_until(
-            lambda: self.standby.has_virtual_ip, WAIT_TIMEOUT_S, 0.2
+            lambda: self.standby_node.has_virtual_ip, NODE_STATE_CHANGE_TIMEOUT_S, 0.2
         ):
             raise ServerFailed("the virtual IP stays with a node that cannot write CDRs")
         time.sleep(seconds)

@@ -10,9 +10,9 @@ from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, VIRTUAL_IP
 
 NODE_IPS: Final = {1: "192.0.2.10", 2: "192.0.2.11"}
-PING_INTERVAL_S: Final = 8  # short, so that most calls are pinged
+IN_DIALOG_PING_INTERVAL_S: Final = 8  # short, so that most calls are pinged
 CDR_FILE: Final = "cdr.jsonl"
-_TOPOLOGY_HIDING_ANCHOR_LINE: Final = "    if number.startswith(OURS):\n"
+_LINE_AFTER_TOPOLOGY_HIDING: Final = "    if number.startswith(OURS):\n"
 _TOPOLOGY_HIDING_LINES: Final = (
     f'    if "{HIDE_TOPOLOGY_HEADER}" in request.headers:\n        request.hide_topology()\n'
 )
@@ -38,8 +38,8 @@ def build_policy() -> str:
     return _apply_regex_replacements(
         _read_tutorial("python")[0],
         (
-            re.escape(_TOPOLOGY_HIDING_ANCHOR_LINE),
-            _TOPOLOGY_HIDING_LINES + _TOPOLOGY_HIDING_ANCHOR_LINE,
+            re.escape(_LINE_AFTER_TOPOLOGY_HIDING),
+            _TOPOLOGY_HIDING_LINES + _LINE_AFTER_TOPOLOGY_HIDING,
         ),
     )
 
@@ -51,7 +51,7 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     the peer's public key, the cluster link is not encrypted and users are not replicated.
     """
     server, cluster = _read_tutorial("toml")
-    dialog = f'cdr_file = "{directory / CDR_FILE}"\noptions_ping_interval = {PING_INTERVAL_S}\n'
+    dialog = f'cdr_file = "{directory / CDR_FILE}"\noptions_ping_interval = {IN_DIALOG_PING_INTERVAL_S}\n'
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
     peer = 3 - node
     secure = [("peer_keys = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]

@@ -15,47 +15,53 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from loadtests.phones.wire import Packet
-from loadtests.reliability.ledger.agent import DOMAIN, TIMEOUT_PSEUDO_STATUS, Address, Agent, Leg
+from loadtests.reliability.ledger.agent import (
+    DOMAIN,
+    TIMEOUT_PSEUDO_STATUS,
+    Address,
+    Leg,
+    UserAgent,
+)
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 VIRTUAL_IP: Final = "192.0.2.100"
 PHONES_IP: Final = "198.51.100.1"
 GATEWAY_IP_BY_ROLE: Final = {"north": "203.0.113.1", "south": "203.0.113.2", "box": "192.0.2.20"}
 SUBSCRIBER_PREFIX, LANDLINE_PREFIX, MOBILE_PREFIX = "+4930555", "+4940777", "+4917777"
-FIRST_PORT: Final = 10_000
+FIRST_PHONE_PORT: Final = 10_000
 NO_FINAL_RESPONSE: Final = 0  # as a final status: the callee lets it ring
 WAIT_TIMEOUT_S: Final = 70.0  # after this, a caller cancels a call that should have been answered
 HIDE_TOPOLOGY_HEADER: Final = "X-Hide"  # asks the policy for topology hiding
 _DIALLED_NUMBER_PATTERN: Final = re.compile(r"sip:(\+\d+)@")
 
 
-class CallKind(NamedTuple):
+class CallScenario(NamedTuple):
     """A kind of test call, with the result that it is expected to have."""
 
     weight: int
-    prefix: str  # of the dialled number
+    dialled_number_prefix: str  # of the dialled number
     callee_response_status: int  # how the phone or the carrier responds
     roles_allowed_to_answer: tuple[str, ...]  # the roles that may answer; empty if the call fails
     is_from_carrier: bool = False  # the caller is a carrier
 
 
 CARRIERS: Final = ("north", "south")
-CALL_KINDS: Final = {
-    "local": CallKind(4, SUBSCRIBER_PREFIX, 200, ("phone",)),
-    "incoming": CallKind(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_from_carrier=True),
-    "outgoing": CallKind(5, LANDLINE_PREFIX, 200, CARRIERS),
-    "mobile": CallKind(1, MOBILE_PREFIX, 200, ("south",)),
-    "overflow": CallKind(2, LANDLINE_PREFIX, 200, ("south",)),  # north responds 503
-    "outgoing busy": CallKind(1, LANDLINE_PREFIX, 486, ()),
-    "busy": CallKind(1, SUBSCRIBER_PREFIX, 486, ("box",)),
-    "unanswered": CallKind(2, SUBSCRIBER_PREFIX, NO_FINAL_RESPONSE, ("box",)),
-    "cancelled": CallKind(2, SUBSCRIBER_PREFIX, NO_FINAL_RESPONSE, ()),
-    "outgoing cancelled": CallKind(2, LANDLINE_PREFIX, NO_FINAL_RESPONSE, ()),
-    "transferred": CallKind(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_from_carrier=True),
+CALL_SCENARIOS: Final = {
+    "local": CallScenario(4, SUBSCRIBER_PREFIX, 200, ("phone",)),
+    "incoming": CallScenario(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_from_carrier=True),
+    "outgoing": CallScenario(5, LANDLINE_PREFIX, 200, CARRIERS),
+    "mobile": CallScenario(1, MOBILE_PREFIX, 200, ("south",)),
+    "overflow": CallScenario(2, LANDLINE_PREFIX, 200, ("south",)),  # north responds 503
+    "outgoing busy": CallScenario(1, LANDLINE_PREFIX, 486, ()),
+    "busy": CallScenario(1, SUBSCRIBER_PREFIX, 486, ("box",)),
+    "unanswered": CallScenario(2, SUBSCRIBER_PREFIX, NO_FINAL_RESPONSE, ("box",)),
+    "cancelled": CallScenario(2, SUBSCRIBER_PREFIX, NO_FINAL_RESPONSE, ()),
+    "outgoing cancelled": CallScenario(2, LANDLINE_PREFIX, NO_FINAL_RESPONSE, ()),
+    "transferred": CallScenario(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_from_carrier=True),
     # the callee loses power during the call
-    "dead": CallKind(1, SUBSCRIBER_PREFIX, 200, ("phone",)),
-    "transfer to phone": CallKind(0, SUBSCRIBER_PREFIX, 200, ("phone",)),
-    "transfer to carrier": CallKind(0, LANDLINE_PREFIX, 200, CARRIERS),
+    "dead": CallScenario(1, SUBSCRIBER_PREFIX, 200, ("phone",)),
+    "transfer to phone": CallScenario(0, SUBSCRIBER_PREFIX, 200, ("phone",)),
+    "transfer to carrier": CallScenario(0, LANDLINE_PREFIX, 200, CARRIERS),
 }
 
 
@@ -63,8 +69,8 @@ CALL_KINDS: Final = {
 class Call:
     """One test call: its planned course, and what its caller and callees observed."""
 
-    kind: str
-    number: str
+    scenario_name: str
+    dialled_number: str
     hides_topology: bool
     ring_s: float
     talk_s: float
@@ -73,7 +79,7 @@ class Call:
     caller: Leg | None = None  # None until it is dialled, and for a transfer's new call
     callees: list[Leg] = field(default_factory=list)
     transfer_target_call: Call | None = None  # the call to the transfer target
-    transferred_call: Call | None = None  # the call that was transferred
+    call_before_transfer: Call | None = None  # the call that was transferred
     cancelled_at: float = 0.0
     hung_up_at: float = 0.0  # when a party ended the call on purpose, or lost power
     problems: list[str] = field(default_factory=list)
@@ -88,7 +94,7 @@ class Call:
         """True once all legs of the call have ended and no BYE is still awaiting its response."""
         legs = [*self.callees, *filter(None, [self.caller])]
         has_started = (
-            self.caller is not None or self.transferred_call is not None or bool(self.problems)
+            self.caller is not None or self.call_before_transfer is not None or bool(self.problems)
         )
         return has_started and all(
             leg.ended_at and (leg.bye_completed_at or leg.end_cause != "own BYE") for leg in legs
@@ -99,27 +105,27 @@ class Traffic:
     """The simulated phones, two carriers and voicemail server, and a record of all their calls."""
 
     def __init__(
-        self, scheduler: Scheduler, send: Callable[[Agent, bytes], object], seed: int
+        self, scheduler: Scheduler, send: Callable[[UserAgent, bytes], object], seed: int
     ) -> None:
         self.scheduler, self._send = scheduler, send
         self._random = random.Random(seed)
         self.calls: dict[str, Call] = {}  # by dialled number
-        self.agents: dict[Address, Agent] = {}
-        self._call_by_phone: dict[Agent, Call] = {}
-        self.on_new_agent: Callable[[Agent], object] = lambda _: None
+        self.agents: dict[Address, UserAgent] = {}
+        self._call_by_phone: dict[UserAgent, Call] = {}
+        self.on_new_agent: Callable[[UserAgent], object] = lambda _: None
         self._last_phone_number_suffix = 0
         self.gateways = {
             role: self._add_agent(role, f"+498900{index}", (host, 5060))
             for index, (role, host) in enumerate(GATEWAY_IP_BY_ROLE.items())
         }
-        self.gateways["north"].challenges_calls = True
+        self.gateways["north"].requires_auth_for_calls = True
 
     def find_call_by_dialled_uri(self, uri: str) -> Call | None:
         """Return the call to the number in a URI, if there is one."""
         match = _DIALLED_NUMBER_PATTERN.search(uri)
         return self.calls.get(match[1]) if match else None
 
-    def find_call_of_message(self, agent: Agent, data: bytes) -> Call | None:
+    def find_call_of_message(self, agent: UserAgent, data: bytes) -> Call | None:
         """Return the test call to which a simulated user agent's message belongs; for a transferred
         call, return the original call.
         """
@@ -127,32 +133,35 @@ class Traffic:
             return self._call_by_phone[agent]
         for number in _DIALLED_NUMBER_PATTERN.findall(data.decode()):
             if call := self.calls.get(number):
-                return call.transferred_call or call
+                return call.call_before_transfer or call
         return None
 
     def start_call(
         self, kinds: list[str] | None = None, topology_hiding_fraction: float = 0.25
     ) -> Call:
         """Register the phones of a new call of one of the given kinds, and then dial."""
-        names = kinds or [*CALL_KINDS]
-        kind = self._random.choices(names, [CALL_KINDS[item].weight for item in names])[0]
+        names = kinds or [*CALL_SCENARIOS]
+        kind = self._random.choices(names, [CALL_SCENARIOS[item].weight for item in names])[0]
         call = self._plan_call(kind, self._random.random() < topology_hiding_fraction)
         if kind == "transferred":
             target = self._random.choice(("transfer to phone", "transfer to carrier"))
             call.transfer_target_call = self._plan_call(target, hides_topology=False)
-            call.transfer_target_call.transferred_call, call.transfer_target_call.billed_user = (
+            (
+                call.transfer_target_call.call_before_transfer,
+                call.transfer_target_call.billed_user,
+            ) = (
                 call,
-                call.number,
+                call.dialled_number,
             )
-        if CALL_KINDS[kind].is_from_carrier:
+        if CALL_SCENARIOS[kind].is_from_carrier:
             caller = self.gateways[self._random.choice(CARRIERS)]
         else:
             caller = self._add_phone(call, self._new_phone_number(SUBSCRIBER_PREFIX))
             call.billed_user = caller.user
         phones = [
-            self._add_phone(call, item.number)
+            self._add_phone(call, item.dialled_number)
             for item in (call, call.transfer_target_call)
-            if item is not None and item.number.startswith(SUBSCRIBER_PREFIX)
+            if item is not None and item.dialled_number.startswith(SUBSCRIBER_PREFIX)
         ]
         self._register_then_dial(call, caller, phones)
         return call
@@ -162,25 +171,28 @@ class Traffic:
         return f"{prefix}{self._last_phone_number_suffix:05}"
 
     def _plan_call(self, kind: str, hides_topology: bool) -> Call:
-        number, uniform = self._new_phone_number(CALL_KINDS[kind].prefix), self._random.uniform
+        number, uniform = (
+            self._new_phone_number(CALL_SCENARIOS[kind].dialled_number_prefix),
+            self._random.uniform,
+        )
         call = Call(
             kind, number, hides_topology, uniform(0.3, 6), uniform(1, 14), self.scheduler.now
         )
         self.calls[number] = call
         return call
 
-    def _add_agent(self, role: str, user: str, address: Address) -> Agent:
-        agent = self.agents[address] = Agent(role, user, address, self.scheduler, self._send)
+    def _add_agent(self, role: str, user: str, address: Address) -> UserAgent:
+        agent = self.agents[address] = UserAgent(role, user, address, self.scheduler, self._send)
         agent.on_incoming_call = self._on_incoming_call
         self.on_new_agent(agent)
         return agent
 
-    def _add_phone(self, call: Call, user: str) -> Agent:
-        phone = self._add_agent("phone", user, (PHONES_IP, FIRST_PORT + len(self.agents)))
+    def _add_phone(self, call: Call, user: str) -> UserAgent:
+        phone = self._add_agent("phone", user, (PHONES_IP, FIRST_PHONE_PORT + len(self.agents)))
         self._call_by_phone[phone] = call
         return phone
 
-    def _register_then_dial(self, call: Call, caller: Agent, phones: list[Agent]) -> None:
+    def _register_then_dial(self, call: Call, caller: UserAgent, phones: list[UserAgent]) -> None:
         def on_response(status: int, _: Packet | None) -> None:
             if status == 200:
                 self._register_then_dial(call, caller, phones[1:])
@@ -194,16 +206,16 @@ class Traffic:
 
     # -- The caller --------------------------------------------------------------------------------
 
-    def _dial(self, call: Call, caller: Agent) -> None:
+    def _dial(self, call: Call, caller: UserAgent) -> None:
         host = DOMAIN if caller.role == "phone" else VIRTUAL_IP
         call.caller = caller.dial(
-            call.number, host, f"{HIDE_TOPOLOGY_HEADER}: yes\r\n" * call.hides_topology
+            call.dialled_number, host, f"{HIDE_TOPOLOGY_HEADER}: yes\r\n" * call.hides_topology
         )
         call.caller.on_event = partial(self._on_caller_event, call, call.caller)
         self.scheduler.call_later(WAIT_TIMEOUT_S, self._cancel_if_unanswered, call, call.caller)
 
     def _on_caller_event(self, call: Call, leg: Leg, event: str) -> None:
-        if event == "ringing" and "cancelled" in call.kind:
+        if event == "ringing" and "cancelled" in call.scenario_name:
             self.scheduler.call_later(call.ring_s, self._cancel, call, leg)
         elif event == "answered" and call.cancelled_at:
             self._hang_up(call, leg)
@@ -228,9 +240,9 @@ class Traffic:
         callee = next((leg for leg in call.answered_legs if leg.is_up), None)
         if not caller.is_up or callee is None:
             self._hang_up(call, caller)
-        elif not callee.acked_at:  # a callee may send no request before the ACK
+        elif not callee.first_acked_at:  # a callee may send no request before the ACK
             self.scheduler.call_later(1.0, self._run_mid_call_actions, call, caller)
-        elif call.kind == "dead" and callee.agent.role == "phone":
+        elif call.scenario_name == "dead" and callee.agent.role == "phone":
             call.hung_up_at, callee.agent.is_offline = self.scheduler.now, True
             callee.end("power failure")
         elif call.transfer_target_call is not None:
@@ -263,13 +275,13 @@ class Traffic:
 
         assert call.transfer_target_call is not None
         transferor.on_event = on_event
-        refer_to = f"Refer-To: <sip:{call.transfer_target_call.number}@{DOMAIN}>\r\n"
-        transferor.agent.request(transferor, "REFER", on_response, refer_to)
+        refer_to = f"Refer-To: <sip:{call.transfer_target_call.dialled_number}@{DOMAIN}>\r\n"
+        transferor.agent.send_request(transferor, "REFER", on_response, refer_to)
         self.scheduler.call_later(WAIT_TIMEOUT_S, self._hang_up, call, transferee)
 
     def _end_transferred(self, call: Call, transferee: Leg) -> None:
         assert call.transfer_target_call is not None
-        targets = [leg for leg in call.transfer_target_call.answered_legs if leg.acked_at]
+        targets = [leg for leg in call.transfer_target_call.answered_legs if leg.first_acked_at]
         self._hang_up(call, self._random.choice([transferee, *targets]))
 
     def _hang_up(self, call: Call, leg: Leg) -> None:
@@ -288,9 +300,9 @@ class Traffic:
         call.callees.append(leg)
         if agent.role == "box":
             call_later(0.2, agent.send_final_response, leg, 200)
-        elif agent.role == "north" and call.kind == "overflow":
+        elif agent.role == "north" and call.scenario_name == "overflow":
             call_later(call.ring_s / 4, agent.send_final_response, leg, 503)
         else:
             call_later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.ring, leg)
-            if status := CALL_KINDS[call.kind].callee_response_status:
+            if status := CALL_SCENARIOS[call.scenario_name].callee_response_status:
                 call_later(call.ring_s, agent.send_final_response, leg, status)

@@ -50,11 +50,12 @@ PasswordSource = TypeVar(
 
 
 class HandlerRegistration(NamedTuple):
-    """A policy function that a decorator such as `@on_request` has registered as a handler. `kind`
-    is the decorator's name, and `methods_or_events` are the SIP methods or event names to handle.
+    """A policy function that a decorator such as `@on_request` has registered as a handler.
+    `decorator_name` is the decorator's name, and `methods_or_events` are the SIP methods or event
+    names to handle.
     """
 
-    kind: str
+    decorator_name: str
     function: Callable[..., Any]
     methods_or_events: tuple[str, ...]
     options: dict[str, Any]

@@ -19,7 +19,7 @@ cdef class UnhandledRequestAction:
 
 @cython.final
 cdef class Dispatcher:
-    cdef dict _initial_handlers, _in_dialog_handlers
+    cdef dict _initial_request_handlers, _in_dialog_handlers
     cdef InitialRequestHandler _fallback_initial_handler
     cdef object _fallback_in_dialog_handler, _reply_handler
     cdef bint _accepts_quality_reports
@@ -30,8 +30,8 @@ cdef class Dispatcher:
     cdef object _route_in_dialog(self, InternalRequest request)
 
 @cython.final
-cdef class EveryRequestDispatcher:
-    cdef object _function
+cdef class SingleHandlerDispatcher:
+    cdef object _handler
     cpdef object route(self, InternalRequest request)
 
 cdef object _default_in_dialog_action(InternalRequest request)

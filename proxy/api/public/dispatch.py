@@ -77,7 +77,7 @@ class Dispatcher:
     ) -> None:
         self._fallback_initial_handler = initial_handlers.get(ANY_METHOD)
         self._fallback_in_dialog_handler = in_dialog.get(ANY_METHOD)
-        self._initial_handlers = initial_handlers
+        self._initial_request_handlers = initial_handlers
         self._in_dialog_handlers = in_dialog
         self._reply_handler = on_reply
         self._accepts_quality_reports = accepts_quality_reports
@@ -92,9 +92,9 @@ class Dispatcher:
                 return self._route_in_dialog(request)
             return self._route_initial(request)
         except BadMessage as error:
-            return _raise_parse_error_on_await([error])
+            return _raise_parse_error_when_awaited([error])
 
-    def call_on_reply(self, request: InternalRequest, reply: Any) -> None:
+    def run_on_reply_handler(self, request: InternalRequest, reply: Any) -> None:
         """Call the policy's `on_reply` handler with a response that is about to be forwarded, and
         with the request that it belongs to.
         """
@@ -102,7 +102,7 @@ class Dispatcher:
 
     def _route_initial(self, request: InternalRequest) -> Any:
         method = request.method
-        handler = self._initial_handlers.get(method)
+        handler = self._initial_request_handlers.get(method)
         has_route = (
             request.message.has(ROUTE) and len(request.relay_state.get_remaining_routes()) > 0
         )
@@ -116,12 +116,12 @@ class Dispatcher:
         if handler is None:
             return _make_default_action(request, 405, "", self._allow_header)
         if handler.adds_record_route:
-            request.relay_state.record_route = True
+            request.relay_state.adds_record_route = True
         return handler.function(wrap_request(request))
 
     def _route_in_dialog(self, request: InternalRequest) -> Any:
         if not request.has_own_route:
-            return _handle_missing_own_route(request, self._accepts_quality_reports)
+            return _handle_in_dialog_without_own_route(request, self._accepts_quality_reports)
         if not self._in_dialog_handlers:
             return _default_in_dialog_action(request)
         handler = self._in_dialog_handlers.get(request.method, self._fallback_in_dialog_handler)
@@ -132,17 +132,17 @@ class Dispatcher:
         )
 
 
-class EveryRequestDispatcher:
+class SingleHandlerDispatcher:
     """The dispatcher of a policy that passes all requests to its `on_every_request` handler."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        self._function = function
+        self._handler = function
 
     def route(self, request: InternalRequest) -> Any:
         """Call the policy's `on_every_request` handler with a request, and return the resulting
         coroutine.
         """
-        return self._function(wrap_request(request))
+        return self._handler(wrap_request(request))
 
 
 def build_allow_header(methods: Collection[str]) -> bytes:
@@ -180,7 +180,7 @@ async def _run_in_dialog_handler(handler: Callable[..., Any], request: InternalR
         await _default_in_dialog_action(request)
 
 
-async def _handle_missing_own_route(
+async def _handle_in_dialog_without_own_route(
     request: InternalRequest, accepts_quality_reports: bool
 ) -> None:
     """Reject an in-dialog request without our signed Route, unless it is for the server itself."""
@@ -190,7 +190,7 @@ async def _handle_missing_own_route(
         request.reply(404, "Not here")
 
 
-async def _raise_parse_error_on_await(errors: list[BadMessage]) -> None:
+async def _raise_parse_error_when_awaited(errors: list[BadMessage]) -> None:
     """Raise the `BadMessage` of a malformed request. This coroutine runs in place of the policy's
     handler, so that the request is rejected with the error's status code. The error is passed in a
     list to avoid a reference cycle.

@@ -42,15 +42,17 @@ def select_gateways(
         raise ValueError(f"skip must be one of {', '.join(GATEWAY_SKIP_MODES)}, not {skip!r}")
     worker = request.worker
     feature = worker.features[Gateways]
-    table, gateway_set = feature.table, _resolve_gateway_set(feature, gateways, resource)
+    table, gateway_set = feature.state_table, _resolve_gateway_set(feature, gateways, resource)
     usable = [
         gateway
         for gateway in gateway_set.members
-        if not table.is_disabled(gateway.row)
+        if not table.is_disabled(gateway.state_table_row)
         and not (skip == "unresponsive" and _is_unresponsive(table, gateway))
         and is_below_call_limit(request, table, gateway, resource)
     ]
-    available = [each for each in usable if table.is_gateway_available(each.row, worker.wall_ms)]
+    available = [
+        each for each in usable if table.is_gateway_available(each.state_table_row, worker.wall_ms)
+    ]
     if turn is None:
         selector = feature.create_gateway_selector(gateway_set, worker, key, resource)
         in_order = iter(partial(selector.next_gateway, worker.wall_ms), None)
@@ -70,9 +72,9 @@ def _is_unresponsive(table: GatewayTable, gateway: Gateway) -> bool:
     that is down because it responded 503 to calls does not count.
     """
     return (
-        bool(table.read_u32(gateway.row, IS_DOWN_FIELD))
-        and not table.down_reason(gateway.row).startswith(b"503 ")
-        and gateway.entry.probing != PROBE_NEVER
+        bool(table.read_u32(gateway.state_table_row, IS_DOWN_FIELD))
+        and not table.down_reason(gateway.state_table_row).startswith(b"503 ")
+        and gateway.definition.probing != PROBE_NEVER
     )
 
 
@@ -89,7 +91,9 @@ def mark_gateway_down(worker: WorkerContext, name: str) -> None:
     """Mark a gateway as down, unless a reload has removed it."""
     feature = worker.features[Gateways]
     gateway = feature.gateway(name)
-    if gateway and set_gateway_health(feature.table, gateway.row, True, b"policy", worker.wall_ms):
+    if gateway and set_gateway_health(
+        feature.state_table, gateway.state_table_row, True, b"policy", worker.wall_ms
+    ):
         log_gateway_state(worker, gateway)
 
 
@@ -98,7 +102,7 @@ def find_gateway(worker: WorkerContext, host: bytes, port: int, set_name: str) -
     feature = worker.features.get(Gateways)
     if feature is None:
         return None
-    candidates = feature.sources.gateways_at_host(host)
+    candidates = feature.index_by_source_address.gateways_at_host(host)
     if set_name:
         gateway_sets = [
             item for name, item in feature.sets.items() if _matches_set_name(name, set_name)
@@ -111,7 +115,7 @@ def find_gateway(worker: WorkerContext, host: bytes, port: int, set_name: str) -
     matching = [
         item
         for item in candidates
-        if not port or feature.sources.has_host_and_port(item, host, port)
+        if not port or feature.index_by_source_address.has_host_and_port(item, host, port)
     ]
     return min(matching, key=lambda item: item.name, default=None)
 
@@ -129,4 +133,8 @@ def _resolve_gateway_set(
     if isinstance(gateways, Routes):
         return gateways
     gateway_set = gateways_feature.get_gateway_set(gateways)
-    return gateways_feature.filter_by_resource(gateway_set, resource) if resource else gateway_set
+    return (
+        gateways_feature.filter_by_load_balancer_resource(gateway_set, resource)
+        if resource
+        else gateway_set
+    )

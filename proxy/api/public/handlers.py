@@ -12,8 +12,8 @@ from proxy.api.public.dispatch import (
     ANY_METHOD,
     DIALOG_FORMING_METHODS,
     Dispatcher,
-    EveryRequestDispatcher,
     InitialRequestHandler,
+    SingleHandlerDispatcher,
 )
 from proxy.api.public.records import Event
 from proxy.api.public.request import wrap_request
@@ -24,7 +24,7 @@ from proxy.registrar.lookup import Target
 
 # the name of `Dispatcher.route` in the policy's namespace
 ROUTE_FUNCTION_GLOBAL_NAME: Final = "__sipherd_policy__"
-_REPEATABLE_DECORATORS: Final = ("on_start", "on_event", "every")
+_DECORATORS_ALLOWING_MANY_HANDLERS: Final = ("on_start", "on_event", "every")
 
 
 class Handlers:
@@ -37,15 +37,15 @@ class Handlers:
 
     def __init__(
         self,
-        registrations: Sequence[HandlerRegistration],
+        registered_handlers: Sequence[HandlerRegistration],
         namespace: dict[str, object],
         used_names: Collection[str],
     ) -> None:
-        _reject_duplicate_handlers(registrations)
-        self.registrations = registrations
+        _reject_duplicate_handlers(registered_handlers)
+        self.registered_handlers = registered_handlers
         by_method = {
             method: item
-            for item in self._registrations_of_kind("on_request")
+            for item in self._registered_handlers_of_kind("on_request")
             for method in item.methods_or_events
         }
         if ANY_METHOD in by_method:  # these methods need their own entries, which add Record-Route
@@ -56,7 +56,7 @@ class Handlers:
         }
         in_dialog = {
             key: item.function
-            for item in self._registrations_of_kind("on_in_dialog")
+            for item in self._registered_handlers_of_kind("on_in_dialog")
             for key in item.methods_or_events
         }
         on_reply = self._single_handler_of_kind("on_reply")
@@ -68,10 +68,10 @@ class Handlers:
         namespace[ROUTE_FUNCTION_GLOBAL_NAME] = (
             dispatcher.route
             if on_every_request is None
-            else EveryRequestDispatcher(on_every_request).route
+            else SingleHandlerDispatcher(on_every_request).route
         )
         self.handles_invites = "INVITE" in initial_handlers or on_every_request is not None
-        self.on_reply = None if on_reply is None else dispatcher.call_on_reply
+        self.on_reply = None if on_reply is None else dispatcher.run_on_reply_handler
         self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)
         source = self._single_handler_of_kind("password_source")
         self.find_password = source and _wrap_requestless_handler(
@@ -79,54 +79,65 @@ class Handlers:
         )
         self.on_start = [
             _wrap_requestless_handler(item.function, namespace)
-            for item in self._registrations_of_kind("on_start")
+            for item in self._registered_handlers_of_kind("on_start")
         ]
         self.periodic_jobs = [
             item.options["schedule"](_wrap_requestless_handler(item.function, namespace))
-            for item in self._registrations_of_kind("every")
+            for item in self._registered_handlers_of_kind("every")
         ]
         self.on_event: dict[str, list[Callable[..., Any]]] = {}
-        for item in self._registrations_of_kind("on_event"):
+        for item in self._registered_handlers_of_kind("on_event"):
             for name in item.methods_or_events:
                 task = _wrap_requestless_handler(item.function, namespace, _build_event_arguments)
                 self.on_event.setdefault(name, []).append(task)
 
-    def _registrations_of_kind(self, kind: str) -> list[HandlerRegistration]:
-        return [registration for registration in self.registrations if registration.kind == kind]
+    def _registered_handlers_of_kind(self, kind: str) -> list[HandlerRegistration]:
+        return [
+            registration
+            for registration in self.registered_handlers
+            if registration.decorator_name == kind
+        ]
 
     def _single_handler_of_kind(self, kind: str) -> Any:
         return next(
-            (registration.function for registration in self._registrations_of_kind(kind)), None
+            (registration.function for registration in self._registered_handlers_of_kind(kind)),
+            None,
         )
 
 
-def _reject_duplicate_handlers(registrations: Sequence[HandlerRegistration]) -> None:
+def _reject_duplicate_handlers(registered_handlers: Sequence[HandlerRegistration]) -> None:
     """Raise ConfigError if two handlers claim the same messages, or two jobs share a name."""
     first_by_key: dict[tuple[str, str], HandlerRegistration] = {}
     catch_all = next(
-        (registration for registration in registrations if registration.kind == "on_every_request"),
+        (
+            registration
+            for registration in registered_handlers
+            if registration.decorator_name == "on_every_request"
+        ),
         None,
     )
-    for registration in registrations:
-        if catch_all is not None and registration.kind in ("on_request", "on_in_dialog"):
+    for registration in registered_handlers:
+        if catch_all is not None and registration.decorator_name in ("on_request", "on_in_dialog"):
             reason = f"on_every_request at {catch_all.source_location} gets all requests"
             raise ConfigError(
                 [
-                    f"{registration.source_location}: {registration.kind} "
+                    f"{registration.source_location}: {registration.decorator_name} "
                     f"would never run, because {reason}."
                 ]
             )
-        if registration.kind == "every":  # its schedule is stored under its name
+        if registration.decorator_name == "every":  # its schedule is stored under its name
             keys: Sequence[str] = (registration.function.__name__,)
-        elif registration.kind in _REPEATABLE_DECORATORS:
+        elif registration.decorator_name in _DECORATORS_ALLOWING_MANY_HANDLERS:
             continue
         else:
             keys = registration.methods_or_events or (ANY_METHOD,)
         for key in keys:
-            earlier = first_by_key.setdefault((registration.kind, key), registration)
+            earlier = first_by_key.setdefault((registration.decorator_name, key), registration)
             if earlier is not registration:
                 description = (
-                    registration.kind if key == ANY_METHOD else f"{registration.kind} for {key}"
+                    registration.decorator_name
+                    if key == ANY_METHOD
+                    else f"{registration.decorator_name} for {key}"
                 )
                 raise ConfigError(
                     [

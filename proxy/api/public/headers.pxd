@@ -11,11 +11,11 @@ cdef Py_ssize_t _MAX_CACHED_HEADER_NAMES
 
 @cython.final
 cdef class Headers:
-    cdef Relay _relay
-    cdef Reply _reply
+    cdef Relay _forwarded_request
+    cdef Reply _forwarded_response
     cdef Message _received_message
-    cdef Message _message(self)
-    cdef HeaderChanges _changes(self)
+    cdef Message _underlying_sip_message(self)
+    cdef HeaderChanges _pending_header_changes(self)
     cdef HeaderChanges _writable_changes(self)
     @cython.locals(changes=HeaderChanges, header=int, value=bytes, values=list)
     cdef str _first_value(self, object name)
@@ -23,7 +23,7 @@ cdef class Headers:
     cdef list _values(self, bytes name)
 
 @cython.locals(view=Headers)
-cpdef Headers wrap_headers(Relay relay, Reply reply, Message received)
+cpdef Headers create_headers_view(Relay relay, Reply reply, Message received)
 @cython.locals(lines=bytes)
 cpdef bytes header_lines(object headers)
 cdef int _cached_header_id(object name) except -1

@@ -53,12 +53,12 @@ class Headers:
         del request.headers["User-Agent"]
     """
 
-    __slots__ = ("_received_message", "_relay", "_reply")
+    __slots__ = ("_forwarded_request", "_forwarded_response", "_received_message")
 
     def __init__(self) -> None:
         # exactly one of the three is set
-        self._relay: Relay | None
-        self._reply: Reply | None
+        self._forwarded_request: Relay | None
+        self._forwarded_response: Reply | None
         self._received_message: Any
         raise TypeError("headers come from a message, as in request.headers")
 
@@ -109,7 +109,9 @@ class Headers:
         """
         changes, encoded = self._writable_changes(), encode_text(name)
         header_line(name, value)  # an invalid value must not remove the existing lines
-        if self._message().named(encoded):  # otherwise the new line would precede the received ones
+        if self._underlying_sip_message().named(
+            encoded
+        ):  # otherwise the new line would precede the received ones
             existing = self._values(encoded)
             changes.remove(encoded)
             for item in existing:
@@ -145,7 +147,7 @@ class Headers:
         Example:
             custom = [(name, value) for name, value in request.headers.items() if name[:2] == "X-"]
         """
-        message, changes = self._message(), self._changes()
+        message, changes = self._underlying_sip_message(), self._pending_header_changes()
         edits = {} if changes is None else dict(changes.line_edits)
         lines = [] if changes is None else [line.split(b":", 1) for line in changes.lines_to_insert]
         for index in range(message.header_count):
@@ -179,36 +181,40 @@ class Headers:
     def __repr__(self) -> str:
         return f"Headers({self.items()!r})"
 
-    def _message(self) -> Message:
-        if self._relay is not None:
-            return self._relay.message
-        return self._received_message if self._reply is None else self._reply.outgoing_message
+    def _underlying_sip_message(self) -> Message:
+        if self._forwarded_request is not None:
+            return self._forwarded_request.message
+        return (
+            self._received_message
+            if self._forwarded_response is None
+            else self._forwarded_response.outgoing_message
+        )
 
-    def _changes(self) -> HeaderChanges | None:
-        if self._relay is not None:
-            return self._relay.pending_header_changes
-        return None if self._reply is None else self._reply.changes
+    def _pending_header_changes(self) -> HeaderChanges | None:
+        if self._forwarded_request is not None:
+            return self._forwarded_request.pending_header_changes
+        return None if self._forwarded_response is None else self._forwarded_response.changes
 
     def _writable_changes(self) -> HeaderChanges:
-        if self._relay is not None:
-            return self._relay.header_changes()
-        if self._reply is None:
+        if self._forwarded_request is not None:
+            return self._forwarded_request.header_changes()
+        if self._forwarded_response is None:
             if self._received_message.status:
                 raise TypeError("this response is read-only: change it in an on_reply handler")
             raise TypeError("a snapshot is read-only: change request.headers")
-        return self._reply.changes
+        return self._forwarded_response.changes
 
     def _first_value(self, name: str) -> str | None:
-        changes, header = self._changes(), _cached_header_id(name)
+        changes, header = self._pending_header_changes(), _cached_header_id(name)
         if header and changes is None:
-            value = self._message().header(header)
+            value = self._underlying_sip_message().header(header)
         else:
             values = self._values(encode_text(name))
             value = values[0] if values else None
         return None if value is None else decode_text(value)
 
     def _values(self, name: bytes) -> list[bytes]:
-        message, changes = self._message(), self._changes()
+        message, changes = self._underlying_sip_message(), self._pending_header_changes()
         if changes is None or not (changes.lines_to_insert or changes.line_edits):
             return message.named(name)
         values: list[bytes] = []
@@ -224,13 +230,15 @@ class Headers:
         return values
 
 
-def wrap_headers(relay: Relay | None, reply: Reply | None, received: Message | None) -> Headers:
+def create_headers_view(
+    relay: Relay | None, reply: Reply | None, received: Message | None
+) -> Headers:
     """Create the `sipherd.Headers` object for a request being forwarded (`relay`), a response being
     forwarded (`reply`) or a read-only message (`received`).
     """
     view = Headers.__new__(Headers)
-    view._relay = relay
-    view._reply = reply
+    view._forwarded_request = relay
+    view._forwarded_response = reply
     view._received_message = received
     return view
 

@@ -185,7 +185,7 @@ class Table:
     def increment(self, key: str, by: int = 1, seconds: float | None = None) -> int:
         """Add to a counter atomically and return its new value.
 
-        Its expiry does not change, unless `seconds` restarts it for what this node has counted.
+        Each node keeps its own share of the count. Only `seconds` restarts this share's lifetime.
 
         Example:
             calls = request.table("calls_today").increment(user.aor)

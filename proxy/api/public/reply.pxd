@@ -1,9 +1,9 @@
 cimport cython
-from proxy.api.public.headers cimport wrap_headers
+from proxy.api.public.headers cimport create_headers_view
 from proxy.api.public.values cimport decode_text, encode_text, wrap_address, wrap_target
 from proxy.constants cimport reason_phrase
 from proxy.core.context cimport WorkerContext
-from proxy.core.pending cimport Pending
+from proxy.core.pending cimport PendingResult
 from proxy.core.reply cimport Reply as InternalReply
 from proxy.core.request cimport ServerRequest
 from proxy.core.runner cimport PolicyRunner
@@ -11,7 +11,7 @@ from proxy.sip.message cimport Message, parse
 
 cdef class Response:
     cdef Message _received_message
-    cdef InternalReply _reply
+    cdef InternalReply _internal_reply
     cdef object _worker, _fork
     cpdef Message _message(self)
 
@@ -22,7 +22,7 @@ cdef class Reply(Response):
 
 @cython.final
 cdef class RelayResult:
-    cdef object _outcome, _worker, _fork
+    cdef object _internal_result, _worker, _fork
     cdef int _first_branch_index
 
 @cython.locals(view=Reply)
@@ -30,6 +30,6 @@ cpdef Reply wrap_reply(ServerRequest request, InternalReply reply)
 @cython.locals(view=Response)
 cdef Response _wrap_response(RelayResult result, Message message)
 @cython.locals(view=RelayResult, request=ServerRequest)
-cpdef RelayResult wrap_result(PolicyRunner runner, object outcome)
-cpdef object unwrap_result(RelayResult result)
+cpdef RelayResult wrap_relay_result(PolicyRunner runner, object outcome)
+cpdef object unwrap_relay_result(RelayResult result)
 cdef bytes _status_line(Message message)

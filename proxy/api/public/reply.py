@@ -8,9 +8,9 @@ from typing import Any
 
 import cython
 
-from proxy.api.public.headers import Headers, wrap_headers
+from proxy.api.public.headers import Headers, create_headers_view
 from proxy.api.public.sdp import Sdp
-from proxy.api.public.snapshot import Snapshot, wrap_snapshot
+from proxy.api.public.snapshot import Snapshot, snapshot_from_message
 from proxy.api.public.values import (
     Address,
     Gateway,
@@ -22,7 +22,7 @@ from proxy.api.public.values import (
     wrap_target,
 )
 from proxy.constants import reason_phrase
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.core.reply import Reply as InternalReply
 from proxy.core.request import ServerRequest
 from proxy.core.runner import PolicyRunner
@@ -41,11 +41,11 @@ class Response:
             request.log("call failed", reason=result.response.headers.get("Reason"))
     """
 
-    __slots__ = ("_fork", "_received_message", "_reply", "_worker")
+    __slots__ = ("_fork", "_internal_reply", "_received_message", "_worker")
 
     def __init__(self) -> None:
         self._received_message: Message
-        self._reply: Any  # the internal reply; None if the response is read-only
+        self._internal_reply: Any  # the internal reply; None if the response is read-only
         self._worker: Any
         self._fork: Any  # None for a response to `send_request`
         raise TypeError("responses come from the server")
@@ -68,7 +68,7 @@ class Response:
     @property
     def headers(self) -> Headers:
         """The headers by name."""
-        return wrap_headers(None, self._reply, self._received_message)
+        return create_headers_view(None, self._internal_reply, self._received_message)
 
     @property
     def body(self) -> bytes:
@@ -83,7 +83,7 @@ class Response:
     @property
     def received(self) -> Snapshot:
         """The response as it arrived, without the policy's changes."""
-        return wrap_snapshot(self._received_message)
+        return snapshot_from_message(self._received_message)
 
     @property
     def source(self) -> Address | None:
@@ -102,7 +102,7 @@ class Response:
         client = self._find_client_transaction()
         if client is None:
             return None
-        return decode_text(self._worker.identity.listeners[client.listener].hostport)
+        return decode_text(self._worker.server_identity.listeners[client.listener].hostport)
 
     def _find_client_transaction(self) -> Any:
         message = self._received_message
@@ -120,7 +120,11 @@ class Response:
         return f"<{type(self).__name__} {self.status} {self.reason}>"
 
     def _message(self) -> Message:
-        return self._received_message if self._reply is None else self._reply.outgoing_message
+        return (
+            self._received_message
+            if self._internal_reply is None
+            else self._internal_reply.outgoing_message
+        )
 
 
 @cython.no_gc
@@ -141,7 +145,7 @@ class Reply(Response):
     @property
     def target(self) -> Target:
         """The target of the branch on which the response arrived."""
-        return wrap_target(self._reply.target)
+        return wrap_target(self._internal_reply.target)
 
     def change_status(self, status: int, reason: str = "") -> None:
         """Change the status code that the caller gets. The CDR keeps the callee's.
@@ -186,8 +190,8 @@ class Reply(Response):
                 reply.replace_body(b"")
                 reply.change_status(180)
         """
-        line = _status_line(self._reply.outgoing_message)
-        self._reply.replace_body(body, content_type or "")
+        line = _status_line(self._internal_reply.outgoing_message)
+        self._internal_reply.replace_body(body, content_type or "")
         self._set_status_line(line)
 
     def drop(self) -> None:
@@ -202,12 +206,14 @@ class Reply(Response):
             if reply.status == 183:
                 reply.drop()
         """
-        self._reply.drop()
+        self._internal_reply.drop()
 
     def _set_status_line(self, line: bytes) -> None:
-        outgoing = self._reply.outgoing_message
+        outgoing = self._internal_reply.outgoing_message
         if line != _status_line(outgoing):
-            self._reply.outgoing_message = parse(line + outgoing.data[outgoing.first_line_end :])
+            self._internal_reply.outgoing_message = parse(
+                line + outgoing.data[outgoing.first_line_end :]
+            )
 
 
 @cython.no_gc
@@ -227,11 +233,11 @@ class RelayResult:
             await request.relay_to("voicemail")
     """
 
-    __slots__ = ("_first_branch_index", "_fork", "_outcome", "_worker")
+    __slots__ = ("_first_branch_index", "_fork", "_internal_result", "_worker")
 
     def __init__(self) -> None:
         # No reference to the request: in `request.values`, that would be a cycle, and so a leak.
-        self._outcome: Any
+        self._internal_result: Any
         self._worker: Any
         self._fork: Any
         self._first_branch_index: int
@@ -245,7 +251,7 @@ class RelayResult:
         if no gateway was available. After `relay`, a 503 from the next hop gives 500, which is what
         the caller would get (RFC 3261 §16.7); `response.status` is then 503.
         """
-        status: int = self._outcome.status
+        status: int = self._internal_result.status
         return status
 
     @property
@@ -256,13 +262,13 @@ class RelayResult:
     @property
     def response(self) -> Response | None:
         """The best failure response, or the response to `send_request`; None if none arrived."""
-        message = self._outcome.response
+        message = self._internal_result.response
         return None if message is None else _wrap_response(self, message)
 
     @property
     def had_response(self) -> bool:
         """True if any response, even 100 Trying, has arrived since the request was forwarded."""
-        if self.ok or self._outcome.response is not None:
+        if self.ok or self._internal_result.response is not None:
             return True
         branches = () if self._fork is None else self._fork.branches[self._first_branch_index :]
         return any(branch.has_provisional_response for branch in branches)
@@ -270,17 +276,17 @@ class RelayResult:
     @property
     def gateway(self) -> Gateway | None:
         """The gateway that accepted the request in `relay_to`; None if none did."""
-        gateway = getattr(self._outcome, "gateway", None)
+        gateway = getattr(self._internal_result, "gateway", None)
         return None if gateway is None else wrap_gateway(gateway)
 
     @property
     def tried(self) -> list[Gateway]:
         """The gateways that `relay_to` tried, in order."""
-        return [wrap_gateway(item) for item in getattr(self._outcome, "tried", ())]
+        return [wrap_gateway(item) for item in getattr(self._internal_result, "tried", ())]
 
     def __await__(self) -> Generator[Any, None, RelayResult]:
-        outcome = self._outcome
-        if isinstance(outcome, Pending) and not outcome.is_done:
+        outcome = self._internal_result
+        if isinstance(outcome, PendingResult) and not outcome.is_done:
             yield outcome
         return self
 
@@ -295,7 +301,7 @@ def wrap_reply(request: ServerRequest, reply: InternalReply) -> Reply:
     """Return the `sipherd.Reply` for a response that is about to be forwarded."""
     view = Reply.__new__(Reply)
     view._received_message = reply.message
-    view._reply = reply
+    view._internal_reply = reply
     view._worker = request.worker
     view._fork = request.fork
     return view
@@ -304,16 +310,16 @@ def wrap_reply(request: ServerRequest, reply: InternalReply) -> Reply:
 def _wrap_response(result: RelayResult, message: Message) -> Response:
     view = Response.__new__(Response)
     view._received_message = message
-    view._reply = None
+    view._internal_reply = None
     view._worker = result._worker
     view._fork = result._fork
     return view
 
 
-def wrap_result(runner: PolicyRunner, outcome: Any) -> RelayResult:
+def wrap_relay_result(runner: PolicyRunner, outcome: Any) -> RelayResult:
     """Return the `sipherd.RelayResult` for the internal result of a relay or a sent request."""
     view = RelayResult.__new__(RelayResult)
-    view._outcome = outcome
+    view._internal_result = outcome
     view._worker = runner.worker
     view._fork, view._first_branch_index = None, 0
     if isinstance(runner, ServerRequest):
@@ -322,9 +328,9 @@ def wrap_result(runner: PolicyRunner, outcome: Any) -> RelayResult:
     return view
 
 
-def unwrap_result(result: RelayResult) -> Any:
+def unwrap_relay_result(result: RelayResult) -> Any:
     """Return the internal result object that a `sipherd.RelayResult` wraps."""
-    return result._outcome
+    return result._internal_result
 
 
 def _status_line(message: Message) -> bytes:

@@ -1,11 +1,11 @@
 cimport cython
 from proxy.api.public.headers cimport header_lines
-from proxy.api.public.reply cimport RelayResult, unwrap_result, wrap_result
+from proxy.api.public.reply cimport RelayResult, unwrap_relay_result, wrap_relay_result
 from proxy.api.public.request_editor cimport RequestEditor
 from proxy.api.public.server cimport ResultConvertingAwaitable
 from proxy.api.public.values cimport (
-    checked_next_hop,
-    checked_uri,
+    validate_and_encode_next_hop,
+    parse_uri_from_policy,
     decode_text,
     encode_text,
     unwrap_target,

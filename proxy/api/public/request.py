@@ -12,7 +12,7 @@ from proxy.api.branch_hook import BranchHook
 from proxy.api.public.gateway_choice import has_free_gateway, select_gateways
 from proxy.api.public.headers import NewHeaders, header_lines
 from proxy.api.public.records import Dialog
-from proxy.api.public.reply import RelayResult, unwrap_result, wrap_result
+from proxy.api.public.reply import RelayResult, unwrap_relay_result, wrap_relay_result
 from proxy.api.public.request_editor import RequestEditor
 from proxy.api.public.server import ResultConvertingAwaitable
 from proxy.api.public.trusted_peers import find_trusted_peer
@@ -21,12 +21,12 @@ from proxy.api.public.values import (
     Target,
     Uri,
     User,
-    checked_next_hop,
-    checked_uri,
     decode_text,
     encode_text,
+    parse_uri_from_policy,
     unwrap_selected_gateway,
     unwrap_target,
+    validate_and_encode_next_hop,
     wrap_selected_gateway,
     wrap_target,
     wrap_user,
@@ -173,7 +173,7 @@ class Request(RequestEditor):
         Example:
             await request.relay(request.lookup() + request.lookup("sip:reception@example.com"))
         """
-        aor = None if uri is None else checked_uri(uri).raw
+        aor = None if uri is None else parse_uri_from_policy(uri).raw
         targets = (
             lookup_ignoring_allow_header(self._request, aor)
             if any_method
@@ -194,11 +194,11 @@ class Request(RequestEditor):
         return self._request.alias_lookup()
 
     def routes(self, number: str = "", *, group: int | None = None) -> Routes:
-        """Return the gateways that the `dr_rules` table lists for a number, for `relay_to`.
+        """Return the gateways that the `dr_rules_table` table lists for a number, for `relay_to`.
 
         Args:
             number: The number; by default the user part of the Request-URI.
-            group: The rule group; by default the caller's group in `dr_groups`.
+            group: The rule group; by default the caller's group in `dr_groups_table`.
 
         Returns:
             The gateways. The result is false if no rule matches.
@@ -362,9 +362,9 @@ class Request(RequestEditor):
             core_targets = _set_next_hop_and_socket(request, None, None, None)
         is_empty = core_targets is not None and len(core_targets) == 0
         if is_empty and (request.fork is None or not request.fork.open_branch_count):
-            return wrap_result(request, _result_for_empty_targets(request))
+            return wrap_relay_result(request, _result_for_empty_targets(request))
         outcome = request.relay(core_targets, timeout, response_timeout, continue_on_6xx)
-        return wrap_result(request, outcome)
+        return wrap_relay_result(request, outcome)
 
     def relay_to(
         self,
@@ -428,7 +428,7 @@ class Request(RequestEditor):
         """
         fork = self._request.fork
         if fork is not None and not fork.open_branch_count:
-            fork.ignored_failure_count = len(fork.branches)
+            fork.first_branch_index_for_best_response = len(fork.branches)
 
     def follow_redirect(
         self, result: RelayResult, *, max_redirects: int = 5
@@ -448,9 +448,9 @@ class Request(RequestEditor):
         Example:
             result = await request.follow_redirect(await request.relay(request.lookup()))
         """
-        awaitable = follow_if_redirected(self._request, unwrap_result(result), max_redirects)
+        awaitable = follow_if_redirected(self._request, unwrap_relay_result(result), max_redirects)
         return ResultConvertingAwaitable(
-            MustAwaitWrapper("follow_redirect", awaitable), self._wrap_result
+            MustAwaitWrapper("follow_redirect", awaitable), self._to_public_relay_result
         )
 
     # -- dialogs ----------------------------------------------------------------------------------
@@ -472,7 +472,7 @@ class Request(RequestEditor):
     @property
     def from_caller(self) -> bool:
         """False if this is an in-dialog request that the callee has sent; else True."""
-        return self._request.relay_state.from_caller
+        return self._request.relay_state.is_sent_by_caller
 
     @property
     def dialog(self) -> Dialog | None:
@@ -557,9 +557,10 @@ class Request(RequestEditor):
         """Return True if the party that will receive this in-dialog request supports the SIP method
         `method`.
 
-        In a tracked dialog, only a registered phone that allows the method counts. Otherwise the
-        result is True, because the server could not act in the receiver's place. For a REFER, the
-        result is False whenever the server would carry it out by default.
+        In a tracked dialog, the result is True only for a registered phone whose Allow header lists
+        the method. Without dialog tracking it is always True, because the server could not handle
+        the request itself. For a REFER, it is False whenever the server would perform the transfer
+        by default.
 
         Example:
             @sipherd.on_in_dialog("REFER")
@@ -746,7 +747,7 @@ def _make_authorization(
 def wrap_request(request: InternalRequest) -> Request:
     """Wrap an internal request in the `sipherd.Request` object that policy handlers receive."""
     view = Request.__new__(Request)
-    view._runner = view._request = request
+    view._internal_server = view._request = request
     return view
 
 
@@ -768,9 +769,9 @@ async def transfer_call(
 
 def _public_result(request: ProxyRequest, result: Any) -> RelayResult:
     """Convert the internal result of a relay to a `sipherd.RelayResult`. This wrapper exists
-    because `wrap_result` is a C function when compiled, and so cannot be a callback.
+    because `wrap_relay_result` is a C function when compiled, and so cannot be a callback.
     """
-    return wrap_result(request, result)
+    return wrap_relay_result(request, result)
 
 
 def _unwrap_gateways(gateways: Any) -> Any:
@@ -800,16 +801,16 @@ def _set_next_hop_and_socket(
     """
     if targets is None:
         # As in `forward`, the toll-fraud check of a REFER must precede the choice of the target.
-        for feature in request.worker.features.before_relay_hooks:
+        for feature in request.worker.features.hooks_for_before_relay:
             feature.before_relay(request, None)
         request._dialog()
         targets = [default_target(request.relay_state, request.has_own_route)]
     for target in targets:
         if next_hop is not None:
-            target.next_hop = checked_next_hop(next_hop)
+            target.next_hop = validate_and_encode_next_hop(next_hop)
         if socket is not None:
             target.socket = encode_text(socket)
-            if target.socket not in request.worker.identity.listener_by_socket:
+            if target.socket not in request.worker.server_identity.listener_by_socket:
                 raise ValueError(f"socket {socket!r} is not one of the listeners")
     return targets
 

@@ -9,7 +9,11 @@ from typing import Literal
 import cython
 
 from proxy.api.public.request_fields import RequestFields
-from proxy.api.public.saved_changes import SavedChanges, capture_changes, undo_changes
+from proxy.api.public.saved_changes import (
+    SavedChanges,
+    checkpoint_request_changes,
+    roll_back_request_changes,
+)
 from proxy.api.public.values import (
     Target,
     Uri,
@@ -117,7 +121,7 @@ class RequestEditor(RequestFields):
         Example:
             saved = request.save_changes()
         """
-        return capture_changes(self._request.relay_state, self._request.message)
+        return checkpoint_request_changes(self._request.relay_state, self._request.message)
 
     def restore_changes(self, saved: SavedChanges, target: Target | None = None) -> None:
         """Undo all changes to the Request-URI, the headers and the body since `save_changes`.
@@ -136,7 +140,7 @@ class RequestEditor(RequestFields):
         """
         request, relay = self._request, self._request.relay_state
         core_target = None if target is None else unwrap_target(target)
-        uri = undo_changes(relay, request.message, saved, core_target)
+        uri = roll_back_request_changes(relay, request.message, saved, core_target)
         if uri != relay.request_uri:
             request.set_request_uri(uri)
 

@@ -1,10 +1,10 @@
 cimport cython
-from proxy.api.public.headers cimport wrap_headers
+from proxy.api.public.headers cimport create_headers_view
 from proxy.api.public.server cimport Server
-from proxy.api.public.snapshot cimport wrap_snapshot
+from proxy.api.public.snapshot cimport snapshot_from_message
 from proxy.api.public.values cimport (
     Target,
-    checked_target_uri,
+    parse_and_validate_target_uri,
     decode_text,
     encode_text,
     wrap_address,
@@ -16,7 +16,7 @@ from proxy.api.request cimport has_identity_headers
 from proxy.core.relay cimport Relay
 from proxy.core.targets cimport target_for_request_uri
 from proxy.features.auth.sender cimport needs_authentication
-from proxy.features.gateways.gateway_sets cimport sending_gateway
+from proxy.features.gateways.gateway_sets cimport find_source_gateway
 from proxy.sip.headers cimport NameAddr, parse_name_addr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri

@@ -7,19 +7,19 @@ from typing import Any
 
 import cython
 
-from proxy.api.public.headers import Headers, wrap_headers
+from proxy.api.public.headers import Headers, create_headers_view
 from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Server
-from proxy.api.public.snapshot import Snapshot, build_snapshot, wrap_snapshot
+from proxy.api.public.snapshot import Snapshot, build_snapshot, snapshot_from_message
 from proxy.api.public.values import (
     Address,
     Gateway,
     Target,
     Uri,
     User,
-    checked_target_uri,
     decode_text,
     encode_text,
+    parse_and_validate_target_uri,
     wrap_address,
     wrap_gateway,
     wrap_uri,
@@ -28,7 +28,7 @@ from proxy.api.public.values import (
 from proxy.api.request import has_identity_headers
 from proxy.core.targets import target_for_request_uri
 from proxy.features.auth.sender import needs_authentication
-from proxy.features.gateways.gateway_sets import sending_gateway
+from proxy.features.gateways.gateway_sets import find_source_gateway
 from proxy.sip.header_ids import FROM, TO
 from proxy.sip.headers import NameAddr, parse_name_addr
 from proxy.sip.message import Message
@@ -56,7 +56,7 @@ class RequestFields(Server):
 
     @uri.setter
     def uri(self, uri: str | Uri) -> None:
-        parsed = checked_target_uri(uri.uri if isinstance(uri, Target) else uri)
+        parsed = parse_and_validate_target_uri(uri.uri if isinstance(uri, Target) else uri)
         self._request.set_request_uri(parsed.raw)
         self._request._uri = parsed
 
@@ -114,7 +114,7 @@ class RequestFields(Server):
     @property
     def headers(self) -> Headers:
         """The headers by name. Changes apply to the forwarded request."""
-        return wrap_headers(self._request.relay_state, None, None)
+        return create_headers_view(self._request.relay_state, None, None)
 
     @property
     def body(self) -> bytes:
@@ -131,7 +131,7 @@ class RequestFields(Server):
     @property
     def received(self) -> Snapshot:
         """The request as it arrived, without the policy's changes."""
-        return wrap_snapshot(self._request.message)
+        return snapshot_from_message(self._request.message)
 
     def snapshot(self) -> Snapshot:
         """Return a read-only copy of the request, with the changes that were made so far.
@@ -166,12 +166,12 @@ class RequestFields(Server):
     def socket(self) -> str:
         """The listener on which the request arrived, as "host:port"."""
         request = self._request
-        return decode_text(request.worker.identity.listeners[request.listener].hostport)
+        return decode_text(request.worker.server_identity.listeners[request.listener].hostport)
 
     @property
     def gateway(self) -> Gateway | None:
         """The gateway that sent the request, identified by its source address; else None."""
-        gateway = sending_gateway(self._request)
+        gateway = find_source_gateway(self._request)
         return None if gateway is None else wrap_gateway(gateway)
 
     @property

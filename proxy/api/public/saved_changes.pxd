@@ -6,14 +6,16 @@ from proxy.sip.message cimport Message
 
 @cython.final
 cdef class SavedChanges:
-    cdef Message _received_message, _message_with_policy_body
+    cdef Message _received_message, _message_with_body_set_by_policy
     cdef bytes _request_uri
     cdef list _added_header_lines
     cdef tuple _header_edits
 
 @cython.locals(changes=HeaderChanges, saved=SavedChanges)
-cpdef SavedChanges capture_changes(Relay relay, Message received)
+cpdef SavedChanges checkpoint_request_changes(Relay relay, Message received)
 @cython.locals(changes=HeaderChanges)
-cpdef bytes undo_changes(Relay relay, Message received, SavedChanges saved, Target target)
+cpdef bytes roll_back_request_changes(
+    Relay relay, Message received, SavedChanges saved, Target target
+)
 cdef _restore_headers(Relay relay, HeaderChanges changes, SavedChanges saved, bint keeps_from_to)
 cdef _copy_header_changes_to_target(HeaderChanges changes, SavedChanges saved, Target target)

@@ -42,35 +42,37 @@ class SavedChanges:
     __slots__ = (
         "_added_header_lines",
         "_header_edits",
-        "_message_with_policy_body",
+        "_message_with_body_set_by_policy",
         "_received_message",
         "_request_uri",
     )
 
     def __init__(self) -> None:
         self._received_message: Message
-        self._message_with_policy_body: Message  # the message with the body that the policy has set
+        self._message_with_body_set_by_policy: (
+            Message  # the message with the body that the policy has set
+        )
         self._request_uri: bytes
         self._added_header_lines: list[bytes]
         self._header_edits: tuple[tuple[int, bytes | None], ...]
         raise TypeError("saved changes come from request.save_changes()")
 
 
-def capture_changes(relay: Relay, received: Message) -> SavedChanges:
+def checkpoint_request_changes(relay: Relay, received: Message) -> SavedChanges:
     """Return a checkpoint of the changes that the policy has made to a request so far, for
-    `undo_changes`.
+    `roll_back_request_changes`.
     """
     changes = relay.pending_header_changes
     saved = SavedChanges.__new__(SavedChanges)
     saved._received_message = received
-    saved._message_with_policy_body = relay.message
+    saved._message_with_body_set_by_policy = relay.message
     saved._request_uri = relay.request_uri
     saved._added_header_lines = [] if changes is None else list(changes.lines_to_insert)
     saved._header_edits = () if changes is None else changes.line_edits
     return saved
 
 
-def undo_changes(
+def roll_back_request_changes(
     relay: Relay, received: Message, saved: SavedChanges, target: Target | None
 ) -> bytes:
     """Undo the policy's header and body changes made after the checkpoint `saved`, and return the
@@ -90,7 +92,7 @@ def undo_changes(
             _copy_header_changes_to_target(changes, saved, target)
         _restore_headers(relay, changes, saved, target is not None)
     if target is None:
-        relay.message = saved._message_with_policy_body
+        relay.message = saved._message_with_body_set_by_policy
     return saved._request_uri
 
 
@@ -104,7 +106,7 @@ def _restore_headers(
             edits[index] = value
         elif header in (FROM, TO):  # earlier branches still need their responses rewritten
             edits.setdefault(index, changes.message.value(index))
-            relay.cached_caller_route_params = None
+            relay.cached_route_params_for_caller = None
     changes.lines_to_insert = list(saved._added_header_lines)
     changes.line_edits = tuple(edits.items())
 

@@ -25,13 +25,13 @@ class Sdp:
             request.reply(488)
     """
 
-    __slots__ = ("_get_message", "_replace_body")
+    __slots__ = ("_body_setter", "_message_getter")
 
     def __init__(
         self, get_message: Callable[[], Message], replace_body: Callable[[bytes], None] | None
     ) -> None:
-        self._get_message = get_message
-        self._replace_body = replace_body
+        self._message_getter = get_message
+        self._body_setter = replace_body
 
     @property
     def text(self) -> str:
@@ -46,11 +46,11 @@ class Sdp:
         data, old_sdp = encode_text(text), self._sdp_bytes()
         if data == old_sdp:
             return
-        if self._replace_body is None:
+        if self._body_setter is None:
             raise TypeError("this response is read-only: change responses in an on_reply handler")
         if not old_sdp:
             raise ValueError("the message has no SDP to edit: add one with replace_body()")
-        self._replace_body(with_sdp(self._get_message(), data).body)
+        self._body_setter(with_sdp(self._message_getter(), data).body)
 
     @property
     def streams(self) -> list[MediaStream]:
@@ -127,7 +127,7 @@ class Sdp:
         return self.text
 
     def _sdp_bytes(self) -> bytes:
-        return extract_sdp(self._get_message())
+        return extract_sdp(self._message_getter())
 
     def _apply_filtered_sdp(self, filtered: str | None) -> bool:
         if filtered is not None:

@@ -1,17 +1,17 @@
 cimport cython
 from proxy.api.public.headers cimport header_lines
-from proxy.api.public.reply cimport wrap_result
-from proxy.api.public.values cimport checked_uri, decode_text, encode_text, wrap_target
+from proxy.api.public.reply cimport wrap_relay_result
+from proxy.api.public.values cimport parse_uri_from_policy, decode_text, encode_text, wrap_target
 from proxy.api.request cimport Request as InternalRequest
 from proxy.core.runner cimport PolicyRunner
 
 @cython.final
 cdef class ResultConvertingAwaitable:
-    cdef object _awaitable
+    cdef object _wrapped_awaitable
     cdef object _convert_result
 
 cdef class Server:
-    cdef PolicyRunner _runner
+    cdef PolicyRunner _internal_server
     # Declared here to give `Request` the size of `Server`, which Cython's free list requires.
     cdef InternalRequest _request
 

@@ -13,14 +13,14 @@ import cython
 from proxy.api.public.gateway_choice import find_gateway, mark_gateway_down
 from proxy.api.public.headers import NewHeaders, header_lines
 from proxy.api.public.records import SqlResult, Table, Translation
-from proxy.api.public.reply import RelayResult, wrap_result
+from proxy.api.public.reply import RelayResult, wrap_relay_result
 from proxy.api.public.values import (
     Gateway,
     Target,
     Uri,
-    checked_uri,
     decode_text,
     encode_text,
+    parse_uri_from_policy,
     wrap_gateway,
     wrap_target,
 )
@@ -28,24 +28,24 @@ from proxy.api.request import Request as InternalRequest
 from proxy.api.server import Server as InternalServer
 from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.lookups.sql_query import SqlChange
-from proxy.features.lookups.typed_columns import typed_field_to_column
+from proxy.features.lookups.typed_columns import decode_sql_value_with_type
 
 SqlValue = str | bytes | int | float | None
-_TYPES_LOGGED_UNCONVERTED = (str, bytes, int, float, type(None), list, tuple, dict)
+_TYPES_TO_LOG_AS_IS = (str, bytes, int, float, type(None), list, tuple, dict)
 
 
 class ResultConvertingAwaitable:
     """An awaitable that wraps another one and passes its result through a conversion function."""
 
     def __init__(self, awaitable: Awaitable[Any], convert: Callable[[Any], Any]) -> None:
-        self._awaitable = awaitable
+        self._wrapped_awaitable = awaitable
         self._convert_result = convert
 
     def __await__(self) -> Generator[Any, Any, Any]:
-        return self._convert_result((yield from self._awaitable.__await__()))
+        return self._convert_result((yield from self._wrapped_awaitable.__await__()))
 
     def __bool__(self) -> bool:
-        return bool(self._awaitable)
+        return bool(self._wrapped_awaitable)
 
 
 @cython.no_gc
@@ -63,10 +63,10 @@ class Server:
                 server.ban(address, seconds=900)
     """
 
-    __slots__ = ("_request", "_runner")
+    __slots__ = ("_internal_server", "_request")
 
     def __init__(self) -> None:
-        self._runner: InternalServer
+        self._internal_server: InternalServer
         self._request: InternalRequest  # set only in a `Request`
         raise TypeError("the server passes this object to handlers; tests use sipherd.testing")
 
@@ -89,12 +89,12 @@ class Server:
         Example:
             request.log("no gateway", level="warning", number=request.uri.user)
         """
-        if not self._runner._is_logged(level):
+        if not self._internal_server._is_logged(level):
             return
         for name, value in fields.items():
-            if not isinstance(value, _TYPES_LOGGED_UNCONVERTED):
+            if not isinstance(value, _TYPES_TO_LOG_AS_IS):
                 fields[name] = str(value)
-        self._runner.log(event, level, **fields)
+        self._internal_server.log(event, level, **fields)
 
     def sleep(self, seconds: float) -> Awaitable[None]:
         """Suspend the handler for up to five minutes, without blocking the worker.
@@ -102,7 +102,7 @@ class Server:
         Example:
             await request.sleep(0.5)
         """
-        return self._runner.sleep(seconds)
+        return self._internal_server.sleep(seconds)
 
     def lookup(self, uri: str | Uri) -> list[Target]:
         """Return the registered contacts of a user, highest q first.
@@ -113,7 +113,10 @@ class Server:
         Example:
             is_online = bool(server.lookup("sip:bob@example.com"))
         """
-        return [wrap_target(target) for target in self._runner.lookup(checked_uri(uri).raw)]
+        return [
+            wrap_target(target)
+            for target in self._internal_server.lookup(parse_uri_from_policy(uri).raw)
+        ]
 
     def is_local(self, uri: str | Uri) -> bool:
         """Return True if a URI names one of this server's domains or listeners.
@@ -125,7 +128,9 @@ class Server:
             if not request.is_local(request.to_uri):
                 request.reply(403)
         """
-        is_ours: bool = self._runner.worker.identity.is_ours(checked_uri(uri))
+        is_ours: bool = self._internal_server.worker.server_identity.is_ours(
+            parse_uri_from_policy(uri)
+        )
         return is_ours
 
     def is_local_domain(self, host: str) -> bool:
@@ -136,7 +141,11 @@ class Server:
                 request.challenge()
         """
         try:
-            return bool(self._runner.worker.identity.serves_domain(encode_text(host.lower())))
+            return bool(
+                self._internal_server.worker.server_identity.serves_domain(
+                    encode_text(host.lower())
+                )
+            )
         except ValueError:  # it contains a colon but is not an IPv6 address
             return False
 
@@ -147,7 +156,9 @@ class Server:
             if request.is_local_host(request.source.host):
                 request.relay(request.lookup())
         """
-        addresses = [address for address, _ in self._runner.worker.identity.local_host_ports]
+        addresses = [
+            address for address, _ in self._internal_server.worker.server_identity.local_host_ports
+        ]
         return encode_text(host.lower()) in addresses or self.is_local_domain(host)
 
     def is_listener(self, socket: str) -> bool:
@@ -157,7 +168,9 @@ class Server:
             if request.is_listener("192.0.2.10:5061;transport=tls"):
                 request.relay(socket="192.0.2.10:5061;transport=tls")
         """
-        return encode_text(socket) in self._runner.worker.identity.listener_by_socket
+        return (
+            encode_text(socket) in self._internal_server.worker.server_identity.listener_by_socket
+        )
 
     def find_gateway(
         self, host: str, port: int | None = None, gateways: str = ""
@@ -174,7 +187,7 @@ class Server:
             if request.find_gateway(request.source.host, gateways="pbx"):
                 await request.relay_to("carriers")
         """
-        gateway = find_gateway(self._runner.worker, encode_text(host), port or 0, gateways)
+        gateway = find_gateway(self._internal_server.worker, encode_text(host), port or 0, gateways)
         return None if gateway is None else wrap_gateway(gateway)
 
     def mark_down(self, gateway: Gateway) -> None:
@@ -185,7 +198,7 @@ class Server:
             if (await request.relay_to(gateway)).status == 500:
                 request.mark_down(gateway)
         """
-        mark_gateway_down(self._runner.worker, gateway.name)
+        mark_gateway_down(self._internal_server.worker, gateway.name)
 
     def http_get(self, url: str, timeout: float = 1.0) -> Awaitable[HttpResult]:
         """Send an HTTP GET request. This needs `[lookups]`.
@@ -204,7 +217,7 @@ class Server:
             result = await request.http_get(f"http://192.0.2.80/route?to={quote(number)}")
             gateway = result.json({}).get("gateway")
         """
-        return self._runner.http_get(url, timeout)
+        return self._internal_server.http_get(url, timeout)
 
     def http_post(
         self,
@@ -230,7 +243,7 @@ class Server:
         Example:
             request.http_post("http://192.0.2.80/missed", json.dumps({"to": request.uri.user}))
         """
-        return self._runner.http_post(url, body, timeout, content_type)
+        return self._internal_server.http_post(url, body, timeout, content_type)
 
     def sql_query(
         self, statement: str, *, timeout: float = 1.0, **values: SqlValue
@@ -253,7 +266,8 @@ class Server:
             result = await request.sql_query("SELECT * FROM blocked WHERE number = :n", n=number)
         """
         return ResultConvertingAwaitable(
-            self._runner._start_sql_query(statement, values, timeout, True), _to_public_sql_result
+            self._internal_server._start_sql_query(statement, values, timeout, True),
+            _to_public_sql_result,
         )
 
     def sql_execute(
@@ -278,7 +292,7 @@ class Server:
         Example:
             await request.sql_execute("DELETE FROM vouchers WHERE code = :code", code=code)
         """
-        return self._runner.sql_execute(statement, timeout=timeout, **values)
+        return self._internal_server.sql_execute(statement, timeout=timeout, **values)
 
     def send_request(
         self,
@@ -313,17 +327,17 @@ class Server:
         Example:
             server.send_request("NOTIFY", "sip:bob@example.com", headers={"Event": "check-sync"})
         """
-        awaitable = self._runner.send_request(
+        awaitable = self._internal_server.send_request(
             method,
-            checked_uri(uri).raw,
+            parse_uri_from_policy(uri).raw,
             headers=header_lines(headers),
             body=body,
-            caller=None if from_uri is None else checked_uri(from_uri).raw,
-            to_uri=b"" if to_uri is None else checked_uri(to_uri).raw,
-            next_hop=b"" if next_hop is None else checked_uri(next_hop).raw,
+            caller=None if from_uri is None else parse_uri_from_policy(from_uri).raw,
+            to_uri=b"" if to_uri is None else parse_uri_from_policy(to_uri).raw,
+            next_hop=b"" if next_hop is None else parse_uri_from_policy(next_hop).raw,
             timeout=timeout,
         )
-        return ResultConvertingAwaitable(awaitable, self._wrap_result)
+        return ResultConvertingAwaitable(awaitable, self._to_public_relay_result)
 
     def table(self, name: str) -> Table:
         """Return the key-value table `[tables.NAME]`, which all workers and nodes share.
@@ -334,7 +348,7 @@ class Server:
         Example:
             calls = request.table("calls_today").increment(user.aor)
         """
-        return Table(self._runner.table(name))
+        return Table(self._internal_server.table(name))
 
     def rate_limit(self, name: str, limit: int | None = None, algorithm: str | None = None) -> bool:
         """Check a rate limit (an OpenSIPS pipe), and count this use if it is within the limit.
@@ -351,7 +365,7 @@ class Server:
             if not request.rate_limit(f"cps {user.aor}", limit=5):
                 request.reply(503, headers={"Retry-After": "1"})
         """
-        return self._runner.pipe(name, limit, algorithm)
+        return self._internal_server.pipe(name, limit, algorithm)
 
     def ban(self, address: str, seconds: float) -> bool:
         """Make all nodes drop the traffic of an IP address. Remember that UDP can be spoofed.
@@ -365,7 +379,7 @@ class Server:
         Example:
             request.ban(request.source.host, seconds=3600)
         """
-        return self._runner.ban(address, seconds)
+        return self._internal_server.ban(address, seconds)
 
     def translate(self, number: str, plan: int = 1) -> Translation | None:
         """Rewrite a phone number with the rules in the `dialplan` table whose `dpid` column equals
@@ -378,7 +392,7 @@ class Server:
             if translation := request.translate(request.uri.user):
                 request.change_uri(user=translation.number)
         """
-        translation = self._runner.translate(number, plan)
+        translation = self._internal_server.translate(number, plan)
         if translation is None:
             return None
         return Translation(decode_text(translation.number), decode_text(translation.attrs))
@@ -392,7 +406,7 @@ class Server:
         Example:
             request.count("blocked_calls")
         """
-        self._runner.count(name, by)
+        self._internal_server.count(name, by)
 
     def profile_size(self, name: str, value: str = "") -> int:
         """Return the number of calls in a dialog profile; without `value`, for all its values.
@@ -403,19 +417,19 @@ class Server:
         Example:
             is_busy = request.profile_size("caller", user.aor) > 0
         """
-        return self._runner.profile_size(name, value)
+        return self._internal_server.profile_size(name, value)
 
-    def _wrap_result(self, outcome: Any) -> RelayResult:
-        return wrap_result(self._runner, outcome)
+    def _to_public_relay_result(self, outcome: Any) -> RelayResult:
+        return wrap_relay_result(self._internal_server, outcome)
 
 
 def _to_public_sql_result(result: Any) -> SqlResult:
-    rows = [{name: typed_field_to_column(row[name]) for name in row} for row in result.rows]
+    rows = [{name: decode_sql_value_with_type(row[name]) for name in row} for row in result.rows]
     return SqlResult(rows, result.failure)
 
 
 def wrap_server(runner: InternalServer) -> Server:
     """Return the `sipherd.Server` object for a handler that runs without a request."""
     view = Server.__new__(Server)
-    view._runner = runner
+    view._internal_server = runner
     return view

@@ -1,5 +1,5 @@
 cimport cython
-from proxy.api.public.headers cimport wrap_headers
+from proxy.api.public.headers cimport create_headers_view
 from proxy.api.public.values cimport decode_text, wrap_uri
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
@@ -11,4 +11,4 @@ cdef class Snapshot:
     cdef Message _message
 
 @cython.locals(view=Snapshot)
-cpdef Snapshot wrap_snapshot(Message message)
+cpdef Snapshot snapshot_from_message(Message message)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.api.public.headers import Headers, wrap_headers
+from proxy.api.public.headers import Headers, create_headers_view
 from proxy.api.public.values import Uri, decode_text, encode_text, wrap_uri
 from proxy.errors import BadMessage
 from proxy.sip.header_ids import CONTACT
@@ -94,7 +94,7 @@ class Snapshot:
     @property
     def headers(self) -> Headers:
         """The headers by name."""
-        return wrap_headers(None, None, self._message)
+        return create_headers_view(None, None, self._message)
 
     @property
     def body(self) -> bytes:
@@ -107,7 +107,7 @@ class Snapshot:
         return decode_text(self._message.data[self._message.start :])
 
 
-def wrap_snapshot(message: Message) -> Snapshot:
+def snapshot_from_message(message: Message) -> Snapshot:
     """Wrap an internal message in the read-only `sipherd.Snapshot` object that policies use."""
     view = Snapshot.__new__(Snapshot)
     view._message = message
@@ -117,4 +117,4 @@ def wrap_snapshot(message: Message) -> Snapshot:
 def build_snapshot(start_line: bytes, headers: Headers, body: bytes) -> Snapshot:
     """Build a read-only message from a start line, headers and a body."""
     lines = [encode_text(f"{name}: {value}") for name, value in headers.items()]
-    return wrap_snapshot(parse(b"\r\n".join([start_line, *lines, b"", body])))
+    return snapshot_from_message(parse(b"\r\n".join([start_line, *lines, b"", body])))

@@ -4,7 +4,7 @@ from proxy.core.user cimport User as InternalUser
 from proxy.registrar.lookup cimport Target as InternalTarget, target_for
 from proxy.sip.address cimport Address as InternalAddress
 from proxy.sip.grammar cimport contains_text
-from proxy.sip.uri cimport Uri as InternalUri, parse_uri, uri_with
+from proxy.sip.uri cimport Uri as InternalUri, parse_uri, replace_uri_parts
 
 cpdef str decode_text(bytes data)
 cpdef bytes encode_text(object text)
@@ -23,7 +23,7 @@ cdef class User:
 
 @cython.final
 cdef class Gateway:
-    cdef object _gateway, _single_gateway_routes
+    cdef object _gateway, _routes_with_only_this_gateway
 
 cdef class Target:
     cdef InternalTarget _target
@@ -51,10 +51,10 @@ cpdef Branch wrap_branch(InternalTarget target, str gateway)
 @cython.locals(view=Target)
 cpdef InternalTarget unwrap_target(object target)
 @cython.locals(view=Uri)
-cpdef InternalUri checked_uri(object uri)
+cpdef InternalUri parse_uri_from_policy(object uri)
 @cython.locals(parsed=InternalUri)
-cpdef InternalUri checked_target_uri(object uri)
+cpdef InternalUri parse_and_validate_target_uri(object uri)
 @cython.locals(parsed=InternalUri)
-cpdef bytes checked_next_hop(object uri)
+cpdef bytes validate_and_encode_next_hop(object uri)
 @cython.locals(changes=HeaderChanges)
 cpdef bytes header_line(object name, object value)

@@ -20,7 +20,7 @@ from proxy.registrar.lookup import target_for
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
 from proxy.sip.address import Address as InternalAddress
 from proxy.sip.uri import Uri as InternalUri
-from proxy.sip.uri import escape_user, parse_uri, uri_with
+from proxy.sip.uri import escape_user, parse_uri, replace_uri_parts
 
 if not cython.compiled:
     from proxy.sip.grammar import contains_text
@@ -74,7 +74,7 @@ class Uri:
     __slots__ = ("_uri",)
 
     def __init__(self, text: str) -> None:
-        self._uri: InternalUri = checked_uri(text)
+        self._uri: InternalUri = parse_uri_from_policy(text)
 
     @property
     def scheme(self) -> str:
@@ -127,7 +127,7 @@ class Uri:
         """
         new_user = None if user is None else encode_text(user)
         new_host = None if host is None else encode_text(host)
-        return wrap_uri(parse_uri(uri_with(self._uri, new_user, new_host, port)))
+        return wrap_uri(parse_uri(replace_uri_parts(self._uri, new_user, new_host, port)))
 
     def __str__(self) -> str:
         return decode_text(self._uri.raw)
@@ -137,7 +137,7 @@ class Uri:
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, Uri):
-            return self._uri.raw == checked_uri(other).raw
+            return self._uri.raw == parse_uri_from_policy(other).raw
         return str(self) == other if isinstance(other, str) else NotImplemented
 
     def __hash__(self) -> int:
@@ -257,12 +257,12 @@ class Gateway:
             await request.relay_to("carriers")
     """
 
-    __slots__ = ("_gateway", "_single_gateway_routes")
+    __slots__ = ("_gateway", "_routes_with_only_this_gateway")
 
     def __init__(self) -> None:
         self._gateway: Any
         # `Routes` with only this gateway, if `select_gateways` returned it
-        self._single_gateway_routes: Any
+        self._routes_with_only_this_gateway: Any
         raise TypeError("gateways come from the configuration, as in request.gateway")
 
     @property
@@ -285,14 +285,14 @@ class Gateway:
         """The number of leading digits that `relay_to` removes from the called number. None are
         removed if the gateway set has `keep_uri`.
         """
-        return int(self._gateway.entry.strip)
+        return int(self._gateway.definition.strip)
 
     @property
     def prefix(self) -> str:
         """The digits that `relay_to` prepends to the called number, after it has removed `strip`
         leading digits. They are not used if the gateway set has `keep_uri`.
         """
-        return str(self._gateway.entry.prefix)
+        return str(self._gateway.definition.prefix)
 
     def __str__(self) -> str:
         return self.name
@@ -330,9 +330,9 @@ class Target:
         self, uri: str | Uri, *, next_hop: str | Uri | None = None, socket: str | None = None
     ) -> None:
         # the most recently parsed URI
-        self._parsed_uri: InternalUri | None = checked_target_uri(uri)
+        self._parsed_uri: InternalUri | None = parse_and_validate_target_uri(uri)
         self._target: InternalTarget = target_for(
-            self._parsed_uri.raw, checked_next_hop(next_hop), encode_text(socket or "")
+            self._parsed_uri.raw, validate_and_encode_next_hop(next_hop), encode_text(socket or "")
         )
 
     @property
@@ -344,7 +344,7 @@ class Target:
 
     @uri.setter
     def uri(self, uri: str | Uri) -> None:
-        self._target.uri = checked_target_uri(uri).raw
+        self._target.uri = parse_and_validate_target_uri(uri).raw
 
     @property
     def next_hop(self) -> Uri | None:
@@ -355,7 +355,7 @@ class Target:
 
     @next_hop.setter
     def next_hop(self, uri: str | Uri | None) -> None:
-        self._target.next_hop = checked_next_hop(uri)
+        self._target.next_hop = validate_and_encode_next_hop(uri)
 
     @property
     def socket(self) -> str | None:
@@ -499,7 +499,7 @@ def wrap_gateway(gateway: Any) -> Gateway:
     """Wrap an internal gateway in the `sipherd.Gateway` object that policies use."""
     view = Gateway.__new__(Gateway)
     view._gateway = gateway
-    view._single_gateway_routes = None
+    view._routes_with_only_this_gateway = None
     return view
 
 
@@ -509,7 +509,7 @@ def wrap_selected_gateway(routes: Any) -> Gateway:
     use it.
     """
     view = wrap_gateway(routes.members[0])
-    view._single_gateway_routes = routes
+    view._routes_with_only_this_gateway = routes
     return view
 
 
@@ -517,9 +517,9 @@ def unwrap_selected_gateway(gateway: Gateway) -> Any:
     """Return the internal gateway list (`Routes`) that `relay_to` needs for a gateway returned by
     `select_gateways`.
     """
-    if gateway._single_gateway_routes is None:
+    if gateway._routes_with_only_this_gateway is None:
         raise ValueError("relay_to() takes only a gateway that select_gateways() has returned")
-    return gateway._single_gateway_routes
+    return gateway._routes_with_only_this_gateway
 
 
 def wrap_target(target: InternalTarget) -> Target:
@@ -546,10 +546,10 @@ def unwrap_target(target: Target | Uri | str) -> InternalTarget:
     if isinstance(target, Target):
         view = target
         return view._target
-    return target_for(checked_target_uri(target).raw, b"", b"")
+    return target_for(parse_and_validate_target_uri(target).raw, b"", b"")
 
 
-def checked_uri(uri: Uri | str) -> InternalUri:
+def parse_uri_from_policy(uri: Uri | str) -> InternalUri:
     """Parse a URI that the policy has passed to the API. An invalid URI raises ValueError instead
     of `BadMessage`, because it is the policy's error and not the SIP sender's.
     """
@@ -562,22 +562,22 @@ def checked_uri(uri: Uri | str) -> InternalUri:
         raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
 
 
-def checked_target_uri(uri: Uri | str) -> InternalUri:
+def parse_and_validate_target_uri(uri: Uri | str) -> InternalUri:
     """Parse a Request-URI from the policy; raise ValueError if a request cannot be sent to it."""
-    parsed = checked_uri(uri)
+    parsed = parse_uri_from_policy(uri)
     # "pbx.example.com:5060" is a valid absolute URI
     if not parsed.is_sip and parsed.scheme not in _NON_SIP_TARGET_SCHEMES:
         raise ValueError(f'a target must start with "sip:", "sips:", "tel:" or "urn:": {uri!r}')
     return parsed
 
 
-def checked_next_hop(uri: Uri | str | None) -> bytes:
+def validate_and_encode_next_hop(uri: Uri | str | None) -> bytes:
     """Validate that a next hop from the policy is a SIP or SIPS URI, and return it as bytes; return
     empty bytes for None.
     """
     if uri is None:
         return b""
-    parsed = checked_uri(uri)
+    parsed = parse_uri_from_policy(uri)
     if not parsed.is_sip:
         raise ValueError(f'a next hop must start with "sip:" or "sips:": {uri!r}')
     return parsed.raw

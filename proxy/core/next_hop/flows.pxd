@@ -3,7 +3,7 @@ cimport cython
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.core.context cimport WorkerContext
 from proxy.shm.flows cimport FlowTables
-from proxy.sip.address cimport Address, address_from_uri_target
+from proxy.sip.address cimport Address, parse_hostport_with_uri_params
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 

@@ -11,7 +11,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.registrar.lookup import Target, target_for
 from proxy.shm.flows import FlowTables
-from proxy.sip.address import Address, address_from_uri_target
+from proxy.sip.address import Address, parse_hostport_with_uri_params
 from proxy.sip.headers import Via
 from proxy.sip.message import Message
 from proxy.sip.patching import response_address
@@ -20,19 +20,19 @@ from proxy.sip.uri import parse_uri
 
 def filter_reachable_targets(worker: WorkerContext, targets: list[Target]) -> list[Target]:
     """Return the targets, omitting those whose connection has closed."""
-    if worker.flow_tables is None:
+    if worker.open_connection_tables is None:
         return targets
     return [target for target in targets if is_reachable(worker, target)]
 
 
 def is_reachable(worker: WorkerContext, target: Target) -> bool:
     """Return False if a target needs a TCP, TLS or WebSocket connection that has closed."""
-    flows: FlowTables | None = worker.flow_tables
+    flows: FlowTables | None = worker.open_connection_tables
     if flows is None or not target.received:
         return True
     address: Address | None = worker.ip_literal_address_cache.get(target.received)
     if address is None:
-        address = address_from_uri_target(target.received)
+        address = parse_hostport_with_uri_params(target.received)
     return address is None or not address.flow or flows.is_open(address.flow)
 
 
@@ -80,23 +80,25 @@ def phone_address_after_reconnect(
 
     The phone may have reconnected since. The result is None if it is no longer connected.
     """
-    flows: FlowTables | None = worker.flow_tables
+    flows: FlowTables | None = worker.open_connection_tables
     if flows is None or not address.flow or flows.is_open(address.flow):
         return address
     real_address = party_address_after_reconnect(
-        worker, request.to_addr.uri, request.request_uri, address.uri_target
+        worker, request.to_addr.uri, request.request_uri, address.hostport_with_uri_params
     )
     if b";flow=" not in real_address:
         uri = parse_uri(b"sip:" + real_address)
         return address_if_ip_literal(uri.host, uri.port)
-    current = address_from_uri_target(real_address)
+    current = parse_hostport_with_uri_params(real_address)
     return None if current is None or not flows.is_open(current.flow) else current
 
 
 def format_connection_id(source: Address) -> bytes:
     """Return the ID of a request's connection, for the `i` parameter of this server's Via."""
     if not source.via_flow_param:
-        transport_suffix = source.uri_target[len(source.hostport) + len(b";transport=") :]
+        transport_suffix = source.hostport_with_uri_params[
+            len(source.hostport) + len(b";transport=") :
+        ]
         source.via_flow_param = transport_suffix.replace(b";flow=", b"-")
     return source.via_flow_param
 
@@ -115,4 +117,4 @@ def response_destination(our_via: Via, next_via: Via) -> tuple[Address | None, b
         return address, b"" if address is None else address.host
     transport, _, flow = flow_param.partition(b"-")
     real_address = b"%b;transport=%b;flow=%b" % (address.hostport, transport, flow)
-    return address_from_uri_target(real_address), address.host + flow_param
+    return parse_hostport_with_uri_params(real_address), address.host + flow_param

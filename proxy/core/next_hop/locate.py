@@ -62,9 +62,13 @@ class NextHopResult(NamedTuple):
     failure_reason: str = ""
 
 
-UniformRandom: TypeAlias = Callable[[], float]
-NextHopLookup: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsResult, ...], NextHopResult]
-SrvLookup: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsResult, ...], tuple[int, list[Srv]]]
+RandomFloatFunction: TypeAlias = Callable[[], float]
+NextHopLookupGenerator: TypeAlias = Generator[
+    tuple[DnsQuery, ...], tuple[DnsResult, ...], NextHopResult
+]
+SrvLookupGenerator: TypeAlias = Generator[
+    tuple[DnsQuery, ...], tuple[DnsResult, ...], tuple[int, list[Srv]]
+]
 
 
 class NextHopLookupError(NextHopUnreachable):
@@ -151,10 +155,10 @@ def address_if_ip_literal(host: bytes, port: int) -> Address | None:
 
 def locate_sip_server(
     hop: NextHop,
-    random_float: UniformRandom,
+    random_float: RandomFloatFunction,
     ip_versions: Sequence[int] = (4, 6),
     transports: Sequence[int] = (UDP,),
-) -> NextHopLookup:
+) -> NextHopLookupGenerator:
     """Resolve `hop` to addresses, as a generator of DNS queries.
 
     `random_float` returns random numbers in [0, 1). `ip_versions` lists the IP versions in order of
@@ -191,8 +195,8 @@ def is_dns_name(name: bytes) -> bool:
 
 
 def _select_srv_targets(
-    name: bytes, hop: NextHop, random_float: UniformRandom, transports: Sequence[int]
-) -> SrvLookup:
+    name: bytes, hop: NextHop, random_float: RandomFloatFunction, transports: Sequence[int]
+) -> SrvLookupGenerator:
     """Choose the transport for a host name (RFC 3263 §4.1), and the servers to try (§4.2).
 
     This is a generator that yields the NAPTR and SRV queries. It returns the transport and the SRV
@@ -231,7 +235,7 @@ def _select_srv_targets(
     return transport, [Srv(0, 0, TRANSPORT_SPECS[transport].default_port, name)]
 
 
-def _usable_srv_records(records: Sequence[Srv], random_float: UniformRandom) -> list[Srv]:
+def _usable_srv_records(records: Sequence[Srv], random_float: RandomFloatFunction) -> list[Srv]:
     usable = [record for record in records if record.port and is_dns_name(record.target)]
     usable.sort(key=_srv_priority)
     return order_srv_records(usable[:MAX_DNS_RECORDS], random_float)
@@ -264,7 +268,7 @@ def _naptr_sort_key(record: Naptr) -> tuple[int, int]:
     return record.order, record.preference
 
 
-def order_srv_records(records: Sequence[Srv], random_float: UniformRandom) -> list[Srv]:
+def order_srv_records(records: Sequence[Srv], random_float: RandomFloatFunction) -> list[Srv]:
     """Order SRV records by priority, then by weighted random selection (RFC 2782)."""
     ordered: list[Srv] = []
     for priority in sorted({record.priority for record in records}):
@@ -279,7 +283,7 @@ def _srv_weight(record: Srv) -> int:
     return record.weight
 
 
-def _pick_by_weight(candidates: list[Srv], random_float: UniformRandom) -> int:
+def _pick_by_weight(candidates: list[Srv], random_float: RandomFloatFunction) -> int:
     total = sum(record.weight for record in candidates)
     threshold = int(random_float() * (total + 1))
     running_sum = 0
@@ -292,7 +296,7 @@ def _pick_by_weight(candidates: list[Srv], random_float: UniformRandom) -> int:
 
 def _resolve_srv_targets(
     srv_targets: list[Srv], ip_versions: Sequence[int], transport: int, domain: bytes
-) -> NextHopLookup:
+) -> NextHopLookupGenerator:
     """Resolve all SRV targets to addresses; targets that fail are skipped."""
     queries = tuple(
         DnsQuery(srv_target.target, _RECORD_TYPE_BY_IP_VERSION[family])

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.next_hop.locate import NextHop, NextHopResult, next_hop
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.errors import NextHopUnreachable
 from proxy.registrar.domains import is_ip_address
 from proxy.sip.headers import parse_name_addr
@@ -21,10 +21,12 @@ if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
 DNS_TIMEOUT_S: Final = 2.0
-MAX_PENDING_LOOKUPS: Final = 32  # limit on pending lookups, because any sender can choose the names
+MAX_PENDING_DNS_LOOKUPS: Final = (
+    32  # limit on pending lookups, because any sender can choose the names
+)
 
 
-class RouteNameLookup(Pending):
+class RouteHostDnsLookup(PendingResult):
     """A pending DNS lookup of a Route entry's host name."""
 
     pending_lookup_count = 0
@@ -33,12 +35,12 @@ class RouteNameLookup(Pending):
         """Start resolving `hop`, the host of the request's top Route entry. The lookup completes at
         once if the DNS result is cached.
         """
-        RouteNameLookup.pending_lookup_count += 1
-        request.worker.resolve(hop.host, hop.port, hop.transport, self.on_resolved)
+        RouteHostDnsLookup.pending_lookup_count += 1
+        request.worker.next_hop_resolver(hop.host, hop.port, hop.transport, self.on_resolved)
 
     def on_resolved(self, dns_result: NextHopResult) -> None:
         """Complete the lookup of a Route entry's host name with the DNS result."""
-        RouteNameLookup.pending_lookup_count -= 1
+        RouteHostDnsLookup.pending_lookup_count -= 1
         self.finish(dns_result)
 
 
@@ -49,20 +51,20 @@ def _top_route_hop_to_resolve(request: ServerRequest) -> NextHop | None:
     URI with a user part.
     """
     routes = request.relay_state.get_remaining_routes()
-    if not routes or RouteNameLookup.pending_lookup_count >= MAX_PENDING_LOOKUPS:
+    if not routes or RouteHostDnsLookup.pending_lookup_count >= MAX_PENDING_DNS_LOOKUPS:
         return None
     uri = parse_uri(parse_name_addr(routes[0]).uri)
     if uri.user or is_ip_address(uri.host):
         return None
     try:
-        return next_hop(uri, request.worker.identity.transports)
+        return next_hop(uri, request.worker.server_identity.transports)
     except NextHopUnreachable:
         return None
 
 
 def _pop_route_if_local(request: ServerRequest, dns_result: Any) -> bool:
     """Remove the top Route and return True if it resolved to one of our listeners."""
-    identity = request.worker.identity
+    identity = request.worker.server_identity
     if not dns_result or not any(
         identity.is_listening_address(hop.host, hop.port) for hop in dns_result.targets
     ):
@@ -74,14 +76,14 @@ def _pop_route_if_local(request: ServerRequest, dns_result: Any) -> bool:
     return True
 
 
-def pop_own_routes_using_dns_cache(request: ServerRequest) -> RouteNameLookup | None:
+def pop_own_routes_using_dns_cache(request: ServerRequest) -> RouteHostDnsLookup | None:
     """Remove the top Route entries whose host names are known to resolve to this server.
 
     Only the DNS cache is used. If a name is not cached, return its pending lookup, which must be
     awaited. Otherwise return None.
     """
     while (hop := _top_route_hop_to_resolve(request)) is not None:
-        lookup = RouteNameLookup()
+        lookup = RouteHostDnsLookup()
         lookup.start_lookup(request, hop)
         if not lookup.is_done:
             return lookup
@@ -96,7 +98,7 @@ async def resolve_routes_then_run_policy(
     """Resolve and remove Route entries that name this server, then run the policy."""
     worker = request.worker
     while (lookup := pop_own_routes_using_dns_cache(request)) is not None:
-        worker.pending_operations.try_add_with_timeout(lookup, DNS_TIMEOUT_S, worker.now)
+        worker.pending_policy_operations.try_add_with_timeout(lookup, DNS_TIMEOUT_S, worker.now)
         if not _pop_route_if_local(request, await lookup):
             break
     await policy(request)

@@ -7,7 +7,7 @@ from proxy.sip.grammar cimport slice_equals
 
 cdef int TOKEN_CACHE_SIZE, MAC_BYTES
 cdef bytes UNCOMPRESSED_MARKER, URLSAFE_TO_STANDARD_BASE64, ZEROED_MAC_FIELD, BASE64_DIGITS
-cdef bytes BYTE_STARTS_DICTIONARY_WORD
+cdef bytes IS_DICTIONARY_WORD_START_BY_BYTE
 cdef tuple COMPRESSION_DICTIONARY
 cdef BytesBuilder _token_buffer
 

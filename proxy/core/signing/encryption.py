@@ -37,7 +37,7 @@ COMPRESSION_DICTIONARY = (
     (b";lr;did=", b"\x87"),
     (b";k=", b"\x88"),
 )
-BYTE_STARTS_DICTIONARY_WORD = bytes(
+IS_DICTIONARY_WORD_START_BY_BYTE = bytes(
     any(word[0] == byte for word, _ in COMPRESSION_DICTIONARY) for byte in range(256)
 )
 UNCOMPRESSED_MARKER = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
@@ -142,7 +142,7 @@ def _compress_headers(text: bytes) -> bytes:
     draft = _token_buffer
     draft.reset()
     start = offset = 0
-    end, first_byte_flags = len(text), BYTE_STARTS_DICTIONARY_WORD
+    end, first_byte_flags = len(text), IS_DICTIONARY_WORD_START_BY_BYTE
     while offset < end:
         if first_byte_flags[p[offset]]:
             for phrase, byte in COMPRESSION_DICTIONARY:

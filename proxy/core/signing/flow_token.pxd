@@ -5,7 +5,7 @@ from libc.string cimport memcpy
 from proxy.core.signing.signer cimport Signer, matches_hex16, put_hex16
 from proxy.sip.grammar cimport Bytes, slice_bytes, find_byte, find_text, slice_equals, scan_number
 from proxy.sip.message cimport Message
-from proxy.sip.uri cimport Uri, parse_uri, uri_with
+from proxy.sip.uri cimport Uri, parse_uri, replace_uri_parts
 
 cdef int MAC_HEX_DIGITS, RECORD_ROUTE, SIP_PORT
 cdef bytes ROUTE_SIGNATURE_PARAM
@@ -46,7 +46,7 @@ cdef inline bytes _unescape_flow_address(bytes tokens, Py_ssize_t start, Py_ssiz
 cpdef bytes flow_token(Signer signer, bytes param_prefix, bytes call_id, bytes contact,
     bytes real_address)
 @cython.locals(offset=int, start=int, end=int, real_address=bytes)
-cpdef bytes flow_token_address(
+cpdef bytes nat_address_from_flow_tokens(
     Signer signer, bytes tokens, bytes param_prefix, bytes call_id, bytes contact
 )
 @cython.locals(p=Bytes, start=int, end=int, size=int, params_start=int, port=int, uri=Uri)

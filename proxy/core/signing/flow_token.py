@@ -19,7 +19,7 @@ from proxy.constants import SIP_PORT
 from proxy.core.signing.signer import Signer
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.message import Message
-from proxy.sip.uri import parse_uri, uri_with
+from proxy.sip.uri import parse_uri, replace_uri_parts
 
 if not cython.compiled:
     from proxy.core.signing.signer import matches_hex16
@@ -59,7 +59,7 @@ def flow_token(
     )
 
 
-def flow_token_address(
+def nat_address_from_flow_tokens(
     signer: Signer, tokens: bytes, param_prefix: bytes, call_id: bytes, contact: bytes
 ) -> bytes:
     """Return a party's real (NAT) address from the flow tokens in a Route entry. The result is
@@ -149,7 +149,7 @@ def contact_with_address(contact: bytes, real_address: bytes) -> bytes:
     """
     hostport, _, params = real_address.partition(b";")
     host, _, port = hostport.rpartition(b":")
-    uri = uri_with(parse_uri(contact), None, host, int(port))
+    uri = replace_uri_parts(parse_uri(contact), None, host, int(port))
     if params:  # a parameter must not occur twice (RFC 3261 §19.1.1)
         uri = TRANSPORT_PARAMS_PATTERN.sub(b"", uri) + b";" + params
     return b"<" + uri + b">"

@@ -39,7 +39,7 @@ cdef unsigned long long FLOW_TOKEN_MAC_DOMAIN_SEPARATOR
 cdef unsigned long long TOKEN_MAC_DOMAIN_SEPARATOR, KEYSTREAM_DOMAIN_SEPARATOR
 cdef unsigned long long TO_TAG_MAC_DOMAIN_SEPARATOR
 cdef unsigned long long OWN_BRANCH_MAC_DOMAIN_SEPARATOR
-cdef Py_ssize_t OWN_VIA_BRANCH_BYTES
+cdef Py_ssize_t OWN_VIA_BRANCH_LENGTH
 cdef bytes MAGIC_COOKIE
 cdef SipHash _shared_hasher
 
@@ -55,8 +55,9 @@ cpdef bytes hex_digits(unsigned long long value, int width)
 
 @cython.final
 cdef class Signer:
-    cdef readonly unsigned long long mac_key0, mac_key1, hash_key0, hash_key1
-    cdef readonly dict masked_call_id_and_tag_cache, decrypted_token_cache
+    cdef readonly unsigned long long mac_key_first_half, mac_key_second_half, hash_key_first_half
+    cdef readonly unsigned long long hash_key_second_half
+    cdef readonly dict encrypted_call_id_and_tag_cache, decrypted_token_cache
     @cython.locals(hasher=SipHash)
     cpdef unsigned long long loop_hash(
         self, Message request, bytes request_uri, bytes routes

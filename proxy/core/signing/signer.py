@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.constants import OWN_VIA_BRANCH_BYTES, VIA_BRANCH_MAGIC_COOKIE
+from proxy.constants import OWN_VIA_BRANCH_LENGTH, VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.signing.siphash import SipHash, siphash
 from proxy.sip.message import Message
 
@@ -63,13 +63,13 @@ class Signer:
     def __init__(self, secret: bytes) -> None:
         if len(secret) < 16:
             raise ValueError("the secret must have at least 16 bytes")
-        self.mac_key0 = siphash(0x627A6E6368, 1, 0, secret)
-        self.mac_key1 = siphash(0x627A6E6368, 2, 0, secret)
+        self.mac_key_first_half = siphash(0x627A6E6368, 1, 0, secret)
+        self.mac_key_second_half = siphash(0x627A6E6368, 2, 0, secret)
         # keys for hashes that only distinguish values and never authenticate on their own
-        self.hash_key0 = siphash(0x627A6E6368, 3, 0, secret)
-        self.hash_key1 = siphash(0x627A6E6368, 4, 0, secret)
+        self.hash_key_first_half = siphash(0x627A6E6368, 3, 0, secret)
+        self.hash_key_second_half = siphash(0x627A6E6368, 4, 0, secret)
         # Caches for a call's later messages: masked Call-IDs and tags, and decrypted tokens.
-        self.masked_call_id_and_tag_cache: dict[bytes, bytes] = {}
+        self.encrypted_call_id_and_tag_cache: dict[bytes, bytes] = {}
         self.decrypted_token_cache: dict[bytes, tuple[bytes, list[bytes]]] = {}
 
     def loop_hash(self, request: Message, request_uri: bytes, routes: bytes) -> int:
@@ -80,7 +80,7 @@ class Signer:
         INVITE's branch.
         """
         hasher = _shared_hasher
-        hasher.reset_with_key(self.hash_key0, self.hash_key1, True)
+        hasher.reset_with_key(self.hash_key_first_half, self.hash_key_second_half, True)
         hasher.add_number(request.cseq | len(request_uri) << 32)
         hasher.add_number(len(routes) | len(request.from_tag) << 32)
         hasher.add_bytes(request_uri)
@@ -97,7 +97,7 @@ class Signer:
         different branches.
         """
         hasher = _shared_hasher
-        hasher.reset_with_key(self.hash_key1, self.hash_key0, True)
+        hasher.reset_with_key(self.hash_key_second_half, self.hash_key_first_half, True)
         hasher.add_number(attempt | len(uri) << 32)
         hasher.add_bytes(uri)
         if received or path:
@@ -128,7 +128,7 @@ class Signer:
         `next_branch` is the branch of the second Via, and `origin` identifies the host from which
         the request came. Both are covered by the signature.
         """
-        if len(branch) != OWN_VIA_BRANCH_BYTES:
+        if len(branch) != OWN_VIA_BRANCH_LENGTH:
             return False
         try:
             suffix = int(branch[23:], 16)
@@ -140,7 +140,7 @@ class Signer:
 
     def _branch_mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
         hasher = _shared_hasher
-        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
+        hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
         # `origin` is an IP address, so its length fits into 8 bits
         hasher.add_number(message.cseq | len(branch) << 32 | len(origin) << 56)
         hasher.add_number(suffix)
@@ -167,7 +167,7 @@ class Signer:
 
     def _route_cookie_mac(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
         hasher = _shared_hasher
-        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
+        hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
         hasher.add_number(ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR | len(call_id) | len(caller_tag) << 24)
         hasher.add_bytes(call_id)
         hasher.add_bytes(caller_tag)
@@ -182,7 +182,7 @@ class Signer:
         Call-ID.
         """
         hasher = _shared_hasher
-        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
+        hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
         hasher.add_number(
             FLOW_TOKEN_MAC_DOMAIN_SEPARATOR | port | len(call_id) << 16 | len(host) << 40
         )
@@ -197,7 +197,7 @@ class Signer:
         The keystream that encrypts the token is derived from this MAC.
         """
         hasher = _shared_hasher
-        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
+        hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
         hasher.add_number(TOKEN_MAC_DOMAIN_SEPARATOR | len(call_id) | len(plaintext) << 24)
         hasher.add_bytes(call_id)
         hasher.add_bytes(plaintext)
@@ -209,7 +209,7 @@ class Signer:
         The keystream is derived from the token's MAC. `block_index` selects the block within it.
         """
         hasher = _shared_hasher
-        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
+        hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
         hasher.add_number(KEYSTREAM_DOMAIN_SEPARATOR | block_index)
         hasher.add_number(mac)
         return hasher.finalize()
@@ -222,11 +222,11 @@ class Signer:
         """
         hasher = _shared_hasher
         if request.data[request.start] != ord("I") and request.data[request.start] != ord("A"):
-            hasher.reset_with_key(self.hash_key0, self.hash_key1, True)
+            hasher.reset_with_key(self.hash_key_first_half, self.hash_key_second_half, True)
             hasher.add_number(TO_TAG_MAC_DOMAIN_SEPARATOR | len(request.call_id))
             hasher.add_bytes(request.call_id)
             return _hex16(hasher.finalize())
-        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
+        hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
         hasher.add_number(
             TO_TAG_MAC_DOMAIN_SEPARATOR | len(request.call_id) | len(request.from_tag) << 24
         )
@@ -242,5 +242,10 @@ class Signer:
         resent after a crash thus looks like a retransmission.
         """
         return MAGIC_COOKIE + _hex16(
-            siphash(self.mac_key0, self.mac_key1, OWN_BRANCH_MAC_DOMAIN_SEPARATOR, request_id)
+            siphash(
+                self.mac_key_first_half,
+                self.mac_key_second_half,
+                OWN_BRANCH_MAC_DOMAIN_SEPARATOR,
+                request_id,
+            )
         )

@@ -7,7 +7,7 @@ cdef tuple _TRANSPORT_NAMES
 
 cdef class AddressGroups(Feature):
     cdef readonly list entries, bad_row_errors
-    cdef readonly long long bad_rows
+    cdef readonly long long bad_row_count
     cdef list _networks_by_prefix_length
     cpdef bint is_in_trust_domain(self, Address address) except -1
     cpdef object find_source_entry(self, object group, Address source, str pattern)

@@ -45,7 +45,7 @@ class AddressGroups(Feature):
 
     def __init__(self) -> None:
         self.entries: list[AddressRow] = []
-        self.bad_rows = 0
+        self.bad_row_count = 0
         self.bad_row_errors: list[str] = []  # error messages for the first invalid rows
         # (version, prefix length) -> network number -> entries; longest prefixes first
         self._networks_by_prefix_length: list[tuple[int, int, dict[int, list[AddressRow]]]] = []
@@ -58,7 +58,7 @@ class AddressGroups(Feature):
 
     def replace_entries(self, rows: Iterable[DatabaseRow]) -> None:
         """Replace all entries with `rows` from the `address` table. Invalid rows are skipped, and
-        their number is stored in `bad_rows`.
+        their number is stored in `bad_row_count`.
 
         The columns are grp, ip, mask, port, proto, pattern and context_info.
         """
@@ -87,7 +87,7 @@ class AddressGroups(Feature):
             entries.append(entry)
             networks = prefixes.setdefault((entry.mask, version), {})
             networks.setdefault(number, []).append(entry)
-        self.entries[:], self.bad_rows, self.bad_row_errors = entries, invalid_count, errors
+        self.entries[:], self.bad_row_count, self.bad_row_errors = entries, invalid_count, errors
         self._networks_by_prefix_length = [
             (version, mask, networks)
             for (mask, version), networks in sorted(prefixes.items(), reverse=True)

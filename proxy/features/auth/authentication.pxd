@@ -3,7 +3,7 @@ from proxy.core.hooks cimport Feature
 from proxy.core.user cimport User
 from proxy.sip.address cimport Address
 from proxy.registrar.domains cimport Domains
-from proxy.features.auth.result_cache cimport CachedResult
+from proxy.features.auth.result_cache cimport CachedUserQueryResult
 from proxy.features.auth.user_queries cimport AliasQuery, SubscriberQuery, AllowedUrisQuery
 from proxy.features.auth.subscriber cimport get_ha1, has_ha1
 from proxy.core.request cimport ServerRequest
@@ -40,7 +40,7 @@ cdef class Authentication(Feature):
     cdef readonly DigestNonceIssuer nonce_issuer
     cdef readonly NonceTable used_nonces
     cdef readonly UserLookup user_lookup
-    cdef readonly DigestVerifier verifier
+    cdef readonly DigestVerifier digest_verifier
     cdef public object digest_fast_path
     cdef readonly tuple offered_algorithms
 
@@ -66,7 +66,8 @@ cdef class Authentication(Feature):
     cpdef bint is_acceptable_digest(self, ServerRequest request, Credentials credentials) except *
     @cython.locals(kind=int, record=bytes, method=bytes, body=bytes, is_correct=bint)
     cpdef bint verify_response(
-        self, ServerRequest request, Credentials credentials, CachedResult cached_result) except *
+        self, ServerRequest request, Credentials credentials,
+        CachedUserQueryResult cached_result) except *
     @cython.locals(request_hash="unsigned long long", worker=WorkerContext, verdict=int)
     cpdef int record_nonce_use(
         self, ServerRequest request, Credentials credentials, long long issued_ms) except -2
@@ -85,7 +86,7 @@ cdef bint _supports_only_md5(Message message) except -1
 cpdef challenge_for_credentials(
     ServerRequest request, Authentication auth, bytes realm, bint as_registrar, bint check_user)
 @cython.locals(message=Message)
-cpdef Uri _uri_user_must_own(ServerRequest request, bint as_registrar)
+cpdef Uri _uri_to_check_for_ownership(ServerRequest request, bint as_registrar)
 cpdef _reply_auth_unavailable(ServerRequest request)
 
 @cython.locals(unescaped=bytes)

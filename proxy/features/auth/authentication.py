@@ -23,7 +23,7 @@ from proxy.dialog.rejection_sources import (
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.policy_password import subscriber_with_password
-from proxy.features.auth.result_cache import RESULT_FOUND, CachedResult
+from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
 from proxy.features.auth.subscriber import get_ha1, has_ha1
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
@@ -99,7 +99,7 @@ class Authentication(Feature):
         self.nonce_issuer = nonce_issuer
         self.used_nonces = used_nonces
         self.user_lookup = user_lookup
-        self.verifier = DigestVerifier()
+        self.digest_verifier = DigestVerifier()
         # the compiled fast path (`DigestFastPath`), created on first use
         self.digest_fast_path: Any = None
         # the algorithms for which at least one user has an HA1
@@ -130,7 +130,7 @@ class Authentication(Feature):
         """Return the realm for a URI: the configured realm, else the URI's domain."""
         if self.rules.realm:
             return self.rules.realm
-        domains = request.worker.identity.domains
+        domains = request.worker.server_identity.domains
         # Without `use_domain`, forged subdomains must not fill the cache.
         if not self.rules.use_domain and uri.host not in domains.served:
             return self.rules.default_realm
@@ -150,11 +150,17 @@ class Authentication(Feature):
         the realm that sipherd 0.1.0 used instead are accepted too.
         """
         credentials = self._credentials_for_realm(request, header, realm)
-        if credentials is None and uri.host != realm and self._is_legacy_realm(request, uri, realm):
+        if (
+            credentials is None
+            and uri.host != realm
+            and self._is_host_alias_once_used_as_realm(request, uri, realm)
+        ):
             credentials = self._credentials_for_realm(request, header, uri.host)
         return credentials
 
-    def _is_legacy_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
+    def _is_host_alias_once_used_as_realm(
+        self, request: ServerRequest, uri: Uri, realm: bytes
+    ) -> bool:
         """Return True if the URI's host is an alias of the domain `realm`, and may therefore be
         accepted as a digest realm for compatibility with sipherd 0.1.0.
 
@@ -163,7 +169,10 @@ class Authentication(Feature):
         an alias of `realm`. No other host is accepted, because the realm of the credentials decides
         which domain the user belongs to.
         """
-        if self.rules.realm or uri.host not in request.worker.identity.domains.domain_by_host:
+        if (
+            self.rules.realm
+            or uri.host not in request.worker.server_identity.domains.domain_by_host
+        ):
             return False
         return self.realm_for_uri(request, uri) == realm
 
@@ -173,7 +182,7 @@ class Authentication(Feature):
         With `as_registrar` (401) it is the realm of the To URI, otherwise that of the
         caller's URI.
         """
-        return self.realm_for_uri(request, _uri_user_must_own(request, as_registrar))
+        return self.realm_for_uri(request, _uri_to_check_for_ownership(request, as_registrar))
 
     def _credentials_for_realm(
         self, request: ServerRequest, header: int, realm: bytes
@@ -270,9 +279,10 @@ class Authentication(Feature):
         if weaker:
             self.challenge(request, as_registrar, credentials.realm, True, credentials.algorithm)
             return
-        uri = _uri_user_must_own(request, as_registrar)
-        switches_realm = credentials.realm == realm != uri.host and self._is_legacy_realm(
-            request, uri, realm
+        uri = _uri_to_check_for_ownership(request, as_registrar)
+        switches_realm = (
+            credentials.realm == realm != uri.host
+            and self._is_host_alias_once_used_as_realm(request, uri, realm)
         )
         self.challenge(request, as_registrar, uri.host if switches_realm else realm, switches_realm)
 
@@ -283,7 +293,7 @@ class Authentication(Feature):
         if credentials.qop == 0:
             if not self.rules.allow_rfc2069 or credentials.algorithm not in (1, 3, 5):
                 return False
-        elif credentials.qop_text not in self.rules.offered_qops:
+        elif credentials.qop_as_received not in self.rules.offered_qops:
             return False
         request_uri = request.message.request_uri
         if (
@@ -311,8 +321,8 @@ class Authentication(Feature):
             uri = parse_uri(digest_uri)
         except BadMessage:
             return False
-        if request.has_own_route and request.relay_state.topology_hiding is not None:
-            return request.worker.identity.is_ours(uri)
+        if request.has_own_route and request.relay_state.topology_hiding_state is not None:
+            return request.worker.server_identity.is_ours(uri)
         if not uri.is_sip or not request_uri.is_sip:
             return uri_equal(uri, request_uri)
         if request_uri.user and unescape_user(uri.user) != unescape_user(request_uri.user):
@@ -341,24 +351,24 @@ class Authentication(Feature):
         return issued_ms
 
     def verify_response(
-        self, request: ServerRequest, credentials: Credentials, cached_result: CachedResult
+        self, request: ServerRequest, credentials: Credentials, cached_result: CachedUserQueryResult
     ) -> bool:
         """Return True if the digest response in the credentials is correct. The check takes equally
         long for an unknown user, so its timing does not reveal which users exist.
         """
         kind = HASH_BY_ALGORITHM[credentials.algorithm]
-        record = cached_result.body if cached_result.state == RESULT_FOUND else b""
+        record = cached_result.encoded_rows if cached_result.lookup_status == RESULT_FOUND else b""
         method = request.method.encode()
         body = request.message.body if credentials.qop == 2 else b""
-        is_correct = self.verifier.is_response_correct(
+        is_correct = self.digest_verifier.is_response_correct(
             credentials, method, body, get_ha1(record, kind)
         )
         if record and not has_ha1(record, kind):
             request.worker.counters.add(AUTH_NO_HA1_FOR_ALGORITHM, 1)
             return False
-        return is_correct and cached_result.state == RESULT_FOUND
+        return is_correct and cached_result.lookup_status == RESULT_FOUND
 
-    def _cached_subscriber(self, credentials: Credentials, domain: bytes) -> CachedResult:
+    def _cached_subscriber(self, credentials: Credentials, domain: bytes) -> CachedUserQueryResult:
         """Return the cached subscriber lookup result for the user named in the credentials.
 
         The same sequence of queries is tried as in `_authenticate_user`, but only in the cache.
@@ -366,10 +376,10 @@ class Authentication(Feature):
         query = self.subscriber_query(credentials.username, credentials.realm, domain)
         attempt = 0
         while True:
-            result = self.user_lookup.cache.get_result(query.cache_key)
+            result = self.user_lookup.user_cache.get_result(query.cache_key)
             attempt += 1
             next_query = self.next_subscriber_query(credentials, domain, attempt)
-            if next_query is None or (result.state == RESULT_FOUND and not query.full_name):
+            if next_query is None or (result.lookup_status == RESULT_FOUND and not query.full_name):
                 return result
             query = next_query
 
@@ -383,20 +393,24 @@ class Authentication(Feature):
             result, credentials
         ) and self.user_lookup.may_refresh_before_expiry(result)
 
-    def _has_only_weaker_ha1(self, cached_result: CachedResult, credentials: Credentials) -> bool:
+    def _has_only_weaker_ha1(
+        self, cached_result: CachedUserQueryResult, credentials: Credentials
+    ) -> bool:
         """Return True if the user has no stored HA1 for the digest algorithm in `credentials`, but
         has one for a weaker algorithm that is offered.
         """
         used_hash = HASH_BY_ALGORITHM[credentials.algorithm]
-        if cached_result.state != RESULT_FOUND or has_ha1(cached_result.body, used_hash):
+        if cached_result.lookup_status != RESULT_FOUND or has_ha1(
+            cached_result.encoded_rows, used_hash
+        ):
             return False
         kinds = [
             HASH_BY_ALGORITHM[offered_algorithm] for offered_algorithm in self.offered_algorithms
         ]
-        return any(kind < used_hash and has_ha1(cached_result.body, kind) for kind in kinds)
+        return any(kind < used_hash and has_ha1(cached_result.encoded_rows, kind) for kind in kinds)
 
     def report_auth_failure(
-        self, request: ServerRequest, credentials: Credentials, cached_result: CachedResult
+        self, request: ServerRequest, credentials: Credentials, cached_result: CachedUserQueryResult
     ) -> None:
         """Log a failed authentication and count it towards a ban.
 
@@ -412,7 +426,9 @@ class Authentication(Feature):
                 source=request.source.host,
                 user=credentials.username,
                 realm=credentials.realm,
-                reason="wrong password" if cached_result.state == RESULT_FOUND else "no such user",
+                reason="wrong password"
+                if cached_result.lookup_status == RESULT_FOUND
+                else "no such user",
             )
 
     def record_nonce_use(
@@ -510,8 +526,8 @@ class Authentication(Feature):
         The result is None if a database lookup failed.
         """
         alias = await self.user_lookup.lookup(AliasQuery(unescape_user(uri.user), uri.host))
-        if alias is not None and alias.state == RESULT_FOUND:
-            name, _, domain = alias.body.partition(b"\0")
+        if alias is not None and alias.lookup_status == RESULT_FOUND:
+            name, _, domain = alias.encoded_rows.partition(b"\0")
             # With `use_domain`, the realm may be the domain of another user with the same name.
             is_same_domain = domain == user.domain or (
                 domain == user.realm and not self.rules.use_domain
@@ -522,7 +538,7 @@ class Authentication(Feature):
             # no user owns a bare domain, and the `uri` table has no names of other domains
             return False
         uris = await self.user_lookup.lookup(AllowedUrisQuery(user.name, user.domain))
-        if uris is not None and unescape_user(uri.user) in uris.body.split(b"\0"):
+        if uris is not None and unescape_user(uri.user) in uris.encoded_rows.split(b"\0"):
             return True
         return None if alias is None or uris is None else False
 
@@ -543,7 +559,7 @@ def _user_part_equals(user: bytes, name: bytes) -> bool:
     return unescaped == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
 
 
-def _uri_user_must_own(request: ServerRequest, as_registrar: bool) -> Uri:
+def _uri_to_check_for_ownership(request: ServerRequest, as_registrar: bool) -> Uri:
     """Return the URI that the authenticating user must own. That is the To URI if the server acts
     as a registrar, and otherwise the caller's URI.
     """
@@ -565,7 +581,10 @@ def challenge_for_credentials(
     A REGISTER for a foreign domain gets 404 instead, because after a challenge the phone would
     report a wrong password.
     """
-    uri, domains = _uri_user_must_own(request, as_registrar), request.worker.registrar.rules.domains
+    uri, domains = (
+        _uri_to_check_for_ownership(request, as_registrar),
+        request.worker.registrar.rules.domains,
+    )
     must_be_local = check_user and not realm and request.method == "REGISTER"
     if must_be_local and not domains.is_local_host(uri.host):
         request.reject(404)
@@ -587,7 +606,7 @@ async def authorize(
     stored one.
     """
     worker = request.worker
-    uri = _uri_user_must_own(request, as_registrar)
+    uri = _uri_to_check_for_ownership(request, as_registrar)
     domain = realm or b""  # a realm named by the policy is also the domain of its users
     realm = realm or auth.realm_for_uri(request, uri)
     header = AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION
@@ -612,7 +631,7 @@ async def authorize(
     else:
         user = _verify_policy_password(request, auth, credentials, domain, password)
     if user is None:
-        if not _is_replied_or_handed_off(request):
+        if not _is_replied_or_passed_to_other_worker(request):
             worker.counters.add(AUTH_WRONG_CREDENTIALS, 1)
             auth.rechallenge(request, credentials, as_registrar, expected_realm)
         return None
@@ -635,7 +654,7 @@ async def authorize(
     return user
 
 
-def _is_replied_or_handed_off(request: ServerRequest) -> bool:
+def _is_replied_or_passed_to_other_worker(request: ServerRequest) -> bool:
     """Return True if this worker has nothing more to do for a request. Either a final response was
     sent, or the request was dropped here, as happens when it is passed to another worker.
     """
@@ -649,11 +668,11 @@ async def _verify_stored_password(
     report it and return None.
     """
     user = await _authenticate_user(request, auth, credentials, domain, False)
-    if user is not None or _is_replied_or_handed_off(request):
+    if user is not None or _is_replied_or_passed_to_other_worker(request):
         return user
     if auth.should_refetch_user(credentials, domain):
         user = await _authenticate_user(request, auth, credentials, domain, True)
-    if user is None and not _is_replied_or_handed_off(request):
+    if user is None and not _is_replied_or_passed_to_other_worker(request):
         auth.report_auth_failure(request, credentials, auth._cached_subscriber(credentials, domain))
     return user
 
@@ -702,7 +721,7 @@ async def _authenticate_user(
         if auth.verify_response(request, credentials, result):
             return User(query.username, realm, query.domain)
         attempt += 1
-        is_found = result.state == RESULT_FOUND and not query.full_name
+        is_found = result.lookup_status == RESULT_FOUND and not query.full_name
         query = None if is_found else auth.next_subscriber_query(credentials, domain, attempt)
     return None
 

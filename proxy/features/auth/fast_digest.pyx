@@ -290,7 +290,7 @@ cdef class DigestFastPath:
         cdef int start = name_addr[2]
         cdef int user_size = params.size[USERNAME]
         cdef int realm_size = params.size[REALM]
-        cdef frozenset served = worker.identity.domains.served
+        cdef frozenset served = worker.server_identity.domains.served
         cdef int end = name_addr[3]
         cdef bytes domain
         if end - start > 11 and memcmp(p + end - 11, b";user=phone", 11) == 0:
@@ -349,12 +349,12 @@ cdef class DigestFastPath:
             or nc < 1
             or not nonces.is_fresh(issued_ms, worker.wall_ms)
             or not self.verify_response(
-                auth.user_lookup.cache, worker.wall, request.message, params, algorithm
+                auth.user_lookup.user_cache, worker.wall, request.message, params, algorithm
             )
         ):
             return None
         serial = parse_hex8(nonce_text + 12) << 32 | parse_hex8(nonce_text + 20)
-        if nonces.node != 0 and serial >> 48 != nonces.node:
+        if nonces.node_id != 0 and serial >> 48 != nonces.node_id:
             return None  # another node records the use of this nonce
         request_hash = nonces.retransmission_hash(request.message.data, request.source.hostport)
         try:

@@ -16,7 +16,7 @@ cdef extern from *:
 
 cdef Py_ssize_t _NONCE_BYTES
 cdef long long _MAX_CLOCK_SKEW_MS
-cdef unsigned long long _NONCE_TABLE_PAGE_MASK, _CONSECUTIVE_NONCES_PER_PAGE
+cdef unsigned long long _NONCE_TABLE_PAGE_MASK, _CONSECUTIVE_NONCES_PER_MEMORY_PAGE
 cdef SipHash _mac_hasher
 
 
@@ -27,8 +27,8 @@ cdef class DigestNonceIssuer:
     cdef readonly unsigned long long issuer_id
     cdef public long long lifetime_ms
     cdef public bint binds_nonce_to_source
-    cdef readonly unsigned long long node
-    cdef unsigned long long _issued_count, _nonce_table_page_bits
+    cdef readonly unsigned long long node_id
+    cdef unsigned long long _issued_count, _serial_bits_selecting_memory_page
 
     @cython.locals(head=bytes)
     cpdef bytes generate(self, unsigned long long now_ms, bytes realm, int algorithm, bytes source)

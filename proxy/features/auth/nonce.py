@@ -22,7 +22,7 @@ MAX_CLOCK_SKEW_MS = 10_000  # tolerated clock skew between nodes
 _NONCE_BYTES = NONCE_BYTES
 _MAX_CLOCK_SKEW_MS = MAX_CLOCK_SKEW_MS
 _NONCE_TABLE_PAGE_MASK = 0xFFFF << 3  # a page of `NonceTable` has eight buckets
-_CONSECUTIVE_NONCES_PER_PAGE = 8
+_CONSECUTIVE_NONCES_PER_MEMORY_PAGE = 8
 _mac_hasher = SipHash()
 
 if not cython.compiled:
@@ -44,7 +44,7 @@ class DigestNonceIssuer:
         *,
         lifetime_ms: int,
         binds_nonce_to_source: bool = False,
-        node: int = 0,
+        node_id: int = 0,
     ) -> None:
         if len(secret) < 16:
             raise ValueError("the secret must have at least 16 bytes")
@@ -53,8 +53,8 @@ class DigestNonceIssuer:
         self.issuer_id = issuer_id  # different for each worker of each node
         self.lifetime_ms = lifetime_ms
         self.binds_nonce_to_source = binds_nonce_to_source
-        self.node = node  # this node's ID if its nonces can reach other nodes, else 0
-        self._issued_count = self._nonce_table_page_bits = 0
+        self.node_id = node_id  # this node's ID if its nonces can reach other nodes, else 0
+        self._issued_count = self._serial_bits_selecting_memory_page = 0
 
     def generate(self, now_ms: int, realm: bytes, algorithm: int, source: bytes) -> bytes:
         """Return a new signed nonce for a digest challenge with this realm and algorithm. `source`
@@ -75,12 +75,12 @@ class DigestNonceIssuer:
         _mac_hasher.add_number(self.issuer_id)
         _mac_hasher.add_number(self._issued_count)
         serial = _mac_hasher.finalize()
-        if self.node:
-            serial = self.node << 48 | serial >> 16
-        if self._issued_count % _CONSECUTIVE_NONCES_PER_PAGE == 0:
-            self._nonce_table_page_bits = serial & _NONCE_TABLE_PAGE_MASK
+        if self.node_id:
+            serial = self.node_id << 48 | serial >> 16
+        if self._issued_count % _CONSECUTIVE_NONCES_PER_MEMORY_PAGE == 0:
+            self._serial_bits_selecting_memory_page = serial & _NONCE_TABLE_PAGE_MASK
         self._issued_count += 1
-        return serial & ~_NONCE_TABLE_PAGE_MASK | self._nonce_table_page_bits
+        return serial & ~_NONCE_TABLE_PAGE_MASK | self._serial_bits_selecting_memory_page
 
     def verified_issue_time_ms(
         self, nonce: bytes, realm: bytes, algorithm: int, source: bytes
@@ -100,7 +100,7 @@ class DigestNonceIssuer:
         """Return True if this node issued the nonce, or if this node's nonces carry no node ID.
         Only then does this node check the nonce for replay.
         """
-        return self.node == 0 or int(nonce[12:16], 16) == self.node
+        return self.node_id == 0 or int(nonce[12:16], 16) == self.node_id
 
     def is_fresh(self, issued_ms: int, now_ms: int) -> bool:
         """Return True if a nonce issued at `issued_ms` has not expired."""

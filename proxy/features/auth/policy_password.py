@@ -8,7 +8,7 @@ from typing import Final
 from proxy.features.auth.result_cache import (
     RESULT_FOUND,
     RESULT_NOT_FOUND,
-    CachedResult,
+    CachedUserQueryResult,
     make_cached_result,
 )
 from proxy.features.auth.subscriber import pack_ha1s
@@ -16,10 +16,10 @@ from proxy.limits.bounds import MAX_PASSWORD_BYTES
 from proxy.sip.digest import compute_all_ha1s
 
 _HEX_HA1_PATTERN: Final = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
-Ha1Columns = tuple[bytes | None, bytes | None, bytes | None]
+Ha1PerAlgorithm = tuple[bytes | None, bytes | None, bytes | None]
 
 
-def ha1_columns(username: bytes, realm: bytes, password: bytes) -> Ha1Columns:
+def ha1_per_algorithm(username: bytes, realm: bytes, password: bytes) -> Ha1PerAlgorithm:
     """Return the digest HA1 for each supported hash algorithm. `password` is either plain text, or
     a ready HA1 in hex with the prefix "0x".
     """
@@ -30,10 +30,14 @@ def ha1_columns(username: bytes, realm: bytes, password: bytes) -> Ha1Columns:
     return compute_all_ha1s(username, realm, password)
 
 
-def subscriber_with_password(username: bytes, realm: bytes, password: bytes) -> CachedResult:
+def subscriber_with_password(
+    username: bytes, realm: bytes, password: bytes
+) -> CachedUserQueryResult:
     """Build a subscriber lookup result from a password that the policy supplies. An empty password
     gives "user not found".
     """
     if not password:
         return make_cached_result(RESULT_NOT_FOUND, b"", 0)
-    return make_cached_result(RESULT_FOUND, pack_ha1s(ha1_columns(username, realm, password)), 0)
+    return make_cached_result(
+        RESULT_FOUND, pack_ha1s(ha1_per_algorithm(username, realm, password)), 0
+    )

@@ -8,28 +8,30 @@ cdef long long _QUERY_RETRY_SECONDS
 
 
 @cython.final
-cdef class CachedResult:
-    cdef readonly int state
+cdef class CachedUserQueryResult:
+    cdef readonly int lookup_status
     cdef readonly long long result_received_at
     cdef readonly long long last_query_sent_at
-    cdef readonly bytes body
+    cdef readonly bytes encoded_rows
     cdef readonly unsigned long long record_version
 
 
-@cython.locals(cached_result=CachedResult)
-cpdef CachedResult make_cached_result(int state, bytes body, long long now)
+@cython.locals(cached_result=CachedUserQueryResult)
+cpdef CachedUserQueryResult make_cached_result(int state, bytes body, long long now)
 
 
 cdef class UserCache:
     cdef readonly QueryCacheTable table
     cdef readonly long long ttl
     cdef readonly long long negative_ttl
-    cdef readonly long long stale_seconds
+    cdef readonly long long max_age_while_db_down_s
     cdef long long _negative_result_count
-    cdef long long _negative_results_counted_at
+    cdef long long _negative_result_count_updated_at
 
-    @cython.locals(payload=bytes, cached_result=CachedResult, p="const unsigned char *")
-    cpdef CachedResult get_result(self, bytes key)
-    cpdef bint is_fresh(self, CachedResult cached_result, long long now) except *
-    cpdef bint needs_refresh(self, CachedResult cached_result, long long now) except *
-    cpdef bint is_usable_while_db_down(self, CachedResult cached_result, long long now) except *
+    @cython.locals(payload=bytes, cached_result=CachedUserQueryResult, p="const unsigned char *")
+    cpdef CachedUserQueryResult get_result(self, bytes key)
+    cpdef bint is_fresh(self, CachedUserQueryResult cached_result, long long now) except *
+    cpdef bint needs_refresh(self, CachedUserQueryResult cached_result, long long now) except *
+    cpdef bint is_usable_while_db_down(
+        self, CachedUserQueryResult cached_result, long long now
+    ) except *

@@ -4,10 +4,10 @@ Record layout, with sizes in bytes and times in wall-clock seconds:
 
     <state: 1> <result_received_at: 4> <last_query_sent_at: 4> <body>
 
-`CachedResult.result_received_at` is when the database returned the result.
-`CachedResult.last_query_sent_at` is when the database was last queried. A process updates the query
-time before it sends a query. If several processes try that at once, only one succeeds, so each
-query runs once per node.
+`CachedUserQueryResult.result_received_at` is when the database returned the result.
+`CachedUserQueryResult.last_query_sent_at` is when the database was last queried. A process updates
+the query time before it sends a query. If several processes try that at once, only one succeeds, so
+each query runs once per node.
 """
 
 from __future__ import annotations
@@ -29,33 +29,39 @@ _RESULT_PENDING = RESULT_PENDING
 _HEADER_BYTES = 9
 USER_QUERY_RETRY_INTERVAL_S = 3  # a query without a result is retried after this time
 _QUERY_RETRY_SECONDS = USER_QUERY_RETRY_INTERVAL_S
-NEGATIVE_CACHE_SIZE_DIVISOR = 4  # at most one record in this many may be a negative result
+CACHE_SLOTS_PER_NEGATIVE_RESULT = 4  # at most one record in this many may be a negative result
 MAX_CACHE_WRITE_ATTEMPTS = 5
 
 
 @cython.freelist(16)
 @cython.cclass
-class CachedResult:
+class CachedUserQueryResult:
     """A copy of one entry of the user cache: the result of a database query about a user, and the
     times when it was requested and received.
     """
 
-    __slots__ = ("body", "last_query_sent_at", "record_version", "result_received_at", "state")
+    __slots__ = (
+        "encoded_rows",
+        "last_query_sent_at",
+        "lookup_status",
+        "record_version",
+        "result_received_at",
+    )
 
-    state: int
+    lookup_status: int
     result_received_at: int
     last_query_sent_at: int
-    body: bytes
+    encoded_rows: bytes
     record_version: int
 
 
-def make_cached_result(state: int, body: bytes, now: int) -> CachedResult:
-    """Wrap the result of a user query in a `CachedResult`, without storing it in the shared
-    cache.
+def make_cached_result(state: int, body: bytes, now: int) -> CachedUserQueryResult:
+    """Wrap the result of a user query in a `CachedUserQueryResult`, without storing it in the
+    shared cache.
     """
-    cached_result = CachedResult.__new__(CachedResult)
-    cached_result.state = state
-    cached_result.body = body
+    cached_result = CachedUserQueryResult.__new__(CachedUserQueryResult)
+    cached_result.lookup_status = state
+    cached_result.encoded_rows = body
     cached_result.result_received_at = cached_result.last_query_sent_at = now
     cached_result.record_version = 0
     return cached_result
@@ -65,22 +71,22 @@ class UserCache:
     """One process's view of the shared cache of user query results, with its TTLs."""
 
     def __init__(
-        self, table: QueryCacheTable, *, ttl: int, negative_ttl: int, stale_seconds: int
+        self, table: QueryCacheTable, *, ttl: int, negative_ttl: int, max_age_while_db_down_s: int
     ) -> None:
         self.table = table
         self.ttl = ttl
         self.negative_ttl = negative_ttl
-        self.stale_seconds = stale_seconds
+        self.max_age_while_db_down_s = max_age_while_db_down_s
         self._negative_result_count = 0
-        self._negative_results_counted_at = -1
+        self._negative_result_count_updated_at = -1
 
-    def get_result(self, key: bytes) -> CachedResult:
+    def get_result(self, key: bytes) -> CachedUserQueryResult:
         """Return the cached result for a key; its state is `RESULT_PENDING` if there is none."""
         payload, commit_stamp = self.table.read_with_commit_stamp(key)
-        cached_result = CachedResult.__new__(CachedResult)
+        cached_result = CachedUserQueryResult.__new__(CachedUserQueryResult)
         cached_result.record_version = commit_stamp
-        cached_result.body = b""
-        cached_result.state = _RESULT_PENDING
+        cached_result.encoded_rows = b""
+        cached_result.lookup_status = _RESULT_PENDING
         cached_result.result_received_at = cached_result.last_query_sent_at = 0
         if (
             payload is not None
@@ -88,40 +94,42 @@ class UserCache:
             and 0 < payload[0] <= _RESULT_PENDING
         ):
             p = payload
-            cached_result.state = p[0]
+            cached_result.lookup_status = p[0]
             cached_result.result_received_at = get_u32(p, 1)
             cached_result.last_query_sent_at = get_u32(p, 5)
-            cached_result.body = payload[_HEADER_BYTES:]
+            cached_result.encoded_rows = payload[_HEADER_BYTES:]
         return cached_result
 
-    def is_fresh(self, cached_result: CachedResult, now: int) -> bool:
+    def is_fresh(self, cached_result: CachedUserQueryResult, now: int) -> bool:
         """Return True if a cached result is still within its TTL."""
-        if cached_result.state == _RESULT_FOUND:
+        if cached_result.lookup_status == _RESULT_FOUND:
             return now < cached_result.result_received_at + self.ttl
         return (
-            cached_result.state == _RESULT_NOT_FOUND
+            cached_result.lookup_status == _RESULT_NOT_FOUND
             and now < cached_result.result_received_at + self.negative_ttl
         )
 
-    def needs_refresh(self, cached_result: CachedResult, now: int) -> bool:
+    def needs_refresh(self, cached_result: CachedUserQueryResult, now: int) -> bool:
         """Return True if a cached "found" result should be refreshed, because it is in the last
         quarter of its TTL.
         """
         if (
-            cached_result.state != _RESULT_FOUND
+            cached_result.lookup_status != _RESULT_FOUND
             or now < cached_result.result_received_at + self.ttl - self.ttl // 4
         ):
             return False
         return now >= cached_result.last_query_sent_at + _QUERY_RETRY_SECONDS
 
-    def is_usable_while_db_down(self, cached_result: CachedResult, now: int) -> bool:
+    def is_usable_while_db_down(self, cached_result: CachedUserQueryResult, now: int) -> bool:
         """Return True if an expired positive result may be used while the database is down."""
         return (
-            cached_result.state == _RESULT_FOUND
-            and now < cached_result.result_received_at + self.stale_seconds
+            cached_result.lookup_status == _RESULT_FOUND
+            and now < cached_result.result_received_at + self.max_age_while_db_down_s
         )
 
-    def try_claim_database_query(self, key: bytes, cached_result: CachedResult, now: int) -> bool:
+    def try_reserve_database_lookup(
+        self, key: bytes, cached_result: CachedUserQueryResult, now: int
+    ) -> bool:
         """Reserve the right to query the database for a key, so that only one process does so.
 
         Return True if this process should send the query, and False if another is already running
@@ -132,16 +140,16 @@ class UserCache:
             is_query_pending or self.is_fresh(cached_result, now)
         ):
             return False
-        if cached_result.state != _RESULT_FOUND and self._is_negative_cache_full(now):
+        if cached_result.lookup_status != _RESULT_FOUND and self._is_negative_cache_full(now):
             return True
         try:
-            return self._commit(
+            return self._write_entry_if_unchanged(
                 key,
                 cached_result.record_version,
-                cached_result.state,
+                cached_result.lookup_status,
                 cached_result.result_received_at,
                 now,
-                cached_result.body,
+                cached_result.encoded_rows,
             )
         except (TableFull, LockTimeout):
             return True  # the reservation is not recorded, so other processes may query too
@@ -156,7 +164,7 @@ class UserCache:
         try:
             for _ in range(MAX_CACHE_WRITE_ATTEMPTS):
                 commit_stamp = self.table.read_with_commit_stamp(key)[1]
-                if self._commit(key, commit_stamp, state, now, now, body):
+                if self._write_entry_if_unchanged(key, commit_stamp, state, now, now, body):
                     return True
         except (TableFull, LockTimeout):
             pass
@@ -180,12 +188,12 @@ class UserCache:
 
         They are limited because any sender can make up user names.
         """
-        if now != self._negative_results_counted_at:
-            self._negative_results_counted_at = now
-            self._negative_result_count = self.table.gauge_total
-        return self._negative_result_count * NEGATIVE_CACHE_SIZE_DIVISOR >= self.table.capacity
+        if now != self._negative_result_count_updated_at:
+            self._negative_result_count_updated_at = now
+            self._negative_result_count = self.table.statistics_total
+        return self._negative_result_count * CACHE_SLOTS_PER_NEGATIVE_RESULT >= self.table.capacity
 
-    def _commit(
+    def _write_entry_if_unchanged(
         self,
         key: bytes,
         commit_stamp: int,
@@ -196,7 +204,7 @@ class UserCache:
     ) -> bool:
         head = bytes((state,)) + fetched_at.to_bytes(4, "little") + queried_at.to_bytes(4, "little")
         if state == _RESULT_FOUND:
-            expires_at = fetched_at + self.stale_seconds
+            expires_at = fetched_at + self.max_age_while_db_down_s
         else:
             expires_at = max(fetched_at + self.negative_ttl, queried_at + _QUERY_RETRY_SECONDS)
             self._negative_result_count += 1

@@ -19,7 +19,7 @@ def needs_authentication(request: ProxyRequest) -> bool:
 async def authenticate(
     request: ProxyRequest,
     realm: bytes | None = None,
-    www: bool | None = None,
+    use_www_authenticate: bool | None = None,
     must_own_uri: bool = True,
     password: bytes | None = None,
 ) -> User | None:
@@ -33,7 +33,9 @@ async def authenticate(
         raise RuntimeError("authorize() needs [auth] enabled = true")
     if request.forwarded_by is not None:
         return request.forwarded_by
-    as_registrar = request.method == "REGISTER" if www is None else www
+    as_registrar = (
+        request.method == "REGISTER" if use_www_authenticate is None else use_www_authenticate
+    )
     user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
     if user is not None:
         record_billing_account(request, user)

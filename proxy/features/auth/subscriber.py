@@ -15,7 +15,7 @@ _HA1_SIZES = (16, 32, 32)
 _RECORD_BYTES = 1 + sum(_HA1_SIZES)
 
 
-def encode(
+def encode_ha1_record(
     username: bytes,
     realm: bytes,
     password: bytes | None,

@@ -1,14 +1,14 @@
 cimport cython
-from proxy.features.auth.result_cache cimport CachedResult, UserCache
+from proxy.features.auth.result_cache cimport CachedUserQueryResult, UserCache
 from proxy.features.auth.user_queries cimport UserQuery
 from proxy.core.context cimport WorkerContext
-from proxy.core.pending cimport Pending
+from proxy.core.pending cimport PendingResult
 
 cdef double USER_DB_LOOKUP_TIMEOUT_SECONDS, QUERY_PAUSE_WHILE_DB_DOWN_S
 cdef int MAX_WAITERS_PER_QUERY, MAX_FORCED_REFRESHES_PER_S, USER_QUERY_RETRY_INTERVAL_S
 
 
-cdef class PendingUserQuery(Pending):
+cdef class PendingUserQuery(PendingResult):
     cdef readonly UserLookup user_lookup
     cdef readonly UserQuery query
     cpdef finish(self, object result)
@@ -17,20 +17,20 @@ cdef class PendingUserQuery(Pending):
 @cython.final
 cdef class UserLookup:
     cdef readonly WorkerContext worker
-    cdef public UserCache cache
-    cdef readonly object send_query
-    cdef readonly object notify_workers
+    cdef public UserCache user_cache
+    cdef readonly object user_query_sender
+    cdef readonly object other_workers_notifier
     cdef readonly dict waiters_by_cache_key
     cdef readonly set keys_queried_by_this_worker
     cdef readonly bint is_db_down
     cdef readonly double queries_paused_until
     cdef readonly double last_result_at
-    cdef long long refresh_limit_window_start
+    cdef long long second_of_forced_refresh_count
     cdef int forced_refresh_count
 
-    @cython.locals(now="long long", result=CachedResult)
-    cpdef CachedResult get_cached(self, UserQuery query)
-    cpdef _query_unless_in_progress(self, UserQuery query, CachedResult cached_result)
+    @cython.locals(now="long long", result=CachedUserQueryResult)
+    cpdef CachedUserQueryResult get_cached(self, UserQuery query)
+    cpdef _query_unless_in_progress(self, UserQuery query, CachedUserQueryResult cached_result)
     cpdef bint _try_reserve_query(self, bytes key) except *
     cpdef _start_query(self, UserQuery query)
     cpdef on_query_result(self, bytes key, bytes body)
@@ -40,4 +40,4 @@ cdef class UserLookup:
     cpdef bint has_db_responded_recently(self) except *
     cpdef mark_db_down(self)
     cpdef mark_db_up(self)
-    cpdef _resume_waiters(self, bytes key, CachedResult cached_result)
+    cpdef _resume_waiters(self, bytes key, CachedUserQueryResult cached_result)

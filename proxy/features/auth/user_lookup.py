@@ -11,13 +11,13 @@ from collections.abc import Callable
 from typing import Protocol
 
 from proxy.core.context import WorkerContext
-from proxy.core.pending import TIMED_OUT, Pending, TimedOut
+from proxy.core.pending import TIMED_OUT, PendingResult, TimedOutResult
 from proxy.features.auth.result_cache import (
     RESULT_FOUND,
     RESULT_NOT_FOUND,
     RESULT_PENDING,
     USER_QUERY_RETRY_INTERVAL_S,
-    CachedResult,
+    CachedUserQueryResult,
     UserCache,
     make_cached_result,
 )
@@ -46,11 +46,11 @@ class UserQueryResult(Protocol):
     rows: ResultRows
 
 
-QuerySender = Callable[[bytes, list[ColumnValue], Pending], None]
-WorkerNotifier = Callable[[bytes], None]
+QuerySender = Callable[[bytes, list[ColumnValue], PendingResult], None]
+OtherWorkersNotifier = Callable[[bytes], None]
 
 
-class PendingUserQuery(Pending):
+class PendingUserQuery(PendingResult):
     """A running database query about a user.
 
     When the query completes, its result is cached and the other workers are notified. A result that
@@ -59,19 +59,19 @@ class PendingUserQuery(Pending):
     """
 
     def __init__(self, user_lookup: UserLookup, query: UserQuery) -> None:
-        self.init_state()
+        self.init_as_not_started()
         self.user_lookup = user_lookup
         self.query = query
 
-    def finish(self, result: UserQueryResult | TimedOut) -> None:
+    def finish(self, result: UserQueryResult | TimedOutResult) -> None:
         """Handle the database's result for this query, or its timeout.
 
         The method may be called again, because a result can still arrive after the timeout.
         """
         was_late = self.is_done
-        Pending.finish(self, result)
+        PendingResult.finish(self, result)
         key = self.query.cache_key
-        if isinstance(result, TimedOut):
+        if isinstance(result, TimedOutResult):
             self.user_lookup.on_query_failed(
                 key,
                 FAILURE_QUERY_TIMED_OUT
@@ -90,50 +90,50 @@ class PendingUserQuery(Pending):
 class UserLookup:
     """Looks up users for one worker, first in the shared cache and then in the database.
 
-    The callback `send_query` sends a query to the storage process. `notify_workers` tells the other
-    workers that a result has arrived.
+    The callback `user_query_sender` sends a query to the storage process. `other_workers_notifier`
+    tells the other workers that a result has arrived.
     """
 
     def __init__(
         self,
         worker: WorkerContext,
-        cache: UserCache,
-        send_query: QuerySender,
-        notify_workers: WorkerNotifier,
+        user_cache: UserCache,
+        user_query_sender: QuerySender,
+        other_workers_notifier: OtherWorkersNotifier,
     ) -> None:
         self.worker = worker
-        self.cache = cache
-        self.send_query = send_query
-        self.notify_workers = notify_workers
-        self.waiters_by_cache_key: dict[bytes, list[Pending]] = {}
+        self.user_cache = user_cache
+        self.user_query_sender = user_query_sender
+        self.other_workers_notifier = other_workers_notifier
+        self.waiters_by_cache_key: dict[bytes, list[PendingResult]] = {}
         # the keys in `waiters_by_cache_key` that this worker has queried itself
         self.keys_queried_by_this_worker: set[bytes] = set()
         self.is_db_down = False  # True if the database was last seen unresponsive
         self.queries_paused_until = 0.0
         self.last_result_at = -USER_DB_LOOKUP_TIMEOUT_SECONDS
         # the second that `forced_refresh_count` counts forced refreshes for
-        self.refresh_limit_window_start = 0
+        self.second_of_forced_refresh_count = 0
         self.forced_refresh_count = 0
 
-    def get_cached(self, query: UserQuery) -> CachedResult | None:
+    def get_cached(self, query: UserQuery) -> CachedUserQueryResult | None:
         """Return a usable cached result without waiting, or None if a query is needed."""
         now = self.worker.wall
-        result = self.cache.get_result(query.cache_key)
-        if self.cache.is_fresh(result, now):
+        result = self.user_cache.get_result(query.cache_key)
+        if self.user_cache.is_fresh(result, now):
             if (
-                self.cache.needs_refresh(result, now)
+                self.user_cache.needs_refresh(result, now)
                 and self.worker.now >= self.queries_paused_until
             ):
                 self._query_unless_in_progress(query, result)
             return result
-        if self.is_db_down and self.cache.is_usable_while_db_down(result, now):
+        if self.is_db_down and self.user_cache.is_usable_while_db_down(result, now):
             if self.worker.now >= self.queries_paused_until:
                 self.mark_db_down()  # extend the pause: one background query probes the database
                 self._query_unless_in_progress(query, result)
             return result
         return None
 
-    def may_refresh_before_expiry(self, cached_result: CachedResult) -> bool:
+    def may_refresh_before_expiry(self, cached_result: CachedUserQueryResult) -> bool:
         """Return True if a cached result may be refreshed early, e.g. after a wrong password.
 
         The result is False if the cached result is very recent, or if a query for it has only just
@@ -144,18 +144,18 @@ class UserLookup:
         # the query time is not stored if the cache was full
         last_query_at = (
             cached_result.last_query_sent_at
-            if cached_result.state == RESULT_PENDING
+            if cached_result.lookup_status == RESULT_PENDING
             else cached_result.result_received_at
         )
         if now < last_query_at + USER_QUERY_RETRY_INTERVAL_S:
             return False
-        if now != self.refresh_limit_window_start:
-            self.refresh_limit_window_start = now
+        if now != self.second_of_forced_refresh_count:
+            self.second_of_forced_refresh_count = now
             self.forced_refresh_count = 0
         self.forced_refresh_count += 1
         return self.forced_refresh_count <= MAX_FORCED_REFRESHES_PER_S and not self.is_db_down
 
-    async def lookup(self, query: UserQuery, refresh: bool = False) -> CachedResult | None:
+    async def lookup(self, query: UserQuery, refresh: bool = False) -> CachedUserQueryResult | None:
         """Return the result of a user query, from the cache or else from the database. Return None
         if it is not cached and the database is down.
 
@@ -173,14 +173,16 @@ class UserLookup:
             result = await self.wait_for_result(query)
             if result is not None:
                 return result
-        result, now = self.cache.get_result(query.cache_key), self.worker.wall
+        result, now = self.user_cache.get_result(query.cache_key), self.worker.wall
         # Use another worker's result whose notification was lost, or else a stale result.
-        is_usable = self.cache.is_fresh(result, now) or self.cache.is_usable_while_db_down(
+        is_usable = self.user_cache.is_fresh(
             result, now
-        )
+        ) or self.user_cache.is_usable_while_db_down(result, now)
         return result if is_usable else None
 
-    async def wait_for_result(self, query: UserQuery, refresh: bool = False) -> CachedResult | None:
+    async def wait_for_result(
+        self, query: UserQuery, refresh: bool = False
+    ) -> CachedUserQueryResult | None:
         """Wait for the result of a user query, whichever worker runs it; None on failure or
         timeout.
 
@@ -191,8 +193,8 @@ class UserLookup:
         waiters = self.waiters_by_cache_key.get(key)
         if waiters is not None and len(waiters) >= MAX_WAITERS_PER_QUERY:
             return None
-        pending = Pending()
-        if not self.worker.pending_operations.try_add_with_timeout(
+        pending = PendingResult()
+        if not self.worker.pending_policy_operations.try_add_with_timeout(
             pending, USER_DB_LOOKUP_TIMEOUT_SECONDS, self.worker.now
         ):
             return None
@@ -207,9 +209,9 @@ class UserLookup:
             self._start_query(query)
         is_queried = key in self.keys_queried_by_this_worker
         if not is_queried:
-            cached = self.cache.get_result(key)
+            cached = self.user_cache.get_result(key)
             # Storage may just have cached the result by preloading, which sends no notification.
-            if cached.result_received_at >= cached.last_query_sent_at and self.cache.is_fresh(
+            if cached.result_received_at >= cached.last_query_sent_at and self.user_cache.is_fresh(
                 cached, self.worker.wall
             ):
                 self._resume_waiters(key, cached)
@@ -221,28 +223,32 @@ class UserLookup:
                 del self.waiters_by_cache_key[key]
                 self.keys_queried_by_this_worker.discard(key)
         if result is TIMED_OUT and not is_queried:
-            cached = self.cache.get_result(key)  # perhaps only the notification was lost
-            if self.cache.is_fresh(cached, self.worker.wall):
+            cached = self.user_cache.get_result(key)  # perhaps only the notification was lost
+            if self.user_cache.is_fresh(cached, self.worker.wall):
                 return cached
             return await self.wait_for_result(query, True)
         if result is TIMED_OUT and not self.has_db_responded_recently():
             self.mark_db_down()
             # otherwise each worker would wait for its own timeout
-            self.notify_workers(bytes((RESULT_PENDING,)) + key)
-        lookup_result: CachedResult | None = result or None
+            self.other_workers_notifier(bytes((RESULT_PENDING,)) + key)
+        lookup_result: CachedUserQueryResult | None = result or None
         return lookup_result
 
-    def _query_unless_in_progress(self, query: UserQuery, cached_result: CachedResult) -> None:
+    def _query_unless_in_progress(
+        self, query: UserQuery, cached_result: CachedUserQueryResult
+    ) -> None:
         """Start a query unless another process on this node is already running it."""
-        if self.cache.try_claim_database_query(query.cache_key, cached_result, self.worker.wall):
+        if self.user_cache.try_reserve_database_lookup(
+            query.cache_key, cached_result, self.worker.wall
+        ):
             self._start_query(query)
 
     def _try_reserve_query(self, key: bytes) -> bool:
         """Reserve the right to query the database for a key; False if another process already
         does.
         """
-        return self.cache.try_claim_database_query(
-            key, self.cache.get_result(key), self.worker.wall
+        return self.user_cache.try_reserve_database_lookup(
+            key, self.user_cache.get_result(key), self.worker.wall
         )
 
     def _start_query(self, query: UserQuery) -> None:
@@ -250,21 +256,21 @@ class UserLookup:
         one.
         """
         self.worker.counters.add(AUTH_DATABASE_LOOKUPS, 1)
-        self.send_query(query.kind, query.query_parameters(), PendingUserQuery(self, query))
+        self.user_query_sender(query.kind, query.query_parameters(), PendingUserQuery(self, query))
 
     def on_query_result(self, key: bytes, body: bytes | None) -> None:
         """Cache a query result, resume the waiting requests and notify the other workers."""
         self.mark_db_up()
         state = RESULT_NOT_FOUND if body is None else RESULT_FOUND
-        self.cache.store_result(key, state, body or b"", self.worker.wall)
+        self.user_cache.store_result(key, state, body or b"", self.worker.wall)
         self._resume_waiters(key, make_cached_result(state, body or b"", self.worker.wall))
-        self.notify_workers(bytes((state,)) + key)
+        self.other_workers_notifier(bytes((state,)) + key)
 
     def on_query_failed(self, key: bytes, failure_code: int) -> None:
         """Resume the requests that wait for a failed query, and notify the other workers."""
         self.worker.counters.add(AUTH_DATABASE_LOOKUP_FAILURES, 1)
         self._fail_waiters(key, failure_code)
-        self.notify_workers(bytes((failure_code,)) + key)
+        self.other_workers_notifier(bytes((failure_code,)) + key)
 
     def _fail_waiters(self, key: bytes, failure_code: int) -> None:
         """Resume the requests that wait for a failed user query, without giving them a result.
@@ -289,9 +295,9 @@ class UserLookup:
         if state == RESULT_NOT_FOUND:
             self._resume_waiters(key, make_cached_result(RESULT_NOT_FOUND, b"", self.worker.wall))
         elif key in self.waiters_by_cache_key:
-            result = self.cache.get_result(key)
+            result = self.user_cache.get_result(key)
             self._resume_waiters(
-                key, result if self.cache.is_fresh(result, self.worker.wall) else None
+                key, result if self.user_cache.is_fresh(result, self.worker.wall) else None
             )
 
     def has_db_responded_recently(self) -> bool:
@@ -309,7 +315,7 @@ class UserLookup:
         self.queries_paused_until = 0.0
         self.last_result_at = self.worker.now
 
-    def _resume_waiters(self, key: bytes, cached_result: CachedResult | None) -> None:
+    def _resume_waiters(self, key: bytes, cached_result: CachedUserQueryResult | None) -> None:
         """Resume all SIP requests that wait for the user query with the cache key `key`."""
         self.keys_queried_by_this_worker.discard(key)
         for pending in self.waiters_by_cache_key.pop(key, ()):
@@ -323,8 +329,8 @@ async def resolve_alias(user_lookup: UserLookup, uri: Uri) -> bytes | None:
     if not uri.is_sip or not uri.user:
         return None
     cached_result = await user_lookup.lookup(AliasQuery(unescape_user(uri.user), uri.host))
-    if cached_result is None or cached_result.state != RESULT_FOUND:
+    if cached_result is None or cached_result.lookup_status != RESULT_FOUND:
         return None
-    name, _, domain = cached_result.body.partition(b"\0")
+    name, _, domain = cached_result.encoded_rows.partition(b"\0")
     raw = b"sip:" + escape_user(name) + b"@" + domain
     return parse_uri(raw).raw

@@ -87,7 +87,7 @@ class SubscriberQuery(UserQuery):
         hashes = [*row[_HA1B_COLUMN if self.full_name else _FIRST_HA1_COLUMN :], None, None, None]
         columns = (hashes[0], hashes[1], hashes[2])
         name = self.full_name or self.username
-        return subscriber.encode(
+        return subscriber.encode_ha1_record(
             name, self.realm, row[_PASSWORD_COLUMN], columns, self.calculate_ha1
         )
 

@@ -29,7 +29,7 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
 from proxy.features.b2bua.reinvite import Reinvite, ignore_sdp
-from proxy.features.topology_hiding.b2bua_tags import parse_internal_replaces
+from proxy.features.topology_hiding.b2bua_tags import unmask_and_parse_replaces
 from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.sip.message import Message
 from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp, with_sdp
@@ -38,7 +38,7 @@ from proxy.subscriptions.user_calls import normalize_contact
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-OFFER_WAIT_IN_TRANSACTION_TIMEOUTS: Final = 2  # in units of 64*T1
+OFFER_WAIT_AS_MULTIPLE_OF_64_T1: Final = 2  # in units of 64*T1
 SDP_DIRECTION_PATTERN: Final = re.compile(rb"(?m)^a=(sendrecv|sendonly|recvonly|inactive)\r?\n")
 # an m= section up to its attributes
 SDP_MEDIA_SECTION_START_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
@@ -52,9 +52,11 @@ def find_consultation_call(
     Return the transferor's end of that call and its dialog record, or None if the call is unknown
     or cannot be used for the transfer.
     """
-    call_id, to_tag, from_tag = parse_internal_replaces(bridge_manager.worker.signer, replaces)
+    call_id, to_tag, from_tag = unmask_and_parse_replaces(
+        bridge_manager.worker.branch_and_route_signer, replaces
+    )
     transferor_contact = normalize_contact(remote_target(refer))
-    refer_dialog = bridge_manager.tracker.match_dialog(refer)
+    refer_dialog = bridge_manager.dialog_tracker.match_dialog(refer)
     for caller_tag, callee_tag in ((from_tag, to_tag), (to_tag, from_tag)):
         dialog = bridge_manager.load_dialog(dialog_key(call_id, caller_tag))
         if dialog is None or find_leg_offset(dialog.encoded_record, callee_tag) < 0:
@@ -134,7 +136,7 @@ def request_target_offer(
             previous_state.sdp_renegotiation_count = transfer_state.sdp_renegotiation_count
             previous_state.transferee_updated_sdp = offer
             previous_state.target_reinvite_cseq = 0
-            bridge_manager.store_transfer_and_schedule_check(record, previous_state)
+            bridge_manager.store_transfer_and_update_timers(record, previous_state)
         return True
 
     if (
@@ -147,7 +149,7 @@ def request_target_offer(
     return True
 
 
-class TargetOfferReinvite(Reinvite):
+class ReinviteForTransferTargetSdp(Reinvite):
     """The re-INVITE that asks the transfer target of an attended transfer for its SDP, in the
     consultation call.
 
@@ -157,17 +159,17 @@ class TargetOfferReinvite(Reinvite):
 
     def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
         self.bridge_manager = transfer.bridge_manager
-        end = transfer_state.transferor_endpoint(transfer.key).other_party_endpoint
+        end = transfer_state.transferor_endpoint(transfer.dialog_key).other_party_endpoint
         super().__init__(transfer, end, "transferee_reinvite_cseq", b"", ignore_sdp)
         if transfer_state.sends_offer_to_target:
-            self.cseq_attribute_name = "target_reinvite_cseq"
+            self.cseq_field_in_transfer_state = "target_reinvite_cseq"
             self.offer = transfer_state.transferee_updated_sdp
         self.connected_line_header = transfer_state.connected_identity_header
         self.sdp_renegotiation_count = transfer_state.sdp_renegotiation_count
         layer = transfer.worker.transaction_layer
         layer.timers.start(
             transfer.worker.now,
-            OFFER_WAIT_IN_TRANSACTION_TIMEOUTS * layer.transaction_timeout,
+            OFFER_WAIT_AS_MULTIPLE_OF_64_T1 * layer.transaction_timeout_s,
             self,
             1,
         )
@@ -179,7 +181,7 @@ class TargetOfferReinvite(Reinvite):
         sent.
         """
         if not self.glare_retries:
-            self.bridge_manager.target_offer_reinvites[self.recipient.dialog_key] = self
+            self.bridge_manager.reinvites_for_target_sdp_offer[self.recipient.dialog_key] = self
         self.on_sdp = self._on_target_offer
         super().send_reinvite()
 
@@ -191,8 +193,11 @@ class TargetOfferReinvite(Reinvite):
         """
         if timer == 0:
             super().on_timer(timer, now)
-        elif self.bridge_manager.target_offer_reinvites.get(self.recipient.dialog_key) is self:
-            del self.bridge_manager.target_offer_reinvites[self.recipient.dialog_key]
+        elif (
+            self.bridge_manager.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key)
+            is self
+        ):
+            del self.bridge_manager.reinvites_for_target_sdp_offer[self.recipient.dialog_key]
 
     def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Handle the transfer target's final response to the re-INVITE that asked for its SDP, or
@@ -202,7 +207,10 @@ class TargetOfferReinvite(Reinvite):
         the transfer.
         """
         dialog, response, self.on_sdp = self.transfer.load_dialog(), self.final_response, ignore_sdp
-        if self.bridge_manager.target_offer_reinvites.get(self.recipient.dialog_key) is not self:
+        if (
+            self.bridge_manager.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key)
+            is not self
+        ):
             if raw_sdp and not self.offer:  # the transfer has been abandoned
                 self.send_ack(inactive_sdp(raw_sdp))
         elif self.offer and offer:
@@ -252,8 +260,8 @@ class TargetOfferReinvite(Reinvite):
         if self.received_sdp:
             self.send_ack(inactive_sdp(self.received_sdp))
         transfer_state.sends_offer_to_target = 1
-        self.transfer.set_stored_state_fields(sends_offer_to_target=1)
-        TargetOfferReinvite(self.transfer, transfer_state).send_reinvite()
+        self.transfer.set_fields_in_transfer_state(sends_offer_to_target=1)
+        ReinviteForTransferTargetSdp(self.transfer, transfer_state).send_reinvite()
         return True
 
     def close(self, transfer_state: TransferState) -> None:
@@ -262,7 +270,7 @@ class TargetOfferReinvite(Reinvite):
 
         If the transfer target has sent an SDP offer that is still unanswered, its 2xx gets an ACK.
         """
-        self.bridge_manager.target_offer_reinvites.pop(self.recipient.dialog_key, None)
+        self.bridge_manager.reinvites_for_target_sdp_offer.pop(self.recipient.dialog_key, None)
         dialog = self.transfer.load_dialog()
         if transfer_state.sends_offer_to_target:  # the target must stop sending to the transferee
             hold_sdp = inactive_sdp(transfer_state.transferee_updated_sdp)
@@ -275,7 +283,7 @@ class TargetOfferReinvite(Reinvite):
             self.send_ack(transfer_state.transferee_sdp)
         if dialog is not None:
             dialog.edit_record(
-                partial(self.bridge_manager.store_transfer_and_schedule_check, transfer_state=None)
+                partial(self.bridge_manager.store_transfer_and_update_timers, transfer_state=None)
             )
             _release_transfer_target(self.bridge_manager, dialog)
 
@@ -337,7 +345,7 @@ def restore_consultation_call(
         )
         return (
             stored_state.step == STEP_REQUESTING_SDP_OFFER
-            and bridge_manager.store_transfer_and_schedule_check(record, stored_state)
+            and bridge_manager.store_transfer_and_update_timers(record, stored_state)
         )
 
     if dialog.edit_record(store_failure):

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from proxy.constants import (
-    DIALOG_WORK_DUE_IPC_TYPE,
-    INTERNAL_MESSAGE_LISTENER_ID,
+    BRIDGED_LEG_ACTION_DUE_IPC_TYPE,
+    LISTENER_ID_FOR_IPC_MESSAGES,
     reason_phrase,
 )
 from proxy.core.client_request import ignore_status
@@ -33,11 +33,11 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.b2bua.local_leg import LocalCallee
-from proxy.features.b2bua.loopback import Loopback
+from proxy.features.b2bua.loopback import SipRequestLoopback
 from proxy.features.b2bua.messages import AckRequest
 from proxy.features.b2bua.sdp_origin import rewrite_sdp_origin
-from proxy.features.toll_fraud.destinations import is_generated_request_allowed
-from proxy.features.topology_hiding.b2bua_tags import externalize_request
+from proxy.features.toll_fraud.destinations import may_originate_in_dialog_request
+from proxy.features.topology_hiding.b2bua_tags import mask_tag_and_cseq_in_request
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.features.uac.dialog_requests import InDialogSender, current_routing_to_party
 
@@ -58,20 +58,20 @@ class BridgedCalls:
     """
 
     def __init__(
-        self, worker: WorkerContext, tracker: DialogTracker, in_dialog_sender: InDialogSender
+        self, worker: WorkerContext, dialog_tracker: DialogTracker, in_dialog_sender: InDialogSender
     ) -> None:
         self.worker = worker
-        self.tracker = tracker
+        self.dialog_tracker = dialog_tracker
         self.in_dialog_sender = in_dialog_sender
-        self.loopback = Loopback(worker)
-        self.local_uas = LocalCallee(self)
+        self.channel_to_own_policy = SipRequestLoopback(worker)
+        self.uas_for_call_parking = LocalCallee(self)
         self.transfers: dict[bytes, Any] = {}  # running transfers, by the REFER's dialog key
         # pending offer requests, by consultation dialog key
-        self.target_offer_reinvites: dict[bytes, Any] = {}
+        self.reinvites_for_target_sdp_offer: dict[bytes, Any] = {}
 
     def load_dialog(self, key: bytes) -> Dialog | None:
         """Return the current state of the dialog under `key`, or None."""
-        return self.tracker.get_dialog(key)
+        return self.dialog_tracker.get_dialog(key)
 
     def find_party(self, call_end: CallEndpoint) -> DialogWithLeg | None:
         """Return the dialog, record and leg of a party, or None if they no longer exist."""
@@ -82,7 +82,7 @@ class BridgedCalls:
             return None
         return DialogWithLeg(dialog, record, leg)
 
-    def store_transfer_and_schedule_check(
+    def store_transfer_and_update_timers(
         self, record: DialogRecord, transfer_state: TransferState | None
     ) -> bool:
         """Store the state of a transfer in a dialog record, and recompute when the dialog's timers
@@ -114,7 +114,7 @@ class BridgedCalls:
 
         The result's `from_caller` is set as if the message being handled had arrived in that call.
         """
-        return bridged_dialog(self.tracker, dialog)
+        return bridged_dialog(self.dialog_tracker, dialog)
 
     def notify_owning_worker(self, key: bytes) -> None:
         """Tell the worker that owns the dialog `key` to carry out the pending actions that are
@@ -130,8 +130,8 @@ class BridgedCalls:
         """Send `payload` to the worker that owns a dialog; return False if that is this worker."""
         call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over_to_call_id_owner
         data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", payload])
-        kind = DIALOG_WORK_DUE_IPC_TYPE.to_bytes(1, "little")
-        return hand_over is not None and hand_over(INTERNAL_MESSAGE_LISTENER_ID, b"", kind + data)
+        kind = BRIDGED_LEG_ACTION_DUE_IPC_TYPE.to_bytes(1, "little")
+        return hand_over is not None and hand_over(LISTENER_ID_FOR_IPC_MESSAGES, b"", kind + data)
 
     def end_call(self, key: bytes, reason: EndReason) -> None:
         """End the call with the dialog key `key`, unless it has already ended."""
@@ -145,11 +145,11 @@ class BridgedCalls:
         The party then sees a new version of the same session, even if the SDP comes from another
         user agent (RFC 3264 §8).
         """
-        return rewrite_sdp_origin(self.tracker, party, sdp)
+        return rewrite_sdp_origin(self.dialog_tracker, party, sdp)
 
     # -- the transfer target ----------------------------------------------------------------------
 
-    def build_target_ack(self, transfer_state: TransferState) -> AckRequest | None:
+    def build_ack_for_transfer_target(self, transfer_state: TransferState) -> AckRequest | None:
         """Build the ACK for the transfer target's 2xx, with the SDP answer to its offer."""
         return self.build_ack(
             transfer_state.target_endpoint,
@@ -167,7 +167,7 @@ class BridgedCalls:
         dialog, record, leg = party
         store_sent_sdp(dialog, call_end, body)
         if not to_caller and is_leg_answered_by_server(record, leg):
-            self.local_uas.on_generated_request(record, leg, "ACK", cseq, body)
+            self.uas_for_call_parking.on_server_generated_request(record, leg, "ACK", cseq, body)
             return None
         body = self.rewrite_sdp_origin(call_end, body)
         try:
@@ -180,13 +180,15 @@ class BridgedCalls:
             ack_request = build_in_dialog_request(
                 record, leg, to_caller, method, cseq, dialog_routing, via, content
             )
-            return externalize_request(self.worker.signer, record, leg, to_caller, ack_request)
+            return mask_tag_and_cseq_in_request(
+                self.worker.branch_and_route_signer, record, leg, to_caller, ack_request
+            )
 
         branch_seed = b"%b %b ACK %d" % (call_end.dialog_key, call_end.callee_tag, cseq)
         ack_request = AckRequest(self.worker, "ACK", branch_seed, build, ignore_status)
         ack_request.routing = dialog_routing
-        ack_request.destination_check = partial(
-            is_generated_request_allowed, self.worker, record, leg, to_caller, "ACK"
+        ack_request.is_destination_allowed = partial(
+            may_originate_in_dialog_request, self.worker, record, leg, to_caller, "ACK"
         )
         return ack_request
 

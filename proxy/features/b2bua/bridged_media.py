@@ -33,7 +33,7 @@ from proxy.features.media.anchoring import (
     is_media_anchored,
     load_media_session,
 )
-from proxy.sip.address import Address, address_from_uri_target, parse_address
+from proxy.sip.address import Address, parse_address, parse_hostport_with_uri_params
 from proxy.sip.header_ids import FROM, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp, with_sdp
@@ -44,11 +44,11 @@ TRANSFER_STEPS_THAT_EXCHANGE_SDP: Final = (
     STEP_REINVITING_TRANSFEREE,
     STEP_REINVITING_TARGET,
 )
-MessageCallback = Callable[[Message], None]
+RewrittenMessageCallback = Callable[[Message], None]
 
 
 def rewrite_sdp_for_leg(
-    worker: WorkerContext, dialog: Dialog, message: Message, callback: MessageCallback
+    worker: WorkerContext, dialog: Dialog, message: Message, callback: RewrittenMessageCallback
 ) -> None:
     """Rewrite a message's SDP at the media relay of `dialog`, then call `callback` with the
     resulting message. If the call has no media relay, `callback` gets the message unchanged.
@@ -58,11 +58,11 @@ def rewrite_sdp_for_leg(
     """
     store_media_relay_sdp_origins(dialog)
     if message.is_request:
-        source_dialog = _connecting_dialog(worker, dialog)
+        source_dialog = _find_dialog_about_to_be_bridged(worker, dialog)
         receiver = _receiver_address(dialog, message)
-        _pass_through_relay(worker, dialog, message, callback, source_dialog, receiver)
+        _rewrite_sdp_at_media_relay(worker, dialog, message, callback, source_dialog, receiver)
     else:
-        _pass_through_relay(worker, dialog, message, callback, None)
+        _rewrite_sdp_at_media_relay(worker, dialog, message, callback, None)
 
 
 def _receiver_address(dialog: Dialog, request: Message) -> Address | None:
@@ -79,12 +79,12 @@ def parse_stored_address(stored_address: bytes) -> Address | None:
     """Parse an address stored in a dialog record; return None if it is invalid."""
     host, _, port = stored_address.rpartition(b":")
     try:
-        return address_from_uri_target(stored_address) or parse_address(host, int(port))
+        return parse_hostport_with_uri_params(stored_address) or parse_address(host, int(port))
     except ValueError:
         return None
 
 
-def _connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
+def _find_dialog_about_to_be_bridged(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
     """Return the dialog that a transfer in progress is about to bridge with `dialog`.
 
     The result is None unless a transfer is currently exchanging SDP between the two calls.
@@ -98,11 +98,11 @@ def _connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
     return None
 
 
-def _pass_through_relay(
+def _rewrite_sdp_at_media_relay(
     worker: WorkerContext,
     dialog: Dialog,
     message: Message,
-    callback: MessageCallback,
+    callback: RewrittenMessageCallback,
     source_dialog: Dialog | None,
     receiver: Address | None = None,
 ) -> None:
@@ -174,7 +174,7 @@ class BridgedSdpRewriter:
             callback(with_sdp(message, extract_sdp(rewritten)))
 
         def pass_to_last_relay(rewritten: Message) -> None:
-            _pass_through_relay(
+            _rewrite_sdp_at_media_relay(
                 worker,
                 last_dialog,
                 _with_dialog_tags(last_dialog, rewritten),
@@ -185,7 +185,7 @@ class BridgedSdpRewriter:
 
         # only the last relay faces the receiver
         first_receiver = None if has_media_relay(last_dialog) else receiver
-        _pass_through_relay(
+        _rewrite_sdp_at_media_relay(
             worker,
             first_dialog,
             _with_dialog_tags(first_dialog, message),

@@ -43,8 +43,8 @@ from proxy.dialog.topology_hiding import (
     read_hiding_state,
 )
 from proxy.dialog.tracker import DialogTracker
-from proxy.dialog.validation import recipient_target_and_routes
-from proxy.features.b2bua.attended_transfer import TargetOfferReinvite
+from proxy.dialog.validation import remote_target_and_route_set
+from proxy.features.b2bua.attended_transfer import ReinviteForTransferTargetSdp
 from proxy.features.b2bua.bridged_calls import BridgedCalls, current_callee_tag
 from proxy.features.b2bua.bridged_media import BridgedSdpRewriter, with_header_values
 from proxy.features.b2bua.local_leg import has_local_callee
@@ -55,15 +55,15 @@ from proxy.features.b2bua.sdp_origin import SdpOriginRewriter, has_stored_sdp_or
 from proxy.features.b2bua.transfer import Transfer
 from proxy.features.b2bua.transferor import bye_end_reason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.cseq import shift_request_cseq
+from proxy.features.dialog_tracking.cseq import translate_in_dialog_request_cseq
 from proxy.features.dialog_tracking.identity import header_line
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media
-from proxy.features.topology_hiding.b2bua_tags import internalize_response
+from proxy.features.topology_hiding.b2bua_tags import unmask_tags_in_response
 from proxy.features.topology_hiding.call_ids import internal_call_id
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.features.uac.dialog_requests import (
-    BYE_HEADERS_VARIABLE,
+    DIALOG_VARIABLE_FOR_BYE_HEADERS,
     InDialogSender,
     ResponseHandler,
     mark_byes_pending,
@@ -81,7 +81,10 @@ STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
 MAX_TRANSFER_RESUME_ATTEMPTS: Final = 3
 MAX_REASON_HEADER_BYTES: Final = 512
 SESSION_UPDATE_METHODS: Final = ("INVITE", "UPDATE")
-METHODS_OK_WITHOUT_FORWARDING: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
+METHODS_GIVEN_200_IF_NO_OTHER_PARTY: Final = (
+    "INFO",
+    "OPTIONS",
+)  # safe to acknowledge without forwarding
 CALL_ORPHANED_AFTER_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
 # steps that exchange SDP between the parties
 SDP_RENEGOTIATION_STEPS: Final = (
@@ -96,14 +99,14 @@ class BridgeManager(BridgedCalls):
     """One worker's handler of the SIP messages in calls that are transferred, in transfer or
     parked.
 
-    The callback `resume_transfer` restarts a transfer from the state stored in its dialog record.
+    `resume_transfer_callback` restarts a transfer from the state stored in its dialog record.
     """
 
     def __init__(
         self, worker: WorkerContext, tracker: DialogTracker, sender: InDialogSender
     ) -> None:
         super().__init__(worker, tracker, sender)
-        self.resume_transfer: ResumeTransferCallback | None = None
+        self.resume_transfer_callback: ResumeTransferCallback | None = None
 
     def get_or_create_transfer(self, key: bytes) -> Transfer:
         """Return the `Transfer` state machine for the dialog with the key `key`.
@@ -127,7 +130,7 @@ class BridgeManager(BridgedCalls):
         transfer_state = read_transfer_state(dialog.encoded_record)
         method = relay.message.method
         if bridge is not None and bool(bridge.has_caller_left) == dialog.from_caller:
-            return self._on_replaced_party_request(dialog, method)
+            return self._on_request_from_removed_party(dialog, method)
         if (
             bridge is not None
             and bridge.has_caller_left
@@ -136,9 +139,9 @@ class BridgeManager(BridgedCalls):
             return _on_unbridged_callee_request(dialog, relay.message)
         if method == "BYE":
             return self._on_bye(relay.message, dialog, transfer_state)
-        local_dialog = self.local_callee_dialog(dialog)
+        local_dialog = self.dialog_answered_by_server(dialog)
         if local_dialog is not None:
-            return self.local_uas.on_in_dialog_request(relay, dialog, local_dialog)
+            return self.uas_for_call_parking.on_in_dialog_request(relay, dialog, local_dialog)
         partner = self.find_bridged_dialog(dialog)
         if partner is None:
             is_renegotiating = transfer_state is not None and (
@@ -148,9 +151,9 @@ class BridgeManager(BridgedCalls):
             )
             transfers = list(self.transfers.values())
             if method in SESSION_UPDATE_METHODS and any(
-                transfer.yield_to_target_reinvite(dialog.key) for transfer in transfers
+                transfer.let_target_reinvite_win_glare(dialog.key) for transfer in transfers
             ):
-                match = self.tracker.match_dialog(relay.message)
+                match = self.dialog_tracker.match_dialog(relay.message)
                 return 481 if match is None else self.on_in_dialog_request(relay, match)
             has_no_other_party = bridge is not None or (
                 transfer_state is not None and transfer_state.has_transferor_left > 0
@@ -159,15 +162,15 @@ class BridgeManager(BridgedCalls):
                 has_no_other_party or (is_renegotiating and method in SESSION_UPDATE_METHODS)
             ):
                 # 491 does not end the dialog (RFC 5057 §5.1)
-                return 200 if method in METHODS_OK_WITHOUT_FORWARDING else 491
+                return 200 if method in METHODS_GIVEN_200_IF_NO_OTHER_PARTY else 491
             return VERDICT_FORWARD_IN_SAME_DIALOG
         if not partner.is_live:
             return 481
         dialog.on_in_dialog_request(relay.message)
-        self._redirect_to_other_leg(relay, partner)
+        self._rewrite_request_for_other_leg(relay, partner)
         return VERDICT_FORWARD_TO_OTHER_LEG
 
-    def _on_replaced_party_request(self, dialog: Dialog, method: str) -> int:
+    def _on_request_from_removed_party(self, dialog: Dialog, method: str) -> int:
         """Handle a request from a party that a transfer has removed from the call.
 
         Return the status code to reply with: 200 for a BYE, otherwise 481.
@@ -181,8 +184,8 @@ class BridgeManager(BridgedCalls):
         """Handle a BYE in a call that is bridged, parked or being transferred.
 
         Normally the other leg is ended too. A transfer in progress may instead continue without the
-        transferor, and a parked caller may be recalled. The result is as for
-        `on_in_dialog_request`.
+        transferor, and a parked caller may be recalled. Return the status code to reply with, or
+        `VERDICT_FORWARD_IN_SAME_DIALOG` if the BYE is to be forwarded.
         """
         parking_state = (
             None
@@ -202,13 +205,15 @@ class BridgeManager(BridgedCalls):
             *SDP_RENEGOTIATION_STEPS,
         ):
             is_transferor = bool(transfer_state.transferor_is_caller) == dialog.from_caller
-            if is_transferor and not transfer_state.cancel_on_hangup:
+            if is_transferor and not transfer_state.cancels_on_transferor_hangup:
                 self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
                 return 200
             if is_transferor:  # the transferor needs no final NOTIFY
-                self.get_or_create_transfer(dialog.key).set_stored_state_fields(suppress_notify=1)
+                self.get_or_create_transfer(dialog.key).set_fields_in_transfer_state(
+                    suppress_notify=1
+                )
             self.get_or_create_transfer(dialog.key).cancel()
-        elif transfer_state is not None and _is_bye_of_recallable_transferor(
+        elif transfer_state is not None and _should_call_transferor_back_after_bye(
             dialog, transfer_state
         ):
             self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
@@ -222,7 +227,7 @@ class BridgeManager(BridgedCalls):
             transfer_state is None or not transfer_state.has_transferor_left
         ):
             return VERDICT_FORWARD_IN_SAME_DIALOG
-        partner = self._mark_other_leg_ended(dialog, headers=_reason_lines(bye))
+        partner = self._mark_other_leg_ended(dialog, headers=_reason_header_lines(bye))
         dialog.on_bye_response(bye.cseq, 200)
         if partner is not None:
             self.notify_owning_worker(partner.key)
@@ -251,13 +256,13 @@ class BridgeManager(BridgedCalls):
 
         def mark_ended(record: DialogRecord) -> bool:
             if headers:
-                record.variables.setdefault(BYE_HEADERS_VARIABLE, headers)
+                record.variables.setdefault(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers)
             return mark_byes_pending(record, end_reason, wall)
 
         partner.edit_record(mark_ended)
         return partner
 
-    def local_callee_dialog(self, dialog: Dialog) -> Dialog | None:
+    def dialog_answered_by_server(self, dialog: Dialog) -> Dialog | None:
         """Return the dialog in which the server itself has answered this call, as it does for
         parking.
 
@@ -275,9 +280,9 @@ class BridgeManager(BridgedCalls):
 
         Return True in that case, and False if the request must be forwarded.
         """
-        local_dialog = self.local_callee_dialog(dialog)
+        local_dialog = self.dialog_answered_by_server(dialog)
         if local_dialog is not None and relay.message.method == "ACK":
-            self.local_uas.on_ack(relay.message, local_dialog)
+            self.uas_for_call_parking.on_ack(relay.message, local_dialog)
         return local_dialog is not None
 
     def bridge_ack_or_cancel(self, relay: Relay, dialog: Dialog) -> bool:
@@ -288,10 +293,10 @@ class BridgeManager(BridgedCalls):
         bridge = read_bridge(dialog.encoded_record)
         if partner is None or bridge is None or bool(bridge.has_caller_left) == dialog.from_caller:
             return False
-        self._redirect_to_other_leg(relay, partner)
+        self._rewrite_request_for_other_leg(relay, partner)
         return True
 
-    def _redirect_to_other_leg(self, relay: Relay, partner: Dialog) -> None:
+    def _rewrite_request_for_other_leg(self, relay: Relay, partner: Dialog) -> None:
         """Rewrite a request so that it is forwarded in the other leg's dialog."""
         record = partner.record()
         leg = record.find_callee(current_callee_tag(partner)) or Leg()
@@ -301,20 +306,22 @@ class BridgeManager(BridgedCalls):
         relay.rewrite_dialog_header(TO, receiver)
         if record.call_id != relay.message.call_id:
             relay.rewrite_dialog_header(CALL_ID, record.call_id)
-        target, relay.remaining_routes = recipient_target_and_routes(partner)
+        target, relay.remaining_routes = remote_target_and_route_set(partner)
         relay.request_uri = target or relay.request_uri
         relay.drops_last_route_value = True  # the existing Route headers are replaced
         relay.loop_hash = -1
         relay.flow_tokens = b""
         party = record.caller if not partner.from_caller else leg
-        relay.outgoing_listener = self.worker.identity.listener_by_socket.get(party.socket, -1)
+        relay.outgoing_listener = self.worker.server_identity.listener_by_socket.get(
+            party.socket, -1
+        )
         relay.dialog = partner
         if (
-            relay.topology_hiding is None
+            relay.topology_hiding_state is None
             and (hiding_state := hiding_state_of_leg(record, leg)) is not None
         ):
-            relay.topology_hiding = hiding_state_after_transfer(hiding_state)
-        shift_request_cseq(relay, partner)
+            relay.topology_hiding_state = hiding_state_after_transfer(hiding_state)
+        translate_in_dialog_request_cseq(relay, partner)
 
     def rewrite_response_for_other_leg(self, response: Message) -> Message | None:
         """Rewrite a response from one bridged leg so that it matches the request on the other leg.
@@ -322,7 +329,7 @@ class BridgeManager(BridgedCalls):
         This is for a response that has no transaction. Return None if it does not belong to a
         bridged call.
         """
-        dialog = self.tracker.match_dialog(response)
+        dialog = self.dialog_tracker.match_dialog(response)
         if dialog is None or not has_bridge_state(dialog.encoded_record):
             return None
         if (
@@ -348,7 +355,7 @@ class BridgeManager(BridgedCalls):
         if record.call_id == response.call_id:
             return with_header_values(response, values)
         message = with_header_values(response, {**values, CALL_ID: record.call_id})
-        address = self.worker.identity.listeners[0]
+        address = self.worker.server_identity.listeners[0]
         hand_over = self.worker.hand_over_to_call_id_owner
         if hand_over is not None and hand_over(0, address.sockaddr, message.data):
             return response  # another worker has the requester; this untranslated copy is dropped
@@ -370,13 +377,13 @@ class BridgeManager(BridgedCalls):
             return media
         bridge, partner = read_bridge(dialog.encoded_record), self.find_bridged_dialog(dialog)
         if bridge is None or partner is None:
-            return SdpOriginRewriter(self.tracker, media, dialog, dialog)
+            return SdpOriginRewriter(self.dialog_tracker, media, dialog, dialog)
         sender, receiver = dialog, partner
         if bool(bridge.has_caller_left) == dialog.from_caller:
             partner.from_caller = not partner.from_caller
             sender, receiver = partner, dialog
         rewriter: Any = None if media is None else BridgedSdpRewriter(media, sender, receiver)
-        return SdpOriginRewriter(self.tracker, rewriter, sender, receiver)
+        return SdpOriginRewriter(self.dialog_tracker, rewriter, sender, receiver)
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, real_address: bytes) -> None:
         """Store the new Contact of a party whose re-INVITE or UPDATE went to the other bridged leg.
@@ -413,7 +420,7 @@ class BridgeManager(BridgedCalls):
 
     # -- server-initiated actions -----------------------------------------------------------------
 
-    def session_refresh_handler(self, call_end: CallEndpoint) -> ResponseHandler:
+    def refresh_response_handler_for(self, call_end: CallEndpoint) -> ResponseHandler:
         """Return the callback that handles the response to a keepalive or session refresh
         (re-INVITE or UPDATE). `call_end` is the party, caller or callee, to which the server sends
         that request.
@@ -443,27 +450,30 @@ class BridgeManager(BridgedCalls):
         ):
             if transfer is None:
                 transfer = Transfer(self, dialog.key)
-                transfer.mark_running_on_worker()
-            transfer.set_stored_state_fields()
+                transfer.add_to_running_transfers()
+            transfer.set_fields_in_transfer_state()
             transfer.continue_attended_transfer()
             return
         if transfer is not None:
-            transfer.renew_worker_ownership()
+            transfer.confirm_still_in_progress()
             return
-        if has_to_call and transfer_state.local_start_count < MAX_TRANSFER_RESUME_ATTEMPTS:
-            if self.resume_transfer is None:
+        if (
+            has_to_call
+            and transfer_state.internal_start_attempt_count < MAX_TRANSFER_RESUME_ATTEMPTS
+        ):
+            if self.resume_transfer_callback is None:
                 return  # this worker is still starting; the timekeeper will retry
-            self.get_or_create_transfer(dialog.key).set_stored_state_fields(
-                local_start_count=transfer_state.local_start_count + 1
+            self.get_or_create_transfer(dialog.key).set_fields_in_transfer_state(
+                internal_start_attempt_count=transfer_state.internal_start_attempt_count + 1
             )
-            self.resume_transfer(dialog, transfer_state)
+            self.resume_transfer_callback(dialog, transfer_state)
             return
         transfer = Transfer(self, dialog.key)
-        transfer.mark_running_on_worker()
+        transfer.add_to_running_transfers()
         if transfer_state.step == STEP_BRIDGING_CALLS:
             transfer.bridge_calls()
         elif transfer_state.step == STEP_CALLS_BRIDGED:
-            offer_request = self.target_offer_reinvites.pop(dialog.key, None)
+            offer_request = self.reinvites_for_target_sdp_offer.pop(dialog.key, None)
             transfer.complete_transfer()
             if offer_request is not None:  # its 2xx may be retransmitted
                 offer_request.ack_request = transfer.ack_request
@@ -479,16 +489,19 @@ class BridgeManager(BridgedCalls):
 
     def _negotiate_with_target(self, key: bytes, transfer_state: TransferState) -> None:
         """Send the re-INVITE that an attended transfer needs in the consultation call `key`."""
-        reinvite = self.target_offer_reinvites.get(key)
+        reinvite = self.reinvites_for_target_sdp_offer.get(key)
         if transfer_state.failure_reason:
             (
-                reinvite or TargetOfferReinvite(self.get_or_create_transfer(key), transfer_state)
+                reinvite
+                or ReinviteForTransferTargetSdp(self.get_or_create_transfer(key), transfer_state)
             ).close(transfer_state)
         elif (
             reinvite is None
             or reinvite.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count
         ):
-            TargetOfferReinvite(self.get_or_create_transfer(key), transfer_state).send_reinvite()
+            ReinviteForTransferTargetSdp(
+                self.get_or_create_transfer(key), transfer_state
+            ).send_reinvite()
 
     def needs_invite_to_target(self, transfer_state: TransferState) -> bool:
         """Return True if a blind transfer still has to send an INVITE to the transfer target.
@@ -523,11 +536,11 @@ class BridgeManager(BridgedCalls):
         If the other leg's worker sent the request, the response is passed to that worker. An
         unwanted 2xx, which a crashed worker should have handled, gets ACK and BYE.
         """
-        internal = internalize_response(self.worker.signer, response)
-        call_id = internal_call_id(self.worker.signer, internal.call_id)
+        internal = unmask_tags_in_response(self.worker.branch_and_route_signer, response)
+        call_id = internal_call_id(self.worker.branch_and_route_signer, internal.call_id)
         if call_id != internal.call_id:
             internal = with_header_values(internal, {CALL_ID: call_id})
-        dialog = self.tracker.match_dialog(internal)
+        dialog = self.dialog_tracker.match_dialog(internal)
         bridge = None if dialog is None else read_bridge(dialog.encoded_record)
         if (
             dialog is not None
@@ -587,7 +600,9 @@ class BridgeManager(BridgedCalls):
         leg = dialog.record().find_callee(end.callee_tag) or Leg()
         last_seed = via_branch_seed(end, method, last_sent_cseq(leg, end.is_caller))
         # otherwise it is late or forged
-        if response.branch == self.worker.signer.via_branch_for_own_request(last_seed):
+        if response.branch == self.worker.branch_and_route_signer.via_branch_for_own_request(
+            last_seed
+        ):
             record_reinvite_2xx(self, end, response)
         return method == "UPDATE" or self.send_ack(end, cseq, b"") is not None
 
@@ -637,7 +652,7 @@ class BridgeManager(BridgedCalls):
         self.end_other_leg(dialog, reason)
 
 
-def _is_bye_of_recallable_transferor(dialog: Dialog, transfer_state: TransferState) -> bool:
+def _should_call_transferor_back_after_bye(dialog: Dialog, transfer_state: TransferState) -> bool:
     """Return True if this BYE comes from the transferor, the transfer has just failed, and the
     server may call the transferor back.
 
@@ -651,7 +666,7 @@ def _is_bye_of_recallable_transferor(dialog: Dialog, transfer_state: TransferSta
     )
 
 
-def _reason_lines(bye: Message) -> bytes:
+def _reason_header_lines(bye: Message) -> bytes:
     """Return the Reason header lines of a BYE (RFC 3326); none if they are too long to store."""
     lines = b"".join(header_line(b"Reason", value) for value in bye.headers(REASON))
     return lines if len(lines) <= MAX_REASON_HEADER_BYTES else b""

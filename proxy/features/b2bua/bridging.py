@@ -14,7 +14,7 @@ from proxy.dialog.bridge import (
     confirm_leg,
     last_received_cseq,
     last_sent_cseq,
-    record_party_left,
+    mark_party_as_departed,
     store_transfer_state,
 )
 from proxy.dialog.deadlines import next_check_time
@@ -22,27 +22,27 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.b2bua.states import TransferEvent
-from proxy.features.b2bua.stored_transfer import StoredTransfer, apply_transfer_event
+from proxy.features.b2bua.stored_transfer import TransferStateAccessor, apply_transfer_event
 from proxy.features.media.anchoring import is_media_anchored
 
-LastCseqsOfBothCalls = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
+LastCseqsOfBridgedCalls = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
 
 
 class CallToBridge(NamedTuple):
     """One of the two calls that a transfer is about to bridge.
 
-    `transferor_end` is the transferor's side of the call: caller or callee. `cdr_call_id` is the
-    call's ID in CDRs, and `flags_to_copy_to_other_call` are the dialog flags that are copied to the
-    other call.
+    `transferor_endpoint` is the transferor's side of the call: caller or callee. `cdr_call_id` is
+    the call's ID in CDRs, and `flags_to_copy_to_other_call` are the dialog flags that are copied to
+    the other call.
     """
 
-    transferor_end: CallEndpoint
+    transferor_endpoint: CallEndpoint
     cdr_call_id: bytes
     flags_to_copy_to_other_call: int
 
 
 def bridge_dialog_records(
-    transfer: StoredTransfer,
+    transfer: TransferStateAccessor,
     dialog: Dialog,
     state: TransferState,
     transferee: CallEndpoint,
@@ -75,7 +75,7 @@ def bridge_dialog_records(
     )
     if state.is_attended:
         target_call.edit_record(partial(_finish_consultation_transfer, transfer_state=state))
-    if transferee.dialog_key != transfer.key:
+    if transferee.dialog_key != transfer.dialog_key:
         other_end = transferee.other_party_endpoint
         transferee_call.edit_record(
             partial(link, call_end=other_end, partner=target_leg, cseq_pairs=cseqs)
@@ -90,11 +90,11 @@ def bridge_dialog_records(
         transferor = CallEndpoint(
             record.key, dialog.did, state.callee_tag, bool(state.transferor_is_caller)
         )
-        if transferee.dialog_key == transfer.key:
+        if transferee.dialog_key == transfer.dialog_key:
             link(record, transferor, target_leg, cseqs)
         else:
             partner_did = Bridge.decode(record.bridge_state).bridged_unique_dialog_id
-            record_party_left(
+            mark_party_as_departed(
                 record, transferor.other_party_endpoint, partner_unique_did=partner_did
             )
         return True
@@ -103,11 +103,11 @@ def bridge_dialog_records(
 
 
 def _store_bridge_partner(
-    transfer: StoredTransfer,
+    transfer: TransferStateAccessor,
     record: DialogRecord,
     call_end: CallEndpoint,
     partner: CallToBridge,
-    cseq_pairs: LastCseqsOfBothCalls,
+    cseq_pairs: LastCseqsOfBridgedCalls,
 ) -> bool:
     """Store in one call's dialog `record` that a transfer has bridged it to the call `partner`.
 
@@ -121,7 +121,7 @@ def _store_bridge_partner(
     if leg is None:
         return False
     adjust_cseq_shift_for_new_peer(leg, not call_end.is_caller, cseq_pairs[0][0], cseq_pairs[1][1])
-    record_party_left(record, call_end, partner.transferor_end, partner.cdr_call_id)
+    mark_party_as_departed(record, call_end, partner.transferor_endpoint, partner.cdr_call_id)
     record.flags |= partner.flags_to_copy_to_other_call
     if call_end.is_caller:
         confirm_leg(leg, record)

@@ -21,8 +21,8 @@ from proxy.dialog.bridge import (
     TransferState,
     confirm_leg,
     last_sent_cseq,
+    mark_party_as_departed,
     read_transfer_state,
-    record_party_left,
     store_transfer_state,
 )
 from proxy.dialog.decoded import DialogRecord
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
 HEARTBEAT_TIMER_ID: Final = WATCHDOG_TIMER_ID + 1  # timer ID, following those of `Transfer`
-OWNER_HEARTBEAT_INTERVAL_S: Final = 1.0
+WORKER_HEARTBEAT_INTERVAL_S: Final = 1.0
 
 
 class ClickToCall(Transfer):
@@ -54,26 +54,31 @@ class ClickToCall(Transfer):
     Once that party has answered, it is connected to the second party by a transfer.
     """
 
-    second_party_transfer: Transfer | None = None  # the transfer that calls the second party
+    transfer_to_second_party: Transfer | None = None  # the transfer that calls the second party
 
     def on_response(self, response: Message) -> None:
         """Handle a response to the first party's INVITE."""
         if response.status >= 300:
-            if self.target_request is not None:
-                self.bridge_manager.loopback.ack_non_2xx_response(self.target_request)
+            if self.target_invite_server_request is not None:
+                self.bridge_manager.channel_to_own_policy.ack_non_2xx_response(
+                    self.target_invite_server_request
+                )
             self.close()
         elif response.status >= 200:
             self.on_2xx(response)
 
-    def refresh_heartbeat(self) -> None:
+    def write_worker_heartbeat_to_dialog(self) -> None:
         """Update the dialog record to show that this worker is still handling the call.
 
         This repeats every second while the first party rings. If it stops, another worker resends
         the INVITE.
         """
-        if self.bridge_manager.transfers.get(self.key) is self and self.set_stored_state_fields():
+        if (
+            self.bridge_manager.transfers.get(self.dialog_key) is self
+            and self.set_fields_in_transfer_state()
+        ):
             self.worker.transaction_layer.timers.start(
-                self.worker.now, OWNER_HEARTBEAT_INTERVAL_S, self, HEARTBEAT_TIMER_ID
+                self.worker.now, WORKER_HEARTBEAT_INTERVAL_S, self, HEARTBEAT_TIMER_ID
             )
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -81,32 +86,32 @@ class ClickToCall(Transfer):
         call, and all others are passed to `Transfer`.
         """
         if timer == HEARTBEAT_TIMER_ID:
-            self.renew_worker_ownership()
-            self.refresh_heartbeat()
+            self.confirm_still_in_progress()
+            self.write_worker_heartbeat_to_dialog()
         else:
             super().on_timer(timer, now)
 
     def on_2xx(self, response: Message) -> None:
         """Handle the first party's 2xx: put it on hold until the second party answers."""
         tag, dialog = response.to_tag, self.load_dialog()
-        if self.target_tag:
+        if self.target_to_tag:
             offer_reinvite = (
                 None
-                if self.second_party_transfer is None
-                else self.second_party_transfer.transferee_offer_reinvite
+                if self.transfer_to_second_party is None
+                else self.transfer_to_second_party.offerless_reinvite_to_transferee
             )
-            if tag != self.target_tag:
+            if tag != self.target_to_tag:
                 self.reject_late_2xx(response, self.target_invite)
             elif offer_reinvite is not None and offer_reinvite.cseq == response.cseq:
                 offer_reinvite.on_response(response)
             elif self.ack_request is not None:
                 self.ack_request.send()
             return
-        self.target_tag = tag
+        self.target_to_tag = tag
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(tag)
         if dialog is None or record is None or leg is None or not extract_sdp(response):
-            self.ack_request = self.bridge_manager.ack_and_bye(self.key, tag)
+            self.ack_request = self.bridge_manager.ack_and_bye(self.dialog_key, tag)
             self.close()
             return
         cseq, offer = last_sent_cseq(leg, False), storable_sdp(response)
@@ -130,7 +135,7 @@ class ClickToCall(Transfer):
         The first party's ACK is sent as part of this step. The second party gets the first one's
         SDP `offer`, because many carriers reject an INVITE without SDP.
         """
-        dialog, tag = self.load_dialog(), self.target_tag
+        dialog, tag = self.load_dialog(), self.target_to_tag
         if dialog is None:
             return
 
@@ -146,18 +151,18 @@ class ClickToCall(Transfer):
             transfer_state.interim_ack_cseq = cseq
             leg.sdp = offer
             confirm_leg(leg, record)
-            record_party_left(record, CallEndpoint(record.key, b"", tag, True))
+            mark_party_as_departed(record, CallEndpoint(record.key, b"", tag, True))
             store_transfer_state(record, transfer_state)
             record.next_check_at = self.worker.wall
             return True
 
         if dialog.edit_record(begin_transfer):
             if sdp_answer:
-                end = CallEndpoint(self.key, b"", tag, False)
+                end = CallEndpoint(self.dialog_key, b"", tag, False)
                 self.ack_request = self.bridge_manager.build_ack(end, cseq, sdp_answer)
-            self.stop_running_on_worker()
-            self.bridge_manager.in_dialog_sender.run_pending_dialog_actions(self.key)
-            self.second_party_transfer = self.bridge_manager.transfers.get(self.key)
+            self.remove_from_running_transfers()
+            self.bridge_manager.in_dialog_sender.run_pending_dialog_actions(self.dialog_key)
+            self.transfer_to_second_party = self.bridge_manager.transfers.get(self.dialog_key)
 
 
 def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
@@ -167,20 +172,22 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     worker = core.worker
     bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
     message = parse(transfer_state.refer_request)
-    local_address = worker.identity.contact_address(0, b"").partition(b";")[0]
+    local_address = worker.server_identity.contact_address(0, b"").partition(b";")[0]
     invite = with_header_values(
         message, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (local_address, message.branch)}
     )
-    user, address = _first_local_user(worker, message), parse_address(b"127.0.0.1", 0)
+    user, address = _local_user_in_ruri_or_from(worker, message), parse_address(b"127.0.0.1", 0)
     click_to_call = ClickToCall(bridge_manager, dialog.key)
-    click_to_call.mark_running_on_worker()
+    click_to_call.add_to_running_transfers()
     call = make_request_billed_to_user(worker, invite, address, 0, user)
-    AcceptedTransfer(click_to_call, transfer_state, invite, user, address).inject_invite(call)
+    AcceptedTransfer(
+        click_to_call, transfer_state, invite, user, address
+    ).prepare_invite_for_routing(call)
     call.run(core.policy)
-    click_to_call.refresh_heartbeat()
+    click_to_call.write_worker_heartbeat_to_dialog()
 
 
-def _first_local_user(worker: WorkerContext, invite: Message) -> User | None:
+def _local_user_in_ruri_or_from(worker: WorkerContext, invite: Message) -> User | None:
     """Return the local user in an INVITE's Request-URI, or else the one in its From; None if
     neither is local.
     """

@@ -16,7 +16,7 @@ from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.refer import transferee_name_addr
-from proxy.features.dialog_tracking.identity import requests_privacy, stored_identity_headers
+from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
 from proxy.features.toll_fraud.parties import find_dialog_party
 from proxy.sip.message import parse
 
@@ -38,10 +38,10 @@ def connected_line_header(tracker: DialogTracker, party: CallEndpoint, refer: by
     if dialog is None:
         return b""
     record = dialog.record()
-    if requests_privacy(stored_identity_headers(dialog, party)):
+    if has_privacy_header(stored_caller_id_headers(dialog, party)):
         name_addr = ANONYMOUS_FROM
-    elif record.answered_by and not party.is_caller:
-        name_addr = b"<sip:%b>" % record.answered_by
+    elif record.answered_by_aor and not party.is_caller:
+        name_addr = b"<sip:%b>" % record.answered_by_aor
     elif refer:
         name_addr = transferee_name_addr(parse(refer), record, party)
     elif party.is_caller:

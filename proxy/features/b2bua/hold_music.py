@@ -33,7 +33,7 @@ from proxy.dialog.states import EndReason
 from proxy.features.b2bua.attended_transfer import SDP_DIRECTION_PATTERN, inactive_sdp
 from proxy.features.b2bua.messages import AckRequest
 from proxy.features.b2bua.offer_answer import is_sdp_compatible, reusable_sdp_offer
-from proxy.features.b2bua.refer import find_party_leg
+from proxy.features.b2bua.refer import find_leg_of_call_endpoint
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, ignore_sdp
 from proxy.features.b2bua.session_refresh import SessionRefreshReinvite
 from proxy.features.media.music_on_hold import start_music
@@ -88,7 +88,7 @@ class MusicOnHold(TimerOwner):
         """Stop handling responses from the media server."""
         self.transferor_reinvite = None
         if self.media_server_invite is not None:
-            self.bridge_manager.loopback.handlers_by_via_branch.pop(
+            self.bridge_manager.channel_to_own_policy.handlers_by_via_branch.pop(
                 self.media_server_invite.message.branch, None
             )
 
@@ -98,7 +98,9 @@ class MusicOnHold(TimerOwner):
         """Handle a response to the INVITE to the media server."""
         if response.status >= 300:
             if self.media_server_invite is not None:
-                self.bridge_manager.loopback.ack_non_2xx_response(self.media_server_invite)
+                self.bridge_manager.channel_to_own_policy.ack_non_2xx_response(
+                    self.media_server_invite
+                )
             self.skip_media_server()
         elif response.status >= 200:
             self._on_media_server_2xx(response)
@@ -126,14 +128,15 @@ class MusicOnHold(TimerOwner):
             or transfer_state.step != STEP_CALLING_TARGET
             or not raw_sdp
             or transfer_state.interim_answer_sdp
-            or transfer_state.is_bye_pending
+            or transfer_state.is_call_ending
         ):
             connect(b"", b"")
         elif (
-            self.transfer.transferee_offer_reinvite is not None and transfer_state.interim_ack_cseq
+            self.transfer.offerless_reinvite_to_transferee is not None
+            and transfer_state.interim_ack_cseq
         ):
-            resume = self._defer_steps_during_reinvite(connect)
-            received_sdp = self.transfer.transferee_offer_reinvite.received_sdp
+            resume = self._pause_transfer_during_reinvite(connect)
+            received_sdp = self.transfer.offerless_reinvite_to_transferee.received_sdp
             self.transfer.answer_pending_offer(raw_sdp, lambda: resume(received_sdp, b""))
         else:
             self.send_hold_offer(raw_sdp, connect)
@@ -184,11 +187,11 @@ class MusicOnHold(TimerOwner):
         _, transfer_state = self.transfer.load_dialog_and_state()
         if transfer_state is None or transfer_state.step != STEP_CALLING_TARGET:
             return
-        self.transfer.set_stored_state_fields(
+        self.transfer.set_fields_in_transfer_state(
             moh_uri=b"", moh_reinvite_cseq=transfer_state.interim_ack_cseq
         )
         if transfer_state.has_transferor_left and not transfer_state.interim_answer_sdp:
-            self.transfer.control_media_relay_music(self.transferee, start_music)
+            self.transfer.start_or_stop_media_relay_music(self.transferee, start_music)
 
     # -- transferee and transferor ----------------------------------------------------------------
 
@@ -202,7 +205,7 @@ class MusicOnHold(TimerOwner):
             is_new = offer != b"" and not is_sdp_compatible(
                 transfer_state.sdp_offered_to_target, offer, offer
             )
-            self.transfer.set_stored_state_fields(
+            self.transfer.set_fields_in_transfer_state(
                 needs_transferee_offer=int(is_new),
                 interim_ack_cseq=transfer_state.interim_ack_cseq if offer else 0,
             )
@@ -210,7 +213,7 @@ class MusicOnHold(TimerOwner):
             on_offer(offer)
 
         self.transfer.request_transferee_offer(
-            self._defer_steps_during_reinvite(on_transferee_offer)
+            self._pause_transfer_during_reinvite(on_transferee_offer)
         )
 
     def send_hold_offer(self, offer: bytes, on_sdp: SdpCallback) -> None:
@@ -223,7 +226,7 @@ class MusicOnHold(TimerOwner):
 
         def store_offer(raw_sdp: bytes, answer: bytes) -> None:
             if raw_sdp:
-                self.transfer.set_stored_state_fields(moh_offer_sdp=offer)
+                self.transfer.set_fields_in_transfer_state(moh_offer_sdp=offer)
             on_sdp(raw_sdp, answer)
 
         self._reinvite_transferee("moh_reinvite_cseq", offer, store_offer)
@@ -238,7 +241,7 @@ class MusicOnHold(TimerOwner):
                 self.transferee,
                 transfer_state,
                 sdp,
-                self._defer_steps_during_reinvite(ignore_sdp),
+                self._pause_transfer_during_reinvite(ignore_sdp),
             ).send_reinvite()
 
     def _reinvite_transferee(self, cseq_field: str, offer: bytes, on_sdp: SdpCallback) -> None:
@@ -251,10 +254,10 @@ class MusicOnHold(TimerOwner):
             self.transferee,
             cseq_field,
             offer,
-            self._defer_steps_during_reinvite(on_sdp),
+            self._pause_transfer_during_reinvite(on_sdp),
         ).send_reinvite()
 
-    def _defer_steps_during_reinvite(self, on_sdp: SdpCallback) -> SdpCallback:
+    def _pause_transfer_during_reinvite(self, on_sdp: SdpCallback) -> SdpCallback:
         """Pause the transfer until the pending re-INVITE to the transferee has completed.
 
         Return the result callback for that re-INVITE. It calls `on_sdp`, and afterwards runs the
@@ -282,7 +285,7 @@ class MusicOnHold(TimerOwner):
             and transfer_state.step == STEP_CALLING_TARGET
             and transfer_state.has_both_parties
         ):
-            call_end = transfer_state.transferor_endpoint(self.transfer.key)
+            call_end = transfer_state.transferor_endpoint(self.transfer.dialog_key)
             hold_sdp = inactive_sdp(self.transferee_sdp)
             self.transfer.is_hold_reinvite_pending = True
             Reinvite(
@@ -297,7 +300,7 @@ class MusicOnHold(TimerOwner):
         """Reconnect transferee and transferor after the transfer has failed."""
         if transfer_state.transferor_offer_cseq and self._offer_sdp_to_transferor():
             return
-        call_end = transfer_state.transferor_endpoint(self.transfer.key)
+        call_end = transfer_state.transferor_endpoint(self.transfer.dialog_key)
         self.transferor_reinvite = Reinvite(
             self.transfer, call_end, "transferor_reinvite_cseq", b"", self._on_transferor_offer
         )
@@ -311,7 +314,7 @@ class MusicOnHold(TimerOwner):
         request = self.transferor_reinvite
         if offer:
             self._reinvite_transferee(
-                "transferee_return_reinvite_cseq", offer, self._on_transferee_sdp_answer
+                "transferee_reconnect_cseq", offer, self._on_transferee_sdp_answer
             )
         elif (
             request is None
@@ -319,7 +322,7 @@ class MusicOnHold(TimerOwner):
             or not self._offer_sdp_to_transferor()
         ):
             self.transfer.close()
-            self.bridge_manager.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
+            self.bridge_manager.end_call(self.transfer.dialog_key, EndReason.UPSTREAM_BYE)
 
     def _offer_sdp_to_transferor(self) -> bool:
         """Send the transferor a re-INVITE with the transferee's SDP, after a failed transfer.
@@ -332,13 +335,17 @@ class MusicOnHold(TimerOwner):
         if transfer_state is None or party is None:
             return False
         offer = reusable_sdp_offer(party.dialog, self.transferee)
-        party_leg = find_party_leg(party.record, self.transferee)
-        if offer and party_leg is not None and self.transferee.dialog_key == self.transfer.key:
+        party_leg = find_leg_of_call_endpoint(party.record, self.transferee)
+        if (
+            offer
+            and party_leg is not None
+            and self.transferee.dialog_key == self.transfer.dialog_key
+        ):
             # the stored SDP has not passed this call's media relay yet
             offer = SDP_DIRECTION_PATTERN.sub(b"", party_leg.sdp)
         if not offer:
             return False
-        call_end = transfer_state.transferor_endpoint(self.transfer.key)
+        call_end = transfer_state.transferor_endpoint(self.transfer.dialog_key)
         self.transferor_reinvite = None
         Reinvite(
             self.transfer, call_end, "transferor_offer_cseq", offer, self._on_transferor_sdp_answer
@@ -353,7 +360,8 @@ class MusicOnHold(TimerOwner):
         The call is ended if the transferor gave no answer.
         """
         self._on_transferor_offer(
-            raw_sdp, raw_sdp if self.transferee.dialog_key == self.transfer.key else sdp_answer
+            raw_sdp,
+            raw_sdp if self.transferee.dialog_key == self.transfer.dialog_key else sdp_answer,
         )
 
     def _on_transferee_sdp_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:

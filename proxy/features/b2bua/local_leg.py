@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import LOCAL_REQUEST_LISTENER_ID, VIA_BRANCH_MAGIC_COOKIE
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS, VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import (
     CallEndpoint,
@@ -72,21 +72,21 @@ class LocalCallee:
         call.
         """
         relay, media = request.relay_state, self.worker.features.get(MediaAnchor)
-        parking_state.local_to_tag = self.worker.signer.via_branch_for_own_request(
+        parking_state.local_to_tag = self.worker.branch_and_route_signer.via_branch_for_own_request(
             b"waits " + dialog.key
         )[len(VIA_BRANCH_MAGIC_COOKIE) :]
         dialog.edit_record(partial(store_parking_state, parking_state=parking_state))
         if (
             media is not None
-            and media.music_file
+            and media.music_on_hold_path
             and parking_state.slot
             and not is_media_anchored(dialog)
         ):
             media.anchor_call(dialog, MediaSession())
-        listener: Address = self.worker.identity.listeners[relay.listener]
+        listener: Address = self.worker.server_identity.listeners[relay.listener]
 
         def respond(response: Message) -> None:
-            dialog.on_answer(response, listener.uri_target, listener.hostport)
+            dialog.on_answer(response, listener.hostport_with_uri_params, listener.hostport)
             self._send_200(request, response)
 
         self._accept_request(request, dialog, dialog, media, respond)
@@ -128,7 +128,7 @@ class LocalCallee:
         The SDP of request and response goes through the call's media relay, if any. An offer
         without audio is rejected with 488.
         """
-        relay, identity = request.relay_state, self.worker.identity
+        relay, identity = request.relay_state, self.worker.server_identity
         if not _is_audio_or_no_offer(request.message):
             request.reject(488)
             return
@@ -150,7 +150,7 @@ class LocalCallee:
             is_caller = response.from_tag == dialog_caller_tag(dialog)
             tag = response.to_tag if is_caller else response.from_tag
             party = CallEndpoint(dialog.key, dialog.did, tag, is_caller)
-            respond(with_next_sdp_version(self.bridged_calls.tracker, party, response))
+            respond(with_next_sdp_version(self.bridged_calls.dialog_tracker, party, response))
             if (call := self.bridged_calls.load_dialog(dialog.key)) is not None:
                 store_sent_sdp(call, party, extract_sdp(response))
 
@@ -161,12 +161,14 @@ class LocalCallee:
     ) -> Message:
         """Build the 200 response to a request, with SDP where one is required."""
         parking_state = read_parking_state(local_dialog.encoded_record) or ParkingState()
-        identity, media = self.worker.identity, self.worker.features.get(MediaAnchor)
+        identity, media = self.worker.server_identity, self.worker.features.get(MediaAnchor)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, b""), b""
         headers += parking_state.connected_identity_header
         if offer or request.method == "INVITE":
             has_music = (
-                media is not None and bool(media.music_file) and is_media_anchored(local_dialog)
+                media is not None
+                and bool(media.music_on_hold_path)
+                and is_media_anchored(local_dialog)
             )
             # a retrieving party gets audio soon
             has_audio = has_music or bool(parking_state.retrieved_call_key)
@@ -188,7 +190,7 @@ class LocalCallee:
             return
         datagram = hide_response(self.worker, ok_response, build_forwarded_response(ok_response))
         server.send_response(200, datagram, self.worker.now)
-        if ok_response.cseq_method == "INVITE" and server.listener != LOCAL_REQUEST_LISTENER_ID:
+        if ok_response.cseq_method == "INVITE" and server.listener != LISTENER_ID_FOR_OWN_REQUESTS:
             invite_key = _invite_key(request.message)
             retransmitter = self.unacked_2xx_responses[invite_key] = Retransmitted2xx(
                 self.unacked_2xx_responses, invite_key, datagram, server
@@ -213,7 +215,7 @@ class LocalCallee:
         is_late = (
             TRANSFER_RECHECK_INTERVAL_S
             <= since_s
-            < self.worker.transaction_layer.transaction_timeout
+            < self.worker.transaction_layer.transaction_timeout_s
         )
         return (
             is_parked_call_unacked(record, parking_state)
@@ -223,7 +225,7 @@ class LocalCallee:
 
     # -- server-generated requests to the built-in UAS --------------------------------------------
 
-    def on_generated_request(
+    def on_server_generated_request(
         self,
         record: DialogRecord,
         leg: Leg,
@@ -282,7 +284,7 @@ class Retransmitted2xx(TimerOwner):
         layer = self.server_transaction.layer
         if self.unacked_2xx_by_invite_key.get(self.invite_key) is not self:
             return
-        if self.elapsed_s >= layer.transaction_timeout:
+        if self.elapsed_s >= layer.transaction_timeout_s:
             del self.unacked_2xx_by_invite_key[self.invite_key]
             return
         layer.send_stateless(

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.constants import LOCAL_REQUEST_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.context import WorkerContext
 from proxy.core.request import ServerRequest
-from proxy.features.topology_hiding.b2bua_tags import internalize_response
+from proxy.features.topology_hiding.b2bua_tags import unmask_tags_in_response
 from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
 from proxy.sip.message import Message, parse
@@ -18,7 +18,7 @@ TRANSACTION_EVENT_ACK_RECEIVED = int(Stimulus.ACK_RECEIVED)
 LoopbackHandler = Callable[[Message], None]
 
 
-class Loopback(TimerOwner):
+class SipRequestLoopback(TimerOwner):
     """The channel through which a worker sends SIP requests to itself, so that the policy routes
     them.
 
@@ -42,7 +42,9 @@ class Loopback(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Dispatch the queued responses to their handlers."""
         while self.queued_responses:
-            message = internalize_response(self.worker.signer, parse(self.queued_responses.pop(0)))
+            message = unmask_tags_in_response(
+                self.worker.branch_and_route_signer, parse(self.queued_responses.pop(0))
+            )
             handler = self.handlers_by_via_branch.get(message.branch)
             if handler is not None:
                 handler(message)
@@ -59,7 +61,7 @@ class Loopback(TimerOwner):
         relay.top_via = message.value(message.first_header_index(VIA))
         relay.source_host_and_connection = message.via.host
         request.server_transaction = self.worker.transaction_layer.create_server_transaction(
-            message, receiver, LOCAL_REQUEST_LISTENER_ID, request
+            message, receiver, LISTENER_ID_FOR_OWN_REQUESTS, request
         )
         self.handlers_by_via_branch[message.branch] = handler
 

@@ -44,11 +44,13 @@ class AckRequest(ClientRequest):
         self.send_to(self.routing.next_hop, self.routing.socket)
 
     def _send(self, address: Address) -> None:
-        identity = self.worker.identity
+        identity = self.worker.server_identity
         listener = identity.select_listener(address, self.preferred_listener, 0)
-        if listener >= 0 and (self.destination_check is None or self.destination_check(address)):
+        if listener >= 0 and (
+            self.is_destination_allowed is None or self.is_destination_allowed(address)
+        ):
             local_hostport = identity.contact_address(listener, self.advertised_name)
-            datagram = self.build_request(
+            datagram = self.request_builder(
                 "ACK", self._build_via_line(listener, b"ACK"), local_hostport
             )
             self.worker.transaction_layer.send_stateless(datagram, address, listener)

@@ -27,7 +27,7 @@ from proxy.features.b2bua.attended_transfer import (
 from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.messages import dummy_request_for_media_relay
-from proxy.features.b2bua.refer import find_party_leg
+from proxy.features.b2bua.refer import find_leg_of_call_endpoint
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.b2bua.states import TransferEvent
 from proxy.features.media.anchoring import dialog_caller_tag, load_media_session
@@ -52,9 +52,9 @@ def reusable_sdp_offer(dialog: Dialog, call_end: CallEndpoint) -> bytes:
     record = dialog.record()
     if has_media_relay(dialog):
         tag = dialog_caller_tag(dialog) if call_end.is_caller else call_end.callee_tag
-        text = load_media_session(dialog).sdp_by_tag.get(tag, PartySdp()).rewritten
+        text = load_media_session(dialog).sdp_by_tag.get(tag, PartySdp()).rewritten_sdp
     else:
-        party_leg = find_party_leg(record, call_end)
+        party_leg = find_leg_of_call_endpoint(record, call_end)
         text = b"" if party_leg is None else party_leg.sdp
     addresses = parse_sdp(text).addresses
     if (
@@ -143,7 +143,7 @@ class TransfereeOfferReinvite(Reinvite):
 
     def __init__(self, transfer: Transfer, transferee: CallEndpoint, on_sdp: SdpCallback) -> None:
         super().__init__(transfer, transferee, "interim_ack_cseq", b"", on_sdp)
-        self.is_answered = False
+        self.has_sdp_answer = False
 
     def send_answer(self, sdp: bytes, on_done: Callable[[], None]) -> bool:
         """Send the ACK that answers the transferee's SDP offer with `sdp`.
@@ -152,10 +152,10 @@ class TransfereeOfferReinvite(Reinvite):
         """
         party = self.transfer.bridge_manager.find_party(self.recipient)
         is_rejected = self.final_response is not None and not self.received_sdp
-        if party is None or self.is_answered or is_rejected:
+        if party is None or self.has_sdp_answer or is_rejected:
             return False
         dialog, record, leg = party
-        self.is_answered = True
+        self.has_sdp_answer = True
 
         def send(message: Message) -> None:
             self.send_ack(extract_sdp(message))
@@ -170,7 +170,7 @@ class TransfereeOfferReinvite(Reinvite):
 
     def send_ack(self, sdp_answer: bytes) -> None:
         """Store the SDP answer in the transfer state, then send it to the transferee in the ACK."""
-        if self.transfer.set_stored_state_fields(
+        if self.transfer.set_fields_in_transfer_state(
             interim_answer_sdp=sdp_answer, moh_reinvite_cseq=self.cseq
         ):
             super().send_ack(sdp_answer)
@@ -182,7 +182,7 @@ def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> Non
     Its offer is passed on to the transfer target. If it makes none, or one that only continues a
     hold, it is offered the target's SDP instead.
     """
-    request = transfer.transferee_offer_reinvite
+    request = transfer.offerless_reinvite_to_transferee
     if (
         request is None
         or request.final_response is None
@@ -197,7 +197,9 @@ def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> Non
 
 def _offer_sdp_to_transferee(transfer: Transfer, **values: int) -> None:
     """Re-INVITE the transferee with the target's SDP, instead of asking for an offer."""
-    transfer.set_stored_state_fields(needs_transferee_offer=0, transferee_reinvite_cseq=0, **values)
+    transfer.set_fields_in_transfer_state(
+        needs_transferee_offer=0, transferee_reinvite_cseq=0, **values
+    )
     transfer.retry_transferee_reinvite()
 
 
@@ -215,7 +217,7 @@ class TransfereeReinvite(Reinvite):
             partial(_on_transferee_hung_up, transfer),
         )
         self.connected_line_header = connected_line_header(
-            transfer.bridge_manager.tracker, transfer_state.target_endpoint
+            transfer.bridge_manager.dialog_tracker, transfer_state.target_endpoint
         )
 
     def on_final_status(self, status: int) -> None:
@@ -283,7 +285,9 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
         transfer_state is not None
         and transfer_state.sdp_renegotiation_count >= MAX_SDP_RENEGOTIATIONS
     ):
-        transfer.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
+        transfer.set_fields_in_transfer_state(
+            moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
+        )
         transfer.abort_after_target_answered(b"488 Not Acceptable Here")
     elif transfer_state is not None and transfer_state.is_attended:
         transfer.advance_state_machine(
@@ -294,7 +298,7 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
             transferee_updated_sdp=sdp,
             sdp_renegotiation_count=transfer_state.sdp_renegotiation_count + 1,
         )
-        transfer.target_tag = b""
+        transfer.target_to_tag = b""
         transfer.continue_attended_transfer()
     elif transfer_state is not None:
         transfer_state.transferee_updated_sdp = sdp

@@ -26,7 +26,7 @@ from proxy.dialog.bridge import (
     read_transfer_state,
     store_transfer_state,
 )
-from proxy.dialog.deadlines import confirm_without_ack
+from proxy.dialog.deadlines import confirm_dialog_without_ack
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
@@ -41,17 +41,17 @@ from proxy.features.b2bua.local_leg import store_parking_state
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer, reusable_sdp_offer
 from proxy.features.b2bua.refer import is_sip_uri, make_server_initiated_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.identity import store_caller_identity_headers
+from proxy.features.dialog_tracking.identity import store_caller_id_headers
 from proxy.features.media.anchoring import is_media_anchored
 from proxy.features.pickup.call_pickup import reject_unauthorized_pickup
-from proxy.sip.uri import parse_uri, uri_with
+from proxy.sip.uri import parse_uri, replace_uri_parts
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
     from proxy.features.b2bua.bridges import BridgeManager
 
 STATUS_BUSY_HERE: Final = 486
-REDIRECT_ON_HANG_UP_COMMAND: Final = b"on_hang_up"  # recorded instead of the transferor
+REDIRECT_ON_CALLEE_HANG_UP_LABEL: Final = b"on_hang_up"  # recorded instead of the transferor
 MAX_PARK_SECONDS: Final = 86_400
 INFINITE_RECALL_TIMEOUT_S: Final = 10 * 365 * MAX_PARK_SECONDS
 
@@ -85,7 +85,7 @@ def park(
         request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
-        _require_call_tracker(request).bridge_manager.local_uas.answer_call(
+        _require_call_tracker(request).bridge_manager.uas_for_call_parking.answer_call(
             request, dialog, parking_state
         )
     return True
@@ -128,9 +128,9 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     if request.is_from_us:
         parked_party = CallEndpoint(parked_call.key, parked_call.did, b"", True)
         parking_state.connected_identity_header = connected_line_header(
-            bridge_manager.tracker, parked_party
+            bridge_manager.dialog_tracker, parked_party
         )
-    bridge_manager.local_uas.answer_call(request, dialog, parking_state)
+    bridge_manager.uas_for_call_parking.answer_call(request, dialog, parking_state)
     return True
 
 
@@ -150,10 +150,10 @@ def _create_dialog_or_reject(request: ProxyRequest) -> Dialog | None:
             "only an initial INVITE can be parked; park an established call by a transfer"
         )
     request.ensure_worker_owns_request()
-    relay.record_route = True
+    relay.adds_record_route = True
     if not calls.create_dialog(relay, 0, 0, b"") or relay.dialog is None:
         request.reject(503)
-    store_caller_identity_headers(relay)
+    store_caller_id_headers(relay)
     return relay.dialog
 
 
@@ -162,7 +162,7 @@ def _parking_slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
     the Request-URI.
     """
     domains = request.worker.registrar.rules.domains
-    return domains.aor_key_for_uri(parse_uri(uri_with(request.uri, slot, None, None)))
+    return domains.aor_key_for_uri(parse_uri(replace_uri_parts(request.uri, slot, None, None)))
 
 
 def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | None:
@@ -170,7 +170,7 @@ def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | No
 
     A call that is already being retrieved, or that belongs to another node, is not returned.
     """
-    store = bridge_manager.tracker.store
+    store = bridge_manager.dialog_tracker.store
     key = store.profiles.make_table_key(PARKED_CALLS_PROFILE, slot)
     for hash32 in store.profiles.table.list_dialog_hashes(key):
         for name, _, _ in store.table.bucket_records(hash32):
@@ -188,7 +188,7 @@ def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | No
             if transfer_state is not None and not transfer_state.is_caller_replaced(name):
                 continue
             # otherwise it is still ringing at the media server
-            if _parked_call_to_tag(dialog.record(), parking_state):
+            if _callee_tag_of_parked_call(dialog.record(), parking_state):
                 return dialog
     return None
 
@@ -211,7 +211,7 @@ def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
     reusable.
     """
     parking_state = read_parking_state(parked_dialog.encoded_record) or ParkingState()
-    tag = _parked_call_to_tag(parked_dialog.record(), parking_state)
+    tag = _callee_tag_of_parked_call(parked_dialog.record(), parking_state)
     return reusable_sdp_offer(
         parked_dialog, CallEndpoint(parked_dialog.key, parked_dialog.did, tag, True)
     )
@@ -226,9 +226,9 @@ def retrieve_or_recall_if_due(
     the parked call. A parked call whose time is up is transferred back to the user who parked it
     (recall), or ended if there is no recall target.
     """
-    if bridge_manager.local_uas.has_missed_ack(dialog, parking_state):
-        dialog.edit_record(_confirm_without_ack)
-        bridge_manager.local_uas.start_music_or_unpark(dialog)
+    if bridge_manager.uas_for_call_parking.has_missed_ack(dialog, parking_state):
+        dialog.edit_record(_confirm_dialog_without_ack)
+        bridge_manager.uas_for_call_parking.start_music_or_unpark(dialog)
     elif parking_state.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
             _bridge_parked_call(bridge_manager, dialog, parking_state)
@@ -240,9 +240,9 @@ def retrieve_or_recall_if_due(
         bridge_manager.in_dialog_sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
 
 
-def _confirm_without_ack(record: DialogRecord) -> bool:
+def _confirm_dialog_without_ack(record: DialogRecord) -> bool:
     """Mark a dialog as confirmed although its ACK was never seen."""
-    confirm_without_ack(record)
+    confirm_dialog_without_ack(record)
     return True
 
 
@@ -259,14 +259,14 @@ def start_parking_recall(
     if not target:
         return False
     branch_seed = b"parked %b %d" % (dialog.key, parking_state.expires_at)
-    token = bridge_manager.worker.signer.via_branch_for_own_request(branch_seed)[
+    token = bridge_manager.worker.branch_and_route_signer.via_branch_for_own_request(branch_seed)[
         len(VIA_BRANCH_MAGIC_COOKIE) :
     ]
     call_end = CallEndpoint(
-        dialog.key, dialog.did, _parked_call_to_tag(dialog.record(), parking_state), False
+        dialog.key, dialog.did, _callee_tag_of_parked_call(dialog.record(), parking_state), False
     )
     transfer_state = make_server_initiated_transfer(
-        call_end, target, token, parking_state.slot or REDIRECT_ON_HANG_UP_COMMAND
+        call_end, target, token, parking_state.slot or REDIRECT_ON_CALLEE_HANG_UP_LABEL
     )
     parking_state.expires_at = wall + parking_state.recall_after_s
 
@@ -282,7 +282,7 @@ def start_parking_recall(
     return True
 
 
-def _parked_call_to_tag(record: DialogRecord, parking_state: ParkingState) -> bytes:
+def _callee_tag_of_parked_call(record: DialogRecord, parking_state: ParkingState) -> bytes:
     """Return the To tag of a parked call. The tag is this server's if it answered the call itself,
     and otherwise that of the music-on-hold server.
     """
@@ -314,7 +314,7 @@ def _bridge_parked_call(
     if parked_call is not None and parked_call.is_live and parked_state is not None:
         if _is_parking_in_progress(bridge_manager, parked_call):
             return  # the retrieving call stays due and is retried
-        tag = _parked_call_to_tag(parked_call.record(), parked_state)
+        tag = _callee_tag_of_parked_call(parked_call.record(), parked_state)
         transfer_state = TransferState(
             STEP_AWAITING_TARGET_OFFER,
             callee_tag=tag,

@@ -15,7 +15,7 @@ from proxy.features.b2bua.refer import decode_billed_user, make_server_initiated
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
 
-RECALL_COMMAND: Final = b"recall"  # recorded instead of the transferor
+RECALL_AS_TRANSFER_INITIATOR: Final = b"recall"  # recorded instead of the transferor
 
 
 def may_recall_transferor(transfer_state: TransferState) -> bool:
@@ -30,16 +30,18 @@ def may_recall_transferor(transfer_state: TransferState) -> bool:
         and not transfer_state.target_call_callee_tag
     )
     # the policy has ruled out a recall
-    is_disabled = transfer_state.cancel_on_hangup or transfer_state.sends_bye_to_transferor
+    is_disabled = (
+        transfer_state.cancels_on_transferor_hangup or transfer_state.sends_bye_to_transferor
+    )
     is_reinvited = transfer_state.transferor_reinvite_cseq > 0
     return (
         is_blind
         and bool(transfer_state.billed_user)
-        and not (is_disabled or is_reinvited or transfer_state.is_bye_pending)
+        and not (is_disabled or is_reinvited or transfer_state.is_call_ending)
     )
 
 
-def build_recall_transfer_state(
+def build_transfer_back_to_transferor(
     signer: Signer, key: bytes, failed_state: TransferState
 ) -> TransferState:
     """Build the state of a transfer that takes the transferee back to the transferor.
@@ -56,7 +58,7 @@ def build_recall_transfer_state(
         failed_state.transferor_endpoint(key),
         user_uri(user),
         token,
-        RECALL_COMMAND,
+        RECALL_AS_TRANSFER_INITIATOR,
         refer_to_header,
     )
     transfer_state.billed_user, transfer_state.has_transferor_left = failed_state.billed_user, 1

@@ -7,7 +7,7 @@ from urllib.parse import unquote_to_bytes
 
 from proxy.constants import ALLOW_HEADER_LINE
 from proxy.core.header_changes import validate_header_value
-from proxy.core.privacy import is_anonymous_uri, requests_identity_privacy
+from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.core.user import User
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEndpoint, TransferState
 from proxy.dialog.decoded import DialogRecord, Leg
@@ -20,9 +20,9 @@ from proxy.registrar.domains import Domains
 from proxy.sip.header_ids import REFER_TO, REFERRED_BY
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.message import Message
-from proxy.sip.uri import Uri, escape_user, parse_uri, uri_with
+from proxy.sip.uri import Uri, escape_user, parse_uri, replace_uri_parts
 
-INITIAL_CSEQ: Final = 1  # can start at 1 because the From tag is new
+TARGET_INVITE_CSEQ: Final = 1  # can start at 1 because the From tag is new
 VISUAL_SEPARATORS: Final = b"-.()"  # RFC 3966 §5.1.1
 
 
@@ -57,13 +57,14 @@ def parse_refer_to(
             local_uri = local_uri or _default_domain_uri(refer, domains)
             number = uri.user.partition(b";")[0].translate(None, VISUAL_SEPARATORS)
             return ReferTarget(
-                uri_with(local_uri, number, None, None) if local_uri else target_uri, replaces
+                replace_uri_parts(local_uri, number, None, None) if local_uri else target_uri,
+                replaces,
             )
         contact_hosts = {
             parse_uri(item).host for item in map(_uri_of_contact, refer.named(b"Contact")) if item
         }
         if local_uri is not None and is_phone and uri.user and uri.host in contact_hosts:
-            return ReferTarget(uri_with(local_uri, uri.user, None, None), replaces)
+            return ReferTarget(replace_uri_parts(local_uri, uri.user, None, None), replaces)
         return ReferTarget(_without_method_param(target_uri), replaces)
     except (BadMessage, ValueError):
         return None
@@ -126,7 +127,7 @@ def transferor_headers(refer: Message, user: User | None, domains: Domains) -> b
     referrer = refer.header(REFERRED_BY) or b"<%b>" % (
         refer.from_uri if is_own_from else transferor_uri
     )
-    is_private = is_anonymous or requests_identity_privacy(refer, None)
+    is_private = is_anonymous or asks_for_identity_privacy(refer, None)
     return header_line(b"Referred-By", referrer) + diversion_line(transferor_uri, is_private)
 
 
@@ -214,7 +215,7 @@ def build_target_invite(
         b"From: %b;tag=%b\r\n" % (caller, tag),
         b"To: <%b>\r\n" % refer_target.uri,
         b"Call-ID: %b\r\n" % call_id,
-        b"CSeq: %d INVITE\r\n" % INITIAL_CSEQ,
+        b"CSeq: %d INVITE\r\n" % TARGET_INVITE_CSEQ,
         b"Contact: <%b>\r\n" % contact,
         ALLOW_HEADER_LINE,
         headers,
@@ -270,7 +271,7 @@ def refer_notify_content(cseq: int, status: bytes, is_last: bool) -> tuple[bytes
     return headers, b"SIP/2.0 %b\r\n" % status
 
 
-def find_party_leg(record: DialogRecord, call_end: CallEndpoint) -> Leg | None:
+def find_leg_of_call_endpoint(record: DialogRecord, call_end: CallEndpoint) -> Leg | None:
     """Return the dialog's caller leg or callee leg, whichever `call_end` refers to. Return None if
     the callee leg with that To tag no longer exists.
     """

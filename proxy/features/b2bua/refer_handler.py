@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.context import WorkerContext
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.core.privacy import strip_identity_headers
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
@@ -24,9 +24,9 @@ from proxy.dialog.bridge import (
     STEP_TRANSFER_FAILED,
     CallEndpoint,
     TransferState,
+    mark_party_as_departed,
     read_bridge,
     read_transfer_state,
-    record_party_left,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
@@ -58,7 +58,7 @@ from proxy.features.b2bua.refer import (
     decode_billed_user,
     derive_new_dialog_key,
     diversion_line,
-    find_party_leg,
+    find_leg_of_call_endpoint,
     has_refer_sub_false,
     is_sip_uri,
     parse_refer_to,
@@ -66,11 +66,11 @@ from proxy.features.b2bua.refer import (
     transferor_headers,
     user_uri,
 )
-from proxy.features.b2bua.stored_transfer import transferee_call_end
+from proxy.features.b2bua.stored_transfer import endpoint_of_transferee
 from proxy.features.b2bua.transfer import SDP_ANSWER_TIMEOUT_S, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.identity import requests_privacy, stored_identity_headers
-from proxy.features.gateways.failover import sending_gateway
+from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
+from proxy.features.gateways.failover import find_source_gateway
 from proxy.features.toll_fraud.parties import find_dialog_party, find_sender_and_receiver, local_aor
 from proxy.features.toll_fraud.payers import user_for_aor
 from proxy.features.toll_fraud.refer import (
@@ -102,40 +102,42 @@ class AcceptedTransfer:
 
     def __init__(
         self,
-        transfer: Transfer,
+        transfer_handler: Transfer,
         transfer_state: TransferState,
         invite_to_target: Message,
-        user: User | None,
+        billed_user: User | None,
         transferee_address: Address,
     ) -> None:
-        self.transfer = transfer
+        self.transfer_handler = transfer_handler
         self.transfer_state = transfer_state
         self.invite_to_target = invite_to_target
-        self.user = user
+        self.billed_user = billed_user
         # the transferee's address, for which responses are prepared
         self.transferee_address = transferee_address
 
-    def continue_policy_with_invite(self, refer: ServerRequest, call: ServerRequest) -> Pending:
+    def continue_policy_with_invite(
+        self, refer: ServerRequest, call: ServerRequest
+    ) -> PendingResult:
         """Start the INVITE to the transfer target, and return an awaitable for the policy.
 
         The policy coroutine that handled the REFER awaits it, and then continues with the INVITE as
         its request.
         """
-        self.inject_invite(call)
-        return ReferToInviteHandover(refer, call)
+        self.prepare_invite_for_routing(call)
+        return ResumePolicyWithInvite(refer, call)
 
-    def inject_invite(self, call: ServerRequest) -> None:
+    def prepare_invite_for_routing(self, call: ServerRequest) -> None:
         """Set up the server's own INVITE to the transfer target, so that the policy can route it.
 
         This also creates the dialog record of the new call, and starts hold or music for the
         transferee.
         """
-        transfer = self.transfer
-        transfer.target_request, transfer.target_invite = call, self.invite_to_target
-        transfer.bridge_manager.loopback.inject_request(
+        transfer = self.transfer_handler
+        transfer.target_invite_server_request, transfer.target_invite = call, self.invite_to_target
+        transfer.bridge_manager.channel_to_own_policy.inject_request(
             call, self.transferee_address, transfer.on_response
         )
-        _track_transfer_call(call, self.transfer_state, self.user, transfer.key)
+        _track_transfer_call(call, self.transfer_state, self.billed_user, transfer.dialog_key)
         if self.transfer_state.moh_uri == HOLD_WITHOUT_MUSIC:
             self._hold_transferee()
         elif self.transfer_state.moh_uri:
@@ -148,11 +150,11 @@ class AcceptedTransfer:
 
     def _hold_transferee(self) -> None:
         """Put the transferee on hold, if its SDP is known."""
-        transfer, transfer_state = self.transfer, self.transfer_state
+        transfer, transfer_state = self.transfer_handler, self.transfer_state
         dialog = transfer.load_dialog()
         if dialog is not None and transfer_state.sdp_offered_to_target:
             music_on_hold = transfer.music_on_hold = MusicOnHold(
-                transfer, transferee_call_end(dialog, transfer_state)
+                transfer, endpoint_of_transferee(dialog, transfer_state)
             )
             music_on_hold.send_hold_offer(
                 inactive_sdp(transfer_state.sdp_offered_to_target),
@@ -163,14 +165,16 @@ class AcceptedTransfer:
         """Call the music-on-hold server on behalf of the transferee. If an earlier call to that
         server for the same transfer has ended, no new one is made.
         """
-        bridge_manager = self.transfer.bridge_manager
+        bridge_manager = self.transfer_handler.bridge_manager
         transfer_state = self.transfer_state
-        worker = self.transfer.worker
+        worker = self.transfer_handler.worker
         tag = _local_tag_from_refer(worker, b"music", parse(transfer_state.refer_request))
-        key = transfer_state.moh_call_key or derive_new_dialog_key(self.transfer.key, tag)
-        dialog = bridge_manager.load_dialog(self.transfer.key)
+        key = transfer_state.moh_call_key or derive_new_dialog_key(
+            self.transfer_handler.dialog_key, tag
+        )
+        dialog = bridge_manager.load_dialog(self.transfer_handler.dialog_key)
         stored_call = bridge_manager.load_dialog(key)
-        transferee = None if dialog is None else transferee_call_end(dialog, transfer_state)
+        transferee = None if dialog is None else endpoint_of_transferee(dialog, transfer_state)
         transferee_call = (
             None if transferee is None else bridge_manager.load_dialog(transferee.dialog_key)
         )
@@ -181,15 +185,15 @@ class AcceptedTransfer:
             or transfer_state.step != STEP_CALLING_TARGET
         ):
             return
-        music_on_hold = MusicOnHold(self.transfer, transferee, key)
+        music_on_hold = MusicOnHold(self.transfer_handler, transferee, key)
         if stored_call is not None and stored_call.state > DialogState.CONFIRMED_NA:
             # the server rejected the call, and the worker crashed before handling that
             if not transfer_state.moh_reinvite_cseq:
                 music_on_hold.skip_media_server()
             return
-        self.transfer.set_stored_state_fields(moh_call_key=key)
+        self.transfer_handler.set_fields_in_transfer_state(moh_call_key=key)
         record = transferee_call.record()
-        self.transfer.music_on_hold = music_on_hold
+        self.transfer_handler.music_on_hold = music_on_hold
 
         def invite_media_server(offer: bytes) -> None:
             music_invite = _build_transfer_invite(
@@ -204,11 +208,13 @@ class AcceptedTransfer:
             call = music_on_hold.media_server_invite = request_class(
                 worker, music_invite, self.transferee_address, transfer_state.refer_listener_id
             )
-            bridge_manager.loopback.inject_request(
+            bridge_manager.channel_to_own_policy.inject_request(
                 call, self.transferee_address, music_on_hold.on_response
             )
-            _track_transfer_call(call, transfer_state, self.user, self.transfer.key)
-            call.relay_state.topology_hiding = _inherited_topology_hiding(record, transferee)
+            _track_transfer_call(
+                call, transfer_state, self.billed_user, self.transfer_handler.dialog_key
+            )
+            call.relay_state.topology_hiding_state = _inherited_topology_hiding(record, transferee)
             call.run(_relay_to_request_uri)
 
         if transfer_state.needs_transferee_offer or transfer_state.interim_ack_cseq:
@@ -252,12 +258,13 @@ async def accept_refer(
             return None
     if not request.ensure_transaction():
         return None
-    gateway = sending_gateway(request)
+    gateway = find_source_gateway(request)
     # Microsoft Teams expects the new call at its own host
-    is_phone = gateway is None or not gateway.our_name
+    is_phone = gateway is None or not gateway.advertised_hostport
     refer_target = parse_refer_to(request.message, domains, user, is_phone) or refer_target
     transfer_state = TransferState(
-        cancel_on_hangup=int(on_leave == "cancel"), final_notify_only=int(notify == "result")
+        cancels_on_transferor_hangup=int(on_leave == "cancel"),
+        final_notify_only=int(notify == "result"),
     )
     transfer_state.needs_transferee_offer = int(renegotiate)
     transfer_state.sends_bye_to_transferor, transfer_state.moh_uri = int(notify == "never"), music
@@ -280,7 +287,7 @@ async def billed_user(request: ProxyRequest) -> User | None:
     gateway or a trusted address; the new call is then authorised by that address, like any other.
     With `[auth]`, any other sender is rejected.
     """
-    if sending_gateway(request) is not None or source_group(request) >= 0:
+    if find_source_gateway(request) is not None or source_group(request) >= 0:
         return None
     if needs_authentication(request):
         return await authenticate(request, must_own_uri=False)
@@ -351,7 +358,7 @@ def _start_transfer(
         state = transfer_state
         _fill_state_from_refer(state, request, dialog, refer_target, user, call_end)
         if not dialog.edit_record(
-            partial(bridge_manager.store_transfer_and_schedule_check, transfer_state=state)
+            partial(bridge_manager.store_transfer_and_update_timers, transfer_state=state)
         ):
             request.reply(503)
             return None
@@ -423,10 +430,10 @@ def prepare_call_to_transfer_target(
     transferee's call is gone. `user` is billed for the new call. After a worker crash, exactly the
     same INVITE is built again.
     """
-    transferee = transferee_call_end(dialog, transfer_state)
+    transferee = endpoint_of_transferee(dialog, transfer_state)
     transferee_call = bridge_manager.load_dialog(transferee.dialog_key)
     record = None if transferee_call is None else transferee_call.record()
-    party_leg = None if record is None else find_party_leg(record, transferee)
+    party_leg = None if record is None else find_leg_of_call_endpoint(record, transferee)
     if transferee_call is None or record is None or party_leg is None:
         return None
     if transfer_state.interim_answer_sdp:
@@ -434,17 +441,21 @@ def prepare_call_to_transfer_target(
             transferee, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp
         )
     transfer = Transfer(bridge_manager, dialog.key)
-    transfer.mark_running_on_worker()
+    transfer.add_to_running_transfers()
     # otherwise the INVITE may already have been sent
     if (
         not transfer_state.sdp_offered_to_target
         and bridge_manager.load_dialog(transfer_state.target_call_key) is None
     ):
         transfer_state.sdp_offered_to_target = reusable_sdp_offer(transferee_call, transferee)
-        transfer.set_stored_state_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
+        transfer.set_fields_in_transfer_state(
+            sdp_offered_to_target=transfer_state.sdp_offered_to_target
+        )
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
-    headers = _diverter_headers(bridge_manager.worker, transfer_state, user, record, transferee)
+    headers = _referred_by_and_diversion_lines(
+        bridge_manager.worker, transfer_state, user, record, transferee
+    )
     invite = _build_transfer_invite(
         bridge_manager.worker,
         transfer_state,
@@ -463,7 +474,7 @@ def prepare_call_to_transfer_target(
     )
 
 
-def _diverter_headers(
+def _referred_by_and_diversion_lines(
     worker: WorkerContext,
     transfer_state: TransferState,
     user: User | None,
@@ -504,20 +515,22 @@ def _build_transfer_invite(
 ) -> Message:
     """Build an INVITE on behalf of the transferee in `dialog`; `key` is the new dialog's key."""
     refer, record = parse(transfer_state.refer_request), dialog.record()
-    identity = stored_identity_headers(dialog, transferee)
+    identity = stored_caller_id_headers(dialog, transferee)
     # Otherwise a transferor could learn a restricted number at a server of its own choice.
-    if requests_privacy(identity) and not worker.identity.is_ours(parse_uri(refer_target.uri)):
+    if has_privacy_header(identity) and not worker.server_identity.is_ours(
+        parse_uri(refer_target.uri)
+    ):
         identity = strip_identity_headers(identity)
     if key != transfer_state.target_call_key:  # music on hold
         identity = b""
-    local_hostport = worker.identity.contact_address(
+    local_hostport = worker.server_identity.contact_address(
         transfer_state.refer_listener_id, b""
     ).partition(b";")[0]
     branch = _via_branch_from_refer(
         worker, refer, b"transfer " if key == transfer_state.target_call_key else b"music "
     )
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (local_hostport, branch)
-    party_leg = find_party_leg(record, transferee) or Leg()
+    party_leg = find_leg_of_call_endpoint(record, transferee) or Leg()
     name = transferee_name_addr(refer, record, transferee)
     return parse(
         build_target_invite(
@@ -553,7 +566,7 @@ def _via_branch_from_refer(worker: WorkerContext, refer: Message, purpose: bytes
     """Return the Via branch for an INVITE that results from a REFER. It is derived from the REFER,
     so it is the same for a retransmission. `purpose` distinguishes several such INVITEs.
     """
-    return worker.signer.via_branch_for_own_request(
+    return worker.branch_and_route_signer.via_branch_for_own_request(
         purpose + refer.branch + refer.call_id + refer.from_tag
     )
 
@@ -563,7 +576,9 @@ def _local_tag_from_refer(worker: WorkerContext, purpose: bytes, refer: Message)
     for a retransmission.
     """
     seed = b"%b %b %b %d" % (purpose, refer.call_id, refer.from_tag, refer.cseq)
-    return worker.signer.via_branch_for_own_request(seed)[len(VIA_BRANCH_MAGIC_COOKIE) :]
+    return worker.branch_and_route_signer.via_branch_for_own_request(seed)[
+        len(VIA_BRANCH_MAGIC_COOKIE) :
+    ]
 
 
 def _track_transfer_call(
@@ -574,7 +589,7 @@ def _track_transfer_call(
     `key` identifies the dialog in which the transfer was requested.
     """
     calls, relay = call.worker.features.get(CallTracker), call.relay_state
-    relay.record_route = True
+    relay.adds_record_route = True
     if calls is None or not calls.create_dialog(relay, FLAG_HAS_BRIDGE_STATE, 0, b""):
         return False
     dialog = relay.dialog
@@ -585,7 +600,7 @@ def _track_transfer_call(
     )
 
     def store_transferor(record: DialogRecord) -> bool:
-        record_party_left(
+        mark_party_as_departed(
             record, CallEndpoint(record.key, dialog.did, b"", True), transfer_call_key=key
         )
         record.transferred_by = transferor
@@ -593,8 +608,10 @@ def _track_transfer_call(
         return True
 
     is_stored = dialog.edit_record(store_transferor)
-    if calls.takeover is not None:  # the transfer may be resuming after a crash or failover
-        calls.takeover.attach_policy_replay(call, dialog)
+    if (
+        calls.call_setup_takeover is not None
+    ):  # the transfer may be resuming after a crash or failover
+        calls.call_setup_takeover.attach_stored_invite_replay(call, dialog)
     return is_stored
 
 
@@ -603,7 +620,7 @@ def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:
     return None if dialog is None else read_transfer_state(dialog.encoded_record)
 
 
-class ReferToInviteHandover(Pending):
+class ResumePolicyWithInvite(PendingResult):
     """The awaitable with which a policy continues from a REFER to routing the resulting INVITE.
 
     The policy coroutine is suspended for the REFER and resumed with the INVITE as its request.
@@ -613,7 +630,7 @@ class ReferToInviteHandover(Pending):
         super().__init__()
         self.refer: ServerRequest | None = refer
         self.invite: ServerRequest | None = invite
-        self.in_progress = True
+        self.is_operation_running = True
         worker = refer.worker
         worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
 
@@ -628,10 +645,10 @@ class ReferToInviteHandover(Pending):
         coroutine, refer.coroutine, refer.awaited_operation = refer.coroutine, None, None
         self.is_done = True
         refer.on_policy_returned()
-        call.run(PolicyForTransferInvite(coroutine, refer.policy))
+        call.run(TransferInvitePolicyFunction(coroutine, refer.policy))
 
 
-class PolicyForTransferInvite:
+class TransferInvitePolicyFunction:
     """The policy function that routes the INVITE of a transfer.
 
     Its first invocation continues the suspended coroutine that handled the REFER. Later invocations

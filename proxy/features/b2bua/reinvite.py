@@ -16,7 +16,7 @@ from proxy.errors import BadMessage
 from proxy.features.b2bua.bridged_media import parse_stored_address, rewrite_sdp_for_leg
 from proxy.features.b2bua.connected_line import gets_connected_line_updates
 from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, dummy_request_for_media_relay
-from proxy.features.b2bua.refer import find_party_leg
+from proxy.features.b2bua.refer import find_leg_of_call_endpoint
 from proxy.features.topology_hiding.session_timers import (
     on_2xx_to_own_reinvite,
     reinvite_timer_headers,
@@ -42,7 +42,7 @@ class Reinvite(TimerOwner):
     """A re-INVITE that the server sends to one party during a transfer.
 
     Without SDP it asks the party for an offer, and its ACK is delayed until the answer is known.
-    `cseq_attribute_name` is the name of the `TransferState` field that stores its CSeq. The
+    `cseq_field_in_transfer_state` names the `TransferState` field that stores its CSeq. The
     callback `on_sdp` gets the response's SDP in two forms: as received, and as the other party must
     see it. Both are empty on failure.
     """
@@ -51,13 +51,13 @@ class Reinvite(TimerOwner):
         self,
         transfer: Transfer,
         recipient: CallEndpoint,
-        cseq_attribute_name: str,
+        cseq_field_in_transfer_state: str,
         offer: bytes,
         on_sdp: SdpCallback,
     ) -> None:
         self.transfer = transfer
         self.recipient = recipient
-        self.cseq_attribute_name = cseq_attribute_name
+        self.cseq_field_in_transfer_state = cseq_field_in_transfer_state
         self.offer = offer
         self.on_sdp = on_sdp
         self.cseq = 0
@@ -91,7 +91,7 @@ class Reinvite(TimerOwner):
         self.cseq = (
             0
             if transfer_state is None
-            else getattr(transfer_state, self.cseq_attribute_name) or self.allocate_cseq()
+            else getattr(transfer_state, self.cseq_field_in_transfer_state) or self.allocate_cseq()
         )
         recipient = self.transfer.bridge_manager.find_party(self.recipient)
         if recipient is None or not self.cseq:
@@ -109,7 +109,7 @@ class Reinvite(TimerOwner):
                 headers += self.connected_line_header
             content = RequestContent(headers, self.sent_sdp)
             party = CallEndpoint(record.key, b"", leg.tag, self.recipient.is_caller)
-            self.transfer.via_branch_seed_by_party[party] = via_branch_seed(
+            self.transfer.reinvite_branch_seed_by_party[party] = via_branch_seed(
                 party, "INVITE", self.cseq
             )
             arguments = ("INVITE", self.cseq, self.on_final_status, content)
@@ -138,8 +138,8 @@ class Reinvite(TimerOwner):
             return 0
         return (
             allocated_cseq[0]
-            if self.transfer.set_stored_state_fields(
-                **{self.cseq_attribute_name: allocated_cseq[0]}
+            if self.transfer.set_fields_in_transfer_state(
+                **{self.cseq_field_in_transfer_state: allocated_cseq[0]}
             )
             else 0
         )
@@ -153,7 +153,9 @@ class Reinvite(TimerOwner):
         # it was resent with credentials
         if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
-            self.transfer.set_stored_state_fields(**{self.cseq_attribute_name: self.cseq})
+            self.transfer.set_fields_in_transfer_state(
+                **{self.cseq_field_in_transfer_state: self.cseq}
+            )
         awaits_answer = not self.offer and self.received_sdp != b""
         bridge_manager = self.transfer.bridge_manager
         has_new_contact = is_new and record_reinvite_2xx(
@@ -248,7 +250,7 @@ def update_remote_target(record: DialogRecord, call_end: CallEndpoint, contact: 
 
     Return True if the stored Contact changed, and False if the old one is kept.
     """
-    party_leg = find_party_leg(record, call_end)
+    party_leg = find_leg_of_call_endpoint(record, call_end)
     if party_leg is None or contact in (b"", party_leg.contact):
         return False
     try:

@@ -15,7 +15,7 @@ from proxy.features.toll_fraud.refer import refer_denial_reason
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
 
 
-class OtherSide:
+class InDialogRequestRecipient:
     """The party that an in-dialog request is addressed to, as the policy sees it.
 
     The policy can ask whether that party supports a method. `dialog` is None without dialog
@@ -52,7 +52,7 @@ class OtherSide:
             if has_bridge_state(dialog.encoded_record)
             else None
         )
-        if calls is not None and calls.bridge_manager.local_callee_dialog(dialog) is not None:
+        if calls is not None and calls.bridge_manager.dialog_answered_by_server(dialog) is not None:
             return True  # the other party is this server, which rejects it itself
         # the server already performs this call's transfers
         if record.bridge_state or record.transfer_state:
@@ -60,12 +60,12 @@ class OtherSide:
         receiver = find_sender_and_receiver(self.worker, dialog)[1]
         if method == "REFER" and self.relay is not None and refer_denial_reason(self.relay, None):
             return False  # transfer() then bills the transferor, or rejects an unknown one
-        if method == "REFER" and self._is_transfer_by_phone(dialog):
+        if method == "REFER" and self._is_phone_refer_server_can_handle(dialog):
             return False
         method_bit = METHOD_BITS.get(method, OTHER_METHOD_BIT)
         return receiver.binding is not None and receiver.binding.methods & method_bit > 0
 
-    def _is_transfer_by_phone(self, dialog: Dialog) -> bool:
+    def _is_phone_refer_server_can_handle(self, dialog: Dialog) -> bool:
         """Return True if this request is a REFER that a phone sent in an answered call, and the
         server is able to carry out the transfer itself.
 

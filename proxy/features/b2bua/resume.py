@@ -24,9 +24,9 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.bridged_media import parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
-from proxy.features.b2bua.refer import decode_billed_user, find_party_leg
+from proxy.features.b2bua.refer import decode_billed_user, find_leg_of_call_endpoint
 from proxy.features.b2bua.refer_handler import prepare_call_to_transfer_target
-from proxy.features.b2bua.stored_transfer import transferee_call_end
+from proxy.features.b2bua.stored_transfer import endpoint_of_transferee
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import find_dialog_party, local_aor
 from proxy.features.toll_fraud.payers import user_billed_for_parking_recall, user_for_aor
@@ -36,7 +36,7 @@ from proxy.sip.address import address_from_sockaddr, parse_address
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
-RecordAndCallEnd = tuple[DialogRecord, CallEndpoint]
+DialogRecordAndEndpoint = tuple[DialogRecord, CallEndpoint]
 
 
 def resume_transfer(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
@@ -44,7 +44,7 @@ def resume_transfer(core: ProxyCore, dialog: Dialog, transfer_state: TransferSta
     if transfer_state.step == STEP_TRANSFEREE_NOT_YET_CALLED:
         start_click_to_call(core, dialog, transfer_state)
     elif transfer_state.control_command:
-        if not transfer_state.local_start_count:
+        if not transfer_state.internal_start_attempt_count:
             core.worker.counters.add(CALL_TRANSFERS_STARTED, 1)
         _call_transfer_target(core, dialog, transfer_state)
     else:
@@ -62,15 +62,17 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     """
     worker = core.worker
     bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
-    transferee = transferee_call_end(dialog, transfer_state)
+    transferee = endpoint_of_transferee(dialog, transfer_state)
     call_end = transfer_state.transferor_endpoint(dialog.key)
     transferee_call, record = bridge_manager.load_dialog(transferee.dialog_key), dialog.record()
-    party_leg = find_party_leg(record, call_end)
+    party_leg = find_leg_of_call_endpoint(record, call_end)
     parties = [(record, call_end)] + (
         [] if transferee_call is None else [(transferee_call.record(), transferee)]
     )
     transfer_state.refer_listener_id = (
-        0 if party_leg is None else worker.identity.listener_by_socket.get(party_leg.socket, 0)
+        0
+        if party_leg is None
+        else worker.server_identity.listener_by_socket.get(party_leg.socket, 0)
     )
     is_recall = _is_recall_transfer(dialog, transfer_state)
     user = decode_billed_user(transfer_state.billed_user) or (
@@ -93,16 +95,16 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
         target_call.invite_to_target,
         source,
         transfer_state.refer_listener_id,
-        target_call.user,
+        target_call.billed_user,
     )
     if is_recall or transfer_state.billed_user:
-        invite.relay_state.redirect_or_refer_uri = transfer_state.target
-    target_call.inject_invite(invite)
+        invite.relay_state.uri_from_3xx_or_refer = transfer_state.target
+    target_call.prepare_invite_for_routing(invite)
     invite.run(core.policy)
 
 
 def billed_user_for_transfer_command(
-    worker: WorkerContext, parties: list[RecordAndCallEnd]
+    worker: WorkerContext, parties: list[DialogRecordAndEndpoint]
 ) -> User | None:
     """Return the user to bill for a transfer that a control command has started.
 

@@ -147,7 +147,7 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
     for leg in record.callees:
         for is_caller, peer_tag in ((True, leg.tag), (False, record.caller.tag)):
             origin = (
-                parse_origin(sdp_by_tag[peer_tag].rewritten) if peer_tag in sdp_by_tag else None
+                parse_origin(sdp_by_tag[peer_tag].rewritten_sdp) if peer_tag in sdp_by_tag else None
             )
             if origin is not None and leg.is_confirmed:
                 sent_origins[
@@ -176,15 +176,17 @@ class SdpOriginRewriter:
 
     def __init__(
         self,
-        tracker: DialogTracker,
+        dialog_tracker: DialogTracker,
         media_anchor: MediaAnchor | None,
         sender_dialog: Dialog,
         receiver_dialog: Dialog,
     ) -> None:
-        self.tracker = tracker
+        self.dialog_tracker = dialog_tracker
         self.media_anchor = media_anchor
-        self.sender = _dialog_call_end(sender_dialog, sender_dialog.from_caller)
-        self.receiver = _dialog_call_end(receiver_dialog, not receiver_dialog.from_caller)
+        self.request_sender = _caller_or_callee_endpoint(sender_dialog, sender_dialog.from_caller)
+        self.request_receiver = _caller_or_callee_endpoint(
+            receiver_dialog, not receiver_dialog.from_caller
+        )
 
     def rewrite_sdp(
         self,
@@ -202,14 +204,19 @@ class SdpOriginRewriter:
             return media is not None and media.rewrite_sdp(
                 dialog, message, callback, receiver, branch
             )
-        party = self.receiver if message.is_request else self.sender
+        party = self.request_receiver if message.is_request else self.request_sender
 
         def finish(rewritten: Message | None) -> None:
             callback(
-                None if rewritten is None else with_next_sdp_version(self.tracker, party, rewritten)
+                None
+                if rewritten is None
+                else with_next_sdp_version(self.dialog_tracker, party, rewritten)
             )
 
-        if media is not None and (current := self.tracker.get_dialog(party.dialog_key)) is not None:
+        if (
+            media is not None
+            and (current := self.dialog_tracker.get_dialog(party.dialog_key)) is not None
+        ):
             store_media_relay_sdp_origins(current)
         if media is None or not media.rewrite_sdp(dialog, message, finish, receiver, branch):
             finish(message)
@@ -232,6 +239,6 @@ def with_next_sdp_version(tracker: DialogTracker, party: CallEndpoint, message: 
     return message if new_sdp == sdp else with_sdp(message, new_sdp)
 
 
-def _dialog_call_end(dialog: Dialog, is_caller: bool) -> CallEndpoint:
+def _caller_or_callee_endpoint(dialog: Dialog, is_caller: bool) -> CallEndpoint:
     tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
     return CallEndpoint(dialog.key, dialog.did, tag, is_caller)

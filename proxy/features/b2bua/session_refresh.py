@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEndpoint, TransferState
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.local_requests import RequestContent
-from proxy.dialog.session_timers import active_session_timers, record_session_refresh
+from proxy.dialog.session_timers import active_session_timers, restart_session_timer
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.refer import find_party_leg
+from proxy.features.b2bua.refer import find_leg_of_call_endpoint
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.topology_hiding.session_timers import reinvite_timer_headers
 from proxy.features.uac.dialog_requests import DIALOG_GONE_STATUSES, GLARE_RETRY_S, GLARE_STATUSES
@@ -31,13 +31,15 @@ def sdp_for_session_refresh_if_due(
     The result is empty if no refresh is due, or if an SDP offer is still unanswered.
     """
     timer = active_session_timers(record).get(not transfer_state.transferor_is_caller)
-    if timer is None or timer.refresh_method != b"INVITE" or timer.deadline > now:
+    if timer is None or timer.refresh_method != b"INVITE" or timer.refresh_or_bye_due_at > now:
         return b""
-    if transfer_state.step != STEP_CALLING_TARGET or transfer_state.is_bye_pending:
+    if transfer_state.step != STEP_CALLING_TARGET or transfer_state.is_call_ending:
         return b""
     if transfer_state.moh_reinvite_cseq or transfer_state.interim_ack_cseq:
         return transfer_state.interim_answer_sdp or transfer_state.moh_offer_sdp
-    transferor_leg = find_party_leg(record, transfer_state.transferor_endpoint(record.key))
+    transferor_leg = find_leg_of_call_endpoint(
+        record, transfer_state.transferor_endpoint(record.key)
+    )
     return b"" if transferor_leg is None else transferor_leg.sdp
 
 
@@ -89,7 +91,7 @@ class SessionRefreshReinvite(Reinvite):
         def record_refresh(record: DialogRecord, transfer_state: TransferState) -> bool:
             transfer_state.session_refresh_cseq = 0
             retry_after_s = GLARE_RETRY_S if status in GLARE_STATUSES else 0
-            record_session_refresh(
+            restart_session_timer(
                 record, self.recipient.is_caller, transfer.worker.wall, retry_after_s
             )
             return True

@@ -20,24 +20,24 @@ from proxy.transaction.timers import TimerOwner
 TransferStateUpdate = Callable[[DialogRecord, TransferState], bool]
 
 
-class StoredTransfer(TimerOwner):
+class TransferStateAccessor(TimerOwner):
     """Base class of `Transfer` with the methods that read and update the state of a call transfer.
     That `TransferState` is stored in the dialog record, in shared memory.
 
     `dialog_key` identifies the dialog in which the transfer was requested.
     """
 
-    def __init__(self, bridge_manager: BridgedCalls, key: bytes) -> None:
+    def __init__(self, bridge_manager: BridgedCalls, dialog_key: bytes) -> None:
         self.bridge_manager = bridge_manager
         self.worker = bridge_manager.worker
         self.in_dialog_sender = bridge_manager.in_dialog_sender
-        self.key = key
+        self.dialog_key = dialog_key
         # if True, a stored state in the dialog belongs to a later transfer
-        self.has_stopped_running = False
+        self.is_detached_from_stored_state = False
 
     def load_dialog(self) -> Dialog | None:
         """Return the current state of the dialog in which the transfer was requested."""
-        return self.bridge_manager.load_dialog(self.key)
+        return self.bridge_manager.load_dialog(self.dialog_key)
 
     def load_dialog_and_state(self) -> tuple[Dialog | None, TransferState | None]:
         """Return the dialog of this transfer and the `TransferState` stored in it.
@@ -45,8 +45,11 @@ class StoredTransfer(TimerOwner):
         Either is None if it no longer exists.
         """
         dialog = self.load_dialog()
-        return dialog, None if dialog is None or self.has_stopped_running else read_transfer_state(
-            dialog.encoded_record
+        return (
+            dialog,
+            None
+            if dialog is None or self.is_detached_from_stored_state
+            else read_transfer_state(dialog.encoded_record),
         )
 
     def update_stored_state(self, change: TransferStateUpdate) -> bool:
@@ -62,11 +65,15 @@ class StoredTransfer(TimerOwner):
             transfer_state = TransferState.decode(record.transfer_state)
             return change(
                 record, transfer_state
-            ) and self.bridge_manager.store_transfer_and_schedule_check(record, transfer_state)
+            ) and self.bridge_manager.store_transfer_and_update_timers(record, transfer_state)
 
-        return dialog is not None and not self.has_stopped_running and dialog.edit_record(edit)
+        return (
+            dialog is not None
+            and not self.is_detached_from_stored_state
+            and dialog.edit_record(edit)
+        )
 
-    def set_stored_state_fields(self, **values: bytes | int) -> bool:
+    def set_fields_in_transfer_state(self, **values: bytes | int) -> bool:
         """Set fields of the `TransferState` that is stored in the dialog record.
 
         With no `values`, the state is stored again to show that a worker still handles it.
@@ -124,7 +131,7 @@ def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) ->
     return step is not None
 
 
-def transferee_call_end(dialog: Dialog, transfer_state: TransferState) -> CallEndpoint:
+def endpoint_of_transferee(dialog: Dialog, transfer_state: TransferState) -> CallEndpoint:
     """Return the `CallEndpoint` (dialog key, tag and role) that identifies a transfer's transferee.
 
     The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that

@@ -30,9 +30,9 @@ from proxy.dialog.bridge import (
     TransferState,
     is_party_present,
     last_sent_cseq,
+    mark_party_as_departed,
     read_bridge,
     read_parking_state,
-    record_party_left,
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import (
@@ -64,11 +64,11 @@ from proxy.features.b2bua.offer_answer import (
     reusable_sdp_offer,
     update_target_sdp,
 )
-from proxy.features.b2bua.recall import build_recall_transfer_state, may_recall_transferor
+from proxy.features.b2bua.recall import build_transfer_back_to_transferor, may_recall_transferor
 from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, ignore_sdp
 from proxy.features.b2bua.session_refresh import sdp_for_session_refresh_if_due
 from proxy.features.b2bua.states import TransferEvent
-from proxy.features.b2bua.stored_transfer import apply_transfer_event, transferee_call_end
+from proxy.features.b2bua.stored_transfer import apply_transfer_event, endpoint_of_transferee
 from proxy.features.b2bua.transferor import (
     TRANSFEROR_RESPONSE_TIMEOUT_S,
     TransferorDialog,
@@ -101,17 +101,19 @@ class Transfer(TransferorDialog):
 
     def __init__(self, bridge_manager: BridgedCalls, key: bytes) -> None:
         super().__init__(bridge_manager, key)
-        self.target_request: ServerRequest | None = None  # the INVITE to the transfer target
+        self.target_invite_server_request: ServerRequest | None = (
+            None  # the INVITE to the transfer target
+        )
         # that INVITE as injected; its responses can outlive the stored state
         self.target_invite: Message | None = None
         # the last 18x with SDP; some UAs send SDP only there
         self.early_sdp_response: Message | None = None
-        self.target_tag = b""  # To tag of the transfer target's 2xx
+        self.target_to_tag = b""  # To tag of the transfer target's 2xx
         self.late_2xx_acks: dict[CallEndpoint, AckRequest] = {}  # ACKs for unwanted 2xx responses
         # asks the transferee for an offer
-        self.transferee_offer_reinvite: TransfereeOfferReinvite | None = None
+        self.offerless_reinvite_to_transferee: TransfereeOfferReinvite | None = None
         # by party: the seed of the Via branch of the latest re-INVITE
-        self.via_branch_seed_by_party: dict[CallEndpoint, bytes] = {}
+        self.reinvite_branch_seed_by_party: dict[CallEndpoint, bytes] = {}
         self.is_in_glare_backoff = False  # our re-INVITE ran into glare and will be retried
         self.glare_retries = 0  # number of retries after glare
         self.ack_request: AckRequest | None = None
@@ -124,8 +126,10 @@ class Transfer(TransferorDialog):
         """Handle a response to the INVITE to the transfer target."""
         status = b"%d %b" % (response.status, response.reason)
         if response.status >= 300:
-            if self.target_request is not None:
-                self.bridge_manager.loopback.ack_non_2xx_response(self.target_request)
+            if self.target_invite_server_request is not None:
+                self.bridge_manager.channel_to_own_policy.ack_non_2xx_response(
+                    self.target_invite_server_request
+                )
             self.fail(status)
         elif response.status >= 200:
             self.on_2xx(response)
@@ -142,7 +146,7 @@ class Transfer(TransferorDialog):
             or transfer_state is None
             or transfer_state.step in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED)
         ):
-            if response.to_tag == self.target_tag:
+            if response.to_tag == self.target_to_tag:
                 self._ack_target()  # the ACK was lost
             else:
                 self.reject_late_2xx(response, self.target_invite)
@@ -154,15 +158,15 @@ class Transfer(TransferorDialog):
         if transfer_state.target_call_callee_tag not in (b"", response.to_tag):
             self.reject_late_2xx(response, self.target_invite)
             return
-        if self.target_tag:  # retransmission
+        if self.target_to_tag:  # retransmission
             self._ack_target()
             return
-        self.target_tag, transfer_state.target_call_callee_tag = response.to_tag, response.to_tag
+        self.target_to_tag, transfer_state.target_call_callee_tag = response.to_tag, response.to_tag
         transfer_state.target_sdp = extract_sdp(response)
         if (
             not transfer_state.target_sdp
             and self.early_sdp_response is not None
-            and self.early_sdp_response.to_tag == self.target_tag
+            and self.early_sdp_response.to_tag == self.target_to_tag
         ):
             transfer_state.target_sdp = extract_sdp(self.early_sdp_response)
         if transfer_state.sdp_offered_to_target:  # the ACK needs no SDP, so it can be sent now
@@ -233,20 +237,20 @@ class Transfer(TransferorDialog):
         if transfer_state.failure_reason:
             self.abort_after_target_answered(transfer_state.failure_reason)
         elif not transfer_state.target_sdp:
-            transferee = transferee_call_end(dialog, transfer_state)
+            transferee = endpoint_of_transferee(dialog, transfer_state)
             transferee_call = self.bridge_manager.load_dialog(transferee.dialog_key)
             offer = transfer_state.transferee_updated_sdp or (
                 reusable_sdp_offer(transferee_call, transferee) if transferee_call else b""
             )
             connected_line = connected_line_header(
-                self.bridge_manager.tracker, transferee, transfer_state.refer_request
+                self.bridge_manager.dialog_tracker, transferee, transfer_state.refer_request
             )
             if not request_target_offer(
-                self.bridge_manager, self.key, transfer_state, offer, connected_line
+                self.bridge_manager, self.dialog_key, transfer_state, offer, connected_line
             ):
                 self.fail(b"481 Call/Transaction Does Not Exist")
-        elif not self.target_tag:
-            self.target_tag = transfer_state.target_call_callee_tag
+        elif not self.target_to_tag:
+            self.target_to_tag = transfer_state.target_call_callee_tag
             if transfer_state.step != STEP_REINVITING_TARGET:
                 self._offer_target_sdp_to_transferee(transfer_state)
                 return
@@ -263,10 +267,10 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        transferee = transferee_call_end(dialog, transfer_state)
+        transferee = endpoint_of_transferee(dialog, transfer_state)
         if transfer_state.has_transferor_left:
-            self.control_media_relay_music(transferee, stop_music)
-        if transfer_state.is_bye_pending:
+            self.start_or_stop_media_relay_music(transferee, stop_music)
+        if transfer_state.is_call_ending:
             self.abort_after_target_answered(b"487 Request Terminated")
         elif has_transferee_accepted_target_sdp(transfer_state):
             self.start_bridging(transfer_state.target_ack_cseq, b"")
@@ -289,27 +293,27 @@ class Transfer(TransferorDialog):
         if dialog is None or transfer_state is None:
             return
         if (
-            self.transferee_offer_reinvite is not None
-            and self.transferee_offer_reinvite.received_sdp
-            and not self.transferee_offer_reinvite.is_answered
+            self.offerless_reinvite_to_transferee is not None
+            and self.offerless_reinvite_to_transferee.received_sdp
+            and not self.offerless_reinvite_to_transferee.has_sdp_answer
         ):
             on_sdp(
-                self.transferee_offer_reinvite.received_sdp,
-                self.transferee_offer_reinvite.received_sdp,
+                self.offerless_reinvite_to_transferee.received_sdp,
+                self.offerless_reinvite_to_transferee.received_sdp,
             )
             return
         if transfer_state.interim_answer_sdp:
             # the previous offer has been answered
-            self.set_stored_state_fields(interim_answer_sdp=b"", interim_ack_cseq=0)
-        self.transferee_offer_reinvite = TransfereeOfferReinvite(
-            self, transferee_call_end(dialog, transfer_state), on_sdp
+            self.set_fields_in_transfer_state(interim_answer_sdp=b"", interim_ack_cseq=0)
+        self.offerless_reinvite_to_transferee = TransfereeOfferReinvite(
+            self, endpoint_of_transferee(dialog, transfer_state), on_sdp
         )
         if transfer_state.target_call_callee_tag:
             connected_line = connected_line_header(
-                self.bridge_manager.tracker, transfer_state.target_endpoint
+                self.bridge_manager.dialog_tracker, transfer_state.target_endpoint
             )
-            self.transferee_offer_reinvite.connected_line_header = connected_line
-        self.transferee_offer_reinvite.send_reinvite()
+            self.offerless_reinvite_to_transferee.connected_line_header = connected_line
+        self.offerless_reinvite_to_transferee.send_reinvite()
 
     def answer_pending_offer(self, sdp_answer: bytes, on_done: Callable[[], None]) -> bool:
         """Send an ACK with the answer to the transferee's unanswered SDP offer.
@@ -325,11 +329,14 @@ class Transfer(TransferorDialog):
             or not transfer_state.interim_ack_cseq
         ):
             return False
-        self.transferee_offer_reinvite = self.transferee_offer_reinvite or TransfereeOfferReinvite(
-            self, transferee_call_end(dialog, transfer_state), ignore_sdp
+        self.offerless_reinvite_to_transferee = (
+            self.offerless_reinvite_to_transferee
+            or TransfereeOfferReinvite(
+                self, endpoint_of_transferee(dialog, transfer_state), ignore_sdp
+            )
         )
-        self.transferee_offer_reinvite.cseq = transfer_state.interim_ack_cseq
-        return self.transferee_offer_reinvite.send_answer(sdp_answer, on_done)
+        self.offerless_reinvite_to_transferee.cseq = transfer_state.interim_ack_cseq
+        return self.offerless_reinvite_to_transferee.send_answer(sdp_answer, on_done)
 
     def answer_pending_offer_with_hold(self, on_done: Callable[[], None]) -> bool:
         """Answer the transferee's pending SDP offer with hold, because the target still rings.
@@ -384,10 +391,12 @@ class Transfer(TransferorDialog):
             return
         party = self.bridge_manager.find_party(transfer_state.target_endpoint)
         transferee_call = self.bridge_manager.load_dialog(
-            transferee_call_end(dialog, transfer_state).dialog_key
+            endpoint_of_transferee(dialog, transfer_state).dialog_key
         )
         if party is None or transferee_call is None or not party.dialog.is_live:
-            self.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
+            self.set_fields_in_transfer_state(
+                moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
+            )
             self.abort_after_target_answered(b"487 Request Terminated")
             return
         target_call, record, leg = party
@@ -421,7 +430,7 @@ class Transfer(TransferorDialog):
             on_transferee_sdp if transfer_state.sdp_offered_to_target else pass_to_target,
         )
 
-    def yield_to_target_reinvite(self, key: bytes) -> bool:
+    def let_target_reinvite_win_glare(self, key: bytes) -> bool:
         """Give the transfer target's re-INVITE precedence after re-INVITE glare (RFC 3261 §14.1).
 
         `key` is the dialog key of the call in which the target's re-INVITE arrived. If the transfer
@@ -459,7 +468,7 @@ class Transfer(TransferorDialog):
         dialog, state = self.load_dialog_and_state()
         if dialog is None or state is None:
             return
-        transferee = transferee_call_end(dialog, state)
+        transferee = endpoint_of_transferee(dialog, state)
         target_call = self.bridge_manager.load_dialog(state.target_call_key)
         transferee_call = self.bridge_manager.load_dialog(transferee.dialog_key)
         if (
@@ -467,7 +476,7 @@ class Transfer(TransferorDialog):
             or transferee_call is None
             or not (target_call.is_live and transferee_call.is_live)
         ):
-            self.target_tag = state.target_call_callee_tag
+            self.target_to_tag = state.target_call_callee_tag
             self.abort_after_target_answered(b"487 Request Terminated")
             return
         if bridge_dialog_records(self, dialog, state, transferee, transferee_call, target_call):
@@ -483,7 +492,7 @@ class Transfer(TransferorDialog):
         self.end_music_on_hold()
         if self.ack_request is None:  # otherwise the target already has its ACK
             self._ack_target()
-        self.notify_transferor(SIPFRAG_200_OK, self.release_transferor)
+        self.notify_transferor(SIPFRAG_200_OK, self.send_bye_after_final_notify)
 
     def _ack_target(self) -> None:
         """Send the ACK for the transfer target's 2xx, or resend it for a retransmission."""
@@ -491,7 +500,7 @@ class Transfer(TransferorDialog):
             _, transfer_state = self.load_dialog_and_state()
             if transfer_state is None or not transfer_state.target_ack_cseq:
                 return
-            self.ack_request = self.bridge_manager.build_target_ack(transfer_state)
+            self.ack_request = self.bridge_manager.build_ack_for_transfer_target(transfer_state)
             if (
                 target_call := self.bridge_manager.load_dialog(transfer_state.target_call_key)
             ) is not None:
@@ -499,7 +508,7 @@ class Transfer(TransferorDialog):
         if self.ack_request is not None:
             self.ack_request.send()
 
-    def release_transferor(self) -> None:
+    def send_bye_after_final_notify(self) -> None:
         """Send BYE to the transferor after the final NOTIFY of a successful transfer."""
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
@@ -520,7 +529,7 @@ class Transfer(TransferorDialog):
         parking_state = read_parking_state(dialog.encoded_record)
         close_once = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
-        if parking_state is not None and transfer_state.is_caller_replaced(self.key):
+        if parking_state is not None and transfer_state.is_caller_replaced(self.dialog_key):
             self.worker.transaction_layer.timers.start(
                 self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, close_once, 0
             )
@@ -538,11 +547,13 @@ class Transfer(TransferorDialog):
         """Fail a transfer whose target has already answered, and release the target."""
         _, transfer_state = self.load_dialog_and_state()
         if transfer_state is not None and transfer_state.step == STEP_REINVITING_TARGET:
-            self.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
+            self.set_fields_in_transfer_state(
+                moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
+            )
         if transfer_state is not None and transfer_state.is_attended:
             restore_consultation_call(self.bridge_manager, transfer_state, status)
-        elif transfer_state is not None and self.target_tag:
-            self._hang_up_target(transfer_state, self.target_tag)
+        elif transfer_state is not None and self.target_to_tag:
+            self._hang_up_target(transfer_state, self.target_to_tag)
         self.fail(status)
 
     def fail(self, status: bytes) -> None:
@@ -564,7 +575,10 @@ class Transfer(TransferorDialog):
         log_method = log.warning if status[:3] in (b"401", b"403", b"407") else log.info
         target = b"" if transfer_state is None else transfer_state.target
         log_method(
-            "transfer failed", call_id=self.key.partition(b"\0")[0], target=target, status=status
+            "transfer failed",
+            call_id=self.dialog_key.partition(b"\0")[0],
+            target=target,
+            status=status,
         )
 
     def _recall_transferor(self) -> bool:
@@ -579,17 +593,23 @@ class Transfer(TransferorDialog):
                 return False
             if not failed_state.has_transferor_left or not may_recall_transferor(failed_state):
                 return False
-            transfer_state = build_recall_transfer_state(self.worker.signer, self.key, failed_state)
+            transfer_state = build_transfer_back_to_transferor(
+                self.worker.branch_and_route_signer, self.dialog_key, failed_state
+            )
             transfer_state.step = failed_state.step
             return apply_transfer_event(
                 transfer_state, TransferEvent.RECALL_TRANSFEROR
-            ) and self.bridge_manager.store_transfer_and_schedule_check(record, transfer_state)
+            ) and self.bridge_manager.store_transfer_and_update_timers(record, transfer_state)
 
         dialog = self.load_dialog()
-        if dialog is None or self.has_stopped_running or not dialog.edit_record(store_recall):
+        if (
+            dialog is None
+            or self.is_detached_from_stored_state
+            or not dialog.edit_record(store_recall)
+        ):
             return False
-        self.stop_running_on_worker()
-        self.in_dialog_sender.run_pending_dialog_actions(self.key)
+        self.remove_from_running_transfers()
+        self.in_dialog_sender.run_pending_dialog_actions(self.dialog_key)
         return True
 
     def clean_up_after_failure(self) -> None:
@@ -613,7 +633,7 @@ class Transfer(TransferorDialog):
             and transfer_state.has_both_parties
         ):
             self.music_on_hold = self.music_on_hold or MusicOnHold(
-                self, transferee_call_end(dialog, transfer_state)
+                self, endpoint_of_transferee(dialog, transfer_state)
             )
             self.music_on_hold.reconnect_transferor(transfer_state)
             return
@@ -621,7 +641,7 @@ class Transfer(TransferorDialog):
 
         def record_departure(record: DialogRecord, transfer_state: TransferState) -> bool:
             if transfer_state.has_transferor_left and not record.bridge_state:
-                record_party_left(record, transfer_state.transferor_endpoint(record.key))
+                mark_party_as_departed(record, transfer_state.transferor_endpoint(record.key))
             # the transferee is in another dialog
             elif transfer_state.has_transferor_left and is_party_present(
                 record, bool(transfer_state.transferor_is_caller)
@@ -634,7 +654,7 @@ class Transfer(TransferorDialog):
         self.close()
         if abandoned:
             self.bridge_manager.end_call(
-                self.key, bye_end_reason(bool(abandoned[0].transferor_is_caller))
+                self.dialog_key, bye_end_reason(bool(abandoned[0].transferor_is_caller))
             )
 
     # -- hang-ups ---------------------------------------------------------------------------------
@@ -644,7 +664,7 @@ class Transfer(TransferorDialog):
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is not None and dialog.is_live:  # no re-INVITE may follow a BYE (§15.1.1)
-            self.set_stored_state_fields(is_bye_pending=1)
+            self.set_fields_in_transfer_state(is_call_ending=1)
         if transfer_state is not None and transfer_state.is_attended:
             if transfer_state.step in (STEP_AWAITING_TARGET_OFFER, STEP_REINVITING_TRANSFEREE):
                 self.abort_after_target_answered(b"487 Request Terminated")
@@ -654,12 +674,12 @@ class Transfer(TransferorDialog):
         ):
             # too late for a CANCEL
             self._hang_up_target(transfer_state, transfer_state.target_call_callee_tag)
-        elif self.target_request is not None:
-            self.target_request.cancel(b"", self.worker.now)
+        elif self.target_invite_server_request is not None:
+            self.target_invite_server_request.cancel(b"", self.worker.now)
 
     # -- lifetime and timers ----------------------------------------------------------------------
 
-    def renew_worker_ownership(self) -> None:
+    def confirm_still_in_progress(self) -> None:
         """Record that the transfer is still in progress, so that no other worker restarts it.
 
         This also resets the count of times it was restarted, and sends a session refresh if due.
@@ -667,12 +687,14 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        self.set_stored_state_fields(local_start_count=min(transfer_state.local_start_count, 1))
+        self.set_fields_in_transfer_state(
+            internal_start_attempt_count=min(transfer_state.internal_start_attempt_count, 1)
+        )
         if text := sdp_for_session_refresh_if_due(
             dialog.record(), transfer_state, self.worker.wall
         ):
             self.music_on_hold = self.music_on_hold or MusicOnHold(
-                self, transferee_call_end(dialog, transfer_state)
+                self, endpoint_of_transferee(dialog, transfer_state)
             )
             self.music_on_hold.refresh_session(transfer_state, text)
 
@@ -693,43 +715,47 @@ class Transfer(TransferorDialog):
                 self.worker.wall,
                 self.in_dialog_sender.timer_settings,
             )
-            return self.bridge_manager.store_transfer_and_schedule_check(record, None)
+            return self.bridge_manager.store_transfer_and_update_timers(record, None)
 
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is not None and transfer_state is not None:
             dialog.edit_record(edit)
-        self.stop_running_on_worker()
+        self.remove_from_running_transfers()
 
-    def mark_running_on_worker(self) -> None:
+    def add_to_running_transfers(self) -> None:
         """Register the transfer as running on this worker."""
-        self.bridge_manager.transfers[self.key] = self
+        self.bridge_manager.transfers[self.dialog_key] = self
         self._start_timer(WATCHDOG_TIMER_ID)
 
-    def _stop_if_state_is_gone(self) -> None:
+    def _stop_if_stored_transfer_is_gone(self) -> None:
         """Stop running the transfer if the dialog record no longer holds its `TransferState` and
         the INVITE to the transfer target is not pending.
         """
-        if self.bridge_manager.transfers.get(self.key) is not self:
+        if self.bridge_manager.transfers.get(self.dialog_key) is not self:
             return
         _, transfer_state = self.load_dialog_and_state()
-        server = None if self.target_request is None else self.target_request.server_transaction
+        server = (
+            None
+            if self.target_invite_server_request is None
+            else self.target_invite_server_request.server_transaction
+        )
         if transfer_state is None and (
             server is None or server.state > TransactionState.PROCEEDING
         ):
-            self.stop_running_on_worker()
+            self.remove_from_running_transfers()
         else:
             self._start_timer(WATCHDOG_TIMER_ID)
 
-    def stop_running_on_worker(self) -> None:
+    def remove_from_running_transfers(self) -> None:
         """Remove the transfer from this worker's running transfers.
 
         The object remains for another 64*T1, only to handle retransmissions.
         """
-        if self.has_stopped_running:
+        if self.is_detached_from_stored_state:
             return
-        self.bridge_manager.transfers.pop(self.key, None)
-        self.target_request, self.has_stopped_running = None, True
+        self.bridge_manager.transfers.pop(self.dialog_key, None)
+        self.target_invite_server_request, self.is_detached_from_stored_state = None, True
         self._start_timer(CLEANUP_TIMER_ID)
 
     def _start_timer(self, timer: int) -> None:
@@ -737,7 +763,7 @@ class Transfer(TransferorDialog):
         (64*T1).
         """
         layer = self.worker.transaction_layer
-        layer.timers.start(self.worker.now, layer.transaction_timeout, self, timer)
+        layer.timers.start(self.worker.now, layer.transaction_timeout_s, self, timer)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the expiry of a transfer timer: glare backoff, unanswered SDP offer, watchdog or
@@ -748,13 +774,13 @@ class Transfer(TransferorDialog):
         elif timer == SDP_OFFER_TIMER_ID and self.answer_pending_offer_with_hold(lambda: None):
             self.end_music_on_hold()
         elif timer == WATCHDOG_TIMER_ID:
-            self._stop_if_state_is_gone()
+            self._stop_if_stored_transfer_is_gone()
         elif timer == CLEANUP_TIMER_ID:
             if self.target_invite is not None:
-                self.bridge_manager.loopback.handlers_by_via_branch.pop(
+                self.bridge_manager.channel_to_own_policy.handlers_by_via_branch.pop(
                     self.target_invite.branch, None
                 )
-            self.ack_request = self.transferee_offer_reinvite = None
+            self.ack_request = self.offerless_reinvite_to_transferee = None
             if self.music_on_hold is not None:
                 self.music_on_hold.detach_from_media_server()
                 self.music_on_hold = None

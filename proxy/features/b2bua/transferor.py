@@ -18,7 +18,7 @@ from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_P
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.refer import refer_notify_content
-from proxy.features.b2bua.stored_transfer import StoredTransfer, transferee_call_end
+from proxy.features.b2bua.stored_transfer import TransferStateAccessor, endpoint_of_transferee
 from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag
 from proxy.features.media.music_on_hold import start_music
 from proxy.features.topology_hiding.session_timers import store_session_timers as note_timers
@@ -29,7 +29,7 @@ TRANSFEROR_RESPONSE_TIMEOUT_S: Final = 2.0
 SIPFRAG_CONTENT_TYPE: Final = b"message/sipfrag;version=2.0"
 
 
-class TransferorDialog(StoredTransfer):
+class TransferorDialog(TransferStateAccessor):
     """Base class of `Transfer` that sends requests to the transferor and handles its hang-up."""
 
     def notify_transferor(self, status: bytes, on_done: Callable[[], None] | None = None) -> None:
@@ -109,9 +109,9 @@ class TransferorDialog(StoredTransfer):
                 allocate_cseq(leg, bool(transfer_state.transferor_is_caller))
             leg.flags |= bit
             cseqs[:] = [
-                leg.own_cseq_to_caller
+                leg.proxy_cseq_to_caller
                 if transfer_state.transferor_is_caller
-                else leg.own_cseq_to_callee
+                else leg.proxy_cseq_to_callee
             ]
             return True
 
@@ -127,7 +127,7 @@ class TransferorDialog(StoredTransfer):
         party = (
             None
             if transfer_state is None
-            else self.bridge_manager.find_party(transfer_state.transferor_endpoint(self.key))
+            else self.bridge_manager.find_party(transfer_state.transferor_endpoint(self.dialog_key))
         )
         if transfer_state is None or party is None:
             return False
@@ -137,7 +137,7 @@ class TransferorDialog(StoredTransfer):
 
     def on_transferor_hung_up(self) -> None:
         """Continue the transfer after the transferor's BYE, with music for the transferee."""
-        self.set_stored_state_fields(has_transferor_left=1)
+        self.set_fields_in_transfer_state(has_transferor_left=1)
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
@@ -147,9 +147,11 @@ class TransferorDialog(StoredTransfer):
             transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_TARGET_OFFER)
             and not transfer_state.moh_uri
         ):
-            self.control_media_relay_music(transferee_call_end(dialog, transfer_state), start_music)
+            self.start_or_stop_media_relay_music(
+                endpoint_of_transferee(dialog, transfer_state), start_music
+            )
 
-    def control_media_relay_music(
+    def start_or_stop_media_relay_music(
         self, transferee: CallEndpoint, action: Callable[[MediaAnchor, Dialog, bytes], None]
     ) -> None:
         """Start or stop the music on hold that the media relay plays to the transferee.

@@ -14,7 +14,7 @@ from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
 
 SUBSCRIPTION_ENDING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
-MAX_INITIAL_NOTIFY_CSEQ = 30  # highest CSeq within a subscription's first three seconds
+MAX_CSEQ_WITH_SHORT_TIMEOUT = 30  # highest CSeq within a subscription's first three seconds
 # initial NOTIFYs are retransmitted only this long, because the subscriber may not exist
 INITIAL_NOTIFY_TIMEOUT_S = 10.0
 
@@ -32,7 +32,7 @@ class NotifySender:
         self.in_flight_notifies: dict[bytes, ClientRequest] = {}  # by subscription instance
         self.queued_notifies: dict[bytes, Notification] = {}
 
-    def set_watchers_at_subscription_limit(self, data: bytes) -> None:
+    def store_subscribers_at_limit(self, data: bytes) -> None:
         """Store which BLF subscribers have reached their subscription limit; `data` is the encoded
         list of them.
         """
@@ -53,9 +53,9 @@ class NotifySender:
         it.
         """
         watcher, subscription_id = notification.watcher, notification.watcher.instance
-        user = watcher.extensions.get(WATCHER_URI_FIELD, b"")
+        user = watcher.extension_fields.get(WATCHER_URI_FIELD, b"")
         try:
-            dialog_routing = notification.routing(
+            dialog_routing = notification.routing_to_watcher(
                 party_address_after_reconnect(self.worker, user, watcher.contact, watcher.received)
             )
         except BadMessage:
@@ -67,7 +67,7 @@ class NotifySender:
         request = NotifyRequest(self.worker, "NOTIFY", branch_seed, build, on_result)
         self.in_flight_notifies[subscription_id] = request
         request.send_to(dialog_routing.next_hop, dialog_routing.socket)
-        if notification.cseq <= MAX_INITIAL_NOTIFY_CSEQ:
+        if notification.cseq <= MAX_CSEQ_WITH_SHORT_TIMEOUT:
             self.worker.transaction_layer.timers.start(
                 self.worker.now, INITIAL_NOTIFY_TIMEOUT_S, request, 0
             )

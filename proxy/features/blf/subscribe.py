@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.proxy_request import is_same_tenant
 from proxy.dialog.nat import caller_real_address
-from proxy.dialog.route_set import remote_target, routes_to_caller
+from proxy.dialog.route_set import extract_route_set_to_caller, remote_target
 from proxy.errors import LockTimeout, TableFull
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND
@@ -78,7 +78,7 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
         except (TableFull, LockTimeout) as error:
             _reject_subscription(request, aor, error)
             return True
-    local_hostport = request.worker.identity.contact_address(request.listener, b"")
+    local_hostport = request.worker.server_identity.contact_address(request.listener, b"")
     lines = [
         b"Expires: %d\r\nContact: <sip:%b@%b>\r\n" % (seconds, request.uri.user, local_hostport)
     ]
@@ -94,7 +94,7 @@ def _store_subscription(
     now_ms = request.worker.wall_ms
     if (
         is_new
-        and watcher.extensions[fields.WATCHER_AOR_FIELD]
+        and watcher.extension_fields[fields.WATCHER_AOR_FIELD]
         in subscriptions.watchers_at_subscription_limit
     ):
         raise TableFull(
@@ -124,7 +124,7 @@ async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | Non
     """
     worker = request.worker
     users, domains = worker.features.get(UserLookup), worker.registrar.rules.domains
-    if users is None or has_live_binding(worker.registrar.table, aor, worker.wall):
+    if users is None or has_live_binding(worker.registrar.location_table, aor, worker.wall):
         return aor
     uri = parse_uri(b"sip:" + aor)
     user = await resolve_alias(users, uri)
@@ -138,7 +138,7 @@ async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | Non
     cached_result = await users.lookup(
         auth.subscriber_query(unescape_user(uri.user), realm, domain)
     )
-    return aor if cached_result is None or cached_result.state == RESULT_FOUND else None
+    return aor if cached_result is None or cached_result.lookup_status == RESULT_FOUND else None
 
 
 def _is_duplicate_subscription(old: Binding, new: Binding) -> bool:
@@ -148,17 +148,18 @@ def _is_duplicate_subscription(old: Binding, new: Binding) -> bool:
     different BLF buttons of the phone.
     """
     return (
-        old.is_live(new.methods)
+        old.is_live(new.allowed_methods_mask)
         and extract_host(old.received) == extract_host(new.received)
-        and old.extensions.get(fields.EVENT_FIELD) == new.extensions[fields.EVENT_FIELD]
-        and old.extensions.get(fields.WATCHER_URI_FIELD) == new.extensions[fields.WATCHER_URI_FIELD]
+        and old.extension_fields.get(fields.EVENT_FIELD) == new.extension_fields[fields.EVENT_FIELD]
+        and old.extension_fields.get(fields.WATCHER_URI_FIELD)
+        == new.extension_fields[fields.WATCHER_URI_FIELD]
         and _watched_user_part(old) == _watched_user_part(new)
     )
 
 
 def _watched_user_part(subscription: Binding) -> bytes:
     """Return the user or alias that a subscription was addressed to, without the domain."""
-    uri = subscription.extensions.get(fields.WATCHED_URI_FIELD, b"")
+    uri = subscription.extension_fields.get(fields.WATCHED_URI_FIELD, b"")
     return unescape_user(uri.partition(b":")[2].partition(b"@")[0])
 
 
@@ -183,7 +184,7 @@ def _matches_subscription(message: Message, existing: Binding, now: int) -> bool
     subscription is still live or the SUBSCRIBE is a retransmission.
     """
     is_retransmission = message.cseq <= existing.cseq
-    return existing.extensions.get(fields.LOCAL_TAG_FIELD) == message.to_tag and (
+    return existing.extension_fields.get(fields.LOCAL_TAG_FIELD) == message.to_tag and (
         is_retransmission or existing.is_live(now)
     )
 
@@ -197,22 +198,25 @@ def requested_expires(message: Message) -> int:
 def _build_subscription(request: ProxyRequest, existing: Binding | None, expires: int) -> Binding:
     """Build the stored subscription record from a SUBSCRIBE."""
     message, worker = request.message, request.worker
-    listener: Address = worker.identity.listeners[request.listener]
+    listener: Address = worker.server_identity.listeners[request.listener]
     watcher = Binding(remote_target(message), message.call_id, message.cseq)
     watcher.instance = subscription_id(message.call_id, message.from_tag)
     watcher.received = caller_real_address(message, request.source)
-    watcher.path = routes_to_caller(message)
+    watcher.path = extract_route_set_to_caller(message)
     if existing is not None and message.to_tag:
         # the route set does not change within a dialog (RFC 3261 §12.2)
         watcher.path = existing.path
         if not watcher.contact:
             watcher.contact, watcher.received = existing.contact, existing.received
-    watcher.socket = listener.uri_target
-    watcher.expires = expires
-    watcher.methods = worker.wall if existing is None else existing.methods
-    watcher.extensions = {
+    watcher.socket = listener.hostport_with_uri_params
+    watcher.expires_at = expires
+    watcher.allowed_methods_mask = (
+        worker.wall if existing is None else existing.allowed_methods_mask
+    )
+    watcher.extension_fields = {
         fields.EVENT_FIELD: message.header(EVENT) or b"dialog",
-        fields.LOCAL_TAG_FIELD: message.to_tag or worker.signer.local_to_tag(message),
+        fields.LOCAL_TAG_FIELD: message.to_tag
+        or worker.branch_and_route_signer.local_to_tag(message),
         fields.WATCHED_URI_FIELD: message.to_uri,
         fields.WATCHER_URI_FIELD: message.from_uri,
         fields.WATCHER_AOR_FIELD: worker.registrar.rules.domains.aor_key_for_uri(

@@ -11,20 +11,22 @@ from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.store cimport DialogStore
 from proxy.dialog.transitions cimport storable_sdp
 from proxy.dialog.tracker cimport DialogTracker
-from proxy.dialog.validation cimport recipient_target_and_routes
+from proxy.dialog.validation cimport remote_target_and_route_set
 from proxy.features.dialog_tracking.callee_fields cimport (
-    is_external_target, set_callee_cdr_fields,
+    is_gateway_or_retargeted_uri, set_callee_cdr_fields,
 )
 from proxy.features.dialog_tracking.cseq cimport (
     restore_refer_event_id,
-    shift_request_cseq,
+    translate_in_dialog_request_cseq,
     restore_response_cseq,
 )
-from proxy.features.dialog_tracking.setup_state cimport discard_setup_state, store_setup_state
+from proxy.features.dialog_tracking.setup_state cimport (
+    remove_setup_state_on_next_write, store_setup_state,
+)
 from proxy.core.request cimport ServerRequest
 from proxy.core.branch cimport Branch, BranchOwner
 from proxy.core.header_changes cimport HeaderChanges, contact_uri_set_by_policy
-from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, requests_identity_privacy
+from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, asks_for_identity_privacy
 from proxy.core.relay cimport Relay
 from proxy.core.loop_detection cimport via_branch_before_spiral
 from proxy.core.context cimport WorkerContext
@@ -37,23 +39,23 @@ from proxy.transaction.layer cimport Transaction
 
 cdef int END_REASON_FAILED, STATE_UNCONFIRMED, STATE_ANSWERED, STATE_DELETED
 cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET, LEG_COUNT_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET
-cdef int FROM, TO, LEG_FLAG_NOT_REGISTERED_PHONE
+cdef int FROM, TO, LEG_FLAG_CALLEE_IS_EXTERNAL
 cdef int DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
 cdef int FLAG_CALLER_AUTHENTICATED, FLAG_CALLER_ANONYMOUS
-cdef int VERDICT_FORWARD_IN_SAME_DIALOG, FLAG_HAS_BRIDGE_STATE, LEG_FLAG_STORE_SDP
+cdef int BRIDGE_RESULT_FORWARD_NORMALLY, FLAG_HAS_BRIDGE_STATE, LEG_FLAG_STORE_SDP
 cdef unsigned int FLAG_STORE_CALLER_SDP, FLAGS_NEEDING_STORED_SDP
 cdef bytes EMPTY_BYTES
 
 
 cdef class CallTracker(DialogObserver):
     cdef readonly WorkerContext worker
-    cdef readonly DialogTracker tracker
-    cdef ProtectedAddresses protected_addresses
-    cdef public object bridge_manager, takeover
+    cdef readonly DialogTracker dialog_tracker
+    cdef ProtectedAddresses toll_fraud_protected_addresses
+    cdef public object bridge_manager, call_setup_takeover
     cdef public unsigned int pid
     @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
     cdef on_initial_invite(self, object request)
-    cdef bint is_call_taken_over(self, BranchOwner fork) except -1
+    cdef bint is_call_owned_by_other_worker_or_node(self, BranchOwner fork) except -1
     cdef bint take_over_call_in_setup(
         self, Message message, bytes data, Address source, int listener
     ) except -1
@@ -77,7 +79,7 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(dialog=Dialog)
     cdef on_branches_changed(self, BranchOwner fork)
     @cython.locals(dialog=Dialog, store=DialogStore, payload=bytes)
-    cdef bint is_handled_by_peer_node(
+    cdef bint does_peer_node_receive_responses(
         self, Relay relay, bint has_response, list unresponsive_branches
     ) except *
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, contact=bytes)
@@ -101,11 +103,11 @@ cdef class CallTracker(DialogObserver):
     cdef bint before_stateless_request(self, Relay relay) except -1
     @cython.locals(dialog=Dialog)
     cpdef on_ack_sent(self, Relay relay)
-    cdef Message undo_changes_in_response(self, Message response)
+    cdef Message restore_cseq_and_dialog_ids(self, Message response)
     cdef bint on_unmatched_response(self, Message response) except -1
     cpdef on_stateless_response(self, Message response, Address source, int listener)
     cpdef bint restore_route_from_dialog(self, Relay relay) except *
 
 @cython.locals(uri=bytes)
-cdef int _flags_for_from_header(Relay relay) except -1
+cdef int _caller_identity_dialog_flags(Relay relay) except -1
 cdef bint _has_identity_headers(Message invite) except -1

@@ -11,18 +11,18 @@ from typing import Any
 
 import cython
 
-from proxy.constants import LOCAL_REQUEST_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import response_with_cseq
 from proxy.core.header_changes import contact_uri_set_by_policy
 from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import via_branch_before_spiral
-from proxy.core.privacy import has_privacy_header, is_anonymous_uri, requests_identity_privacy
+from proxy.core.privacy import asks_for_identity_privacy, has_privacy_header, is_anonymous_uri
 from proxy.core.reject_reasons import record_branch_failure
 from proxy.core.relay import Relay
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
-from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import user_at_host
 from proxy.dialog.layout import (
@@ -36,9 +36,9 @@ from proxy.dialog.layout import (
     FLAGS_OFFSET,
     INVITE_CSEQ_OFFSET,
     LEG_COUNT_OFFSET,
-    LEG_FLAG_NOT_REGISTERED_PHONE,
+    LEG_FLAG_CALLEE_IS_EXTERNAL,
     LEG_FLAG_STORE_SDP,
-    LIFETIME_OFFSET,
+    LIFETIME_S_OFFSET,
     OWNER_NODE_OFFSET,
     SHARING_TAG_INDEX,
     STATE_OFFSET,
@@ -55,31 +55,34 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.validation import (
     Validity,
-    recipient_target_and_routes,
+    remote_target_and_route_set,
     validate_in_dialog_request,
 )
-from proxy.features.dialog_tracking.callee_fields import is_external_target, set_callee_cdr_fields
+from proxy.features.dialog_tracking.callee_fields import (
+    is_gateway_or_retargeted_uri,
+    set_callee_cdr_fields,
+)
 from proxy.features.dialog_tracking.cseq import (
     add_safety_margin_to_bye_cseq,
-    record_initial_cseq_shift,
     restore_refer_event_id,
     restore_response_cseq,
-    shift_request_cseq,
+    store_cseq_offset_of_initial_invite,
+    translate_in_dialog_request_cseq,
 )
 from proxy.features.dialog_tracking.early_legs import (
-    branch_endpoint,
+    branch_contact_and_destination,
     end_early_dialogs_of_callee,
-    is_ringing_on_peer,
-    mark_legs_lost_with_worker,
+    is_ringing_via_another_node,
+    mark_legs_lost_in_worker_crash,
 )
 from proxy.features.dialog_tracking.identity import (
     store_callee_privacy,
-    store_caller_identity_headers,
+    store_caller_id_headers,
 )
 from proxy.features.dialog_tracking.ring_timeout import on_487_without_caller_cancel
 from proxy.features.dialog_tracking.setup_state import (
-    discard_setup_state,
     find_stored_branch,
+    remove_setup_state_on_next_write,
     store_setup_state,
 )
 from proxy.features.dialog_tracking.stateless_responses import track_stateless_response
@@ -87,7 +90,7 @@ from proxy.features.dialog_tracking.unreplicated import (
     guess_branches_to_cancel,
     infer_missed_2xx,
     recover_unreplicated_dialog,
-    shift_cseq_by_route_offset,
+    renumber_cseq_from_route_header,
 )
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.topology_hiding.glare import raise_if_b2bua_must_respond
@@ -118,7 +121,7 @@ END_REASON_FAILED = int(EndReason.FAILED)
 END_REASON_CANCELLED = int(EndReason.CANCELLED)
 SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
 # result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
-VERDICT_FORWARD_IN_SAME_DIALOG = 1
+BRIDGE_RESULT_FORWARD_NORMALLY = 1
 
 
 def set_dialog_tracker(worker: WorkerContext, tracker: DialogTracker | None) -> None:
@@ -133,13 +136,15 @@ class CallTracker(DialogObserver):
     `relay.dialog` is the dialog that a request creates or belongs to.
     """
 
-    def __init__(self, worker: WorkerContext, tracker: DialogTracker) -> None:
+    def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker) -> None:
         self.worker = worker
-        self.tracker = tracker
-        self.protected_addresses = worker.features[ProtectedAddresses]
+        self.dialog_tracker = dialog_tracker
+        self.toll_fraud_protected_addresses = worker.features[ProtectedAddresses]
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
         self.bridge_manager: Any = None  # the manager of bridged (transferred or parked) calls
-        self.takeover: Any = None  # the `CallTakeover`, if this worker resumes calls in setup
+        self.call_setup_takeover: Any = (
+            None  # the `CallTakeover`, if this worker resumes calls in setup
+        )
         self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
 
     # -- requests ---------------------------------------------------------------------------------
@@ -148,12 +153,12 @@ class CallTracker(DialogObserver):
         """Check whether another worker or node has already forwarded this INVITE. If so, arrange to
         restore its branches from the dialog record instead of creating new ones.
         """
-        if self.takeover is not None:
+        if self.call_setup_takeover is not None:
             invite = request
             message = invite.message
-            dialog = self.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
+            dialog = self.dialog_tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
             if dialog is not None:
-                self.takeover.attach_policy_replay(request, dialog)
+                self.call_setup_takeover.attach_stored_invite_replay(request, dialog)
 
     def before_forward(self, relay: Relay) -> int:
         """Create or update the dialog record of a request that is about to be forwarded. Return 0
@@ -163,21 +168,21 @@ class CallTracker(DialogObserver):
             dialog = self.find_dialog(relay)
             if dialog is not None:
                 return self.on_in_dialog_request(relay, dialog)
-            if relay.did:
-                shift_cseq_by_route_offset(self.tracker, relay)
+            if relay.dialog_id:
+                renumber_cseq_from_route_header(self.dialog_tracker, relay)
             return 0
-        if not relay.is_invite or not relay.record_route:
+        if not relay.is_invite or not relay.adds_record_route:
             return 0
-        rules = self.tracker.store.rules
+        rules = self.dialog_tracker.store.rules
         if relay.dialog is None and not rules.tracks_all_calls:
             return 0
         if self.create_dialog(relay, 0, 0, EMPTY_BYTES):
             if relay.pending_header_changes is not None:
                 self._store_rewritten_headers(relay)
-            if requests_identity_privacy(relay.message, relay.pending_header_changes) or (
+            if asks_for_identity_privacy(relay.message, relay.pending_header_changes) or (
                 self.stores_sdp and _has_identity_headers(relay.message)
             ):
-                store_caller_identity_headers(relay)
+                store_caller_id_headers(relay)
             return 0
         return 503 if rules.refuse_when_full else 0
 
@@ -194,18 +199,20 @@ class CallTracker(DialogObserver):
             # a spiral: the dialog created on the first pass covers this pass too
             first_branch = via_branch_before_spiral(relay)
             outer_dialog = (
-                self.tracker.match_invite(message, first_branch) if first_branch else None
+                self.dialog_tracker.find_dialog_created_by_invite(message, first_branch)
+                if first_branch
+                else None
             )
             if outer_dialog is not None and outer_dialog.is_live:
-                relay.did = outer_dialog.did
+                relay.dialog_id = outer_dialog.did
                 return True
-        listener: Address = self.worker.identity.listeners[relay.listener]
+        listener: Address = self.worker.server_identity.listeners[relay.listener]
         real_address = caller_real_address(message, source)
-        if source.name and self.protected_addresses.is_trusted_source(source):
+        if source.tls_server_name and self.toll_fraud_protected_addresses.is_trusted_source(source):
             flags |= FLAG_CALLER_TLS_VERIFIED
         account = relay.authenticated_caller
         if account:
-            flags |= _flags_for_from_header(relay)
+            flags |= _caller_identity_dialog_flags(relay)
             account = (
                 EMPTY_BYTES
                 if flags & FLAG_CALLER_AUTHENTICATED
@@ -213,19 +220,19 @@ class CallTracker(DialogObserver):
             )
         if self.stores_sdp:
             flags |= FLAG_STORE_CALLER_SDP
-        dialog = self.tracker.create(
+        dialog = self.dialog_tracker.create(
             message,
-            listener.uri_target,
+            listener.hostport_with_uri_params,
             flags,
             lifetime_s,
-            source.uri_target,
+            source.hostport_with_uri_params,
             real_address,
             sharing_tag,
             account,
         )
         if dialog is None:
             return False
-        relay.did = dialog.did
+        relay.dialog_id = dialog.did
         relay.dialog = dialog
         return True
 
@@ -234,7 +241,7 @@ class CallTracker(DialogObserver):
         changes, dialog = relay.pending_header_changes, relay.dialog
         if changes is None or dialog is None:
             return
-        contact = contact_uri_set_by_policy(changes, self.worker.identity)
+        contact = contact_uri_set_by_policy(changes, self.worker.server_identity)
         if not contact and not relay.headers_before_rewrite:
             return
         uris = [
@@ -251,9 +258,9 @@ class CallTracker(DialogObserver):
         carries this server's ID for the dialog (`relay.did`), only the dialog with that ID matches.
         """
         if relay.dialog is None:
-            dialog = self.tracker.match_dialog(relay.message, relay.did)
-            if dialog is None and relay.did:
-                dialog = recover_unreplicated_dialog(self.tracker, relay)
+            dialog = self.dialog_tracker.match_dialog(relay.message, relay.dialog_id)
+            if dialog is None and relay.dialog_id:
+                dialog = recover_unreplicated_dialog(self.dialog_tracker, relay)
             elif dialog is not None and dialog.encoded_record[STATE_OFFSET] < STATE_ANSWERED:
                 infer_missed_2xx(dialog, relay.message.method)
             relay.dialog = dialog
@@ -267,7 +274,7 @@ class CallTracker(DialogObserver):
         subscription can outlive the call (RFC 5057 §4). The usual case is the subscription that a
         REFER creates.
         """
-        if relay.topology_hiding is not None and relay.topology_hiding.is_b2bua:
+        if relay.topology_hiding_state is not None and relay.topology_hiding_state.is_b2bua:
             raise_if_b2bua_must_respond(relay, dialog)
         method = relay.message.method
         if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
@@ -277,7 +284,7 @@ class CallTracker(DialogObserver):
             and dialog.callee_leg_offset >= 0
         ):
             status: int = self.bridge_manager.on_in_dialog_request(relay, dialog)
-            if status != VERDICT_FORWARD_IN_SAME_DIALOG:
+            if status != BRIDGE_RESULT_FORWARD_NORMALLY:
                 return status
         if method == "BYE":
             # the BYE's response decides whether the call ends
@@ -291,11 +298,11 @@ class CallTracker(DialogObserver):
         else:
             return 481
         if dialog.callee_leg_offset >= 0:
-            shift_request_cseq(relay, dialog)
+            translate_in_dialog_request_cseq(relay, dialog)
         if (
             method == "BYE"
-            and self.tracker.store.rules.replicated
-            and self.may_have_unreplicated_calls()
+            and self.dialog_tracker.store.rules.replicated
+            and self.peers_may_have_unreplicated_calls()
         ):
             add_safety_margin_to_bye_cseq(relay, dialog)
         return 0
@@ -317,23 +324,31 @@ class CallTracker(DialogObserver):
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
             store_setup_state(dialog, fork, self.pid)
-            if self.tracker.store.rules.replicated and self.may_have_unreplicated_calls():
+            if (
+                self.dialog_tracker.store.rules.replicated
+                and self.peers_may_have_unreplicated_calls()
+            ):
                 _send_100_trying_now(fork)
 
-    def is_call_taken_over(self, fork: BranchOwner) -> bool:
+    def is_call_owned_by_other_worker_or_node(self, fork: BranchOwner) -> bool:
         """Return True if another worker or node has taken over the unanswered INVITE that `fork`
         forwards.
         """
-        return self.takeover is not None and self.takeover.is_taken_over(fork)
+        return self.call_setup_takeover is not None and self.call_setup_takeover.is_taken_over(fork)
 
-    def is_finished_by_peer_node(self, fork: Any) -> bool:
+    def has_peer_node_sent_final_response(self, fork: Any) -> bool:
         """Return True if the INVITE that `fork` forwards has already been answered, rejected or
         cancelled through another cluster node.
         """
-        dialog, store = fork.relay.dialog, self.tracker.store
-        if not store.rules.replicated or store.rules.anycast or fork.is_in_dialog or dialog is None:
+        dialog, store = fork.relay.dialog, self.dialog_tracker.store
+        if (
+            not store.rules.replicated
+            or store.rules.is_anycast_cluster
+            or fork.is_in_dialog
+            or dialog is None
+        ):
             return False
-        if fork.server_transaction.listener == LOCAL_REQUEST_LISTENER_ID:
+        if fork.server_transaction.listener == LISTENER_ID_FOR_OWN_REQUESTS:
             return False  # a resumed transfer needs the 2xx again
         record = store.read_record(dialog.key)[0]
         if (
@@ -347,32 +362,36 @@ class CallTracker(DialogObserver):
             END_REASON_CANCELLED,
         )
 
-    def delay_ring_timeout(self, fork: Any) -> bool:
+    def should_delay_ring_timeout(self, fork: Any) -> bool:
         """Return True if a fork's ring timeout must not take effect now, because another cluster
         node may have seen the call answered or cancelled.
         """
-        return self.takeover is not None and self.takeover.delay_ring_timeout(fork)
+        return self.call_setup_takeover is not None and self.call_setup_takeover.delay_ring_timeout(
+            fork
+        )
 
     def on_487_response(self, fork: Any, branch: Branch) -> bool:
         """Handle a 487 for a branch that has no final status yet. Return True if the 487 results
         from a ring timeout on this node or a peer, and so must be treated as that timeout.
         """
-        if fork.cancelled or not self.tracker.store.rules.replicated:
+        if fork.cancelled or not self.dialog_tracker.store.rules.replicated:
             return False
-        return on_487_without_caller_cancel(fork, branch, self.may_have_unreplicated_calls())
+        return on_487_without_caller_cancel(fork, branch, self.peers_may_have_unreplicated_calls())
 
-    def guess_cancel_targets(self, relay: Relay) -> list[tuple[Any, int]]:
+    def guess_cancel_targets_after_node_failure(self, relay: Relay) -> list[tuple[Any, int]]:
         """Return the gateway branches to which to send a CANCEL whose INVITE is unknown here. An
         unreachable cluster peer may have forwarded that INVITE. The list is empty while all peers
         are in sync.
         """
-        if not self.may_have_unreplicated_calls():
+        if not self.peers_may_have_unreplicated_calls():
             return []
-        return guess_branches_to_cancel(self.tracker, self.protected_addresses.gateways, relay)
+        return guess_branches_to_cancel(
+            self.dialog_tracker, self.toll_fraud_protected_addresses.gateways, relay
+        )
 
-    def may_have_unreplicated_calls(self) -> bool:
+    def peers_may_have_unreplicated_calls(self) -> bool:
         """Return True while a peer node may have calls that have not been replicated here."""
-        return self.tracker.store.peer_replication_state() != PEERS_IN_SYNC
+        return self.dialog_tracker.store.peer_replication_state() != PEERS_IN_SYNC
 
     def take_over_call_in_setup(
         self, message: Message, data: bytes, source: Address, listener: int
@@ -380,11 +399,14 @@ class CallTracker(DialogObserver):
         """Take over the unanswered call that a message belongs to from another worker or node.
         Return False if there is no such call.
         """
-        return self.takeover is not None and self.takeover.take_over_on_response_or_cancel(
-            message, data, source, listener
+        return (
+            self.call_setup_takeover is not None
+            and self.call_setup_takeover.take_over_on_response_or_cancel(
+                message, data, source, listener
+            )
         )
 
-    def is_handled_by_peer_node(
+    def does_peer_node_receive_responses(
         self, relay: Relay, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
         """Return True if another anycast node is receiving the responses to an INVITE.
@@ -396,8 +418,8 @@ class CallTracker(DialogObserver):
         - The other node has seen ringing on one of `unresponsive_branches`, the branches
           for which this node has received no response.
         """
-        dialog, store = relay.dialog, self.tracker.store
-        if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.anycast:
+        dialog, store = relay.dialog, self.dialog_tracker.store
+        if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.is_anycast_cluster:
             return False
         payload = store.read_record(dialog.key)[0]
         if payload is None or format_dialog_id(payload) != dialog.did:
@@ -408,20 +430,22 @@ class CallTracker(DialogObserver):
             return False
         if (
             payload[STATE_OFFSET] == STATE_DELETED
-            or get_u16(payload, OWNER_NODE_OFFSET) != store.rules.node
+            or get_u16(payload, OWNER_NODE_OFFSET) != store.rules.node_id
         ):
             return True
-        return is_ringing_on_peer(decode(dialog.key, payload), unresponsive_branches)
+        return is_ringing_via_another_node(
+            decode_dialog_record(dialog.key, payload), unresponsive_branches
+        )
 
-    def take_over_invite(self, invite: Message) -> None:
+    def take_over_orphaned_invite(self, invite: Message) -> None:
         """Take over an INVITE from a crashed worker or node.
 
         The callee legs in its dialog record are marked as lost, because the worker that tracked
         them is gone.
         """
-        dialog = self.tracker.match_invite(invite, invite.branch)
+        dialog = self.dialog_tracker.find_dialog_created_by_invite(invite, invite.branch)
         if dialog is not None:
-            dialog.edit_record(mark_legs_lost_with_worker)
+            dialog.edit_record(mark_legs_lost_in_worker_crash)
 
     def on_response(
         self, fork: BranchOwner, status: int, message: Message | None, branch: Branch
@@ -472,14 +496,16 @@ class CallTracker(DialogObserver):
         relay, client = fork.relay, branch.client_transaction
         assert client is not None
         destination = client.address
-        listener: Address = self.worker.identity.listeners[client.listener]
-        socket = listener.uri_target
-        flags = LEG_FLAG_NOT_REGISTERED_PHONE if is_external_target(relay, branch.target) else 0
+        listener: Address = self.worker.server_identity.listeners[client.listener]
+        socket = listener.hostport_with_uri_params
+        flags = (
+            LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_retargeted_uri(relay, branch.target) else 0
+        )
         if message.status < 200:
             dialog.on_provisional(
                 message,
                 socket,
-                destination.uri_target,
+                destination.hostport_with_uri_params,
                 contact,
                 branch.responder_address,
                 flags,
@@ -487,15 +513,20 @@ class CallTracker(DialogObserver):
         else:
             if relay is not None:
                 set_callee_cdr_fields(
-                    dialog, self.protected_addresses, relay, branch.target, destination, flags
+                    dialog,
+                    self.toll_fraud_protected_addresses,
+                    relay,
+                    branch.target,
+                    destination,
+                    flags,
                 )
             if self.stores_sdp:
                 flags |= LEG_FLAG_STORE_SDP
-            discard_setup_state(dialog)
+            remove_setup_state_on_next_write(dialog)
             dialog.on_answer(
                 message,
                 socket,
-                destination.uri_target,
+                destination.hostport_with_uri_params,
                 contact,
                 branch.responder_address,
                 flags,
@@ -504,7 +535,7 @@ class CallTracker(DialogObserver):
                 store_callee_privacy(dialog, message)
         # resent with credentials and a higher CSeq
         if branch.outgoing_cseq > fork.original_cseq:
-            record_initial_cseq_shift(
+            store_cseq_offset_of_initial_invite(
                 dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq
             )
 
@@ -526,7 +557,7 @@ class CallTracker(DialogObserver):
         sender_contact = remote_target(relay.message)
         sender_address = sender_real_address(sender_contact, relay.message, relay.source)
         sender_contact = (
-            contact_uri_set_by_policy(relay.pending_header_changes, self.worker.identity)
+            contact_uri_set_by_policy(relay.pending_header_changes, self.worker.server_identity)
             or sender_contact
         )
         dialog.on_target_refresh(sender_contact, sender_address, contact, real_address)
@@ -547,7 +578,7 @@ class CallTracker(DialogObserver):
         """Look up a fork's dialog again when another 2xx to its INVITE arrives. Return None if the
         dialog record is gone.
         """
-        dialog = self.tracker.get_dialog(fork.dialog_key) if fork.dialog_key else None
+        dialog = self.dialog_tracker.get_dialog(fork.dialog_key) if fork.dialog_key else None
         if dialog is None or dialog.did != fork.dialog_id:
             return None
         dialog.cancelled = fork.cancelled
@@ -571,7 +602,7 @@ class CallTracker(DialogObserver):
             # If this worker crashes before it forwards the failure, the callee retransmits it with
             # the shifted CSeq, which only the setup state can translate.
             if not fork.original_cseq:
-                discard_setup_state(dialog)
+                remove_setup_state_on_next_write(dialog)
             dialog.on_failure(fork.final_status)
         elif relay.message.method == "BYE" and best_branch is not None:
             status = 408 if best_branch.response is None else best_branch.status
@@ -589,12 +620,18 @@ class CallTracker(DialogObserver):
         if not dialog.encoded_record[LEG_COUNT_OFFSET]:
             return
         store = dialog.store
-        if store.rules.anycast and message is None and not branch.has_provisional_response:
+        if (
+            store.rules.is_anycast_cluster
+            and message is None
+            and not branch.has_provisional_response
+        ):
             payload = store.read_record(dialog.key)[0]
-            if payload is not None and is_ringing_on_peer(decode(dialog.key, payload), [branch]):
+            if payload is not None and is_ringing_via_another_node(
+                decode_dialog_record(dialog.key, payload), [branch]
+            ):
                 return
         tag = EMPTY_BYTES if message is None else message.to_tag
-        phone, now_ms = branch_endpoint(branch), store.wall_ms
+        phone, now_ms = branch_contact_and_destination(branch), store.wall_ms
         dialog.edit_record(
             partial(end_early_dialogs_of_callee, tag=tag, phone=phone, now_ms=now_ms)
         )
@@ -613,7 +650,7 @@ class CallTracker(DialogObserver):
                     return False
                 if self.bridge_manager.bridge_ack_or_cancel(relay, dialog):
                     return True
-            shift_request_cseq(relay, dialog)
+            translate_in_dialog_request_cseq(relay, dialog)
         return True
 
     def on_ack_sent(self, relay: Relay) -> None:
@@ -625,7 +662,7 @@ class CallTracker(DialogObserver):
         dialog = relay.dialog
         if dialog is None:
             return
-        dialog.on_ack(len(relay.did) > 0)
+        dialog.on_ack(len(relay.dialog_id) > 0)
         # SDP answer
         if (
             get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP
@@ -636,7 +673,7 @@ class CallTracker(DialogObserver):
             else:
                 _store_dialog_sdp(dialog, relay.message.from_tag, None, relay.message)
 
-    def undo_changes_in_response(self, response: Message) -> Message:
+    def restore_cseq_and_dialog_ids(self, response: Message) -> Message:
         """Restore the original CSeq, Call-ID and tags in a response that is forwarded without a
         transaction, and return it.
         """
@@ -647,9 +684,9 @@ class CallTracker(DialogObserver):
         ):
             message: Message = translated
             return message
-        restored = restore_response_cseq(self.tracker, response)
+        restored = restore_response_cseq(self.dialog_tracker, response)
         if restored is response and response.cseq_method == "INVITE":
-            dialog = self.tracker.get_dialog(dialog_key(response.call_id, response.from_tag))
+            dialog = self.dialog_tracker.get_dialog(dialog_key(response.call_id, response.from_tag))
             if dialog is not None and find_stored_branch(dialog, response.branch) is not None:
                 return response_with_cseq(
                     response, get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET)
@@ -687,7 +724,7 @@ class CallTracker(DialogObserver):
         dialog = self.find_dialog(relay)
         if dialog is None or not relay.message.to_tag:
             return False
-        target, routes = recipient_target_and_routes(dialog)
+        target, routes = remote_target_and_route_set(dialog)
         if not target:
             return False
         relay.request_uri = target
@@ -715,11 +752,11 @@ def _with_dialog_options(
         copy_with_dialog_string(record, SHARING_TAG_INDEX, sharing_tag) if sharing_tag else record
     )
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | flags)
-    put_u32(draft, LIFETIME_OFFSET, lifetime_s or get_u32(record, LIFETIME_OFFSET))
+    put_u32(draft, LIFETIME_S_OFFSET, lifetime_s or get_u32(record, LIFETIME_S_OFFSET))
     return None if draft == record else draft
 
 
-def _flags_for_from_header(relay: Relay) -> int:
+def _caller_identity_dialog_flags(relay: Relay) -> int:
     """Return the dialog record flag that describes an INVITE's From header.
 
     The result is `FLAG_CALLER_AUTHENTICATED` if From names the authenticated user,

@@ -17,5 +17,5 @@ cpdef set_callee_cdr_fields(
 @cython.locals(uri=bytes, domains=Domains)
 cdef bint _to_uri_matches_aor(Relay relay, bytes aor) except -1
 @cython.locals(tried=list)
-cdef bint _is_route_stored(Dialog dialog, Relay relay, Target target) except -1
-cpdef bint is_external_target(Relay relay, Target target) except -1
+cdef bint _is_gateway_already_stored(Dialog dialog, Relay relay, Target target) except -1
+cpdef bint is_gateway_or_retargeted_uri(Relay relay, Target target) except -1

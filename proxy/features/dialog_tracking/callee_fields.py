@@ -25,10 +25,12 @@ def set_callee_cdr_fields(
     """Set the CDR fields that say where an answered call went and which user answered. They are
     saved with the next write of the dialog record.
     """
-    if _is_route_stored(dialog, relay, target):
+    if _is_gateway_already_stored(dialog, relay, target):
         return
     # Billing needs the number also if the caller named the gateway in the Request-URI.
-    if flags or (not target.methods and protected.contains(relay.worker.identity, callee_address)):
+    if flags or (
+        not target.methods and protected.contains(relay.worker.server_identity, callee_address)
+    ):
         dialog.staged_extension_fields = gateway_cdr_fields(relay, target)
         if target.methods:  # an earlier branch may have stored a number
             dialog.stage_extension_field(b"number", EMPTY_BYTES)
@@ -52,7 +54,7 @@ def _to_uri_matches_aor(relay: Relay, aor: bytes) -> bool:
         return False
 
 
-def _is_route_stored(dialog: Dialog, relay: Relay, target: Target) -> bool:
+def _is_gateway_already_stored(dialog: Dialog, relay: Relay, target: Target) -> bool:
     """Return True if the dialog record already has the two CDR fields for the gateway `target`: its
     name, and the number that was sent to it.
 
@@ -64,7 +66,7 @@ def _is_route_stored(dialog: Dialog, relay: Relay, target: Target) -> bool:
     return len(dialog.extension(b"number")) > 0
 
 
-def is_external_target(relay: Relay | None, target: Target) -> bool:
+def is_gateway_or_retargeted_uri(relay: Relay | None, target: Target) -> bool:
     """Return True if a call went to a gateway or was retargeted to an unregistered URI."""
     if relay is None or relay.gateways_tried is not None:
         return relay is not None

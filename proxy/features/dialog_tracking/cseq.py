@@ -22,16 +22,16 @@ from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
 from proxy.dialog.layout import (
     INVITE_CSEQ_OFFSET,
-    LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET,
-    LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET,
+    LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
     LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
+    LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET,
 )
 from proxy.dialog.record import find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message
-from proxy.sip.references import METHODS_CITING_SENDERS_EARLIER_CSEQ, shift_cseq_references
+from proxy.sip.references import METHODS_REFERRING_TO_OWN_REQUEST, shift_cseq_references
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u32
@@ -39,13 +39,13 @@ if not cython.compiled:
 BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the number of pings in several hours
 
 
-def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
+def translate_in_dialog_request_cseq(relay: Relay, dialog: Dialog) -> None:
     """Translate an in-dialog request's CSeq to the number that its receiver expects. The two differ
     once this server has sent requests of its own in the dialog.
     """
     message = relay.message
     if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in relay.flow_tokens:
-        _store_shift_from_route(relay, dialog)
+        _store_cseq_offset_from_route(relay, dialog)
     cseq = forwarded_cseq(
         dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, message.cseq
     )
@@ -56,7 +56,7 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
     changes.set_line_value(
         message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode())
     )
-    if message.method in METHODS_CITING_SENDERS_EARLIER_CSEQ:
+    if message.method in METHODS_REFERRING_TO_OWN_REQUEST:
         map_cseq = partial(
             forwarded_cseq, dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
         )
@@ -64,7 +64,7 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
             changes.set_line_value(index, value)
 
 
-def _store_shift_from_route(relay: Relay, dialog: Dialog) -> None:
+def _store_cseq_offset_from_route(relay: Relay, dialog: Dialog) -> None:
     """Copy the CSeq offset from this server's Route entry into a dialog record that lacks it.
 
     The offset is missing if the 2xx was forwarded by a node that did not have the record, as in a
@@ -74,7 +74,9 @@ def _store_shift_from_route(relay: Relay, dialog: Dialog) -> None:
     if not get_u32(record, dialog.callee_leg_offset + LEG_OWN_CSEQ_TO_CALLEE_OFFSET):
         received, shift = get_u32(record, INVITE_CSEQ_OFFSET), read_cseq_offset(relay.flow_tokens)
         if shift and received + shift <= MAX_CSEQ:
-            record_initial_cseq_shift(dialog, relay.message.to_tag, received, received + shift)
+            store_cseq_offset_of_initial_invite(
+                dialog, relay.message.to_tag, received, received + shift
+            )
 
 
 def add_safety_margin_to_bye_cseq(relay: Relay, dialog: Dialog) -> None:
@@ -88,7 +90,7 @@ def add_safety_margin_to_bye_cseq(relay: Relay, dialog: Dialog) -> None:
         increase_cseq(relay, min(cseq + BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - relay.message.cseq)
 
 
-def record_initial_cseq_shift(
+def store_cseq_offset_of_initial_invite(
     dialog: Dialog, tag: bytes, received_cseq: int, sent_cseq: int
 ) -> None:
     """Record in the dialog that the callee with the To tag `tag` received the INVITE with a higher
@@ -96,10 +98,12 @@ def record_initial_cseq_shift(
 
     Resending the INVITE with trunk credentials raises its CSeq. Later requests get the same offset.
     """
-    dialog.edit_encoded_record(partial(_with_initial_cseq_shift, tag, received_cseq, sent_cseq))
+    dialog.edit_encoded_record(
+        partial(_dialog_record_with_cseq_offset, tag, received_cseq, sent_cseq)
+    )
 
 
-def _with_initial_cseq_shift(
+def _dialog_record_with_cseq_offset(
     tag: bytes, received_cseq: int, sent_cseq: int, record: bytes
 ) -> bytearray | None:
     """Return a copy of a dialog record that stores the CSeq offset towards the callee `tag`.
@@ -112,8 +116,8 @@ def _with_initial_cseq_shift(
         return None
     draft = bytearray(record)
     put_u32(draft, leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET, sent_cseq)
-    put_u32(draft, leg + LEG_CALLER_CSEQ_AT_LAST_SHIFT_OFFSET, received_cseq)
-    put_u32(draft, leg + LEG_OLD_CSEQ_SHIFT_TO_CALLEE_OFFSET, sent_cseq - received_cseq)
+    put_u32(draft, leg + LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, received_cseq)
+    put_u32(draft, leg + LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, sent_cseq - received_cseq)
     return draft
 
 

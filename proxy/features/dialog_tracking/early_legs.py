@@ -14,19 +14,19 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.subscriptions.user_calls import normalize_contact
 
 
-def branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
+def branch_contact_and_destination(branch: Branch) -> tuple[bytes, bytes]:
     """Return a branch's contact and destination address, as stored in a dialog leg."""
     client = branch.client_transaction
     return normalize_contact(
         branch.target.uri
-    ), b"" if client is None else client.address.uri_target
+    ), b"" if client is None else client.address.hostport_with_uri_params
 
 
-def is_ringing_on_peer(record: DialogRecord, unresponsive_branches: list[Branch]) -> bool:
+def is_ringing_via_another_node(record: DialogRecord, unresponsive_branches: list[Branch]) -> bool:
     """Return True if the callee of one of `unresponsive_branches` has an early dialog in `record`.
     That callee is then ringing, and its provisional response went through another cluster node.
     """
-    phones = [branch_endpoint(branch) for branch in unresponsive_branches]
+    phones = [branch_contact_and_destination(branch) for branch in unresponsive_branches]
     return any(
         leg.state == DialogState.EARLY
         and not leg.flags & LEG_FLAG_LOST_IN_CRASH
@@ -35,7 +35,7 @@ def is_ringing_on_peer(record: DialogRecord, unresponsive_branches: list[Branch]
     )
 
 
-def mark_legs_lost_with_worker(record: DialogRecord) -> bool:
+def mark_legs_lost_in_worker_crash(record: DialogRecord) -> bool:
     """Mark all callee legs as lost, because the worker that tracked them has crashed."""
     for leg in record.callees:
         leg.flags |= LEG_FLAG_LOST_IN_CRASH

@@ -10,20 +10,20 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.core.header_changes import HeaderChanges
-from proxy.core.privacy import IDENTITY_HEADERS, is_trusted, requests_identity_privacy
+from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_trusted
 from proxy.core.relay import Relay
 from proxy.dialog.bridge import CallEndpoint, read_extension_field
 from proxy.dialog.dialog import Dialog
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.message import Message
 
-IDENTITY_HEADERS_FIELD: Final = b"identity"
-MAX_IDENTITY_HEADERS_BYTES: Final = 1_024  # per party; further lines are not stored
-MAX_TAG_BYTES: Final = 64  # how much of a callee's tag is used as its entry's name
+DIALOG_FIELD_FOR_CALLER_ID_HEADERS: Final = b"identity"
+MAX_CALLER_ID_HEADERS_BYTES: Final = 1_024  # per party; further lines are not stored
+MAX_STORED_CALLEE_TAG_BYTES: Final = 64  # how much of a callee's tag is used as its entry's name
 PRIVACY_ID: Final = b"Privacy: id\r\n"
 
 
-def store_caller_identity_headers(relay: Relay) -> None:
+def store_caller_id_headers(relay: Relay) -> None:
     """Store the caller ID headers of an initial INVITE in its dialog record, including the policy's
     changes to them.
 
@@ -34,32 +34,40 @@ def store_caller_identity_headers(relay: Relay) -> None:
         return
     changes = relay.pending_header_changes or HeaderChanges(message)
     is_source_trusted = is_trusted(relay.worker, relay.source)
-    lines = _privacy_line(changes)
+    lines = _privacy_header_if_requested(changes)
     for name in (*IDENTITY_HEADERS, b"Diversion", b"History-Info"):
         untrusted = [] if is_source_trusted or name not in IDENTITY_HEADERS else message.named(name)
         for value in changes.values_after_changes(name):
             line = header_line(name, value)
-            if value not in untrusted and len(lines) + len(line) <= MAX_IDENTITY_HEADERS_BYTES:
+            if value not in untrusted and len(lines) + len(line) <= MAX_CALLER_ID_HEADERS_BYTES:
                 lines += line
-    _store_identity_lines(dialog, b"", lines)
+    _store_caller_id_lines(dialog, b"", lines)
 
 
 def store_callee_privacy(dialog: Dialog, response: Message) -> None:
     """Store the Privacy header of a callee's 2xx in the dialog record. The header asks that the
     callee's number is not shown to the other party.
     """
-    _store_identity_lines(
-        dialog, response.to_tag[:MAX_TAG_BYTES], _privacy_line(HeaderChanges(response))
+    _store_caller_id_lines(
+        dialog,
+        response.to_tag[:MAX_STORED_CALLEE_TAG_BYTES],
+        _privacy_header_if_requested(HeaderChanges(response)),
     )
 
 
-def stored_identity_headers(dialog: Dialog, party: CallEndpoint) -> bytes:
+def stored_caller_id_headers(dialog: Dialog, party: CallEndpoint) -> bytes:
     """Return the identity and privacy header lines stored for a party of a call; empty if none."""
-    stored = dict(decode_pairs(read_extension_field(dialog.encoded_record, IDENTITY_HEADERS_FIELD)))
-    return stored.get(b"" if party.is_caller else party.callee_tag[:MAX_TAG_BYTES], b"")
+    stored = dict(
+        decode_pairs(
+            read_extension_field(dialog.encoded_record, DIALOG_FIELD_FOR_CALLER_ID_HEADERS)
+        )
+    )
+    return stored.get(
+        b"" if party.is_caller else party.callee_tag[:MAX_STORED_CALLEE_TAG_BYTES], b""
+    )
 
 
-def requests_privacy(lines: bytes) -> bool:
+def has_privacy_header(lines: bytes) -> bool:
     """Return True if a party's stored identity header lines include a request for privacy."""
     return lines.startswith(b"Privacy:")
 
@@ -69,24 +77,28 @@ def header_line(name: bytes, value: bytes) -> bytes:
     return b"%b: %b\r\n" % (name, b" ".join(part.strip() for part in value.splitlines()))
 
 
-def _privacy_line(changes: HeaderChanges) -> bytes:
+def _privacy_header_if_requested(changes: HeaderChanges) -> bytes:
     """Return a message's Privacy header line if it asks to withhold the sender's identity, and
     otherwise empty bytes.
     """
-    if not requests_identity_privacy(changes.message, changes):
+    if not asks_for_identity_privacy(changes.message, changes):
         return b""
     values = [
         value for value in changes.values_after_changes(b"Privacy") if value.lower() != b"none"
     ]
     line = header_line(b"Privacy", b";".join(values))
-    return line if values and len(line) <= MAX_IDENTITY_HEADERS_BYTES else PRIVACY_ID
+    return line if values and len(line) <= MAX_CALLER_ID_HEADERS_BYTES else PRIVACY_ID
 
 
-def _store_identity_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
+def _store_caller_id_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
     def update(payload: bytes) -> dict[bytes, bytes]:
-        stored = dict(decode_pairs(read_extension_field(payload, IDENTITY_HEADERS_FIELD)))
+        stored = dict(
+            decode_pairs(read_extension_field(payload, DIALOG_FIELD_FOR_CALLER_ID_HEADERS))
+        )
         if stored.get(name, b"") == lines:
             return {}
-        return {IDENTITY_HEADERS_FIELD: encode_pairs([*(stored | {name: lines}).items()])}
+        return {
+            DIALOG_FIELD_FOR_CALLER_ID_HEADERS: encode_pairs([*(stored | {name: lines}).items()])
+        }
 
     dialog.update_extensions(update)

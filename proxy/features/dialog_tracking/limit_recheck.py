@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import LOCAL_REQUEST_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.dialog.fields import has_profile
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.dialog.record import is_record_well_formed
@@ -35,7 +35,7 @@ class SplitBrainCallLimitCheck:
 
     def __init__(self, call_tracker: CallTracker) -> None:
         self.call_tracker = call_tracker
-        self.dialog_store = call_tracker.tracker.store
+        self.dialog_store = call_tracker.dialog_tracker.store
         self.delayed_invites = RecentlySeenMessages()
         self.next_check_at = 0.0
 
@@ -83,4 +83,6 @@ def _will_caller_retransmit(invite: ProxyRequest) -> bool:
     if invite.source.transport or invite.fork is not None or invite.is_resumed_after_takeover:
         return False
     server = invite.server_transaction
-    return server is None or not (server.datagram or server.listener == LOCAL_REQUEST_LISTENER_ID)
+    return server is None or not (
+        server.datagram or server.listener == LISTENER_ID_FOR_OWN_REQUESTS
+    )

@@ -31,7 +31,7 @@ def track_call(
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError("only an initial INVITE can create a dialog")
     calls, relay = require_call_tracker(request.worker), request.relay_state
-    cluster = calls.tracker.store.cluster
+    cluster = calls.dialog_tracker.store.cluster
     sharing_tag = as_bytes(sharing_tag)
     if sharing_tag and cluster is not None and not cluster.has_sharing_tag(sharing_tag):
         raise ValueError(f"[cluster] tags has no {as_text(sharing_tag)}")

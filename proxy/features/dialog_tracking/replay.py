@@ -50,7 +50,7 @@ MIN_RESPONSE_TIMEOUT_S: Final = 1.5
 MAX_DEFERRED_MESSAGES: Final = 16  # further ones are dropped, and their senders retransmit them
 
 
-class CallReplay(TimerOwner):
+class TakenOverInviteReplay(TimerOwner):
     """The rerun of the policy for an unanswered INVITE that was taken over from another worker.
 
     It lasts until the INVITE's stored branches are restored. `on_finished` is then called, before
@@ -68,7 +68,7 @@ class CallReplay(TimerOwner):
         self.dialog = dialog
         self.on_finished = on_finished
         by_relay = groupby(
-            state.branches, lambda stored_branch: stored_branch.relay_invocation_number
+            state.branches, lambda stored_branch: stored_branch.forwarding_attempt_number
         )
         # the groups that are not yet restored
         self.branch_groups_to_restore = [list(branches) for _, branches in by_relay]
@@ -81,7 +81,7 @@ class CallReplay(TimerOwner):
         self.deferred_messages: list[Callable[[], None]] = []
         worker = request.worker
         self.policy_rerun_deadline = worker.now + POLICY_REPLAY_TIMEOUT_S
-        request.relay_state.dialog, request.relay_state.did = dialog, dialog.did
+        request.relay_state.dialog, request.relay_state.dialog_id = dialog, dialog.did
         request.is_resumed_after_takeover = True
         worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
 
@@ -116,24 +116,25 @@ class CallReplay(TimerOwner):
         """
         fork = self.request.fork
         return fork is not None and any(
-            branch.takeover_resume_callback is not None for branch in fork.branches
+            branch.callback_instead_of_resending is not None for branch in fork.branches
         )
 
-    # -- the core's `StoredInviteReplay` interface -------------------------------------------------
+    # -- the core's `StoredInviteReplayAfterFailure` interface
+    # -------------------------------------------------
 
-    def peek_next_stored_branch(self) -> StoredBranch:
+    def peek_next_branch_to_restore(self) -> StoredBranch:
         """Return, without consuming it, the next branch that is to be restored from the dialog
         record of a taken-over call.
         """
         return self.branch_groups_to_restore[0][0]
 
-    def defer_cancel_until_restored(self, reason: bytes) -> None:
+    def defer_cancel_until_branches_restored(self, reason: bytes) -> None:
         """Remember a CANCEL for an INVITE that is being taken over from another worker, and apply
         it once the INVITE's branches are restored. `reason` holds its Reason header lines.
         """
         self.cancel_reason = reason
 
-    def restore_branches_of_next_relay(self, targets: list[Target] | None) -> None:
+    def restore_branches_instead_of_forwarding(self, targets: list[Target] | None) -> None:
         """Restore the stored branches of one `relay()` call, instead of creating new ones."""
         request, fork = self.request, self.request.fork
         assert fork is not None
@@ -158,10 +159,10 @@ class CallReplay(TimerOwner):
         request.dropped, request.rejected_by = False, b""
         self.may_send_invite = False  # a new INVITE would lack the policy's changes
         if request.fork is None:
-            relay.record_route = True
+            relay.adds_record_route = True
             topology = get_topology_filter(request.worker)
-            relay.topology_hiding = relay.topology_hiding or topology.hiding_state_of_invite(
-                request.message
+            relay.topology_hiding_state = (
+                relay.topology_hiding_state or topology.hiding_state_of_invite(request.message)
             )
             if not request.ensure_transaction() or not request.create_fork():
                 return
@@ -189,12 +190,12 @@ class CallReplay(TimerOwner):
             # Whole seconds keep the number of timer queues small.
             remaining_s = max(round((deadline_ms - worker.wall_ms) / 1_000), MIN_RESPONSE_TIMEOUT_S)
             if (
-                self._must_confirm_ring_timeout(deadline_ms)
+                self._needs_487_to_confirm_timeout(deadline_ms)
                 and len(ringing_branches(fork)) == fork.open_branch_count
             ):
                 remaining_s = REPLAY_POLL_INTERVAL_S
             outcome.set_timeout(fork, remaining_s, worker.now)
-        fork.relay_deadline_ms = deadline_ms
+        fork.final_response_deadline_ms = deadline_ms
         if not (
             request.stored_invite_replay or self.cancel_reason is None or self._waits_for_media()
         ):
@@ -202,7 +203,7 @@ class CallReplay(TimerOwner):
         elif not fork.open_branch_count:
             fork.on_no_open_branches(worker.now)
 
-    def _must_confirm_ring_timeout(self, deadline_ms: int) -> bool:
+    def _needs_487_to_confirm_timeout(self, deadline_ms: int) -> bool:
         """Return True if the ring timeout at `deadline_ms` has expired, but an unreachable peer may
         have seen the call answered or cancelled. The callees must then confirm with a 487 that they
         were still ringing.
@@ -220,8 +221,10 @@ class CallReplay(TimerOwner):
         repeat an old 487, which would be mistaken for the confirmation of a ring timeout.
         """
         store = self.dialog.store
-        is_outdated = DialogReplicationTimestamps(store.table).is_long_outage(store.wall_ms)
-        return self._must_confirm_ring_timeout(branch.relay_deadline_ms) or (
+        is_outdated = DialogReplicationTimestamps(store.table).is_long_replication_outage(
+            store.wall_ms
+        )
+        return self._needs_487_to_confirm_timeout(branch.final_response_deadline_ms) or (
             is_outdated and ring_timeout_needs_callee_487(self.dialog)
         )
 
@@ -231,17 +234,17 @@ class CallReplay(TimerOwner):
         tried = relay.gateways_tried or []
         if stored_branch.gateway and (not tried or tried[-1][1] != stored_branch.gateway):
             relay.gateways_tried = [*tried, (target, stored_branch.gateway)]
-        fork.relay_invocation_number = stored_branch.relay_invocation_number
-        fork.relay_deadline_ms = stored_branch.ring_deadline_ms
+        fork.forwarding_attempt_number = stored_branch.forwarding_attempt_number
+        fork.final_response_deadline_ms = stored_branch.ring_deadline_ms
         branch = fork.add_branch(target, stored_branch.max_breadth)
         branch.via_branch, branch.sent_at_ms = stored_branch.via_branch, stored_branch.sent_ms
-        branch.address = branch.destination = stored_branch.destination
+        branch.address_without_dns_lookup = branch.destination = stored_branch.destination
         branch.listener, branch.outgoing_cseq = stored_branch.listener, stored_branch.cseq
         if stored_branch.failure_status:
             _restore_branch_failure(fork, branch, stored_branch)
             return
         fork.open_branch_count += 1
-        branch.takeover_resume_callback = partial(self._restore_transaction, fork)
+        branch.callback_instead_of_resending = partial(self._restore_transaction, fork)
         fork.send_branch(branch, fork.worker.now)  # this may query the media relay first
 
     def _restore_transaction(self, fork: Fork, branch: Branch, now: float) -> None:
@@ -253,17 +256,17 @@ class CallReplay(TimerOwner):
         worker, relay, address = fork.worker, fork.relay, branch.destination
         assert address is not None
         layer, via_branch, listener = worker.transaction_layer, branch.via_branch, branch.listener
-        branch.takeover_resume_callback = None
+        branch.callback_instead_of_resending = None
         if branch.outgoing_cseq:
             increase_cseq(relay, branch.outgoing_cseq - relay.message.cseq)
             fork.original_cseq = relay.original_cseq
         relay.top_via_with_received()
         invite = relay.build_branch_request(branch.target, via_branch, listener, branch.max_breadth)
-        call = fork.server_transaction.call_id_hash if relay.topology_hiding is None else 0
-        is_ringing = address.uri_target in self.ringing_destinations
+        call = fork.server_transaction.call_id_hash if relay.topology_hiding_state is None else 0
+        is_ringing = address.hostport_with_uri_params in self.ringing_destinations
         # Timer B would have ended an older branch without a response. If the record is out of date,
         # its callee has forgotten the transaction and would take the INVITE for a new call.
-        is_recent = worker.wall_ms - branch.sent_at_ms < layer.transaction_timeout * 1_000
+        is_recent = worker.wall_ms - branch.sent_at_ms < layer.transaction_timeout_s * 1_000
         may_send = self.may_send_invite and is_recent
         may_send = may_send and not (is_ringing and self._may_have_stopped_ringing(branch))
         if may_send and not is_ringing:
@@ -317,8 +320,8 @@ def _outbound_flow_targets(target: Target) -> list[Target]:
     """Return a target and the other outbound flows to the same phone (RFC 5626)."""
     return (
         [target]
-        if target.other_flow is None
-        else [target, *_outbound_flow_targets(target.other_flow)]
+        if target.fallback_outbound_flow is None
+        else [target, *_outbound_flow_targets(target.fallback_outbound_flow)]
     )
 
 

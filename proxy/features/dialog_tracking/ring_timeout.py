@@ -34,7 +34,7 @@ def ring_timeout_needs_callee_487(dialog: Dialog) -> bool:
     brain. The result is always False in an anycast cluster, which has its own rules.
     """
     store = dialog.store
-    if store.peer_replication_state() == PEERS_IN_SYNC or store.rules.anycast:
+    if store.peer_replication_state() == PEERS_IN_SYNC or store.rules.is_anycast_cluster:
         return False
     return (
         bool(read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)) or store.is_split_brain()
@@ -48,21 +48,22 @@ def ringing_branches(fork: Fork) -> list[Branch]:
     ]
 
 
-class RingTimeoutConfirmation(TimerOwner):
+class StillRingingCheckAtTimeout(TimerOwner):
     """A check that no callee has answered through an unreachable cluster peer by the time of the
     ring timeout.
 
     It sends CANCEL and waits for the 487 responses. If a 487 is missing, that callee is down, or
     its final response went through the cluster peer.
 
-    The callback `should_drop_fork` then decides whether the fork is dropped silently, which leaves
-    the call to the peer. Its argument is True if such a callee has responded to the CANCEL itself.
+    The callback `should_leave_call_to_peer` then decides whether the fork is dropped silently,
+    which leaves the call to the peer. Its argument is True if such a callee has responded to the
+    CANCEL itself.
     """
 
-    def __init__(self, fork: Fork, should_drop_fork: Callable[[bool], bool]) -> None:
+    def __init__(self, fork: Fork, should_leave_call_to_peer: Callable[[bool], bool]) -> None:
         self.fork = fork
         self.branches = ringing_branches(fork)
-        self.should_drop_fork = should_drop_fork
+        self.should_leave_call_to_peer = should_leave_call_to_peer
 
     def start(self, now: float) -> None:
         """Send CANCEL on the ringing branches, abandon the other pending ones, and start waiting
@@ -83,7 +84,7 @@ class RingTimeoutConfirmation(TimerOwner):
         ]
         if fork.final_status or fork.cancelled or not unconfirmed:
             return
-        if self.should_drop_fork(any(map(self._has_responded_to_cancel, unconfirmed))):
+        if self.should_leave_call_to_peer(any(map(self._has_responded_to_cancel, unconfirmed))):
             fork.drop_silently()
         else:
             fork.expire_open_branches(now, False)
@@ -109,9 +110,9 @@ def on_487_without_caller_cancel(fork: Any, branch: Branch, is_peer_unreachable:
         return False
     is_due = (
         branch.is_failover_stopped
-        or branch.relay_deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
+        or branch.final_response_deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
     )
-    if branch.relay_deadline_ms and is_due:
+    if branch.final_response_deadline_ms and is_due:
         branch.is_failover_stopped, fork.untried_q_value_groups = True, None
         return True
     if is_peer_unreachable and not branch.is_failover_stopped:

@@ -6,13 +6,13 @@ from proxy.core.reject_reasons cimport gateway_cdr_fields
 from proxy.core.relay cimport Relay
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.fields cimport read_extension
+from proxy.dialog.fields cimport read_extension_field_value
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.sip.address cimport Address
 from proxy.sip.bytes_builder cimport put_bytes
 
-cdef bytes SETUP_STATE_FIELD, EMPTY_BYTES
+cdef bytes SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES
 cdef Py_ssize_t MAX_SETUP_STATE_BYTES, ENCODED_CALL_FIXED_PART_BYTES
 cdef Py_ssize_t ENCODED_BRANCH_FIXED_PART_BYTES
 cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE
@@ -20,7 +20,7 @@ cdef bytearray _encode_buffer
 
 @cython.locals(request=ServerRequest, encoded=bytes, last_branch=Branch)
 cpdef store_setup_state(Dialog dialog, Fork fork, unsigned int pid)
-cpdef discard_setup_state(Dialog dialog)
+cpdef remove_setup_state_on_next_write(Dialog dialog)
 cpdef copy_target_uri_and_path(Target target, Target stored)
 @cython.locals(
     p="unsigned char *", offset=Py_ssize_t, call_end=Py_ssize_t, branch=Branch, text=bytes

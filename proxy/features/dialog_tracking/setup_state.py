@@ -27,7 +27,7 @@ from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.relay import Relay
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import read_extension
+from proxy.dialog.fields import read_extension_field_value
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAGS_OFFSET
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address, address_from_sockaddr
@@ -37,7 +37,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
     from proxy.sip.bytes_builder import put_bytes
 
-SETUP_STATE_FIELD = b"branches"  # the name of the dialog record's extension field
+SETUP_STATE_EXTENSION_NAME = b"branches"  # the name of the dialog record's extension field
 MAX_SETUP_STATE_BYTES = 16_384  # a call with a larger state is not resumed
 ENCODED_CALL_FIXED_PART_BYTES = 12
 ENCODED_BRANCH_FIXED_PART_BYTES = 34
@@ -50,7 +50,7 @@ class StoredBranch:
 
     def __init__(self, block: bytes) -> None:
         texts = _read_strings(block, ENCODED_BRANCH_FIXED_PART_BYTES, 9)
-        self.relay_invocation_number: int = get_u16(block, 2)
+        self.forwarding_attempt_number: int = get_u16(block, 2)
         self.failure_status: int = get_u16(block, 4)  # 0 while the branch is open
         self.listener: int = get_u16(block, 6)
         self.max_breadth: int = get_u16(block, 8)
@@ -78,7 +78,7 @@ class CallSetupState:
         self.owner_node_and_pid: tuple[int, int] = (get_u16(call, 2), get_u32(call, 4))
         self.listener: int = get_u16(call, 8)
         self.cancelled = call[10] > 0
-        self.takeover_count = call[11]
+        self.owner_changes_since_last_update = call[11]
         self.source: Address = address_from_sockaddr(source)
         self.branches = [StoredBranch(block) for block in branches]
 
@@ -94,7 +94,7 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
     if request is None or request.stored_invite_replay is not None:
         return
     encoded = _encode_setup_state(request, fork, pid)
-    if encoded == read_extension(dialog.encoded_record, SETUP_STATE_FIELD):
+    if encoded == read_extension_field_value(dialog.encoded_record, SETUP_STATE_EXTENSION_NAME):
         return
     if fork.relay.gateways_tried is not None and dialog.staged_extension_fields is None:
         last_branch = fork.branches[-1]
@@ -102,13 +102,13 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
         if last_branch.target is not fork.relay.gateways_tried[-1][0]:
             # the number is unknown until a 2xx shows which branch has answered
             dialog.stage_extension_field(b"number", EMPTY_BYTES)
-    dialog.set_extension(SETUP_STATE_FIELD, encoded)
+    dialog.set_extension(SETUP_STATE_EXTENSION_NAME, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
         dialog.staged_extension_fields = None
         remove_setup_state(dialog)
 
 
-def discard_setup_state(dialog: Dialog) -> None:
+def remove_setup_state_on_next_write(dialog: Dialog) -> None:
     """Mark the stored INVITE and branches for removal when the dialog record is next written.
     Nothing is marked if the dialog has B2BUA bridge state.
 
@@ -116,12 +116,12 @@ def discard_setup_state(dialog: Dialog) -> None:
     them until the ACK, because a transfer that is resumed before then replays its INVITE.
     """
     if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
-        dialog.stage_extension_field(SETUP_STATE_FIELD, EMPTY_BYTES)
+        dialog.stage_extension_field(SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
 
 
 def remove_setup_state(dialog: Dialog) -> None:
     """Remove the stored INVITE and branches from a dialog record at once, if it has any."""
-    dialog.set_extension(SETUP_STATE_FIELD, EMPTY_BYTES)
+    dialog.set_extension(SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
 
 
 def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
@@ -130,13 +130,13 @@ def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
     """
 
     def with_new_owner(record: bytes) -> dict[bytes, bytes]:
-        draft = bytearray(read_extension(record, SETUP_STATE_FIELD))
+        draft = bytearray(read_extension_field_value(record, SETUP_STATE_EXTENSION_NAME))
         if len(draft) < ENCODED_CALL_FIXED_PART_BYTES:
             return {}
         put_u16(draft, 2, node)
         put_u32(draft, 4, pid)
         draft[11] = min(draft[11] + 1, 0xFF)
-        return {SETUP_STATE_FIELD: bytes(draft)}
+        return {SETUP_STATE_EXTENSION_NAME: bytes(draft)}
 
     dialog.update_extensions(with_new_owner)
 
@@ -145,7 +145,7 @@ def load_setup_state(record: bytes) -> CallSetupState | None:
     """Decode the unanswered INVITE and its branches from an encoded dialog record. Return None if
     they are absent or unusable.
     """
-    encoded = read_extension(record, SETUP_STATE_FIELD)
+    encoded = read_extension_field_value(record, SETUP_STATE_EXTENSION_NAME)
     try:
         return CallSetupState(encoded) if encoded else None
     except ValueError:
@@ -168,7 +168,7 @@ def restore_relay_state(worker: WorkerContext, dialog: Dialog) -> Relay:
 
     Its `gateways_tried` field is rebuilt from the stored branches.
     """
-    state = CallSetupState(dialog.extension(SETUP_STATE_FIELD))
+    state = CallSetupState(dialog.extension(SETUP_STATE_EXTENSION_NAME))
     relay = Relay.__new__(Relay)
     relay.init_relay(worker, parse(state.invite), state.source, state.listener)
     # A gateway has several branches after a challenge or with several addresses.
@@ -190,9 +190,9 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
     there is no branch yet or the encoding is too large.
     """
     p = _encode_buffer
-    put_u16(p, 2, request.worker.dialog_tracker.store.rules.node)  # type: ignore[union-attr]
+    put_u16(p, 2, request.worker.dialog_tracker.store.rules.node_id)  # type: ignore[union-attr]
     put_u32(p, 4, pid)
-    # `LOCAL_REQUEST_LISTENER_ID` for the INVITE of a transfer
+    # `LISTENER_ID_FOR_OWN_REQUESTS` for the INVITE of a transfer
     put_u16(p, 8, fork.server_transaction.listener)
     p[10], p[11] = fork.cancelled, 0
     offset = _put_string(p, ENCODED_CALL_FIXED_PART_BYTES, request.source.sockaddr)
@@ -215,14 +215,14 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     offset after it.
     """
     target, destination = branch.target, branch.destination
-    put_u16(buffer, start + 2, branch.relay_invocation_number)
+    put_u16(buffer, start + 2, branch.forwarding_attempt_number)
     put_u16(buffer, start + 4, branch.failure_status)
     put_u16(buffer, start + 6, branch.listener)
     put_u16(buffer, start + 8, branch.max_breadth)
     put_u32(buffer, start + 10, branch.outgoing_cseq)
     put_u32(buffer, start + 14, target.methods)
     put_u64(buffer, start + 18, branch.sent_at_ms)
-    put_u64(buffer, start + 26, branch.relay_deadline_ms)
+    put_u64(buffer, start + 26, branch.final_response_deadline_ms)
     offset = _put_string(buffer, start + ENCODED_BRANCH_FIXED_PART_BYTES, branch.via_branch)
     offset = _put_string(
         buffer, offset, EMPTY_BYTES if destination is None else destination.sockaddr

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
-    CALLER_REAL_ADDRESS_INDEX,
-    LEG_FLAG_NOT_REGISTERED_PHONE,
-    LEG_REAL_ADDRESS_INDEX,
+    CALLER_NAT_ADDRESS_INDEX,
+    LEG_FLAG_CALLEE_IS_EXTERNAL,
+    LEG_NAT_ADDRESS_INDEX,
 )
 from proxy.dialog.nat import real_address_for_contact
 from proxy.dialog.observations import (
-    CalleeRouting,
+    CalleeAddressesFrom2xx,
     UnmatchedMessage,
     apply_or_defer_unmatched_message,
 )
@@ -23,21 +23,24 @@ from proxy.dialog.record import (
     read_dialog_string,
     read_leg_string,
 )
-from proxy.dialog.route_set import remote_target, routes_to_callee
+from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.states import DialogEvent
 from proxy.dialog.store import DialogStore
 from proxy.dialog.validation import (
-    recipient_contact,
+    contact_of_request_recipient,
 )
-from proxy.features.dialog_tracking.callee_fields import is_external_target, set_callee_cdr_fields
+from proxy.features.dialog_tracking.callee_fields import (
+    is_gateway_or_retargeted_uri,
+    set_callee_cdr_fields,
+)
 from proxy.features.dialog_tracking.cseq import (
-    record_initial_cseq_shift,
+    store_cseq_offset_of_initial_invite,
 )
 from proxy.features.dialog_tracking.setup_state import (
     StoredBranch,
-    discard_setup_state,
     find_stored_branch,
     load_setup_state,
+    remove_setup_state_on_next_write,
     restore_relay_state,
 )
 from proxy.features.dialog_tracking.unreplicated import (
@@ -71,14 +74,18 @@ def track_stateless_response(
     dialog = _find_initial_dialog(call_tracker, response) if method == "INVITE" else None
     if dialog is None:
         if method == "INVITE" and status >= 300:
-            call_tracker.tracker.on_failure_of_unknown_call(
+            call_tracker.dialog_tracker.on_invite_failure_without_dialog(
                 response, parse_via(response.values(VIA)[1]).branch
             )
-        elif method == "INVITE" and status >= 200 and call_tracker.may_have_unreplicated_calls():
-            _store_2xx_of_unknown_call(call_tracker.tracker.store, response, source)
+        elif (
+            method == "INVITE"
+            and status >= 200
+            and call_tracker.peers_may_have_unreplicated_calls()
+        ):
+            _store_2xx_of_unknown_call(call_tracker.dialog_tracker.store, response, source)
         _track_in_dialog_response(call_tracker, response, source)
         return
-    local_address: Address = call_tracker.worker.identity.listeners[listener]
+    local_address: Address = call_tracker.worker.server_identity.listeners[listener]
     real_address = real_address_for_contact(remote_target(response), EMPTY_BYTES, source)
     stored = find_stored_branch(dialog, response.branch)
     flags = 0
@@ -91,16 +98,16 @@ def track_stateless_response(
         dialog.stage_extension_field(b"phrase", response.reason[:MAX_CDR_FIELD_BYTES])
         dialog.on_failure(status)
         return
-    socket, destination = local_address.uri_target, source.uri_target
+    socket, destination = local_address.hostport_with_uri_params, source.hostport_with_uri_params
     if status < 200:
         dialog.on_provisional(response, socket, destination, EMPTY_BYTES, real_address)
     else:
-        discard_setup_state(dialog)
+        remove_setup_state_on_next_write(dialog)
         dialog.on_answer(response, socket, destination, EMPTY_BYTES, real_address, flags)
     cseq = response.cseq
     sent_cseq = cseq + cseq_offset_from_record_route(response) if stored is None else stored.cseq
     if sent_cseq > cseq:
-        record_initial_cseq_shift(dialog, response.to_tag, cseq, sent_cseq)
+        store_cseq_offset_of_initial_invite(dialog, response.to_tag, cseq, sent_cseq)
 
 
 def _store_branch_cdr_fields(
@@ -111,7 +118,7 @@ def _store_branch_cdr_fields(
     callee leg in the dialog record.
     """
     relay = restore_relay_state(call_tracker.worker, dialog)
-    flags = LEG_FLAG_NOT_REGISTERED_PHONE if is_external_target(relay, branch.target) else 0
+    flags = LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_retargeted_uri(relay, branch.target) else 0
     for target, _ in relay.gateways_tried or ():
         if target.uri == branch.target.uri and target.received == branch.target.received:
             branch.target = target
@@ -138,25 +145,27 @@ def _store_inferred_cdr_fields(
     Return the flags for the callee leg in the dialog record.
     """
     protected = call_tracker.worker.features[ProtectedAddresses]
-    gateway = protected.gateways and protected.gateways.sources.find_gateway(source, EMPTY_BYTES)
+    gateway = protected.gateways and protected.gateways.index_by_source_address.find_gateway(
+        source, EMPTY_BYTES
+    )
     if not gateway:
         return 0
     relay = restore_relay_state(call_tracker.worker, dialog)
-    target = gateway.target(relay.request_uri, parse_uri(relay.request_uri).user)
-    earlier = [tried for tried in relay.gateways_tried or () if tried[1] != gateway.encoded_name]
-    relay.gateways_tried = [*earlier, (target, gateway.encoded_name)]
+    target = gateway.build_target(relay.request_uri, parse_uri(relay.request_uri).user)
+    earlier = [tried for tried in relay.gateways_tried or () if tried[1] != gateway.name_bytes]
+    relay.gateways_tried = [*earlier, (target, gateway.name_bytes)]
     dialog.staged_extension_fields = gateway_cdr_fields(relay, target)
     attempts = (0, MAX_RESOLVED_TARGETS)  # without and with credentials
     if all(relay.make_via_branch(target, attempt) != response.branch for attempt in attempts):
         dialog.stage_extension_field(b"number", EMPTY_BYTES)
-    return LEG_FLAG_NOT_REGISTERED_PHONE
+    return LEG_FLAG_CALLEE_IS_EXTERNAL
 
 
 def _track_in_dialog_response(
     call_tracker: CallTracker, response: Message, source: Address
 ) -> None:
     """Update the dialog after forwarding a response to an in-dialog request statelessly."""
-    dialog = call_tracker.tracker.match_dialog(response)
+    dialog = call_tracker.dialog_tracker.match_dialog(response)
     if dialog is None or response.status < 200:
         return
     if response.cseq_method == "BYE":
@@ -172,9 +181,11 @@ def _track_in_dialog_response(
 def _find_initial_dialog(call_tracker: CallTracker, response: Message) -> Dialog | None:
     """Return the dialog whose initial INVITE a response belongs to, or None."""
     next_via = parse_via(response.values(VIA)[1])
-    dialog = call_tracker.tracker.match_invite(response, next_via.branch)
+    dialog = call_tracker.dialog_tracker.find_dialog_created_by_invite(response, next_via.branch)
     for did in _dialog_ids(response) if dialog is None else ():
-        dialog = dialog or call_tracker.tracker.match_invite(response, EMPTY_BYTES, did)
+        dialog = dialog or call_tracker.dialog_tracker.find_dialog_created_by_invite(
+            response, EMPTY_BYTES, did
+        )
     return dialog
 
 
@@ -198,8 +209,11 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
     for did in dict.fromkeys(
         _dialog_ids(response)[:MAX_DIALOG_IDS_PER_RESPONSE] if contact else ()
     ):
-        callee = CalleeRouting(
-            source.uri_target, real_address, contact, routes_to_callee(response, did)
+        callee = CalleeAddressesFrom2xx(
+            source.hostport_with_uri_params,
+            real_address,
+            contact,
+            extract_route_set_to_callee(response, did),
         )
         unmatched = UnmatchedMessage(
             DialogEvent.INVITE_2XX,
@@ -211,7 +225,7 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
             store.wall_ms,
             store.clock_step_ms(),
             cseq=response.cseq + cseq_offset_from_record_route(response),
-            callee_routing=callee,
+            callee_addresses=callee,
         )
         apply_or_defer_unmatched_message(store, unmatched)
 
@@ -220,8 +234,8 @@ def _stored_contact_if_behind_nat(dialog: Dialog) -> bytes:
     """Return the stored Contact of an in-dialog request's recipient; empty unless behind NAT."""
     if dialog.from_caller:
         real_address = read_leg_string(
-            dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS_INDEX
+            dialog.encoded_record, dialog.callee_leg_offset, LEG_NAT_ADDRESS_INDEX
         )
     else:
-        real_address = read_dialog_string(dialog.encoded_record, CALLER_REAL_ADDRESS_INDEX)
-    return recipient_contact(dialog) if real_address else EMPTY_BYTES
+        real_address = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
+    return contact_of_request_recipient(dialog) if real_address else EMPTY_BYTES

@@ -25,7 +25,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from proxy.constants import LOCAL_REQUEST_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.fork import Fork
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.proxy_request import make_request
@@ -37,7 +37,7 @@ from proxy.dialog.layout import (
     CREATED_MS_OFFSET,
     FLAG_HAS_BRIDGE_STATE,
     FLAGS_OFFSET,
-    NEXT_CHECK_TIME_OFFSET,
+    NEXT_TIMER_CHECK_AT_S_OFFSET,
     SHARING_TAG_INDEX,
     STATE_OFFSET,
 )
@@ -50,9 +50,9 @@ from proxy.dialog.record import dialog_key, read_dialog_string
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallLimitCheck
-from proxy.features.dialog_tracking.replay import MIN_RESPONSE_TIMEOUT_S, CallReplay
+from proxy.features.dialog_tracking.replay import MIN_RESPONSE_TIMEOUT_S, TakenOverInviteReplay
 from proxy.features.dialog_tracking.ring_timeout import (
-    RingTimeoutConfirmation,
+    StillRingingCheckAtTimeout,
     ring_timeout_needs_callee_487,
     ringing_branches,
 )
@@ -61,7 +61,7 @@ from proxy.features.dialog_tracking.setup_state import (
     load_setup_state,
     take_call_setup_ownership,
 )
-from proxy.features.dialog_tracking.unreplicated import UnknownCallFilter
+from proxy.features.dialog_tracking.unreplicated import UnreplicatedCallMessageFilter
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, abandon_invite
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.little_endian import get_u32, get_u64
@@ -85,7 +85,7 @@ LONG_OUTAGE_THRESHOLD_S: Final = 2.0
 # how long such a node waits for its peer before it resumes its calls
 MAX_PEER_RESYNC_WAIT_S: Final = 5.0
 # a call that began this recently is the traffic that ended the outage
-NETWORK_OUTAGE_END_MARGIN_MS: Final = 1_000
+OUTAGE_END_BACKDATING_MS: Final = 1_000
 # the former owner's last records may arrive after the tag has moved
 DIALOG_SCAN_DELAY_AFTER_FAILOVER_S: Final = 1.3
 
@@ -103,7 +103,7 @@ def resume_stored_request(
         return
     calls = worker.features.get(CallTracker)
     if calls is not None and message.method == "INVITE":
-        dialog = calls.tracker.match_invite(message, message.branch)
+        dialog = calls.dialog_tracker.find_dialog_created_by_invite(message, message.branch)
         if dialog is not None and dialog.state > STATE_EARLY:
             return  # finished through a worker that did not remove the stored request
         if (
@@ -111,7 +111,7 @@ def resume_stored_request(
             and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
         ):
             return  # this server's own INVITE to a transfer target, which the transfer resumes
-        calls.take_over_invite(message)
+        calls.take_over_orphaned_invite(message)
     request = make_request(worker, message, source, listener)
     request.is_resumed_after_takeover = True
     request.run(core.policy)
@@ -128,28 +128,37 @@ class CallTakeover:
     """
 
     def __init__(
-        self, core: ProxyCore, pid: int, owns_call_id_hash: Callable[[int], bool] = lambda _: True
+        self,
+        proxy_core: ProxyCore,
+        pid: int,
+        is_call_id_hash_of_this_worker: Callable[[int], bool] = lambda _: True,
     ) -> None:
-        self.core = core
-        self.worker = core.worker
-        self.call_tracker = core.worker.features[CallTracker]
-        self.dialog_store = self.call_tracker.tracker.store
-        self.own_node_and_pid = (self.dialog_store.rules.node, pid)
-        self.owns_call_id_hash = owns_call_id_hash
+        self.proxy_core = proxy_core
+        self.worker = proxy_core.worker
+        self.call_tracker = proxy_core.worker.features[CallTracker]
+        self.dialog_store = self.call_tracker.dialog_tracker.store
+        self.own_node_and_pid = (self.dialog_store.rules.node_id, pid)
+        self.is_call_id_hash_of_this_worker = is_call_id_hash_of_this_worker
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
-        self.replays_by_dialog_key: dict[bytes, CallReplay] = {}  # replays in progress
+        self.invite_replays_by_dialog_key: dict[
+            bytes, TakenOverInviteReplay
+        ] = {}  # replays in progress
         # calls that this node may have to resume again
         self.dialog_keys_to_resume: set[bytes] = set()
-        self.probed_dialog_keys: set[bytes] = set()  # calls that were resumed again as a probe
-        self.unknown_call_filter = UnknownCallFilter(self.worker, self.dialog_store)
-        self.worker.features[UnknownCallFilter] = self.unknown_call_filter
+        self.keys_of_calls_resumed_as_probe: set[bytes] = (
+            set()
+        )  # calls that were resumed again as a probe
+        self.filter_for_unknown_call_messages = UnreplicatedCallMessageFilter(
+            self.worker, self.dialog_store
+        )
+        self.worker.features[UnreplicatedCallMessageFilter] = self.filter_for_unknown_call_messages
         self.worker.features[SplitBrainCallLimitCheck] = SplitBrainCallLimitCheck(self.call_tracker)
         self.peer_replication_state = PEERS_IN_SYNC
         self.next_dialog_scan_at = inf
         self.network_outage_started_at = inf
         self.peer_resync_deadline = 0.0
-        self.outage_ended_ms = 0
-        self.call_tracker.takeover, self.call_tracker.pid = self, pid
+        self.outage_ended_at_unix_ms = 0
+        self.call_tracker.call_setup_takeover, self.call_tracker.pid = self, pid
 
     # -- losing calls -----------------------------------------------------------------------------
 
@@ -159,18 +168,20 @@ class CallTakeover:
         That is so if another worker or node owns or has finished the call, or if responses may be
         getting lost in a network partition.
         """
-        dialog = self._dialog_if_single_owner(fork)
+        dialog = self._dialog_subject_to_takeover(fork)
         if dialog is None:
             return False
         if self._is_handled_by_other_worker(fork, dialog):
             return True
         must_wait = False
-        if self._may_continue_on_peer(dialog):
+        if self._may_peer_receive_call_messages(dialog):
             is_ringing = fork.server_transaction.datagram.startswith(b"SIP/2.0 18")
-            must_wait = not (is_ringing and dialog.key in self.probed_dialog_keys)
+            must_wait = not (is_ringing and dialog.key in self.keys_of_calls_resumed_as_probe)
         if not must_wait and self._is_awaiting_peer_resync():
-            must_wait = get_u64(dialog.encoded_record, CREATED_MS_OFFSET) < self.outage_ended_ms
-        if not (must_wait and self._resumable_setup_state(dialog)):
+            must_wait = (
+                get_u64(dialog.encoded_record, CREATED_MS_OFFSET) < self.outage_ended_at_unix_ms
+            )
+        if not (must_wait and self._stored_invite_if_resumable_here(dialog)):
             return False
         self.dialog_keys_to_resume.add(dialog.key)
         return True
@@ -182,7 +193,7 @@ class CallTakeover:
 
         Return False if no confirmation is needed or possible.
         """
-        dialog = self._dialog_if_single_owner(fork)
+        dialog = self._dialog_subject_to_takeover(fork)
         if (
             dialog is None
             or not ring_timeout_needs_callee_487(dialog)
@@ -192,11 +203,11 @@ class CallTakeover:
         if self._is_handled_by_other_worker(fork, dialog):
             fork.drop_silently()
         else:
-            must_wait = partial(self._may_be_finished_by_peer, fork, dialog)
-            RingTimeoutConfirmation(fork, must_wait).start(self.worker.now)
+            must_wait = partial(self._may_peer_have_finished_call, fork, dialog)
+            StillRingingCheckAtTimeout(fork, must_wait).start(self.worker.now)
         return True
 
-    def _may_be_finished_by_peer(self, fork: Fork, dialog: Dialog, is_callee_up: bool) -> bool:
+    def _may_peer_have_finished_call(self, fork: Fork, dialog: Dialog, is_callee_up: bool) -> bool:
         """Return True if a cluster peer may have seen the call answered or cancelled. This is asked
         when the CANCEL sent at the ring timeout has not produced a 487.
 
@@ -205,17 +216,21 @@ class CallTakeover:
         """
         if self._is_handled_by_other_worker(fork, dialog):
             return True
-        return self.call_tracker.may_have_unreplicated_calls() and (
-            is_callee_up or self._may_continue_on_peer(dialog)
+        return self.call_tracker.peers_may_have_unreplicated_calls() and (
+            is_callee_up or self._may_peer_receive_call_messages(dialog)
         )
 
-    def _dialog_if_single_owner(self, fork: Fork) -> Dialog | None:
+    def _dialog_subject_to_takeover(self, fork: Fork) -> Dialog | None:
         """Return the dialog that a fork's initial INVITE creates, if one worker owns that call.
 
         Return None for an in-dialog request. Also return None in an anycast cluster, where a call
         has no single owner: whichever node receives a response handles it.
         """
-        return None if fork.is_in_dialog or self.dialog_store.rules.anycast else fork.relay.dialog
+        return (
+            None
+            if fork.is_in_dialog or self.dialog_store.rules.is_anycast_cluster
+            else fork.relay.dialog
+        )
 
     def _is_handled_by_other_worker(self, fork: Fork, dialog: Dialog) -> bool:
         """Return True if the call of `fork` is no longer this worker's to handle: another worker or
@@ -224,7 +239,7 @@ class CallTakeover:
         if self.virtual_ip_watcher is not None:
             self.virtual_ip_watcher.poll()
         self._poll_peer_state()
-        if fork.final_status or self.call_tracker.is_finished_by_peer_node(fork):
+        if fork.final_status or self.call_tracker.has_peer_node_sent_final_response(fork):
             return True
         state = load_setup_state(
             self.dialog_store.read_record(dialog.key)[0] or dialog.encoded_record
@@ -235,7 +250,7 @@ class CallTakeover:
             self.dialog_keys_to_resume.add(dialog.key)
         return True
 
-    def _may_continue_on_peer(self, dialog: Dialog) -> bool:
+    def _may_peer_receive_call_messages(self, dialog: Dialog) -> bool:
         """Return True if the call's SIP messages may be arriving at a cluster peer that this node
         cannot reach, instead of here.
 
@@ -243,9 +258,9 @@ class CallTakeover:
         in a split brain, such a call gives False. Its timeouts therefore take effect even if this
         node may be cut off from the network.
         """
-        return ring_timeout_needs_callee_487(dialog) and self._may_miss_responses()
+        return ring_timeout_needs_callee_487(dialog) and self._may_responses_miss_this_node()
 
-    def _may_miss_responses(self) -> bool:
+    def _may_responses_miss_this_node(self) -> bool:
         """Return True if SIP responses may not be reaching this node. That is so in a split brain,
         or if its cluster peers are unreachable and it receives no SIP traffic.
         """
@@ -265,13 +280,13 @@ class CallTakeover:
         if now >= self.next_dialog_scan_at:
             self.next_dialog_scan_at = inf
             self._resume_calls(self._keys_of_unanswered_calls())
-        if self.probed_dialog_keys and not self._may_miss_responses():
-            self.probed_dialog_keys.clear()
+        if self.keys_of_calls_resumed_as_probe and not self._may_responses_miss_this_node():
+            self.keys_of_calls_resumed_as_probe.clear()
         if now >= self.peer_resync_deadline and (
-            keys := self.dialog_keys_to_resume - self.probed_dialog_keys
+            keys := self.dialog_keys_to_resume - self.keys_of_calls_resumed_as_probe
         ):
             self.dialog_keys_to_resume -= keys
-            self.probed_dialog_keys |= keys
+            self.keys_of_calls_resumed_as_probe |= keys
             self._resume_calls(keys)
 
     def _poll_peer_state(self) -> None:
@@ -289,7 +304,7 @@ class CallTakeover:
         elif self.network_outage_started_at < inf:
             if now - self.network_outage_started_at >= LONG_OUTAGE_THRESHOLD_S:
                 self.peer_resync_deadline = now + MAX_PEER_RESYNC_WAIT_S
-                self.outage_ended_ms = self.worker.wall_ms - NETWORK_OUTAGE_END_MARGIN_MS
+                self.outage_ended_at_unix_ms = self.worker.wall_ms - OUTAGE_END_BACKDATING_MS
             self.network_outage_started_at = inf
         if self.peer_replication_state == PEERS_IN_SYNC and previous != PEERS_IN_SYNC:
             self._apply_deferred_dialog_events()
@@ -315,7 +330,7 @@ class CallTakeover:
         for event in sorted(
             filter(None, stored), key=lambda event: event.dialog_event == DialogEvent.BYE
         ):
-            if self.owns_call_id_hash(hash_call_id(event.call_id)):
+            if self.is_call_id_hash_of_this_worker(hash_call_id(event.call_id)):
                 apply_unmatched_message(self.dialog_store, event)
 
     def resume_orphaned_calls(self) -> None:
@@ -340,8 +355,8 @@ class CallTakeover:
     def _resume_calls(self, keys: Iterable[bytes]) -> None:
         for key in keys:
             try:
-                dialog = self.call_tracker.tracker.get_dialog(key)
-                state = self._resumable_setup_state(dialog)
+                dialog = self.call_tracker.dialog_tracker.get_dialog(key)
+                state = self._stored_invite_if_resumable_here(dialog)
                 if dialog is None or state is None or not self._is_node_responsible(dialog, state):
                     continue
                 if (
@@ -349,11 +364,11 @@ class CallTakeover:
                     and self._is_awaiting_peer_resync()
                 ):
                     self.dialog_keys_to_resume.add(key)
-                    self.probed_dialog_keys.discard(key)
+                    self.keys_of_calls_resumed_as_probe.discard(key)
                 else:
                     self._take_over_call(dialog, state)
             except Exception as error:  # noqa: BLE001 - one bad call must not stop the others
-                self.core.log_internal_error(error)
+                self.proxy_core.log_internal_error(error)
 
     def take_over_on_response_or_cancel(
         self, message: Message, data: bytes, source: Address, listener: int
@@ -367,28 +382,33 @@ class CallTakeover:
         It is not checked whether this node is active for the call's sharing tag. The tag becomes
         active only some time after the virtual IP has moved.
         """
-        dialog = self.call_tracker.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
-        state = None if dialog is None else self._usable_setup_state(dialog)
+        dialog = self.call_tracker.dialog_tracker.get_dialog(
+            dialog_key(message.call_id, message.from_tag)
+        )
+        state = None if dialog is None else self._stored_invite_if_still_valid(dialog)
         if dialog is None or state is None or not _belongs_to_stored_invite(message, state):
             is_unknown = dialog is None or state is not None
-            return is_unknown and self.unknown_call_filter.must_drop(message, source)
+            return is_unknown and self.filter_for_unknown_call_messages.must_drop(message, source)
         if (
-            self.dialog_store.rules.anycast
+            self.dialog_store.rules.is_anycast_cluster
             and not message.is_request
             and self._may_owner_be_alive(state.owner_node_and_pid)
         ):
             return False  # the owner may receive the next response
         is_transfer_resumed = False
         if (
-            dialog.key not in self.replays_by_dialog_key
-            and state.listener == LOCAL_REQUEST_LISTENER_ID
+            dialog.key not in self.invite_replays_by_dialog_key
+            and state.listener == LISTENER_ID_FOR_OWN_REQUESTS
         ):
             is_transfer_resumed = self._resume_transfer(dialog)
-        elif dialog.key not in self.replays_by_dialog_key and self._resumable_setup_state(dialog):
+        elif (
+            dialog.key not in self.invite_replays_by_dialog_key
+            and self._stored_invite_if_resumable_here(dialog)
+        ):
             self._take_over_call(dialog, state)
-        replay = self.replays_by_dialog_key.get(dialog.key)
+        replay = self.invite_replays_by_dialog_key.get(dialog.key)
         if replay is not None:
-            replay.defer_message(partial(self.core.receive, data, source, listener))
+            replay.defer_message(partial(self.proxy_core.receive, data, source, listener))
         return replay is not None or is_transfer_resumed
 
     def _may_owner_be_alive(self, owner: tuple[int, int]) -> bool:
@@ -411,7 +431,7 @@ class CallTakeover:
         bridge_manager = self.call_tracker.bridge_manager
         bridge = read_bridge(target_call.encoded_record)
         key = b"" if bridge is None else bridge.transfer_dialog_key
-        dialog = self.call_tracker.tracker.get_dialog(key) if key else None
+        dialog = self.call_tracker.dialog_tracker.get_dialog(key) if key else None
         if dialog is None or not dialog.is_live:
             return False
         transfer_state = read_transfer_state(dialog.encoded_record)
@@ -421,16 +441,23 @@ class CallTakeover:
             transfer_state
         ):
             return False
-        if self.owns_call_id_hash(hash_call_id(dialog.call_id)):
-            bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key, has_message=True)
+        if self.is_call_id_hash_of_this_worker(hash_call_id(dialog.call_id)):
+            bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+                dialog.key, is_triggered_by_message=True
+            )
         return True
 
-    def attach_policy_replay(self, request: ServerRequest, dialog: Dialog) -> None:
-        """Attach a `CallReplay` to `request` if it is the INVITE stored in the dialog record.
+    def attach_stored_invite_replay(self, request: ServerRequest, dialog: Dialog) -> None:
+        """Attach a `TakenOverInviteReplay` to `request` if it is the INVITE stored in the dialog
+        record.
 
         The policy's `relay()` calls then restore the stored branches instead of creating new ones.
         """
-        state = self._usable_setup_state(dialog) if request.stored_invite_replay is None else None
+        state = (
+            self._stored_invite_if_still_valid(dialog)
+            if request.stored_invite_replay is None
+            else None
+        )
         if state is None:
             return
         # The replay skips the nonce checks, so a received INVITE must be an exact retransmission.
@@ -439,15 +466,15 @@ class CallTakeover:
             request.source.hostport,
         )
         is_own = (
-            state.listener == LOCAL_REQUEST_LISTENER_ID and request.relay_state.dialog is dialog
+            state.listener == LISTENER_ID_FOR_OWN_REQUESTS and request.relay_state.dialog is dialog
         )
         if not (is_same or is_own):
             return
-        replay = CallReplay(
-            request, dialog, state, partial(self.replays_by_dialog_key.pop, dialog.key, None)
+        replay = TakenOverInviteReplay(
+            request, dialog, state, partial(self.invite_replays_by_dialog_key.pop, dialog.key, None)
         )
-        request.stored_invite_replay = self.replays_by_dialog_key[dialog.key] = replay
-        if not self.dialog_store.rules.anycast:
+        request.stored_invite_replay = self.invite_replays_by_dialog_key[dialog.key] = replay
+        if not self.dialog_store.rules.is_anycast_cluster:
             take_call_setup_ownership(dialog, *self.own_node_and_pid)
 
     def _take_over_call(self, dialog: Dialog, state: CallSetupState) -> None:
@@ -460,20 +487,20 @@ class CallTakeover:
         if server is not None:
             is_stale = (
                 state.owner_node_and_pid != self.own_node_and_pid
-                and not self.dialog_store.rules.anycast
+                and not self.dialog_store.rules.is_anycast_cluster
             )
             if not is_stale or not isinstance(server.transaction_user, ServerRequest):
                 return
             abandon_invite(server.transaction_user)
-        self.call_tracker.take_over_invite(invite)
+        self.call_tracker.take_over_orphaned_invite(invite)
         request = make_request(self.worker, invite, state.source, state.listener)
-        self.attach_policy_replay(
-            request, self.call_tracker.tracker.get_dialog(dialog.key) or dialog
+        self.attach_stored_invite_replay(
+            request, self.call_tracker.dialog_tracker.get_dialog(dialog.key) or dialog
         )
         if request.stored_invite_replay is not None:
-            request.run(self.core.policy)
+            request.run(self.proxy_core.policy)
 
-    def _usable_setup_state(self, dialog: Dialog) -> CallSetupState | None:
+    def _stored_invite_if_still_valid(self, dialog: Dialog) -> CallSetupState | None:
         """Return the stored INVITE and branches of an unanswered call.
 
         The result is None if there are none, or if they are too old or otherwise unfit for a
@@ -484,32 +511,35 @@ class CallTakeover:
         if state is None or not state.branches:
             return None
         if record[STATE_OFFSET] > STATE_EARLY:  # a transfer may have missed the 2xx
-            return state if state.listener == LOCAL_REQUEST_LISTENER_ID else None
-        if get_u32(record, NEXT_CHECK_TIME_OFFSET) <= worker.wall:
+            return state if state.listener == LISTENER_ID_FOR_OWN_REQUESTS else None
+        if get_u32(record, NEXT_TIMER_CHECK_AT_S_OFFSET) <= worker.wall:
             return None
         is_overdue = (
             0 < state.branches[-1].ring_deadline_ms < worker.wall_ms - MAX_RING_TIMEOUT_OVERRUN_MS
         )
-        if is_overdue or state.takeover_count >= MAX_TAKEOVERS_PER_CALL:
+        if is_overdue or state.owner_changes_since_last_update >= MAX_TAKEOVERS_PER_CALL:
             return None
-        listener_count = len(worker.identity.listeners)
+        listener_count = len(worker.server_identity.listeners)
         return state if all(branch.listener < listener_count for branch in state.branches) else None
 
-    def _resumable_setup_state(self, dialog: Dialog | None) -> CallSetupState | None:
+    def _stored_invite_if_resumable_here(self, dialog: Dialog | None) -> CallSetupState | None:
         """Return the INVITE and branches stored in an unanswered call's dialog record, or None if
         this worker cannot take the call over.
 
         This node must listen on the address to which the caller sent the INVITE. The result is None
         for a call to a transfer target, because the transfer resends that INVITE itself.
         """
-        state = None if dialog is None else self._usable_setup_state(dialog)
-        listeners = self.worker.identity.listeners
-        if dialog is None or state is None or state.listener == LOCAL_REQUEST_LISTENER_ID:
+        state = None if dialog is None else self._stored_invite_if_still_valid(dialog)
+        listeners = self.worker.server_identity.listeners
+        if dialog is None or state is None or state.listener == LISTENER_ID_FOR_OWN_REQUESTS:
             return None
         socket = read_dialog_string(dialog.encoded_record, CALLER_SOCKET_INDEX)
-        if state.listener >= len(listeners) or listeners[state.listener].uri_target != socket:
+        if (
+            state.listener >= len(listeners)
+            or listeners[state.listener].hostport_with_uri_params != socket
+        ):
             return None
-        return state if self.owns_call_id_hash(hash_call_id(dialog.call_id)) else None
+        return state if self.is_call_id_hash_of_this_worker(hash_call_id(dialog.call_id)) else None
 
     def _is_node_responsible(self, dialog: Dialog, state: CallSetupState) -> bool:
         """Return True if this node is responsible for an unanswered call.
@@ -521,7 +551,7 @@ class CallTakeover:
         if cluster is None:
             return node == self.own_node_and_pid[0]
         tag = read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)
-        return cluster.is_responsible_for(tag, node)
+        return cluster.is_responsible_for_record(tag, node)
 
 
 def _belongs_to_stored_invite(message: Message, state: CallSetupState) -> bool:

@@ -19,9 +19,12 @@ from proxy.dialog.layout import LEG_STATE_OFFSET
 from proxy.dialog.record import dialog_key
 from proxy.dialog.record_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
 from proxy.dialog.states import DialogState
-from proxy.dialog.transitions import copy_as_answered_without_2xx
+from proxy.dialog.transitions import copy_updated_for_missed_2xx
 from proxy.dialog.unreplicated import placeholder_dialog
-from proxy.features.dialog_tracking.cseq import record_initial_cseq_shift, shift_request_cseq
+from proxy.features.dialog_tracking.cseq import (
+    store_cseq_offset_of_initial_invite,
+    translate_in_dialog_request_cseq,
+)
 from proxy.features.dialog_tracking.setup_state import load_setup_state
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
 from proxy.limits.counters import REQUESTS_DROPPED, RESPONSES_DROPPED
@@ -40,10 +43,10 @@ if TYPE_CHECKING:
     from proxy.sip.message import Message
 
 # with more gateways, a CANCEL waits for the node that knows its call
-MAX_GATEWAYS_TO_CANCEL_BLINDLY: Final = 16
+MAX_GATEWAYS_FOR_CANCEL_OF_UNKNOWN_CALL: Final = 16
 
 
-class UnknownCallFilter(Feature):
+class UnreplicatedCallMessageFilter(Feature):
     """A filter that drops messages of calls that only an unreachable cluster peer knows, if
     handling them here would make the call fail.
     """
@@ -51,10 +54,10 @@ class UnknownCallFilter(Feature):
     def __init__(self, worker: WorkerContext, dialog_store: DialogStore) -> None:
         self.worker = worker
         self.dialog_store = dialog_store
-        self.dialog_replication_wait = MessagesAwaitingDialogReplication()
+        self.messages_awaiting_replication = MessagesAwaitingDialogReplication()
         self.cancelled_calls = RecentlySeenMessages()
 
-    def on_unsigned_route(self, request: Any) -> None:
+    def on_route_header_without_our_signature(self, request: Any) -> None:
         """Drop an in-dialog request for a topology-hidden call whose record has not been replicated
         here yet. It cannot be routed without the record, and its sender will retransmit it.
         """
@@ -65,7 +68,7 @@ class UnknownCallFilter(Feature):
         if (
             is_hidden
             and message.method != "ACK"
-            and self.dialog_replication_wait.must_wait_for_record(message, self.worker.now)
+            and self.messages_awaiting_replication.must_wait_for_record(message, self.worker.now)
         ):
             self.worker.counters.add(REQUESTS_DROPPED, 1)
             request.dropped = True
@@ -91,12 +94,12 @@ class UnknownCallFilter(Feature):
             self.cancelled_calls.add(call, now)
             return False
         if message.cseq_method == "INVITE":
-            may_wait = not (source.transport or self.dialog_store.rules.anycast)
+            may_wait = not (source.transport or self.dialog_store.rules.is_anycast_cluster)
             is_handled = message.status >= 300 and not self.cancelled_calls.contains(call, now)
             is_dropped = (
                 may_wait
                 and is_handled
-                and self.dialog_replication_wait.must_wait_for_record(message, now)
+                and self.messages_awaiting_replication.must_wait_for_record(message, now)
             )
         else:
             is_dropped = message.cseq_method == "CANCEL" and message.status == 481
@@ -120,14 +123,17 @@ def guess_branches_to_cancel(
     The guess fails if the policy has changed the called number.
     """
     message = cancel.message
-    if gateways is None or tracker.match_invite(message, message.branch) is not None:
+    if (
+        gateways is None
+        or tracker.find_dialog_created_by_invite(message, message.branch) is not None
+    ):
         return []
     members = {member.name: member for group in gateways.sets.values() for member in group.members}
-    if len(members) > MAX_GATEWAYS_TO_CANCEL_BLINDLY:
+    if len(members) > MAX_GATEWAYS_FOR_CANCEL_OF_UNKNOWN_CALL:
         return []
     number = parse_uri(cancel.request_uri).user
     return [
-        (gateway.target(cancel.request_uri, number), challenges)
+        (gateway.build_target(cancel.request_uri, number), challenges)
         for gateway in members.values()
         for challenges in ((0, 1) if gateway.username else (0,))
     ]
@@ -142,7 +148,7 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
     If there is no record either, the result is a placeholder dialog, or None if dialogs are not
     replicated. The result is also None for any other request.
     """
-    message, did = relay.message, relay.did
+    message, did = relay.message, relay.dialog_id
     if not did or not message.to_tag or message.method not in ("ACK", "BYE"):
         return None
     for caller, callee in ((message.from_tag, message.to_tag), (message.to_tag, message.from_tag)):
@@ -175,18 +181,18 @@ def infer_missed_2xx(dialog: Dialog, method: str) -> None:
         leg = dialog.callee_leg_offset
         if record[leg + LEG_STATE_OFFSET] != DialogState.EARLY:
             return None
-        return copy_as_answered_without_2xx(record, store, leg, store.wall_ms, True)
+        return copy_updated_for_missed_2xx(record, store, leg, store.wall_ms, True)
 
     dialog.edit_encoded_record(mark_answered)
 
 
-def shift_cseq_by_route_offset(tracker: DialogTracker, relay: Relay) -> None:
+def renumber_cseq_from_route_header(tracker: DialogTracker, relay: Relay) -> None:
     """Renumber the CSeq of an in-dialog request whose dialog record is missing. If this server has
     raised the dialog's CSeq numbers, it noted the amount in its Record-Route. The request's Route
     header brings that amount back.
     """
     if read_cseq_offset(relay.flow_tokens):
-        shift_request_cseq(relay, _placeholder_dialog_for_request(tracker, relay))
+        translate_in_dialog_request_cseq(relay, _placeholder_dialog_for_request(tracker, relay))
 
 
 def cseq_offset_from_record_route(response: Message) -> int:
@@ -210,19 +216,25 @@ def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
     )
     received = dialog.record().invite_cseq
     if shift:
-        record_initial_cseq_shift(dialog, tag, received, received + shift)
+        store_cseq_offset_of_initial_invite(dialog, tag, received, received + shift)
     elif len(sent_cseqs) == 1 and sent_cseqs[0] > received:
-        record_initial_cseq_shift(dialog, tag, received, sent_cseqs[0])
+        store_cseq_offset_of_initial_invite(dialog, tag, received, sent_cseqs[0])
 
 
 def _placeholder_dialog_for_request(tracker: DialogTracker, relay: Relay) -> Dialog:
     """Return a placeholder dialog for a call that another node has not replicated yet."""
     message = relay.message
     tags = message.from_tag, message.to_tag
-    caller, callee = tags if relay.from_caller else tags[::-1]
+    caller, callee = tags if relay.is_sent_by_caller else tags[::-1]
     shift = read_cseq_offset(relay.flow_tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_OFFSET else 0
     return placeholder_dialog(
-        tracker.store, message.call_id, caller, callee, relay.from_caller, relay.did, shift
+        tracker.store,
+        message.call_id,
+        caller,
+        callee,
+        relay.is_sent_by_caller,
+        relay.dialog_id,
+        shift,
     )
 
 

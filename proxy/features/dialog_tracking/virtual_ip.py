@@ -44,7 +44,7 @@ class VirtualIpWatcher:
     def _read_sharing_tag_epochs(self) -> dict[bytes, int]:
         cluster = self.cluster
         active = filter(cluster.is_active_for_tag, self.virtual_ips_by_sharing_tag)
-        return {tag: cluster.sharing_tag_epoch(tag) for tag in active}
+        return {tag: cluster.sharing_tag_state_version(tag) for tag in active}
 
     def poll(self) -> None:
         """Drop the INVITEs and transfers of each virtual IP that has moved since the last poll.
@@ -68,7 +68,7 @@ class VirtualIpWatcher:
         self.on_sharing_tag_change()
 
     def _drop_invites(self, virtual_ips: set[bytes]) -> None:
-        listeners = self.worker.identity.listeners
+        listeners = self.worker.server_identity.listeners
         for server in self.worker.transaction_layer.server_transactions.all_entries():
             request = server.transaction_user
             if (
@@ -106,19 +106,19 @@ class VirtualIpWatcher:
             and (refer := layer.get_server_transaction(parse(transfer_state.refer_request)))
         ):
             layer.abandon_transaction(refer)
-        if transfer.target_request is not None:
-            abandon_invite(transfer.target_request)
+        if transfer.target_invite_server_request is not None:
+            abandon_invite(transfer.target_invite_server_request)
         # A re-INVITE that still has a transaction would not be sent again.
-        for seed in transfer.via_branch_seed_by_party.values():
-            branch = self.worker.signer.via_branch_for_own_request(seed)
+        for seed in transfer.reinvite_branch_seed_by_party.values():
+            branch = self.worker.branch_and_route_signer.via_branch_for_own_request(seed)
             if client := layer.find_client_transaction(branch, "INVITE"):
                 layer.abandon_transaction(client)
         if transfer.target_invite is not None:
-            transfer.bridge_manager.loopback.handlers_by_via_branch.pop(
+            transfer.bridge_manager.channel_to_own_policy.handlers_by_via_branch.pop(
                 transfer.target_invite.branch, None
             )
         transfer.target_invite = None
-        transfer.stop_running_on_worker()
+        transfer.remove_from_running_transfers()
 
 
 def abandon_invite(request: ServerRequest) -> None:

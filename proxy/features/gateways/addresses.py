@@ -44,17 +44,21 @@ class GatewayAddresses:
             _, gateway, hop = self._lookup_queue.popleft()
             self._lookup_queue.append((now + DNS_REFRESH_S, gateway, hop))
             on_resolved = partial(self._on_resolved, gateways, gateway)
-            self._worker.resolve(hop.host, hop.port, hop.transport, on_resolved)
+            self._worker.next_hop_resolver(hop.host, hop.port, hop.transport, on_resolved)
 
     def _load_gateways(self, gateways: Gateways) -> None:
         """Switch to a new gateway table; host names keep their old addresses until resolved."""
-        old_addresses = {} if self._gateways is None else self._gateways.sources.addresses_by_name()
+        old_addresses = (
+            {}
+            if self._gateways is None
+            else self._gateways.index_by_source_address.addresses_by_gateway_name()
+        )
         self._gateways = gateways
         self._lookup_queue.clear()
         for members in gateways.sets.values():
             for gateway in members.members:
                 try:
-                    hop = next_hop(parse_uri(gateway.uri), self._worker.identity.transports)
+                    hop = next_hop(parse_uri(gateway.uri), self._worker.server_identity.transports)
                 except (BadMessage, NextHopUnreachable):
                     continue
                 address = hop_address_if_ip_literal(hop)
@@ -63,9 +67,9 @@ class GatewayAddresses:
                     addresses = old_addresses.get(gateway.name, ())
                 else:
                     addresses = (address,)
-                gateways.sources.set_addresses(gateway, addresses)
+                gateways.index_by_source_address.set_addresses(gateway, addresses)
 
     def _on_resolved(self, gateways: Gateways, gateway: Gateway, dns_result: NextHopResult) -> None:
         """Store a gateway's resolved addresses; keep the old ones if DNS did not respond."""
         if dns_result.failure_reason not in TEMPORARY_DNS_FAILURES:
-            gateways.sources.set_addresses(gateway, dns_result.targets)
+            gateways.index_by_source_address.set_addresses(gateway, dns_result.targets)

@@ -28,10 +28,11 @@ def has_user_affinity(gateway_set: GatewaySet, method: str) -> bool:
     A set with the order `listed` needs no affinity for any method. A set with the order
     `free_slots` balances calls by load instead.
     """
-    if gateway_set.order == ORDER_AS_LISTED or not gateway_set.members:
+    if gateway_set.selection_strategy == ORDER_AS_LISTED or not gateway_set.members:
         return False
     return method == "REGISTER" or (
-        gateway_set.order == ORDER_BY_WEIGHT and gateway_set.members[0].keeps_request_uri
+        gateway_set.selection_strategy == ORDER_BY_WEIGHT
+        and gateway_set.members[0].keeps_request_uri
     )
 
 
@@ -73,7 +74,7 @@ class DigestChallengeAffinity:
             self._gateway_by_call_id_hash.clear()
         self._gateway_by_call_id_hash[hash(call_id)] = gateway.name
 
-    def pop(self, call_id: bytes, gateway_set: GatewaySet) -> Gateway | None:
+    def pop_challenging_gateway(self, call_id: bytes, gateway_set: GatewaySet) -> Gateway | None:
         """Return the gateway of the set `gateway_set` that challenged this Call-ID, and remove the
         entry.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
-from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, QUOTA_ENCODING_BASE, gateway_quota_key
+from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, GATEWAY_CALLS_PROFILE, gateway_quota_key
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.gateways.gateway import Gateway, GatewaySet, gateway_dialog_profile_value
@@ -23,7 +23,7 @@ def _gateway_profile_value(gateway: Gateway, resource: str) -> bytes:
     `resource` if one is given.
     """
     if not resource:
-        return gateway.encoded_name
+        return gateway.name_bytes
     return gateway_dialog_profile_value(gateway.name, resource).encode()
 
 
@@ -44,14 +44,18 @@ def _call_limit_row_index(table: GatewayTable, gateway: Gateway, resource: str) 
 
     With `resource`, it is the row for that resource of the gateway, or -1 if there is none.
     """
-    return table.find_row(_gateway_profile_value(gateway, resource)) if resource else gateway.row
+    return (
+        table.find_row(_gateway_profile_value(gateway, resource))
+        if resource
+        else gateway.state_table_row
+    )
 
 
 def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int:
     """Return a gateway's concurrent call limit, or `UNLIMITED_CALLS`."""
     row = _call_limit_row_index(table, gateway, resource)
     override = table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
-    return override - 1 if override else gateway.calls or UNLIMITED_CALLS
+    return override - 1 if override else gateway.max_concurrent_calls or UNLIMITED_CALLS
 
 
 def is_channel_free(
@@ -61,7 +65,7 @@ def is_channel_free(
     below its concurrent call limit. No channel is reserved, so another call may still take the last
     one.
     """
-    worker, row = request.worker, gateway.row
+    worker, row = request.worker, gateway.state_table_row
     if table.is_disabled(row) or not table.is_gateway_available(row, worker.wall_ms):
         return False
     return is_below_call_limit(request, table, gateway, resource)
@@ -91,12 +95,12 @@ def is_node_quota_exhausted(
     profiles = worker.dialog_tracker.store.profiles
     for gateway in gateway_set.members if profiles.uses_gateway_quotas else ():
         limit = _call_limit(table, gateway, resource)
-        if limit == UNLIMITED_CALLS or table.is_disabled(gateway.row):
+        if limit == UNLIMITED_CALLS or table.is_disabled(gateway.state_table_row):
             continue
         if active_call_count(worker, gateway, resource) >= limit:
             continue
         quota = gateway_quota_key(_gateway_profile_value(gateway, resource))
-        if profiles.table.member_count(quota, worker.wall) >= QUOTA_ENCODING_BASE:
+        if profiles.table.member_count(quota, worker.wall) >= COUNT_WHEN_QUOTA_IS_FULL:
             return True
     return False
 
@@ -125,17 +129,22 @@ def acquire_channel(
             not add_to_profile(request, GATEWAY_CALLS_PROFILE, value, limit)
             and not request.is_emergency
         ):
-            for row in {gateway.row, _call_limit_row_index(table, gateway, resource)} - {-1}:
+            for row in {
+                gateway.state_table_row,
+                _call_limit_row_index(table, gateway, resource),
+            } - {-1}:
                 table.increment_counter(row, OVER_CALL_LIMIT_COUNTER)
             return False
         if resource:  # also count it in the gateway's total
-            add_to_profile(request, GATEWAY_CALLS_PROFILE, gateway.encoded_name, None)
-    if enforces_limits and gateway.per_second and not request.is_emergency:
+            add_to_profile(request, GATEWAY_CALLS_PROFILE, gateway.name_bytes, None)
+    if enforces_limits and gateway.max_calls_per_second and not request.is_emergency:
         rates = worker.features.get(Ratelimit)
         pipe = "gateway:" + gateway.name
-        if rates and not rates.admit_request(pipe, gateway.per_second, "SECOND", worker.now):
+        if rates and not rates.admit_request(
+            pipe, gateway.max_calls_per_second, "SECOND", worker.now
+        ):
             release_channel(request, gateway, resource)
-            table.increment_counter(gateway.row, OVER_CPS_LIMIT_COUNTER)
+            table.increment_counter(gateway.state_table_row, OVER_CPS_LIMIT_COUNTER)
             return False
     return True
 
@@ -143,7 +152,7 @@ def acquire_channel(
 def release_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
     """Stop counting a request's call against a gateway's concurrent call limit."""
     if request.relay_state.is_invite and request.worker.dialog_tracker is not None:
-        remove_from_profile(request, GATEWAY_CALLS_PROFILE, gateway.encoded_name)
+        remove_from_profile(request, GATEWAY_CALLS_PROFILE, gateway.name_bytes)
         if resource:
             remove_from_profile(
                 request, GATEWAY_CALLS_PROFILE, _gateway_profile_value(gateway, resource)

@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
-from proxy.core.pending cimport Pending
+from proxy.core.pending cimport PendingResult
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.relay cimport Relay
 from proxy.core.outcome cimport Outcome
@@ -35,18 +35,18 @@ cdef class GatewayFailover:
     cdef InstalledGateways gateways
     cdef long long max_attempts
     cdef int first_branch_index
-    cdef object failover_statuses, timeout, response_timeout, gateway_set, hash_key
+    cdef object failover_statuses, ring_timeout, response_timeout, gateway_set, hash_key
     cdef object post_dial_delay_timer
-    cdef object convert_result
-    cdef str resource
+    cdef object result_converter
+    cdef str load_balancer_resource
     cdef readonly GatewayResult result
-    cdef list targets
-    cdef bint is_awaited, may_wait_for_channel_quota, has_failed_before_call_takeover
+    cdef list tried_targets
+    cdef bint was_awaited_by_policy, may_wait_for_channel_quota, has_failed_on_previous_worker
     cdef GatewaySet members
     cdef FailoverTimeouts timeouts
     cdef GatewaySelector selector
     cdef Fork fork
-    cdef Outcome outcome
+    cdef Outcome pending_relay_outcome
     cdef Gateway gateway
     cdef double started_at
     cdef TrunkAuthentication trunk_auth
@@ -56,20 +56,20 @@ cdef class GatewayFailover:
         str resource)
     @cython.locals(gateways=InstalledGateways, members=GatewaySet, name=str, resource=str)
     cdef _select_gateway_set(self)
-    cdef _start_selection(self)
+    cdef _create_gateway_selector(self)
     @cython.locals(request=ProxyRequest, tried=list, gateway=Gateway)
-    cdef Pending try_next_gateway(self)
+    cdef PendingResult try_next_gateway(self)
     @cython.locals(wall_ms="long long", table=GatewayTable, gateway=Gateway)
     cdef Gateway _select_gateway(self)
     @cython.locals(gateways=InstalledGateways)
     cdef bint _acquire_channel(self, Gateway gateway, bint enforces_limits) except -1
     @cython.locals(request=ProxyRequest, relay=Relay, target=Target, entry=list)
-    cdef Pending _start_attempt(self, Gateway gateway)
+    cdef PendingResult _start_attempt(self, Gateway gateway)
     @cython.locals(request=ProxyRequest, outcome=Outcome, fork=Fork)
-    cdef Pending _send(self, Target target)
+    cdef PendingResult _send(self, Target target)
     @cython.locals(outcome=Outcome, fork=Fork, gateway=Gateway, result=GatewayResult, target=Target,
                    branch=Branch, is_rejected=bint, may_fail_over=bint)
-    cdef Pending on_awaited(self)
+    cdef PendingResult on_awaited(self)
     @cython.locals(accepting_gateway=Gateway, index=Py_ssize_t)
     cdef _on_accepted(self, Fork fork, Gateway current_gateway)
 
@@ -80,6 +80,6 @@ cpdef object relay_to(
     object timeout, object response_timeout, str resource=*, object convert_result=*)
 cdef object _default_hash_key(ProxyRequest request, GatewaySet gateway_set)
 @cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)
-cdef Target _target_at_gateway(ProxyRequest request, Gateway gateway)
+cdef Target _build_target_for_gateway(ProxyRequest request, Gateway gateway)
 @cython.locals(result_branch=Branch, branch=Branch)
-cdef Branch _branch_with_gateway_result(Fork fork, Target target)
+cdef Branch _decisive_branch_for_gateway(Fork fork, Target target)

@@ -11,13 +11,13 @@ from typing import Any
 
 import cython
 
-from proxy.constants import LOCAL_REQUEST_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch
 from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED
 from proxy.core.fork import Fork
 from proxy.core.outcome import Outcome
-from proxy.core.pending import Pending, round_timeout
-from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, UNAWAITED_API_CALL_NAMES
+from proxy.core.pending import PendingResult, rounded_timeout_s
+from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, RECORDED_MISSING_AWAITS
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.rejection_sources import REJECTED_NO_GATEWAY
 from proxy.features.gateways.affinity import has_user_affinity, sending_user
@@ -27,7 +27,7 @@ from proxy.features.gateways.channels import (
     is_node_quota_exhausted,
     release_channel,
 )
-from proxy.features.gateways.gateway_sets import Gateways, find_routes, sending_gateway
+from proxy.features.gateways.gateway_sets import Gateways, find_routes, find_source_gateway
 from proxy.features.gateways.results import record_gateway_result
 from proxy.features.gateways.trunk_auth import (
     TrunkAuthentication,
@@ -47,9 +47,9 @@ __all__ = [
     "GatewayResult",
     "Gateways",
     "find_routes",
+    "find_source_gateway",
     "has_free_channel",
     "relay_to",
-    "sending_gateway",
 ]
 
 DEFAULT_FAILOVER_STATUSES = frozenset({408, 500, 502, 503, 504})
@@ -78,7 +78,7 @@ class PostDialDelayTimer(TimerOwner):
         """Start the ringing timeout for the gateway's current address."""
         self.branch = _branches_to(self.fork, self.target)[-1]
         self.fork.worker.transaction_layer.timers.start(
-            now, round_timeout(self.timeout_s - elapsed_s), self, 0
+            now, rounded_timeout_s(self.timeout_s - elapsed_s), self, 0
         )
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -118,7 +118,7 @@ class GatewayResult:
         return f"<GatewayResult {self.status} gateway={self.gateway} tried={self.tried}>"
 
 
-ResultConverter = Callable[[ProxyRequest, GatewayResult], Any]
+GatewayResultConverter = Callable[[ProxyRequest, GatewayResult], Any]
 
 
 def relay_to(
@@ -130,16 +130,16 @@ def relay_to(
     timeout: float | None,
     response_timeout: float | None,
     resource: str = "",
-    convert_result: ResultConverter | None = None,
+    convert_result: GatewayResultConverter | None = None,
 ) -> Awaitable[Any]:
     """Return an awaitable that forwards a request to a gateway set.
 
-    It gives a `GatewayResult`, or what `convert_result` makes of the request and that result.
+    It gives a `GatewayResult`, or what `result_converter` makes of the request and that result.
     """
     failover = GatewayFailover.__new__(GatewayFailover)
     failover.init_failover(request, max_attempts, failover_statuses, timeout, resource)
     failover.gateway_set, failover.hash_key = gateway_set, key
-    failover.response_timeout, failover.convert_result = response_timeout, convert_result
+    failover.response_timeout, failover.result_converter = response_timeout, convert_result
     return failover
 
 
@@ -153,27 +153,30 @@ class GatewayFailover:
     gateway_set: str | Routes
     hash_key: str | bytes | None
     response_timeout: float | None
-    convert_result: ResultConverter | None
+    result_converter: GatewayResultConverter | None
 
-    def __await__(self) -> Generator[Pending, None, Any]:
-        self.is_awaited = True
+    def __await__(self) -> Generator[PendingResult, None, Any]:
+        self.was_awaited_by_policy = True
         if self.request.in_dialog:
-            awaitable = _relay_in_dialog(self.request, self.timeout, self.response_timeout)
+            awaitable = _relay_in_dialog(self.request, self.ring_timeout, self.response_timeout)
             self.result = yield from awaitable.__await__()
         else:
             self._select_gateway_set()
             pending = self.try_next_gateway()
             while pending is not None:
-                if not cython.cast(Pending, pending).is_done:
+                if not cython.cast(PendingResult, pending).is_done:
                     yield pending
                 pending = self.on_awaited()
-        if self.convert_result is None:
+        if self.result_converter is None:
             return self.result
-        return self.convert_result(self.request, self.result)
+        return self.result_converter(self.request, self.result)
 
     def __del__(self) -> None:
-        if not self.is_awaited and len(UNAWAITED_API_CALL_NAMES) < MAX_RECORDED_MISSING_AWAITS:
-            UNAWAITED_API_CALL_NAMES.append("relay_to")
+        if (
+            not self.was_awaited_by_policy
+            and len(RECORDED_MISSING_AWAITS) < MAX_RECORDED_MISSING_AWAITS
+        ):
+            RECORDED_MISSING_AWAITS.append("relay_to")
 
     def init_failover(
         self,
@@ -186,24 +189,26 @@ class GatewayFailover:
         """Initialise the failover state for one request. This is a separate method because passing
         arguments to `__init__` is slower.
         """
-        self.is_awaited = False
+        self.was_awaited_by_policy = False
         self.request = request
         self.max_attempts = max_attempts
         self.failover_statuses = failover_statuses
-        self.timeout = timeout
-        self.resource = resource  # the load_balancer resource that the call needs; "" for none
+        self.ring_timeout = timeout
+        self.load_balancer_resource = (
+            resource  # the load_balancer resource that the call needs; "" for none
+        )
         self.result = GatewayResult()
-        self.targets: list[Target] = []  # the targets of the gateways in `result.tried`
+        self.tried_targets: list[Target] = []  # the targets of the gateways in `result.tried`
         self.first_branch_index = -1  # index in the fork of the first branch to a gateway
         self.may_wait_for_channel_quota = True
         # the current attempt
         self.fork: Fork | None = None
-        self.outcome: Outcome | None = None
+        self.pending_relay_outcome: Outcome | None = None
         self.gateway: Gateway | None = None
         self.started_at = 0.0
         self.trunk_auth: TrunkAuthentication | None = None
         self.post_dial_delay_timer: PostDialDelayTimer | None = None
-        self.has_failed_before_call_takeover = (
+        self.has_failed_on_previous_worker = (
             False  # the attempt had failed before the call was taken over
         )
 
@@ -214,11 +219,15 @@ class GatewayFailover:
         gateways = self.request.worker.features.get(Gateways)
         if gateways is None:
             raise RuntimeError("this node has no gateways")
-        self.gateways, gateway_set, resource = gateways, self.gateway_set, self.resource
+        self.gateways, gateway_set, resource = (
+            gateways,
+            self.gateway_set,
+            self.load_balancer_resource,
+        )
         if isinstance(gateway_set, str):
             name, members = gateway_set, gateways.get_gateway_set(gateway_set)
             if resource:
-                members = gateways.filter_by_resource(members, resource)
+                members = gateways.filter_by_load_balancer_resource(members, resource)
         elif resource and not gateway_set.set_name:
             raise ValueError("resource cannot be used with routes from dr_rules")
         else:
@@ -228,20 +237,20 @@ class GatewayFailover:
         if self.response_timeout is None:
             self.response_timeout = self.timeouts.response_timeout
         self.hash_key = self.hash_key or _default_hash_key(self.request, members)
-        self._start_selection()
+        self._create_gateway_selector()
 
-    def _start_selection(self) -> None:
+    def _create_gateway_selector(self) -> None:
         self.selector = self.gateways.create_gateway_selector(
-            self.members, self.request.worker, self.hash_key, self.resource
+            self.members, self.request.worker, self.hash_key, self.load_balancer_resource
         )
 
     # -- choosing a gateway -----------------------------------------------------------------------
 
-    def try_next_gateway(self) -> Pending | None:
+    def try_next_gateway(self) -> PendingResult | None:
         """Send the request to the next gateway that has a free channel."""
         request, tried = self.request, self.result.tried
         if request.stored_invite_replay is not None:
-            return self._reselect_gateway_after_takeover()
+            return self._reselect_gateway_of_previous_worker()
         while not request.final_status and not request.cancelled:
             gateway = self._select_gateway()
             if gateway is None and not tried and self._should_wait_for_channel_quota():
@@ -250,7 +259,9 @@ class GatewayFailover:
             if gateway is None or 0 < self.max_attempts <= len(tried):
                 break
             if self._acquire_channel(gateway, True):
-                record_trial_call(self.gateways.table, gateway.row, request.worker.wall_ms)
+                record_trial_call(
+                    self.gateways.state_table, gateway.state_table_row, request.worker.wall_ms
+                )
                 return self._start_attempt(gateway)
         if not tried:
             request.fallback_response_status = (
@@ -264,15 +275,15 @@ class GatewayFailover:
 
         A request that responds to a gateway's digest challenge goes to that gateway first.
         """
-        wall_ms, table = self.request.worker.wall_ms, self.gateways.table
+        wall_ms, table = self.request.worker.wall_ms, self.gateways.state_table
         if not self.selector.tried_gateways:
-            gateway = self.gateways.challenge_affinity.pop(
+            gateway = self.gateways.digest_retry_affinity.pop_challenging_gateway(
                 self.request.message.call_id, self.members
             )
             if (
                 gateway is not None
-                and not table.is_disabled(gateway.row)
-                and table.is_gateway_available(gateway.row, wall_ms)
+                and not table.is_disabled(gateway.state_table_row)
+                and table.is_gateway_available(gateway.state_table_row, wall_ms)
             ):
                 self.selector.tried_gateways.append(gateway)
                 return gateway
@@ -280,7 +291,10 @@ class GatewayFailover:
 
     def _should_wait_for_channel_quota(self) -> bool:
         return self.may_wait_for_channel_quota and is_node_quota_exhausted(
-            self.request.worker, self.gateways.table, self.members, self.resource
+            self.request.worker,
+            self.gateways.state_table,
+            self.members,
+            self.load_balancer_resource,
         )
 
     def _acquire_channel(self, gateway: Gateway, enforces_limits: bool) -> bool:
@@ -289,11 +303,17 @@ class GatewayFailover:
         """
         gateways = self.gateways
         if not acquire_channel(
-            self.request, gateways.table, gateway, self.resource, enforces_limits
+            self.request,
+            gateways.state_table,
+            gateway,
+            self.load_balancer_resource,
+            enforces_limits,
         ):
             return False
         estimate = (
-            gateways.active_call_estimates.get((gateway.row, self.resource))
+            gateways.active_call_estimates.get(
+                (gateway.state_table_row, self.load_balancer_resource)
+            )
             if gateways.active_call_estimates
             else None
         )
@@ -301,7 +321,7 @@ class GatewayFailover:
             estimate.estimated_calls += 1
         return True
 
-    def _reselect_gateway_after_takeover(self) -> Pending | None:
+    def _reselect_gateway_of_previous_worker(self) -> PendingResult | None:
         """Select the gateway that the previous worker used, after this worker has taken over a
         ringing call and is running the policy for it again.
 
@@ -315,9 +335,9 @@ class GatewayFailover:
         """
         request = self.request
         assert request.stored_invite_replay is not None
-        stored = request.stored_invite_replay.peek_next_stored_branch()
+        stored = request.stored_invite_replay.peek_next_branch_to_restore()
         for gateway in self.members.members:
-            if gateway.encoded_name == stored.gateway and gateway not in self.result.tried:
+            if gateway.name_bytes == stored.gateway and gateway not in self.result.tried:
                 self.selector.tried_gateways.append(gateway)
                 return self._start_attempt(gateway)
         if self.result.tried:
@@ -327,8 +347,8 @@ class GatewayFailover:
             request.rejected_by = REJECTED_NO_GATEWAY
             return None
         self.gateway = None
-        self.outcome = request.relay([stored.target], None, None)
-        return self.outcome
+        self.pending_relay_outcome = request.relay([stored.target], None, None)
+        return self.pending_relay_outcome
 
     def has_other_gateway(self) -> bool:
         """Return True if an untried gateway has capacity and another attempt is allowed."""
@@ -336,41 +356,43 @@ class GatewayFailover:
             return False
         for gateway in self.members.members:
             if gateway not in self.selector.tried_gateways and is_channel_free(
-                self.request, self.gateways.table, gateway, self.resource
+                self.request, self.gateways.state_table, gateway, self.load_balancer_resource
             ):
                 return True
         return False
 
     # -- one gateway ------------------------------------------------------------------------------
 
-    def _start_attempt(self, gateway: Gateway) -> Pending | None:
+    def _start_attempt(self, gateway: Gateway) -> PendingResult | None:
         """Send the request to a gateway for the first time."""
         request = self.request
-        relay, target = request.relay_state, _target_at_gateway(request, gateway)
-        entry = [(target, gateway.encoded_name)]
+        relay, target = request.relay_state, _build_target_for_gateway(request, gateway)
+        entry = [(target, gateway.name_bytes)]
         relay.gateways_tried = (
             entry if relay.gateways_tried is None else relay.gateways_tried + entry
         )
         self.result.tried.append(gateway)
-        self.targets.append(target)
+        self.tried_targets.append(target)
         self.gateway, self.started_at = gateway, request.worker.now
         self.trunk_auth = self.post_dial_delay_timer = None
         return self._send(target)
 
-    def _send(self, target: Target) -> Pending | None:
+    def _send(self, target: Target) -> PendingResult | None:
         """Forward the request to the current gateway, and start its ringing timeout."""
         request, replay = self.request, self.request.stored_invite_replay
-        self.has_failed_before_call_takeover = (
-            replay is not None and replay.peek_next_stored_branch().failure_status > 0
+        self.has_failed_on_previous_worker = (
+            replay is not None and replay.peek_next_branch_to_restore().failure_status > 0
         )
-        outcome = self.outcome = request.relay([target], self.timeout, self.response_timeout)
+        outcome = self.pending_relay_outcome = request.relay(
+            [target], self.ring_timeout, self.response_timeout
+        )
         fork = self.fork = request.fork
         if fork is None or request.final_status or request.dropped:  # ended before it could be sent
             self.result.status = outcome.status
             return None
         if self.first_branch_index < 0:
             self.first_branch_index = len(fork.branches) - 1
-        fork.non_ringing_18x_status = 183 if self.timeouts.next_after_183 else 0
+        fork.status_not_counted_as_ringing = 183 if self.timeouts.is_183_ignored_as_ringing else 0
         # resent with credentials; the timeout keeps running
         if self.post_dial_delay_timer is not None:
             self.post_dial_delay_timer.branch = fork.branches[-1]
@@ -380,27 +402,32 @@ class GatewayFailover:
             )
         return outcome
 
-    def on_awaited(self) -> Pending | None:
+    def on_awaited(self) -> PendingResult | None:
         """Continue the failover once the current gateway's final result has arrived, or the wait
         for call quota from peer nodes has ended. Return the next operation to await, or None when
         finished.
         """
-        outcome, fork, gateway, result = self.outcome, self.fork, self.gateway, self.result
+        outcome, fork, gateway, result = (
+            self.pending_relay_outcome,
+            self.fork,
+            self.gateway,
+            self.result,
+        )
         if outcome is None:
-            self._start_selection()
+            self._create_gateway_selector()
             return self.try_next_gateway()
-        self.outcome = None
+        self.pending_relay_outcome = None
         result.status, result.response = outcome.status, outcome.response
         if gateway is None or fork is None:  # the branches of a replay that went to no gateway
             return self.try_next_gateway() if outcome.status >= 300 else None
-        target = self.targets[-1]
-        branch = _branch_with_gateway_result(fork, target)
+        target = self.tried_targets[-1]
+        branch = _decisive_branch_for_gateway(fork, target)
         is_rejected = is_challenged(gateway, branch)
         if is_rejected and self._prepare_credentials(gateway, target, branch):
             return self._send(target)
         if self.trunk_auth is not None:
             self.trunk_auth.restore_cseq()
-        if not self.has_failed_before_call_takeover:
+        if not self.has_failed_on_previous_worker:
             record_gateway_result(self.request, self.gateways, gateway, branch, self.started_at)
         if is_rejected:
             on_credentials_rejected(self.request.worker, self.gateways, gateway, branch)
@@ -409,8 +436,8 @@ class GatewayFailover:
             return None
         result.status = fork.best_failure_status(self.first_branch_index)
         result.response = fork.best_failed_branch(self.first_branch_index).response
-        if not self.has_failed_before_call_takeover:
-            release_channel(self.request, gateway, self.resource)
+        if not self.has_failed_on_previous_worker:
+            release_channel(self.request, gateway, self.load_balancer_resource)
         may_fail_over = (
             self.request.stored_invite_replay is not None
             or (self.post_dial_delay_timer is not None and self.post_dial_delay_timer.has_expired)
@@ -431,10 +458,10 @@ class GatewayFailover:
     def _on_accepted(self, fork: Fork, current_gateway: Gateway) -> None:
         """Record which gateway responded with 2xx; it may be an earlier one that had timed out."""
         accepting_gateway = current_gateway
-        for index in range(len(self.targets) - 1):
-            if 200 <= _branch_with_gateway_result(fork, self.targets[index]).status < 300:
+        for index in range(len(self.tried_targets) - 1):
+            if 200 <= _decisive_branch_for_gateway(fork, self.tried_targets[index]).status < 300:
                 accepting_gateway = self.result.tried[index]
-                release_channel(self.request, current_gateway, self.resource)
+                release_channel(self.request, current_gateway, self.load_balancer_resource)
                 self._acquire_channel(accepting_gateway, False)
                 break
         self.result.gateway = accepting_gateway
@@ -444,7 +471,9 @@ def has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> 
     """Return True if a gateway is enabled, available and below its concurrent call limit. No
     channel is reserved, so another call may still take the last one.
     """
-    return is_channel_free(request, request.worker.features[Gateways].table, gateway, resource)
+    return is_channel_free(
+        request, request.worker.features[Gateways].state_table, gateway, resource
+    )
 
 
 def _default_hash_key(request: ProxyRequest, gateway_set: GatewaySet) -> bytes | None:
@@ -455,7 +484,7 @@ def _default_hash_key(request: ProxyRequest, gateway_set: GatewaySet) -> bytes |
     """
     if not has_user_affinity(gateway_set, request.method):
         return None
-    if request.method != "REGISTER" and sending_gateway(request) is not None:
+    if request.method != "REGISTER" and find_source_gateway(request) is not None:
         return None  # a trunk may send all its calls with one From
     return sending_user(request.message) or None
 
@@ -473,15 +502,17 @@ async def _relay_in_dialog(
     return result
 
 
-def _target_at_gateway(request: ProxyRequest, gateway: Gateway) -> Target:
+def _build_target_for_gateway(request: ProxyRequest, gateway: Gateway) -> Target:
     """Return the target for a request to a gateway, with the number rewritten for it."""
-    request_uri, matcher = request.relay_state.request_uri, request.worker.emergency_matcher
-    if gateway.our_name and _is_transfer_back_to_gateway(request):
-        return gateway.target_keeping_request_uri(request_uri)
+    request_uri, matcher = request.relay_state.request_uri, request.worker.emergency_call_matcher
+    if gateway.advertised_hostport and _is_transfer_back_to_gateway(request):
+        return gateway.build_target_with_same_uri(request_uri)
     uri = request._parsed_uri()
     number = uri.user if uri.is_sip else matcher.dialled_number(uri)
     is_rewritten = gateway.strip > 0 or len(gateway.prefix) > 0
-    return gateway.target(request_uri, number, is_rewritten and matcher.is_emergency_number(number))
+    return gateway.build_target(
+        request_uri, number, is_rewritten and matcher.is_emergency_number(number)
+    )
 
 
 def _branches_to(fork: Fork, target: Target) -> list[Branch]:
@@ -489,7 +520,7 @@ def _branches_to(fork: Fork, target: Target) -> list[Branch]:
     return [branch for branch in fork.branches if branch.target is target]
 
 
-def _branch_with_gateway_result(fork: Fork, target: Target) -> Branch:
+def _decisive_branch_for_gateway(fork: Fork, target: Target) -> Branch:
     """Return the branch of `fork` whose response counts as the result of the attempt at the gateway
     `target`.
 
@@ -516,7 +547,7 @@ def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
     server = request.server_transaction
     if (
         server is None
-        or server.listener != LOCAL_REQUEST_LISTENER_ID
+        or server.listener != LISTENER_ID_FOR_OWN_REQUESTS
         or request.forwarded_by is not None
     ):
         return False
@@ -524,4 +555,4 @@ def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
         canonical_uri_host(request.relay_state.request_uri)
         in request.worker.features[Gateways].configured_host_names
     )
-    return is_gateway_uri and sending_gateway(request) is not None
+    return is_gateway_uri and find_source_gateway(request) is not None

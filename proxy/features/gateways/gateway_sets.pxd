@@ -15,15 +15,15 @@ cdef int ORDER_BY_FREE_CAPACITY
 @cython.final
 cdef class FailoverTimeouts:
     cdef readonly double response_timeout, max_post_dial_delay
-    cdef readonly bint next_after_183
+    cdef readonly bint is_183_ignored_as_ringing
 
 cdef class Gateways(Feature):
     cdef public dict sets, timeouts_by_set_name, active_call_estimates
-    cdef public GatewayTable table
-    cdef public object random_float, router, configured_host_names
-    cdef public DigestChallengeAffinity challenge_affinity
-    cdef public GatewaySourceIndex sources
-    cdef dict _by_name, _sets_by_resource
+    cdef public GatewayTable state_table
+    cdef public object random_float_function, dynamic_router, configured_host_names
+    cdef public DigestChallengeAffinity digest_retry_affinity
+    cdef public GatewaySourceIndex index_by_source_address
+    cdef dict _by_name, _subsets_by_lb_resource
     @cython.locals(gateway_set=GatewaySet)
     cpdef GatewaySet get_gateway_set(self, str name)
     @cython.locals(timeouts=FailoverTimeouts)
@@ -32,4 +32,4 @@ cdef class Gateways(Feature):
         self, GatewaySet members, WorkerContext worker, object key, str resource)
 
 @cython.locals(gateways=Gateways, listener=Address)
-cpdef Gateway sending_gateway(ProxyRequest request)
+cpdef Gateway find_source_gateway(ProxyRequest request)

@@ -9,7 +9,7 @@ from typing import Any
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.registry import Features
+from proxy.core.registry import FeatureRegistry
 from proxy.features.gateways.affinity import DigestChallengeAffinity
 from proxy.features.gateways.channels import active_call_count
 from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
@@ -45,11 +45,13 @@ class FailoverTimeouts:
         self,
         response_timeout: float = 4.0,
         max_post_dial_delay: float = 0.0,
-        next_after_183: bool = False,
+        is_183_ignored_as_ringing: bool = False,
     ) -> None:
         self.response_timeout = response_timeout  # seconds until the first response
         self.max_post_dial_delay = max_post_dial_delay  # seconds until ringing; 0: no limit
-        self.next_after_183 = next_after_183  # a 183 does not count as ringing
+        self.is_183_ignored_as_ringing = (
+            is_183_ignored_as_ringing  # a 183 does not count as ringing
+        )
 
 
 class Gateways(Feature):
@@ -60,39 +62,39 @@ class Gateways(Feature):
     def __init__(
         self,
         sets: dict[str, GatewaySet],
-        table: GatewayTable,
-        random_float: Callable[[], float],
-        router: DynamicRouter | None = None,
+        state_table: GatewayTable,
+        random_float_function: Callable[[], float],
+        dynamic_router: DynamicRouter | None = None,
     ) -> None:
         self.sets = sets
-        self.table = table
-        self.random_float = random_float
-        self.router = router
+        self.state_table = state_table
+        self.random_float_function = random_float_function
+        self.dynamic_router = dynamic_router
         self.timeouts_by_set_name: dict[str, FailoverTimeouts] = {}  # by configured set name
         self._by_name = {member.name: member for group in sets.values() for member in group.members}
-        self.sources = GatewaySourceIndex(
+        self.index_by_source_address = GatewaySourceIndex(
             member for group in sets.values() for member in group.members
         )
-        self.challenge_affinity = DigestChallengeAffinity()
+        self.digest_retry_affinity = DigestChallengeAffinity()
         uris = {member.uri for group in sets.values() for member in group.members}
         # as configured, before any DNS lookup
         self.configured_host_names = frozenset(map(canonical_uri_host, uris))
         self.active_call_estimates: dict[tuple[int, str], GatewayCallEstimate] = {}
-        self._sets_by_resource: dict[tuple[int, str], GatewaySet] = {}
+        self._subsets_by_lb_resource: dict[tuple[int, str], GatewaySet] = {}
 
-    def attach_hooks(self, features: Features) -> None:
+    def attach_hooks(self, features: FeatureRegistry) -> None:
         """Subscribe to the routing hooks, and tell toll fraud protection which gateways exist."""
         Feature.attach_hooks(self, features)
         features[ProtectedAddresses].set_gateways(self)
 
     def is_in_trust_domain(self, address: Address) -> bool:
         """Return True if the address belongs to a gateway."""
-        return self.sources.find_gateway(address, b"") is not None
+        return self.index_by_source_address.find_gateway(address, b"") is not None
 
     def local_host_name_for_peer(self, source: Address, socket: bytes) -> bytes:
         """Return the `our_name` setting of the gateway at an address; empty if there is none."""
-        gateway = self.sources.find_gateway(source, socket)
-        return b"" if gateway is None else gateway.our_name
+        gateway = self.index_by_source_address.find_gateway(source, socket)
+        return b"" if gateway is None else gateway.advertised_hostport
 
     def on_fork_failed(self, request: Any, fork: Any, now: float) -> bool:
         """Send an in-dialog request again with credentials if a gateway has challenged it."""
@@ -130,24 +132,28 @@ class Gateways(Feature):
             timeouts = self.timeouts_by_set_name.get(name.partition(":")[0])
         return FailoverTimeouts() if timeouts is None else timeouts
 
-    def filter_by_resource(self, members: GatewaySet, resource: str) -> GatewaySet:
+    def filter_by_load_balancer_resource(self, members: GatewaySet, resource: str) -> GatewaySet:
         """Return the gateways of a set that offer a load_balancer resource, such as transcoding.
 
         In the result, each gateway's call limit is replaced by its limit for that resource.
         """
-        filtered = self._sets_by_resource.get((id(members), resource))
+        filtered = self._subsets_by_lb_resource.get((id(members), resource))
         if filtered is None:
             gateways = [
                 Gateway(
-                    item.entry._replace(calls=calls[resource]), item.row, item.keeps_request_uri
+                    item.definition._replace(calls=calls[resource]),
+                    item.state_table_row,
+                    item.keeps_request_uri,
                 )
                 for item, calls in (
-                    (item, item.entry.call_limits_by_resource) for item in members.members
+                    (item, item.definition.call_limits_by_resource) for item in members.members
                 )
                 if resource in calls
             ]
-            filtered = GatewaySet(gateways, members.order, members.first_try_ignores_priority)
-            self._sets_by_resource[id(members), resource] = filtered
+            filtered = GatewaySet(
+                gateways, members.selection_strategy, members.balances_across_priorities
+            )
+            self._subsets_by_lb_resource[id(members), resource] = filtered
         return filtered
 
     def create_gateway_selector(
@@ -158,15 +164,17 @@ class Gateways(Feature):
         """
         calls = (
             partial(self.estimated_calls, worker, resource)
-            if members.order == ORDER_BY_FREE_CAPACITY
+            if members.selection_strategy == ORDER_BY_FREE_CAPACITY
             else None
         )
         key = key.encode() if isinstance(key, str) else key
-        return GatewaySelector(members, self.table, self.random_float, calls, worker.wall_ms, key)
+        return GatewaySelector(
+            members, self.state_table, self.random_float_function, calls, worker.wall_ms, key
+        )
 
     def estimated_calls(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
         """Return a gateway's approximate call count, for load balancing but not for limits."""
-        estimate = self.active_call_estimates.get((gateway.row, resource))
+        estimate = self.active_call_estimates.get((gateway.state_table_row, resource))
         if (
             estimate is None
             or not 0 <= worker.wall_ms - estimate.counted_at_ms < ACTIVE_CALLS_RECOUNT_INTERVAL_MS
@@ -174,7 +182,7 @@ class Gateways(Feature):
             estimate = GatewayCallEstimate(
                 active_call_count(worker, gateway, resource), worker.wall_ms
             )
-            self.active_call_estimates[gateway.row, resource] = estimate
+            self.active_call_estimates[gateway.state_table_row, resource] = estimate
         return estimate.estimated_calls
 
     def gateway(self, name: str) -> Gateway | None:
@@ -182,28 +190,28 @@ class Gateways(Feature):
         return self._by_name.get(name)
 
 
-def sending_gateway(request: ProxyRequest) -> Gateway | None:
+def find_source_gateway(request: ProxyRequest) -> Gateway | None:
     """Return the gateway that sent a request, or None if it did not come from a gateway. The result
     is also None after a local user's call forwarding has been applied to the request.
     """
     gateways = request.worker.features.get(Gateways)
     if gateways is None or request.forwarded_by is not None:
         return None
-    listener: Address = request.worker.identity.listeners[request.listener]
-    return gateways.sources.find_gateway(request.source, listener.hostport)
+    listener: Address = request.worker.server_identity.listeners[request.listener]
+    return gateways.index_by_source_address.find_gateway(request.source, listener.hostport)
 
 
 def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | None) -> Routes:
-    """Return the gateways that the dynamic routing table `dr_rules` lists for the called `number`.
-    `group` is the rule group; if it is None, the group of `caller` is used.
+    """Return the gateways that the dynamic routing table `dr_rules_table` lists for the called
+    `number`. `group` is the rule group; if it is None, the group of `caller` is used.
     """
     gateways: Gateways | None = worker.features.get(Gateways)
-    if gateways is None or gateways.router is None:
+    if gateways is None or gateways.dynamic_router is None:
         raise RuntimeError(
             'no [gateways] set has table = "dr_gateways", or the table is not loaded yet'
         )
-    router = gateways.router
+    router = gateways.dynamic_router
     if group is None:
         user, host = caller.user.decode("utf-8", "replace"), caller.host.decode("utf-8", "replace")
         group = router.find_caller_group(user, host)
-    return router.select_gateways(number, group, gateways.random_float)
+    return router.select_gateways(number, group, gateways.random_float_function)

@@ -47,9 +47,9 @@ class GatewayProber:
 class GatewayProbe(TimerOwner):
     """One health check of a gateway: OPTIONS to each of its addresses until one responds."""
 
-    def __init__(self, worker: WorkerContext, name: str, call_id: bytes) -> None:
+    def __init__(self, worker: WorkerContext, gateway_name: str, call_id: bytes) -> None:
         self.worker = worker
-        self.name = name
+        self.gateway_name = gateway_name
         self.call_id = call_id
         self.is_done = False
         self.request: ClientRequest | None = None
@@ -66,7 +66,7 @@ class GatewayProbe(TimerOwner):
         self.worker.transaction_layer.timers.start(
             self.worker.now, PROBE_TIMEOUT_S, self, address_index
         )
-        self.request.send_to(gateway.uri, gateway.socket, gateway.our_name)
+        self.request.send_to(gateway.uri, gateway.socket, gateway.advertised_hostport)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle an OPTIONS ping that got no response; `timer` is the index of the address it went
@@ -80,7 +80,7 @@ class GatewayProbe(TimerOwner):
         The statuses 408 and 503 may be locally generated.
         """
         gateways: Gateways | None = self.worker.features.get(Gateways)
-        gateway = None if gateways is None else gateways.gateway(self.name)
+        gateway = None if gateways is None else gateways.gateway(self.gateway_name)
         request = self.request
         if gateways is None or gateway is None or request is None:
             return
@@ -102,7 +102,7 @@ class GatewayProbe(TimerOwner):
         now_ms, wall_ms = int(self.worker.now * 1_000), self.worker.wall_ms
         if is_alive:
             has_changed = health.record_gateway_success(
-                gateways.table, gateway.row, now_ms, wall_ms, True
+                gateways.state_table, gateway.state_table_row, now_ms, wall_ms, True
             )
         else:
             reason = (
@@ -111,7 +111,7 @@ class GatewayProbe(TimerOwner):
                 else REASON_GATEWAY_HAS_NO_ADDRESS
             )
             has_changed = health.record_gateway_failure(
-                gateways.table, gateway.row, reason, wall_ms, True
+                gateways.state_table, gateway.state_table_row, reason, wall_ms, True
             )
         if has_changed:
             log_gateway_state(self.worker, gateway)

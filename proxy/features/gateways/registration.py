@@ -64,13 +64,13 @@ class GatewayRegistration(NamedTuple):
     """An internal message in which the `timekeeper` process tells a worker to register a trunk at
     its carrier.
 
-    `entry.register` is the expiry to ask for, in seconds; 0 unregisters.
+    `gateway.register` is the expiry to ask for, in seconds; 0 unregisters.
     """
 
     call_id: str
     cseq: int
-    attempt: int  # counted since the last success
-    entry: GatewayEntry  # the gateway, including its registrar
+    attempt_number: int  # counted since the last success
+    gateway: GatewayEntry  # the gateway, including its registrar
 
     @classmethod
     def decode(cls, data: bytes) -> GatewayRegistration:
@@ -90,32 +90,32 @@ class GatewayRegistration(NamedTuple):
             (
                 self.call_id,
                 self.cseq,
-                self.entry.name,
-                self.attempt,
-                *self.entry.registration_values,
+                self.gateway.name,
+                self.attempt_number,
+                *self.gateway.outbound_registration_settings,
             )
         )
 
     @property
     def registrar_aor_and_contact(self) -> tuple[str, str, str]:
         """The registrar, AoR and contact that identify this binding."""
-        return self.entry.registrar, self.entry.aor, self.entry.contact
+        return self.gateway.registrar, self.gateway.aor, self.gateway.contact
 
     @property
     def as_unregistration(self) -> GatewayRegistration:
         """A copy of this trunk registration with an expiry of 0, which unregisters the trunk."""
-        return self._replace(entry=self.entry._replace(register=0))
+        return self._replace(gateway=self.gateway._replace(register=0))
 
 
 class TrunkRegistration:
     """One outbound registration: a REGISTER and its retries after 401, 407 or 423."""
 
-    def __init__(self, worker: WorkerContext, registration: GatewayRegistration) -> None:
+    def __init__(self, worker: WorkerContext, timekeeper_request: GatewayRegistration) -> None:
         self.worker = worker
-        self.registration = registration
-        self.entry = entry = registration.entry
-        self.retries = 0
-        self.expires = entry.register
+        self.timekeeper_request = timekeeper_request
+        self.gateway = entry = timekeeper_request.gateway
+        self.retry_count = 0
+        self.requested_expires_s = entry.register
         self.contact = entry.contact  # the URI at which we want to be called
         self.digest_client = DigestClient(entry.username.encode(), entry.password.encode())
 
@@ -128,7 +128,7 @@ class TrunkRegistration:
         for the first REGISTER. It thus reaches the same server, which is the only one that accepts
         the nonce.
         """
-        if self.entry.register:
+        if self.gateway.register:
             self._store_state(
                 STATE_AUTHENTICATING if self.digest_client.challenge_count else STATE_REGISTERING
             )
@@ -138,31 +138,34 @@ class TrunkRegistration:
                 if self.digest_client.challenge_count
                 else STATE_UNREGISTERING
             )
-        branch_seed = f"{self.registration.call_id} {self.cseq}".encode()
+        branch_seed = f"{self.timekeeper_request.call_id} {self.current_cseq}".encode()
         request = RegisterRequest(
             self.worker, "REGISTER", branch_seed, self.build_register, ignore_status
         )
         request.registration = self
-        request.addresses, request.address_index = addresses, self.registration.attempt - 1
-        request.send_to(self.entry.uri.encode(), self.entry.socket.encode())
+        request.addresses, request.address_index = (
+            addresses,
+            self.timekeeper_request.attempt_number - 1,
+        )
+        request.send_to(self.gateway.uri.encode(), self.gateway.socket.encode())
 
     @property
-    def cseq(self) -> int:
+    def current_cseq(self) -> int:
         """The CSeq number of the current REGISTER."""
-        return self.registration.cseq + self.retries
+        return self.timekeeper_request.cseq + self.retry_count
 
     def build_register(self, method: str, via: bytes, local_hostport: bytes) -> bytes:
         """Build the REGISTER request."""
-        entry, call_id = self.entry, self.registration.call_id
+        entry, call_id = self.gateway, self.timekeeper_request.call_id
         self.contact = entry.contact or f"sip:{aor_user_part(entry.aor)}@{local_hostport.decode()}"
         registrar, tag = entry.registrar.encode(), call_id.partition("@")[0]
-        cnonce = new_cnonce(self.worker.features[Gateways].random_float)
+        cnonce = new_cnonce(self.worker.features[Gateways].random_float_function)
         lines = (
             f"REGISTER {entry.registrar} SIP/2.0\r\n",
             via.decode(),
             f"Max-Forwards: 70\r\nFrom: <{entry.third_party_registrant or entry.aor}>;tag={tag}\r\n"
-            f"To: <{entry.aor}>\r\nCall-ID: {call_id}\r\nCSeq: {self.cseq} REGISTER\r\n"
-            f"Contact: <{self.contact}>{entry.contact_params}\r\nExpires: {self.expires}\r\n",
+            f"To: <{entry.aor}>\r\nCall-ID: {call_id}\r\nCSeq: {self.current_cseq} REGISTER\r\n"
+            f"Contact: <{self.contact}>{entry.contact_params}\r\nExpires: {self.requested_expires_s}\r\n",
             self.digest_client.authorization_headers(b"REGISTER", registrar, cnonce).decode(),
             "Content-Length: 0\r\n\r\n",
         )
@@ -180,8 +183,10 @@ class TrunkRegistration:
             )
         elif 200 <= status < 300:
             self._on_success(response)
-        elif self.retries + 1 < CSEQS_RESERVED_PER_REGISTRATION and self._prepare_retry(response):
-            self.retries += 1
+        elif self.retry_count + 1 < CSEQS_RESERVED_PER_REGISTRATION and self._prepare_retry(
+            response
+        ):
+            self.retry_count += 1
             self.send_register(addresses)
         else:
             self.on_failure(
@@ -198,20 +203,20 @@ class TrunkRegistration:
         succeed.
         """
         if response.status in AUTH_HEADERS_BY_STATUS:
-            return self.entry.username != "" and self.digest_client.accept_challenge(response)
+            return self.gateway.username != "" and self.digest_client.accept_challenge(response)
         if response.status != STATUS_INTERVAL_TOO_BRIEF:
             return False
         min_expires = max(map(_parse_delta_seconds, response.named(b"Min-Expires")), default=0)
-        is_too_brief = 0 < self.expires < min_expires
-        self.expires = max(self.expires, min_expires)
+        is_too_brief = 0 < self.requested_expires_s < min_expires
+        self.requested_expires_s = max(self.requested_expires_s, min_expires)
         return is_too_brief
 
     def _on_success(self, response: Message) -> None:
         """Record a successful registration or unregistration from a 2xx response."""
-        if not self.entry.register:
+        if not self.gateway.register:
             self._store_state(STATE_NOT_REGISTERED)
             return
-        seconds = granted_expires(response, self.contact.encode(), self.expires)
+        seconds = granted_expires(response, self.contact.encode(), self.requested_expires_s)
         if not seconds:
             self.on_failure(STATE_REGISTRAR_ERROR, response.status)
             return
@@ -220,12 +225,12 @@ class TrunkRegistration:
     def on_failure(self, state: int, status: int) -> None:
         """Record and log a failed registration; the timekeeper retries it."""
         self._store_state(state)
-        if should_log_nth_error(self.registration.attempt):
+        if should_log_nth_error(self.timekeeper_request.attempt_number):
             self.worker.log.warning(
                 "registration at gateway failed",
-                gateway=self.entry.name,
+                gateway=self.gateway.name,
                 status=status,
-                times=self.registration.attempt,
+                times=self.timekeeper_request.attempt_number,
             )
 
     def _store_state(self, state: int, expires_at: int = 0) -> None:
@@ -235,17 +240,22 @@ class TrunkRegistration:
         Nothing is stored if a newer registration of the gateway has started.
         """
         gateways = self.worker.features[Gateways]
-        gateway = gateways.gateway(self.entry.name)
+        gateway = gateways.gateway(self.gateway.name)
         if (
             gateway is None
-            or gateways.table.read_u32(gateway.row, REGISTER_CSEQ_FIELD) != self.registration.cseq
+            or gateways.state_table.read_u32(gateway.state_table_row, REGISTER_CSEQ_FIELD)
+            != self.timekeeper_request.cseq
         ):
             return
-        gateways.table.write_u32(gateway.row, REGISTRATION_STATE_FIELD, state)
+        gateways.state_table.write_u32(gateway.state_table_row, REGISTRATION_STATE_FIELD, state)
         if expires_at:
-            gateways.table.write_u64(gateway.row, REGISTERED_UNTIL_FIELD, expires_at)
+            gateways.state_table.write_u64(
+                gateway.state_table_row, REGISTERED_UNTIL_FIELD, expires_at
+            )
             now_ms = int(self.worker.now * 1_000)
-            health.record_gateway_success(gateways.table, gateway.row, now_ms, self.worker.wall_ms)
+            health.record_gateway_success(
+                gateways.state_table, gateway.state_table_row, now_ms, self.worker.wall_ms
+            )
 
 
 class RegisterRequest(ClientRequest):

@@ -9,7 +9,7 @@ from proxy.gateways.health cimport record_gateway_success
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.sip.message cimport Message
 
-cdef size_t CALLS_ANSWERED_COUNTER, CALLS_ATTEMPTED_COUNTER, CALLS_RUNG_COUNTER
+cdef size_t CALLS_ANSWERED_COUNTER, CALLS_ATTEMPTED_COUNTER, CALLS_RINGING_OR_ANSWERED_COUNTER
 cdef size_t POST_DIAL_DELAY_MS_COUNTER
 
 @cython.locals(worker=WorkerContext, table=GatewayTable, row=int, status=int, response=Message,

@@ -19,7 +19,7 @@ from proxy.gateways.health import (
 from proxy.shm.gateway_table import (
     CALLS_ANSWERED_COUNTER,
     CALLS_ATTEMPTED_COUNTER,
-    CALLS_RUNG_COUNTER,
+    CALLS_RINGING_OR_ANSWERED_COUNTER,
     IS_DOWN_FIELD,
     POST_DIAL_DELAY_MS_COUNTER,
     RESPONSE_TIMEOUTS_COUNTER,
@@ -36,13 +36,13 @@ def record_gateway_result(
     request: ProxyRequest, gateways: Gateways, gateway: Gateway, branch: Branch, started_at: float
 ) -> None:
     """Update a gateway's health and statistics from the result of a branch."""
-    worker, table = request.worker, gateways.table
-    row, status, response = gateway.row, branch.status, branch.response
+    worker, table = request.worker, gateways.state_table
+    row, status, response = gateway.state_table_row, branch.status, branch.response
     now_ms, wall_ms = cython.cast(cython.longlong, worker.now * 1_000), worker.wall_ms
     will_be_retried = False
     # With a `username`, a challenge means that the gateway has rejected our credentials.
     if status >= 300 and status in CHALLENGE_STATUSES and not gateway.username:
-        gateways.challenge_affinity.record_challenge(request.message.call_id, gateway)
+        gateways.digest_retry_affinity.record_challenge(request.message.call_id, gateway)
         will_be_retried = is_challenge_meant_for_caller(request.relay_state, branch)
     if request.relay_state.is_invite and not will_be_retried:
         _count_gateway_call(table, row, branch, started_at, worker.now)
@@ -77,7 +77,7 @@ def _count_gateway_call(
     elif branch.response is not None:
         table.count_failure(row, branch.status)
     if branch.ringing_since or is_answered:
-        table.increment_counter(row, CALLS_RUNG_COUNTER)
+        table.increment_counter(row, CALLS_RINGING_OR_ANSWERED_COUNTER)
         delay_ms = cython.cast(
             cython.longlong, ((branch.ringing_since or now) - started_at) * 1_000
         )
@@ -90,16 +90,16 @@ def no_response_reason(branch: Branch) -> bytes:
         return REASON_NO_RESPONSE
     return (
         REASON_UNREACHABLE
-        if branch.address is not None or branch.resolved_addresses
+        if branch.address_without_dns_lookup is not None or branch.resolved_addresses
         else REASON_GATEWAY_HAS_NO_ADDRESS
     )
 
 
 def log_gateway_state(worker: WorkerContext, gateway: Gateway) -> None:
     """Log that a gateway has gone down or come back up."""
-    table: GatewayTable = worker.features[Gateways].table
-    if table.read_u32(gateway.row, IS_DOWN_FIELD):
-        reason = table.down_reason(gateway.row)
+    table: GatewayTable = worker.features[Gateways].state_table
+    if table.read_u32(gateway.state_table_row, IS_DOWN_FIELD):
+        reason = table.down_reason(gateway.state_table_row)
         worker.log.warning("gateway is down", gateway=gateway.name, reason=reason)
     else:
         worker.log.warning("gateway is up again", gateway=gateway.name)

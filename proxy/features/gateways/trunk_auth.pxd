@@ -11,8 +11,8 @@ cpdef bint is_challenged(Gateway gateway, Branch branch) except -1
 
 @cython.final
 cdef class TrunkAuthentication:
-    cdef readonly object gateways, digest_client
-    cdef readonly Relay relay
+    cdef readonly object worker_gateways, digest_client
+    cdef readonly Relay relay_state
     cdef readonly Gateway gateway
     cdef readonly Target target
     cdef bytes credentials

@@ -23,7 +23,11 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.dialog.record import read_leg_string
-from proxy.dialog.validation import Validity, recipient_contact, validate_in_dialog_request
+from proxy.dialog.validation import (
+    Validity,
+    contact_of_request_recipient,
+    validate_in_dialog_request,
+)
 from proxy.gateways.gateway import Gateway
 from proxy.registrar.lookup import Target
 from proxy.shm.named_values import NameValuePairs
@@ -45,9 +49,11 @@ def is_challenged(gateway: Gateway, branch: Branch) -> bool:
 class TrunkAuthentication:
     """The digest authentication state of one request towards one gateway."""
 
-    def __init__(self, gateways: Any, relay: Relay, gateway: Gateway, target: Target) -> None:
-        self.gateways = gateways
-        self.relay = relay
+    def __init__(
+        self, worker_gateways: Any, relay_state: Relay, gateway: Gateway, target: Target
+    ) -> None:
+        self.worker_gateways = worker_gateways
+        self.relay_state = relay_state
         self.gateway = gateway
         self.target = target
         self.credentials = b""  # the header lines that the last attempt added to the target
@@ -64,30 +70,30 @@ class TrunkAuthentication:
         if response is None or not self.digest_client.accept_challenge(response):
             return False
         replace_response_with_503(branch)
-        relay, gateways = self.relay, self.gateways
+        relay, gateways = self.relay_state, self.worker_gateways
         message = relay.message
         method, body = message.method.encode(), message.body
-        cnonce = new_cnonce(gateways.random_float)
+        cnonce = new_cnonce(gateways.random_float_function)
         lines = self.digest_client.authorization_headers(method, self.target.uri, cnonce, body)
         self.target.headers = self.target.headers.removesuffix(self.credentials) + lines
         self.credentials = lines
-        cseq = self._retry_cseq()
+        cseq = self._choose_cseq_for_retry()
         if cseq != message.cseq or relay.original_cseq:
             increase_cseq(relay, cseq - message.cseq)
         return True
 
     def restore_cseq(self) -> None:
         """Restore the request's original CSeq, so that it can be sent to another gateway."""
-        if self.relay.original_cseq:
-            increase_cseq(self.relay, 0)
+        if self.relay_state.original_cseq:
+            increase_cseq(self.relay_state, 0)
 
-    def _retry_cseq(self) -> int:
+    def _choose_cseq_for_retry(self) -> int:
         """Return the CSeq with which to resend the request with credentials (RFC 3261 §22.2).
 
         The CSeq stays unchanged if there is no tracked dialog that could renumber the later
         requests to match.
         """
-        relay, message = self.relay, self.relay.message
+        relay, message = self.relay_state, self.relay_state.message
         dialog = relay.dialog
         if dialog is not None and dialog.callee_leg_offset >= 0:
             return _allocate_retry_cseq(dialog, message.cseq) or message.cseq
@@ -124,8 +130,12 @@ class InDialogAuthRetry(ForkOwner):
                 return
             else:
                 worker, status = fork.worker, branch.status
-                credentials.gateways.table.count_failure(credentials.gateway.row, status)
-                on_credentials_rejected(worker, credentials.gateways, credentials.gateway, branch)
+                credentials.worker_gateways.state_table.count_failure(
+                    credentials.gateway.state_table_row, status
+                )
+                on_credentials_rejected(
+                    worker, credentials.worker_gateways, credentials.gateway, branch
+                )
         fork.owner = self.fork_owner
         self.fork_owner.on_all_branches_failed(fork, now)
 
@@ -145,7 +155,7 @@ def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now:
     if client is None:
         return False
     dialog = fork.relay.dialog
-    listener: Address = worker.identity.listeners[client.listener]
+    listener: Address = worker.server_identity.listeners[client.listener]
     profiles: NameValuePairs = []
     if (
         dialog is not None
@@ -168,7 +178,7 @@ def _follows_dialog_route(relay: Relay, target: Target) -> bool:
     stored for its dialog. Return False if its sender or the policy has directed it elsewhere.
     """
     dialog = relay.dialog
-    if dialog is None or not recipient_contact(dialog):
+    if dialog is None or not contact_of_request_recipient(dialog):
         return False
     validity = validate_in_dialog_request(
         dialog, relay.message, target.uri, relay.get_remaining_routes()
@@ -187,9 +197,9 @@ def find_gateway_of_call_leg(
     found by `address`. `gateways` is the worker's `Gateways` object.
     """
     gateway_name = dict(profiles).get(GATEWAY_CALLS_PROFILE, b"").decode()
-    gateway: Gateway | None = gateways.gateway(gateway_name) or gateways.sources.find_gateway(
-        address, socket
-    )
+    gateway: Gateway | None = gateways.gateway(
+        gateway_name
+    ) or gateways.index_by_source_address.find_gateway(address, socket)
     return gateway
 
 
@@ -215,7 +225,7 @@ def on_credentials_rejected(
     worker: WorkerContext, gateways: Any, gateway: Gateway, branch: Branch
 ) -> None:
     """Log that a gateway rejected the trunk credentials, and fail its branch with 503."""
-    count = gateways.table.failures_by_code(gateway.row).get(branch.status, 1)
+    count = gateways.state_table.failures_by_code(gateway.state_table_row).get(branch.status, 1)
     if should_log_nth_error(count):
         worker.log.warning(
             "gateway refuses our login", gateway=gateway.name, status=branch.status, times=count

@@ -19,12 +19,12 @@ cdef class HomeNodeRouter(Feature):
     cdef readonly Signer signer
     cdef readonly bytes own_address
     cdef readonly dict peer_addresses
-    cpdef on_unsigned_route(self, object request)
+    cpdef on_route_header_without_our_signature(self, object request)
     cpdef object on_request(self, object request, object policy)
     @cython.locals(best=dict, targets=list, target=Target, home_address=bytes, q=int)
     cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
     @cython.locals(home_address=bytes)
-    cpdef Target target_via_other_node_after_push(
+    cpdef Target home_node_target_for_pushed_phone(
         self, Message message, bytes called_uri, Target phone
     )
     @cython.locals(target=Target)

@@ -46,7 +46,7 @@ class HomeNodeRouter(Feature):
         self.own_address = own_address
         self.peer_addresses = peer_addresses
 
-    def on_unsigned_route(self, request: Any) -> None:
+    def on_route_header_without_our_signature(self, request: Any) -> None:
         """Set `request.is_from_peer_node` if another cluster node has forwarded the request for
         delivery to a local phone.
         """
@@ -79,7 +79,7 @@ class HomeNodeRouter(Feature):
         targets.sort(key=_target_sort_key)
         return targets
 
-    def target_via_other_node_after_push(
+    def home_node_target_for_pushed_phone(
         self, message: Message, called_uri: bytes, phone: Target
     ) -> Target | None:
         """Return the target for a phone that re-registered at another node after a push.
@@ -87,13 +87,13 @@ class HomeNodeRouter(Feature):
         The result is None if this node can reach the phone itself.
         """
         home_address = self.peer_addresses.get(phone.origin, b"")
-        if not home_address or phone.push_client is None:
+        if not home_address or phone.push_notification_data is None:
             return None
         return self._target_via_home_node(
             home_address,
             phone.q,
             message,
-            called_uri + PUSH_TOKEN_HASH_URI_PARAM + phone.push_client.token_hash,
+            called_uri + PUSH_TOKEN_HASH_URI_PARAM + phone.push_notification_data.token_hash,
         )
 
     def _target_via_home_node(
@@ -109,7 +109,7 @@ class HomeNodeRouter(Feature):
             + b">"
         )
         target.q = q
-        target.response_timeout = HOME_NODE_RESPONSE_TIMEOUT_S
+        target.response_timeout_s = HOME_NODE_RESPONSE_TIMEOUT_S
         return target
 
     def is_from_peer(self, message: Message) -> bool:
@@ -136,7 +136,9 @@ def filter_reachable_bindings(worker: WorkerContext, phones: list[Target]) -> li
     return [
         phone
         for phone in phones
-        if phone.push_client or phone.origin in peer_addresses or is_reachable(worker, phone)
+        if phone.push_notification_data
+        or phone.origin in peer_addresses
+        or is_reachable(worker, phone)
     ]
 
 
@@ -148,14 +150,15 @@ async def _relay_peer_request_to_bindings(request: ProxyRequest) -> None:
     """Deliver a request from another cluster node to local bindings, bypassing the policy."""
     if request.message.has(RECORD_ROUTE):
         request.record_route()
-        request.relay_state.did = PLACEHOLDER_DIALOG_ID
+        request.relay_state.dialog_id = PLACEHOLDER_DIALOG_ID
     targets = request.lookup()
     token_hash = request.uri.param(b"woken")
     if token_hash:
         targets = [
             target
             for target in targets
-            if target.push_client and target.push_client.token_hash == token_hash
+            if target.push_notification_data
+            and target.push_notification_data.token_hash == token_hash
         ]
     if targets:
         request.relay(targets)

@@ -1,15 +1,15 @@
 cimport cython
-from proxy.core.pending cimport Pending, PendingOperations
+from proxy.core.pending cimport PendingResult, PendingOperations
 
-cdef class HttpLookup(Pending):
+cdef class HttpLookup(PendingResult):
     cdef HttpLookupClient client
     cdef object lookup_id, url
     cpdef object outcome(self)
     cpdef on_timer(self, int timer, double now)
 
 cdef class HttpLookupClient:
-    cdef public object worker, last_lookup_id, send, counters, log
-    cdef PendingOperations pending_operations
+    cdef public object worker_index, last_lookup_id, send_to_lookups_process, counters, log
+    cdef PendingOperations pending_policy_operations
     cdef readonly dict lookups_by_id
     @cython.locals(lookup=HttpLookup)
     cpdef HttpLookup start_lookup(

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import orjson
 
-from proxy.core.pending import TIMED_OUT, Pending, PendingOperations
+from proxy.core.pending import TIMED_OUT, PendingOperations, PendingResult
 from proxy.limits.bounds import MAX_HTTP_REQUEST_BODY_BYTES, MAX_SIP_URI_BYTES
 from proxy.limits.counters import POLICY_HTTP_FAILURES, POLICY_HTTP_REQUESTS
 from proxy.shm.process_table import Counters
@@ -41,7 +41,7 @@ FAILURE_TEXT_BY_CODE: Final = (
     LOOKUPS_DISABLED,
 ) = range(len(FAILURE_TEXT_BY_CODE))
 
-PUSH_SERVICE_PSEUDO_URL: Final = "push:"  # instead of a URL: the push notification service
+PUSH_NOTIFICATION_URL_MARKER: Final = "push:"  # instead of a URL: the push notification service
 
 # id, worker, milliseconds, URL length, type length, has body
 _REQUEST_HEADER_STRUCT: Final = Struct("<QHIHHB")
@@ -109,13 +109,13 @@ def encode_http_result(lookup_id: int, status: int, failure: int, body: bytes = 
     return _RESULT_HEADER_STRUCT.pack(lookup_id, status, failure) + body
 
 
-class HttpLookup(Pending):
+class HttpLookup(PendingResult):
     """A pending HTTP lookup that a policy awaits."""
 
     def __init__(
         self, client: HttpLookupClient | None = None, lookup_id: int = 0, url: str = ""
     ) -> None:
-        self.init_state()
+        self.init_as_not_started()
         self.client = client
         self.lookup_id = lookup_id
         self.url = url
@@ -129,22 +129,22 @@ class HttpLookup(Pending):
         """Fail the lookup because its deadline has passed."""
         if self.client is not None and not self.is_done:
             self.client.on_timeout(self)
-        Pending.on_timer(self, timer, now)
+        PendingResult.on_timer(self, timer, now)
 
 
 class HttpLookupClient:
     """The client through which one worker's policies make HTTP requests without blocking.
 
-    The `lookups` process performs the requests. The callback `send` puts one into that process's
-    ring buffer.
+    The `lookups` process performs the requests. The callback `send_to_lookups_process` puts one
+    into that process's ring buffer.
     """
 
     def __init__(
         self,
-        worker: int,
+        worker_index: int,
         initial_id: int,
-        send: Callable[[bytes], bool],
-        pending_operations: PendingOperations,
+        send_to_lookups_process: Callable[[bytes], bool],
+        pending_policy_operations: PendingOperations,
         counters: Counters,
         log: EventLog,
     ) -> None:
@@ -152,10 +152,10 @@ class HttpLookupClient:
 
         `initial_id` must exceed every ID that an earlier worker process has used.
         """
-        self.worker = worker
+        self.worker_index = worker_index
         self.last_lookup_id = initial_id
-        self.send = send
-        self.pending_operations = pending_operations
+        self.send_to_lookups_process = send_to_lookups_process
+        self.pending_policy_operations = pending_policy_operations
         self.counters = counters
         self.log = log
         self.lookups_by_id: dict[int, HttpLookup] = {}
@@ -168,16 +168,16 @@ class HttpLookupClient:
         lookup = HttpLookup(self, self.last_lookup_id, url)
         request = HttpLookupRequest(
             self.last_lookup_id,
-            self.worker,
+            self.worker_index,
             max(1, round(seconds * 1_000)),
             url,
             content_type,
             body,
         )
         self.counters.add(POLICY_HTTP_REQUESTS, 1)
-        if not self.pending_operations.try_add_with_timeout(lookup, seconds, now) or not self.send(
-            request.encode()
-        ):
+        if not self.pending_policy_operations.try_add_with_timeout(
+            lookup, seconds, now
+        ) or not self.send_to_lookups_process(request.encode()):
             self._complete_lookup(lookup, failed_http_result(LOOKUP_LIMIT_EXCEEDED))
         else:
             self.lookups_by_id[self.last_lookup_id] = lookup

@@ -1,18 +1,18 @@
 cimport cython
-from proxy.core.pending cimport Pending
+from proxy.core.pending cimport PendingResult
 
-cdef class PendingSqlWrite(Pending):
+cdef class PendingSqlWrite(PendingResult):
     cdef PolicySqlClient client
     cpdef finish(self, object result)
     cpdef object outcome(self)
 
-cdef class PendingSqlQuery(Pending):
+cdef class PendingSqlQuery(PendingResult):
     cdef PolicySqlClient client
     cpdef object outcome(self)
 
 @cython.final
 cdef class PolicySqlClient:
-    cdef public object send_request, counters, log
+    cdef public object storage_request_sender, counters, log
     cdef report_failure(self, object reason)
 
 cpdef object to_sql_result(object result)

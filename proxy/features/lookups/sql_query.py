@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
-from proxy.core.pending import TIMED_OUT, Pending
+from proxy.core.pending import TIMED_OUT, PendingResult
 from proxy.limits.bounds import (
     MAX_SQL_PARAM_BYTES,
     MAX_SQL_PARAMS,
@@ -28,16 +28,16 @@ if TYPE_CHECKING:
     from proxy.core.context import EventLog
 
 SqlParameterValue = str | bytes | int | float | None
-StorageRequestSender = Callable[[int, FieldValues, Pending, float], None]
+StorageRequestSender = Callable[[int, FieldValues, PendingResult, float], None]
 
 QUERY_STATUS_OK: Final = int(QueryStatus.ANSWERED)
-QUERY_KIND_UNTYPED_COLUMNS: Final = int(QueryKind.POLICY_SQL_QUERY)
-QUERY_KIND_TYPED_COLUMNS: Final = int(QueryKind.POLICY_SQL_QUERY_WITH_TYPES)
+QUERY_KIND_WITH_BYTES_VALUES: Final = int(QueryKind.POLICY_SQL_QUERY)
+QUERY_KIND_WITH_TYPED_VALUES: Final = int(QueryKind.POLICY_SQL_QUERY_WITH_TYPES)
 FAILURE_TEXT_BY_QUERY_STATUS: Final = {
     QueryStatus.ANSWERED: "",
     QueryStatus.UNAVAILABLE: "no database can be asked",
     QueryStatus.FAILED: "the database has refused the statement",
-    QueryStatus.TOO_LARGE: "the answer is too large",
+    QueryStatus.RESULT_TOO_LARGE: "the answer is too large",
     QueryStatus.TOO_MANY_QUERIES: "too many queries are pending",
     QueryStatus.TIMED_OUT: "no answer in time",
 }
@@ -87,11 +87,11 @@ class SqlChange:
         return not self.failure
 
 
-class PendingSqlWrite(Pending):
+class PendingSqlWrite(PendingResult):
     """A pending SQL write, which is executed whether or not it is awaited."""
 
     def __init__(self, client: PolicySqlClient) -> None:
-        self.init_state()
+        self.init_as_not_started()
         self.client = client
 
     def finish(self, result: Any) -> None:
@@ -100,7 +100,7 @@ class PendingSqlWrite(Pending):
         """
         if not self.is_done and (failure := to_sql_result(result).failure):
             self.client.report_failure(failure)
-        Pending.finish(self, result)
+        PendingResult.finish(self, result)
 
     def outcome(self) -> SqlChange:
         """Return the result of the SQL write: the number of changed rows, or the failure."""
@@ -108,11 +108,11 @@ class PendingSqlWrite(Pending):
         return SqlChange(int(sql_result.first.get("count") or 0), sql_result.failure)
 
 
-class PendingSqlQuery(Pending):
+class PendingSqlQuery(PendingResult):
     """A pending SQL query that a policy awaits."""
 
     def __init__(self, client: PolicySqlClient) -> None:
-        self.init_state()
+        self.init_as_not_started()
         self.client = client
 
     def outcome(self) -> SqlResult:
@@ -127,9 +127,9 @@ class PolicySqlClient:
     """The client with which one worker sends its policy's SQL statements to the storage process."""
 
     def __init__(
-        self, send_request: StorageRequestSender, counters: Counters, log: EventLog
+        self, storage_request_sender: StorageRequestSender, counters: Counters, log: EventLog
     ) -> None:
-        self.send_request = send_request
+        self.storage_request_sender = storage_request_sender
         self.counters = counters
         self.log = log
 
@@ -149,8 +149,8 @@ class PolicySqlClient:
         fields = encode_sql_query(statement, values, seconds)
         self.counters.add(POLICY_SQL_QUERIES, 1)
         pending = PendingSqlQuery(self)
-        self.send_request(
-            QUERY_KIND_TYPED_COLUMNS if is_typed else QUERY_KIND_UNTYPED_COLUMNS,
+        self.storage_request_sender(
+            QUERY_KIND_WITH_TYPED_VALUES if is_typed else QUERY_KIND_WITH_BYTES_VALUES,
             fields,
             pending,
             seconds,
@@ -164,7 +164,7 @@ class PolicySqlClient:
         fields = encode_sql_write(statement, values, seconds)
         self.counters.add(POLICY_SQL_QUERIES, 1)
         pending = PendingSqlWrite(self)
-        self.send_request(int(QueryKind.POLICY_SQL_WRITE), fields, pending, seconds)
+        self.storage_request_sender(int(QueryKind.POLICY_SQL_WRITE), fields, pending, seconds)
         return pending
 
 

@@ -11,8 +11,13 @@ from typing import Final
 from proxy.limits.bounds import MAX_SQL_RESULT_BYTES, MAX_SQL_ROWS
 from proxy.storage.queries import FieldValues, encode_column_value, encoded_fields_size
 
-_PREFIX_BY_TYPE: Final[dict[type, bytes]] = {bool: b"t", int: b"i", float: b"f", Decimal: b"d"}
-_DECODER_BY_PREFIX: Final[dict[bytes, Callable[[str], object]]] = {
+_TYPE_LETTER_BY_PYTHON_TYPE: Final[dict[type, bytes]] = {
+    bool: b"t",
+    int: b"i",
+    float: b"f",
+    Decimal: b"d",
+}
+_VALUE_DECODER_BY_TYPE_LETTER: Final[dict[bytes, Callable[[str], object]]] = {
     b"t": lambda text: text == "True",
     b"i": int,
     b"f": float,
@@ -21,7 +26,7 @@ _DECODER_BY_PREFIX: Final[dict[bytes, Callable[[str], object]]] = {
 }
 
 
-def column_to_typed_field(value: object) -> bytes | None:
+def encode_sql_value_with_type(value: object) -> bytes | None:
     """Encode an SQL column value as bytes with a one-letter type prefix, such as `i42` for 42.
 
     A type without a prefix of its own, such as a date, becomes text. None stays None.
@@ -30,15 +35,17 @@ def column_to_typed_field(value: object) -> bytes | None:
         return None
     if isinstance(value, (bytes, memoryview)):
         return b"b" + bytes(value)
-    return _PREFIX_BY_TYPE.get(type(value), b"s") + str(value).encode("utf-8", "replace")
+    return _TYPE_LETTER_BY_PYTHON_TYPE.get(type(value), b"s") + str(value).encode(
+        "utf-8", "replace"
+    )
 
 
-def typed_field_to_column(field: bytes | None) -> object:
+def decode_sql_value_with_type(field: bytes | None) -> object:
     """Decode bytes with a one-letter type prefix, such as `i42`, back into an SQL column value."""
     if field is None:
         return None
     prefix, data = field[:1], field[1:]
-    return data if prefix == b"b" else _DECODER_BY_PREFIX[prefix](data.decode())
+    return data if prefix == b"b" else _VALUE_DECODER_BY_TYPE_LETTER[prefix](data.decode())
 
 
 def encode_result_rows(
@@ -51,7 +58,7 @@ def encode_result_rows(
     size = encoded_fields_size(encoded[0])
     for row in rows:
         fields = [
-            column_to_typed_field(value) if is_typed else encode_column_value(value)
+            encode_sql_value_with_type(value) if is_typed else encode_column_value(value)
             for value in row
         ]
         encoded.append(fields)

@@ -15,14 +15,16 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 CODEC_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9.\-]{1,32}(/[0-9]{1,6}){0,2}")
-RelayInterfaceNames = tuple[str, str] | None  # the relay's interface names for caller and callee
+CallerAndCalleeRelayInterfaces = (
+    tuple[str, str] | None
+)  # the relay's interface names for caller and callee
 
 
 def anchor_request_media(
     request: ProxyRequest,
     caller_profile: str = "",
     callee_profile: str = "",
-    networks: RelayInterfaceNames = None,
+    networks: CallerAndCalleeRelayInterfaces = None,
     record: bool = False,
     relay_set: int = 0,
     codecs: Collection[str] = (),
@@ -57,7 +59,7 @@ def anchor_request_media(
         return False
     session = MediaSession()
     session.relay_set_number = str(relay_set) if relay_set else ""
-    session.caller_profile, session.callee_profile = caller_profile, callee_profile
-    session.networks, session.codecs = names, " ".join(codecs) if codecs else ""
+    session.caller_media_profile, session.callee_media_profile = caller_profile, callee_profile
+    session.relay_interface_names, session.codecs = names, " ".join(codecs) if codecs else ""
     session.is_recorded = "yes" if record else ""
     return media.anchor_call(dialog, session)

@@ -23,14 +23,14 @@ cdef class AnchoredFork(Fork):
     cdef Dialog anchored_dialog
     cdef bint branches_can_share_offer
     cdef list queued_responses
-    cdef init_media(self, object media, Message message, Dialog dialog)
+    cdef init_sdp_rewriting(self, object media, Message message, Dialog dialog)
     @cython.locals(message=Message, address=Address, offer_key=bytes, offer=Message, branches=list)
     cpdef send_branch(self, Branch branch, double now)
     @cython.locals(source=Address, has_no_websocket=bint)
     cdef bytes _offer_key(self, Branch branch, Address address)
     @cython.locals(now=double, branch=Branch)
     cpdef _on_offer_rewritten(self, bytes offer_key, Message offer)
-    cpdef free_failure_responses(self)
+    cpdef discard_failure_responses(self)
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     @cython.locals(branch=Branch, message=Message)
     cdef _process_queued_responses(self)

@@ -15,7 +15,7 @@ from proxy.core.fork import Fork
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
-from proxy.features.media.anchoring import SDP_METHODS, MediaAnchor, load_media_session
+from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor, load_media_session
 from proxy.features.media.profiles import is_websocket
 from proxy.features.media.session import MediaSession
 from proxy.features.media.stateless_sdp import get_sdp_rewriter
@@ -29,18 +29,22 @@ def create_anchored_fork(relay: Relay, dialog: Dialog) -> Fork:
     """Create the fork for a request in a call whose media is anchored. It is a plain `Fork` if no
     SDP needs rewriting.
     """
-    media = get_sdp_rewriter(relay.worker, dialog) if relay.message.method in SDP_METHODS else None
+    media = (
+        get_sdp_rewriter(relay.worker, dialog)
+        if relay.message.method in SIP_METHODS_WITH_SDP
+        else None
+    )
     if media is None:
         return Fork.__new__(Fork)
     anchored_fork = AnchoredFork.__new__(AnchoredFork)
-    anchored_fork.init_media(media, relay.message, dialog)
+    anchored_fork.init_sdp_rewriting(media, relay.message, dialog)
     return anchored_fork
 
 
 class AnchoredFork(Fork):
     """A fork that passes the SDP of its request and responses through the media relay."""
 
-    def init_media(self, media: MediaAnchor, message: Message, dialog: Dialog) -> None:
+    def init_sdp_rewriting(self, media: MediaAnchor, message: Message, dialog: Dialog) -> None:
         """Initialise the state that this fork needs for SDP rewriting by the media relay. `message`
         is the request before any rewriting.
         """
@@ -65,7 +69,10 @@ class AnchoredFork(Fork):
         if message is not self.original_request and message not in self.rewritten_offers.values():
             self.original_request = message  # the policy has replaced the body
             self.rewritten_offers.clear()
-        address = branch.address or branch.resolved_addresses[branch.resolved_address_index]
+        address = (
+            branch.address_without_dns_lookup
+            or branch.resolved_addresses[branch.resolved_address_index]
+        )
         offer_key = self._offer_key(branch, address)
         offer = self.rewritten_offers.get(offer_key)
         if offer is not None:
@@ -115,11 +122,11 @@ class AnchoredFork(Fork):
             else:
                 self.send_branch(branch, now)
 
-    def free_failure_responses(self) -> None:
+    def discard_failure_responses(self) -> None:
         """Discard the branches' stored failure responses. For an in-dialog request, also undo its
         rejected SDP offer at the media relay.
         """
-        Fork.free_failure_responses(self)
+        Fork.discard_failure_responses(self)
         if self.is_in_dialog:
             self.media_anchor.roll_back_offer(self.anchored_dialog, self.original_request)
 
@@ -172,6 +179,9 @@ def _is_plain_rtp_session(session: MediaSession) -> bool:
     """Return True if a media session uses plain RTP on both sides, with no choice of relay
     interfaces or codecs.
     """
-    if session.networks or session.codecs:
+    if session.relay_interface_names or session.codecs:
         return False
-    return session.caller_profile in ("", "rtp") and session.callee_profile in ("", "rtp")
+    return session.caller_media_profile in ("", "rtp") and session.callee_media_profile in (
+        "",
+        "rtp",
+    )

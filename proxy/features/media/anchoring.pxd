@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.fields cimport copy_with_extension, read_extension
+from proxy.dialog.fields cimport copy_with_extension_field, read_extension_field_value
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.media.profiles cimport media_profile_options
 from proxy.features.media.quality cimport parse_media_relay_quality_stats
@@ -24,10 +24,10 @@ cdef class MediaAnchor:
     cdef readonly WorkerContext worker
     cdef readonly MediaRelayClient relay_client
     cdef readonly set session_ids_being_deleted, relays_with_playback_error
-    cdef public str music_file
+    cdef public str music_on_hold_path
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, reloaded=Dialog)
-    cpdef Dialog reload_dialog(self, Dialog dialog)
+    cpdef Dialog get_current_dialog(self, Dialog dialog)
     @cython.locals(text=bytes, cached=bytes, current_dialog=Dialog, session=MediaSession,
                    rewrite=SdpRewrite)
     cpdef bint rewrite_sdp(
@@ -49,7 +49,7 @@ cdef class SdpRewrite:
     cdef MediaSession session
     cdef GatewaySelector relay_selector
     cdef object callback
-    cdef Address receiver_address
+    cdef Address message_destination
     cdef bint disables_endpoint_learning, is_subsequent_offer
     cdef str relay_name
     cdef int sent_command_count
@@ -79,6 +79,6 @@ cpdef MediaSession load_media_session(Dialog dialog)
 cdef _store_media_session(Dialog dialog, MediaSession session)
 @cython.locals(draft=bytearray)
 cpdef bytearray _copy_with_media_session(bytes session, bytes record)
-cpdef bytes record_with_quality_stats(dict new_stats, bytes record)
+cpdef bytes copy_record_with_quality_stats(dict new_stats, bytes record)
 @cython.locals(draft=bytearray)
 cpdef bytearray _copy_without_media_session(dict new_stats, bytes record)

@@ -15,7 +15,7 @@ import cython
 from proxy.constants import UDP
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import copy_with_extension, read_extension
+from proxy.dialog.fields import copy_with_extension_field, read_extension_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     FLAG_CDR_WRITE_STARTED,
@@ -31,15 +31,15 @@ from proxy.features.media.profiles import (
     media_profile_options,
 )
 from proxy.features.media.quality import (
-    QualityStats,
-    add_previous_relay_packet_counts,
+    CallQualityStatsDict,
     merge_quality_stats,
     parse_media_relay_quality_stats,
+    stats_including_earlier_relays,
 )
 from proxy.features.media.relays import MediaRelayClient, NgResponse, ignore_response
 from proxy.features.media.session import MediaSession, decode_media_session, sender_receiver_tags
 from proxy.gateways.choice import GatewaySelector
-from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO, SDPS_ACCEPTED_BY_NO_MEDIA_RELAY
+from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO, SDPS_FAILED_ON_ALL_MEDIA_RELAYS
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, with_sdp
@@ -51,9 +51,9 @@ if not cython.compiled:
 SdpRewriteCallback = Callable[[Message | None], None]
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
 # extension fields of the dialog record
-MEDIA_SESSION_RECORD_FIELD: Final = b"media"
-CALL_QUALITY_RECORD_FIELD: Final = b"heard"
-SDP_METHODS: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
+DIALOG_FIELD_FOR_MEDIA_SESSION: Final = b"media"
+DIALOG_FIELD_FOR_CALL_QUALITY: Final = b"heard"
+SIP_METHODS_WITH_SDP: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 
 def is_media_anchored(dialog: Dialog) -> bool:
@@ -71,7 +71,7 @@ class MediaAnchor:
         self.worker = worker
         self.relay_client = relay_client
         self.session_ids_being_deleted: set[bytes] = set()  # calls with a pending `delete` command
-        self.music_file = ""  # path of the music-on-hold file on the relay hosts
+        self.music_on_hold_path = ""  # path of the music-on-hold file on the relay hosts
         # relays whose playback failure has been logged
         self.relays_with_playback_error: set[str] = set()
 
@@ -79,7 +79,7 @@ class MediaAnchor:
         """Mark a new call as anchored and store its media session; return False on failure."""
         return dialog.edit_encoded_record(partial(_copy_with_media_session, session.encode()))
 
-    def reload_dialog(self, dialog: Dialog) -> Dialog | None:
+    def get_current_dialog(self, dialog: Dialog) -> Dialog | None:
         """Return the current state of a dialog, or None if its record is gone."""
         tracker = self.worker.dialog_tracker
         reloaded = None if tracker is None else tracker.get_dialog(dialog.key)
@@ -103,7 +103,7 @@ class MediaAnchor:
         text = extract_sdp(message)
         if not text and (message.method != "INVITE" or 0 < message.status < 200):
             return False
-        current_dialog = self.reload_dialog(dialog)
+        current_dialog = self.get_current_dialog(dialog)
         if current_dialog is None or not is_media_anchored(current_dialog):
             return False
         session = load_media_session(current_dialog)
@@ -132,23 +132,23 @@ class MediaAnchor:
         """
         sender_tag, receiver_tag = sender_receiver_tags(message)
         if message.is_request:
-            if message.method == "INVITE" and session.offerer:
-                session.offerer = b""
+            if message.method == "INVITE" and session.offerer_tag:
+                session.offerer_tag = b""
                 _store_media_session(dialog, session)
         elif message.method == "INVITE" and 200 <= message.status < 300:
             party_sdp = session.sdp_by_tag.get(sender_tag)
             if (
                 party_sdp is not None
-                and session.offerer == receiver_tag
-                and session.answerer != sender_tag
+                and session.offerer_tag == receiver_tag
+                and session.answerer_tag != sender_tag
             ):
-                session_id = call_id_at_media_relay(dialog, session.session_number)
+                session_id = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
                 self.relay_client.send_command(
                     session.relay_name,
-                    _answer_command(session_id, receiver_tag, sender_tag, party_sdp.received),
+                    _answer_command(session_id, receiver_tag, sender_tag, party_sdp.received_sdp),
                     ignore_response,
                 )
-                session.answerer = sender_tag
+                session.answerer_tag = sender_tag
                 _store_media_session(dialog, session)
         return False
 
@@ -159,28 +159,28 @@ class MediaAnchor:
         the rejected offer went to a new relay session, that session is deleted instead, and the
         call returns to its previous session.
         """
-        current_dialog = self.reload_dialog(dialog)
+        current_dialog = self.get_current_dialog(dialog)
         # these are the same in the request and in its failure response
         sender_tag, receiver_tag = message.from_tag, message.to_tag
         session = MediaSession() if current_dialog is None else load_media_session(current_dialog)
         if (
             current_dialog is None
-            or session.offerer != sender_tag
+            or session.offerer_tag != sender_tag
             or not session.rollback_sdp
             or receiver_tag not in session.sdp_by_tag
         ):
             return
         previous_sdp = session.rollback_sdp
         session.rollback_sdp = b""
-        session.answerer = receiver_tag
-        session.sdp_by_tag[sender_tag].received = previous_sdp
-        session_id = call_id_at_media_relay(current_dialog, session.session_number)
+        session.answerer_tag = receiver_tag
+        session.sdp_by_tag[sender_tag].received_sdp = previous_sdp
+        session_id = call_id_at_media_relay(current_dialog, session.relay_call_id_suffix)
         if session.previous_relay:
             self.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
             session.revert_to_previous_relay()
         else:
             answer = _answer_command(
-                session_id, sender_tag, receiver_tag, session.sdp_by_tag[receiver_tag].received
+                session_id, sender_tag, receiver_tag, session.sdp_by_tag[receiver_tag].received_sdp
             )
             resend_answer = partial(self._resend_answer_command, session.relay_name, answer)
             offer = _offer_command(session_id, sender_tag, receiver_tag, previous_sdp)
@@ -211,17 +211,17 @@ class MediaAnchor:
 
         Its quality statistics are stored. If it did not respond, the `delete` is retried later.
         """
-        current_dialog = self.reload_dialog(dialog)
+        current_dialog = self.get_current_dialog(dialog)
         if ng_response is None:
             self.relay_client.deletes_for_down_relays.append((relay_name, session_id))
         elif current_dialog is not None:
             stats = parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog))
-            current_dialog.edit_encoded_record(partial(record_with_quality_stats, stats))
+            current_dialog.edit_encoded_record(partial(copy_record_with_quality_stats, stats))
 
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
         session = load_media_session(dialog)
-        session_id = call_id_at_media_relay(dialog, session.session_number)
+        session_id = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
         if not session.relay_name:
             self.on_session_deleted(dialog, session_id, session.recording_files, {})
         elif not (
@@ -240,7 +240,7 @@ class MediaAnchor:
                 self.delete_session_on_previous_relay(
                     dialog,
                     session.relay_name,
-                    call_id_at_media_relay(dialog, session.session_number),
+                    call_id_at_media_relay(dialog, session.relay_call_id_suffix),
                 )
 
     def on_session_deleted(
@@ -251,11 +251,11 @@ class MediaAnchor:
         If the relay did not respond, the `delete` is retried later.
         """
         self.session_ids_being_deleted.discard(session_id)
-        current_dialog = self.reload_dialog(dialog)
+        current_dialog = self.get_current_dialog(dialog)
         if current_dialog is None or ng_response is None or current_dialog.is_live:
             return
-        stats = add_previous_relay_packet_counts(
-            current_dialog.extension(CALL_QUALITY_RECORD_FIELD),
+        stats = stats_including_earlier_relays(
+            current_dialog.extension(DIALOG_FIELD_FOR_CALL_QUALITY),
             parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog)),
         )
         silent_parties = [party for party, received in stats.items() if not received["packets"]]
@@ -277,7 +277,7 @@ class SdpRewrite:
         message: Message,
         sdp: bytes,
         callback: SdpRewriteCallback,
-        receiver_address: Address | None,
+        message_destination: Address | None,
         via_branch: bytes,
         disables_endpoint_learning: bool,
     ) -> None:
@@ -286,7 +286,7 @@ class SdpRewrite:
         self.message = message
         self.sdp = sdp
         self.callback = callback
-        self.receiver_address = receiver_address
+        self.message_destination = message_destination
         self.via_branch = via_branch
         self.disables_endpoint_learning = disables_endpoint_learning
         self.relay_name = ""  # the relay being queried
@@ -307,7 +307,7 @@ class SdpRewrite:
             sender_tag, receiver_tag
         )
         if self.is_subsequent_offer or not session.relay_name:
-            session_id = call_id_at_media_relay(self.dialog, session.session_number)
+            session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
             self.relay_selector = relay_client.select_relays(session_id, session.relay_set)
         if not session.relay_name and not self._select_next_relay(session):
             self._fail()
@@ -350,8 +350,8 @@ class SdpRewrite:
         self.relay_name = session.relay_name
         self.sent_command_count += 1
         self.session = session
-        self.encoded_stored_session = read_extension(
-            self.dialog.encoded_record, MEDIA_SESSION_RECORD_FIELD
+        self.encoded_stored_session = read_extension_field_value(
+            self.dialog.encoded_record, DIALOG_FIELD_FOR_MEDIA_SESSION
         )
         self.media_anchor.relay_client.send_command(
             self.relay_name, self._build_command(session), self._on_relay_response
@@ -364,9 +364,11 @@ class SdpRewrite:
         """
         sender_tag, receiver_tag = sender_receiver_tags(self.message)
         caller = dialog_caller_tag(self.dialog)
-        session_id = call_id_at_media_relay(self.dialog, session.session_number)
-        profile = session.caller_profile if receiver_tag == caller else session.callee_profile
-        transport = self.receiver_address.transport if self.receiver_address else UDP
+        session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
+        profile = (
+            session.caller_media_profile if receiver_tag == caller else session.callee_media_profile
+        )
+        transport = self.message_destination.transport if self.message_destination else UDP
         command = dict(media_profile_options(profile, transport, self.sdp))
         if self.disables_endpoint_learning:
             command.update(ENDPOINT_LEARNING_OFF_OPTION)
@@ -376,19 +378,19 @@ class SdpRewrite:
                 command["via-branch"] = self.message.branch
             return command
         command.update(_offer_command(session_id, sender_tag, receiver_tag, self.sdp))
-        family = session.media_address_family(receiver_tag, self.receiver_address)
+        family = session.media_address_family(receiver_tag, self.message_destination)
         if family:
             command["address-family"] = family
         if self.via_branch:
             command["via-branch"] = self.via_branch
-        if session.networks:
-            networks = session.networks.split()
+        if session.relay_interface_names:
+            networks = session.relay_interface_names.split()
             command["direction"] = networks if sender_tag == caller else networks[::-1]
         if session.codecs and receiver_tag != caller:
             command |= callee_codec_options(session.codecs)
         elif session.codecs and receiver_tag in session.sdp_by_tag:
             command |= caller_codec_options(
-                session.codecs, session.sdp_by_tag[receiver_tag].received
+                session.codecs, session.sdp_by_tag[receiver_tag].received_sdp
             )
         if session.is_recorded:
             command["record-call"] = session.is_recorded
@@ -396,7 +398,7 @@ class SdpRewrite:
 
     def _on_relay_response(self, ng_response: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
-        current_dialog = self.media_anchor.reload_dialog(self.dialog)
+        current_dialog = self.media_anchor.get_current_dialog(self.dialog)
         rewritten_sdp = None if ng_response is None else ng_response.get(b"sdp")
         if (
             current_dialog is not None
@@ -408,7 +410,9 @@ class SdpRewrite:
         if current_dialog is not None:
             self.dialog = current_dialog
             session = self.session
-            stored = read_extension(current_dialog.encoded_record, MEDIA_SESSION_RECORD_FIELD)
+            stored = read_extension_field_value(
+                current_dialog.encoded_record, DIALOG_FIELD_FOR_MEDIA_SESSION
+            )
             if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
             if ng_response is not None and rewritten_sdp:
@@ -429,7 +433,7 @@ class SdpRewrite:
         relay_client = self.media_anchor.relay_client
         failed_session = (
             self.relay_name,
-            call_id_at_media_relay(self.dialog, session.session_number),
+            call_id_at_media_relay(self.dialog, session.relay_call_id_suffix),
         )
         # that relay keeps the session either way
         is_established_relay = self.is_subsequent_offer and not session.previous_relay
@@ -451,14 +455,14 @@ class SdpRewrite:
         """Store the media relay's rewritten SDP in the media session. If the call has moved to
         another relay, delete its old session there.
         """
-        session.record_sdp(self.message, self.sdp, rewritten_sdp)
+        session.update_offer_answer_state(self.message, self.sdp, rewritten_sdp)
         if self.via_branch:
             session.branches += b" " + self.via_branch
         for item in ng_response.get(b"recordings", ()):
             name = item.decode("utf-8", "replace")
             if name not in session.recording_files.split():
                 session.recording_files = f"{session.recording_files} {name}".strip()
-        previous_relay = session.previous_relay if session.answerer else ""
+        previous_relay = session.previous_relay if session.answerer_tag else ""
         if previous_relay:
             session.previous_relay = ""
         _store_media_session(self.dialog, session)
@@ -473,13 +477,13 @@ class SdpRewrite:
         bypass is configured, a new call continues without a media relay instead.
         """
         worker = self.media_anchor.worker
-        worker.counters.add(SDPS_ACCEPTED_BY_NO_MEDIA_RELAY, 1)
+        worker.counters.add(SDPS_FAILED_ON_ALL_MEDIA_RELAYS, 1)
         session = load_media_session(self.dialog)
-        if MediaBypass not in worker.features or session.offerer or session.sdp_by_tag:
+        if MediaBypass not in worker.features or session.offerer_tag or session.sdp_by_tag:
             self.callback(None)
             return
         if session.relay_name:  # it may have received the offer, and only its response was lost
-            session_id = call_id_at_media_relay(self.dialog, session.session_number)
+            session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
             self.media_anchor.relay_client.deletes_for_down_relays.append(
                 (session.relay_name, session_id)
             )
@@ -548,41 +552,45 @@ def dialog_caller_tag(dialog: Dialog) -> bytes:
 
 def load_media_session(dialog: Dialog) -> MediaSession:
     """Decode the media session stored in a dialog's record."""
-    return decode_media_session(read_extension(dialog.encoded_record, MEDIA_SESSION_RECORD_FIELD))
+    return decode_media_session(
+        read_extension_field_value(dialog.encoded_record, DIALOG_FIELD_FOR_MEDIA_SESSION)
+    )
 
 
 def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
     """Store a media session in its dialog's record."""
-    dialog.set_extension(MEDIA_SESSION_RECORD_FIELD, session.encode())
+    dialog.set_extension(DIALOG_FIELD_FOR_MEDIA_SESSION, session.encode())
 
 
 def _copy_with_media_session(session: bytes, record: bytes) -> bytearray:
     """Return a copy of a dialog record with the media anchoring flag set and the encoded media
     `session` stored in it.
     """
-    draft = mutable_copy(copy_with_extension(record, MEDIA_SESSION_RECORD_FIELD, session))
+    draft = mutable_copy(copy_with_extension_field(record, DIALOG_FIELD_FOR_MEDIA_SESSION, session))
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | FLAG_USES_MEDIA_RELAY)
     return draft
 
 
-def record_with_quality_stats(new_stats: QualityStats, record: bytes) -> bytes:
+def copy_record_with_quality_stats(new_stats: CallQualityStatsDict, record: bytes) -> bytes:
     """Return a copy of a dialog record with a media relay's call quality statistics added.
 
     Nothing is added if the record's statistics are already final.
     """
     if not new_stats or get_u32(record, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:
         return record
-    stored = read_extension(record, CALL_QUALITY_RECORD_FIELD)
-    merged = merge_quality_stats(stored, add_previous_relay_packet_counts(stored, new_stats))
-    return copy_with_extension(record, CALL_QUALITY_RECORD_FIELD, merged)
+    stored = read_extension_field_value(record, DIALOG_FIELD_FOR_CALL_QUALITY)
+    merged = merge_quality_stats(stored, stats_including_earlier_relays(stored, new_stats))
+    return copy_with_extension_field(record, DIALOG_FIELD_FOR_CALL_QUALITY, merged)
 
 
-def _copy_without_media_session(new_stats: QualityStats, record: bytes) -> bytearray:
+def _copy_without_media_session(new_stats: CallQualityStatsDict, record: bytes) -> bytearray:
     """Return a dialog record without its media session, and with the final call quality
     `new_stats`.
     """
-    merged = merge_quality_stats(read_extension(record, CALL_QUALITY_RECORD_FIELD), new_stats)
-    record = copy_with_extension(record, MEDIA_SESSION_RECORD_FIELD, b"")
-    draft = mutable_copy(copy_with_extension(record, CALL_QUALITY_RECORD_FIELD, merged))
+    merged = merge_quality_stats(
+        read_extension_field_value(record, DIALOG_FIELD_FOR_CALL_QUALITY), new_stats
+    )
+    record = copy_with_extension_field(record, DIALOG_FIELD_FOR_MEDIA_SESSION, b"")
+    draft = mutable_copy(copy_with_extension_field(record, DIALOG_FIELD_FOR_CALL_QUALITY, merged))
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) & ~FLAG_USES_MEDIA_RELAY)
     return draft

@@ -16,9 +16,9 @@ MUSIC_REPEAT_COUNT: Final = 100_000  # so that even a short file plays for long 
 def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     """Start music on hold for the party with `tag`, if music is configured."""
     session = load_media_session(dialog)
-    if media.music_file and session.relay_name:
+    if media.music_on_hold_path and session.relay_name:
         command = _playback_command(dialog, tag, "play media")
-        command |= {"file": media.music_file, "repeat-times": MUSIC_REPEAT_COUNT}
+        command |= {"file": media.music_on_hold_path, "repeat-times": MUSIC_REPEAT_COUNT}
         media.relay_client.send_command(
             session.relay_name, command, partial(on_play_response, media, session.relay_name), True
         )
@@ -27,7 +27,7 @@ def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
 def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     """Stop music on hold for the party with `tag`."""
     session = load_media_session(dialog)
-    if media.music_file and session.relay_name:
+    if media.music_on_hold_path and session.relay_name:
         command = _playback_command(dialog, tag, "stop media")
         # a new offer may have stopped it already
         media.relay_client.send_command(session.relay_name, command, ignore_response, True)
@@ -35,7 +35,7 @@ def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
 
 def _playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, BencodeValue]:
     """Build a media playback command for one party of a call."""
-    session_id = call_id_at_media_relay(dialog, load_media_session(dialog).session_number)
+    session_id = call_id_at_media_relay(dialog, load_media_session(dialog).relay_call_id_suffix)
     return {"command": command, "call-id": session_id, "from-tag": tag}
 
 

@@ -10,10 +10,10 @@ import orjson
 
 from proxy.features.media.relays import NgResponse
 
-QualityStats = dict[str, Any]
+CallQualityStatsDict = dict[str, Any]
 
 
-def parse_media_relay_quality_stats(ng_response: NgResponse, caller: bytes) -> QualityStats:
+def parse_media_relay_quality_stats(ng_response: NgResponse, caller: bytes) -> CallQualityStatsDict:
     """Extract packets, loss (%) and jitter (ms) of caller and callee from a relay response.
 
     If there are several callees, the callee with the most packets is used. The loss and jitter of a
@@ -28,14 +28,14 @@ def parse_media_relay_quality_stats(ng_response: NgResponse, caller: bytes) -> Q
         return {}
 
 
-def _stats_by_party(tags: Any, reports: Any, caller: bytes) -> QualityStats:
+def _stats_by_party(tags: Any, reports: Any, caller: bytes) -> CallQualityStatsDict:
     """Build the call quality statistics of caller and callee from the `tags` and `SSRC` entries of
     an rtpengine response.
     """
-    by_party: QualityStats = {}
+    by_party: CallQualityStatsDict = {}
     for tag, party in tags.items():
         party_name = "caller" if tag == caller else "callee"
-        stats: QualityStats = {"packets": 0}
+        stats: CallQualityStatsDict = {"packets": 0}
         for stream in _rtp_streams(party):
             stats["packets"] += int(stream[b"stats"][b"packets"])
             report = reports.get(b"%d" % stream.get(b"SSRC", 0))
@@ -54,10 +54,10 @@ def _rtp_streams(party: Any) -> Iterator[Any]:
                 yield stream
 
 
-def _rtcp_averages(report: Any) -> QualityStats:
+def _rtcp_averages(report: Any) -> CallQualityStatsDict:
     """Return a stream's average loss and jitter from its RTCP reports."""
     average = report.get(b"average MOS", {})
-    averages: QualityStats = {}
+    averages: CallQualityStatsDict = {}
     for name, field in (("lost_percent", b"packet loss"), ("jitter_ms", b"jitter")):
         if field in average:
             with suppress(TypeError, ValueError):
@@ -65,7 +65,9 @@ def _rtcp_averages(report: Any) -> QualityStats:
     return averages
 
 
-def add_previous_relay_packet_counts(stored_json: bytes, new_stats: QualityStats) -> QualityStats:
+def stats_including_earlier_relays(
+    stored_json: bytes, new_stats: CallQualityStatsDict
+) -> CallQualityStatsDict:
     """Return a media relay's call statistics `new_stats`, increased by the packet counts of the
     relays that the call used before.
     """
@@ -76,16 +78,16 @@ def add_previous_relay_packet_counts(stored_json: bytes, new_stats: QualityStats
     }
 
 
-def decode_quality_stats(stored_json: bytes) -> QualityStats:
+def decode_quality_stats(stored_json: bytes) -> CallQualityStatsDict:
     """Decode the call quality statistics stored in a dialog record."""
     try:
-        stats: QualityStats = orjson.loads(stored_json) if stored_json else {}
+        stats: CallQualityStatsDict = orjson.loads(stored_json) if stored_json else {}
     except orjson.JSONDecodeError:  # a cluster peer may have sent invalid data
         return {}
     return stats
 
 
-def merge_quality_stats(stored_json: bytes, new_stats: QualityStats) -> bytes:
+def merge_quality_stats(stored_json: bytes, new_stats: CallQualityStatsDict) -> bytes:
     """Merge new call quality statistics into the JSON that the dialog record stores, and return the
     new JSON.
     """

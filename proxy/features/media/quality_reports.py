@@ -17,7 +17,7 @@ from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.blf.subscribe import event_package, requested_expires
-from proxy.features.media.quality import QualityStats, merge_quality_stats
+from proxy.features.media.quality import CallQualityStatsDict, merge_quality_stats
 from proxy.features.topology_hiding.b2bua_tags import internal_tag
 from proxy.features.topology_hiding.call_ids import internal_call_id
 from proxy.sip.message import Message
@@ -39,8 +39,8 @@ def accept_quality_report(request: ProxyRequest) -> bool:
         return False
     tracker = request.worker.dialog_tracker
     if tracker is not None:
-        _store_quality_report(tracker, request.worker.signer, message)
-    tag = request.worker.signer.local_to_tag(message)
+        _store_quality_report(tracker, request.worker.branch_and_route_signer, message)
+    tag = request.worker.branch_and_route_signer.local_to_tag(message)
     lines = b"SIP-ETag: %b\r\nExpires: %d\r\n" % (tag, requested_expires(message))
     request.reply(200, headers=lines)
     return True
@@ -70,10 +70,10 @@ def _store_quality_report(tracker: DialogTracker, signer: Signer, message: Messa
             return
 
 
-def _parse_local_metrics(report: bytes) -> QualityStats:
+def _parse_local_metrics(report: bytes) -> CallQualityStatsDict:
     """Extract loss, jitter and MOS from the LocalMetrics section of a report."""
     received = report.partition(b"LocalMetrics")[2].partition(b"RemoteMetrics")[0]
-    metrics: QualityStats = {
+    metrics: CallQualityStatsDict = {
         STAT_NAME_BY_RTCP_XR_PARAM[name]: float(value)
         for name, value in RTCP_XR_PARAM_PATTERN.findall(received)
     }
@@ -82,7 +82,9 @@ def _parse_local_metrics(report: bytes) -> QualityStats:
     return metrics
 
 
-def _add_reported_quality(record: DialogRecord, reporter: bytes, new_stats: QualityStats) -> bool:
+def _add_reported_quality(
+    record: DialogRecord, reporter: bytes, new_stats: CallQualityStatsDict
+) -> bool:
     """Store the metrics of a phone's voice quality report in the call's dialog record.
 
     They describe the audio that the reporting phone received, so they are stored under the party

@@ -22,11 +22,11 @@ cdef class NgCommand(TimerOwner):
 @cython.final
 cdef class MediaRelayClient:
     cdef readonly WorkerContext worker
-    cdef readonly GatewayTable table
-    cdef public object send
+    cdef readonly GatewayTable relay_health_table
+    cdef public object datagram_sender
     cdef bytes cookie_prefix
     cdef unsigned long long cookie_counter
-    cdef BytesBuilder builder
+    cdef BytesBuilder ng_command_builder
     cdef readonly dict pending_commands, relays_by_name, relay_sets_by_number
     cdef public object deletes_for_down_relays
     cdef object unsent_delete_commands

@@ -65,7 +65,7 @@ class NgCommand(TimerOwner):
             now, RETRANSMIT_INTERVALS_S[self.send_count], self, 0
         )
         self.send_count += 1
-        self.client.send(self.relay_name, self.datagram)
+        self.client.datagram_sender(self.relay_name, self.datagram)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the command or time it out, unless it has been completed."""
@@ -84,13 +84,17 @@ class MediaRelayClient:
     """
 
     def __init__(
-        self, worker: WorkerContext, table: GatewayTable, send: RelayDatagramSender, name: str
+        self,
+        worker: WorkerContext,
+        relay_health_table: GatewayTable,
+        datagram_sender: RelayDatagramSender,
+        name: str,
     ) -> None:
         self.worker = worker
-        self.table = table
-        self.send = send
+        self.relay_health_table = relay_health_table
+        self.datagram_sender = datagram_sender
         self.cookie_prefix = name.encode() + b"."
-        self.builder = BytesBuilder()
+        self.ng_command_builder = BytesBuilder()
         self.cookie_counter = 0
         self.pending_commands: dict[bytes, NgCommand] = {}
         self.unsent_delete_commands: deque[NgCommand] = deque()  # pending, but not sent yet
@@ -126,7 +130,9 @@ class MediaRelayClient:
         """
         wall_ms = self.worker.wall_ms
         relay_set = self.relay_sets_by_number.get(set_number) or GatewaySet([], ORDER_BY_WEIGHT)
-        return GatewaySelector(relay_set, self.table, _return_zero, _return_zero, wall_ms, key)
+        return GatewaySelector(
+            relay_set, self.relay_health_table, _return_zero, _return_zero, wall_ms, key
+        )
 
     def send_command(
         self,
@@ -156,7 +162,7 @@ class MediaRelayClient:
             on_response(None)
             return None
         self.cookie_counter += 1
-        builder = self.builder
+        builder = self.ng_command_builder
         builder.reset()
         builder.add(self.cookie_prefix)
         builder.add_number(self.cookie_counter)
@@ -205,10 +211,13 @@ class MediaRelayClient:
     def set_relay_health(self, relay_name: str, is_down: bool) -> None:
         """Publish a relay's up or down state to all workers, and log a change."""
         member = self.relays_by_name.get(relay_name)
-        if member is None or self.table.read_u32(member.row, IS_DOWN_FIELD) == is_down:
+        if (
+            member is None
+            or self.relay_health_table.read_u32(member.state_table_row, IS_DOWN_FIELD) == is_down
+        ):
             return
         if health.set_gateway_health(
-            self.table, member.row, is_down, b"silent", self.worker.wall_ms
+            self.relay_health_table, member.state_table_row, is_down, b"silent", self.worker.wall_ms
         ):
             event = "media relay is down" if is_down else "media relay is up again"
             self.worker.log.warning(event, engine=relay_name)
@@ -216,7 +225,10 @@ class MediaRelayClient:
     def is_relay_down(self, relay_name: str) -> bool:
         """Return True if a media relay is marked as down."""
         member = self.relays_by_name.get(relay_name)
-        return member is not None and self.table.read_u32(member.row, IS_DOWN_FIELD) != 0
+        return (
+            member is not None
+            and self.relay_health_table.read_u32(member.state_table_row, IS_DOWN_FIELD) != 0
+        )
 
     def delete_session(
         self, relay_name: str, session_id: bytes, on_response: NgCallback, tag: bytes = b""

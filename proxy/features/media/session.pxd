@@ -6,14 +6,15 @@ from proxy.sip.message cimport Message
 
 @cython.final
 cdef class PartySdp:
-    cdef public bytes received, rewritten
+    cdef public bytes received_sdp, rewritten_sdp
 
 @cython.final
 cdef class MediaSession:
-    cdef public str relay_name, session_number, previous_relay, relay_set_number, caller_profile
-    cdef public str callee_profile, networks, codecs, is_recorded
+    cdef public str relay_name, relay_call_id_suffix, previous_relay, relay_set_number
+    cdef public str caller_media_profile
+    cdef public str callee_media_profile, relay_interface_names, codecs, is_recorded
     cdef public str recording_files
-    cdef public bytes offerer, answerer, rollback_sdp, branches
+    cdef public bytes offerer_tag, answerer_tag, rollback_sdp, branches
     cdef public dict sdp_by_tag
     @cython.locals(pairs=list, without_sdp=Py_ssize_t, tag=bytes, party_sdp=PartySdp, text=bytes,
                    packed=bytes)
@@ -25,10 +26,10 @@ cdef class MediaSession:
     @cython.locals(sender_tag=bytes, party_sdp=PartySdp)
     cpdef bytes cached_sdp_answer(self, Message message, bytes sdp)
     @cython.locals(sender_tag=bytes, receiver_tag=bytes, tag=bytes, is_glare=bint)
-    cpdef record_sdp(self, Message message, bytes received, bytes rewritten)
+    cpdef update_offer_answer_state(self, Message message, bytes received, bytes rewritten)
 
 @cython.locals(session=MediaSession, party_sdp=PartySdp, pairs=list, name=bytes, value=bytes)
 cpdef MediaSession decode_media_session(bytes data)
-cdef _add_text(list pairs, bytes name, str value)
-cdef _add_bytes(list pairs, bytes name, bytes value)
+cdef _append_text_pair_if_set(list pairs, bytes name, str value)
+cdef _append_bytes_pair_if_set(list pairs, bytes name, bytes value)
 cpdef tuple sender_receiver_tags(Message message)

@@ -14,29 +14,29 @@ from proxy.errors import CorruptRecord
 from proxy.features.media.zlib_format import compress, decompress
 from proxy.limits.bounds import (
     MAX_MEDIA_RECORD_BYTES,
+    MAX_PARTIES_WITH_STORED_SDP,
     MAX_SDP_BYTES_PER_CALL,
-    MAX_SDP_PARTIES_PER_CALL,
 )
 from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 # Attributes of `MediaSession`, by their names in the record.
-STR_ATTRIBUTE_BY_STORED_NAME: Final = {
+SESSION_STR_FIELDS_BY_RECORD_KEY: Final = {
     b"engine": "relay_name",
-    b"number": "session_number",
+    b"number": "relay_call_id_suffix",
     b"former": "previous_relay",
     b"group": "relay_set_number",
-    b"caller": "caller_profile",
-    b"callee": "callee_profile",
-    b"networks": "networks",
+    b"caller": "caller_media_profile",
+    b"callee": "callee_media_profile",
+    b"networks": "relay_interface_names",
     b"codecs": "codecs",
     b"records": "is_recorded",
     b"recording": "recording_files",
 }
-BYTES_ATTRIBUTE_BY_STORED_NAME: Final = {
-    b"offerer": "offerer",
-    b"answerer": "answerer",
+SESSION_BYTES_FIELDS_BY_RECORD_KEY: Final = {
+    b"offerer": "offerer_tag",
+    b"answerer": "answerer_tag",
     b"before": "rollback_sdp",
     b"branches": "branches",
 }
@@ -47,9 +47,9 @@ ADDRESS_FAMILY_PATTERN: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|
 class PartySdp:
     """One party's SDP, as received and as rewritten by the media relay."""
 
-    def __init__(self, received: bytes = b"", rewritten: bytes = b"") -> None:
-        self.received = received
-        self.rewritten = rewritten
+    def __init__(self, received_sdp: bytes = b"", rewritten_sdp: bytes = b"") -> None:
+        self.received_sdp = received_sdp
+        self.rewritten_sdp = rewritten_sdp
 
 
 class MediaSession:
@@ -57,18 +57,22 @@ class MediaSession:
 
     def __init__(self) -> None:
         self.relay_name = ""  # the media relay
-        self.session_number = ""  # suffix of the call's ID at the relay, if the session has moved
+        self.relay_call_id_suffix = (
+            ""  # suffix of the call's ID at the relay, if the session has moved
+        )
         # previous relay and number, kept while the last offer may be rejected
         self.previous_relay = ""
         self.relay_set_number = ""  # number of the relay set, unless it is 0
-        self.caller_profile = ""  # media profiles of both parties, if set by the policy
-        self.callee_profile = ""
-        self.networks = ""  # the relay's interface names for caller and callee, space-separated
+        self.caller_media_profile = ""  # media profiles of both parties, if set by the policy
+        self.callee_media_profile = ""
+        self.relay_interface_names = (
+            ""  # the relay's interface names for caller and callee, space-separated
+        )
         self.codecs = ""  # the only codecs offered to the callee, space-separated
         self.is_recorded = ""  # "yes": the relay records the call
         self.recording_files = ""  # the recording files, space-separated
-        self.offerer = b""  # tag of the party that made the last offer
-        self.answerer = b""  # tag of the party that answered it; b"": no answer yet
+        self.offerer_tag = b""  # tag of the party that made the last offer
+        self.answerer_tag = b""  # tag of the party that answered it; b"": no answer yet
         self.rollback_sdp = b""  # the offerer's previous SDP, for rollback
         self.branches = b""  # Via branches of the INVITE that have their own offer
         self.sdp_by_tag: dict[bytes, PartySdp] = {}
@@ -76,25 +80,25 @@ class MediaSession:
     def encode(self) -> bytes:
         """Encode the session for the dialog record, without the SDPs if they are too large."""
         pairs: NameValuePairs = []
-        _add_text(pairs, b"engine", self.relay_name)
-        _add_text(pairs, b"number", self.session_number)
-        _add_text(pairs, b"former", self.previous_relay)
-        _add_text(pairs, b"group", self.relay_set_number)
-        _add_text(pairs, b"caller", self.caller_profile)
-        _add_text(pairs, b"callee", self.callee_profile)
-        _add_text(pairs, b"networks", self.networks)
-        _add_text(pairs, b"codecs", self.codecs)
-        _add_text(pairs, b"records", self.is_recorded)
-        _add_text(pairs, b"recording", self.recording_files)
-        _add_bytes(pairs, b"offerer", self.offerer)
-        _add_bytes(pairs, b"answerer", self.answerer)
-        _add_bytes(pairs, b"branches", self.branches)
+        _append_text_pair_if_set(pairs, b"engine", self.relay_name)
+        _append_text_pair_if_set(pairs, b"number", self.relay_call_id_suffix)
+        _append_text_pair_if_set(pairs, b"former", self.previous_relay)
+        _append_text_pair_if_set(pairs, b"group", self.relay_set_number)
+        _append_text_pair_if_set(pairs, b"caller", self.caller_media_profile)
+        _append_text_pair_if_set(pairs, b"callee", self.callee_media_profile)
+        _append_text_pair_if_set(pairs, b"networks", self.relay_interface_names)
+        _append_text_pair_if_set(pairs, b"codecs", self.codecs)
+        _append_text_pair_if_set(pairs, b"records", self.is_recorded)
+        _append_text_pair_if_set(pairs, b"recording", self.recording_files)
+        _append_bytes_pair_if_set(pairs, b"offerer", self.offerer_tag)
+        _append_bytes_pair_if_set(pairs, b"answerer", self.answerer_tag)
+        _append_bytes_pair_if_set(pairs, b"branches", self.branches)
         without_sdp = len(pairs)
-        _add_bytes(pairs, b"before", self.rollback_sdp)
+        _append_bytes_pair_if_set(pairs, b"before", self.rollback_sdp)
         for tag, party_sdp in self.sdp_by_tag.items():
-            _add_bytes(pairs, b"side", tag)
-            _add_bytes(pairs, b"received", party_sdp.received)
-            _add_bytes(pairs, b"sent", party_sdp.rewritten)
+            _append_bytes_pair_if_set(pairs, b"side", tag)
+            _append_bytes_pair_if_set(pairs, b"received", party_sdp.received_sdp)
+            _append_bytes_pair_if_set(pairs, b"sent", party_sdp.rewritten_sdp)
         text = encode_pairs(pairs)
         packed = compress(text)
         if len(text) > MAX_SDP_BYTES_PER_CALL or len(packed) > MAX_MEDIA_RECORD_BYTES:
@@ -118,7 +122,7 @@ class MediaSession:
         "".
         """
         match = (
-            ADDRESS_FAMILY_PATTERN.search(self.sdp_by_tag[tag].received)
+            ADDRESS_FAMILY_PATTERN.search(self.sdp_by_tag[tag].received_sdp)
             if tag in self.sdp_by_tag
             else None
         )
@@ -133,34 +137,37 @@ class MediaSession:
         those keys.
         """
         sender_tag, receiver_tag = sender_receiver_tags(message)
-        uses_srtp = b"RTP/SAVP" in self.sdp_by_tag[receiver_tag].received
+        uses_srtp = b"RTP/SAVP" in self.sdp_by_tag[receiver_tag].received_sdp
         return (
             uses_srtp
             and FAX_MEDIA_LINE in sdp
-            and FAX_MEDIA_LINE not in self.sdp_by_tag[sender_tag].received
+            and FAX_MEDIA_LINE not in self.sdp_by_tag[sender_tag].received_sdp
         )
 
     def move_to_relay(self, relay_name: str, session_number: int) -> None:
         """Switch the call to a new session on the media relay `relay_name`. This is done while a
-        new SDP offer is processed. `session_number` is appended to the call's ID at the relay.
+        new SDP offer is processed. `relay_call_id_suffix` is appended to the call's ID at the
+        relay.
 
         The previous session is remembered and keeps running until the offer is answered.
         """
-        self.previous_relay = self.previous_relay or f"{self.relay_name} {self.session_number}"
-        self.relay_name, self.session_number = relay_name, str(session_number)
+        self.previous_relay = (
+            self.previous_relay or f"{self.relay_name} {self.relay_call_id_suffix}"
+        )
+        self.relay_name, self.relay_call_id_suffix = relay_name, str(session_number)
 
     def revert_to_previous_relay(self) -> None:
         """Switch back to the previous relay session after an offer has failed."""
-        self.relay_name, _, self.session_number = self.previous_relay.partition(" ")
+        self.relay_name, _, self.relay_call_id_suffix = self.previous_relay.partition(" ")
         self.previous_relay = ""
 
     def carries_sdp_answer(self, message: Message) -> bool:
         """Return True if a message's SDP is the answer to the other party's offer."""
         sender_tag, receiver_tag = sender_receiver_tags(message)
-        if self.offerer != receiver_tag or not receiver_tag:
+        if self.offerer_tag != receiver_tag or not receiver_tag:
             return False
         if message.method == "PRACK" and message.is_request:
-            return self.answerer in (b"", sender_tag)
+            return self.answerer_tag in (b"", sender_tag)
         return not message.is_request or message.method == "ACK"
 
     def cached_sdp_answer(self, message: Message, sdp: bytes) -> bytes:
@@ -170,17 +177,19 @@ class MediaSession:
         """
         sender_tag, _ = sender_receiver_tags(message)
         party_sdp = self.sdp_by_tag.get(sender_tag)
-        if party_sdp is None or self.answerer != sender_tag or party_sdp.received != sdp:
+        if party_sdp is None or self.answerer_tag != sender_tag or party_sdp.received_sdp != sdp:
             return b""
-        return party_sdp.rewritten if self.carries_sdp_answer(message) else b""
+        return party_sdp.rewritten_sdp if self.carries_sdp_answer(message) else b""
 
-    def record_sdp(self, message: Message, received: bytes, rewritten: bytes) -> None:
+    def update_offer_answer_state(
+        self, message: Message, received: bytes, rewritten: bytes
+    ) -> None:
         """Update the offer/answer state with a message's SDP. `received` is the original SDP, and
         `rewritten` the media relay's version of it.
         """
         sender_tag, receiver_tag = sender_receiver_tags(message)
         if self.carries_sdp_answer(message):
-            self.answerer = sender_tag
+            self.answerer_tag = sender_tag
             self.rollback_sdp = b""
             if message.status >= 200:  # drop the other early dialogs
                 for tag in list(self.sdp_by_tag):
@@ -188,16 +197,16 @@ class MediaSession:
                         del self.sdp_by_tag[tag]
         else:
             is_glare = (
-                self.offerer == receiver_tag
+                self.offerer_tag == receiver_tag
                 and self.rollback_sdp != b""
                 and self.has_sdp_of_both_parties(sender_tag, receiver_tag)
             )
             if is_glare:  # both offers will be rejected (RFC 3261 §14.2)
-                self.sdp_by_tag[receiver_tag].received = self.rollback_sdp
-            if is_glare or (self.answerer and sender_tag in self.sdp_by_tag):
-                self.rollback_sdp = self.sdp_by_tag[sender_tag].received
-            self.offerer, self.answerer = sender_tag, b""
-        if sender_tag in self.sdp_by_tag or len(self.sdp_by_tag) < MAX_SDP_PARTIES_PER_CALL:
+                self.sdp_by_tag[receiver_tag].received_sdp = self.rollback_sdp
+            if is_glare or (self.answerer_tag and sender_tag in self.sdp_by_tag):
+                self.rollback_sdp = self.sdp_by_tag[sender_tag].received_sdp
+            self.offerer_tag, self.answerer_tag = sender_tag, b""
+        if sender_tag in self.sdp_by_tag or len(self.sdp_by_tag) < MAX_PARTIES_WITH_STORED_SDP:
             self.sdp_by_tag[sender_tag] = PartySdp(received, rewritten)
 
 
@@ -212,22 +221,24 @@ def decode_media_session(data: bytes) -> MediaSession:
         if name == b"side":
             party_sdp = session.sdp_by_tag[value] = PartySdp()
         elif name == b"received":
-            party_sdp.received = value
+            party_sdp.received_sdp = value
         elif name == b"sent":
-            party_sdp.rewritten = value
-        elif name in BYTES_ATTRIBUTE_BY_STORED_NAME:
-            setattr(session, BYTES_ATTRIBUTE_BY_STORED_NAME[name], value)
-        elif name in STR_ATTRIBUTE_BY_STORED_NAME:
-            setattr(session, STR_ATTRIBUTE_BY_STORED_NAME[name], value.decode("utf-8", "replace"))
+            party_sdp.rewritten_sdp = value
+        elif name in SESSION_BYTES_FIELDS_BY_RECORD_KEY:
+            setattr(session, SESSION_BYTES_FIELDS_BY_RECORD_KEY[name], value)
+        elif name in SESSION_STR_FIELDS_BY_RECORD_KEY:
+            setattr(
+                session, SESSION_STR_FIELDS_BY_RECORD_KEY[name], value.decode("utf-8", "replace")
+            )
     return session
 
 
-def _add_text(pairs: NameValuePairs, name: bytes, value: str) -> None:
+def _append_text_pair_if_set(pairs: NameValuePairs, name: bytes, value: str) -> None:
     if value:
         pairs.append((name, value.encode()))
 
 
-def _add_bytes(pairs: NameValuePairs, name: bytes, value: bytes) -> None:
+def _append_bytes_pair_if_set(pairs: NameValuePairs, name: bytes, value: bytes) -> None:
     if value:
         pairs.append((name, value))
 

@@ -10,7 +10,7 @@ from functools import partial
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.media.anchoring import SDP_METHODS, MediaAnchor
+from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor
 from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
 from proxy.sip.headers import parse_via
@@ -28,7 +28,7 @@ def rewrite_stateless_sdp(
 
     Return False if no relay is involved and the message can be forwarded at once.
     """
-    if message.method not in SDP_METHODS:
+    if message.method not in SIP_METHODS_WITH_SDP:
         return False
     if message.body_start == message.body_end and (
         message.method == "ACK" or MediaAnchor not in worker.features
@@ -74,5 +74,7 @@ def _find_message_dialog(worker: WorkerContext, message: Message) -> Dialog | No
         return None
     dialog = None
     if not message.is_request and message.method == "INVITE":
-        dialog = tracker.match_invite(message, parse_via(message.values(VIA)[1]).branch)
+        dialog = tracker.find_dialog_created_by_invite(
+            message, parse_via(message.values(VIA)[1]).branch
+        )
     return dialog or tracker.match_dialog(message)

@@ -27,16 +27,16 @@ from proxy.core.branch import STATUS_FLOW_FAILED
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.relay import Relay
-from proxy.core.signing.flow_token import flow_token, flow_token_address
+from proxy.core.signing.flow_token import flow_token, nat_address_from_flow_tokens
 from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected
 from proxy.features.path.granted_bindings import (
     copy_register_with_granted_expiry,
     registrar_without_expiry_limits,
 )
-from proxy.registrar.layout import PROVENANCE_FLAG_REGISTRATION
+from proxy.registrar.layout import TARGET_FROM_REGISTRATION_FLAG
 from proxy.registrar.lookup import Target, target_for
-from proxy.registrar.methods import ALL_METHODS
+from proxy.registrar.methods import ALL_METHODS_MASK
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import Registrar
 from proxy.sip.address import Address
@@ -65,7 +65,10 @@ def add_path(relay: Relay) -> None:
     `relay.strips_path_from_response` is therefore set, which removes Path from the response.
     """
     message = relay.message
-    signer, real_address = relay.worker.signer, relay.source.uri_target
+    signer, real_address = (
+        relay.worker.branch_and_route_signer,
+        relay.source.hostport_with_uri_params,
+    )
     params: list[bytes] = []
     for contact in parse_contacts(message.headers(CONTACT)):
         if contact.uri:
@@ -78,9 +81,9 @@ def add_path(relay: Relay) -> None:
                     real_address,
                 )
             )
-            params.append(_build_endpoint_path_param(CONTACT_PATH_PARAM, parse_uri(contact.uri)))
-    listener = relay.worker.identity.contact_address(relay.listener, b"")
-    params.append(_build_endpoint_path_param(SOCKET_PATH_PARAM, parse_uri(b"sip:" + listener)))
+            params.append(_build_hostport_path_param(CONTACT_PATH_PARAM, parse_uri(contact.uri)))
+    listener = relay.worker.server_identity.contact_address(relay.listener, b"")
+    params.append(_build_hostport_path_param(SOCKET_PATH_PARAM, parse_uri(b"sip:" + listener)))
     if message.via_count == 1:  # only the first hop has a flow to the phone (RFC 5626 §5.1)
         params.append(b";ob")
     relay.path_flow_tokens = b"".join(dict.fromkeys(params))
@@ -98,7 +101,7 @@ class EdgeProxy(Feature):
         # the registrar for accepted bindings, with the worker's rules that it was derived from
         self._registrar: tuple[RegistrarRules, Registrar] | None = None
 
-    def target_from_route_token(self, relay: Relay) -> Target | None:
+    def target_encoded_in_own_route_entry(self, relay: Relay) -> Target | None:
         """Return the target for the phone that the flow token in this server's Path entry
         identifies, using the phone's current connection.
 
@@ -108,16 +111,18 @@ class EdgeProxy(Feature):
         """
         if FLOW_TOKEN_PATH_PARAM not in relay.flow_tokens:
             return None
-        target = _target_from_flow_token(relay)
-        if target.received == relay.source.uri_target:
+        target = _build_target_from_flow_token(relay)
+        if target.received == relay.source.hostport_with_uri_params:
             return None  # the phone itself uses the Path as its route (RFC 5626 §5.3)
         if relay.get_remaining_routes():
             return _target_behind_proxy(target, relay.get_remaining_routes()[0])
         if not target.received:
-            if relay.worker.identity.is_ours(parse_uri(target.uri)):
+            if relay.worker.server_identity.is_ours(parse_uri(target.uri)):
                 raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
             return None
-        target.methods = ALL_METHODS  # like a local contact, so a large request does not try TCP
+        target.methods = (
+            ALL_METHODS_MASK  # like a local contact, so a large request does not try TCP
+        )
         retarget_if_flow_closed(relay, target)
         if not is_reachable(relay.worker, target):
             raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
@@ -128,35 +133,37 @@ class EdgeProxy(Feature):
         if not relay.path_flow_tokens:
             return
         worker = relay.worker
-        if relay.source.flow and worker.flow_tables is not None:
-            worker.flow_tables.mark_registered(relay.source.flow)
+        if relay.source.flow and worker.open_connection_tables is not None:
+            worker.open_connection_tables.mark_registered(relay.source.flow)
         if self._registrar is None or self._registrar[0] is not worker.registrar.rules:
             self._registrar = (
                 worker.registrar.rules,
                 registrar_without_expiry_limits(worker.registrar),
             )
-        local_address: Address = worker.identity.listeners[relay.listener]
+        local_address: Address = worker.server_identity.listeners[relay.listener]
         with suppress(BadMessage):  # the phone already has its 200
             response = parse(worker.transaction_layer.last_response(relay.message))
             granted = copy_register_with_granted_expiry(relay.message, response)
-            self._registrar[1].save(granted, relay.source, local_address.uri_target, worker.wall_ms)
+            self._registrar[1].save(
+                granted, relay.source, local_address.hostport_with_uri_params, worker.wall_ms
+            )
 
 
-def _target_from_flow_token(relay: Relay) -> Target:
+def _build_target_from_flow_token(relay: Relay) -> Target:
     """Return the target for the phone that the flow token in this server's Path entry names.
 
     The target has the phone's Contact and real address. The listener that the phone uses becomes
     the request's outgoing listener. Without a valid token, the target is the Request-URI, and
     `Target.received` is empty.
     """
-    signer, tokens = relay.worker.signer, relay.flow_tokens
-    for uri in (relay.request_uri, *_restored_contacts(relay)):
+    signer, tokens = relay.worker.branch_and_route_signer, relay.flow_tokens
+    for uri in (relay.request_uri, *_rebuild_contact_uris_from_path(relay)):
         with suppress(BadMessage):
-            if real_address := flow_token_address(
+            if real_address := nat_address_from_flow_tokens(
                 signer, tokens, FLOW_TOKEN_PATH_PARAM, PATH_TOKEN_ENCRYPTION_CONTEXT, uri
             ):
-                for endpoint in _endpoints_in_path_param(tokens, SOCKET_PATH_PARAM)[:1]:
-                    relay.outgoing_listener = relay.worker.identity.listener_for_route_uri(
+                for endpoint in _parse_hostports_in_path_param(tokens, SOCKET_PATH_PARAM)[:1]:
+                    relay.outgoing_listener = relay.worker.server_identity.listener_for_route_uri(
                         parse_uri(b"sip:" + endpoint), relay.outgoing_listener
                     )
                 target = target_for(uri)
@@ -175,11 +182,11 @@ def _target_behind_proxy(phone: Target, route: bytes) -> Target:
     hop = parse_uri(parse_name_addr(route).uri)
     target = target_for(phone.uri)
     if not phone.received or (hop.maddr or hop.host) != parse_uri(b"sip:" + phone.received).host:
-        target.provenance = PROVENANCE_FLAG_REGISTRATION
+        target.uri_source_flags = TARGET_FROM_REGISTRATION_FLAG
     return target
 
 
-def _restored_contacts(relay: Relay) -> list[bytes]:
+def _rebuild_contact_uris_from_path(relay: Relay) -> list[bytes]:
     """Return the phone's possible Contact URIs, in case the registrar rewrote the Request-URI.
 
     This server's Path entry lists the host, port and transport of each registered Contact. For each
@@ -191,11 +198,11 @@ def _restored_contacts(relay: Relay) -> list[bytes]:
     params = TRANSPORT_PARAM_PATTERN.sub(b"", semicolon + params)
     return [
         scheme + b":" + user + at_sign + endpoint + params
-        for endpoint in _endpoints_in_path_param(relay.flow_tokens, CONTACT_PATH_PARAM)
+        for endpoint in _parse_hostports_in_path_param(relay.flow_tokens, CONTACT_PATH_PARAM)
     ]
 
 
-def _build_endpoint_path_param(name: bytes, uri: Uri) -> bytes:
+def _build_hostport_path_param(name: bytes, uri: Uri) -> bytes:
     """Build the Path URI parameter `name` that holds the host, port and transport of `uri`. The
     result is empty if they cannot be written as a parameter.
     """
@@ -203,7 +210,7 @@ def _build_endpoint_path_param(name: bytes, uri: Uri) -> bytes:
     return name + value if re.fullmatch(HOSTPORT_TRANSPORT_PATTERN, value) else b""
 
 
-def _endpoints_in_path_param(tokens: bytes, name: bytes) -> list[bytes]:
+def _parse_hostports_in_path_param(tokens: bytes, name: bytes) -> list[bytes]:
     """Return the addresses in the Path parameter `name`, each as `host:port` with any transport.
 
     For example, `10.0.0.7:5061~tls` becomes `10.0.0.7:5061;transport=tls`.

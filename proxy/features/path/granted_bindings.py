@@ -63,9 +63,9 @@ def registrar_without_expiry_limits(local_registrar: Registrar) -> Registrar:
         push=rules.push and rules.push._replace(max_expires=MAX_EXPIRES_SECONDS),
     )
     return Registrar(
-        local_registrar.table,
+        local_registrar.location_table,
         unrestricted,
-        local_registrar.version_clock,
+        local_registrar.record_version_clock,
         local_registrar.error_counts,
         local_registrar.on_binding_event,
     )

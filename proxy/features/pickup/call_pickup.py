@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import CALL_PICKUP_IPC_TYPE, INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import CALL_PICKUP_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import is_same_tenant
-from proxy.core.targets import target_at_real_address
+from proxy.core.targets import target_at_nat_address
 from proxy.core.user import User
 from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord
@@ -30,18 +30,18 @@ from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.features.topology_hiding.b2bua_tags import with_external_dialog_ids
 from proxy.features.uac.dialog_requests import find_initial_invites
-from proxy.registrar.layout import PROVENANCE_FLAG_3XX_OR_REFER
+from proxy.registrar.layout import TARGET_FROM_3XX_OR_REFER_FLAG
 from proxy.registrar.lookup import Target
 from proxy.shm.table import SharedHashTable
 from proxy.sip.header_ids import RECORD_ROUTE
-from proxy.sip.uri import parse_uri, uri_with
+from proxy.sip.uri import parse_uri, replace_uri_parts
 from proxy.subscriptions.user_calls import UserCallIndex, normalize_contact
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 DIALOGS_PER_SCAN_BATCH: Final = 5_000  # dialog records scanned before yielding to the event loop
-PICKUP_STEP_DELAY_S: Final = 0.1
+PAUSE_DURING_PICKUP_S: Final = 0.1
 PICKUP_TIMEOUT_S: Final = 5.0  # a phone that supports Replaces has cancelled its own call by then
 REPLACES_HEADERS_TEMPLATE: Final = (
     b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
@@ -57,33 +57,37 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
     if reject_unauthorized_pickup(request, pickup_user, allow_anyone):
         return True
     domains = worker.registrar.rules.domains
-    calls = UserCallIndex(worker.dialog_tracker.store.table, worker.registrar.table, domains)
+    calls = UserCallIndex(
+        worker.dialog_tracker.store.table, worker.registrar.location_table, domains
+    )
     await _scan_early_dialogs(request, calls, worker.dialog_tracker.store.table)
-    aor = domains.aor_key_for_uri(parse_uri(uri_with(request.uri, user, None, None)))
+    aor = domains.aor_key_for_uri(parse_uri(replace_uri_parts(request.uri, user, None, None)))
     call_role = next(
         iter(calls.find_calls_of_user(aor, calls.registered_phones(aor, worker.wall))), None
     )
-    if call_role is None or call_role.leg is None or not call_role.is_ringing:
+    if call_role is None or call_role.callee_leg is None or not call_role.is_ringing:
         return False
-    call, caller = call_role.call, call_role.call.caller
+    call, caller = call_role.dialog_record, call_role.dialog_record.caller
     phone = (
         _find_registered_contact(worker, call.from_uri, caller.contact)
         if is_party_present(call, True)
         else None
     )
     if phone is None:
-        await _pick_up_external_call(
+        await _pick_up_by_forking_invite(
             request, call, b"sip:" + pickup_user.aor if pickup_user else b""
         )
         return True
     replaces = b"%b;to-tag=%b;from-tag=%b;early-only" % (
         call.call_id,
         caller.tag,
-        call_role.leg.tag,
+        call_role.callee_leg.tag,
     )
-    hiding_state = hiding_state_of_leg(call, call_role.leg)
+    hiding_state = hiding_state_of_leg(call, call_role.callee_leg)
     if hiding_state is not None:
-        replaces = with_external_dialog_ids(worker.signer, hiding_state, False, replaces)
+        replaces = with_external_dialog_ids(
+            worker.branch_and_route_signer, hiding_state, False, replaces
+        )
     request.add_header(b"Replaces", replaces)
     request.add_header(b"Require", b"replaces")  # a phone without Replaces support would just ring
     request.relay([phone])
@@ -125,7 +129,7 @@ async def _scan_early_dialogs(
                 calls.update_call(key, payload)
         if cursor == 0:
             return
-        await request.pause(PICKUP_STEP_DELAY_S)
+        await request.pause(PAUSE_DURING_PICKUP_S)
 
 
 def _find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
@@ -137,7 +141,9 @@ def _find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes)
     )
 
 
-async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
+async def _pick_up_by_forking_invite(
+    request: ProxyRequest, call: DialogRecord, user: bytes
+) -> None:
     """Pick up a ringing call whose caller, such as a carrier, cannot be sent Replaces.
 
     The pickup phone's own call gets a 180. The caller's INVITE is then forked to that phone, with a
@@ -146,28 +152,30 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
     message, worker = request.message, request.worker
     if not request.ensure_transaction():
         return
-    local_hostport = worker.identity.contact_address(request.listener, b"")
+    local_hostport = worker.server_identity.contact_address(request.listener, b"")
     lines = [b"Contact: <sip:%b@%b>\r\n" % (request.uri.user, local_hostport)]
     lines += [b"Record-Route: %b\r\n" % value for value in message.values(RECORD_ROUTE)]
     request.reply(180, headers=b"".join(lines))
-    tag = worker.signer.local_to_tag(message)
+    tag = worker.branch_and_route_signer.local_to_tag(message)
     replaces_headers = REPLACES_HEADERS_TEMPLATE % (message.call_id, message.from_tag, tag)
     contact = remote_target(message)
     real_address = caller_real_address(message, request.source)
     # a PBX may be called at its address
     if not real_address and is_trusted_source(worker, request.source):
         real_address = (
-            request.source.uri_target if canonical_uri_host(contact) == request.source.host else b""
+            request.source.hostport_with_uri_params
+            if canonical_uri_host(contact) == request.source.host
+            else b""
         )
     # the phone must have its early dialog before it is replaced
-    await request.pause(PICKUP_STEP_DELAY_S)
+    await request.pause(PAUSE_DURING_PICKUP_S)
     # It is routed to the call's worker by Call-ID, like a datagram (rule R3 in ARCHITECTURE.md).
-    socket = worker.identity.listeners[request.listener].uri_target
+    socket = worker.server_identity.listeners[request.listener].hostport_with_uri_params
     fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
     fields += [contact, real_address, replaces_headers]
     data = CALL_PICKUP_IPC_TYPE.to_bytes(1, "little") + b"\r\n".join(fields)
     if worker.hand_over_to_call_id_owner is None or not worker.hand_over_to_call_id_owner(
-        INTERNAL_MESSAGE_LISTENER_ID, b"", data
+        LISTENER_ID_FOR_IPC_MESSAGES, b"", data
     ):
         add_pickup_branch(worker, data[1:])
     await request.pause(PICKUP_TIMEOUT_S)
@@ -183,8 +191,8 @@ def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
     socket, _, _, key, user, contact, real_address, replaces_headers = data.split(b"\r\n", 7)
     target = _find_registered_contact(worker, user, contact)
     if target is None:
-        target = target_at_real_address(contact, real_address, socket)
-        target.provenance = 0 if real_address else PROVENANCE_FLAG_3XX_OR_REFER
+        target = target_at_nat_address(contact, real_address, socket)
+        target.uri_source_flags = 0 if real_address else TARGET_FROM_3XX_OR_REFER_FLAG
     target.headers = replaces_headers
     for invite in find_initial_invites(worker, key):
         fork = invite.fork

@@ -111,7 +111,7 @@ class Dialplan:
     """The rules of the `dialplan` table, grouped by `dpid`."""
 
     def __init__(self) -> None:
-        self.bad_rows = 0
+        self.bad_row_count = 0
         self.bad_row_errors: list[str] = []  # error messages for the first invalid rows
         self._rule_sets_by_dpid: dict[int, DialplanRuleSet] = {}
 
@@ -145,7 +145,7 @@ class Dialplan:
         for item in rule_sets.values():
             item.regex_rules.sort()
         self._rule_sets_by_dpid = rule_sets
-        self.bad_rows = invalid_count
+        self.bad_row_count = invalid_count
         self.bad_row_errors = errors
 
     def translate(self, number: str | bytes, plan: int) -> Translation | None:

@@ -4,7 +4,8 @@ from proxy.core.context cimport WorkerContext
 from proxy.shm.pipes cimport RateLimitTable
 from proxy.shm.process_table cimport Counters
 
-cdef int RATE_LIMIT_DENIALS, RATE_LIMIT_TABLE_FULL_ERRORS, _VERDICT_ADMITTED, _VERDICT_TABLE_FULL
+cdef int REQUESTS_OVER_RATE_LIMIT, RATE_LIMIT_TABLE_FULL_ERRORS, _VERDICT_ADMITTED
+cdef int _VERDICT_TABLE_FULL
 
 
 @cython.final

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from proxy.core.context import WorkerContext
 from proxy.limits import algorithms, bounds
 from proxy.limits.algorithms import ALGORITHM_IDS_BY_NAME
-from proxy.limits.counters import RATE_LIMIT_DENIALS, RATE_LIMIT_TABLE_FULL_ERRORS
+from proxy.limits.counters import RATE_LIMIT_TABLE_FULL_ERRORS, REQUESTS_OVER_RATE_LIMIT
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import Counters
 
@@ -18,7 +18,7 @@ _VERDICT_TABLE_FULL = 2
 class RateLimitPipeConfig(NamedTuple):
     """The configured limit and algorithm of a rate limit pipe."""
 
-    limit: int
+    max_requests: int
     algorithm: int
 
 
@@ -50,11 +50,13 @@ class Ratelimit:
         if config is not None:
             algorithm_id = config.algorithm
             if limit is None:
-                limit = config.limit
+                limit = config.max_requests
         if limit is None:
             raise ValueError(f"pipe {name} is not declared in [ratelimit] pipes and has no limit")
-        if not 0 <= limit <= bounds.MAX_RATE_LIMIT:
-            raise ValueError(f"limit must be 0 to {bounds.MAX_RATE_LIMIT}, not {limit}")
+        if not 0 <= limit <= bounds.MAX_RATE_LIMIT_REQUEST_COUNT:
+            raise ValueError(
+                f"limit must be 0 to {bounds.MAX_RATE_LIMIT_REQUEST_COUNT}, not {limit}"
+            )
         if algorithm is not None:
             # avoids a function call for the usual spelling
             requested_id = ALGORITHM_IDS_BY_NAME.get(algorithm)
@@ -68,7 +70,9 @@ class Ratelimit:
         if verdict == _VERDICT_ADMITTED:
             return True
         self.counters.add(
-            RATE_LIMIT_TABLE_FULL_ERRORS if verdict == _VERDICT_TABLE_FULL else RATE_LIMIT_DENIALS,
+            RATE_LIMIT_TABLE_FULL_ERRORS
+            if verdict == _VERDICT_TABLE_FULL
+            else REQUESTS_OVER_RATE_LIMIT,
             1,
         )
         return False

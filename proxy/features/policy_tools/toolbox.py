@@ -39,5 +39,5 @@ class PolicyServices:
         self.custom_counters: CustomCounters | None = None
         self.find_password: Callable[..., Any] | None = None  # the policy's function, if defined
         # whether this worker owns a Call-ID
-        self.owns_call_id: Callable[[bytes], bool] = lambda call_id: True
+        self.is_call_id_owned_by_worker: Callable[[bytes], bool] = lambda call_id: True
         self.dialplan = Dialplan()  # loaded from the database

@@ -21,15 +21,19 @@ import orjson
 from proxy.core.branch_states import CALLING, FINAL_RESPONSE_RECEIVED, RESOLVING_DNS
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
-from proxy.core.privacy import is_anonymous_uri, requests_identity_privacy
+from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.errors import ShmError
 from proxy.features.home_nodes.forwarding import HomeNodeRouter
-from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLookupClient, HttpResult
+from proxy.features.lookups.http_lookup import (
+    PUSH_NOTIFICATION_URL_MARKER,
+    HttpLookupClient,
+    HttpResult,
+)
 from proxy.features.stored_requests.request_store import RequestStore, stored_request_key
 from proxy.limits import counters as ids
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.lookup import Target, lookup
-from proxy.registrar.push import PushablePhone
+from proxy.registrar.push import PushRecipient
 from proxy.sip.header_ids import FROM
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.uri import parse_uri
@@ -39,17 +43,19 @@ if TYPE_CHECKING:
     from proxy.core.branch import Branch
     from proxy.core.context import WorkerContext
     from proxy.core.fork import Fork
-    from proxy.core.pending import Pending
+    from proxy.core.pending import PendingResult
     from proxy.core.relay import Relay
     from proxy.sip.message import Message
 
 PUSH_EVENT_BY_METHOD: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
-REGISTRATION_POLL_S: Final = 0.2  # interval for polling the location record
-SLOW_REGISTRATION_POLL_S: Final = 1.0  # the interval used later, when most phones have registered
-FAST_REGISTRATION_POLL_DURATION_S: Final = 6.0
+FAST_REGISTRATION_POLL_INTERVAL_S: Final = 0.2  # interval for polling the location record
+SLOW_REGISTRATION_POLL_INTERVAL_S: Final = (
+    1.0  # the interval used later, when most phones have registered
+)
+DURATION_OF_FAST_POLLING_S: Final = 6.0
 RESPONSE_TIMEOUT_BEFORE_PUSH_S: Final = 1.0  # response timeout before a reachable phone gets a push
 PUSH_SERVICE_TIMEOUT_S: Final = 10.0  # timeout for the push service
-STATUS_TIMEOUT: Final = 408  # after a transaction timeout the caller is gone
+STATUS_REQUEST_TIMEOUT: Final = 408  # after a transaction timeout the caller is gone
 # status of a branch whose phone did not wake; ranks below other 4xx
 STATUS_NO_REGISTER_AFTER_PUSH: Final = 430
 STATUS_PUSH_TOKEN_INVALID: Final = 410
@@ -67,7 +73,7 @@ class BranchAwaitingPush(TimerOwner):
         self,
         notifier: PushNotifier,
         branch: Branch,
-        push_contact: PushablePhone,
+        push_contact: PushRecipient,
         request: Message,
         now: float,
     ) -> None:
@@ -87,16 +93,16 @@ class BranchAwaitingPush(TimerOwner):
         """Poll for the phone's registration and schedule the next poll."""
         if not self.is_done_waiting:
             interval = (
-                REGISTRATION_POLL_S
-                if now < self.waiting_since + FAST_REGISTRATION_POLL_DURATION_S
-                else SLOW_REGISTRATION_POLL_S
+                FAST_REGISTRATION_POLL_INTERVAL_S
+                if now < self.waiting_since + DURATION_OF_FAST_POLLING_S
+                else SLOW_REGISTRATION_POLL_INTERVAL_S
             )
             # restart the timer first, because the poll may raise
             self.notifier.worker.transaction_layer.timers.start(now, interval, self, 0)
             if not self.notifier.poll_registration(self, now):
                 self.is_done_waiting = True
 
-    def resume(self, pending: Pending) -> None:
+    def resume(self, pending: PendingResult) -> None:
         """Handle the push service's response or timeout."""
         self.notifier.on_push_response(self, pending.outcome())
 
@@ -121,7 +127,7 @@ class PushNotifier(Feature):
         respond.
         """
         fork = cast("Fork", branch.fork)
-        request, push_client = fork.relay.message, branch.target.push_client
+        request, push_client = fork.relay.message, branch.target.push_notification_data
         if push_client is None or not self.triggers_push(request.method):
             return False
         waiting_branch = BranchAwaitingPush(self, branch, push_client, request, now)
@@ -129,7 +135,9 @@ class PushNotifier(Feature):
         if not is_awake and not self._store_and_push(waiting_branch, now):
             self._close_waiting_branch(waiting_branch, now)
             return True
-        self.worker.transaction_layer.timers.start(now, REGISTRATION_POLL_S, waiting_branch, 0)
+        self.worker.transaction_layer.timers.start(
+            now, FAST_REGISTRATION_POLL_INTERVAL_S, waiting_branch, 0
+        )
         return not is_awake
 
     def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
@@ -138,12 +146,12 @@ class PushNotifier(Feature):
         """
         fork = cast("Fork", branch.fork)
         target = branch.target
-        push_client = target.push_client
+        push_client = target.push_notification_data
         if (
             fork is None
             or fork.final_status
             or branch.is_failover_stopped
-            or status == STATUS_TIMEOUT
+            or status == STATUS_REQUEST_TIMEOUT
         ):
             return
         if (
@@ -152,7 +160,7 @@ class PushNotifier(Feature):
             or not self.triggers_push(fork.relay.message.method)
         ):
             return
-        target.push_client = push_client._replace(is_unreachable=True)
+        target.push_notification_data = push_client._replace(is_unreachable=True)
         fork.open_branch_count += 1
         fork.start_branch(target, branch.max_breadth, now)
 
@@ -165,7 +173,7 @@ class PushNotifier(Feature):
         key = stored_request_key(waiting_branch.request, waiting_branch.push_contact.token)
         # stored by a crashed worker, which already sent the push
         stored_expiry = self.request_store.stored_request_expiry(key)
-        expires_at = stored_expiry or now_s + int(push.timeout_s if push else 0)
+        expires_at = stored_expiry or now_s + int(push.wait_for_register_s if push else 0)
         if not self.request_store.store(key, relay, expires_at):
             self.worker.counters.add(ids.PUSH_NOTIFICATIONS_FAILED, 1)
             return False
@@ -191,7 +199,11 @@ class PushNotifier(Feature):
         body = orjson.dumps(push | waiting_branch.caller_id_for_push)
         worker.counters.add(ids.PUSH_NOTIFICATIONS_SENT, 1)
         lookup = worker.features[HttpLookupClient].start_lookup(
-            PUSH_SERVICE_PSEUDO_URL, body, "application/json", PUSH_SERVICE_TIMEOUT_S, worker.now
+            PUSH_NOTIFICATION_URL_MARKER,
+            body,
+            "application/json",
+            PUSH_SERVICE_TIMEOUT_S,
+            worker.now,
         )
         if lookup.is_done:
             self.on_push_response(waiting_branch, lookup.outcome())
@@ -212,7 +224,7 @@ class PushNotifier(Feature):
             if waiting_branch.branch.state == RESOLVING_DNS:
                 self._close_waiting_branch(waiting_branch, worker.now)
             editor = LocationEditor(
-                worker.registrar.table, worker.registrar.rules, worker.version_clock
+                worker.registrar.location_table, worker.registrar.rules, worker.record_version_clock
             )
             with suppress(ShmError):
                 editor.remove_push_token(
@@ -247,12 +259,12 @@ class PushNotifier(Feature):
             if fork is not None and branch.state == RESOLVING_DNS:
                 self._close_waiting_branch(waiting_branch, now)
             return self._remove_stored_request(waiting_branch)
-        phone = self._reregistered_target(waiting_branch)
+        phone = self._find_target_if_reregistered(waiting_branch)
         if phone is not None:
             self._call_woken_phone(waiting_branch, phone, now)
             return self._remove_stored_request(waiting_branch)
         if waiting_branch.stored_request_key and now >= waiting_branch.deadline:
-            self.worker.counters.add(ids.APPS_NOT_REGISTERED_AFTER_PUSH, 1)
+            self.worker.counters.add(ids.PHONES_NOT_REGISTERED_AFTER_PUSH, 1)
             self._send_cancel_push(waiting_branch)
             if branch.state == RESOLVING_DNS:
                 self._close_waiting_branch(waiting_branch, now)
@@ -264,22 +276,23 @@ class PushNotifier(Feature):
             return self._store_and_push(waiting_branch, now)
         return True
 
-    def _reregistered_target(self, waiting_branch: BranchAwaitingPush) -> Target | None:
+    def _find_target_if_reregistered(self, waiting_branch: BranchAwaitingPush) -> Target | None:
         """Return the routing target for a phone that has re-registered after a push notification
         and is reachable; otherwise None.
         """
         worker, push_client = self.worker, waiting_branch.push_contact
-        table = worker.registrar.table
+        table = worker.registrar.location_table
         commit_stamp = table.read_with_commit_stamp(push_client.aor)[1]
         if commit_stamp == waiting_branch.location_record_version:
             return None
         waiting_branch.location_record_version = commit_stamp
         for target in lookup(table, push_client.aor, "", worker.wall):
-            new_push_client = target.push_client
+            new_push_client = target.push_notification_data
             if (
                 new_push_client
                 and new_push_client.token == push_client.token
-                and new_push_client.last_register_id != push_client.last_register_id
+                and new_push_client.last_register_fingerprint
+                != push_client.last_register_fingerprint
             ):
                 return self._route_to_phone(waiting_branch, target)
         return None
@@ -292,7 +305,7 @@ class PushNotifier(Feature):
         worker, fork = self.worker, cast("Fork", waiting_branch.branch.fork)
         if HomeNodeRouter in worker.features:
             called_uri = fork.relay.request_uri
-            target = worker.features[HomeNodeRouter].target_via_other_node_after_push(
+            target = worker.features[HomeNodeRouter].home_node_target_for_pushed_phone(
                 waiting_branch.request, called_uri, phone
             )
             if target is not None:
@@ -303,7 +316,7 @@ class PushNotifier(Feature):
         self, waiting_branch: BranchAwaitingPush, phone: Target, now: float
     ) -> None:
         """Replace a waiting branch with one to the re-registered phone."""
-        self.worker.counters.add(ids.APPS_REGISTERED_AFTER_PUSH, 1)
+        self.worker.counters.add(ids.PHONES_REGISTERED_AFTER_PUSH, 1)
         branch, client = waiting_branch.branch, waiting_branch.branch.client_transaction
         old_target = branch.target
         if client is not None and (phone.uri, phone.received) == (
@@ -316,7 +329,7 @@ class PushNotifier(Feature):
                 )
             return
         fork = cast("Fork", branch.fork)
-        phone.push_client = None  # no second push
+        phone.push_notification_data = None  # no second push
         phone.headers = old_target.headers
         fork.open_branch_count += 1
         fork.start_branch(phone, branch.max_breadth, now)
@@ -334,7 +347,7 @@ class PushNotifier(Feature):
         This happens when the phone has not registered in time, and when a new branch replaces it.
         """
         fork = cast("Fork", waiting_branch.branch.fork)
-        waiting_branch.branch.target.push_client = None
+        waiting_branch.branch.target.push_notification_data = None
         fork.close_branch(waiting_branch.branch, STATUS_NO_REGISTER_AFTER_PUSH, None, now)
 
     def _send_cancel_push(self, waiting_branch: BranchAwaitingPush) -> None:
@@ -358,7 +371,7 @@ def push_caller_fields(relay: Relay) -> dict[str, str]:
     message, changes = relay.message, relay.pending_header_changes
     changed_from = changes.changed_value(FROM) if changes is not None else b""
     address = parse_name_addr(changed_from or message.value(message.first_header_index(FROM)))
-    if requests_identity_privacy(message, changes) or is_anonymous_uri(parse_uri(address.uri)):
+    if asks_for_identity_privacy(message, changes) or is_anonymous_uri(parse_uri(address.uri)):
         return {"caller": "", "name": ""}
     caller, name = (
         part.decode("utf-8", "replace")[:MAX_CALLER_ID_CHARS]

@@ -16,7 +16,7 @@ from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message
-from proxy.sip.uri import Uri, parse_uri, uri_with
+from proxy.sip.uri import Uri, parse_uri, replace_uri_parts
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
@@ -33,7 +33,7 @@ async def follow_redirect(
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
     domains = request.worker.registrar.rules.domains
-    phone = _take_redirecting_phone(request.fork, request.branch_count_before_last_relay)
+    phone = _find_redirector_and_suppress_3xx(request.fork, request.branch_count_before_last_relay)
     called_uri, response, visited = request.uri, outcome.response, request.aors_tried_in_redirects
     if visited is None:
         visited = request.aors_tried_in_redirects = []
@@ -42,7 +42,7 @@ async def follow_redirect(
     if phone is not None and len(visited) <= max_redirects:
         best_uri = _next_redirect_uri(response, phone, called_uri, domains, visited)
     if phone is None or not best_uri:
-        return _completed_outcome(480)
+        return _outcome_without_forwarding(480)
     return await _route_redirected(
         request, best_uri, phone.aor, _diversion_for_redirect(called_uri, response), max_redirects
     )
@@ -62,7 +62,7 @@ async def _route_redirected(
     message = _message_before_media_relay(request)
     # a copy of the current header changes
     changes = None if changes is None else changes.copy_without(())
-    referred_uri, relay.redirect_or_refer_uri = relay.redirect_or_refer_uri, new_uri
+    referred_uri, relay.uri_from_3xx_or_refer = relay.uri_from_3xx_or_refer, new_uri
     request.forwarded_by = user_for_aor(request.worker, owner)
     _record_forwarding_user(request, owner)
     relay.header_changes().add(b"Diversion", diversion_header)
@@ -75,13 +75,13 @@ async def _route_redirected(
             _record_forwarding_user(request, owner)
         outcome = request.outcome
         if outcome is None or outcome is previous_outcome:
-            outcome = _completed_outcome(request.fallback_response_status or 480)
+            outcome = _outcome_without_forwarding(request.fallback_response_status or 480)
         elif not outcome.status:
             await outcome
         # further redirects are billed to the new callee
         final_outcome = await follow_redirect(request, outcome, max_redirects)
     finally:
-        request.forwarded_by, relay.redirect_or_refer_uri = forwarder, referred_uri
+        request.forwarded_by, relay.uri_from_3xx_or_refer = forwarder, referred_uri
     if final_outcome.status >= 300:
         _record_forwarding_user(request, b"" if forwarder is None else forwarder.aor)
         request.set_request_uri(uri)
@@ -136,7 +136,7 @@ def _next_redirect_uri(
         try:
             uri = parse_uri(contact.uri.partition(b"?")[0])
             if uri.scheme == b"tel" or uri.host == phone_host:
-                uri = parse_uri(uri_with(called_uri, uri.user, None, None))
+                uri = parse_uri(replace_uri_parts(called_uri, uri.user, None, None))
             if domains.aor_key_for_uri(uri) not in visited:
                 return uri.raw
         except (BadMessage, ValueError):
@@ -155,7 +155,7 @@ def diversion_value(diverter: bytes, reason: bytes) -> bytes:
     return b"<%b>;reason=%b;counter=1" % (diverter, reason)
 
 
-def _take_redirecting_phone(fork: Fork | None, first_branch: int) -> Target | None:
+def _find_redirector_and_suppress_3xx(fork: Fork | None, first_branch: int) -> Target | None:
     """Return the registered phone that sent the 3xx to be followed. As a side effect, the status of
     every branch that got a 3xx is changed to 480.
 
@@ -175,7 +175,7 @@ def _take_redirecting_phone(fork: Fork | None, first_branch: int) -> Target | No
     return best.target if is_redirect and best.target.aor else None
 
 
-def _completed_outcome(status: int) -> Outcome:
+def _outcome_without_forwarding(status: int) -> Outcome:
     """Return the result of a request that was not forwarded: an `Outcome` that a policy can await
     and that already has the final status code `status`.
     """

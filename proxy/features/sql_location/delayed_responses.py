@@ -24,13 +24,13 @@ from proxy.limits.counters import (
 from proxy.registrar.binding import decode
 from proxy.registrar.record import binding_count
 from proxy.registrar.save import RegisterResult
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.process_table import Counters
 from proxy.storage.rejected_writes import RejectedWritesCache, aor_change_hash
 from proxy.versions.hlc import HybridClock
 
 
-class LocationTableProtocol(Protocol):
+class LocationTableInterface(Protocol):
     """The part of the location table's interface that is needed to check whether a REGISTER's
     change has reached the database.
     """
@@ -51,8 +51,8 @@ class DelayedRegisterResponses(Feature):
 
     def __init__(
         self,
-        change_ring: ChangeRing,
-        change_ring_reader_index: int,
+        table_change_ring: TableChangeRing,
+        storage_process_reader_index: int,
         max_wait_s: float,
         max_queue_length: int,
         retry_after_header: bytes,
@@ -60,8 +60,8 @@ class DelayedRegisterResponses(Feature):
         version_clock: HybridClock,
         rejected_writes: RejectedWritesCache,
     ) -> None:
-        self.change_ring = change_ring
-        self.change_ring_reader_index = change_ring_reader_index
+        self.table_change_ring = table_change_ring
+        self.storage_process_reader_index = storage_process_reader_index
         self.max_wait_s = max_wait_s
         self.max_queue_length = max_queue_length
         self.retry_after_header = retry_after_header
@@ -76,13 +76,15 @@ class DelayedRegisterResponses(Feature):
         bindings. Return False if the 200 can be sent at once.
         """
         worker = request.worker
-        return self.delay_response(request, result, worker.registrar.table, worker.now)
+        return self.queue_until_bindings_stored(
+            request, result, worker.registrar.location_table, worker.now
+        )
 
-    def delay_response(
+    def queue_until_bindings_stored(
         self,
         request: ServerRequest,
         result: RegisterResult,
-        table: LocationTableProtocol,
+        table: LocationTableInterface,
         now: float,
     ) -> bool:
         """Queue the 200 to a REGISTER until the database has stored the bindings.
@@ -96,9 +98,9 @@ class DelayedRegisterResponses(Feature):
         if result.is_record_changed:
             position, version = table.last_change_ring_position, self.version_clock.last_version
         else:
-            position = self.change_ring.head_position
+            position = self.table_change_ring.head_position
             version = _newest_binding_version(request, result, table)
-        if self.change_ring.processed_position(self.change_ring_reader_index) >= position:
+        if self.table_change_ring.processed_position(self.storage_process_reader_index) >= position:
             return self.rejected_writes.reload_if_changed() and self._reject_if_not_stored(
                 request, result, position, version
             )
@@ -115,7 +117,9 @@ class DelayedRegisterResponses(Feature):
         """Send the delayed responses to all REGISTERs whose binding changes have now reached the
         database. `data` is ignored; it exists only so that this method can be used as a callback.
         """
-        stored_position = self.change_ring.processed_position(self.change_ring_reader_index)
+        stored_position = self.table_change_ring.processed_position(
+            self.storage_process_reader_index
+        )
         # read after `stored_position`, so it has all rejections up to there
         has_new_rejections = self.rejected_writes.reload_if_changed()
         queue = self.queue
@@ -143,7 +147,7 @@ class DelayedRegisterResponses(Feature):
 
         The response is 500 if the database rejected the change, and 503 if the outcome is unknown.
         """
-        if position <= self.rejected_writes.all_listed_since_change_position:
+        if position <= self.rejected_writes.complete_from_ring_position:
             self._reply_503(request)
         elif aor_change_hash(result.aor, version) in self.rejected_writes.rejected_change_hashes:
             request.send_response(500, reason_phrase(500), b"", b"")
@@ -156,13 +160,15 @@ class DelayedRegisterResponses(Feature):
 
 
 def _newest_binding_version(
-    request: ServerRequest, result: RegisterResult, table: LocationTableProtocol
+    request: ServerRequest, result: RegisterResult, table: LocationTableInterface
 ) -> int:
     """Return the newest version among the bindings with this REGISTER's Call-ID, or 0."""
     record = table.read_with_commit_stamp(result.aor)[0]
     if record is None or binding_count(record) < 0:
         return 0
     versions = [
-        binding.version for binding in decode(record) if binding.call_id == request.message.call_id
+        binding.replication_version
+        for binding in decode(record)
+        if binding.call_id == request.message.call_id
     ]
     return max(versions, default=0)

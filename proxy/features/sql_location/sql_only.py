@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import DATABASE_WAIT_TIMEOUTS
 from proxy.registrar.commit import commit_location_record
@@ -25,45 +25,49 @@ from proxy.storage.queries import FieldValues, QueryKind
 if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
-StorageRequestSender = Callable[[int, FieldValues, Pending], None]
+StorageRequestSender = Callable[[int, FieldValues, PendingResult], None]
 LOCATION_RECORD_CACHE_TTL_S = 5.0  # a suspended policy may still look the record up this much later
 
 
 class PendingRegisterSave:
     """A REGISTER that is waiting for the storage process to save it."""
 
-    def __init__(self, client: SqlOnlyLocationClient, request: ServerRequest) -> None:
-        self.client = client
+    def __init__(self, location_client: SqlOnlyLocationClient, request: ServerRequest) -> None:
+        self.location_client = location_client
         self.request = request
 
-    def resume(self, pending: Pending) -> None:
+    def resume(self, pending: PendingResult) -> None:
         """Send the response that the storage process built, or 503 if it failed."""
         request, result = self.request, pending.result
         if result and result.status == 0 and result.rows:
             status, reason, headers = result.rows[0]
             request.send_response(int(status), reason, headers, b"")
         else:
-            self.client.reply_unavailable(request)
+            self.location_client.reply_unavailable(request)
 
 
 class PendingLocationFetch:
     """A request that is waiting for its Request-URI's bindings from the database."""
 
     def __init__(
-        self, client: SqlOnlyLocationClient, request: ServerRequest, policy: Any, key: bytes
+        self,
+        location_client: SqlOnlyLocationClient,
+        request: ServerRequest,
+        policy: Any,
+        aor_key: bytes,
     ) -> None:
-        self.client = client
+        self.location_client = location_client
         self.request = request
         self.policy = policy
-        self.key = key
+        self.aor_key = aor_key
 
-    def resume(self, pending: Pending) -> None:
+    def resume(self, pending: PendingResult) -> None:
         """Cache the fetched record and start the policy; reply 503 if the query failed."""
         result = pending.result
         if not result or result.status != 0:
-            self.client.reply_unavailable(self.request)
+            self.location_client.reply_unavailable(self.request)
             return
-        self.client.cache_record(self.key, result.rows[0][0] if result.rows else None)
+        self.location_client.cache_record(self.aor_key, result.rows[0][0] if result.rows else None)
         self.request.start(self.policy)
 
 
@@ -75,10 +79,13 @@ class SqlOnlyLocationClient(Feature):
     """
 
     def __init__(
-        self, worker: WorkerContext, send_request: StorageRequestSender, retry_after_header: bytes
+        self,
+        worker: WorkerContext,
+        storage_request_sender: StorageRequestSender,
+        retry_after_header: bytes,
     ) -> None:
         self.worker = worker
-        self.send_request = send_request
+        self.storage_request_sender = storage_request_sender
         self.retry_after_header = retry_after_header
         # expiry time per cached key, earliest first
         self.cache_expiry_by_key: OrderedDict[bytes, float] = OrderedDict()
@@ -101,12 +108,12 @@ class SqlOnlyLocationClient(Feature):
         if not request.ensure_transaction():
             return
         request.is_response_deferred = True
-        pending = Pending()
+        pending = PendingResult()
         pending.waiter = PendingRegisterSave(self, request)
         message, source = request.message, request.source
-        listener = self.worker.identity.listeners[request.listener].uri_target
+        listener = self.worker.server_identity.listeners[request.listener].hostport_with_uri_params
         fields: FieldValues = [message.data, source.sockaddr, listener]
-        self.send_request(int(QueryKind.REGISTER), fields, pending)
+        self.storage_request_sender(int(QueryKind.REGISTER), fields, pending)
 
     def _prefetch_location(self, request: ServerRequest, policy: Any) -> bool:
         """Start fetching the Request-URI's record; return True if the policy must not run yet."""
@@ -114,7 +121,7 @@ class SqlOnlyLocationClient(Feature):
             return False
         try:
             uri = parse_uri(request.message.request_uri)
-            if not self.worker.identity.is_ours(uri):
+            if not self.worker.server_identity.is_ours(uri):
                 return False
             key = self.worker.registrar.rules.domains.aor_key_for_uri(uri)
         except BadMessage:
@@ -123,14 +130,14 @@ class SqlOnlyLocationClient(Feature):
             return False
         if not request.ensure_transaction():
             return True  # already rejected
-        pending = Pending()
+        pending = PendingResult()
         pending.waiter = PendingLocationFetch(self, request, policy, key)
-        self.send_request(int(QueryKind.LOOK_UP_BINDINGS), [key], pending)
+        self.storage_request_sender(int(QueryKind.LOOK_UP_BINDINGS), [key], pending)
         return True
 
     def cache_record(self, key: bytes, payload: bytes | None) -> None:
         """Put a fetched record into the local location table, or remove it if it is empty."""
-        table = self.worker.registrar.table
+        table = self.worker.registrar.location_table
         count = binding_count(payload) if payload is not None else 0
         if count <= 0:
             payload = None
@@ -140,13 +147,13 @@ class SqlOnlyLocationClient(Feature):
         try:
             commit_location_record(table, key, table.read_with_commit_stamp(key)[1], payload)
         except ShmError:
-            self.worker.registrar.error_counts.table_full += 1
+            self.worker.registrar.error_counts.table_full_errors += 1
 
     def expire_fetched_records(self, now: float) -> None:
         """Remove the location records that were fetched a while ago from the worker's local
         table.
         """
-        table = self.worker.registrar.table
+        table = self.worker.registrar.location_table
         while self.cache_expiry_by_key and next(iter(self.cache_expiry_by_key.values())) <= now:
             key, _ = self.cache_expiry_by_key.popitem(last=False)
             table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.core.proxy_request import ProxyRequest
 from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.stir_shaken.verdict import (
@@ -21,10 +21,10 @@ from proxy.features.stir_shaken.verdict import (
     VerificationError,
 )
 
-CERTIFICATE_PSEUDO_URL_PREFIX: Final = "certificate:"  # prefix of the URL in a request to `lookups`
+CERTIFICATE_LOOKUP_URL_PREFIX: Final = "certificate:"  # prefix of the URL in a request to `lookups`
 MAX_CACHED_CERTIFICATES: Final = 4_096
 
-SignatureCheck = Callable[[bytes, bytes], bool]  # (signed data, signature)
+SignatureVerifier = Callable[[bytes, bytes], bool]  # (signed data, signature)
 
 
 class CertificateResult(NamedTuple):
@@ -34,8 +34,8 @@ class CertificateResult(NamedTuple):
     expires_at: float  # Unix time until which the result may be cached
     detail: str = ""  # the cause of a failure
     public_key: str = ""  # X9.62 point in hexadecimal
-    provider: str = ""  # service provider code
-    trust_id: str = ""  # identifies the settings under which the certificate was accepted
+    service_provider_code: str = ""  # service provider code
+    trust_settings_id: str = ""  # identifies the settings under which the certificate was accepted
 
     def encode(self) -> bytes:
         """Encode the result as JSON, for sending it from the `lookups` process to the worker."""
@@ -47,8 +47,8 @@ class SignerCertificate(NamedTuple):
     expiry.
     """
 
-    is_valid_signature: SignatureCheck
-    provider: str
+    signature_verifier: SignatureVerifier
+    service_provider_code: str
     expires_at: float
 
 
@@ -64,11 +64,11 @@ class SignerCertificateCache:
 
     def __init__(
         self,
-        start_lookup: Callable[[str], Pending],
-        load_key: Callable[[bytes], SignatureCheck],
+        start_lookup: Callable[[str], PendingResult],
+        load_key: Callable[[bytes], SignatureVerifier],
         trust_id: str,
     ) -> None:
-        self._start_http_lookup = start_lookup
+        self._http_lookup_function = start_lookup
         self._load_public_key = load_key
         self._trust_settings_id = trust_id
         self._certificates_by_url: OrderedDict[str, SignerCertificate] = OrderedDict()
@@ -88,7 +88,7 @@ class SignerCertificateCache:
         return it. Raise VerificationError if that fails.
         """
         request.count_policy_operation()
-        response: HttpResult = await self._start_http_lookup(CERTIFICATE_PSEUDO_URL_PREFIX + url)
+        response: HttpResult = await self._http_lookup_function(CERTIFICATE_LOOKUP_URL_PREFIX + url)
         if response.failure:
             detail = f"the certificate cannot be fetched: {response.failure}"
             raise VerificationError(STATUS_BAD_IDENTITY_INFO, detail)
@@ -96,9 +96,9 @@ class SignerCertificateCache:
         if result.status != STATUS_VERIFIED:
             raise VerificationError(result.status, result.detail)
         check = self._load_public_key(bytes.fromhex(result.public_key))
-        credential = SignerCertificate(check, result.provider, result.expires_at)
+        credential = SignerCertificate(check, result.service_provider_code, result.expires_at)
         # During a reload, `lookups` may still use the old revocation list for a moment.
-        if result.trust_id == self._trust_settings_id:
+        if result.trust_settings_id == self._trust_settings_id:
             self._certificates_by_url[url] = credential
             if len(self._certificates_by_url) > MAX_CACHED_CERTIFICATES:
                 self._certificates_by_url.popitem(last=False)

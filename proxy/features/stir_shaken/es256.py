@@ -30,7 +30,7 @@ def create_signer(key: ec.EllipticCurvePrivateKey) -> Callable[[bytes], bytes]:
     return sign
 
 
-def create_signature_check(point: bytes) -> Callable[[bytes, bytes], bool]:
+def create_signature_verifier(point: bytes) -> Callable[[bytes, bytes], bool]:
     """Return a function that checks (data, signature) against a public key in X9.62 form."""
     key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
 

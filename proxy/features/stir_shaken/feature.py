@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.registry import Features
+from proxy.core.registry import FeatureRegistry
 from proxy.core.relay import Relay
 from proxy.features.stir_shaken.numbers import calling_number
 from proxy.features.stir_shaken.passport import ATTESTATION_LEVELS, ORIGID_PATTERN
@@ -16,13 +16,17 @@ from proxy.features.stir_shaken.signing import AuthenticationService
 from proxy.features.stir_shaken.verdict import STATUS_USE_IDENTITY_HEADER, Verdict
 from proxy.features.stir_shaken.verification import UNSIGNED_VERDICT, VerificationService
 from proxy.features.stir_shaken.verstat import set_verstat
-from proxy.limits.counters import STIR_FAILED, STIR_UNSIGNED, STIR_VERIFIED
+from proxy.limits.counters import (
+    STIR_UNSIGNED_CALLS_RECEIVED,
+    STIR_VERIFICATIONS_FAILED,
+    STIR_VERIFIED,
+)
 from proxy.registrar.lookup import Target
 from proxy.transaction.timers import TimerOwner
 
 PASSPORT_REUSE_WINDOW_S: Final = 10  # a later attempt, such as a failover, gets a fresh iat
 CALL_STATE_CLEANUP_INTERVAL_S: Final = 1.0
-MAX_CALL_STATE_CLEANUP_CHECKS: Final = 3_600
+MAX_POLLS_FOR_FINAL_RESPONSE: Final = 3_600
 
 
 def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool:
@@ -75,10 +79,14 @@ async def verify_caller(request: ProxyRequest) -> Verdict:
     verdict = await feature.verifier.verify(request, caller)
     set_verstat(relay, caller, verdict.verstat)
     call = feature.get_or_create_call_state(request)
-    if call.verdict is None:  # the policy runs again for each redirect
-        failure = STIR_UNSIGNED if verdict.status == STATUS_USE_IDENTITY_HEADER else STIR_FAILED
+    if call.verification_result is None:  # the policy runs again for each redirect
+        failure = (
+            STIR_UNSIGNED_CALLS_RECEIVED
+            if verdict.status == STATUS_USE_IDENTITY_HEADER
+            else STIR_VERIFICATIONS_FAILED
+        )
         request.worker.counters.add(STIR_VERIFIED if verdict.ok else failure, 1)
-    call.verdict = verdict
+    call.verification_result = verdict
     call.update_cdr()
     return verdict
 
@@ -86,23 +94,24 @@ async def verify_caller(request: ProxyRequest) -> Verdict:
 class StirShakenCallState(TimerOwner):
     """The STIR/SHAKEN state of one INVITE: its signature and its verification result.
 
-    The object removes itself from the table `states_by_relay` once the INVITE has a final response.
+    The object removes itself from the table `call_states_by_invite` once the INVITE has a final
+    response.
     """
 
     def __init__(
-        self, request: ProxyRequest, states_by_relay: dict[Relay, StirShakenCallState]
+        self, request: ProxyRequest, call_states_by_invite: dict[Relay, StirShakenCallState]
     ) -> None:
         self.request = request
-        self.states_by_relay = states_by_relay
-        self.verdict: Verdict | None = None
+        self.call_states_by_invite = call_states_by_invite
+        self.verification_result: Verdict | None = None
         self.attestation_level = ""  # empty until the policy calls `attest`
         self.requested_origid = ""
         self.signed_origid = ""  # empty unless this server has added a `shaken` PASSporT
-        self.signed_at = 0
+        self.signed_at_unix_s = 0
         # the Request-URI and header changes when it was signed
         self.signed_uri_and_headers: object = None
         self.added_header_lines: list[bytes] = []
-        self.stored_cdr_fields: dict[bytes, bytes] = {}
+        self.cdr_fields_stored_in_dialog: dict[bytes, bytes] = {}
 
     def on_timer(self, timer: int, now: float) -> None:
         """Discard this state if the INVITE has had its final response, and otherwise check again
@@ -111,8 +120,8 @@ class StirShakenCallState(TimerOwner):
         request = self.request
         fork = request.fork
         is_finished = request.final_status or request.dropped or (fork and fork.final_status)
-        if is_finished or timer >= MAX_CALL_STATE_CLEANUP_CHECKS:
-            del self.states_by_relay[request.relay_state]
+        if is_finished or timer >= MAX_POLLS_FOR_FINAL_RESPONSE:
+            del self.call_states_by_invite[request.relay_state]
         else:
             request.worker.transaction_layer.timers.start(
                 now, CALL_STATE_CLEANUP_INTERVAL_S, self, timer + 1
@@ -123,7 +132,7 @@ class StirShakenCallState(TimerOwner):
 
         Return True if the request now has a `shaken` PASSporT.
         """
-        request, verdict = self.request, self.verdict
+        request, verdict = self.request, self.verification_result
         lines = request.relay_state.header_changes().lines_to_insert
         if self.added_header_lines:
             lines[:] = [line for line in lines if line not in self.added_header_lines]
@@ -133,7 +142,7 @@ class StirShakenCallState(TimerOwner):
         # Earlier lines stay listed, because a failed redirect restores the earlier changes.
         lines = request.relay_state.header_changes().lines_to_insert
         self.added_header_lines += [line for line in lines if line not in old_lines]
-        self.signed_origid, self.signed_at = signature.origid, request.worker.wall
+        self.signed_origid, self.signed_at_unix_s = signature.origid, request.worker.wall
         self.signed_uri_and_headers = self._current_uri_and_headers()
         self.update_cdr()
         return signature.has_passport
@@ -142,7 +151,7 @@ class StirShakenCallState(TimerOwner):
         """Return True if the request has changed or aged since it was signed."""
         if not self.attestation_level:
             return False
-        is_recent = self.request.worker.wall - self.signed_at < PASSPORT_REUSE_WINDOW_S
+        is_recent = self.request.worker.wall - self.signed_at_unix_s < PASSPORT_REUSE_WINDOW_S
         if is_recent and self.signed_uri_and_headers == self._current_uri_and_headers():
             return False
         # A policy may remove our Identity header on purpose, for a carrier that rejects it.
@@ -152,7 +161,7 @@ class StirShakenCallState(TimerOwner):
 
     def update_cdr(self) -> None:
         """Store the attestation, origid and verstat in the call's dialog, if it has one yet."""
-        dialog, verdict = self.request.relay_state.dialog, self.verdict
+        dialog, verdict = self.request.relay_state.dialog, self.verification_result
         if dialog is None:
             return
         level, origid = ("", "") if verdict is None else (verdict.attest, verdict.origid)
@@ -163,8 +172,8 @@ class StirShakenCallState(TimerOwner):
             b"origid": origid.encode(),
             b"verstat": b"" if verdict is None else verdict.verstat.encode(),
         }
-        if fields != self.stored_cdr_fields:
-            self.stored_cdr_fields = fields
+        if fields != self.cdr_fields_stored_in_dialog:
+            self.cdr_fields_stored_in_dialog = fields
             dialog.update_extensions(lambda record: fields)
 
     def _current_uri_and_headers(self) -> object:
@@ -182,24 +191,24 @@ class StirShaken(Feature):
     def __init__(self) -> None:
         self.signer: AuthenticationService | None = None
         self.verifier: VerificationService | None = None
-        self.states_by_relay: dict[Relay, StirShakenCallState] = {}
+        self.call_states_by_invite: dict[Relay, StirShakenCallState] = {}
 
-    def attach_hooks(self, features: Features) -> None:
+    def attach_hooks(self, features: FeatureRegistry) -> None:
         """Register this feature's routing hooks, and move it to the front of
-        `features.create_fork_hooks`.
+        `features.hooks_for_create_fork`.
 
         The `create_fork` hooks are called only until one of them creates a fork. In a later
         position, this feature's hook might never be called.
         """
         super().attach_hooks(features)
-        features.create_fork_hooks = (self, *features.create_fork_hooks[:-1])
+        features.hooks_for_create_fork = (self, *features.hooks_for_create_fork[:-1])
 
     def get_or_create_call_state(self, request: ProxyRequest) -> StirShakenCallState:
         """Return the STIR/SHAKEN state of an INVITE, creating it on first use."""
-        call = self.states_by_relay.get(request.relay_state)
+        call = self.call_states_by_invite.get(request.relay_state)
         if call is None:
-            call = self.states_by_relay[request.relay_state] = StirShakenCallState(
-                request, self.states_by_relay
+            call = self.call_states_by_invite[request.relay_state] = StirShakenCallState(
+                request, self.call_states_by_invite
             )
             worker = request.worker
             worker.transaction_layer.timers.start(
@@ -211,7 +220,7 @@ class StirShaken(Feature):
         """Sign the request again before it is forwarded, if it has changed or its signature is
         old.
         """
-        call = self.states_by_relay.get(request.relay_state)
+        call = self.call_states_by_invite.get(request.relay_state)
         if call is None:
             return
         if self.signer is not None and call.needs_new_signature():
@@ -225,6 +234,6 @@ class StirShaken(Feature):
         The `create_fork` routing hook is used only for its timing. It runs when the INVITE is first
         forwarded, and automatic dialog tracking does not create the record before then.
         """
-        call = self.states_by_relay.get(relay)
+        call = self.call_states_by_invite.get(relay)
         if call is not None:
             call.update_cdr()

@@ -109,7 +109,7 @@ def parse_identity(value: bytes) -> Passport | None:
     token = value.partition(b";")[0]
     parts = token.strip().split(b".")
     is_cacheable = len(parts[0]) + len(value) - len(token) <= _MAX_CACHED_HEADER_BYTES
-    read_header = _read_header_cached if is_cacheable else _read_header
+    read_header = _parse_passport_header_cached if is_cacheable else _parse_passport_header
     ppt, url = read_header(parts[0], value[len(token) :])
     if not ppt:
         return None
@@ -122,7 +122,7 @@ def parse_identity(value: bytes) -> Passport | None:
     )
 
 
-def _read_header(encoded_header: bytes, parameter_text: bytes) -> tuple[str, str]:
+def _parse_passport_header(encoded_header: bytes, parameter_text: bytes) -> tuple[str, str]:
     """Return a PASSporT's type and certificate URL; both are empty for an unsupported type."""
     parameters = {
         name.lower(): (bracketed or quoted or plain).decode("latin-1")
@@ -153,7 +153,7 @@ def _read_header(encoded_header: bytes, parameter_text: bytes) -> tuple[str, str
 
 
 # The header and the parameters are the same in all calls that one provider signs.
-_read_header_cached: Final = lru_cache(1_024)(_read_header)
+_parse_passport_header_cached: Final = lru_cache(1_024)(_parse_passport_header)
 
 
 def _passport_from_claims(

@@ -43,7 +43,7 @@ class AuthenticationService:
     """
 
     def __init__(self, encoder: PassportEncoder, secret: bytes, fresh_seconds: int) -> None:
-        self._encoder = encoder
+        self._passport_encoder = encoder
         self._origid_hash_key = blake2b(secret, person=b"stir origid", digest_size=32).digest()
         self._max_passport_age_s = fresh_seconds
 
@@ -63,7 +63,7 @@ class AuthenticationService:
         if original is not None:
             if original.orig == caller:
                 if may_divert:
-                    self._divert_signed_call(relay, original, passports)
+                    self._add_div_passport_to_signed_call(relay, original, passports)
                 return SigningResult(True)
             if not caller or caller == received_calling_number(relay):
                 return SigningResult(True)
@@ -79,7 +79,7 @@ class AuthenticationService:
             self._add_diversion(relay, caller, callee)
         return SigningResult(True, origid)
 
-    def _divert_signed_call(
+    def _add_div_passport_to_signed_call(
         self, relay: Relay, original: Passport, passports: list[Passport]
     ) -> None:
         """Add a `div` PASSporT to an already signed call that is forwarded to another number.
@@ -114,7 +114,7 @@ class AuthenticationService:
         may_have_date = changes.lines_to_insert or relay.message.has(DATE)
         if not (may_have_date and changes.values_after_changes(b"Date")):
             changes.add(b"Date", _sip_date(worker.wall))
-        changes.add(b"Identity", self._encoder.encode(ppt, claims))
+        changes.add(b"Identity", self._passport_encoder.encode(ppt, claims))
         worker.counters.add(STIR_SIGNED if ppt == PPT_SHAKEN else STIR_DIV_PASSPORTS_CREATED, 1)
 
     def _origid_of(self, relay: Relay) -> str:

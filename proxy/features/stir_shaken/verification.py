@@ -43,13 +43,13 @@ class VerificationService:
         for passport in passports:
             if passport.ppt == PPT_SHAKEN:
                 try:
-                    return await self._verify_chain(request, caller, passport, diversions)
+                    return await self._verify_passport_chain(request, caller, passport, diversions)
                 except VerificationError as error:
                     failures.append(Verdict(error.status, detail=error.detail))
         failures += [Verdict(item.status, detail=item.detail) for item in errors]
         return failures[0] if failures else UNSIGNED_VERDICT
 
-    async def _verify_chain(
+    async def _verify_passport_chain(
         self, request: ProxyRequest, caller: str, original: Passport, diversions: list[Passport]
     ) -> Verdict:
         """Verify a `shaken` PASSporT and its `div` PASSporTs; raise VerificationError on failure.
@@ -77,7 +77,9 @@ class VerificationService:
         credential = await self._check_signature(request, original)
         for passport in diversions:
             await self._check_signature(request, passport)
-        return Verdict(STATUS_VERIFIED, original.attest, original.origid, credential.provider)
+        return Verdict(
+            STATUS_VERIFIED, original.attest, original.origid, credential.service_provider_code
+        )
 
     async def _check_signature(
         self, request: ProxyRequest, passport: Passport
@@ -89,7 +91,7 @@ class VerificationService:
         credential = self._certificate_cache.get_cached_certificate(url, request.worker.wall)
         if credential is None:
             credential = await self._certificate_cache.fetch(request, url)
-        if not credential.is_valid_signature(passport.signed_data, passport.signature):
+        if not credential.signature_verifier(passport.signed_data, passport.signature):
             detail = f"the signature of the {passport.ppt} PASSporT is wrong"
             raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, detail)
         return credential

@@ -18,7 +18,7 @@ from proxy.sip.header_ids import FROM
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.uri import parse_uri
 
-_CALLER_HEADERS: Final = (
+_CALLER_IDENTITY_HEADER_NAMES: Final = (
     ASSERTED_IDENTITY_HEADER_NAME,
     b"P-Preferred-Identity",
     b"Remote-Party-ID",
@@ -50,7 +50,7 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
     sender = current
     if changes.lines_to_insert or changes.line_edits or _may_contain_verstat(message.data):
         sender = without_verstat(current)
-        for name in _CALLER_HEADERS:
+        for name in _CALLER_IDENTITY_HEADER_NAMES:
             lines = changes.values_after_changes(name)
             cleaned = [without_verstat(line) for line in lines]
             if cleaned != lines:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.sip.message import Message
 
-PLACEHOLDER_CONTACT: Final = b"waiting"  # dummy contact of every row
+DUMMY_CONTACT_FOR_STORED_REQUESTS: Final = b"waiting"  # dummy contact of every row
 ROWS_PER_SCAN_BATCH: Final = 500  # rows per scan step
 
 
@@ -42,19 +42,19 @@ class StoredRequest(NamedTuple):
     owner_node: int  # ID of the owning node
     owner_pid: int  # PID of the owning worker
     listener: int
-    sockaddr: bytes
-    data: bytes
+    source_sockaddr: bytes
+    raw_message: bytes
 
     def to_binding(self) -> Binding:
         """Encode the request as a `Binding`, because the table of stored requests uses the location
         table's format.
         """
-        binding = Binding(PLACEHOLDER_CONTACT)
-        binding.expires, binding.origin = self.expires_at, self.owner_node
-        binding.extensions = {
+        binding = Binding(DUMMY_CONTACT_FOR_STORED_REQUESTS)
+        binding.expires_at, binding.origin_node = self.expires_at, self.owner_node
+        binding.extension_fields = {
             b"by": b"%d %d" % (self.owner_pid, self.listener),
-            b"data": self.data,
-            b"from": self.sockaddr,
+            b"data": self.raw_message,
+            b"from": self.source_sockaddr,
         }
         return binding
 
@@ -66,25 +66,32 @@ def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
     if payload is None or binding_count(payload) < 1:
         return None
     binding = decode(payload)[0]
-    extensions = binding.extensions
+    extensions = binding.extension_fields
     if b"data" not in extensions:
         return None
     process, listener = map(int, extensions[b"by"].split())
     return StoredRequest(
-        binding.expires, binding.origin, process, listener, extensions[b"from"], extensions[b"data"]
+        binding.expires_at,
+        binding.origin_node,
+        process,
+        listener,
+        extensions[b"from"],
+        extensions[b"data"],
     )
 
 
 class RequestStore(Feature):
     """One worker's access to the shared table that keeps ringing requests for crash recovery.
 
-    Another worker can resume a stored request. `pid` is this worker's PID.
+    Another worker can resume a stored request. `worker_pid` is this worker's PID.
     """
 
-    def __init__(self, worker: WorkerContext, table: LocationTable, pid: int) -> None:
+    def __init__(
+        self, worker: WorkerContext, shared_request_table: LocationTable, worker_pid: int
+    ) -> None:
         self.worker = worker
-        self.table = table
-        self.pid = pid
+        self.shared_request_table = shared_request_table
+        self.worker_pid = worker_pid
 
     def on_invite_still_ringing(self, relay: Relay, deadline: int) -> bytes:
         """Store a ringing INVITE, so that another worker can resume its policy after a crash (rule
@@ -99,31 +106,41 @@ class RequestStore(Feature):
 
     def stored_request_expiry(self, key: bytes) -> int:
         """Return the expiry time of an already stored request, or 0 if it is not stored."""
-        row = _decode_stored_request(self.table.read_with_commit_stamp(key)[0])
+        row = _decode_stored_request(self.shared_request_table.read_with_commit_stamp(key)[0])
         return row.expires_at if row is not None else 0
 
     def store(self, key: bytes, relay: Relay, expires_at: int) -> bool:
         """Store a request until the wall-clock second `expires_at`; return False if that fails."""
         origin, source = self.worker.registrar.rules.node, relay.source
         data = relay.message.data
-        row = StoredRequest(expires_at, origin, self.pid, relay.listener, source.sockaddr, data)
+        row = StoredRequest(
+            expires_at, origin, self.worker_pid, relay.listener, source.sockaddr, data
+        )
         return self._write(key, row.to_binding())
 
     def remove(self, key: bytes) -> None:
         """Expire a stored request now, so that its removal is replicated to other nodes."""
-        if self.table.read_with_commit_stamp(key)[0] is not None:
-            tombstone = Binding(PLACEHOLDER_CONTACT)
-            tombstone.expires, tombstone.origin = self.worker.wall, self.worker.registrar.rules.node
+        if self.shared_request_table.read_with_commit_stamp(key)[0] is not None:
+            tombstone = Binding(DUMMY_CONTACT_FOR_STORED_REQUESTS)
+            tombstone.expires_at, tombstone.origin_node = (
+                self.worker.wall,
+                self.worker.registrar.rules.node,
+            )
             self._write(key, tombstone)
 
     def _write(self, key: bytes, binding: Binding) -> bool:
         """Write a stored request, encoded as `binding`, to the shared table; return False on
         failure.
         """
-        binding.version = self.worker.version_clock.next_version(self.worker.wall_ms, 0)
+        binding.replication_version = self.worker.record_version_clock.next_version(
+            self.worker.wall_ms, 0
+        )
         try:
             return commit_bindings(
-                self.table, key, self.table.read_with_commit_stamp(key)[1], [binding]
+                self.shared_request_table,
+                key,
+                self.shared_request_table.read_with_commit_stamp(key)[1],
+                [binding],
             )
         except ShmError:
             return False
@@ -131,18 +148,18 @@ class RequestStore(Feature):
     def delete_expired_requests(self, cutoffs: BindingExpiryCutoffs) -> None:
         """Delete the requests that were stored for crash recovery and have expired."""
         for keys in iter_batches(
-            partial(self.table.scan_expired, cutoffs.now), ROWS_PER_SCAN_BATCH
+            partial(self.shared_request_table.scan_expired, cutoffs.now), ROWS_PER_SCAN_BATCH
         ):
             for key in keys:
                 try:
-                    expire_bindings(self.table, key, cutoffs)
+                    expire_bindings(self.shared_request_table, key, cutoffs)
                 except ShmError:
                     continue
 
     def list_stored_requests(self) -> list[StoredRequest]:
         """Return the unexpired stored requests of all nodes."""
         rows: list[StoredRequest] = []
-        for batch in iter_batches(self.table.scan, ROWS_PER_SCAN_BATCH):
+        for batch in iter_batches(self.shared_request_table.scan, ROWS_PER_SCAN_BATCH):
             requests = [_decode_stored_request(payload) for _, payload in batch]
             rows += [
                 row for row in requests if row is not None and row.expires_at > self.worker.wall

@@ -13,21 +13,22 @@ from proxy.sip.uri cimport parse_uri
 
 cdef int FLAGS_OFFSET, FLAG_CALLER_TLS_VERIFIED, CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
 cdef int LEG_DESTINATION_INDEX, SOURCE_ADDRESS_INDEX
-cdef int PROVENANCE_FLAG_REGISTRATION, PROVENANCE_FLAG_TOLL_FRAUD, PROVENANCE_FLAG_SIGNED_ROUTE
-cdef int PROVENANCE_FLAG_3XX_OR_REFER
-cdef int PROVENANCE_FLAG_UNSIGNED_ROUTE
+cdef int TARGET_FROM_REGISTRATION_FLAG, TARGET_DENIED_AS_TOLL_FRAUD_FLAG
+cdef int TARGET_FROM_SIGNED_ROUTE_FLAG
+cdef int TARGET_FROM_3XX_OR_REFER_FLAG
+cdef int TARGET_FROM_UNSIGNED_ROUTE_FLAG
 
 cpdef bint is_destination_allowed(Relay relay, Target target, Address address) except -1
 @cython.locals(protected=ProtectedAddresses)
-cpdef bint is_protected_address(WorkerContext worker, Address address) except -1
+cpdef bint is_toll_fraud_protected_address(WorkerContext worker, Address address) except -1
 @cython.locals(dialog=Dialog, method=str, payload=bytes, leg=Py_ssize_t, seen_at=bytes,
                source=bytes, is_verified=bint, is_party=bint)
-cdef bint _is_allowed_for_dialog(Relay relay, Target target, Address address) except -1
+cdef bint _is_address_allowed_for_dialog(Relay relay, Target target, Address address) except -1
 cdef bint _reinvite_dials_new_number(Dialog dialog, bytes request_uri) except -1
 @cython.locals(message=Message)
-cdef bint _has_trusted_party_route_param(Relay relay) except -1
-cdef bint _is_allowed_for_party(
+cdef bint _route_proves_recipient_is_trusted(Relay relay) except -1
+cdef bint _is_address_allowed_for_party(
     WorkerContext worker, bytes party_address, Address address, str method) except -1
 @cython.locals(message=Message, tokens=bytes)
 cpdef bytes trusted_party_route_params(Relay relay, bint caller, bint callee)
-cdef bytes _trusted_party_route_param(Relay relay, bytes name, bytes caller_tag)
+cdef bytes _signed_trusted_host_route_param(Relay relay, bytes name, bytes caller_tag)

@@ -1,12 +1,13 @@
 """Toll fraud rules that decide whether a URI supplied by a user agent may route a request to a
 gateway or another trusted address (protected.py).
 
-`Target.provenance` says where the URI came from. A target that the policy built is not checked.
+`Target.uri_source_flags` says where the URI came from. A target that the policy built is not
+checked.
 
-    PROVENANCE_FLAG_REGISTRATION    allowed if the REGISTER came from that host
-    PROVENANCE_FLAG_3XX_OR_REFER    never allowed: the policy must route these itself
-    PROVENANCE_FLAG_SIGNED_ROUTE    allowed if the dialog's recipient is at a protected address
-    PROVENANCE_FLAG_UNSIGNED_ROUTE  allowed if the sender is trusted or has authenticated
+    TARGET_FROM_REGISTRATION_FLAG    allowed if the REGISTER came from that host
+    TARGET_FROM_3XX_OR_REFER_FLAG    never allowed: the policy must route these itself
+    TARGET_FROM_SIGNED_ROUTE_FLAG    allowed if the dialog's recipient is at a protected address
+    TARGET_FROM_UNSIGNED_ROUTE_FLAG  allowed if the sender is trusted or has authenticated
 """
 
 from __future__ import annotations
@@ -42,14 +43,14 @@ from proxy.features.toll_fraud.protected import (
     canonical_host,
     canonical_uri_host,
 )
-from proxy.features.toll_fraud.reporting import report_denial
+from proxy.features.toll_fraud.reporting import log_denied_request
 from proxy.limits.counters import REQUESTS_TO_FORBIDDEN_TARGETS
 from proxy.registrar.layout import (
-    PROVENANCE_FLAG_3XX_OR_REFER,
-    PROVENANCE_FLAG_REGISTRATION,
-    PROVENANCE_FLAG_SIGNED_ROUTE,
-    PROVENANCE_FLAG_TOLL_FRAUD,
-    PROVENANCE_FLAG_UNSIGNED_ROUTE,
+    TARGET_DENIED_AS_TOLL_FRAUD_FLAG,
+    TARGET_FROM_3XX_OR_REFER_FLAG,
+    TARGET_FROM_REGISTRATION_FLAG,
+    TARGET_FROM_SIGNED_ROUTE_FLAG,
+    TARGET_FROM_UNSIGNED_ROUTE_FLAG,
 )
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
@@ -75,25 +76,33 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
     If not, the denial is logged and counted, and `target` is marked as denied.
     """
     worker = relay.worker
-    if not is_protected_address(worker, address) and not _uri_has_gateway_host_name(
+    if not is_toll_fraud_protected_address(worker, address) and not _uri_has_gateway_host_name(
         worker, relay.next_hop(target).raw
     ):
         return True
-    if target.provenance == PROVENANCE_FLAG_REGISTRATION:
-        is_allowed, origin = _is_allowed_for_binding(worker, target, address), "registered contact"
-    elif target.provenance == PROVENANCE_FLAG_SIGNED_ROUTE:
-        is_allowed, origin = _is_allowed_for_dialog(relay, target, address), "in-dialog target"
-    elif target.provenance == PROVENANCE_FLAG_UNSIGNED_ROUTE:
+    if target.uri_source_flags == TARGET_FROM_REGISTRATION_FLAG:
+        is_allowed, origin = (
+            _is_address_allowed_for_binding(worker, target, address),
+            "registered contact",
+        )
+    elif target.uri_source_flags == TARGET_FROM_SIGNED_ROUTE_FLAG:
+        is_allowed, origin = (
+            _is_address_allowed_for_dialog(relay, target, address),
+            "in-dialog target",
+        )
+    elif target.uri_source_flags == TARGET_FROM_UNSIGNED_ROUTE_FLAG:
         is_known = bool(relay.authenticated_caller) or is_trusted_source(worker, relay.source)
         is_allowed = is_known or relay.message.method not in CHARGEABLE_METHODS
         origin = "in-dialog target"
     else:
         is_allowed, origin = False, "redirect or transfer target"
     if not is_allowed:
-        target.provenance |= PROVENANCE_FLAG_TOLL_FRAUD
+        target.uri_source_flags |= TARGET_DENIED_AS_TOLL_FRAUD_FLAG
         worker.counters.add(REQUESTS_TO_FORBIDDEN_TARGETS, 1)
         detail = b"%b %b leads to %b" % (origin.encode(), target.uri, address.hostport)
-        report_denial(relay, REJECTED_FORBIDDEN_TARGET, denial_status(target), detail, target.aor)
+        log_denied_request(
+            relay, REJECTED_FORBIDDEN_TARGET, denial_status(target), detail, target.aor
+        )
     return is_allowed
 
 
@@ -103,16 +112,18 @@ def denial_status(target: Target) -> int:
     It is 480 for a registered contact, as if the phone were unreachable, and otherwise 403.
     """
     return (
-        STATUS_UNAVAILABLE if target.provenance & PROVENANCE_FLAG_REGISTRATION else STATUS_FORBIDDEN
+        STATUS_UNAVAILABLE
+        if target.uri_source_flags & TARGET_FROM_REGISTRATION_FLAG
+        else STATUS_FORBIDDEN
     )
 
 
-def is_protected_address(worker: WorkerContext, address: Address) -> bool:
+def is_toll_fraud_protected_address(worker: WorkerContext, address: Address) -> bool:
     """Return True if toll fraud protection guards `address`, because it is a gateway, a trusted
     address, this node or a cluster peer.
     """
     protected: ProtectedAddresses = worker.features[ProtectedAddresses]
-    return protected.contains(worker.identity, address)
+    return protected.contains(worker.server_identity, address)
 
 
 def is_trusted_source(worker: WorkerContext, source: Address) -> bool:
@@ -122,7 +133,7 @@ def is_trusted_source(worker: WorkerContext, source: Address) -> bool:
 
 def _is_gateway_host(worker: WorkerContext, host: bytes) -> bool:
     gateways = worker.features[ProtectedAddresses].gateways
-    return gateways is not None and host in gateways.sources.hosts
+    return gateways is not None and host in gateways.index_by_source_address.hosts
 
 
 def _uri_has_gateway_host_name(worker: WorkerContext, uri: bytes) -> bool:
@@ -146,16 +157,18 @@ def mark_target_as_redirected(relay: Relay, target: Target) -> None:
 
     A target whose host the policy has replaced is not marked.
     """
-    if not target.provenance and canonical_uri_host(target.uri) == canonical_uri_host(
-        relay.redirect_or_refer_uri
+    if not target.uri_source_flags and canonical_uri_host(target.uri) == canonical_uri_host(
+        relay.uri_from_3xx_or_refer
     ):
-        target.provenance = PROVENANCE_FLAG_3XX_OR_REFER
+        target.uri_source_flags = TARGET_FROM_3XX_OR_REFER_FLAG
 
 
 # -- bindings --------------------------------------------------------------------------------------
 
 
-def _is_allowed_for_binding(worker: WorkerContext, binding: Target, address: Address) -> bool:
+def _is_address_allowed_for_binding(
+    worker: WorkerContext, binding: Target, address: Address
+) -> bool:
     """Return True if a request for a registered contact may go to the protected `address`.
 
     `address` is a gateway or another trusted host. Toll fraud protection allows it if the REGISTER
@@ -174,7 +187,7 @@ def _is_allowed_for_binding(worker: WorkerContext, binding: Target, address: Add
     hops = [(uri, [host, *hosts]) for uri in later_uris] + [(binding.uri, hosts[-1:])]
     return not any(
         canonical_uri_host(uri) not in allowed_hosts
-        and _is_protected_host_behind_edge_proxy(worker, uri, hosts[0], uri in later_uris)
+        and _is_trusted_host_behind_edge_proxy(worker, uri, hosts[0], uri in later_uris)
         for uri, allowed_hosts in hops
     )
 
@@ -186,24 +199,24 @@ def verified_register_source_hosts(worker: WorkerContext, binding: Target) -> li
     and counts only if a trusted proxy has recorded it there.
     """
     hosts: list[bytes] = []
-    for text in binding.registered_from.split():
+    for text in binding.source_hosts_of_register.split():
         hosts.append(canonical_host(text))
         address = address_if_ip_literal(hosts[-1], 0)
-        if address is None or not _is_protected_host(worker, address):
+        if address is None or not _is_own_or_trusted_host(worker, address):
             break
     return hosts
 
 
-def _is_protected_host(worker: WorkerContext, address: Address) -> bool:
+def _is_own_or_trusted_host(worker: WorkerContext, address: Address) -> bool:
     """Return True if a host is this machine, a gateway, a trusted address or a cluster peer.
 
     The port is ignored.
     """
-    is_own_host = any(address.host == host for host, _ in worker.identity.local_host_ports)
-    return is_own_host or is_protected_address(worker, address)
+    is_own_host = any(address.host == host for host, _ in worker.server_identity.local_host_ports)
+    return is_own_host or is_toll_fraud_protected_address(worker, address)
 
 
-def _is_protected_host_behind_edge_proxy(
+def _is_trusted_host_behind_edge_proxy(
     worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool
 ) -> bool:
     """Return True if the edge proxy `edge` would forward a request to a gateway or another trusted
@@ -219,7 +232,7 @@ def _is_protected_host_behind_edge_proxy(
     address = address_in_uri(uri)
     if address is None:
         return _uri_has_gateway_host_name(worker, uri)
-    if not is_protected_address(worker, address):
+    if not is_toll_fraud_protected_address(worker, address):
         return False
     host = canonical_address_host(address)
     # a second interface of the edge proxy
@@ -238,9 +251,9 @@ def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: byt
     the `address` table.
     """
     gateways = worker.features[ProtectedAddresses].gateways
-    if gateways is not None and other_host in gateways.sources.hosts:
-        host_gateways = gateways.sources.gateways_at_host(host)
-        other_gateways = gateways.sources.gateways_at_host(other_host)
+    if gateways is not None and other_host in gateways.index_by_source_address.hosts:
+        host_gateways = gateways.index_by_source_address.gateways_at_host(host)
+        other_gateways = gateways.index_by_source_address.gateways_at_host(other_host)
         member_sets = (set(item.members) for item in gateways.sets.values())
         return any(members & host_gateways and members & other_gateways for members in member_sets)
     group = worker.features[ProtectedAddresses].address_group_id(host)
@@ -250,7 +263,7 @@ def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: byt
 # -- dialogs ---------------------------------------------------------------------------------------
 
 
-def _is_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bool:
+def _is_address_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bool:
     """Return True if toll fraud protection lets an in-dialog request go to `address`.
 
     That address is a gateway or another trusted host. The request's recipient must be known to be
@@ -267,9 +280,11 @@ def _is_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bo
         elif get_u32(payload, FLAGS_OFFSET) & FLAG_CALLER_TLS_VERIFIED:
             is_verified = True
         if is_verified or seen_at:
-            is_party = is_verified or _is_allowed_for_party(relay.worker, seen_at, address, method)
+            is_party = is_verified or _is_address_allowed_for_party(
+                relay.worker, seen_at, address, method
+            )
             # on the second pass of a spiral, the Route parameters prove the party
-            if not is_party and not _has_trusted_party_route_param(relay):
+            if not is_party and not _route_proves_recipient_is_trusted(relay):
                 return False
             return method != "INVITE" or not _reinvite_dials_new_number(dialog, target.uri)
     if method not in CHARGEABLE_METHODS:
@@ -281,11 +296,13 @@ def _is_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bo
     ):
         return True  # that node checks the next hop
     if is_dialog_record_missing(relay):
-        return method != "REFER" and not _dials_unverified_number(relay, target.uri, address)
-    return _has_trusted_party_route_param(relay)
+        return method != "REFER" and not _dials_number_not_signed_in_route(
+            relay, target.uri, address
+        )
+    return _route_proves_recipient_is_trusted(relay)
 
 
-def _dials_unverified_number(relay: Relay, request_uri: bytes, address: Address) -> bool:
+def _dials_number_not_signed_in_route(relay: Relay, request_uri: bytes, address: Address) -> bool:
     """Return True if the Request-URI of an in-dialog request contains a phone number that the
     sender may have made up.
 
@@ -294,8 +311,10 @@ def _dials_unverified_number(relay: Relay, request_uri: bytes, address: Address)
     """
     if not _dials_new_number(request_uri, b"", b""):
         return False
-    token = callee_contact_token(relay.worker.signer, relay.message, request_uri, address.host)
-    return not (relay.from_caller and contains_text(relay.flow_tokens, token))
+    token = callee_contact_token(
+        relay.worker.branch_and_route_signer, relay.message, request_uri, address.host
+    )
+    return not (relay.is_sent_by_caller and contains_text(relay.flow_tokens, token))
 
 
 def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
@@ -308,17 +327,19 @@ def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
     return _dials_new_number(request_uri, contact, dialog.extension(b"number"))
 
 
-def _has_trusted_party_route_param(relay: Relay) -> bool:
+def _route_proves_recipient_is_trusted(relay: Relay) -> bool:
     """Return True if an in-dialog request's Route proves that its recipient is a trusted host.
 
     Gateways count as trusted hosts. The proof is a signed parameter that this server put into its
     Record-Route.
     """
-    param_prefix = TRUSTED_CALLEE_ROUTE_PARAM if relay.from_caller else TRUSTED_CALLER_ROUTE_PARAM
+    param_prefix = (
+        TRUSTED_CALLEE_ROUTE_PARAM if relay.is_sent_by_caller else TRUSTED_CALLER_ROUTE_PARAM
+    )
     message = relay.message
-    caller_tag = message.from_tag if relay.from_caller else message.to_tag
+    caller_tag = message.from_tag if relay.is_sent_by_caller else message.to_tag
     return contains_text(
-        relay.flow_tokens, _trusted_party_route_param(relay, param_prefix, caller_tag)
+        relay.flow_tokens, _signed_trusted_host_route_param(relay, param_prefix, caller_tag)
     )
 
 
@@ -327,21 +348,21 @@ def is_dialog_record_missing(relay: Relay) -> bool:
 
     The call has ended, the request has an invented tag, or the record was lost in a failover.
     """
-    return relay.did not in (b"", PLACEHOLDER_DIALOG_ID)
+    return relay.dialog_id not in (b"", PLACEHOLDER_DIALOG_ID)
 
 
-def dials_number_at_protected_host(relay: Relay, target: Target) -> bool:
+def dials_number_at_trusted_host(relay: Relay, target: Target) -> bool:
     """Return True if a request would dial a phone number at a gateway or another trusted host."""
     worker, hop = relay.worker, relay.next_hop(target).raw
     address = address_in_uri(hop)
     if address is None:
         return _uri_has_gateway_host_name(worker, hop) and _dials_new_number(target.uri, b"", b"")
-    return is_protected_address(worker, address) and _dials_unverified_number(
+    return is_toll_fraud_protected_address(worker, address) and _dials_number_not_signed_in_route(
         relay, target.uri, address
     )
 
 
-def _is_allowed_for_party(
+def _is_address_allowed_for_party(
     worker: WorkerContext, party_address: bytes, address: Address, method: str
 ) -> bool:
     """Return True if an in-dialog request for a party may go to `address`, a gateway or trusted
@@ -350,7 +371,7 @@ def _is_allowed_for_party(
     The party's location is taken to be `party_address`, the address that the INVITE came from or
     was sent to. Its Contact is not trusted.
     """
-    if party_address == address.uri_target:
+    if party_address == address.hostport_with_uri_params:
         return True
     seen_address = address_in_uri(b"sip:" + party_address)
     if seen_address is None:
@@ -358,14 +379,14 @@ def _is_allowed_for_party(
     host = canonical_address_host(seen_address)
     if host == canonical_address_host(address):
         return True
-    if not is_protected_address(worker, seen_address):
+    if not is_toll_fraud_protected_address(worker, seen_address):
         return False
-    return method not in CHARGEABLE_METHODS or _may_reach_party_at_host(
+    return method not in CHARGEABLE_METHODS or _is_allowed_alternate_host(
         worker, host, canonical_address_host(address)
     )
 
 
-def _may_reach_party_at_host(worker: WorkerContext, party_host: bytes, other_host: bytes) -> bool:
+def _is_allowed_alternate_host(worker: WorkerContext, party_host: bytes, other_host: bytes) -> bool:
     """Return True if in-dialog requests may go to `other_host`, although the call with their
     recipient was set up through `party_host`.
 
@@ -407,30 +428,31 @@ def trusted_party_route_params(relay: Relay, caller: bool, callee: bool) -> byte
     if message.to_tag:
         return b""
     tokens = (
-        _trusted_party_route_param(relay, TRUSTED_CALLER_ROUTE_PARAM, message.from_tag)
+        _signed_trusted_host_route_param(relay, TRUSTED_CALLER_ROUTE_PARAM, message.from_tag)
         if caller
         else b""
     )
     return (
-        tokens + _trusted_party_route_param(relay, TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag)
+        tokens
+        + _signed_trusted_host_route_param(relay, TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag)
         if callee
         else tokens
     )
 
 
-def _trusted_party_route_param(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
+def _signed_trusted_host_route_param(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
     """Return the signed Record-Route parameter which says that a party of the call is a gateway or
     another trusted host.
     """
-    return name + relay.worker.signer.route_cookie(
-        relay.message.call_id, caller_tag, name + relay.did
+    return name + relay.worker.branch_and_route_signer.route_cookie(
+        relay.message.call_id, caller_tag, name + relay.dialog_id
     )
 
 
 # -- requests that the server originates -----------------------------------------------------------
 
 
-def is_generated_request_allowed(
+def may_originate_in_dialog_request(
     worker: WorkerContext,
     record: DialogRecord,
     leg: Leg,
@@ -441,29 +463,29 @@ def is_generated_request_allowed(
     """Return True if toll fraud protection lets a server-generated in-dialog request go to
     `address`. A denial is logged.
     """
-    if not is_protected_address(worker, address):
+    if not is_toll_fraud_protected_address(worker, address):
         return True
     if not record.source or (to_caller and record.flags & FLAG_CALLER_TLS_VERIFIED):
         return True  # OpenSIPS records no source
     seen_at = record.source if to_caller else leg.destination
-    is_allowed = _is_allowed_for_party(worker, seen_at, address, method)
-    return is_allowed or _deny_generated_request(worker, method, address)
+    is_allowed = _is_address_allowed_for_party(worker, seen_at, address, method)
+    return is_allowed or _deny_server_originated_request(worker, method, address)
 
 
-def is_generated_request_to_binding_allowed(
+def may_originate_request_to_binding(
     worker: WorkerContext, binding: Target, method: str, address: Address
 ) -> bool:
     """Return True if toll fraud protection lets a server-generated request for a registered contact
     go to `address`. A denial is logged.
     """
-    if not binding.provenance or not is_protected_address(worker, address):
+    if not binding.uri_source_flags or not is_toll_fraud_protected_address(worker, address):
         return True
-    return _is_allowed_for_binding(worker, binding, address) or _deny_generated_request(
-        worker, method, address
-    )
+    return _is_address_allowed_for_binding(
+        worker, binding, address
+    ) or _deny_server_originated_request(worker, method, address)
 
 
-def _deny_generated_request(worker: WorkerContext, method: str, address: Address) -> bool:
+def _deny_server_originated_request(worker: WorkerContext, method: str, address: Address) -> bool:
     """Log and count a server-generated request that toll fraud protection has denied. The result is
     always False.
     """

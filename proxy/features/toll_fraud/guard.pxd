@@ -13,11 +13,11 @@ from proxy.sip.message cimport Message
 
 cdef class TollFraudGuard(Feature):
     cdef ProtectedAddresses protected_addresses
-    cdef object dialog_replication_wait
+    cdef object messages_awaiting_replication
     cpdef object on_in_dialog_request(self, Relay relay, object policy)
     @cython.locals(received=ServerRequest)
     cpdef before_relay(self, object request, list targets)
-    cpdef on_relay_without_targets(self, Relay relay, Target target, bint has_own_route)
+    cpdef on_relay_to_default_target(self, Relay relay, Target target, bint has_own_route)
     @cython.locals(protected=ProtectedAddresses, identity=ServerIdentity, is_suspect=bint,
                    to_protected=bint, from_trusted=bint)
     cpdef int check_destination(

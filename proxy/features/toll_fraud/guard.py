@@ -25,7 +25,7 @@ from proxy.features.toll_fraud.unreplicated import (
     drop_until_retransmitted,
     must_wait_for_dialog_replication,
 )
-from proxy.registrar.layout import PROVENANCE_FLAG_UNSIGNED_ROUTE
+from proxy.registrar.layout import TARGET_FROM_UNSIGNED_ROUTE_FLAG
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -40,7 +40,7 @@ class TollFraudGuard(Feature):
 
     def __init__(self, protected: ProtectedAddresses) -> None:
         self.protected_addresses = protected
-        self.dialog_replication_wait = MessagesAwaitingDialogReplication()
+        self.messages_awaiting_replication = MessagesAwaitingDialogReplication()
 
     def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:
         """Return the handler to run for an in-dialog request. For a REFER, it identifies the sender
@@ -50,7 +50,7 @@ class TollFraudGuard(Feature):
         """
         is_refer = _is_refer(relay.message)
         lacks_record = (relay.is_invite or is_refer) and must_wait_for_dialog_replication(relay)
-        if lacks_record and self.dialog_replication_wait.must_wait_for_record(
+        if lacks_record and self.messages_awaiting_replication.must_wait_for_record(
             relay.message, relay.worker.now
         ):
             return drop_until_retransmitted
@@ -62,14 +62,14 @@ class TollFraudGuard(Feature):
         if _is_refer(received.message) and not received.is_from_peer_node:
             reject_refer_if_unauthorized(request, targets)
 
-    def on_relay_without_targets(self, relay: Relay, target: Target, has_own_route: bool) -> None:
+    def on_relay_to_default_target(self, relay: Relay, target: Target, has_own_route: bool) -> None:
         """Mark a target that a user agent chose, not the policy, so that it is checked for toll
         fraud.
         """
-        if relay.redirect_or_refer_uri:
+        if relay.uri_from_3xx_or_refer:
             mark_target_as_redirected(relay, target)
         elif not has_own_route and len(relay.message.to_tag) > 0:
-            target.provenance = PROVENANCE_FLAG_UNSIGNED_ROUTE
+            target.uri_source_flags = TARGET_FROM_UNSIGNED_ROUTE_FLAG
 
     def check_destination(
         self, relay: Relay, target: Target, address: Address, is_from_dns: bool
@@ -79,13 +79,13 @@ class TollFraudGuard(Feature):
 
         An address from DNS is always examined, because the host name may be that of a gateway.
         """
-        protected, identity = self.protected_addresses, relay.worker.identity
-        is_suspect = target.provenance != 0 and (
+        protected, identity = self.protected_addresses, relay.worker.server_identity
+        is_suspect = target.uri_source_flags != 0 and (
             is_from_dns or protected.contains(identity, address)
         )
         if is_suspect and not is_destination_allowed(relay, target, address):
             return denial_status(target)
-        if relay.is_invite and relay.record_route and relay.dialog is None:
+        if relay.is_invite and relay.adds_record_route and relay.dialog is None:
             to_protected = protected.contains(identity, address)
             from_trusted = protected.is_trusted_source(relay.source)
             relay.extra_route_params = b""

@@ -13,14 +13,14 @@ from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
-from proxy.dialog.layout import LEG_FLAG_NOT_REGISTERED_PHONE, LEG_TAG_INDEX
+from proxy.dialog.layout import LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
 from proxy.errors import BadMessage
 from proxy.features.auth.authentication import Authentication
 from proxy.features.home_nodes.forwarding import HomeNodeRouter
 from proxy.features.toll_fraud.destinations import (
     address_in_uri,
-    is_protected_address,
+    is_toll_fraud_protected_address,
     verified_register_source_hosts,
 )
 from proxy.features.toll_fraud.protected import canonical_uri_host
@@ -69,9 +69,9 @@ def find_dialog_party(
     if not is_party_present(record, is_caller):
         return DialogParty(b"", host, None)
     if not is_caller:
-        aor = record.answered_by or local_aor(worker, record.to_uri)
+        aor = record.answered_by_aor or local_aor(worker, record.to_uri)
         binding = _find_binding_at_host(
-            worker, aor, leg.contact, host, bool(leg.flags & LEG_FLAG_NOT_REGISTERED_PHONE)
+            worker, aor, leg.contact, host, bool(leg.flags & LEG_FLAG_CALLEE_IS_EXTERNAL)
         )
         return DialogParty(aor if binding is not None else b"", host, binding)
     account, claimed = caller_account(record), local_aor(worker, record.from_uri)
@@ -102,7 +102,11 @@ def _find_binding_at_host(
 def get_live_bindings(worker: WorkerContext, aor: bytes) -> list[Target]:
     """Return the unexpired bindings of an AoR; an empty list if `aor` is empty."""
     registrar = worker.registrar
-    return lookup(registrar.table, aor, "", worker.wall, registrar.error_counts) if aor else []
+    return (
+        lookup(registrar.location_table, aor, "", worker.wall, registrar.error_counts)
+        if aor
+        else []
+    )
 
 
 def find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target | None:
@@ -136,7 +140,11 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
         return False
     # Any user can register a Contact or a Path at a gateway's address.
     address = address_in_uri(hop)
-    return not binding.provenance or address is None or not is_protected_address(worker, address)
+    return (
+        not binding.uri_source_flags
+        or address is None
+        or not is_toll_fraud_protected_address(worker, address)
+    )
 
 
 def local_aor(worker: WorkerContext, uri: bytes) -> bytes:

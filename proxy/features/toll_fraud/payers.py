@@ -16,7 +16,7 @@ def user_for_aor(worker: WorkerContext, aor: bytes) -> User:
     auth = worker.features.get(Authentication)
     if auth is None:
         return User(name, domain, domain)
-    is_own_realm = auth.rules.use_domain or domain in worker.identity.domains.served
+    is_own_realm = auth.rules.use_domain or domain in worker.server_identity.domains.served
     realm = auth.rules.realm or (domain if is_own_realm else auth.rules.default_realm)
     return User(name, realm, domain)
 

@@ -7,7 +7,7 @@ from proxy.sip.address cimport Address
 
 @cython.final
 cdef class ProtectedAddresses:
-    cdef readonly AddressGroups table
+    cdef readonly AddressGroups address_groups
     cdef readonly object gateways
     cdef GatewaySourceIndex _gateway_sources
     cdef readonly frozenset cluster_hosts

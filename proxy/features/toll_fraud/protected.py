@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from proxy.core.local_names import ServerIdentity
-from proxy.core.registry import Features
+from proxy.core.registry import FeatureRegistry
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import ANY_GROUP, AddressGroups
 from proxy.gateways.sources import GatewaySourceIndex
@@ -32,12 +32,12 @@ class ProtectedAddresses:
     which may trust a request because it comes from this server.
     """
 
-    def __init__(self, table: AddressGroups) -> None:
-        self.table = table
+    def __init__(self, address_groups: AddressGroups) -> None:
+        self.address_groups = address_groups
         self.set_gateways(None)
         self.cluster_hosts: frozenset[bytes] = frozenset()
 
-    def attach_hooks(self, features: Features) -> None:
+    def attach_hooks(self, features: FeatureRegistry) -> None:
         """Forget the known gateways when the worker's features are set up again, as on a
         configuration reload.
 
@@ -51,7 +51,9 @@ class ProtectedAddresses:
         imports this one.
         """
         self.gateways = gateways
-        self._gateway_sources: GatewaySourceIndex | None = gateways and gateways.sources
+        self._gateway_sources: GatewaySourceIndex | None = (
+            gateways and gateways.index_by_source_address
+        )
 
     def set_cluster_hosts(self, hosts: Iterable[bytes]) -> None:
         """Replace the hosts of the other cluster nodes and of the virtual IPs."""
@@ -73,11 +75,14 @@ class ProtectedAddresses:
             return True
         if host is not address.host:  # embedded in IPv6
             return self.address_group_id(host) >= 0
-        return len(self.table.entries) > 0 and len(self.table.entries_for_host(address)) > 0
+        return (
+            len(self.address_groups.entries) > 0
+            and len(self.address_groups.entries_for_host(address)) > 0
+        )
 
     def address_group_id(self, host: bytes) -> int:
         """Return the group of a host in the `address` table, on any port; -1 if it has none."""
-        row = self.table.find_matching_entry(ANY_GROUP, host.decode("ascii", "replace"))
+        row = self.address_groups.find_matching_entry(ANY_GROUP, host.decode("ascii", "replace"))
         return -1 if row is None else row.group
 
     def is_trusted_source(self, source: Address) -> bool:
@@ -87,13 +92,16 @@ class ProtectedAddresses:
         """
         gateways = self.gateways
         if gateways is not None:
-            if source.host in gateways.sources.hosts:
+            if source.host in gateways.index_by_source_address.hosts:
                 return True
-            if source.name and not gateways.configured_host_names.isdisjoint(
-                source.name.split(b",")
+            if source.tls_server_name and not gateways.configured_host_names.isdisjoint(
+                source.tls_server_name.split(b",")
             ):
                 return True
-        return len(self.table.entries) > 0 and self.table.group_id_for_address(source) >= 0
+        return (
+            len(self.address_groups.entries) > 0
+            and self.address_groups.group_id_for_address(source) >= 0
+        )
 
 
 def canonical_address_host(address: Address) -> bytes:

@@ -24,7 +24,7 @@ from proxy.features.toll_fraud.parties import (
     find_sender_and_receiver,
 )
 from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_address_host
-from proxy.features.toll_fraud.reporting import report_denial
+from proxy.features.toll_fraud.reporting import log_denied_request
 from proxy.limits.counters import FORBIDDEN_REFERS
 from proxy.registrar.lookup import Target
 
@@ -48,7 +48,7 @@ async def identify_refer_sender(
     if not is_refer_sender_exempt(relay) and not _is_checked_by_peer_node(relay):
         dialog = request.dialog
         transfer_state = None if dialog is None else read_transfer_state(dialog.encoded_record)
-        parties = _tracked_parties(relay)
+        parties = _sender_and_recipient_in_dialog(relay)
         # a worker accepted this REFER before it crashed
         if transfer_state is not None and transfer_state.refer_request == request.message.data:
             relay.authenticated_caller = b"@".join(transfer_state.billed_user.split(b"\0")[::2])
@@ -76,10 +76,10 @@ def _is_checked_by_peer_node(relay: Relay) -> bool:
 
     That node tracks the dialog, and the request has passed it or will pass it.
     """
-    if relay.did != PLACEHOLDER_DIALOG_ID:
+    if relay.dialog_id != PLACEHOLDER_DIALOG_ID:
         return False
     return (
-        not relay.from_caller
+        not relay.is_sent_by_caller
         or relay.source.host in relay.worker.features[ProtectedAddresses].cluster_hosts
     )
 
@@ -93,7 +93,7 @@ def is_refer_sender_exempt(relay: Relay) -> bool:
     )
 
 
-def _tracked_parties(relay: Relay) -> tuple[DialogParty, DialogParty] | None:
+def _sender_and_recipient_in_dialog(relay: Relay) -> tuple[DialogParty, DialogParty] | None:
     """Return the sender and the recipient of an in-dialog request; None if it has no dialog
     record.
     """
@@ -114,7 +114,7 @@ def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
         return b""
     if not relay.authenticated_caller:
         return REASON_UNKNOWN_SENDER
-    parties = _tracked_parties(relay)
+    parties = _sender_and_recipient_in_dialog(relay)
     if parties is None and is_dialog_record_missing(relay):
         return REASON_UNKNOWN_DIALOG
     recipients = [target.aor for target in targets or ()] + ([parties[1].aor] if parties else [])
@@ -132,7 +132,7 @@ def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | 
     relay: Relay = request.relay_state
     # a user must not address an out-of-dialog REFER to a gateway either
     if not request.in_dialog and not is_refer_sender_exempt(relay):
-        relay.redirect_or_refer_uri = request.message.request_uri
+        relay.uri_from_3xx_or_refer = request.message.request_uri
     reason = refer_denial_reason(relay, targets)
     if reason and not request.final_status:
         reject_refer(request, reason)
@@ -141,5 +141,5 @@ def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | 
 def reject_refer(request: ProxyRequest, reason: bytes) -> None:
     """Respond 403 to a REFER, and log and count it."""
     request.worker.counters.add(FORBIDDEN_REFERS, 1)
-    report_denial(request.relay_state, REJECTED_FORBIDDEN_REFER, STATUS_FORBIDDEN, reason)
+    log_denied_request(request.relay_state, REJECTED_FORBIDDEN_REFER, STATUS_FORBIDDEN, reason)
     request.reject(STATUS_FORBIDDEN)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from proxy.core.relay import Relay
 from proxy.dialog.ended_call import user_at_host
-from proxy.shm.history import MAX_TEXT_BYTES, EventKind, HistoryEvent
+from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD, EventKind, HistoryEvent
 
 
-def report_denial(
+def log_denied_request(
     relay: Relay, event_name: bytes, status: int, detail: bytes, owner: bytes = b""
 ) -> None:
     """Log a request that toll fraud protection has denied, and add it to the event history.
@@ -24,7 +24,7 @@ def report_denial(
         user=owner or relay.authenticated_caller or message.from_uri,
         reason=detail,
     )
-    if worker.log.is_history_enabled and message.method != "ACK":
+    if worker.log.is_event_history_enabled and message.method != "ACK":
         event = HistoryEvent(
             EventKind.CALL,
             worker.wall_ms,
@@ -33,7 +33,7 @@ def report_denial(
             relay.source.hostport,
             message.call_id,
             event_name,
-            detail[:MAX_TEXT_BYTES],
+            detail[:MAX_BYTES_PER_TEXT_FIELD],
             code=status,
         )
-        worker.log.add_to_history(event)
+        worker.log.add_to_event_history(event)

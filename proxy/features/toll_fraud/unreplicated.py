@@ -17,7 +17,7 @@ from proxy.dialog.record import dialog_key, read_leg_string
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.toll_fraud.destinations import (
-    dials_number_at_protected_host,
+    dials_number_at_trusted_host,
     is_dialog_record_missing,
 )
 from proxy.limits.counters import REQUESTS_DROPPED
@@ -31,29 +31,29 @@ def must_wait_for_dialog_replication(relay: Relay) -> bool:
     message, tracker = relay.message, relay.worker.dialog_tracker
     if tracker is None or not tracker.store.rules.replicated or relay.source.transport:
         return False
-    if not is_dialog_record_missing(relay) or _is_receiver_address_known(tracker, relay):
+    if not is_dialog_record_missing(relay) or _dialog_has_next_hop_address(tracker, relay):
         return False
-    caller_tag = message.from_tag if relay.from_caller else message.to_tag
+    caller_tag = message.from_tag if relay.is_sent_by_caller else message.to_tag
     dialog = tracker.get_dialog(dialog_key(message.call_id, caller_tag))
-    if dialog is not None and dialog.did == relay.did:
+    if dialog is not None and dialog.did == relay.dialog_id:
         # A live call lacks the callee's address until a 2xx that the peer saw has been applied.
         if not dialog.is_live:
             return False
     elif tracker.store.peer_replication_state() == PEERS_IN_SYNC:
         return False
     try:
-        return not relay.is_invite or dials_number_at_protected_host(
+        return not relay.is_invite or dials_number_at_trusted_host(
             relay, target_for_request_uri(relay)
         )
     except BadMessage:  # forwarding rejects it
         return False
 
 
-def _is_receiver_address_known(tracker: DialogTracker, relay: Relay) -> bool:
+def _dialog_has_next_hop_address(tracker: DialogTracker, relay: Relay) -> bool:
     """Return True if the dialog record holds the address to which an in-dialog request must be
     forwarded.
     """
-    dialog = tracker.match_dialog(relay.message, relay.did)
+    dialog = tracker.match_dialog(relay.message, relay.dialog_id)
     if dialog is None or not dialog.from_caller or not dialog.is_live:
         return dialog is not None
     return bool(

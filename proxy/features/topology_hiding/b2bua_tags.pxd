@@ -14,7 +14,7 @@ cdef int CALL_ID, CSEQ, FROM, REPLACES, MAX_FROM_TO_TAG_BYTES, TO
 
 @cython.final
 cdef class DecodedB2buaTag:
-    cdef readonly bytes party, did, tag
+    cdef readonly bytes party, dialog_id, tag
 
 
 @cython.locals(texts=list)
@@ -24,20 +24,20 @@ cpdef bytes internal_tag(Signer signer, bytes tag)
 @cython.locals(did=bytes, cache_key=bytes, cached=bytes)
 cpdef bytes external_tag(Signer signer, TopologyHidingState hiding_state, bytes party, bytes tag)
 @cython.locals(changes=dict, caller=bytes)
-cpdef dict external_dialog_id_changes(
+cpdef dict header_changes_to_mask_dialog_ids(
     Signer signer, TopologyHidingState hiding_state, bint to_callee, Message message
 )
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
-cpdef dict _b2bua_id_changes(
+cpdef dict _header_changes_for_b2bua_mode(
     Signer signer, TopologyHidingState hiding_state, bint to_callee, Message message
 )
 @cython.locals(translation=bytes)
-cpdef bytes encode_dialog_id_translation(TopologyHidingState hiding_state, bint to_callee)
+cpdef bytes encode_how_dialog_ids_are_masked(TopologyHidingState hiding_state, bint to_callee)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
-cpdef dict internal_dialog_id_changes(Signer signer, Message message, bytes translation)
+cpdef dict header_changes_to_unmask_dialog_ids(Signer signer, Message message, bytes translation)
 @cython.locals(changes=dict, header=int, tag=bytes)
-cpdef Message internalize_response(Signer signer, Message response)
+cpdef Message unmask_tags_in_response(Signer signer, Message response)
 @cython.locals(offsets="int *", index=int)
 cpdef dict header_changes_for_tag(Message message, int header, bytes tag)
 @cython.locals(changes=dict, index=int)
-cpdef dict cseq_shift_changes(Message message, long long shift)
+cpdef dict header_changes_for_cseq_shift(Message message, long long shift)

@@ -32,7 +32,7 @@ from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REPLACES, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.references import (
     DIALOG_TAG_PARAM_PATTERN,
-    METHODS_CITING_SENDERS_EARLIER_CSEQ,
+    METHODS_REFERRING_TO_OWN_REQUEST,
     shift_cseq_references,
     split_replaces_value,
 )
@@ -40,14 +40,14 @@ from proxy.sip.references import (
 if not cython.compiled:
     from proxy.sip.grammar import contains_text, slice_bytes
 
-B2BUA_PREFIX = b"B2B"  # as in OpenSIPS' b2b modules
-B2BUA_TAG_PREFIX = B2BUA_PREFIX + b"."
+B2BUA_CALL_ID_PREFIX = b"B2B"  # as in OpenSIPS' b2b modules
+B2BUA_TAG_PREFIX = B2BUA_CALL_ID_PREFIX + b"."
 TAG_ENCRYPTION_CONTEXT = b"a tag"  # encryption context; differs from any Call-ID
 FLAG_TRANSLATE_CALL_ID = b"c"  # translation flag: the Call-ID is replaced
 FLAG_TRANSLATE_TAGS = b"t"  # translation flag: the other party's tag is replaced
 TAG_PARAM_PATTERN = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
 # the receiver's own tag in Replaces, Join or Target-Dialog
-RECEIVER_TAG_PARAM_NAMES = (b"to", b"local")
+PARAM_NAMES_FOR_RECIPIENT_OWN_TAG = (b"to", b"local")
 
 
 class DecodedB2buaTag:
@@ -55,9 +55,9 @@ class DecodedB2buaTag:
     stands for, the dialog ID and that party's original tag.
     """
 
-    def __init__(self, party: bytes, did: bytes, tag: bytes) -> None:
+    def __init__(self, party: bytes, dialog_id: bytes, tag: bytes) -> None:
         self.party = party
-        self.did = did
+        self.dialog_id = dialog_id
         self.tag = tag
 
 
@@ -85,19 +85,19 @@ def external_tag(
         return tag
     did = hiding_state.dialog_id()
     cache_key = party + b"\0" + did + b"\0" + tag
-    cached = signer.masked_call_id_and_tag_cache.get(cache_key)
+    cached = signer.encrypted_call_id_and_tag_cache.get(cache_key)
     if cached is None:
         cached = B2BUA_TAG_PREFIX + encrypt_token(signer, TAG_ENCRYPTION_CONTEXT, [party, did, tag])
         if len(cached) > MAX_FROM_TO_TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
-        put_in_bounded_cache(signer.masked_call_id_and_tag_cache, cache_key, cached)
+        put_in_bounded_cache(signer.encrypted_call_id_and_tag_cache, cache_key, cached)
     return cached
 
 
 # -- messages -------------------------------------------------------------------------------------
 
 
-def external_dialog_id_changes(
+def header_changes_to_mask_dialog_ids(
     signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, message: Message
 ) -> HeaderLineChanges:
     """Return the Call-ID, tag and CSeq changes that hide one party from the other."""
@@ -107,11 +107,11 @@ def external_dialog_id_changes(
         external_id = external_call_id(signer, hiding_state.call_id_prefix, message.call_id, caller)
         changes[message.first_header_index(CALL_ID)] = external_id
     if hiding_state.is_b2bua:
-        changes |= _b2bua_id_changes(signer, hiding_state, to_callee, message)
+        changes |= _header_changes_for_b2bua_mode(signer, hiding_state, to_callee, message)
     return changes
 
 
-def _b2bua_id_changes(
+def _header_changes_for_b2bua_mode(
     signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, message: Message
 ) -> HeaderLineChanges:
     """Return the header changes that replace the tag and shift the CSeq in B2BUA mode. There are no
@@ -127,10 +127,10 @@ def _b2bua_id_changes(
     shift = hiding_state.cseq_offset(to_callee) if message.is_request else 0
     if shift > message.cseq:  # below the sender's first CSeq: out of order (RFC 3261 §12.2.2)
         raise BadMessage("CSeq: lower than before", 500)
-    return changes | (cseq_shift_changes(message, -shift) if shift else {})
+    return changes | (header_changes_for_cseq_shift(message, -shift) if shift else {})
 
 
-def externalize_request(
+def mask_tag_and_cseq_in_request(
     signer: Signer, record: DialogRecord, callee: Leg, to_caller: bool, request: bytes
 ) -> bytes:
     """Return a server-generated in-dialog request with the tag and CSeq that its receiver knows.
@@ -141,14 +141,16 @@ def externalize_request(
     if hiding_state is None or not hiding_state.is_b2bua:
         return request
     message = parse(request)
-    return rewrite_message(message, _b2bua_id_changes(signer, hiding_state, not to_caller, message))
+    return rewrite_message(
+        message, _header_changes_for_b2bua_mode(signer, hiding_state, not to_caller, message)
+    )
 
 
-def encode_dialog_id_translation(hiding_state: TopologyHidingState, to_callee: bool) -> bytes:
+def encode_how_dialog_ids_are_masked(hiding_state: TopologyHidingState, to_callee: bool) -> bytes:
     """Encode how topology hiding changes a request's Call-ID, tag and CSeq.
 
-    The result holds flags and the CSeq offset. `internal_dialog_id_changes` uses it to undo the
-    changes in a received message.
+    The result holds flags and the CSeq offset. `header_changes_to_unmask_dialog_ids` uses it to
+    undo the changes in a received message.
     """
     translation: bytes = (
         FLAG_TRANSLATE_CALL_ID if to_callee and hiding_state.call_id_prefix else b""
@@ -158,7 +160,7 @@ def encode_dialog_id_translation(hiding_state: TopologyHidingState, to_callee: b
     return translation
 
 
-def internal_dialog_id_changes(
+def header_changes_to_unmask_dialog_ids(
     signer: Signer, message: Message, translation: bytes
 ) -> HeaderLineChanges:
     """Return the header changes that undo topology hiding in a received message by restoring its
@@ -173,10 +175,10 @@ def internal_dialog_id_changes(
     if contains_text(translation, FLAG_TRANSLATE_CALL_ID):
         changes[message.first_header_index(CALL_ID)] = internal_call_id(signer, message.call_id)
     shift = int(translation.strip(FLAG_TRANSLATE_CALL_ID + FLAG_TRANSLATE_TAGS) or 0)
-    return changes | (cseq_shift_changes(message, shift) if shift else {})
+    return changes | (header_changes_for_cseq_shift(message, shift) if shift else {})
 
 
-def internalize_response(signer: Signer, response: Message) -> Message:
+def unmask_tags_in_response(signer: Signer, response: Message) -> Message:
     """Undo B2BUA tag masking in the response to a request that this server has generated, restoring
     the parties' original tags.
     """
@@ -205,13 +207,13 @@ def _with_tag(value: bytes, tag: bytes) -> bytes:
     return value[:params] + TAG_PARAM_PATTERN.sub(lambda match: match[1] + tag, value[params:])
 
 
-def cseq_shift_changes(message: Message, shift: int) -> HeaderLineChanges:
+def header_changes_for_cseq_shift(message: Message, shift: int) -> HeaderLineChanges:
     """Return the changes that add `shift` to the CSeq and to references to it, such as RAck."""
     method = message.method if message.is_request else message.cseq_method
     changes: HeaderLineChanges = {
         message.first_header_index(CSEQ): b"%d %b" % (message.cseq + shift, method.encode())
     }
-    if message.is_request and method in METHODS_CITING_SENDERS_EARLIER_CSEQ:
+    if message.is_request and method in METHODS_REFERRING_TO_OWN_REQUEST:
         changes |= shift_cseq_references(message, partial(add, shift))
     return changes
 
@@ -228,7 +230,7 @@ def with_internal_dialog_ids(signer: Signer, value: bytes) -> bytes:
     return internal_call_id(signer, call_id.strip()) + semicolon + internal_tags
 
 
-def parse_internal_replaces(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
+def unmask_and_parse_replaces(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
     """Parse a Replaces value and undo topology hiding in it. Return the original Call-ID, to-tag
     (the receiver's) and from-tag, as the dialog record stores them.
     """
@@ -245,7 +247,7 @@ def with_external_dialog_ids(
     sender = DIRECTION_TO_CALLER if to_callee else DIRECTION_TO_CALLEE
 
     def translate_tag(match: re.Match[bytes]) -> bytes:
-        is_own = match[1].lower() in RECEIVER_TAG_PARAM_NAMES
+        is_own = match[1].lower() in PARAM_NAMES_FOR_RECIPIENT_OWN_TAG
         tag = match[3] if is_own else external_tag(signer, hiding_state, sender, match[3])
         return match[1] + match[2] + tag
 
@@ -254,7 +256,7 @@ def with_external_dialog_ids(
         other_tags = (
             match[3]
             for match in DIALOG_TAG_PARAM_PATTERN.finditer(tags)
-            if match[1].lower() not in RECEIVER_TAG_PARAM_NAMES
+            if match[1].lower() not in PARAM_NAMES_FOR_RECIPIENT_OWN_TAG
         )
         call_id = external_call_id(
             signer, hiding_state.call_id_prefix, call_id, next(other_tags, b"")
@@ -268,6 +270,6 @@ def to_tag_from_replaces(request: Message) -> bytes:
     """
     value = request.header(REPLACES)
     for match in DIALOG_TAG_PARAM_PATTERN.finditer(value) if value else ():
-        if match[1].lower() in RECEIVER_TAG_PARAM_NAMES:
+        if match[1].lower() in PARAM_NAMES_FOR_RECIPIENT_OWN_TAG:
             return match[3]
     return b""

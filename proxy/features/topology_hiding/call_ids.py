@@ -39,14 +39,14 @@ def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller_tag: 
         return call_id
     # the NULs keep this key distinct from tag keys
     cache_key = call_id + b"\0\0" + caller_tag + b"\0" + prefix
-    cached = signer.masked_call_id_and_tag_cache.get(cache_key)
+    cached = signer.encrypted_call_id_and_tag_cache.get(cache_key)
     if cached is None:
         texts = [call_id, b"%08x" % hash_call_id(caller_tag)]
         cached = prefix + b"." + encrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, texts)
         if len(cached) + 3 > MAX_CALL_ID_BYTES:
             return call_id
         cached += _worker_affinity_suffix(hash_call_id(cached), hash_call_id(call_id))
-        put_in_bounded_cache(signer.masked_call_id_and_tag_cache, cache_key, cached)
+        put_in_bounded_cache(signer.encrypted_call_id_and_tag_cache, cache_key, cached)
     return cached
 
 

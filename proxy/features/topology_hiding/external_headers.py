@@ -14,7 +14,7 @@ from proxy.sip.message import Message
 
 MASKED_CALL_ID_PREFIX = b"th"
 # a token (RFC 3261 §25.1) or empty
-is_token_or_empty = re.compile(rb"[\w.!%*+`'~-]{0,32}").fullmatch
+is_valid_call_id_prefix = re.compile(rb"[\w.!%*+`'~-]{0,32}").fullmatch
 EMPTY_ENCRYPTION_CONTEXT = b""  # not bound to a Call-ID: another call may use such a Contact
 _message_buffer = BytesBuilder()
 
@@ -51,7 +51,7 @@ def external_contact_changes(
         contact = contact_uri(message.value(index))
         changes[index] = (
             _external_contact(signer, hiding_state, party, contact)
-            if hiding_state.own_routes
+            if hiding_state.server_routes
             else None
         )
         index = message.next_header_index(index)

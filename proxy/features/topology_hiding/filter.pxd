@@ -12,7 +12,7 @@ from proxy.sip.message cimport Message
 
 cdef class TopologyHiding(TopologyFilter):
     cdef WorkerContext worker
-    cdef public bint used_by_policy
+    cdef public bint policy_uses_topology_hiding
     cdef Message _last_restored_response
     cdef ViaToken _last_via_token
     cpdef tuple restore_request(self, Message request)

@@ -30,7 +30,9 @@ class TopologyHiding(TopologyFilter):
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
-        self.used_by_policy = False  # the policy calls hide() or stand_between() somewhere
+        self.policy_uses_topology_hiding = (
+            False  # the policy calls hide() or stand_between() somewhere
+        )
         # the response that was restored last, which is usually rewritten next, and its token
         self._last_restored_response: Message | None = None
         self._last_via_token: ViaToken | None = None
@@ -47,7 +49,7 @@ class TopologyHiding(TopologyFilter):
         """Undo topology hiding in a received response: restore the Via and Record-Route headers
         that were removed from its request.
         """
-        token = read_via_token(self.worker.signer, response)
+        token = read_via_token(self.worker.branch_and_route_signer, response)
         if token is None:
             return response
         restored = unhide_response(self.worker, response, token)
@@ -58,7 +60,7 @@ class TopologyHiding(TopologyFilter):
         """Undo topology hiding in a Replaces header value: return it with the Call-ID and tags that
         the dialog had before they were hidden.
         """
-        return with_internal_dialog_ids(self.worker.signer, value)
+        return with_internal_dialog_ids(self.worker.branch_and_route_signer, value)
 
     def hiding_state_of_invite(self, request: Message) -> TopologyHidingState | None:
         """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
@@ -68,7 +70,9 @@ class TopologyHiding(TopologyFilter):
         """
         hiding_state = find_invite_hiding_state(self.worker, request)
         return (
-            TopologyHidingState() if hiding_state is None and self.used_by_policy else hiding_state
+            TopologyHidingState()
+            if hiding_state is None and self.policy_uses_topology_hiding
+            else hiding_state
         )
 
     def build_hidden_branch_request(

@@ -32,7 +32,7 @@ def raise_if_b2bua_must_respond(relay: Relay, dialog: Dialog) -> None:
         _reject_reinvite_on_glare(relay, dialog)
     elif (
         relay.message.method == "UPDATE"
-        and relay.topology_hiding.has_session_timers
+        and relay.topology_hiding_state.has_session_timers
         and dialog.is_live
     ):
         reply_to_session_refresh(relay, dialog)
@@ -60,7 +60,8 @@ def _reject_reinvite_on_glare(relay: Relay, dialog: Dialog) -> None:
     ):
         status = (
             500
-            if pending_invite.transaction_user.relay_state.from_caller == relay.from_caller
+            if pending_invite.transaction_user.relay_state.is_sent_by_caller
+            == relay.is_sent_by_caller
             else 491
         )
         raise RequestRejected(

@@ -6,7 +6,7 @@ from proxy.dialog.topology_hiding cimport TopologyHidingState, read_hiding_state
 from proxy.dialog.record cimport dialog_key
 from proxy.dialog.route_set cimport remote_target
 from proxy.features.topology_hiding.b2bua_tags cimport (
-    external_dialog_id_changes, encode_dialog_id_translation,
+    header_changes_to_mask_dialog_ids, encode_how_dialog_ids_are_masked,
 )
 from proxy.features.topology_hiding.external_headers cimport (
     external_contact_changes,

@@ -31,8 +31,8 @@ from proxy.dialog.topology_hiding import (
     read_hiding_state,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
-    encode_dialog_id_translation,
-    external_dialog_id_changes,
+    encode_how_dialog_ids_are_masked,
+    header_changes_to_mask_dialog_ids,
 )
 from proxy.features.topology_hiding.external_headers import (
     HeaderLineChanges,
@@ -42,8 +42,8 @@ from proxy.features.topology_hiding.external_headers import (
 )
 from proxy.features.topology_hiding.session_timers import (
     SESSION_REFRESH_METHODS,
+    adapt_timer_headers_in_request,
     parse_session_timer,
-    session_timer_request_changes,
 )
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.message import Message, parse
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from proxy.sip.address import Address
 
 
-VIA_TOKEN_KIND_INITIAL = b"n"  # an initial or out-of-dialog request
+VIA_TOKEN_KIND_INITIAL_REQUEST = b"n"  # an initial or out-of-dialog request
 
 
 def build_hidden_request(
@@ -68,20 +68,20 @@ def build_hidden_request(
 
     The removed data is encrypted into our Via and comes back in the response.
     """
-    hiding_state = relay.topology_hiding
+    hiding_state = relay.topology_hiding_state
     assert hiding_state is not None
-    relay.topology_hiding = None
+    relay.topology_hiding_state = None
     try:
         message = parse(relay.build_branch_request(target, branch, listener, breadth))
     finally:
-        relay.topology_hiding = hiding_state
-    signer, received, dialog = relay.worker.signer, relay.message, relay.dialog
-    from_caller = relay.from_caller
+        relay.topology_hiding_state = hiding_state
+    signer, received, dialog = relay.worker.branch_and_route_signer, relay.message, relay.dialog
+    from_caller = relay.is_sent_by_caller
     kind = (
         DIRECTION_TO_CALLER if from_caller else DIRECTION_TO_CALLEE
     )  # the direction of its responses
     if not message.to_tag and message.method != "CANCEL":
-        kind = VIA_TOKEN_KIND_INITIAL
+        kind = VIA_TOKEN_KIND_INITIAL_REQUEST
         hiding_state = _hiding_state_from_request(message, hiding_state, relay)
     elif (
         not from_caller and not hiding_state.routes_to_callee and not hiding_state.has_dialog_record
@@ -101,24 +101,24 @@ def build_hidden_request(
         lower_vias = b", ".join(message.headers(VIA)[1:])
         sender_target = (
             _sender_remote_target(relay)
-            if hiding_state.has_dialog_record and kind != VIA_TOKEN_KIND_INITIAL
+            if hiding_state.has_dialog_record and kind != VIA_TOKEN_KIND_INITIAL_REQUEST
             else b""
         )
         timer = parse_session_timer(received, b"uas") if hiding_state.has_session_timers else None
         encoded_timer = b"" if timer is None else timer.encode()
-        translation = kind + encode_dialog_id_translation(outgoing_state, to_callee)
+        translation = kind + encode_how_dialog_ids_are_masked(outgoing_state, to_callee)
         texts = [translation, lower_vias, sender_target, encoded_timer, *hiding_state.to_fields()]
         token = encrypt_token(signer, message.branch, texts, True)
         changes[top_via_index] = message.value(top_via_index) + b";th=" + token
     if outgoing_state.call_id_prefix or outgoing_state.is_b2bua:
-        changes |= external_dialog_id_changes(signer, outgoing_state, to_callee, message)
+        changes |= header_changes_to_mask_dialog_ids(signer, outgoing_state, to_callee, message)
     changes |= external_contact_changes(
         signer, outgoing_state, DIRECTION_TO_CALLER if to_callee else DIRECTION_TO_CALLEE, message
     )
     lines = b""
     has_timers = hiding_state.has_session_timers or outgoing_state.has_session_timers
     if has_timers and message.method in SESSION_REFRESH_METHODS:
-        timer_changes, lines = session_timer_request_changes(
+        timer_changes, lines = adapt_timer_headers_in_request(
             message, dialog, outgoing_state, to_callee
         )
         changes |= timer_changes
@@ -186,7 +186,7 @@ def find_invite_hiding_state(worker: WorkerContext, request: Message) -> Topolog
     if hiding_state is None:
         return None
     return TopologyHidingState(
-        hiding_state.flags, hiding_state.call_id_prefix, hiding_state.own_routes
+        hiding_state.flags, hiding_state.call_id_prefix, hiding_state.server_routes
     )
 
 
@@ -199,5 +199,5 @@ def _route_set_to_callee(request: Message, source: Address) -> bytes:
     """
     routes = request.values(RECORD_ROUTE)
     if not routes and request.via_count > 1:
-        routes = [b"<sip:" + source.uri_target + b";lr>"]
+        routes = [b"<sip:" + source.hostport_with_uri_params + b";lr>"]
     return b", ".join(routes)

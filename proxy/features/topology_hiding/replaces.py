@@ -27,9 +27,9 @@ def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog 
     """Return the dialog that a request's Replaces, Join or Target-Dialog header refers to, or None.
     The dialog must have the ID `did`, which this proxy assigned to it.
     """
-    for index in _dialog_ref_lines(request):
+    for index in _indexes_of_headers_naming_a_dialog(request):
         call_id, _, tag_params = with_internal_dialog_ids(
-            worker.signer, request.value(index)
+            worker.branch_and_route_signer, request.value(index)
         ).partition(b";")
         tags = [match[3] for match in DIALOG_TAG_PARAM_PATTERN.finditer(tag_params)]
         for tag in tags:
@@ -51,7 +51,7 @@ def replaces_and_join_header_changes(
     Call-ID and tags that its recipient knows.
     """
     changes: dict[int, bytes | None] = {}
-    for index in _dialog_ref_lines(request):
+    for index in _indexes_of_headers_naming_a_dialog(request):
         received = request.value(index)
         external_value = with_external_dialog_ids(
             signer, hiding_state, to_callee, with_internal_dialog_ids(signer, received)
@@ -72,7 +72,9 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
         return None
     index = request.first_header_index(REPLACES)
     received = request.value(index)
-    external_value = internal_value = with_internal_dialog_ids(worker.signer, received)
+    external_value = internal_value = with_internal_dialog_ids(
+        worker.branch_and_route_signer, received
+    )
     call_id, to_tag, from_tag = split_replaces_value(internal_value)
     for caller, callee in ((from_tag, to_tag), (to_tag, from_tag)):
         dialog = worker.dialog_tracker.get_dialog(dialog_key(call_id, caller))
@@ -81,7 +83,7 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
         hiding_state = None if record is None or leg is None else hiding_state_of_leg(record, leg)
         if hiding_state is not None:
             external_value = with_external_dialog_ids(
-                worker.signer, hiding_state, callee == to_tag, internal_value
+                worker.branch_and_route_signer, hiding_state, callee == to_tag, internal_value
             )
     return (
         None
@@ -90,7 +92,7 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
     )
 
 
-def _dialog_ref_lines(request: Message) -> list[int]:
+def _indexes_of_headers_naming_a_dialog(request: Message) -> list[int]:
     """Return the indexes of all Replaces, Target-Dialog and Join lines."""
     return [
         index

@@ -10,9 +10,9 @@ from proxy.dialog.topology_hiding cimport (
 from proxy.dialog.record cimport read_leg_string, read_dialog_string
 from proxy.features.topology_hiding.b2bua_tags cimport (
     DecodedB2buaTag,
-    internal_dialog_id_changes,
+    header_changes_to_unmask_dialog_ids,
     decode_b2bua_tag,
-    encode_dialog_id_translation,
+    encode_how_dialog_ids_are_masked,
 )
 from proxy.features.topology_hiding.external_headers cimport remove_header_lines, rewrite_message
 from proxy.core.signing.encryption cimport decrypt_token
@@ -40,4 +40,4 @@ cdef tuple _hiding_state_from_contact(WorkerContext worker, Uri uri)
                contact=bytes)
 cdef tuple _hiding_state_from_dialog(WorkerContext worker, Message request, bytes did, bytes party)
 @cython.locals(own_routes=bytes, hidden_routes=bytes)
-cdef bytes _route_without_hiding(TopologyHidingState hiding_state, bytes party)
+cdef bytes _build_unhidden_route_value(TopologyHidingState hiding_state, bytes party)

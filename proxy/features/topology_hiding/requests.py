@@ -22,17 +22,17 @@ from proxy.dialog.topology_hiding import (
     FLAG_KEEP_CONTACT_USER,
     HIDING_STATE_FIELD_COUNT,
     TopologyHidingState,
+    build_cseq_offset_fields,
     move_user_part_to_parameters,
     read_hiding_state,
-    record_fields_for_cseq_offset,
 )
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
     FLAG_TRANSLATE_CALL_ID,
     FLAG_TRANSLATE_TAGS,
     decode_b2bua_tag,
-    encode_dialog_id_translation,
-    internal_dialog_id_changes,
+    encode_how_dialog_ids_are_masked,
+    header_changes_to_unmask_dialog_ids,
     to_tag_from_replaces,
 )
 from proxy.features.topology_hiding.external_headers import (
@@ -67,7 +67,7 @@ def unhide_request(
 
     The result is the restored request and, for an in-dialog request, its hiding state.
     """
-    signer = worker.signer
+    signer = worker.branch_and_route_signer
     party = decode_b2bua_tag(signer, request.to_tag or to_tag_from_replaces(request))
     request_uri = request.request_uri
     if (
@@ -80,16 +80,17 @@ def unhide_request(
     uri, tag_flag = parse_uri(move_user_part_to_parameters(request_uri)), b""
     direction, did = uri.param(b"th"), uri.param(b"did")
     if direction is None and party is not None:
-        direction, did, tag_flag = party.party, party.did, FLAG_TRANSLATE_TAGS
-    if direction not in (DIRECTION_TO_CALLER, DIRECTION_TO_CALLEE) or not worker.identity.is_ours(
-        uri
-    ):
+        direction, did, tag_flag = party.party, party.dialog_id, FLAG_TRANSLATE_TAGS
+    if direction not in (
+        DIRECTION_TO_CALLER,
+        DIRECTION_TO_CALLEE,
+    ) or not worker.server_identity.is_ours(uri):
         return None
     from_callee = direction == DIRECTION_TO_CALLER
     match = _hiding_state_from_contact(worker, uri)
     if match is not None:
         restored = _with_internal_ids(
-            signer, request, encode_dialog_id_translation(match[1], from_callee)
+            signer, request, encode_how_dialog_ids_are_masked(match[1], from_callee)
         )
         return _restore_target_and_route(signer, restored, direction, match[0], match[1])
     # In a spiral, the internal Call-ID may itself be a masked one.
@@ -126,11 +127,13 @@ def _is_b2bua_contact(uri: Uri, hiding_state: TopologyHidingState) -> bool:
 def _with_internal_ids(signer: Signer, request: Message, translation: bytes) -> Message:
     """Return an in-dialog request with its original Call-ID, tag and CSeq restored.
 
-    `translation` describes how they were changed; see `encode_dialog_id_translation`.
+    `translation` describes how they were changed; see `encode_how_dialog_ids_are_masked`.
     """
     if not request.to_tag or not translation:
         return request
-    return parse(rewrite_message(request, internal_dialog_id_changes(signer, request, translation)))
+    return parse(
+        rewrite_message(request, header_changes_to_unmask_dialog_ids(signer, request, translation))
+    )
 
 
 def _restore_target_and_route(
@@ -150,7 +153,7 @@ def _restore_target_and_route(
             changes |= shift_cseq_references(
                 request, partial(add, hiding_state.cseq_offset(party == DIRECTION_TO_CALLER))
             )
-        lines = b"Route: " + _route_without_hiding(hiding_state, party) + b"\r\n"
+        lines = b"Route: " + _build_unhidden_route_value(hiding_state, party) + b"\r\n"
     else:
         changes = replaces_and_join_header_changes(
             signer, request, hiding_state, party == DIRECTION_TO_CALLEE
@@ -169,7 +172,7 @@ def _hiding_state_from_contact(
     text = uri.param(b"thinfo")
     if not text:
         return None
-    texts = decrypt_token(worker.signer, EMPTY_ENCRYPTION_CONTEXT, text, True)
+    texts = decrypt_token(worker.branch_and_route_signer, EMPTY_ENCRYPTION_CONTEXT, text, True)
     if len(texts) != 2 + HIDING_STATE_FIELD_COUNT or texts[0] != uri.param(b"th"):
         return None
     return texts[1], TopologyHidingState(*texts[2:])
@@ -199,7 +202,7 @@ def _hiding_state_from_dialog(
         dialog.on_in_dialog_request(request)  # server-generated requests continue from this CSeq
         dialog.update_extensions(
             partial(
-                record_fields_for_cseq_offset,
+                build_cseq_offset_fields,
                 leg_offset=dialog.callee_leg_offset,
                 first_cseq=request.cseq,
             )
@@ -214,11 +217,11 @@ def _hiding_state_from_dialog(
     return (contact, hiding_state) if contact and hiding_state is not None else None
 
 
-def _route_without_hiding(hiding_state: TopologyHidingState, party: bytes) -> bytes:
+def _build_unhidden_route_value(hiding_state: TopologyHidingState, party: bytes) -> bytes:
     """Return the Route value that a request to `party` would have without topology hiding."""
-    if not hiding_state.own_routes:
+    if not hiding_state.server_routes:
         raise BadMessage("Topology-hidden Contact without our Route")
-    own_routes, hidden_routes = hiding_state.own_routes, hiding_state.routes_to_caller
+    own_routes, hidden_routes = hiding_state.server_routes, hiding_state.routes_to_caller
     if party == DIRECTION_TO_CALLEE:
         hidden_routes = hiding_state.routes_to_callee
         if contains_text(own_routes, b","):

@@ -5,10 +5,10 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.topology_hiding cimport (
     TopologyHidingState,
     build_topology_hiding_contact,
-    record_has_own_routes,
+    are_server_routes_stored,
 )
 from proxy.features.topology_hiding.b2bua_tags cimport (
-    internal_dialog_id_changes, external_dialog_id_changes,
+    header_changes_to_unmask_dialog_ids, header_changes_to_mask_dialog_ids,
 )
 from proxy.features.topology_hiding.call_ids cimport external_call_id
 from proxy.features.topology_hiding.via_token cimport ViaToken, read_via_token
@@ -23,7 +23,7 @@ from proxy.sip.headers cimport Via, parse_via, split_commas
 from proxy.sip.message cimport Message, parse
 
 cdef int CONTACT, RECORD_ROUTE, VIA
-cdef bytes VIA_TOKEN_KIND_INITIAL, DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER
+cdef bytes VIA_TOKEN_KIND_INITIAL_REQUEST, DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER
 
 @cython.locals(hiding_state=TopologyHidingState, top_via_index=int, changes=dict, lines=bytes)
 cpdef Message unhide_response(WorkerContext worker, Message response, ViaToken token=*)

@@ -16,14 +16,14 @@ from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,
+    are_server_routes_stored,
+    build_hiding_state_fields,
     build_topology_hiding_contact,
-    record_fields_for_hiding_state,
-    record_has_own_routes,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
     FLAG_TRANSLATE_TAGS,
-    external_dialog_id_changes,
-    internal_dialog_id_changes,
+    header_changes_to_mask_dialog_ids,
+    header_changes_to_unmask_dialog_ids,
 )
 from proxy.features.topology_hiding.call_ids import external_call_id
 from proxy.features.topology_hiding.external_headers import (
@@ -31,10 +31,10 @@ from proxy.features.topology_hiding.external_headers import (
     remove_header_lines,
     rewrite_message,
 )
-from proxy.features.topology_hiding.outgoing import VIA_TOKEN_KIND_INITIAL
+from proxy.features.topology_hiding.outgoing import VIA_TOKEN_KIND_INITIAL_REQUEST
 from proxy.features.topology_hiding.session_timers import (
     SESSION_REFRESH_METHODS,
-    session_timer_2xx_changes,
+    store_and_adapt_timers_in_2xx,
 )
 from proxy.features.topology_hiding.via_token import ViaToken, read_via_token
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, VIA
@@ -57,18 +57,24 @@ def unhide_response(
     `token` is the one in the response's Via, if it has already been read.
     """
     if token is None:
-        token = read_via_token(worker.signer, response)
+        token = read_via_token(worker.branch_and_route_signer, response)
     if token is None:
         return response
     hiding_state, top_via_index = token.hiding_state, response.first_header_index(VIA)
-    changes = internal_dialog_id_changes(worker.signer, response, token.id_translation)
+    changes = header_changes_to_unmask_dialog_ids(
+        worker.branch_and_route_signer, response, token.dialog_id_translation
+    )
     changes[top_via_index] = response.value(top_via_index) + b"\r\nVia: " + token.hidden_via_values
     lines = b""
-    if token.kind == VIA_TOKEN_KIND_INITIAL and hiding_state.own_routes and response.status < 300:
+    if (
+        token.direction_or_initial_marker == VIA_TOKEN_KIND_INITIAL_REQUEST
+        and hiding_state.server_routes
+        and response.status < 300
+    ):
         caller_routes = (
             b", " + hiding_state.routes_to_caller if hiding_state.routes_to_caller else b""
         )
-        lines = b"Record-Route: " + hiding_state.own_routes + caller_routes + b"\r\n"
+        lines = b"Record-Route: " + hiding_state.server_routes + caller_routes + b"\r\n"
     return parse(rewrite_message(response, changes, lines))
 
 
@@ -85,13 +91,13 @@ def hide_response(
     the `token` in its Via if they have already been looked up.
     """
     if token is None:
-        token = read_via_token(worker.signer, response)
+        token = read_via_token(worker.branch_and_route_signer, response)
     if token is None:
         return datagram
-    kind, hiding_state = token.kind, token.hiding_state
+    kind, hiding_state = token.direction_or_initial_marker, token.hiding_state
     message = response if _is_response_minus_top_via(datagram, response) else parse(datagram)
-    changes = external_dialog_id_changes(
-        worker.signer, hiding_state, kind == DIRECTION_TO_CALLEE, message
+    changes = header_changes_to_mask_dialog_ids(
+        worker.branch_and_route_signer, hiding_state, kind == DIRECTION_TO_CALLEE, message
     )
     if message is response:
         changes[response.first_header_index(VIA)] = None
@@ -101,24 +107,27 @@ def hide_response(
         return rewrite_message(message, changes)
     if dialog is None and hiding_state.has_dialog_record:
         dialog = _find_response_dialog(
-            worker, response, hiding_state, kind == VIA_TOKEN_KIND_INITIAL
+            worker, response, hiding_state, kind == VIA_TOKEN_KIND_INITIAL_REQUEST
         )
-    if kind == VIA_TOKEN_KIND_INITIAL and hiding_state.own_routes:
+    if kind == VIA_TOKEN_KIND_INITIAL_REQUEST and hiding_state.server_routes:
         hiding_state = _with_callee_routes(hiding_state, message.values(RECORD_ROUTE))
         if first_route >= 0 and hiding_state.routes_to_caller:
             changes[first_route] = hiding_state.routes_to_caller
         if message.to_tag and dialog is not None:
-            _store_hiding_state(worker.signer, response, hiding_state, dialog)
+            _store_hiding_state(worker.branch_and_route_signer, response, hiding_state, dialog)
     party = DIRECTION_TO_CALLER if kind == DIRECTION_TO_CALLEE else DIRECTION_TO_CALLEE
-    changes |= external_contact_changes(worker.signer, hiding_state, party, message)
+    changes |= external_contact_changes(
+        worker.branch_and_route_signer, hiding_state, party, message
+    )
     # after a transfer, only the responder's leg may have a session timer
     has_timers = hiding_state.has_session_timers or (
-        hiding_state.has_dialog_record and contains_text(token.id_translation, FLAG_TRANSLATE_TAGS)
+        hiding_state.has_dialog_record
+        and contains_text(token.dialog_id_translation, FLAG_TRANSLATE_TAGS)
     )
     lines = b""
     if has_timers and message.status >= 200 and message.cseq_method in SESSION_REFRESH_METHODS:
-        timer_changes, lines = session_timer_2xx_changes(
-            worker, dialog, message, token.session_timer, kind != DIRECTION_TO_CALLEE
+        timer_changes, lines = store_and_adapt_timers_in_2xx(
+            worker, dialog, message, token.encoded_session_timer, kind != DIRECTION_TO_CALLEE
         )
         changes |= timer_changes
     return rewrite_message(message, changes, lines)
@@ -145,7 +154,7 @@ def _find_response_dialog(
         return None
     if is_new:
         next_via = parse_via(response.values(VIA)[1])
-        match: Dialog | None = worker.dialog_tracker.match_invite(
+        match: Dialog | None = worker.dialog_tracker.find_dialog_created_by_invite(
             response, next_via.branch, hiding_state.dialog_id()
         )
     else:
@@ -163,7 +172,11 @@ def store_contact_from_stateless_2xx(worker: WorkerContext, response: Message) -
 
     The Contact of the request's sender is taken from the encrypted data in this server's Via.
     """
-    token = read_via_token(worker.signer, response) if 200 <= response.status < 300 else None
+    token = (
+        read_via_token(worker.branch_and_route_signer, response)
+        if 200 <= response.status < 300
+        else None
+    )
     if token is not None and token.sender_remote_target:
         dialog = _find_response_dialog(worker, response, token.hiding_state, False)
         if dialog is not None:
@@ -178,7 +191,7 @@ def _with_callee_routes(
     response's Record-Route values `routes`.
     """
     if len(routes) == 1:
-        if routes[0] == hiding_state.own_routes and not hiding_state.routes_to_callee:
+        if routes[0] == hiding_state.server_routes and not hiding_state.routes_to_callee:
             return hiding_state
         return TopologyHidingState(
             hiding_state.flags,
@@ -188,7 +201,7 @@ def _with_callee_routes(
             b"",
         )
     end = len(routes) - len(split_commas(hiding_state.routes_to_caller))
-    start = end - len(split_commas(hiding_state.own_routes))
+    start = end - len(split_commas(hiding_state.server_routes))
     callee_routes = routes[:start]
     callee_routes.reverse()
     own_routes, to_callee = b", ".join(routes[start:end]), b", ".join(callee_routes)
@@ -205,14 +218,14 @@ def _store_hiding_state(
     signer: Signer, response: Message, hiding_state: TopologyHidingState, dialog: Dialog
 ) -> None:
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
-    if record_has_own_routes(dialog.encoded_record, response.to_tag, hiding_state):
+    if are_server_routes_stored(dialog.encoded_record, response.to_tag, hiding_state):
         return
     external_id = external_call_id(
         signer, hiding_state.call_id_prefix, response.call_id, response.from_tag
     )
     call_id = b"" if external_id == response.call_id else external_id
     dialog.update_extensions(
-        partial(record_fields_for_hiding_state, response.to_tag, hiding_state, call_id)
+        partial(build_hiding_state_fields, response.to_tag, hiding_state, call_id)
     )
 
 
@@ -221,16 +234,16 @@ def hide_local_response(relay: Relay, datagram: bytes) -> bytes:
 
     The response gets the Call-ID and tags that the request's sender knows.
     """
-    hiding_state = relay.topology_hiding
+    hiding_state = relay.topology_hiding_state
     if hiding_state is None or not hiding_state.call_id_prefix or not relay.message.to_tag:
         return datagram
     message = parse(datagram)
-    changes = external_dialog_id_changes(
-        relay.worker.signer, hiding_state, not relay.from_caller, message
+    changes = header_changes_to_mask_dialog_ids(
+        relay.worker.branch_and_route_signer, hiding_state, not relay.is_sent_by_caller, message
     )
     lines = b""
     if 200 <= message.status < 300 and not message.has(CONTACT):
-        party = DIRECTION_TO_CALLEE if relay.from_caller else DIRECTION_TO_CALLER
+        party = DIRECTION_TO_CALLEE if relay.is_sent_by_caller else DIRECTION_TO_CALLER
         lines = b"Contact: %b\r\n" % build_topology_hiding_contact(
             hiding_state, party, relay.request_uri
         )

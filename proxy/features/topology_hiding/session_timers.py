@@ -24,7 +24,7 @@ from proxy.dialog.session_timers import (
     decode_session_timers,
     encode_session_timers,
 )
-from proxy.dialog.topology_hiding import TopologyHidingState, is_b2bua_record
+from proxy.dialog.topology_hiding import TopologyHidingState, is_dialog_in_b2bua_mode
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, header_line_indexes
 from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
@@ -86,7 +86,7 @@ def strip_timer_headers(message: Message) -> HeaderLineChanges:
 # -- requests -------------------------------------------------------------------------------------
 
 
-def session_timer_request_changes(
+def adapt_timer_headers_in_request(
     request: Message, dialog: Dialog | None, receiver_hiding: TopologyHidingState, to_callee: bool
 ) -> tuple[HeaderLineChanges, bytes]:
     """Adapt the session timer headers (RFC 4028) of a re-INVITE or UPDATE for forwarding.
@@ -159,7 +159,7 @@ def _granted_timer_headers(timer: SessionTimer) -> bytes:
     )
 
 
-def session_timer_2xx_changes(
+def store_and_adapt_timers_in_2xx(
     worker: Any, dialog: Dialog | None, response: Message, requested_timer: bytes, from_caller: bool
 ) -> tuple[HeaderLineChanges, bytes]:
     """Store the session timers of both legs from a 2xx, and adapt its timer headers for forwarding.
@@ -208,7 +208,7 @@ def _store_bridged_leg_session_timer(
     to another call.
     """
     bridge = None if dialog is None else read_bridge(dialog.encoded_record)
-    if dialog is not None and bridge is not None and is_b2bua_record(dialog.encoded_record):
+    if dialog is not None and bridge is not None and is_dialog_in_b2bua_mode(dialog.encoded_record):
         store_session_timers(worker, dialog, {not bridge.has_caller_left: timer})
 
 
@@ -222,12 +222,12 @@ def store_session_timers(
     """
 
     def edit(record: DialogRecord) -> bool:
-        timers = decode_session_timers(record.session_timers)
+        timers = decode_session_timers(record.session_timer_state)
         for party, timer in timers_by_leg.items():
             timers.pop(party, None)
             if timer is not None:
                 timers[party] = timer._replace(refreshed_at=worker.wall)
-        record.session_timers = encode_session_timers(timers)
+        record.session_timer_state = encode_session_timers(timers)
         record.flags = (
             record.flags | FLAG_HAS_SESSION_TIMER
             if timers
@@ -259,5 +259,5 @@ def store_sent_sdp(dialog: Dialog, call_end: CallEndpoint, sdp: bytes) -> None:
             (leg if call_end.is_caller else record.caller).sdp = stored_sdp
         return leg is not None
 
-    if sdp and is_b2bua_record(dialog.encoded_record):
+    if sdp and is_dialog_in_b2bua_mode(dialog.encoded_record):
         dialog.edit_record(edit)

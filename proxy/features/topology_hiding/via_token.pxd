@@ -11,7 +11,8 @@ cdef int VIA_TOKEN_FIELD_COUNT
 
 @cython.final
 cdef class ViaToken:
-    cdef bytes kind, id_translation, hidden_via_values, sender_remote_target, session_timer
+    cdef bytes direction_or_initial_marker, dialog_id_translation, hidden_via_values
+    cdef bytes sender_remote_target, encoded_session_timer
     cdef TopologyHidingState hiding_state
 
 

@@ -24,12 +24,14 @@ VIA_TOKEN_FIELD_COUNT = 4 + HIDING_STATE_FIELD_COUNT
 class ViaToken:
     """The decrypted content of the token that `build_hidden_request` has put into our Via."""
 
-    kind: bytes  # `VIA_TOKEN_KIND_INITIAL`, or the party that the responses go to
-    # how Call-ID, tag and CSeq were changed; see `encode_dialog_id_translation`
-    id_translation: bytes
+    direction_or_initial_marker: (
+        bytes  # `VIA_TOKEN_KIND_INITIAL_REQUEST`, or the party that the responses go to
+    )
+    # how Call-ID, tag and CSeq were changed; see `encode_how_dialog_ids_are_masked`
+    dialog_id_translation: bytes
     hidden_via_values: bytes  # the Via values below ours
     sender_remote_target: bytes  # Contact and real address of the sender of a target refresh
-    session_timer: bytes  # the encoded session timer that the sender has requested
+    encoded_session_timer: bytes  # the encoded session timer that the sender has requested
     hiding_state: TopologyHidingState
 
 
@@ -46,8 +48,11 @@ def read_via_token(signer: Signer, response: Message) -> ViaToken | None:
         return None
     token = ViaToken.__new__(ViaToken)
     first_field = texts[0]
-    token.kind, token.id_translation = first_field[:1], first_field[1:]
-    token.hidden_via_values, token.sender_remote_target, token.session_timer = (
+    token.direction_or_initial_marker, token.dialog_id_translation = (
+        first_field[:1],
+        first_field[1:],
+    )
+    token.hidden_via_values, token.sender_remote_target, token.encoded_session_timer = (
         texts[1],
         texts[2],
         texts[3],

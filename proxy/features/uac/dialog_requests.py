@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from proxy.cluster.tags import EPOCH_NODE_ID_BITS
+from proxy.cluster.tags import NODE_ID_BITS_IN_TAG_EPOCH
 from proxy.core.client_request import STATUS_UNREACHABLE, ClientRequest, ignore_status
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import party_address_after_reconnect
@@ -31,15 +31,15 @@ from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.deadlines import (
     DialogKeepalivePing,
     DialogTimerSettings,
-    confirm_without_ack,
-    due_end_reason,
+    confirm_dialog_without_ack,
     is_parked_call_check_due,
     next_check_time,
     pings_due,
+    reason_to_end_call_now,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import list_profile_keys, read_extension
+from proxy.dialog.fields import list_profile_keys, read_extension_field_value
 from proxy.dialog.local_requests import (
     HEADER_LINES_PATTERN,
     DialogRouting,
@@ -49,7 +49,7 @@ from proxy.dialog.local_requests import (
 )
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.record_wait import RecentlySeenMessages
-from proxy.dialog.session_timers import active_session_timers, record_session_refresh
+from proxy.dialog.session_timers import active_session_timers, restart_session_timer
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker
@@ -58,11 +58,11 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.trunk_auth import find_gateway_of_call_leg, new_cnonce
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.toll_fraud.destinations import is_generated_request_allowed
+from proxy.features.toll_fraud.destinations import may_originate_in_dialog_request
 from proxy.features.topology_hiding.b2bua_tags import (
-    cseq_shift_changes,
-    externalize_request,
-    internalize_response,
+    header_changes_for_cseq_shift,
+    mask_tag_and_cseq_in_request,
+    unmask_tags_in_response,
 )
 from proxy.features.topology_hiding.external_headers import rewrite_message
 from proxy.limits.counters import BYES_SENT_BY_SERVER, DIALOG_PINGS
@@ -73,19 +73,19 @@ from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 from proxy.sip.message import Message, parse
 from proxy.transaction.layer import Transaction
 from proxy.transaction.timers import TimerOwner
-from proxy.versions.hlc import version_milliseconds
+from proxy.versions.hlc import version_timestamp_ms
 
 # dialog variable with extra headers for operator-requested BYEs
-BYE_HEADERS_VARIABLE = b"end_headers"
+DIALOG_VARIABLE_FOR_BYE_HEADERS = b"end_headers"
 DIALOG_GONE_STATUSES = frozenset({408, 481})
 STATUS_NO_SUCH_DIALOG = 481
 STATUS_OK = 200
-LOCAL_BYE_DELAY_S = 0.1
+BYE_TO_LOCAL_UAS_DELAY_S = 0.1
 STATUS_REQUEST_PENDING = 491
 GLARE_STATUSES = frozenset({STATUS_REQUEST_PENDING, 500})  # glare, RFC 3261 §14.2
 GLARE_RETRY_S = 5
 # a node that runs a transfer changes its record every two or three seconds
-PEER_TRANSFER_STALE_AFTER_MS = 5_000
+PEER_TRANSFER_IDLE_TIMEOUT_MS = 5_000
 SESSION_UPDATE_METHODS = ("INVITE", "UPDATE")
 STATUS_REQUEST_TERMINATED = 487
 END_REASON_BY_PING_METHOD = {
@@ -115,7 +115,7 @@ class InDialogSender:
         calls = self.worker.features.get(CallTracker)
         return None if calls is None else calls.bridge_manager
 
-    def run_pending_dialog_actions(self, key: bytes, has_message: bool = False) -> None:
+    def run_pending_dialog_actions(self, key: bytes, is_triggered_by_message: bool = False) -> None:
         """Carry out the actions that are due according to the record of the dialog `key`.
 
         An action may be a BYE, a keepalive ping, the release of the media relay, or the next step
@@ -124,29 +124,29 @@ class InDialogSender:
         `is_triggered_by_message` means that a SIP message of the call just arrived. A transfer then
         continues on this node even if a cluster peer still seems to be handling it.
         """
-        dialog = self._load_owned_dialog(key)
+        dialog = self._load_dialog_owned_by_this_node(key)
         if dialog is None:
             return
         if not dialog.is_live:
             self._clean_up_ended_call(dialog)
             return
         record = dialog.record()
-        if record.owner_node != self.tracker.store.rules.node:
+        if record.owner_node != self.tracker.store.rules.node_id:
             if (
                 record.transfer_state
-                and not has_message
+                and not is_triggered_by_message
                 and self._is_peer_still_handling_call(dialog)
             ):
                 return
-            confirm_without_ack(record)
-        reason = due_end_reason(record, self.worker.wall, self.timer_settings)
+            confirm_dialog_without_ack(record)
+        reason = reason_to_end_call_now(record, self.worker.wall, self.timer_settings)
         is_unresponsive = reason in TIMEOUT_END_REASONS and not record.flags & at.FLAG_END_REQUESTED
         if is_unresponsive and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
         if reason or (record.bridge_state and self._has_bridged_call_ended(dialog)):
             self.end_call(dialog, reason or EndReason.PING_TIMEOUT)
         elif record.transfer_state or is_parked_call_check_due(record, self.worker.wall):
-            self._refresh_session_in_transfer(
+            self._refresh_sessions_during_transfer(
                 dialog, pings_due(record, self.worker.wall, self.timer_settings)
             )
             self.bridge_manager.continue_transfer_or_parking(dialog)
@@ -182,11 +182,11 @@ class InDialogSender:
         this node has become active.
         """
         store, payload = self.tracker.store, dialog.encoded_record
-        changed_ms = version_milliseconds(dialog_record_version(payload))
-        activated_ms = store.sharing_tag_epoch(payload) >> EPOCH_NODE_ID_BITS
+        changed_ms = version_timestamp_ms(dialog_record_version(payload))
+        activated_ms = store.sharing_tag_epoch(payload) >> NODE_ID_BITS_IN_TAG_EPOCH
         is_recent = (
             0 < activated_ms < changed_ms
-            and abs(store.wall_ms - changed_ms) < PEER_TRANSFER_STALE_AFTER_MS
+            and abs(store.wall_ms - changed_ms) < PEER_TRANSFER_IDLE_TIMEOUT_MS
         )
         return is_recent and store.peer_replication_state() != PEERS_IN_SYNC
 
@@ -198,12 +198,12 @@ class InDialogSender:
             self._send_byes(dialog.record())
         if flags & at.FLAG_USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
-        if read_extension(payload, b"joined"):
+        if read_extension_field_value(payload, b"joined"):
             self.bridge_manager.on_call_ended(
                 dialog, EndReason(get_u16(payload, at.END_REASON_OFFSET))
             )
 
-    def _load_owned_dialog(self, key: bytes) -> Dialog | None:
+    def _load_dialog_owned_by_this_node(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under `key`; None if it is gone or another node is
         responsible.
         """
@@ -239,13 +239,13 @@ class InDialogSender:
 
     def _send_byes(self, record: DialogRecord) -> None:
         """Send every pending BYE that is not already in flight."""
-        headers = record.variables.get(BYE_HEADERS_VARIABLE, b"")
+        headers = record.variables.get(DIALOG_VARIABLE_FOR_BYE_HEADERS, b"")
         if not HEADER_LINES_PATTERN.fullmatch(headers):  # the value may come from a cluster peer
             headers = b""
         for leg in record.callees:
             for bit, to_caller in PENDING_BYE_FLAGS:
                 if leg.flags & bit:
-                    cseq = leg.own_cseq_to_caller if to_caller else leg.own_cseq_to_callee
+                    cseq = leg.proxy_cseq_to_caller if to_caller else leg.proxy_cseq_to_callee
                     report = partial(self._on_bye_result, record.key, leg.tag, bit)
                     self.send_in_dialog_request(
                         record, leg, to_caller, "BYE", cseq, report, RequestContent(headers)
@@ -257,7 +257,7 @@ class InDialogSender:
         A BYE that could not be sent stays pending, and is retried at the next periodic check of the
         dialog.
         """
-        dialog = self._load_owned_dialog(key) if status != STATUS_UNREACHABLE else None
+        dialog = self._load_dialog_owned_by_this_node(key) if status != STATUS_UNREACHABLE else None
         if dialog is not None and not dialog.is_live:
             now, intervals = self.worker.wall, self.timer_settings
             dialog.edit_record(
@@ -279,8 +279,8 @@ class InDialogSender:
 
         def allocate(record: DialogRecord) -> bool:
             allocated.clear()
-            if record.owner_node != self.tracker.store.rules.node:
-                confirm_without_ack(record)
+            if record.owner_node != self.tracker.store.rules.node_id:
+                confirm_dialog_without_ack(record)
             for ping in pings:
                 for leg in record.callees:
                     if leg.state == DialogState.CONFIRMED and (
@@ -288,7 +288,7 @@ class InDialogSender:
                     ):
                         allocated.append((ping, leg.tag, cseq))
                 if ping.method != "OPTIONS":
-                    record_session_refresh(record, ping.to_caller, self.worker.wall)
+                    restart_session_timer(record, ping.to_caller, self.worker.wall)
             record.next_check_at = next_check_time(record, self.worker.wall, self.timer_settings)
             return True
 
@@ -301,7 +301,7 @@ class InDialogSender:
             if leg is not None:
                 self._send_ping(record, leg, ping, cseq, tag_epoch)
 
-    def _refresh_session_in_transfer(
+    def _refresh_sessions_during_transfer(
         self, dialog: Dialog, pings: list[DialogKeepalivePing]
     ) -> None:
         """Send the session refreshes (RFC 4028) that fall due while a call is being transferred.
@@ -320,7 +320,7 @@ class InDialogSender:
         if (
             timer is not None
             and transfer_state.has_both_parties
-            and timer.deadline <= self.worker.wall
+            and timer.refresh_or_bye_due_at <= self.worker.wall
         ):
             dialog_pings.append(DialogKeepalivePing(transferor_is_caller, "UPDATE"))
             if (
@@ -366,7 +366,7 @@ class InDialogSender:
             report = partial(self._on_refresh_result, record.key, ping.to_caller, report)
         result = None
         if method != "OPTIONS" and (ping.to_caller or not is_leg_answered_by_server(record, leg)):
-            result = self.bridge_manager.session_refresh_handler(
+            result = self.bridge_manager.refresh_response_handler_for(
                 CallEndpoint(record.key, b"", leg.tag, ping.to_caller)
             )
         self.send_in_dialog_request(
@@ -379,10 +379,10 @@ class InDialogSender:
         """Handle the final status of a session refresh. After glare (491 or 500), a retry is
         scheduled.
         """
-        dialog = self._load_owned_dialog(key) if status in GLARE_STATUSES else None
+        dialog = self._load_dialog_owned_by_this_node(key) if status in GLARE_STATUSES else None
 
         def schedule_retry(record: DialogRecord) -> bool:
-            is_recorded = record_session_refresh(record, to_caller, self.worker.wall, GLARE_RETRY_S)
+            is_recorded = restart_session_timer(record, to_caller, self.worker.wall, GLARE_RETRY_S)
             record.next_check_at = next_check_time(record, self.worker.wall, self.timer_settings)
             return is_recorded
 
@@ -401,7 +401,9 @@ class InDialogSender:
         changed, another node has held the virtual IP since then and may have received the response.
         The result is then ignored.
         """
-        dialog = self._load_owned_dialog(key) if status in DIALOG_GONE_STATUSES else None
+        dialog = (
+            self._load_dialog_owned_by_this_node(key) if status in DIALOG_GONE_STATUSES else None
+        )
         if dialog is None or not dialog.is_live or not is_party_present(dialog.record(), to_caller):
             return
         store = self.tracker.store
@@ -416,7 +418,7 @@ class InDialogSender:
         if (
             transfer_state is not None
             and bool(transfer_state.transferor_is_caller) == to_caller
-            and not transfer_state.cancel_on_hangup
+            and not transfer_state.cancels_on_transferor_hangup
         ):
             self.bridge_manager.get_or_create_transfer(key).on_transferor_hung_up()
         else:
@@ -437,7 +439,7 @@ class InDialogSender:
         store, payload = self.tracker.store, dialog.encoded_record
         if store.is_split_brain():
             for profile in list_profile_keys(payload):
-                store.profiles.remove_member(profile, read_dialog_id(payload), store.wall)
+                store.profiles.remove_dialog(profile, read_dialog_id(payload), store.wall)
             return False
         if not self.worker.features[CallTracker].stores_sdp or dialog.record().bridge_state:
             return True
@@ -452,7 +454,7 @@ class InDialogSender:
         The callee is probed first. After a 481 the caller is probed too, because some gateways send
         481 for a live call.
         """
-        dialog = self._load_owned_dialog(key)
+        dialog = self._load_dialog_owned_by_this_node(key)
         if dialog is None or dialog.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
             return
         if is_departed_party_caller(dialog.record()) is to_caller:
@@ -478,7 +480,7 @@ class InDialogSender:
     def _on_probe_result(self, key: bytes, to_caller: bool, sent_epoch: int, status: int) -> None:
         if status != STATUS_NO_SUCH_DIALOG:
             return
-        dialog = self._load_owned_dialog(key)
+        dialog = self._load_dialog_owned_by_this_node(key)
         if to_caller or (dialog is not None and is_departed_party_caller(dialog.record())):
             self._on_ping_result(key, to_caller, EndReason.PING_TIMEOUT, sent_epoch, status)
         else:
@@ -506,7 +508,7 @@ class InDialogSender:
         status code.
         """
         if not to_caller and is_leg_answered_by_server(record, leg):
-            self._send_to_local_leg(record, leg, method, cseq, on_status, content, on_response)
+            self._deliver_to_local_uas(record, leg, method, cseq, on_status, content, on_response)
             return
         party = CallEndpoint(record.key, b"", leg.tag, to_caller)
         branch_seed = via_branch_seed(party, method, cseq)
@@ -523,12 +525,14 @@ class InDialogSender:
             datagram = build_in_dialog_request(
                 record, leg, to_caller, built_method, cseq, routing, via, request_content
             )
-            return externalize_request(self.worker.signer, record, leg, to_caller, datagram)
+            return mask_tag_and_cseq_in_request(
+                self.worker.branch_and_route_signer, record, leg, to_caller, datagram
+            )
 
         request = InDialogRequest(self.worker, method, branch_seed, build, on_status)
         request.on_response, request.cseq_in_dialog_record = on_response, cseq
-        request.destination_check = partial(
-            is_generated_request_allowed, self.worker, record, leg, to_caller, method
+        request.is_destination_allowed = partial(
+            may_originate_in_dialog_request, self.worker, record, leg, to_caller, method
         )
         request.on_challenge = partial(
             self._resend_with_credentials,
@@ -554,7 +558,7 @@ class InDialogSender:
         """
         if digest_client is None:
             return content
-        cnonce = new_cnonce(self.worker.features[Gateways].random_float)
+        cnonce = new_cnonce(self.worker.features[Gateways].random_float_function)
         lines = digest_client.authorization_headers(method.encode(), uri, cnonce, content.body)
         return replace(content, headers=content.headers + lines)
 
@@ -569,7 +573,7 @@ class InDialogSender:
             return content
         return replace(content, body=self.bridge_manager.rewrite_sdp_origin(party, content.body))
 
-    def _send_to_local_leg(
+    def _deliver_to_local_uas(
         self,
         record: DialogRecord,
         leg: Leg,
@@ -584,7 +588,7 @@ class InDialogSender:
         """
 
         def deliver() -> None:
-            self.bridge_manager.local_uas.on_generated_request(
+            self.bridge_manager.uas_for_call_parking.on_server_generated_request(
                 record, leg, method, cseq, content.body, on_response
             )
             on_status(STATUS_OK)
@@ -593,7 +597,7 @@ class InDialogSender:
         # sent.
         if method == "BYE":
             self.worker.transaction_layer.timers.start(
-                self.worker.now, LOCAL_BYE_DELAY_S, OneShotCallback(deliver), 0
+                self.worker.now, BYE_TO_LOCAL_UAS_DELAY_S, OneShotCallback(deliver), 0
             )
         else:
             deliver()
@@ -615,10 +619,13 @@ class InDialogSender:
 
         An OPTIONS ping is not resent, because the challenge already shows that the peer is up.
         """
-        gateways, dialog = self.worker.features.get(Gateways), self._load_owned_dialog(key)
+        gateways, dialog = (
+            self.worker.features.get(Gateways),
+            self._load_dialog_owned_by_this_node(key),
+        )
         if gateways is None or dialog is None or method == "OPTIONS":
             return False
-        listener: Address = self.worker.identity.listeners[client.listener]
+        listener: Address = self.worker.server_identity.listeners[client.listener]
         profiles = [] if to_caller else dialog.profiles()
         gateway = find_gateway_of_call_leg(gateways, profiles, client.address, listener.hostport)
         if gateway is None or not gateway.username:
@@ -693,23 +700,23 @@ class InDialogRequest(ClientRequest):
         super().on_response_received(client, response, now)
 
     def _restore_internal_ids(self, response: Message) -> Message:
-        internal = internalize_response(self.worker.signer, response)
+        internal = unmask_tags_in_response(self.worker.branch_and_route_signer, response)
         shift = self.cseq_in_dialog_record - internal.cseq
         return (
-            parse(rewrite_message(internal, cseq_shift_changes(internal, shift)))
+            parse(rewrite_message(internal, header_changes_for_cseq_shift(internal, shift)))
             if shift
             else internal
         )
 
 
-def via_branch_seed(call_end: CallEndpoint, method: str, cseq: int) -> bytes:
+def via_branch_seed(call_endpoint: CallEndpoint, method: str, cseq: int) -> bytes:
     """Return bytes that identify an in-dialog request by its dialog, party, method and CSeq. The
     request's Via branch is derived from them, so a resent request has the same branch.
     """
     return b"%b %b %d %b %d" % (
-        call_end.dialog_key,
-        call_end.callee_tag,
-        call_end.is_caller,
+        call_endpoint.dialog_key,
+        call_endpoint.callee_tag,
+        call_endpoint.is_caller,
         method.encode(),
         cseq,
     )
@@ -793,7 +800,9 @@ def clear_pending_bye(
         # The call lasted until this BYE, unless a ping had already shown that a party was gone.
         is_end_time_exact = record.end_reason not in END_REASON_BY_PING_METHOD.values()
         record.flags &= ~(
-            at.UNCONFIRMED_END_FLAGS if is_end_time_exact else at.FLAG_ENDED_DURING_OUTAGE
+            at.ENDED_ONLY_BY_TIMEOUT_FLAGS
+            if is_end_time_exact
+            else at.FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
         )
     if not any(
         callee.flags & (at.FLAG_BYE_TO_CALLEE_PENDING | at.FLAG_BYE_TO_CALLER_PENDING)

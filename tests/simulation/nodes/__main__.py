@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from loadtests.reliability.ledger.audit import Violation
-from loadtests.reliability.ledger.traffic import CALL_KINDS
+from loadtests.reliability.ledger.traffic import CALL_SCENARIOS
 from tests.simulation.nodes.faults import FAULTS
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.simulation import Scenario, Simulation
@@ -40,7 +40,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("seeds", type=seeds, nargs="+", help="a number or FIRST-LAST")
     parser.add_argument("--faults", type=names, default=tuple(FAULTS), help=", ".join(FAULTS))
     parser.add_argument(
-        "--kinds", type=names, default=tuple(CALL_KINDS), help=", ".join(CALL_KINDS)
+        "--kinds", type=names, default=tuple(CALL_SCENARIOS), help=", ".join(CALL_SCENARIOS)
     )
     parser.add_argument("--layout", choices=("vip", "anycast"))
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")
@@ -54,14 +54,14 @@ def parse_arguments() -> argparse.Namespace:
 def print_trace(simulation: Simulation, violations: list[Violation], is_full: bool) -> None:
     """Print the faults, the log and the messages of the calls that have violations, or of all."""
     calls = {
-        violation.call.transferred_call or violation.call
+        violation.call.call_before_transfer or violation.call
         for violation in violations
         if violation.call is not None
     }
     for call, line, data in simulation.network.lines or ():
         is_general = call is None and not data
         if is_general or (
-            call is not None and (not calls or (call.transferred_call or call) in calls)
+            call is not None and (not calls or (call.call_before_transfer or call) in calls)
         ):
             print(line + ("\n" + data.decode() if is_full and data else ""))
 

@@ -18,7 +18,7 @@ from unittest import mock
 
 from loadtests.reliability.ledger.scheduler import Scheduler
 from proxy.shm import attach
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import Inbox
 from workers.clusterer import process as clusterer
@@ -131,8 +131,8 @@ class Machine:
 def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
     """Return replacements that make the files of fixed size small, and so quick to create."""
     small = [
-        declare_transient_file("changes", "changes.ring", ChangeRing, 4_096),
-        declare_transient_file("storage_queries", "questions.ring", Inbox, 1 << 18),
+        declare_transient_file("change_ring", "changes.ring", TableChangeRing, 4_096),
+        declare_transient_file("storage_query_inbox", "questions.ring", Inbox, 1 << 18),
         declare_transient_file("tracer_inbox", "traced.ring", Inbox, 1 << 18),
         declare_transient_file("gateways", "gateways.table", GatewayTable, 16),
     ]
@@ -172,8 +172,10 @@ class SimulatedSocket(_load_python_socket()):  # type: ignore[misc]
 
     def __init__(self, node: Any, fd: int, listener: int) -> None:
         self.fd, self.listener = fd, listener
-        self.guard = self.anycast_router = None
-        self.waited_ns = self.last_send_errno = self._full_batches = 0
+        self.flood_guard = self.anycast_router = None
+        self.last_batch_queue_delay_ns = self.last_send_errno = (
+            self._consecutive_full_batch_count
+        ) = 0
         self._queue: deque[tuple[bytes, bytes]] = node.queues[fd]
         self._transmit: Callable[[bytes, Any], bool] = node.send_datagram
 

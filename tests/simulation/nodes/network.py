@@ -6,7 +6,7 @@ import random
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from loadtests.reliability.ledger.agent import Address, Agent, describe_message
+from loadtests.reliability.ledger.agent import Address, UserAgent, describe_message
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
 from proxy.sip.address import parse_address
 from tests.simulation.nodes.machine import Machine
@@ -42,7 +42,7 @@ class Network:
             self.lines.append((call, f"{self.scheduler.now:8.3f} {text}", data))
 
     def _record_datagram(
-        self, node: SimulatedNode, agent: Agent, verb: str, data: bytes, arrives: bool
+        self, node: SimulatedNode, agent: UserAgent, verb: str, data: bytes, arrives: bool
     ) -> None:
         call = self.traffic.find_call_of_message(agent, data)
         if call is not None and arrives:
@@ -51,10 +51,10 @@ class Network:
             text = describe_message(agent, verb, data) + ("" if arrives else ", lost")
             self.trace(f"node {node.number} | {text}", call, data)
 
-    def _send_from_agent(self, agent: Agent, data: bytes) -> None:
+    def _send_from_agent(self, agent: UserAgent, data: bytes) -> None:
         self.scheduler.call_later(LATENCY_S, self._deliver_to_node, agent, data)
 
-    def _deliver_to_node(self, agent: Agent, data: bytes) -> None:
+    def _deliver_to_node(self, agent: UserAgent, data: bytes) -> None:
         node = self.random.choice(self.routes)
         arrives = node.is_connected and node.has_address and node.tables is not None
         self._record_datagram(node, agent, "sends", data, arrives)

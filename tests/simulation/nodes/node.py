@@ -119,7 +119,7 @@ class SimulatedNode:
         self.address_watcher = SimpleNamespace(
             fd=_shared_resources()[2][4],
             read_pending_messages=lambda: None,
-            table=SimpleNamespace(is_complete=True, has_address=lambda _: self.has_address),
+            table=SimpleNamespace(has_all_addresses=True, has_address=lambda _: self.has_address),
         )
         self._next_pid = count(number * 100_000)
         self._processes: dict[str, Any] = {}
@@ -151,7 +151,12 @@ class SimulatedNode:
         tables, self.tables, self.queues = self.tables, None, {}
         tables.close(clean=is_clean)
         files = [getattr(tables, field.name) for field in fields(tables)]
-        for table in (*files, *tables.inboxes, *tables.draining_calls, self._mailbox.inbox):
+        for table in (
+            *files,
+            *tables.inboxes,
+            *tables.calls_of_draining_workers,
+            self._mailbox.inbox,
+        ):
             if hasattr(table, "arena"):
                 table.arena.close()
         os.close(self._mailbox.eventfd)
@@ -167,7 +172,7 @@ class SimulatedNode:
     def _announce_shutdown(self) -> None:
         if (clusterer := self._processes.get(CLUSTERER)) is not None:
             self._machine.node = self
-            for cluster in clusterer.clusters.values():
+            for cluster in clusterer.clusters_by_id.values():
                 cluster.announce_shutdown(accepts_no_calls=True)
             clusterer.send_frames()
         self.kill(is_clean=True)
@@ -236,7 +241,7 @@ class SimulatedNode:
                 self.errors.append(text)
             return True
 
-        return Log(LoggerSettings(role, 0, is_json=False), _shared_resources()[0], write)
+        return Log(LoggerSettings(role, 0, uses_json_format=False), _shared_resources()[0], write)
 
     def _create_context(self, role: str) -> ChildProcessContext:
         assert self.tables is not None
@@ -252,11 +257,11 @@ class SimulatedNode:
             is_first_process_of_role=index == 0,
             process_table_row=ROWS[role],
             sockets=[[self._sockets[index]]],
-            neighbour_worker_sockets=[[]],
+            other_worker_sockets_by_fd=[[]],
             listeners=[Address.parse(VIRTUAL_IP.encode(), 5060)],
             listener_ids_by_draining_worker={},
             inbox_eventfds=[eventfd] * len(self.tables.inboxes),
-            change_reader_eventfds=[eventfd] * MAX_RING_READERS,
+            eventfds_of_change_readers=[eventfd] * MAX_RING_READERS,
             lookups_mailbox=None,
             clusterer_mailbox=self._mailbox,
             stream_tables=None,
@@ -291,7 +296,7 @@ class SimulatedNode:
 
     def _answer_queries(self, context: ChildProcessContext) -> None:
         """Act as the storage process of a database in which every user exists."""
-        for *_, message in context.tables.storage_queries.pop_batch(100):
+        for *_, message in context.tables.storage_query_inbox.pop_batch(100):
             query, rows = queries.decode_storage_query(message), []
             if query.kind == queries.QueryKind.SUBSCRIBER:
                 user = query.fields[0] or b""
@@ -321,7 +326,7 @@ class SimulatedNode:
         if role == CLUSTERER:
             events, self._clusterer_events = self._clusterer_events, set()
             process.run_iteration(events)
-            sleep_s = process.prepare_poll_timeout_ms() / 1_000
+            sleep_s = process.arm_wakeups_and_get_poll_timeout_ms() / 1_000
             sleep_s = sleep_s if sleep_s < 0.005 else max(sleep_s, CLUSTERER_TIMER_S)
         elif role == TIMEKEEPER:
             process[1](self._machine.monotonic(), self._machine.time_ns() // 1_000_000)
@@ -339,7 +344,7 @@ class SimulatedNode:
             self.kill_process(role)
             self.on_crash(role)
             return inf
-        if not worker.process_context.tables.storage_queries.is_empty:
+        if not worker.process_context.tables.storage_query_inbox.is_empty:
             self._answer_queries(worker.process_context)
         if has_more or worker.transaction_layer.outbox:
             return 0.0
@@ -354,7 +359,7 @@ class SimulatedNode:
                 self._wake(role, WAKE_UP_S)
         if not self._mailbox.inbox.is_empty:
             self._wake(CLUSTERER, WAKE_UP_S)
-        position, self._ring_position = self._ring_position, self.tables.changes.head_position
+        position, self._ring_position = self._ring_position, self.tables.change_ring.head_position
         if position != self._ring_position and writer != CLUSTERER:
             self._clusterer_events.add(_shared_resources()[2][3])
             self._wake(CLUSTERER, self._network.random.uniform(0, MAX_REPLICATION_DELAY_S))
@@ -400,7 +405,7 @@ class SimulatedNode:
                 ignore,
             ),
             poller=SimpleNamespace(register=ignore),
-            counters=Counter(),
+            traffic_counters=Counter(),
             has_failed_send=False,
             receive=receive,
             send=lambda _peer, _channel, frame: self._network.send_frame(self, frame),

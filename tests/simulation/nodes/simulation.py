@@ -10,7 +10,7 @@ from typing import Final
 
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.audit import Violation
-from loadtests.reliability.ledger.traffic import CALL_KINDS, GATEWAY_IP_BY_ROLE, Call
+from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, GATEWAY_IP_BY_ROLE, Call
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults
 from tests.simulation.nodes.machine import Machine
@@ -34,7 +34,7 @@ class Scenario:
     faults: tuple[str, ...]
     is_anycast: bool
     workers: int
-    kinds: tuple[str, ...] = tuple(CALL_KINDS)
+    kinds: tuple[str, ...] = tuple(CALL_SCENARIOS)
     hidden_share: float = 0.25
     is_short: bool = False
 
@@ -161,12 +161,14 @@ class Simulation:
         keys += [GATEWAY_CALLS_PROFILE + b"\0" + name.encode() for name in GATEWAY_IP_BY_ROLE]
         for node in self.network.nodes:
             assert node.tables is not None
-            assert node.tables.profiles is not None
+            assert node.tables.dialog_profiles is not None
             self._machine.node = node
             if stuck := _count_dialogs(node):
                 yield Violation(f"stuck dialogs: {stuck} on node {node.number}")
             for key in keys:
-                if calls := node.tables.profiles.member_count(key, int(self._machine.time())):
+                if calls := node.tables.dialog_profiles.member_count(
+                    key, int(self._machine.time())
+                ):
                     yield Violation(f"stuck count: {calls} for {key!r} on node {node.number}")
             yield from (Violation(f"error logged: node {node.number}: {x}") for x in node.errors)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
@@ -48,4 +48,7 @@ class Call:
     def records(self) -> list[DialogRecord]:
         """Return the dialog records in order of creation."""
         rows = self.kit.world.dialog_table.scan(0, 100)[0]
-        return sorted((decode(*row) for row in rows), key=lambda record: record.dialog_id_number)
+        return sorted(
+            (decode_dialog_record(*row) for row in rows),
+            key=lambda record: record.dialog_id_serial_number,
+        )

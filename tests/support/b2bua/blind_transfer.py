@@ -92,7 +92,7 @@ def assert_resumed_after_crash(harness, phone) -> list[str]:
     harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
-    harness.deliver(harness.world.collect())
+    harness.deliver(harness.world.collect_sent_messages())
     methods = harness.new_methods(phone)
     assert methods[-1] == "INVITE"
     assert phone.last("INVITE").branch == pending_invite.branch

@@ -98,7 +98,7 @@ class RandomTransfer(BlindTransfer):
     def sweep(self) -> None:
         """Run the timekeeper's sweep and deliver the resulting messages."""
         NotifyingSweep(self.world.bridge_manager).process_due_dialogs()
-        self.deliver(self.world.collect())
+        self.deliver(self.world.collect_sent_messages())
 
     def sweep_three_times(self) -> None:
         """Run the sweep once per second for three seconds."""
@@ -166,9 +166,9 @@ class RandomTransfer(BlindTransfer):
         world = self.world
         assert (
             world.bridge_manager.transfers,
-            world.bridge_manager.loopback.handlers_by_via_branch,
+            world.bridge_manager.channel_to_own_policy.handlers_by_via_branch,
         ) == ({}, {})
-        assert world.remaining_state() == (0, 0, 0)
+        assert world.transaction_and_timer_counts() == (0, 0, 0)
         assert not [event for event in world.log.events if event[0] == "error"]
 
     def info_receiver(self, name: str) -> str:

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from proxy.api.request import Request
-from proxy.core.pending import Pending, PendingOperations
+from proxy.core.pending import PendingOperations, PendingResult
 from proxy.core.relay import Relay
-from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
 from proxy.limits.overload import (
     REQUEST_KIND_NEW_INVITE,
@@ -82,7 +82,7 @@ def world(directory: Path, *listeners: str) -> World:
 def fill_pending_slots(operations: PendingOperations) -> None:
     """Fill all slots for suspended policies."""
     while operations.count < MAX_PENDING_POLICY_LOOKUPS:
-        assert operations.try_add_with_timeout(Pending(), 300, 0)
+        assert operations.try_add_with_timeout(PendingResult(), 300, 0)
 
 
 def register_target(node: World, contact: str, source: str = "", path: str = "") -> Target:
@@ -105,7 +105,7 @@ KINDS = (
 def overload(world: World, refreshes: bool = True) -> None:
     """Overload a node so that it sheds all new requests, and refreshes too if `refreshes`."""
     shedder = world.worker.load_shedder
-    shedder.apply_settings(OverloadRules(target_delay_s=0.0))
+    shedder.apply_settings(OverloadRules(target_queue_delay_s=0.0))
     # allows for the decay with an empty queue
     shedder.shed_fraction = (1.0 if refreshes else 0.5) / 0.93
     for _ in range(100):
@@ -115,8 +115,10 @@ def overload(world: World, refreshes: bool = True) -> None:
             shedder.decide_admission(REQUEST_KIND_REGISTER_REFRESH, 0xFFFFFFFF)
     shedder.shed_request_count = 0
     shedder.observe_queue_delay(0.0, 0.0, world.now)
-    assert shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE) == 65_536
-    assert shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH) == (65_536 if refreshes else 0)
+    assert shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE) == 65_536
+    assert shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) == (
+        65_536 if refreshes else 0
+    )
 
 
 def raising_policy(error: BaseException) -> Callable[[Request], object]:
@@ -127,4 +129,4 @@ def raising_policy(error: BaseException) -> Callable[[Request], object]:
 
 
 def records(table) -> list[DialogRecord]:  # type: ignore[no-untyped-def]
-    return [decode(*row) for row in table.scan(0, 99)[0]]
+    return [decode_dialog_record(*row) for row in table.scan(0, 99)[0]]

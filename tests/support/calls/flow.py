@@ -63,10 +63,10 @@ from functools import partial
 from pathlib import Path
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
-from proxy.dialog.decoded import DialogRecord, Leg, decode
+from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import NEXT_CHECK_TIME_OFFSET, STATE_OFFSET
-from proxy.dialog.record import dialog_gauge_increment
+from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
+from proxy.dialog.record import packed_dialog_count_increment
 from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState
 from proxy.dialog.sweep import DialogSweep
@@ -85,7 +85,7 @@ from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.control.commands.dialog_base import mark_for_termination
 from workers.settings import storage as settings
-from workers.testing.fake_worker import WALL_MS
+from workers.testing.fake_worker import START_UNIX_TIME_MS
 
 COOKIE = re.compile(rb";k=([0-9a-f]+)")
 DID = re.compile(rb";did=([0-9a-f.]+)")
@@ -96,7 +96,7 @@ OMITTED_FIELDS = {
     "key",
     "tag",
     "version",
-    "dialog_id_number",
+    "dialog_id_serial_number",
     "invite_branch_hash",
     "caller",
     "callees",
@@ -108,7 +108,7 @@ PAIR_LIST_FIELDS = {
     "bridge_state",
     "parking_state",
     "transfer_state",
-    "session_timers",
+    "session_timer_state",
 }
 BINARY_PAIR_NAMES = {b"refer", b"source"}  # a whole message, and a sockaddr
 
@@ -120,12 +120,14 @@ class CollectingSweep(DialogSweep):
         super().__init__(tracker)
         self.due_keys: list[bytes] = []
 
-    def on_live_dialog_timer(self, dialog: Dialog) -> None:
+    def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
         self.due_keys.append(dialog.key)
 
     def on_ended_dialog_timer(self, dialog: Dialog) -> None:
-        store = self.tracker.store
-        if is_dialog_removable(dialog.encoded_record, store.wall, store.rules.delete_delay):
+        store = self.dialog_tracker.store
+        if is_dialog_removable(
+            dialog.encoded_record, store.wall, store.rules.ended_dialog_retention_s
+        ):
             super().on_ended_dialog_timer(dialog)
         else:
             self.due_keys.append(dialog.key)
@@ -233,7 +235,7 @@ class Flow:
             if phone is not None:
                 phone.received.append(datagram.message)
             receiver = phone.name if phone else datagram.to.hostport.decode()
-            when = f"{datagram.at - self.world.started:7.3f} " if timed else ""
+            when = f"{datagram.at - self.world.start_time:7.3f} " if timed else ""
             via_listener = ""
             if has_several_listeners:
                 via_listener = f" from {self.world.listeners[datagram.listener].hostport.decode()}"
@@ -291,13 +293,13 @@ class Flow:
             listeners=listeners,
             streams=streams,
             policy=policy,
-            capacity=capacity,
+            transaction_capacity=capacity,
             names=names,
             dialogs=dialogs,
             cluster=self.cluster_state,
             **rules,
         )
-        self._world.delays_dns = delays_dns
+        self._world.is_dns_delayed = delays_dns
         return []
 
     def phone(self, name: str, at: str, user: str = "", to: str = "") -> list[str]:
@@ -335,7 +337,7 @@ class Flow:
             address_with_transport(at, TCP, flow),
             FIRST_STREAM_LISTENER_ID,
         )
-        self.world.worker.flow_tables = FlowTables([self.connections])
+        self.world.worker.open_connection_tables = FlowTables([self.connections])
         return []
 
     def wait(self, seconds: str) -> list[str]:
@@ -343,14 +345,14 @@ class Flow:
 
     def dns(self) -> list[str]:
         self.world.complete_dns_queries()
-        return self.describe(self.world.collect())
+        return self.describe(self.world.collect_sent_messages())
 
     def down(self, at: str) -> list[str]:
-        self.world.unreachable.add(address(at))
+        self.world.unreachable_addresses.add(address(at))
         return []
 
     def up(self, at: str) -> list[str]:
-        self.world.unreachable.discard(address(at))
+        self.world.unreachable_addresses.discard(address(at))
         return []
 
     def show(self, *names: str) -> list[str]:
@@ -372,9 +374,11 @@ class Flow:
             _, commit_stamp = table.read_with_commit_stamp(key)
             assert table.commit(key, commit_stamp, None, 0, 0)
         for key, payload in self.replicated_dialogs:
-            units = dialog_gauge_increment(payload[STATE_OFFSET])
-            assert table.commit(key, 0, payload, get_u32(payload, NEXT_CHECK_TIME_OFFSET), units)
-        self.world.node += 1
+            units = packed_dialog_count_increment(payload[STATE_OFFSET])
+            assert table.commit(
+                key, 0, payload, get_u32(payload, NEXT_TIMER_CHECK_AT_S_OFFSET), units
+            )
+        self.world.node_id += 1
         self.world.start_worker()
         return []
 
@@ -382,7 +386,7 @@ class Flow:
         return [f"{name} {self.world.count(name)}" for name in names]
 
     def remaining(self) -> list[str]:
-        servers, clients, timers = self.world.remaining_state()
+        servers, clients, timers = self.world.transaction_and_timer_counts()
         tracker = self.world.worker.features.get(CallTracker)
         bridge_manager = None if tracker is None else tracker.bridge_manager
         registries = (
@@ -390,8 +394,8 @@ class Flow:
             if bridge_manager is None
             else [
                 bridge_manager.transfers,
-                bridge_manager.target_offer_reinvites,
-                bridge_manager.loopback.handlers_by_via_branch,
+                bridge_manager.reinvites_for_target_sdp_offer,
+                bridge_manager.channel_to_own_policy.handlers_by_via_branch,
             ]
         )
         transfer_count = sum(map(len, registries))
@@ -402,7 +406,7 @@ class Flow:
         """Return one line per tracked dialog, followed by the gauges."""
         lines = []
         for key, payload in self.world.dialog_table.scan(0, 1000)[0]:
-            record = decode(key, payload)
+            record = decode_dialog_record(key, payload)
             line = f"{record.call_id.decode()} {DialogState(record.state).name}"
             if record.state == DialogState.DELETED:
                 line += f" ({record.end_reason_text} {record.end_code})"
@@ -414,10 +418,10 @@ class Flow:
 
     def records(self) -> list[str]:
         """Return the non-empty fields of every dialog, except random or hashed ones."""
-        start_ms = WALL_MS + round((self.world.started - 1000) * 1000)
+        start_ms = START_UNIX_TIME_MS + round((self.world.start_time - 1000) * 1000)
         lines = []
         for key, payload in self.world.dialog_table.scan(0, 1000)[0]:
-            record = decode(key, payload)
+            record = decode_dialog_record(key, payload)
             lines.append(f"{record.call_id.decode()}: {format_fields(record, start_ms)}")
             for leg in (record.caller, *record.callees):
                 lines.append(
@@ -438,7 +442,7 @@ class Flow:
         assert self.cluster_state is not None
         self.cluster_state.set_sharing_tag_state(
             name.encode(),
-            self.cluster_state.sharing_tag_epoch(name.encode()) + 1,
+            self.cluster_state.sharing_tag_state_version(name.encode()) + 1,
             state == "active",
         )
         return []
@@ -452,7 +456,10 @@ class Flow:
         for key in sweep.due_keys:
             sender.run_pending_dialog_actions(key)
         removed = sweep.remove_stale_profile_members()
-        return [f"due {due}, members removed {removed}", *self.describe(self.world.collect())]
+        return [
+            f"due {due}, members removed {removed}",
+            *self.describe(self.world.collect_sent_messages()),
+        ]
 
     def end(self, call_id: str) -> list[str]:
         """Mark a call as ended by an operator, without notifying the worker yet."""
@@ -525,7 +532,9 @@ def format_fields(part: DialogRecord | Leg, start_ms: int) -> str:
     items = []
     for spec in fields(part):
         value = getattr(part, spec.name)
-        if spec.name == "unknown_extensions":  # the setup state is binary, and has its own tests
+        if (
+            spec.name == "unknown_extension_fields"
+        ):  # the setup state is binary, and has its own tests
             value = [field for field in value if field[0] != b"branches"]
         if not value or spec.name in OMITTED_FIELDS:
             continue

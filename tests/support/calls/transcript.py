@@ -147,7 +147,7 @@ class Transcript:
         return self.kit.log
 
     def do_remaining(self) -> list[str]:
-        servers, clients, timers = self.kit.world.remaining_state()
+        servers, clients, timers = self.kit.world.transaction_and_timer_counts()
         return [f"servers {servers}, clients {clients}, timers {timers}"]
 
 

@@ -7,9 +7,15 @@ from typing import Any
 
 from proxy.api.request import Policy
 from workers.settings.policy_script import RoutingScript, load_policy
-from workers.testing.fake_worker import SECRET, WALL_MS, FakeWorker, Sent, address
+from workers.testing.fake_worker import (
+    SIGNING_SECRET,
+    START_UNIX_TIME_MS,
+    FakeWorker,
+    Sent,
+    address,
+)
 
-__all__ = ["SECRET", "WALL_MS", "Sent", "World", "address", "policy_from"]
+__all__ = ["SIGNING_SECRET", "START_UNIX_TIME_MS", "Sent", "World", "address", "policy_from"]
 
 DEFAULT_POLICY = Path(__file__).resolve().parents[3] / "conf" / "routing.py"
 

@@ -9,7 +9,7 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.cluster.frames import decode
+from proxy.cluster.frames import decode_frame
 from proxy.cluster.messages import FrameKind
 from workers.clusterer import message_relays, saved_state
 from workers.clusterer.nodes import configured_nodes
@@ -50,7 +50,7 @@ class Clusterer:
         self.peers: list[set[int]] = []
         self.rejected_addresses: list[str] = []
         self.bus: Any = SimpleNamespace(
-            counters=Counter(),
+            traffic_counters=Counter(),
             set_peers=lambda urls, keys: self.peers.append(set(urls)),
             pop_rejected_client_addresses=lambda: self.rejected_addresses,
             pop_peers_that_rejected_our_auth=list,
@@ -83,7 +83,7 @@ class Clusterer:
         outgoing = [
             item for cluster in self.topology.clusters.values() for item in cluster.drain_outbox()
         ]
-        frames = [decode(data) for _, _, data in outgoing]
+        frames = [decode_frame(data) for _, _, data in outgoing]
         return sorted(
             (frame.destination_node_id, frame.body) for frame in frames if frame.kind == kind
         )
@@ -92,4 +92,4 @@ class Clusterer:
         self.number = getattr(self, "number", 0) + 1
         command = {"number": self.number, "name": name, "arguments": arguments}
         self.commands.on_message(bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(command))
-        return self.commands.results[str(self.number)]
+        return self.commands.error_by_command_id[str(self.number)]

@@ -19,7 +19,7 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import merge_peer_record
-from workers.clusterer.dialog_adapter import DialogAdapter
+from workers.clusterer.dialog_adapter import DialogReplicationAdapter
 
 WALL_MS = 1_700_000_000_000
 KEY = dialog_key(b"call-1", b"a")
@@ -38,12 +38,14 @@ class Node:
         self.members = ProfileTable.create(None, 64, 256, seed=number)
         self.process_table = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
         profiles = DialogProfiles(self.members, ("caller",), ("all",))
-        rules = DialogTrackingSettings(node=number, replicated=True)
+        rules = DialogTrackingSettings(node_id=number, replicated=True)
         counters = self.process_table.counters(0)
         self.store = DialogStore(self.table, profiles, rules, HybridClock(), counters)
         self.store.set_time(WALL_MS + lead_ms)
         self.tracker = DialogTracker(self.store)
-        self.adapter = DialogAdapter(self.table, profiles, self.process_table.counters(1))
+        self.adapter = DialogReplicationAdapter(
+            self.table, profiles, self.process_table.counters(1)
+        )
 
     def pass_time(self, ms: int) -> None:
         self.store.set_time(self.store.wall_ms + ms)

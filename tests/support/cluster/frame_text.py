@@ -5,9 +5,9 @@ from __future__ import annotations
 from proxy.cluster.frames import Frame, decode_records
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
-    CountsReport,
     FrameKind,
     Hello,
+    ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
     Welcome,
@@ -26,13 +26,13 @@ def describe_frame(frame: Frame) -> str:
         case FrameKind.HELLO:
             hello = Hello.decode(frame.body)
             return (
-                f"{name} {hello.recipient_start_epoch}.{hello.received_change_position}"
+                f"{name} {hello.epoch_of_received_changes}.{hello.received_change_position}"
                 + " with places" * hello.supports_gateway_quotas
             )
         case FrameKind.WELCOME:
             welcome = Welcome.decode(frame.body)
             return (
-                f"{name} {welcome.first_change_position}"
+                f"{name} {welcome.change_stream_start_position}"
                 + " resumed" * welcome.is_replication_resumed
             )
         case FrameKind.DATA | FrameKind.SNAPSHOT:
@@ -42,12 +42,12 @@ def describe_frame(frame: Frame) -> str:
             return (
                 f"{name} {frame.sequence}"
                 + " gap" * ack.has_missing_changes
-                + " whole" * ack.has_all_older_changes
+                + " whole" * ack.has_all_changes_up_to_ack
             )
         case FrameKind.SNAPSHOT_ACK:
             return name + " gap" * SnapshotAck.decode(frame.body).has_missing_frames
         case FrameKind.COUNTS:
-            counts = CountsReport.decode(frame.body).counts
+            counts = ProfileAndRateCountsReport.decode(frame.body).profile_and_rate_counts
             return f"{name} {' '.join(str(count) for _, _, count in counts)}"
         case FrameKind.QUOTA_REPORT:
             report = QuotaReportMessage.decode(frame.body)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.frames import Frame, decode, encode
+from proxy.cluster.frames import Frame, decode_frame, encode_frame
 from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
@@ -46,7 +46,7 @@ class ManualCluster:
         settings = ClusterProtocolSettings(
             node=number,
             peers=peers,
-            seed=number == 1 if seed is None else seed,
+            is_seed_node=number == 1 if seed is None else seed,
             **{"tables": (1, 3), "tags": ("vip",), **self.settings},  # type: ignore[arg-type]
         )
         store = self.stores[number]
@@ -73,7 +73,7 @@ class ManualCluster:
                     self.deliver(number, hop, data)
 
     def deliver(self, source: int, target: int, data: bytes) -> None:
-        frame = decode(data)
+        frame = decode_frame(data)
         if target in self.clusters and self.frame_filter(source, target, frame):
             self.frames.append((source, target, frame))
             self.clusters[target].on_frame(data, self.now, self.wall(target))
@@ -83,7 +83,7 @@ class ManualCluster:
     ) -> None:
         """Inject a frame into `target` as if `source` had sent it."""
         frame = Frame(kind, 1, source, target, self.epochs[source], sequence, body)
-        self.clusters[target].on_frame(encode(frame), self.now, self.wall(target))
+        self.clusters[target].on_frame(encode_frame(frame), self.now, self.wall(target))
 
     def wall(self, number: int) -> int:
         """Return a node's wall clock in milliseconds, including its skew."""

@@ -10,9 +10,9 @@ from proxy.dialog.layout import (
     FLAGS_OFFSET,
     NO_DEADLINE,
     OWNER_NODE_OFFSET,
+    REPLICATION_VERSION_OFFSET,
     STATE_OFFSET,
     USER_FLAGS_OFFSET,
-    VERSION_OFFSET,
 )
 from proxy.dialog.record import mutable_copy_with_added_leg, new_dialog_record
 from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
@@ -58,7 +58,7 @@ def next_record(before: bytes | None, choice: float, version: int, node: int, di
         draft = bytearray(before)
         draft[STATE_OFFSET] = DialogState.DELETED
         put_u64(draft, ENDED_MS_OFFSET, version >> 16)
-    put_u64(draft, VERSION_OFFSET, version)
+    put_u64(draft, REPLICATION_VERSION_OFFSET, version)
     put_u16(draft, OWNER_NODE_OFFSET, node)
     return bytes(draft)
 

@@ -29,7 +29,7 @@ class MemoryStore:
     """An in-memory implementation of the replication store interface."""
 
     def __init__(self, ring: int) -> None:
-        self.codecs = CODECS
+        self.record_codec_by_table_id = CODECS
         self.records: dict[tuple[int, bytes], bytes] = {}
         self.ring = ring
         self.changes: list[tuple[int, bytes]] = []
@@ -64,7 +64,7 @@ class MemoryStore:
         del self.changes[:limit]
         for change in batch:
             if change[0] not in self.excluded_tables:
-                encoder.set_current_record(*change)
+                encoder.select_record_to_encode(*change)
                 encoder.add_record_if_changed(self.records.get(change))
         return len(batch)
 
@@ -79,7 +79,7 @@ class MemoryStore:
     ) -> bytes | None:
         self.record_body_before_last_merge = self.records.get((table, key))
         merged = merge_peer_record(
-            self.codecs[table], self.record_body_before_last_merge, body, cutoffs
+            self.record_codec_by_table_id[table], self.record_body_before_last_merge, body, cutoffs
         )
         if merged is not None:
             self.commit(table, key, merged, "applied")

@@ -13,7 +13,7 @@ class FakeAddressWatcher:
 
     def __init__(self) -> None:
         self.local_addresses: set[Any] = set()
-        self.is_complete = True
+        self.has_all_addresses = True
         self.fd = 99
         self.table = self
 

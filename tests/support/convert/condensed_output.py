@@ -43,12 +43,13 @@ def condensed_output(directory: Path, title: str, lines: str, width: int = WIDTH
     made = convert_text(directory, script, "x.cfg")
     rows = script.split("\n")
     out = [
-        f"! {each.entry.severity}: {text}   <- {rows[each.line.number - 1].strip()}"
+        f"! {each.report_entry.severity}: {text}   <- {rows[each.source_line.number - 1].strip()}"
         for each in made.line_reports
-        if each.entry.verdict == "to decide" and (text := ACK_NOTE.sub("", each.entry.explanation))
+        if each.report_entry.verdict == "to decide"
+        and (text := ACK_NOTE.sub("", each.report_entry.explanation))
     ]
-    settings = made.files["sipherd.toml"].partition("\n\n")[2] + "\n"
-    policy = made.files["routing.py"]
+    settings = made.output_text_by_file_name["sipherd.toml"].partition("\n\n")[2] + "\n"
+    policy = made.output_text_by_file_name["routing.py"]
     compile(policy, "routing.py", "exec")
     policy = policy[policy.index("import sipherd\n") + 15 :]
     policy = re.sub(

@@ -19,7 +19,7 @@ def convert_text(
     script = directory / name
     script.write_bytes(text if isinstance(text, bytes) else text.encode())
     made = convert_script(script, defined)
-    for file, content in made.files.items():
+    for file, content in made.output_text_by_file_name.items():
         (directory / file).write_text(content)
     return made
 
@@ -41,7 +41,7 @@ REFUSAL = """\
 
 def body(made: ConversionResult) -> str:
     """Return the body of `on_request`, without the check for a preloaded Route."""
-    text = made.files["routing.py"].partition("async def on_request")[2]
+    text = made.output_text_by_file_name["routing.py"].partition("async def on_request")[2]
     return text.partition("\n\n\n")[0].partition('."""\n')[2].replace(REFUSAL, "", 1)
 
 

@@ -10,8 +10,8 @@ from proxy.features.blf.notify import NotifySender
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.registrar.expire import standalone_expiry_cutoffs
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.changes import ChangeRing
-from proxy.shm.table_ids import DIALOGS, LOCATION, SUBSCRIPTIONS
+from proxy.shm.changes import TableChangeRing
+from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID, SUBSCRIPTIONS_TABLE_ID
 from proxy.sip.header_ids import CONTACT, EVENT, SUBSCRIPTION_STATE
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message
@@ -90,10 +90,10 @@ class Harness:
         }
         for phone in self.phones.values():
             self.send(phone, phone.register())
-        ring = ChangeRing.create(None, 4_096)
-        self.world.dialog_table.enable_change_log(ring, DIALOGS)
-        self.world.subscription_table.enable_change_log(ring, SUBSCRIPTIONS)
-        self.world.location.enable_change_log(ring, LOCATION)
+        ring = TableChangeRing.create(None, 4_096)
+        self.world.dialog_table.enable_change_log(ring, DIALOGS_TABLE_ID)
+        self.world.subscription_table.enable_change_log(ring, SUBSCRIPTIONS_TABLE_ID)
+        self.world.location.enable_change_log(ring, LOCATION_TABLE_ID)
         self.reader = ChangeReader(ring)
         self.start_notifier()
 
@@ -152,17 +152,17 @@ class Harness:
             self.deliver(self.world.wait(min(step, seconds)))
             now = self.world.now
             for change in self.reader.read_changes(1_000, round(now * 1_000)):
-                if change.table == DIALOGS:
+                if change.table == DIALOGS_TABLE_ID:
                     payload = self.world.dialog_table.read(change.key)
                     self.notifier.on_call_change(
-                        self.notifier.user_calls.update_call(change.key, payload), now
+                        self.notifier.calls_by_user.update_call(change.key, payload), now
                     )
-                elif change.table == LOCATION:
+                elif change.table == LOCATION_TABLE_ID:
                     self.notifier.on_registration_change(change.key, now, self.world.worker.wall)
                 else:
                     self.notifier.on_subscription_change(watched_aor(change.key), now)
             self.notifier.tick(now, self.world.worker.wall_ms)
-            self.deliver(self.world.collect())
+            self.deliver(self.world.collect_sent_messages())
 
     def subscribe(
         self, watcher: str, user: str, expires: int = 1_800, event: str = "dialog", **options: str

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from proxy.core.pending import TIMED_OUT, Pending
+from proxy.core.pending import TIMED_OUT, PendingResult
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache
@@ -22,7 +22,7 @@ from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.sip.digest_algorithms import MD5, SHA_256
 from proxy.sip.message import Message
 from tests.support.calls.world import World, address
-from workers.testing.fake_worker import SECRET, WALL_MS
+from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS
 
 PHONE = address("203.0.113.7:5060")
 ATTACKER = address("198.51.100.66:5060")
@@ -59,11 +59,11 @@ class Database:
         self.uri_row_owner = b""  # if set, `uri` rows are returned for this user instead
         self.failing_users: set[bytes] = set()  # user names whose query fails with an SQL error
         self.queries: list[tuple[bytes, list[bytes | None]]] = []
-        self.pending_queries: list[tuple[bytes, list[bytes | None], Pending]] = []
+        self.pending_queries: list[tuple[bytes, list[bytes | None], PendingResult]] = []
         self.is_down = False
         self.is_unresponsive = False
 
-    def query(self, kind: bytes, fields: list[bytes | None], pending: Pending) -> None:
+    def query(self, kind: bytes, fields: list[bytes | None], pending: PendingResult) -> None:
         self.queries.append((kind, fields))
         self.pending_queries.append((kind, fields, pending))
         if not self.is_unresponsive:
@@ -114,8 +114,10 @@ class AuthWorld(World):
             )
             if name in options
         }
-        self.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS)
-        self.nonce_table = NonceTable.create(None, 1000, LIFETIME_MS, WALL_MS - 1_000_000)
+        self.nonces = DigestNonceIssuer(SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS)
+        self.nonce_table = NonceTable.create(
+            None, 1000, LIFETIME_MS, START_UNIX_TIME_MS - 1_000_000
+        )
         self.table = QueryCacheTable.create(str(directory / "answers.table"), 1000)
         self.database = Database()
         self.notifications: list[bytes] = []
@@ -123,7 +125,7 @@ class AuthWorld(World):
 
     def start_worker(self) -> None:
         super().start_worker()
-        user_cache = UserCache(self.table, ttl=600, negative_ttl=30, stale_seconds=86_400)
+        user_cache = UserCache(self.table, ttl=600, negative_ttl=30, max_age_while_db_down_s=86_400)
         user_lookup = UserLookup(
             self.worker, user_cache, self.database.query, self.notifications.append
         )

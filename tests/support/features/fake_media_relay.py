@@ -128,7 +128,7 @@ class FakeRelaySet:
         rows = {name: self.table.find_or_allocate_row(name.encode(), 1) for name in by_name}
         client.set_relays({0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]})
         install_media(worker, MediaAnchor(worker, client))
-        worker.features[MediaAnchor].music_file = self.music
+        worker.features[MediaAnchor].music_on_hold_path = self.music
 
     @property
     def relay(self) -> FakeRelay:

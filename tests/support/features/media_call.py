@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.features.uac.dialog_requests import InDialogSender
 from tests.support.calls.flow import CollectingSweep
 from tests.support.calls.scripted_phone import ScriptedPhone
@@ -98,4 +98,4 @@ class Call:
         self.reply(self.bob, 200, "BYE")
         self.sweep()
         rows = self.proxy.world.dialog_table.scan(0, 1000)[0]
-        return build_cdr(decode(*rows[0]))
+        return build_cdr(decode_dialog_record(*rows[0]))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.local_names import ServerIdentity
-from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLookupClient
+from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookupClient
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.push import PushRules
@@ -28,7 +28,7 @@ class Phones:
 
     def __init__(self, directory: Path, rows: int = 100, policy: Path = POLICY) -> None:
         self.kit = PolicyKit(policy)
-        self.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (200, b"")
+        self.kit.web.answers[PUSH_NOTIFICATION_URL_MARKER] = (200, b"")
         self.table = LocationTable.create(str(directory / "waking.table"), rows)
         self.flows = FlowTable.create(0, 7)
         self.flows.reset()
@@ -40,13 +40,13 @@ class Phones:
         """Set up the worker's listeners, flows, stored requests and push support."""
         worker = self.kit.world.worker
         listener = address("192.0.2.100:5060")
-        worker.identity = ServerIdentity(
+        worker.server_identity = ServerIdentity(
             [listener], (b"example.com",), (address_with_transport(listener, TCP),)
         )
         worker.registrar.rules = RegistrarRules(
             [b"example.com"], push=PushRules((b"apns",), 604_800), expires_jitter=0.0
         )
-        worker.flow_tables = FlowTables([self.flows])
+        worker.open_connection_tables = FlowTables([self.flows])
         worker.features[HttpLookupClient] = self.kit.web
         worker.features[RequestStore] = RequestStore(worker, self.table, pid)
         worker.features[PushNotifier] = PushNotifier(worker, worker.features.get(RequestStore))
@@ -96,7 +96,7 @@ class Phones:
         return [
             json.loads(body or b"")
             for url, body in self.kit.web.asked
-            if url == PUSH_SERVICE_PSEUDO_URL
+            if url == PUSH_NOTIFICATION_URL_MARKER
         ]
 
     def sent_to_mobile(self, sent: list[Sent]) -> Sent:

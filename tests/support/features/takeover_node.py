@@ -67,7 +67,9 @@ class Node(PolicyKit):
             self.world.worker.features[kind] = old[kind]
         core = self.world.core
         self.takeover = CallTakeover(core, pid)
-        self.takeover.dialog_store.rules = DialogTrackingSettings(tag=b"vip", replicated=True)
+        self.takeover.dialog_store.rules = DialogTrackingSettings(
+            default_sharing_tag=b"vip", replicated=True
+        )
         self.watcher = self.takeover.virtual_ip_watcher = VirtualIpWatcher(
             core, self.cluster, {b"vip": VIRTUAL_IP}, self.takeover.resume_orphaned_calls
         )
@@ -83,7 +85,7 @@ class Node(PolicyKit):
         """Move the virtual IP once per state before the worker notices; return what it sends."""
         for active in states:
             self.cluster.set_sharing_tag_state(
-                b"vip", self.cluster.sharing_tag_epoch(b"vip") + 1, active
+                b"vip", self.cluster.sharing_tag_state_version(b"vip") + 1, active
             )
         self.watcher.poll()
         return self.advance(0)
@@ -106,7 +108,7 @@ class Node(PolicyKit):
 
     @property
     def dialog(self):
-        return self.takeover.call_tracker.tracker.get_dialog(self.key)
+        return self.takeover.call_tracker.dialog_tracker.get_dialog(self.key)
 
     @property
     def record(self) -> DialogRecord:

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.cdr_fields import CallDetailRecord
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.sip.message import Message, parse
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit, credentials
@@ -251,7 +251,7 @@ class Site:
 
     def until(self, condition: Callable[[], Any]) -> Any:
         """Deliver messages until none is left; return what `condition` returns then."""
-        self._queue += self.kit.world.collect() + self.kit.world.wait(0.01)
+        self._queue += self.kit.world.collect_sent_messages() + self.kit.world.wait(0.01)
         while self._queue:
             sent = self._queue.pop(0)
             self.sent.append(sent)
@@ -270,7 +270,7 @@ class Site:
 
     def cdrs(self) -> list[CallDetailRecord]:
         """Return the CDR of every tracked call as it would be written now."""
-        return [build_cdr(decode(key, payload)) for key, payload in self._records()]
+        return [build_cdr(decode_dialog_record(key, payload)) for key, payload in self._records()]
 
     def billed(self, number: str) -> list[object]:
         """Return the billed account of each answered call to this number."""

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from proxy.errors import ConfigError, SipherdError
 from workers.cli.roles import build_child_specs
-from workers.cli.start import serve
+from workers.cli.start import run_supervisor
 from workers.runtime.child import ChildProcessContext
 from workers.settings.file import load_config
 from workers.udp import process as udp_worker
@@ -89,7 +89,7 @@ def main(file: str, worker: str) -> int:
             replace(spec, entry_point=WORKERS[worker]) if spec.reads_sip_udp_sockets else spec
             for spec in build_child_specs(config)
         ]
-        return serve(config, specs)
+        return run_supervisor(config, specs)
     except (ConfigError, SipherdError) as error:
         print(error, file=sys.stderr)
         return 1

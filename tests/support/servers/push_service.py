@@ -23,7 +23,7 @@ class App(StreamPhone):
         self.sock.close()
         self.connect()
         headers = f"Contact: {self.contact}\r\nExpires: 604800\r\n"
-        self.send(self.request("REGISTER", headers=headers))
+        self.send(self.build_request("REGISTER", headers=headers))
         early = []
         while data := self.receive_raw(WAIT_TIMEOUT_S):
             if Packet(data).status == 200:

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.rtpengine import Rtpengine
-from loadtests.phones.phone import SDP, Call, Phone
+from loadtests.phones.phone import SAMPLE_AUDIO_SDP, EstablishedCallMessages, Phone
 from loadtests.phones.wire import Packet
 
 
@@ -30,7 +30,7 @@ class RtpEndpoint:
     @property
     def sdp(self) -> str:
         host, port = self.sock.getsockname()[:2]
-        text = SDP.replace("23998", str(port))
+        text = SAMPLE_AUDIO_SDP.replace("23998", str(port))
         return text.replace("IP4 127.0.0.1", f"IP6 {host}") if ":" in host else text
 
     def set_remote_from_sdp(self, message: Packet) -> None:
@@ -68,9 +68,9 @@ def has_two_way_audio(first: RtpEndpoint, second: RtpEndpoint) -> bool:
 
 def establish_media_call(
     caller: Phone, callee: Phone, caller_rtp: RtpEndpoint, callee_rtp: RtpEndpoint
-) -> Call:
+) -> EstablishedCallMessages:
     """Set up a call and assert that RTP flows in both directions."""
-    invite = caller.invite(callee.user, body=caller_rtp.sdp)
+    invite = caller.build_invite(callee.user, body=caller_rtp.sdp)
     caller.send(invite)
     packet = callee.expect(method="INVITE")
     callee_rtp.set_remote_from_sdp(packet)

@@ -52,7 +52,7 @@ def update_remote_media(rtp: RtpEndpoint, message: Packet) -> None:
 def refer(phone: Phone, call: Dialog, to: str) -> None:
     """Send a REFER for the remote party and acknowledge the first NOTIFY."""
     extra = f"Contact: {phone.contact}\r\nRefer-To: <sip:{to}>\r\n"
-    phone.send(call.request(phone, "REFER", extra=extra, via=phone.via()))
+    phone.send(call.build_in_dialog_request(phone, "REFER", extra=extra, via=phone.via()))
     phone.expect(202, "REFER")
     phone.respond(phone.expect(method="NOTIFY"), 200, "OK")
 

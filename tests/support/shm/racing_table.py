@@ -10,7 +10,7 @@ from proxy.shm.attach import FileBackedHashTable
 class RacingTable(FileBackedHashTable):
     """A table that simulates another worker committing between a read and a commit."""
 
-    FILE_KIND = b"location"
+    FILE_TYPE_TAG = b"location"
     competing_write: Callable[[], object] | None = None
     race_count = 0
 

@@ -89,7 +89,7 @@ class MemoryStore(KeyValueLocationStore):
             raise ConnectionError("no answer")
         return conflicts
 
-    def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
+    def read_location_documents(self, aors: Sequence[bytes]) -> list[bytes]:
         return [self.contents().documents.get(aor, b"") for aor in aors]
 
     def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
@@ -118,8 +118,12 @@ class MemoryStore(KeyValueLocationStore):
 def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
     """Return a binding that another node changed `age_s` seconds ago."""
     binding, now = Binding(b"sip:%b@192.0.2.7" % name, b"1"), int(time.time())
-    binding.version, binding.origin, binding.flags = (now - age_s) * 65_536_000, 2, flags
-    binding.modified, binding.expires = now - age_s, now + left_s
+    binding.replication_version, binding.origin_node, binding.flags = (
+        (now - age_s) * 65_536_000,
+        2,
+        flags,
+    )
+    binding.modified_at, binding.expires_at = now - age_s, now + left_s
     return binding
 
 

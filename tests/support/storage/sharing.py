@@ -63,7 +63,7 @@ class Node:
             node=SimpleNamespace(id=self.number, domains=["example.com"]),
             listen=SimpleNamespace(udp=[SimpleNamespace(host="127.0.0.1")]),
             storage=SimpleNamespace(use_domain=True),
-            is_content_replicated=lambda _: False,
+            is_data_kind_replicated=lambda _: False,
         )
         tables = SimpleNamespace(
             location=self.table,

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
-from proxy.constants import FIRST_STREAM_LISTENER_ID, INTERNAL_MESSAGE_LISTENER_ID, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, LISTENER_ID_FOR_IPC_MESSAGES, TCP
 from proxy.limits import measures
 from proxy.shm.flows import FlowTable
 from proxy.shm.inbox import Inbox
@@ -81,8 +81,8 @@ class Workers:
         tables = SimpleNamespace(
             worker_table=None,
             inboxes=self.inboxes,
-            call_id_shards=ShardTable.create(None, count),
-            process_table=ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT),
+            worker_by_call_id_shard=ShardTable.create(None, count),
+            process_table=ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS),
         )
         eventfds = [-1] * (count - 1) + [self.eventfd]
         context = SimpleNamespace(tables=tables, process_table_row=0, inbox_eventfds=eventfds)
@@ -90,7 +90,7 @@ class Workers:
 
     def drain_inbox(self) -> None:
         for listener, sockaddr, received_ns, data in self.inbox.pop_batch(1_000):
-            if listener == INTERNAL_MESSAGE_LISTENER_ID:
+            if listener == LISTENER_ID_FOR_IPC_MESSAGES:
                 self.returned.append(data.removeprefix(UNSENT))
             else:
                 self.received.append((address_from_sockaddr(sockaddr), data))
@@ -157,7 +157,7 @@ class Harness:
         """Run `count` iterations of the event loop."""
         for _ in range(count):
             self.loop.run_iteration(self.events)
-            self.events = wait_epoll(self.loop.poll_fd, 0.01)
+            self.events = wait_epoll(self.loop.epoll_fd, 0.01)
 
     def connect(self) -> socket.socket:
         """Connect a client socket and let the loop accept it."""

@@ -43,11 +43,11 @@ def address(
 def table_after_dump(*messages: bytes) -> LocalAddressTable:
     """Return an address table after a complete dump that contains `messages`."""
     table = LocalAddressTable()
-    assert not table.is_complete
+    assert not table.has_all_addresses
     table.start_netlink_dump()
-    assert not table.is_complete
+    assert not table.has_all_addresses
     assert table.feed_netlink_datagram(b"".join(messages) + message(module.NLMSG_DONE, bytes(4), 1))
     table.build_dump_request()
     assert not table.feed_netlink_datagram(message(module.NLMSG_DONE, bytes(4), 1))
-    assert table.is_complete
+    assert table.has_all_addresses
     return table

@@ -81,7 +81,7 @@ class World:
     def wake_all_children(self) -> None:
         pass
 
-    def apply_revision(self, revision: ConfigRevision) -> None:
+    def apply_config_revision(self, revision: ConfigRevision) -> None:
         self.config = revision.config
 
     def tick(self, seconds: float = 0.0) -> None:
@@ -138,7 +138,7 @@ class Process:
         self.commits += self.config is not OLD  # the new configuration must already be in place
 
     def poll(self) -> None:
-        self.applier.poll(self)  # type: ignore[arg-type]
+        self.applier.prepare_or_apply_pending_reload(self)  # type: ignore[arg-type]
 
 
 def slot(row: int) -> ChildSlot:

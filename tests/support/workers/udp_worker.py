@@ -33,7 +33,7 @@ class Harness:
             3,
             getattr(context, "lookups_mailbox", None),
         )
-        context.sockets, context.neighbour_worker_sockets = (
+        context.sockets, context.other_worker_sockets_by_fd = (
             [[sock.fileno()] for sock in listening],
             [[]],
         )
@@ -53,7 +53,7 @@ class Harness:
         """Give the worker a command; return False if it then exits."""
         self.worker_table.set_listeners_kept_while_draining(0, retained_listeners)
         self.worker_table.set_command(0, command)
-        self.worker_table.increment_table_version()
+        self.worker_table.increment_commands_version()
         return self.worker.lifecycle.execute_supervisor_command()
 
     def send(self, request: bytes = b"") -> list[Message]:
@@ -71,7 +71,7 @@ class Harness:
 
     def statistics(self) -> dict[str, int]:
         """Advance one second and return all non-zero statistics."""
-        self.worker.loop.run_timers(self.worker.worker.now + 1.0)
+        self.worker.loop.run_timers(self.worker.worker_context.now + 1.0)
         totals = self.context.tables.process_table.counter_totals(ids.COUNTER_COUNT)
         return {name: count for name, count in zip(ids.COUNTER_NAMES, totals, strict=True) if count}
 

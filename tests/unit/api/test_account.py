@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.ended_call import call_history_event
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import History
@@ -25,7 +25,7 @@ PREFERRED = {"P-Preferred-Identity": "<sip:alice@example.com>", "Privacy": "id"}
 def record_of(kit: PolicyKit) -> DialogRecord:
     """Return the record of the only call."""
     ((key, payload),) = kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]
-    return decode(key, payload)
+    return decode_dialog_record(key, payload)
 
 
 def kit_of(script: str, **options: object) -> PolicyKit:
@@ -91,7 +91,8 @@ def test_account_is_set_if_dialog_is_created_before_authentication(tmp_path):
     kit = with_bob(with_policy(tmp_path, policy, profiles=[], users={"alice": "pw"}))
     kit.answer(call_anonymously(kit), 200)
     dialog_records = [
-        decode(*row) for row in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]
+        decode_dialog_record(*row)
+        for row in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]
     ]
     (account,) = [
         build_cdr(dialog_record)["account"]

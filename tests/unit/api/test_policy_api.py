@@ -313,7 +313,7 @@ def test_ringing_branch_is_cancelled_on_timeout(kit: KitFactory) -> None:
     ]
     assert lines(harness.answer(invite, 487)) == ["192.0.2.2:5060 ACK sip:bob@192.0.2.2"]
     harness.advance(400)
-    assert harness.world.remaining_state() == (0, 0, 0)
+    assert harness.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 def test_unresponsive_phone_does_not_delay_next_relay(kit: KitFactory) -> None:
@@ -322,7 +322,7 @@ def test_unresponsive_phone_does_not_delay_next_relay(kit: KitFactory) -> None:
     (voicemail,) = [datagram for datagram in harness.advance(20.1) if "voicemail" in datagram.line]
     assert only_message(harness.answer(voicemail, 480), "480")
     harness.advance(400)
-    assert harness.world.remaining_state() == (0, 0, 0)
+    assert harness.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 def test_2xx_from_cancelled_branch_wins_the_call(kit: KitFactory) -> None:
@@ -421,7 +421,7 @@ def test_policy_may_continue_after_reply_or_drop(
 ) -> None:
     harness = kit(f"request.{end}\nawait request.sleep(1)\nrequest.log('over')\n")
     assert [datagram.message.status for datagram in harness.receive(INVITE)] == statuses
-    assert harness.world.remaining_state()[0] == 0
+    assert harness.world.transaction_and_timer_counts()[0] == 0
     harness.advance(1)
     assert harness.log[-1].startswith("over")
 
@@ -429,7 +429,7 @@ def test_policy_may_continue_after_reply_or_drop(
 def test_policy_may_drop_request_after_await(kit: KitFactory) -> None:
     harness = kit("await request.sleep(1)\nrequest.drop()\n")
     harness.receive(INVITE)
-    assert (harness.advance(1.1), harness.world.remaining_state()[0]) == ([], 0)
+    assert (harness.advance(1.1), harness.world.transaction_and_timer_counts()[0]) == ([], 0)
 
 
 def test_request_values_persist_across_await(kit: KitFactory) -> None:
@@ -460,11 +460,11 @@ def test_policy_with_too_many_awaits_is_stopped(kit: KitFactory, work: str) -> N
     assert harness.count("sipherd:policy_errors") == 1
     assert (
         sum(datagram.line.startswith("INVITE") for datagram in sent)
-        < 10 * bounds.MAX_POLICY_OPERATIONS_PER_REQUEST
+        < 10 * bounds.MAX_ASYNC_OPERATIONS_PER_REQUEST
     )
     assert len(harness.web.asked + harness.database.asked) in (
         0,
-        bounds.MAX_POLICY_OPERATIONS_PER_REQUEST,
+        bounds.MAX_ASYNC_OPERATIONS_PER_REQUEST,
     )
 
 
@@ -629,7 +629,7 @@ def test_unawaited_coroutine_in_on_reply_does_not_fail_next_request(kit: KitFact
 def test_reload_may_remove_on_reply_during_ringing(kit: KitFactory) -> None:
     harness = kit(RECORDED, on_reply_source("reply.drop()"))
     invite = only_message(harness.receive(INVITE), "INVITE")
-    harness.world.worker.on_reply = None
+    harness.world.worker.policy_reply_handler = None
     assert (lines(harness.answer(invite, 180)), harness.log) == (["192.0.2.1:5060 180 Answer"], [])
 
 
@@ -691,27 +691,29 @@ def test_response_timeout_fails_over_to_next_gateway(kit: KitFactory) -> None:
     assert lines(harness.answer(first, 180)) == ["192.0.2.50:5060 CANCEL sip:1@192.0.2.50"]
     assert lines(harness.answer(second, 200)) == ["192.0.2.1:5060 200 Answer"]
     harness.advance(400)
-    assert harness.world.remaining_state() == (0, 0, 0)
+    assert harness.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 def test_slow_dns_lookup_counts_against_response_timeout(kit: KitFactory) -> None:
     harness = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net"))
     names = {b"gw%d.example.net" % n: (address(f"192.0.2.{n}:5060"),) for n in (50, 51)}
-    harness.world.names, harness.world.delays_dns = names, True
+    harness.world.names, harness.world.is_dns_delayed = names, True
     assert lines(harness.receive(INVITE)) == ["192.0.2.1:5060 100 Trying"]
     assert harness.advance(5.1) == []
     harness.world.complete_dns_queries()
-    assert lines(harness.world.collect()) == ["192.0.2.51:5060 INVITE sip:1@gw51.example.net"]
+    assert lines(harness.world.collect_sent_messages()) == [
+        "192.0.2.51:5060 INVITE sip:1@gw51.example.net"
+    ]
 
 
 def test_message_is_not_sent_after_its_timeout(kit: KitFactory) -> None:
     harness = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net").replace("silence", "timeout"))
     harness.world.names = {b"gw50.example.net": (address("192.0.2.50:5060"),)}
-    harness.world.delays_dns = True
+    harness.world.is_dns_delayed = True
     harness.request("MESSAGE", "sip:1@example.com")
     harness.advance(5.1)
     harness.world.complete_dns_queries()
-    assert harness.world.collect() == []
+    assert harness.world.collect_sent_messages() == []
 
 
 def test_removed_proxy_require_is_not_enforced(kit: KitFactory) -> None:
@@ -803,10 +805,10 @@ def test_delivered_message_is_not_sent_to_name_resolved_later(kit: KitFactory) -
         "request.relay([target_for(f'sip:1@{at}') for at in ('gw.example.net', '192.0.2.2')])"
     )
     harness.world.names = {b"gw.example.net": (address("192.0.2.50:5060"),)}
-    harness.world.delays_dns = True
+    harness.world.is_dns_delayed = True
     harness.answer(only_message(harness.request("MESSAGE", "sip:1@example.com"), "MESSAGE"), 200)
     harness.world.complete_dns_queries()
-    assert harness.world.collect() == []
+    assert harness.world.collect_sent_messages() == []
 
 
 def test_default_ring_timeout_applies_only_to_invite(kit: KitFactory) -> None:
@@ -1104,7 +1106,7 @@ def test_call_joining_profile_after_last_relay_leaves_it(
 
 def test_await_gets_503_when_too_many_policies_are_suspended(kit: KitFactory) -> None:
     harness = kit("await request.sleep(1)\nrequest.reply(200)\n")
-    fill_pending_slots(harness.world.worker.pending_operations)
+    fill_pending_slots(harness.world.worker.pending_policy_operations)
     refused = only_message(harness.receive(INVITE), "503")
     assert refused.header("Retry-After") == "5"
 

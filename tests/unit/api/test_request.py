@@ -47,7 +47,7 @@ def test_only_first_final_response_is_sent(tmp_path):
     received.reply(180)
     received.reply(404, "Nobody", b"X-Why: because\r\n", b"a body")
     received.reply(200)
-    first, second = node.collect()
+    first, second = node.collect_sent_messages()
     assert first.message.status == 180
     assert second.message.to_tag == first.message.to_tag != b""
     lines = request().data.split(b"\r\n")[1:6]  # Via to CSeq
@@ -58,7 +58,7 @@ def test_only_first_final_response_is_sent(tmp_path):
 
 def relayed(node: World, **options: str) -> tuple[int, list[Sent]]:
     outcome = policy_request(node, **options).relay([target_for(b"sip:bob@192.0.2.2")])
-    return outcome.status, node.collect()
+    return outcome.status, node.collect_sent_messages()
 
 
 @pytest.mark.parametrize(
@@ -83,17 +83,17 @@ def test_outcome_has_status_sent_to_caller(tmp_path, options, status):
 
 
 def test_full_worker_sends_503_before_creating_transaction(tmp_path):
-    node = World(tmp_path, capacity=1)
+    node = World(tmp_path, transaction_capacity=1)
     outcome_status, sent = relayed(node)
     assert outcome_status == 503
     assert sent[0].message.named(b"Retry-After") == [b"5"]
-    assert node.remaining_state() == (0, 0, 0)
+    assert node.transaction_and_timer_counts() == (0, 0, 0)
 
 
 def test_relay_to_no_targets_yields_480(tmp_path):
     node = world(tmp_path)
     assert policy_request(node).relay([]).status == 480
-    assert [datagram.message.status for datagram in node.collect()] == [100, 480]
+    assert [datagram.message.status for datagram in node.collect_sent_messages()] == [100, 480]
 
 
 @pytest.mark.parametrize("options", [{}, {"profiles": []}])
@@ -104,7 +104,7 @@ def test_relay_to_no_targets_after_failed_relay_yields_480(tmp_path, options):
     sent = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 486)
     assert [datagram.line.split()[0] for datagram in sent] == ["ACK", "480"]
     kit.advance(40)
-    assert kit.world.remaining_state() == (0, 0, 0)
+    assert kit.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 def test_relay_after_reply_or_drop_sends_nothing(tmp_path):
@@ -116,7 +116,7 @@ def test_relay_after_reply_or_drop_sends_nothing(tmp_path):
     dropped.drop()
     assert dropped.relay().status == 500
     dropped.reply(200)
-    assert [datagram.message.status for datagram in node.collect()] == [404]
+    assert [datagram.message.status for datagram in node.collect_sent_messages()] == [404]
 
 
 def test_concurrent_relays_share_one_fork_and_outcome(tmp_path):
@@ -134,7 +134,7 @@ def test_bad_message_raised_in_policy_yields_400_not_policy_error(tmp_path):
 
     node = world(tmp_path)
     policy_request(node).run(curious)
-    (sent,) = node.collect()
+    (sent,) = node.collect_sent_messages()
     assert sent.data.startswith(b"SIP/2.0 400 Contact: no URI\r\n")
     assert node.count("sipherd:policy_errors") == 0
 

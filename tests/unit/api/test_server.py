@@ -9,7 +9,7 @@ import pytest
 
 from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.api.server import Server, Task, every
-from proxy.core.pending import Pending
+from proxy.core.pending import PendingResult
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.named_integers import NamedSharedIntegers
@@ -90,8 +90,8 @@ def test_server_log_lines_have_no_call_id(kit):
 
 
 def test_two_tasks_cannot_await_same_pending(kit):
-    shared = Pending()
-    kit.world.worker.pending_operations.try_add_with_timeout(shared, 2.0, kit.world.now)
+    shared = PendingResult()
+    kit.world.worker.pending_policy_operations.try_add_with_timeout(shared, 2.0, kit.world.now)
 
     async def work(server: Server) -> object:
         return await shared
@@ -104,7 +104,7 @@ def test_two_tasks_cannot_await_same_pending(kit):
 
 def test_awaiting_unstarted_pending_is_an_error(kit):
     async def work(server: Server) -> object:
-        return await Pending()
+        return await PendingResult()
 
     assert run(kit, work) == []
     assert "an object that sipherd cannot complete" in kit.log[-1]

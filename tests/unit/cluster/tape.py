@@ -13,7 +13,7 @@ from pathlib import Path
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE
-from proxy.cluster.frames import FRAME_HEADER_BYTES, decode
+from proxy.cluster.frames import FRAME_HEADER_BYTES, decode_frame
 from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings, make_secret_fingerprint
@@ -54,8 +54,12 @@ class Recorder(ManualCluster):
 
     def phone(self, user: bytes, contact: bytes, flags: int = 0, flow: int = 0) -> None:
         binding = Binding(contact, b"" if flags else b"call-" + user, 0 if flags else 3)
-        binding.version, binding.origin, binding.flags = (WALL + self.now) << 16, 1, flags
-        binding.expires = 1 if flags else WALL // 1000 + 3_600
+        binding.replication_version, binding.origin_node, binding.flags = (
+            (WALL + self.now) << 16,
+            1,
+            flags,
+        )
+        binding.expires_at = 1 if flags else WALL // 1000 + 3_600
         if flow:
             binding.instance, binding.reg_id = (
                 b"<urn:uuid:00000000-0000-1000-8000-AABBCCDDEEFF>",
@@ -103,13 +107,15 @@ def record() -> tuple[list[bytes], str]:
     pair.run(1_000)
     cluster = pair.clusters[1]
     cluster.activate_sharing_tag("vip", pair.now, WALL + pair.now)
-    cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"trunk\0alice", 4)
+    cluster.profile_and_rate_limit_counts.set_local_count(
+        COUNT_KIND_DIALOG_PROFILE, b"trunk\0alice", 4
+    )
     pair.run(400)
     cluster.announce_shutdown()
     pair.run(20)
     assert (
-        cluster.replication.record_checksums.root_digest
-        == pair.clusters[2].replication.record_checksums.root_digest
+        cluster.replication.checksums_of_records.root_digest
+        == pair.clusters[2].replication.checksums_of_records.root_digest
     )
     return drop_surplus_heartbeats(pair.recorded), result(pair.clusters[2])
 
@@ -120,7 +126,7 @@ def drop_surplus_heartbeats(frames: list[bytes]) -> list[bytes]:
     same: dict[bytes, int] = {}
     for data in frames:
         if data[3] == FrameKind.HEARTBEAT:
-            body = decode(data).body[16:]  # skip the clock fields
+            body = decode_frame(data).body[16:]  # skip the clock fields
             same[body] = same.get(body, 0) + 1
             if same[body] > MAX_HEARTBEATS:
                 continue
@@ -130,7 +136,7 @@ def drop_surplus_heartbeats(frames: list[bytes]) -> list[bytes]:
 
 def result(cluster: Cluster) -> str:
     """Return a node's state: root digest, record and tombstone counts, tag holder and epoch."""
-    sums = cluster.replication.record_checksums
+    sums = cluster.replication.checksums_of_records
     tag = cluster.sharing_tags.get("vip")
     return (
         f"{sums.root_digest:016x} {sums.live_record_count} {sums.tombstone_record_count} "
@@ -171,7 +177,7 @@ class Player:
             self.cluster.on_frame(self.with_current_request_id(data), self.now, WALL + self.now)
             self.counted = max(
                 self.counted,
-                self.cluster.cluster_wide_counts.cluster_total(
+                self.cluster.profile_and_rate_limit_counts.cluster_total(
                     COUNT_KIND_DIALOG_PROFILE, b"trunk\0alice", self.now
                 ),
             )
@@ -185,7 +191,7 @@ class Player:
             self.cluster.on_frame(self.beat, self.now, WALL + self.now)
         self.cluster.tick(self.now, WALL + self.now)
         for _, _, data in self.cluster.drain_outbox():
-            frame = decode(data)
+            frame = decode_frame(data)
             if frame.kind in (FrameKind.HELLO, FrameKind.SNAPSHOT_REQUEST):
                 self.request_ids[frame.kind] = frame.body[:8]
 

@@ -12,7 +12,7 @@ from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT, FrameKind
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.registrar.layout import DELTA_RECORD_FORMAT_VERSION
+from proxy.registrar.layout import FORMAT_VERSION_WITHOUT_STRINGS
 from tests.support.cluster.manual_cluster import ManualCluster
 from tests.support.cluster.simulated_store import CODECS, DESTINATIONS, LOCATION
 
@@ -33,14 +33,14 @@ def encoder_with(
 def take(encoder: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], start: int) -> None:
     encoder.begin_collecting_changes(start)
     for table, key, body in states:
-        encoder.set_current_record(table, key)
+        encoder.select_record_to_encode(table, key)
         encoder.add_record_if_changed(body)
 
 
 def encoded_records(encoder: ChangeEncoder) -> list[ReplicatedRecord]:
     """Return the records of all batches, asserting that the batches have no gaps."""
     all_records: list[ReplicatedRecord] = []
-    after = encoder.first_backlog_position
+    after = encoder.backlog_position_of_first_change
     while after in encoder.batches:
         upto, body, body_sum, records, _ = encoder.batches[after]
         assert CHANGE_BATCH_HEADER_STRUCT.unpack_from(body) == (after,)
@@ -49,14 +49,14 @@ def encoded_records(encoder: ChangeEncoder) -> list[ReplicatedRecord]:
         assert len(batch) == records
         all_records += batch
         after = upto
-    assert after == encoder.first_backlog_position + encoder.change_count
+    assert after == encoder.backlog_position_of_first_change + encoder.change_count
     return all_records
 
 
 def phone(version: int, call_id: bytes = b"c") -> bytes:
     """Return a location record with one binding."""
     binding = Binding(b"sip:alice@192.0.2.1", call_id, 1)
-    binding.version, binding.origin = version, 1
+    binding.replication_version, binding.origin_node = version, 1
     return encode([binding])
 
 
@@ -81,7 +81,7 @@ def test_purged_record_is_not_replicated():
         0,
         {},
     )
-    assert encoder.digests.root_digest == 0
+    assert encoder.anti_entropy_digests.root_digest == 0
 
 
 def test_batch_is_limited_to_batch_records():
@@ -91,7 +91,9 @@ def test_batch_is_limited_to_batch_records():
     ]
     encoder = encoder_with(list(states))
     encoder.finish_collecting_changes()
-    ends = [batch[0] - encoder.first_backlog_position for batch in encoder.batches.values()]
+    ends = [
+        batch[0] - encoder.backlog_position_of_first_change for batch in encoder.batches.values()
+    ]
     assert ends == [bounds.MAX_REPLICATION_BATCH_RECORDS, bounds.MAX_REPLICATION_BATCH_RECORDS + 1]
     assert encoded_records(encoder) == states
 
@@ -123,14 +125,14 @@ def test_refresh_is_a_delta_once_its_strings_were_sent():
     alice = b"alice@example.com"
     encoder = encoder_with([(LOCATION, alice, phone(5))])
     encoder.finish_collecting_changes()
-    assert [body[0] == DELTA_RECORD_FORMAT_VERSION for _, _, body in encoded_records(encoder)] == [
-        False
-    ]
+    assert [
+        body[0] == FORMAT_VERSION_WITHOUT_STRINGS for _, _, body in encoded_records(encoder)
+    ] == [False]
     for version, call_id, is_delta in ((6, b"c", True), (7, b"d", False), (8, b"d", True)):
         take(encoder, [(LOCATION, alice, phone(version, call_id))], version)
         encoder.finish_collecting_changes()
         assert [
-            body[0] == DELTA_RECORD_FORMAT_VERSION for _, _, body in encoded_records(encoder)
+            body[0] == FORMAT_VERSION_WITHOUT_STRINGS for _, _, body in encoded_records(encoder)
         ] == [is_delta]
         assert [batch[4] for batch in encoder.batches.values()] == [is_delta]
 
@@ -160,7 +162,7 @@ def refresh(
 ) -> bytes:
     """Simulate a REGISTER at `node` and return the resulting record."""
     binding = Binding(b"sip:%b@192.0.2.1" % user, call_id, pair.now + 1)
-    binding.version, binding.origin = pair.wall(node) << 16, node
+    binding.replication_version, binding.origin_node = pair.wall(node) << 16, node
     record = encode([binding])
     pair.stores[node].commit(LOCATION, user, record, "edge")
     pair.run(10)
@@ -170,7 +172,7 @@ def refresh(
 def delta_flags(frames: list[Frame]) -> list[bool]:
     """Return, for each record in the frames, whether it was a delta."""
     return [
-        body[0] == DELTA_RECORD_FORMAT_VERSION
+        body[0] == FORMAT_VERSION_WITHOUT_STRINGS
         for frame in frames
         for _, _, body in decode_records(frame.body, CHANGE_BATCH_HEADER_STRUCT.size)
     ]
@@ -200,12 +202,12 @@ def test_concurrent_registrations_of_one_aor_reach_all_nodes():
     """Node 1 receives a peer's change to the record before it has read its own local change."""
     trio, binding = ManualCluster(3), Binding(b"sip:desk@192.0.2.9", b"d", 1)
     trio.run(7_000)
-    binding.version, binding.origin = trio.wall(1) << 16, 1
+    binding.replication_version, binding.origin_node = trio.wall(1) << 16, 1
 
     def register_first(source: int, target: int, frame: Frame) -> bool:
-        if (frame.kind, target) == (FrameKind.DATA, 1) and binding.origin:
+        if (frame.kind, target) == (FrameKind.DATA, 1) and binding.origin_node:
             trio.stores[1].commit(LOCATION, ALICE, encode([binding]), "edge")
-            binding.origin = 0
+            binding.origin_node = 0
         return True
 
     trio.frame_filter = register_first
@@ -272,9 +274,9 @@ def test_record_last_changed_by_a_peer_is_sent_in_full(pair):
 def test_delta_record_in_a_snapshot_is_rejected(pair):
     refresh(pair)
     link, cluster = pair.clusters[2].link_by_peer[1], pair.clusters[2]
-    codec = pair.stores[1].codecs[LOCATION]
+    codec = pair.stores[1].record_codec_by_table_id[LOCATION]
     whole = stored_record(pair, 1)
-    delta = codec.encode_delta(whole, codec.hash_static_part(whole))
+    delta = codec.encode_delta(whole, codec.hash_part_unchanged_by_refresh(whole))
     assert (
         cluster.replication.apply_records(
             link, [(LOCATION, b"bob@example.com", delta)], pair.wall(2)

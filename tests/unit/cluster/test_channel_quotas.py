@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from proxy.cluster.frames import Frame, decode, encode
+from proxy.cluster.frames import Frame, decode_frame, encode_frame
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.quota_division import (
     ChannelDemand,
@@ -33,7 +33,7 @@ SECRET_FINGERPRINT = b"of one secret..."
 NORTH = b"north"
 CHANNELS = LIMITS[NORTH]
 SOON_MS = 1_000
-LEASE_MS = ClusterTimers().quota_lease_ms
+LEASE_MS = ClusterTimers().gateway_quota_lease_ms
 
 
 class Nodes(ManualCluster):
@@ -81,7 +81,7 @@ def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, m
     cluster.frame_filter = lose(FrameKind.QUOTA_ASSIGNMENT)
     cluster.run(SOON_MS, 50)
     cluster.frame_filter = deliver_all
-    cluster.run(ClusterTimers().quota_report_interval_ms, 50)
+    cluster.run(ClusterTimers().gateway_quota_report_interval_ms, 50)
     assert [each.quota_by_gateway for each in cluster.quotas.values()] == [
         {NORTH: 1, b"south": 2}
     ] * 3
@@ -93,11 +93,11 @@ def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
     entries = tuple(
         GatewayQuotaReport(name, 0, 4, ChannelDemand(0, 0), 0) for name in (b"new", b"newer")
     )
-    session = cluster.clusters[2].quota_coordinator._quota_session_id
+    session = cluster.clusters[2].quota_coordinator._session_id_with_leader
     report = QuotaReportMessage(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
     cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, report.encode())
     (assignment,) = (
-        QuotaAssignmentMessage.decode(decode(data).body)
+        QuotaAssignmentMessage.decode(decode_frame(data).body)
         for _, _, data in cluster.clusters[1].drain_outbox()
     )
     assert assignment == QuotaAssignmentMessage(
@@ -132,7 +132,7 @@ def test_stale_quota_assignments_are_ignored():
     ]
     assert len({*assigned}) > 1
     for frame in assignments:
-        cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
+        cluster.clusters[2].on_frame(encode_frame(frame), cluster.now, cluster.wall(2))
         assert cluster.north_quotas() == shares
 
 
@@ -156,7 +156,7 @@ def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
             for assignment in allotting.assignments
         )
         frame.body = allotting._replace(assignments=assignments).encode()
-        cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
+        cluster.clusters[2].on_frame(encode_frame(frame), cluster.now, cluster.wall(2))
         assert cluster.north_quotas() == shares, "outdated assignments are ignored"
 
 
@@ -236,7 +236,10 @@ def test_calls_of_a_node_never_seen_keep_their_channels():
 def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
     cluster = Nodes()
     cluster.run(SOON_MS, 50)
-    session, quotas = cluster.clusters[2].quota_coordinator._quota_session_id, cluster.quotas[2]
+    session, quotas = (
+        cluster.clusters[2].quota_coordinator._session_id_with_leader,
+        cluster.quotas[2],
+    )
     assert quotas.call(NORTH)
     cluster.inject_frame(
         FrameKind.QUOTA_ASSIGNMENT,
@@ -245,7 +248,7 @@ def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
         QuotaAssignmentMessage(session, (QuotaAssignment(NORTH, 99, 0),)).encode(),
     )
     (report,) = (
-        QuotaReportMessage.decode(decode(data).body)
+        QuotaReportMessage.decode(decode_frame(data).body)
         for _, _, data in cluster.clusters[2].drain_outbox()
     )
     assert [gateway.channel_demand for gateway in report.gateway_reports] == [ChannelDemand(0, 1)]
@@ -273,12 +276,12 @@ def test_only_the_leader_assigns_quotas_and_only_for_this_session():
     cluster = Nodes(3)
     cluster.run(SOON_MS)
     shares = cluster.north_quotas()
-    session = cluster.clusters[2].quota_coordinator._quota_session_id
+    session = cluster.clusters[2].quota_coordinator._session_id_with_leader
     assignments = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, CHANNELS)
     for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
         body = QuotaAssignmentMessage(session - ago, assignments).encode()
         frame = Frame(FrameKind.QUOTA_ASSIGNMENT, 1, sender, 2, cluster.epochs[sender], 0, body)
-        cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
+        cluster.clusters[2].on_frame(encode_frame(frame), cluster.now, cluster.wall(2))
         assert (cluster.north_quotas() != shares) == is_taken
 
 
@@ -375,7 +378,7 @@ def test_leader_removed_and_readded_at_once_is_followed_again():
     follower.set_peers((), {})
     follower.set_peers((1,), {})
     follower.on_frame(
-        encode(cluster.sent(FrameKind.HEARTBEAT, 1)[-1]), cluster.now, cluster.wall(2)
+        encode_frame(cluster.sent(FrameKind.HEARTBEAT, 1)[-1]), cluster.now, cluster.wall(2)
     )
     cluster.frame_filter = lose(FrameKind.QUOTA_REPORT)
     cluster.run(100)

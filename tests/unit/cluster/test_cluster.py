@@ -11,15 +11,15 @@ import pytest
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.digests import BUCKET_CHECKSUM_ARRAY_BYTES
-from proxy.cluster.frames import Frame, decode, decode_records, encode, encode_records
+from proxy.cluster.frames import Frame, decode_frame, decode_records, encode_frame, encode_records
 from proxy.cluster.link import LinkState
 from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
-    CountsReport,
     FrameKind,
     Hello,
+    ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
     SnapshotEnd,
@@ -28,7 +28,7 @@ from proxy.cluster.messages import (
 )
 from proxy.cluster.peer_status import describe_peer_status
 from proxy.cluster.settings import ClusterTimers
-from proxy.cluster.status import clusterer_list_cap
+from proxy.cluster.status import replicated_tables_report
 from proxy.errors import TableFull
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding
@@ -62,10 +62,14 @@ def test_tombstone_retention_horizon():
         "no later version has been replicated"
     )
     wall += 100_000_000
-    left = wall - 1_000 * (pace.max_record_lifetime_s + pace.replica_expiry_grace_s) - 2 * lead
+    left = (
+        wall
+        - 1_000 * (pace.max_replicated_record_lifetime_s + pace.replica_expiry_grace_s)
+        - 2 * lead
+    )
     assert replication.tombstone_cutoff_version(wall) == left << 16
     # with 0, records may live forever
-    for_ever = ManualCluster(timers=ClusterTimers(max_record_lifetime_s=0)).clusters[1]
+    for_ever = ManualCluster(timers=ClusterTimers(max_replicated_record_lifetime_s=0)).clusters[1]
     assert for_ever.replication.tombstone_cutoff_version(wall) == 0
 
 
@@ -218,7 +222,7 @@ def start_node_with_large_snapshot() -> tuple[ManualCluster, AntiEntropy, AntiEn
 
 def test_counts_over_the_per_node_limit_increment_a_counter(pair, monkeypatch):
     monkeypatch.setattr(bounds, "MAX_CLUSTER_COUNTERS_PER_NODE", 1)
-    counts_report = CountsReport(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
+    counts_report = ProfileAndRateCountsReport(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
     for sequence in (7, 8):
         pair.inject_frame(FrameKind.COUNTS, 1, 2, counts_report.encode(), sequence)
     assert pair.clusters[2].outbox.counters["counts_refused"] == 4
@@ -298,7 +302,9 @@ def test_lost_snapshot_frames_are_resent_but_not_for_every_nack():
     for wait_ms, has in ((99, 3), (1, 3), (99, 5), (1, 5)):
         pair.now += wait_ms
         pair.inject_frame(FrameKind.SNAPSHOT_ACK, 2, 1, nack, has)
-        again.append([decode(data).sequence for _, _, data in pair.clusters[1].drain_outbox()])
+        again.append(
+            [decode_frame(data).sequence for _, _, data in pair.clusters[1].drain_outbox()]
+        )
     assert again == [[], [*range(3, 16)], [], [*range(5, 16)]]
 
 
@@ -326,7 +332,9 @@ def test_peer_behind_the_backlog_must_resync(has, response_kind):
         FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, True, False).encode(), has
     )
     pair.clusters[1].replication.process_local_changes(pair.now, pair.wall(1))
-    assert [decode(data).kind for _, _, data in pair.clusters[1].drain_outbox()] == [response_kind]
+    assert [decode_frame(data).kind for _, _, data in pair.clusters[1].drain_outbox()] == [
+        response_kind
+    ]
 
 
 @pytest.mark.parametrize("lost", [FrameKind.WELCOME, FrameKind.ACK])
@@ -362,7 +370,7 @@ def test_disabled_table_stays_disabled_and_other_tables_replicate(pair):
         cluster.set_table_replication(DESTINATIONS, enabled, pair.now)
         assert cluster.anti_entropy.is_synced()
     phone = Binding(b"sip:alice@192.0.2.1", b"c", 1)
-    phone.version, phone.origin = pair.put(1, b"call"), 1
+    phone.replication_version, phone.origin_node = pair.put(1, b"call"), 1
     pair.stores[1].commit(LOCATION, b"alice", encode_bindings([phone]), "edge")
     pair.run(50)
     assert [*pair.stores[2].records] == [(LOCATION, b"alice")]
@@ -376,7 +384,8 @@ def test_disabled_table_stays_disabled_and_other_tables_replicate(pair):
 def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     """Otherwise that node would resurrect the record."""
     pair = ManualCluster(
-        max_clock_lead_ms=100, timers=ClusterTimers(seed_fallback_delay_ms=0, min_tombstone_age_s=0)
+        max_clock_lead_ms=100,
+        timers=ClusterTimers(seed_node_snapshot_wait_ms=0, min_tombstone_age_s=0),
     )
 
     def may_forget() -> list[bool]:
@@ -421,7 +430,7 @@ def test_concurrent_changes_on_two_nodes_both_reach_the_third():
     trio.run(7_000, 50)
     for number in (1, 2):
         phone = Binding(b"sip:alice@192.0.2.%d" % number, b"c", 1)
-        phone.version, phone.origin = trio.wall(number) << 16, number
+        phone.replication_version, phone.origin_node = trio.wall(number) << 16, number
         trio.stores[number].commit(LOCATION, b"alice", encode_bindings([phone]), "edge")
     trio.run(100)
     assert binding_count(trio.stores[3].records[LOCATION, b"alice"]) == 2
@@ -446,19 +455,28 @@ def test_frames_are_accepted_relayed_or_rejected_by_their_header(
     trio.run(1_000, 50)
     node = trio.clusters[1]
     bad, relayed = (node.outbox.counters[name] for name in ("bad_frames", "relayed"))
-    frame = Frame(kind, cluster, 2, target, trio.epochs[2], 10**6, CountsReport(()).encode(), hops)
-    node.on_frame(encode(frame), trio.now, trio.wall(1))
+    frame = Frame(
+        kind,
+        cluster,
+        2,
+        target,
+        trio.epochs[2],
+        10**6,
+        ProfileAndRateCountsReport(()).encode(),
+        hops,
+    )
+    node.on_frame(encode_frame(frame), trio.now, trio.wall(1))
     passed = [
-        decode(data).relay_hop_count
+        decode_frame(data).relay_hop_count
         for _, _, data in node.drain_outbox()
-        if decode(data).sender_node_id == 2
+        if decode_frame(data).sender_node_id == 2
     ]
     assert passed == [1] * (is_taken and target == 3)
     assert node.outbox.counters["bad_frames"] - bad == (not is_taken)
     assert node.outbox.counters["relayed"] - relayed == (is_taken and target == 3)
     if target == 3:
         node.settings = replace(node.settings, allows_relay_via_peers=False)
-        node.on_frame(encode(frame), trio.now, trio.wall(1))
+        node.on_frame(encode_frame(frame), trio.now, trio.wall(1))
         assert node.outbox.counters["bad_frames"] - bad == 1 + (not is_taken)
 
 
@@ -472,7 +490,7 @@ def test_starting_node_scans_its_tables_before_reporting_drained():
         pair.run(10)
     pair.run(10)
     assert replication.are_checksums_current
-    assert replication.record_checksums.live_record_count == 3_000
+    assert replication.checksums_of_records.live_record_count == 3_000
 
 
 def test_peer_without_a_hello_hides_no_table():
@@ -481,7 +499,7 @@ def test_peer_without_a_hello_hides_no_table():
     pair.frame_filter = lambda s, t, frame: frame.kind != FrameKind.HELLO
     pair.run(1_000)
     assert pair.clusters[1].link_by_peer[2].next_hop_node_id == 2
-    assert pair.clusters[1].replication.unsupported_tables == set()
+    assert pair.clusters[1].replication.tables_unsupported_by_peers == set()
 
 
 def test_slow_snapshot_does_not_time_out_while_frames_arrive():
@@ -603,12 +621,12 @@ def test_quarantine_ends_when_its_records_arrive_by_another_path():
     assert (
         cluster.replication.apply_records(cluster.link_by_peer[3], sent, WALL - 2 * 3_600_000) == 0
     )
-    assert receiver.version_rejected_for_clock_skew
+    assert receiver.rejected_future_record_version
     assert not cluster.anti_entropy.is_synced()
     assert cluster.replication.apply_records(cluster.link_by_peer[1], sent, WALL) == 2
     trio.run(1_000)
     assert trio.has_record(2, b"call")
-    assert not receiver.version_rejected_for_clock_skew
+    assert not receiver.rejected_future_record_version
     assert cluster.anti_entropy.is_synced()
     assert describe_peer_status(cluster, cluster.link_by_peer[3], trio.now) == "has everything"
 
@@ -623,7 +641,7 @@ def test_version_hours_ahead_is_quarantined_until_the_clock_catches_up(pair):
         pair.run(50, 50)
     assert pair.has_record(2, b"call")
     link = pair.clusters[2].link_by_peer[1]
-    assert (link.receiver.version_rejected_for_clock_skew, link.replication_stall_reason) == (0, "")
+    assert (link.receiver.rejected_future_record_version, link.replication_stall_reason) == (0, "")
     pair.run(6_000, 100)
     assert pair.clusters[2].anti_entropy.is_synced()
     assert (
@@ -651,7 +669,9 @@ def test_batch_is_applied_only_if_its_last_record_is_valid_too(lead_ms, origin, 
 
 
 def test_operations_apply_to_every_tag_and_peer():
-    trio = ManualCluster(3, tags=("vip", "other"), timers=ClusterTimers(seed_fallback_delay_ms=0))
+    trio = ManualCluster(
+        3, tags=("vip", "other"), timers=ClusterTimers(seed_node_snapshot_wait_ms=0)
+    )
     one = trio.clusters[1]
     for tag, node in (("vip", 2), ("other", 3)):
         trio.clusters[node].activate_sharing_tag(tag, trio.now, trio.wall(node))
@@ -666,7 +686,7 @@ def test_operations_apply_to_every_tag_and_peer():
 
 def test_rejected_peer_is_logged_once_a_minute():
     one, logged = ManualCluster().clusters[1], []
-    hello = encode(Frame(FrameKind.HELLO, 1, 2, 1, 1, 0, Hello(1, 0, 0, 0, (1,)).encode()))
+    hello = encode_frame(Frame(FrameKind.HELLO, 1, 2, 1, 1, 0, Hello(1, 0, 0, 0, (1,)).encode()))
     for now in (0, 59_999, 60_000):
         one.on_frame(hello, now, WALL + now)
         logged.append([event for event, _ in one.drain_log_events()])
@@ -712,7 +732,7 @@ def test_nodes_with_different_tables_do_not_replicate(pair):
     hello = Hello(1, 0, 0, 0, (1,)).encode()
     frame = Frame(FrameKind.HELLO, 1, 2, 1, pair.epochs[2], 0, hello)
     before = link.sender.sent_backlog_position
-    pair.clusters[1].on_frame(encode(frame), pair.now, WALL)
+    pair.clusters[1].on_frame(encode_frame(frame), pair.now, WALL)
     assert link.replication_stall_reason == "it keeps the tables (1,) and we (1, 3)"
     assert link.sender.sent_backlog_position == before
     pair.put(1, b"call")
@@ -736,7 +756,7 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
         ]
 
     def is_listed() -> bool:
-        status: Any = clusterer_list_cap(trio.clusters[1])["Capabilities"]
+        status: Any = replicated_tables_report(trio.clusters[1])["Capabilities"]
         return str(NEWER_TABLE) in {entry["name"] for entry in status}
 
     hold(1, b"before")
@@ -756,7 +776,10 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     assert all(cluster.anti_entropy.is_synced() for cluster in trio.clusters.values())
     assert (
         len(
-            {cluster.replication.record_checksums.root_digest for cluster in trio.clusters.values()}
+            {
+                cluster.replication.checksums_of_records.root_digest
+                for cluster in trio.clusters.values()
+            }
         )
         == 1
     )
@@ -773,7 +796,10 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
         assert holders(key) == [1, 2, 3]
     assert (
         len(
-            {cluster.replication.record_checksums.root_digest for cluster in trio.clusters.values()}
+            {
+                cluster.replication.checksums_of_records.root_digest
+                for cluster in trio.clusters.values()
+            }
         )
         == 1
     )
@@ -812,11 +838,14 @@ def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
     trio.frame_filter = lambda source, target, frame: {source, target} != {2, 3}
     trio.run(2_000, 50)
     one = trio.clusters[1]
-    one.on_frame(encode(Frame(FrameKind.COUNTS, 7, 2, 3, 1, 0)), trio.now, WALL)
+    one.on_frame(encode_frame(Frame(FrameKind.COUNTS, 7, 2, 3, 1, 0)), trio.now, WALL)
     trio.put(1, b"call")
     one.tick(trio.now + 500, WALL)
     one.announce_shutdown()
-    left = {(FrameKind(decode(data).kind).name, channel) for _, channel, data in one.drain_outbox()}
+    left = {
+        (FrameKind(decode_frame(data).kind).name, channel)
+        for _, channel, data in one.drain_outbox()
+    }
     assert left == {("COUNTS", 0), ("DATA", 0), ("HEARTBEAT", 1), ("BYE", 1)}
     assert {frame.cluster_id for _, _, frame in trio.frames} == {7}
     beats = [frame.sequence for frame in trio.sent(FrameKind.HEARTBEAT, 2)]
@@ -826,11 +855,16 @@ def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
 def test_disabled_node_neither_accepts_nor_relays_frames():
     trio = ManualCluster(3)
     trio.run(1_000, 50)
-    one, report = trio.clusters[1], CountsReport(((1, b"trunk", 4),)).encode()
+    one, report = trio.clusters[1], ProfileAndRateCountsReport(((1, b"trunk", 4),)).encode()
     one.set_enabled(False)
     for target in (1, 3):
-        one.on_frame(encode(Frame(FrameKind.COUNTS, 1, 2, target, 1, 99, report)), trio.now, WALL)
-    assert (one.drain_outbox(), one.cluster_wide_counts.cluster_total(1, b"trunk", trio.now)) == (
+        one.on_frame(
+            encode_frame(Frame(FrameKind.COUNTS, 1, 2, target, 1, 99, report)), trio.now, WALL
+        )
+    assert (
+        one.drain_outbox(),
+        one.profile_and_rate_limit_counts.cluster_total(1, b"trunk", trio.now),
+    ) == (
         [],
         0,
     )
@@ -860,7 +894,7 @@ def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, positi
     pair.put(1, b"call")
     pair.run(20)
     pair.inject_frame(FrameKind.HELLO, 2, 1, Hello(9, epoch, position, 0, (1, 3)).encode())
-    assert [decode(data).body for _, _, data in pair.clusters[1].drain_outbox()] == [
+    assert [decode_frame(data).body for _, _, data in pair.clusters[1].drain_outbox()] == [
         Welcome(9, 1, False).encode()
     ]
     assert not pair.clusters[1].link_by_peer[2].supports_opensips_dialog_ids
@@ -919,8 +953,8 @@ def test_tick_is_due_immediately_while_changes_are_pending(pair):
         assert (one.tick(pair.now, 2 * WALL) == pair.now) == has_more
         assert (one.replication.fully_replicated_until_ms < 2 * WALL) == has_more
     assert (
-        one.replication.record_checksums.live_record_count,
-        one.replication.record_checksums.tombstone_record_count,
+        one.replication.checksums_of_records.live_record_count,
+        one.replication.checksums_of_records.tombstone_record_count,
     ) == (550, 550)
 
 
@@ -928,7 +962,7 @@ def test_change_from_a_peer_is_not_sent_back(pair):
     for number in (2, 1):
         pair.frames.clear()
         phone = Binding(b"sip:alice@192.0.2.%d" % number, b"c", 1)
-        phone.version, phone.origin = pair.put(number, b"call", None), number
+        phone.replication_version, phone.origin_node = pair.put(number, b"call", None), number
         pair.stores[number].commit(LOCATION, b"alice", encode_bindings([phone]), "edge")
         pair.run(50)
         assert [frame.sender_node_id for frame in pair.sent(FrameKind.DATA)] == [number]
@@ -949,7 +983,7 @@ def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
 
 
 def test_sync_does_not_wait_for_an_unresponsive_peer():
-    trio = ManualCluster(3, timers=ClusterTimers(seed_fallback_delay_ms=0))
+    trio = ManualCluster(3, timers=ClusterTimers(seed_node_snapshot_wait_ms=0))
     trio.run(2_000, 50)
     trio.clusters[1].set_peers((3,), {})
     trio.clusters[2].resync_now(trio.now)

@@ -83,13 +83,13 @@ def test_changes_are_reported_once_and_all_counts_on_request():
     assert counts.drain_changed_counts() == []
     counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"b", 0)
     assert counts.drain_changed_counts() == [(COUNT_KIND_DIALOG_PROFILE, b"b", 0)]
-    assert counts.drain_all_local_counts() == [
+    assert counts.collect_counts_for_full_refresh() == [
         (COUNT_KIND_DIALOG_PROFILE, b"b", 0),
         (COUNT_KIND_DIALOG_PROFILE, b"a", 3),
     ], "a count that dropped to 0 is reported twice"
-    assert counts.drain_all_local_counts() == [(COUNT_KIND_DIALOG_PROFILE, b"a", 3)]
+    assert counts.collect_counts_for_full_refresh() == [(COUNT_KIND_DIALOG_PROFILE, b"a", 3)]
     counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"a", 0)
-    assert counts.drain_all_local_counts() == [(COUNT_KIND_DIALOG_PROFILE, b"a", 0)], (
+    assert counts.collect_counts_for_full_refresh() == [(COUNT_KIND_DIALOG_PROFILE, b"a", 0)], (
         "a pending change is not lost"
     )
     assert counts.drain_changed_counts() == []
@@ -152,7 +152,7 @@ def test_disabled_count_kind_is_neither_sent_nor_accepted():
         2, 1, 1, [(COUNT_KIND_RATE_LIMIT, b"a", 3), (COUNT_KIND_DIALOG_PROFILE, b"b", 4)], 0
     )
     counts.drain_changed_counts()
-    counts.set_enabled(COUNT_KIND_RATE_LIMIT, False)
+    counts.set_exchange_enabled(COUNT_KIND_RATE_LIMIT, False)
     assert counts.drain_changed_counts() == [(COUNT_KIND_RATE_LIMIT, b"a", 0)]
     counts.set_local_count(COUNT_KIND_RATE_LIMIT, b"a", 7)
     counts.on_peer_counts(
@@ -163,7 +163,7 @@ def test_disabled_count_kind_is_neither_sent_nor_accepted():
         4,
         6,
     ]
-    counts.set_enabled(COUNT_KIND_RATE_LIMIT, True)
+    counts.set_exchange_enabled(COUNT_KIND_RATE_LIMIT, True)
     counts.set_local_count(COUNT_KIND_RATE_LIMIT, b"a", 7)
     counts.on_peer_counts(2, 1, 3, [(COUNT_KIND_RATE_LIMIT, b"a", 9)], 0)
     assert counts.cluster_total(COUNT_KIND_RATE_LIMIT, b"a", 0) == 16
@@ -177,7 +177,7 @@ def test_ended_counts_are_reported_as_zero_for_every_node_and_name(is_off):
         for node in (2, 3):
             counts.on_peer_counts(node, 1, 1, [(COUNT_KIND_RATE_LIMIT, name, 1)], 0)
     counts.drain_peer_count_updates(9, 0)
-    counts.set_enabled(COUNT_KIND_RATE_LIMIT, not is_off)
+    counts.set_exchange_enabled(COUNT_KIND_RATE_LIMIT, not is_off)
     counts.expire_peer_counts(0 if is_off else 10_000)
     assert counts.drain_peer_count_updates(9, 0) == [
         (node, COUNT_KIND_RATE_LIMIT, name, 0) for node in (2, 3) for name in names
@@ -190,9 +190,11 @@ def test_ended_counts_are_reported_as_zero_for_every_node_and_name(is_off):
 def test_counts_of_a_removed_node_are_dropped():
     trio = ManualCluster(3)
     trio.run(3_000)
-    trio.clusters[2].cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"trunk", 4)
+    trio.clusters[2].profile_and_rate_limit_counts.set_local_count(
+        COUNT_KIND_DIALOG_PROFILE, b"trunk", 4
+    )
     trio.run(1_000)
-    counts = trio.clusters[1].cluster_wide_counts
+    counts = trio.clusters[1].profile_and_rate_limit_counts
     counts.drain_peer_count_updates(9, trio.now)
     assert counts.count_from_peer(2, COUNT_KIND_DIALOG_PROFILE, b"trunk", trio.now) == 4
     trio.clusters[1].set_peers((3,), {})
@@ -205,8 +207,10 @@ def test_counts_of_a_removed_node_are_dropped():
 def test_counts_are_refreshed_and_expire_ten_seconds_after_node_loss(pair):
     names = [b"%d" % number for number in range(bounds.MAX_CLUSTER_COUNTERS_PER_FRAME + 1)]
     for name in names:
-        pair.clusters[1].cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, name, 1)
-    counts = pair.clusters[2].cluster_wide_counts
+        pair.clusters[1].profile_and_rate_limit_counts.set_local_count(
+            COUNT_KIND_DIALOG_PROFILE, name, 1
+        )
+    counts = pair.clusters[2].profile_and_rate_limit_counts
     pair.run(10_000, 250)
     assert len(pair.sent(FrameKind.COUNTS)) == 2 * 3, "sent when new, then every five seconds"
     del pair.clusters[1]
@@ -218,9 +222,13 @@ def test_counts_are_refreshed_and_expire_ten_seconds_after_node_loss(pair):
     assert {*counts.drain_peer_count_updates(9_999, pair.now)} == {
         (1, COUNT_KIND_DIALOG_PROFILE, name, 0) for name in names
     }
-    pair.boot(1).cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"before", 1)
+    pair.boot(1).profile_and_rate_limit_counts.set_local_count(
+        COUNT_KIND_DIALOG_PROFILE, b"before", 1
+    )
     pair.run(1_000, 50)
-    pair.boot(1).cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"after", 2)
+    pair.boot(1).profile_and_rate_limit_counts.set_local_count(
+        COUNT_KIND_DIALOG_PROFILE, b"after", 2
+    )
     pair.run(1_000, 50)
     assert [
         counts.cluster_total(COUNT_KIND_DIALOG_PROFILE, name, pair.now)

@@ -24,11 +24,11 @@ from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT
 from proxy.cluster.store import ExpiryCutoffs
 from proxy.errors import TableFull
 from proxy.limits import bounds
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.destination_table import DestinationHealthTable
-from proxy.shm.table_ids import GATEWAY_STATES
+from proxy.shm.table_ids import GATEWAY_STATES_TABLE_ID
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.replicated import GatewayStateAdapter
+from workers.clusterer.replicated import GatewayStateReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 
 NORTH = b"berlin\0north"
@@ -42,14 +42,14 @@ class Side:
 
     def __init__(self, number: int, directory: Path) -> None:
         self.table = DestinationHealthTable.create(str(directory / f"{number}.table"), 64)
-        self.ring = ChangeRing.create(None, 256)
-        self.table.enable_change_log(self.ring, GATEWAY_STATES)
+        self.ring = TableChangeRing.create(None, 256)
+        self.table.enable_change_log(self.ring, GATEWAY_STATES_TABLE_ID)
         self.states = GatewayStateStore(self.table, number, HybridClock())
-        self.store = ReplicatedTableStore(self.ring, [GatewayStateAdapter(self.table)])
+        self.store = ReplicatedTableStore(self.ring, [GatewayStateReplicationAdapter(self.table)])
 
     def replicate_to(self, other: Side) -> int:
         """Replicate the local changes to `other`; return how many were new there."""
-        encoder = ChangeEncoder(AntiEntropyDigests(), self.store.codecs, set())
+        encoder = ChangeEncoder(AntiEntropyDigests(), self.store.record_codec_by_table_id, set())
         encoder.begin_collecting_changes(0)
         assert self.store.read_changes(100, 0, encoder) >= 0
         encoder.finish_collecting_changes()
@@ -88,7 +88,7 @@ def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
         == []
     )
     assert not one.table.scan_expired(2**32 - 1, 0, 99)[0]
-    assert (one.table.count, one.table.gauge_total) == (1, 1)
+    assert (one.table.count, one.table.statistics_total) == (1, 1)
 
 
 def test_last_writer_wins_on_both_nodes(pair):
@@ -153,14 +153,17 @@ def test_removed_state_is_not_resurrected(pair):
     assert late is not None
     assert (
         one.store.merge_peer_record(
-            GATEWAY_STATES, state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH), late, AT_ONCE
+            GATEWAY_STATES_TABLE_ID,
+            state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH),
+            late,
+            AT_ONCE,
         )
         is None
     )
     assert two.table.read_with_commit_stamp(state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH))[
         0
     ] == encode_tombstone(NOW + 1 << 16, 2)
-    assert (two.table.count, two.table.gauge_total) == (1, 0)
+    assert (two.table.count, two.table.statistics_total) == (1, 0)
     later = (NOW + 1) // 1_000 + MIN_TOMBSTONE_AGE_S
     assert sweep_tombstones(one.table, later - 1, 2**64 - 1) == 0
     assert sweep_tombstones(one.table, later, 0) == 0
@@ -169,7 +172,7 @@ def test_removed_state_is_not_resurrected(pair):
 
 
 def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
-    monkeypatch.setattr("proxy.cluster.destinations.RECORDS_PER_TABLE_SCAN", 2)
+    monkeypatch.setattr("proxy.cluster.destinations.RECORDS_PER_SCAN_BATCH", 2)
     (one, _), names = pair, [b"%02d" % number for number in range(40)]
     for name in names:
         one.states.write_state(RECORD_KIND_ADMIN_STATE, name, UP, NOW)

@@ -63,15 +63,15 @@ def test_known_fingerprints_are_not_reported_as_a_change():
 
 def test_unchanged_strings_are_recognized_until_a_peer_writes():
     checksums = AntiEntropyDigests()
-    assert checksums.update_record(1, b"a", 5, 0, 77) == digests.RECORD_CHANGED
-    assert checksums.update_record(1, b"a", 6, 0, 77) == digests.ONLY_DELTA_FIELDS_CHANGED
+    assert checksums.update_record(1, b"a", 5, 0, 77) == digests.UPDATE_RESULT_CHANGED
+    assert checksums.update_record(1, b"a", 6, 0, 77) == digests.UPDATE_RESULT_DELTA_SUFFICES
     assert checksums.update_record(1, b"a", 6, 0, 77) == 0
-    assert checksums.update_record(1, b"a", 7, 0, 78) == digests.RECORD_CHANGED
+    assert checksums.update_record(1, b"a", 7, 0, 78) == digests.UPDATE_RESULT_CHANGED
     # written by a peer, so not every node may have it
-    assert checksums.update_record(1, b"a", 8, 0) == digests.RECORD_CHANGED
-    assert checksums.update_record(1, b"a", 9, 0, 78) == digests.RECORD_CHANGED
-    assert checksums.update_record(1, b"a", 0, 0) == digests.RECORD_CHANGED
-    assert checksums.update_record(1, b"a", 9, 0, 78) == digests.RECORD_CHANGED
+    assert checksums.update_record(1, b"a", 8, 0) == digests.UPDATE_RESULT_CHANGED
+    assert checksums.update_record(1, b"a", 9, 0, 78) == digests.UPDATE_RESULT_CHANGED
+    assert checksums.update_record(1, b"a", 0, 0) == digests.UPDATE_RESULT_CHANGED
+    assert checksums.update_record(1, b"a", 9, 0, 78) == digests.UPDATE_RESULT_CHANGED
 
 
 def test_one_differing_record_marks_one_bucket():
@@ -118,7 +118,7 @@ def test_hash_values_match_the_protocol():
     assert digests.hash_bytes(b"", 0) == mix64(0xCBF29CE484222325)
     assert digests.hash_bytes(b"a", 0) == mix64(0xAF63DC4C8601EC8C)
     assert digests.hash_bytes(b"", 1) == mix64(0xCBF29CE484222325 ^ mix64(1))
-    assert digests.record_part_fingerprint(1, 2, 3) == mix64(mix64(3) ^ 2)
+    assert digests.fingerprint_of_record_part(1, 2, 3) == mix64(mix64(3) ^ 2)
 
 
 def test_table_id_does_not_collide_with_the_first_key_byte():
@@ -160,7 +160,7 @@ def test_fingerprint_table_behaves_like_a_dict(changes):
             model[name] = value
         else:
             model.pop(name, None)
-        assert table.count == len(model)
+        assert table.used_entry_count == len(model)
     for name in {name or 1 for name, _ in changes}:
         assert table.get_fingerprint(name) == model.get(name, 0)
 
@@ -170,12 +170,12 @@ def test_fingerprint_table_holds_many_entries():
     names = [(number * 0x9E3779B97F4A7C15 + 1) & LAST for number in range(20_000)]
     for name in names:
         table.set_fingerprint(name, name)
-    assert table.count == len(names)
+    assert table.used_entry_count == len(names)
     assert all(table.get_fingerprint(name) == name for name in names)
     for name in names[::2]:
         table.set_fingerprint(name, 0)
     assert [table.get_fingerprint(name) for name in names[:4]] == [0, names[1], 0, names[3]]
-    assert table.count == len(names) // 2
+    assert table.used_entry_count == len(names) // 2
 
 
 def test_fingerprint_table_keeps_the_extra_value_with_its_entry():
@@ -185,7 +185,7 @@ def test_fingerprint_table_keeps_the_extra_value_with_its_entry():
     table.set_fingerprint(16, 5, 9)
     table.set_fingerprint(8, 0)
     offsets = {name: table.find_entry_offset(name << 3) for name in (1, 2, 3, 999)}
-    assert [table.static_hash_at_offset(at) for at in offsets.values()] == [0, 9, 10, 1_006]
+    assert [table.stable_fields_hash_at_offset(at) for at in offsets.values()] == [0, 9, 10, 1_006]
     assert [table.fingerprint_at_offset(at) for at in offsets.values()] == [0, 5, 3, 999]
 
 
@@ -193,6 +193,6 @@ def test_fingerprint_table_accepts_zero_as_a_key():
     table = FingerprintTable()
     assert table.get_fingerprint(0) == 0
     table.set_fingerprint(0, 5)
-    assert (table.get_fingerprint(0), table.count) == (5, 1)
+    assert (table.get_fingerprint(0), table.used_entry_count) == (5, 1)
     table.set_fingerprint(0, 0)
-    assert (table.get_fingerprint(0), table.count) == (0, 0)
+    assert (table.get_fingerprint(0), table.used_entry_count) == (0, 0)

@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 from proxy.cluster.frames import (
     FRAME_HEADER_BYTES,
     Frame,
-    decode,
+    decode_frame,
     decode_records,
-    encode,
+    encode_frame,
     encode_records,
 )
 from proxy.cluster.messages import (
     ClusterHeartbeat,
-    CountsReport,
     Hello,
+    ProfileAndRateCountsReport,
     SnapshotRequest,
     decode_snapshot_request_id,
 )
@@ -70,47 +70,48 @@ def with_checksum(data: bytearray) -> bytes:
 )
 def test_frame_round_trips(kind, ids, epoch, sequence, body):
     frame = Frame(kind, *ids, epoch, sequence, body, 1)
-    assert values(decode(encode(frame))) == values(frame)
-    assert encode(frame, crc32(body)) == encode(frame)
+    assert values(decode_frame(encode_frame(frame))) == values(frame)
+    assert encode_frame(frame, crc32(body)) == encode_frame(frame)
 
 
 @given(offset=st.integers(0, FRAME_HEADER_BYTES + 49), change=st.integers(1, 255))
 def test_single_corrupt_byte_is_detected(offset, change):
-    data = bytearray(encode(Frame(3, 1, 1, 2, 9, 17, b"x" * 50)))
+    data = bytearray(encode_frame(Frame(3, 1, 1, 2, 9, 17, b"x" * 50)))
     data[offset] ^= change
     with pytest.raises(BadClusterFrame):
-        decode(bytes(data))
+        decode_frame(bytes(data))
 
 
 @given(st.binary(max_size=200))
 def test_random_bytes_are_rejected(data):
     with pytest.raises(BadClusterFrame):
-        decode(data)
+        decode_frame(data)
 
 
 def test_frame_with_the_wrong_length_is_rejected():
-    data = encode(Frame(3, 1, 1, 2, 9, 17, b"body"))
+    data = encode_frame(Frame(3, 1, 1, 2, 9, 17, b"body"))
     for wrong in (data[:-1], data + b"x", data[:FRAME_HEADER_BYTES], data[:10], b""):
         with pytest.raises(BadClusterFrame):
-            decode(wrong)
+            decode_frame(wrong)
 
 
 def test_oversized_frame_is_rejected():
     max_body_bytes = bounds.MAX_CLUSTER_FRAME_BYTES - FRAME_HEADER_BYTES
     assert (
-        len(decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes)))).body) == max_body_bytes
+        len(decode_frame(encode_frame(Frame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes)))).body)
+        == max_body_bytes
     )
     with pytest.raises(BadClusterFrame, match="invalid frame"):
-        decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes + 1))))
+        decode_frame(encode_frame(Frame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes + 1))))
 
 
 def test_a_longer_header_of_a_later_version_is_skipped():
-    data = bytearray(encode(Frame(3, 1, 1, 2, 9, 17, b"body")))
+    data = bytearray(encode_frame(Frame(3, 1, 1, 2, 9, 17, b"body")))
     data[2] = 2
     data[4] = FRAME_HEADER_BYTES + 8
     later = with_checksum(data)
     assert (
-        decode(later[:FRAME_HEADER_BYTES] + b"12345678" + later[FRAME_HEADER_BYTES:]).body
+        decode_frame(later[:FRAME_HEADER_BYTES] + b"12345678" + later[FRAME_HEADER_BYTES:]).body
         == b"body"
     )
 
@@ -118,7 +119,7 @@ def test_a_longer_header_of_a_later_version_is_skipped():
 @pytest.mark.parametrize(("sender", "epoch"), [(0, 9), (1, 0)])
 def test_frame_without_sender_or_epoch_is_rejected(sender, epoch):
     with pytest.raises(BadClusterFrame, match="has no sender"):
-        decode(encode(Frame(3, 1, sender, 2, epoch, 17)))
+        decode_frame(encode_frame(Frame(3, 1, sender, 2, epoch, 17)))
 
 
 @given(head=st.binary(max_size=16), records=RECORDS)
@@ -253,9 +254,16 @@ def test_counts_frame_size_limit():
     largest = tuple(
         (1, b"%d" % number, 1) for number in range(bounds.MAX_CLUSTER_COUNTERS_PER_FRAME)
     )
-    assert CountsReport.decode(CountsReport(largest).encode()).counts == largest
+    assert (
+        ProfileAndRateCountsReport.decode(
+            ProfileAndRateCountsReport(largest).encode()
+        ).profile_and_rate_counts
+        == largest
+    )
     with pytest.raises(BadClusterFrame):
-        CountsReport.decode(CountsReport((*largest, (1, b"one more", 1))).encode())
+        ProfileAndRateCountsReport.decode(
+            ProfileAndRateCountsReport((*largest, (1, b"one more", 1))).encode()
+        )
 
 
 def test_channel_quota_frame_size_limits():

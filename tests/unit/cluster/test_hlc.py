@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.errors import VersionClockExhausted
-from proxy.versions.hlc import HybridClock, version_counter, version_milliseconds
+from proxy.errors import RecordVersionsExhausted
+from proxy.versions.hlc import HybridClock, version_counter, version_timestamp_ms
 
 LAST = 2**64 - 1
 WALLS = st.integers(0, 2**48 - 2)
@@ -18,9 +18,9 @@ def test_version_consists_of_milliseconds_and_a_counter():
         clock.next_version(1000),
         clock.next_version(1001),
     )
-    assert (version_milliseconds(first), version_counter(first)) == (1000, 0)
-    assert (version_milliseconds(second), version_counter(second)) == (1000, 1)
-    assert (version_milliseconds(third), version_counter(third)) == (1001, 0)
+    assert (version_timestamp_ms(first), version_counter(first)) == (1000, 0)
+    assert (version_timestamp_ms(second), version_counter(second)) == (1000, 1)
+    assert (version_timestamp_ms(third), version_counter(third)) == (1001, 0)
 
 
 def test_wall_clock_going_back_only_increments_the_counter():
@@ -34,7 +34,7 @@ def test_a_full_counter_carries_into_the_milliseconds():
     clock.observe_peer_version(7 << 16 | 0xFFFF, 7)
     assert version_counter(clock.last_version) == 0xFFFF
     version = clock.next_version(7)
-    assert (version_milliseconds(version), version_counter(version)) == (8, 0)
+    assert (version_timestamp_ms(version), version_counter(version)) == (8, 0)
 
 
 def test_tick_exceeds_the_floor_even_with_a_slow_clock():
@@ -65,7 +65,7 @@ def test_an_older_version_changes_nothing():
 def test_tick_after_the_last_version_raises():
     clock = HybridClock()
     assert clock.next_version(1, LAST - 1) == LAST
-    with pytest.raises(VersionClockExhausted):
+    with pytest.raises(RecordVersionsExhausted):
         clock.next_version(1)
 
 

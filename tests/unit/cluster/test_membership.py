@@ -105,21 +105,21 @@ def test_clock_offsets_of_peers_are_tracked():
 def test_clusterer_commands_use_the_opensips_format():
     trio = ManualCluster(3, table_names={1: "usrloc-contact-repl", 3: "dialog-dlg-repl"})
     cluster = trio.clusters[1]
-    assert status.clusterer_list_cap(cluster)["Capabilities"] == [
+    assert status.replicated_tables_report(cluster)["Capabilities"] == [
         {"name": "usrloc-contact-repl", "state": "not synced", "enabled": "yes"},
         {"name": "dialog-dlg-repl", "state": "not synced", "enabled": "yes"},
     ]
     trio.run(7000)
     cluster.set_table_replication(3, False, trio.now)
     cluster.activate_sharing_tag("vip", trio.now, WALL + trio.now)
-    assert status.clusterer_list(cluster, trio.now) == {
+    assert status.peer_links_report(cluster, trio.now) == {
         "cluster_id": 1,
         "Nodes": [
             {"node_id": 2, "link_state": "Up", "state": "enabled", "next_hop": "2"},
             {"node_id": 3, "link_state": "Up", "state": "enabled", "next_hop": "3"},
         ],
     }
-    assert status.clusterer_list_topology(cluster, trio.now) == {
+    assert status.node_neighbours_report(cluster, trio.now) == {
         "cluster_id": 1,
         "Nodes": [
             {"node_id": 1, "Neighbours": [2, 3]},
@@ -127,16 +127,14 @@ def test_clusterer_commands_use_the_opensips_format():
             {"node_id": 3, "Neighbours": [1, 2]},
         ],
     }
-    assert status.clusterer_list_cap(cluster)["Capabilities"] == [
+    assert status.replicated_tables_report(cluster)["Capabilities"] == [
         {"name": "usrloc-contact-repl", "state": "Ok", "enabled": "yes"},
         {"name": "dialog-dlg-repl", "state": "Ok", "enabled": "no"},
     ]
-    assert status.clusterer_list_shtags(cluster) == [
-        {"Tag": "vip", "Cluster": 1, "State": "active"}
-    ]
+    assert status.sharing_tags_report(cluster) == [{"Tag": "vip", "Cluster": 1, "State": "active"}]
     del trio.clusters[3]
     trio.run(2_000)
-    nodes: Any = status.clusterer_list_topology(cluster, trio.now)["Nodes"]
+    nodes: Any = status.node_neighbours_report(cluster, trio.now)["Nodes"]
     assert nodes[2] == {"node_id": 3, "Neighbours": []}, (
         "the neighbours of an unreachable node are unknown"
     )
@@ -149,12 +147,12 @@ def test_link_states_are_reported():
     trio.run(2500)
     cluster = trio.clusters[1]
     assert status.link_state(cluster, cluster.link_by_peer[2], trio.now) == "Probe"
-    assert status.clusterer_list(cluster, trio.now)["Nodes"] == [
+    assert status.peer_links_report(cluster, trio.now)["Nodes"] == [
         {"node_id": 2, "link_state": "Probe", "state": "enabled", "next_hop": "none"}
     ]
     trio.clusters[2].set_enabled(False)
     trio.run(500)
-    assert status.clusterer_list(cluster, trio.now)["Nodes"] == [
+    assert status.peer_links_report(cluster, trio.now)["Nodes"] == [
         {"node_id": 2, "link_state": "Probe", "state": "disabled", "next_hop": "none"}
     ]
     del trio.clusters[2]
@@ -218,7 +216,7 @@ def test_cluster_status_reports_problems():
     peer = reported["peers"][0]
     assert (peer["next_hop"], peer["behind"]) == (3, 0)
     assert peer["trouble"].startswith("its versions lead our clock")
-    assert status.clusterer_list_topology(cluster, trio.now)["cluster_id"] == 7
+    assert status.node_neighbours_report(cluster, trio.now)["cluster_id"] == 7
     tables = [{"name": name, "state": "not synced", "enabled": "yes"} for name in "13"]
-    assert status.clusterer_list_cap(cluster) == {"cluster_id": 7, "Capabilities": tables}
+    assert status.replicated_tables_report(cluster) == {"cluster_id": 7, "Capabilities": tables}
     assert status.cluster_status(trio.boot(2), trio.now)["digest"] == "0" * 16

@@ -46,9 +46,11 @@ def test_merge_is_idempotent(a, b):
 def test_newer_version_changes_the_fingerprints(a, b):
     assert CODEC.is_valid_body(a)
     merged = CODEC.merge(a, b)
-    assert CODEC.highest_version(merged) == max(CODEC.highest_version(a), CODEC.highest_version(b))
-    if CODEC.highest_version(a) != CODEC.highest_version(b):
-        assert CODEC.fingerprints(a) != CODEC.fingerprints(b)
+    assert CODEC.highest_replication_version(merged) == max(
+        CODEC.highest_replication_version(a), CODEC.highest_replication_version(b)
+    )
+    if CODEC.highest_replication_version(a) != CODEC.highest_replication_version(b):
+        assert CODEC.live_and_tombstone_fingerprints(a) != CODEC.live_and_tombstone_fingerprints(b)
 
 
 def test_merge_orders_by_version_origin_tombstone_then_bytes():
@@ -63,9 +65,9 @@ def test_merge_orders_by_version_origin_tombstone_then_bytes():
 
 
 def test_tombstone_has_a_tombstone_fingerprint_and_no_payload():
-    live, dead = CODEC.fingerprints(encode_live_record(7, 1, b"x"))
+    live, dead = CODEC.live_and_tombstone_fingerprints(encode_live_record(7, 1, b"x"))
     assert (live != 0, dead) == (True, 0)
-    live, dead = CODEC.fingerprints(encode_tombstone(7, 1))
+    live, dead = CODEC.live_and_tombstone_fingerprints(encode_tombstone(7, 1))
     assert (live, dead != 0) == (0, True)
     assert extract_record_payload(encode_live_record(7, 1, b"x")) == b"x"
     assert extract_record_payload(encode_tombstone(7, 1)) is None
@@ -84,19 +86,20 @@ def test_malformed_bodies_are_rejected():
 
 def test_replica_expires_after_its_grace_period():
     body = encode_live_record(7, 1, b"x", expires=100)
-    assert CODEC.remove_expired_parts(body, 1, 99, 5, 0) is body
-    assert CODEC.remove_expired_parts(body, 1, 100, 5, 0) is None
-    assert CODEC.remove_expired_parts(body, 2, 104, 5, 0) is body
-    assert CODEC.remove_expired_parts(body, 2, 105, 5, 0) is None
+    assert CODEC.copy_without_expired_entries(body, 1, 99, 5, 0) is body
+    assert CODEC.copy_without_expired_entries(body, 1, 100, 5, 0) is None
+    assert CODEC.copy_without_expired_entries(body, 2, 104, 5, 0) is body
+    assert CODEC.copy_without_expired_entries(body, 2, 105, 5, 0) is None
     assert (
-        CODEC.remove_expired_parts(encode_live_record(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
+        CODEC.copy_without_expired_entries(encode_live_record(7, 1, b"x"), 1, 10**9, 0, 10**9)
+        is not None
     )
 
 
 def test_old_tombstone_is_pruned():
     body = encode_tombstone(7, 1)
-    assert CODEC.remove_expired_parts(body, 1, 10**9, 0, 7) is body
-    assert CODEC.remove_expired_parts(body, 1, 10**9, 0, 8) is None
+    assert CODEC.copy_without_expired_entries(body, 1, 10**9, 0, 7) is body
+    assert CODEC.copy_without_expired_entries(body, 1, 10**9, 0, 8) is None
 
 
 def test_expired_record_is_not_inserted_but_replaces_an_older_one():

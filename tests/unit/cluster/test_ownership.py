@@ -8,7 +8,7 @@ from tests.support.cluster.manual_cluster import WALL, ManualCluster
 
 
 def test_tombstones_are_kept_until_all_nodes_have_them(pair):
-    pace = ClusterTimers(max_record_lifetime_s=0, min_tombstone_age_s=1)
+    pace = ClusterTimers(max_replicated_record_lifetime_s=0, min_tombstone_age_s=1)
     trio = ManualCluster(3, timers=pace, max_clock_lead_ms=100)
     trio.run(7000)
     del trio.clusters[3]

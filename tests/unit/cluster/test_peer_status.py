@@ -47,15 +47,15 @@ def test_link_counts_only_if_it_works_in_both_directions():
     two = trio.clusters[2]
 
     def link_status() -> tuple[dict[int, list[int]], dict[int, tuple[str, str]]]:
-        nodes: Any = status.clusterer_list_topology(two, trio.now)["Nodes"]
-        links: Any = status.clusterer_list(two, trio.now)["Nodes"]
+        nodes: Any = status.node_neighbours_report(two, trio.now)["Nodes"]
+        links: Any = status.peer_links_report(two, trio.now)["Nodes"]
         return (
             {node["node_id"]: node["Neighbours"] for node in nodes},
             {link["node_id"]: (link["link_state"], link["next_hop"]) for link in links},
         )
 
     assert link_status() == ({2: [3], 1: [3], 3: [1, 2]}, {1: ("Up", "3"), 3: ("Up", "3")})
-    seen_by_three: Any = status.clusterer_list_topology(trio.clusters[3], trio.now)["Nodes"]
+    seen_by_three: Any = status.node_neighbours_report(trio.clusters[3], trio.now)["Nodes"]
     assert [each["Neighbours"] for each in seen_by_three] == [[1, 2], [3], [3]]
     del trio.clusters[3]
     trio.run(3_000)
@@ -67,17 +67,17 @@ def test_link_counts_only_if_it_works_in_both_directions():
 def test_missing_changes_are_summarized_by_table():
     backlog = ReplicationBacklog(5_000)
     for key in (b"a", b"b", b"a"):
-        backlog.add(table_ids.LOCATION, key)
-    backlog.add(table_ids.DIALOGS, b"a")
+        backlog.add(table_ids.LOCATION_TABLE_ID, key)
+    backlog.add(table_ids.DIALOGS_TABLE_ID, b"a")
     backlog.add(99, b"a")
     assert describe_missing_changes(backlog, 0) == "2 contacts, 1 call, 1 record"
     for number in range(2_000):
-        backlog.add(table_ids.LOCATION, b"%d" % number)
+        backlog.add(table_ids.LOCATION_TABLE_ID, b"%d" % number)
     assert describe_missing_changes(backlog, 5) == "2000 changes"
     assert describe_missing_changes(backlog, 1_005) == "1000 contacts"
     small_backlog = ReplicationBacklog(2)
     for key in (b"a", b"b", b"c"):
-        small_backlog.add(table_ids.LOCATION, key)
+        small_backlog.add(table_ids.LOCATION_TABLE_ID, key)
     assert [describe_missing_changes(small_backlog, position) for position in (0, 1)] == [
         "3 changes",
         "2 contacts",

@@ -101,10 +101,13 @@ def test_quick_restart_of_a_peer_is_noticed_between_two_updates(pair):
 def test_steady_clock_follows_the_active_node(pair, active, base, lag):
     """An earlier version has no steady clock, and its wall clock counts."""
     pair.skew_ms[1] = 700
-    pair.clusters[1].steady_clock_base_ms, pair.clusters[2].steady_clock_base_ms = base, WALL
+    (
+        pair.clusters[1].dialog_clock_minus_monotonic_ms,
+        pair.clusters[2].dialog_clock_minus_monotonic_ms,
+    ) = base, WALL
     pair.clusters[active].activate_sharing_tag("vip", pair.now, pair.wall(active))
     lags = []
     for _ in range(3):
         pair.after(1)
-        lags.append(pair.watch.steady_clock_lag_ms("vip", pair.now))
+        lags.append(pair.watch.dialog_clock_correction_ms("vip", pair.now))
     assert lags == [0, 0, lag]

@@ -7,7 +7,7 @@ from zlib import crc32
 
 import pytest
 
-from proxy.cluster.frames import Frame, decode, encode, encode_records
+from proxy.cluster.frames import Frame, decode_frame, encode_frame, encode_records
 from proxy.cluster.link import LinkState
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
@@ -39,17 +39,17 @@ def state_of(pair: ManualCluster) -> list[object]:
             receiver.state,
             receiver.peer_start_epoch,
             receiver.applied_change_position,
-            receiver.version_rejected_for_clock_skew,
+            receiver.rejected_future_record_version,
         ),
         (sending.sent_backlog_position, sending.acked_backlog_position, sending.is_peer_synced),
         (
-            cluster.replication.record_checksums.root_digest,
+            cluster.replication.checksums_of_records.root_digest,
             cluster.replication.version_clock.last_version,
         ),
         (
             cluster.anti_entropy.incoming_snapshot,
             cluster.anti_entropy.outgoing_snapshot,
-            cluster.anti_entropy.has_complete_copy,
+            cluster.anti_entropy.has_completed_initial_sync,
         ),
         cluster.sharing_tags.heartbeat_entries(),
     ]
@@ -90,7 +90,7 @@ def hostile_frames(pair: ManualCluster) -> list[Frame]:
         frame(
             FrameKind.SNAPSHOT_REQUEST,
             SnapshotRequest(
-                1, pair.clusters[1].replication.record_checksums.bucket_checksums
+                1, pair.clusters[1].replication.checksums_of_records.bucket_checksums
             ).encode()[:-1],
         ),
         frame(FrameKind.HELLO, b"?"),
@@ -116,7 +116,7 @@ def test_hostile_frames_change_nothing(pair, index):
     before = state_of(pair)
     cluster = pair.clusters[2]
     counted = sum(cluster.outbox.counters.values())
-    cluster.on_frame(encode(hostile_frames(pair)[index]), pair.now, WALL + pair.now)
+    cluster.on_frame(encode_frame(hostile_frames(pair)[index]), pair.now, WALL + pair.now)
     assert state_of(pair) == before
     refused = sum(cluster.outbox.counters.values()) - counted
     assert refused == (0 if index in (5, 6, 7, 8, 11) else 1)
@@ -224,9 +224,10 @@ def test_two_versions_share_a_cluster():
     pair.run(2_000)
     one, two = pair.clusters[1], pair.clusters[2]
     assert (
-        one.replication.record_checksums.root_digest == two.replication.record_checksums.root_digest
+        one.replication.checksums_of_records.root_digest
+        == two.replication.checksums_of_records.root_digest
     )
-    assert two.replication.record_checksums.live_record_count == 899
+    assert two.replication.checksums_of_records.live_record_count == 899
     assert two.link_by_peer[1].receiver.state == LinkState.FOLLOWING
     assert two.anti_entropy.is_synced()
     assert not two.outbox.counters["bad_frames"]
@@ -235,7 +236,7 @@ def test_two_versions_share_a_cluster():
 
 def test_frame_of_a_later_version_is_decoded():
     frame = Frame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4, b"body")
-    read = decode(with_extra_fields(encode(frame)))
+    read = decode_frame(with_extra_fields(encode_frame(frame)))
     assert (read.kind, read.sender_node_id, read.sender_start_epoch, read.sequence) == (
         FrameKind.HEARTBEAT,
         1,
@@ -246,8 +247,8 @@ def test_frame_of_a_later_version_is_decoded():
 
 
 def test_frame_version_zero_is_rejected():
-    data = bytearray(with_extra_fields(encode(Frame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4))))
+    data = bytearray(with_extra_fields(encode_frame(Frame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4))))
     data[2] = 0
     data[40:44] = crc32(bytes(data[:40])).to_bytes(4, "little")
     with pytest.raises(BadClusterFrame, match="version 0"):
-        decode(bytes(data))
+        decode_frame(bytes(data))

@@ -17,7 +17,7 @@ class SlowCluster(ManualCluster):
     """Seed nodes with a fixed delay on every frame, as on an overloaded machine."""
 
     def __init__(self, nodes: int, delay_ms: int) -> None:
-        super().__init__(nodes, timers=ClusterTimers(seed_fallback_delay_ms=0))
+        super().__init__(nodes, timers=ClusterTimers(seed_node_snapshot_wait_ms=0))
         for number in self.numbers:
             self.boot(number, seed=True)
         self.delay_ms = delay_ms

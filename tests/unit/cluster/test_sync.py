@@ -50,7 +50,7 @@ def test_node_with_a_baseline_asks_only_peers_it_lacks_changes_from():
 
 
 def test_keys_count_towards_the_snapshot_frame_size():
-    quarter = bytes(bounds.MAX_SNAPSHOT_FRAME_BYTES // 4)
+    quarter = bytes(bounds.MAX_CLUSTER_SNAPSHOT_FRAME_BYTES // 4)
     assert count_records_fitting_frame([(DESTINATIONS, quarter, quarter)] * 3) == 2
     assert (
         count_records_fitting_frame([(DESTINATIONS, b"", b"")] * 9_000)
@@ -62,7 +62,7 @@ class Scripted(ManualCluster):
     """Synced nodes; node 1 receives only the snapshot frames that the test injects."""
 
     def __init__(self, nodes: int = 3) -> None:
-        super().__init__(nodes, timers=ClusterTimers(seed_fallback_delay_ms=0))
+        super().__init__(nodes, timers=ClusterTimers(seed_node_snapshot_wait_ms=0))
         self.run(3_000, 50)
         self.snapshot_frames: list[str] = []
         self.frame_filter = self.intercept
@@ -272,7 +272,7 @@ def test_failed_repair_is_reported_and_retried_soon(error):
 def test_donor_pauses_while_its_window_is_full():
     nodes = Scripted(2)
     for number in range(20):
-        nodes.put(1, b"%d" % number, bytes(bounds.MAX_SNAPSHOT_FRAME_BYTES))
+        nodes.put(1, b"%d" % number, bytes(bounds.MAX_CLUSTER_SNAPSHOT_FRAME_BYTES))
     nodes.request_snapshot(2)
     nodes.run(30, 1)
     assert nodes.run_and_collect(0) == ["2 SNAPSHOT 1"] * 16
@@ -294,7 +294,7 @@ def test_peer_restart_aborts_snapshots_and_quarantine():
     nodes.request_snapshot(2)
     nodes.put(2, b"call", later=4_000_000)
     nodes.run_and_collect()
-    assert link.receiver.version_rejected_for_clock_skew
+    assert link.receiver.rejected_future_record_version
     nodes.inject_frame(FrameKind.DATA, 2, 1, encode_records(bytes([9]) + bytes(7), []), 10)
     nodes.boot(2)
     nodes.acknowledge(2, 0)
@@ -303,7 +303,7 @@ def test_peer_restart_aborts_snapshots_and_quarantine():
     assert cluster.drain_outbox() == []
     assert (
         cluster.anti_entropy.is_transferring_snapshot,
-        link.receiver.version_rejected_for_clock_skew,
+        link.receiver.rejected_future_record_version,
     ) == (
         False,
         0,

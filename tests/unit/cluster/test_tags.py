@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.tags import EPOCH_NODE_ID_MASK, SharingTags
+from proxy.cluster.tags import NODE_ID_MASK_IN_TAG_EPOCH, SharingTags
 
 WALL = 1_700_000_000_000
 
@@ -32,13 +32,13 @@ def test_an_activation_has_an_epoch_above_all_seen():
     )
     epoch = one.activate("vip", WALL)
     assert epoch > ahead
-    assert epoch & EPOCH_NODE_ID_MASK == 1
+    assert epoch & NODE_ID_MASK_IN_TAG_EPOCH == 1
     assert one.state("vip") == "active"
 
 
 @pytest.mark.parametrize(
     ("epoch", "holder"),
-    [((WALL + 60_001) << 16 | 2, 2), (2**64 - 1, EPOCH_NODE_ID_MASK), (WALL << 16 | 2, 3)],
+    [((WALL + 60_001) << 16 | 2, 2), (2**64 - 1, NODE_ID_MASK_IN_TAG_EPOCH), (WALL << 16 | 2, 3)],
 )
 def test_invalid_epoch_is_rejected(epoch, holder):
     one = tags()

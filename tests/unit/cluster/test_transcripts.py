@@ -20,7 +20,7 @@ import pytest
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE
-from proxy.cluster.frames import decode
+from proxy.cluster.frames import decode_frame
 from proxy.cluster.messages import (
     FrameKind,
 )
@@ -82,7 +82,7 @@ class TranscriptCluster(ManualCluster):
             self.deliver(number, hop, data)
 
     def deliver(self, source: int, target: int, data: bytes) -> None:
-        frame = decode(data)
+        frame = decode_frame(data)
         names = (FrameKind(frame.kind).name, f"{source}>{target}", f"{source}>", "all")
         lost = next((name for name in names if self.losses[name]), "")
         if frame.kind == FrameKind.HEARTBEAT:
@@ -134,7 +134,7 @@ class TranscriptCluster(ManualCluster):
                 f"held by {cluster.sharing_tags.get('vip').active_node or 'nobody'}"
             )
             now[f"{number} of calls"] = str(
-                cluster.cluster_wide_counts.cluster_total(
+                cluster.profile_and_rate_limit_counts.cluster_total(
                     COUNT_KIND_DIALOG_PROFILE, b"trunk", self.now
                 )
             )
@@ -181,9 +181,9 @@ COMMANDS: dict[str, Callable[..., object]] = {
     "deactivate": lambda nodes, node: nodes.clusters[node].deactivate_sharing_tag(
         "vip", nodes.now, nodes.wall(node)
     ),
-    "count": lambda nodes, node, count: nodes.clusters[node].cluster_wide_counts.set_local_count(
-        COUNT_KIND_DIALOG_PROFILE, b"trunk", count
-    ),
+    "count": lambda nodes, node, count: nodes.clusters[
+        node
+    ].profile_and_rate_limit_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"trunk", count),
     "enable": lambda nodes, node, on: nodes.clusters[node].set_enabled(on > 0),
     "table": lambda nodes, node, on: nodes.clusters[node].set_table_replication(
         DESTINATIONS, on > 0, nodes.now

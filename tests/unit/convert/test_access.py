@@ -25,7 +25,9 @@ ALIAS = 'if (alias_db_lookup("dbaliases")) exit; sl_send_reply(404, "Passed");'
 
 
 def converted_settings(directory, text):
-    return tomllib.loads(convert_text(directory, text, "kamailio.cfg").files["sipherd.toml"])
+    return tomllib.loads(
+        convert_text(directory, text, "kamailio.cfg").output_text_by_file_name["sipherd.toml"]
+    )
 
 
 @pytest.mark.parametrize("lines", [BLOCKLIST, GROUP, ALIAS])
@@ -33,7 +35,7 @@ def test_query_fails_closed_only_at_limits_that_the_old_server_lacks(tmp_path, l
     kit = converted_kit(tmp_path, DATABASE + ROUTE.format(lines))
     for status, expected in {
         QueryStatus.TIMED_OUT: [500, 404],
-        QueryStatus.TOO_LARGE: [500, 404],
+        QueryStatus.RESULT_TOO_LARGE: [500, 404],
         QueryStatus.TOO_MANY_QUERIES: [500, 404],
         QueryStatus.FAILED: [404, 404],
         QueryStatus.UNAVAILABLE: [404, 404],
@@ -115,7 +117,7 @@ def test_url_with_text_from_the_request_is_valid():
 def test_statement_may_name_a_connection_to_the_same_database(tmp_path):
     text = """modparam("avpops", "db_url", "1 mysql://a:b@192.0.2.30/sip")
         route { avp_db_query("INSERT IGNORE INTO seen VALUES ('$si')", "", "1"); }"""
-    policy = convert_text(tmp_path, text).files["routing.py"]
+    policy = convert_text(tmp_path, text).output_text_by_file_name["routing.py"]
     assert '"INSERT IGNORE INTO seen VALUES (:value)"' in policy
 
 

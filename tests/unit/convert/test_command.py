@@ -146,16 +146,18 @@ def test_oversized_script_is_rejected(tmp_path):
 def test_recursive_include_is_reported(tmp_path):
     made = convert_text(tmp_path, 'include_file "x.cfg"\n' + ROUTE.format("t_relay();"), "x.cfg")
     decision = next(
-        line_report for line_report in made.line_reports if line_report.entry.verdict == "to decide"
+        line_report
+        for line_report in made.line_reports
+        if line_report.report_entry.verdict == "to decide"
     )
-    assert decision.entry.explanation == "x.cfg includes itself, or too many files"
+    assert decision.report_entry.explanation == "x.cfg includes itself, or too many files"
     assert body(made).strip() == "request.relay()"
 
 
 def test_exponential_includes_are_limited(tmp_path, monkeypatch):
     monkeypatch.setattr(preprocessor, "MAX_LINES", 20)
     (tmp_path / "x.cfg").write_text('include_file "x.cfg"\n' * 2)
-    assert len(preprocessor.Preprocessor(tmp_path / "x.cfg", {}).all_lines) < 50
+    assert len(preprocessor.Preprocessor(tmp_path / "x.cfg", {}).active_and_skipped_lines) < 50
 
 
 def test_quoted_text_and_side_effects_are_not_simplified():
@@ -184,7 +186,7 @@ route {
     t_relay();
 }
 """
-    report = convert_text(tmp_path, text, "x.cfg").files["convert.txt"]
+    report = convert_text(tmp_path, text, "x.cfg").output_text_by_file_name["convert.txt"]
     report = re.sub(r"(?s)Known differences:.*?(?=Nothing to do:)", "", report)
     assert (
         report[report.index("For you") :]
@@ -222,7 +224,7 @@ Carried over:
 )
 def test_summary_says_whether_the_result_is_complete(tmp_path, head, summary):
     made = convert_text(tmp_path, f"{head}\n{ROUTE.format('t_relay();')}")
-    assert made.files["convert.txt"].startswith(f"The conversion {summary}.\n")
+    assert made.output_text_by_file_name["convert.txt"].startswith(f"The conversion {summary}.\n")
 
 
 def test_long_else_if_chain_is_converted_and_deeper_nesting_is_rejected(tmp_path):
@@ -291,7 +293,7 @@ def test_policy_layout_satisfies_linters(tmp_path):
     long = "LONG" * 18
     main = f'if ($Ts > 1 && $rU =~ "^a+$") $ru = $fu; xlog("json"); route({long});'
     more = f"route[{long}] {{ if ($sp == 1) exit; $rU = $(fU{{s.md5}}); t_relay(); }}"
-    text = convert_text(tmp_path, ROUTE.format(main) + more).files["routing.py"]
+    text = convert_text(tmp_path, ROUTE.format(main) + more).output_text_by_file_name["routing.py"]
     assert f"def {long.lower()}(\n    request: sipherd.Request" in text
     assert "\nimport hashlib\nimport re\nimport time\n" in text
     assert "from proxy" not in text
@@ -313,16 +315,22 @@ def test_wrapped_call_is_still_awaited(tmp_path):
 )
 def test_generated_tests_use_the_first_domain_or_address(tmp_path, head, domain):
     made = convert_text(tmp_path, f"{head}\n{ROUTE.format('exit;')}")
-    assert made.domain == domain
-    assert not made.files["convert.txt"].startswith("\n")
+    assert made.primary_sip_domain == domain
+    assert not made.output_text_by_file_name["convert.txt"].startswith("\n")
     # the script follows no Route header
-    assert "Route" not in made.files["convert.txt"] + made.files["routing.py"]
+    assert (
+        "Route"
+        not in made.output_text_by_file_name["convert.txt"]
+        + made.output_text_by_file_name["routing.py"]
+    )
 
 
 def test_generated_tests_have_a_dummy_gateway_for_each_set(tmp_path):
     lines = 'if ($rU == "100") ds_select_domain(2, 4); else ds_select_domain(1, 4);\nt_relay();'
     made = convert_text(tmp_path, ROUTE.format(lines))
-    text = generated_tests.generate_policy_tests(tmp_path, made.domain, made.files["routing.py"])
+    text = generated_tests.generate_policy_tests(
+        tmp_path, made.primary_sip_domain, made.output_text_by_file_name["routing.py"]
+    )
     assert '"192.0.2.50:5060 INVITE sip:bob@192.0.2.50"' in text
     assert '"192.0.2.51:5060 INVITE sip:100@192.0.2.51"' in text
 
@@ -336,9 +344,11 @@ modparam("tls_mgm", "certificate", "[default]a.pem")
 modparam("tls_mgm", "private_key", "[default]{tmp_path}/b.pem")
 """
     made = convert_text(Path(), head + ROUTE.format("t_relay();"))
-    assert 'tls = ["10.0.0.1:5061"]' in made.files["sipherd.toml"]
-    assert f'[tls]\ncertificate = "{tmp_path}/a.pem"' in made.files["sipherd.toml"]
-    assert "b.pem was not found: set it in [tls]" in made.files["convert.txt"]
+    assert 'tls = ["10.0.0.1:5061"]' in made.output_text_by_file_name["sipherd.toml"]
+    assert (
+        f'[tls]\ncertificate = "{tmp_path}/a.pem"' in made.output_text_by_file_name["sipherd.toml"]
+    )
+    assert "b.pem was not found: set it in [tls]" in made.output_text_by_file_name["convert.txt"]
 
 
 def test_names_used_by_policy_helpers_are_reserved():

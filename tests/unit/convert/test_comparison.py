@@ -24,16 +24,16 @@ from workers.convert.compare.message_diff import find_differences
 from workers.convert.compare.scenarios import (
     MAX_STEPS_PER_SCENARIO,
     CapturedMessage,
-    Flow,
     Scenario,
     ScenarioPlayer,
+    TransportFlow,
 )
 from workers.convert.conversion import convert_script
 from workers.convert.script.preprocessor import Preprocessor
 from workers.testing.policy_kit import PolicyKit
 
 BOB = "sip:bob@192.0.2.50"
-FLOW = Flow("udp", ("192.0.2.50", 5060), ("192.0.2.100", 5060))
+FLOW = TransportFlow("udp", ("192.0.2.50", 5060), ("192.0.2.100", 5060))
 INVITE = CapturedMessage(
     FLOW,
     b"INVITE sip:1@a SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.100;branch=z9hG4bK1\r\n"
@@ -173,7 +173,7 @@ request_route {
 }
 """,
     )
-    assert (plan.server, plan.domain) == (("10.1.0.1", 5070), "a.example.com")
+    assert (plan.server_address, plan.domain) == (("10.1.0.1", 5070), "a.example.com")
     assert [f"{host}:{port}" for host, port in plan.peers[2:]] == [
         *("10.1.0.5:5060", "10.1.0.1:5060", "10.1.0.1:5070", "10.1.0.7:5060", "10.1.0.7:5080")
     ]

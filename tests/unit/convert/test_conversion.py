@@ -68,8 +68,10 @@ def test_report_covers_every_script_line(tmp_path, names):
         for number, line in enumerate(lines, 1)
         if line.strip() and not re.match(r"\s*#(?!!)", line)
     }
-    assert sorted(line_report.line.number for line_report in made.line_reports) == sorted(says)
-    report = made.files["convert.txt"]
+    assert sorted(line_report.source_line.number for line_report in made.line_reports) == sorted(
+        says
+    )
+    report = made.output_text_by_file_name["convert.txt"]
     covered = set()
     for first, last in re.findall(r"^ +office\.cfg:(\d+)(?:-(\d+))?  ", report, re.MULTILINE):
         covered |= set(range(int(first), int(last or first) + 1))
@@ -99,7 +101,7 @@ REPORTED = [
 
 def test_report_gives_the_outcome_of_each_line(tmp_path):
     made = convert_text(tmp_path, "".join(f"{line}\n" for line, _ in REPORTED))
-    assert [line_report.entry.explanation for line_report in made.line_reports] == [
+    assert [line_report.report_entry.explanation for line_report in made.line_reports] == [
         said for _, said in REPORTED
     ]
 
@@ -114,7 +116,9 @@ def test_report_gives_the_outcome_of_each_line(tmp_path):
     ],
 )
 def test_preloaded_route_is_rejected_unless_the_script_handles_it(tmp_path, text, is_refused):
-    assert (REFUSAL in convert_text(tmp_path, text).files["routing.py"]) == is_refused
+    assert (
+        REFUSAL in convert_text(tmp_path, text).output_text_by_file_name["routing.py"]
+    ) == is_refused
 
 
 def test_passwords_do_not_appear_in_the_report(tmp_path, capsys):
@@ -128,10 +132,12 @@ def test_startup_route_actions_need_a_manual_decision(tmp_path):
     text = 'startup_route {\n\txlog("up");\n\traise_event("up", "mq:guest:s3cret@192.0.2.9");\n}\n'
     made = convert_text(tmp_path, text + ROUTE.format("t_relay();"))
     (decision,) = [
-        line_report for line_report in made.line_reports if line_report.entry.verdict == "to decide"
+        line_report
+        for line_report in made.line_reports
+        if line_report.report_entry.verdict == "to decide"
     ]
-    assert decision.line.number == 1
-    assert "s3cret" not in made.files["convert.txt"]
+    assert decision.source_line.number == 1
+    assert "s3cret" not in made.output_text_by_file_name["convert.txt"]
 
 
 def test_second_conversion_does_not_overwrite_the_first(tmp_path):
@@ -161,9 +167,11 @@ def test_unknown_function_causes_a_500(tmp_path):
     assert kit.request("MESSAGE", "sip:bob@127.0.0.1")[-1].line == "500 Server Internal Error"
     assert 'opensips.cfg:2 moon_is_full("x")' in " ".join(kit.log)
     (decision,) = [
-        line_report for line_report in made.line_reports if line_report.entry.verdict == "to decide"
+        line_report
+        for line_report in made.line_reports
+        if line_report.report_entry.verdict == "to decide"
     ]
-    assert (decision.line.number, decision.entry.severity) == (2, "safety")
+    assert (decision.source_line.number, decision.report_entry.severity) == (2, "safety")
 
 
 def test_unparsable_block_raises_at_run_time(tmp_path):
@@ -198,9 +206,9 @@ def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions
     )
     assert ours in body(made)
     assert [
-        line_report.entry.explanation
+        line_report.report_entry.explanation
         for line_report in made.line_reports
-        if line_report.entry.verdict == "to decide"
+        if line_report.report_entry.verdict == "to decide"
     ] == decisions
 
 
@@ -225,7 +233,7 @@ def test_rtpengine_codec_flags_are_converted(tmp_path, flags, ours, decisions):
             [
                 line_report
                 for line_report in made.line_reports
-                if line_report.entry.verdict == "to decide"
+                if line_report.report_entry.verdict == "to decide"
             ]
         )
         == decisions
@@ -253,12 +261,17 @@ def test_timer_route_becomes_a_periodic_task(tmp_path, settings, head, seconds):
     script = f"{settings}{ROUTE.format('t_relay();')}{head} {{\n\t{work}\n\t$sht(a=>x) = 1;\n}}\n"
     made = convert_text(tmp_path, script, "kamailio.cfg")
     assert lint_errors(tmp_path) == []
-    assert f"@sipherd.every({seconds})\nasync def clean(server" in made.files["routing.py"]
+    assert (
+        f"@sipherd.every({seconds})\nasync def clean(server"
+        in made.output_text_by_file_name["routing.py"]
+    )
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     kit.database.script("CREATE TABLE desk (free); INSERT INTO desk VALUES (1), (9);")
     kit.advance(seconds + 1)
     assert kit.database.connection.execute("SELECT free FROM desk").fetchall() == [(1,)]
-    assert "to decide" not in {line_report.entry.verdict for line_report in made.line_reports}
+    assert "to decide" not in {
+        line_report.report_entry.verdict for line_report in made.line_reports
+    }
 
 
 @pytest.mark.parametrize("needs", ['exec("rm x");', 'if ($si == "192.0.2.1") exit;'])
@@ -267,8 +280,8 @@ def test_unsupported_timer_route_needs_a_manual_decision(tmp_path, needs):
     made = convert_text(
         tmp_path, f"{ROUTE.format('t_relay();')}timer_route[clean, 300] {{\n\t{work}\n}}\n"
     )
-    assert "@sipherd.every" not in made.files["routing.py"]
-    assert "to decide" in {line_report.entry.verdict for line_report in made.line_reports}
+    assert "@sipherd.every" not in made.output_text_by_file_name["routing.py"]
+    assert "to decide" in {line_report.report_entry.verdict for line_report in made.line_reports}
 
 
 EDGE = """
@@ -353,11 +366,13 @@ def test_includes_are_followed_and_missing_ones_named(tmp_path):
     text = f'include_file "gone.cfg"\nroute{{\ninclude_file "{tmp_path}/more.cfg"\n}}\n'
     made = convert_text(tmp_path / "a", text)
     assert body(made).strip() == 'request.reply(404, "No")'
-    assert f"  {tmp_path}/more.cfg:1  routing.py" in made.files["convert.txt"]
+    assert f"  {tmp_path}/more.cfg:1  routing.py" in made.output_text_by_file_name["convert.txt"]
     (decision,) = [
-        line_report for line_report in made.line_reports if line_report.entry.verdict == "to decide"
+        line_report
+        for line_report in made.line_reports
+        if line_report.report_entry.verdict == "to decide"
     ]
-    assert decision.entry.explanation == "gone.cfg was not found: add it and convert again"
+    assert decision.report_entry.explanation == "gone.cfg was not found: add it and convert again"
 
 
 def test_command_line_defines_select_an_ifdef_branch(tmp_path):
@@ -390,7 +405,7 @@ def test_m4_runs_first(tmp_path):
     text = "define(`HOST', `10.0.0.9')dnl\n" + ROUTE.format('$rd = "HOST";\nt_relay();')
     made = convert_text(tmp_path, text)
     assert 'host="10.0.0.9"' in body(made)
-    assert " was preprocessed with m4." in made.files["convert.txt"]
+    assert " was preprocessed with m4." in made.output_text_by_file_name["convert.txt"]
 
 
 # -- cases found in third-party scripts -----------------------------------------------------------
@@ -404,7 +419,7 @@ def test_exit_in_a_branch_route_does_not_stop_the_relay(tmp_path):
         '\tappend_hf("X-Floor: 2\\r\\n");\n\texit;\n}\n',
     )
     assert lint_errors(tmp_path) == []
-    assert "request.drop()" not in made.files["routing.py"]
+    assert "request.drop()" not in made.output_text_by_file_name["routing.py"]
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     (*_, sent) = kit.request("INVITE", "sip:bob@192.0.2.9", caller="sip:alice@127.0.0.1")
     assert sent.message.named("X-Floor") == [b"2"]
@@ -454,7 +469,7 @@ def test_database_accounting_and_placeholder_dispatcher_list_pass_check(tmp_path
         + ROUTE.format('ds_select_dst("1", "4");\nt_relay();'),
     )
     assert lint_errors(tmp_path) == []
-    assert "<change_it>" in made.files["convert.txt"]
+    assert "<change_it>" in made.output_text_by_file_name["convert.txt"]
 
 
 def test_request_is_not_dropped_after_a_relay(tmp_path):
@@ -475,7 +490,8 @@ def test_descr_text_is_not_part_of_a_parameter_value(tmp_path):
         "$du = 'sip:' + $sel(cfg_get.box.ip);\nt_relay();"
     )
     assert (
-        'BOX_IP = "10.0.0.7"\n' in convert_text(tmp_path, text, "kamailio.cfg").files["routing.py"]
+        'BOX_IP = "10.0.0.7"\n'
+        in convert_text(tmp_path, text, "kamailio.cfg").output_text_by_file_name["routing.py"]
     )
 
 
@@ -486,7 +502,7 @@ def test_any_database_url_passes_the_check(tmp_path, url):
     text = f'modparam("dialog", "db_url", "{url}")\nmodparam("dialog", "db_mode", 1)\n'
     made = convert_text(tmp_path, text + ROUTE.format('create_dialog("B");\nt_relay();'))
     assert lint_errors(tmp_path) == []
-    assert "which host?" not in made.files["convert.txt"] or "%" in url
+    assert "which host?" not in made.output_text_by_file_name["convert.txt"] or "%" in url
 
 
 def test_script_using_another_language_engine_is_rejected(tmp_path):
@@ -497,7 +513,9 @@ def test_script_using_another_language_engine_is_rejected(tmp_path):
 
 
 def test_every_name_is_defined_and_only_the_public_api_is_imported(tmp_path):
-    policy = convert_text(tmp_path, OFFICE.read_bytes(), "office.cfg").files["routing.py"]
+    policy = convert_text(tmp_path, OFFICE.read_bytes(), "office.cfg").output_text_by_file_name[
+        "routing.py"
+    ]
     assert re.findall(r"(?m)^(?:from|import) (sipherd|proxy|workers)", policy) == ["sipherd"]
     assert lint_errors(tmp_path) == []
 
@@ -554,7 +572,9 @@ def test_topology_hiding_in_a_condition_becomes_a_statement(tmp_path):
 def test_variable_may_have_a_long_chain_of_transformations(tmp_path):
     row = "{s.trim}" * 30 + "{s.tolower}"
     made = convert_text(tmp_path, f"route {{ $rU = $(fU{row}); t_relay(); }}")
-    assert "lower" in made.files["routing.py"].partition("def on_request")[2]
+    assert "lower" in made.output_text_by_file_name["routing.py"].partition("def on_request")[2]
     assert not [
-        line_report for line_report in made.line_reports if line_report.entry.verdict == "to decide"
+        line_report
+        for line_report in made.line_reports
+        if line_report.report_entry.verdict == "to decide"
     ]

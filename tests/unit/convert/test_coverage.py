@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.convert.oracle.cases import load_cases, load_exemptions
-from workers.convert.functions.value_functions import VALUE_FUNCTIONS
-from workers.convert.settings.converters import SETTING_CONVERTER_BY_MODE
-from workers.convert.tables.functions import FUNCTION_MAP
-from workers.convert.tables.settings import SETTING_MAP, SETTING_TABLE_TEXT
+from workers.convert.functions.value_functions import VALUE_FUNCTION_TRANSLATORS
+from workers.convert.settings.converters import SETTING_CONVERTER_BY_CONVERSION_KIND
+from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
+from workers.convert.tables.settings import CONVERSION_RULE_BY_SETTING, SETTING_TABLE_TEXT
 
 MANUALS = sorted(Path("/usr/share/doc/kamailio/modules").glob("README.*"))
 CORE_FUNCTIONS = """add_local_rport
@@ -37,13 +37,13 @@ def kamailio_functions() -> set[str]:
 
 @pytest.mark.skipif(not MANUALS, reason="needs Kamailio's module manuals")
 def test_every_translated_kamailio_function_has_a_case_or_a_reason():
-    modes = {name: word.conversion_mode for name, word in FUNCTION_MAP.items()}
+    modes = {name: word.conversion_mode for name, word in CONVERSION_BY_FUNCTION_NAME.items()}
     translated = {name for name, mode in modes.items() if mode not in ("missing", "remark")}
     played = [
         each for each in load_cases() if each.program == "kamailio" and "reported" not in each.marks
     ]
     called = set(re.findall(r"(\w+)\s*\(", "".join(each.body for each in played)))
-    needed = (translated | VALUE_FUNCTIONS.keys()) & kamailio_functions()
+    needed = (translated | VALUE_FUNCTION_TRANSLATORS.keys()) & kamailio_functions()
     assert len(needed) > 100
     assert " ".join(sorted(needed - called - load_exemptions().keys())) == ""
 
@@ -56,5 +56,5 @@ def test_every_setting_has_one_row_and_a_known_mode():
         for name in line.split()
     ]
     assert [name for name in set(names) if names.count(name) > 1] == []
-    modes = {word.conversion_mode for word in SETTING_MAP.values()}
-    assert modes == {*SETTING_CONVERTER_BY_MODE, "nothing", "missing"}
+    modes = {word.conversion_mode for word in CONVERSION_RULE_BY_SETTING.values()}
+    assert modes == {*SETTING_CONVERTER_BY_CONVERSION_KIND, "nothing", "missing"}

@@ -29,7 +29,7 @@ from workers.convert.conversion import (
     NOTE_PRELOADED_ROUTE,
     NOTE_UNCONVERTED_STATEMENTS,
 )
-from workers.convert.output.report import GENERAL_DIFFERENCES_NOTE
+from workers.convert.output.report import POINTER_TO_DIFFERENCES_DOC
 from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
 FILES = Path(__file__).parent / "files.txt"
@@ -50,19 +50,26 @@ def shown(directory: Path, title: str, files: str) -> str:
     made = convert_text(
         directory, script + "\nroute { t_relay(); }" * (not MAIN.search(files)), "x.cfg"
     )
-    report, settings = made.files["convert.txt"], made.files["sipherd.toml"] + "\n"
+    report, settings = (
+        made.output_text_by_file_name["convert.txt"],
+        made.output_text_by_file_name["sipherd.toml"] + "\n",
+    )
     # these certificates are empty files
     assert "\n[tls]" in settings or lint_errors(directory) == []
     report = re.sub(r"(?s)Known differences:.*?(?=Nothing to do:|Carried over:)", "", report)
     if "report" not in title:
         report = re.split("Carried over:|Nothing to do:", report)[0]
         report = re.sub("For you to decide.*|The conversion is.*|\n      .*", "", report)
-    policy = re.sub(r"(?m)^(?:from|import) .*", "", made.files["routing.py"].split('"""', 2)[2])
+    policy = re.sub(
+        r"(?m)^(?:from|import) .*",
+        "",
+        made.output_text_by_file_name["routing.py"].split('"""', 2)[2],
+    )
     remarks = (
         NOTE_NO_LISTEN_ADDRESS,
         NOTE_UNCONVERTED_STATEMENTS,
         NOTE_PRELOADED_ROUTE,
-        GENERAL_DIFFERENCES_NOTE,
+        POINTER_TO_DIFFERENCES_DOC,
     )
     for usual in (*BOILERPLATE, REFUSAL, *remarks, *SOURCE_BY_HELPER_FUNCTION.values()):
         report, settings, policy = (each.replace(usual, "") for each in (report, settings, policy))

@@ -206,7 +206,9 @@ def test_policy_behaves_like_its_script(tmp_path, seed):
 def test_else_if_chain_of_any_length_compiles(tmp_path):
     branches = (f'if ($rU == "{at}") $var(a) = "n{at}";' for at in range(450))
     main = f'{" else ".join(branches)} else $var(a) = "none"; sl_send_reply(404, "$var(a)");'
-    policy = convert_text(tmp_path, f"request_route {{ {main} }}").files["routing.py"]
+    policy = convert_text(tmp_path, f"request_route {{ {main} }}").output_text_by_file_name[
+        "routing.py"
+    ]
     assert max(part.count("    elif ") for part in policy.split("    else:")) <= 200
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     for user in ("0", "199", "200", "449", "450"):

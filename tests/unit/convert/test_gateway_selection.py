@@ -125,5 +125,5 @@ def test_comments_survive_a_split_condition(tmp_path):
         f"# Choose\nds_select_dst(1, 4);\n# Ask\nif ($rc > 0) {{ {RELAY} }}\n"
         f"# Both\nif ($sp == 1 && ds_select_dst(2, 4)) {{ {RELAY} }}"
     )
-    policy = convert_text(tmp_path, ROUTE.format(lines)).files["routing.py"]
+    policy = convert_text(tmp_path, ROUTE.format(lines)).output_text_by_file_name["routing.py"]
     assert [policy.count(f"# {each}") for each in ("Choose", "Ask", "Both")] == [1, 1, 1]

@@ -20,7 +20,9 @@ def test_each_gateway_set_in_the_policy_gets_a_gateway():
 
 def test_generated_tests_register_a_phone_and_mark_open_decisions(tmp_path, capsys):
     lines = 'if (!lookup("location")) moon(); t_relay();'
-    policy = convert_text(tmp_path, ROUTE.format(lines), "old-one.cfg").files["routing.py"]
+    policy = convert_text(tmp_path, ROUTE.format(lines), "old-one.cfg").output_text_by_file_name[
+        "routing.py"
+    ]
     text = generated_tests.generate_policy_tests(tmp_path, "127.0.0.1", policy)
     _, _, registered, unknown, *_ = text.split("\n\n\n")[3:]
     assert "192.0.2.2:5060 INVITE" in registered

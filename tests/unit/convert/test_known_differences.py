@@ -10,7 +10,9 @@ from workers.convert.tables import differences
 
 def known_differences(directory: Path, routes: str) -> str:
     """Return the section "Known differences" of a Kamailio script's report."""
-    report = convert_text(directory, f"#!KAMAILIO\n{routes}", "x.cfg").files["convert.txt"]
+    report = convert_text(directory, f"#!KAMAILIO\n{routes}", "x.cfg").output_text_by_file_name[
+        "convert.txt"
+    ]
     return report.partition("Known differences:")[2].split("Carried over:")[0]
 
 
@@ -32,4 +34,4 @@ def test_many_lines_are_summarised(tmp_path):
 
 def test_every_file_of_differences_is_loaded():
     files = Path(differences.__file__).parent.glob("*.toml")
-    assert sorted(path.stem for path in files) == sorted(differences.TOPICS)
+    assert sorted(path.stem for path in files) == sorted(differences.TOPIC_FILE_STEMS)

@@ -123,7 +123,12 @@ def test_wrong_passwords_are_counted_but_first_challenges_are_not(tmp_path):
 )
 def test_policy_keeps_the_effect(tmp_path, main, code):
     head = '#!KAMAILIO\nlisten=udp:[::1]\nmodparam("tm", "fr_timer_avp", "$avp(wait)")'
-    assert code in convert_text(tmp_path, f"{head}\nroute {{ {main} }}").files["routing.py"]
+    assert (
+        code
+        in convert_text(tmp_path, f"{head}\nroute {{ {main} }}").output_text_by_file_name[
+            "routing.py"
+        ]
+    )
 
 
 @pytest.mark.parametrize(

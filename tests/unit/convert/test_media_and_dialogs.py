@@ -32,7 +32,7 @@ def script(main: str, head: str = "", routes: str = "") -> str:
     ],
 )
 def test_calls_bypass_a_failed_relay_unless_the_script_rejects_them(tmp_path, main, bypasses):
-    settings = convert_text(tmp_path, script(main)).files["sipherd.toml"]
+    settings = convert_text(tmp_path, script(main)).output_text_by_file_name["sipherd.toml"]
     assert ('when_unavailable = "bypass"' in settings) == bypasses
 
 

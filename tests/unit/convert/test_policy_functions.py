@@ -10,10 +10,13 @@ import pytest
 import sipherd
 from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import GATEWAY, converted_kit
-from workers.convert.functions.value_functions import VALUE_FUNCTIONS
-from workers.convert.language.calls import HANDLERS
+from workers.convert.functions.value_functions import VALUE_FUNCTION_TRANSLATORS
+from workers.convert.language.calls import CALL_TRANSLATORS_BY_MODE
 from workers.convert.runtime.source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
-from workers.convert.tables.functions import FUNCTION_MAP, FUNCTION_TABLE_TEXT
+from workers.convert.tables.functions import (
+    CONVERSION_BY_FUNCTION_NAME,
+    UNPARSED_FUNCTION_CONVERSIONS,
+)
 from workers.policy_kit import PolicyKit
 
 
@@ -62,25 +65,29 @@ def test_helper_functions_return_the_expected_values(names, asked, answer):
 
 def test_every_function_has_one_row_and_every_handler_is_used():
     lines = [
-        line.partition(" (")[0] for line in FUNCTION_TABLE_TEXT.split("\n") if line.startswith(" ")
+        line.partition(" (")[0]
+        for line in UNPARSED_FUNCTION_CONVERSIONS.split("\n")
+        if line.startswith(" ")
     ]
     listed = [name for line in lines for name in line.split() if name != "$rc"]
-    assert sorted(listed) == sorted(FUNCTION_MAP)
-    assert not FUNCTION_MAP.keys() & VALUE_FUNCTIONS.keys()
-    modes = {row.conversion_mode for row in FUNCTION_MAP.values()}
-    assert modes == {*HANDLERS, "done", "remark", "missing", "bool", "act"}
+    assert sorted(listed) == sorted(CONVERSION_BY_FUNCTION_NAME)
+    assert not CONVERSION_BY_FUNCTION_NAME.keys() & VALUE_FUNCTION_TRANSLATORS.keys()
+    modes = {row.conversion_mode for row in CONVERSION_BY_FUNCTION_NAME.values()}
+    assert modes == {*CALL_TRANSLATORS_BY_MODE, "done", "remark", "missing", "bool", "act"}
 
 
 def test_every_function_reports_an_argument_that_its_row_does_not_list(tmp_path):
     calls = [
         f"{name}({', '.join(['1'] * len(row.arguments))}{', ' * bool(row.arguments)}surplus)"
-        for name, row in FUNCTION_MAP.items()
+        for name, row in CONVERSION_BY_FUNCTION_NAME.items()
         if "..." not in row.arguments
     ]
     text = ROUTE.format("\n".join(f"if ($sp == 1) {each};" for each in calls))
     reports = convert_text(tmp_path, text).line_reports[1:-1]
     assert len(reports) == len(calls) > 200
-    assert [each.line.text for each in reports if each.entry.verdict != "to decide"] == []
+    assert [
+        each.source_line.text for each in reports if each.report_entry.verdict != "to decide"
+    ] == []
 
 
 def test_contact_at_a_gateway_is_not_called_after_lookup(tmp_path):
@@ -160,5 +167,5 @@ def test_a_failure_route_leaves_no_reference_cycle(tmp_path):
 @pytest.mark.parametrize("between", ["", "msg_apply_changes();"])
 def test_revert_uri_is_reported_if_the_script_applies_its_changes(tmp_path, between):
     script = f'route {{ $rd = "192.0.2.5"; {between} revert_uri(); t_relay(); }}'
-    report = convert_text(tmp_path, script, "kamailio.cfg").files["convert.txt"]
+    report = convert_text(tmp_path, script, "kamailio.cfg").output_text_by_file_name["convert.txt"]
     assert ("restores the received URI" in report) == bool(between)

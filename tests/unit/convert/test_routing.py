@@ -36,7 +36,10 @@ def test_unreachable_next_hop_fails_over_like_a_timeout(tmp_path, test):
 @pytest.mark.parametrize("function", ["t_relay", "forward"])
 def test_host_and_port_keep_the_transport_of_the_request(tmp_path, function):
     result = convert_text(tmp_path, KAMAILIO.format(f'{function}("192.0.2.20", "5060");'))
-    assert '"sip:192.0.2.20:5060;transport=" + request.transport' in result.files["routing.py"]
+    assert (
+        '"sip:192.0.2.20:5060;transport=" + request.transport'
+        in result.output_text_by_file_name["routing.py"]
+    )
 
 
 @pytest.mark.parametrize(
@@ -48,7 +51,7 @@ def test_host_and_port_keep_the_transport_of_the_request(tmp_path, function):
     ],
 )
 def test_registrar_without_known_domains_is_reported(tmp_path, script, is_reported):
-    report = convert_text(tmp_path, script).files["convert.txt"]
+    report = convert_text(tmp_path, script).output_text_by_file_name["convert.txt"]
     assert ("registers any domain" in report) == is_reported
 
 
@@ -57,7 +60,7 @@ def test_reply_route_is_reported_if_it_acts_on_failures(tmp_path, test, is_repor
     script = KAMAILIO.format('t_on_reply("mark"); t_on_failure("next"); t_relay();')
     script += f'onreply_route[mark] {{ if (t_check_status("{test}")) setflag(1); }}\n'
     script += 'failure_route[next] { if (isflagset(1)) t_reply("480", "Rang"); }'
-    report = convert_text(tmp_path, script).files["convert.txt"]
+    report = convert_text(tmp_path, script).output_text_by_file_name["convert.txt"]
     assert ("not before the failure_route" in report) == is_reported
 
 

@@ -80,7 +80,10 @@ def test_incremental_uri_changes_are_all_applied(tmp_path, lines, sent):
 
 def test_gateway_gets_the_number_rewritten_by_the_script(tmp_path):
     lines = '$ru = "sip:49" + $rU + "@example.com";\nds_select_dst("1", "4");\nt_relay();'
-    assert "keep_uri = true" in convert_text(tmp_path, ROUTE.format(lines)).files["sipherd.toml"]
+    assert (
+        "keep_uri = true"
+        in convert_text(tmp_path, ROUTE.format(lines)).output_text_by_file_name["sipherd.toml"]
+    )
     kit = converted_kit(tmp_path, ROUTE.format(lines), gateways={"dispatcher:1": GATEWAY})
     assert call(kit, "sip:30@127.0.0.1").startswith("192.0.2.7:5060 INVITE sip:4930@")
 
@@ -129,8 +132,13 @@ def test_media_flags_in_a_variable_are_checked_and_applied(tmp_path, more, is_re
     lines = f"""$var(flags) = "RTP/AVP"; if ($rU == "1") $var(flags) = "RTP/SAVP";
         $var(flags) = $var(flags) + " {more}"; rtpengine_offer("$var(flags)"); t_relay();"""
     made = convert_text(tmp_path, KAMAILIO.format(lines))
-    assert "request.anchor_media(**rtpengine_options(flags))" in made.files["routing.py"]
-    assert (f"flags {more} are not converted" in made.files["convert.txt"]) == is_reported
+    assert (
+        "request.anchor_media(**rtpengine_options(flags))"
+        in made.output_text_by_file_name["routing.py"]
+    )
+    assert (
+        f"flags {more} are not converted" in made.output_text_by_file_name["convert.txt"]
+    ) == is_reported
 
 
 def test_recording_keeps_the_earlier_media_options(tmp_path):
@@ -179,7 +187,7 @@ def test_challenged_request_is_not_relayed(tmp_path):
 
 def test_script_that_continues_after_a_failed_authentication_is_reported(tmp_path):
     lines = 'if (!www_authorize("", "subscriber")) xlog("who?");\nt_relay();'
-    report = convert_text(tmp_path, ROUTE.format(lines)).files["convert.txt"]
+    report = convert_text(tmp_path, ROUTE.format(lines)).output_text_by_file_name["convert.txt"]
     assert "opensips.cfg:3  the original continues after a failed authentication" in report
 
 
@@ -253,7 +261,7 @@ def test_onreply_route_conditions_examine_the_response(tmp_path):
         "route {\n\tt_relay();\n}\nonreply_route {\n\tif (!t_check_trans()) drop;\n"
         "\tif (has_totag()) remove_hf('Server');\n\tif ($si == '10.0.0.1') append_hf('X: y');\n}\n",
     )
-    text = made.files["routing.py"]
+    text = made.output_text_by_file_name["routing.py"]
     assert "reply.received.to_tag" in text
     assert "reply.drop()" not in text
     assert "reply.source" in text
@@ -393,7 +401,7 @@ def test_contacts_ring_in_parallel_unless_the_script_orders_them(tmp_path, lines
 
 def test_gateway_attempt_limit_is_preserved(tmp_path):
     text = 'modparam("dispatcher", "flags", 2)\n' + KAMAILIO.format('ds_select_dst("1", "4", "2");')
-    assert "limit=2" in convert_text(tmp_path, text).files["routing.py"]
+    assert "limit=2" in convert_text(tmp_path, text).output_text_by_file_name["routing.py"]
 
 
 @pytest.mark.parametrize(
@@ -417,7 +425,10 @@ def test_report_keeps_open_decisions_of_a_route_that_is_removed(tmp_path):
         failure_route[LOGIN] { if (t_check_status("407") && uac_auth()) t_relay(); }
     """
     made = convert_text(tmp_path, text)
-    assert "opensips.cfg:2  relay to a gateway that has" in made.files["convert.txt"]
+    assert (
+        "opensips.cfg:2  relay to a gateway that has"
+        in made.output_text_by_file_name["convert.txt"]
+    )
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from sipherd.testing import PolicyKit
 from tests.support.convert.conversion import convert_text, lint_errors
 from tests.support.convert.oracle.converted import list_decisions
 from workers.convert.conversion import convert_script
-from workers.convert.tables.settings import SETTING_MAP
+from workers.convert.tables.settings import CONVERSION_RULE_BY_SETTING
 from workers.settings.file import load_config
 
 KAMAILIO, MAIN = "#!KAMAILIO\n", "\nroute { t_relay(); }\n"
@@ -25,7 +25,9 @@ def modparam(name: str, value: object) -> str:
 def convert_settings(directory, text):
     """Return the converted settings of a script, and its lines to decide as one text."""
     result = convert_text(directory, text)
-    return tomllib.loads(result.files["sipherd.toml"]), "\n".join(list_decisions(result))
+    return tomllib.loads(result.output_text_by_file_name["sipherd.toml"]), "\n".join(
+        list_decisions(result)
+    )
 
 
 HEP = modparam("siptrace.duplicate_uri", "sip:10.0.0.9:9060") + modparam("siptrace.hep_mode_on", 1)
@@ -92,7 +94,7 @@ HEP = modparam("siptrace.duplicate_uri", "sip:10.0.0.9:9060") + modparam("siptra
 )
 def test_setting_is_converted(tmp_path, head, setting, value):
     made = convert_text(tmp_path, head + MAIN)
-    settings = tomllib.loads(made.files["sipherd.toml"])
+    settings = tomllib.loads(made.output_text_by_file_name["sipherd.toml"])
     assert reduce(dict.__getitem__, setting.split("."), settings) == value
     assert list_decisions(made) == lint_errors(tmp_path) == []
 
@@ -154,7 +156,9 @@ def test_setting_is_reported(tmp_path, head, said):
 
 @pytest.mark.parametrize("value", ["0", "1", "-1", "9" * 30, "", "x", "\x7f\udcff ${", "a=>b"])
 def test_no_value_of_any_setting_gives_invalid_settings(tmp_path, value):
-    names = {name.partition("=")[0] for name in SETTING_MAP if not name.endswith(".so")}
+    names = {
+        name.partition("=")[0] for name in CONVERSION_RULE_BY_SETTING if not name.endswith(".so")
+    }
     lines = [modparam(n, value) if "." in n else f'{n}="{value}"\n' for n in sorted(names)]
     convert_text(tmp_path, "".join([*lines, MAIN]).encode("utf-8", "surrogateescape"))
     assert load_config(tmp_path / "sipherd.toml").listen.udp
@@ -165,7 +169,7 @@ def test_empty_or_missing_dispatcher_list_is_reported_and_needs_no_database(tmp_
     if content is not None:
         (tmp_path / "dispatcher.list").write_text(content)
     made = convert_text(tmp_path, KAMAILIO + 'loadmodule "dispatcher.so"' + DISPATCH)
-    settings = tomllib.loads(made.files["sipherd.toml"])
+    settings = tomllib.loads(made.output_text_by_file_name["sipherd.toml"])
     assert "the gateway sets are empty" in list_decisions(made)[0]
     assert (list(settings["gateways"]), settings.get("storage")) == (["dispatcher-1"], None)
     assert lint_errors(tmp_path) == []
@@ -177,7 +181,7 @@ def test_empty_or_missing_dispatcher_list_is_reported_and_needs_no_database(tmp_
 def test_opensips_version_is_recognised_without_a_listener(tmp_path, setting, is_old):
     routes = 'route { t_on_failure("F"); t_relay(); }\nfailure_route[F] { strip(1); t_relay(); }'
     made = convert_text(tmp_path, f"{setting}\n{routes}", "opensips.cfg")
-    assert f"IS_OLD_OPENSIPS = {is_old}\n" in made.files["routing.py"]
+    assert f"IS_OLD_OPENSIPS = {is_old}\n" in made.output_text_by_file_name["routing.py"]
 
 
 @pytest.mark.parametrize(
@@ -193,7 +197,9 @@ def test_wildcard_or_interface_becomes_the_addresses_of_this_machine(tmp_path, l
     interfaces = {"lo": ["127.0.0.1"], "eth0": ["10.0.0.1", "2001:db8::1"], "eth1": ["10.0.1.1"]}
     (tmp_path / "a.cfg").write_text(f"listen={listener}{MAIN}")
     made = convert_script(tmp_path / "a.cfg", {}, interfaces)
-    assert tomllib.loads(made.files["sipherd.toml"])["listen"]["udp"] == addresses
+    assert (
+        tomllib.loads(made.output_text_by_file_name["sipherd.toml"])["listen"]["udp"] == addresses
+    )
     assert made.summary == "The conversion is complete, except for minor differences on 1 line"
 
 
@@ -214,7 +220,7 @@ def test_websocket_listener_is_moved_if_the_script_identifies_it(
     route = f"event_route[xhttp:request] {{ {guard} ws_handle_handshake(); }}"
     text = f'{KAMAILIO}#!define WS_PORT 8080\nloadmodule "websocket.so"\n{head}{MAIN}{route}'
     made = convert_text(tmp_path, text)
-    assert tomllib.loads(made.files["sipherd.toml"])["listen"].get("ws") == moved
+    assert tomllib.loads(made.output_text_by_file_name["sipherd.toml"])["listen"].get("ws") == moved
     assert ("NOT" not in made.summary, lint_errors(tmp_path)) == (is_complete, [])
 
 
@@ -222,7 +228,10 @@ def test_require_certificate_turns_verification_on(tmp_path):
     client = "[client:default]\nrequire_certificate = yes\nverify_certificate = no\n"
     (tmp_path / "tls.cfg").write_text(f"[server:default]\ncertificate = tls.cfg\n{client}")
     made = convert_text(tmp_path, KAMAILIO + modparam("tls.config", "tls.cfg") + MAIN)
-    assert tomllib.loads(made.files["sipherd.toml"])["tls"]["verify_servers"] is True
+    assert (
+        tomllib.loads(made.output_text_by_file_name["sipherd.toml"])["tls"]["verify_servers"]
+        is True
+    )
 
 
 @pytest.mark.parametrize(
@@ -233,7 +242,9 @@ def test_inactive_gateway_is_disabled_unless_it_is_pinged(tmp_path, flags, inter
     (tmp_path / "dispatcher.list").write_text(f"1 sip:192.0.2.50 {flags}\n")
     head = KAMAILIO + 'loadmodule "dispatcher.so"\n'
     head += modparam("dispatcher.ds_ping_interval", interval)
-    settings = tomllib.loads(convert_text(tmp_path, head + DISPATCH).files["sipherd.toml"])
+    settings = tomllib.loads(
+        convert_text(tmp_path, head + DISPATCH).output_text_by_file_name["sipherd.toml"]
+    )
     (member,) = settings["gateways"]["dispatcher-1"]["members"].values()
     assert member.get("enabled", True) == is_enabled
 
@@ -252,7 +263,7 @@ def test_subscriber_query_uses_the_columns_of_auth_db(tmp_path):
     head += modparam("auth_db.use_domain", 1)
     main = 'route { if (db_does_uri_exist("$ru", "users")) t_relay(); }'
     query = "SELECT login FROM users WHERE login = :username AND realm = :domain"
-    assert query in convert_text(tmp_path, head + main).files["routing.py"]
+    assert query in convert_text(tmp_path, head + main).output_text_by_file_name["routing.py"]
 
 
 def test_converted_startup_route_is_not_reported(tmp_path):

@@ -58,7 +58,7 @@ def convert(directory, head, main):
     ],
 )
 def test_difference_is_reported_only_where_it_exists(tmp_path, head, main, text, is_reported):
-    entries = (line.entry for line in convert(tmp_path, head, main).line_reports)
+    entries = (line.report_entry for line in convert(tmp_path, head, main).line_reports)
     decisions = [entry.explanation for entry in entries if entry.verdict == "to decide"]
     assert (text in " ".join(decisions)) == is_reported
 
@@ -79,12 +79,14 @@ def test_gateways_are_pinged_even_if_no_route_uses_them(tmp_path, head, table):
 
 def test_advertised_name_is_a_local_domain_in_opensips(tmp_path):
     made = convert(tmp_path, 'advertised_address="sbc.example.com"\n', "")
-    assert tomllib.loads(made.files["sipherd.toml"])["node"]["domains"] == ["sbc.example.com"]
+    assert tomllib.loads(made.output_text_by_file_name["sipherd.toml"])["node"]["domains"] == [
+        "sbc.example.com"
+    ]
 
 
 def test_password_from_the_script_needs_no_database(tmp_path):
     made = convert(tmp_path, KAMAILIO, f"if (!{PASSWORD}) exit;")
-    assert "default database" not in made.files["convert.txt"]
+    assert "default database" not in made.output_text_by_file_name["convert.txt"]
 
 
 def test_comments_and_log_messages_do_not_change_the_policy(tmp_path):
@@ -96,4 +98,4 @@ def test_line_that_one_kind_of_route_reaches_is_not_listed_as_unreachable(tmp_pa
     shared = 'route[A] {\nif (is_method("INVITE")) return;\nif ($sp == 1) {\nstrip(1);\n}\n'
     shared += "else {\nstrip(2);\n}\n}\nbranch_route[b] { route(A); }\n"
     made = convert(tmp_path, shared, 'route(A); if (is_method("INVITE")) t_on_branch("b");')
-    assert "no request gets here" not in made.files["convert.txt"]
+    assert "no request gets here" not in made.output_text_by_file_name["convert.txt"]

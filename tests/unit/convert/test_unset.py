@@ -61,9 +61,9 @@ def done_by(directory: Path, server: str, source: str, uses: list[str]) -> list[
     made = convert_text(directory, script_of(server, source, uses), "old.cfg")
     assert lint_errors(directory) == []
     told = {
-        line_report.line.number
+        line_report.source_line.number
         for line_report in made.line_reports
-        if line_report.entry.verdict == "to decide"
+        if line_report.report_entry.verdict == "to decide"
     }
     kit = PolicyKit(settings=directory / "sipherd.toml")
     found = []

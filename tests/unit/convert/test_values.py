@@ -23,7 +23,7 @@ SUBSCRIBERS = """
 def decisions(directory: Path, frame: str, statements: str, settings: str = "") -> str:
     """Convert a script and return the explanations of its lines to decide."""
     made = convert_text(directory, frame % (settings, statements), "old.cfg")
-    entries = (each.entry for each in made.line_reports)
+    entries = (each.report_entry for each in made.line_reports)
     return "\n".join(each.explanation for each in entries if each.verdict == "to decide")
 
 
@@ -250,7 +250,9 @@ def test_postgresql_booleans_read_as_the_old_servers_print_them():
 
 def test_report_hides_a_password_that_contains_an_at_sign(tmp_path):
     settings = 'modparam("unknown", "db_url", "mysql://root:head@tail@192.0.2.9/kamailio")'
-    report = convert_text(tmp_path, KAMAILIO % (settings, "exit;"), "old.cfg").files["convert.txt"]
+    report = convert_text(
+        tmp_path, KAMAILIO % (settings, "exit;"), "old.cfg"
+    ).output_text_by_file_name["convert.txt"]
     assert "@192.0.2.9" in report
     assert "tail@" not in report
 

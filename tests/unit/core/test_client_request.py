@@ -47,7 +47,7 @@ class ClientScenario:
 
     def send_to(self, uri: bytes = b"sip:192.0.2.2") -> None:
         self.request.send_to(uri, b"")
-        self.collect(self.world.collect())
+        self.collect(self.world.collect_sent_messages())
 
     def collect(self, sent: list[Sent]) -> None:
         for datagram in sent:
@@ -80,7 +80,7 @@ def test_result_and_follow_up_requests_per_response(tmp_path, method, statuses, 
         scenario.reply(status)
     scenario.collect(scenario.world.wait(LONG))
     assert (scenario.statuses, scenario.received_methods) == (results, methods)
-    assert scenario.world.remaining_state() == (0, 0, 0)
+    assert scenario.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 def test_abandoned_invite_reports_no_second_result(tmp_path):
@@ -120,7 +120,7 @@ def test_listener_determines_transport(tmp_path):
     for socket, transport in ((b"", UDP), (b"192.0.2.100:5060;transport=tcp", TCP)):
         client_request = ClientRequest(world.worker, "OPTIONS", b"x" + socket, build, print)
         client_request.send_to(b"sip:192.0.2.2:5060", socket)
-        assert [datagram.to.transport for datagram in world.collect()] == [transport]
+        assert [datagram.to.transport for datagram in world.collect_sent_messages()] == [transport]
 
 
 def test_cancel_uses_listener_of_its_invite(tmp_path):
@@ -129,7 +129,7 @@ def test_cancel_uses_listener_of_its_invite(tmp_path):
     ClientRequest(world.worker, "INVITE", b"x", build, print).send_to(
         b"sip:192.0.2.2", b"192.0.2.100:5070"
     )
-    bob.received.append(world.collect()[0].message)
+    bob.received.append(world.collect_sent_messages()[0].message)
     world.deliver(bob.reply(180, "INVITE"), bob.at, 1)
     assert {(datagram.message.method, datagram.listener) for datagram in world.wait(33)} == {
         ("CANCEL", 1)
@@ -142,7 +142,7 @@ def test_options_ping_over_tcp_uses_our_name_in_all_headers(tmp_path):
         world.worker, "OPTIONS", b"x", partial(build_options_ping, uri, b"1@a"), print
     )
     client_request.send_to(uri, b"", b"sbc.example.net:5060")
-    (sent,) = world.collect()
+    (sent,) = world.collect_sent_messages()
     assert sent.message.via.host == b"sbc.example.net"
     assert sent.header("Contact") == "<sip:sbc.example.net:5060;transport=tcp>"
     assert sent.header("From") == "<sip:probe@sbc.example.net:5060>;tag=1"
@@ -153,7 +153,7 @@ def test_unsendable_request_reports_503_immediately(tmp_path):
     for number, uri in enumerate(uris):
         (directory := tmp_path / f"{number}").mkdir()
         scenario = ClientScenario(directory, "OPTIONS")
-        scenario.world.unreachable.add(scenario.bob.at)
+        scenario.world.unreachable_addresses.add(scenario.bob.at)
         scenario.send_to(uri)
         assert (scenario.statuses, scenario.received_methods) == ([503], [])
 
@@ -187,7 +187,7 @@ def test_callback_is_released_after_result(tmp_path):
     def callback(status: int) -> None:
         """A callback that only the request references."""
 
-    scenario.request.on_final_status, reference = callback, weakref.ref(callback)
+    scenario.request.final_status_callback, reference = callback, weakref.ref(callback)
     del callback
     scenario.send_to()
     scenario.reply(200)

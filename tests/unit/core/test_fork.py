@@ -17,7 +17,7 @@ from proxy.core.branch import (
     merge_challenge_headers,
     responder_nat_address,
 )
-from proxy.core.targets import target_at_real_address
+from proxy.core.targets import target_at_nat_address
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MAX_BRANCHES
 from proxy.registrar.lookup import target_for
@@ -108,7 +108,7 @@ def test_caller_gets_one_final_response_in_any_event_order(tmp_path_factory, ste
         assert 408 not in kinds
         assert not any(100 < message.status < 200 for message in flow.phones["alice"].received)
     assert 503 not in kinds
-    assert flow.world.remaining_state() == (0, 0, 0)
+    assert flow.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 @given(st.lists(st.sampled_from(STATUSES[3:]), min_size=1, max_size=6))
@@ -235,7 +235,7 @@ def test_contact_with_registered_host_is_reached_at_nat_address(host, expected):
     seen = address("203.0.113.8:40001")
     gateway = Gateway(GatewayEntry("nat", "sip:203.0.113.8:40001"), 0, keeps_request_uri=True)
     # a target reached at another address than its URI
-    target = gateway.target(b"sip:bob@198.51.100.9", b"bob")
+    target = gateway.build_target(b"sip:bob@198.51.100.9", b"bob")
     contact = b"Contact: <sip:bob@198.51.100.%d:6000>\r\n" % host
     assert (
         responder_nat_address(
@@ -264,15 +264,19 @@ def test_directly_connected_phone_behind_nat_is_reached_at_source(
     answer = parse(
         build_response(request(), 200, b"OK", b"b", f"Contact: <{contact}>\r\n".encode())
     )
-    assert responder_nat_address(answer, target, seen) == seen.uri_target * is_behind_nat
+    assert (
+        responder_nat_address(answer, target, seen) == seen.hostport_with_uri_params * is_behind_nat
+    )
 
 
 def test_contact_with_public_ip_but_wrong_port_is_reached_at_source():
     seen, contact = address("203.0.113.8:40001"), b"sip:bob@203.0.113.8:5060"
     answer = parse(build_response(request(), 200, b"OK", b"b", b"Contact: <%b>\r\n" % contact))
     assert (
-        responder_nat_address(answer, target_at_real_address(contact, seen.uri_target, b""), seen)
-        == seen.uri_target
+        responder_nat_address(
+            answer, target_at_nat_address(contact, seen.hostport_with_uri_params, b""), seen
+        )
+        == seen.hostport_with_uri_params
     )
 
 
@@ -363,7 +367,7 @@ def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_pat
     }
     kit.answer(sent[-1], 200)
     kit.advance(33)
-    assert kit.world.remaining_state() == (0, 0, 0)
+    assert kit.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 @pytest.mark.parametrize(("final_step", "sent"), [([], 1), (["reply desk 200 MESSAGE"], 0)])
@@ -389,9 +393,9 @@ def test_in_dialog_redirect_keeps_its_contact(tmp_path):
 def test_request_dropped_after_sleep_leaves_no_state(tmp_path, method):
     kit = kit_of(tmp_path, "await request.sleep(1); request.drop()")
     kit.request(method, "sip:bob@example.com")
-    assert kit.world.remaining_state()[0] == 1
+    assert kit.world.transaction_and_timer_counts()[0] == 1
     assert kit.advance(1) == []
-    assert kit.world.remaining_state()[0] == 0
+    assert kit.world.transaction_and_timer_counts()[0] == 0
 
 
 def test_only_invite_branches_are_cancelled(tmp_path):

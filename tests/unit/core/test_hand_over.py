@@ -50,7 +50,7 @@ async def wait_and_reply(request: Any) -> None:
 
 
 async def send_and_reply(request: Any) -> None:
-    await request.send_request("OPTIONS", "sip:192.0.2.8")
+    await request.storage_request_sender("OPTIONS", "sip:192.0.2.8")
     request.reply(200)
 
 
@@ -92,7 +92,12 @@ def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
         lambda *query: changed.append(query), world.counters, world.worker.log
     )
     world.worker.features[HttpLookupClient] = HttpLookupClient(
-        0, 0, changed.append, world.worker.pending_operations, world.counters, world.worker.log
+        0,
+        0,
+        changed.append,
+        world.worker.pending_policy_operations,
+        world.counters,
+        world.worker.log,
     )
     tables = world.worker.features[PolicyServices].tables = AutoCreatedScriptTables(
         world.worker, tmp_path
@@ -101,7 +106,7 @@ def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
     data = alice.request(*uri.split())
     assert world.deliver(data, ALICE, 1) == []
     assert elsewhere.requests == [(1, ALICE.sockaddr, data)]
-    assert (world.remaining_state()[:2], changed, tables["seen"].get("requests")) == (
+    assert (world.transaction_and_timer_counts()[:2], changed, tables["seen"].get("requests")) == (
         (0, 0),
         [],
         None,

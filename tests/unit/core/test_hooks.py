@@ -1,7 +1,7 @@
 """Features attach to the core through the registry."""
 
 from proxy.core.hooks import Feature, get_topology_filter
-from proxy.core.registry import HOOK_NAMES, Features
+from proxy.core.registry import HOOK_NAMES, FeatureRegistry
 from proxy.features.topology_hiding.filter import TopologyHiding
 from tests.support.calls.bench import CALLER, request, world
 
@@ -27,9 +27,9 @@ def test_registry_lists_every_hook_of_the_base_class():
 
 
 def test_feature_subscribes_only_to_the_hooks_that_it_overrides():
-    features = Features()
+    features = FeatureRegistry()
     trusting = features[Trusting] = Trusting()
-    subscribers = {name: getattr(features, f"{name}_hooks") for name in HOOK_NAMES}
+    subscribers = {name: getattr(features, f"hooks_for_{name}") for name in HOOK_NAMES}
     assert {name: subscribed for name, subscribed in subscribers.items() if subscribed} == {
         "is_in_trust_domain": (trusting,)
     }
@@ -39,18 +39,22 @@ def test_replaced_feature_keeps_its_position_among_the_subscribers():
     class Second(Trusting):
         pass
 
-    features = Features()
+    features = FeatureRegistry()
     features[Trusting] = Trusting()
     second = features[Second] = Second()
     reloaded = features[Trusting] = Trusting()
-    assert features.is_in_trust_domain_hooks == (reloaded, second)
+    assert features.hooks_for_is_in_trust_domain == (reloaded, second)
 
 
 def test_removed_feature_leaves_its_hooks():
-    features = Features()
+    features = FeatureRegistry()
     features[Trusting] = Trusting()
     features[Trusting] = None
-    assert (features.is_in_trust_domain_hooks, features.get(Trusting), Trusting in features) == (
+    assert (
+        features.hooks_for_is_in_trust_domain,
+        features.get(Trusting),
+        Trusting in features,
+    ) == (
         (),
         None,
         False,

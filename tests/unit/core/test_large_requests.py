@@ -24,7 +24,7 @@ class Node(World):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, streams=("tcp:192.0.2.100:5060",))
-        self.worker.large_request_tcp_selector = LargeRequestTcpSelector(1_300)
+        self.worker.tcp_selector_for_large_requests = LargeRequestTcpSelector(1_300)
         self.alice = ScriptedPhone("alice", ALICE)
 
     def send_message(self, uri: str, body: str = LARGE, **options: str) -> list[Sent]:
@@ -75,13 +75,13 @@ def test_request_of_exactly_the_limit_uses_udp(node):
     uri = "sip:49301@192.0.2.50"
     size = len(node.send_message(uri)[0].data)
     for limit, transport in ((size, UDP), (size - 1, TCP)):
-        node.worker.large_request_tcp_selector = LargeRequestTcpSelector(limit)
+        node.worker.tcp_selector_for_large_requests = LargeRequestTcpSelector(limit)
         assert node.send_message(uri)[0].to.transport == transport
 
 
 def test_udp_fallback_tries_both_addresses_of_a_name(node):
     node.names = {b"gw.example.net": (CARRIER, BOB)}
-    node.unreachable.add(address_with_transport(CARRIER, TCP))
+    node.unreachable_addresses.add(address_with_transport(CARRIER, TCP))
     (sent,) = node.send_message("sip:49301@gw.example.net")
     assert sent.to == CARRIER
     full = build_response(sent.message, 503, b"Full", b"tag")
@@ -97,9 +97,9 @@ def test_udp_fallback_tries_both_addresses_of_a_name(node):
 
 def test_tcp_failure_falls_back_to_udp_and_is_cached(node):
     by_stream = address_with_transport(CARRIER, TCP)
-    node.unreachable |= {by_stream, address_with_transport(BOB, TCP)}
+    node.unreachable_addresses |= {by_stream, address_with_transport(BOB, TCP)}
     assert [node.send_message(f"sip:1@192.0.2.{host}")[0].to for host in (50, 2)] == [CARRIER, BOB]
-    node.unreachable.clear()
+    node.unreachable_addresses.clear()
     for passed, where in ((0.0, CARRIER), (599.0, CARRIER), (2.0, by_stream)):
         node.wait(passed)
         assert node.send_message("sip:49301@192.0.2.50")[0].to == where

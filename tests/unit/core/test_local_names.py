@@ -178,7 +178,7 @@ def test_stream_listeners_use_advertised_address():
     assert (
         server.contact_address(FIRST_STREAM_LISTENER_ID, b"") == b"203.0.113.5:5060;transport=tcp"
     )
-    assert [server.listener_by_socket[stream.uri_target] for stream in by_tcp] == [
+    assert [server.listener_by_socket[stream.hostport_with_uri_params] for stream in by_tcp] == [
         FIRST_STREAM_LISTENER_ID
     ] * 2
 

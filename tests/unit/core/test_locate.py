@@ -45,7 +45,10 @@ def test_next_hops_are_equal_only_if_all_fields_are():
 def test_default_port_per_transport(transport_param, port):
     assert hop_address_if_ip_literal(NextHop(b"192.0.2.7", 0, transport_param)).port == port
     address = hop_address_if_ip_literal(NextHop(b"192.0.2.7", 7, transport_param))
-    assert (address.port, address.name) == (7, b"192.0.2.7" if transport_param == b"tls" else b"")
+    assert (address.port, address.tls_server_name) == (
+        7,
+        b"192.0.2.7" if transport_param == b"tls" else b"",
+    )
 
 
 def test_longest_name_is_normalised_for_query_and_certificate():
@@ -53,7 +56,7 @@ def test_longest_name_is_normalised_for_query_and_certificate():
     located, _ = search(
         NextHop(name.upper() + b".", 1, b"tls"), {(name, "A"): address_result(b"192.0.2.7")}
     )
-    assert [target.name for target in located.targets] == [name]
+    assert [target.tls_server_name for target in located.targets] == [name]
 
 
 def test_zero_ttl_result_does_not_evict_cache_entry():
@@ -238,7 +241,7 @@ def test_domain_that_declines_udp_is_reached_over_tcp():
         assert search(hop, zone, transports=(UDP, TCP))[0] == located
     zone[b"_sip._tcp.example.com", "SRV"] = DnsResult((Srv(0, 0, 5070, b"example.com"),), 60)
     (target,) = search(hop, zone, transports=(UDP, TCP))[0].targets
-    assert target.uri_target == b"192.0.2.1:5070;transport=tcp"
+    assert target.hostport_with_uri_params == b"192.0.2.1:5070;transport=tcp"
 
 
 def test_srv_failover_order_with_ports():
@@ -392,20 +395,20 @@ def test_naptr_chooses_among_supported_transports():
     }
     hop = NextHop(b"example.com", 0, b"")
     by_tls, _ = search(hop, zone, ip_versions=(4,), transports=(UDP, TCP, TLS))
-    assert [(target.transport, target.port, target.name) for target in by_tls.targets] == [
-        (TLS, 5061, b"example.com")
-    ]
+    assert [
+        (target.transport, target.port, target.tls_server_name) for target in by_tls.targets
+    ] == [(TLS, 5061, b"example.com")]
     by_tcp, _ = search(hop, zone, ip_versions=(4,), transports=(UDP, TCP))
-    assert [(target.transport, target.port, target.name) for target in by_tcp.targets] == [
-        (TCP, 5060, b"")
-    ]
+    assert [
+        (target.transport, target.port, target.tls_server_name) for target in by_tcp.targets
+    ] == [(TCP, 5060, b"")]
 
 
 def test_statically_listed_host_uses_requested_transport():
     (address,) = static_addresses(NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"])
-    assert address.uri_target == b"192.0.2.7:5061;transport=tls"
-    assert address.name == b"trunk.test"
+    assert address.hostport_with_uri_params == b"192.0.2.7:5061;transport=tls"
+    assert address.tls_server_name == b"trunk.test"
     assert (
-        static_addresses(NextHop(b"trunk.test", 7, b""), [b"192.0.2.7"])[0].uri_target
+        static_addresses(NextHop(b"trunk.test", 7, b""), [b"192.0.2.7"])[0].hostport_with_uri_params
         == b"192.0.2.7:7"
     )

@@ -75,7 +75,7 @@ def test_app_ringing_on_two_connections_is_cancelled_on_old_one(tmp_path):
     ]
     assert statuses(kit.answer(new, 486)) == [486]
     kit.advance(400)
-    assert kit.world.remaining_state() == (0, 0, 0)
+    assert kit.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 @pytest.mark.parametrize("answered", [False, True])

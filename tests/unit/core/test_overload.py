@@ -63,12 +63,12 @@ def test_new_request_gets_503_with_random_retry_after(world, alice):
     }
     assert times == {b"Retry-After: %d\r\n" % seconds for seconds in range(10, 21)}
     assert world.count("sipherd:shed_options") == world.count("sipherd:shed_answered") == 20
-    assert world.remaining_state() == (0, 0, 0)
+    assert world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 def test_light_overload_sheds_only_some_requests(world, alice):
     shedder = world.worker.load_shedder
-    shedder.apply_settings(OverloadRules(target_delay_s=0.0))
+    shedder.apply_settings(OverloadRules(target_queue_delay_s=0.0))
     shedder.shed_fraction = 0.5
     shedder.decide_admission(REQUEST_KIND_OPTIONS, 0xFFFFFFFF)
     shedder.observe_queue_delay(0.0, 0.0, world.now)
@@ -134,10 +134,10 @@ def test_request_queued_too_long_is_dropped(world, alice):
     shedder.drop_if_received_before_ns = shedder.shed_if_received_before_ns = 5_000
     data = alice.request("OPTIONS", "sip:example.com")
     world.core.receive_batch([(0, ALICE.sockaddr, 4_999, data), (0, ALICE.sockaddr, 5_000, data)])
-    assert [datagram.line for datagram in world.collect()] == ["200 OK"]
+    assert [datagram.line for datagram in world.collect_sent_messages()] == ["200 OK"]
     assert world.count("sipherd:shed_late") == 1
     world.core.receive_batch([(0, ALICE.sockaddr, 0, data)])  # no arrival timestamp
-    assert len(world.collect()) == 1
+    assert len(world.collect_sent_messages()) == 1
 
 
 def test_requests_are_accepted_again_after_overload(world, alice):

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from proxy.api.request import Request
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.outcome import Outcome
-from proxy.core.pending import TIMED_OUT, Pending, round_timeout
+from proxy.core.pending import TIMED_OUT, PendingResult, rounded_timeout_s
 from proxy.features.lookups.http_lookup import (
     FAILURE_TEXT_BY_CODE,
     LOOKUP_OK,
@@ -61,23 +61,27 @@ def invite(number: int) -> bytes:
 
 
 class AwaitingPolicy:
-    """A policy that awaits a `Pending` and replies according to its result."""
+    """A policy that awaits a `PendingResult` and replies according to its result."""
 
     def __init__(self) -> None:
-        self.operations: list[Pending] = []
+        self.operations: list[PendingResult] = []
         self.results: list[object] = []
 
     async def __call__(self, request: Request) -> None:
-        pending = Pending()
+        pending = PendingResult()
         self.operations.append(pending)
-        request.worker.pending_operations.try_add_with_timeout(pending, 2.0, request.worker.now)
+        request.worker.pending_policy_operations.try_add_with_timeout(
+            pending, 2.0, request.worker.now
+        )
         self.results.append(await pending)
         request.reply(486 if self.results[-1] else 503)
 
 
 def world_of(tmp_path: Path) -> tuple[World, AwaitingPolicy]:
     policy = AwaitingPolicy()
-    return World(tmp_path, policy=policy, capacity=2 * bounds.MAX_PENDING_POLICY_LOOKUPS), policy
+    return World(
+        tmp_path, policy=policy, transaction_capacity=2 * bounds.MAX_PENDING_POLICY_LOOKUPS
+    ), policy
 
 
 def test_result_resumes_the_policy(tmp_path):
@@ -86,13 +90,13 @@ def test_result_resumes_the_policy(tmp_path):
     assert trying.message.status == 100
     (again,) = world.deliver(invite(1), PHONE)
     assert again.data == trying.data, "a retransmission starts no second lookup"
-    assert world.worker.pending_operations.count == 1
+    assert world.worker.pending_policy_operations.count == 1
     policy.operations[0].finish("found")
     policy.operations[0].finish("too late to matter")
-    (response,) = world.collect()
+    (response,) = world.collect_sent_messages()
     assert response.message.status == 486
     assert policy.results == ["found"]
-    assert world.worker.pending_operations.count == 0
+    assert world.worker.pending_policy_operations.count == 0
     assert {sent.message.status for sent in world.wait(10)} == {486}, (
         "retransmitted, because there is no ACK"
     )
@@ -105,14 +109,16 @@ def test_timeout_resumes_policy_with_timed_out_result(tmp_path):
     (response,) = world.wait(2.0)
     assert response.message.status == 503
     assert policy.results == [TIMED_OUT]
-    assert world.worker.pending_operations.count == 0
+    assert world.worker.pending_policy_operations.count == 0
     assert world.count("sipherd:pendings_late") == 1
 
 
 def test_result_may_arrive_before_await(tmp_path):
     async def policy(request: Request) -> None:
-        pending = Pending()
-        request.worker.pending_operations.try_add_with_timeout(pending, 1.0, request.worker.now)
+        pending = PendingResult()
+        request.worker.pending_policy_operations.try_add_with_timeout(
+            pending, 1.0, request.worker.now
+        )
         pending.finish(486)
         request.reply(await pending)
 
@@ -133,7 +139,7 @@ def test_operations_over_limit_time_out_immediately(tmp_path):
 
 def test_awaiting_unstarted_pending_is_a_policy_error(tmp_path):
     async def nobody(request: Request) -> None:
-        await Pending()
+        await PendingResult()
 
     async def another(request: Request) -> None:
         await Outcome()
@@ -148,28 +154,30 @@ def test_awaiting_unstarted_pending_is_a_policy_error(tmp_path):
 
 def test_two_policies_cannot_await_same_pending(tmp_path):
     """The first policy would never be resumed."""
-    shared = Pending()
+    shared = PendingResult()
 
     async def policy(request: Request) -> None:
-        if not shared.in_progress:
-            request.worker.pending_operations.try_add_with_timeout(shared, 2.0, request.worker.now)
+        if not shared.is_operation_running:
+            request.worker.pending_policy_operations.try_add_with_timeout(
+                shared, 2.0, request.worker.now
+            )
         await shared
         request.reply(486)
 
     world = World(tmp_path, policy=policy)
     statuses = [world.deliver(invite(number), PHONE)[-1].message.status for number in (1, 2)]
     shared.finish(None)
-    assert [*statuses, world.collect()[-1].message.status] == [100, 500, 486]
+    assert [*statuses, world.collect_sent_messages()[-1].message.status] == [100, 500, 486]
 
 
 def test_timeouts_are_rounded_to_few_distinct_values():
-    assert {round_timeout(n / 100) for n in range(1, 1001)} == {n / 10 for n in range(1, 101)}
-    assert (round_timeout(-1.0), round_timeout(10.4), round_timeout(1e9)) == (
+    assert {rounded_timeout_s(n / 100) for n in range(1, 1001)} == {n / 10 for n in range(1, 101)}
+    assert (rounded_timeout_s(-1.0), rounded_timeout_s(10.4), rounded_timeout_s(1e9)) == (
         0.1,
         10.0,
         bounds.MAX_POLICY_LOOKUP_SECONDS,
     )
-    assert round_timeout(20.9) == 21.0
+    assert rounded_timeout_s(20.9) == 21.0
 
 
 def test_internal_messages_reach_their_handler(tmp_path):
@@ -178,8 +186,8 @@ def test_internal_messages_reach_their_handler(tmp_path):
     world.worker.internal_message_handlers[7] = received.append
     world.worker.internal_message_handlers[9] = raising_policy(RuntimeError())
     for data in (b"\x09fails", b"\x07hello", b"\x08nobody knows", b""):
-        world.core.receive_batch([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, data)])
-    assert (received, world.collect()) == ([b"hello"], [])
+        world.core.receive_batch([(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, data)])
+    assert (received, world.collect_sent_messages()) == ([b"hello"], [])
     assert [world.count(f"sipherd:internal_{kind}") for kind in ("messages", "errors")] == [4, 1]
 
 
@@ -199,7 +207,7 @@ class HttpGetScenario:
         self.world = World(directory, policy=self.policy)
         worker = self.world.worker
         self.lookups = HttpLookupClient(
-            3, 7 << 32, self.enqueue, worker.pending_operations, worker.counters, worker.log
+            3, 7 << 32, self.enqueue, worker.pending_policy_operations, worker.counters, worker.log
         )
         worker.features[HttpLookupClient] = self.lookups
         self.has_space = has_space
@@ -224,8 +232,11 @@ def test_http_get_returns_matching_result_once(tmp_path):
         scenario.lookups.on_result(encode_http_result(query.lookup_id, 200, LOOKUP_OK, body))
     (result,) = scenario.results
     assert (result.ok, result.json(), result.failure) == (True, {"x": 1}, "")
-    assert [sent.line for sent in scenario.world.collect()] == ["486 Busy Here"]
-    assert (scenario.lookups.lookups_by_id, scenario.world.worker.pending_operations.count) == (
+    assert [sent.line for sent in scenario.world.collect_sent_messages()] == ["486 Busy Here"]
+    assert (
+        scenario.lookups.lookups_by_id,
+        scenario.world.worker.pending_policy_operations.count,
+    ) == (
         {},
         0,
     )
@@ -250,7 +261,9 @@ def test_timeout_is_rounded_to_milliseconds_and_never_zero(tmp_path):
     for seconds in (1.001, 0.0001):
         scenario.lookups.start_lookup(URL, None, "", seconds, scenario.world.now)
     assert [query.timeout_ms for query in scenario.queries] == [1_001, 1]
-    assert round_timeout(bounds.MAX_POLICY_LOOKUP_SECONDS + 1) == bounds.MAX_POLICY_LOOKUP_SECONDS
+    assert (
+        rounded_timeout_s(bounds.MAX_POLICY_LOOKUP_SECONDS + 1) == bounds.MAX_POLICY_LOOKUP_SECONDS
+    )
 
 
 def test_timed_out_lookup_is_discarded(tmp_path):
@@ -270,7 +283,7 @@ def test_timed_out_lookup_is_discarded(tmp_path):
 @pytest.mark.parametrize("what_is_full", ["the ring", "the pending lookups"])
 def test_lookup_fails_immediately_when_queue_is_full(tmp_path, what_is_full):
     scenario = HttpGetScenario(tmp_path, has_space=what_is_full != "the ring")
-    pendings = scenario.world.worker.pending_operations
+    pendings = scenario.world.worker.pending_policy_operations
     if scenario.has_space:
         fill_pending_slots(pendings)
     before = pendings.count
@@ -477,7 +490,7 @@ def test_insert_replace_update_and_delete_are_accepted(verb):
 def test_write_that_fails_after_timeout_counts_as_one_failure(tmp_path):
     world = World(tmp_path)
     change = PendingSqlWrite(PolicySqlClient(print, world.worker.counters, world.worker.log))
-    world.worker.pending_operations.try_add_with_timeout(change, 1, world.now)
+    world.worker.pending_policy_operations.try_add_with_timeout(change, 1, world.now)
     world.wait(2)
     change.finish(StorageResult(QueryStatus.FAILED, []))
     assert change.outcome().failure == "no answer in time"
@@ -549,7 +562,7 @@ def test_storage_result_is_converted_to_sql_result():
     for status in (
         QueryStatus.UNAVAILABLE,
         QueryStatus.FAILED,
-        QueryStatus.TOO_LARGE,
+        QueryStatus.RESULT_TOO_LARGE,
         QueryStatus.TOO_MANY_QUERIES,
     ):
         failed = to_sql_result(StorageResult(status, []))

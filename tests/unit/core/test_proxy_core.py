@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER_ID, INTERNAL_MESSAGE_LISTENER_ID, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, LISTENER_ID_FOR_IPC_MESSAGES, TCP
 from proxy.limits.bounds import MAX_SPIRALS
-from proxy.limits.counters import COLUMN_BY_NAME
+from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.patching import build_response
@@ -32,16 +32,20 @@ def raise_deeply_nested(*_: Any, calls: int = 30) -> None:
 
 def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
     node = world(tmp_path, *LISTENERS)
-    node.worker.resolve = raise_deeply_nested
+    node.worker.next_hop_resolver = raise_deeply_nested
     after = request("OPTIONS", uri="sip:example.com")
-    cookie = node.worker.signer.route_cookie(after.call_id, after.from_tag).decode()
+    cookie = node.worker.branch_and_route_signer.route_cookie(
+        after.call_id, after.from_tag
+    ).decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     crashing = [
         request(method, uri="sip:bob@pc.example.org", headers=route, to_tag="b").data
         for method in ("ACK", "CANCEL")
     ]
     node.core.receive_batch([(1, CALLER.sockaddr, 0, data) for data in (*crashing, after.data)])
-    responses = [(datagram.message.status, datagram.listener) for datagram in node.collect()]
+    responses = [
+        (datagram.message.status, datagram.listener) for datagram in node.collect_sent_messages()
+    ]
     assert responses == [(500, 1), (200, 1)], "an ACK gets no response"
     assert [node.count(name) for name in ("sipherd:internal_errors", "sl:5xx_replies")] == [2, 1]
     level, event, fields = node.log.events[0]
@@ -60,7 +64,7 @@ def test_notify_outside_call_is_record_routed(tmp_path, method, did, routes, mor
     node = world(tmp_path)
     message = request(method)
     names = message.call_id, message.from_tag, did.encode()
-    cookie = node.worker.signer.route_cookie(*names).decode()
+    cookie = node.worker.branch_and_route_signer.route_cookie(*names).decode()
     route = f"Route: <sip:192.0.2.100:5060;lr{did and ';did=' + did};k={cookie}>{more}"
     sent = node.deliver(request(method, headers=route, to_tag="b").data, CALLER)
     assert len(sent[-1].message.values(RECORD_ROUTE)) == routes
@@ -111,9 +115,9 @@ def test_non_sip_input_is_rejected_or_dropped_and_counted(tmp_path, data, respon
     sent = node.deliver(data, address("192.0.2.1:40001"), 1)
     output = [(datagram.to, datagram.listener, datagram.data[: len(response)]) for datagram in sent]
     assert output == [(CALLER, 1, response)] * bool(response)
-    assert {name: n for name in COLUMN_BY_NAME if (n := node.count(name))} == dict.fromkeys(
-        counted, 1
-    )
+    assert {
+        name: n for name in SHM_COLUMN_BY_COUNTER_NAME if (n := node.count(name))
+    } == dict.fromkeys(counted, 1)
     logged = [(event, fields["source"], [*fields]) for _, event, fields in node.log.events]
     malformed = ("malformed message", b"192.0.2.1:40001", ["source", "error"])
     assert logged == [malformed] * ("core:bad_msg_hdr" in counted)
@@ -135,7 +139,7 @@ def test_stateless_ack_splits_max_breadth_between_contacts(tmp_path):
     node = world(tmp_path)
     for host in ("192.0.2.7", "192.0.2.8"):
         register_target(node, f"sip:bob@{host}:5060")
-    node.collect()
+    node.collect_sent_messages()
     sent = node.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
     assert [datagram.header("Max-Breadth") for datagram in sent] == ["30", "30"]
     our_vias = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
@@ -201,7 +205,7 @@ def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
     datagrams += [(CALLER, options)] * 40  # more than are parsed at once
     node.core.receive_batch([(0, source.sockaddr, 0, data) for source, data in datagrams])
     responses = [b"180", b"200", b"400", *[b"200"] * 40]
-    assert [datagram.data[8:11] for datagram in node.collect()] == responses
+    assert [datagram.data[8:11] for datagram in node.collect_sent_messages()] == responses
 
 
 def test_counters_of_a_complete_call(tmp_path):
@@ -217,7 +221,7 @@ def test_counters_of_a_complete_call(tmp_path):
     kit.follow_up(response, "ACK")
     (bye,) = kit.follow_up(response, "BYE")
     kit.answer(bye, 200)
-    assert {name: n for name in COLUMN_BY_NAME if (n := kit.world.count(name))} == {
+    assert {name: n for name in SHM_COLUMN_BY_COUNTER_NAME if (n := kit.world.count(name))} == {
         "core:rcv_requests": 6,
         "core:fwd_requests": 3,
         "core:rcv_replies": 3,
@@ -253,6 +257,6 @@ def test_internal_message_reaches_its_handler_intact(tmp_path):
     node.worker.internal_message_handlers[7] = received.append
     datagrams = b"\7" + b"x" * 60_000, b"\x08of a later version", b""
     node.core.receive_batch(
-        [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, datagram) for datagram in datagrams]
+        [(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, datagram) for datagram in datagrams]
     )
     assert (received, node.log.events) == ([datagrams[0][1:]], [])

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL
+from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER
 from proxy.shm.flows import FlowTable
 from proxy.shm.location_table import LocationTable
 from proxy.sip.patching import build_cancel
@@ -77,8 +77,8 @@ class RandomScenario(Phones):
             directory, self.policy, more, names=NAMES, gateways=sets, profiles=["calls"]
         )
         self.world = world = self.kit.world
-        world.delays_dns = rng.random() < 0.5
-        world.unreachable = {address(f"192.0.2.{rng.randrange(2, 20)}:5060")}
+        world.is_dns_delayed = rng.random() < 0.5
+        world.unreachable_addresses = {address(f"192.0.2.{rng.randrange(2, 20)}:5060")}
         self.due: list[tuple[float, float, Callable[[], list[Sent] | None]]] = []
         self.sent: list[Sent] = []
         self.requests: dict[bytes, Sent] = {}  # keyed by branch, like the next two
@@ -103,7 +103,10 @@ class RandomScenario(Phones):
                 self.kit.register(f"sip:{user}@example.com", f"sip:{user}@192.0.2.{host}", q=q)
         if self.rng.random() < 0.4:
             self.register()
-            self.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (self.rng.choice((200, 200, 410)), b"")
+            self.kit.web.answers[PUSH_NOTIFICATION_URL_MARKER] = (
+                self.rng.choice((200, 200, 410)),
+                b"",
+            )
             self.schedule(self.sleep, self.rng.choice((0, 20)))
             self.schedule(self.register)
 
@@ -177,7 +180,9 @@ class RandomScenario(Phones):
                 break
             self.schedule_responses(self.kit.advance(max(0, min(filter(None, times)) - world.now)))
             if self.due and self.due[0][0] <= world.now:
-                self.schedule_responses((heapq.heappop(self.due)[2]() or []) + world.collect())
+                self.schedule_responses(
+                    (heapq.heappop(self.due)[2]() or []) + world.collect_sent_messages()
+                )
         assert [event for event in world.log.events if event[0] == "error"] == []
         finals = self.final_statuses()
         if self.method == "INVITE":  # RFC 3261 §16.7 step 5: every 2xx is forwarded
@@ -185,7 +190,7 @@ class RandomScenario(Phones):
             assert set(finals[1:]) <= {200}
         else:  # RFC 4320 §4.2: no response instead of a 408
             assert len(finals) <= 1
-        assert (self.ringing, self.stored_request_count, world.remaining_state()) == (
+        assert (self.ringing, self.stored_request_count, world.transaction_and_timer_counts()) == (
             set(),
             0,
             (0, 0, 0),

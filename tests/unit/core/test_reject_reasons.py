@@ -10,9 +10,9 @@ import pytest
 from proxy.api.request import Request
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.cdr_fields import CallDetailRecord
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.limits.counters import COLUMN_BY_NAME
+from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME
 from proxy.registrar.lookup import target_for
 from proxy.shm.history import EventKind, HistoryEvent
 from tests.support.calls.bench import fill_pending_slots, with_policy
@@ -39,7 +39,7 @@ CARRIERS = {
 def records(kit: PolicyKit) -> list[CallDetailRecord]:
     """Return the CDRs of all calls, ordered by start time."""
     table = kit.world.worker.dialog_tracker.store.table
-    cdrs = [build_cdr(decode(key, payload)) for key, payload in table.scan(0, 100)[0]]
+    cdrs = [build_cdr(decode_dialog_record(key, payload)) for key, payload in table.scan(0, 100)[0]]
     return sorted(cdrs, key=lambda one: float(str(one["start"])))
 
 
@@ -53,7 +53,7 @@ def rejection_fields(kit: PolicyKit) -> tuple[Any, ...]:
 def rejection_counts(kit: PolicyKit) -> dict[str, int]:
     """Return the rejection counters that are not 0."""
     counters = kit.world.worker.counters
-    counts = {name: counters.get(column) for name, column in COLUMN_BY_NAME.items()}
+    counts = {name: counters.get(column) for name, column in SHM_COLUMN_BY_COUNTER_NAME.items()}
     return {
         name.removeprefix(REJECTION_COUNTER_PREFIX): n
         for name, n in counts.items()
@@ -183,7 +183,7 @@ def test_policy_error_and_invalid_request_have_distinct_causes(tmp_path):
         assert (rejection_fields(kit)[3], rejection_counts(kit)) == ("caller", {}), (
             "a cancelled call is not counted as rejected"
         )
-    fill_pending_slots(kit.world.worker.pending_operations)
+    fill_pending_slots(kit.world.worker.pending_policy_operations)
     kit.request("INVITE", BOB)
     assert (rejection_fields(kit)[:2], rejection_counts(kit)) == (
         (503, "overload"),

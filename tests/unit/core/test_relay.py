@@ -14,7 +14,7 @@ from proxy.core.signing.flow_token import (
     flow_token,
 )
 from proxy.errors import BadMessage
-from proxy.limits.bounds import MAX_CACHED_TEXT_BYTES
+from proxy.limits.bounds import MAX_MEMOIZED_INPUT_BYTES
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
@@ -68,9 +68,11 @@ def test_nated_contact_is_fixed_unless_policy_sets_another(
 )
 def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_caller, own, other):
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b"))
-    relay.from_caller, reach = from_caller, relay.source.uri_target
+    relay.is_sent_by_caller, reach = from_caller, relay.source.hostport_with_uri_params
     for side, is_rewritten in ((own, False), (other, True)):
-        relay.flow_tokens = flow_token(relay.worker.signer, side, b"c1", b"sip:a@10.0.0.1", reach)
+        relay.flow_tokens = flow_token(
+            relay.worker.branch_and_route_signer, side, b"c1", b"sip:a@10.0.0.1", reach
+        )
         relay.fix_contact_after_nat_change()
         assert (relay.pending_header_changes is not None) == is_rewritten
 
@@ -78,7 +80,11 @@ def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_ca
 def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b"))
     relay.flow_tokens = flow_token(
-        relay.worker.signer, CALLER_FLOW_TOKEN_PARAM, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5"
+        relay.worker.branch_and_route_signer,
+        CALLER_FLOW_TOKEN_PARAM,
+        b"c1",
+        b"sip:a@192.0.2.1",
+        b"1.2.3.4:5",
     )
     relay.flow_tokens += b";names=forged"
     relay.fix_contact_after_nat_change()
@@ -103,7 +109,7 @@ def test_address_literal_cache_is_limited(tmp_path):
     relay = relay_of(world(tmp_path), request())
     cache = relay.worker.ip_literal_address_cache
     cache.update(dict.fromkeys(range(65_535)))
-    for user, size in ((b"a", 65_536), (b"b", 1), (b"c" * MAX_CACHED_TEXT_BYTES, 1)):
+    for user, size in ((b"a", 65_536), (b"b", 1), (b"c" * MAX_MEMOIZED_INPUT_BYTES, 1)):
         assert relay.resolve_target(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
         assert len(cache) == size
 
@@ -126,7 +132,7 @@ def test_max_forwards_is_added_if_absent(tmp_path):
 def test_double_record_route_when_listeners_differ(tmp_path):
     both = world(tmp_path, "192.0.2.100:5060", "[2001:db8::100]:5060")
     relay = relay_of(both, request())
-    relay.record_route = True
+    relay.adds_record_route = True
     one = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).values(RECORD_ROUTE)
     assert len(one) == 1
     assert one[0].startswith(b"<sip:192.0.2.100:5060;lr;k=")
@@ -186,7 +192,7 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
     listeners = [
         address_with_transport(node.listeners[0], transport) for transport in (TCP, TLS, WS)
     ]
-    node.worker.identity = ServerIdentity(node.listeners, node.domains, tuple(listeners))
+    node.worker.server_identity = ServerIdentity(node.listeners, node.domains, tuple(listeners))
     relay = relay_of(node, request("BYE", to_tag="b"))
     target = target_for(uri)
     relay.cache_target_address(target, node.listeners[0])
@@ -310,7 +316,7 @@ def test_max_forwards_is_decremented(tmp_path, received, forwarded):
 def test_host_name_is_resolved_with_its_port(tmp_path):
     """With an explicit port, SRV records are not used (RFC 3263 §4.2)."""
     node, queries = world(tmp_path), []
-    node.worker.resolve = lambda *arguments: queries.append(arguments[:2])
+    node.worker.next_hop_resolver = lambda *arguments: queries.append(arguments[:2])
     register_target(
         node, "sip:bob@pc.example.org:5070", "192.0.2.2:5070", "<sip:edge.example.org:5080;lr>"
     )

@@ -47,7 +47,7 @@ def test_forwarded_request_is_identical_on_both_paths(node, headers, hops, via, 
     expected = build_forwarded_request(
         message,
         URI,
-        node.worker.identity.via_prefixes[0],
+        node.worker.server_identity.via_prefixes[0],
         relay.top_via,
         left,
         dropped,
@@ -101,7 +101,8 @@ class PathPair:
         handle_unmatched_ack(make_request(general.worker, parse(text.encode()), ALICE, 0), False)
         assert snapshot(fast) == snapshot(general)
         sent = [
-            [(datagram.data, datagram.to) for datagram in world.collect()] for world in self.worlds
+            [(datagram.data, datagram.to) for datagram in world.collect_sent_messages()]
+            for world in self.worlds
         ]
         assert sent[0] == sent[1]
         return is_fast_path, len(sent[0])

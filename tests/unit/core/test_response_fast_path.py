@@ -131,7 +131,9 @@ class PathPair:
             )
             for world in self.worlds:
                 streams = (address_with_transport(world.listeners[0], TCP),)
-                world.worker.identity = ServerIdentity(world.listeners, world.domains, streams)
+                world.worker.server_identity = ServerIdentity(
+                    world.listeners, world.domains, streams
+                )
         self.to_both(self.bob.register(contact=f"<{contact}>"), self.bob)
         self.contact, self.vias = contact, vias
 
@@ -172,7 +174,8 @@ class PathPair:
         general.core.receive(b"\r\n" + data, self.bob.at, self.listener)
         assert snapshot(fast) == snapshot(general), data
         sent = [
-            [(datagram.data, datagram.to) for datagram in world.collect()] for world in self.worlds
+            [(datagram.data, datagram.to) for datagram in world.collect_sent_messages()]
+            for world in self.worlds
         ]
         assert sent[0] == sent[1], data
         return is_fast_path

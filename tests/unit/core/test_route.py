@@ -14,7 +14,7 @@ from proxy.core.signing.flow_token import (
     contact_with_address,
     edits_adding_callee_flow_token,
     flow_token,
-    flow_token_address,
+    nat_address_from_flow_tokens,
 )
 from proxy.core.signing.signer import Signer
 from proxy.dialog.decoded import DialogRecord
@@ -32,7 +32,9 @@ OTHER_ROUTE = "<sip:192.0.2.60;lr>"
 
 
 def cookie_of(node: World, message: Message) -> str:
-    return node.worker.signer.route_cookie(message.call_id, message.from_tag).decode()
+    return node.worker.branch_and_route_signer.route_cookie(
+        message.call_id, message.from_tag
+    ).decode()
 
 
 @pytest.mark.parametrize(
@@ -168,7 +170,10 @@ def test_call_is_matched_by_dialog_id_after_secret_change(tmp_path, side, from_c
     bye = re.sub(rb";k=\w+>", f">, {OUR_ROUTE}".encode(), flow.phones[side].in_dialog("BYE"))
     relay = relay_of(flow.world, parse(bye))
     assert remove_own_routes(relay)
-    assert (relay.did.decode(), relay.from_caller) == (flow.placeholders["{did}"], from_caller)
+    assert (relay.dialog_id.decode(), relay.is_sent_by_caller) == (
+        flow.placeholders["{did}"],
+        from_caller,
+    )
 
 
 # -- Loops and spirals (RFC 3261 §16.3 step 4, RFC 5393) ------------------------------------------
@@ -255,11 +260,17 @@ CONTACT = b"sip:bob@10.0.0.5:5060;ob"
 def test_flow_token_gives_reachable_address_of_contact(reach):
     token = flow_token(SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT, reach)
     assert parse_uri(b"sip:192.0.2.100:5060;lr" + token).param(b"callee")
-    assert flow_token_address(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT) == reach
-    for same in (b"sip:10.0.0.5", b"sip:bob@10.0.0.5:5060?Subject=x"):
-        assert flow_token_address(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"call", same) == reach
     assert (
-        flow_token_address(
+        nat_address_from_flow_tokens(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT)
+        == reach
+    )
+    for same in (b"sip:10.0.0.5", b"sip:bob@10.0.0.5:5060?Subject=x"):
+        assert (
+            nat_address_from_flow_tokens(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"call", same)
+            == reach
+        )
+    assert (
+        nat_address_from_flow_tokens(
             SIGNER, b";caller=x" + token + b";x=y", CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT
         )
         == reach
@@ -268,7 +279,9 @@ def test_flow_token_gives_reachable_address_of_contact(reach):
         SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", b"sip:another@10.0.0.9", b"203.0.113.9:1"
     )
     assert (
-        flow_token_address(SIGNER, other + token, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT)
+        nat_address_from_flow_tokens(
+            SIGNER, other + token, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT
+        )
         == reach
     ), "the Route has tokens of two phones"
 
@@ -286,7 +299,9 @@ def test_callee_flow_token_is_added_to_response_once():
     ((_, edited),) = edits_adding_callee_flow_token(SIGNER, route, answer, CONTACT, reach)
     assert edited is not None
     assert (
-        flow_token_address(SIGNER, edited, CALLEE_FLOW_TOKEN_PARAM, answer.call_id, CONTACT)
+        nat_address_from_flow_tokens(
+            SIGNER, edited, CALLEE_FLOW_TOKEN_PARAM, answer.call_id, CONTACT
+        )
         == reach
     )
     assert (
@@ -305,13 +320,23 @@ def test_callee_flow_token_is_added_to_response_once():
 
 def test_flow_token_is_invalid_for_other_party_call_or_contact():
     token = flow_token(SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT, b"203.0.113.8:40001")
-    assert not flow_token_address(SIGNER, token, CALLER_FLOW_TOKEN_PARAM, b"call", CONTACT)
-    assert not flow_token_address(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"other", CONTACT)
+    assert not nat_address_from_flow_tokens(
+        SIGNER, token, CALLER_FLOW_TOKEN_PARAM, b"call", CONTACT
+    )
+    assert not nat_address_from_flow_tokens(
+        SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"other", CONTACT
+    )
     for elsewhere in (b"sip:bob@10.0.0.5:5062", b"sip:10.0.0.5:5062", b"sip:bob@10.0.0.6:5060"):
-        assert not flow_token_address(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"call", elsewhere)
+        assert not nat_address_from_flow_tokens(
+            SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"call", elsewhere
+        )
     forged = token.replace(b"203.0.113.8", b"203.0.113.9")
-    assert not flow_token_address(SIGNER, forged, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT)
-    assert not flow_token_address(SIGNER, b";callee=", CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT)
+    assert not nat_address_from_flow_tokens(
+        SIGNER, forged, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT
+    )
+    assert not nat_address_from_flow_tokens(
+        SIGNER, b";callee=", CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT
+    )
 
 
 def test_contact_is_rewritten_to_reachable_address():

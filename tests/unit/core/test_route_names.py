@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.core.next_hop.locate import NextHopResult
-from proxy.core.next_hop.route_names import MAX_PENDING_LOOKUPS, RouteNameLookup
+from proxy.core.next_hop.route_names import MAX_PENDING_DNS_LOOKUPS, RouteHostDnsLookup
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 
@@ -42,7 +42,7 @@ def world(tmp_path: Path) -> World:
     ],
 )
 def test_initial_request_with_preloaded_route(world, route, expected, waits):
-    world.delays_dns = waits
+    world.is_dns_delayed = waits
     alice = ScriptedPhone("alice", ALICE)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {route}")
     sent = world.deliver(invite, ALICE)
@@ -50,13 +50,13 @@ def test_initial_request_with_preloaded_route(world, route, expected, waits):
         assert [datagram.line for datagram in sent] == ["100 Trying"]
         for _ in range(route.count("example.net")):
             world.complete_dns_queries()
-        sent = world.collect()
+        sent = world.collect_sent_messages()
     assert str(sent[-1]) == expected
 
 
 def test_name_is_resolved_with_port_and_transport_but_ip_is_not(world):
     queries = []
-    world.worker.resolve = lambda *arguments: (
+    world.worker.next_hop_resolver = lambda *arguments: (
         queries.append(arguments[:3]),
         arguments[3](NextHopResult(())),
     )
@@ -83,7 +83,7 @@ def test_route_with_user_or_unsupported_transport_is_not_local(world, route_uri)
 
 
 def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):
-    world.delays_dns = True
+    world.is_dns_delayed = True
     alice = ScriptedPhone("alice", ALICE)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {OUR_ROUTE}")
     world.deliver(invite, ALICE)
@@ -92,20 +92,20 @@ def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):
 
 def test_pending_route_lookups_are_limited(world, monkeypatch):
     # the count is shared by all test nodes
-    monkeypatch.setattr(RouteNameLookup, "pending_lookup_count", 0)
-    world.delays_dns = True
+    monkeypatch.setattr(RouteHostDnsLookup, "pending_lookup_count", 0)
+    world.is_dns_delayed = True
     alice = ScriptedPhone("alice", ALICE)
-    for number in range(MAX_PENDING_LOOKUPS + 1):
+    for number in range(MAX_PENDING_DNS_LOOKUPS + 1):
         message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OUR_ROUTE}")
         sent = [datagram.line for datagram in world.deliver(message, ALICE)]
-        assert sent == ["403 Preload Route denied"] * (number == MAX_PENDING_LOOKUPS)
+        assert sent == ["403 Preload Route denied"] * (number == MAX_PENDING_DNS_LOOKUPS)
     world.complete_dns_queries()
-    assert len(world.collect()) == MAX_PENDING_LOOKUPS
+    assert len(world.collect_sent_messages()) == MAX_PENDING_DNS_LOOKUPS
 
 
 def test_completed_route_lookups_do_not_count_against_limit(world):
     alice = ScriptedPhone("alice", ALICE)
-    for _ in range(MAX_PENDING_LOOKUPS + 1):
+    for _ in range(MAX_PENDING_DNS_LOOKUPS + 1):
         message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OUR_ROUTE}")
         (sent,) = world.deliver(message, ALICE)
         assert (sent.to, sent.header("Route")) == (BOB, None)

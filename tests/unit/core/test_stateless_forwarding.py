@@ -13,7 +13,7 @@ from tests.support.calls.bench import CALLER, records, register_target, request,
 from tests.support.calls.flow import Flow
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.features.gateway_calls import callee_sends
-from workers.testing.fake_worker import WALL_MS, address
+from workers.testing.fake_worker import START_UNIX_TIME_MS, address
 from workers.testing.policy_kit import PolicyKit
 
 LISTENERS = ("192.0.2.100:5060", "198.51.100.1:5060")
@@ -79,7 +79,7 @@ def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(
     tmp_path, vias, headers, is_forwarded
 ):
     node = world(tmp_path)
-    cookie = node.worker.signer.route_cookie(b"c1", b"a").decode()
+    cookie = node.worker.branch_and_route_signer.route_cookie(b"c1", b"a").decode()
     route, via = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>", "192.0.2.1;branch=z9hG4bKb"
     assert node.deliver(request("ACK", headers=route, to_tag="b").data, CALLER)
     ack = request("ACK", headers=f"{route}|{headers}", vias=(via, *vias), to_tag="b")
@@ -89,7 +89,7 @@ def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(
 @pytest.mark.parametrize(("more", "listeners"), [(["[2001:db8::100]:5060"], [1]), ([], [])])
 def test_ack_to_cached_address_uses_listener_of_its_family(tmp_path, more, listeners):
     node = world(tmp_path, LISTENERS[0], *more)
-    cookie = node.worker.signer.route_cookie(b"c1", b"a").decode()
+    cookie = node.worker.branch_and_route_signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     ack = request("ACK", "sip:bob@[2001:db8::2]", route, to_tag="b").data
     assert [[datagram.listener for datagram in node.deliver(ack, CALLER)] for _ in range(2)] == [
@@ -118,9 +118,9 @@ def test_cancel_after_crash_has_right_branch_for_identical_contacts(tmp_path, pa
 
 def test_ack_for_local_response_is_absorbed(tmp_path):
     node = world(tmp_path)
-    cookie = node.worker.signer.route_cookie(b"c1", b"a").decode()
+    cookie = node.worker.branch_and_route_signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
-    tags = "b", node.worker.signer.local_to_tag(request()).decode()
+    tags = "b", node.worker.branch_and_route_signer.local_to_tag(request()).decode()
     sent = [node.deliver(request("ACK", headers=route, to_tag=tag).data, CALLER) for tag in tags]
     assert [len(datagrams) for datagrams in sent] == [1, 0]
 
@@ -160,7 +160,10 @@ def test_response_after_crash_goes_to_previous_hop_and_updates_dialog(tmp_path):
     kit.world.wait(0.25)
     assert [datagram.to for datagram in kit.answer(invite, 200)] == [CALLER]
     (record,) = records(kit.world.dialog_table)
-    assert (record.callees[0].socket, record.answered_ms) == (LISTENERS[1].encode(), WALL_MS + 250)
+    assert (record.callees[0].socket, record.answered_ms) == (
+        LISTENERS[1].encode(),
+        START_UNIX_TIME_MS + 250,
+    )
 
 
 def test_stateless_cancel_skips_phone_that_does_not_allow_invite(tmp_path):
@@ -216,7 +219,7 @@ def test_cancel_keeps_hidden_call_id_after_policy_stops_hiding(tmp_path):
     kit.answer(invite, 180)
     kit.world.start_worker()
     # the new worker has a different policy
-    kit.world.worker.features[TopologyHiding].used_by_policy = False
+    kit.world.worker.features[TopologyHiding].policy_uses_topology_hiding = False
     assert [datagram.header("Call-ID") for datagram in kit.hang_up()] == [invite.header("Call-ID")]
 
 
@@ -267,8 +270,8 @@ def test_topology_hidden_call_keeps_listener_of_each_party(tmp_path):
 def test_host_name_in_dialog_route_is_resolved_once(tmp_path):
     """No extra lookup checks whether the name is local."""
     node, queries = world(tmp_path), []
-    node.worker.resolve = lambda *arguments: queries.append(arguments[0])
-    cookie = node.worker.signer.route_cookie(b"c1", b"a").decode()
+    node.worker.next_hop_resolver = lambda *arguments: queries.append(arguments[0])
+    cookie = node.worker.branch_and_route_signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>, <sip:edge.example.org;lr>"
     node.deliver(request("BYE", headers=route, to_tag="b").data, CALLER)
     node.wait(10)

@@ -51,7 +51,7 @@ def test_invite_with_replaces_reaches_party_of_that_dialog(kit, side, came_back)
     )
     if came_back:  # Carol's connection has closed and she has registered again
         worker = kit.world.worker
-        worker.flow_tables = FlowTables([FlowTable.create(0, 7)])
+        worker.open_connection_tables = FlowTables([FlowTable.create(0, 7)])
         ((key, _),) = kit.world.dialog_table.scan(0, 10_000)[0]
 
         def lose(record: DialogRecord) -> bool:
@@ -157,7 +157,7 @@ def test_reconnected_phone_is_matched_by_its_contact(kit, contact, expected):
         source = f"203.0.113.{host}:40001"
         kit.register("sip:bob@example.com", f"sip:bob@10.0.0.{host}", source=source)
     worker = kit.world.worker
-    worker.flow_tables = FlowTables([FlowTable.create(0, 7)])
+    worker.open_connection_tables = FlowTables([FlowTable.create(0, 7)])
     assert (
         party_address_after_reconnect(worker, b"sip:bob@example.com", contact, CLOSED) == expected
     )
@@ -167,12 +167,12 @@ def test_phone_is_reached_over_its_connection_until_it_closes(kit):
     kit.register("sip:bob@example.com", "sip:bob@10.0.0.7", source=OUTSIDE)
     worker, table, source = kit.world.worker, FlowTable.create(0, 7), address("198.51.100.1:1")
     table.reset()
-    worker.flow_tables = FlowTables([table])
+    worker.open_connection_tables = FlowTables([table])
     flow = table.add_connection(1, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr)
     phone = (
         b"sip:bob@example.com",
         b"sip:bob@10.0.0.7",
-        address_with_transport(source, TCP, flow).uri_target,
+        address_with_transport(source, TCP, flow).hostport_with_uri_params,
     )
     assert party_address_after_reconnect(worker, *phone) == phone[-1]
     table.mark_connection_closed(1)

@@ -57,7 +57,7 @@ def test_100_is_delayed_three_seconds_during_dns_lookup(tmp_path):
     world = World(tmp_path, on_request)
     world.worker.trying_delay_s = 0.2
     queries = []
-    world.worker.resolve = lambda *arguments: queries.append(arguments)
+    world.worker.next_hop_resolver = lambda *arguments: queries.append(arguments)
     sent = world.deliver(
         ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE
     )
@@ -84,7 +84,7 @@ def test_100_is_sent_once_any_branch_is_forwarded(tmp_path):
         request.relay([target_for(b"sip:bob@slow.example"), target_for(b"sip:bob@192.0.2.2:5060")])
 
     world = World(tmp_path, on_request)
-    world.worker.trying_delay_s, world.delays_dns = 0.2, True
+    world.worker.trying_delay_s, world.is_dns_delayed = 0.2, True
     sent = world.deliver(
         ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE
     )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from proxy.constants import OWN_VIA_BRANCH_BYTES
+from proxy.constants import OWN_VIA_BRANCH_LENGTH
 from proxy.core.signing.encryption import encrypt_token
 from proxy.core.signing.flow_token import (
     CALLEE_FLOW_TOKEN_PARAM,
@@ -64,7 +64,7 @@ def branch_of(
 def test_same_request_gets_same_branch_from_any_worker():
     one, other = Signer(b"a secret of the cluster"), Signer(b"a secret of the cluster")
     assert branch_of(one, invite()) == branch_of(other, invite())
-    assert len(branch_of(one, invite())) == OWN_VIA_BRANCH_BYTES
+    assert len(branch_of(one, invite())) == OWN_VIA_BRANCH_LENGTH
 
 
 def test_loop_hash_covers_all_routing_inputs():
@@ -151,7 +151,7 @@ def signed_samples() -> dict[str, object]:
     signer, call = Signer(b"a secret of the cluster"), b"c1"
     others = [parse(invite().data.replace(b"INVITE", method)) for method in (b"ACK", b"REGISTER")]
     nonces = DigestNonceIssuer(
-        b"a secret of the cluster", 1, lifetime_ms=1, binds_nonce_to_source=True, node=7
+        b"a secret of the cluster", 1, lifetime_ms=1, binds_nonce_to_source=True, node_id=7
     )
     hiding = TopologyHidingState(b"tb3", b"PBX", b"<sip:h;lr;did=1.2>")
     reach = b"203.0.113.8:5062;transport=tcp;flow=1f"

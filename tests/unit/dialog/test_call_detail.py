@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.call_detail import build_cdr, format_cdr
-from proxy.dialog.decoded import DialogRecord, Leg, encode
+from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.states import EndReason
 
 STARTED_MS = 1_700_000_000_000
@@ -17,7 +17,11 @@ STARTED_MS = 1_700_000_000_000
 def call(**more: object) -> DialogRecord:
     """Return the record of a call that forked to two phones and ended after 61.5 s."""
     record = DialogRecord(
-        b"call\0from", node=17, dialog_id_epoch=26, dialog_id_number=0x99, created_ms=STARTED_MS
+        b"call\0from",
+        node=17,
+        dialog_id_epoch=26,
+        dialog_id_serial_number=0x99,
+        created_ms=STARTED_MS,
     )
     record.ended_ms, record.end_reason = STARTED_MS + 61_500, EndReason.DOWNSTREAM_BYE
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
@@ -133,7 +137,7 @@ def test_line_is_what_a_json_library_writes(text, talked_ms):
         answered_ms=STARTED_MS + 1, ended_ms=STARTED_MS + 1 + talked_ms, outgoing_called_number=text
     )
     record.variables, record.media_stats = {text: text}, b'{"mos":\n4.25}'
-    line = format_cdr(record.key, encode(record), (text, text))
+    line = format_cdr(record.key, encode_dialog_record(record), (text, text))
     cdr, decoded = orjson.loads(line), text.decode("utf-8", "backslashreplace")
     assert line == orjson.dumps(cdr) + b"\n"
     assert (cdr["number"], cdr["variables"], cdr["media"]) == (

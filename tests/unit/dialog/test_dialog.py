@@ -17,13 +17,13 @@ from proxy.dialog.bridge import Bridge, ParkingState, TransferState
 from proxy.dialog.deadlines import (
     DialogKeepalivePing,
     DialogTimerSettings,
-    confirm_without_ack,
-    due_end_reason,
+    confirm_dialog_without_ack,
     is_parked_call_check_due,
     next_check_time,
     pings_due,
+    reason_to_end_call_now,
 )
-from proxy.dialog.decoded import DialogRecord, Leg, encode
+from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import read_dialog_id
@@ -106,7 +106,7 @@ def test_dialog_ids_are_never_reused(trackers, tmp_path):
     for round_ in range(3):
         trackers.table.begin_dialog_id_epoch(5)  # the clock was set back
         # other header fields must not overlap the ID fields
-        trackers.table.set_timestamp_for_older_versions(WALL_MS)
+        trackers.table.set_legacy_no_loss_until_time(WALL_MS)
         for tracker in (trackers.tracker(0), trackers.tracker(1)):
             seen |= {tracker.store.new_dialog_id() for _ in range(5_000)}
         assert len(seen) == 10_000 * (round_ + 1)
@@ -120,7 +120,7 @@ def test_dialog_ids_are_never_reused(trackers, tmp_path):
 
 def test_dialog_id_consists_of_counter_epoch_and_node(trackers):
     """Each process allocates IDs from its own block of counter values."""
-    store, epoch = trackers.tracker(0, node=0xABCD).store, trackers.table.dialog_id_epoch()
+    store, epoch = trackers.tracker(0, node_id=0xABCD).store, trackers.table.dialog_id_epoch()
     assert store.new_dialog_id()[8:] == epoch.to_bytes(4, "little") + b"\xcd\xab\0\0"
     other_id = trackers.other.store.new_dialog_id()
     assert other_id[:8] not in {store.new_dialog_id()[:8] for _ in range(DIALOG_IDS_PER_BLOCK)}
@@ -132,7 +132,7 @@ def test_dialog_and_record_format_the_dialog_id_identically(trackers):
 
 
 def test_new_record_contains_all_initial_call_data(trackers):
-    trackers.one.store.rules = DialogTrackingSettings(tag=b"usual")
+    trackers.one.store.rules = DialogTrackingSettings(default_sharing_tag=b"usual")
     flags, later = (
         at.FLAG_OPTIONS_PING_CALLER | at.FLAG_STORE_CALLER_SDP,
         encode_pairs([(b"account", b"a@x")]),
@@ -148,7 +148,7 @@ def test_new_record_contains_all_initial_call_data(trackers):
         node=1,
         owner_node=1,
         dialog_id_epoch=record.dialog_id_epoch,
-        dialog_id_number=record.dialog_id_number,
+        dialog_id_serial_number=record.dialog_id_serial_number,
         version=record.version,
         invite_branch_hash=record.invite_branch_hash,
         created_ms=WALL_MS,
@@ -259,7 +259,7 @@ def test_ended_call_is_kept_beside_its_successor_until_cdr_is_written(trackers, 
     ("seconds", "refresher", "due"), [(90, b"", 60), (600, b"", 568), (600, b"INVITE", 300)]
 )
 def test_session_timer_refreshes_at_half_interval_and_ends_before_expiry(seconds, refresher, due):
-    assert SessionTimer(seconds, 1_000, refresher).deadline == 1_000 + due
+    assert SessionTimer(seconds, 1_000, refresher).refresh_or_bye_due_at == 1_000 + due
 
 
 CHANGES: list[Callable[[Dialog], object]] = [
@@ -333,7 +333,7 @@ def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(trackers, bye_de
     (leg,) = record.callees
     assert (record.ended_ms, leg.ended_at_ms) == (WALL_MS + ended, WALL_MS + ended)
     assert record.end_reason == leg.end_reason == EndReason.DOWNSTREAM_BYE
-    delay = trackers.one.store.rules.delete_delay
+    delay = trackers.one.store.rules.ended_dialog_retention_s
     assert record.next_check_at == WALL_MS // 1_000 + 9 + delay, (
         "the delete delay starts at the response"
     )
@@ -440,7 +440,7 @@ def test_write_blocked_by_busy_lock_is_retried(trackers):
         b"192.0.2.2:5060",
         b"sip:there",
         b"192.0.2.7:1",
-        at.LEG_FLAG_NOT_REGISTERED_PHONE,
+        at.LEG_FLAG_CALLEE_IS_EXTERNAL,
     )
     blocked(lambda: dialog.on_answer(response(202), *where))
     (leg,) = dialog.record().callees
@@ -593,7 +593,7 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
 
 def test_sweep_yields_between_batches_of_calls(trackers):
     class Breathing(DialogSweep):
-        def on_batch_done(self) -> None:
+        def on_dialog_batch_processed(self) -> None:
             left.append(trackers.table.count)
 
     left: list[int] = []
@@ -744,16 +744,23 @@ def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(trackers, ha
     other_dialog = trackers.other.create(invite(), b"s:1")
     assert other_dialog.did != dialog.did
     for did in (dialog.did, other_dialog.did):
-        matched_by_did = trackers.one.match_invite(response(180), b"z9hG4bKx", did)
+        matched_by_did = trackers.one.find_dialog_created_by_invite(response(180), b"z9hG4bKx", did)
         assert matched_by_did.did == did
-    assert trackers.one.match_invite(response(180, cseq=2), b"z9hG4bKx", other_dialog.did) is None
-    assert trackers.one.match_invite(response(180), b"z9hG4bKother") is None
+    assert (
+        trackers.one.find_dialog_created_by_invite(
+            response(180, cseq=2), b"z9hG4bKx", other_dialog.did
+        )
+        is None
+    )
+    assert trackers.one.find_dialog_created_by_invite(response(180), b"z9hG4bKother") is None
     first = trackers.one.get_dialog(dialog.key)
     assert trackers.one.store.remove_record(first.key, first.commit_stamp), (
         "the other dialog outlives this one"
     )
     (did,) = {dialog.did, other_dialog.did} - {first.did}
-    trackers.one.match_invite(response(180), b"", did).on_provisional(response(180), b"s:2", b"d")
+    trackers.one.find_dialog_created_by_invite(response(180), b"", did).on_provisional(
+        response(180), b"s:2", b"d"
+    )
     assert trackers.one.match_dialog(in_dialog_request(b"INFO", 2), did).did == did
 
 
@@ -781,7 +788,7 @@ def test_each_response_updates_callee_address(trackers, source, expected):
     dialog = trackers.create()
     where = b"s:2", b"192.0.2.2:5060"
     dialog.on_provisional(
-        response(180), *where, b"sip:here", b"192.0.2.7:1", at.LEG_FLAG_NOT_REGISTERED_PHONE
+        response(180), *where, b"sip:here", b"192.0.2.7:1", at.LEG_FLAG_CALLEE_IS_EXTERNAL
     )
     leg = Leg(
         b"b",
@@ -789,7 +796,7 @@ def test_each_response_updates_callee_address(trackers, source, expected):
         b"",
         b"s:2",
         DialogState.EARLY,
-        at.LEG_FLAG_NOT_REGISTERED_PHONE,
+        at.LEG_FLAG_CALLEE_IS_EXTERNAL,
         caller_cseq=1,
     )
     leg.destination, leg.real_address = b"192.0.2.2:5060", b"192.0.2.7:1"
@@ -1093,7 +1100,9 @@ def test_full_profile_table_is_counted_separately_from_profile_limit(trackers):
     assert not other.join_profile(b"caller", b"alice", 1)
     with suppress(TableFull):
         for number in range(10_000):
-            trackers.members.join(b"all\0%d" % number, number.to_bytes(16, "little"), 1, 0, 0)
+            trackers.members.add_dialog_within_limit(
+                b"all\0%d" % number, number.to_bytes(16, "little"), 1, 0, 0
+            )
     assert not dialog.join_profile(b"all", b"", 0)
     counted = ("sipherd:profile_refusals", "sipherd:profiles_full")
     assert [trackers.count(name) for name in counted] == [1, 1]
@@ -1147,7 +1156,7 @@ def test_late_2xx_does_not_revive_call_whose_cdr_is_being_written(trackers):
 def test_expired_dialog_lifetime_is_counted(trackers):
     dialog, store = trackers.confirmed(), trackers.other.store
     assert dialog.record().next_check_at == WALL_MS // 1_000 + 60
-    store.set_time(WALL_MS + store.rules.default_timeout * 1_000)
+    store.set_time(WALL_MS + store.rules.default_max_call_duration_s * 1_000)
     assert DialogSweep(trackers.other).process_due_dialogs() == 1
     assert dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0) is False
     expired = trackers.one.get_dialog(dialog.key)
@@ -1174,7 +1183,7 @@ def test_sweep_removes_profile_members_without_dialog(trackers):
     ended = trackers.create(3)
     assert ended.on_failure(486)
     hash32 = trackers.table.hash_key(ended.key)
-    assert trackers.members.join(
+    assert trackers.members.add_dialog_within_limit(
         b"all\0", read_dialog_id(ended.encoded_record), hash32, 0, WALL_MS // 1_000
     )
     assert trackers.one.create(
@@ -1183,7 +1192,7 @@ def test_sweep_removes_profile_members_without_dialog(trackers):
     over = trackers.create(4)
     assert over.on_failure(486)
     member = read_dialog_id(over.encoded_record), trackers.table.hash_key(over.key)
-    assert trackers.members.join(b"all\0", *member, 0, WALL_MS // 1_000)
+    assert trackers.members.add_dialog_within_limit(b"all\0", *member, 0, WALL_MS // 1_000)
     sweep = DialogSweep(trackers.other)
     assert sweep.remove_stale_profile_members() == 0, "a member that has just joined is kept"
     trackers.other.store.set_time(WALL_MS + 6_000)
@@ -1243,7 +1252,9 @@ def test_tombstone_version_exceeds_version_written_by_fast_clock(tmp_path):
     assert dialog.on_failure(486)
     ahead = dialog.record()
     ahead.version += 1 << 40
-    assert table.commit(dialog.key, dialog.commit_stamp, encode(ahead), ahead.next_check_at, 0)
+    assert table.commit(
+        dialog.key, dialog.commit_stamp, encode_dialog_record(ahead), ahead.next_check_at, 0
+    )
     assert trackers.other.store.remove_dialog_if_finished(dialog.key)
     left = trackers.one.get_dialog(dialog.key)
     assert is_dialog_tombstone(left.encoded_record)
@@ -1343,8 +1354,8 @@ T0 = 1_700_000_000
 TIMER_SETTINGS = DialogTimerSettings(
     options_ping_interval_s=30,
     reinvite_ping_interval_s=300,
-    race_condition_timeout_s=5,
-    delete_delay=7,
+    cancel_2xx_race_timeout_s=5,
+    ended_dialog_retention_s=7,
 )
 
 
@@ -1359,15 +1370,15 @@ def test_each_callee_has_its_own_ack_timeout():
     """This also applies if the call was confirmed with a callee that has since hung up."""
     record, waits = confirmed_record(), DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=waits, answered_at_ms=(T0 + s) * 1_000) for s in (0, 20)]
-    assert due_end_reason(record, T0 + 79, TIMER_SETTINGS) == EndReason.NONE
-    assert due_end_reason(record, T0 + 80, TIMER_SETTINGS) == EndReason.SETUP_TIMEOUT
+    assert reason_to_end_call_now(record, T0 + 79, TIMER_SETTINGS) == EndReason.NONE
+    assert reason_to_end_call_now(record, T0 + 80, TIMER_SETTINGS) == EndReason.SETUP_TIMEOUT
 
 
 def test_one_confirmed_callee_prevents_ack_timeout():
     record = confirmed_record()
     states = DialogState.CONFIRMED, DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=s, answered_at_ms=T0 * 1_000) for s in states]
-    assert due_end_reason(record, T0 + 60, TIMER_SETTINGS) == EndReason.NONE
+    assert reason_to_end_call_now(record, T0 + 60, TIMER_SETTINGS) == EndReason.NONE
 
 
 def test_bridged_end_of_dialog_is_not_pinged():
@@ -1383,17 +1394,20 @@ def test_missing_session_refresh_ends_call():
     A party that has left the call need not refresh.
     """
     record, sides = confirmed_record(), (SessionTimer(600, T0, b"UPDATE"), SessionTimer(90, T0))
-    record.session_timers = encode_session_timers(dict(zip((True, False), sides, strict=True)))
+    record.session_timer_state = encode_session_timers(dict(zip((True, False), sides, strict=True)))
     record.next_check_at = next_check_time(record, T0, TIMER_SETTINGS)
     assert (record.next_check_at, pings_due(record, record.next_check_at, TIMER_SETTINGS)) == (
         T0 + 60,
         [],
     )
-    ends = [due_end_reason(record, T0 + seconds, TIMER_SETTINGS) for seconds in (59, 60)]
+    ends = [reason_to_end_call_now(record, T0 + seconds, TIMER_SETTINGS) for seconds in (59, 60)]
     assert ends == [EndReason.NONE, EndReason.PING_TIMEOUT]
     record.bridge_state = Bridge(b"to").encode()
     record.next_check_at = next_check_time(record, T0, TIMER_SETTINGS)
-    assert (record.next_check_at, due_end_reason(record, record.next_check_at, TIMER_SETTINGS)) == (
+    assert (
+        record.next_check_at,
+        reason_to_end_call_now(record, record.next_check_at, TIMER_SETTINGS),
+    ) == (
         T0 + 300,
         EndReason.NONE,
     )
@@ -1406,7 +1420,9 @@ def test_missing_session_refresh_ends_call():
 def test_options_ping_does_not_replace_session_refresh(method):
     """OPTIONS does not refresh a session (RFC 4028 §2), and both are often due together."""
     record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE)
-    record.session_timers = encode_session_timers({True: SessionTimer(600, T0, method.encode())})
+    record.session_timer_state = encode_session_timers(
+        {True: SessionTimer(600, T0, method.encode())}
+    )
     record.next_check_at = next_check_time(record, T0 + 270, TIMER_SETTINGS)
     assert pings_due(record, T0 + 300, TIMER_SETTINGS) == [
         DialogKeepalivePing(True, method),
@@ -1449,14 +1465,14 @@ def test_answered_call_ends_when_lifetime_expires(state):
     record = confirmed_record()
     record.state = state
     assert record.next_check_at == T0 + 3_600
-    assert due_end_reason(record, T0 + 3_599, TIMER_SETTINGS) == EndReason.NONE
+    assert reason_to_end_call_now(record, T0 + 3_599, TIMER_SETTINGS) == EndReason.NONE
     end = EndReason.LIFETIME_TIMEOUT if state == DialogState.CONFIRMED else EndReason.NONE
-    assert due_end_reason(record, T0 + 3_600, TIMER_SETTINGS) == end
+    assert reason_to_end_call_now(record, T0 + 3_600, TIMER_SETTINGS) == end
 
 
 def test_due_time_of_zero_means_never():
     record = replace(confirmed_record(at.FLAG_OPTIONS_PING_CALLER), timeout_at=0, next_check_at=0)
-    assert due_end_reason(record, T0 + 30, TIMER_SETTINGS) == EndReason.NONE
+    assert reason_to_end_call_now(record, T0 + 30, TIMER_SETTINGS) == EndReason.NONE
     assert pings_due(record, T0 + 30, TIMER_SETTINGS) == []
     assert next_check_time(replace(record, flags=0), T0, TIMER_SETTINGS) == 0
 
@@ -1495,14 +1511,15 @@ def test_unacknowledged_call_is_due_at_ack_timeout():
     record.state = DialogState.CONFIRMED_NA
     assert next_check_time(record, T0, TIMER_SETTINGS) == T0 + 60
     record.callees = [Leg(b"a", state=DialogState.EARLY), Leg(b"b", state=DialogState.CONFIRMED_NA)]
-    confirm_without_ack(record)
+    confirm_dialog_without_ack(record)
     assert [leg.state for leg in record.callees] == [DialogState.EARLY, DialogState.CONFIRMED]
     assert next_check_time(record, T0, TIMER_SETTINGS) == record.timeout_at
 
 
 def test_dialog_timers_use_configured_intervals(tmp_path):
     trackers = TrackerPair(
-        tmp_path, timer_settings=DialogTimerSettings(options_ping_interval_s=17, delete_delay=9)
+        tmp_path,
+        timer_settings=DialogTimerSettings(options_ping_interval_s=17, ended_dialog_retention_s=9),
     )
     dialog = trackers.one.create(invite(), b"s:1", at.FLAG_OPTIONS_PING_CALLER)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
@@ -1521,12 +1538,12 @@ def test_dialog_due_for_another_reason_is_not_pinged(after):
 
 
 def test_cancel_race_ends_call_only_with_end_on_race_flag():
-    record = confirmed_record(at.FLAG_CANCEL_CROSSED_2XX | at.FLAG_END_ON_CANCEL_RACE)
+    record = confirmed_record(at.FLAG_CANCEL_CROSSED_2XX | at.FLAG_END_IF_CANCEL_CROSSES_2XX)
     assert record.next_check_at == T0 + 5
-    assert due_end_reason(record, T0 + 4, TIMER_SETTINGS) == EndReason.NONE
-    assert due_end_reason(record, T0 + 5, TIMER_SETTINGS) == EndReason.SIP_RACE_CONDITION
+    assert reason_to_end_call_now(record, T0 + 4, TIMER_SETTINGS) == EndReason.NONE
+    assert reason_to_end_call_now(record, T0 + 5, TIMER_SETTINGS) == EndReason.SIP_RACE_CONDITION
     assert (
-        due_end_reason(confirmed_record(at.FLAG_CANCEL_CROSSED_2XX), T0 + 5, TIMER_SETTINGS)
+        reason_to_end_call_now(confirmed_record(at.FLAG_CANCEL_CROSSED_2XX), T0 + 5, TIMER_SETTINGS)
         == EndReason.NONE
     )
 
@@ -1537,7 +1554,7 @@ def test_requested_termination_is_due_immediately_in_any_state():
     assert record.next_check_at == T0
     for state in (DialogState.EARLY, DialogState.CONFIRMED):
         record.state = state
-        assert due_end_reason(record, T0, TIMER_SETTINGS) == EndReason.FAILED
+        assert reason_to_end_call_now(record, T0, TIMER_SETTINGS) == EndReason.FAILED
 
 
 def test_2xx_does_not_change_reason_of_requested_termination(trackers):
@@ -1546,15 +1563,18 @@ def test_2xx_does_not_change_reason_of_requested_termination(trackers):
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert (record.end_reason, record.next_check_at) == (EndReason.MI_TERMINATION, WALL_MS // 1_000)
-    assert due_end_reason(dialog.record(), T0, TIMER_SETTINGS) == EndReason.MI_TERMINATION
+    assert reason_to_end_call_now(dialog.record(), T0, TIMER_SETTINGS) == EndReason.MI_TERMINATION
 
 
 def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     """For a bridged leg of a transfer, the pending work is the next check by a worker."""
     record = DialogRecord(b"call\0tag", state=DialogState.DELETED, ended_ms=T0 * 1000)
     assert next_check_time(record, T0, TIMER_SETTINGS) == T0 + 7
-    assert [is_dialog_removable(encode(record), T0 + now, 7) for now in (6, 7)] == [False, True]
-    at_once = DialogTimerSettings(delete_delay=0)
+    assert [is_dialog_removable(encode_dialog_record(record), T0 + now, 7) for now in (6, 7)] == [
+        False,
+        True,
+    ]
+    at_once = DialogTimerSettings(ended_dialog_retention_s=0)
     for flag, due, timeout_s in (
         (at.BYE_PENDING_FLAGS, 12, 40),
         (at.FLAG_USES_MEDIA_RELAY, 12, 300),
@@ -1563,7 +1583,9 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
         record.flags = flag
         assert next_check_time(record, T0 + 9, at_once) == T0 + due
         seconds = (timeout_s - 1, timeout_s)
-        assert [is_dialog_removable(encode(record), T0 + now, 0) for now in seconds] == [
+        assert [
+            is_dialog_removable(encode_dialog_record(record), T0 + now, 0) for now in seconds
+        ] == [
             False,
             True,
         ]
@@ -1575,7 +1597,7 @@ def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
     calls, crowded = [], []
     for number in range(90):
         calls.append(trackers.create(number))
-        crowded.append(sweep.is_table_nearly_full)
+        crowded.append(sweep.is_dialog_table_nearly_full)
     assert crowded.count(False) == 75
     for call in calls[:10]:
         assert call.on_failure(486)
@@ -1596,12 +1618,12 @@ def test_only_gateway_channels_are_divided_between_nodes(trackers):
         profiles.make_table_key(*profile)
         for profile in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))
     ]
-    assert [profiles.add_member(key, bytes(16), 1, 5, 0) for key in keys] == [True, True, False]
+    assert [profiles.add_dialog(key, bytes(16), 1, 5, 0) for key in keys] == [True, True, False]
 
 
 def test_profile_values_exclude_profile_with_longer_name(trackers):
     profiles = DialogProfiles(trackers.members, ("user", "users"), ())
     for name in (b"user", b"users"):
-        assert profiles.add_member(profiles.make_table_key(name, b"of " + name), bytes(16), 1, 0, 0)
+        assert profiles.add_dialog(profiles.make_table_key(name, b"of " + name), bytes(16), 1, 0, 0)
     assert profiles.dialog_counts_by_value(b"user", 0) == [(b"of user", 1)]
     assert profiles.count_dialogs(b"user", None, 0) == 1

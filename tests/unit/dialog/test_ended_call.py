@@ -6,12 +6,18 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from proxy.dialog.decoded import DialogRecord, encode
+from proxy.dialog.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.ended_call import call_history_event, encode_call_event, user_at_host
 from proxy.dialog.layout import FLAG_CALLER_ANONYMOUS
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.history import MAX_TEXT_BYTES, EventCategory, EventKind, History, HistoryEvent
-from proxy.shm.history_codec import add_answered_call
+from proxy.shm.history import (
+    MAX_BYTES_PER_TEXT_FIELD,
+    EventCategory,
+    EventKind,
+    History,
+    HistoryEvent,
+)
+from proxy.shm.history_codec import add_answered_call_to_history
 
 URIS = st.builds(
     b"".join,
@@ -37,13 +43,16 @@ def test_answered_call_is_stored_once_and_found_by_each_key(
     record.from_uri, record.to_uri, record.source, record.state = caller, callee, source, 5
     record.gateways_tried = b"south"
     history = History.create(None, MIN_FILE_BYTES)
-    body = encode_call_event(record.key, encode(record), 7)
-    parties = user_at_host(caller), user_at_host(callee), source, call_id[:MAX_TEXT_BYTES]
+    body = encode_call_event(record.key, encode_dialog_record(record), 7)
+    parties = user_at_host(caller), user_at_host(callee), source, call_id[:MAX_BYTES_PER_TEXT_FIELD]
     duration_ms = min(max(talked_ms, 0), 0xFFFF_FFFF)
     event = HistoryEvent(EventKind.CALL, record.created_ms, *parties, gateways=b"south", code=200)
     event = event._replace(duration_ms=duration_ms, node=7)
     assert HistoryEvent.decode(body) == event
-    assert [add_answered_call(history.ring, body), history.add(event)] == [True, False]
+    assert [add_answered_call_to_history(history.ring_buffer, body), history.add(event)] == [
+        True,
+        False,
+    ]
     later = event._replace(at_ms=event.at_ms + 1)  # another call with the same key
     assert history.add(later)
     assert list(history.newest_events_in_category(EventCategory.GATEWAY_CALLS)) == [later, event]
@@ -80,7 +89,7 @@ def test_event_names_rejecting_party_unless_call_was_answered():
         (b"sip:example.com", b"example.com"),
         (b"alice@example.com", b"alice@example.com"),
         (b"sip:a@192.0.2.9:9090", b"a@192.0.2.9"),
-        (b"sip:" + b"x" * 300, b"x" * MAX_TEXT_BYTES),
+        (b"sip:" + b"x" * 300, b"x" * MAX_BYTES_PER_TEXT_FIELD),
     ],
 )
 def test_address_is_extracted_from_uri(uri, address):

@@ -9,8 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.dialog import layout
-from proxy.dialog.decoded import DIALOG_LAYOUT, DialogRecord, Leg, decode, encode
-from proxy.dialog.fields import copy_with_extension, read_extension
+from proxy.dialog.decoded import (
+    DIALOG_LAYOUT,
+    DialogRecord,
+    Leg,
+    decode_dialog_record,
+    encode_dialog_record,
+)
+from proxy.dialog.fields import copy_with_extension_field, read_extension_field_value
 from proxy.dialog.record import copy_with_dialog_string
 from proxy.dialog.replica import make_dialog_tombstone
 from proxy.errors import CorruptRecord
@@ -28,35 +34,37 @@ def full_record() -> DialogRecord:
 
 @given(st.lists(CHANGES, max_size=8))
 def test_changes_in_place_equal_changes_of_the_decoded_record(changes):
-    payload = encode(full_record())
-    expected = decode(KEY, payload)
+    payload = encode_dialog_record(full_record())
+    expected = decode_dialog_record(KEY, payload)
     for name, value in changes:
-        payload = copy_with_extension(payload, name, value)
-        expected = replace(expected, **{DIALOG_LAYOUT.field_by_extension_name[name]: value})
-        assert read_extension(payload, name) == value
-        assert decode(KEY, payload) == expected
+        payload = copy_with_extension_field(payload, name, value)
+        expected = replace(expected, **{DIALOG_LAYOUT.attribute_by_stored_key[name]: value})
+        assert read_extension_field_value(payload, name) == value
+        assert decode_dialog_record(KEY, payload) == expected
 
 
 def test_unchanged_fields_return_the_same_object():
-    payload = copy_with_extension(encode(full_record()), b"number", b"+4930")
-    assert copy_with_extension(payload, b"number", b"+4930") is payload
-    assert copy_with_extension(payload, b"absent", b"") is payload
+    payload = copy_with_extension_field(encode_dialog_record(full_record()), b"number", b"+4930")
+    assert copy_with_extension_field(payload, b"number", b"+4930") is payload
+    assert copy_with_extension_field(payload, b"absent", b"") is payload
 
 
 def test_tombstone_with_a_length_but_no_data_has_no_fields():
-    tombstone = make_dialog_tombstone(encode(full_record()))
+    tombstone = make_dialog_tombstone(encode_dialog_record(full_record()))
     tombstone[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSION_FIELDS_INDEX] = 11
-    assert read_extension(bytes(tombstone), b"media") == b""
+    assert read_extension_field_value(bytes(tombstone), b"media") == b""
 
 
 def test_truncated_list_and_oversized_value_are_rejected():
     with pytest.raises(CorruptRecord):
-        read_extension(
-            copy_with_dialog_string(encode(full_record()), layout.EXTENSION_FIELDS_INDEX, b"no"),
+        read_extension_field_value(
+            copy_with_dialog_string(
+                encode_dialog_record(full_record()), layout.EXTENSION_FIELDS_INDEX, b"no"
+            ),
             b"media",
         )
     with pytest.raises(CorruptRecord):
-        copy_with_extension(encode(full_record()), b"media", bytes(0xFFFF))
+        copy_with_extension_field(encode_dialog_record(full_record()), b"media", bytes(0xFFFF))
 
 
 def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
@@ -64,13 +72,19 @@ def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
     dialog = node.tracker.create(invite(), b"s:1")
     node.dialog().set_extension(b"media", b"relay")
     dialog.set_extension(b"branches", b"two")
-    assert dialog.edit_encoded_record(lambda payload: copy_with_extension(payload, b"number", b"1"))
+    assert dialog.edit_encoded_record(
+        lambda payload: copy_with_extension_field(payload, b"number", b"1")
+    )
     assert not dialog.edit_encoded_record(lambda payload: payload)
     assert dialog.extension(b"branches") == b"two"
     dialog.stage_extension_field(b"branches", b"")
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (record.media_relay_state, record.outgoing_called_number, record.unknown_extensions) == (
+    assert (
+        record.media_relay_state,
+        record.outgoing_called_number,
+        record.unknown_extension_fields,
+    ) == (
         b"relay",
         b"1",
         [],

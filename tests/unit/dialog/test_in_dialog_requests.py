@@ -20,7 +20,7 @@ from proxy.dialog.cseq_shift import (
     forwarded_cseq,
     original_cseq,
 )
-from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.local_requests import (
     HEADER_LINES_PATTERN,
     RequestContent,
@@ -30,7 +30,7 @@ from proxy.dialog.local_requests import (
 from proxy.dialog.record import dialog_key
 from proxy.dialog.record_checks import is_valid_dialog_record
 from proxy.errors import BadMessage
-from proxy.features.dialog_tracking.cseq import _with_initial_cseq_shift
+from proxy.features.dialog_tracking.cseq import _dialog_record_with_cseq_offset
 from proxy.shm.named_values import encode_pairs
 from proxy.sip.header_ids import CONTACT, ROUTE
 from proxy.sip.headers import parse_name_addr
@@ -182,7 +182,7 @@ class Direction:
 
     @property
     def payload(self) -> bytes:
-        return encode(DialogRecord(key=KEY, callees=[self.leg]))
+        return encode_dialog_record(DialogRecord(key=KEY, callees=[self.leg]))
 
     def note(self, number: int) -> None:
         if self.to_caller:
@@ -256,7 +256,7 @@ def test_cseq_increases_for_any_mix_of_forwarded_and_generated(seed):
 def test_cseq_generation_stops_at_maximum(to_caller):
     leg = Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)
     assert [allocate_cseq(leg, to_caller) for _ in range(2)] == [0x7FFFFFFF, 0]
-    assert is_valid_dialog_record(encode(DialogRecord(KEY, callees=[leg]))), (
+    assert is_valid_dialog_record(encode_dialog_record(DialogRecord(KEY, callees=[leg]))), (
         "peers accept the record"
     )
 
@@ -272,12 +272,12 @@ def test_response_to_resent_request_gets_original_cseq(to_caller):
 
 def test_cseq_offset_continues_from_renumbered_invite():
     record = call()
-    payload = bytes(_with_initial_cseq_shift(b"b-tag", 5, 9, encode(record)))
-    assert _with_initial_cseq_shift(b"b-tag", 6, 20, payload) is None, (
+    payload = bytes(_dialog_record_with_cseq_offset(b"b-tag", 5, 9, encode_dialog_record(record)))
+    assert _dialog_record_with_cseq_offset(b"b-tag", 6, 20, payload) is None, (
         "the offset is already stored"
     )
-    assert _with_initial_cseq_shift(b"nobody", 5, 9, payload) is None
-    assert last_sent_cseq(decode(record.key, payload).callees[0], False) == 9
+    assert _dialog_record_with_cseq_offset(b"nobody", 5, 9, payload) is None
+    assert last_sent_cseq(decode_dialog_record(record.key, payload).callees[0], False) == 9
     for number, sent in ((5, 9), (6, 10), (8, 12)):
         assert forwarded_cseq(payload, LEG_AT, False, number) == sent
         assert original_cseq(payload, LEG_AT, False, sent) == number
@@ -286,11 +286,13 @@ def test_cseq_offset_continues_from_renumbered_invite():
 @pytest.mark.parametrize("to_caller", [False, True])
 @pytest.mark.parametrize(("last", "since"), [(9, 4), (4, 9)])
 def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, since):
-    leg = Leg(caller_cseq=2, cseq=3, old_cseq_shift_to_callee=5, old_cseq_shift_to_caller=5)
+    leg = Leg(
+        caller_cseq=2, cseq=3, previous_cseq_offset_to_callee=5, previous_cseq_offset_to_caller=5
+    )
     assert (last_received_cseq(leg, True), last_received_cseq(leg, False)) == (2, 3)
     assert last_sent_cseq(leg, to_caller) == last_received_cseq(leg, not to_caller)
     adjust_cseq_shift_for_new_peer(leg, to_caller, last, since)
-    payload = encode(DialogRecord(KEY, callees=[leg]))
+    payload = encode_dialog_record(DialogRecord(KEY, callees=[leg]))
     assert [forwarded_cseq(payload, LEG_AT, to_caller, since + n) for n in (0, 1)] == [since, 10]
     assert last_sent_cseq(leg, to_caller) == 9
     assert allocate_cseq(leg, to_caller) == 10
@@ -300,7 +302,7 @@ def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, 
 def test_cseq_offset_is_stored_in_record():
     direction = Direction(False, 5)
     direction.generate()
-    assert decode(KEY, direction.payload).callees[0] == direction.leg
+    assert decode_dialog_record(KEY, direction.payload).callees[0] == direction.leg
 
 
 def test_each_party_sees_from_and_to_of_its_own_invite():

@@ -11,17 +11,24 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog import layout
-from proxy.dialog.decoded import DialogRecord, Leg, RecordLayout, decode, encode, extension_field
+from proxy.dialog.decoded import (
+    DialogRecord,
+    DialogRecordLayout,
+    Leg,
+    declare_extension_field,
+    decode_dialog_record,
+    encode_dialog_record,
+)
 from proxy.dialog.record import (
     copy_with_added_leg,
     copy_with_dialog_string,
     copy_with_leg_string,
-    dialog_gauge_increment,
     dialog_key,
     find_leg_offset,
     format_dialog_id,
     is_record_well_formed,
     new_dialog_record,
+    packed_dialog_count_increment,
     read_dialog_string,
     read_leg_string,
 )
@@ -39,7 +46,7 @@ def full_record() -> DialogRecord:
         key=KEY,
         node=7,
         dialog_id_epoch=0x68E4F2A1,
-        dialog_id_number=2**40 + 5,
+        dialog_id_serial_number=2**40 + 5,
         state=4,
         version=2**63 + 1,
         owner_node=8,
@@ -69,9 +76,9 @@ def full_record() -> DialogRecord:
 
 def test_record_round_trip():
     record = full_record()
-    payload = encode(record)
+    payload = encode_dialog_record(record)
     assert is_record_well_formed(payload)
-    assert decode(KEY, payload) == record
+    assert decode_dialog_record(KEY, payload) == record
     assert record.did == "7.68e4f2a1.10000000005"
     assert format_dialog_id(payload) == record.did.encode()
     assert record.call_id == b"a84b4c76e66710@pc33.example.com"
@@ -85,9 +92,9 @@ def test_dialog_id_text_is_same_from_payload_and_record(counter, epoch, node):
     edges = 0x8000_0010_0000_0010, 0x8000_000F_0000_000F
     for number in (counter & ~(1 << 63), counter | 1 << 63, *edges):
         record = DialogRecord(
-            KEY, node=node, dialog_id_epoch=epoch, dialog_id_number=number, state=1
+            KEY, node=node, dialog_id_epoch=epoch, dialog_id_serial_number=number, state=1
         )
-        assert format_dialog_id(encode(record)) == record.did.encode()
+        assert format_dialog_id(encode_dialog_record(record)) == record.did.encode()
 
 
 def test_new_payload_equals_encoded_record():
@@ -96,8 +103,8 @@ def test_new_payload_equals_encoded_record():
     ) * 3
     wide, narrow = (2**63 + 11, 2**15 + 3, 2**40 + 12), [2**31 - n for n in range(13, 18)]
     payload = new_dialog_record(bytes(range(14)) + b"\0\0", *wide, *narrow, strings)
-    record = decode(KEY, payload)
-    assert encode(record) == payload
+    record = decode_dialog_record(KEY, payload)
+    assert encode_dialog_record(record) == payload
     assert (record.state, record.version, record.owner_node, record.created_ms) == (1, *wide)
     assert [
         record.next_check_at,
@@ -132,26 +139,26 @@ def test_record_may_exceed_64_kib():
     record = full_record()
     record.callees = [Leg(b"t%d" % n, route_set=b"r" * 999, sdp=b"s" * 4_096) for n in range(15)]
     payload = copy_with_added_leg(
-        encode(record), 2, 2**31 - 1, 2**40, b"last", b"c", b"", b"s", b"d", b""
+        encode_dialog_record(record), 2, 2**31 - 1, 2**40, b"last", b"c", b"", b"s", b"d", b""
     )
     last = Leg(b"last", b"c", b"", b"s", 2, caller_cseq=2**31 - 1, answered_at_ms=2**40)
     last.destination = b"d"
     record.callees.append(last)
-    assert payload == encode(record)
+    assert payload == encode_dialog_record(record)
     leg = find_leg_offset(payload, b"last")
     assert leg == layout.RECORD_HEADER_BYTES + 15 * layout.LEG_HEADER_BYTES
     record.to_uri, last.contact = b"sip:x", b"sip:y"
     payload = copy_with_dialog_string(payload, layout.TO_URI_INDEX, b"sip:x")
     payload = copy_with_leg_string(payload, leg, layout.LEG_CONTACT_INDEX, b"sip:y")
-    assert (payload, decode(KEY, payload)) == (encode(record), record)
+    assert (payload, decode_dialog_record(KEY, payload)) == (encode_dialog_record(record), record)
     assert is_valid_dialog_record(payload)
     last.contact = b"sip:\n"
-    assert not is_valid_dialog_record(encode(record))
+    assert not is_valid_dialog_record(encode_dialog_record(record))
     beyond = bytearray(payload)
     beyond[leg + layout.LEG_STRINGS_OFFSET + 2] += 1
     assert not is_record_well_formed(bytes(beyond))
     assert DialogCodec().is_valid_body(
-        bytes(make_dialog_tombstone(encode(replace(record, state=5))))
+        bytes(make_dialog_tombstone(encode_dialog_record(replace(record, state=5))))
     )
     assert is_record_well_formed(
         new_dialog_record(bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"x" * 40_000,) * 2)
@@ -171,7 +178,7 @@ def test_any_string_field_can_be_replaced_in_payload():
         record.variables = {}
         record.profiles = []
         value = bytes(rng.choice((0, 1, 20)))
-        payload = encode(record)
+        payload = encode_dialog_record(record)
         if record.callees and rng.random() < 0.6:
             leg_index = rng.randrange(len(record.callees))
             field, name = rng.choice(((1, "contact"), (2, "route_set"), (3, "socket")))
@@ -186,39 +193,44 @@ def test_any_string_field_can_be_replaced_in_payload():
             field, name = rng.choice(((0, "from_uri"), (1, "to_uri"), (5, "sharing_tag")))
             payload = copy_with_dialog_string(payload, field, value)
             setattr(record, name, value)
-        assert decode(KEY, payload) == record
+        assert decode_dialog_record(KEY, payload) == record
 
 
 @dataclass(slots=True)
 class NextLeg(Leg):
     """A `Leg` with an extra field, as a future version might define it."""
 
-    colour: bytes = extension_field(b"colour")
+    colour: bytes = declare_extension_field(b"colour")
 
 
 def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
-    form = RecordLayout(NextLeg, layout.LEG_STRING_FIELD_COUNT)
+    form = DialogRecordLayout(NextLeg, layout.LEG_STRING_FIELD_COUNT)
     texts = form.encode_fields(bytearray(layout.LEG_HEADER_BYTES), NextLeg(b"bob", colour=b"red"))
     record = full_record()
-    record.callees = [Leg(b"bob", unknown_extensions=decode_pairs(texts[-1]))]
-    record.unknown_extensions = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
-    payload = copy_with_added_leg(encode(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b"")
+    record.callees = [Leg(b"bob", unknown_extension_fields=decode_pairs(texts[-1]))]
+    record.unknown_extension_fields = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
+    payload = copy_with_added_leg(
+        encode_dialog_record(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b""
+    )
     payload = copy_with_dialog_string(
         copy_with_dialog_string(payload, layout.TO_URI_INDEX, b"x" * 99),
         layout.CALLER_SDP_INDEX,
         b"",
     )
     assert is_valid_dialog_record(payload)
-    dialog_record = decode(KEY, payload)
-    assert dialog_record.unknown_extensions == record.unknown_extensions
-    assert [leg.unknown_extensions for leg in dialog_record.callees] == [[(b"colour", b"red")], []]
-    assert decode(KEY, encode(dialog_record)) == dialog_record
+    dialog_record = decode_dialog_record(KEY, payload)
+    assert dialog_record.unknown_extension_fields == record.unknown_extension_fields
+    assert [leg.unknown_extension_fields for leg in dialog_record.callees] == [
+        [(b"colour", b"red")],
+        [],
+    ]
+    assert decode_dialog_record(KEY, encode_dialog_record(dialog_record)) == dialog_record
     read = form.decode_fields(
         bytes(layout.LEG_HEADER_BYTES),
         lambda at: read_leg_string(payload, layout.RECORD_HEADER_BYTES, at),
     )
     assert NextLeg(**read).colour == b"red"
-    for encoded in (payload, encode(DialogRecord(KEY))):
+    for encoded in (payload, encode_dialog_record(DialogRecord(KEY))):
         assert not is_valid_dialog_record(
             copy_with_dialog_string(encoded, layout.EXTENSION_FIELDS_INDEX, b"no list")
         )
@@ -226,17 +238,17 @@ def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
 
 def test_tombstone_written_by_0_1_0_is_read_as_ended():
     record = full_record()
-    record.state, record.unknown_extensions = 5, [(b"media", b"v=0")]
-    left = make_dialog_tombstone(encode(record))
+    record.state, record.unknown_extension_fields = 5, [(b"media", b"v=0")]
+    left = make_dialog_tombstone(encode_dialog_record(record))
     # that version does not know this length
     left[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSION_FIELDS_INDEX] = 11
     assert DialogCodec().is_valid_body(bytes(left))
-    assert decode(KEY, bytes(left)).unknown_extensions == []
+    assert decode_dialog_record(KEY, bytes(left)).unknown_extension_fields == []
     assert read_dialog_string(bytes(left), layout.EXTENSION_FIELDS_INDEX) == b""
 
 
 def test_corruption_is_detected():
-    payload = encode(full_record())
+    payload = encode_dialog_record(full_record())
     for size in range(len(payload)):
         assert not is_record_well_formed(payload[:size])
     for where in (
@@ -250,32 +262,35 @@ def test_corruption_is_detected():
         bad = bytearray(payload)
         bad[rng.randrange(len(bad))] = rng.randrange(256)
         try:
-            decode(KEY, bytes(bad))
+            decode_dialog_record(KEY, bytes(bad))
         except (CorruptRecord, ValueError):
             continue
     with pytest.raises(CorruptRecord):
-        decode(KEY, b"")
+        decode_dialog_record(KEY, b"")
 
 
 def test_legs_with_overlapping_strings_are_rejected():
     """Changing one leg's strings would corrupt those of the other leg."""
-    payload = bytearray(encode(DialogRecord(KEY, callees=[Leg(b"a", state=2)] * 2)))
+    payload = bytearray(encode_dialog_record(DialogRecord(KEY, callees=[Leg(b"a", state=2)] * 2)))
     assert is_valid_dialog_record(bytes(payload))
     payload[layout.RECORD_HEADER_BYTES + layout.LEG_STRINGS_OFFSET] += 1
     assert not is_valid_dialog_record(bytes(payload))
 
 
 def test_oversized_fields_are_rejected():
-    payload, long = encode(full_record()), b"x" * 0x10000
+    payload, long = encode_dialog_record(full_record()), b"x" * 0x10000
     for field in (layout.FROM_URI_INDEX, layout.TO_URI_INDEX):
         grown = copy_with_dialog_string(payload, field, long[1:])
-        assert (read_dialog_string(grown, field), decode(KEY, grown).callees) == (
+        assert (read_dialog_string(grown, field), decode_dialog_record(KEY, grown).callees) == (
             long[1:],
             full_record().callees,
         )
         with pytest.raises(CorruptRecord, match="longer than 65535"):
             copy_with_dialog_string(payload, field, long)
-    assert decode(KEY, encode(DialogRecord(KEY, to_uri=long[1:]))).to_uri == long[1:]
+    assert (
+        decode_dialog_record(KEY, encode_dialog_record(DialogRecord(KEY, to_uri=long[1:]))).to_uri
+        == long[1:]
+    )
     assert is_record_well_formed(
         copy_with_added_leg(payload, 2, 1, 1, b"tag", b"", long[1:], b"", b"", b"")
     )
@@ -285,7 +300,7 @@ def test_oversized_fields_are_rejected():
         record = full_record()
         setattr(record, name, value)
         with pytest.raises(CorruptRecord, match="than"):
-            encode(record)
+            encode_dialog_record(record)
 
 
 def test_name_value_list_encoding():
@@ -306,15 +321,24 @@ def test_name_value_list_encoding():
 def test_peers_accept_record_with_maximum_length_names():
     record = full_record()
     record.variables = {b"n" * 255: b"v"}
-    name, value = b"p" * bounds.MAX_PROFILE_NAME_BYTES, b"v" * bounds.MAX_PROFILE_VALUE_BYTES
+    name, value = (
+        b"p" * bounds.MAX_DIALOG_PROFILE_NAME_BYTES,
+        b"v" * bounds.MAX_DIALOG_PROFILE_VALUE_BYTES,
+    )
     for profile, is_taken in (
         ((name, value), 1),
         ((name + b"p", b""), 0),
         ((b"", value + b"v"), 0),
     ):
         record.profiles = [profile]
-        assert is_valid_dialog_record(encode(record)) == is_taken
+        assert is_valid_dialog_record(encode_dialog_record(record)) == is_taken
 
 
 def test_gauge_units_per_dialog_state():
-    assert [dialog_gauge_increment(state) for state in range(1, 6)] == [0, 1, 1 << 16, 1 << 16, 0]
+    assert [packed_dialog_count_increment(state) for state in range(1, 6)] == [
+        0,
+        1,
+        1 << 16,
+        1 << 16,
+        0,
+    ]

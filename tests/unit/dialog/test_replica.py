@@ -15,7 +15,7 @@ from proxy.cluster.store import ExpiryCutoffs
 from proxy.dialog import layout as at
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.deadlines import DialogTimerSettings
-from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record_checks import is_valid_dialog_entry, is_valid_dialog_key
@@ -48,7 +48,7 @@ def record(**more: Any) -> DialogRecord:
         KEY,
         node=1,
         dialog_id_epoch=7,
-        dialog_id_number=3,
+        dialog_id_serial_number=3,
         state=DialogState.CONFIRMED,
         version=9 << 16,
         owner_node=1,
@@ -69,7 +69,7 @@ def record(**more: Any) -> DialogRecord:
 
 
 def body(**more: Any) -> bytes:
-    return encode(record(**more))
+    return encode_dialog_record(record(**more))
 
 
 def ended(**more: Any) -> bytes:
@@ -83,7 +83,7 @@ def record_of(
         version=version,
         owner_node=owner,
         created_ms=CREATED + created,
-        dialog_id_number=counter,
+        dialog_id_serial_number=counter,
         answered_ms=CREATED + 9 if answered else 0,
         state=DialogState.DELETED if end else DialogState.CONFIRMED,
         flags=at.FLAG_CDR_WRITE_STARTED if end > 1 else 0,
@@ -125,9 +125,11 @@ def test_merge_is_idempotent(a, b):
 
 @given(BODIES, BODIES)
 def test_different_records_have_different_fingerprints(a, b):
-    assert (CODEC.fingerprints(a) == CODEC.fingerprints(b)) == (a == b)
-    live, dead = CODEC.fingerprints(a)
-    is_over = decode(KEY, a).state == DialogState.DELETED
+    assert (
+        CODEC.live_and_tombstone_fingerprints(a) == CODEC.live_and_tombstone_fingerprints(b)
+    ) == (a == b)
+    live, dead = CODEC.live_and_tombstone_fingerprints(a)
+    is_over = decode_dialog_record(KEY, a).state == DialogState.DELETED
     assert (live == 0, dead == 0) == (is_over, not is_over)
 
 
@@ -151,9 +153,9 @@ def test_different_records_have_different_fingerprints(a, b):
         (body(version=1, created_ms=CREATED + 1), bytes(make_dialog_tombstone(ended(version=2)))),
         # in the same millisecond, on two nodes
         (body(version=1, node=2, answered_ms=0), body(version=2)),
-        (body(version=1, dialog_id_number=4, answered_ms=0), body(version=2)),
+        (body(version=1, dialog_id_serial_number=4, answered_ms=0), body(version=2)),
         (
-            body(dialog_id_number=4),
+            body(dialog_id_serial_number=4),
             ended(callees=[Leg(b"to", state=5, flags=at.LEG_FLAG_BYE_SEEN)]),
         ),
     ],
@@ -183,7 +185,7 @@ def test_call_end_survives_merge_with_higher_version(flags):
     both = CODEC.merge(live, over)
     assert both == CODEC.merge(over, live)
     assert CODEC.is_valid_body(both)
-    dialog_record = decode(KEY, both)
+    dialog_record = decode_dialog_record(KEY, both)
     assert (dialog_record.version, dialog_record.user_flags) == (9, 7)
     assert (dialog_record.state, dialog_record.ended_ms) == (DialogState.DELETED, HUNG_UP)
     assert dialog_record.end_reason == EndReason.UPSTREAM_BYE
@@ -200,14 +202,16 @@ def test_merged_call_ends_with_its_last_callee(late):
     ends[late] += 2_000
     live = body(version=9, callees=[answered_leg(), replace(answered_leg(), tag=b"x")])
     legs = [ended_leg(ended_ms=ends[0]), replace(ended_leg(ended_ms=ends[1]), tag=b"x")]
-    dialog_record = decode(KEY, CODEC.merge(live, body(version=2, owner_node=2, callees=legs)))
+    dialog_record = decode_dialog_record(
+        KEY, CODEC.merge(live, body(version=2, owner_node=2, callees=legs))
+    )
     assert (dialog_record.state, dialog_record.ended_ms) == (DialogState.DELETED, HUNG_UP + 2_000)
 
 
 def test_branch_that_failed_later_does_not_set_the_end_of_a_merged_call():
     busy = Leg(b"x", state=DialogState.DELETED, ended_at_ms=HUNG_UP + 9_000)
     live = body(version=9, callees=[busy, answered_leg()])
-    dialog_record = decode(
+    dialog_record = decode_dialog_record(
         KEY, CODEC.merge(live, ended(version=2, owner_node=2, callees=[ended_leg()]))
     )
     assert (dialog_record.ended_ms, dialog_record.end_reason) == (HUNG_UP, EndReason.UPSTREAM_BYE)
@@ -256,7 +260,9 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
     nodes.table.set_opensips_hash_size(4_096)
     dialogs = []
     for tracker in (nodes.one, nodes.two):
-        tracker.store.rules = DialogTrackingSettings(node=tracker.store.rules.node, anycast=True)
+        tracker.store.rules = DialogTrackingSettings(
+            node_id=tracker.store.rules.node_id, is_anycast_cluster=True
+        )
         dialog = tracker.create(invite(), b"s:1")
         dialogs.append((dialog.did, dialog.encoded_record))
         # not yet replicated to the other node
@@ -266,7 +272,9 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
     assert first != later
     assert nodes.one.create(invite(cseq=2), b"s:1").did != did, "a new INVITE gets a new dialog ID"
     for version in (1, 1 << 62):
-        rings = encode(replace(decode(KEY, first), state=DialogState.EARLY, version=version))
+        rings = encode_dialog_record(
+            replace(decode_dialog_record(KEY, first), state=DialogState.EARLY, version=version)
+        )
         assert CODEC.merge(later, rings) is rings is CODEC.merge(rings, later)
 
 
@@ -285,7 +293,7 @@ def test_ack_survives_merge():
     second = replace(answered_leg(DialogState.CONFIRMED_NA), tag=b"x")
     waits = body(version=9, state=3, callees=[answered_leg(DialogState.CONFIRMED_NA), second])
     both = CODEC.merge(waits, body(version=2, callees=[answered_leg()]))
-    dialog_record = decode(KEY, both)
+    dialog_record = decode_dialog_record(KEY, both)
     assert (dialog_record.state, dialog_record.callees[0].state) == (
         DialogState.CONFIRMED,
         DialogState.CONFIRMED,
@@ -302,14 +310,14 @@ def test_bye_that_overtakes_2xx_survives_merge(known_legs):
         body(version=9, callees=known_legs, **ringing),
         body(version=2, callees=[hung_up], **ringing),
     )
-    dialog_record = decode(KEY, both)
+    dialog_record = decode_dialog_record(KEY, both)
     assert (dialog_record.version, dialog_record.state) == (9, DialogState.EARLY)
     assert [(leg.state, leg.flags) for leg in dialog_record.callees] == [
         (DialogState.EARLY, at.LEG_FLAG_BYE_SEEN)
     ]
     assert known_legs or dialog_record.callees[0].caller_cseq == 7
     answered = CODEC.merge(both, body(version=10, callees=[answered_leg()]))
-    assert decode(KEY, answered).state == DialogState.DELETED
+    assert decode_dialog_record(KEY, answered).state == DialogState.DELETED
 
 
 @pytest.mark.parametrize("others", [15, 16])
@@ -326,13 +334,13 @@ def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
     ringing = [Leg(b"%d" % number, state=DialogState.EARLY) for number in range(others)]
     early = partial(body, state=DialogState.EARLY, answered_ms=0)
     both = CODEC.merge(early(version=9, callees=ringing), early(version=2, callees=[leg]))
-    assert decode(KEY, both).callees == [*ringing, leg][:16]
+    assert decode_dialog_record(KEY, both).callees == [*ringing, leg][:16]
 
 
 def test_bye_wins_regardless_of_answer_time_on_other_node():
     live = body(version=9, callees=[replace(answered_leg(), answered_at_ms=ANSWERED + 1)])
     both = CODEC.merge(live, ended(version=2, callees=[ended_leg()]))
-    assert decode(KEY, both).state == DialogState.DELETED
+    assert decode_dialog_record(KEY, both).state == DialogState.DELETED
 
 
 def test_2xx_after_end_of_call_survives_merge():
@@ -345,7 +353,7 @@ def test_2xx_after_end_of_call_survives_merge():
 
 
 def test_codec_reports_record_version():
-    assert CODEC.highest_version(body(version=2**64 - 1)) == 2**64 - 1
+    assert CODEC.highest_replication_version(body(version=2**64 - 1)) == 2**64 - 1
 
 
 def test_tombstone_keeps_only_identity_and_end_of_call():
@@ -355,7 +363,7 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
     assert CODEC.is_valid_body(tombstone)
     assert is_dialog_tombstone(tombstone)
     assert not is_dialog_tombstone(full)
-    left, was = decode(KEY, tombstone), decode(KEY, full)
+    left, was = decode_dialog_record(KEY, tombstone), decode_dialog_record(KEY, full)
     assert (left.did, left.version, left.created_ms) == (was.did, was.version, was.created_ms)
     assert (left.answered_ms, left.end_reason, left.invite_branch_hash) == (was.answered_ms, 1, 77)
     assert (
@@ -370,7 +378,9 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
 def test_tombstone_is_pruned_once_all_nodes_have_it():
     tombstone = bytes(make_dialog_tombstone(ended(version=7)))
     for before, is_kept in ((7, True), (8, False)):
-        assert (CODEC.remove_expired_parts(tombstone, 1, 10**9, 0, before) is tombstone) == is_kept
+        assert (
+            CODEC.copy_without_expired_entries(tombstone, 1, 10**9, 0, before) is tombstone
+        ) == is_kept
         assert (
             merge_peer_record(CODEC, None, tombstone, ExpiryCutoffs(1, 0, 0, before)) is tombstone
         ) == is_kept
@@ -379,7 +389,7 @@ def test_tombstone_is_pruned_once_all_nodes_have_it():
         ended(version=7),
         ended(version=7, flags=at.FLAG_CDR_WRITE_STARTED),
     ):
-        assert CODEC.remove_expired_parts(other, 1, 10**9, 0, 8) is other, (
+        assert CODEC.copy_without_expired_entries(other, 1, 10**9, 0, 8) is other, (
             "kept until its CDR is written"
         )
 
@@ -430,9 +440,9 @@ def leg_with(**more: Any) -> bytes:
         leg_with(route_set=b"<sip:p;lr>\nRoute: <sip:q>"),
         leg_with(tag=b"t" * (bounds.MAX_FROM_TO_TAG_BYTES + 1)),
         leg_with(destination=b"\x7f"),
-        leg_with(own_cseq_to_callee=2**32 - 1),
+        leg_with(proxy_cseq_to_callee=2**32 - 1),
         leg_with(cseq=2**32 - 1),
-        leg_with(callee_cseq_at_last_shift=2**32 - 1),
+        leg_with(callee_cseq_at_last_proxy_request=2**32 - 1),
         leg_with(ended_at_ms=2**62),
         leg_with(end_reason=99),
         body(flags=at.FLAG_CDR_WRITTEN | at.FLAG_CDR_WRITE_STARTED),
@@ -454,7 +464,7 @@ def test_record_with_maximum_values_is_accepted():
         "sdp": b"\r\n" + b"v" * 4_094,
     }
     numbers = dict.fromkeys(
-        ("cseq", "caller_cseq", "own_cseq_to_callee", "old_cseq_shift_to_caller"), 2**31 - 1
+        ("cseq", "caller_cseq", "proxy_cseq_to_callee", "previous_cseq_offset_to_caller"), 2**31 - 1
     )
     times = {"answered_at_ms": last, "ended_at_ms": last, "end_reason": max(EndReason)}
     leg = Leg(b"t" * 255, state=DialogState.DELETED, destination=b"d" * 64, **sides, **numbers)
@@ -492,7 +502,7 @@ def test_unterminated_lists_are_rejected():
 
 
 def test_leg_overlapping_extension_fields_of_another_is_rejected():
-    first = Leg(b"x", unknown_extensions=[(b"colour", b"red")])
+    first = Leg(b"x", unknown_extension_fields=[(b"colour", b"red")])
     whole = bytearray(body(callees=[first, Leg(b"to")]))
     assert CODEC.is_valid_body(bytes(whole))
     whole[at.RECORD_HEADER_BYTES + at.LEG_HEADER_BYTES + at.LEG_STRINGS_OFFSET] -= 1
@@ -517,7 +527,7 @@ def test_every_accepted_record_can_be_decoded(where, value):
     put_u32(draft, where, value)
     accepted = bytes(draft)
     if CODEC.is_valid_body(accepted):
-        dialog_record = decode(KEY, accepted)
+        dialog_record = decode_dialog_record(KEY, accepted)
         assert len(dialog_record.callees) <= bounds.MAX_DIALOG_LEGS
         assert dialog_record.end_reason_text is not None
         assert CODEC.merge(accepted, bytes(draft)) is accepted
@@ -543,10 +553,12 @@ class TwoNodes:
 
     def tracker(self, page: SharedClusterState, tag: str) -> DialogTracker:
         rules = DialogTrackingSettings(
-            node=page.node, tag=tag.encode(), timer_settings=DialogTimerSettings(delete_delay=5)
+            node_id=page.local_node_id,
+            default_sharing_tag=tag.encode(),
+            timer_settings=DialogTimerSettings(ended_dialog_retention_s=5),
         )
         profiles = DialogProfiles(self.members, (), ())
-        counters = self.slots.counters(page.node - 1)
+        counters = self.slots.counters(page.local_node_id - 1)
         store = DialogStore(self.table, profiles, rules, HybridClock(), counters, page)
         store.set_time(WALL_MS)
         return DialogTracker(store)
@@ -582,7 +594,11 @@ def test_standalone_node_is_responsible_for_all_calls(tmp_path):
     nodes = TwoNodes(tmp_path)
     store = nodes.one.store
     standalone = DialogStore(
-        store.table, store.profiles, DialogTrackingSettings(node=9), HybridClock(), store.counters
+        store.table,
+        store.profiles,
+        DialogTrackingSettings(node_id=9),
+        HybridClock(),
+        store.counters,
     )
     assert standalone.is_responsible_for(nodes.call().encoded_record)
     assert standalone.is_responsible_for(nodes.call(b"vip").encoded_record)
@@ -610,14 +626,14 @@ def test_profile_with_only_remote_counts_expires(untagged):
 def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
     stores = untagged.one.store, untagged.two.store
     for store in stores:
-        store.rules = DialogTrackingSettings(node=store.rules.node, anycast=True)
+        store.rules = DialogTrackingSettings(node_id=store.rules.node_id, is_anycast_cluster=True)
     call = untagged.two.get_dialog(untagged.call().key)
     call.callee_leg_offset = at.RECORD_HEADER_BYTES
     assert call.on_bye_response(2, 200)  # on node 2; node 1 may have seen the same BYE
     assert [store.is_responsible_for(call.encoded_record) for store in stores] == [True, False]
     for late, is_responsible in ((9, [True, False]), (10, [False, True])):
         for store in stores:
-            store.set_time(WALL_MS + (store.rules.delete_delay + late) * 1000)
+            store.set_time(WALL_MS + (store.rules.ended_dialog_retention_s + late) * 1000)
         assert [store.is_responsible_for(call.encoded_record) for store in stores] == is_responsible
     cdr_started = bytearray(call.encoded_record)
     put_u32(cdr_started, at.FLAGS_OFFSET, at.FLAG_CDR_WRITE_STARTED)

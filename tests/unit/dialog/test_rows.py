@@ -14,16 +14,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.dialog import layout as at
-from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.opensips_fields import (
-    OPENSIPS_DATA_VARIABLE,
+    VARIABLE_NAME_FOR_OPENSIPS_DATA,
     encode_opensips_list,
     parse_opensips_list,
     parse_opensips_typed_list,
 )
 from proxy.dialog.rows import (
     COLUMN_WIDTHS,
-    EMBEDDED_RECORD_VARIABLE,
+    DIALOG_VAR_FOR_ENCODED_RECORD,
     MAX_VARS_COLUMN_BYTES,
     OPENSIPS_REQUIRED_FLAGS,
     ascii_only_row,
@@ -36,7 +36,7 @@ from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
 from proxy.shm.opensips_hash import opensips_hash
-from proxy.storage.schema import dialog
+from proxy.storage.schema import dialog_table
 
 LISTENER = b"192.0.2.9:5060"
 TEXT = st.binary(max_size=30)
@@ -50,7 +50,7 @@ def confirmed_record(**more: Any) -> DialogRecord:
         key=b"call@host\0from",
         node=7,
         dialog_id_epoch=5,
-        dialog_id_number=2**40,
+        dialog_id_serial_number=2**40,
         state=DialogState.CONFIRMED,
         version=(1_700_000_000_000 << 16) + 3,
         owner_node=7,
@@ -86,7 +86,7 @@ def round_trip(record: DialogRecord) -> DialogRecord:
 
 def test_columns_match_opensips_schema():
     row = dialog_row(confirmed_record())
-    assert set(row) == {column.name for column in dialog.columns}
+    assert set(row) == {column.name for column in dialog_table.columns}
     assert row["to_tag"] == "to", "the tag of the callee that answered"
     assert (row["caller_cseq"], row["callee_cseq"]) == ("3", "9")
     assert (row["callee_ping_cseq"], row["caller_ping_cseq"]) == (11, 4)
@@ -100,9 +100,9 @@ def test_columns_match_opensips_schema():
     assert (
         row["dlg_id"]
         == confirmed_record(version=1).db_id
-        != confirmed_record(dialog_id_number=1).db_id
+        != confirmed_record(dialog_id_serial_number=1).db_id
     )
-    assert {confirmed_record(dialog_id_number=n).db_id >> 32 for n in range(9)} == {
+    assert {confirmed_record(dialog_id_serial_number=n).db_id >> 32 for n in range(9)} == {
         opensips_hash(b"call@host") & 4_095
     }
     silent = confirmed_record(
@@ -158,7 +158,7 @@ def test_row_round_trip():
     record = confirmed_record(variables={b"account": b"1#7|\\"})
     dialog_record = round_trip(record)
     assert dialog_record == record
-    assert encode(dialog_record) == encode(record)
+    assert encode_dialog_record(dialog_record) == encode_dialog_record(record)
 
 
 @given(URI, URI, TEXT, st.binary(max_size=200), st.integers(0, 2**64 - 1))
@@ -192,7 +192,9 @@ def test_column_changed_by_opensips_overrides_stored_record():
         "flags": (1 << 5) | (1 << 17),
     }
     dialog_record = dialog_record_from_row(dialog_row(confirmed_record(variables={})) | changed)
-    assert dialog_record.variables.pop(OPENSIPS_DATA_VARIABLE), "keeps the OpenSIPS-specific data"
+    assert dialog_record.variables.pop(VARIABLE_NAME_FOR_OPENSIPS_DATA), (
+        "keeps the OpenSIPS-specific data"
+    )
     record = confirmed_record(
         variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005
     )
@@ -203,7 +205,7 @@ def test_column_changed_by_opensips_overrides_stored_record():
     caller, leg = record.caller, record.callees[1]
     caller.contact, caller.route_set = b"sip:a@192.0.2.77", b"<sip:p8;lr>"
     leg.contact, leg.route_set, leg.state = b"sip:b@192.0.2.77", b"<sip:p9;lr>", 5
-    leg.cseq, leg.caller_cseq, leg.own_cseq_to_caller, leg.own_cseq_to_callee = 30, 90, 31, 91
+    leg.cseq, leg.caller_cseq, leg.proxy_cseq_to_caller, leg.proxy_cseq_to_callee = 30, 90, 31, 91
     assert dialog_record == record
 
 
@@ -230,7 +232,10 @@ def test_row_written_only_by_opensips_is_read():
     )
     assert dialog_record.variables == {b"account": b"4711"}
     assert dialog_record.callees[0].caller_cseq == dialog_record.invite_cseq == 9
-    assert decode(dialog_record.key, encode(dialog_record)).timeout_at == 1_700_040_000
+    assert (
+        decode_dialog_record(dialog_record.key, encode_dialog_record(dialog_record)).timeout_at
+        == 1_700_040_000
+    )
 
 
 def test_all_fields_of_opensips_row_are_read():
@@ -247,7 +252,7 @@ def test_all_fields_of_opensips_row_are_read():
     caller.state = dialog_record.caller.state
     assert dialog_record == DialogRecord(
         confirmed_record().key,
-        dialog_id_number=at.DIALOG_ID_OPENSIPS_FORMAT_BIT | row["dlg_id"],
+        dialog_id_serial_number=at.DIALOG_ID_OPENSIPS_FORMAT_BIT | row["dlg_id"],
         state=DialogState.CONFIRMED,
         created_ms=started_ms,
         answered_ms=started_ms,
@@ -260,7 +265,9 @@ def test_all_fields_of_opensips_row_are_read():
         **names,
         variables={
             b"count": b"many",
-            OPENSIPS_DATA_VARIABLE: dialog_record.variables[OPENSIPS_DATA_VARIABLE],
+            VARIABLE_NAME_FOR_OPENSIPS_DATA: dialog_record.variables[
+                VARIABLE_NAME_FOR_OPENSIPS_DATA
+            ],
         },
         profiles=confirmed_record().profiles,
         caller=caller,
@@ -285,7 +292,7 @@ def test_row_values_are_read_up_to_their_limits():
     parsed = dialog_record_from_row(row)
     (leg,) = parsed.callees
     assert (parsed.caller.sdp, leg.sdp) == (longest, b"")
-    assert (parsed.dialog_id_number, leg.cseq, leg.caller_cseq) == (
+    assert (parsed.dialog_id_serial_number, leg.cseq, leg.caller_cseq) == (
         2 * at.DIALOG_ID_OPENSIPS_FORMAT_BIT - 1,
         0,
         bounds.MAX_CSEQ,
@@ -312,7 +319,7 @@ def test_row_values_are_read_up_to_their_limits():
     )
     (leg,) = parsed.callees
     assert {len(getattr(parsed, name)) for name in uris} == {bounds.MAX_DIALOG_URI_BYTES}
-    assert {leg.cseq, leg.own_cseq_to_caller, leg.own_cseq_to_callee} == {bounds.MAX_CSEQ}
+    assert {leg.cseq, leg.proxy_cseq_to_caller, leg.proxy_cseq_to_callee} == {bounds.MAX_CSEQ}
 
 
 def test_oversized_variable_does_not_displace_later_ones():
@@ -321,7 +328,7 @@ def test_oversized_variable_does_not_displace_later_ones():
         dialog_row(confirmed_record())
         | {"vars": encode_opensips_list(variables), "rt_on_hangup": "over"}
     )
-    assert [*dialog_record.variables] == [b"account", OPENSIPS_DATA_VARIABLE]
+    assert [*dialog_record.variables] == [b"account", VARIABLE_NAME_FOR_OPENSIPS_DATA]
 
 
 def test_plain_row_contains_only_ascii():
@@ -386,14 +393,14 @@ def test_arbitrary_bytes_in_vars_are_tolerated(blob):
     for vars_ in (
         blob,
         b"_v#" + blob,
-        encode_opensips_list([(EMBEDDED_RECORD_VARIABLE, b64encode(b"\0\0" + blob))]),
-        b"_v#0000000000000001|" + EMBEDDED_RECORD_VARIABLE + b"#" + blob,
+        encode_opensips_list([(DIALOG_VAR_FOR_ENCODED_RECORD, b64encode(b"\0\0" + blob))]),
+        b"_v#0000000000000001|" + DIALOG_VAR_FOR_ENCODED_RECORD + b"#" + blob,
         None,
         "text",
     ):
         dialog_record = dialog_record_from_row(row | {"vars": vars_})
         assert dialog_record.call_id == b"call@host"
-        decode(dialog_record.key, encode(dialog_record))
+        decode_dialog_record(dialog_record.key, encode_dialog_record(dialog_record))
 
 
 @given(st.dictionaries(TEXT.filter(len), TEXT))
@@ -412,7 +419,7 @@ def test_preserved_opensips_values_may_be_malformed(number):
     preserved = [(b"flags", number), (b"module_flags", number), (b"rt_on_answer", b"\xff")]
     row = dialog_row(
         confirmed_record(
-            flags=0, variables={OPENSIPS_DATA_VARIABLE: encode_opensips_list(preserved)}
+            flags=0, variables={VARIABLE_NAME_FOR_OPENSIPS_DATA: encode_opensips_list(preserved)}
         )
     )
     assert (row["flags"], row["module_flags"], row["rt_on_answer"]) == (
@@ -421,7 +428,7 @@ def test_preserved_opensips_values_may_be_malformed(number):
         "\ufffd",
     )
     assert (
-        OPENSIPS_DATA_VARIABLE
+        VARIABLE_NAME_FOR_OPENSIPS_DATA
         not in dialog_record_from_row(
             dialog_row(confirmed_record()) | {"module_flags": "0"}
         ).variables
@@ -530,11 +537,11 @@ def test_opensips_only_values_are_written_back():
     variables = {
         name: value
         for name, value in dialog_record.variables.items()
-        if name != OPENSIPS_DATA_VARIABLE
+        if name != VARIABLE_NAME_FOR_OPENSIPS_DATA
     }
     assert variables == {b"units": b"42", b"plan": b"gold|x", b"n": b"7"}
     dialog_record.node, dialog_record.version = 7, 9
-    again = dialog_row(decode(dialog_record.key, encode(dialog_record)))
+    again = dialog_row(decode_dialog_record(dialog_record.key, encode_dialog_record(dialog_record)))
     assert {name: again[name] for name in opensips_values} == opensips_values | {
         "flags": 24856 & ~(1 << 8) | 1 << 20,
         "vars": again["vars"],
@@ -552,7 +559,7 @@ def test_row_written_by_0_1_0_is_read_completely():
     text = dict(parse_opensips_list(row["vars"]))
     old_vars = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (
         record.version,
-        text[EMBEDDED_RECORD_VARIABLE],
+        text[DIALOG_VAR_FOR_ENCODED_RECORD],
     )
     row |= {"vars": old_vars, "profiles": "caller#alice|all#|", "dlg_id": 5}
     assert read_row_version(row) == record.version

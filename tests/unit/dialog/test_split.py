@@ -41,7 +41,7 @@ class BillingSweep(DialogSweep):
 
     cdrs: list[Any]
 
-    def on_live_dialog_timer(self, dialog: Dialog) -> None:
+    def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
         """Do nothing, because the tests end their calls."""
 
     def on_ended_dialog_timer(self, dialog: Dialog) -> None:
@@ -55,7 +55,7 @@ class TaggedNode(Node):
     def __init__(self, directory: Path, number: int, cdrs: list[Any]) -> None:
         super().__init__(directory, number)
         self.page = SharedClusterState.create(None, number, ["vip"])
-        rules = DialogTrackingSettings(node=number, replicated=True, tag=b"vip")
+        rules = DialogTrackingSettings(node_id=number, replicated=True, default_sharing_tag=b"vip")
         parts = self.store.profiles, rules, HybridClock(), self.store.counters, self.page
         self.store = DialogStore(self.table, *parts)
         self.tracker = DialogTracker(self.store)
@@ -185,7 +185,9 @@ def test_failure_that_both_nodes_see_gets_one_cdr(pair):
 @pytest.mark.parametrize(("anycast", "cdr_count"), [(False, 0), (True, 1)])
 def test_only_a_failure_that_the_peer_can_see_again_delays_the_cdr(pair, anycast, cdr_count):
     node = pair.nodes[0]
-    node.store.rules = DialogTrackingSettings(node=1, replicated=True, tag=b"vip", anycast=anycast)
+    node.store.rules = DialogTrackingSettings(
+        node_id=1, replicated=True, default_sharing_tag=b"vip", is_anycast_cluster=anycast
+    )
     pair.ring()
     DialogReplicationTimestamps(node.table).on_synced(node.store.wall_ms, 0, 0)
     pair.split()
@@ -236,7 +238,7 @@ def test_observed_outcome_is_billed_while_the_peer_is_missing(pair):
 def test_failure_forwarded_by_the_other_node_replaces_a_timeout(pair, cseq, branch, code):
     pair.split()
     pair.ring()
-    pair.two.tracker.on_failure_of_unknown_call(response(486, cseq=cseq), branch)
+    pair.two.tracker.on_invite_failure_without_dialog(response(486, cseq=cseq), branch)
     assert (pair.one.store.is_split_brain(), pair.two.store.is_split_brain()) == (False, True)
     pair.wait(23)
     pair.time_out(pair.one)
@@ -252,7 +254,7 @@ def test_call_that_also_reached_voicemail_keeps_its_first_answer(pair):
     pair.wait(12)
     pair.hang_up(pair.two)
     # evidence of the split
-    pair.one.tracker.on_failure_of_unknown_call(response(486, number=2), b"z9hG4bKx")
+    pair.one.tracker.on_invite_failure_without_dialog(response(486, number=2), b"z9hG4bKx")
     pair.wait(11)
     pair.answer(pair.one, b"box")
     pair.hang_up(pair.one, tag=b"box")
@@ -366,7 +368,7 @@ def test_clock_step_changes_no_duration(pair, step_ms, ends):
 
 def test_steady_clock_continues_after_a_reboot(pair):
     clock = SteadyClock(pair.one.table)
-    clock.save_clock_step(WALL_MS + 31_000, 1_001_000)
+    clock.save_system_clock_adjustment(WALL_MS + 31_000, 1_001_000)
     clock.start(WALL_MS + 90_000, 7_000)
     assert clock.clock_step_ms(WALL_MS + 91_000, 8_000) == 30_000
 

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, Leg, encode
+from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.layout import EXTENSION_FIELDS_INDEX, RECORD_HEADER_BYTES
 from proxy.dialog.record import copy_with_dialog_string
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,
+    build_cseq_offset_fields,
+    build_hiding_state_fields,
     build_topology_hiding_contact,
     hiding_state_after_transfer,
-    is_b2bua_record,
+    is_dialog_in_b2bua_mode,
     move_user_part_to_parameters,
     read_hiding_state,
-    record_fields_for_cseq_offset,
-    record_fields_for_hiding_state,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
@@ -41,13 +41,13 @@ CONTACT = b"sip:bob@10.0.0.7:5062"
 def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
     assert (
         build_topology_hiding_contact(
-            TopologyHidingState(flags, own_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, CONTACT, info
+            TopologyHidingState(flags, server_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, CONTACT, info
         )
         == b"<%b>" % uri
     )
     if b"n" in flags:  # restores the real URI parameters; the user part only carried them
         plain = build_topology_hiding_contact(
-            TopologyHidingState(b"t", own_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, CONTACT, info
+            TopologyHidingState(b"t", server_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, CONTACT, info
         )
         assert b"<%b>" % move_user_part_to_parameters(uri) == plain
 
@@ -56,7 +56,7 @@ def test_missing_contact_yields_no_user_part():
     """The other party still receives its BYE."""
     assert (
         build_topology_hiding_contact(
-            TopologyHidingState(b"tub", own_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, b""
+            TopologyHidingState(b"tub", server_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, b""
         )
         == b"<sip:192.0.2.100>"
     )
@@ -64,7 +64,7 @@ def test_missing_contact_yields_no_user_part():
 
 def test_each_party_sees_proxy_address_on_its_own_network():
     hiding = TopologyHidingState(
-        b"t", own_routes=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:50601;lr;did=1.2.3>"
+        b"t", server_routes=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:50601;lr;did=1.2.3>"
     )
     to_caller, to_callee = (
         build_topology_hiding_contact(hiding, to, CONTACT)
@@ -92,13 +92,17 @@ def test_cseq_offset_is_tracked_per_direction():
 @pytest.mark.parametrize(("generated", "used"), [(0, 69), (5, 0)])
 def test_cseq_continues_after_locally_generated_request(generated, used):
     """Otherwise the callee's first request is forwarded with CSeq 1."""
-    record = DialogRecord(b"x\0a", callees=[Leg(b"b", own_cseq_to_caller=generated)])
+    record = DialogRecord(b"x\0a", callees=[Leg(b"b", proxy_cseq_to_caller=generated)])
     record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OUR_ROUTE)])
     payload = copy_with_dialog_string(
-        encode(record),
+        encode_dialog_record(record),
         EXTENSION_FIELDS_INDEX,
         encode_pairs(
-            list(record_fields_for_cseq_offset(encode(record), RECORD_HEADER_BYTES, 70).items())
+            list(
+                build_cseq_offset_fields(
+                    encode_dialog_record(record), RECORD_HEADER_BYTES, 70
+                ).items()
+            )
         ),
     )
     hiding = read_hiding_state(payload, RECORD_HEADER_BYTES)
@@ -109,12 +113,17 @@ def test_latest_response_of_callee_determines_its_route():
     record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
     for our_route in (b"<sip:early;lr>", OUR_ROUTE):
         hiding = TopologyHidingState(b"t", b"pbx", our_route)
-        record.topology_hiding = record_fields_for_hiding_state(b"b", hiding, b"", encode(record))[
-            b"hidden"
-        ]
-    assert read_hiding_state(encode(record), RECORD_HEADER_BYTES).to_fields() == hiding.to_fields()
-    assert record_fields_for_hiding_state(b"b", hiding, b"", encode(record)) == {}
-    assert not is_b2bua_record(encode(record)), "letters in a prefix are not parsed as flags"
+        record.topology_hiding = build_hiding_state_fields(
+            b"b", hiding, b"", encode_dialog_record(record)
+        )[b"hidden"]
+    assert (
+        read_hiding_state(encode_dialog_record(record), RECORD_HEADER_BYTES).to_fields()
+        == hiding.to_fields()
+    )
+    assert build_hiding_state_fields(b"b", hiding, b"", encode_dialog_record(record)) == {}
+    assert not is_dialog_in_b2bua_mode(encode_dialog_record(record)), (
+        "letters in a prefix are not parsed as flags"
+    )
 
 
 def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
@@ -132,8 +141,11 @@ def test_many_early_dialogs_leave_space_in_record_for_2xx():
     record = DialogRecord(b"x\0a", callees=[Leg(b"0")])
     record.topology_hiding = encode_pairs([(b"0\0", b"/6")])
     for number in range(100):
-        fields = record_fields_for_hiding_state(
-            b"%d" % number, TopologyHidingState(b"tb", own_routes=OUR_ROUTE), b"", encode(record)
+        fields = build_hiding_state_fields(
+            b"%d" % number,
+            TopologyHidingState(b"tb", server_routes=OUR_ROUTE),
+            b"",
+            encode_dialog_record(record),
         )
         record.topology_hiding = fields[b"hidden"]
     stored = dict(decode_pairs(record.topology_hiding))

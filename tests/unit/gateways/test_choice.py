@@ -70,7 +70,7 @@ def test_traffic_follows_weights_also_when_a_gateway_is_down(table: GatewayTable
     counts = Counter(first_choice(table, members, ORDER_BY_WEIGHT) for _ in range(4_000))
     assert 1_800 < counts["b"] < 2_200
     assert 850 < counts["c"] < 1_150
-    health.set_gateway_health(table, members[2].row, True, b"", NOW)
+    health.set_gateway_health(table, members[2].state_table_row, True, b"", NOW)
     counts = Counter(first_choice(table, members, ORDER_BY_WEIGHT) for _ in range(3_000))
     assert 1_850 < counts["b"] < 2_150
     assert "c" not in counts
@@ -139,7 +139,7 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
     ]
     counts = Counter[str]()
     for _ in range(100):
-        gateway_set = GatewaySet(members, ORDER_BY_WEIGHT, first_try_ignores_priority=True)
+        gateway_set = GatewaySet(members, ORDER_BY_WEIGHT, balances_across_priorities=True)
         selection = GatewaySelector(gateway_set, table, random.random, lambda gateway: 0, NOW)
         chosen = [selection.next_gateway(NOW) for _ in members]
         counts["".join(member.name for member in chosen if member)] += 1
@@ -149,8 +149,8 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
 
 def test_all_priorities_share_traffic_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = [gateway(table, name, priority=rank) for rank, name in enumerate("abc")]
-    health.set_gateway_health(table, members[0].row, True, b"", NOW)
-    gateway_set = GatewaySet(members, ORDER_BY_WEIGHT, first_try_ignores_priority=True)
+    health.set_gateway_health(table, members[0].state_table_row, True, b"", NOW)
+    gateway_set = GatewaySet(members, ORDER_BY_WEIGHT, balances_across_priorities=True)
     draws = iter([0.0, 0.99])
     chosen = GatewaySelector(
         gateway_set, table, lambda: next(draws), lambda gateway: 0, NOW
@@ -165,7 +165,7 @@ def test_gateway_with_zero_weight_gets_no_calls(
 ) -> None:
     members = gateways(table, none=0, a=1, b=1)
     if is_down:
-        health.set_gateway_health(table, members[1].row, True, b"", NOW)
+        health.set_gateway_health(table, members[1].state_table_row, True, b"", NOW)
     selector = GatewaySelector(
         GatewaySet(members, ORDER_BY_WEIGHT), table, lambda: 0.0, lambda gateway: 0, NOW
     )
@@ -180,7 +180,7 @@ def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) ->
         GatewaySet(members, ORDER_AS_LISTED), table, random.random, lambda gateway: 0, NOW
     )
     selection.next_gateway(NOW)
-    table.write_u32(members[1].row, IS_DISABLED_FIELD, 1)
+    table.write_u32(members[1].state_table_row, IS_DISABLED_FIELD, 1)
     chosen = selection.next_gateway(NOW)
     assert chosen is not None
     assert chosen.name == "c"
@@ -188,8 +188,8 @@ def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) ->
 
 def test_down_gateway_is_tried_when_all_others_are_disabled(table: GatewayTable) -> None:
     members = gateways(table, off=1, down=1)
-    table.write_u32(members[0].row, IS_DISABLED_FIELD, 1)
-    health.set_gateway_health(table, members[1].row, True, b"", NOW)
+    table.write_u32(members[0].state_table_row, IS_DISABLED_FIELD, 1)
+    health.set_gateway_health(table, members[1].state_table_row, True, b"", NOW)
     assert first_choice(table, members, ORDER_AS_LISTED) == "down"
 
 
@@ -260,14 +260,14 @@ def test_gateway_with_sips_uri_is_reached_over_tls(host: str) -> None:
     by_tls = f"{hostport}{more};transport=tls".encode()
     for keeps_uri in (False, True):
         gateway = Gateway(GatewayEntry("north", f"SIPs:{host}"), 0, keeps_uri)
-        target = gateway.target(b"sip:49@example.com", b"49")
+        target = gateway.build_target(b"sip:49@example.com", b"49")
         next_hop = target.received if keeps_uri else target.uri.removeprefix(b"sip:49@")
         assert next_hop == by_tls
 
 
 def test_request_uri_without_user_stays_without_user() -> None:
     gateway = Gateway(GatewayEntry("north", "sip:us@192.0.2.50"), 0)
-    assert gateway.target(b"sip:example.com", b"").uri == b"sip:192.0.2.50"
+    assert gateway.build_target(b"sip:example.com", b"").uri == b"sip:192.0.2.50"
 
 
 def test_fast_path_selection_skips_disabled_gateway(table: GatewayTable) -> None:

@@ -10,7 +10,7 @@ from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.route_table import MAX_PREFIX_DIGITS, RouteTable
 from proxy.gateways.routes import (
     NO_TIME_RECURRENCE,
-    WEIGHTED_ORDER_LETTER,
+    SORT_ALGORITHM_BY_WEIGHT,
     Carrier,
     DynamicRouter,
     DynamicRoutingRule,
@@ -44,7 +44,7 @@ def test_domain_specific_group_0_overrides_group_for_all_domains() -> None:
 
 
 @pytest.mark.parametrize(
-    ("order", "names"), [("", ["a", "b"]), (WEIGHTED_ORDER_LETTER, ["b", "a"])]
+    ("order", "names"), [("", ["a", "b"]), (SORT_ALGORITHM_BY_WEIGHT, ["b", "a"])]
 )
 def test_carrier_has_its_own_gateway_order(order: str, names: list[str]) -> None:
     route_table, rule = (
@@ -66,7 +66,9 @@ def test_maximum_length_prefix_is_found_at_end_of_large_route_table() -> None:
 
 
 def test_zero_weight_is_ordered_last() -> None:
-    assert order_destinations([("none", 0), ("some", 1)], WEIGHTED_ORDER_LETTER, lambda: 0.0) == [
+    assert order_destinations(
+        [("none", 0), ("some", 1)], SORT_ALGORITHM_BY_WEIGHT, lambda: 0.0
+    ) == [
         "some",
         "none",
     ]
@@ -77,7 +79,7 @@ def test_second_choice_is_drawn_by_remaining_weights() -> None:
         draws = iter([first, 0.4, 0.0])
         listed = [("a", 8), ("b", 1), ("c", 1)]
         assert (
-            order_destinations(listed, WEIGHTED_ORDER_LETTER, lambda draws=draws: next(draws))
+            order_destinations(listed, SORT_ALGORITHM_BY_WEIGHT, lambda draws=draws: next(draws))
             == names
         )
 

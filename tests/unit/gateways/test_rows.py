@@ -297,7 +297,7 @@ def test_each_of_many_rules_is_found() -> None:
     route_table = RouteTable.create_table_file(None, rules, 1, b"text")
     assert {key: route_table.lookup_prefix(*key) for key in rules} == rules
     assert [route_table.lookup_prefix(0, b"%d" % (7 * n + 1)) for n in range(900)] == [None] * 900
-    assert route_table.extra_data == b"text"
+    assert route_table.encoded_metadata == b"text"
     small_table = RouteTable.create_table_file(
         None, {(0, b"%d" % n): b"" for n in range(8)}, 0, b""
     )
@@ -390,7 +390,7 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
     reader = GatewayRowParser(names=["gw9"])  # defined in another table
     carriers = [{"id": 4, "carrierid": "c1", "gwlist": "gw9, gw2"}]
     parsed = reader.parse_carriers(carriers, {"gw1", "gw2"})
-    assert (parsed["c1"].gateway_names, parsed["c1"].order) == ([("gw2", 1)], "N")
+    assert (parsed["c1"].gateway_names, parsed["c1"].gateway_sort_algorithm) == ([("gw2", 1)], "N")
     rows = [
         {"ruleid": 5, "groupid": "0,", "prefix": "1", "gwlist": "gw9=5,gw1=3,#c2,#c1"},
         {"ruleid": 6, "groupid": " 0 ; 3000000000", "prefix": "1", "gwlist": "gw2", "priority": 7},
@@ -408,7 +408,7 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
         [["gw1", 1]],
         [["gw1", 3], ["#c1", 1]],
     ], "ordered by priority, then by rule ID"
-    assert decode_routing_rules(rules.pop((0, b"4")))[0].order == "W"
+    assert decode_routing_rules(rules.pop((0, b"4")))[0].destination_sort_algorithm == "W"
     assert set(rules) == {(0, b"1"), (0, b"1" * MAX_PREFIX_DIGITS), (3_000_000_000, b"1")}
     assert reader.warnings == [
         ("dr_carriers", 4, "gwlist refers to unknown gw9"),

@@ -9,11 +9,11 @@ from proxy.core.reject_reasons import COUNTER_BY_REJECTION_SOURCE
 from proxy.limits import counters, measures
 
 LISTS = {
-    "MESSAGE_METRICS_COLUMN_COUNT",
-    "FIRST_MESSAGE_METRICS_COLUMN",
+    "COLUMNS_RESERVED_FOR_SIP_METRICS",
+    "BASE_COLUMN_OF_SIP_METRICS",
     "COUNTER_COUNT",
-    "STATELESS_SENT_BY_STATUS_CLASS",
-    "TRANSACTIONS_BY_STATUS_CLASS",
+    "BASE_COLUMN_OF_STATELESS_NXX_SENT",
+    "BASE_COLUMN_OF_NXX_TRANSACTIONS",
 }
 
 
@@ -30,22 +30,22 @@ def constant_name(text: str) -> str:
 
 
 def test_counter_columns_are_unique():
-    assert sorted(columns().values()) == list(counters.COLUMN_BY_NAME.values())
+    assert sorted(columns().values()) == list(counters.SHM_COLUMN_BY_COUNTER_NAME.values())
     assert (
-        len(counters.COLUMN_BY_NAME)
-        == len(set(counters.COLUMN_BY_NAME.values()))
+        len(counters.SHM_COLUMN_BY_COUNTER_NAME)
+        == len(set(counters.SHM_COLUMN_BY_COUNTER_NAME.values()))
         == counters.COUNTER_COUNT
     )
 
 
 def test_released_columns_do_not_move():
     """Processes of the released version keep counting in them during an upgrade."""
-    assert (measures.FIRST_RECEIVED_METHOD_COLUMN, measures.FIRST_COLUMN_AFTER_HISTOGRAMS) == (
+    assert (measures.BASE_COLUMN_OF_REQUESTS_RECEIVED, measures.SHM_COLUMN_AFTER_HISTOGRAMS) == (
         256,
         1_576,
     )
-    assert counters.COLUMN_BY_NAME["core:rcv_requests"] == 0
-    assert counters.COLUMN_BY_NAME["sipherd:upgrades_failed"] == 162
+    assert counters.SHM_COLUMN_BY_COUNTER_NAME["core:rcv_requests"] == 0
+    assert counters.SHM_COLUMN_BY_COUNTER_NAME["sipherd:upgrades_failed"] == 162
     assert [counters.shm_column_for_counter(column) for column in (255, 256)] == [255, 1_576]
     steps = [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000]
     assert [*measures.HISTOGRAM_BUCKET_BOUNDS_US] == [*steps, 250_000, 500_000, 1_000_000]
@@ -59,19 +59,27 @@ def test_gauges_are_exactly_the_per_process_current_values():
     others = {"tm:inuse_transactions", "shmem:max_used_size", "sipherd:streams_open"}
     others |= {"sipherd:certificate_days_left", "sipherd:webhook_waiting"}
     gauges = {
-        name for name, column in counters.COLUMN_BY_NAME.items() if column in counters.GAUGE_COLUMNS
+        name
+        for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items()
+        if column in counters.SHM_COLUMNS_OF_GAUGES
     }
     assert gauges == loads | others
 
 
 def test_status_classes_map_to_their_columns():
-    assert counters.COUNTER_NAMES[counters.STATELESS_SENT_BY_STATUS_CLASS + 1] == "sl:1xx_replies"
-    assert counters.COUNTER_NAMES[counters.STATELESS_SENT_BY_STATUS_CLASS + 6] == "sl:6xx_replies"
     assert (
-        counters.COUNTER_NAMES[counters.TRANSACTIONS_BY_STATUS_CLASS + 2] == "tm:2xx_transactions"
+        counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_STATELESS_NXX_SENT + 1] == "sl:1xx_replies"
     )
     assert (
-        counters.COUNTER_NAMES[counters.TRANSACTIONS_BY_STATUS_CLASS + 6] == "tm:6xx_transactions"
+        counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_STATELESS_NXX_SENT + 6] == "sl:6xx_replies"
+    )
+    assert (
+        counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_NXX_TRANSACTIONS + 2]
+        == "tm:2xx_transactions"
+    )
+    assert (
+        counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_NXX_TRANSACTIONS + 6]
+        == "tm:6xx_transactions"
     )
 
 
@@ -85,5 +93,5 @@ def test_every_counter_is_counted_somewhere():
     by_name = {
         name for name, column in columns().items() if column in COUNTER_BY_REJECTION_SOURCE.values()
     }
-    assert {"STATELESS_SENT_BY_STATUS_CLASS", "TRANSACTIONS_BY_STATUS_CLASS"} <= identifiers
+    assert {"BASE_COLUMN_OF_STATELESS_NXX_SENT", "BASE_COLUMN_OF_NXX_TRANSACTIONS"} <= identifiers
     assert sorted(columns().keys() - identifiers - by_class - by_name) == []

@@ -96,7 +96,7 @@ class Queue:
 @given(DELAYS, DRAWS, st.booleans())
 def test_established_traffic_is_never_shed(delays, hash_value, late):
     load_shedder = loaded_shedder(delays, {REQUEST_KIND_NEW_INVITE: 3, REQUEST_KIND_OPTIONS: 1})
-    load_shedder.is_too_old_even_for_503 = late
+    load_shedder.is_message_too_old_for_503 = late
     assert load_shedder.decide_admission(REQUEST_KIND_ESTABLISHED_CALL, hash_value) == VERDICT_ADMIT
     # nor is an unknown kind
     assert load_shedder.decide_admission(REQUEST_KIND_COUNT, hash_value) == VERDICT_ADMIT
@@ -107,19 +107,19 @@ def test_less_important_requests_are_shed_first(delays, offered):
     load_shedder = loaded_shedder(delays, offered)
     assert 0 <= load_shedder.shed_fraction <= 1
     assert (
-        load_shedder.shedding_threshold(REQUEST_KIND_OPTIONS)
-        >= load_shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE)
-        >= load_shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH)
+        load_shedder.hash_threshold_for_shedding(REQUEST_KIND_OPTIONS)
+        >= load_shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE)
+        >= load_shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH)
         >= 0
     )
     assert (
-        load_shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE)
-        == load_shedder.shedding_threshold(REQUEST_KIND_NEW_REGISTER)
-        == load_shedder.shedding_threshold(REQUEST_KIND_OTHER)
+        load_shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE)
+        == load_shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_REGISTER)
+        == load_shedder.hash_threshold_for_shedding(REQUEST_KIND_OTHER)
     )
-    assert load_shedder.shedding_threshold(REQUEST_KIND_OPTIONS) <= 65_536
-    if load_shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH):
-        assert load_shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE) == 65_536
+    assert load_shedder.hash_threshold_for_shedding(REQUEST_KIND_OPTIONS) <= 65_536
+    if load_shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH):
+        assert load_shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE) == 65_536
 
 
 @given(st.lists(st.floats(0, 1), min_size=60, max_size=60), st.floats(0, 0.5))
@@ -134,7 +134,7 @@ def test_longer_queues_shed_more(delays, more):
 def test_maximum_pressure_sheds_all_new_requests():
     load_shedder = loaded_shedder([10.0] * 200, dict.fromkeys(ORDER, 1))
     assert load_shedder.shed_fraction == 1
-    assert {load_shedder.shedding_threshold(kind) for kind in ORDER} == {65_536}
+    assert {load_shedder.hash_threshold_for_shedding(kind) for kind in ORDER} == {65_536}
     load_shedder.observe_queue_delay(0.0, 0.0, 200 * ITERATION_S)
     assert load_shedder.is_shedding, "shedding continues in an idle iteration"
 
@@ -155,7 +155,7 @@ def test_nothing_is_shed_without_a_standing_queue():
 
 
 def test_pressure_follows_the_delay_and_its_change_and_then_decays():
-    load_shedder = shedder(target_delay_s=0.01)
+    load_shedder = shedder(target_queue_delay_s=0.01)
     rise = 1.25 * 0.02  # per 0.1 s at 20 ms above the target
     first = rise + 5 * (0.03 - 0.008)
     left = first + 2 * rise - 1.25 * 0.01 - 5 * 0.03
@@ -190,7 +190,7 @@ def test_shedding_stops_within_seconds_after_overload():
     assert queue.shedder.shed_fraction == 0
     assert not queue.shedder.is_shedding
     queue.run(0.1, 0.5)
-    assert all(queue.shedder.shedding_threshold(kind) == 0 for kind in ORDER)
+    assert all(queue.shedder.hash_threshold_for_shedding(kind) == 0 for kind in ORDER)
 
 
 def test_retransmission_gets_the_same_verdict_as_the_original():
@@ -217,7 +217,7 @@ def test_draws_are_spread_evenly():
 
 
 def test_rejection_responses_are_rate_limited():
-    load_shedder = shedder(max_reject_rate=100.0)
+    load_shedder = shedder(max_503s_per_s=100.0)
     queue = Queue(load_shedder)
     queue.run(2, 3.0)
     decisions = [
@@ -230,7 +230,7 @@ def test_rejection_responses_are_rate_limited():
 
 
 def test_kernel_drops_count_as_shed_requests():
-    load_shedder = shedder(max_reject_rate=100.0)
+    load_shedder = shedder(max_503s_per_s=100.0)
     for number, silent in enumerate((0.45, 0.675, 0.7875), 1):  # converges to 90 of 100
         load_shedder.count_kernel_drops(30)
         load_shedder.count_kernel_drops(70)
@@ -247,7 +247,7 @@ def test_kernel_drops_count_as_shed_requests():
 
 
 def test_under_pressure_the_oldest_requests_are_shed_first():
-    load_shedder = shedder(target_delay_s=0.01, stale_after_s=0.5)
+    load_shedder = shedder(target_queue_delay_s=0.01, max_message_age_s=0.5)
     load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
     # no pressure yet; the worker may have just started
     assert load_shedder.shed_if_received_before_ns == 0
@@ -273,8 +273,8 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
         load_shedder.classify_message_age(10**12 - age_ms * 10**6)
         assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF) == verdict
     load_shedder.set_age_cutoffs(0.0, 0.0, 10**12)
-    assert not load_shedder.is_too_old_to_serve
-    assert not load_shedder.is_too_old_even_for_503
+    assert not load_shedder.is_message_too_old_to_serve
+    assert not load_shedder.is_message_too_old_for_503
     assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0) == VERDICT_ADMIT, (
         "the lowest hash value is admitted too"
     )
@@ -309,11 +309,11 @@ def test_registration_refreshes_are_shed_last():
         load_shedder.shed_fraction = 0.5
     load_shedder.observe_queue_delay(0.0, 0.0, 13.0)
     others = (load_shedder.shed_fraction * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
-    assert load_shedder.shedding_threshold(REQUEST_KIND_OPTIONS) == 65_536
-    assert load_shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE) == pytest.approx(
+    assert load_shedder.hash_threshold_for_shedding(REQUEST_KIND_OPTIONS) == 65_536
+    assert load_shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE) == pytest.approx(
         65_536 * others, abs=2
     )
-    assert load_shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH) == 0
+    assert load_shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) == 0
 
 
 def test_old_traffic_does_not_affect_the_thresholds():
@@ -324,17 +324,19 @@ def test_old_traffic_does_not_affect_the_thresholds():
         load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF)
         load_shedder.observe_queue_delay(0.0, 0.0, number * 0.06)
         load_shedder.shed_fraction = 0.5
-    assert abs(load_shedder.shedding_threshold(REQUEST_KIND_NEW_INVITE) - 65_536 * 0.46) < 655
+    assert (
+        abs(load_shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE) - 65_536 * 0.46) < 655
+    )
 
 
 def test_new_rules_take_effect_at_once():
-    load_shedder = shedder(target_delay_s=0.02)
+    load_shedder = shedder(target_queue_delay_s=0.02)
     other = OverloadRules(1.0, 2.0, 3.0, 4)
     load_shedder.apply_settings(other)
     assert (
-        load_shedder.target_delay,
-        load_shedder.stale_after,
-        load_shedder.max_reject_rate,
+        load_shedder.target_queue_delay_s,
+        load_shedder.max_message_age_s,
+        load_shedder.max_503s_per_s,
         load_shedder.retry_after,
     ) == other
     for number in range(100):

@@ -75,7 +75,7 @@ def compare(*servers: Any) -> dict[str, Any]:
 def test_deferred_work_counts_and_idle_time_between_rounds_does_not(clock):
     result = compare(SimulatedServer(clock, "a", 40, later_us=50), SimulatedServer(clock, "b", 190))
     assert result["met"]
-    assert report.format_costs([result]).splitlines() == [
+    assert report.format_cpu_time_table([result]).splitlines() == [
         "| Set-up | a, µs | b, µs | Ratio | Goal | Failed operations |",
         "|---|---|---|---|---|---|",
         "| Trunk | 100 (100-100) | 200 (200-200) | 0.50 (0.50-0.50) | 0.7 | 0; 0 |",

@@ -87,18 +87,20 @@ def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path,
 @pytest.mark.parametrize("mode", ["refresh", "call"])
 def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
     from loadtests.nodes import counted_streams
-    from loadtests.nodes.counted_worker import ValgrindCounter
+    from loadtests.nodes.counted_worker import ValgrindInstructionCounter
 
     counts: list[int] = []
     monkeypatch.setattr(
-        ValgrindCounter, "send_client_request", lambda _, request: counts.append(request)
+        ValgrindInstructionCounter,
+        "send_request_to_valgrind",
+        lambda _, request: counts.append(request),
     )
     for loop in (counted_streams.worker_loop, counted_streams.event_loop):
         monkeypatch.setattr(loop, "time", loop.time)  # the simulation replaces the clock
-    world = counted_streams.StreamBenchmark(tmp_path, TCP, 2)
+    world = counted_streams.TcpTlsBenchmark(tmp_path, TCP, 2)
     try:
         counted_streams.run_batches(world, mode, 1)
     finally:
         world.close()
-    assert counts[-1] == ValgrindCounter.STOP_INSTRUMENTATION_REQUEST
-    assert counts.count(ValgrindCounter.TOGGLE_COLLECT_REQUEST) % 2 == 0
+    assert counts[-1] == ValgrindInstructionCounter.STOP_INSTRUMENTATION_REQUEST
+    assert counts.count(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST) % 2 == 0

@@ -156,11 +156,11 @@ def test_ack_and_bye_follow_the_route_set(call):
     call.acknowledge(answered(invite))
     for text, cseq in (
         (call.ack_text, "1 ACK"),
-        (call.dialog.request(call.phone_socket, "BYE", 2), "2 BYE"),
+        (call.dialog.build_in_dialog_request(call.phone_socket, "BYE", 2), "2 BYE"),
     ):
         packet = parsed(text)
         assert target(packet) == "sip:b@192.0.2.2:5080"
-        assert packet.all("route") == ["<sip:p1;lr>", "<sip:p2;lr>"]
+        assert packet.header_values("route") == ["<sip:p1;lr>", "<sip:p2;lr>"]
         assert packet.get("to").endswith(";tag=totag")
         assert packet.get("cseq") == cseq
         assert packet.branch != Packet(invite.encode()).branch
@@ -178,9 +178,11 @@ def test_callee_builds_its_bye_from_the_invite(call):
     routes = "Record-Route: <sip:p2;lr>\r\nRecord-Route: <sip:p1;lr>\r\n"
     text = call.transaction.request_text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
     invite = Packet(text.encode())
-    bye = parsed(Dialog.for_callee(invite, "totag").request(call.phone_socket, "BYE"))
+    bye = parsed(
+        Dialog.for_callee(invite, "totag").build_in_dialog_request(call.phone_socket, "BYE")
+    )
     assert target(bye) == "sip:a@192.0.2.1:5070"
-    assert bye.all("route") == ["<sip:p2;lr>", "<sip:p1;lr>"]
+    assert bye.header_values("route") == ["<sip:p2;lr>", "<sip:p1;lr>"]
     assert bye.get("from") == f"{invite.get('to')};tag=totag"
     assert bye.get("to") == invite.get("from")
 

@@ -13,17 +13,17 @@ from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
 from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, NEVER_EXPIRES, TOMBSTONE_FLAG
 from proxy.registrar.lookup import lookup
 from proxy.registrar.record import (
+    amount_for_binding_count_gauge,
     binding_count,
     build_contact_header_lines,
     copy_with_refreshed_binding,
     count_live_bindings,
     find_contact_offset,
     format_q,
-    highest_version,
-    location_gauge_increment,
+    highest_replication_version,
     next_cleanup_time,
 )
-from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
+from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.shm.location_table import LocationTable
 
 HOSTILE = [
@@ -48,9 +48,9 @@ STRINGS = (
     "socket",
     "instance",
     "user_agent",
-    "tag",
+    "sharing_tag",
 )
-NUMBERS = ("cseq", "expires", "modified", "methods", "reg_id")
+NUMBERS = ("cseq", "expires_at", "modified_at", "allowed_methods_mask", "reg_id")
 
 
 @st.composite
@@ -60,8 +60,8 @@ def bindings(draw: st.DrawFn) -> Binding:
         setattr(binding, name, draw(TEXT))
     for name in NUMBERS:
         setattr(binding, name, draw(U32))
-    binding.version = draw(st.integers(0, 2**64 - 2))
-    binding.flags, binding.origin = draw(U16), draw(U16)
+    binding.replication_version = draw(st.integers(0, 2**64 - 2))
+    binding.flags, binding.origin_node = draw(U16), draw(U16)
     binding.q, binding.is_unresponsive = draw(st.integers(-1, 1000)), draw(st.booleans())
     return binding
 
@@ -75,7 +75,7 @@ def phone() -> Binding:
     binding.socket = b"192.0.2.1:5060"
     binding.instance = b"<urn:uuid:f81d4fae-7dec-11d0-a765-00a0c91e6bf6>"
     binding.user_agent = b"Yealink SIP-T46S 66.84.0.15"
-    binding.expires, binding.version, binding.modified = 2_000, 77 << 16, 1_000
+    binding.expires_at, binding.replication_version, binding.modified_at = 2_000, 77 << 16, 1_000
     return binding
 
 
@@ -93,15 +93,27 @@ def test_round_trip(stored):
     payload = encode(stored)
     read = decode(payload)
     for old, new in zip(stored, read, strict=True):
-        for name in (*STRINGS, *NUMBERS, "version", "flags", "origin", "q", "is_unresponsive"):
+        for name in (
+            *STRINGS,
+            *NUMBERS,
+            "replication_version",
+            "flags",
+            "origin_node",
+            "q",
+            "is_unresponsive",
+        ):
             assert getattr(old, name) == getattr(new, name), name
     assert read == stored
     assert encode(read) == payload
     assert binding_count(payload) == len(stored)
-    assert highest_version(payload, len(stored)) == max(b.version for b in stored)
+    assert highest_replication_version(payload, len(stored)) == max(
+        b.replication_version for b in stored
+    )
     assert next_cleanup_time(payload, len(stored)) == min(map(due, stored))
     units = sum(not b.flags & TOMBSTONE_FLAG for b in stored)
-    assert location_gauge_increment(payload, len(stored)) == (units or TOMBSTONE_GAUGE_VALUE)
+    assert amount_for_binding_count_gauge(payload, len(stored)) == (
+        units or COUNT_INCREMENT_PER_UNREGISTERED_AOR
+    )
     assert count_live_bindings(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
 
 
@@ -111,19 +123,22 @@ def test_typical_binding_fits_in_330_bytes():
 
 def test_fields_of_a_later_version_are_preserved():
     binding, two = phone(), phone()
-    two.contact, two.extensions = b"sip:other@198.51.100.2", {b"colour": b"\0\xff", b"": b""}
+    two.contact, two.extension_fields = b"sip:other@198.51.100.2", {b"colour": b"\0\xff", b"": b""}
     for order in ([binding, two], [two, binding]):
         payload = encode(order)
         assert decode(payload) == order
         at = find_contact_offset(payload, 2, two.contact)
         assert decode(copy_with_refreshed_binding(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[
             order.index(two)
-        ].extensions
-    binding.contact, binding.extensions = two.contact, dict(reversed(two.extensions.items()))
+        ].extension_fields
+    binding.contact, binding.extension_fields = (
+        two.contact,
+        dict(reversed(two.extension_fields.items())),
+    )
     assert encode([binding]) == encode([two]), "nodes compare the encoded bytes"
     cut = encode([two])[:-1]
     (read,) = decode(cut[:4] + len(cut).to_bytes(4, "little") + cut[8:])
-    assert (read.contact, read.extensions) == (two.contact, {}), (
+    assert (read.contact, read.extension_fields) == (two.contact, {}), (
         "unreadable extensions do not lose the contact"
     )
 
@@ -134,8 +149,8 @@ def test_patching_is_encoding_with_those_fields_changed():
     payload = encode([binding, two])
     at = find_contact_offset(payload, 2, two.contact)
     two.is_unresponsive = False  # a refresh clears the flag
-    two.version, two.expires, two.cseq, two.modified = 99 << 16, 3_000, 6, 1_500
-    two.methods, two.origin = 5951, 7
+    two.replication_version, two.expires_at, two.cseq, two.modified_at = 99 << 16, 3_000, 6, 1_500
+    two.allowed_methods_mask, two.origin_node = 5951, 7
     for two.q in (500, 0, -1):
         patched = copy_with_refreshed_binding(
             payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7
@@ -154,8 +169,10 @@ def test_a_contact_is_found_by_its_bytes():
 
 def due(binding: Binding) -> int:
     if binding.flags & TOMBSTONE_FLAG:
-        return min((binding.version >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S, NEVER_EXPIRES)
-    return binding.expires or NEVER_EXPIRES
+        return min(
+            (binding.replication_version >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S, NEVER_EXPIRES
+        )
+    return binding.expires_at or NEVER_EXPIRES
 
 
 @given(st.data())
@@ -206,11 +223,11 @@ def test_all_layout_fields_of_a_record_are_validated():
 @pytest.mark.parametrize(
     ("count", "name", "value", "fits"),
     [
-        (0, "version", 1, False),
-        (255, "version", 1, True),
-        (256, "version", 1, False),
-        (1, "version", 2**64 - 2, True),
-        (1, "version", 2**64 - 1, False),
+        (0, "replication_version", 1, False),
+        (255, "replication_version", 1, True),
+        (256, "replication_version", 1, False),
+        (1, "replication_version", 2**64 - 2, True),
+        (1, "replication_version", 2**64 - 1, False),
         (1, "contact", 65_535, True),
         (1, "contact", 65_536, False),
     ],
@@ -236,8 +253,8 @@ def test_q_value_is_formatted_per_the_grammar(q, text):
 def test_contact_lines():
     binding, two, expired = phone(), phone(), phone()
     binding.q, binding.reg_id = 500, 70_000
-    two.contact, two.instance, two.expires = b"sip:bob@198.51.100.2", b"", 0
-    expired.expires = 1_000
+    two.contact, two.instance, two.expires_at = b"sip:bob@198.51.100.2", b"", 0
+    expired.expires_at = 1_000
     assert build_contact_header_lines(encode([binding, two, expired]), 3, 1_000) == (
         b"Contact: <sip:alice@192.168.1.10:5060;transport=udp;ob>;q=0.5;expires=1000"
         b';+sip.instance="<urn:uuid:f81d4fae-7dec-11d0-a765-00a0c91e6bf6>";reg-id=70000\r\n'
@@ -247,6 +264,6 @@ def test_contact_lines():
 
 def test_permanent_binding_is_counted_and_never_expires():
     binding, two = phone(), phone()
-    two.expires = 0
+    two.expires_at = 0
     payload = encode([binding, two])
     assert (count_live_bindings(payload, 2, 1_999), next_cleanup_time(payload, 2)) == (2, 2_000)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from proxy.limits.bounds import MAX_FALLBACK_LOOKUP_DOMAINS
 from proxy.registrar.binding import Binding
 from proxy.registrar.domains import Domains
-from proxy.registrar.methods import ALL_METHODS, OTHER_METHOD_BIT, methods_mask
+from proxy.registrar.methods import ALL_METHODS_MASK, OTHER_METHOD_BIT, methods_mask
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
@@ -131,11 +131,11 @@ def test_node_serves_the_domains_in_the_domain_table(tmp_path):
     world = World(tmp_path)
     rows = [[b"example.net", None, b"1"]]
     uri = parse_uri(b"sip:bob@x.example.net")
-    assert not world.worker.identity.is_ours(uri)
-    world.worker.identity.domains.load_rows(rows)
+    assert not world.worker.server_identity.is_ours(uri)
+    world.worker.server_identity.domains.load_rows(rows)
     world.worker.registrar.rules.domains.load_rows(rows)
-    assert world.worker.identity.is_ours(uri)
-    assert world.worker.identity.serves_domain(b"x.example.net")
+    assert world.worker.server_identity.is_ours(uri)
+    assert world.worker.server_identity.serves_domain(b"x.example.net")
     assert world.worker.registrar.rules.domains.is_local_host(uri.host)
 
 
@@ -196,15 +196,15 @@ def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
     old_to = to.replace(b"%61", b"a")
     for number in (1, 2):
         binding = Binding(b"sip:alice@198.51.100.%d" % number, b"c%d" % number, 5)
-        binding.expires = NOW + 600
+        binding.expires_at = NOW + 600
         registrar.editor.add_binding(old_to, binding, NOW, NOW * 1000)
     uri = parse_uri(b"sip:" + to)
     assert len(registrar.new_registrar().lookup_targets(uri, "INVITE", NOW)) == 2
     phone = {"to": b"<sip:" + to + b">", "call_id": b"c1"}
-    registrar.version_clock = HybridClock()  # as in another worker
+    registrar.record_version_clock = HybridClock()  # as in another worker
     assert registrar.register(contact(1), **phone, cseq=4).status == 500
     moved = registrar.bindings(registrar.rules.domains.aor_key_for_uri(uri))
-    assert [binding.version >> 16 for binding in moved] == [NOW * 1000] * 2
+    assert [binding.replication_version >> 16 for binding in moved] == [NOW * 1000] * 2
     result = registrar.register(contact(1), **phone, cseq=6)
     assert sorted(registrar.contacts(result.aor)) == [
         b"sip:alice@198.51.100.1",
@@ -290,6 +290,8 @@ def test_allow_header_maps_to_the_opensips_method_mask():
     assert bits == [1 << bit for bit in range(15)], "the same bits as in OpenSIPS' rows"
     assert methods_mask(b"invite") == OTHER_METHOD_BIT  # methods are case-sensitive
     assert methods_mask(b"INVITE, INVITE, DO, QAUTH") == 1 | OTHER_METHOD_BIT
-    assert methods_mask(b" , ,") == methods_mask(b"") == ALL_METHODS  # an empty list allows all
+    assert (
+        methods_mask(b" , ,") == methods_mask(b"") == ALL_METHODS_MASK
+    )  # an empty list allows all
     assert methods_mask(b"'; DROP TABLE x; --") == OTHER_METHOD_BIT
-    assert ALL_METHODS & OTHER_METHOD_BIT
+    assert ALL_METHODS_MASK & OTHER_METHOD_BIT

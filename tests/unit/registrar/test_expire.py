@@ -22,9 +22,9 @@ def test_bindings_expire_individually(registrar):
     assert table.scan_expired(NOW + 100, 0, 10)[0] == [AOR]
     assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 100)) == 1
     assert registrar.contacts() == [b"sip:b@h2"]
-    assert (table.gauge_total, table.expires_at(AOR)) == (1, NOW + 200)
+    assert (table.statistics_total, table.expires_at(AOR)) == (1, NOW + 200)
     assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 200)) == 1
-    assert (table.count, table.gauge_total) == (0, 0)
+    assert (table.count, table.statistics_total) == (0, 0)
     assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 200)) == 0
 
 
@@ -91,7 +91,7 @@ STATIC = b"sip:gateway@192.0.2.50"
 
 def put(registrar: Registrar, contact: bytes = STATIC, expires: int = 0) -> None:
     binding = Binding(contact)
-    binding.expires = expires
+    binding.expires_at = expires
     registrar.editor.add_binding(AOR, binding, NOW, NOW * 1000)
 
 
@@ -111,8 +111,8 @@ def test_static_contact_coexists_with_a_phone_and_replaces_itself(registrar):
     put(registrar, expires=NOW + 10)
     _, phone, static = registrar.bindings()
     assert (phone.contact, static.contact) == (b"sip:phone@h1", STATIC)
-    assert static.version > phone.version
-    assert static.modified == NOW
+    assert static.replication_version > phone.replication_version
+    assert static.modified_at == NOW
     assert registrar.table.expires_at(AOR) == NOW + 10
 
 
@@ -120,7 +120,7 @@ def test_move_transfers_only_live_bindings_not_already_present(registrar):
     registrar.register(b"Contact: <sip:a@h1>", cseq=9)
     for number, expires in ((1, NOW + 9), (2, NOW + 9), (3, NOW)):
         old = Binding(b"sip:a@h%d" % number, b"old", 1)
-        old.expires = expires
+        old.expires_at = expires
         registrar.editor.add_binding(b"former", old, NOW - 5, NOW * 1000)
     registrar.editor.move_bindings(b"former", AOR, NOW, NOW * 1000)
     assert [(binding.contact, binding.cseq) for binding in registrar.bindings()] == [
@@ -145,7 +145,7 @@ def test_edits_give_up_after_repeated_conflicts(registrar):
     assert not registrar.editor.remove_aor(AOR, NOW * 1000)
     registrar.register(b"Contact: <sip:a@h1>")
     woken = Binding(b"sip:b@h2")
-    woken.extensions = {PUSH_TOKEN_FIELD: b"fcm  1"}
+    woken.extension_fields = {PUSH_TOKEN_FIELD: b"fcm  1"}
     registrar.editor.add_binding(AOR, woken, NOW, NOW * 1000)
     cseqs = iter(range(2, 1000))
     registrar.table.competing_write = lambda: registrar.register(

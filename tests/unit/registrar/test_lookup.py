@@ -7,7 +7,7 @@ import gc
 import pytest
 
 from proxy.constants import TCP, TLS, WS, WSS
-from proxy.limits.bounds import MAX_CACHED_TEXT_BYTES
+from proxy.limits.bounds import MAX_MEMOIZED_INPUT_BYTES
 from proxy.registrar.lookup import has_live_binding, lookup, target_for
 from proxy.sip.address import address_with_transport
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar
@@ -46,7 +46,7 @@ def test_a_sips_contact_is_reached_by_its_own_connection(registrar, transport):
     registrar.source = address_with_transport(registrar.source, transport, 0x1A)
     registrar.register(b"Contact: <sips:a@x7.invalid;transport=ws>")
     (target,) = lookup(registrar.table, AOR, "INVITE", NOW)
-    assert target.received == registrar.source.uri_target
+    assert target.received == registrar.source.hostport_with_uri_params
 
 
 def test_targets_are_ordered_by_q_then_registration_order(registrar):
@@ -69,12 +69,12 @@ def test_only_one_flow_per_instance_is_tried_at_a_time(registrar):
     registrar.register(b"Contact: <sip:d@h6>", call_id=b"c4")
     newest, *others = lookup(registrar.table, AOR, "INVITE", NOW)
     assert newest.uri == b"sip:a@h3"
-    flows = [(target.uri, target.other_flow) for target in others]
+    flows = [(target.uri, target.fallback_outbound_flow) for target in others]
     assert flows == [(b"sip:b@h4", None), (b"sip:c@h5", None), (b"sip:d@h6", None)], (
         "the other contacts ring in parallel"
     )
-    assert newest.other_flow.uri == b"sip:a@h2"
-    assert newest.other_flow.other_flow.uri == b"sip:a@h1"
+    assert newest.fallback_outbound_flow.uri == b"sip:a@h2"
+    assert newest.fallback_outbound_flow.fallback_outbound_flow.uri == b"sip:a@h1"
 
 
 def test_unresponsive_contact_is_tried_last(registrar):
@@ -97,7 +97,7 @@ def test_unresponsive_flow_is_not_tried_first(registrar):
         registrar.register(flow, cseq=number)
     registrar.editor.set_unresponsive(AOR, b"sip:a@h2", True, NOW * 1000)
     (target,) = lookup(registrar.table, AOR, "INVITE", NOW)
-    assert (target.uri, target.other_flow.uri) == (b"sip:a@h1", b"sip:a@h2")
+    assert (target.uri, target.fallback_outbound_flow.uri) == (b"sip:a@h1", b"sip:a@h2")
 
 
 def test_expired_bindings_are_not_returned(registrar):
@@ -130,7 +130,7 @@ def test_allow_header_cache_is_limited(registrar):
     invite = rules.allowed_methods(b"INVITE")
     fields = vars(rules).values() if hasattr(rules, "__dict__") else gc.get_referents(rules)
     (cache,) = (field for field in fields if isinstance(field, dict))
-    assert rules.allowed_methods(b"INVITE".ljust(MAX_CACHED_TEXT_BYTES + 1)) == invite
+    assert rules.allowed_methods(b"INVITE".ljust(MAX_MEMOIZED_INPUT_BYTES + 1)) == invite
     assert cache == {b"INVITE": invite}
     for number in range(1_100):
         assert rules.allowed_methods(b"INVITE,X%d" % number) & invite

@@ -183,9 +183,13 @@ def test_contact_missing_three_pings_is_tried_last_until_it_responds(registrar):
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
     (ping,) = clock.play(INTERVAL, responding=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
-    assert 0 <= clock.now_ms - (registrar.bindings()[0].version >> 16) <= (INTERVAL + 1) * 1_000
+    assert (
+        0
+        <= clock.now_ms - (registrar.bindings()[0].replication_version >> 16)
+        <= (INTERVAL + 1) * 1_000
+    )
     clock.pings.on_response(parse(ping[0]).branch, clock.now_ms + 2_000)
-    assert registrar.bindings()[0].version >> 16 == clock.now_ms + 2_000
+    assert registrar.bindings()[0].replication_version >> 16 == clock.now_ms + 2_000
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
     clock.play(4 * INTERVAL, responding=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
@@ -212,7 +216,7 @@ def test_unresponsive_contact_is_removed_when_its_refresh_is_overdue(registrar):
         "the removal gets a new version for replication"
     )
     clock.play(2 * INTERVAL)
-    assert clock.pings.unresponsive_contacts == clock.pings.previous_unresponsive_contacts == {}
+    assert clock.pings.unresponsive_contacts == clock.pings.unresponsive_in_previous_cycle == {}
 
 
 @pytest.mark.parametrize("active", [True, False])

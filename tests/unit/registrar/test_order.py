@@ -100,7 +100,7 @@ def test_registrar_matches_the_model(steps):
             if not accepted:
                 assert table.read_with_commit_stamp(AOR) == before
             actual = {
-                binding.contact: (binding.call_id, binding.cseq, binding.expires)
+                binding.contact: (binding.call_id, binding.cseq, binding.expires_at)
                 for binding in registrar.bindings()
                 if binding.is_live(now)
             }
@@ -115,8 +115,8 @@ def test_registrar_matches_the_model(steps):
             }
             assert len(lookup(table, AOR, "", now)) == len(actual) or not accepted
             if result.is_record_changed and registrar.bindings():
-                assert max(binding.version for binding in registrar.bindings()) > version or any(
-                    seconds == 0 for seconds in (step.contacts or {}).values()
-                )
-                version = max([version, *(b.version for b in registrar.bindings())])
+                assert max(
+                    binding.replication_version for binding in registrar.bindings()
+                ) > version or any(seconds == 0 for seconds in (step.contacts or {}).values())
+                version = max([version, *(b.replication_version for b in registrar.bindings())])
         table.close()

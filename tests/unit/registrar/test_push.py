@@ -7,7 +7,7 @@ import pytest
 
 from proxy.registrar.layout import PUSH_TOKEN_FIELD
 from proxy.registrar.lookup import lookup
-from proxy.registrar.push import PushablePhone, PushRules
+from proxy.registrar.push import PushRecipient, PushRules
 from proxy.sip.address import Address
 from tests.unit.registrar.conftest import AOR, NOW, register
 
@@ -34,13 +34,13 @@ def test_token_is_stored_but_not_exposed(phones):
     assert b"00fc13ad" not in result.headers
     (binding,) = phones.bindings()
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
-    assert binding.extensions[PUSH_TOKEN_FIELD] == TOKEN
-    assert binding.expires == NOW + WEEK  # nat_expires does not apply
+    assert binding.extension_fields[PUSH_TOKEN_FIELD] == TOKEN
+    assert binding.expires_at == NOW + WEEK  # nat_expires does not apply
     assert b"00fc13ad" not in repr(binding).encode()
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
     last = struct.pack("<II", 1, NOW) + b"198.51.100.7:40000" + b"c1@phone"
-    assert target.push_client == PushablePhone(AOR, TOKEN, last)
-    assert target.push_client.token_hash == b"02e051b38397938a", (
+    assert target.push_notification_data == PushRecipient(AOR, TOKEN, last)
+    assert target.push_notification_data.token_hash == b"02e051b38397938a", (
         "all nodes must compute the same hash"
     )
 
@@ -48,7 +48,7 @@ def test_token_is_stored_but_not_exposed(phones):
 def test_push_binding_expiry_is_capped(phones):
     longer = contact(more=b";expires=%d" % (2 * WEEK))
     phones.register(longer, contact(b"10.0.0.8", b""), b"Expires: 300")
-    assert [binding.expires - NOW for binding in phones.bindings()] == [WEEK, 60]
+    assert [binding.expires_at - NOW for binding in phones.bindings()] == [WEEK, 60]
 
 
 def test_same_token_from_a_new_address_replaces_the_binding(phones):
@@ -65,7 +65,7 @@ def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
     phones.register(contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES, call_id=b"another")
     assert len(phones.bindings()) == 2
     phones.register(contact(params=PARAMS + b"ee"), EXPIRES, cseq=2)
-    assert sorted(binding.extensions[PUSH_TOKEN_FIELD] for binding in phones.bindings()) == [
+    assert sorted(binding.extension_fields[PUSH_TOKEN_FIELD] for binding in phones.bindings()) == [
         TOKEN + b"ee",
         TOKEN + b"ff",
     ]
@@ -73,7 +73,7 @@ def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
 
 def test_each_contact_of_a_request_has_its_own_token(phones):
     phones.register(contact(), contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES)
-    assert [binding.extensions[PUSH_TOKEN_FIELD] for binding in phones.bindings()] == [
+    assert [binding.extension_fields[PUSH_TOKEN_FIELD] for binding in phones.bindings()] == [
         TOKEN,
         TOKEN + b"ff",
     ]
@@ -154,7 +154,7 @@ def test_token_is_built_from_the_pn_parameters(phones, params, token):
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp" + b";wakes" * (
         token is not None
     )
-    assert binding.extensions.get(PUSH_TOKEN_FIELD) == token
+    assert binding.extension_fields.get(PUSH_TOKEN_FIELD) == token
 
 
 def test_capability_query_returns_the_supported_push_services(phones):
@@ -168,9 +168,10 @@ def test_capability_query_returns_the_supported_push_services(phones):
         lines = [line for line in headers.split(b"\r\n") if line.startswith(b"Feature-Caps: ")]
         assert b"|".join(line.removeprefix(b"Feature-Caps: ") for line in lines) == capabilities
     (binding,) = phones.bindings()
-    assert (binding.extensions.get(PUSH_TOKEN_FIELD), binding.expires) == (None, NOW + 60), (
-        "registered as an ordinary binding"
-    )
+    assert (binding.extension_fields.get(PUSH_TOKEN_FIELD), binding.expires_at) == (
+        None,
+        NOW + 60,
+    ), "registered as an ordinary binding"
 
 
 def test_capability_query_response_also_has_contact_and_path(phones):
@@ -217,7 +218,7 @@ def test_refresh_without_a_token_keeps_the_contact_and_drops_the_token(phones):
     phones.register(contact(), EXPIRES)
     assert b"Feature-Caps" not in phones.register(contact(params=b""), EXPIRES, cseq=2).headers
     (binding,) = phones.bindings()
-    assert PUSH_TOKEN_FIELD not in binding.extensions
+    assert PUSH_TOKEN_FIELD not in binding.extension_fields
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp"
 
 
@@ -225,7 +226,9 @@ def test_existing_binding_gets_its_token_once_push_is_enabled(registrar):
     for cseq, push in enumerate((None, PushRules((b"apns",), WEEK)), 1):
         registrar.use(push=push)
         registrar.register(contact(b"198.51.100.7"), EXPIRES, cseq=cseq)
-    assert [binding.extensions.get(PUSH_TOKEN_FIELD) for binding in registrar.bindings()] == [TOKEN]
+    assert [binding.extension_fields.get(PUSH_TOKEN_FIELD) for binding in registrar.bindings()] == [
+        TOKEN
+    ]
 
 
 def test_contacts_are_unchanged_when_push_is_disabled(registrar):
@@ -233,14 +236,14 @@ def test_contacts_are_unchanged_when_push_is_disabled(registrar):
     registrar.register(contact(params=PARAMS + b";wakes"), EXPIRES)
     assert registrar.contacts() == [b"sip:103@10.0.0.7:5060;transport=tcp%b;wakes" % PARAMS]
     (target,) = lookup(registrar.table, AOR, "INVITE", NOW)
-    assert target.push_client is None
+    assert target.push_notification_data is None
 
 
 def test_wakes_parameter_does_not_copy_another_users_token(phones):
     phones.register(contact(), EXPIRES)
     eve = {"to": b"<sip:eve@example.com>", "call_id": b"eve"}
     assert phones.register(contact(params=b";wakes"), **eve).status == 200
-    assert PUSH_TOKEN_FIELD not in phones.bindings(b"eve@example.com")[0].extensions
+    assert PUSH_TOKEN_FIELD not in phones.bindings(b"eve@example.com")[0].extension_fields
 
 
 def test_retransmitted_register_changes_nothing(phones):
@@ -257,9 +260,9 @@ def test_unresponsive_push_contact_keeps_its_q_and_is_marked_lost(phones, expect
     uri = b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
     assert phones.editor.set_unresponsive(AOR, uri, True, NOW * 1_000 + 5)
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
-    assert (target.q, target.push_client) == (
+    assert (target.q, target.push_notification_data) == (
         awake.q,
-        awake.push_client._replace(is_unreachable=True),
+        awake.push_notification_data._replace(is_unreachable=True),
     )
 
 
@@ -281,7 +284,7 @@ APP, REMOTE, VOIP = b"TEAM123456.org.example", ("org.example", "AA"), ("org.exam
     ],
 )
 def test_linphone_token_formats(param, prid, call, message):
-    sleeper = PushablePhone(AOR, b" ".join((b"apns", param, prid)), b"")
+    sleeper = PushRecipient(AOR, b" ".join((b"apns", param, prid)), b"")
     for event, (app, token) in (("call", call), ("cancel", call), ("message", message)):
         expected = {"provider": "apns", "param": f"TEAM123456.{app}", "prid": token}
         assert sleeper.push_parameters(event) == expected
@@ -305,7 +308,7 @@ def test_linphone_token_formats(param, prid, call, message):
     ],
 )
 def test_legacy_and_other_token_formats(token, expected):
-    assert tuple(PushablePhone(AOR, token, b"").push_parameters("call").values()) == expected
+    assert tuple(PushRecipient(AOR, token, b"").push_parameters("call").values()) == expected
 
 
 @pytest.mark.parametrize(("requested", "left"), [(WEEK, 7200), (300, 300)])
@@ -320,8 +323,8 @@ def test_invalidated_token_shortens_the_binding_to_the_normal_expiry(phones, req
     phones.editor.remove_push_token(AOR, TOKEN, NOW * 1_000)
     (after,) = phones.bindings()
     assert after.version > before.version
-    before.expires, before.version = NOW + left, after.version
-    del before.extensions[PUSH_TOKEN_FIELD]
+    before.expires_at, before.version = NOW + left, after.version
+    del before.extension_fields[PUSH_TOKEN_FIELD]
     assert after == before
 
 
@@ -329,4 +332,4 @@ def test_push_binding_has_a_minimum_expiry(phones):
     assert phones.register(contact(), b"Expires: 260").status == 200
     phones.use(push=phones.rules.push, short_expires="raise")
     phones.register(contact(), b"Expires: 61", cseq=2)
-    assert phones.bindings()[0].expires == NOW + 260
+    assert phones.bindings()[0].expires_at == NOW + 260

@@ -26,7 +26,7 @@ def results_after(registrar: Registrar, *registers: tuple[bytes, ...], **fields:
         responses.append((result.status, result.headers, result.aor, result.is_record_changed))
     bindings = registrar.bindings()
     for binding in bindings:
-        binding.version = 0  # differs on every run
+        binding.replication_version = 0  # differs on every run
     registrar.table.commit(AOR, registrar.table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     return responses, bindings
 
@@ -94,7 +94,7 @@ def test_refresh_from_a_new_nat_port_updates_received(registrar):
         registrar.source = Address.parse(b"203.0.113.9", port)
         registrar.register(PLAIN, cseq=cseq)
         assert [binding.received for binding in registrar.bindings()] == [
-            registrar.source.uri_target
+            registrar.source.hostport_with_uri_params
         ]
 
 
@@ -105,7 +105,7 @@ def test_refresh_restores_a_missing_received_address(registrar, hostport):
     registrar.register(line)
     (binding,) = registrar.bindings()
     received, binding.received = binding.received, b""
-    assert received == (b"" if line == PLAIN else registrar.source.uri_target)
+    assert received == (b"" if line == PLAIN else registrar.source.hostport_with_uri_params)
     commit_bindings(registrar.table, AOR, registrar.table.read_with_commit_stamp(AOR)[1], [binding])
     registrar.register(line, cseq=2)
     assert [each.received for each in registrar.bindings()] == [received]
@@ -122,7 +122,9 @@ def test_refresh_binds_the_contact_to_its_current_connection(registrar, longest)
     registrar.register(websocket_contact)
     registrar.source = other
     registrar.register(websocket_contact, cseq=2)
-    assert [binding.received for binding in registrar.bindings()] == [other.uri_target]
+    assert [binding.received for binding in registrar.bindings()] == [
+        other.hostport_with_uri_params
+    ]
 
 
 @pytest.mark.parametrize("to", [b"<sip:alice@192.0.2.1>", b"<sip:%61lice@example.com>"])
@@ -141,7 +143,7 @@ def test_rebooted_phone_refreshes_its_binding(registrar, call_id, cseq):
         again = registrar.register(*lines, cseq=cseq, call_id=call_id, now=NOW + 100)
         (binding,) = registrar.bindings()
         results.append(
-            (again.status, again.headers, binding.call_id, binding.cseq, binding.expires)
+            (again.status, again.headers, binding.call_id, binding.cseq, binding.expires_at)
         )
         registrar.table.commit(AOR, registrar.table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     assert results[0] == results[1]

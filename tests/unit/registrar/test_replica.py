@@ -27,7 +27,12 @@ def binding(
     flow: tuple[bytes, int] = (b"", 0),
 ) -> Binding:
     result = Binding(contact, call_id, 1)
-    result.version, result.origin, result.flags, result.expires = version, origin, flags, expires
+    result.replication_version, result.origin_node, result.flags, result.expires_at = (
+        version,
+        origin,
+        flags,
+        expires,
+    )
     result.instance, result.reg_id = flow
     return result
 
@@ -50,8 +55,12 @@ def as_record(bindings: list[Binding]) -> bytes:
     wildcard = names.get(WILDCARD_CONTACT)
     if wildcard is not None:
         wildcard.flags, wildcard.instance, wildcard.reg_id = TOMBSTONE_FLAG, b"", 0
-        floor = (wildcard.version, wildcard.origin)
-        names = {name: one for name, one in names.items() if (one.version, one.origin) >= floor}
+        floor = (wildcard.replication_version, wildcard.origin_node)
+        names = {
+            name: one
+            for name, one in names.items()
+            if (one.replication_version, one.origin_node) >= floor
+        }
     return encode(list(names.values()))
 
 
@@ -68,13 +77,17 @@ def have_same_bindings(a: bytes, b: bytes) -> bool:
 def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
     wildcard = encode([binding(WILDCARD_CONTACT, version=5, flags=TOMBSTONE_FLAG, expires=1)])
     old, new = binding(b"sip:a", version=4), binding(b"sip:b", version=6)
-    assert CODEC.fingerprints(wildcard)[0] == CODEC.fingerprints(encode([old]))[1] == 0
+    assert (
+        CODEC.live_and_tombstone_fingerprints(wildcard)[0]
+        == CODEC.live_and_tombstone_fingerprints(encode([old]))[1]
+        == 0
+    )
     assert CODEC.merge(encode([old]), wildcard) is wildcard
     assert CODEC.merge(wildcard, encode([old])) is wildcard
     both = CODEC.merge(encode([old, new]), wildcard)
     assert [item.contact for item in decode(both)] == [WILDCARD_CONTACT, b"sip:b"]
     assert CODEC.merge(both, encode([old])) is both
-    assert CODEC.remove_expired_parts(both, 1, 0, 0, 6) == encode([new])
+    assert CODEC.copy_without_expired_entries(both, 1, 0, 0, 6) == encode([new])
     for origin, left in ((1, 1), (2, 2)):  # for equal versions, the origin decides the order
         star = encode([binding(WILDCARD_CONTACT, origin=2, flags=TOMBSTONE_FLAG)])
         assert len(decode(CODEC.merge(encode([binding(origin=origin)]), star))) == left
@@ -124,44 +137,52 @@ def test_merge_is_idempotent(a, b):
 def test_merged_record_is_valid_and_loses_nothing(a, b):
     merged = CODEC.merge(a, b)
     assert CODEC.is_valid_body(merged)
-    assert CODEC.highest_version(a) == max(item.version for item in decode(a))
-    assert CODEC.highest_version(merged) == max(CODEC.highest_version(a), CODEC.highest_version(b))
+    assert CODEC.highest_replication_version(a) == max(
+        item.replication_version for item in decode(a)
+    )
+    assert CODEC.highest_replication_version(merged) == max(
+        CODEC.highest_replication_version(a), CODEC.highest_replication_version(b)
+    )
     both: dict[bytes, tuple[int, int]] = {}
     for record in (a, b):
         for i, one in enumerate(decode(record)):
             name = binding_merge_key(record, 8 + 56 * i)
             assert name == binding_key(one)
-            both[name] = max(both.get(name, (0, 0)), (one.version, one.origin))
+            both[name] = max(both.get(name, (0, 0)), (one.replication_version, one.origin_node))
     floor = both.get(WILDCARD_CONTACT, (0, 0))
     left = {name: version for name, version in both.items() if version >= floor}
-    versions = [(item.version, item.origin) for item in decode(merged)]
+    versions = [(item.replication_version, item.origin_node) for item in decode(merged)]
     assert {binding_merge_key(merged, 8 + 56 * i): each for i, each in enumerate(versions)} == left
 
 
 @given(RECORDS, RECORDS)
 def test_fingerprints_depend_on_versions_but_not_on_order(a, b):
-    assert CODEC.fingerprints(encode(decode(a)[::-1])) == CODEC.fingerprints(a)
+    assert CODEC.live_and_tombstone_fingerprints(
+        encode(decode(a)[::-1])
+    ) == CODEC.live_and_tombstone_fingerprints(a)
 
     def essence(record: bytes) -> set[tuple[object, ...]]:
         return {
             (
                 binding_merge_key(record, 8 + 56 * i),
-                o.version,
-                o.origin,
-                o.expires,
+                o.replication_version,
+                o.origin_node,
+                o.expires_at,
                 o.flags & TOMBSTONE_FLAG,
             )
             for i, o in enumerate(decode(record))
         }
 
-    assert (CODEC.fingerprints(a) == CODEC.fingerprints(b)) == (essence(a) == essence(b))
+    assert (
+        CODEC.live_and_tombstone_fingerprints(a) == CODEC.live_and_tombstone_fingerprints(b)
+    ) == (essence(a) == essence(b))
 
 
 @given(RECORDS, RECORDS, st.binary(max_size=200))
 def test_delta_record_is_restored_only_from_matching_strings(a, b, noise):
-    delta = CODEC.encode_delta(a, CODEC.hash_static_part(a))
+    delta = CODEC.encode_delta(a, CODEC.hash_part_unchanged_by_refresh(a))
     assert CODEC.is_valid_body(delta)
-    assert CODEC.highest_version(delta) == CODEC.highest_version(a)
+    assert CODEC.highest_replication_version(delta) == CODEC.highest_replication_version(a)
     assert CODEC.expand_delta(delta, a) == a
     assert CODEC.expand_delta(a, b) is a
     assert CODEC.expand_delta(delta, b) in (None, a)
@@ -185,21 +206,28 @@ def test_refresh_is_encoded_as_a_delta_record():
     """The receiver needs only the same strings to restore it."""
     local = encode([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
     remote = encode([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
-    assert CODEC.hash_static_part(local) == CODEC.hash_static_part(remote)
-    delta = CODEC.encode_delta(remote, CODEC.hash_static_part(remote))
+    assert CODEC.hash_part_unchanged_by_refresh(local) == CODEC.hash_part_unchanged_by_refresh(
+        remote
+    )
+    delta = CODEC.encode_delta(remote, CODEC.hash_part_unchanged_by_refresh(remote))
     assert len(delta) == 8 + 2 * 56 + 8
     assert CODEC.expand_delta(delta, local) == remote
     moved = encode([binding(b"sip:a", 9, call_id=b"d"), binding(b"sip:b", 5)])
-    assert CODEC.hash_static_part(moved) != CODEC.hash_static_part(local)
+    assert CODEC.hash_part_unchanged_by_refresh(moved) != CODEC.hash_part_unchanged_by_refresh(
+        local
+    )
     assert (
-        CODEC.expand_delta(CODEC.encode_delta(moved, CODEC.hash_static_part(moved)), local) is None
+        CODEC.expand_delta(
+            CODEC.encode_delta(moved, CODEC.hash_part_unchanged_by_refresh(moved)), local
+        )
+        is None
     )
 
 
 def test_malformed_delta_records_are_rejected():
     def delta(*versions: int) -> bytes:
         record = encode([binding(b"sip:%d" % n, version) for n, version in enumerate(versions)])
-        return CODEC.encode_delta(record, CODEC.hash_static_part(record))
+        return CODEC.encode_delta(record, CODEC.hash_part_unchanged_by_refresh(record))
 
     good = delta(1, 2)
     empty = b"\2\0\0\0" + (16).to_bytes(4, "little") + bytes(8)
@@ -211,7 +239,7 @@ def test_malformed_delta_records_are_rejected():
 
 def test_wrong_string_lengths_are_detected_on_restore():
     local = encode([binding(b"sip:a", 5)])
-    delta = bytearray(CODEC.encode_delta(local, CODEC.hash_static_part(local)))
+    delta = bytearray(CODEC.encode_delta(local, CODEC.hash_part_unchanged_by_refresh(local)))
     delta[8 + 38] = 200  # the length of the contact
     assert CODEC.is_valid_body(bytes(delta))
     assert CODEC.expand_delta(bytes(delta), local) is None
@@ -249,14 +277,14 @@ def test_prune_gives_bindings_of_other_nodes_a_grace_period():
     )
 
     def left(now_s: int, before: int) -> list[bytes]:
-        remaining = CODEC.remove_expired_parts(record, 1, now_s, 5, before)
+        remaining = CODEC.copy_without_expired_entries(record, 1, now_s, 5, before)
         return [item.contact for item in decode(remaining)] if remaining else []
 
-    assert CODEC.remove_expired_parts(record, 1, 99, 5, 7) is record
+    assert CODEC.copy_without_expired_entries(record, 1, 99, 5, 7) is record
     assert left(100, 7) == [b"sip:theirs", b"sip:ever", b"sip:gone"]
     assert left(105, 7) == [b"sip:ever", b"sip:gone"]
     assert left(105, 8) == [b"sip:ever"]
-    assert CODEC.remove_expired_parts(encode([binding(expires=9)]), 1, 10, 5, 0) is None
+    assert CODEC.copy_without_expired_entries(encode([binding(expires=9)]), 1, 10, 5, 0) is None
 
 
 def test_joining_a_peer_record_with_the_local_one():
@@ -271,13 +299,13 @@ def test_joining_a_peer_record_with_the_local_one():
         (other, new, both, True),
         (new, old, None, False),
         (old, new, new, False),
-        (old, form.encode_delta(new, form.hash_static_part(new)), new, False),
+        (old, form.encode_delta(new, form.hash_part_unchanged_by_refresh(new)), new, False),
         (None, own, None, False),  # expired
         (None, remote, remote, False),  # another node's binding has a grace period
     ):
         assert (
             merge_peer_record(form, local, received, cutoffs),
-            form.last_merge_used_both_records,
+            form.last_merge_mixed_local_and_peer,
         ) == (
             becomes,
             mixed,
@@ -314,19 +342,29 @@ def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
     assert len(merged) <= 60_000
     bindings = decode(merged)
     assert b"sip:me" in [item.contact for item in bindings]
-    versions = sorted(item.version for item in bindings if item.flags & TOMBSTONE_FLAG)
+    versions = sorted(item.replication_version for item in bindings if item.flags & TOMBSTONE_FLAG)
     assert versions[-1] == 120
     assert versions == list(range(120 - len(versions) + 1, 121))
 
 
 def test_extension_fields_stay_with_their_contact():
     one, two, three = binding(b"sip:1", 5), binding(b"sip:2", 6), binding(b"sip:3", 7)
-    one.extensions, three.extensions = {b"colour": b"red"}, {b"colour": b"blue" * 100}
+    one.extension_fields, three.extension_fields = {b"colour": b"red"}, {b"colour": b"blue" * 100}
     merged = CODEC.merge(encode([one, two]), encode([three, binding(b"sip:2", 8)]))
-    assert [item.extensions for item in decode(merged)] == [one.extensions, {}, three.extensions]
+    assert [item.extension_fields for item in decode(merged)] == [
+        one.extension_fields,
+        {},
+        three.extension_fields,
+    ]
     assert CODEC.is_valid_body(merged)
     without = binding(b"sip:1", 5)  # as forwarded by a 0.1.0 node
-    assert decode(CODEC.merge(encode([without]), encode([one])))[0].extensions == one.extensions
-    assert decode(CODEC.merge(encode([one]), encode([without])))[0].extensions == one.extensions
+    assert (
+        decode(CODEC.merge(encode([without]), encode([one])))[0].extension_fields
+        == one.extension_fields
+    )
+    assert (
+        decode(CODEC.merge(encode([one]), encode([without])))[0].extension_fields
+        == one.extension_fields
+    )
     broken = encode([one])[:-1] + b"red and more"
     assert not CODEC.is_valid_body(broken[:4] + len(broken).to_bytes(4, "little") + broken[8:])

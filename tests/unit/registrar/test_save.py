@@ -33,12 +33,16 @@ def test_first_registration(registrar):
     assert result.is_record_changed
     assert result.headers == b"Contact: <" + URI1 + b">;q=0.7;expires=1800;" + INSTANCE + b"\r\n"
     binding = Binding(URI1, b"c1@phone", 1)
-    binding.q, binding.methods, binding.user_agent = 700, 1 | 4 | 8, b"U" * 128
-    binding.expires, binding.modified, binding.version = NOW + 1800, NOW, NOW * 1000 << 16
-    binding.socket, binding.origin, binding.instance = LISTENER, 1, INSTANCE[15:-1]
-    binding.extensions = {REGISTERED_SINCE_FIELD: b"%d" % NOW}
+    binding.q, binding.allowed_methods_mask, binding.user_agent = 700, 1 | 4 | 8, b"U" * 128
+    binding.expires_at, binding.modified_at, binding.replication_version = (
+        NOW + 1800,
+        NOW,
+        NOW * 1000 << 16,
+    )
+    binding.socket, binding.origin_node, binding.instance = LISTENER, 1, INSTANCE[15:-1]
+    binding.extension_fields = {REGISTERED_SINCE_FIELD: b"%d" % NOW}
     assert registrar.bindings() == [binding]  # no `received`, because it is not behind NAT
-    assert registrar.table.gauge_total == 1
+    assert registrar.table.statistics_total == 1
     assert registrar.table.expires_at(AOR) == NOW + 1800
 
 
@@ -51,20 +55,20 @@ def test_a_refresh_rewrites_what_changed_only(registrar):
     assert result.headers == b"Contact: <" + URI1 + b">;expires=3600\r\n"
     assert result.is_record_changed
     assert after.version > before.version
-    assert (after.cseq, after.expires, after.modified) == (2, NOW + 4600, NOW + 1000)
+    assert (after.cseq, after.expires_at, after.modified_at) == (2, NOW + 4600, NOW + 1000)
     before.version, before.cseq = after.version, 2
-    before.expires, before.modified = after.expires, after.modified
+    before.expires_at, before.modified_at = after.expires_at, after.modified_at
     assert before == after
     assert registrar.table.expires_at(AOR) == NOW + 4600
     registrar.clock = HybridClock()  # as in another worker whose clock is behind
     registrar.register(*lines, cseq=3)
-    assert registrar.bindings()[0].version > after.version
+    assert registrar.bindings()[0].replication_version > after.version
     registrar.use(tag=b"vip")  # as after a reload
     registrar.register(*lines, cseq=4)
-    assert registrar.bindings()[0].tag == b"vip"
+    assert registrar.bindings()[0].sharing_tag == b"vip"
     registrar.use()
     registrar.register(*lines, cseq=5)
-    assert registrar.bindings()[0].tag == b""
+    assert registrar.bindings()[0].sharing_tag == b""
 
 
 @pytest.mark.parametrize(
@@ -74,7 +78,7 @@ def test_a_refresh_rewrites_what_changed_only(registrar):
         ({}, (C1, b"User-Agent: b"), "user_agent"),
         ({"call_id": b"c1@phon"}, (C1, b"User-Agent: a"), "call_id"),
         ({}, (C1,), "user_agent"),
-        ({}, (C1, b"User-Agent: a", b"Allow: BYE"), "methods"),
+        ({}, (C1, b"User-Agent: a", b"Allow: BYE"), "allowed_methods_mask"),
         ({}, (C1 + b";" + INSTANCE, b"User-Agent: a"), "instance"),
         ({}, (C1, b"User-Agent: a", b"Path: <sip:edge.example.com;lr>"), "path"),
         ({}, (b"Contact: <sip:%61lice@198.51.100.7>", b"User-Agent: a"), "contact"),
@@ -86,9 +90,9 @@ def test_refresh_with_changed_strings_replaces_the_binding(registrar, fields, li
     assert registrar.register(*lines, cseq=2, now=NOW + 9, **fields).status == 200
     (after,) = registrar.bindings()
     assert getattr(after, changed) != getattr(before, changed)
-    assert after.modified == NOW + 9
+    assert after.modified_at == NOW + 9
     registrar.register(C1, b"User-Agent: a", cseq=3)
-    before.cseq, before.version = 3, registrar.bindings()[0].version
+    before.cseq, before.version = 3, registrar.bindings()[0].replication_version
     assert registrar.bindings() == [before], "fields missing from the refresh are cleared"
 
 
@@ -146,7 +150,7 @@ def test_nat_detection_with_ipv6(registrar, sent_by, port, is_known):
     data = register(b"Contact: <sip:a@[2001:db8:0:1::7]%b>" % port).data
     registrar.send(parse(data.replace(b"198.51.100.7:5060", sent_by)))
     (binding,) = registrar.bindings()
-    assert binding.received == (b"" if is_known else registrar.source.uri_target)
+    assert binding.received == (b"" if is_known else registrar.source.hostport_with_uri_params)
 
 
 def test_register_without_contact_fetches_the_bindings(registrar):
@@ -165,7 +169,7 @@ def test_several_contacts_one_line_or_many(registrar):
         b"Contact: sip:c@198.51.100.3;expires=400",
         b"Expires: 500",
     )
-    stored = [(b.contact, b.expires - NOW, b.q) for b in registrar.bindings()]
+    stored = [(b.contact, b.expires_at - NOW, b.q) for b in registrar.bindings()]
     assert stored == [
         (b"sip:a@198.51.100.1;transport=udp", 300, -1),
         (b"sip:b@198.51.100.2", 500, 0),
@@ -196,17 +200,17 @@ def test_granted_expiry(registrar, settings, lines, seconds):
     registrar.use(**settings)
     result = registrar.register(*lines)
     assert result.headers == b"Contact: <%b>;expires=%d\r\n" % (URI1, seconds)
-    assert registrar.bindings()[0].expires == NOW + seconds
+    assert registrar.bindings()[0].expires_at == NOW + seconds
 
 
 def test_nat_expires_limits_bindings_behind_nat(registrar):
     registrar.use(nat_expires=120)
     registrar.register(C1, C2 + b";expires=90")
-    assert [binding.expires - NOW for binding in registrar.bindings()] == [120, 90]
+    assert [binding.expires_at - NOW for binding in registrar.bindings()] == [120, 90]
     registrar.register(C1, cseq=2)
-    assert registrar.bindings()[0].expires == NOW + 3600
+    assert registrar.bindings()[0].expires_at == NOW + 3600
     registrar.register(C2 + b";q=0.3", cseq=3)  # a plain refresh
-    assert [(binding.expires - NOW, binding.q) for binding in registrar.bindings()] == [
+    assert [(binding.expires_at - NOW, binding.q) for binding in registrar.bindings()] == [
         (3600, -1),
         (120, 300),
     ]
@@ -223,7 +227,7 @@ def test_only_contacts_in_the_request_are_refreshed(registrar):
     registrar.register(contact(1) + b";q=0.5", contact(2), contact(3), b"User-Agent: a")
     registrar.register(contact(1), contact(2), cseq=2, now=NOW + 1)
     stored = [
-        ((binding.version >> 16) // 1000, binding.q, binding.user_agent)
+        ((binding.replication_version >> 16) // 1000, binding.q, binding.user_agent)
         for binding in registrar.bindings()
     ]
     assert stored == [(NOW + 1, -1, b""), (NOW + 1, -1, b""), (NOW, -1, b"a")]
@@ -468,7 +472,7 @@ def test_history_is_notified_before_the_commit(registrar):
 )
 def test_expiry_event_has_the_address_of_the_phone(uri):
     binding = Binding(uri)
-    binding.expires, binding.user_agent = NOW, b"desk"
+    binding.expires_at, binding.user_agent = NOW, b"desk"
     for binding.received, source in (
         (b"", b"192.0.2.7:5062"),
         (b"203.0.113.9:1", b"203.0.113.9:1"),
@@ -484,7 +488,7 @@ def test_registration_after_expiry_counts_as_new(registrar):
     for cseq, now in enumerate((NOW, NOW + 100, NOW + 3700), 1):
         instance.save(register(C1, cseq=cseq), registrar.source, LISTENER, now * 1000)
     assert events == [1, 1]
-    assert registrar.bindings()[0].extensions[REGISTERED_SINCE_FIELD] == b"%d" % (NOW + 3700)
+    assert registrar.bindings()[0].extension_fields[REGISTERED_SINCE_FIELD] == b"%d" % (NOW + 3700)
 
 
 def test_versions_exceed_those_of_other_workers(registrar):
@@ -494,7 +498,7 @@ def test_versions_exceed_those_of_other_workers(registrar):
     fresh = Registrar(registrar.table)
     fresh.register(C1)
     fresh.register(C1, cseq=2)
-    versions = [binding.version for binding in fresh.bindings()]
+    versions = [binding.replication_version for binding in fresh.bindings()]
     assert versions[1] > versions[0] > NOW * 1000 << 16
 
 
@@ -548,7 +552,7 @@ def test_full_table_gives_503_and_keeps_its_records(registrar):
     stored_count = statuses.index(503)
     assert stored_count >= 100
     assert set(statuses[stored_count:]) == {503}
-    assert registrar.error_counts.table_full == 500 - stored_count
+    assert registrar.error_counts.table_full_errors == 500 - stored_count
     assert registrar.table.count == stored_count
     assert events == [b"user%d@example.com" % number for number in range(stored_count)]
     seen = []

@@ -32,13 +32,13 @@ def add_tombstone(table: LocationTable, version: int) -> None:
     tombstone = make_binding_tombstone(Binding(C1), NOW, 7)
     # the newest tombstone of a record counts
     earlier = make_binding_tombstone(Binding(b"sip:earlier"), NOW, 7)
-    tombstone.version = version
+    tombstone.replication_version = version
     commit_bindings(table, b"gone%d@x" % version, 0, [earlier, tombstone])
 
 
 def register(table: LocationTable, number: int) -> None:
     live = Binding(C1)
-    live.version, live.origin = 1, 7
+    live.replication_version, live.origin_node = 1, 7
     commit_bindings(table, b"live%d@x" % number, 0, [live])
 
 
@@ -73,7 +73,7 @@ def test_tombstones_known_to_all_nodes_are_removed_first(table, limit):
     collect(collector, settled, limit)
     assert not has_excess_tombstones(table)
     assert set(versions(table)) >= set(range(settled, SHARE + 11))
-    assert collector.deleted_unreplicated_count == 0
+    assert collector.deleted_before_replication_count == 0
 
 
 def test_oldest_tombstones_are_removed_next(table):
@@ -82,7 +82,7 @@ def test_oldest_tombstones_are_removed_next(table):
     collector = TombstoneCollector(table)
     # The first scan collects ages and the second removes.
     assert [collector.scan_next_batch(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
-    assert collector.deleted_unreplicated_count == 10
+    assert collector.deleted_before_replication_count == 10
     assert versions(table) == list(range(11, SHARE + 11))
     for number in range(SHARE + 11, SHARE + 21):  # add more, then scan in small steps
         add_tombstone(table, number)
@@ -115,7 +115,7 @@ def test_last_free_slots_are_reserved_for_registrations(table):
         add_tombstone(table, number)
     collector = TombstoneCollector(table)
     collect(collector, settled=0)
-    assert (collector.deleted_unreplicated_count, versions(table)) == (4, [5, 6, 7, 8, 9])
+    assert (collector.deleted_before_replication_count, versions(table)) == (4, [5, 6, 7, 8, 9])
     for number in range(ALL - 5, CAPACITY - 5):
         register(table, number)
     collect(collector, settled=0)
@@ -145,7 +145,7 @@ def test_record_changed_during_the_scan_is_kept(table):
     scan = table.scan(0, 10 * CAPACITY)
     _, commit_stamp = table.read_with_commit_stamp(b"gone1@x")
     live = Binding(C1)
-    live.version, live.origin = 1, 7
+    live.replication_version, live.origin_node = 1, 7
     assert commit_bindings(table, b"gone1@x", commit_stamp, [live])
     collector.table = TableOverride(table, scan=lambda *_: scan)  # a stale scan result
     assert collector.scan_next_batch(2, 10) == 0
@@ -160,7 +160,7 @@ def test_lock_timeout_postpones_removal_to_a_later_scan(table):
         raise LockTimeout("held")
 
     collector = TombstoneCollector(TableOverride(table, commit=time_out))
-    assert collect(collector, settled=1000) == collector.deleted_unreplicated_count == 0
+    assert collect(collector, settled=1000) == collector.deleted_before_replication_count == 0
     assert collect(TombstoneCollector(table), settled=1000) == SHARE + 2
 
 

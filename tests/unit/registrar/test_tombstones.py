@@ -11,7 +11,7 @@ from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, PUSH_TOKEN_FIELD, TOMBST
 from proxy.registrar.lookup import lookup
 from proxy.registrar.replica import BindingsCodec, binding_merge_key
 from proxy.registrar.tombstones import binding_key, make_binding_tombstone
-from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
+from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.versions.hlc import HybridClock
 from tests.unit.registrar.conftest import AOR, NOW, Registrar
 
@@ -55,11 +55,16 @@ def test_tombstone_has_the_contact_uri_and_a_later_version(node):
     result = node.register(contact(C1), b"Expires: 0", cseq=2, now=NOW - 100)
     assert (result.status, result.headers, result.is_record_changed) == (200, b"", True)
     (left,) = node.bindings()
-    assert (left.contact, left.flags, left.expires, left.origin) == (C1, TOMBSTONE_FLAG, 1, 7)
+    assert (left.contact, left.flags, left.expires_at, left.origin_node) == (
+        C1,
+        TOMBSTONE_FLAG,
+        1,
+        7,
+    )
     assert left.version > before.version
     assert left.call_id == left.user_agent == left.received == left.socket == b""
     assert lookup(node.table, AOR, "INVITE", NOW) == []
-    assert node.table.gauge_total == TOMBSTONE_GAUGE_VALUE
+    assert node.table.statistics_total == COUNT_INCREMENT_PER_UNREGISTERED_AOR
     assert CODEC.is_valid_body(record(node))
 
 
@@ -81,13 +86,13 @@ def test_every_change_gets_the_highest_version_in_the_record(node, change):
     """This holds even if the local clock is behind that of the previous writer."""
     node.register(contact(C1))
     woken = Binding(C2)
-    woken.extensions = {PUSH_TOKEN_FIELD: b"fcm  1"}
+    woken.extension_fields = {PUSH_TOKEN_FIELD: b"fcm  1"}
     node.editor.add_binding(AOR, woken, NOW, NOW * 1_000)
     node.register(contact(b"sip:gone@h", b";expires=0"), call_id=b"other", now=NOW + 500)
-    before = max(binding.version for binding in node.bindings())
+    before = max(binding.replication_version for binding in node.bindings())
     node.clock = HybridClock()
     change(node)
-    assert max(binding.version for binding in node.bindings()) > before
+    assert max(binding.replication_version for binding in node.bindings()) > before
     assert {b"sip:gone@h", b"*"} & set(tombstone_keys(node)), (
         "removed bindings keep their tombstones"
     )
@@ -106,13 +111,13 @@ def test_removing_one_of_two_contacts_keeps_the_other(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     result = node.register(contact(C1), b"Expires: 0", cseq=2)
     assert result.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
-    assert (live(node), tombstone_keys(node), node.table.gauge_total) == ([C2], [C1], 1)
+    assert (live(node), tombstone_keys(node), node.table.statistics_total) == ([C2], [C1], 1)
     refresh = node.register(contact(C2), cseq=3, now=NOW + 10)
     assert refresh.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
-    assert (live(node), tombstone_keys(node), node.table.gauge_total) == ([C2], [C1], 1)
+    assert (live(node), tombstone_keys(node), node.table.statistics_total) == ([C2], [C1], 1)
     # earlier than the live binding's expiry
     assert node.table.expires_at(AOR) == NOW + MIN_TOMBSTONE_AGE_S
-    assert [binding.origin for binding in node.bindings()] == [7, 7]
+    assert [binding.origin_node for binding in node.bindings()] == [7, 7]
 
 
 def test_wildcard_removal_leaves_one_tombstone(node):
@@ -122,7 +127,7 @@ def test_wildcard_removal_leaves_one_tombstone(node):
     assert not node.editor.set_unresponsive(AOR, C1, True, NOW * 1_000)
     assert node.register(b"Contact: *", b"Expires: 0").status == 500  # RFC 3261 §10.3-6
     node.register(b"Contact: *", b"Expires: 0", call_id=b"rebooted")
-    assert [(binding.contact, binding.origin) for binding in node.bindings()] == [(b"*", 7)]
+    assert [(binding.contact, binding.origin_node) for binding in node.bindings()] == [(b"*", 7)]
 
 
 def test_evicted_contacts_leave_tombstones(registrar):
@@ -149,7 +154,7 @@ def test_removing_an_unknown_contact_leaves_a_tombstone(node):
     assert (result.status, result.headers, result.is_record_changed) == (200, b"", True)
     assert tombstone_keys(node) == [C1, b"<urn:uuid:a>\x001"]
     remote = Binding(C1, b"c1@phone", 1)
-    remote.version, remote.origin = (NOW * 1000 - 5) << 16, 8
+    remote.replication_version, remote.origin_node = (NOW * 1000 - 5) << 16, 8
     merged = CODEC.merge(record(node), encode([remote]))
     assert all(binding.flags & TOMBSTONE_FLAG for binding in decode(merged))
 
@@ -178,17 +183,17 @@ def test_operator_removal_leaves_tombstones(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     assert node.editor.remove_contact(AOR, C1, NOW, NOW * 1000)
     assert not node.editor.remove_contact(AOR, C1, NOW, NOW * 1000)
-    assert (live(node), tombstone_keys(node), node.bindings()[1].origin) == ([C2], [C1], 7)
+    assert (live(node), tombstone_keys(node), node.bindings()[1].origin_node) == ([C2], [C1], 7)
     added = Binding(C1)
-    added.origin = 7
+    added.origin_node = 7
     node.editor.add_binding(AOR, added, NOW, NOW * 1000)
     assert (sorted(live(node)), tombstone_keys(node)) == ([C1, C2], [])
     assert node.editor.remove_aor(AOR, NOW * 1000)
     assert (live(node), tombstone_keys(node)) == ([], [b"*"])
-    assert [binding.modified for binding in node.bindings()] == [NOW]
+    assert [binding.modified_at for binding in node.bindings()] == [NOW]
     assert not node.editor.remove_aor(AOR, NOW * 1000)
-    highest = max(binding.version for binding in node.bindings())
-    assert highest > added.version
+    highest = max(binding.replication_version for binding in node.bindings())
+    assert highest > added.replication_version
 
 
 def test_flow_replaced_by_an_operator_leaves_a_tombstone(node):
@@ -201,10 +206,16 @@ def test_move_to_another_aor_uses_a_new_version_and_respects_tombstones(node):
     node.register(contact(C1), contact(C2), to=b"<sip:former@example.com>")
     node.register(contact(C1), b"Expires: 0")
     node.editor.move_bindings(b"former@example.com", AOR, NOW + 5, (NOW + 5) * 1000)
-    assert (live(node), tombstone_keys(node), node.bindings()[0].modified) == ([C2], [C1], NOW + 5)
+    assert (live(node), tombstone_keys(node), node.bindings()[0].modified_at) == (
+        [C2],
+        [C1],
+        NOW + 5,
+    )
     # all have expired
     node.editor.move_bindings(AOR, b"former@example.com", NOW + 9_000, (NOW + 9_000) * 1000)
-    assert [binding.version >> 16 for binding in node.bindings()] == [(NOW + 9_000) * 1000]
+    assert [binding.replication_version >> 16 for binding in node.bindings()] == [
+        (NOW + 9_000) * 1000
+    ]
 
 
 def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
@@ -232,10 +243,10 @@ def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
 
 def test_bindings_of_other_nodes_expire_after_a_grace_period(node):
     remote = make_binding_tombstone(Binding(C1), NOW, 8)
-    remote.flags, remote.expires, remote.version = 0, NOW, 5
+    remote.flags, remote.expires_at, remote.replication_version = 0, NOW, 5
     node.register(contact(C2, b";expires=60"))
     (local,) = node.bindings()
-    local.expires = NOW
+    local.expires_at = NOW
     node.table.commit(
         AOR, node.table.read_with_commit_stamp(AOR)[1], encode([local, remote]), NOW, 2
     )
@@ -258,5 +269,5 @@ def test_versions_rise_above_tombstones_of_a_faster_clock(node):
     (left,) = node.bindings()
     node.clock = HybridClock()
     node.register(contact(C2), cseq=3)
-    assert min(binding.version for binding in node.bindings()) == left.version
-    assert max(binding.version for binding in node.bindings()) > left.version
+    assert min(binding.replication_version for binding in node.bindings()) == left.version
+    assert max(binding.replication_version for binding in node.bindings()) > left.version

@@ -9,14 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import CorruptRecord
-from proxy.limits.bounds import MAX_NODES_PER_SCRIPT_COUNTER, MAX_SCRIPT_TABLE_VALUE_BYTES
+from proxy.limits.bounds import MAX_NODES_INCREMENTING_ONE_COUNTER, MAX_SCRIPT_TABLE_VALUE_BYTES
 from proxy.script_tables.codec import ScriptRecordCodec
 from proxy.script_tables.record import (
     NEVER_EXPIRES,
     PerNodeValue,
     ScriptTableRecord,
-    decode,
-    encode,
+    decode_script_table_record,
+    encode_script_table_record,
 )
 
 CODEC = ScriptRecordCodec()
@@ -28,7 +28,7 @@ def version_at(at_ms: int, node: int) -> tuple[int, int]:
 
 
 def altered(part: PerNodeValue, **fields) -> PerNodeValue:
-    names = ("created_version", "change_count", "expires_at_ms", "value")
+    names = ("version_at_creation", "change_count", "expires_at_ms", "value")
     return PerNodeValue(**{name: getattr(part, name) for name in names} | fields)
 
 
@@ -43,9 +43,13 @@ def test_concurrent_increments_on_two_nodes_add_up():
     two = counted(ScriptTableRecord(), 2, by=40)
     assert one.merged_with(two) == two.merged_with(one)
     assert one.merged_with(two).value(NOW) == 42
-    assert CODEC.merge(encode(one), encode(two)) == encode(one.merged_with(two))
-    remote = encode(one.merged_with(two))
-    assert CODEC.merge(encode(one), remote) is remote, "the local record adds nothing to replicate"
+    assert CODEC.merge(
+        encode_script_table_record(one), encode_script_table_record(two)
+    ) == encode_script_table_record(one.merged_with(two))
+    remote = encode_script_table_record(one.merged_with(two))
+    assert CODEC.merge(encode_script_table_record(one), remote) is remote, (
+        "the local record adds nothing to replicate"
+    )
     both = counted(one.merged_with(two), 2, at_ms=NOW + 500)
     assert both.merged_with(one).value(NOW + 500) == 43
     assert both.value(NOW + 999) == 43
@@ -114,14 +118,14 @@ def test_change_discards_expired_and_replaced_parts():
     record, now = ScriptTableRecord((5, 1), 50, (over, live)), version_at(NOW, 1)
     own = PerNodeValue(now, 1, NOW + 9, 2)
     assert record.incremented(2, NOW + 1_000, now, NOW) == ScriptTableRecord(
-        over.created_version, 50, (live, own)
+        over.version_at_creation, 50, (live, own)
     )
     assert record.as_tombstone(now, NOW) == ScriptTableRecord(now, NOW + 9)
     assert record.with_value(2, NOW + 9, now, NOW) == ScriptTableRecord(
         version_at(NOW, 0), NOW + 9, (own,)
     )
     assert [script_record.newest_version for script_record in (record, ScriptTableRecord(now))] == [
-        live.created_version[0],
+        live.version_at_creation[0],
         now[0],
     ]
     changed = ScriptTableRecord(
@@ -141,7 +145,7 @@ def test_record_lifetime_covers_all_of_its_parts():
         == record.as_tombstone(version_at(NOW, 1), NOW).tombstone_expires_at_ms
         == NOW + 9
     )
-    assert counted(record, 9).deleted_up_to_version == parts[1].created_version, (
+    assert counted(record, 9).deleted_up_to_version == parts[1].version_at_creation, (
         "the version of the last expired part"
     )
 
@@ -160,13 +164,13 @@ def test_latest_of_a_string_and_numbers_wins():
     assert counted(record, 1).node_values == (text, early, altered(late, change_count=2, value=5))
     assert (
         ScriptTableRecord(
-            node_values=(early, altered(text, created_version=own.created_version))
+            node_values=(early, altered(text, version_at_creation=own.version_at_creation))
         ).value(NOW)
         == b"x"
     )
     assert (
         ScriptTableRecord(tombstone_expires_at_ms=NEVER_EXPIRES)
-        .as_tombstone(own.created_version, NOW)
+        .as_tombstone(own.version_at_creation, NOW)
         .tombstone_expires_at_ms
         == NEVER_EXPIRES
     )
@@ -175,26 +179,31 @@ def test_latest_of_a_string_and_numbers_wins():
 def test_nodes_agree_on_any_two_states_of_a_part():
     states = [(1, NOW, b"x"), (1, NOW, 7), (1, NOW + 1, 6), (70_000, NOW, 5)]  # later entries win
     bodies = [
-        encode(ScriptTableRecord(node_values=(PerNodeValue(version_at(NOW, 1), *state),)))
+        encode_script_table_record(
+            ScriptTableRecord(node_values=(PerNodeValue(version_at(NOW, 1), *state),))
+        )
         for state in states
     ]
     for before, after in pairwise(bodies):
         assert CODEC.merge(before, after) == CODEC.merge(after, before) == after
-    assert decode(bodies[-1]).node_values[0].change_count == 70_000
+    assert decode_script_table_record(bodies[-1]).node_values[0].change_count == 70_000
     assert not any(CODEC.is_valid_body(body[:-1]) for body in bodies)
 
 
 def test_only_the_newest_parts_are_kept_when_too_many_nodes_count():
     parts = tuple(
         PerNodeValue(version_at(NOW, node), 1, NOW, 1)
-        for node in range(1, MAX_NODES_PER_SCRIPT_COUNTER + 2)
+        for node in range(1, MAX_NODES_INCREMENTING_ONE_COUNTER + 2)
     )
     many, last = (
         ScriptTableRecord(node_values=parts[:-1]),
         ScriptTableRecord(node_values=parts[-1:]),
     )
     assert many.merged_with(last).node_values == last.merged_with(many).node_values == parts[1:]
-    assert decode(encode(many)).value(NOW - 1) == MAX_NODES_PER_SCRIPT_COUNTER
+    assert (
+        decode_script_table_record(encode_script_table_record(many)).value(NOW - 1)
+        == MAX_NODES_INCREMENTING_ONE_COUNTER
+    )
 
 
 changes = st.lists(
@@ -226,43 +235,54 @@ def test_nodes_converge(steps):
     one, two, three = nodes
     merged = one.merged_with(two).merged_with(three)
     assert merged == three.merged_with(one).merged_with(two) == merged.merged_with(two)
-    assert decode(encode(merged)) == merged
-    body = encode(merged)
-    assert CODEC.merge(body, encode(two)) is body, (
+    assert decode_script_table_record(encode_script_table_record(merged)) == merged
+    body = encode_script_table_record(merged)
+    assert CODEC.merge(body, encode_script_table_record(two)) is body, (
         "otherwise nodes would replicate the record endlessly"
     )
     assert CODEC.is_valid_body(body)
 
 
 def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
-    body = encode(ScriptTableRecord((0, 0), 0, (PerNodeValue(version_at(NOW, 1), 1, NOW, b"x"),)))
+    body = encode_script_table_record(
+        ScriptTableRecord((0, 0), 0, (PerNodeValue(version_at(NOW, 1), 1, NOW, b"x"),))
+    )
     remaining = [
-        CODEC.remove_expired_parts(body, 1, NOW // 1_000 + later, 30, 0)
+        CODEC.copy_without_expired_entries(body, 1, NOW // 1_000 + later, 30, 0)
         for later in (-1, 0, 29, 30)
     ]
     assert remaining == [body, body, body, None]
-    ever = encode(ScriptTableRecord().with_value(b"x", NEVER_EXPIRES, version_at(NOW, 1), NOW))
-    assert CODEC.remove_expired_parts(ever, 1, NOW, 30, version_at(NOW + 1, 1)[0]) is ever
+    ever = encode_script_table_record(
+        ScriptTableRecord().with_value(b"x", NEVER_EXPIRES, version_at(NOW, 1), NOW)
+    )
+    assert CODEC.copy_without_expired_entries(ever, 1, NOW, 30, version_at(NOW + 1, 1)[0]) is ever
     for until_ms, expected in ((NEVER_EXPIRES, [True, False]), (NOW + 1, [True, True])):
-        tombstone = encode(ScriptTableRecord((7, 1), until_ms))
+        tombstone = encode_script_table_record(ScriptTableRecord((7, 1), until_ms))
         assert [
-            CODEC.remove_expired_parts(tombstone, 1, NOW // 1_000, 0, cutoff) is tombstone
+            CODEC.copy_without_expired_entries(tombstone, 1, NOW // 1_000, 0, cutoff) is tombstone
             for cutoff in (7, 8)
         ] == expected
 
 
 def test_live_and_removed_records_have_separate_fingerprints():
-    CODEC.compute_fingerprints(encode(live := counted(ScriptTableRecord(), 1)))
+    CODEC.compute_hashes_for_sync_check(
+        encode_script_table_record(live := counted(ScriptTableRecord(), 1))
+    )
     assert CODEC.live_data_fingerprint
     assert not CODEC.tombstone_fingerprint
-    CODEC.compute_fingerprints(encode(live.as_tombstone(version_at(NOW + 1, 1), NOW + 1)))
+    CODEC.compute_hashes_for_sync_check(
+        encode_script_table_record(live.as_tombstone(version_at(NOW + 1, 1), NOW + 1))
+    )
     assert CODEC.tombstone_fingerprint
     assert not CODEC.live_data_fingerprint
     fingerprints = {
-        CODEC.fingerprints(encode(record)) for record in (live, counted(live, 1), counted(live, 2))
+        CODEC.live_and_tombstone_fingerprints(encode_script_table_record(record))
+        for record in (live, counted(live, 1), counted(live, 2))
     }
     assert len(fingerprints) == 3, "each counter state has its own fingerprint"
-    assert CODEC.highest_version(encode(live)) == version_at(NOW, 1)[0]
+    assert (
+        CODEC.highest_replication_version(encode_script_table_record(live)) == version_at(NOW, 1)[0]
+    )
 
 
 def test_impossible_records_are_rejected():
@@ -270,29 +290,38 @@ def test_impossible_records_are_rejected():
         PerNodeValue(version_at(NOW, 1), 1, 5, b"x"),
         PerNodeValue(version_at(NOW, 2), 1, 5, b"x" * MAX_SCRIPT_TABLE_VALUE_BYTES),
     )
-    assert decode(encode(ScriptTableRecord((0, 0), 9, (one, two)))).node_values == (one, two)
+    assert decode_script_table_record(
+        encode_script_table_record(ScriptTableRecord((0, 0), 9, (one, two)))
+    ).node_values == (one, two)
     for parts in (
         (two, one),
         (one, one),
-        (altered(one, created_version=version_at(NOW, 0)),),
+        (altered(one, version_at_creation=version_at(NOW, 0)),),
         (altered(two, value=b"x" * (MAX_SCRIPT_TABLE_VALUE_BYTES + 1)),),
     ):
         with pytest.raises(CorruptRecord):
-            decode(encode(ScriptTableRecord((0, 0), 9, parts)))
+            decode_script_table_record(
+                encode_script_table_record(ScriptTableRecord((0, 0), 9, parts))
+            )
     with pytest.raises(CorruptRecord):
         # a part older than the record's cut-off
-        decode(encode(ScriptTableRecord(version_at(NOW, 1), 9, (one,))))
+        decode_script_table_record(
+            encode_script_table_record(ScriptTableRecord(version_at(NOW, 1), 9, (one,)))
+        )
 
 
 @given(st.binary(max_size=80))
 def test_random_bytes_are_either_valid_or_rejected(body):
     if CODEC.is_valid_body(body):
-        CODEC.compute_fingerprints(body)
+        CODEC.compute_hashes_for_sync_check(body)
         assert CODEC.merge(body, body) is body
-        assert encode(decode(body)) == body[: len(encode(decode(body)))]
+        assert (
+            encode_script_table_record(decode_script_table_record(body))
+            == body[: len(encode_script_table_record(decode_script_table_record(body)))]
+        )
     else:
         with pytest.raises(CorruptRecord):
-            decode(body)
+            decode_script_table_record(body)
 
 
 def test_increment_can_restart_the_expiry_of_the_own_part():

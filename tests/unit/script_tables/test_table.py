@@ -13,14 +13,14 @@ from proxy.script_tables.record import (
     NEVER_EXPIRES,
     PerNodeValue,
     ScriptTableRecord,
-    decode,
-    encode,
+    decode_script_table_record,
+    encode_script_table_record,
 )
 from proxy.script_tables.table import (
     ScriptTable,
     ScriptTableContext,
-    commit_with_eviction,
     delete_expired_records,
+    write_record_evicting_if_full,
 )
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import ScriptRecordStore
@@ -88,9 +88,12 @@ def test_entry_lifetimes(bench):
     bench.now_ms += 1
     assert table.get("usual") is None
     assert bench.sweep() == 1
-    assert (bench.records.gauge_total, bench.records.expires_at(b"x\0ever")) == (1, NEVER_EXPIRES)
+    assert (bench.records.statistics_total, bench.records.expires_at(b"x\0ever")) == (
+        1,
+        NEVER_EXPIRES,
+    )
     table.remove("ever")
-    assert bench.records.gauge_total == 0  # although a record still exists
+    assert bench.records.statistics_total == 0  # although a record still exists
     assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, (
         "the tombstone is checked again at that time"
     )
@@ -116,14 +119,24 @@ def test_incrementing_a_numeric_string_keeps_its_expiry(bench):
         PerNodeValue((1, 2), 1, bench.now_ms + 9, b"before"),
         PerNodeValue((2, 3), 1, bench.now_ms + 7, b"last"),
     )
-    bench.records.commit(b"x\0b", 0, encode(ScriptTableRecord(node_values=parts)), NEVER_EXPIRES, 1)
+    bench.records.commit(
+        b"x\0b",
+        0,
+        encode_script_table_record(ScriptTableRecord(node_values=parts)),
+        NEVER_EXPIRES,
+        1,
+    )
     assert bench.table.get_with_expiry("b") == (b"last", bench.now_ms + 7)
 
 
 def test_number_lives_as_long_as_its_longest_lived_part(bench):
     parts = PerNodeValue((1, 2), 1, NEVER_EXPIRES, 4), PerNodeValue((2, 3), 1, bench.now_ms, 5)
-    assert commit_with_eviction(
-        bench.records, b"x\0a", 0, encode(ScriptTableRecord(node_values=parts)), bench.counters
+    assert write_record_evicting_if_full(
+        bench.records,
+        b"x\0a",
+        0,
+        encode_script_table_record(ScriptTableRecord(node_values=parts)),
+        bench.counters,
     )
     assert (bench.table.setdefault("a", 0), bench.records.expires_at(b"x\0a")) == (4, NEVER_EXPIRES)
 
@@ -153,9 +166,9 @@ def test_latest_write_wins_even_if_the_local_clock_is_behind(bench):
     remote = ScriptTableRecord().with_value(
         b"theirs", NEVER_EXPIRES, (bench.now_ms + 5_000 << 16, 2), bench.now_ms
     )
-    assert bench.records.commit(b"x\0a", 0, encode(remote), NEVER_EXPIRES, 1)
+    assert bench.records.commit(b"x\0a", 0, encode_script_table_record(remote), NEVER_EXPIRES, 1)
     bench.table.set("a", "ours")
-    local = decode(bench.records.read(b"x\0a"))
+    local = decode_script_table_record(bench.records.read(b"x\0a"))
     assert local.merged_with(remote).value(bench.now_ms) == b"ours"
 
 
@@ -168,9 +181,13 @@ def test_write_is_retried_after_a_concurrent_change(bench):
     local = ScriptTable(
         "x", bench.records, 60, ScriptTableContext(2, HybridClock(), now_ms, bench.counters)
     )
-    assert (local.increment("a"), bench.table.get("a"), bench.records.gauge_total) == (10, 10, 1)
-    parts = decode(bench.records.read(b"x\0a")).node_values
-    assert {part.created_version[1]: part.value for part in parts} == {1: 9, 2: 1}, (
+    assert (local.increment("a"), bench.table.get("a"), bench.records.statistics_total) == (
+        10,
+        10,
+        1,
+    )
+    parts = decode_script_table_record(bench.records.read(b"x\0a")).node_values
+    assert {part.version_at_creation[1]: part.value for part in parts} == {1: 9, 2: 1}, (
         "each node increments its own part"
     )
 
@@ -190,9 +207,9 @@ def test_corrupt_record_is_swept(bench):
     assert bench.table.get("torn") is None
     assert bench.sweep() == 1
     _, commit_stamp = bench.records.read_with_commit_stamp(b"x\0whole")
-    assert commit_with_eviction(bench.records, b"x\0whole", commit_stamp, None, bench.counters), (
-        "replication can still delete a record"
-    )
+    assert write_record_evicting_if_full(
+        bench.records, b"x\0whole", commit_stamp, None, bench.counters
+    ), "replication can still delete a record"
     assert bench.records.count == 0
 
 

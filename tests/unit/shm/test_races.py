@@ -19,14 +19,14 @@ import pytest
 
 from proxy.errors import LockTimeout, TableFull
 from proxy.limits.algorithms import (
-    ALGORITHM_SLIDING_SECOND,
+    ALGORITHM_SLIDING_WINDOW_1S,
     ALGORITHM_SLOT_BASED_TAILDROP,
     ALGORITHM_TAILDROP,
 )
 from proxy.shm import slabs
 from proxy.shm.arena import BUSY, Arena
 from proxy.shm.change_reader import STALLED_WRITER_TIMEOUT_MS, ChangeReader, make_table_change
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EventRing
 from proxy.shm.flood_sources import FloodSourceTable
@@ -41,10 +41,10 @@ from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_REPLAYED, NonceTable
 from proxy.shm.outbox import EventOutbox, UndeliveredEvent
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, REJECTED, RateLimitTable
+from proxy.shm.pipes import REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.repair import check_table, reclaim_leaked_slots
+from proxy.shm.repair import check_hash_table_consistency, reclaim_leaked_slots
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_row_lists import SharedRowLists
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
@@ -55,7 +55,7 @@ pytestmark = pytest.mark.skipif(slabs.__file__.endswith(".so"), reason="needs --
 
 STORES = ("put", "add", "swap", "claim", "unlock")
 LOADS = ("equals", "copy", "unchanged")
-TIMING = PipeTiming(is_limit_per_interval=True)
+TIMING = PipeTiming(is_limit_per_interval_not_second=True)
 NOW = 1_000
 TRUNK, COLLIDING = b"trunk", b"p373"  # these hash to the same slot
 OLD, NEW, FOREIGN = b"old" * 20, b"new" * 20, b"foe" * 20
@@ -227,7 +227,7 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     with pytest.raises(TableFull):
         put(table, b"0", payload)
     use(table, arena)
-    assert (reclaim_leaked_slots(table, 1_000_000), table.recovered_lock_count) == (4, 4)
+    assert (reclaim_leaked_slots(table, 1_000_000), table.recovered_abandoned_lock_count) == (4, 4)
 
 
 def test_record_written_during_a_check_is_not_reported_as_leaked(location):
@@ -243,7 +243,7 @@ def test_record_written_during_a_check_is_not_reported_as_leaked(location):
         return int(acquire(size_class, free_list))
 
     location.slabs.lock_free_list = acquire_late
-    report = check_table(location)
+    report = check_hash_table_consistency(location)
     assert (report.errors, report.leaked_slots) == ([], 0)
 
 
@@ -274,7 +274,7 @@ def test_scavenger_never_reclaims_a_slot_in_use(location, other, case):
         reclaim_leaked_slots(location, 1_000_000)
         location.lock_stripe = acquire
         other.resume()
-        report = check_table(location)
+        report = check_hash_table_consistency(location)
         assert (report.errors, report.leaked_slots) == ([], 0)
         assert sorted(
             key for key in (b"bob", *names) if location.read_with_commit_stamp(key)[0]
@@ -336,13 +336,13 @@ def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
 
 
 def test_change_at_any_moment_is_seen_or_wakes_the_reader():
-    def change(ring: ChangeRing) -> bool:
+    def change(ring: TableChangeRing) -> bool:
         return ring.append_change(5, b"alice") > 0 and ring.is_reader_sleeping(2)
 
-    def rest(ring: ChangeRing) -> bool:
+    def rest(ring: TableChangeRing) -> bool:
         return ring.request_reader_wakeup(2, 65_536)
 
-    for ring, sleeps, wakes in interleavings(ChangeRing.create, rest, change, 3):
+    for ring, sleeps, wakes in interleavings(TableChangeRing.create, rest, change, 3):
         assert wakes or not sleeps
         assert ring.is_reader_sleeping(2) == sleeps
 
@@ -350,14 +350,14 @@ def test_change_at_any_moment_is_seen_or_wakes_the_reader():
 def members(*keys: bytes) -> ProfileTable:
     table = ProfileTable.create(None, 16, 16)
     for key in keys:
-        assert table.join(key, b"0" * 16, 7, 0, NOW)
+        assert table.add_dialog_within_limit(key, b"0" * 16, 7, 0, NOW)
     return table
 
 
 def give_away(table: ProfileTable, to: int = 3) -> None:
     table.remove_member(TRUNK, b"0" * 16, NOW)
     for number in range(to):
-        table.join(COLLIDING, bytes([number]) * 16, 7, 0, NOW)
+        table.add_dialog_within_limit(COLLIDING, bytes([number]) * 16, 7, 0, NOW)
 
 
 def size(table: ProfileTable) -> int:
@@ -365,7 +365,7 @@ def size(table: ProfileTable) -> int:
 
 
 def join(member: bytes) -> Action:
-    return lambda table: table.join(TRUNK, member * 16, 7, 2, NOW)
+    return lambda table: table.add_dialog_within_limit(TRUNK, member * 16, 7, 2, NOW)
 
 
 def sign(twin: int) -> Action:
@@ -398,7 +398,7 @@ def test_exactly_one_of_two_concurrent_claims_succeeds(make, first, second, expe
 
 
 @pytest.mark.parametrize(
-    "algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_SLIDING_SECOND, ALGORITHM_TAILDROP]
+    "algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_SLIDING_WINDOW_1S, ALGORITHM_TAILDROP]
 )
 @pytest.mark.parametrize("now_ms", [1_000_000, 1_010_000])  # an even and an odd interval
 def test_exactly_one_of_two_concurrent_checks_gets_the_last_admission(algorithm, now_ms):
@@ -409,7 +409,7 @@ def test_exactly_one_of_two_concurrent_checks_gets_the_last_admission(algorithm,
         lambda: RateLimitTable.create(None, 4, TIMING), ask, ask, 10
     ):
         counted = pipes.recently_admitted_count(pipes.find_pipe_offset(b"trunk"), algorithm, now_ms)
-        assert (results.count(ADMITTED), counted, ask(pipes)) == (1, 1, REJECTED)
+        assert (results.count(REQUEST_ADMITTED), counted, ask(pipes)) == (1, 1, REQUEST_REJECTED)
 
 
 def test_concurrent_claims_give_a_gateway_one_row_and_add_up_failures():
@@ -437,14 +437,14 @@ def test_freshly_claimed_gateway_row_is_not_reassigned():
 
 def test_names_entered_concurrently_get_one_word_each():
     def enter(*names: bytes) -> Action:
-        return lambda integers: {name: integers.find_or_allocate(name) for name in names}
+        return lambda integers: {name: integers.find_or_allocate_integer(name) for name in names}
 
     for actions in ((enter(b"a"), enter(b"b")), (enter(b"a", b"b"), enter(b"a", b"b"))):
         for integers, *results in interleavings(
             lambda: NamedSharedIntegers.create(None, 4), *actions
         ):
             assert results == [
-                {name: integers.find_offset(name) for name in result} for result in results
+                {name: integers.find_integer_offset(name) for name in result} for result in results
             ]
 
 
@@ -523,7 +523,7 @@ def known_groups(table: ProfileTable) -> Callable[[], Any]:
 
 def drain(workers: WorkerTable) -> None:
     workers.set_command(0, WorkerCommand.DRAIN)
-    workers.increment_table_version()
+    workers.increment_commands_version()
 
 
 @pytest.mark.parametrize(
@@ -577,7 +577,7 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
 
 def deliver(past: History) -> list[UndeliveredEvent]:
     """Return the waiting events; those that evicted them must appear all or not at all."""
-    pending_events = EventOutbox(past.ring).pending_events(9)
+    pending_events = EventOutbox(past.ring_buffer).pending_events(9)
     return [] if pending_events and pending_events[0].text.startswith(b"\xff") else pending_events
 
 
@@ -597,7 +597,7 @@ def test_event_evicted_while_being_read_is_complete_or_absent(observe):
     def make() -> EventRing:
         return apply_all(
             History.create(None, MIN_FILE_BYTES), *(partial(add, event) for event in events)
-        ).ring
+        ).ring_buffer
 
     def add(event: HistoryEvent, past: History) -> None:
         past.add(event)
@@ -631,7 +631,7 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
 
         return action
 
-    commit_stamp, names = make().last_commit_stamp, unrelated_keys(make())
+    commit_stamp, names = make().stamp_of_last_written_record, unrelated_keys(make())
     for table, *results in interleavings(
         make, replace(NEW * 400), replace(FOREIGN * 400, *names), 30
     ):
@@ -639,7 +639,7 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
         assert read(table) == (NEW, FOREIGN)[results[1]] * 400
         assert [table.read(name) for name in names] == [FOREIGN * 400] * 4
         reclaim_leaked_slots(table, 1_000_000)
-        report = check_table(table)
+        report = check_hash_table_consistency(table)
         assert (report.errors, report.leaked_slots) == ([], 0)
         table.close()
 
@@ -650,7 +650,7 @@ def test_skipped_change_entry_is_written_again(key):
     was_interrupted, access_number = True, 0
     while was_interrupted:
         access_number += 1
-        ring = ChangeRing.create()
+        ring = TableChangeRing.create()
         reader, other = ChangeReader(ring), Other(ring)
         was_interrupted = other.begin(
             access_number, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64")
@@ -671,7 +671,7 @@ def test_skipped_change_entry_is_written_again(key):
 def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
     """Neither its own change nor those that now occupy its position are lost unnoticed."""
     for access_number in itertools.count(1):
-        ring = ChangeRing.create(units=64)
+        ring = TableChangeRing.create(units=64)
         reader, changes = ChangeReader(ring), []
 
         def go_round(ring: Any = ring, reader: Any = reader, changes: Any = changes) -> None:
@@ -680,7 +680,7 @@ def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
                 if number < 60:
                     changes += reader.read_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
 
-        writer = ChangeRing.from_arena(ring.arena)
+        writer = TableChangeRing.from_arena(ring.arena)
         arena = interrupted(writer, ("",), access_number)
         arena.interrupt = go_round
         writer.append_change(5, key)
@@ -702,8 +702,8 @@ def test_profile_sweep_spares_a_member_that_is_joining(case):
         store += 1
         members = ProfileTable.create(None, 16, 16)
         for number in range(before):
-            assert members.join(key, bytes([number]) * 16, 7, 0, now)
-        change = members.join if after else members.remove_member
+            assert members.add_dialog_within_limit(key, bytes([number]) * 16, 7, 0, now)
+        change = members.add_dialog_within_limit if after else members.remove_member
         arguments = (key, bytes([before]) * 16, 7, 0, now) if after else (key, bytes(16), now)
         other, acquire = Other(members), members._lock_stripe
         was_interrupted = other.begin(store, partial(change, *arguments))
@@ -714,7 +714,7 @@ def test_profile_sweep_spares_a_member_that_is_joining(case):
 
         members._lock_stripe = acquire_late
         for member in range(members.member_slot_count):
-            members.free_abandoned_slot(member)
+            members.free_member_slot_left_by_crash(member)
         members.free_empty_entries(0, members.profile_entry_capacity, now)
         members._lock_stripe = acquire
         other.resume()

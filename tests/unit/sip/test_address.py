@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from proxy.constants import TCP, TLS, WS
 from proxy.sip.address import (
     Address,
-    address_from_uri_target,
     address_with_transport,
+    parse_hostport_with_uri_params,
     uncached_address_from_sockaddr,
 )
 from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
@@ -151,7 +151,7 @@ def test_unicast_addresses_are_recognised():
 @pytest.mark.parametrize("host", [b"192.0.2.1", b"2001:db8::1"])
 def test_uri_target_round_trips_transport_and_flow(host, transport, flow):
     address = address_with_transport(Address.parse(host, 5061), transport, flow)
-    parsed = address_from_uri_target(address.uri_target)
+    parsed = parse_hostport_with_uri_params(address.hostport_with_uri_params)
     assert parsed == address
     assert (parsed.host, parsed.port, parsed.transport, parsed.flow) == (
         host,
@@ -176,7 +176,7 @@ def test_uri_target_round_trips_transport_and_flow(host, transport, flow):
     ],
 )
 def test_invalid_uri_target_gives_none(reach):
-    assert address_from_uri_target(reach) is None
+    assert parse_hostport_with_uri_params(reach) is None
 
 
 @pytest.mark.parametrize(

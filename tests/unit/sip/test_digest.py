@@ -18,8 +18,8 @@ from proxy.sip.digest import (
     compute_ha1,
 )
 from proxy.sip.digest_algorithms import (
+    ALGORITHM_NAME_BY_ID,
     ALGORITHMS_STRONGEST_FIRST,
-    DIGEST_NAMES,
     HASH_BY_ALGORITHM,
     MD5,
     RESPONSE_HEX_LENGTHS,
@@ -84,7 +84,7 @@ def test_the_examples_of_the_rfcs():
         )
 
 
-@pytest.mark.parametrize("algorithm", sorted(DIGEST_NAMES))
+@pytest.mark.parametrize("algorithm", sorted(ALGORITHM_NAME_BY_ID))
 @pytest.mark.parametrize("qop", [b"auth", b"Auth", b"auth-int"])
 def test_response_matches_a_reference_implementation(algorithm, qop):
     """The expected value is computed independently from RFC 7616 §3.4.1 to §3.4.3."""
@@ -96,17 +96,19 @@ def test_response_matches_a_reference_implementation(algorithm, qop):
     size = RESPONSE_HEX_LENGTHS[algorithm]
     credentials = read(
         b'Digest username="u", realm="r", nonce="n", uri="sip:x", nc=0000000A, cnonce="c", '
-        b"response=%b, algorithm=%b, qop=%b" % (b"0" * size, DIGEST_NAMES[algorithm], qop)
+        b"response=%b, algorithm=%b, qop=%b" % (b"0" * size, ALGORITHM_NAME_BY_ID[algorithm], qop)
     )
     a1 = h(b"u:r:p")
-    if DIGEST_NAMES[algorithm].endswith(b"-sess"):
+    if ALGORITHM_NAME_BY_ID[algorithm].endswith(b"-sess"):
         a1 = h(a1 + b":n:c")
     a2 = h(b"REGISTER:sip:x" + (b":" + h(b"body") if qop == b"auth-int" else b""))
     expected = h(b":".join((a1, b"n", b"0000000A", b"c", qop, a2)))
     verifier = DigestVerifier()
     actual = verifier.expected_response(credentials, b"REGISTER", b"body", ha1(credentials, b"p"))
     assert (actual, len(actual)) == (expected, size)
-    assert verifier.secret_hash_count == 1 + DIGEST_NAMES[algorithm].endswith(b"-sess")
+    assert verifier.hashes_computed_over_secrets == 1 + ALGORITHM_NAME_BY_ID[algorithm].endswith(
+        b"-sess"
+    )
 
 
 def test_empty_and_upper_case_responses():
@@ -135,7 +137,7 @@ def test_verifier_cache_is_limited(count, size):
         verifier.is_response_correct(credentials, b"REGISTER", b"", DUMMY_HA1S[0])
     allocated, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert verifier.secret_hash_count == count
+    assert verifier.hashes_computed_over_secrets == count
     assert allocated < count * size / 2
 
 
@@ -145,7 +147,7 @@ def test_challenges_are_formatted():
     )
     stale = build_challenge(b"example.com", b"abc", MD5, b"", True)
     assert stale == b'Digest realm="example.com", nonce="abc", algorithm=MD5, stale=true'
-    assert sorted(ALGORITHMS_STRONGEST_FIRST) == sorted(DIGEST_NAMES)
+    assert sorted(ALGORITHMS_STRONGEST_FIRST) == sorted(ALGORITHM_NAME_BY_ID)
 
 
 # -- Parsing of untrusted credentials -------------------------------------------------------------
@@ -172,10 +174,16 @@ def test_rfc_3261_example_credentials_are_parsed():
         b"sip:bob@biloxi.com",
     )
     assert (credentials.algorithm, credentials.qop, credentials.nc) == (MD5, 1, 1)
-    assert (credentials.nc_text, credentials.cnonce) == (b"00000001", b"0a4f113b")
+    assert (credentials.nc_as_received, credentials.cnonce) == (b"00000001", b"0a4f113b")
     assert credentials.response == b"6629fae49393a05397450978507c4ef1"
     old = read(without(b"qop"))
-    assert (old.qop, old.nc, old.qop_text, old.nc_text, old.cnonce) == (0, 0, b"", b"", b"")
+    assert (old.qop, old.nc, old.qop_as_received, old.nc_as_received, old.cnonce) == (
+        0,
+        0,
+        b"",
+        b"",
+        b"",
+    )
 
 
 @pytest.mark.parametrize(
@@ -207,10 +215,10 @@ def test_another_scheme_is_ignored(value):
     assert parse_credentials(value) is None
 
 
-@pytest.mark.parametrize("number", sorted(DIGEST_NAMES))
+@pytest.mark.parametrize("number", sorted(ALGORITHM_NAME_BY_ID))
 def test_every_algorithm_has_its_length(number):
     size = RESPONSE_HEX_LENGTHS[number]
-    value = without(b"response") + b", algorithm=" + DIGEST_NAMES[number].lower()
+    value = without(b"response") + b", algorithm=" + ALGORITHM_NAME_BY_ID[number].lower()
     assert read(value + b', response="' + b"a" * size + b'"').algorithm == number
     for wrong in (size - 1, size + 1, 16):
         with pytest.raises(BadMessage, match=r"wrong length|too long"):

@@ -317,4 +317,4 @@ def test_response_falls_back_to_the_via_after_the_connection_closed(
     else:
         assert fallback is not None
         assert (fallback.hostport, fallback.transport, fallback.flow) == (expected, transport, 0)
-        assert fallback.name == name
+        assert fallback.tls_server_name == name

@@ -6,7 +6,10 @@ from proxy.constants import TCP
 from proxy.errors import BadMessage
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
-from proxy.sip.parse_error_response import build_parse_error_response, parse_error_destination
+from proxy.sip.parse_error_response import (
+    build_parse_error_response,
+    destination_of_parse_error_response,
+)
 from tests.support.sip.samples import INVITE, REGISTER, RESPONSE
 
 SOURCE = Address.parse(b"198.51.100.7", 40000)
@@ -96,7 +99,7 @@ def test_rejection_with_a_malformed_via_goes_to_the_source(via):
         b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), SOURCE
     )
     assert response is not None
-    assert parse_error_destination(response, SOURCE) is SOURCE
+    assert destination_of_parse_error_response(response, SOURCE) is SOURCE
     assert b"\r\nVia: %b\r\n" % via in response
 
 
@@ -105,9 +108,14 @@ def test_rejection_goes_to_the_topmost_via():
     response = build_parse_error_response(
         b"OPTIONS sip:a SIP/2.0\r\n%b\r\n\r\n" % vias, BadMessage("x"), SOURCE
     )
-    assert parse_error_destination(response or b"", SOURCE).hostport == b"198.51.100.7:5070"
     assert (
-        parse_error_destination(b"SIP/2.0 400 x\r\nVia: SIP/2.0/UDP a.name\r\n\r\n", SOURCE)
+        destination_of_parse_error_response(response or b"", SOURCE).hostport
+        == b"198.51.100.7:5070"
+    )
+    assert (
+        destination_of_parse_error_response(
+            b"SIP/2.0 400 x\r\nVia: SIP/2.0/UDP a.name\r\n\r\n", SOURCE
+        )
         is SOURCE
     )
 
@@ -119,7 +127,7 @@ def test_rejection_uses_the_connection_of_the_request(via):
         b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), source
     )
     assert response is not None
-    assert parse_error_destination(response, source) is source
+    assert destination_of_parse_error_response(response, source) is source
 
 
 FROM_THERE = b";rport=40000;received=198.51.100.7"

@@ -39,7 +39,7 @@ SLOW_QUERY = (
         (1142, DatabaseErrorKind.SCHEMA),
         (1792, DatabaseErrorKind.UNKNOWN),
         (54321, DatabaseErrorKind.UNKNOWN),
-        (1064, DatabaseErrorKind.STATEMENT),
+        (1064, DatabaseErrorKind.INVALID_STATEMENT),
         (1267, DatabaseErrorKind.CHARSET),
     ],
 )
@@ -52,21 +52,21 @@ def test_mysql_error_codes_are_classified(code, fault):
     )
     assert (
         classify_database_error(DBAPIError("", {}, Exception("words")))
-        is DatabaseErrorKind.STATEMENT
+        is DatabaseErrorKind.INVALID_STATEMENT
     ), "an error raised by the driver itself"
 
 
 @pytest.mark.parametrize(
     ("code", "state", "fault"),
     [
-        (31000, "45000", DatabaseErrorKind.STATEMENT),
-        (1213, "45000", DatabaseErrorKind.STATEMENT),
+        (31000, "45000", DatabaseErrorKind.INVALID_STATEMENT),
+        (1213, "45000", DatabaseErrorKind.INVALID_STATEMENT),
         (9001, "HY000", DatabaseErrorKind.UNAVAILABLE),
-        (4999, "22001", DatabaseErrorKind.STATEMENT),
+        (4999, "22001", DatabaseErrorKind.INVALID_STATEMENT),
         (4999, "HY000", DatabaseErrorKind.UNKNOWN),
         (4999, "42S22", DatabaseErrorKind.UNKNOWN),
         (1213, "40001", DatabaseErrorKind.CONFLICT),
-        (1213, "U0001", DatabaseErrorKind.STATEMENT),
+        (1213, "U0001", DatabaseErrorKind.INVALID_STATEMENT),
     ],
 )
 def test_trigger_errors_are_classified_by_sqlstate(code, state, fault):
@@ -86,9 +86,9 @@ def test_trigger_errors_are_classified_by_sqlstate(code, state, fault):
     [
         ("SELECT nobody", DatabaseErrorKind.SCHEMA),
         ("SELECT * FROM nowhere", DatabaseErrorKind.SCHEMA),
-        ("SELECT )", DatabaseErrorKind.STATEMENT),
-        ("SELECT ?", DatabaseErrorKind.STATEMENT),  # raised by the driver itself
-        ("INSERT INTO numbers VALUES (1), (1)", DatabaseErrorKind.STATEMENT),
+        ("SELECT )", DatabaseErrorKind.INVALID_STATEMENT),
+        ("SELECT ?", DatabaseErrorKind.INVALID_STATEMENT),  # raised by the driver itself
+        ("INSERT INTO numbers VALUES (1), (1)", DatabaseErrorKind.INVALID_STATEMENT),
         ("ATTACH '/nowhere/at/all' AS other", DatabaseErrorKind.UNAVAILABLE),
         ("PRAGMA query_only=1; DELETE FROM numbers", DatabaseErrorKind.UNKNOWN),
         (SLOW_QUERY, DatabaseErrorKind.TIMEOUT),
@@ -111,7 +111,7 @@ POSTGRESQL = {
     DatabaseErrorKind.CONFLICT: "40001 40P01 55P03",
     DatabaseErrorKind.TIMEOUT: "57014",
     DatabaseErrorKind.SCHEMA: "42P01 42703 42501",
-    DatabaseErrorKind.STATEMENT: "21000 22001 23505 42601 44000 P0001",
+    DatabaseErrorKind.INVALID_STATEMENT: "21000 22001 23505 42601 44000 P0001",
     DatabaseErrorKind.CHARSET: "22021 22P05",
     DatabaseErrorKind.UNKNOWN: "25006",
 }
@@ -130,7 +130,7 @@ def test_psycopg_errors_are_classified():
     }
     assert (
         classify_database_error(DBAPIError("", {}, psycopg.DataError("NUL")))
-        is DatabaseErrorKind.STATEMENT
+        is DatabaseErrorKind.INVALID_STATEMENT
     )
 
 
@@ -138,7 +138,7 @@ def test_sqlalchemy_errors_are_classified():
     errors = (exc.TimeoutError("with values"), exc.ResourceClosedError())
     assert [classify_database_error(error) for error in errors] == [
         DatabaseErrorKind.UNAVAILABLE,
-        DatabaseErrorKind.STATEMENT,
+        DatabaseErrorKind.INVALID_STATEMENT,
     ]
     assert database_error_text(errors[0]) == "TimeoutError"
 

@@ -17,7 +17,7 @@ import pytest
 
 from proxy.limits import counters as ids
 from proxy.limits.counters import REDIS_SLOW_QUERIES, REDIS_TOTAL_QUERIES
-from proxy.limits.measures import METRIC_COLUMN_COUNT
+from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.shm.process_table import ProcessTable
@@ -30,8 +30,8 @@ from workers.storage.documents import (
     compute_document_version,
     decode_location_document,
     encode_location_document,
+    has_newer_contact_change,
     read_document_version,
-    version_has_newer_contact_change,
 )
 from workers.storage.key_value_mirror import KeyValueServerGroup, LocationKeyValueMirror
 from workers.storage.record_store import (
@@ -120,8 +120,12 @@ def test_expired_contact_is_not_resurrected(make_network, server):
     now = int(time.time())
     short, long = Binding(b"sip:short@192.0.2.7", b"1"), Binding(b"sip:long@192.0.2.7", b"2")
     for number, binding in enumerate((short, long), 1):
-        binding.version, binding.origin, binding.modified = now * 65_536_000 + number, 1, now
-    short.expires, long.expires = now - 1, now + 3_600
+        binding.replication_version, binding.origin_node, binding.modified_at = (
+            now * 65_536_000 + number,
+            1,
+            now,
+        )
+    short.expires_at, long.expires_at = now - 1, now + 3_600
     put(server, short, long)
     for node in (one, other, one, other):
         assert node.write()
@@ -263,7 +267,7 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     assert other.users() == {*USERS, "last"}
     other.lose_table()
     assert other.mirror.reconcile_with_database() == 6, "the result counts contacts"
-    assert (other.counts["heartbeat"] >= 3, other.counts[ids.FULL_COMPARISONS_WITH_DATABASE]) == (
+    assert (other.counts["heartbeat"] >= 3, other.counts[ids.TABLE_COMPARISONS_WITH_DATABASE]) == (
         True,
         1,
     )
@@ -282,10 +286,10 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
 
 def test_slow_queries_are_counted(server, monkeypatch):
     store = MemoryStore(server)
-    store.counters = ProcessTable.create(None, 1, METRIC_COLUMN_COUNT).counters(0)
+    store.counters = ProcessTable.create(None, 1, SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
     for longest_s in (60.0, -1.0):
         monkeypatch.setattr(record_store, "SLOW_QUERY_S", longest_s)
-        assert store.run_operation(store.read_documents, [b"alice@example.com"]) == [b""]
+        assert store.run_operation(store.read_location_documents, [b"alice@example.com"]) == [b""]
     assert store.counters.get(REDIS_TOTAL_QUERIES) == 2
     assert store.counters.get(REDIS_SLOW_QUERIES) == 1
 
@@ -345,8 +349,8 @@ def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_netw
 
 def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     binding = Binding(b"sip:alice@192.0.2.7", b"call", 1)
-    binding.version, binding.origin = 5 << 16, 1
-    binding.expires = 1_797_741_000
+    binding.replication_version, binding.origin_node = 5 << 16, 1
+    binding.expires_at = 1_797_741_000
     record = encode([binding])
     version, text, ends_at = encode_location_document(
         record, compute_document_version(record), 7_200
@@ -354,9 +358,9 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     assert text.startswith(
         b'{"version":"%s","contacts":{"sip:alice@192.0.2.7":"2026-12-20T04:30:00Z"}' % version
     )
-    assert binding.expires < ends_at < binding.expires + 3_600
+    assert binding.expires_at < ends_at < binding.expires_at + 3_600
     assert decode_location_document(text) == record
-    binding.expires = 0
+    binding.expires_at = 0
     _, text, ends_at = encode_location_document(encode([binding]), version, 7_200)
     assert (b'"never"' in text, ends_at) == (True, 0)
     binding.flags = TOMBSTONE_FLAG
@@ -368,7 +372,7 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
 def test_document_version_order_depends_only_on_the_newest_contact():
     known_version = b"%016x%016x" % (5, 5)
     is_newer = [
-        version_has_newer_contact_change(b"%016x%016x" % version, known_version)
+        has_newer_contact_change(b"%016x%016x" % version, known_version)
         for version in ((6, 0), (5, 9), (4, 9))
     ]
     assert is_newer == [True, False, False]
@@ -379,7 +383,7 @@ def test_document_version_order_depends_only_on_the_newest_contact():
 def test_document_expires_a_minute_after_its_last_binding_or_tombstone(order, expires, ends_at):
     bindings = [Binding(b"sip:\xff@%d" % number, b"call", 1) for number in range(3)]
     for binding, until in zip(bindings, (expires, 100, 100), strict=True):
-        binding.version, binding.origin, binding.expires = 5_000 << 16, 1, until
+        binding.replication_version, binding.origin_node, binding.expires_at = 5_000 << 16, 1, until
     bindings[1].flags = TOMBSTONE_FLAG
     assert (
         encode_location_document(encode(bindings[::order]), b"0" * 32, 7_200).expires_at == ends_at
@@ -402,10 +406,10 @@ def test_store_that_rejects_writes_is_down_until_a_write_succeeds(server, log, l
     store.is_cut = True
     with pytest.raises(DatabaseUnavailable, match="cut off"):
         store.run_operation(store.compare_and_set, [])
-    assert (store.generation, store.connected_to) == (1, None)
+    assert (store.possible_data_loss_count, store.connected_to) == (1, None)
     store.is_cut = False
     store.run_operation(store.change_feed_end_position)
-    assert (store.generation, len(lines)) == (2, 1), (
+    assert (store.possible_data_loss_count, len(lines)) == (2, 1), (
         "another server may have been written to meanwhile"
     )
     store.run_operation(store.compare_and_set, [])

@@ -24,13 +24,13 @@ from proxy.storage.provisioned import (
     row_checksum,
 )
 from proxy.storage.row_messages import (
-    ROOT_HASH_ANNOUNCEMENT,
+    ALL_ROWS_HASH_ANNOUNCEMENT,
     ROW_SYNC_REQUEST,
     ROW_SYNC_RESPONSE,
     ProvisionedRecord,
     RowSyncResponse,
-    decode,
-    encode_root_hash_announcement,
+    decode_row_sync_message,
+    encode_all_rows_hash_announcement,
     encode_sync_request,
     encode_sync_response,
     table_names_hash,
@@ -175,13 +175,21 @@ def test_messages_round_trip():
     rows = [[name, None, *range(10)] for name in ("alice", "bob", "carol")]
     record = ProvisionedRecord("t", ["Alice ", "example.com", "", "5060", "udp"], 3, 7, rows)
     response = RowSyncResponse({"t": [*"abcdefghijkl"]}, [record], SYNC_BUCKET_COUNT - 1)
-    assert decode(encode_root_hash_announcement(mark, 5)) == (ROOT_HASH_ANNOUNCEMENT, mark, 5)
-    assert decode(encode_sync_request(mark, SYNC_BUCKET_COUNT - 1, sums)) == (
+    assert decode_row_sync_message(encode_all_rows_hash_announcement(mark, 5)) == (
+        ALL_ROWS_HASH_ANNOUNCEMENT,
+        mark,
+        5,
+    )
+    assert decode_row_sync_message(encode_sync_request(mark, SYNC_BUCKET_COUNT - 1, sums)) == (
         ROW_SYNC_REQUEST,
         mark,
         (SYNC_BUCKET_COUNT - 1, sums),
     )
-    assert decode(encode_sync_response(mark, response)) == (ROW_SYNC_RESPONSE, mark, response)
+    assert decode_row_sync_message(encode_sync_response(mark, response)) == (
+        ROW_SYNC_RESPONSE,
+        mark,
+        response,
+    )
     assert (
         table_names_hash(reversed(DEFAULT_REPLICATED_TABLES))
         == mark
@@ -195,7 +203,7 @@ def test_values_are_sent_in_a_form_that_databases_accept():
         {"t": ["a", "b", "c"]}, [ProvisionedRecord("t", [7], MAX_BIGINT, MAX_BIGINT, [row])], 0
     )
     plain = ["2026-01-02 03:04:05", "0.50", "a\ufffd"]
-    assert decode(encode_sync_response(1, sent))[2].records == [
+    assert decode_row_sync_message(encode_sync_response(1, sent))[2].records == [
         ("t", ["7"], MAX_BIGINT, MAX_BIGINT, [plain])
     ]
 
@@ -226,4 +234,4 @@ def test_values_are_sent_in_a_form_that_databases_accept():
 )
 def test_invalid_message_is_rejected(message):
     with pytest.raises(ValueError, match=r"."):
-        decode(message)
+        decode_row_sync_message(message)

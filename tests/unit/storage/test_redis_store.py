@@ -11,7 +11,7 @@ from tests.support.storage.sharing import LOG
 from workers.storage import setup
 from workers.storage.documents import DOCUMENT_JSON_PREFIX, LocationDocument
 from workers.storage.record_store import ConditionalDocumentWrite
-from workers.storage.redis_store import ENTRIES_PER_REDIS_REQUEST, Store, open_redis_client
+from workers.storage.redis_store import REDIS_READ_BATCH_SIZE, Store, open_redis_client
 
 FAR_EXPIRY = 4_000_000_000
 
@@ -27,8 +27,7 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
     assert store.probe() == ""
     assert store.connect() == redis_server.run_admin_command("INFO")["run_id"]
     documents = {
-        b"u%d" % n: document(n, FAR_EXPIRY * (n == 1))
-        for n in range(ENTRIES_PER_REDIS_REQUEST + 200)
+        b"u%d" % n: document(n, FAR_EXPIRY * (n == 1)) for n in range(REDIS_READ_BATCH_SIZE + 200)
     }
     assert (
         store.compare_and_set(
@@ -37,7 +36,11 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
         == {}
     )
     redis_server.run_admin_command("HSET", "sipherd:location:odd", "a", "b")
-    assert store.read_documents([b"u7", b"nobody", b"odd"]) == [document(7).json_text, b"", b""]
+    assert store.read_location_documents([b"u7", b"nobody", b"odd"]) == [
+        document(7).json_text,
+        b"",
+        b"",
+    ]
     lasts = [redis_server.run_admin_command("TTL", f"sipherd:location:u{n}") for n in (0, 1)]
     assert lasts[0] == -1 < lasts[1]
 
@@ -45,24 +48,24 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
     rest, cursor = store.scan_aors(cursor)
     assert ({*first, *rest}, cursor) == ({*documents, b"odd"}, "")
     changes = store.read_change_feed("0-0")
-    more = store.read_change_feed(changes.next_position)
+    more = store.read_change_feed(changes.next_read_position)
     assert [*changes.versions_by_aor.items(), *more.versions_by_aor.items()] == [
         (aor, each.version) for aor, each in documents.items()
     ]
-    assert (changes.is_complete, more.is_complete, more.next_position) == (
+    assert (changes.has_no_gaps, more.has_no_gaps, more.next_read_position) == (
         True,
         True,
         store.change_feed_end_position(),
     )
-    assert store.last_write_time() == int(more.next_position.split("-")[0])
-    assert not store.read_change_feed("1-0").is_complete
+    assert store.last_write_time() == int(more.next_read_position.split("-")[0])
+    assert not store.read_change_feed("1-0").has_no_gaps
 
     stale = [
         ConditionalDocumentWrite(aor, document(2).version, document(9))
         for aor in (b"u2", b"u3", b"nobody")
     ]
     assert store.compare_and_set(stale) == {b"u3": document(3).json_text, b"nobody": b""}
-    assert store.read_change_feed(more.next_position).versions_by_aor == {
+    assert store.read_change_feed(more.next_read_position).versions_by_aor == {
         b"u2": document(9).version
     }
 

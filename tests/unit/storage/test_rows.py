@@ -18,7 +18,7 @@ from proxy.registrar.contact_id import INT63_MASK, contact_id, contact_ids, lega
 from proxy.registrar.layout import FLAG_BEHIND_NAT, TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import (
     NO_OPENSIPS_DATA,
-    OpensipsDataCache,
+    OpensipsOnlyFieldsCache,
     extract_opensips_data,
 )
 from proxy.registrar.row_differences import (
@@ -31,10 +31,10 @@ from proxy.registrar.row_differences import (
     tombstone_removes_binding,
     union_of_known_rows,
 )
-from proxy.registrar.row_refreshes import plan_location_writes, static_fields_digest
+from proxy.registrar.row_refreshes import digest_without_refreshed_fields, plan_location_writes
 from proxy.registrar.rows import (
+    BINDING_VERSION_TICKS_PER_SECOND,
     COLUMN_WIDTHS,
-    VERSION_CLOCK_TICKS_PER_SECOND,
     LocationRowReader,
     ascii_only_row,
     fit_to_column,
@@ -42,7 +42,7 @@ from proxy.registrar.rows import (
     parse_kv_store,
     read_kv_store_version,
 )
-from proxy.registrar.tombstones import make_binding_tombstone, wildcard_contact_bindings
+from proxy.registrar.tombstones import make_binding_tombstone, make_list_with_wildcard_binding
 from proxy.shm.location_table import LocationTable
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage.queries import (
@@ -53,7 +53,7 @@ from proxy.storage.queries import (
     encode_result_part,
     encode_storage_query,
 )
-from proxy.storage.schema import location
+from proxy.storage.schema import location_table
 from proxy.storage.statements import select_user_contacts
 
 TEXT = st.binary(max_size=400) | st.text(max_size=80).map(lambda text: text.encode())
@@ -67,7 +67,12 @@ class Fresh:
     @staticmethod
     def binding(contact: bytes = b"sip:a@b", version: int = 5) -> Binding:
         result = Binding(contact, b"call", 3)
-        result.version, result.modified, result.expires, result.q = version, 100, 2_000, 500
+        result.replication_version, result.modified_at, result.expires_at, result.q = (
+            version,
+            100,
+            2_000,
+            500,
+        )
         return result
 
 
@@ -93,12 +98,12 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     binding.call_id = texts[1] or b"x"
     binding.path, binding.user_agent, binding.socket = texts[2], texts[3], b"h:1"
     binding.instance = texts[4].strip(b'"')
-    binding.tag = texts[5]
+    binding.sharing_tag = texts[5]
     binding.received = b"192.0.2.1:5060"
-    binding.q, binding.flags, binding.methods = q, flags, 0x7FFF_FFFF & number
-    binding.reg_id, binding.origin, binding.expires = number, flags, number
-    binding.modified = min(version // VERSION_CLOCK_TICKS_PER_SECOND or 100, 2**32 - 1)
-    binding.extensions = {b"since": b"99", texts[5][:255]: texts[6]}
+    binding.q, binding.flags, binding.allowed_methods_mask = q, flags, 0x7FFF_FFFF & number
+    binding.reg_id, binding.origin_node, binding.expires_at = number, flags, number
+    binding.modified_at = min(version // BINDING_VERSION_TICKS_PER_SECOND or 100, 2**32 - 1)
+    binding.extension_fields = {b"since": b"99", texts[5][:255]: texts[6]}
     row = location_row(AOR, binding, 7, as_time)
     assert "\0" not in "".join(json.loads(row["kv_store"]).values()), "OpenSIPS rejects NUL"
     assert row["kv_store"].isascii()
@@ -122,7 +127,7 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
 def test_row_matches_the_opensips_format():
     binding = Fresh.binding()
     binding.received, binding.flags, binding.cseq = b"203.0.113.1:99", FLAG_BEHIND_NAT, 2**31
-    binding.socket, binding.instance, binding.origin = b"192.0.2.1:5060", b"<urn:1>", 2
+    binding.socket, binding.instance, binding.origin_node = b"192.0.2.1:5060", b"<urn:1>", 2
     assert location_row(AOR, binding, 7, as_time) == {
         "contact_id": 7,
         "username": "alice",
@@ -144,16 +149,16 @@ def test_row_matches_the_opensips_format():
         "attr": None,
         "kv_store": '{"_v":"0000000000000005","_on":"2"}',
     }
-    binding.methods = 2**32 - 2
+    binding.allowed_methods_mask = 2**32 - 2
     assert location_row(AOR, binding, 7, as_time)["methods"] == 2**31 - 2, "the column is signed"
-    columns = {name: location.c[name].type.length for name in COLUMN_WIDTHS}
+    columns = {name: location_table.c[name].type.length for name in COLUMN_WIDTHS}
     assert columns == {**COLUMN_WIDTHS, "contact": None}
 
 
 def test_row_without_a_domain():
     row = location_row(b"alice", Fresh.binding(), 7, as_time)
     assert (row["domain"], reader().read_aor(row)) == (None, b"alice")
-    without_domains = LocationRowReader(b"default.example", int, stores_domains=False)
+    without_domains = LocationRowReader(b"default.example", int, is_domain_column_used=False)
     assert without_domains.read_aor(row) == b"alice@default.example"
     assert reader().read_binding({**row, "callid": ""})[1].call_id == b"Default-Call-ID"
 
@@ -202,9 +207,13 @@ def test_reader_tolerates_any_kv_store_content(texts):
     row |= {"methods": "x", "q": None, "cseq": None, "expires": -5, "last_modified": "-5"}
     for row["kv_store"] in texts:
         _, binding = reader().read_binding(row)
-        assert (binding.contact, binding.extensions, binding.modified) == (b"sip:a@b", {}, 0)
+        assert (binding.contact, binding.extension_fields, binding.modified_at) == (
+            b"sip:a@b",
+            {},
+            0,
+        )
         assert isinstance(parse_kv_store(row["kv_store"]), dict)
-        assert extract_opensips_data(row).attr is None
+        assert extract_opensips_data(row).attr_column is None
 
 
 @pytest.mark.parametrize(
@@ -222,9 +231,10 @@ def test_reader_tolerates_any_kv_store_content(texts):
     ],
 )
 def test_any_column_content_is_converted_to_a_value(column, values):
+    field = {"expires": "expires_at", "methods": "allowed_methods_mask"}.get(column, column)
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     converted = [
-        getattr(reader().read_binding({**row, column: value})[1], column) for value, _ in values
+        getattr(reader().read_binding({**row, column: value})[1], field) for value, _ in values
     ]
     assert converted == [expected for _, expected in values]
 
@@ -248,12 +258,12 @@ def test_opensips_row_for_a_contact_behind_nat(user):
 
 
 def test_a_tombstone_removes_what_is_older():
-    (wildcard,) = wildcard_contact_bindings()
+    (wildcard,) = make_list_with_wildcard_binding()
     for binding in (
         make_binding_tombstone(Fresh.binding(), 1, 1),
         make_binding_tombstone(wildcard, 1, 1),
     ):
-        binding.version = 5
+        binding.replication_version = 5
         removed = [
             tombstone_removes_binding(binding, Fresh.binding(version=version))
             for version in (4, 5, 6)
@@ -304,12 +314,12 @@ def test_opensips_hash_treats_bytes_as_signed():
 def test_extension_fields_written_by_earlier_versions_are_read():
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row["kv_store"] = row["kv_store"][:-1] + r',"_la":"\u0005since\n\u00001790000000"}'
-    assert reader().read_binding(row)[1].extensions == {b"since": b"1790000000"}
+    assert reader().read_binding(row)[1].extension_fields == {b"since": b"1790000000"}
     binding = Fresh.binding()
-    binding.extensions = {b"since": b"1790000000", b"name": "Jürgen".encode()}
+    binding.extension_fields = {b"since": b"1790000000", b"name": "Jürgen".encode()}
     assert (
-        reader().read_binding(location_row(AOR, binding, 7, as_time))[1].extensions
-        == binding.extensions
+        reader().read_binding(location_row(AOR, binding, 7, as_time))[1].extension_fields
+        == binding.extension_fields
     )
 
 
@@ -322,14 +332,19 @@ def test_changes_made_by_opensips_take_precedence():
     assert reader().read_binding(row | {"q": 0.35})[1].q == 350
     summer_time = {"last_modified": "3700"}
     assert (
-        reader().read_binding(row | summer_time)[1].modified
-        == (7 << 40) // VERSION_CLOCK_TICKS_PER_SECOND
+        reader().read_binding(row | summer_time)[1].modified_at
+        == (7 << 40) // BINDING_VERSION_TICKS_PER_SECOND
     )
     reordered = dict(sorted(json.loads(row["kv_store"]).items()))
     kv_store = json.dumps(reordered, separators=(",", ":"), ensure_ascii=False)
     row |= {"kv_store": kv_store, "q": 0.9, "last_modified": "900"}
     loaded = reader().read_binding(row)[1]
-    assert (loaded.version, loaded.q, loaded.modified, loaded.received) == (0, 900, 900, b"")
+    assert (loaded.replication_version, loaded.q, loaded.modified_at, loaded.received) == (
+        0,
+        900,
+        900,
+        b"",
+    )
     assert loaded.user_agent == b"Desk\0"
     long = Fresh.binding(b"sip:" + b"a" * 20_000)
     row = location_row(AOR, long, 7, as_time)
@@ -338,7 +353,7 @@ def test_changes_made_by_opensips_take_precedence():
 
 
 def test_opensips_only_columns_are_preserved():
-    cache = OpensipsDataCache()
+    cache = OpensipsOnlyFieldsCache()
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     assert (row["q"], row["flags"], row["cflags"]) == (0.5, 0, None)
     opensips_values = {
@@ -358,7 +373,7 @@ def test_opensips_only_columns_are_preserved():
     assert json.loads(again["kv_store"])["color"] == 7
     assert reader().read_binding(again)[1].flags == FLAG_BEHIND_NAT
     assert extract_opensips_data(again) == extract_opensips_data(row | opensips_values)
-    assert extract_opensips_data(row | {"flags": 4}).flags == 0, (
+    assert extract_opensips_data(row | {"flags": 4}).flags_column == 0, (
         "sipherd 0.1.0 used these flags itself"
     )
     for forget in (lambda: cache.discard_aor(AOR), lambda: cache.store_row(AOR, row)):
@@ -370,7 +385,7 @@ def test_opensips_only_columns_are_preserved():
 
 
 def test_each_contact_keeps_its_own_columns():
-    cache = OpensipsDataCache()
+    cache = OpensipsOnlyFieldsCache()
     rows = [location_row(AOR, Fresh.binding(b"sip:%d" % n), n, as_time) for n in range(3)]
     for row in rows:
         cache.store_row(AOR, row | {"attr": row["contact"]})
@@ -389,7 +404,7 @@ def test_each_contact_keeps_its_own_columns():
     ],
 )
 def test_only_values_set_by_opensips_are_restored_to_a_row(opensips_values, flags, end):
-    cache, binding = OpensipsDataCache(), Fresh.binding()
+    cache, binding = OpensipsOnlyFieldsCache(), Fresh.binding()
     binding.flags = flags
     row = location_row(AOR, binding, 7, as_time)
     cache.store_row(AOR, row | {"kv_store": None} | opensips_values)
@@ -407,7 +422,7 @@ def test_foreign_kv_store_keys_are_distinguished_from_ours():
     opensips_values = {"color": 7, "_mood": "calm", "xcontact": "b"}
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row["kv_store"] = json.dumps({"_on": "1", "_fl": "0", "_callid": "c", **opensips_values})
-    assert extract_opensips_data(row).kv_items == opensips_values
+    assert extract_opensips_data(row).kv_store_entries == opensips_values
 
 
 @pytest.mark.parametrize(
@@ -494,18 +509,23 @@ def table(tmp_path: Path) -> Iterator[LocationTable]:
 
 def binding() -> Binding:
     result = Binding(b"sip:alice@192.0.2.1", b"call", 3)
-    result.version, result.modified, result.expires, result.origin = 5, 100, 2_000, NODE
+    result.replication_version, result.modified_at, result.expires_at, result.origin_node = (
+        5,
+        100,
+        2_000,
+        NODE,
+    )
     result.received, result.path, result.socket = (
         b"192.0.2.1:5060",
         b"<sip:p;lr>",
         b"192.0.2.9:5060",
     )
-    result.instance, result.user_agent, result.tag = b"<urn:uuid:1>", b"Phone", b"vip"
+    result.instance, result.user_agent, result.sharing_tag = b"<urn:uuid:1>", b"Phone", b"vip"
     return result
 
 
 def static_digest(source: Binding) -> int:
-    return static_fields_digest(encode([source]))
+    return digest_without_refreshed_fields(encode([source]))
 
 
 def store(table: LocationTable, *bindings: Binding, key: bytes = AOR) -> None:
@@ -517,13 +537,22 @@ def store(table: LocationTable, *bindings: Binding, key: bytes = AOR) -> None:
 def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
     fresh = static_digest(binding())
     assert fresh
-    for name in ("version", "modified", "expires", "cseq"):
+    for name in ("replication_version", "modified_at", "expires_at", "cseq"):
         changed = binding()
         setattr(changed, name, 77)
         assert static_digest(changed) == fresh, name
     seen = {fresh}
-    numbers = {"methods": 1, "reg_id": 1, "q": 500, "flags": 2, "origin": 8}
-    texts = ("contact", "call_id", "received", "path", "socket", "instance", "user_agent", "tag")
+    numbers = {"allowed_methods_mask": 1, "reg_id": 1, "q": 500, "flags": 2, "origin_node": 8}
+    texts = (
+        "contact",
+        "call_id",
+        "received",
+        "path",
+        "socket",
+        "instance",
+        "user_agent",
+        "sharing_tag",
+    )
     for name, value in {**numbers, **dict.fromkeys(texts, b"other")}.items():
         changed = binding()
         setattr(changed, name, value)
@@ -532,10 +561,10 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
     removed.flags |= TOMBSTONE_FLAG
     seen.add(static_digest(removed))
     assert len(seen) == 2 + len(numbers) + len(texts)
-    assert static_fields_digest(encode([binding(), binding()])) == 0, (
+    assert digest_without_refreshed_fields(encode([binding(), binding()])) == 0, (
         "a record with two rows has no fast refresh"
     )
-    assert static_fields_digest(b"nonsense") == 0
+    assert digest_without_refreshed_fields(b"nonsense") == 0
 
 
 def test_refresh_update_has_the_old_and_new_row_version(table):
@@ -545,7 +574,12 @@ def test_refresh_update_has_the_old_and_new_row_version(table):
         "nothing has changed"
     )
     again = binding()
-    again.version, again.cseq, again.modified, again.expires = 6, 0xFFFF_FFFF, 200, 2_100
+    again.replication_version, again.cseq, again.modified_at, again.expires_at = (
+        6,
+        0xFFFF_FFFF,
+        200,
+        2_100,
+    )
     store(table, again)
     row = (99, '{"_v":"0000000000000005', 2_100, 0x7FFF_FFFF, "200", '{"_v":"0000000000000006')
     after = {AOR: KnownDatabaseRows((99, 6), static_digest(binding()))}
@@ -556,14 +590,21 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
     known = {}
     for number, (version, origin) in enumerate(((5, NODE), (6, 1), (6, NODE), (6, NODE)), -2):
         refreshed = binding()
-        refreshed.version, refreshed.origin, refreshed.modified = version, origin, 200 + number
+        refreshed.replication_version, refreshed.origin_node, refreshed.modified_at = (
+            version,
+            origin,
+            200 + number,
+        )
         refreshed.cseq = 70_000
         store(table, refreshed, key=b"%d@x" % number)
         known[b"%d@x" % number] = KnownDatabaseRows(
             (number + 2, 5), static_digest(refreshed), newest_tombstone_version=3
         )
     plan = plan_location_writes(known, table, known, NODE, str)
-    assert [row[3:5] for row in plan.refresh_updates] == [(70_000, "200"), (70_000, "201")]
+    assert [row[3:5] for row in plan.sql_parameters_per_refresh] == [
+        (70_000, "200"),
+        (70_000, "201"),
+    ]
     assert {
         known_rows.newest_tombstone_version for known_rows in plan.known_rows_after_write.values()
     } == {3}
@@ -572,7 +613,7 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
 @pytest.mark.parametrize("case", ["unknown", "digest", "changed", "removed", "elsewhere", "second"])
 def test_anything_but_a_plain_refresh_takes_the_slow_path(table, case):
     again = binding()
-    again.version = 6
+    again.replication_version = 6
     known = {AOR: KnownDatabaseRows((99, 5), static_digest(binding()))}
     if case == "unknown":
         known = {}
@@ -581,7 +622,7 @@ def test_anything_but_a_plain_refresh_takes_the_slow_path(table, case):
     elif case == "changed":
         again.user_agent = b"Phone 2"
     elif case == "elsewhere":
-        again.origin = NODE + 1
+        again.origin_node = NODE + 1
         known = {AOR: KnownDatabaseRows((99, 5), static_digest(again))}
     payload = encode([again, binding()] if case == "second" else [again])
     if case == "removed":
@@ -599,13 +640,13 @@ ONE, TWO = contact_id(AOR, b"sip:1"), contact_id(AOR, b"sip:2")
 
 def bound(contact: bytes = b"sip:1", version: int = 5, expires: int = 2_000) -> Binding:
     binding = Binding(contact, b"call", 3)
-    binding.version, binding.expires = version, expires
+    binding.replication_version, binding.expires_at = version, expires
     return binding
 
 
 def removed(contact: bytes = b"sip:1", version: int = 5) -> Binding:
     binding = make_binding_tombstone(Binding(contact), 0, 1)
-    binding.version = version
+    binding.replication_version = version
     return binding
 
 
@@ -617,9 +658,11 @@ def test_only_changed_bindings_are_written():
     first = changes_for(None, bound(b"sip:1", 5), bound(b"sip:2", 9))
     assert first is not None
     assert [row["contact"] for row in first.rows_to_write] == ["sip:1", "sip:2"]
-    assert first.known_rows_after_write == KnownDatabaseRows((ONE, 5, TWO, 9))
-    assert changes_for(first.known_rows_after_write, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
-    second = changes_for(first.known_rows_after_write, bound(b"sip:1", 8), bound(b"sip:2", 9))
+    assert first.database_rows_after_write == KnownDatabaseRows((ONE, 5, TWO, 9))
+    assert (
+        changes_for(first.database_rows_after_write, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
+    )
+    second = changes_for(first.database_rows_after_write, bound(b"sip:1", 8), bound(b"sip:2", 9))
     assert second is not None
     assert [row["contact"] for row in second.rows_to_write] == ["sip:1"], (
         "written although another binding is newer"
@@ -656,7 +699,7 @@ def test_rows_for_opensips_without_use_domain(default_domain, domain, name):
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
     row_changes = compute_row_changes(AOR, None, [bound()], str, by_call_id=True)
     assert row_changes is not None
-    assert row_changes.known_rows_after_write == KnownDatabaseRows(
+    assert row_changes.database_rows_after_write == KnownDatabaseRows(
         (contact_id(AOR, b"sip:1", b"call"), 5)
     )
 
@@ -728,7 +771,7 @@ def test_rows_with_foreign_ids_are_kept_until_they_change():
     assert changes_for(KnownDatabaseRows((77, 5)), bound()) is None
     changed = changes_for(KnownDatabaseRows((77, 5)), bound(version=6))
     assert changed is not None
-    assert (changed.rows_to_delete, changed.known_rows_after_write) == (
+    assert (changed.rows_to_delete, changed.database_rows_after_write) == (
         {77: 5},
         KnownDatabaseRows((ONE, 6)),
     )

@@ -14,7 +14,7 @@ from sqlalchemy import text
 from proxy.registrar.binding import Binding
 from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.storage.rejected_writes import aor_change_hash
-from proxy.storage.statements import MAX_VERSION_HEX
+from proxy.storage.statements import MAX_ROW_VERSION_AS_HEX
 from tests.support.storage.shared_database import network_on, rows_in
 from tests.support.storage.sharing import TABLE_FULL_ERROR, USERS, Node
 from workers.storage.dialog_mirror import DialogSqlMirror
@@ -124,7 +124,7 @@ def test_rejected_row_does_not_block_other_contacts(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "change", ["contact_id = 7", f"kv_store = '{KV_STORE_PREFIX}{MAX_VERSION_HEX}\"}}'"]
+    "change", ["contact_id = 7", f"kv_store = '{KV_STORE_PREFIX}{MAX_ROW_VERSION_AS_HEX}\"}}'"]
 )
 def test_rejected_row_leaves_the_row_it_would_replace(change, tmp_path):
     """OpenSIPS assigns its own row IDs, and a row with a future version is deleted first."""
@@ -158,10 +158,10 @@ def test_dialog_row_is_deleted_together_with_its_replacement():
     group = WriteBatch()
     group.rows_to_delete = [{"identity": 7, "known": "0"}]
     nobody: Any = None
-    (single,) = group.split_by_row(DialogSqlMirror.replacement_rows_by_deleted_id(nobody, group))
+    (single,) = group.split_by_row(DialogSqlMirror.map_deleted_ids_to_new_rows(nobody, group))
     assert single.rows_to_delete == group.rows_to_delete
     group.rows_to_upsert = [{"dlg_id": 8}]
-    (both,) = group.split_by_row(DialogSqlMirror.replacement_rows_by_deleted_id(nobody, group))
+    (both,) = group.split_by_row(DialogSqlMirror.map_deleted_ids_to_new_rows(nobody, group))
     assert (both.rows_to_delete, both.rows_to_upsert) == (
         group.rows_to_delete,
         group.rows_to_upsert,

@@ -21,7 +21,7 @@ from proxy.storage.statements import DIALOG_VERSION_COLUMN, LOCATION_VERSION_COL
 
 DIALECT = "sqlite"
 NEW = 7
-WRITES = (statements.upsert_unless_older, statements.delete_unless_newer)
+WRITES = (statements.upsert_unless_older, statements.delete_row_unless_newer)
 
 
 def marked(version: int | str) -> str:
@@ -44,17 +44,19 @@ ROWS = {
 @pytest.fixture
 def database() -> Iterator[Connection]:
     with create_engine("sqlite://").connect() as connection:
-        schema.METADATA.create_all(connection, [schema.location, schema.removed_contacts])
+        schema.METADATA.create_all(
+            connection, [schema.location_table, schema.removed_contacts_table]
+        )
         yield connection
 
 
 def put(database: Connection, identity: int = 1, **more: Any) -> None:
     row = {"contact": "sip:a@192.0.2.1", "expires": 50, "last_modified": "2026-01-01 00:00:00"}
-    database.execute(schema.location.insert(), {"contact_id": identity, **row, **more})
+    database.execute(schema.location_table.insert(), {"contact_id": identity, **row, **more})
 
 
 def column(database: Connection, name: str) -> list[Any]:
-    return [*database.scalars(select(schema.location.c[name]))]
+    return [*database.scalars(select(schema.location_table.c[name]))]
 
 
 def test_schema_matches_the_golden_file(request):
@@ -84,11 +86,11 @@ def test_sql_for_each_dialect_matches_the_golden_file(request):
             for build in (statements.update_refreshed_contact, statements.upsert_tombstone)
         ]
         built += [
-            statements.upsert_provisioned_state(dialect.name),
-            statements.select_user_contacts(lock=True),
+            statements.upsert_provisioned_row_version(dialect.name),
+            statements.select_user_contacts(for_update=True),
         ]
         if dialect.name != "mysql":  # covered by tables.sql
-            built += [CreateTable(table) for table in (schema.location, schema.acc)]
+            built += [CreateTable(table) for table in (schema.location_table, schema.acc_table)]
         texts = (" ".join(str(statement.compile(dialect=dialect)).split()) for statement in built)
         lines += [f"-- {dialect.name}", *(f"{text};" for text in texts)]
     if request.config.getoption("--rewrite"):
@@ -99,7 +101,7 @@ def test_sql_for_each_dialect_matches_the_golden_file(request):
 @pytest.mark.parametrize(("existing", "is_replaced"), ROWS.values(), ids=ROWS)
 def test_upsert_never_replaces_a_newer_row(database, existing, is_replaced):
     put(database, kv_store=existing)
-    row = {each.name: None for each in schema.location.columns}
+    row = {each.name: None for each in schema.location_table.columns}
     row |= {"contact_id": 1, "username": "alice", "contact": "sip:b", "expires": 99, "q": 1}
     row |= {"callid": "c", "cseq": 1, "flags": 0, "user_agent": "", "last_modified": "2026"}
     database.execute(
@@ -114,7 +116,7 @@ def test_delete_spares_a_row_newer_than_the_known_version(database, existing, is
     put(database, kv_store=existing)
     put(database, 2, kv_store=marked(1))
     params = {"identity": 1, "known": f"{NEW:016x}"}
-    database.execute(statements.delete_unless_newer(LOCATION_VERSION_COLUMN, DIALECT), params)
+    database.execute(statements.delete_row_unless_newer(LOCATION_VERSION_COLUMN, DIALECT), params)
     assert column(database, "contact_id") == ([2] if is_replaced else [1, 2])
 
 
@@ -140,7 +142,10 @@ def test_rows_are_selected_by_page_user_and_id(database):
     for identity in (4, 3, 2, 1):
         put(database, identity, username=f"u{identity}")
     database.exec_driver_sql("PRAGMA reverse_unordered_selects = ON")  # SQL guarantees no order
-    assert [*database.scalars(statements.select_page(schema.location, 2), {"after": 1})] == [2, 3]
+    assert [*database.scalars(statements.select_page(schema.location_table, 2), {"after": 1})] == [
+        2,
+        3,
+    ]
     database.exec_driver_sql("PRAGMA reverse_unordered_selects = OFF")
     for statement in (
         statements.select_contacts_of_users(["u4", "u2", "u1"]),
@@ -170,7 +175,9 @@ def test_permanent_rows_are_not_expired(database):
 )
 def test_rows_of_other_programs_are_detected(database, kv_store, modified, is_foreign):
     put(database, kv_store=kv_store, last_modified=modified)
-    assert (database.scalar(statements.select_any_opensips_contact()) is not None) == is_foreign
+    assert (
+        database.scalar(statements.select_one_contact_written_by_opensips()) is not None
+    ) == is_foreign
 
 
 def test_latest_removal_is_recorded(database):

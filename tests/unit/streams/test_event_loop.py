@@ -74,7 +74,7 @@ def test_concurrent_connections_are_served_in_one_iteration() -> None:
             phone.sendall(REQUEST % (number, number))
         for connection in server.loop.connections.values():
             assert is_readable(connection.fd, 5_000)
-        server.loop.run_iteration(wait_epoll(server.loop.poll_fd, 5.0))
+        server.loop.run_iteration(wait_epoll(server.loop.epoll_fd, 5.0))
         server.mailbox.put(bytes(8))
         for source, data in server.workers.messages:
             server.send(from_ring(source), data)
@@ -138,7 +138,7 @@ def test_closed_connection_ends_its_flow_and_returns_pending_requests() -> None:
         other.sendall(REQUEST % (5, 5))
         server.run_iterations()
         assert server.workers.messages[-1][0].flow != source.flow
-        assert len(server.loop.connection_by_slot) == 1
+        assert len(server.loop.connection_by_flow_table_slot) == 1
         assert not server.flows.is_open(source.flow)
         server.send(source, REQUEST % (6, 6))
         server.run_iterations()
@@ -359,11 +359,11 @@ def test_data_the_socket_cannot_take_is_sent_later_in_full() -> None:
             server.send(source, (RESPONSE % (1, 1)).replace(b": 0\r\n", b": 50000\r\n") + body)
             server.loop.run_iteration([])
         (connection,) = server.loop.connections.values()
-        queued_count, has_ended, waiting = 0, False, len(connection.unsent)
-        while len(connection.unsent) == waiting:
+        queued_count, has_ended, waiting = 0, False, len(connection.bytes_awaiting_writable_socket)
+        while len(connection.bytes_awaiting_writable_socket) == waiting:
             queued_count += len(phone.recv(1 << 16))
-            server.loop.run_iteration(wait_epoll(server.loop.poll_fd, 0.0))
-        assert connection.unsent
+            server.loop.run_iteration(wait_epoll(server.loop.epoll_fd, 0.0))
+        assert connection.bytes_awaiting_writable_socket
         phone.shutdown(socket.SHUT_WR)
         server.run_iterations()
         phone.setblocking(False)
@@ -373,7 +373,7 @@ def test_data_the_socket_cannot_take_is_sent_later_in_full() -> None:
                 queued_count, has_ended = queued_count + len(data), not data
             except BlockingIOError:
                 server.run_iterations(1)
-                assert connection.unsent or connection.state == STATE_CLOSED
+                assert connection.bytes_awaiting_writable_socket or connection.state == STATE_CLOSED
             if has_ended:
                 break
         each = len(RESPONSE % (1, 1)) + 4 + len(body)
@@ -389,7 +389,7 @@ def test_proxy_protocol_header_sets_the_source_address() -> None:
         source, data = server.workers.messages[0]
         assert source.hostport == b"203.0.113.9:40001"
         assert data == REQUEST % (1, 1)
-        assert list(server.loop.connection_limiter.open_count_by_source.values()) == [1]
+        assert list(server.loop.connection_limiter.connection_count_by_source.values()) == [1]
         assert server.loop.connection_limiter.pending_handshake_count == 0
     with harness(proxies=("127.0.0.0/8",)) as server, server.connect() as liar:
         liar.sendall(REQUEST % (1, 1))
@@ -400,7 +400,7 @@ def test_proxy_protocol_header_sets_the_source_address() -> None:
 def test_data_after_the_proxy_header_is_handled_in_the_same_iteration() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server, server.connect() as balancer:
         balancer.sendall(b"PROXY UNKNOWN\r\n\r\n\r\n")
-        server.loop.run_iteration(wait_epoll(server.loop.poll_fd, 5.0))
+        server.loop.run_iteration(wait_epoll(server.loop.epoll_fd, 5.0))
         assert balancer.recv(9) == b"\r\n"
 
 
@@ -432,7 +432,7 @@ def test_connection_behind_a_load_balancer_is_cleaned_up_on_close() -> None:
         assert (
             loop.connections,
             loop.connection_by_address,
-            loop.connection_limiter.open_count_by_source,
+            loop.connection_limiter.connection_count_by_source,
         ) == ({}, {}, {})
 
 
@@ -549,7 +549,7 @@ def test_idle_timeout_is_configurable(monkeypatch: pytest.MonkeyPatch) -> None:
         (connection,) = server.loop.connections.values()
         phone.sendall(REQUEST % (1, 1))
         server.run_iterations(2)
-        server.send(from_ring(connection.source), RESPONSE % (1, 1))
+        server.send(from_ring(connection.peer_address), RESPONSE % (1, 1))
         server.run_iterations(2)
         for later in range(0, 320, 20):
             assert connection.state != STATE_CLOSED
@@ -600,18 +600,18 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
             left[name] = connection = [*server.loop.connections.values()][-1]
             for index, message in enumerate(messages):
                 if index % 2:
-                    server.send(from_ring(connection.source), message % (1, 1))
+                    server.send(from_ring(connection.peer_address), message % (1, 1))
                 elif message:
                     phones[name].sendall(message % (1, 1))
                 server.run_iterations(2)
-        server.flows.mark_registered(left["a registration"].source.flow)
+        server.flows.mark_registered(left["a registration"].peer_address.flow)
         phones["a call that rings, and no more"].shutdown(socket.SHUT_WR)
         for later in range(0, 700, 20):
             monkeypatch.setattr(time, "monotonic", lambda later=later: started_at + later)
             if later == 100:
                 phones["more after 100 seconds"].sendall(b"\r\n\r\n")
                 server.run_iterations(1)
-                source = left["a request sent after 100 seconds"].source
+                source = left["a request sent after 100 seconds"].peer_address
                 server.send(from_ring(source), REQUEST % (2, 2))
             server.run_iterations(1)
             closed |= {name: later for name in left if left[name].state == STATE_CLOSED}
@@ -621,7 +621,7 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
 
 def test_operator_close_does_not_affect_the_next_connection_in_the_slot() -> None:
     with harness() as server, server.connect() as first:
-        flows = [connection.source.flow for connection in server.loop.connections.values()]
+        flows = [connection.peer_address.flow for connection in server.loop.connections.values()]
         for expected in (b"", None):
             server.mailbox.put(flows[0].to_bytes(8, "little"))
             server.run_iterations()
@@ -680,13 +680,16 @@ def test_reset_connection_is_closed_without_waiting_for_responses(notices: str) 
         server.run_iterations(2)
         phone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         phone.close()
-        events = wait_epoll(server.loop.poll_fd, 5.0)
+        events = wait_epoll(server.loop.epoll_fd, 5.0)
         if notices == "writing":
             events = []
             server.send(from_ring(server.workers.messages[0][0]), REQUEST % (2, 2))
         elif notices == "going on":
             (connection,) = server.loop.connections.values()
-            connection.unsent, events = b"the rest", [select.EPOLLOUT << 32 | connection.fd]
+            connection.bytes_awaiting_writable_socket, events = (
+                b"the rest",
+                [select.EPOLLOUT << 32 | connection.fd],
+            )
         server.loop.run_iteration(events)
         assert not server.loop.connections
         assert server.workers.unsent == [REQUEST % (2, 2)] * (notices == "writing")
@@ -712,9 +715,13 @@ def test_closed_connection_frees_its_buffers():
         server.run_iterations()
         (connection,) = server.loop.connections.values()
         assert connection.partial_message_bytes() > 9_000
-        connection.unsent = connection.output = b"never to be written"
+        connection.bytes_awaiting_writable_socket = connection.output = b"never to be written"
         server.loop.close(connection, "peer is not reading")
-        assert (connection.partial_message_bytes(), connection.unsent, connection.output) == (
+        assert (
+            connection.partial_message_bytes(),
+            connection.bytes_awaiting_writable_socket,
+            connection.output,
+        ) == (
             0,
             b"",
             b"",
@@ -739,7 +746,7 @@ def test_messages_go_to_the_worker_that_owns_the_call_and_wake_it() -> None:
     with harness(workers=2) as server:
         owner, numbers = server.workers.delivery.call_id_shard_table.owning_worker, range(99)
         call = next(n for n in numbers if owner(datagram_call_id_hash(REQUEST % (n, n))) == 1)
-        server.loop.connection_by_slot.extend([None] * 70_000)
+        server.loop.connection_by_flow_table_slot.extend([None] * 70_000)
         with server.connect() as phone:
             assert server.workers.inbox.request_wakeup()
             phone.sendall(REQUEST % (1, call))
@@ -774,7 +781,9 @@ def test_silent_connections_yield_to_waiting_ones_oldest_first(monkeypatch) -> N
         for iteration in range(4):
             server.run_iterations(3)
             assert server.events == [], "a queued connection does not wake the loop"
-            results.append([ports.index(c.source.port) for c in server.loop.connections.values()])
+            results.append(
+                [ports.index(c.peer_address.port) for c in server.loop.connections.values()]
+            )
             if iteration == 1:
                 callers[0].sendall(b"PROXY UNKNOWN\r\n")
                 server.run_iterations(2)

@@ -188,9 +188,9 @@ def test_time_and_memory_are_linear():
 def branch_and_kind(data: bytes) -> tuple[bytes, int]:
     """Return branch and kind, asserting that `scan_headers` and `scan_branch_and_method` agree."""
     head = scan_headers(data)
-    result = data[head.branch_start : head.branch_end], head.method_kind
+    result = data[head.branch_start : head.branch_end], head.ack_or_cancel_marker
     head = scan_branch_and_method(data, True)
-    assert (data[head.branch_start : head.branch_end], head.method_kind) == result
+    assert (data[head.branch_start : head.branch_end], head.ack_or_cancel_marker) == result
     return result
 
 
@@ -205,7 +205,11 @@ def test_call_id_hash_matches_that_of_the_datagram(data):
     second = framer.extract_complete_message(data + data + data[:-9], len(data))
     assert second == data
     head = scan_headers(second)  # already scanned in the buffer
-    assert (second[head.branch_start : head.branch_end], head.method_kind, head.call_id_hash) == (
+    assert (
+        second[head.branch_start : head.branch_end],
+        head.ack_or_cancel_marker,
+        head.call_id_hash,
+    ) == (
         *branch,
         datagram_call_id_hash(data),
     )
@@ -288,7 +292,7 @@ def test_invite_cancel_and_ack_are_paired_separately():
     for before, message in ((invite, answer), (answer, ack)):
         kind = scan_headers(
             SipStreamFramer().extract_complete_message(before + message, len(before))
-        ).method_kind
+        ).ack_or_cancel_marker
         assert kind == branch_and_kind(message)[1], "regardless of the preceding bytes"
     first = answer.replace(b"CSeq: 1 CANCEL\r\n", b"").replace(b"Via", b"CSeq: 1 CANCEL\r\nVia")
     assert branch_and_kind(first) == branch_and_kind(cancel), "header order does not matter"

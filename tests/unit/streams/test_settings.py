@@ -310,7 +310,7 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
 )
 def test_origins_are_normalized_as_browsers_send_them(written, sent):
     settings = StreamSettings(origins=[written])
-    assert (settings.origins, settings.origin_errors) == ((sent,), [])
+    assert (settings.origins, settings.websocket_origin_errors) == ((sent,), [])
 
 
 @pytest.mark.parametrize(
@@ -327,7 +327,8 @@ def test_origin_that_can_never_match_is_reported_by_check(origin, warning):
     settings = StreamSettings(origins=[origin, "https://phone.example.com", origin])
     assert settings.origins[0] == origin
     assert [
-        f'origins: "{origin}" {warning}' in origin_error for origin_error in settings.origin_errors
+        f'origins: "{origin}" {warning}' in origin_error
+        for origin_error in settings.websocket_origin_errors
     ] == [
         True,
         True,

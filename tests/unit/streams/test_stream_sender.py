@@ -13,14 +13,14 @@ import pytest
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
 from proxy.shm import layout
 from proxy.shm.flows import (
-    STREAMS_PROCESS_ACCEPTING,
-    STREAMS_PROCESS_STOPPED,
+    STREAMS_PROCESS_STATE_ACCEPTING,
+    STREAMS_PROCESS_STATE_STOPPED,
     FlowTable,
     FlowTables,
 )
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.address import Address, address_with_transport, parse_address
-from proxy.transaction.layer import OutboxEntry
+from proxy.transaction.layer import QueuedOutgoingDatagram
 from tests.support.calls.world import World
 from tests.support.shm.processes import spawn, wait
 from tests.support.streams.loop_harness import Workers
@@ -47,7 +47,7 @@ class SenderSetup:
         self.flows.reset()
         self.mailbox = Mailbox.open(1 << 16)
         streams: Any = SimpleNamespace(
-            flow_tables=FlowTables([self.flows]), mailboxes=[self.mailbox]
+            flow_tables=FlowTables([self.flows]), outgoing_message_queues=[self.mailbox]
         )
         self.sender = StreamSender(streams)
         phone = parse_address(b"192.0.2.9", 40_001)
@@ -57,7 +57,7 @@ class SenderSetup:
         self.address = address_with_transport(phone, transport, flow)
 
     def destination_of(self, data: bytes) -> Address | None:
-        failed: list[OutboxEntry] = []
+        failed: list[QueuedOutgoingDatagram] = []
         self.sender.send_requests([(data, self.address, FIRST_STREAM_LISTENER_ID, None)], failed)
         self.sender.send_responses(failed)
         if failed:
@@ -104,17 +104,19 @@ def test_datagrams_are_returned_to_the_caller() -> None:
 def test_outgoing_connection_uses_a_running_streams_process() -> None:
     """While none is running, the request cannot be sent."""
     setup = SenderSetup(TCP)
-    setup.flows.set_process_state(STREAMS_PROCESS_STOPPED)
+    setup.flows.set_streams_process_state(STREAMS_PROCESS_STATE_STOPPED)
     setup.address = address_with_transport(parse_address(b"192.0.2.77", 5060), TCP)
     assert setup.destination_of(REQUEST) is None
-    setup.flows.set_process_state(STREAMS_PROCESS_ACCEPTING)
-    setup.sender.flow_tables.tables.append(FlowTable.create(1, 7))
+    setup.flows.set_streams_process_state(STREAMS_PROCESS_STATE_ACCEPTING)
+    setup.sender.open_connection_tables.tables.append(FlowTable.create(1, 7))
     for port in range(5060, 5070):
         setup.address = address_with_transport(parse_address(b"192.0.2.77", port), TCP)
         assert setup.destination_of(REQUEST) == setup.address
-    setup.sender.flow_tables.tables[1].reset()
+    setup.sender.open_connection_tables.tables[1].reset()
     mailboxes = [setup.mailbox, Mailbox.open(1 << 16)]
-    streams: Any = SimpleNamespace(flow_tables=setup.sender.flow_tables, mailboxes=mailboxes)
+    streams: Any = SimpleNamespace(
+        flow_tables=setup.sender.open_connection_tables, outgoing_message_queues=mailboxes
+    )
     destinations = [
         address_with_transport(parse_address(b"192.0.2.77", port), TCP)
         for port in range(5060, 5160)
@@ -133,7 +135,7 @@ def test_outgoing_connection_uses_a_running_streams_process() -> None:
 
 def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:
     setup, dead_table = SenderSetup(TCP), FlowTable.create(1, 7)
-    setup.sender.flow_tables.tables.append(dead_table)
+    setup.sender.open_connection_tables.tables.append(dead_table)
     flow = dead_table.add_connection(
         0, FIRST_STREAM_LISTENER_ID, TCP, False, 0, parse_address(b"192.0.2.9", 1).sockaddr
     )
@@ -164,10 +166,10 @@ def test_message_that_is_never_resent_waits_for_a_busy_ring(direction: str, monk
         time.sleep(0.03)  # simulate preemption
         ring.arena.unlock(layout.HEADER_BYTES)
 
-    monkeypatch.setattr("proxy.shm.inbox.LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
+    monkeypatch.setattr("proxy.shm.inbox.NORMAL_LOCK_TIMEOUT_NS", 30_000_000_000)
     setup, workers, history, lost = SenderSetup(TCP), Workers(), log([]), []
     ring = setup.mailbox.inbox if direction == "to a connection" else workers.inbox
-    history.set_event_inbox(ring, lambda: lost.append(direction))
+    history.set_event_history_queue(ring, lambda: lost.append(direction))
     locked_read, locked_write = os.pipe()
     other = spawn(hold)
     os.read(locked_read, 1)
@@ -176,7 +178,7 @@ def test_message_that_is_never_resent_waits_for_a_busy_ring(direction: str, monk
     elif direction == "from a connection":
         workers.delivery.dispatch(1, FIRST_STREAM_LISTENER_ID, setup.address, 0, REQUEST)
     else:
-        history.add_to_history(HistoryEvent(EventKind.REGISTERED, 1, b"alice@example.com"))
+        history.add_to_event_history(HistoryEvent(EventKind.REGISTERED, 1, b"alice@example.com"))
     assert (wait(other), len(ring.pop_batch(9)), lost) == (0, 1, [])
     for fd in (locked_read, locked_write, workers.eventfd):
         os.close(fd)

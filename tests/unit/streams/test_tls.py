@@ -142,7 +142,9 @@ def test_a_renewed_certificate_leaves_connections_alone(tmp_path: Path) -> None:
     with harness(transport=TLS, tls=settings) as server, call(server, client()) as phone:
         old = phone.getpeercert(True)
         certificate(tmp_path, "sip.test", stem="now")
-        server.loop.handshaker = ConnectionHandshaker(server.settings, TlsContexts(settings))
+        server.loop.connection_handshaker = ConnectionHandshaker(
+            server.settings, TlsContexts(settings)
+        )
         with call(server, client()) as later:
             assert later.getpeercert(True) != old
         phone.sendall(REQUEST % (1, 1))
@@ -201,9 +203,9 @@ def test_post_handshake_output_is_written(settings: TlsSettings) -> None:
     connection = StreamConnection(
         ConnectionCallbacks(), -1, 0, parse_address(b"127.0.0.1", 1), True, 0.0
     )
-    trunk, connection.tls = after_handshake(context, client_context)
+    trunk, connection.tls_layer = after_handshake(context, client_context)
     trunk.ssl_object.verify_client_post_handshake()
-    assert connection.tls.decrypt(trunk.encrypt(b"who?")) == b"who?"
+    assert connection.tls_layer.decrypt(trunk.encrypt(b"who?")) == b"who?"
     assert connection.has_output()
     connection.queue_message(b"me")
     assert trunk.decrypt(connection.take_output()) == b"me"
@@ -320,7 +322,7 @@ def test_outgoing_tls_verifies_the_server_name(directory: Path) -> None:
             server.run_iterations(1)
             trunk.run_iterations(1)
         ((caller, data),) = trunk.workers.messages
-        assert (caller.name, data) == (b"trunk.test", REQUEST % (1, 1)), (
+        assert (caller.tls_server_name, data) == (b"trunk.test", REQUEST % (1, 1)), (
             "the outgoing connection presents a client certificate"
         )
         assert server.workers.unsent == [REQUEST % (2, 2)]
@@ -338,7 +340,7 @@ def test_outgoing_tls_verifies_the_server_name(directory: Path) -> None:
         trunk.send(from_ring(trunk.workers.messages[0][0]), REQUEST % (5, 5))
         trunk.run_iterations(), server.run_iterations()
         ((source, data),) = server.workers.messages
-        assert (data, source.name) == (REQUEST % (5, 5), b""), (
+        assert (data, source.tls_server_name) == (REQUEST % (5, 5), b""), (
             "the peer presented no client certificate"
         )
         with call(server, client()) as guest:  # an unauthenticated client could be any host there
@@ -376,7 +378,7 @@ def test_trunk_is_identified_by_its_client_certificate_names(
                 phone.sendall(REQUEST % (1, 1))
                 server.run_iterations()
                 source = server.workers.messages.pop()[0]
-                assert source.name == name
+                assert source.tls_server_name == name
                 server.send(from_ring(source), RESPONSE % (1, 1))
                 server.run_iterations()
                 assert run_in_thread(server, lambda sock=phone: sock.recv(4096)) == RESPONSE % (
@@ -507,6 +509,6 @@ def test_partial_record_does_not_extend_the_message_timeout(settings: TlsSetting
             server.run_iterations(2)
         (connection,) = server.loop.connections.values()
         server.loop.timers.fire_due(server.loop.now + 4.5)
-        assert (server.loop.connections, connection.tls) == ({}, None), (
+        assert (server.loop.connections, connection.tls_layer) == ({}, None), (
             "the TLS state is released too"
         )

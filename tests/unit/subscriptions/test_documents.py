@@ -62,7 +62,7 @@ def test_notify_headers_match_subscription(event, left, kind, state):
     watcher = Binding(b"sip:104@192.0.2.4", b"call", 1)
     watcher.instance, watcher.path = subscription_id(b"call", b"theirs"), b"<sip:192.0.2.9;lr>"
     watcher.socket = b"udp:192.0.2.1:5060"
-    watcher.extensions = {
+    watcher.extension_fields = {
         EVENT_FIELD: event,
         LOCAL_TAG_FIELD: b"ours",
         WATCHED_URI_FIELD: b"sip:desk@x",
@@ -88,13 +88,13 @@ def test_notify_headers_match_subscription(event, left, kind, state):
         b"",
         "<xmlé/>".encode(),
     )
-    routing = notice.routing(b"")
+    routing = notice.routing_to_watcher(b"")
     assert notice.build_request(routing, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(
         lines
     )
     assert (routing.next_hop, routing.socket) == (b"sip:192.0.2.9;lr", watcher.socket)
     watcher.path = b""
     nearer = Notification(b"102@x", watcher, 7, left, b"")
-    assert nearer.routing(b"203.0.113.9:4000").next_hop == b"sip:203.0.113.9:4000", (
+    assert nearer.routing_to_watcher(b"203.0.113.9:4000").next_hop == b"sip:203.0.113.9:4000", (
         "the watcher is behind NAT"
     )

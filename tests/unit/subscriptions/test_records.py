@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_RECORD
+from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_TABLE_RECORD
 from proxy.registrar.binding import Binding, encode
 from proxy.shm.location_table import LocationTable
 from proxy.subscriptions.subscriptions import (
-    MAX_RECORD_BYTES,
+    MAX_SUBSCRIPTION_RECORD_BYTES,
     Subscriptions,
     decode_watchers,
     parse_event_package,
@@ -22,18 +22,21 @@ AOR = b"103@example.com"
 
 def watcher_named(call_id: bytes, contact: bytes = b"sip:104@192.0.2.4") -> Binding:
     watcher = Binding(contact, call_id, 1)
-    watcher.instance, watcher.expires = subscription_id(call_id, b"t"), NOW + 600
+    watcher.instance, watcher.expires_at = subscription_id(call_id, b"t"), NOW + 600
     return watcher
 
 
 def test_watchers_with_long_contacts_use_more_records(tmp_path):
     table = LocationTable.create(str(tmp_path / "watchers"), 1_000)
     subscriptions = Subscriptions(table, HybridClock())
-    for number in range(MAX_BLF_WATCHERS_PER_RECORD):
+    for number in range(MAX_BLF_WATCHERS_PER_TABLE_RECORD):
         watcher = watcher_named(b"%d" % number, b"sip:" + b"x" * 1_000)
         assert subscriptions.save_subscription(AOR, watcher, NOW * 1_000)
-    assert len(subscriptions.list_subscriptions(AOR)) == MAX_BLF_WATCHERS_PER_RECORD
-    assert max(len(table.read(key) or b"") for key in subscription_keys(AOR)) <= MAX_RECORD_BYTES
+    assert len(subscriptions.list_subscriptions(AOR)) == MAX_BLF_WATCHERS_PER_TABLE_RECORD
+    assert (
+        max(len(table.read(key) or b"") for key in subscription_keys(AOR))
+        <= MAX_SUBSCRIPTION_RECORD_BYTES
+    )
 
 
 def test_subscriptions_with_same_call_id_but_other_tag_are_distinct(tmp_path):
@@ -60,7 +63,9 @@ def test_later_write_has_higher_version_despite_slow_clock(tmp_path):
     for lead_ms in (60_000, 0):  # each node has a clock of its own
         node = Subscriptions(table, HybridClock())
         assert node.save_subscription(AOR, watcher_named(b"1"), NOW * 1_000 + lead_ms)
-        versions += [subscription.version for subscription in node.list_subscriptions(AOR)]
+        versions += [
+            subscription.replication_version for subscription in node.list_subscriptions(AOR)
+        ]
     assert versions[0] < versions[1]
 
 
@@ -94,7 +99,10 @@ def test_two_workers_may_add_watchers_of_one_user_concurrently(tmp_path):
 def test_name_that_is_suffix_of_another_does_not_enter_full_record(tmp_path):
     table = LocationTable.create(str(tmp_path / "watchers"), 100)
     subscriptions = Subscriptions(table, HybridClock())
-    for call_id in (*(b"%d-a" % number for number in range(MAX_BLF_WATCHERS_PER_RECORD)), b"a"):
+    for call_id in (
+        *(b"%d-a" % number for number in range(MAX_BLF_WATCHERS_PER_TABLE_RECORD)),
+        b"a",
+    ):
         assert subscriptions.save_subscription(AOR, watcher_named(call_id), NOW * 1_000)
     counts = [len(decode_watchers(table.read(key))) for key in subscription_keys(AOR)[:2]]
-    assert counts == [MAX_BLF_WATCHERS_PER_RECORD, 1]
+    assert counts == [MAX_BLF_WATCHERS_PER_TABLE_RECORD, 1]

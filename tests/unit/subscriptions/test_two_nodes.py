@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 
 from proxy.cluster.store import ExpiryCutoffs
-from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_RECORD, MAX_BLF_WATCHERS_PER_USER
+from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_TABLE_RECORD, MAX_BLF_WATCHERS_PER_USER
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.expire import standalone_expiry_cutoffs
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.location_table import LocationTable
-from proxy.shm.table_ids import SUBSCRIPTIONS
+from proxy.shm.table_ids import SUBSCRIPTIONS_TABLE_ID
 from proxy.subscriptions.subscriptions import Subscriptions, subscription_id, subscription_keys
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.replicated import LocationAdapter
+from workers.clusterer.replicated import BindingsReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 
 NOW = 1_700_000_000
@@ -25,18 +25,20 @@ class Node:
     def __init__(self, directory, number):
         table = LocationTable.create(str(directory / f"{number}.table"), 100)
         self.subscriptions = Subscriptions(table, HybridClock(), number)
-        adapter = LocationAdapter(table, SUBSCRIPTIONS)
-        self.store = ReplicatedTableStore(ChangeRing.create(None, 64), [adapter])
-        table.enable_change_log(ChangeRing.create(None, 64), SUBSCRIPTIONS)
+        adapter = BindingsReplicationAdapter(table, SUBSCRIPTIONS_TABLE_ID)
+        self.store = ReplicatedTableStore(TableChangeRing.create(None, 64), [adapter])
+        table.enable_change_log(TableChangeRing.create(None, 64), SUBSCRIPTIONS_TABLE_ID)
 
     def watch(self, call_id, seconds=600, at=NOW):
         watcher = Binding(b"sip:104@192.0.2.4", call_id, 1)
-        watcher.instance, watcher.expires = subscription_id(call_id, b"t"), at + seconds
+        watcher.instance, watcher.expires_at = subscription_id(call_id, b"t"), at + seconds
         assert self.subscriptions.save_subscription(AOR, watcher, at * 1_000)
 
     def replicate_from(self, other, now=NOW):
         for key, body in other.subscriptions.table.scan(0, 100)[0]:
-            self.store.merge_peer_record(SUBSCRIPTIONS, key, body, ExpiryCutoffs(1, now, 5, 0))
+            self.store.merge_peer_record(
+                SUBSCRIPTIONS_TABLE_ID, key, body, ExpiryCutoffs(1, now, 5, 0)
+            )
 
     def watchers(self, now=NOW):
         return sorted(
@@ -72,10 +74,10 @@ def test_ended_subscription_is_not_revived_by_replication(nodes):
 def watchers_of(number, expires):
     """Return enough watchers to fill one record."""
     watchers = []
-    for index in range(MAX_BLF_WATCHERS_PER_RECORD):
+    for index in range(MAX_BLF_WATCHERS_PER_TABLE_RECORD):
         watcher = Binding(b"sip:1@192.0.2.4", b"%d.%d" % (number, index), 1)
         watcher.instance, watcher.reg_id = subscription_id(watcher.call_id, b"t"), 1
-        watcher.expires = expires
+        watcher.expires_at = expires
         watchers.append(watcher)
     return watchers
 
@@ -83,11 +85,11 @@ def watchers_of(number, expires):
 @pytest.mark.parametrize(("seconds", "expected"), [(60, False), (-1, True)])
 def test_expired_watchers_do_not_count_against_limit(nodes, seconds, expected):
     subscriptions = nodes[0].subscriptions
-    keys = subscription_keys(AOR)[: MAX_BLF_WATCHERS_PER_USER // MAX_BLF_WATCHERS_PER_RECORD]
+    keys = subscription_keys(AOR)[: MAX_BLF_WATCHERS_PER_USER // MAX_BLF_WATCHERS_PER_TABLE_RECORD]
     for number, key in enumerate(keys):
         assert commit_bindings(subscriptions.table, key, 0, watchers_of(number, NOW + seconds))
     one_more = Binding(b"sip:2@192.0.2.4", b"more", 1)
-    one_more.instance, one_more.expires = subscription_id(b"more", b"t"), NOW + 60
+    one_more.instance, one_more.expires_at = subscription_id(b"more", b"t"), NOW + 60
     assert subscriptions.save_subscription(AOR, one_more, NOW * 1_000) is expected
     subscriptions.remove_expired(AOR, standalone_expiry_cutoffs(1, NOW + 61))
     assert subscriptions.list_subscriptions(AOR) == []

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.constants import LOCAL_REQUEST_LISTENER_ID, TCP
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS, TCP
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
 from proxy.transaction.layer import Transaction, TransactionLayer, TransactionUser
-from proxy.transaction.states import MatchResult, Stimulus, TransactionStat, TransactionState
+from proxy.transaction.states import (
+    Stimulus,
+    TransactionMatchResult,
+    TransactionState,
+    TransactionStatisticIndex,
+)
 from proxy.transaction.timers import TimerConfig
 
 CALLER = Address.parse(b"192.0.2.1", 5060)
@@ -128,7 +133,13 @@ def test_timer_a_doubles_without_bound_and_timer_b_ends_it():
     assert bench.user.releases == 1
     assert bench.empty
     assert len(bench.layer.timers) == 0
-    assert nonzero_counters(bench) == {7: 1, 8: 1, 9: 1, 10: 3, TransactionStat.CLIENT_TIMEOUTS: 1}
+    assert nonzero_counters(bench) == {
+        7: 1,
+        8: 1,
+        9: 1,
+        10: 3,
+        TransactionStatisticIndex.CLIENT_TIMEOUTS: 1,
+    }
 
 
 def test_a_provisional_ends_timers_a_and_b():
@@ -146,14 +157,16 @@ def test_timer_d_lets_each_retransmitted_failure_be_acknowledged(rings):
     bench = Bench()
     client = bench.call()
     assert [bench.receive(response_message(180)) for _ in range(rings)] == [
-        MatchResult.ABSORBED_BY_TRANSACTION
+        TransactionMatchResult.ABSORBED_BY_TRANSACTION
     ] * rings
     bench.receive(response_message(486))
     assert client.state == TransactionState.COMPLETED
     assert bench.user.releases == 1
     for seconds in (1, 20, 31.9):
         bench.advance_to(seconds)
-        assert bench.receive(response_message(486)) == MatchResult.ABSORBED_BY_TRANSACTION
+        assert (
+            bench.receive(response_message(486)) == TransactionMatchResult.ABSORBED_BY_TRANSACTION
+        )
     assert bench.advance_to(31.99) == []
     acks = [data for data in bench.sent if data.startswith(b"ACK ")]
     assert len(acks) == 4
@@ -162,7 +175,7 @@ def test_timer_d_lets_each_retransmitted_failure_be_acknowledged(rings):
     assert bench.user.events == [*[("180", 0.0)] * rings, ("486", 0.0)]
     bench.advance_to(32)
     assert bench.empty
-    assert bench.receive(response_message(486)) == MatchResult.STRAY_RESPONSE
+    assert bench.receive(response_message(486)) == TransactionMatchResult.STRAY_RESPONSE
 
 
 @rings
@@ -178,7 +191,7 @@ def test_timer_m_lets_every_2xx_through(rings):
     assert client.state == TransactionState.ACCEPTED
     assert bench.user.events == [("200", 0.0), ("200", 3.0), ("200", 31.9)]
     # a failure after a 2xx is dropped
-    assert bench.receive(response_message(486)) == MatchResult.ABSORBED_BY_TRANSACTION
+    assert bench.receive(response_message(486)) == TransactionMatchResult.ABSORBED_BY_TRANSACTION
     bench.advance_to(32)
     assert bench.empty
     assert bench.user.releases == 1
@@ -196,7 +209,7 @@ def test_timer_e_is_capped_at_t2_and_timer_f_ends_it():
         8: 1,
         9: 1,
         10: len(TIMER_E_TIMES) - 3,
-        TransactionStat.CLIENT_TIMEOUTS: 1,
+        TransactionStatisticIndex.CLIENT_TIMEOUTS: 1,
     }
     assert bench.empty
     assert len(bench.layer.timers) == 0
@@ -239,7 +252,10 @@ def test_timer_k_absorbs_late_responses(status, rings):
     bench.receive(response_message(status, "MESSAGE"))
     assert client.state == TransactionState.COMPLETED
     bench.advance_to(4.9)
-    assert bench.receive(response_message(status, "MESSAGE")) == MatchResult.RESPONSE_AFTER_FINAL
+    assert (
+        bench.receive(response_message(status, "MESSAGE"))
+        == TransactionMatchResult.RESPONSE_AFTER_FINAL
+    )
     bench.advance_to(5)
     assert bench.empty
     assert bench.user.events == [*[("100", 0.0)] * rings, (str(status), 0.0)]
@@ -254,8 +270,8 @@ def test_timer_g_retransmits_a_failure_and_timer_h_ends_it():
     assert bench.advance_to(100) == TIMER_E_TIMES
     assert bench.empty
     assert nonzero_counters(bench) == {
-        TransactionStat.SENT_BY_STATUS_CLASS + 4: 1,
-        TransactionStat.RESPONSE_RESENT: len(TIMER_E_TIMES),
+        TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS + 4: 1,
+        TransactionStatisticIndex.RESPONSE_RESENT: len(TIMER_E_TIMES),
     }
     assert len(bench.layer.timers) == 0
 
@@ -265,19 +281,19 @@ def test_an_ack_ends_timer_g_and_timer_i_the_transaction():
     server = bench.serve()
     bench.respond(486)
     bench.advance_to(1)
-    assert bench.receive(request("ACK")) == MatchResult.ABSORBED_BY_TRANSACTION
+    assert bench.receive(request("ACK")) == TransactionMatchResult.ABSORBED_BY_TRANSACTION
     assert server.state == TransactionState.CONFIRMED
     assert bench.advance_to(5.9) == []
-    assert bench.receive(request("ACK")) == MatchResult.ABSORBED_BY_TRANSACTION
-    assert bench.receive(request()) == MatchResult.ABSORBED_BY_TRANSACTION
+    assert bench.receive(request("ACK")) == TransactionMatchResult.ABSORBED_BY_TRANSACTION
+    assert bench.receive(request()) == TransactionMatchResult.ABSORBED_BY_TRANSACTION
     bench.advance_to(6)
     assert bench.empty
     assert nonzero_counters(bench) == {
-        TransactionStat.SENT_BY_STATUS_CLASS + 4: 1,
-        TransactionStat.RESPONSE_RESENT: 1,
+        TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS + 4: 1,
+        TransactionStatisticIndex.RESPONSE_RESENT: 1,
     }
-    assert bench.receive(request("ACK")) == MatchResult.STRAY_ACK
-    assert bench.receive(request()) == MatchResult.NEW_REQUEST
+    assert bench.receive(request("ACK")) == TransactionMatchResult.STRAY_ACK
+    assert bench.receive(request()) == TransactionMatchResult.NEW_REQUEST
 
 
 def test_retransmitted_invite_gets_the_last_response():
@@ -330,7 +346,7 @@ def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
     assert not bench.respond(486)
     assert not bench.respond(180)
     # RFC 6026: the ACK is end-to-end, whatever its branch.
-    assert bench.receive(request("ACK")) == MatchResult.STRAY_ACK
+    assert bench.receive(request("ACK")) == TransactionMatchResult.STRAY_ACK
     assert (bench.advance_to(31.9), bench.sent) == ([], [response_message(200).data] * 2)
     assert not bench.empty
     bench.advance_to(32)
@@ -356,9 +372,9 @@ def test_timer_j_resends_the_last_response(status, rings):
     bench.record_sent()
     expected = [response_message(code, "MESSAGE").data for code in (100, status)]
     assert bench.sent == expected[:1] * 2 * rings + expected[1:] * 3
-    assert nonzero_counters(bench) == {TransactionStat.SENT_BY_STATUS_CLASS + status // 100: 1}, (
-        "no timer has retransmitted the response"
-    )
+    assert nonzero_counters(bench) == {
+        TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS + status // 100: 1
+    }, "no timer has retransmitted the response"
     bench.advance_to(32)
     assert bench.empty
 
@@ -398,10 +414,10 @@ def test_response_to_the_worker_itself_bypasses_the_socket():
     bench, looped_back = Bench(), []
     bench.layer.on_response_to_local_request = looped_back.append
     bench.server = bench.layer.create_server_transaction(
-        request(), CALLER, LOCAL_REQUEST_LISTENER_ID, bench.user
+        request(), CALLER, LISTENER_ID_FOR_OWN_REQUESTS, bench.user
     )
     bench.respond(180)
-    bench.layer.send_stateless(b"200", CALLER, LOCAL_REQUEST_LISTENER_ID)
+    bench.layer.send_stateless(b"200", CALLER, LISTENER_ID_FOR_OWN_REQUESTS)
     assert looped_back == [response_message(180).data, b"200"]
     assert bench.layer.outbox == []
 
@@ -481,28 +497,31 @@ def test_transaction_still_terminates_if_its_user_raises():
 def test_matching_is_by_branch_sent_by_and_method():
     bench = Bench()
     bench.serve()
-    assert bench.receive(request(branch="z9hG4bKb")) == MatchResult.NEW_REQUEST
-    assert bench.receive(request(host="192.0.2.9")) == MatchResult.NEW_REQUEST
-    assert bench.receive(request(host="192.0.2.1:5070")) == MatchResult.NEW_REQUEST
-    assert bench.receive(request("CANCEL")) == MatchResult.NEW_REQUEST
-    assert bench.receive(request()) == MatchResult.ABSORBED_BY_TRANSACTION
+    assert bench.receive(request(branch="z9hG4bKb")) == TransactionMatchResult.NEW_REQUEST
+    assert bench.receive(request(host="192.0.2.9")) == TransactionMatchResult.NEW_REQUEST
+    assert bench.receive(request(host="192.0.2.1:5070")) == TransactionMatchResult.NEW_REQUEST
+    assert bench.receive(request("CANCEL")) == TransactionMatchResult.NEW_REQUEST
+    assert bench.receive(request()) == TransactionMatchResult.ABSORBED_BY_TRANSACTION
     assert bench.layer.find_cancelled_invite(request("CANCEL")) is bench.server
     assert bench.layer.find_cancelled_invite(request("CANCEL", branch="z9hG4bKb")) is None
     bench.call()
-    assert bench.receive(response_message(200, "CANCEL")) == MatchResult.STRAY_RESPONSE
-    assert bench.receive(response_message(200)) == MatchResult.ABSORBED_BY_TRANSACTION
+    assert bench.receive(response_message(200, "CANCEL")) == TransactionMatchResult.STRAY_RESPONSE
+    assert bench.receive(response_message(200)) == TransactionMatchResult.ABSORBED_BY_TRANSACTION
 
 
 def test_request_without_the_magic_cookie_is_matched_by_its_other_fields():
     bench = Bench()
     old = parse(request().data.replace(b"z9hG4bKa", b"1"))
     bench.layer.create_server_transaction(old, CALLER, 0, bench.user)
-    assert bench.receive(old) == MatchResult.ABSORBED_BY_TRANSACTION
+    assert bench.receive(old) == TransactionMatchResult.ABSORBED_BY_TRANSACTION
     for part, other in (
         *((b"tag=a", b"tag=x"), (b"c1", b"c2"), (b"CSeq: 1", b"CSeq: 2")),
         *((b"INVITE sip:bob@", b"INVITE sip:eve@"), (b"UDP 192.0.2.1", b"UDP 192.0.2.9")),
     ):
-        assert bench.receive(parse(old.data.replace(part, other))) == MatchResult.NEW_REQUEST
+        assert (
+            bench.receive(parse(old.data.replace(part, other)))
+            == TransactionMatchResult.NEW_REQUEST
+        )
 
 
 def test_capacity_counts_client_and_server_transactions():

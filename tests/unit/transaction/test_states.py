@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.constants import OWN_VIA_BRANCH_BYTES
+from proxy.constants import OWN_VIA_BRANCH_LENGTH
 from proxy.core.signing.signer import Signer
 from proxy.sip.message import Message, parse
 from proxy.transaction.matching import TransactionEntry, TransactionTable, server_transaction_key
@@ -136,7 +136,7 @@ def test_removal_from_the_middle_of_a_chain_keeps_the_other_entries():
 def test_foreign_keys_are_hashed_over_all_their_bytes():
     """Otherwise a sender could force all entries into one chain."""
     table = TransactionTable(16)
-    keys = [b"%0*d" % (OWN_VIA_BRANCH_BYTES, number) for number in range(99)]
+    keys = [b"%0*d" % (OWN_VIA_BRANCH_LENGTH, number) for number in range(99)]
     assert len({table.hash_key(key) for key in keys}) > 1
 
 

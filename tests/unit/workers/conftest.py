@@ -57,9 +57,9 @@ def config(tmp_path: Path) -> Config:
 def pauses(monkeypatch: pytest.MonkeyPatch) -> list[None]:
     """Return a list that gets one entry per heartbeat that a child sends during long work."""
     beats: list[None] = []
-    pause = ChildProcessContext.heartbeat_and_yield
+    pause = ChildProcessContext.heartbeat_and_yield_cpu
     monkeypatch.setattr(
-        ChildProcessContext, "heartbeat_and_yield", lambda context: beats.append(pause(context))
+        ChildProcessContext, "heartbeat_and_yield_cpu", lambda context: beats.append(pause(context))
     )
     return beats
 

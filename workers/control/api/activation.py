@@ -23,7 +23,7 @@ RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address
 CLUSTERER_TIMEOUT_S: Final = 5.0
 
 
-class ChangeNotAppliedError(Exception):
+class ProvisioningChangeNotAppliedError(Exception):
     """A change is stored in the database, but the server may still be using the old data."""
 
 
@@ -35,9 +35,9 @@ class ProvisioningChangeActivator(CommandGroup):
 
     def __init__(self, process_context: ChildProcessContext, commands: CommandRegistry) -> None:
         super().__init__(process_context)
-        self._commands = commands
+        self._control_command_registry = commands
 
-    def activate(self, changes: ChangedRecords) -> None:
+    def apply_to_running_server(self, changes: ChangedRecords) -> None:
         """Apply committed provisioning changes and wait until every worker of this node uses them.
         Raise ChangeNotAppliedError if that fails.
         """
@@ -47,16 +47,16 @@ class ProvisioningChangeActivator(CommandGroup):
             if changes.changed_users_and_aliases or changes.removed_users:
                 self._invalidate_cached_users(changes)
         except CommandError as error:
-            raise ChangeNotAppliedError(str(error)) from None
+            raise ProvisioningChangeNotAppliedError(str(error)) from None
         finally:
             # storage and the clusterer pass on removed registrations
-            self._process_context.change_ring_reader_waker.wake()
+            self._process_context.waker_for_table_change_readers.wake()
 
     def _reload_table(self, table: str) -> None:
         process_context = self._process_context
         self._notify_peers("", "", False, table)
         if table in RELOAD_COMMAND_BY_TABLE:
-            self._commands.call(RELOAD_COMMAND_BY_TABLE[table], {})
+            self._control_command_registry.call(RELOAD_COMMAND_BY_TABLE[table], {})
             # The command can return for an older load. After the first round the first worker has
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):
@@ -67,7 +67,7 @@ class ProvisioningChangeActivator(CommandGroup):
             gateway.table == DR_GATEWAYS_TABLE
             for gateway in process_context.config.gateways.values()
         ):
-            self._commands.call("dr_reload", {})
+            self._control_command_registry.call("dr_reload", {})
             make_workers_apply_latest_data(
                 process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS
             )
@@ -91,7 +91,7 @@ class ProvisioningChangeActivator(CommandGroup):
     def _remove_bindings(self, user: str, domain: str) -> None:
         aor = f"sip:{escape_user(user.encode()).decode()}@{domain}"
         try:
-            self._commands.call("ul_rm", {"table_name": "location", "aor": aor})
+            self._control_command_registry.call("ul_rm", {"table_name": "location", "aor": aor})
         except CommandError as error:
             # A name that is no valid AoR cannot have registered.
             if error.code not in (NOT_FOUND, INVALID_PARAMS):
@@ -107,4 +107,4 @@ class ProvisioningChangeActivator(CommandGroup):
             invalidate_peer_credentials, self._process_context, user, domain, is_removed, table
         )
         if not send() and not self._poll_until(lambda: send() or None, CLUSTERER_TIMEOUT_S):
-            raise ChangeNotAppliedError("the other nodes could not be notified")
+            raise ProvisioningChangeNotAppliedError("the other nodes could not be notified")

@@ -19,9 +19,9 @@ from sqlalchemy.engine import make_url
 
 from workers.control.api.handler import RequestHandler
 from workers.control.api.openapi import JSON_CONTENT_TYPE, PROBLEM_CONTENT_TYPE, build_document
-from workers.control.api.requests import BASE_PATH, ApiTarget, resolve_api_path
+from workers.control.api.requests import BASE_PATH, ResolvedApiPath, resolve_api_path
 from workers.control.commands import CommandRegistry
-from workers.control.forks import ForkRunner
+from workers.control.forks import ForkedProcessRunner
 from workers.control.http_commands import HttpCommandEndpoint, RpcHandler
 from workers.control.http_endpoint import (
     MAX_BODY_BYTES,
@@ -54,14 +54,14 @@ class ApiEndpoint(HttpCommandEndpoint):
         address: Endpoint,
         run: RpcHandler,
         commands: CommandRegistry,
-        forks: ForkRunner,
+        forks: ForkedProcessRunner,
     ) -> None:
         super().__init__(process_context, address, run, commands, forks)
         self._bearer_token = process_context.config.control.api_token.encode()
-        self._api_fork_runner = ForkRunner(
+        self._child_process_runner = ForkedProcessRunner(
             process_context
         )  # separate slots, which commands do not wait for
-        self._api_fork_runner.servers_to_close_in_fork = forks.servers_to_close_in_fork
+        self._child_process_runner.servers_to_close_in_child = forks.servers_to_close_in_child
         self._requests_in_progress: set[asyncio.Task[HttpResponse]] = set()
         self._write_lock_fd = os.memfd_create("api-write-lock")
         # Build the models and import the database drivers once, instead of in every fork.
@@ -69,12 +69,12 @@ class ApiEndpoint(HttpCommandEndpoint):
         for url in process_context.config.storage.sql_urls:
             make_engine(make_url(url)).dispose()
 
-    def check_request(self, request: h11.Request) -> None:
+    def reject_if_not_allowed(self, request: h11.Request) -> None:
         """Reject an API request that comes from a browser, lacks the bearer token or has an unknown
         path.
         """
         if not _is_api_request(request):
-            super().check_request(request)
+            super().reject_if_not_allowed(request)
             return
         headers, path = dict(request.headers), request_path(request).decode()
         if b"origin" in headers:
@@ -83,7 +83,7 @@ class ApiEndpoint(HttpCommandEndpoint):
             methods = tuple(read_method.decode() for read_method in READ_ONLY_HTTP_METHODS)
         else:
             self._authenticate(headers.get(b"authorization", b""))
-            methods = _require_api_target(request).methods
+            methods = _resolve_api_path_or_raise_404(request).allowed_http_methods
         if request.method.decode() not in methods:
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow=", ".join(methods))
 
@@ -105,12 +105,12 @@ class ApiEndpoint(HttpCommandEndpoint):
             problem = Problem(
                 plain_response.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")]
             )
-        response = _json_response(plain_response.status, orjson.dumps(problem.document()))
+        response = _json_response(plain_response.status, orjson.dumps(problem.to_problem_json()))
         headers = {**dict(response.headers), **dict(plain_response.headers)}
         return response._replace(headers=tuple(headers.items()), must_discard_request_body=True)
 
     async def respond(self, request: h11.Request, body: bytes) -> HttpResponse:
-        """Return the response to a complete request that `check_request` has accepted."""
+        """Return the response to a complete request that `reject_if_not_allowed` has accepted."""
         if not _is_api_request(request):
             return await super().respond(request, body)
         if request_path(request).decode() == OPENAPI_DOCUMENT_PATH:
@@ -118,19 +118,21 @@ class ApiEndpoint(HttpCommandEndpoint):
         if len(self._requests_in_progress) >= MAX_CONCURRENT_REQUESTS:
             reason = f"More than {MAX_CONCURRENT_REQUESTS} requests are in progress."
             raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, reason, Retry_After="1")
-        task = asyncio.create_task(self._run_in_fork(request, body))
+        task = asyncio.create_task(self._respond_from_child_process(request, body))
         self._requests_in_progress.add(task)
         task.add_done_callback(self._requests_in_progress.discard)
         # A closed connection must not kill the fork between the commit and the cache update.
         return await asyncio.shield(task)
 
-    async def _run_in_fork(self, request: h11.Request, body: bytes) -> HttpResponse:
+    async def _respond_from_child_process(self, request: h11.Request, body: bytes) -> HttpResponse:
         try:
-            output = await self._api_fork_runner.run_in_fork(partial(self._execute, request, body))
+            output = await self._child_process_runner.run_in_child_process(
+                partial(self._execute, request, body)
+            )
         except (OSError, TimeoutError) as error:
             self._log.error("API request failed", error=repr(error))
             problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it.")
-            return _json_response(problem.status, orjson.dumps(problem.document()))
+            return _json_response(problem.status, orjson.dumps(problem.to_problem_json()))
         return _json_response(HTTPStatus(int(output[:3])), output[3:])
 
     def _execute(self, request: h11.Request, body: bytes) -> bytes:
@@ -138,7 +140,7 @@ class ApiEndpoint(HttpCommandEndpoint):
 
         The result is the three-digit HTTP status code, followed directly by the JSON body.
         """
-        target = _require_api_target(request)
+        target = _resolve_api_path_or_raise_404(request)
         handler = RequestHandler(self._process_context, self._commands, self._write_lock_fd, target)
         status, document = handler.handle(request, body)
         return b"%d%b" % (status, b"" if document is None else orjson.dumps(document))
@@ -148,7 +150,7 @@ def _is_api_request(request: h11.Request) -> bool:
     return (request_path(request) + b"/").startswith(f"{BASE_PATH}/".encode())
 
 
-def _require_api_target(request: h11.Request) -> ApiTarget:
+def _resolve_api_path_or_raise_404(request: h11.Request) -> ResolvedApiPath:
     target = resolve_api_path(request_path(request).decode())
     if target is None:
         raise HttpRejection(

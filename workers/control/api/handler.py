@@ -16,9 +16,12 @@ from typing import Any, Final, NamedTuple, TypeVar
 import h11
 from sqlalchemy import Connection
 
-from workers.control.api.activation import ChangeNotAppliedError, ProvisioningChangeActivator
+from workers.control.api.activation import (
+    ProvisioningChangeActivator,
+    ProvisioningChangeNotAppliedError,
+)
 from workers.control.api.requests import (
-    ApiTarget,
+    ResolvedApiPath,
     WriteRequest,
     parse_batch,
     parse_paging,
@@ -27,7 +30,7 @@ from workers.control.api.requests import (
 )
 from workers.control.commands import CommandRegistry
 from workers.provisioning.problems import Problem, conflict_problem, invalid_value_problem
-from workers.provisioning.store import ChangedRecords, RecordJson, Store
+from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import (
@@ -66,12 +69,12 @@ class RequestHandler:
         process_context: ChildProcessContext,
         commands: CommandRegistry,
         lock_fd: int,
-        target: ApiTarget,
+        target: ResolvedApiPath,
     ) -> None:
         self._process_context, self._config = process_context, process_context.config
-        self._activator = ProvisioningChangeActivator(process_context, commands)
+        self._change_activator = ProvisioningChangeActivator(process_context, commands)
         self._write_lock_fd = lock_fd
-        self._target, self._resource = target, target.resource
+        self._parsed_request_path, self._api_resource_type = target, target.resource
         self._databases = [
             Database(url, process_context.log) for url in self._config.storage.sql_urls
         ]
@@ -83,14 +86,14 @@ class RequestHandler:
         try:
             return self._dispatch(request, body)
         except Problem as problem:
-            return problem.status, problem.document()
+            return problem.status, problem.to_problem_json()
         except Exception as error:  # noqa: BLE001 - its message might contain a password
             trace = "".join(format_tb(error.__traceback__))[-2_500:]
             self._process_context.log.error(
                 "API request failed", error=type(error).__name__, trace=trace
             )
             failure = Problem(HTTPStatus.INTERNAL_SERVER_ERROR, "See the server's log.")
-            return failure.status, failure.document()
+            return failure.status, failure.to_problem_json()
         finally:
             for database in self._databases:
                 database.close()
@@ -102,24 +105,30 @@ class RequestHandler:
                 ("If-Match",), "is not supported, because records have no entity tags"
             )
         if request.method == b"PATCH":
-            return self._handle_patch(parse_batch(self._resource, body, self._config))
-        if not self._target.path_segments:
+            return self._handle_patch(parse_batch(self._api_resource_type, body, self._config))
+        if not self._parsed_request_path.path_segments:
             after, limit = parse_paging(request.target.partition(b"?")[2].decode())
-            return HTTPStatus.OK, self._read(lambda store: store.page(after, limit))._asdict()
-        record_id = parse_record_id(self._target, self._config)
+            return HTTPStatus.OK, self._query_first_reachable_database(
+                lambda store: store.list_records(after, limit)
+            )._asdict()
+        record_id = parse_record_id(self._parsed_request_path, self._config)
         if request.method == b"PUT":
-            write = parse_put(self._resource, record_id, body, headers)
+            write = parse_put(self._api_resource_type, record_id, body, headers)
             result = self._store_and_apply_changes(write, record_id)[0]
             return HTTPStatus.CREATED if result.created_count else HTTPStatus.OK, result.record
         if request.method == b"DELETE":
-            write = WriteRequest(ids_to_delete=[(record_id, (self._resource.parameters[0].name,))])
+            write = WriteRequest(
+                ids_to_delete=[(record_id, (self._api_resource_type.path_parameters[0].name,))]
+            )
             if any(
                 result.deleted_count for result in self._store_and_apply_changes(write, record_id)
             ):
                 return HTTPStatus.NO_CONTENT, None
-        elif record := self._read(lambda store: store.get(record_id)):
+        elif record := self._query_first_reachable_database(lambda store: store.get(record_id)):
             return HTTPStatus.OK, record
-        raise Problem(HTTPStatus.NOT_FOUND, f"{self._resource.name}/{record_id} does not exist.")
+        raise Problem(
+            HTTPStatus.NOT_FOUND, f"{self._api_resource_type.name}/{record_id} does not exist."
+        )
 
     def _handle_patch(self, write: WriteRequest) -> StatusAndBody:
         created, deleted, _ = self._store_and_apply_changes(write)[0]
@@ -130,7 +139,9 @@ class RequestHandler:
         }
         return HTTPStatus.OK, counts
 
-    def _read(self, query: Callable[[Store[Any]], ResultT]) -> ResultT:
+    def _query_first_reachable_database(
+        self, query: Callable[[ProvisioningRecordStore[Any]], ResultT]
+    ) -> ResultT:
         """Run a query on the first database that is reachable."""
         for url in self._config.storage.sql_urls:
             database = Database(url, self._process_context.log, is_read_only=True)
@@ -138,7 +149,9 @@ class RequestHandler:
                 with self._translate_database_errors():
                     return database.run_in_transaction(
                         lambda item: query(
-                            self._resource.store_class(item, self._config, ChangedRecords())
+                            self._api_resource_type.store_class(
+                                item, self._config, ChangedRecords()
+                            )
                         )
                     )
             except DatabaseUnavailable:
@@ -166,12 +179,12 @@ class RequestHandler:
             if results:
                 self._process_context.log.info(
                     "provisioned",
-                    resource=self._resource.name,
+                    resource=self._api_resource_type.name,
                     id=record_id,
                     written=len(write.records_to_put),
                     deleted=results[0].deleted_count,
                 )
-                self._activate(changes)
+                self._apply_changes_to_running_server(changes)
         return results
 
     def _store_in_all_databases(
@@ -204,10 +217,10 @@ class RequestHandler:
     def _store_in_database(
         self, write: WriteRequest, record_id: str, changes: ChangedRecords, connection: Connection
     ) -> WriteResult:
-        new_store = partial(self._resource.store_class, connection, self._config, changes)
+        new_store = partial(self._api_resource_type.store_class, connection, self._config, changes)
         store = new_store()
         if write.is_create_only and store.get(record_id) is not None:
-            detail = f"{self._resource.name}/{record_id} already exists."
+            detail = f"{self._api_resource_type.name}/{record_id} already exists."
             raise Problem(HTTPStatus.PRECONDITION_FAILED, detail)
         deleted = sum(store.delete(*item) for item in write.ids_to_delete)
         created = store.put(write.records_to_put)
@@ -215,10 +228,10 @@ class RequestHandler:
         record = new_store().get(record_id) if write.records_to_put and record_id else None
         return WriteResult(created, deleted, record)
 
-    def _activate(self, changes: ChangedRecords) -> None:
+    def _apply_changes_to_running_server(self, changes: ChangedRecords) -> None:
         try:
-            self._activator.activate(changes)
-        except ChangeNotAppliedError as error:
+            self._change_activator.apply_to_running_server(changes)
+        except ProvisioningChangeNotAppliedError as error:
             detail = f"The change is stored but not yet in effect. Repeat the request. ({error})"
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
 
@@ -229,7 +242,7 @@ class RequestHandler:
 
         A statement timeout is raised as DatabaseUnavailable instead.
         """
-        table = self._resource.store_class.table_name
+        table = self._api_resource_type.store_class.table_name
         try:
             yield
         except StatementTimeout:

@@ -16,7 +16,7 @@ from workers.control.api.requests import (
 )
 from workers.control.http_endpoint import MAX_BODY_BYTES
 from workers.provisioning.models import User
-from workers.provisioning.resources import Resource
+from workers.provisioning.resources import ApiResource
 from workers.provisioning.user_stores import DIGEST_ALGORITHM_BY_COLUMN
 from workers.system.version import VERSION
 
@@ -73,16 +73,16 @@ class _SchemaGeneratorWithoutTitles(GenerateJsonSchema):
         return False
 
 
-def build_document(resources: Collection[Resource]) -> JsonObject:
+def build_document(resources: Collection[ApiResource]) -> JsonObject:
     """Build the OpenAPI document that describes the provisioning API, with a collection path and a
     record path for each of `resources`.
     """
     paths = {}
     for resource in resources:
         collection = f"{BASE_PATH}/{resource.name}"
-        placeholders = "/".join(f"{{{parameter.name}}}" for parameter in resource.parameters)
-        paths[collection] = _collection_operations(resource)
-        paths[f"{collection}/{placeholders}"] = _record_operations(resource)
+        placeholders = "/".join(f"{{{parameter.name}}}" for parameter in resource.path_parameters)
+        paths[collection] = _operations_for_collection(resource)
+        paths[f"{collection}/{placeholders}"] = _operations_for_one_record(resource)
     return {
         "openapi": "3.1.0",
         "info": {
@@ -99,7 +99,7 @@ def build_document(resources: Collection[Resource]) -> JsonObject:
     }
 
 
-def _build_schemas(resources: Collection[Resource]) -> JsonObject:
+def _build_schemas(resources: Collection[ApiResource]) -> JsonObject:
     _, generated = models_json_schema(
         [
             (model, "validation")
@@ -138,7 +138,7 @@ def _build_schemas(resources: Collection[Resource]) -> JsonObject:
     return schemas
 
 
-def _collection_operations(resource: Resource) -> JsonObject:
+def _operations_for_collection(resource: ApiResource) -> JsonObject:
     name = resource.name
     page = _build_response(
         "One page. `next` is null on the last one.", f"{resource.body_model.__name__}Page"
@@ -152,7 +152,7 @@ def _collection_operations(resource: Resource) -> JsonObject:
     }
 
 
-def _record_operations(resource: Resource) -> JsonObject:
+def _operations_for_one_record(resource: ApiResource) -> JsonObject:
     name, model = resource.singular_name, _response_model(resource)
     put_responses = {
         200: _build_response("Replaced.", model),
@@ -168,7 +168,7 @@ def _record_operations(resource: Resource) -> JsonObject:
                 "schema": parameter.type_adapter.json_schema(),
                 "example": parameter.example,
             }
-            for parameter in resource.parameters
+            for parameter in resource.path_parameters
         ],
         "get": _build_operation(
             resource, f"get_{name}", {200: _build_response("The record.", model)}, 404
@@ -185,7 +185,7 @@ def _record_operations(resource: Resource) -> JsonObject:
 
 
 def _build_operation(
-    resource: Resource, operation_id: str, success_responses: dict[int, JsonObject], *errors: int
+    resource: ApiResource, operation_id: str, success_responses: dict[int, JsonObject], *errors: int
 ) -> JsonObject:
     failures = {
         status: _build_response(ERROR_DESCRIPTIONS[status], "Problem", PROBLEM_CONTENT_TYPE)
@@ -201,7 +201,7 @@ def _build_operation(
     }
 
 
-def _response_model(resource: Resource) -> str:
+def _response_model(resource: ApiResource) -> str:
     """Return the name of the OpenAPI schema that describes a resource's records in responses.
 
     Users have a separate response schema, which omits the credentials.

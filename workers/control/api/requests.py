@@ -18,13 +18,13 @@ from workers.provisioning.problems import (
     invalid_value_problem,
     problem_from_validation_error,
 )
-from workers.provisioning.resources import API_RESOURCES_BY_NAME, Resource
+from workers.provisioning.resources import API_RESOURCES_BY_NAME, ApiResource
 from workers.provisioning.store import RecordToWrite
 from workers.settings.sections import Config
 
 BASE_PATH: Final = "/api/v1"
-COLLECTION_METHODS: Final = ("GET", "HEAD", "PATCH")
-RECORD_METHODS: Final = ("GET", "HEAD", "PUT", "DELETE")
+HTTP_METHODS_FOR_COLLECTION: Final = ("GET", "HEAD", "PATCH")
+HTTP_METHODS_FOR_ONE_RECORD: Final = ("GET", "HEAD", "PUT", "DELETE")
 DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
 MAX_CURSOR_CHARS: Final = 256
@@ -32,20 +32,20 @@ MAX_CURSOR_CHARS: Final = 256
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
 
-class ApiTarget(NamedTuple):
+class ResolvedApiPath(NamedTuple):
     """The collection or single record that the path of an API request refers to.
 
     `path_segments` holds the URL-encoded path segments after the resource name, which identify the
     record. It is empty if the path refers to the whole collection.
     """
 
-    resource: Resource
+    resource: ApiResource
     path_segments: list[str]
 
     @property
-    def methods(self) -> tuple[str, ...]:
+    def allowed_http_methods(self) -> tuple[str, ...]:
         """The HTTP methods that the path supports."""
-        return RECORD_METHODS if self.path_segments else COLLECTION_METHODS
+        return HTTP_METHODS_FOR_ONE_RECORD if self.path_segments else HTTP_METHODS_FOR_COLLECTION
 
 
 @dataclass
@@ -58,23 +58,25 @@ class WriteRequest:
     is_create_only: bool = False
 
 
-def resolve_api_path(path: str) -> ApiTarget | None:
+def resolve_api_path(path: str) -> ResolvedApiPath | None:
     """Return the collection or record that a provisioning API path refers to, or None if the path
     is unknown.
     """
     name, *segments = path.removeprefix(f"{BASE_PATH}/").split("/")
     resource = API_RESOURCES_BY_NAME.get(name)
-    if resource is None or len(segments) not in (0, len(resource.parameters)):
+    if resource is None or len(segments) not in (0, len(resource.path_parameters)):
         return None
-    return ApiTarget(resource, segments)
+    return ResolvedApiPath(resource, segments)
 
 
-def parse_record_id(target: ApiTarget, config: Config) -> str:
+def parse_record_id(target: ResolvedApiPath, config: Config) -> str:
     """Extract the record id from the path of an API request, and return it in the normalized
     spelling under which it is stored. Raise `Problem` if it is malformed.
     """
     values = []
-    for parameter, segment in zip(target.resource.parameters, target.path_segments, strict=True):
+    for parameter, segment in zip(
+        target.resource.path_parameters, target.path_segments, strict=True
+    ):
         try:
             values.append(parameter.type_adapter.validate_python(unquote(segment, errors="strict")))
         except UnicodeDecodeError:
@@ -82,7 +84,7 @@ def parse_record_id(target: ApiTarget, config: Config) -> str:
         except ValidationError:
             reason = f'is malformed; an example is "{parameter.example}"'
             raise invalid_value_problem((parameter.name,), reason) from None
-    path = (target.resource.parameters[0].name,)
+    path = (target.resource.path_parameters[0].name,)
     return _canonical_id(target.resource, "/".join(values), path, config)
 
 
@@ -107,7 +109,7 @@ def parse_paging(query: str) -> tuple[str, int]:
 
 
 def parse_put(
-    resource: Resource, record_id: str, body: bytes, headers: dict[bytes, bytes]
+    resource: ApiResource, record_id: str, body: bytes, headers: dict[bytes, bytes]
 ) -> WriteRequest:
     """Parse and validate a provisioning PUT request, and return the write that it asks for."""
     condition = headers.get(b"if-none-match")
@@ -122,7 +124,7 @@ def parse_put(
     return WriteRequest(records_to_put=[entry], is_create_only=condition is not None)
 
 
-def parse_batch(resource: Resource, body: bytes, config: Config) -> WriteRequest:
+def parse_batch(resource: ApiResource, body: bytes, config: Config) -> WriteRequest:
     """Parse and validate a provisioning PATCH request, and return the writes and deletions that it
     asks for.
     """
@@ -139,7 +141,10 @@ def parse_batch(resource: Resource, body: bytes, config: Config) -> WriteRequest
         path = ("delete", index)
         write.ids_to_delete.append((_canonical_id(resource, raw_id, path, config), path))
     _reject_duplicates(
-        [*((item.id, (*item.path, "id")) for item in write.records_to_put), *write.ids_to_delete]
+        [
+            *((item.id, (*item.location_in_batch, "id")) for item in write.records_to_put),
+            *write.ids_to_delete,
+        ]
     )
     return write
 
@@ -152,9 +157,9 @@ def _reject_duplicates(ids: Iterable[tuple[str, FieldPath]]) -> None:
         seen.add(record_id)
 
 
-def _canonical_id(resource: Resource, record_id: str, path: FieldPath, config: Config) -> str:
+def _canonical_id(resource: ApiResource, record_id: str, path: FieldPath, config: Config) -> str:
     try:
-        return resource.store_class.canonical_id(record_id, config)
+        return resource.store_class.normalize_record_id(record_id, config)
     except ValueError as error:
         raise invalid_value_problem(path, str(error)) from None
 

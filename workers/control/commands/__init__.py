@@ -20,7 +20,7 @@ from workers.control.commands.command import (
     CommandGroup,
     command,
     invoke_command,
-    runs_inline,
+    runs_in_control_process,
 )
 from workers.control.commands.core import ConnectionCommands, CoreCommands
 from workers.control.commands.dialog import DialogCommands
@@ -63,7 +63,7 @@ COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
 
 
 # OpenSIPS 4 renames dlg_list to dialog:list. This maps each module to the prefix it replaces.
-COMMAND_PREFIX_BY_MODULE: Final = {
+COMMAND_PREFIX_BY_OPENSIPS_MODULE: Final = {
     "b2b_logic": "b2b_",
     "clusterer": "clusterer_",
     "dialog": "dlg_",
@@ -80,7 +80,7 @@ COMMAND_PREFIX_BY_MODULE: Final = {
     "usrloc": "ul_",
 }
 # OpenSIPS 4 names of the commands that have no such prefix.
-OPENSIPS4_NAMES: Final = {
+OPENSIPS4_NAME_BY_COMMAND: Final = {
     **{name: f"core:{name}" for name in ("help", "log_level", "ps", "uptime", "version", "which")},
     **{
         name: f"dialog:{name}"
@@ -159,7 +159,7 @@ class CommandRegistry(CommandGroup):
             else HELP_COMMAND_HINT
         )
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def which(self, command: str = "") -> list[Any]:
         """List all command names, including aliases, or the parameters of one command."""
@@ -170,7 +170,7 @@ class CommandRegistry(CommandGroup):
             raise CommandError(NOT_FOUND, UNKNOWN_COMMAND_MESSAGE)
         return [list(inspect.signature(method).parameters)]
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def help(self, mi_cmd: str = "") -> dict[str, str]:
         """Describe all commands, or one command with its parameters and result fields.
@@ -253,7 +253,7 @@ def _resolve_command(
 
 def _opensips4_name(name: str) -> str:
     """Return a command's OpenSIPS 4 name. Commands specific to sipherd keep their names."""
-    for module, part in COMMAND_PREFIX_BY_MODULE.items():
+    for module, part in COMMAND_PREFIX_BY_OPENSIPS_MODULE.items():
         if name.startswith(part):
             return f"{module}:{name.removeprefix(part)}"
-    return OPENSIPS4_NAMES.get(name, name)
+    return OPENSIPS4_NAME_BY_COMMAND.get(name, name)

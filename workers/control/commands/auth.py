@@ -15,7 +15,7 @@ from workers.control.commands.command import (
     CommandGroup,
     command,
     decode_for_json,
-    runs_inline,
+    runs_in_control_process,
 )
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.user_cache import (
@@ -33,7 +33,7 @@ from workers.tables.users import (
 
 CACHE_NAME_BY_KEY_PREFIX: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}
 UNAVAILABLE_ERROR_CODE: Final = 500
-LIST_RELOAD_EXTRA_WAIT_S: Final = 1.0
+DB_TABLE_RELOAD_EXTRA_WAIT_S: Final = 1.0
 
 
 class AccessCommands(CommandGroup):
@@ -44,7 +44,7 @@ class AccessCommands(CommandGroup):
     @command
     def auth_cache(self) -> dict[str, Any]:
         """Show the number of cached user lookups and of nonces in use."""
-        tables = self._require_access_tables()
+        tables = self._require_access_control_tables()
         counts = {f"{name}": 0 for name in CACHE_NAME_BY_KEY_PREFIX.values()}
         not_found_count = 0
         for key, payload in self._scan_records(tables.query_cache):
@@ -62,29 +62,29 @@ class AccessCommands(CommandGroup):
             "nonces_evicted": nonces.evicted_nonce_count if nonces else 0,
         }
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def auth_show(self, user: str, realm: str) -> dict[str, Any]:
         """Show the cache entry of a user, without the password and hashes."""
         cached_results = [
-            self._auth_cache().get_result(key)
+            self._get_subscriber_cache().get_result(key)
             for key in subscriber_cache_keys(self._process_context.config, user, realm)
         ]
         entry = next(
             (
                 cached_result
                 for cached_result in cached_results
-                if cached_result.state == RESULT_FOUND
+                if cached_result.lookup_status == RESULT_FOUND
             ),
             cached_results[0],
         )
-        if entry.state not in (RESULT_FOUND, RESULT_NOT_FOUND):
+        if entry.lookup_status not in (RESULT_FOUND, RESULT_NOT_FOUND):
             raise CommandError(NOT_FOUND, "User not cached")
-        hash_flags = entry.body[0] if entry.state == RESULT_FOUND else 0
+        hash_flags = entry.encoded_rows[0] if entry.lookup_status == RESULT_FOUND else 0
         return {
             "user": user,
             "realm": realm,
-            "state": "known" if entry.state == RESULT_FOUND else "absent",
+            "state": "known" if entry.lookup_status == RESULT_FOUND else "absent",
             "age": int(time.time()) - entry.result_received_at,
             "algorithms": [
                 name
@@ -105,13 +105,13 @@ class AccessCommands(CommandGroup):
         if user:
             if not sum(
                 [
-                    self._auth_cache().invalidate(key)
+                    self._get_subscriber_cache().invalidate(key)
                     for key in subscriber_cache_keys(self._process_context.config, user, realm)
                 ]
             ):
                 raise CommandError(NOT_FOUND, "User not cached")
             return "OK"
-        clear_subscriber_cache(self._process_context, self._auth_cache())
+        clear_subscriber_cache(self._process_context, self._get_subscriber_cache())
         return "OK"
 
     # Domains
@@ -119,7 +119,7 @@ class AccessCommands(CommandGroup):
     @command
     def domain_reload(self) -> str:
         """Reload the `domain` table. Workers apply it within a second of the OK."""
-        return self._reload_list(DOMAIN_CACHED_TABLE_ID)
+        return self._reload_cached_db_table(DOMAIN_CACHED_TABLE_ID)
 
     @command
     def domain_dump(self) -> dict[str, Any]:
@@ -131,7 +131,7 @@ class AccessCommands(CommandGroup):
                     "attributes": decode_for_json(row[1] or b""),
                     "accept_subdomain": int((row[2] or b"0") != b"0"),
                 }
-                for row in self._read_list_rows(DOMAIN_CACHED_TABLE_ID)
+                for row in self._read_cached_db_table_rows(DOMAIN_CACHED_TABLE_ID)
             ]
         }
 
@@ -140,7 +140,7 @@ class AccessCommands(CommandGroup):
     @command
     def address_reload(self) -> str:
         """Reload the `address` table. Workers apply it within a second of the OK."""
-        return self._reload_list(ADDRESS_CACHED_TABLE_ID)
+        return self._reload_cached_db_table(ADDRESS_CACHED_TABLE_ID)
 
     @command
     def address_dump(self) -> dict[str, Any]:
@@ -157,13 +157,13 @@ class AccessCommands(CommandGroup):
     @command
     def dp_reload(self) -> str:
         """Reload the `dialplan` table. Workers apply it within a second of the OK."""
-        return self._reload_list(DIALPLAN_CACHED_TABLE_ID)
+        return self._reload_cached_db_table(DIALPLAN_CACHED_TABLE_ID)
 
     @command
     def dp_translate(self, dpid: int, input: str) -> dict[str, str]:
         """Translate the number `input` with the rules of dial plan `dpid`."""
         rules = Dialplan()
-        rules.replace_rules(self._read_list_rows(DIALPLAN_CACHED_TABLE_ID))
+        rules.replace_rules(self._read_cached_db_table_rows(DIALPLAN_CACHED_TABLE_ID))
         translation = rules.translate(input, dpid)
         if translation is None:
             raise CommandError(NOT_FOUND, "No translation")
@@ -174,22 +174,24 @@ class AccessCommands(CommandGroup):
 
     def _dump_addresses(self, hosts_not_subnets: bool) -> dict[str, Any]:
         groups = AddressGroups()
-        groups.replace_entries(self._read_list_rows(ADDRESS_CACHED_TABLE_ID))
+        groups.replace_entries(self._read_cached_db_table_rows(ADDRESS_CACHED_TABLE_ID))
         rows = [
             _format_address_row(entry)
             for entry in groups.entries
-            if _is_host(entry) == hosts_not_subnets
+            if _is_single_ip_address(entry) == hosts_not_subnets
         ]
         return {"Partitions": [{"name": "default", "Destinations": rows}]}
 
-    def _reload_list(self, list_id: int) -> str:
+    def _reload_cached_db_table(self, list_id: int) -> str:
         """Make one worker reload the domain, address or dialplan list from the database.
 
         `list_id` identifies the list. Return "OK" once the new rows are available to all workers.
         """
-        shared_lists, list_index = self._require_access_tables().locate_shared_table_copy(list_id)
+        shared_lists, list_index = self._require_access_control_tables().locate_shared_table_copy(
+            list_id
+        )
         old_generation = shared_lists.generation(list_index)
-        worker = self._process_context.tables.call_id_shards.owning_worker(
+        worker = self._process_context.tables.worker_by_call_id_shard.owning_worker(
             0
         )  # any active worker will do
         if not send_internal_message(
@@ -204,7 +206,7 @@ class AccessCommands(CommandGroup):
 
         result = self._poll_until(
             check_published,
-            self._process_context.config.storage.wait_seconds + LIST_RELOAD_EXTRA_WAIT_S,
+            self._process_context.config.storage.wait_seconds + DB_TABLE_RELOAD_EXTRA_WAIT_S,
         )
         if result is None:
             raise CommandError(
@@ -213,25 +215,27 @@ class AccessCommands(CommandGroup):
             )
         return result
 
-    def _read_list_rows(self, list_id: int) -> list[list[bytes | None]]:
-        shared_lists, list_index = self._require_access_tables().locate_shared_table_copy(list_id)
+    def _read_cached_db_table_rows(self, list_id: int) -> list[list[bytes | None]]:
+        shared_lists, list_index = self._require_access_control_tables().locate_shared_table_copy(
+            list_id
+        )
         for _ in range(10):
             published = shared_lists.read_rows(list_index)
             if published is not None:
                 return published[1]
         raise CommandError(UNAVAILABLE_ERROR_CODE, "The list is being reloaded: try again")
 
-    def _require_access_tables(self) -> AccessControlTables:
+    def _require_access_control_tables(self) -> AccessControlTables:
         tables = self._process_context.tables.access_control_tables
         if tables is None:
             raise CommandError(UNAVAILABLE_ERROR_CODE, "No database is in use: set [storage] urls")
         return tables
 
-    def _auth_cache(self) -> UserCache:
-        return get_subscriber_cache(self._process_context, self._require_access_tables())
+    def _get_subscriber_cache(self) -> UserCache:
+        return get_subscriber_cache(self._process_context, self._require_access_control_tables())
 
 
-def _is_host(entry: AddressRow) -> bool:
+def _is_single_ip_address(entry: AddressRow) -> bool:
     return entry.mask == (128 if ":" in entry.ip else 32)
 
 
@@ -243,8 +247,8 @@ def _format_address_row(entry: AddressRow) -> dict[str, Any]:
     network = ip_network(f"{entry.ip}/{entry.mask}", strict=False)
     return {
         "grp": entry.group,
-        "ip": entry.ip if _is_host(entry) else str(network.network_address),
-        "mask": str(entry.mask) if _is_host(entry) else str(network.netmask),
+        "ip": entry.ip if _is_single_ip_address(entry) else str(network.network_address),
+        "mask": str(entry.mask) if _is_single_ip_address(entry) else str(network.netmask),
         "port": entry.port,
         "proto": entry.proto,
         "pattern": entry.pattern or None,

@@ -11,16 +11,16 @@ from proxy.dialog.bridge import (
     STEP_TRANSFEREE_NOT_YET_CALLED,
     CallEndpoint,
     TransferState,
+    mark_party_as_departed,
     read_bridge,
     read_transfer_state,
-    record_party_left,
     store_transfer_state,
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.states import DialogEvent, EndReason
-from proxy.dialog.topology_hiding import is_b2bua_record
+from proxy.dialog.topology_hiding import is_dialog_in_b2bua_mode
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage, CorruptRecord
 from proxy.features.b2bua.refer import make_server_initiated_transfer
@@ -36,9 +36,9 @@ from workers.control.commands.command import (
 from workers.control.commands.dialog_base import DialogCommandBase
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 
-BAD_REQUEST: Final = 400
+BAD_REQUEST_ERROR_CODE: Final = 400
 CONFLICT_ERROR_CODE: Final = 409
-BRIDGE_COMMAND_NAME, TRIGGER_COMMAND_NAME = b"b2b_bridge", b"b2b_trigger_scenario"
+BRIDGE_COMMAND_NAME, CLICK_TO_DIAL_COMMAND_NAME = b"b2b_bridge", b"b2b_trigger_scenario"
 SESSION_NOT_FOUND_MESSAGE: Final = "B2B session not found"
 SESSION_STATE_BRIDGING, SESSION_STATE_BRIDGED = 3, 4  # OpenSIPS session states
 LEG_STATE_CONFIRMED: Final = 1  # OpenSIPS leg state
@@ -51,14 +51,14 @@ LEG_TYPE_SERVER, LEG_TYPE_CLIENT = (
 class B2bSessionParty(NamedTuple):
     """One party of a B2BUA session: the caller or callee of a dialog, with that dialog's record."""
 
-    call_end: CallEndpoint
-    record: DialogRecord
+    call_endpoint: CallEndpoint
+    dialog_record: DialogRecord
 
     @property
     def dialog_id(self) -> str:
         """The party's dialog id as commands accept it: callid;from-tag;to-tag."""
-        call_id, caller = self.call_end.dialog_key.split(b"\0")[:2]
-        return decode_for_json(b";".join([call_id, caller, self.call_end.callee_tag]))
+        call_id, caller = self.call_endpoint.dialog_key.split(b"\0")[:2]
+        return decode_for_json(b";".join([call_id, caller, self.call_endpoint.callee_tag]))
 
 
 class ClickToDialParty(NamedTuple):
@@ -67,7 +67,7 @@ class ClickToDialParty(NamedTuple):
     uri: bytes
     display_name: bytes  # caller name shown to this party
 
-    def build_from_header(self, caller: bytes) -> bytes:
+    def from_header_for_caller(self, caller: bytes) -> bytes:
         """Return the From header value that this party sees in a call from the URI `caller`."""
         return b'"%b" <%b>' % (self.display_name, caller) if self.display_name else b"<%b>" % caller
 
@@ -93,7 +93,7 @@ class B2bCommands(DialogCommandBase):
         session_parties = self._connected_parties(dialog)
         if not session_parties:
             raise CommandError(CONFLICT_ERROR_CODE, "The call is not established yet")
-        if any(party.record.transfer_state for party in session_parties):
+        if any(party.dialog_record.transfer_state for party in session_parties):
             raise CommandError(
                 CONFLICT_ERROR_CODE, "A transfer of this call is already in progress"
             )
@@ -101,12 +101,13 @@ class B2bCommands(DialogCommandBase):
         if (
             flag is None
             and ";" in dialog_id
-            and session_parties[0].call_end.dialog_key != session_parties[1].call_end.dialog_key
+            and session_parties[0].call_endpoint.dialog_key
+            != session_parties[1].call_endpoint.dialog_key
         ):
             session_party = next(
-                party for party in session_parties if party.call_end.dialog_key == dialog.key
+                party for party in session_parties if party.call_endpoint.dialog_key == dialog.key
             )
-        self._start_transfer(session_party.call_end, target, media_uri)
+        self._start_transfer(session_party.call_endpoint, target, media_uri)
         return "OK"
 
     @command
@@ -118,12 +119,15 @@ class B2bCommands(DialogCommandBase):
         Each entity is ID,URI or ID,URI,DISPLAY-NAME, for example: call alice,sip:alice@example.com
         bob,sip:bob@example.com. `context` sets dialog variables, as name=value.
         """
-        first, second = parse_entity("entity1", entity1), parse_entity("entity2", entity2)
+        first, second = (
+            parse_click_to_dial_party("entity1", entity1),
+            parse_click_to_dial_party("entity2", entity2),
+        )
         variables = {b"scenario": scenario_id.encode()}
         for item in context or []:
             name, equals_sign, value = item.partition("=")
             if not equals_sign or not name:
-                raise CommandError(BAD_REQUEST, "Bad format for context value")
+                raise CommandError(BAD_REQUEST_ERROR_CODE, "Bad format for context value")
             variables[name.encode()] = value.encode()
         self._originate_call(first, second, variables)
         return "OK"
@@ -138,13 +142,15 @@ class B2bCommands(DialogCommandBase):
         for dialog in self._iter_dialogs():
             payload = dialog.encoded_record
             if not (
-                is_b2bua_record(payload) or read_bridge(payload) or read_transfer_state(payload)
+                is_dialog_in_b2bua_mode(payload)
+                or read_bridge(payload)
+                or read_transfer_state(payload)
             ):
                 continue
             with suppress(CorruptRecord):
                 session_parties = self._connected_parties(dialog)
                 if session_parties:
-                    sessions[session_parties[0].call_end.dialog_key] = _format_session(
+                    sessions[session_parties[0].call_endpoint.dialog_key] = _format_session(
                         session_parties
                     )
         return {"Tuples": list(sessions.values())}
@@ -214,7 +220,10 @@ class B2bCommands(DialogCommandBase):
         ]
         return sorted(
             session_parties,
-            key=lambda party: (party.record.created_ms, party.record.dialog_id_number),
+            key=lambda party: (
+                party.dialog_record.created_ms,
+                party.dialog_record.dialog_id_serial_number,
+            ),
         )
 
     def _start_transfer(
@@ -295,20 +304,24 @@ def create_originated_call(
         return None
     end = CallEndpoint(dialog.key, dialog.did, b"", True)
     transfer_state = make_server_initiated_transfer(
-        end, second.uri, tokens[1], TRIGGER_COMMAND_NAME, second.build_from_header(first.uri)
+        end,
+        second.uri,
+        tokens[1],
+        CLICK_TO_DIAL_COMMAND_NAME,
+        second.from_header_for_caller(first.uri),
     )
     transfer_state.has_transferor_left = 1
     initial_state = TransferState(
         STEP_TRANSFEREE_NOT_YET_CALLED,
         invite,
         suppress_notify=1,
-        control_command=TRIGGER_COMMAND_NAME,
+        control_command=CLICK_TO_DIAL_COMMAND_NAME,
         follow_up_transfer=transfer_state.encode(),
     )
     initial_state.needs_transferee_offer = int(renegotiate)
 
     def store_transfer(record: DialogRecord) -> bool:
-        record_party_left(record, end)
+        mark_party_as_departed(record, end)
         store_transfer_state(record, initial_state)
         record.next_check_at = tracker.store.wall
         return True
@@ -321,18 +334,18 @@ def create_originated_call(
     return None
 
 
-def parse_entity(parameter: str, value: str) -> ClickToDialParty:
+def parse_click_to_dial_party(parameter: str, value: str) -> ClickToDialParty:
     """Parse one party of a click-to-dial command, written as ID,URI or ID,URI,DISPLAY-NAME as in
     OpenSIPS. `parameter` is the name of the command parameter, for error messages.
     """
     name, _, rest = value.partition(",")
     uri, _, display_name = rest.partition(",")
     if not name.strip():
-        raise CommandError(BAD_REQUEST, f"Missing ID for {parameter}")
+        raise CommandError(BAD_REQUEST_ERROR_CODE, f"Missing ID for {parameter}")
     if not uri.strip():
-        raise CommandError(BAD_REQUEST, f"Missing destination URI for {parameter}")
+        raise CommandError(BAD_REQUEST_ERROR_CODE, f"Missing destination URI for {parameter}")
     if not display_name.isprintable() or set(display_name) & set('"\\'):
-        raise CommandError(BAD_REQUEST, f"Bad format for {parameter}")
+        raise CommandError(BAD_REQUEST_ERROR_CODE, f"Bad format for {parameter}")
     return ClickToDialParty(_validate_target_uri(uri.strip()), display_name.strip().encode())
 
 
@@ -344,7 +357,7 @@ def _build_first_invite(first: ClickToDialParty, second: ClickToDialParty, token
         b"INVITE %b SIP/2.0" % first.uri,
         b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % token,
         b"Max-Forwards: 70",
-        b"From: %b;tag=%b" % (first.build_from_header(second.uri), token),
+        b"From: %b;tag=%b" % (first.from_header_for_caller(second.uri), token),
         b"To: <%b>" % first.uri,
         b"Call-ID: %b@b2b" % token,
         b"CSeq: 1 INVITE",
@@ -369,16 +382,16 @@ def _validate_target_uri(value: str) -> bytes:
 
 def _format_session(parties: list[B2bSessionParty]) -> dict[str, Any]:
     """Format one session for the output of `b2b_list`."""
-    first = parties[0].record
+    first = parties[0].dialog_record
     formatted = [
         _format_session_party(index, party, parties[1 - index])
         for index, party in enumerate(parties)
     ]
     return {
-        "id": first.dialog_id_number,
+        "id": first.dialog_id_serial_number,
         "key": first.did,
         "state": SESSION_STATE_BRIDGING
-        if any(party.record.transfer_state for party in parties)
+        if any(party.dialog_record.transfer_state for party in parties)
         else SESSION_STATE_BRIDGED,
         "lifetime": first.timeout_at,
         "db_flag": 0,
@@ -399,8 +412,8 @@ def _format_session_party(
         "disconnected": 0,
         "state": LEG_STATE_CONFIRMED,
         "no": index,
-        "type": LEG_TYPE_SERVER if party.call_end.is_caller else LEG_TYPE_CLIENT,
+        "type": LEG_TYPE_SERVER if party.call_endpoint.is_caller else LEG_TYPE_CLIENT,
         "peer": peer.dialog_id,
-        "to_uri": decode_for_json(party.record.to_uri),
-        "from_uri": decode_for_json(party.record.from_uri),
+        "to_uri": decode_for_json(party.dialog_record.to_uri),
+        "from_uri": decode_for_json(party.dialog_record.from_uri),
     }

@@ -15,7 +15,7 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     command,
-    runs_inline,
+    runs_in_control_process,
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
@@ -35,7 +35,7 @@ class ClusterCommands(CommandGroup):
 
     # -- Status ------------------------------------------------------------------------------------
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def cluster_status(self, cluster_id: int = 0) -> dict[str, Any]:
         """Show this node's synchronisation state, the reason for that state, and each peer's
@@ -49,25 +49,25 @@ class ClusterCommands(CommandGroup):
                 raise CommandError(NOT_FOUND, "Cluster not found")
         return {"Epoch": status["epoch"], "Clusters": statuses}
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def clusterer_list(self) -> dict[str, Any]:
         """List the other nodes of each cluster with their link state and next hop."""
         return {"Clusters": self._status_field_per_cluster("list")}
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def clusterer_list_topology(self) -> dict[str, Any]:
         """List each node with the neighbours that it is connected to, this node first."""
         return {"Clusters": self._status_field_per_cluster("topology")}
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def clusterer_list_cap(self) -> dict[str, Any]:
         """List the replication capabilities of each cluster and their synchronisation state."""
         return {"Clusters": self._status_field_per_cluster("capabilities")}
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def clusterer_list_shtags(self) -> list[Any]:
         """List the sharing tags and whether each is active or backup on this node."""
@@ -111,12 +111,12 @@ class ClusterCommands(CommandGroup):
     @command
     def ul_cluster_sync(self) -> str:
         """Compare the registrations with those of the other nodes and repair any differences."""
-        return self._send_to_clusterer("synchronize", table=table_ids.LOCATION)
+        return self._send_to_clusterer("synchronize", table=table_ids.LOCATION_TABLE_ID)
 
     @command
     def dlg_cluster_sync(self) -> str:
         """Compare the dialogs with those of the other nodes and repair any differences."""
-        return self._send_to_clusterer("synchronize", table=table_ids.DIALOGS)
+        return self._send_to_clusterer("synchronize", table=table_ids.DIALOGS_TABLE_ID)
 
     # -- Communication with the clusterer process --------------------------------------------------
 

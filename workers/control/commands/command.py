@@ -53,7 +53,7 @@ def command(function: FunctionT) -> FunctionT:
     return function
 
 
-def runs_inline(function: FunctionT) -> FunctionT:
+def runs_in_control_process(function: FunctionT) -> FunctionT:
     """Mark a management command as fast enough to run in the control process itself.
 
     The command must be fast at any table size. All other commands run in a forked process.

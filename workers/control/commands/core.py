@@ -16,7 +16,7 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     command,
-    runs_inline,
+    runs_in_control_process,
 )
 from workers.control.health import database_not_loaded_reason, get_health_sources
 from workers.control.statistics import NodeStatistics
@@ -33,13 +33,13 @@ class CoreCommands(CommandGroup):
         self._process_table = process_context.tables.process_table
         self._statistics = NodeStatistics(process_context)
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def version(self) -> dict[str, str]:
         """Show the server's name and version."""
         return {"Server": f"sipherd ({VERSION})"}
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def uptime(self) -> dict[str, str]:
         """Show the start time and uptime. Fails until the database has been loaded."""
@@ -52,24 +52,24 @@ class CoreCommands(CommandGroup):
             "Up time": f"{now - started_at} [sec]",
         }
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def ps(self) -> dict[str, list[dict[str, Any]]]:
         """List the processes of this node."""
         return {
             "Processes": [
                 {
-                    "ID": row.row,
+                    "ID": row.row_index,
                     "PID": row.pid,
                     "Type": row.role,
                     "Started": row.started_at,
                     "Starts": row.start_count,
                     "Edition": self._process_context.config_reload_state.get_active_revision(
-                        row.row
+                        row.row_index
                     ),
-                    "Version": row.version,
+                    "Version": row.program_version,
                     "Folder": row.program_directory,
-                    **self._worker_state(row.row - FIRST_WORKER_PROCESS_TABLE_ROW),
+                    **self._worker_state(row.row_index - FIRST_WORKER_PROCESS_TABLE_ROW),
                 }
                 for row in self._process_table.occupied_rows()
             ]
@@ -84,7 +84,7 @@ class CoreCommands(CommandGroup):
         if worker_index < 0:
             return {}
         worker_table = self._process_context.tables.worker_table
-        phase = worker_table.phase(worker_index)
+        phase = worker_table.lifecycle_phase(worker_index)
         fields = {"Generation": worker_table.generation(worker_index), "State": phase.name.lower()}
         return (
             {**fields, "Calls": worker_table.active_calls(worker_index)}
@@ -92,7 +92,7 @@ class CoreCommands(CommandGroup):
             else fields
         )
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def log_level(self, level: str = "", pid: int = 0) -> dict[str, Any]:
         """Show or set the log level of all processes, or of the process `pid`."""
@@ -103,7 +103,7 @@ class CoreCommands(CommandGroup):
             return {"Processes": [self._format_log_level(row) for row in rows]}
         level_number = _parse_log_level(level)
         if pid:
-            self._process_context.log_levels.set_level(level_number, rows[0].row)
+            self._process_context.log_levels.set_level(level_number, rows[0].row_index)
             return {"Log level": level_number, "PID": pid}
         self._process_context.log_levels.set_level(level_number)
         return {"New global log level": level_number}
@@ -111,11 +111,11 @@ class CoreCommands(CommandGroup):
     def _format_log_level(self, row: Any) -> dict[str, Any]:
         return {
             "PID": row.pid,
-            "Log level": self._process_context.log_levels.get_level(row.row),
+            "Log level": self._process_context.log_levels.get_level(row.row_index),
             "Type": row.role,
         }
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def get_statistics(self, statistics: list[str]) -> dict[str, int]:
         """Show statistics, selected by "all", by "group:" or by name."""
@@ -124,13 +124,13 @@ class CoreCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "Statistics Not Found", "`list_statistics` lists them.")
         return values
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def list_statistics(self, statistics: list[str] | None = None) -> dict[str, str]:
         """List statistics with their type: incremental (counter) or non-incremental (gauge)."""
         return self._statistics.select_statistic_types(statistics or ["all"])
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def reset_statistics(self, statistics: list[str]) -> str:
         """Reset the given counters to zero."""
@@ -180,7 +180,7 @@ class ConnectionCommands(CommandGroup):
             if transport_name in (b"", TRANSPORT_NAMES[flow.transport])
         ]
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def streams_close(self, flow: str) -> str:
         """Close the connection with the given flow ID, as shown by streams_list."""
@@ -195,6 +195,6 @@ class ConnectionCommands(CommandGroup):
             or not streams.flow_tables.is_open(flow_id)
         ):
             raise CommandError(NOT_FOUND, "no such connection")
-        if not streams.mailboxes[flow_id >> 56].put(flow_id.to_bytes(8, "little")):
+        if not streams.outgoing_message_queues[flow_id >> 56].put(flow_id.to_bytes(8, "little")):
             raise CommandError(SERVER_ERROR, "The streams process is busy: try again")
         return "OK"

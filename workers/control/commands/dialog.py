@@ -11,12 +11,12 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import call_history_event, caller_account
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN
-from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
+from proxy.dialog.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.dialog.record import read_dialog_id
 from proxy.errors import CorruptRecord, UnknownDialogProfile
 from proxy.registrar.binding import decode as bindings_of
-from proxy.shm.event_ring import normalize_search_name
+from proxy.shm.event_ring import normalize_search_key
 from proxy.sip.socket_names import to_opensips_socket
 from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, watched_aor
 from workers.control.commands.command import (
@@ -68,7 +68,7 @@ def _format_dialog_with_context(record: DialogRecord) -> dict[str, Any]:
             "values": [
                 {decode_for_json(name): decode_for_json(value)}
                 for name, value in record.variables.items()
-                if name != OPENSIPS_DATA_VARIABLE
+                if name != VARIABLE_NAME_FOR_OPENSIPS_DATA
             ],
             "profiles": [
                 {decode_for_json(name): decode_for_json(value)} for name, value in record.profiles
@@ -83,12 +83,12 @@ def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any
         return [
             {
                 "pres_uri": f"sip:{decode_for_json(aor)}",
-                "watcher": decode_for_json(binding.extensions.get(WATCHER_URI_FIELD, b"")),
-                "event": decode_for_json(binding.extensions.get(EVENT_FIELD, b"")),
-                "expires": binding.expires - now,
+                "watcher": decode_for_json(binding.extension_fields.get(WATCHER_URI_FIELD, b"")),
+                "event": decode_for_json(binding.extension_fields.get(EVENT_FIELD, b"")),
+                "expires": binding.expires_at - now,
                 "contact": decode_for_json(binding.contact),
                 "callid": decode_for_json(binding.call_id),
-                "node": binding.origin,
+                "node": binding.origin_node,
             }
             for binding in bindings_of(payload)
             if binding.is_live(now)
@@ -143,7 +143,7 @@ class DialogCommands(DialogCommandBase):
         search_bytes, dialogs = about.strip().encode(), []
         for dialog in self._iter_dialogs():
             # a cheap prefilter that rules out most dialogs
-            if normalize_search_name(search_bytes) in dialog.key + dialog.encoded_record:
+            if normalize_search_key(search_bytes) in dialog.key + dialog.encoded_record:
                 record = dialog.record()
                 if call_history_event(record).matches_search(search_bytes):
                     dialogs.append(
@@ -178,7 +178,7 @@ class DialogCommands(DialogCommandBase):
         )
         result = {"name": profile, "value": value or None, "count": size}
         config = self._process_context.config
-        is_replicated = config.is_content_replicated("dialogs") or config.is_content_replicated(
+        is_replicated = config.is_data_kind_replicated("dialogs") or config.is_data_kind_replicated(
             "profiles"
         )
         common_fields = {"shared": "no", "replicated": "yes" if is_replicated else "no"}
@@ -220,7 +220,7 @@ class DialogCommands(DialogCommandBase):
     def list_all_profiles(self) -> dict[str, Any]:
         """List the dialog profiles."""
         config = self._process_context.config
-        names = self._require_dialog_tracker().store.profiles.has_value_by_profile
+        names = self._require_dialog_tracker().store.profiles.takes_value_by_profile_name
         configured = {*config.dialog.profiles, *config.dialog.profiles_no_value}
         if config.gateways:
             configured.add(decode_for_json(GATEWAY_CALLS_PROFILE))
@@ -328,7 +328,7 @@ class DialogCommands(DialogCommandBase):
         """
         profiles = self._require_dialog_tracker().store.profiles
         name = profile.encode()
-        if name not in profiles.has_value_by_profile:
+        if name not in profiles.takes_value_by_profile_name:
             raise CommandError(NOT_FOUND, NO_PROFILE_MESSAGE)
         if value:
             members = self._run_profile_operation(

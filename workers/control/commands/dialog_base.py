@@ -8,13 +8,13 @@ from functools import partial
 from typing import Final
 
 from proxy.dialog import layout as at
-from proxy.dialog.decoded import DialogRecord, decode, encode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import CorruptRecord
-from proxy.features.uac.dialog_requests import BYE_HEADERS_VARIABLE
+from proxy.features.uac.dialog_requests import DIALOG_VARIABLE_FOR_BYE_HEADERS
 from proxy.versions.hlc import HybridClock
 from workers.control.commands.command import (
     INVALID_PARAMS,
@@ -70,7 +70,9 @@ class DialogCommandBase(CommandGroup):
         passed.
         """
         store = self._require_dialog_tracker().store
-        return not is_dialog_removable(dialog.encoded_record, store.wall, store.rules.delete_delay)
+        return not is_dialog_removable(
+            dialog.encoded_record, store.wall, store.rules.ended_dialog_retention_s
+        )
 
     def _find_dialog(self, dialog_id: str) -> Dialog | None:
         """Return the live dialog that has this dialog ID (`did`), database ID or Call-ID, or None.
@@ -84,7 +86,7 @@ class DialogCommandBase(CommandGroup):
                 if dialog_id in (record.did, str(record.db_id)):
                     return dialog
                 if dialog_id == decode_for_json(record.call_id):
-                    entries.append((record.created_ms, record.dialog_id_number, dialog))
+                    entries.append((record.created_ms, record.dialog_id_serial_number, dialog))
         return min(entries)[2] if entries else None
 
     def _require_dialog(self, dialog_id: str) -> Dialog:
@@ -104,7 +106,7 @@ class DialogCommandBase(CommandGroup):
         if dialog.state in EARLY_STATES and owner not in {0, self._process_context.config.node.id}:
             self._terminate_via_owner(dialog)
             return
-        if headers and not dialog.set_variable(BYE_HEADERS_VARIABLE, headers):
+        if headers and not dialog.set_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers):
             raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
         dialog.edit_record(
             partial(mark_for_termination, now=self._require_dialog_tracker().store.wall)
@@ -124,11 +126,11 @@ class DialogCommandBase(CommandGroup):
             payload, commit_stamp = store.read_record(dialog.key)
             if payload is None:
                 return
-            record = decode(dialog.key, payload)
+            record = decode_dialog_record(dialog.key, payload)
             if not mark_for_termination(record, store.wall):
                 return
             record.version = store.version_clock.next_version(store.wall_ms, record.version)
-            if store.commit_record(dialog.key, commit_stamp, encode(record)):
+            if store.commit_record(dialog.key, commit_stamp, encode_dialog_record(record)):
                 return
 
 

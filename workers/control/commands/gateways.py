@@ -24,7 +24,7 @@ from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE_FIELD,
     CALLS_ANSWERED_COUNTER,
     CALLS_ATTEMPTED_COUNTER,
-    CALLS_RUNG_COUNTER,
+    CALLS_RINGING_OR_ANSWERED_COUNTER,
     IS_DISABLED_FIELD,
     IS_DOWN_FIELD,
     OVER_CALL_LIMIT_COUNTER,
@@ -60,7 +60,7 @@ from workers.runtime.gateways import (
     sync_gateway_disabled_flags,
     unique_gateway_entries,
 )
-from workers.runtime.storage_client import storage_mailbox
+from workers.runtime.storage_client import mailbox_for_storage_queries
 from workers.system.clocks import wall_ms
 
 GATEWAY_RELOAD_TIMEOUT_S: Final = 30.0
@@ -84,8 +84,8 @@ class GatewayTableCommands(CommandGroup):
             process_context.config.node.runtime_dir, process_context.tables.gateways
         )
         node = process_context.config.node.id
-        self._replicated_states = GatewayStateStore(
-            process_context.tables.destinations, node, HybridClock()
+        self._cluster_wide_gateway_states = GatewayStateStore(
+            process_context.tables.gateway_states, node, HybridClock()
         )
 
     def _state_row(self, entry: GatewayEntry) -> int:
@@ -106,10 +106,10 @@ class GatewayTableCommands(CommandGroup):
         self._poll_until(
             lambda: None if self._state_table.is_loading_from_db else True, GATEWAY_RELOAD_TIMEOUT_S
         )
-        old_generation = self._state_table.gateway_file_version
+        old_generation = self._state_table.db_gateway_list_version
         load_attempts = self._state_table.db_load_attempts
         query = encode_storage_query(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
-        if not storage_mailbox(self._process_context).put(query):
+        if not mailbox_for_storage_queries(self._process_context).put(query):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
         if (
             self._poll_until(
@@ -119,7 +119,7 @@ class GatewayTableCommands(CommandGroup):
             is None
         ):
             raise CommandError(SERVER_ERROR, "The storage process is not responding")
-        if self._state_table.gateway_file_version == old_generation:
+        if self._state_table.db_gateway_list_version == old_generation:
             raise CommandError(SERVER_ERROR, "Failed to reload")
 
 
@@ -154,7 +154,7 @@ class GatewayCommands(GatewayTableCommands):
 
     @command
     def ds_set_state(self, state: str, group: str, address: str) -> str:
-        """Enable (a, p) or disable (i) a gateway of a set. `address` is its URI or name."""
+        """Enable (a: active, p: probing) or disable (i: inactive) a gateway by URI or name."""
         enabled = IS_ENABLED_BY_DS_STATE.get(state.strip().lower())
         if enabled is None:
             raise CommandError(SERVER_ERROR, "Bad state value", INVALID_GATEWAY_STATE_HINT)
@@ -174,7 +174,7 @@ class GatewayCommands(GatewayTableCommands):
 
     @command
     def lb_list(self) -> dict[str, Any]:
-        """List the gateways that have a capacity, with their current load."""
+        """List the gateways that have a limit on concurrent calls, with their current load."""
         groups = self._gateway_sets()
         destinations = [
             {
@@ -183,7 +183,7 @@ class GatewayCommands(GatewayTableCommands):
                 "group": group.database_set_id if group.database_table else set_name,
                 "enabled": _yes_or_no(self._is_usable(entry)),
                 "auto-reenable": "on" if group.probe_interval_s else "off",
-                "Resources": self._format_resources(entry),
+                "Resources": self._format_load_balancer_resources(entry),
                 **_format_attrs(entry, "attrs"),
             }
             for set_name, group in groups.items()
@@ -194,7 +194,7 @@ class GatewayCommands(GatewayTableCommands):
 
     @command
     def lb_status(self, destination_id: str, new_status: str = "") -> Any:
-        """Show whether a gateway is in use, or enable (1) or disable (0) it."""
+        """Show whether a gateway is both enabled and up, or enable (1) or disable (0) it."""
         entry = self._find_lb_destination(destination_id)
         if new_status:
             self._set_enabled(entry, convert_parameter("new_status", new_status, bool))
@@ -203,10 +203,11 @@ class GatewayCommands(GatewayTableCommands):
 
     @command
     def lb_resize(self, destination_id: str, res_name: str, new_capacity: int) -> str:
-        """Change a gateway's capacity on this node until the next lb_reload."""
+        """Change a gateway's limit on concurrent calls on this node until the next lb_reload."""
         entry = self._find_lb_destination(destination_id)
         capacities = {
-            resource["name"]: resource["max"] for resource in self._format_resources(entry)
+            resource["name"]: resource["max"]
+            for resource in self._format_load_balancer_resources(entry)
         }
         if res_name not in capacities:
             raise CommandError(NOT_FOUND, "Destination has no such resource")
@@ -239,7 +240,7 @@ class GatewayCommands(GatewayTableCommands):
 
     @command
     def dr_gw_status(self, gw_id: str = "", status: str = "", partition_name: str = "") -> Any:
-        """Show the state of all gateways or of one, or enable (1, 2) or disable (0) a gateway."""
+        """Show the state of all gateways or of one, or enable (1 or 2) or disable (0) one."""
         if not gw_id:
             gateways = [
                 {
@@ -417,7 +418,7 @@ class GatewayCommands(GatewayTableCommands):
                     self._state_row(entry)
             # the workers may not have applied the new tables yet
             sync_gateway_disabled_flags(
-                self._gateway_definitions, self._state_table, self._replicated_states
+                self._gateway_definitions, self._state_table, self._cluster_wide_gateway_states
             )
         return self._gateway_definitions.gateway_sets
 
@@ -437,13 +438,13 @@ class GatewayCommands(GatewayTableCommands):
 
     def _require_dynamic_router(self) -> DynamicRouter:
         self._gateway_sets()
-        router = build_gateways(self._gateway_definitions, self._state_table).router
+        router = build_gateways(self._gateway_definitions, self._state_table).dynamic_router
         if router is None:
             raise CommandError(NOT_FOUND, "No Data available yet")
         return router
 
     def _set_enabled(self, entry: GatewayEntry, enabled: bool) -> None:
-        set_enabled_override(entry, enabled, self._replicated_states, wall_ms())
+        set_enabled_override(entry, enabled, self._cluster_wide_gateway_states, wall_ms())
         self._state_table.write_u32(self._state_row(entry), IS_DISABLED_FIELD, not enabled)
 
     def _is_enabled(self, entry: GatewayEntry) -> bool:
@@ -457,14 +458,14 @@ class GatewayCommands(GatewayTableCommands):
         return self._count_gateway_calls(entry.name.encode())
 
     def _count_gateway_calls(self, name: bytes) -> int:
-        profiles = self._process_context.tables.profiles
+        profiles = self._process_context.tables.dialog_profiles
         return (
             0
             if profiles is None
             else profiles.member_count(GATEWAY_CALLS_PROFILE + b"\0" + name, int(time.time()))
         )
 
-    def _format_resources(self, entry: GatewayEntry) -> list[dict[str, Any]]:
+    def _format_load_balancer_resources(self, entry: GatewayEntry) -> list[dict[str, Any]]:
         """Return the name, call limit and load of each load_balancer resource of a gateway.
 
         A call that was routed without naming a resource counts against every resource.
@@ -524,7 +525,7 @@ class GatewayCommands(GatewayTableCommands):
         is_down = bool(table.read_u32(row, IS_DOWN_FIELD))
         attempted_calls, ringing_calls = (
             table.read_counter(row, CALLS_ATTEMPTED_COUNTER),
-            table.read_counter(row, CALLS_RUNG_COUNTER),
+            table.read_counter(row, CALLS_RINGING_OR_ANSWERED_COUNTER),
         )
         pause_left_ms = table.read_u64(row, PAUSED_UNTIL_FIELD) - wall_ms()
         return {
@@ -561,7 +562,7 @@ class GatewayCommands(GatewayTableCommands):
         This quota is the node's part of the gateway's cluster-wide call limit. Return None if the
         limit is not divided among nodes.
         """
-        profiles = self._process_context.tables.profiles
+        profiles = self._process_context.tables.dialog_profiles
         if profiles is None:
             return None
         return gateway_quota(profiles, entry.name.encode(), int(time.time()))
@@ -572,7 +573,7 @@ class GatewayCommands(GatewayTableCommands):
         """
         local_site = self._process_context.config.node.site.encode()
         states: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        for record in self._replicated_states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH):
+        for record in self._cluster_wide_gateway_states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH):
             site, name = (
                 decode_for_json(item)
                 for item in (record.gateway_or_node_key[0], record.gateway_or_node_key[-1])

@@ -11,16 +11,16 @@ from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
-from proxy.shm.event_ring import normalize_search_name
+from proxy.shm.event_ring import normalize_search_key
 from proxy.shm.history import (
-    EVENTS_CHECKED_FOR_DUPLICATES,
+    MAX_EVENTS_TO_CHECK_FOR_DUPLICATES,
     UNREGISTRATION_EVENT_KINDS,
     EventCategory,
     EventKind,
     History,
     HistoryEvent,
 )
-from proxy.sip.address import address_from_uri_target
+from proxy.sip.address import parse_hostport_with_uri_params
 from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
@@ -124,7 +124,7 @@ class HistoryCommands(CommandGroup):
         states = [(self._binding_state(item), item) for item in bindings]
         state, binding = max(states, key=lambda item: PHONE_STATE_ORDER.index(item[0]))
         registered_since = (
-            int(binding.extensions.get(REGISTERED_SINCE_FIELD, b"0")) or binding.modified
+            int(binding.extension_fields.get(REGISTERED_SINCE_FIELD, b"0")) or binding.modified_at
         )
         source = binding.received or binding.contact.partition(b":")[2].rpartition(b"@")[2]
         return {
@@ -137,13 +137,15 @@ class HistoryCommands(CommandGroup):
 
     def _binding_state(self, binding: Binding) -> str:
         streams = self._process_context.stream_tables
-        address = address_from_uri_target(binding.received)
+        address = parse_hostport_with_uri_params(binding.received)
         flow = address.flow if address is not None else 0
         is_open = not flow or streams is None or streams.flow_tables.is_open(flow)
         if is_open and not binding.is_unresponsive:
             return PHONE_STATE_REACHABLE
         return (
-            PHONE_STATE_PUSH_ONLY if PUSH_TOKEN_FIELD in binding.extensions else PHONE_STATE_OFFLINE
+            PHONE_STATE_PUSH_ONLY
+            if PUSH_TOKEN_FIELD in binding.extension_fields
+            else PHONE_STATE_OFFLINE
         )
 
     def _unregistered_phones(self, registered_aors: set[bytes]) -> Iterator[dict[str, str]]:
@@ -191,7 +193,7 @@ class HistoryCommands(CommandGroup):
             for item in history.numbers_ending_with(digits[-MIN_DIGITS_FOR_SUFFIX_MATCH:].encode())
             if matches_phone_number(item, digits)
         ]
-        return list({normalize_search_name(name): name for name in names}.values())
+        return list({normalize_search_key(name): name for name in names}.values())
 
     def _registrations_matching(self, digits: str) -> Iterator[tuple[bytes, bytes]]:
         for key, payload in self._scan_records(self._process_context.tables.location):
@@ -259,7 +261,9 @@ def _describe_offline_since(history: History, call: HistoryEvent) -> str:
     )
     # A slightly older event may have recurred after the newest one.
     last_event = max(
-        islice(earlier_events, EVENTS_CHECKED_FOR_DUPLICATES + 1), key=occurred_ms, default=None
+        islice(earlier_events, MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1),
+        key=occurred_ms,
+        default=None,
     )
     if last_event is None:
         return ", and none was recently"

@@ -16,7 +16,7 @@ from workers.control.commands.command import (
     CommandGroup,
     command,
     decode_for_json,
-    runs_inline,
+    runs_in_control_process,
 )
 from workers.runtime.bans import create_ban_manager
 from workers.runtime.child import ChildProcessContext
@@ -65,11 +65,12 @@ class LimitCommands(CommandGroup):
         if dump.snapshot.algorithm == algorithms.ALGORITHM_SLOT_BASED_TAILDROP:
             result["Window"] = {
                 "Buckets": [
-                    {"Index": index, "Count": n} for index, n in enumerate(dump.window_slot_counts)
+                    {"Index": index, "Count": n}
+                    for index, n in enumerate(dump.request_counts_by_time_slot)
                 ],
                 "Status": "OK",
-                "Window Size": len(dump.window_slot_counts),
-                "Bucket Total": sum(dump.window_slot_counts),
+                "Window Size": len(dump.request_counts_by_time_slot),
+                "Bucket Total": sum(dump.request_counts_by_time_slot),
             }
         nodes = [
             {"MachineID": node, "NodeCounter": n} for node, n in sorted(dump.counts_by_peer.items())
@@ -90,7 +91,7 @@ class LimitCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         return "OK"
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def rl_set_pid(self, ki: str, kp: str, kd: str) -> str:
         """Set the PID controller gains of FEEDBACK pipes until the next restart."""
@@ -100,14 +101,14 @@ class LimitCommands(CommandGroup):
             raise CommandError(INVALID_PARAMS, "Invalid params: gains must be numbers") from None
         if not all(-MAX_PID_CONTROLLER_GAIN <= gain <= MAX_PID_CONTROLLER_GAIN for gain in gains):
             raise CommandError(INVALID_PARAMS, "Invalid params: gains are too large")
-        pipe_view.set_pid_gains(self._pipes, gains)
+        pipe_view.set_pid_controller_gains(self._pipes, gains)
         return "OK"
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def rl_get_pid(self) -> dict[str, float]:
         """Show the PID controller gains of FEEDBACK pipes."""
-        return pipe_view.get_pid_gains(self._pipes)._asdict()
+        return pipe_view.get_pid_controller_gains(self._pipes)._asdict()
 
     @command
     def pike_list(self) -> dict[str, list[str]]:
@@ -115,7 +116,7 @@ class LimitCommands(CommandGroup):
         banned = [] if self._source_bans is None else self._source_bans.list_bans(monotonic_ms())
         return {"IPs": [format_source_key(source) for source, _ in sorted(banned)]}
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def pike_rm(self, ip: str) -> str:
         """Unban a source address. A ban by the policy or for wrong passwords is lifted on all
@@ -136,7 +137,7 @@ def _encode_pipe_name(pipe: str) -> bytes:
     return pipe.encode("utf-8", "surrogateescape")
 
 
-def _format_pipe(pipe: pipe_view.PipeSnapshot) -> dict[str, Any]:
+def _format_pipe(pipe: pipe_view.RateLimitPipeSnapshot) -> dict[str, Any]:
     return {
         "id": decode_for_json(pipe.name),
         "algorithm": algorithms.ALGORITHM_NAMES[pipe.algorithm],

@@ -30,7 +30,7 @@ from workers.control.commands.command import (
     CommandGroup,
     command,
     decode_for_json,
-    runs_inline,
+    runs_in_control_process,
 )
 from workers.runtime.child import ChildProcessContext
 from workers.settings.registrar_rules import build_registrar_rules
@@ -71,7 +71,7 @@ class LocationCommands(CommandGroup):
         paging = {"count": self._table.count_aors_and_bindings()[0]} if index or counter else {}
         return {**paging, "Domains": [domain]}
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def ul_show_contact(self, table_name: str, aor: str) -> dict[str, Any]:
         """Show the contacts registered for an AoR."""
@@ -86,7 +86,7 @@ class LocationCommands(CommandGroup):
             "Contacts": [_format_contact(key, binding, now) for binding in bindings],
         }
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def ul_add(
         self,
@@ -104,25 +104,29 @@ class LocationCommands(CommandGroup):
         if not 0 <= expires <= bounds.MAX_EXPIRES_SECONDS - now or not 0 <= methods <= 0xFFFF_FFFF:
             raise CommandError(INVALID_PARAMS, "Invalid params: expires or methods out of range")
         binding = Binding(_contact_uri(contact), MANUAL_BINDING_CALL_ID, 1)
-        binding.expires = now + expires if expires else 0
-        binding.modified, binding.methods, binding.q = now, methods, _parse_q_value(q)
+        binding.expires_at = now + expires if expires else 0
+        binding.modified_at, binding.allowed_methods_mask, binding.q = (
+            now,
+            methods,
+            _parse_q_value(q),
+        )
         binding.user_agent = f"sipherd ctl {VERSION}".encode()
-        binding.origin = self._process_context.config.node.id
+        binding.origin_node = self._process_context.config.node.id
         binding.flags = _binding_flags(flags, cflags)
         self._location_editor.add_binding(key, binding, now, wall_ms())
         return "OK"
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def ul_rm(self, table_name: str, aor: str) -> str:
         """Remove an AoR with all its contacts."""
         key = self._aor_key(table_name, aor)
         if not self._location_editor.remove_aor(key, wall_ms()):
             raise CommandError(NOT_FOUND, "AOR not found")
-        self._process_context.log.add_to_history(_operator_removal_event(key))
+        self._process_context.log.add_to_event_history(_operator_removal_event(key))
         return "OK"
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def ul_rm_contact(self, table_name: str, aor: str, contact: str) -> str:
         """Remove one contact from an AoR."""
@@ -130,7 +134,7 @@ class LocationCommands(CommandGroup):
         uri = _contact_uri(contact)
         if not self._location_editor.remove_contact(key, uri, int(time.time()), wall_ms()):
             raise CommandError(NOT_FOUND, "Contact not found")
-        self._process_context.log.add_to_history(_operator_removal_event(key))
+        self._process_context.log.add_to_event_history(_operator_removal_event(key))
         return "OK"
 
     def _iter_registrations(self) -> Iterator[tuple[bytes, list[Binding]]]:
@@ -150,8 +154,8 @@ class LocationCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "Table not found", "The only table is location.")
         uri = aor if _URI_SCHEME_PATTERN.match(aor) else f"sip:{aor}"
         if "@" not in uri and uri[:4].lower() in {"sip:", "sips"}:
-            uri = f"{uri}@{self._first_domain()}"
-        domains = self._location_editor.rules.domains
+            uri = f"{uri}@{self._default_sip_domain()}"
+        domains = self._location_editor.registrar_rules.domains
         try:
             parsed = parse_uri(uri.encode())
             keys = [domains.aor_key_for_uri(parsed), *domains.fallback_aors(parsed)]
@@ -159,7 +163,7 @@ class LocationCommands(CommandGroup):
             raise CommandError(INVALID_PARAMS, f"Invalid params: aor: {error.reason}") from None
         return next((key for key in keys if self._table.read(key) is not None), keys[0])
 
-    def _first_domain(self) -> str:
+    def _default_sip_domain(self) -> str:
         config = self._process_context.config
         first_host = config.listen.udp[0].host
         return next(
@@ -187,12 +191,12 @@ def _operator_removal_event(aor: bytes) -> HistoryEvent:
 
 def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     """Format a contact as `ul_show_contact` does in OpenSIPS."""
-    remaining_s = binding.expires - now
+    remaining_s = binding.expires_at - now
     fields: dict[str, Any] = {
         "Contact": decode_for_json(binding.contact),
         "ContactID": str(contact_id(key, binding.contact)),
         "Expires": "permanent"
-        if binding.expires == 0
+        if binding.expires_at == 0
         else remaining_s
         if remaining_s > 0
         else "expired",
@@ -209,9 +213,9 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     fields["Flags"] = binding.flags >> FIRST_USER_DEFINED_FLAG_BIT
     fields["Cflags"] = NAT_CFLAG_NAME if binding.flags & FLAG_BEHIND_NAT else ""
     fields["Socket"] = decode_for_json(to_opensips_socket(binding.socket)) if binding.socket else ""
-    fields["Methods"] = binding.methods
-    if REGISTERED_SINCE_FIELD in binding.extensions:
-        fields["Since"] = time.ctime(int(binding.extensions[REGISTERED_SINCE_FIELD]))
+    fields["Methods"] = binding.allowed_methods_mask
+    if REGISTERED_SINCE_FIELD in binding.extension_fields:
+        fields["Since"] = time.ctime(int(binding.extension_fields[REGISTERED_SINCE_FIELD]))
     if binding.instance:
         fields["SIP_instance"] = decode_for_json(binding.instance)
     return fields

@@ -26,7 +26,7 @@ from workers.runtime.media_relays import (
 )
 from workers.system.clocks import wall_ms
 
-RTPENGINE_ENABLE_AFTER_PROBE: Final = "2"
+ENABLE_AFTER_PROBE_ARGUMENT: Final = "2"
 
 
 class MediaCommands(GatewayTableCommands):
@@ -48,7 +48,7 @@ class MediaCommands(GatewayTableCommands):
         """Enable (1), enable after a successful probe (2) or disable (0) an rtpengine instance for
         new calls, in all sets or in `setid`.
         """
-        is_enabled = enable == RTPENGINE_ENABLE_AFTER_PROBE or convert_parameter(
+        is_enabled = enable == ENABLE_AFTER_PROBE_ARGUMENT or convert_parameter(
             "enable", enable, bool
         )
         sets, now_ms = self._relay_sets(), wall_ms()
@@ -60,16 +60,18 @@ class MediaCommands(GatewayTableCommands):
         if entry is None:
             raise CommandError(NOT_FOUND, "RTPEngine not found")
         if setid is None:
-            set_relay_enabled_in_all_sets(sets, entry, is_enabled, self._replicated_states, now_ms)
+            set_relay_enabled_in_all_sets(
+                sets, entry, is_enabled, self._cluster_wide_gateway_states, now_ms
+            )
         else:
-            set_relay_enabled(setid, entry, is_enabled, self._replicated_states, now_ms)
+            set_relay_enabled(setid, entry, is_enabled, self._cluster_wide_gateway_states, now_ms)
         row = self._state_row(entry)
-        if enable == RTPENGINE_ENABLE_AFTER_PROBE:
+        if enable == ENABLE_AFTER_PROBE_ARGUMENT:
             health.set_gateway_health(self._state_table, row, True, b"to be probed", now_ms)
         self._state_table.write_u32(
             row,
             IS_DISABLED_FIELD,
-            not is_relay_enabled_in_any_set(sets, entry, self._replicated_states),
+            not is_relay_enabled_in_any_set(sets, entry, self._cluster_wide_gateway_states),
         )
         return "OK"
 
@@ -98,7 +100,7 @@ class MediaCommands(GatewayTableCommands):
             "url": f"udp:{entry.uri}",
             "index": index,
             "weight": entry.weight,
-            "disabled": int(not is_relay_enabled(set_id, entry, self._replicated_states)),
+            "disabled": int(not is_relay_enabled(set_id, entry, self._cluster_wide_gateway_states)),
             "down": is_down,
             "recheck_ticks": is_down,
         }

@@ -19,7 +19,7 @@ from workers.control.commands.command import (
     CommandGroup,
     command,
     decode_for_json,
-    runs_inline,
+    runs_in_control_process,
 )
 from workers.runtime.child import ChildProcessContext
 from workers.system.clocks import wall_ms
@@ -43,7 +43,7 @@ class ScriptTableCommands(CommandGroup):
                 "Tables": [
                     {
                         "name": name,
-                        "records": tables[name].gauge_total,
+                        "records": tables[name].statistics_total,
                         "capacity": table_settings.capacity,
                     }
                     for name, table_settings in self._process_context.config.tables.items()
@@ -65,7 +65,7 @@ class ScriptTableCommands(CommandGroup):
                 )
         return {"Records": listing}
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def table_get(self, table: str, key: str) -> dict[str, Any]:
         """Show the value and remaining lifetime of a key in one of the policy's shared tables."""
@@ -74,7 +74,7 @@ class ScriptTableCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "Key not found")
         return _format_value(*entry)
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def table_set(
         self, table: str, key: str, value: str | int, seconds: float | None = None
@@ -93,7 +93,7 @@ class ScriptTableCommands(CommandGroup):
             raise CommandError(INVALID_PARAMS, f"Invalid params: seconds: {error}") from None
         return "OK"
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def table_remove(self, table: str, key: str) -> str:
         """Delete a key from one of the policy's shared tables."""

@@ -37,13 +37,13 @@ WILDCARD_IDENTIFIER: Final = "all"
 class StatusReportEntry(NamedTuple):
     """The status of one component, which OpenSIPS' status_report module calls an identifier.
 
-    `events` holds (Unix time in seconds, text) pairs.
+    `timestamped_messages` holds (Unix time in seconds, text) pairs.
     """
 
     name: str
     status: int
     details: str
-    events: tuple[tuple[int, str], ...] = ()
+    timestamped_messages: tuple[tuple[int, str], ...] = ()
 
 
 class StatusReportCommands(CommandGroup):
@@ -54,7 +54,7 @@ class StatusReportCommands(CommandGroup):
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         super().__init__(process_context)
-        self._status_readers_by_group = {
+        self._status_function_by_group_name = {
             "core": self._server_status,
             "gateways": self._gateway_statuses,
             "databases": self._database_statuses,
@@ -102,7 +102,7 @@ class StatusReportCommands(CommandGroup):
             }
         return [
             self.sr_list_identifiers(status_reader)
-            for status_reader in self._status_readers_by_group
+            for status_reader in self._status_function_by_group_name
         ]
 
     def _format_group(
@@ -116,7 +116,7 @@ class StatusReportCommands(CommandGroup):
             return [formatter(component) for component in self._component_statuses(group)]
         return [
             {"Name": status_reader, "Identifiers": self._format_group(status_reader, formatter)}
-            for status_reader in self._status_readers_by_group
+            for status_reader in self._status_function_by_group_name
         ]
 
     def _component_statuses(self, status_group: str) -> list[StatusReportEntry]:
@@ -124,10 +124,10 @@ class StatusReportCommands(CommandGroup):
 
         The list is empty if the server does not use the feature that the group reports on.
         """
-        if status_group not in self._status_readers_by_group:
+        if status_group not in self._status_function_by_group_name:
             raise CommandError(NOT_FOUND, "Group not found", "`sr_list_identifiers` lists them.")
         with suppress(CommandError):
-            return list(self._status_readers_by_group[status_group]())
+            return list(self._status_function_by_group_name[status_group]())
         return []
 
     def _server_status(self) -> Iterator[StatusReportEntry]:
@@ -183,5 +183,5 @@ def _format_reports(entry: StatusReportEntry) -> list[dict[str, Any]]:
     """Format a component's status events for the output of `sr_list_reports`, oldest first."""
     return [
         {"Timestamp": timestamp, "Date": time.ctime(timestamp), "Log": event}
-        for timestamp, event in sorted(entry.events)
+        for timestamp, event in sorted(entry.timestamped_messages)
     ]

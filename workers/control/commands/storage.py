@@ -13,9 +13,9 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     command,
-    runs_inline,
+    runs_in_control_process,
 )
-from workers.runtime.storage_client import storage_mailbox
+from workers.runtime.storage_client import mailbox_for_storage_queries
 
 FLUSH_TIMEOUT_S: Final = 8.0
 
@@ -23,7 +23,7 @@ FLUSH_TIMEOUT_S: Final = 8.0
 class DatabaseCommands(CommandGroup):
     """Management commands that query and control the storage process."""
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def db_status(self) -> dict[str, Any]:
         """Show each database's state, whether it is in use and up to date, and pending writes."""
@@ -33,7 +33,7 @@ class DatabaseCommands(CommandGroup):
         status: dict[str, Any] = orjson.loads(text)
         return status
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def db_get(self) -> dict[str, Any]:
         """Show the databases in the format of OpenSIPS' db_virtual module."""
@@ -45,7 +45,7 @@ class DatabaseCommands(CommandGroup):
         ]
         return {"SET": [{"index": 0, "mode": status["policy"].upper(), "URLS": urls}]}
 
-    @runs_inline
+    @runs_in_control_process
     @command
     def db_set(
         self, set_index: int, db_url_index: int, may_use_db_flag: int, ignore_retries: int = 0
@@ -67,33 +67,33 @@ class DatabaseCommands(CommandGroup):
     @command
     def ul_flush(self) -> str:
         """Write pending changes to the database now."""
-        return self._await_flush(QueryKind.FLUSH_PENDING_WRITES)
+        return self._flush_to_database_and_wait(QueryKind.FLUSH_PENDING_WRITES)
 
     @command
     def ul_sync(self, table_name: str = "location", aor: str = "") -> str:
         """Compare the database with the in-memory location table and repair any differences."""
         if table_name != "location":
             raise CommandError(404, "Table not found", "The only table is location.")
-        return self._await_flush(QueryKind.COMPARE_TABLE_WITH_DATABASE)
+        return self._flush_to_database_and_wait(QueryKind.COMPARE_TABLE_WITH_DATABASE)
 
     @command
     def dlg_db_sync(self) -> str:
         """Load the dialogs that exist only in the database."""
-        return self._await_dialog_flush(QueryKind.SYNC_DIALOGS)
+        return self._flush_dialogs_and_wait(QueryKind.SYNC_DIALOGS)
 
     @command
     def dlg_restore_db(self) -> str:
         """Rewrite all established dialogs to the database and delete the remaining rows, except
         those of other nodes.
         """
-        return self._await_dialog_flush(QueryKind.RESTORE_DIALOGS)
+        return self._flush_dialogs_and_wait(QueryKind.RESTORE_DIALOGS)
 
-    def _await_dialog_flush(self, kind: QueryKind) -> str:
+    def _flush_dialogs_and_wait(self, kind: QueryKind) -> str:
         if not self._process_context.config.dialog.is_stored_in_database:
             raise CommandError(SERVER_ERROR, "Dialogs are not stored: [dialog] db_mode is none")
-        return self._await_flush(kind)
+        return self._flush_to_database_and_wait(kind)
 
-    def _await_flush(self, kind: QueryKind) -> str:
+    def _flush_to_database_and_wait(self, kind: QueryKind) -> str:
         flushes_before = self.db_status()["flushes"]
         self._send_to_storage(kind, [])
 
@@ -110,7 +110,7 @@ class DatabaseCommands(CommandGroup):
         return "OK"
 
     def _send_to_storage(self, kind: QueryKind, fields: list[bytes | None]) -> None:
-        if not storage_mailbox(self._process_context).put(
+        if not mailbox_for_storage_queries(self._process_context).put(
             encode_storage_query(StorageQuery(kind, 0, 0, fields))
         ):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")

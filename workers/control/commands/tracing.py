@@ -9,9 +9,14 @@ from typing import Any, Final
 
 import orjson
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import bounds
-from proxy.tracing.traces import CONFIG_FILE_TRACE_NAME, STATUS_PAGE_COLLECTOR, Trace, decode_traces
+from proxy.tracing.traces import (
+    CONFIG_FILE_TRACE_NAME,
+    STATUS_PAGE_AS_TRACE_DESTINATION,
+    Trace,
+    decode_traces,
+)
 from workers.control.commands.command import (
     INVALID_PARAMS,
     CommandError,
@@ -123,7 +128,7 @@ class TraceCommands(CommandGroup):
         CommandError is raised on timeout.
         """
         ring = self._process_context.tables.tracer_inbox
-        is_queued = ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, orjson.dumps(tracer_command))
+        is_queued = ring.push(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, orjson.dumps(tracer_command))
         signal_eventfd(self._process_context.wakeup_fd)
         if not is_queued or not self._poll_until(lambda: is_done() or None, TRACER_TIMEOUT_S):
             raise CommandError(TRACE_COMMAND_ERROR_CODE, "The tracer is busy: try again")
@@ -147,8 +152,8 @@ def _check_length(name: str, value: str) -> str:
 
 def _parse_collector_uri(uri: str) -> str:
     """Parse a trace destination such as hep:192.0.2.70:9060;transport=tcp;version=3."""
-    if uri == STATUS_PAGE_COLLECTOR:
-        return STATUS_PAGE_COLLECTOR
+    if uri == STATUS_PAGE_AS_TRACE_DESTINATION:
+        return STATUS_PAGE_AS_TRACE_DESTINATION
     scheme, _, rest = uri.partition(":")
     address, *params = rest.split(";")
     options = dict(param.strip().lower().partition("=")[::2] for param in params)

@@ -68,7 +68,7 @@ class ServerComparisonPlan(NamedTuple):
     simulated peers and the call scenarios.
     """
 
-    server: tuple[str, int]
+    server_address: tuple[str, int]
     domain: str
     peers: list[tuple[str, int]]
     scenarios: list[Scenario]
@@ -94,7 +94,10 @@ def compare_servers(script: Path, defines: dict[str, str], program: str) -> bool
     ):
         directory = Path(name)
         lines = prepare_original_script(directory, preprocessor, conversion, plan, program)
-        jobs = (_run_on_original_server, lines, program), (_run_on_sipherd, conversion.files)
+        jobs = (
+            (_run_on_original_server, lines, program),
+            (_run_on_sipherd, conversion.output_text_by_file_name),
+        )
         old, new = pool.map(
             lambda job: run_isolated(*job, directory, plan, timeout_s=COMPARISON_TIMEOUT_S), jobs
         )
@@ -130,7 +133,9 @@ def build_comparison_plan(
     """Return the test set-up for `--compare`, with call scenarios for the phone numbers, methods
     and addresses that the script and its referenced files mention.
     """
-    listeners = " ".join(tomllib.loads(conversion.files["sipherd.toml"])["listen"]["udp"])
+    listeners = " ".join(
+        tomllib.loads(conversion.output_text_by_file_name["sipherd.toml"])["listen"]["udp"]
+    )
     host, port = [*_IPV4_ADDRESS_PATTERN.findall(listeners), ("127.0.0.1", "")][0]
     text = "\n".join(line.text for line in lines)
     numbers = [
@@ -144,8 +149,10 @@ def build_comparison_plan(
     peers = find_peer_addresses(
         " ".join([*map(read_script_text, conversion.referenced_files.values()), text])
     )
-    scenarios = standard_scenarios(conversion.domain, numbers, methods, TIMER_B_WAIT_S)
-    return ServerComparisonPlan((host, int(port or SIP_PORT)), conversion.domain, peers, scenarios)
+    scenarios = standard_scenarios(conversion.primary_sip_domain, numbers, methods, TIMER_B_WAIT_S)
+    return ServerComparisonPlan(
+        (host, int(port or SIP_PORT)), conversion.primary_sip_domain, peers, scenarios
+    )
 
 
 def _is_unicast_address(host: str) -> bool:
@@ -206,9 +213,9 @@ def prepare_original_script(
     out = [
         f"#!define {k} {v}".rstrip()
         for k, v in preprocessor.defines.items()
-        if k not in preprocessor.substituted_names
+        if k not in preprocessor.names_defined_by_substdef
     ]
-    address = f"{plan.server[0]}:{plan.server[1]}"
+    address = f"{plan.server_address[0]}:{plan.server_address[1]}"
     if program == "kamailio":
         out += [f"listen=udp:{address}", f"listen=tcp:{address}", "children=1", "log_stderror=yes"]
     else:
@@ -275,7 +282,9 @@ def _run_on_sipherd(
     settings = tomllib.loads(files["sipherd.toml"])
     for section in ("media", "tls", "trace", "push", "log"):
         settings.pop(section, None)
-    settings["listen"] = {kind: [f"{plan.server[0]}:{plan.server[1]}"] for kind in ("udp", "tcp")}
+    settings["listen"] = {
+        kind: [f"{plan.server_address[0]}:{plan.server_address[1]}"] for kind in ("udp", "tcp")
+    }
     settings["workers"] = {"udp": 1}
     settings.setdefault("node", {})["runtime_dir"] = str(directory / "var")
     settings.setdefault("storage", {})["urls"] = [f"sqlite:///{directory / 'sipherd.db'}"]
@@ -298,7 +307,7 @@ def _run_scenarios_on_server(
     """Start a server, wait until it reacts to an OPTIONS request, and play the scenarios."""
     # The probes have their own source, because flood protection may ban it.
     probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "probe")
-    with closing(SocketNetwork(plan.server, plan.peers)) as network:
+    with closing(SocketNetwork(plan.server_address, plan.peers)) as network:
         prober, player = (
             ScenarioPlayer(network, plan.domain, item) for item in ("probe", "scenario")
         )

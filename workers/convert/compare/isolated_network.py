@@ -23,10 +23,10 @@ from typing import Any, Final, TypeVar, cast
 
 from proxy.errors import BadMessage, SipherdError
 from proxy.sip.message import parse
-from workers.convert.compare.scenarios import PHONE_HOSTS, SIP_PORT, CapturedMessage, Flow
+from workers.convert.compare.scenarios import PHONE_HOSTS, SIP_PORT, CapturedMessage, TransportFlow
 
 # With its own PID namespace, the kernel kills all servers when this process exits.
-NAMESPACE_COMMAND: Final = (
+UNSHARE_COMMAND: Final = (
     "setpriv --pdeathsig KILL unshare --map-root-user --net --pid --mount-proc --kill-child"
 )
 START_TIMEOUT_S: Final = 20.0
@@ -42,7 +42,7 @@ class SocketNetwork:
     def __init__(self, server: tuple[str, int], peers: Iterable[tuple[str, int]]) -> None:
         self.server = server
         self.selector = selectors.DefaultSelector()
-        self.sockets: dict[tuple[str, int] | Flow, socket.socket] = {}
+        self.sockets: dict[tuple[str, int] | TransportFlow, socket.socket] = {}
         for peer in {*peers, *((host, SIP_PORT) for host in PHONE_HOSTS.values())} - {server}:
             self.sockets[peer] = udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             udp.bind(peer)
@@ -50,7 +50,7 @@ class SocketNetwork:
             listener = socket.create_server(peer, reuse_port=True)
             self.selector.register(listener, selectors.EVENT_READ)
 
-    def send(self, flow: Flow, data: bytes) -> None:
+    def send(self, flow: TransportFlow, data: bytes) -> None:
         """Send a message to the server, connecting first if needed."""
         if flow.transport == "udp":
             self.sockets[flow.peer].sendto(data, flow.server)
@@ -63,7 +63,7 @@ class SocketNetwork:
                 sock.connect(flow.server)
             self.sockets[flow].sendall(data)
 
-    def _add_connection(self, connection: socket.socket, flow: Flow) -> None:
+    def _add_connection(self, connection: socket.socket, flow: TransportFlow) -> None:
         self.sockets[flow] = connection
         self.selector.register(connection, selectors.EVENT_READ, (flow, bytearray()))
 
@@ -83,21 +83,23 @@ class SocketNetwork:
                     found.append(CapturedMessage(flow, parse(data).data, time.monotonic() - start))
         return found
 
-    def _read_ready_socket(self, key: selectors.SelectorKey) -> Iterator[tuple[Flow, bytes]]:
+    def _read_ready_socket(
+        self, key: selectors.SelectorKey
+    ) -> Iterator[tuple[TransportFlow, bytes]]:
         source = cast("socket.socket", key.fileobj)
         if source.type == socket.SOCK_DGRAM:
             data, server = source.recvfrom(RECEIVE_BUFFER_BYTES)
-            yield Flow("udp", source.getsockname(), server), data
+            yield TransportFlow("udp", source.getsockname(), server), data
         elif key.data is None:
             connection, server = source.accept()
-            self._add_connection(connection, Flow("tcp", source.getsockname(), server))
+            self._add_connection(connection, TransportFlow("tcp", source.getsockname(), server))
         else:
             (flow, buffer), data = key.data, b""
             with suppress(OSError):
                 buffer += (data := source.recv(RECEIVE_BUFFER_BYTES))
-            while (head := _SIP_HEADERS_PATTERN.match(buffer)) and len(buffer) >= head.end() + int(
-                head[1]
-            ):
+            while (head := _HEADERS_WITH_CONTENT_LENGTH_PATTERN.match(buffer)) and len(
+                buffer
+            ) >= head.end() + int(head[1]):
                 yield flow, bytes(buffer[: (end := head.end() + int(head[1]))]).lstrip()
                 del buffer[:end]
             if not data:
@@ -111,7 +113,9 @@ class SocketNetwork:
         self.selector.close()
 
 
-_SIP_HEADERS_PATTERN: Final = re.compile(rb"(?is).*?\n(?:content-length|l) *: *(\d+).*?\r\n\r\n")
+_HEADERS_WITH_CONTENT_LENGTH_PATTERN: Final = re.compile(
+    rb"(?is).*?\n(?:content-length|l) *: *(\d+).*?\r\n\r\n"
+)
 
 
 @contextmanager
@@ -141,7 +145,7 @@ def running_server(command: list[str], log: Path, is_up: Callable[[], bool]) -> 
 def run_isolated(function: Callable[..., ResultT], *arguments: Any, timeout_s: float) -> ResultT:
     """Return `function(*arguments)`, called in a new process with private namespaces."""
     job = pickle.dumps((os.readlink("/proc/self/ns/net"), function, arguments))
-    command = [*NAMESPACE_COMMAND.split(), sys.executable, "-m", __name__]
+    command = [*UNSHARE_COMMAND.split(), sys.executable, "-m", __name__]
     try:
         ran = subprocess.run(
             command, input=job, capture_output=True, timeout=timeout_s, check=False

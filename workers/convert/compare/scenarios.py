@@ -27,7 +27,7 @@ SDP_TEMPLATE: Final = (
 )
 
 
-class Flow(NamedTuple):
+class TransportFlow(NamedTuple):
     """The transport and the addresses between a simulated peer and the server."""
 
     transport: str
@@ -40,7 +40,7 @@ class CapturedMessage(NamedTuple):
     scenario step until it arrived.
     """
 
-    flow: Flow
+    flow: TransportFlow
     data: bytes
     delay_s: float = 0.0
 
@@ -50,7 +50,7 @@ class ScenarioNetwork(Protocol):
 
     server: tuple[str, int]
 
-    def send(self, flow: Flow, data: bytes) -> None:
+    def send(self, flow: TransportFlow, data: bytes) -> None:
         """Send a message to the server."""
 
     def receive(self, wait_s: float) -> list[CapturedMessage]:
@@ -62,8 +62,9 @@ class Scenario(NamedTuple):
     responses.
 
     `responses` has one entry per branch, and the last one repeats: status codes such as "180 486",
-    "180 CANCEL" if the caller hangs up, or "" for no response. `in_dialog` lists the requests that
-    follow the ACK; "callee:BYE" comes from the callee. `wait_s` is how long to wait for a timer.
+    "180 CANCEL" if the caller hangs up, or "" for no response. `in_dialog_requests` lists the
+    requests that follow the ACK; "callee:BYE" comes from the callee. `wait_s` is how long to wait
+    for a timer.
     """
 
     name: str
@@ -75,7 +76,7 @@ class Scenario(NamedTuple):
     wait_s: float = 0.0
     body: str | None = None  # by default, an INVITE has an SDP offer
     response_headers: Sequence[str] = ()
-    in_dialog: Sequence[str] = ("BYE",)
+    in_dialog_requests: Sequence[str] = ("BYE",)
     transport: str = "udp"
     password: str = TEST_USER_PASSWORD
 
@@ -109,22 +110,22 @@ class ScenarioPlayer:
         self.domain = domain
         self.call_id_prefix = call_id_prefix  # makes Call-IDs and branches unique among players
         self.scenario_number = 0
-        self.seen_messages: set[tuple[Flow, bytes]] = set()
+        self.seen_messages: set[tuple[TransportFlow, bytes]] = set()
         self.earlier_scenario_call_ids: set[bytes] = set()
 
     def play(self, scenario: Scenario) -> list[ScenarioStep]:
         """Play a scenario until no peer has anything left to send, and return its steps."""
         self.scenario, self.scenario_number, self.cseq = scenario, self.scenario_number + 1, 0
-        self.flow = Flow(
+        self.flow = TransportFlow(
             scenario.transport, (PHONE_HOSTS[scenario.caller], SIP_PORT), self.network.server
         )
-        self.queue: deque[tuple[str, Flow, bytes]] = deque()
+        self.queue: deque[tuple[str, TransportFlow, bytes]] = deque()
         self.branches: dict[
             bytes, CapturedMessage | None
         ] = {}  # by Via branch; None once it is final
         # the first INVITE to get 2xx, and that
         self.answer: tuple[CapturedMessage, Message] | None = None
-        self.in_dialog: list[str] = []
+        self.remaining_in_dialog_requests: list[str] = []
         self.is_pending = True
         self._send_initial_request()
         steps: list[ScenarioStep] = []
@@ -167,9 +168,9 @@ class ScenarioPlayer:
             waited_s += got[-1].delay_s + 0.001
         return sorted(found, key=lambda item: (item.flow.peer, item.data.partition(b"\r\n")[0]))
 
-    def _build_via_header(self, flow: Flow) -> str:
+    def _build_via_header(self, flow: TransportFlow) -> str:
         call = f"{self.call_id_prefix}-{self.scenario_number}"
-        branch = f"z9hG4bK-{call}-{self.cseq}-{len(self.in_dialog)}"
+        branch = f"z9hG4bK-{call}-{self.cseq}-{len(self.remaining_in_dialog_requests)}"
         host, port = flow.peer
         return f"Via: SIP/2.0/{flow.transport.upper()} {host}:{port};branch={branch};rport"
 
@@ -189,9 +190,11 @@ class ScenarioPlayer:
         ]
         offer = SDP_TEMPLATE.format(host) if scenario.method == "INVITE" else ""
         body = offer if scenario.body is None else scenario.body
-        self.request = parse(_build_message(lines, [*scenario.headers, *extra_headers], body))
+        self.initial_request = parse(
+            _build_message(lines, [*scenario.headers, *extra_headers], body)
+        )
         name = scenario.method + (" with credentials" if extra_headers else "")
-        self.queue.append((name, self.flow, self.request.data))
+        self.queue.append((name, self.flow, self.initial_request.data))
 
     def _on_request(self, captured: CapturedMessage, request: Message) -> None:
         """Respond as the peer that received a request."""
@@ -206,7 +209,7 @@ class ScenarioPlayer:
             self.branches[request.branch] = None if is_final else captured
             for word in words:
                 if word == "CANCEL":
-                    self.queue.append((word, self.flow, build_cancel(self.request)))
+                    self.queue.append((word, self.flow, build_cancel(self.initial_request)))
                 elif request.method == "INVITE" or int(word) >= 200:
                     self._respond(captured, int(word))
 
@@ -235,9 +238,9 @@ class ScenarioPlayer:
         """
         if response.status < 200 or response.cseq_method == "CANCEL":
             return
-        is_initial = response.branch == self.request.branch
+        is_initial = response.branch == self.initial_request.branch
         if is_initial and response.cseq_method == "INVITE" and response.status >= 300:
-            self.queue.append(("ACK", self.flow, build_ack(self.request, response)))
+            self.queue.append(("ACK", self.flow, build_ack(self.initial_request, response)))
         is_challenge = response.named(b"WWW-Authenticate") or response.named(b"Proxy-Authenticate")
         if is_challenge and self.cseq == 1 and self.scenario.password:
             _, method, uri, user, *_ = self.scenario
@@ -245,12 +248,19 @@ class ScenarioPlayer:
             self._send_initial_request(proof)
             return
         if is_initial and self.is_pending and self.answer and response.status < 300:
-            self.dialog, self.in_dialog = response, list(self.scenario.in_dialog)
+            self.dialog, self.remaining_in_dialog_requests = (
+                response,
+                list(self.scenario.in_dialog_requests),
+            )
         self.is_pending = False
-        if self.in_dialog and response.cseq_method == "INVITE" and response.status < 300:
+        if (
+            self.remaining_in_dialog_requests
+            and response.cseq_method == "INVITE"
+            and response.status < 300
+        ):
             self._send_in_dialog("ACK" if captured.flow.peer == self.flow.peer else "callee:ACK")
-        if self.in_dialog:
-            self._send_in_dialog(self.in_dialog.pop(0))
+        if self.remaining_in_dialog_requests:
+            self._send_in_dialog(self.remaining_in_dialog_requests.pop(0))
 
     def _send_in_dialog(self, name: str) -> None:
         """Send an in-dialog request, such as BYE, to the server under test. Send nothing if the
@@ -296,7 +306,9 @@ def standard_scenarios(
         Scenario("wrong password", "REGISTER", server, password="wrong"),
         Scenario("registration", "REGISTER", server, "bob", ["Expires: 600"]),
         Scenario("answered call", "INVITE", bob),
-        Scenario("re-INVITE, callee hangs up", "INVITE", bob, in_dialog=["INVITE", "callee:BYE"]),
+        Scenario(
+            "re-INVITE, callee hangs up", "INVITE", bob, in_dialog_requests=["INVITE", "callee:BYE"]
+        ),
         Scenario("busy call", "INVITE", bob, responses=["486"]),
         Scenario("cancelled call", "INVITE", bob, responses=["180 CANCEL"]),
         Scenario("call from a foreign domain", "INVITE", bob, "eve"),

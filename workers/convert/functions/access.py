@@ -7,11 +7,11 @@ from typing import Final
 
 from workers.convert.functions.passwords import password_argument, realm_argument
 from workers.convert.language.arguments import (
-    CallTranslator,
+    ScriptFunctionTranslator,
     argument_text,
-    reject_call,
-    text_argument,
+    reject_script_function_call,
     translate_argument,
+    translate_argument_to_str,
 )
 from workers.convert.language.assignments import (
     emit_conditional_assignments,
@@ -22,8 +22,8 @@ from workers.convert.language.idioms import find_unconverted_actions, is_called_
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.outcomes import Outcome, outcome_of_result
 from workers.convert.language.scope import (
-    REPLY_ROUTE_CONTEXT,
-    REQUEST_ROUTE_CONTEXT,
+    ROUTING_PHASE_REPLY,
+    ROUTING_PHASE_REQUEST,
     TranslationScope,
 )
 from workers.convert.language.variables import translate_variable
@@ -44,16 +44,16 @@ from workers.convert.output.code import (
     quote_python_string,
 )
 from workers.convert.script.grammar import Call, IfStatement, format_expression
-from workers.convert.tables.functions import FUNCTION_MAP
+from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 
 IS_AUTHENTICATED_EXPRESSION: Final = PythonExpression(
     "user is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
 )
 MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
-MAX_PIPES: Final = 65_536  # the limit of [ratelimit] capacity
+MAX_RATE_LIMIT_PIPES: Final = 65_536  # the limit of [ratelimit] capacity
 _ALIAS_WITHOUT_PORT_PATTERN: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
-_USE_REPLY_SOURCE_HINT: Final = "test reply.source for the source of a response"
+_HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE: Final = "test reply.source for the source of a response"
 
 
 def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -61,11 +61,11 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
 
     Unlike the original functions, `authorize()` sends the challenge or rejection itself.
     """
-    if scope.context != REQUEST_ROUTE_CONTEXT:
-        return reject_call(
+    if scope.routing_phase != ROUTING_PHASE_REQUEST:
+        return reject_script_function_call(
             scope, call, "only the request route can authenticate", SEVERITY_SECURITY
         )
-    report_ignored_changes(scope, call)
+    report_ignored_message_edits(scope, call)
     report_ignored_auth_failure(scope)
     scope.constants["[auth] check_uri"] = "false"  # neither server checks it
     arguments = [*_challenge_arguments(scope, call), "check_user=False"]
@@ -84,14 +84,14 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
     return IS_AUTHENTICATED_EXPRESSION
 
 
-def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
+def report_ignored_message_edits(scope: TranslationScope, call: Call) -> None:
     """Add a note to the conversion report if the script may have called `append_to_reply()` or
     `msg_apply_changes()` before `call`. The code generated for `call` ignores the effects of both.
     """
-    if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED):
+    if scope.may_have_request_fact(Fact.REPLY_HEADERS_ADDED):
         text = f"{call.name}() responds without the headers from append_to_reply()"
         scope.add_report_note(text)
-    if scope.may_have_fact(Fact.MSG_APPLY_CHANGES_CALLED):
+    if scope.may_have_request_fact(Fact.MSG_APPLY_CHANGES_CALLED):
         text = f"{call.name}() reads the received request, even after msg_apply_changes()"
         scope.add_report_note(text)
 
@@ -102,28 +102,30 @@ def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
     default, which is 401 only for REGISTER.
     """
     arguments = [realm_argument(scope, call).text]
-    if "www" in call.name and scope.flow_state.methods != {"REGISTER"}:
+    if "www" in call.name and scope.flow_state.possible_sip_methods != {"REGISTER"}:
         arguments.append("www=True")
-    if "proxy" in call.name and "REGISTER" in scope.flow_state.methods:
+    if "proxy" in call.name and "REGISTER" in scope.flow_state.possible_sip_methods:
         arguments.append("www=False")
     return arguments
 
 
 def report_ignored_auth_failure(scope: TranslationScope) -> None:
     """Report a script that continues after a failed authentication without sending a challenge."""
-    if scope.may_have_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
+    if scope.may_have_request_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
         text = "the original continues after a failed authentication; authorize() has rejected it"
         scope.add_report_note(text, SEVERITY_SECURITY)
-        scope.add_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
+        scope.add_request_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
 
 
 def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
-    report_ignored_changes(scope, call)
+    report_ignored_message_edits(scope, call)
     if argument_text(scope, call, 1) in ("", "0"):  # phones that lack qop could authenticate
         scope.constants["[auth] allow_rfc2069"] = "true"
-    if scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+    if scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
         scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
-    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.AUTH_REJECTION_ALREADY_SENT])
+    scope.add_request_facts(
+        removed=[Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.AUTH_REJECTION_ALREADY_SENT]
+    )
     return scope.skip_statement("authorize() has sent the challenge")
 
 
@@ -132,16 +134,18 @@ def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonE
     removes the credentials from other requests.
     """
     if (
-        scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
-        and "REGISTER" in scope.flow_state.methods
+        scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+        and "REGISTER" in scope.flow_state.possible_sip_methods
     ):
         test = build_method_test(scope, {"REGISTER"})
         scope.emit_guarded(test, "consume_credentials(request)")
-    return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
+    return scope.skip_statement(CONVERSION_BY_FUNCTION_NAME[call.name].sipherd_equivalent)
 
 
 def _convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
-    realm = text_argument(scope, call).as_parenthesized_operand(COMPARISON_PRECEDENCE + 1)
+    realm = translate_argument_to_str(scope, call).as_parenthesized_operand(
+        COMPARISON_PRECEDENCE + 1
+    )
     return PythonExpression(
         f'credential(request, "realm") == {realm}', BOOL_TYPE, COMPARISON_PRECEDENCE
     )
@@ -158,16 +162,16 @@ def _convert_check_identity(scope: TranslationScope, call: Call) -> PythonExpres
     return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
 
 
-def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_local_domain_check(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `is_myself("$rd")`, and the domain module's `is_from_local()` and similar."""
-    scope.add_facts(Fact.DOMAIN_TESTED)
+    scope.add_request_facts(Fact.DOMAIN_TESTED)
     text = {"is_uri_host_local": "$rd", "is_from_local": "$fd"}.get(call.name)
     if text:
         host = as_str(translate_variable(scope, text)).text
         return PythonExpression(f"request.is_local_domain({host})", BOOL_TYPE)
     if call.name != "is_myself":
         return PythonExpression(
-            f"request.is_local_domain({text_argument(scope, call).text})", BOOL_TYPE
+            f"request.is_local_domain({translate_argument_to_str(scope, call).text})", BOOL_TYPE
         )
     text = argument_text(scope, call)
     uris = {
@@ -176,23 +180,29 @@ def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
         "$tu": "request.received.to_uri",
     }
     uri = uris.get({"uri": "$ru", "from_uri": "$fu", "to_uri": "$tu"}.get(text, text))
-    if uri and scope.context != REPLY_ROUTE_CONTEXT:
+    if uri and scope.routing_phase != ROUTING_PHASE_REPLY:
         test = "request.is_for_us" if uri == "request.uri" else f"request.is_local({uri})"
         if not _ALIAS_WITHOUT_PORT_PATTERN.search(scope.script_text):
             return PythonExpression(test, BOOL_TYPE)
         return PythonExpression(
             f"{test} or request.is_local_domain({uri}.host)", BOOL_TYPE, OR_PRECEDENCE
         )
-    return PythonExpression(f"is_myself(request, {text_argument(scope, call).text})", BOOL_TYPE)
+    return PythonExpression(
+        f"is_myself(request, {translate_argument_to_str(scope, call).text})", BOOL_TYPE
+    )
 
 
 def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `check_source_address()`, `allow_source_address()` and similar."""
-    if scope.context == REPLY_ROUTE_CONTEXT:
-        return reject_call(scope, call, _USE_REPLY_SOURCE_HINT, SEVERITY_SECURITY)
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
+        return reject_script_function_call(
+            scope, call, _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE, SEVERITY_SECURITY
+        )
     text = argument_text(scope, call).removeprefix("default:") or "1"
     if not re.fullmatch(r"\d+|\$.*", text):
-        return reject_call(scope, call, "sipherd has one table of addresses", SEVERITY_SECURITY)
+        return reject_script_function_call(
+            scope, call, "sipherd has one table of addresses", SEVERITY_SECURITY
+        )
     argument_code = (
         text if text.isdigit() else as_int(translate_argument(scope, call.arguments[0])).text
     )
@@ -204,7 +214,7 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
         at = 4 if call.name == "check_address" else 1
         output = argument_text(scope, call, at)
         if argument_text(scope, call, at + 1):
-            argument_code += f", {text_argument(scope, call, at + 1).text}"
+            argument_code += f", {translate_argument_to_str(scope, call, at + 1).text}"
     code = f"request.check_source_address({argument_code})"
     code = "await request.check_trusted()" if call.name == "allow_trusted" else code
     if call.name in ("allow_address", "check_address") and argument_text(scope, call, 2) == "0":
@@ -214,7 +224,7 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
         text = "rows of group 0 match every group, which they do not in OpenSIPS 3.6"
         scope.add_report_note(text, SEVERITY_MINOR)
     if output:
-        return _emit_address_tag(scope, code, output)
+        return _emit_address_table_tag_lookup(scope, code, output)
     return PythonExpression(f"{code} is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
@@ -225,7 +235,9 @@ def _report_deny_list(scope: TranslationScope, call: Call) -> None:
         scope.add_report_note(f"{text}, as after a start without the database", SEVERITY_SECURITY)
 
 
-def _emit_address_tag(scope: TranslationScope, lookup_code: str, target: str) -> PythonExpression:
+def _emit_address_table_tag_lookup(
+    scope: TranslationScope, lookup_code: str, target: str
+) -> PythonExpression:
     """Emit code that looks up a row of the `address` table and assigns its tag to the script
     variable `target`. For a Kamailio script, the variable is left unchanged if the tag is empty.
     Return an expression that is true if a row was found.
@@ -237,12 +249,14 @@ def _emit_address_tag(scope: TranslationScope, lookup_code: str, target: str) ->
     return row
 
 
-def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_get_source_group(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `get_source_group()` or Kamailio's equivalent, which look up the group of the
     source IP address in the `address` table.
     """
-    if scope.context == REPLY_ROUTE_CONTEXT:
-        return reject_call(scope, call, _USE_REPLY_SOURCE_HINT, SEVERITY_SECURITY)
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
+        return reject_script_function_call(
+            scope, call, _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE, SEVERITY_SECURITY
+        )
     _report_deny_list(scope, call)
     is_listed = PythonExpression(
         "request.source_group is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
@@ -252,7 +266,7 @@ def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpressi
         emit_conditional_assignments(scope, is_listed, {argument_text(scope, call): group})
         return is_listed
     if tag_avp := scope.modparam("permissions.peer_tag_avp"):
-        _emit_address_tag(scope, "request.check_source_address(0)", tag_avp)
+        _emit_address_table_tag_lookup(scope, "request.check_source_address(0)", tag_avp)
     scope.return_code = PythonExpression("(request.source_group or -1)", INT_TYPE)
     return is_listed
 
@@ -308,13 +322,15 @@ def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression
     """Translate `rl_check(name, limit, algorithm)` and `pl_check(name, algorithm, limit)`."""
     limit_at, algorithm_at = (2, 1) if call.name == "pl_check" else (1, 2)
     if len(call.arguments) <= limit_at or (call.name == "rl_check" and scope.is_kamailio):
-        return reject_call(scope, call, "pass the pipe's limit to request.rate_limit()")
+        return reject_script_function_call(
+            scope, call, "pass the pipe's limit to request.rate_limit()"
+        )
     if scope.is_kamailio:
         scope.constants["[ratelimit] limit_per_interval"] = "true"
     if "$" in argument_text(scope, call):  # a full table denies the requests of new pipes
-        scope.constants["[ratelimit] capacity"] = str(MAX_PIPES)
+        scope.constants["[ratelimit] capacity"] = str(MAX_RATE_LIMIT_PIPES)
     arguments = [
-        text_argument(scope, call).text,
+        translate_argument_to_str(scope, call).text,
         as_int(translate_argument(scope, call.arguments[limit_at])).text,
     ]
     if algorithm := argument_text(scope, call, algorithm_at):
@@ -333,15 +349,15 @@ def _convert_update_stat(scope: TranslationScope, call: Call) -> PythonExpressio
     return TRUE_LITERAL
 
 
-HANDLERS: Final[dict[str, CallTranslator]] = {
+CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "authorize": _convert_authorize,
     "challenge": _convert_challenge,
     "consume_credentials": _convert_consume_credentials,
     "has_credentials": _convert_has_credentials,
     "check_identity": _convert_check_identity,
-    "is_local": _convert_is_local,
+    "is_local": _convert_local_domain_check,
     "check_address": _convert_check_address,
-    "source_group": _convert_source_group,
+    "source_group": _convert_get_source_group,
     "flood_check": _convert_flood_check,
     "rate_limit": _convert_rate_limit,
     "count": _convert_update_stat,

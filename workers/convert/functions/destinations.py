@@ -6,23 +6,23 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from workers.convert.functions.external_lookups import sql_query_code
+from workers.convert.functions.external_lookups import build_python_await_for_sql
 from workers.convert.language.arguments import (
-    CallTranslator,
+    ScriptFunctionTranslator,
     argument_text,
-    reject_call,
-    text_argument,
+    reject_script_function_call,
     translate_argument,
+    translate_argument_to_str,
 )
 from workers.convert.language.assignments import emit_lookup_with_outputs
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.scope import (
-    REPLY_ROUTE_CONTEXT,
-    REQUEST_ROUTE_CONTEXT,
+    ROUTING_PHASE_REPLY,
+    ROUTING_PHASE_REQUEST,
     TranslationScope,
 )
 from workers.convert.language.transformations import build_substitution
-from workers.convert.language.variable_reads import MSG_APPLY_CHANGES_CALLS_KEY
+from workers.convert.language.variable_reads import MSG_APPLY_CHANGES_USED_MARKER
 from workers.convert.language.variables import (
     ParsedVariable,
     translate_format_string,
@@ -45,23 +45,23 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
-    constant_number,
-    constant_value,
+    int_literal_value,
     negate_expression,
+    str_literal_value,
 )
 from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import Call, format_expression
-from workers.convert.tables.functions import FUNCTION_MAP
+from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
-_GATEWAY_FACTS: Final = (Fact.GATEWAY_SELECTED, Fact.GATEWAY_IN_REQUEST_URI)
+_FACTS_SET_BY_GATEWAY_SELECTION: Final = (Fact.GATEWAY_SELECTED, Fact.GATEWAY_IN_REQUEST_URI)
 _DESTINATION_IS_GATEWAY_EXPRESSION: Final = PythonExpression(
     'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL_TYPE
 )
 NOTE_ACK_IGNORES_DESTINATION: Final = (
     "an ACK does not get this destination: it follows its dialog's Route"
 )
-TARGET_UNCHANGED_FACT: Final = "no assignment has named a new target since the last relay"
+NO_NEW_TARGET_SINCE_RELAY_FACT: Final = "no assignment has named a new target since the last relay"
 _CLEAR_DESTINATION_STATEMENT: Final = 'request.values["destination"] = None'
 _RURI_USER_EXPRESSION: Final = "uri_user(request.uri)"
 
@@ -71,7 +71,7 @@ _RURI_USER_EXPRESSION: Final = "uri_user(request.uri)"
 
 def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$ru` and its parts, which are null in a reply route."""
-    if scope.context == REPLY_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
         return NONE_LITERAL
     is_kamailio = scope.is_kamailio
     port = PythonExpression("port_of(request.uri)", INT_TYPE)
@@ -87,13 +87,15 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
     }.get(variable.variable_class, PythonExpression("str(request.uri)", STR_TYPE))
 
 
-def report_ack_ignores_destination(
+def report_that_ack_ignores_destination(
     scope: TranslationScope, severity: str = SEVERITY_ROUTING
 ) -> None:
     """Add a note to the conversion report if the original script would also apply this change of
     destination to the ACK for a 2xx, which sipherd does not do.
     """
-    if scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.ACK_TAKES_SAME_PATH):
+    if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.may_have_request_fact(
+        Fact.ACK_TAKES_SAME_PATH
+    ):
         scope.add_report_note(NOTE_ACK_IGNORES_DESTINATION, severity)
 
 
@@ -101,22 +103,24 @@ def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> 
     """Emit the statement `text`, which changes the Request-URI. `changes_host` is True if it
     changes the URI's host or port.
     """
-    if scope.context == REPLY_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
         return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
-    scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED, removed=[TARGET_UNCHANGED_FACT])
+    scope.add_request_facts(Fact.URI_OR_NEXT_HOP_CHANGED, removed=[NO_NEW_TARGET_SINCE_RELAY_FACT])
     if not changes_host:
         return TRUE_LITERAL
-    report_ack_ignores_destination(scope)
-    if scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):  # the new URI replaces that gateway
+    report_that_ack_ignores_destination(scope)
+    if scope.may_have_request_fact(
+        Fact.GATEWAY_IN_REQUEST_URI
+    ):  # the new URI replaces that gateway
         scope.emit_guarded(_DESTINATION_IS_GATEWAY_EXPRESSION, _CLEAR_DESTINATION_STATEMENT)
-        scope.add_facts(removed=[Fact.GATEWAY_IN_REQUEST_URI])
+        scope.add_request_facts(removed=[Fact.GATEWAY_IN_REQUEST_URI])
     return TRUE_LITERAL
 
 
 def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
     if variable.variable_class == "rU":
-        if constant_number(code) is not None:
+        if int_literal_value(code) is not None:
             scope.add_report_note("the original rejects a number for $rU; here it is assigned")
         _emit_uri_change(scope, f"change_user(request, {as_str(code).text})", False)
     elif variable.variable_class == "rd":
@@ -131,7 +135,7 @@ def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonE
 
 def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str) -> None:
     """Emit code that changes the Request-URI's host. `port` is used if `host` includes no port."""
-    match = re.fullmatch(r"([\w.-]+)(?::([0-9]+))?", constant_value(host) or "")
+    match = re.fullmatch(r"([\w.-]+)(?::([0-9]+))?", str_literal_value(host) or "")
     if match:
         port = str(int(match[2])) if match[2] else port
         text = f'request.change_uri(host="{match[1]}"{port and f", port={port}"})'
@@ -168,20 +172,20 @@ def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpressio
         port = as_int(translate_argument(scope, call.arguments[0])).text
         return _emit_uri_change(scope, f"request.change_uri(port={port})", True)
     port = "" if "port" in call.name else "request.uri.port"
-    _emit_host_change(scope, text_argument(scope, call), port)
+    _emit_host_change(scope, translate_argument_to_str(scope, call), port)
     return TRUE_LITERAL
 
 
 def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `seturi("sip:...")` and `revert_uri()`."""
     is_revert = call.name == "revert_uri"
-    if is_revert and scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY):
+    if is_revert and scope.is_variable_assigned(MSG_APPLY_CHANGES_USED_MARKER):
         reason = "revert_uri() restores the received URI, even after msg_apply_changes()"
         scope.add_report_note(reason)
-    may_change_nothing = is_revert and scope.may_have_fact(TARGET_UNCHANGED_FACT)
-    uri = "request.original_uri" if is_revert else text_argument(scope, call).text
+    may_change_nothing = is_revert and scope.may_have_request_fact(NO_NEW_TARGET_SINCE_RELAY_FACT)
+    uri = "request.original_uri" if is_revert else translate_argument_to_str(scope, call).text
     _emit_uri_change(scope, f"request.uri = {uri}", True)
-    scope.add_facts(*[TARGET_UNCHANGED_FACT] * may_change_nothing)
+    scope.add_request_facts(*[NO_NEW_TARGET_SINCE_RELAY_FACT] * may_change_nothing)
     return TRUE_LITERAL
 
 
@@ -191,9 +195,11 @@ def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpres
     old = PythonExpression(_RURI_USER_EXPRESSION if is_user else "str(request.uri)", STR_TYPE)
     new = build_substitution(scope, old, argument_text(scope, call))
     if new is None:
-        return reject_call(scope, call, "use re.sub() on request.uri")
-    if call is not scope.call_with_ignored_result:
-        return reject_call(scope, call, "use re.subn() on request.uri to see whether it matches")
+        return reject_script_function_call(scope, call, "use re.sub() on request.uri")
+    if call is not scope.current_call_if_result_unused:
+        return reject_script_function_call(
+            scope, call, "use re.subn() on request.uri to see whether it matches"
+        )
     text = f"{new.as_parenthesized_operand(OR_PRECEDENCE)} or {old.text}"
     change = f"change_user(request, {text})" if is_user else f"request.uri = {text}"
     return _emit_uri_change(scope, change, not is_user)
@@ -204,7 +210,7 @@ def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpressi
 
     `request.alias_lookup()` would take a timeout for "no alias", and the call might go to the PSTN.
     """
-    report_ack_ignores_destination(scope, SEVERITY_MINOR)
+    report_that_ack_ignores_destination(scope, SEVERITY_MINOR)
     uses_domain = not scope.is_kamailio or scope.is_modparam_enabled("alias_db.use_domain")
     keys = [("alias_username", "$rU"), ("alias_domain", "$rd")]
     uses_domain &= argument_text(scope, call, 1).lower() != "d"
@@ -213,7 +219,7 @@ def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpressi
 
 def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sd_lookup("speed_dial")`, which looks up the caller's short numbers."""
-    report_ack_ignores_destination(scope)
+    report_that_ack_ignores_destination(scope)
     keys = [("username", "$fU"), ("sd_username", "$rU"), ("domain", "$fd"), ("sd_domain", "$rd")]
     key_count = 2 + number_of(scope.modparam("speeddial.use_domain"))
     return _build_uri_query(scope, call, "new_uri", keys[:key_count])
@@ -228,8 +234,8 @@ def _build_uri_query(
     tests = " AND ".join(f"{name} = :{name}" for name, _ in keys)
     values = {name: translate_variable(scope, variable).text for name, variable in keys}
     statement = f"SELECT {columns} FROM {argument_text(scope, call)} WHERE {tests} LIMIT 1"
-    scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
-    text = f"set_uri_from_row(request, {sql_query_code(statement, values)})"
+    scope.add_request_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
+    text = f"set_uri_from_row(request, {build_python_await_for_sql(statement, values)})"
     return PythonExpression(text, BOOL_TYPE)
 
 
@@ -252,23 +258,29 @@ def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate Kamailio's `lookup(table, uri)` and OpenSIPS' `lookup(table, flags, uri)`."""
-    if _uses_unsaved_location_table(scope, call):
+    if _report_if_location_table_never_filled(scope, call):
         return FALSE_LITERAL
-    _define_user_case(scope)
+    _define_ignores_user_case_constant(scope)
     flags, index = ("", 1) if scope.is_kamailio else (argument_text(scope, call, 1), 2)
-    uri = f", {text_argument(scope, call, index).text}" if argument_text(scope, call, index) else ""
+    uri = (
+        f", {translate_argument_to_str(scope, call, index).text}"
+        if argument_text(scope, call, index)
+        else ""
+    )
     is_filtered = scope.is_modparam_enabled("registrar.method_filtering") or "m" in flags
     is_single = scope.modparam("registrar.append_branches") == "0" or "b" in flags
-    is_loose_routed = scope.may_have_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
-    report_ack_ignores_destination(scope, SEVERITY_ROUTING if is_loose_routed else SEVERITY_MINOR)
+    is_loose_routed = scope.may_have_request_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
+    report_that_ack_ignores_destination(
+        scope, SEVERITY_ROUTING if is_loose_routed else SEVERITY_MINOR
+    )
     _emit_clear_loose_route_next_hop(scope)
     scope.return_code = PythonExpression("-1", INT_TYPE) if uri else LOOKUP_FAILURE_RETURN_CODE
-    scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MULTIPLE_BRANCHES)
+    scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MULTIPLE_BRANCHES)
     options = ", limit=1" * is_single + ", any_method=True" * (not is_filtered)
     return PythonExpression(f"lookup(request{uri}{options})", BOOL_TYPE)
 
 
-def _define_user_case(scope: TranslationScope) -> None:
+def _define_ignores_user_case_constant(scope: TranslationScope) -> None:
     """Add the constant `IGNORES_USER_CASE` to the generated policy. It tells `find_contacts()`
     whether to compare user names case-insensitively.
     """
@@ -276,7 +288,7 @@ def _define_user_case(scope: TranslationScope) -> None:
     scope.constants["IGNORES_USER_CASE"] = str(is_sensitive == "0")
 
 
-def _uses_unsaved_location_table(scope: TranslationScope, call: Call) -> bool:
+def _report_if_location_table_never_filled(scope: TranslationScope, call: Call) -> bool:
     """Return True if `call` reads a location table, such as "aliases", that the script never fills
     with `save()`. In that case, also add a note to the conversion report.
     """
@@ -291,15 +303,17 @@ def _uses_unsaved_location_table(scope: TranslationScope, call: Call) -> bool:
 
 def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `registered()`, which does not change the destination."""
-    if _uses_unsaved_location_table(scope, call):
+    if _report_if_location_table_never_filled(scope, call):
         return FALSE_LITERAL
     if call.name == "reg_fetch_contacts" and "ulc(" in scope.script_text:
-        return reject_call(scope, call, "read the contacts from request.lookup(uri)")
-    _define_user_case(scope)
+        return reject_script_function_call(
+            scope, call, "read the contacts from request.lookup(uri)"
+        )
+    _define_ignores_user_case_constant(scope)
     if argument_text(scope, call, 1):
-        uri = text_argument(scope, call, 1).text
+        uri = translate_argument_to_str(scope, call, 1).text
     elif scope.is_kamailio:
-        uri = "request.to_uri" if scope.context == REPLY_ROUTE_CONTEXT else "request.uri"
+        uri = "request.to_uri" if scope.routing_phase == ROUTING_PHASE_REPLY else "request.uri"
     else:
         uri = f'{translate_variable(scope, "$tu").text} if request.method == "REGISTER" else '
         uri += translate_variable(scope, "$fu").text
@@ -307,14 +321,14 @@ def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression
 
 
 def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpression:
-    uri = f", {text_argument(scope, call).text}" if argument_text(scope, call) else ""
+    uri = f", {translate_argument_to_str(scope, call).text}" if argument_text(scope, call) else ""
     if call.name == "append_msg_branch":  # it does not copy the next hop
         scope.emit_line(
             f'request.values.setdefault("branches", []).append(sipherd.Target({uri[2:]}))'
         )
     else:
         scope.emit_line(f"append_branch(request{uri})")
-    scope.add_facts(Fact.NEXT_HOP_SET, Fact.MULTIPLE_BRANCHES)
+    scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.MULTIPLE_BRANCHES)
     return TRUE_LITERAL
 
 
@@ -325,41 +339,44 @@ def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     """Emit the code for the assignment `$du = code`. The value replaces any selected contact or
     gateway, and null clears the next hop.
     """
-    if code.kind == NONE_TYPE or constant_value(code) == "":
+    if code.kind == NONE_TYPE or str_literal_value(code) == "":
         _emit_clear_loose_route_next_hop(scope)
-        if not scope.may_have_fact(Fact.NEXT_HOP_SET):
+        if not scope.may_have_request_fact(Fact.NEXT_HOP_SET):
             scope.skip_statement("no next hop is set here")
-        elif scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):  # that gateway is not in $du
+        elif scope.may_have_request_fact(Fact.GATEWAY_IN_REQUEST_URI):  # that gateway is not in $du
             is_in_du = negate_expression(_DESTINATION_IS_GATEWAY_EXPRESSION)
             scope.emit_guarded(is_in_du, _CLEAR_DESTINATION_STATEMENT)
         else:
             scope.emit_line(_CLEAR_DESTINATION_STATEMENT)
-            report_ack_ignores_destination(scope)
-            scope.add_facts(removed=_GATEWAY_FACTS)
+            report_that_ack_ignores_destination(scope)
+            scope.add_request_facts(removed=_FACTS_SET_BY_GATEWAY_SELECTION)
         return
     value = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
-    if scope.may_have_fact(Fact.MULTIPLE_BRANCHES):  # it may follow lookup()
+    if scope.may_have_request_fact(Fact.MULTIPLE_BRANCHES):  # it may follow lookup()
         scope.emit_line(f"set_destination(request, {value})")
     else:
         scope.emit_line(f'request.values["destination"] = {value}')
-    report_ack_ignores_destination(scope)
-    removed = [*_GATEWAY_FACTS, TARGET_UNCHANGED_FACT]
-    scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=removed)
+    report_that_ack_ignores_destination(scope)
+    removed = [*_FACTS_SET_BY_GATEWAY_SELECTION, NO_NEW_TARGET_SINCE_RELAY_FACT]
+    scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=removed)
 
 
 def _emit_clear_loose_route_next_hop(scope: TranslationScope) -> None:
     """Remove the Route headers if `loose_route()` may have made one of them the next hop."""
-    if scope.may_have_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE) and scope.context != REPLY_ROUTE_CONTEXT:
+    if (
+        scope.may_have_request_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
+        and scope.routing_phase != ROUTING_PHASE_REPLY
+    ):
         scope.emit_line("request.remove_routes()")
         scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
-        scope.add_facts(removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
+        scope.add_request_facts(removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
 
 
 def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$du` and its parts."""
-    if scope.context == REPLY_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
         return NONE_LITERAL
-    if scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):
+    if scope.may_have_request_fact(Fact.GATEWAY_IN_REQUEST_URI):
         scope.add_report_note(f"${variable.variable_class} is the gateway's here, but was null")
     if variable.variable_class == "du":
         return PythonExpression("destination_uri(request)", OPTIONAL_STR_TYPE)
@@ -375,32 +392,35 @@ def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonE
 
 def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `setdsturi("sip:10.0.0.1")` and `resetdsturi()`."""
-    emit_next_hop(scope, NONE_LITERAL if call.name == "resetdsturi" else text_argument(scope, call))
+    emit_next_hop(
+        scope,
+        NONE_LITERAL if call.name == "resetdsturi" else translate_argument_to_str(scope, call),
+    )
     return TRUE_LITERAL
 
 
 def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
     """Emit policy code that sets an option, such as `timeout`, for later `relay()` calls."""
-    if scope.context == REPLY_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
         scope.add_report_note(f"{name} cannot be changed once the request is relayed")
         return
     if name == "timeout" and not scope.is_kamailio and value.isdigit() and int(value) > 180:
         scope.add_report_note("a call rings for at most [limits] timer_c_seconds: raise it")
     scope.emit_line(f'set_relay_option(request, "{name}", {value})')
-    scope.add_facts(Fact.NEXT_HOP_SET)
+    scope.add_request_facts(Fact.NEXT_HOP_SET)
 
 
 def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> None:
     """Emit `$fs = socket`, where the socket is "udp:192.0.2.1:5060"."""
-    if scope.context == REPLY_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
         scope.skip_statement("a response leaves by the socket on which its request arrived")
         return
-    if re.search(r"(?:^|:)[^\W\d][\w.-]*(?::\d+)?$", constant_value(socket) or ""):
+    if re.search(r"(?:^|:)[^\W\d][\w.-]*(?::\d+)?$", str_literal_value(socket) or ""):
         scope.add_report_note(f"{socket.text}: name the socket by its IP address")
     if not scope.is_kamailio and re.search(r"(?i)\W(tcp|tls|wss?):", socket.text):
         scope.add_report_note("the socket does not select the transport: put it in the URI")
     scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
-    scope.add_facts(Fact.NEXT_HOP_SET)
+    scope.add_request_facts(Fact.NEXT_HOP_SET)
 
 
 def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -417,10 +437,10 @@ def _convert_ruri_alias(scope: TranslationScope, call: Call) -> PythonExpression
             "sipherd does not decode the ;alias= that the script writes:"
             " leave the Contact as it is, and call request.record_route()"
         )
-    return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
+    return scope.skip_statement(CONVERSION_BY_FUNCTION_NAME[call.name].sipherd_equivalent)
 
 
-HANDLERS: Final[dict[str, CallTranslator]] = {
+CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "ruri_alias": _convert_ruri_alias,
     "change_user": _convert_change_user,
     "change_host": _convert_change_host,
@@ -438,11 +458,11 @@ HANDLERS: Final[dict[str, CallTranslator]] = {
     ),
     "send_socket": _convert_send_socket,
 }
-VARIABLE_READERS: Final[dict[str, Callable[..., PythonExpression]]] = {
+VARIABLE_READ_TRANSLATORS: Final[dict[str, Callable[..., PythonExpression]]] = {
     **dict.fromkeys(("ru", "ruri", "rU", "rd", "rp", "rP"), _read_uri),
     **dict.fromkeys(("du", "dd", "dp", "dP"), _read_next_hop),
 }
-VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
+ASSIGNMENT_TRANSLATORS_BY_VARIABLE: Final[dict[str, Callable[..., None]]] = {
     **dict.fromkeys(("ru", "ruri", "rU", "rd", "rp"), _assign_uri),
     "du": lambda scope, variable, code: emit_next_hop(scope, code),
     **dict.fromkeys(

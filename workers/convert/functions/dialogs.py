@@ -8,35 +8,35 @@ from functools import reduce
 from typing import Final
 
 from workers.convert.functions.messages import (
-    build_initial_request_test,
-    build_new_call_test,
-    mark_script,
+    build_initial_invite_condition,
+    build_out_of_dialog_condition,
+    set_script_wide_flag,
 )
 from workers.convert.language.arguments import (
-    CallTranslator,
+    ScriptFunctionTranslator,
     argument_text,
-    reject_call,
-    text_argument,
+    reject_script_function_call,
     translate_argument,
+    translate_argument_to_str,
 )
 from workers.convert.language.assignments import emit_variable_assignment
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
-    BRANCH_ROUTE_CONTEXT,
     DEFAULT_ONREPLY_ROUTE_KEY,
-    FAILURE_ROUTE_CONTEXT,
-    REPLY_ROUTE_CONTEXT,
-    REQUEST_ROUTE_CONTEXT,
-    SCRIPT_CDR_FIELDS_KEY,
-    SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
+    ROUTING_PHASE_BRANCH,
+    ROUTING_PHASE_FAILURE,
+    ROUTING_PHASE_REPLY,
+    ROUTING_PHASE_REQUEST,
+    SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE,
+    SCRIPT_PROPERTY_EXTRA_CDR_FIELDS,
     OperandNeedsStatementError,
     TranslationScope,
 )
 from workers.convert.language.variables import (
     ParsedVariable,
     python_flag_name,
-    translate_text,
+    translate_interpolated_string,
     translate_variable,
 )
 from workers.convert.output.code import (
@@ -50,7 +50,7 @@ from workers.convert.output.code import (
     as_int,
     as_str,
     concatenate,
-    constant_number,
+    int_literal_value,
     logical_and,
     logical_or,
     negate_expression,
@@ -65,20 +65,24 @@ from workers.convert.script.grammar import (
     Variable,
     format_expression,
 )
-from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, SEVERITY_ROUTING
+from workers.convert.tables.mappings import (
+    SEVERITY_MINOR,
+    SEVERITY_RECORD_KEEPING,
+    SEVERITY_ROUTING,
+)
 
 _ROUTE_PARAMS_VARIABLE: Final = "$dlg_var(route_params)"
-_FIRST_CONTEXTS: Final = (REQUEST_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT)
-_BRANCH_FLAG_FACT_PREFIX: Final = "branch flag "
-_HIDES_SUBSCRIPTIONS_KEY: Final = "the script hides the topology of subscriptions"
-_ROUTES_UNTRACKED_CALLS_KEY: Final = "the script record-routes calls without a dialog"
+_REQUEST_AND_BRANCH_ROUTE_CONTEXTS: Final = (ROUTING_PHASE_REQUEST, ROUTING_PHASE_BRANCH)
+_STATE_BRANCH_FLAG_SET_PREFIX: Final = "branch flag "
+_SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY: Final = "the script hides the topology of subscriptions"
+_SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG: Final = "the script record-routes calls without a dialog"
 _BRANCH_RECORD_ROUTES_KEY: Final = "a branch route calls record_route()"
-_HAS_DIALOG: Final = PythonExpression(
+_HAS_DIALOG_EXPRESSION: Final = PythonExpression(
     "request.dialog is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
 )
-_ACCOUNTED_FACT: Final = "the script accounts for the request"
-_DIALOG_CREATED_FACT: Final = "dlg_manage() has created the dialog"
-_PROFILE_PENDING_FACT: Final = "set_dlg_profile() has run before the dialog exists"
+_STATE_ACCOUNTING_ENABLED: Final = "the script accounts for the request"
+_STATE_AFTER_DLG_MANAGE: Final = "dlg_manage() has created the dialog"
+_STATE_PROFILE_SET_BEFORE_DIALOG: Final = "set_dlg_profile() has run before the dialog exists"
 _BYE_ON_TIMEOUT_PATTERN: Final = re.compile(r"timeout_bye|create_dialog\s*\(\s*.\w*B")
 _LONGEST_USUAL_CALL_S: Final = 6 * 3600
 
@@ -92,17 +96,19 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
     It is true for an in-dialog request with this server's own Route, and for an initial request
     with a further Route.
     """
-    if scope.may_have_fact(Fact.NEXT_HOP_SET):  # a further Route entry replaces the next hop
+    if scope.may_have_request_fact(
+        Fact.NEXT_HOP_SET
+    ):  # a further Route entry replaces the next hop
         scope.emit_guarded(
             PythonExpression("request.has_route", BOOL_TYPE), 'request.values["destination"] = None'
         )
-    scope.add_facts(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
+    scope.add_request_facts(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
     if scope.flow_state.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL_TYPE)
-    if scope.context == REQUEST_ROUTE_CONTEXT:
-        scope.constants[SCRIPT_CHECKS_PRELOADED_ROUTE_KEY] = ""
+    if scope.routing_phase == ROUTING_PHASE_REQUEST:
+        scope.constants[SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE] = ""
         scope.write_variable("follows_route", TRUE_LITERAL)
-        scope.add_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
+        scope.add_request_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
     if scope.flow_state.in_dialog is None:
         return PythonExpression(
             "request.came_by_our_route or request.has_route", BOOL_TYPE, OR_PRECEDENCE
@@ -117,15 +123,15 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
     if parameters := re.sub(r"^[^;]*|;(?:lr|r2|transport)\b[^;]*", "", argument_text(scope, call)):
         _add_route_parameters(scope, parameters)
     if scope.flow_state.is_reachable_by_initial_invite and "create_dialog" not in scope.script_text:
-        mark_script(scope, _ROUTES_UNTRACKED_CALLS_KEY)
-    if scope.context == BRANCH_ROUTE_CONTEXT:
-        mark_script(scope, _BRANCH_RECORD_ROUTES_KEY)
+        set_script_wide_flag(scope, _SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG)
+    if scope.routing_phase == ROUTING_PHASE_BRANCH:
+        set_script_wide_flag(scope, _BRANCH_RECORD_ROUTES_KEY)
     if not scope.hides_topology:
         scope.emit_line("request.record_route()")
     else:
         is_masked = scope.modparam("topoh.mask_callid") == "1"
         scope.emit_line(f"request.hide_topology({'call_id=True' * is_masked})")
-    scope.add_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    scope.add_request_facts(removed=[Fact.NOT_RECORD_ROUTED])
     return TRUE_LITERAL
 
 
@@ -150,18 +156,18 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
     options = {"C": f"call_id={call_id}", "U": "keep_user=True", "D": "dialog_id_in_user=True"}
     arguments = [text for flag, text in options.items() if flag in argument_text(scope, call)]
     scope.emit_line(f"request.hide_topology({', '.join(arguments)})")
-    scope.add_facts(removed=[Fact.NOT_RECORD_ROUTED])
-    if "REGISTER" in scope.flow_state.methods:
+    scope.add_request_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    if "REGISTER" in scope.flow_state.possible_sip_methods:
         severity = SEVERITY_MINOR if "save(" in scope.script_text else SEVERITY_ROUTING
         scope.add_report_note("a relayed REGISTER keeps its Via and Contact", severity)
     if re.search(r"(?:(?:append|insert)_hf|subst)\W+Contact\b", scope.script_text):
         scope.add_report_note("the hidden Contact replaces the one that the script writes")
-    if scope.flow_state.methods & {"SUBSCRIBE", "REFER"}:
-        mark_script(scope, _HIDES_SUBSCRIPTIONS_KEY)
+    if scope.flow_state.possible_sip_methods & {"SUBSCRIBE", "REFER"}:
+        set_script_wide_flag(scope, _SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY)
     return TRUE_LITERAL
 
 
-def _convert_hiding_match(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_topology_hiding_match(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `topology_hiding_match()`, which tests whether a request belongs to a dialog with
     topology hiding. The translation is also true for tracked calls without topology hiding.
 
@@ -170,11 +176,11 @@ def _convert_hiding_match(scope: TranslationScope, call: Call) -> PythonExpressi
     is_ours = PythonExpression("request.came_by_our_route", BOOL_TYPE)
     if "record_route" not in scope.script_text:
         return is_ours
-    hides_subscriptions = scope.is_variable_assigned(_HIDES_SUBSCRIPTIONS_KEY)
-    if hides_subscriptions or scope.is_variable_assigned(_ROUTES_UNTRACKED_CALLS_KEY):
+    hides_subscriptions = scope.is_variable_assigned(_SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY)
+    if hides_subscriptions or scope.is_variable_assigned(_SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG):
         severity = SEVERITY_MINOR if "loose_route" in scope.script_text else SEVERITY_ROUTING
         scope.add_report_note("this is also true for record-routed dialogs", severity)
-    return is_ours if hides_subscriptions else logical_and(is_ours, _HAS_DIALOG)
+    return is_ours if hides_subscriptions else logical_and(is_ours, _HAS_DIALOG_EXPRESSION)
 
 
 def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -182,13 +188,17 @@ def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
     `mid_registrar_save()` is supported only in the mode that forwards every REGISTER.
     """
     if call.name == "mid_registrar_save":
-        if scope.context == REPLY_ROUTE_CONTEXT or scope.is_modparam_enabled("mid_registrar.mode"):
-            return reject_call(scope, call, "this mid-registrar feature is not supported")
+        if scope.routing_phase == ROUTING_PHASE_REPLY or scope.is_modparam_enabled(
+            "mid_registrar.mode"
+        ):
+            return reject_script_function_call(
+                scope, call, "this mid-registrar feature is not supported"
+            )
         if scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
             scope.add_report_note("the upstream registrar must support Path (RFC 3327)")
     scope.skip_statement("only a REGISTER needs a Path")
     scope.emit_guarded(build_method_test(scope, {"REGISTER"}), "request.add_path()")
-    scope.add_facts(removed=[Fact.PATH_HEADER_NOT_ADDED])
+    scope.add_request_facts(removed=[Fact.PATH_HEADER_NOT_ADDED])
     return TRUE_LITERAL
 
 
@@ -196,9 +206,11 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
     """Translate `add_rr_param()` and `check_route_param()` by means of a dialog variable."""
     if call.name == "check_route_param":
         if re.search(r"\b(?:lr|ftag|did|r2|transport)\b", argument_text(scope, call)):
-            return reject_call(scope, call, "sipherd's Record-Route has other parameters")
+            return reject_script_function_call(
+                scope, call, "sipherd's Record-Route has other parameters"
+            )
         test = BinaryOperation("=~", Variable(_ROUTE_PARAMS_VARIABLE), call.arguments[0])
-        is_in_dialog = negate_expression(build_initial_request_test(scope))
+        is_in_dialog = negate_expression(build_out_of_dialog_condition(scope))
         return logical_and(is_in_dialog, scope.translate_as_condition(test))
     _add_route_parameters(scope, argument_text(scope, call))
     return scope.skip_statement("only the initial INVITE's Record-Route counts")
@@ -210,11 +222,14 @@ def _add_route_parameters(scope: TranslationScope, text: str) -> None:
     elif "check_route_param" not in scope.script_text:
         scope.add_report_note("Record-Route does not get these parameters", SEVERITY_MINOR)
     elif scope.flow_state.is_reachable_by_initial_invite:
-        parts = [translate_variable(scope, _ROUTE_PARAMS_VARIABLE), translate_text(scope, text)]
+        parts = [
+            translate_variable(scope, _ROUTE_PARAMS_VARIABLE),
+            translate_interpolated_string(scope, text),
+        ]
         scope.emit_line(f'set_dialog_variable(request, "route_params", {concatenate(parts).text})')
 
 
-def _convert_is_direction(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_is_direction_function(scope: TranslationScope, call: Call) -> PythonExpression:
     from_caller = PythonExpression("request.from_caller", BOOL_TYPE)
     is_downstream = argument_text(scope, call).lower() == "downstream"
     return from_caller if is_downstream else negate_expression(from_caller)
@@ -223,29 +238,29 @@ def _convert_is_direction(scope: TranslationScope, call: Call) -> PythonExpressi
 # -- flags ----------------------------------------------------------------------------------------
 
 
-def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_script_flag_function(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `setflag(X)`, `isflagset(X)` and similar into a boolean variable."""
     argument, value = call.arguments[0], argument_text(scope, call)
     if not re.fullmatch(r"[\w.-]+", value):
-        return reject_call(scope, call, "the flag must be a constant")
+        return reject_script_function_call(scope, call, "the flag must be a constant")
     kind = re.sub(r"^(?:reset|set|is)|set$", "", call.name)
     name = _flag_name(scope, kind, argument.text if isinstance(argument, Literal) else value, value)
     is_nat = kind == "bflag" and value == scope.modparam("usrloc.nat_bflag")
     if call.name.startswith("is"):
-        return _read_flag(scope, call, name, is_nat)
+        return _translate_isflagset(scope, call, name, is_nat)
     if call.name == "setflag" and value == scope.modparam("dialog.dlg_flag"):
         _create_dialog(scope, "")
     if call.name == "setflag" and value in map(scope.modparam, ("acc.log_flag", "acc.db_flag")):
-        _record_accounting(scope, call)
-    if kind == "bflag" and scope.context == BRANCH_ROUTE_CONTEXT:
-        if scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
-            mark_script(scope, f"per branch {name}")
-    elif call.name == "setbflag" and "REGISTER" in scope.flow_state.methods:
-        scope.add_facts(_BRANCH_FLAG_FACT_PREFIX + name)
-    if call.name == "setbflag" and scope.flow_state.methods != {"REGISTER"}:
-        mark_script(scope, f"{scope.context} {name}")
-    if call.name == "resetbflag" and scope.may_have_fact(Fact.NEXT_HOP_SET):
-        mark_script(scope, f"reset {name}")
+        _mark_request_as_accounted(scope, call)
+    if kind == "bflag" and scope.routing_phase == ROUTING_PHASE_BRANCH:
+        if scope.may_have_request_fact(Fact.MULTIPLE_BRANCHES):
+            set_script_wide_flag(scope, f"per branch {name}")
+    elif call.name == "setbflag" and "REGISTER" in scope.flow_state.possible_sip_methods:
+        scope.add_request_facts(_STATE_BRANCH_FLAG_SET_PREFIX + name)
+    if call.name == "setbflag" and scope.flow_state.possible_sip_methods != {"REGISTER"}:
+        set_script_wide_flag(scope, f"{scope.routing_phase} {name}")
+    if call.name == "resetbflag" and scope.may_have_request_fact(Fact.NEXT_HOP_SET):
+        set_script_wide_flag(scope, f"reset {name}")
     scope.write_variable(name, TRUE_LITERAL if call.name.startswith("set") else FALSE_LITERAL)
     return scope.skip_statement("no converted statement tests this flag")
 
@@ -263,7 +278,9 @@ def _flag_name(scope: TranslationScope, kind: str, text: str, value: str) -> str
     return names[kind, f"={value}"]
 
 
-def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> PythonExpression:
+def _translate_isflagset(
+    scope: TranslationScope, call: Call, name: str, is_nat: bool
+) -> PythonExpression:
     """Return the Python expression that tests the script's flag `name`. If `lookup()` may have run,
     it also tests the branch flag stored with the registered contact.
     """
@@ -272,23 +289,25 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
         scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag")
     if function.name == DEFAULT_ONREPLY_ROUTE_KEY and name not in function.assigned_variables:
         scope.add_report_note(f"{name}: the original hides the request's flags here")
-    is_cleared = scope.context == FAILURE_ROUTE_CONTEXT and not scope.is_kamailio
-    if is_cleared and any(scope.is_variable_assigned(f"{at} {name}") for at in _FIRST_CONTEXTS):
+    is_cleared = scope.routing_phase == ROUTING_PHASE_FAILURE and not scope.is_kamailio
+    if is_cleared and any(
+        scope.is_variable_assigned(f"{at} {name}") for at in _REQUEST_AND_BRANCH_ROUTE_CONTEXTS
+    ):
         scope.add_report_note(f"{name}: OpenSIPS 3.6 clears branch flags for the failure route")
     if (
         not scope.is_kamailio
-        and scope.context in (BRANCH_ROUTE_CONTEXT, REPLY_ROUTE_CONTEXT)
+        and scope.routing_phase in (ROUTING_PHASE_BRANCH, ROUTING_PHASE_REPLY)
         and name not in function.assigned_variables
-        and scope.is_variable_assigned(f"{BRANCH_ROUTE_CONTEXT} {name}")
+        and scope.is_variable_assigned(f"{ROUTING_PHASE_BRANCH} {name}")
         and any(kind == "failure_route" for kind, _ in scope.route_blocks)
     ):
         scope.add_report_note(f"{name}: a failover branch inherits this flag, unlike in OpenSIPS")
-    if not scope.may_have_fact(Fact.NEXT_HOP_SET):
+    if not scope.may_have_request_fact(Fact.NEXT_HOP_SET):
         return flag
-    target = ", reply.target" * (scope.context == REPLY_ROUTE_CONTEXT)
+    target = ", reply.target" * (scope.routing_phase == ROUTING_PHASE_REPLY)
     tests = [f"is_nat_contact(request{target})"] * is_nat  # also for bindings from the old server
     if scope.is_variable_assigned(f"saved {name}"):
-        mark_script(scope, f"looked up {name}")
+        set_script_wide_flag(scope, f"looked up {name}")
         scope.constants["[tables.branch_flags] capacity"] = "100_000"
         tests.append(f'has_stored_flag(request, "{name}"{target})')
     if tests and scope.is_variable_assigned(f"reset {name}"):
@@ -296,12 +315,12 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
     return reduce(logical_or, (PythonExpression(test, BOOL_TYPE) for test in tests), flag)
 
 
-def build_save_call(scope: TranslationScope) -> PythonExpression:
+def build_registrar_save_call(scope: TranslationScope) -> PythonExpression:
     """Return the code for `save()`, which also stores the branch flags that the script tests."""
     arguments = ""
-    for fact in scope.flow_state.facts_with_prefix(_BRANCH_FLAG_FACT_PREFIX):
-        name = fact.removeprefix(_BRANCH_FLAG_FACT_PREFIX)
-        mark_script(scope, f"saved {name}")
+    for fact in scope.flow_state.facts_with_prefix(_STATE_BRANCH_FLAG_SET_PREFIX):
+        name = fact.removeprefix(_STATE_BRANCH_FLAG_SET_PREFIX)
+        set_script_wide_flag(scope, f"saved {name}")
         if scope.is_variable_assigned(f"looked up {name}"):
             arguments += f", {name}={scope.read_variable(name).text}"
     text = f"save_with_flags(request{arguments})" if arguments else "request.save()"
@@ -311,11 +330,11 @@ def build_save_call(scope: TranslationScope) -> PythonExpression:
 # -- dialogs --------------------------------------------------------------------------------------
 
 
-def _call_if(
+def _build_conditional_function_call(
     scope: TranslationScope, test: PythonExpression, text: str, call: Call | None
 ) -> PythonExpression:
     """Return the code `test and text`, or emit it as an `if` if the script ignores the result."""
-    if call and call is not scope.call_with_ignored_result:
+    if call and call is not scope.current_call_if_result_unused:
         return logical_and(test, PythonExpression(text, BOOL_TYPE))
     scope.emit_guarded(test, text)
     return TRUE_LITERAL
@@ -330,16 +349,20 @@ def _create_dialog(
     if not scope.flow_state.is_reachable_by_initial_invite:
         scope.skip_statement("only an initial INVITE creates a dialog")
         return FALSE_LITERAL
-    scope.add_facts(Fact.DIALOG_TRACKED)
+    scope.add_request_facts(Fact.DIALOG_TRACKED)
     flags += "B" * scope.is_modparam_enabled("dialog.send_bye")
     seconds, avp = scope.modparam("dialog.default_timeout"), scope.modparam("dialog.timeout_avp")
     is_short = seconds.isdecimal() and int(seconds) < _LONGEST_USUAL_CALL_S
-    _report_timeout(scope, is_short or (bool(avp) and scope.script_text.count(avp) > 1))
+    _report_bye_at_dialog_timeout(
+        scope, is_short or (bool(avp) and scope.script_text.count(avp) > 1)
+    )
     text = f"create_dialog(request{flags and ', ' + quote_python_string(flags)})"
-    return _call_if(scope, build_new_call_test(scope), text, call)
+    return _build_conditional_function_call(
+        scope, build_initial_invite_condition(scope), text, call
+    )
 
 
-def _report_timeout(scope: TranslationScope, is_chosen: bool) -> None:
+def _report_bye_at_dialog_timeout(scope: TranslationScope, is_chosen: bool) -> None:
     """Note in the conversion report that sipherd sends BYE at the dialog timeout, whereas the
     original script did not. The note is added only if `is_chosen` is True, which means that the
     script sets its own timeout.
@@ -358,10 +381,10 @@ def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpress
         if not all(scope.is_modparam_enabled(f"dialog.ka_{end}") for end in ("timer", "interval")):
             return scope.skip_statement("keepalives need ka_timer and ka_interval")
         flags = {"ka-src": "P", "ka-dst": "p"}.get(flags, "")
-    scope.add_facts(_DIALOG_CREATED_FACT)
+    scope.add_request_facts(_STATE_AFTER_DLG_MANAGE)
     created = _create_dialog(scope, flags if re.fullmatch("[BPpRrE]+", flags) else "", call)
-    is_in_dialog = negate_expression(build_initial_request_test(scope))
-    is_known = scope.is_kamailio and call is not scope.call_with_ignored_result
+    is_in_dialog = negate_expression(build_out_of_dialog_condition(scope))
+    is_known = scope.is_kamailio and call is not scope.current_call_if_result_unused
     return logical_or(is_in_dialog, created) if is_known else created
 
 
@@ -371,7 +394,7 @@ def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> PythonExpres
 
 
 def _assign_dialog_timeout(scope: TranslationScope, _: object, code: PythonExpression) -> None:
-    _report_timeout(scope, True)
+    _report_bye_at_dialog_timeout(scope, True)
     seconds = code.text if code.kind == INT_TYPE else f"to_int({code.text})"
     scope.emit_line(f"set_dialog_timeout(request, {seconds})")
 
@@ -382,23 +405,23 @@ def _assign_dialog_context(
     if variable.argument == "timeout":
         _assign_dialog_timeout(scope, variable, code)
         scope.add_report_note("Kamailio 5.6 does not apply this timeout, but sipherd does")
-    elif variable.argument == "timeout_bye" and constant_number(as_int(code)):
+    elif variable.argument == "timeout_bye" and int_literal_value(as_int(code)):
         _create_dialog(scope, "B")
     else:
         scope.add_report_note(f"$dlg_ctx({variable.argument}) is not converted")
 
 
-def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_dialog_profile_function(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `set_dlg_profile("caller", "$fU")` and the other functions for profiles."""
     name = quote_python_string(argument_text(scope, call).partition("/")[0])
     is_size = call.name == "get_profile_size"
     has_value = len(call.arguments) > 1 + is_size and argument_text(scope, call, 1)
     arguments = name
     if has_value:  # an empty value would stand for all values
-        value = text_argument(scope, call, 1).text
+        value = translate_argument_to_str(scope, call, 1).text
         arguments += f", {value}" + ' or "<null>"' * has_value.startswith("$")
     if is_size:
-        if scope.is_kamailio and scope.may_have_fact(_PROFILE_PENDING_FACT):
+        if scope.is_kamailio and scope.may_have_request_fact(_STATE_PROFILE_SET_BEFORE_DIALOG):
             scope.add_report_note("the size includes this call, which Kamailio counted later")
         size = PythonExpression(f"request.profile_size({arguments})", INT_TYPE)
         emit_variable_assignment(scope, argument_text(scope, call, len(call.arguments) - 1), size)
@@ -408,14 +431,16 @@ def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
         text = f"({arguments}) in {profiles}" if has_value else f"{name} in dict({profiles})"
         return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
     if call.name == "unset_dlg_profile":
-        if scope.is_kamailio and scope.context == REQUEST_ROUTE_CONTEXT:
+        if scope.is_kamailio and scope.routing_phase == ROUTING_PHASE_REQUEST:
             scope.skip_statement("Kamailio ignores this function in a request route")
             return FALSE_LITERAL
         return PythonExpression(f"request.leave_profile({arguments})", BOOL_TYPE)
-    is_pending = not scope.may_have_fact(_DIALOG_CREATED_FACT)
-    scope.add_facts(Fact.DIALOG_TRACKED, *[_PROFILE_PENDING_FACT] * is_pending)
-    is_call = logical_or(build_new_call_test(scope), _HAS_DIALOG)
-    return _call_if(scope, is_call, f"request.join_profile({arguments})", call)
+    is_pending = not scope.may_have_request_fact(_STATE_AFTER_DLG_MANAGE)
+    scope.add_request_facts(Fact.DIALOG_TRACKED, *[_STATE_PROFILE_SET_BEFORE_DIALOG] * is_pending)
+    is_call = logical_or(build_initial_invite_condition(scope), _HAS_DIALOG_EXPRESSION)
+    return _build_conditional_function_call(
+        scope, is_call, f"request.join_profile({arguments})", call
+    )
 
 
 # -- accounting -----------------------------------------------------------------------------------
@@ -432,14 +457,16 @@ def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression
         VERDICT_CONVERTED,
         "[dialog]: every call gets a CDR",
     )
-    _record_accounting(scope, call)
+    _mark_request_as_accounted(scope, call)
     return TRUE_LITERAL
 
 
-def _record_accounting(scope: TranslationScope, call: Call) -> None:
-    scope.add_facts(_ACCOUNTED_FACT)
-    if scope.flow_state.methods.isdisjoint(("INVITE", "BYE")):
-        scope.add_report_note(f"{format_expression(call)}: only calls get CDRs", SEVERITY_RECORDS)
+def _mark_request_as_accounted(scope: TranslationScope, call: Call) -> None:
+    scope.add_request_facts(_STATE_ACCOUNTING_ENABLED)
+    if scope.flow_state.possible_sip_methods.isdisjoint(("INVITE", "BYE")):
+        scope.add_report_note(
+            f"{format_expression(call)}: only calls get CDRs", SEVERITY_RECORD_KEEPING
+        )
 
 
 def _assign_cdr_field(
@@ -456,47 +483,47 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     sipherd does not track, because that call gets no CDR.
     """
     state = scope.flow_state
-    untracked = state.request_types_with_fact(_ACCOUNTED_FACT)
+    untracked = state.request_types_with_fact(_STATE_ACCOUNTING_ENABLED)
     untracked &= state.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
     untracked &= ~state.request_types_with_fact(Fact.DIALOG_TRACKED)
-    if state.restricted_to(untracked).is_reachable_by_initial_invite and not (
+    if state.restricted_to_request_types(untracked).is_reachable_by_initial_invite and not (
         state.facts_with_prefix("branch_route[")
         and scope.is_variable_assigned(_BRANCH_RECORD_ROUTES_KEY)
     ):
-        scope.add_report_note("a call gets a CDR only with record_route()", SEVERITY_RECORDS)
+        scope.add_report_note("a call gets a CDR only with record_route()", SEVERITY_RECORD_KEEPING)
     if (
-        SCRIPT_CDR_FIELDS_KEY not in scope.constants
+        SCRIPT_PROPERTY_EXTRA_CDR_FIELDS not in scope.constants
         or not scope.flow_state.is_reachable_by_initial_invite
     ):
         return
     lines: CodeNodes = []
     for name, variable in dict(
-        re.findall(r"(\w+)=(\S+)", scope.constants[SCRIPT_CDR_FIELDS_KEY])
+        re.findall(r"(\w+)=(\S+)", scope.constants[SCRIPT_PROPERTY_EXTRA_CDR_FIELDS])
     ).items():
         value = translate_variable(scope, variable)
         lines.append(SimpleStatementNode(f'set_dialog_variable(request, "{name}", {value.text})'))
-    is_call = build_new_call_test(scope)
+    is_call = build_initial_invite_condition(scope)
     if scope.short_circuit_operand_depth:
         raise OperandNeedsStatementError
     scope.emitted_nodes += [IfNode(is_call, lines, [])] if is_call != TRUE_LITERAL else lines
 
 
-HANDLERS: Final[dict[str, CallTranslator]] = {
+CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "loose_route": _convert_loose_route,
     "record_route": _convert_record_route,
     "advertised_address": _convert_advertised_address,
     "hide_topology": _convert_hide_topology,
-    "hiding_match": _convert_hiding_match,
+    "hiding_match": _convert_topology_hiding_match,
     "add_path": _convert_add_path,
     "route_parameter": _convert_route_parameter,
-    "is_direction": _convert_is_direction,
-    "flag": _convert_flag,
+    "is_direction": _convert_is_direction_function,
+    "flag": _convert_script_flag_function,
     "create_dialog": _convert_create_dialog,
     "dialog_timeout": _convert_dialog_timeout,
-    "profile": _convert_profile,
+    "profile": _convert_dialog_profile_function,
     "accounting": _convert_accounting,
 }
-VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
+ASSIGNMENT_TRANSLATORS_BY_VARIABLE: Final[dict[str, Callable[..., None]]] = {
     "DLG_timeout": _assign_dialog_timeout,
     "dlg_ctx": _assign_dialog_context,
     "acc_extra": _assign_cdr_field,

@@ -26,7 +26,7 @@ from workers.convert.language.variables import (
     script_variable_name,
     split_format_string,
     translate_format_string,
-    translate_text,
+    translate_interpolated_string,
     translate_variable,
 )
 from workers.convert.output.code import (
@@ -39,10 +39,10 @@ from workers.convert.output.code import (
     TRUE_LITERAL,
     PythonExpression,
     as_str,
-    constant_value,
     logical_and,
     quote_python_string,
     split_outside_brackets,
+    str_literal_value,
 )
 from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import (
@@ -53,7 +53,7 @@ from workers.convert.script.grammar import (
     Variable,
     format_expression,
 )
-from workers.convert.tables.mappings import SEVERITY_RECORDS, SEVERITY_SECURITY
+from workers.convert.tables.mappings import SEVERITY_RECORD_KEEPING, SEVERITY_SECURITY
 
 MAX_HTTP_RESPONSE_BYTES: Final = 65_536  # the limit of [lookups] answer_bytes
 _SQL_READ_PATTERN: Final = re.compile(r"\s*(?:select|with)\b", re.I)
@@ -119,18 +119,18 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
         return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
     _report_sql_differences(scope, statement)
     if call.name == "sql_query_async" or not (is_read or scope.can_await):
-        scope.emit_line(_sql_call_code(statement, values))
+        scope.emit_line(_build_python_call_for_sql(statement, values))
         return TRUE_LITERAL if is_sqlops else FALSE_LITERAL
     if not scope.can_await:
         return scope.report_unsupported(
-            format_expression(call), "this route cannot wait", SEVERITY_RECORDS
+            format_expression(call), "this route cannot wait", SEVERITY_RECORD_KEEPING
         )
-    if is_read or not scope.may_have_fact(Fact.REQUEST_RELAYED):
-        scope.emit_line(f"lookup_result = {sql_query_code(statement, values)}")
+    if is_read or not scope.may_have_request_fact(Fact.REQUEST_RELAYED):
+        scope.emit_line(f"lookup_result = {build_python_await_for_sql(statement, values)}")
     else:  # a lost write must not end a call that is already under way
-        scope.emit_line(f"lookup_result = await {_sql_call_code(statement, values)}")
+        scope.emit_line(f"lookup_result = await {_build_python_call_for_sql(statement, values)}")
     if is_read:
-        _emit_outputs(scope, call, outputs)
+        _emit_sql_result_assignments(scope, call, outputs)
     elif is_sqlops and call.name == "sql_query" and f"({outputs}=>" in scope.script_text:
         scope.emit_line(f"request.values.pop({sql_result_key(outputs)}, None)")
     # without rows, sqlops succeeds and the other modules fail
@@ -146,7 +146,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     return FALSE_LITERAL
 
 
-def _sql_call_code(statement: str, values: dict[str, str]) -> str:
+def _build_python_call_for_sql(statement: str, values: dict[str, str]) -> str:
     """Return the Python source of the `request.sql_query()` or `request.sql_execute()` call that
     runs an SQL statement. `values` maps each bound parameter to the Python source of its value.
     """
@@ -155,11 +155,11 @@ def _sql_call_code(statement: str, values: dict[str, str]) -> str:
     return f"request.{method}({', '.join(arguments)}, timeout={SQL_TIMEOUT_SECONDS})"
 
 
-def sql_query_code(statement: str, values: dict[str, str]) -> str:
+def build_python_await_for_sql(statement: str, values: dict[str, str]) -> str:
     """Return the Python source that runs an SQL statement and awaits its result. That code rejects
     the request with 500 if the statement fails at a limit that only sipherd has.
     """
-    return f"checked(request, await {_sql_call_code(statement, values)})"
+    return f"checked(request, await {_build_python_call_for_sql(statement, values)})"
 
 
 def _report_sql_differences(scope: TranslationScope, statement: str) -> None:
@@ -167,10 +167,10 @@ def _report_sql_differences(scope: TranslationScope, statement: str) -> None:
         scope.add_report_note(f"sipherd does not write the table {table[1]}")
     if _SQL_SESSION_STATE_PATTERN.search(statement):
         text = "successive statements do not share a database connection"
-        scope.add_report_note(text, SEVERITY_RECORDS)
+        scope.add_report_note(text, SEVERITY_RECORD_KEEPING)
     if _SQL_READ_PATTERN.match(statement) and _SQL_MAY_WRITE_PATTERN.search(statement):
         text = "a query is read-only here, so it fails if it, or a function that it calls, writes"
-        scope.add_report_note(text, SEVERITY_RECORDS)
+        scope.add_report_note(text, SEVERITY_RECORD_KEEPING)
 
 
 def _resolve_sql_variable(scope: TranslationScope, text: str) -> str:
@@ -201,7 +201,7 @@ def _resolve_sql_variable(scope: TranslationScope, text: str) -> str:
     return statement
 
 
-def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
+def _emit_sql_result_assignments(scope: TranslationScope, call: Call, outputs: str) -> None:
     """Emit code that copies an SQL result into the output variables named by the script's call.
 
     The generated policy holds the result in its variable `lookup_result`.
@@ -222,13 +222,13 @@ def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
     others = {}
     for at, target in enumerate(targets):
         if parse_variable(target).variable_class == "avp" and call.name != "sql_query_one":
-            emit_push_column(scope, target, at, keeps_empty=call.name == "sql_pvquery")
+            emit_push_sql_column_to_avp(scope, target, at, keeps_empty=call.name == "sql_pvquery")
         else:
             others[target] = PythonExpression(f"cell(lookup_result, 0, {at})", ANY_TYPE)
     emit_conditional_assignments(scope, PythonExpression("lookup_result.rows"), others)
 
 
-def emit_push_column(
+def emit_push_sql_column_to_avp(
     scope: TranslationScope, avp: str, column_index: int, keeps_empty: bool = False
 ) -> None:
     """Emit code that pushes one column of an SQL result onto an AVP, with the first row on top."""
@@ -270,7 +270,7 @@ def _parameterize_sql(scope: TranslationScope, text: str) -> tuple[str, dict[str
             inner = _VARIABLE_PLACEHOLDER_PATTERN.sub(
                 lambda at: _unescape_quoted_variable(scope, variables[at[1]]), inner
             )
-            code = translate_text(scope, inner).text
+            code = translate_interpolated_string(scope, inner).text
         column = re.search(r"([A-Za-z]\w*)\W*(?:\b(?i:like)\s*|[=<>]\s*)$", before)
         name = column[1].lower() if column else "value"
         while (
@@ -398,7 +398,7 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
     }
     tests = " AND ".join(f"{column} = :{name}" for name, column in columns.items())
     statement = f"SELECT {columns['username']} FROM {table} WHERE {tests} LIMIT 1"
-    has_row = PythonExpression(f"{sql_query_code(statement, values)}.rows", BOOL_TYPE)
+    has_row = PythonExpression(f"{build_python_await_for_sql(statement, values)}.rows", BOOL_TYPE)
     return logical_and(is_known, has_row)
 
 
@@ -413,14 +413,16 @@ def _emit_http_request(
     The generated policy stores the response in its variable `lookup_result`.
     """
     url = as_str(translate_argument(scope, call.arguments[0]))
-    if not re.fullmatch("https?://[!-~]+", constant_value(url) or ""):
+    if not re.fullmatch("https?://[!-~]+", str_literal_value(url) or ""):
         url = PythonExpression(f"http_url({url.text})", STR_TYPE)
     timeout = str(
         min(number_of(timeout) or MAX_POLICY_LOOKUP_SECONDS, MAX_POLICY_LOOKUP_SECONDS)
     )  # 0: no limit
     code = f"http_get({url.text}, timeout={timeout})"
     if body:
-        kind = translate_text(scope, content_type or "application/x-www-form-urlencoded").text
+        kind = translate_interpolated_string(
+            scope, content_type or "application/x-www-form-urlencoded"
+        ).text
         sent = as_str(translate_format_string(scope, body)).text
         code = f"http_post({url.text}, {sent}, timeout={timeout}, content_type={kind})"
     scope.constants["[lookups] answer_bytes"] = str(MAX_HTTP_RESPONSE_BYTES)

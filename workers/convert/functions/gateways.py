@@ -5,23 +5,23 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from workers.convert.functions.destinations import report_ack_ignores_destination
-from workers.convert.functions.shared_tables import build_table
+from workers.convert.functions.destinations import report_that_ack_ignores_destination
+from workers.convert.functions.shared_tables import declare_shared_table
 from workers.convert.language.arguments import (
-    CallTranslator,
+    ScriptFunctionTranslator,
     argument_text,
-    reject_call,
-    text_argument,
+    reject_script_function_call,
     translate_argument,
+    translate_argument_to_str,
 )
 from workers.convert.language.assignments import emit_lookup_with_outputs
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.scope import (
-    FAILURE_ROUTE_CONTEXT,
-    REQUEST_ROUTE_CONTEXT,
-    SCRIPT_DISPATCHES_BY_PRIORITY_KEY,
-    SCRIPT_DISPATCHES_BY_WEIGHT_KEY,
-    SCRIPT_USES_DISPATCHER_FILE_KEY,
+    ROUTING_PHASE_FAILURE,
+    ROUTING_PHASE_REQUEST,
+    SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY,
+    SCRIPT_PROPERTY_DISPATCHES_BY_WEIGHT,
+    SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
     TranslationScope,
 )
 from workers.convert.language.variables import (
@@ -54,7 +54,7 @@ _HASH_KEY_BY_ALGORITHM: Final = {
     "3": "$rU@$rd",
     "5": "$au",
 }
-_NEXT_GATEWAY_IN_URI_CODE: Final = {
+_URI_FAILOVER_CODE_BY_FUNCTION: Final = {
     "ds_next_domain": "next_gateway(request, in_uri=True)",
     "use_next_gw": "use_next_gateway(request)",
     "next_gw": "use_next_gateway(request, keeps_params=False)",
@@ -62,7 +62,7 @@ _NEXT_GATEWAY_IN_URI_CODE: Final = {
 _DS_SELECT_ALGORITHM_PATTERN: Final = re.compile(
     r"""ds_select_(?:dst|domain)\s*\([^,]+,\s*["']?([^"',)\s]+)"""
 )
-_BYPASSES_RELAY_TO_PATTERN: Final = re.compile(
+_UNCOUNTED_LOAD_FEATURES_PATTERN: Final = re.compile(
     r"force_send_socket|\$(?:fs|socket_out) *=[^=]|disable_6xx_block"
 )
 _MODULE_BY_FUNCTION_PREFIX: Final = {
@@ -73,20 +73,22 @@ _MODULE_BY_FUNCTION_PREFIX: Final = {
 }
 
 
-def _build_gateway_selection(
+def _build_gateway_selection_expression(
     scope: TranslationScope, call: Call, code: str, *facts: str
 ) -> PythonExpression:
     """Wrap `code`, a Python call that selects a gateway, as a boolean expression. Also tell the
     converter's flow analysis that a gateway and a next hop are set from here on.
     """
-    if scope.context not in (REQUEST_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT):
-        return reject_call(scope, call, "gateways are selected before the relay")
-    report_ack_ignores_destination(scope)
-    scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED, *facts)
+    if scope.routing_phase not in (ROUTING_PHASE_REQUEST, ROUTING_PHASE_FAILURE):
+        return reject_script_function_call(scope, call, "gateways are selected before the relay")
+    report_that_ack_ignores_destination(scope)
+    scope.add_request_facts(
+        Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED, *facts
+    )
     return PythonExpression(code, BOOL_TYPE)
 
 
-def _skip_argument(scope: TranslationScope, module: str) -> str:
+def _build_skip_argument(scope: TranslationScope, module: str) -> str:
     """Return the `skip=` argument of `select_gateways()` as Python code. Unresponsive gateways are
     skipped only if the Kamailio or OpenSIPS script has them pinged. Otherwise no gateway is
     skipped.
@@ -105,13 +107,13 @@ def _gateway_set_name(scope: TranslationScope, module: str, group: PythonExpress
     """Return Python code for the name of the gateway set that corresponds to a module's group
     ID.
     """
-    is_listed = module == "dispatcher" and SCRIPT_USES_DISPATCHER_FILE_KEY in scope.constants
+    is_listed = module == "dispatcher" and SCRIPT_PROPERTY_USES_DISPATCHER_FILE in scope.constants
     return concatenate([str_literal(f"{module}{'-' if is_listed else ':'}"), group]).text
 
 
 def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `ds_select_dst(1, 4)` and `ds_select_domain(1, 4)`."""
-    group = text_argument(scope, call)
+    group = translate_argument_to_str(scope, call)
     name, flags = _gateway_set_name(scope, "dispatcher", group), argument_text(scope, call, 2)
     has_failover = "f" in flags.lower() or number_of(scope.modparam("dispatcher.flags")) & 2
     limit = re.sub(r"\D", "", flags) or argument_text(scope, call, 4) if has_failover else "1"
@@ -120,41 +122,41 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
         name,
         f"limit={int(limit)}" if limit.isdigit() else "",
         "in_uri=True" if is_in_uri else "",
-        _algorithm_argument(scope, argument_text(scope, call, 1), name),
-        _skip_argument(scope, "dispatcher"),
+        _build_algorithm_argument(scope, argument_text(scope, call, 1), name),
+        _build_skip_argument(scope, "dispatcher"),
     ]
     for parameter, default in (("use_default", "0"), ("force_dst", "1")):
         if scope.modparam(f"dispatcher.{parameter}") not in ("", default):
             scope.add_report_note(f"{format_expression(call)}: {parameter} is not converted")
     code = f"select_gateways(request, {', '.join(filter(None, arguments))})"
-    selection = _build_gateway_selection(
+    selection = _build_gateway_selection_expression(
         scope, call, code, *[Fact.GATEWAY_IN_REQUEST_URI] * is_in_uri
     )
     count = 'len(request.values["gateways"]) + 1' if has_failover else "0"
-    outputs = _dispatcher_outputs(
+    outputs = _dispatcher_result_variables(
         scope, group, PythonExpression(count, INT_TYPE, ADDITION_PRECEDENCE)
     )
     return emit_lookup_with_outputs(scope, selection.text, outputs) if outputs else selection
 
 
-def _algorithm_argument(scope: TranslationScope, algorithm: str, set_name_code: str) -> str:
+def _build_algorithm_argument(scope: TranslationScope, algorithm: str, set_name_code: str) -> str:
     """Return Python code for the `select_gateways()` argument that implements a dispatcher
     algorithm. Return "" if none is needed, because the set's own order, priorities or weights
     select the gateway.
     """
     if algorithm == "4":
-        build_table(scope, "round_robin", 0, may_grow=False)
+        declare_shared_table(scope, "round_robin", 0, may_grow=False)
         return f"turn=next_turn(request, {set_name_code})"
     if algorithm == "8" or (algorithm == "9" and not scope.is_kamailio):
-        scope.constants[SCRIPT_DISPATCHES_BY_PRIORITY_KEY] = ""
+        scope.constants[SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY] = ""
         if set(_DS_SELECT_ALGORITHM_PATTERN.findall(scope.script_text)) - {algorithm, "4"}:
             text = (
                 "priorities now apply to all dispatcher sets, also to those with other algorithms"
             )
             scope.add_report_note(text)
     elif algorithm in ("9", "11"):
-        scope.constants[SCRIPT_DISPATCHES_BY_WEIGHT_KEY] = ""
-    is_from_table = SCRIPT_USES_DISPATCHER_FILE_KEY not in scope.constants
+        scope.constants[SCRIPT_PROPERTY_DISPATCHES_BY_WEIGHT] = ""
+    is_from_table = SCRIPT_PROPERTY_USES_DISPATCHER_FILE not in scope.constants
     if algorithm == "9" and scope.is_kamailio and is_from_table:
         text = "weights are relative here; in Kamailio, one gateway gets what is missing to 100"
         scope.add_report_note(text, SEVERITY_MINOR)
@@ -168,7 +170,7 @@ def _algorithm_argument(scope: TranslationScope, algorithm: str, set_name_code: 
     return key and f"key={as_str(translate_format_string(scope, key)).text}"
 
 
-def _dispatcher_outputs(
+def _dispatcher_result_variables(
     scope: TranslationScope, group: PythonExpression, count: PythonExpression
 ) -> dict[str, PythonExpression]:
     """Return the value for each script variable that the dispatcher module sets after a selection:
@@ -181,10 +183,12 @@ def _dispatcher_outputs(
         scope.modparam("dispatcher.cnt_avp"): count,
         f"$xavp({context}=>cnt)" if f"({context}=>" in scope.script_text else "": count,
     }
-    return {target: value for target, value in outputs.items() if _is_read(scope, target)}
+    return {
+        target: value for target, value in outputs.items() if _script_reads_variable(scope, target)
+    }
 
 
-def _is_read(scope: TranslationScope, variable: str) -> bool:
+def _script_reads_variable(scope: TranslationScope, variable: str) -> bool:
     return variable.startswith("$") and scope.is_variable_read(
         resolved_variable_name(scope, parse_variable(variable))
     )
@@ -194,15 +198,15 @@ def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `lb_start()` and `load_balance()`. Both select a gateway. If one was already
     selected for this request, `load_balance()` fails over to the next one instead.
     """
-    name = _gateway_set_name(scope, "load_balancer", text_argument(scope, call))
-    if _BYPASSES_RELAY_TO_PATTERN.search(scope.script_text):
+    name = _gateway_set_name(scope, "load_balancer", translate_argument_to_str(scope, call))
+    if _UNCOUNTED_LOAD_FEATURES_PATTERN.search(scope.script_text):
         text = "a call with a send socket or disable_6xx_block is not counted as load"
         scope.add_report_note(text)
-    continues = call.name != "lb_start" and scope.may_have_fact(Fact.GATEWAY_SELECTED)
-    options = (
-        f"resource={text_argument(scope, call, 1).text}, {_skip_argument(scope, 'load_balancer')}"
+    continues = call.name != "lb_start" and scope.may_have_request_fact(Fact.GATEWAY_SELECTED)
+    options = f"resource={translate_argument_to_str(scope, call, 1).text}, {_build_skip_argument(scope, 'load_balancer')}"
+    code = _build_gateway_selection_expression(
+        scope, call, f"select_gateways(request, {name}, {options})"
     )
-    code = _build_gateway_selection(scope, call, f"select_gateways(request, {name}, {options})")
     text = f'next_gateway(request) if request.values.get("resource") else {code.text}'
     return PythonExpression(text, BOOL_TYPE, TERNARY_PRECEDENCE) if continues else code
 
@@ -215,15 +219,21 @@ def _convert_do_routing(scope: TranslationScope, call: Call) -> PythonExpression
     elif not scope.modparam("drouting.default_group"):
         text = "do_routing() failed for a caller who is not in dr_groups; here group 0 applies"
         scope.add_report_note(text, SEVERITY_SECURITY)
-    code = f"do_routing(request, request.routes({group}), {_skip_argument(scope, 'drouting')})"
-    return _build_gateway_selection(scope, call, code, Fact.GATEWAY_IN_REQUEST_URI)
+    code = (
+        f"do_routing(request, request.routes({group}), {_build_skip_argument(scope, 'drouting')})"
+    )
+    return _build_gateway_selection_expression(scope, call, code, Fact.GATEWAY_IN_REQUEST_URI)
 
 
 def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate lcr's `load_gws(1)`, which leaves it to `next_gw()` to choose the first gateway."""
-    number = f"{text_argument(scope, call, 1).text}, " if argument_text(scope, call, 1) else ""
+    number = (
+        f"{translate_argument_to_str(scope, call, 1).text}, "
+        if argument_text(scope, call, 1)
+        else ""
+    )
     group = as_int(translate_argument(scope, call.arguments[0])).text
-    arguments = f"request.routes({number}group={group}), {_skip_argument(scope, 'lcr')}"
+    arguments = f"request.routes({number}group={group}), {_build_skip_argument(scope, 'lcr')}"
     scope.emit_line(f'request.values["gateways"] = request.select_gateways({arguments})')
     scope.return_code = PythonExpression('(1 if request.values["gateways"] else 2)', INT_TYPE)
     return TRUE_LITERAL
@@ -231,11 +241,11 @@ def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `ds_next_dst()` and similar."""
-    scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED)
-    if call.name not in _NEXT_GATEWAY_IN_URI_CODE:
+    scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED)
+    if call.name not in _URI_FAILOVER_CODE_BY_FUNCTION:
         return PythonExpression("next_gateway(request)", BOOL_TYPE)
-    scope.add_facts(Fact.GATEWAY_IN_REQUEST_URI)
-    return PythonExpression(_NEXT_GATEWAY_IN_URI_CODE[call.name], BOOL_TYPE)
+    scope.add_request_facts(Fact.GATEWAY_IN_REQUEST_URI)
+    return PythonExpression(_URI_FAILOVER_CODE_BY_FUNCTION[call.name], BOOL_TYPE)
 
 
 def _convert_mark_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -273,11 +283,11 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     ]
     if group not in ("", "-1"):
         arguments.append(_gateway_set_name(scope, module, translate_format_string(scope, group)))
-    elif module == "dispatcher" and SCRIPT_USES_DISPATCHER_FILE_KEY in scope.constants:
+    elif module == "dispatcher" and SCRIPT_PROPERTY_USES_DISPATCHER_FILE in scope.constants:
         if re.search(
             r"\b(?:load_balancer|drouting|lcr|uac_registrant)\.so|reg_db_url", scope.script_text
         ):
-            return reject_call(
+            return reject_script_function_call(
                 scope, call, "name each set in request.find_gateway()", SEVERITY_SECURITY
             )
     else:
@@ -292,7 +302,7 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     return PythonExpression(f"{code} is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
-HANDLERS: Final[dict[str, CallTranslator]] = {
+CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "dispatch": _convert_dispatch,
     "load_balance": _convert_load_balance,
     "do_routing": _convert_do_routing,

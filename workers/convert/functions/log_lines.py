@@ -11,7 +11,12 @@ from workers.convert.language.variables import (
     split_format_string,
     translate_format_part,
 )
-from workers.convert.output.code import TRUE_LITERAL, PythonExpression, constant_value, str_literal
+from workers.convert.output.code import (
+    TRUE_LITERAL,
+    PythonExpression,
+    str_literal,
+    str_literal_value,
+)
 from workers.convert.output.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION
 from workers.convert.script.grammar import Call, Variable
 
@@ -34,9 +39,11 @@ def convert_log(scope: TranslationScope, call: Call) -> PythonExpression:
     parts = [text.strip()] if call.name == "log" else split_format_string(text.strip())
     message = join_format_parts([_translate_log_part(scope, item) for item in parts])
     option = "" if level == "info" else f', level="{level}"'
-    if constant_value(message) is None:  # the log is rate-limited by its constant phrase
+    if str_literal_value(message) is None:  # the log is rate-limited by its constant phrase
         option += f", text={message.text}"
-        message = str_literal(f"xlog at {scope.line_locations[scope.statement_first_line]}")
+        message = str_literal(
+            f"xlog at {scope.source_location_by_line[scope.statement_first_line]}"
+        )
     scope.emit_line(f"request.log({message.text}{option})")
     return TRUE_LITERAL
 

@@ -9,25 +9,25 @@ from functools import lru_cache
 from typing import Final
 
 from workers.convert.language.arguments import (
-    CallTranslator,
+    ScriptFunctionTranslator,
     argument_text,
-    message_object_name,
-    reject_call,
-    text_argument,
+    reject_script_function_call,
+    request_or_reply_variable_name,
     translate_argument,
+    translate_argument_to_str,
 )
 from workers.convert.language.flow_state import Fact, methods_tested_by_condition
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
-    BRANCH_ROUTE_CONTEXT,
-    REPLY_ROUTE_CONTEXT,
-    REQUEST_ROUTE_CONTEXT,
-    SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
+    ROUTING_PHASE_BRANCH,
+    ROUTING_PHASE_REPLY,
+    ROUTING_PHASE_REQUEST,
+    SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE,
     TranslationScope,
 )
 from workers.convert.language.transformations import build_substitution
-from workers.convert.language.variable_reads import received_message_code
-from workers.convert.language.variables import ParsedVariable, translate_text
+from workers.convert.language.variable_reads import python_for_received_message
+from workers.convert.language.variables import ParsedVariable, translate_interpolated_string
 from workers.convert.output.code import (
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
@@ -40,12 +40,12 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
-    constant_value,
     logical_and,
     negate_expression,
     quote_python_string,
     regex_literal,
     str_literal,
+    str_literal_value,
 )
 from workers.convert.runtime.messages import display_name
 from workers.convert.runtime.values import python_regex
@@ -56,18 +56,18 @@ from workers.convert.tables.mappings import (
     split_words,
 )
 
-ADDED_HEADER_FACT_PREFIX: Final = "added header "  # the prefix of a fact; "*" stands for any name
-BODY_TESTED_FACT: Final = "the script has tested for a body"
+STATE_HEADER_ADDED_PREFIX: Final = "added header "  # the prefix of a fact; "*" stands for any name
+STATE_SCRIPT_TESTED_FOR_BODY: Final = "the script has tested for a body"
 _HEADERS_MANAGED_BY_SIPHERD: Final = split_words(
     "via route record-route from to call-id cseq max-forwards content-length max-breadth v f t i l"
 )
 # A rule for the lines of one header, such as `/^(Contact|m):.../`, without a further alternative.
-_HEADER_NAMES_IN_RULE_PATTERN: Final = re.compile(r".\^\(?([\w-]{2,}(?:\|\w)?)\)?:[^|]*$")
-_EMPTY_LITERAL: Final = '""'
+_SUBST_ON_ONE_HEADER_PATTERN: Final = re.compile(r".\^\(?([\w-]{2,}(?:\|\w)?)\)?:[^|]*$")
+_EMPTY_STRING_AS_PYTHON_CODE: Final = '""'
 _HEADER_MANAGED_BY_SIPHERD_NOTE: Final = "sipherd manages this header itself"
 
 
-def build_initial_request_test(scope: TranslationScope) -> PythonExpression:
+def build_out_of_dialog_condition(scope: TranslationScope) -> PythonExpression:
     """Return a Python expression for the generated policy that is true for a request outside a
     dialog.
     """
@@ -76,12 +76,12 @@ def build_initial_request_test(scope: TranslationScope) -> PythonExpression:
     return FALSE_LITERAL if scope.flow_state.in_dialog else TRUE_LITERAL
 
 
-def build_new_call_test(scope: TranslationScope) -> PythonExpression:
+def build_initial_invite_condition(scope: TranslationScope) -> PythonExpression:
     """Return a Python expression for the generated policy that is true for an initial INVITE."""
-    return logical_and(build_method_test(scope, {"INVITE"}), build_initial_request_test(scope))
+    return logical_and(build_method_test(scope, {"INVITE"}), build_out_of_dialog_condition(scope))
 
 
-def mark_script(scope: TranslationScope, key: str) -> None:
+def set_script_wide_flag(scope: TranslationScope, key: str) -> None:
     """Set the converter's flag `key`, which records a finding about the whole script rather than
     about one path through it. The flag is stored like a script variable, so
     `scope.is_variable_assigned(key)` tests it.
@@ -92,18 +92,18 @@ def mark_script(scope: TranslationScope, key: str) -> None:
 def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
     methods = methods_tested_by_condition(call, scope.defines)
     if methods is None:
-        return reject_call(scope, call, "the method name must be a constant")
+        return reject_script_function_call(scope, call, "the method name must be a constant")
     return build_method_test(scope, methods)
 
 
 def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.context == REPLY_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
         return PythonExpression("bool(reply.received.to_tag)", BOOL_TYPE)
-    return negate_expression(build_initial_request_test(scope))
+    return negate_expression(build_out_of_dialog_condition(scope))
 
 
 def _convert_is_first_hop(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.context == REPLY_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
         return PythonExpression("is_first_hop(request, reply)", BOOL_TYPE)
     return PythonExpression(
         'len(request.headers.get_all("Via", split=True)) == 1', BOOL_TYPE, COMPARISON_PRECEDENCE
@@ -141,18 +141,19 @@ def translate_header_lines(
     text = re.sub(r"\r?\n[ \t]+", " ", argument_text(scope, call)).strip()
     lines = [part.partition(":") for part in re.split(r"\r?\n", text)]
     if any(_is_header_managed_by_sipherd(name.strip()) for name, _, _ in lines):
-        return reject_call(scope, call, _HEADER_MANAGED_BY_SIPHERD_NOTE)
+        return reject_script_function_call(scope, call, _HEADER_MANAGED_BY_SIPHERD_NOTE)
     has_names = all(colon and re.fullmatch(r"[\w.-]+ *", name) for name, colon, _ in lines)
     has_line_end = argument_text(scope, call).endswith("\n")
     if "$" in text and not (has_names and (has_line_end or "$" not in text.split()[-1])):
-        return f"header_pairs({text_argument(scope, call).text})"  # a variable may hold lines
+        return f"header_pairs({translate_argument_to_str(scope, call).text})"  # a variable may hold lines
     if not has_names:
-        return reject_call(scope, call, "this is not a header line")
+        return reject_script_function_call(scope, call, "this is not a header line")
     if not has_line_end:
         reason = "this header has no CRLF, so the original joined it with the next line"
         scope.add_report_note(reason, SEVERITY_MINOR)
     return [
-        f'"{name.strip()}", {translate_text(scope, value.strip()).text}' for name, _, value in lines
+        f'"{name.strip()}", {translate_interpolated_string(scope, value.strip()).text}'
+        for name, _, value in lines
     ]
 
 
@@ -178,26 +179,26 @@ def _build_header_addition(
     OpenSIPS and Kamailio send `insert_hf()` lines first, then received, then `append_hf()` lines.
     `name` is "*" if it is only known at run time.
     """
-    message, name = message_object_name(scope), name.lower()
+    message, name = request_or_reply_variable_name(scope), name.lower()
     was_appended, was_inserted = (
         any(
-            scope.may_have_fact(f"{ADDED_HEADER_FACT_PREFIX}{item} by {verb}")
+            scope.may_have_request_fact(f"{STATE_HEADER_ADDED_PREFIX}{item} by {verb}")
             for item in ("*", name)
         )
         or (
             name == "*"
             and any(
                 item.endswith(verb)
-                for item in scope.flow_state.facts_with_prefix(ADDED_HEADER_FACT_PREFIX)
+                for item in scope.flow_state.facts_with_prefix(STATE_HEADER_ADDED_PREFIX)
             )
         )
         for verb in ("append_hf", "insert_hf")
     )
     if name == "*" or name in _removed_header_names(scope.script_text):
-        scope.add_facts(ADDED_HEADER_FACT_PREFIX + name)
+        scope.add_request_facts(STATE_HEADER_ADDED_PREFIX + name)
     inserted = _inserted_header_names(scope.script_text)
     if inserted and (name == "*" or inserted & {"*", name}):
-        scope.add_facts(f"{ADDED_HEADER_FACT_PREFIX}{name} by {function}")
+        scope.add_request_facts(f"{STATE_HEADER_ADDED_PREFIX}{name} by {function}")
     if function == "append_hf":
         return f"{message}.headers.append({value_code})"
     if not was_appended:
@@ -227,42 +228,45 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
     """Translate `remove_hf("Name")` and `remove_hf_re("^X-")`, which remove received headers but
     not those that the script has added.
     """
-    name, message = argument_text(scope, call), message_object_name(scope)
-    received = received_message_code(scope)
+    name, message = argument_text(scope, call), request_or_reply_variable_name(scope)
+    received = python_for_received_message(scope)
     kind = argument_text(scope, call, 1) or call.name.removeprefix("remove_hf").lstrip("_")
     if kind:  # "re" or "glob", or the flag "r" or "g" of OpenSIPS 2
         pattern = "^" + fnmatch.translate(name) if kind[0] == "g" else python_regex(name)
         if re.search(r"\$[\w(]", name) or any(
             re.search(pattern, header, re.I) for header in _HEADERS_MANAGED_BY_SIPHERD[:9]
         ):
-            return reject_call(scope, call, "remove each header by its name", SEVERITY_SECURITY)
+            return reject_script_function_call(
+                scope, call, "remove each header by its name", SEVERITY_SECURITY
+            )
         test = f"re.search({regex_literal(pattern)}, name, re.I)"
         names = f"[name for name in {received}.headers if {test}]"
         return PythonExpression(f"remove_received({message}, {received}, {names})", BOOL_TYPE)
     if name.lower() == "route" and message == "request":
-        scope.constants[SCRIPT_CHECKS_PRELOADED_ROUTE_KEY] = ""
-        if scope.may_have_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE):  # $du outlasts the header
+        scope.constants[SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE] = ""
+        if scope.may_have_request_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE):  # $du outlasts the header
             keep = 'request.values["destination"] = destination_uri(request)'
             scope.emit_guarded(PythonExpression("request.has_route", BOOL_TYPE), keep)
-            scope.add_facts(Fact.NEXT_HOP_SET)
+            scope.add_request_facts(Fact.NEXT_HOP_SET)
         scope.emit_line("request.remove_routes()")
-        scope.add_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
+        scope.add_request_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
         return PythonExpression(
             '"Route" in request.received.headers', BOOL_TYPE, COMPARISON_PRECEDENCE
         )
-    code = text_argument(scope, call).text
+    code = translate_argument_to_str(scope, call).text
     if re.fullmatch(r"[\w-]+:", name):
         scope.add_report_note("with the colon, only standard headers were removed", SEVERITY_MINOR)
         name, code = name[:-1], quote_python_string(name[:-1])
     if _is_header_managed_by_sipherd(name):
-        return reject_call(scope, call, _HEADER_MANAGED_BY_SIPHERD_NOTE)
+        return reject_script_function_call(scope, call, _HEADER_MANAGED_BY_SIPHERD_NOTE)
     if not re.fullmatch(r"[\w.-]+|.*\$.*", name):
         scope.add_report_note(f"{name} is not a header name, so nothing is removed", SEVERITY_MINOR)
         return FALSE_LITERAL
     is_added = name.lower() not in _removed_header_names(scope.script_text) or any(
-        scope.may_have_fact(ADDED_HEADER_FACT_PREFIX + item) for item in ("*", name.lower())
+        scope.may_have_request_fact(STATE_HEADER_ADDED_PREFIX + item)
+        for item in ("*", name.lower())
     )
-    if is_added or call is not scope.call_with_ignored_result:
+    if is_added or call is not scope.current_call_if_result_unused:
         return PythonExpression(f"remove_received({message}, {received}, [{code}])", BOOL_TYPE)
     scope.emit_line(f"del {message}.headers[{code}]")
     return TRUE_LITERAL
@@ -271,10 +275,10 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
 def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `add_diversion("user-busy")`; the URI defaults to the original Request-URI."""
     reason, uri = argument_text(scope, call), argument_text(scope, call, 1) or "$ou"
-    value = translate_text(scope, f"<{uri}>;reason={reason}")
+    value = translate_interpolated_string(scope, f"<{uri}>;reason={reason}")
     scope.emit_line(f'request.headers.add("Diversion", {value.text})')
     if "diversion" in _removed_header_names(scope.script_text):
-        scope.add_facts(f"{ADDED_HEADER_FACT_PREFIX}diversion")
+        scope.add_request_facts(f"{STATE_HEADER_ADDED_PREFIX}diversion")
     return TRUE_LITERAL
 
 
@@ -285,59 +289,63 @@ def _emit_from_to_change(
     scope: TranslationScope, header: str, arguments: list[str], test: PythonExpression
 ) -> None:
     """Emit a `change_from()` or `change_to()` call for initial requests that pass `test`."""
-    if scope.context == REPLY_ROUTE_CONTEXT or scope.flow_state.in_dialog:
+    if scope.routing_phase == ROUTING_PHASE_REPLY or scope.flow_state.in_dialog:
         text = f"{header.title()} is not changed here; sipherd keeps the initial request's change"
         scope.add_report_note(text, SEVERITY_MINOR)
         return
-    report_change_to_all_branches(scope, header.title())
-    test = logical_and(build_initial_request_test(scope), test)
+    warn_if_change_affects_all_branches(scope, header.title())
+    test = logical_and(build_out_of_dialog_condition(scope), test)
     scope.emit_guarded(test, f"request.change_{header}({', '.join(arguments)})")
 
 
-def report_change_to_all_branches(scope: TranslationScope, part: str) -> None:
+def warn_if_change_affects_all_branches(scope: TranslationScope, part: str) -> None:
     """Report that a branch route changes a part of the request that parallel branches share."""
-    if scope.context == BRANCH_ROUTE_CONTEXT and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
+    if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_have_request_fact(
+        Fact.MULTIPLE_BRANCHES
+    ):
         scope.add_report_note(f"parallel branches all get the {part} of the last one")
 
 
-def _display_name_code(code: PythonExpression) -> str:
-    constant = constant_value(as_str(code))
+def _build_python_for_display_name(code: PythonExpression) -> str:
+    constant = str_literal_value(as_str(code))
     if constant is None:
         return f"display_name({as_str(code).text})"
     return str_literal(display_name(constant)).text
 
 
-def _convert_replace_address(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_uac_replace_from_or_to(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `uac_replace_from(name, uri)` and `uac_replace_to(name, uri)`. An empty name
     removes the display name; an empty URI leaves the URI unchanged. In the request route, later
     calls of the function have no effect once one has changed the URI.
     """
     arguments, last, header = [], len(call.arguments) - 1, call.name.rpartition("_")[2]
     if last and call.arguments[0] is not OMITTED_ARGUMENT:
-        arguments.append(f"name={_display_name_code(translate_argument(scope, call.arguments[0]))}")
+        arguments.append(
+            f"name={_build_python_for_display_name(translate_argument(scope, call.arguments[0]))}"
+        )
     if uri := argument_text(scope, call, last):
         arguments.append(
-            f"uri={text_argument(scope, call, last).text}{' or None' * (uri[0] == '$')}"
+            f"uri={translate_argument_to_str(scope, call, last).text}{' or None' * (uri[0] == '$')}"
         )
-    is_first, is_once_only = TRUE_LITERAL, scope.context == REQUEST_ROUTE_CONTEXT
-    if is_once_only and scope.may_have_fact(call.name):
+    is_first, is_once_only = TRUE_LITERAL, scope.routing_phase == ROUTING_PHASE_REQUEST
+    if is_once_only and scope.may_have_request_fact(call.name):
         is_first = negate_expression(scope.read_variable(call.name))
     _emit_from_to_change(scope, header, arguments, is_first)
     if is_once_only and uri:
         scope.write_variable(call.name, TRUE_LITERAL)
-        scope.add_facts(call.name)
+        scope.add_request_facts(call.name)
     return TRUE_LITERAL
 
 
-def _assign_from_to_variable(
+def _convert_from_or_to_header_assignment(
     scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     part = {"n": "name", "u": "uri", "U": "user", "d": "host"}[variable.variable_class[1]]
-    value = _display_name_code(code) if part == "name" else as_str(code).text
+    value = _build_python_for_display_name(code) if part == "name" else as_str(code).text
     header = "from" if variable.variable_class[0] == "f" else "to"
     if part in ("user", "host"):
         part, value = "uri", f"with_uri_part(request.{header}_uri, {part}={value})"
-    elif part == "uri" and constant_value(as_str(code)) is None:
+    elif part == "uri" and str_literal_value(as_str(code)) is None:
         value += " or None"
     _emit_from_to_change(scope, header, [f"{part}={value}"], TRUE_LITERAL)
 
@@ -349,9 +357,12 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `has_body("application/sdp")` and similar tests. They also search the parts of a
     multipart body, except for Kamailio's `has_body()`.
     """
-    message, content_type = message_object_name(scope), argument_text(scope, call).lower()
-    received = received_message_code(scope)
-    scope.add_facts(BODY_TESTED_FACT)
+    message, content_type = (
+        request_or_reply_variable_name(scope),
+        argument_text(scope, call).lower(),
+    )
+    received = python_for_received_message(scope)
+    scope.add_request_facts(STATE_SCRIPT_TESTED_FOR_BODY)
     searches_parts = call.name != "has_body" or not scope.is_kamailio
     if call.name == "sdp_content" or (content_type == "application/sdp" and searches_parts):
         return PythonExpression(f"bool({message}.sdp)", BOOL_TYPE)
@@ -359,7 +370,7 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
     if not content_type:
         return has_body
     if not re.fullmatch(r"[\w/+.-]+", content_type):
-        return reject_call(scope, call, "the content type must be a constant")
+        return reject_script_function_call(scope, call, "the content type must be a constant")
     default = "" if searches_parts else "application/sdp"  # as Kamailio assumes
     header = f'{received}.headers.get("Content-Type", "{default}")'
     text = f'{header}.lower().startswith("{content_type}")'
@@ -373,10 +384,13 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_set_body(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `set_body("text", "text/plain")` and `remove_body()`."""
-    arguments = [text_argument(scope, call, at).text for at in range(2 * (call.name == "set_body"))]
-    report_change_to_all_branches(scope, "body")
+    arguments = [
+        translate_argument_to_str(scope, call, at).text
+        for at in range(2 * (call.name == "set_body"))
+    ]
+    warn_if_change_affects_all_branches(scope, "body")
     scope.emit_line(
-        f"{message_object_name(scope)}.replace_body({', '.join(arguments or [_EMPTY_LITERAL])})"
+        f"{request_or_reply_variable_name(scope)}.replace_body({', '.join(arguments or [_EMPTY_STRING_AS_PYTHON_CODE])})"
     )
     return TRUE_LITERAL
 
@@ -390,13 +404,13 @@ def _convert_substitute(scope: TranslationScope, call: Call) -> PythonExpression
     if call.name.startswith("replace"):  # the replacement is plain text
         text = re.sub(r"[\\$]" if scope.is_kamailio else r"\\", r"\\\g<0>", texts[1])
         rule = f"\0{texts[0]}\0{text}\0i{'g' * call.name.endswith('all')}"
-    target, names = message_object_name(scope), _HEADER_NAMES_IN_RULE_PATTERN.match(rule)
+    target, names = request_or_reply_variable_name(scope), _SUBST_ON_ONE_HEADER_PATTERN.match(rule)
     if call.name == "subst_hf":
         function, headers = "substitute_header", texts[:1]
         target += f", {quote_python_string(texts[0])}, {quote_python_string([*texts, 'a'][2])}"
     elif "body" in call.name or re.match(r".\^[a-z]=[^|]*$", rule):
         function, headers = "substitute_body", []
-        report_change_to_all_branches(scope, "body")
+        warn_if_change_affects_all_branches(scope, "body")
     else:
         function, headers = "substitute_lines", names[1].split("|") if names else ["Via"]
         target += f", {quote_python_string(headers[0])}"
@@ -405,11 +419,13 @@ def _convert_substitute(scope: TranslationScope, call: Call) -> PythonExpression
     if not is_limited or not (
         code := build_substitution(scope, PythonExpression(target, STR_TYPE), rule)
     ):
-        return reject_call(scope, call, "edit the message in Python: request.headers, request.sdp")
+        return reject_script_function_call(
+            scope, call, "edit the message in Python: request.headers, request.sdp"
+        )
     return PythonExpression(function + code.text.removeprefix("substitute"), BOOL_TYPE)
 
 
-HANDLERS: Final[dict[str, CallTranslator]] = {
+CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "is_method": _convert_is_method,
     "has_totag": _convert_has_totag,
     "is_first_hop": _convert_is_first_hop,
@@ -417,11 +433,11 @@ HANDLERS: Final[dict[str, CallTranslator]] = {
     "add_header": _convert_add_header,
     "remove_header": _convert_remove_header,
     "add_diversion": _convert_add_diversion,
-    "replace_address": _convert_replace_address,
+    "replace_address": _convert_uac_replace_from_or_to,
     "has_body": _convert_has_body,
     "set_body": _convert_set_body,
     "substitute": _convert_substitute,
 }
-VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = dict.fromkeys(
-    ("fu", "fn", "fU", "fd", "tu", "tn", "tU", "td"), _assign_from_to_variable
+ASSIGNMENT_TRANSLATORS_BY_VARIABLE: Final[dict[str, Callable[..., None]]] = dict.fromkeys(
+    ("fu", "fn", "fU", "fd", "tu", "tn", "tU", "td"), _convert_from_or_to_header_assignment
 )

@@ -6,8 +6,11 @@ from __future__ import annotations
 
 import re
 
-from workers.convert.functions.external_lookups import emit_push_column, sql_query_code
-from workers.convert.language.arguments import argument_text, text_argument
+from workers.convert.functions.external_lookups import (
+    build_python_await_for_sql,
+    emit_push_sql_column_to_avp,
+)
+from workers.convert.language.arguments import argument_text, translate_argument_to_str
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.variables import (
     parse_variable,
@@ -32,9 +35,9 @@ def realm_argument(scope: TranslationScope, call: Call) -> PythonExpression:
     domain. The exception is a REGISTER challenged with 401, for which it means the To domain.
     """
     if argument_text(scope, call):
-        return text_argument(scope, call)
+        return translate_argument_to_str(scope, call)
     to_domain, from_domain = (as_str(translate_variable(scope, name)) for name in ("$td", "$fd"))
-    methods = scope.flow_state.methods
+    methods = scope.flow_state.possible_sip_methods
     if "proxy" in call.name or "REGISTER" not in methods:
         return from_domain
     either = f'{to_domain.text} if request.method == "REGISTER" else {from_domain.text}'
@@ -82,7 +85,7 @@ def _password_from_modparams(scope: TranslationScope, call: Call) -> str:
     )
 
 
-def _load_credentials_columns(scope: TranslationScope) -> dict[str, str]:
+def _credential_column_by_avp(scope: TranslationScope) -> dict[str, str]:
     """Return the database column of each AVP that auth_db's `load_credentials` sets and the script
     reads.
     """
@@ -101,7 +104,7 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     same query.
     """
     is_plain = scope.is_modparam_enabled("auth_db.calculate_ha1")
-    loaded = _load_credentials_columns(scope)
+    loaded = _credential_column_by_avp(scope)
     secret, user, domain = (
         (scope.modparam(f"auth_db.{name}_column") or default)
         for name, default in (("password", "ha1"), ("user", "username"), ("domain", "domain"))
@@ -121,9 +124,9 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     if scope.is_modparam_enabled("auth_db.use_domain"):
         statement += f" AND {domain} = :realm"
         values["realm"] = realm_argument(scope, call).text
-    scope.emit_line(f"lookup_result = {sql_query_code(f'{statement} LIMIT 1', values)}")
+    scope.emit_line(f"lookup_result = {build_python_await_for_sql(f'{statement} LIMIT 1', values)}")
     for at, avp in enumerate(loaded, 1):
-        emit_push_column(scope, avp, at)
+        emit_push_sql_column_to_avp(scope, avp, at)
     return _build_password_code(
         PythonExpression("cell(lookup_result, 0, 0)", ANY_TYPE), not is_plain
     )

@@ -9,30 +9,30 @@ from typing import Final
 from proxy.features.uac.policy_requests import CALL_CONTROL_METHODS
 from workers.convert.functions.access import report_ignored_auth_failure
 from workers.convert.functions.destinations import (
-    TARGET_UNCHANGED_FACT,
+    NO_NEW_TARGET_SINCE_RELAY_FACT,
     emit_relay_option,
-    report_ack_ignores_destination,
+    report_that_ack_ignores_destination,
 )
 from workers.convert.functions.dialogs import emit_cdr_fields
-from workers.convert.functions.media import emit_late_offer_anchoring
-from workers.convert.functions.messages import build_initial_request_test
+from workers.convert.functions.media import emit_anchor_media_for_late_offer
+from workers.convert.functions.messages import build_out_of_dialog_condition
 from workers.convert.language.arguments import (
-    CallTranslator,
+    ScriptFunctionTranslator,
     argument_text,
-    reject_call,
+    reject_script_function_call,
     translate_argument,
 )
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.matching import build_status_test
 from workers.convert.language.scope import (
-    BRANCH_ROUTE_CONTEXT,
     DEFAULT_ONREPLY_ROUTE_KEY,
-    FAILURE_ROUTE_CONTEXT,
-    REPLY_ROUTE_CONTEXT,
-    REQUEST_ROUTE_CONTEXT,
-    ROUTE_HAS_OTHER_EFFECT,
-    ROUTE_ONLY_SETS_FLAGS,
-    SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
+    ROUTING_PHASE_BRANCH,
+    ROUTING_PHASE_FAILURE,
+    ROUTING_PHASE_REPLY,
+    ROUTING_PHASE_REQUEST,
+    SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE,
+    SIDE_EFFECT_OTHER,
+    SIDE_EFFECT_SETS_FLAG,
     TranslationScope,
 )
 from workers.convert.language.variables import (
@@ -54,7 +54,7 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
-    constant_number,
+    int_literal_value,
     logical_and,
     negate_expression,
 )
@@ -63,17 +63,17 @@ from workers.convert.script.grammar import Call, IfStatement, format_expression
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
 _DIALOG_CREATING_METHODS: Final = {"INVITE", "SUBSCRIBE"}
-_FAILURE_RESULT_EXPR: Final = 'request.values["failure"]'
-_FAILURE_STATUS_EXPR: Final = "failure_status(request)"
-_NO_RESPONSE_REASON: Final = "there is no response at this point"
+_CODE_FOR_FAILED_RELAY_RESULT: Final = 'request.values["failure"]'
+_CODE_FOR_FAILED_RELAY_STATUS: Final = "failure_status(request)"
+_NO_RESPONSE_REPORT_TEXT: Final = "there is no response at this point"
 # The key in `request.values` that holds the armed route of each type.
-_REQUEST_VALUES_KEY_BY_ROUTE_TYPE: Final = {
+_ARMED_ROUTE_KEY_BY_ROUTE_TYPE: Final = {
     "failure_route": "on_failure",
     "branch_route": "on_branch",
     "onreply_route": "on_reply",
 }
 _ROUTE_TYPE_BY_T_ON_FUNCTION: Final = {
-    f"t_{name}": kind for kind, name in _REQUEST_VALUES_KEY_BY_ROUTE_TYPE.items()
+    f"t_{name}": kind for kind, name in _ARMED_ROUTE_KEY_BY_ROUTE_TYPE.items()
 }
 _RELAY_FLAGS_PATTERN: Final = re.compile(r"0x[0-9a-fA-F]+|[0-9]|(?:(?:no|pass|allow)-[\w-]+,? ?)*")
 # flags that only suppress the original's own 100 and 477 responses, or pass on a Reason header
@@ -84,7 +84,7 @@ _NEXT_HOP_ADDRESS_PATTERN: Final = re.compile(
     r"(?:sip:)?(?:(udp|tcp|tls|ws|wss):)?(\[[^\]]+\]|[^:;\[\]]+)(?::(\d+|\$[^:;]+))?"
 )
 # AVPs that module parameters name, and that t_relay() reads; their values are seconds
-RELAY_OPTION_BY_TIMEOUT_MODPARAM: Final = {
+RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM: Final = {
     "tm.fr_inv_timer_avp": "timeout",
     "tm.fr_timer_avp": "response_timeout",
     "dialog.timeout_avp": "",
@@ -93,14 +93,16 @@ RELAY_OPTION_BY_TIMEOUT_MODPARAM: Final = {
 
 def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_relay()`, using the destination that the preceding statements have set."""
-    if scope.context in (REPLY_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT):
-        return reject_call(scope, call, f"a {scope.context} route cannot relay")
-    if call.name == "forward" and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
+    if scope.routing_phase in (ROUTING_PHASE_REPLY, ROUTING_PHASE_BRANCH):
+        return reject_script_function_call(
+            scope, call, f"a {scope.routing_phase} route cannot relay"
+        )
+    if call.name == "forward" and scope.may_have_request_fact(Fact.MULTIPLE_BRANCHES):
         scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
     next_hop = _translate_address_argument(scope, call)
     if next_hop is None:
-        return reject_call(scope, call, "pass the address as relay(next_hop=)")
-    is_allowed = _build_second_relay_test(scope)
+        return reject_script_function_call(scope, call, "pass the address as relay(next_hop=)")
+    is_allowed = _build_can_relay_again_condition(scope)
     if is_allowed == FALSE_LITERAL:
         scope.skip_statement("Kamailio does not relay again to an unchanged destination")
         return FALSE_LITERAL
@@ -108,16 +110,19 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     _emit_preloaded_route_removal(scope)
     _emit_timeout_avps(scope)
     emit_cdr_fields(scope)
-    emit_late_offer_anchoring(scope)
+    emit_anchor_media_for_late_offer(scope)
     armed = {
-        kind: _record_armed_route_states(scope, kind) for kind in _REQUEST_VALUES_KEY_BY_ROUTE_TYPE
+        kind: _record_entry_state_of_t_on_routes(scope, kind)
+        for kind in _ARMED_ROUTE_KEY_BY_ROUTE_TYPE
     }
     _report_t_relay_differences(scope, armed["failure_route"])
     _report_missing_route_headers(scope)
-    if call.name == "forward" and (any(armed.values()) or scope.context == FAILURE_ROUTE_CONTEXT):
+    if call.name == "forward" and (
+        any(armed.values()) or scope.routing_phase == ROUTING_PHASE_FAILURE
+    ):
         scope.add_report_note("forward() was stateless, but here it acts like t_relay()")
     code = _build_relay_call(scope, armed["failure_route"] or armed["branch_route"], next_hop)
-    if scope.context == FAILURE_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_FAILURE:
         is_allowed = PythonExpression(code, BOOL_TYPE)
     else:
         if is_allowed != TRUE_LITERAL:  # the relay changes what the test reads
@@ -125,16 +130,16 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
             is_allowed = PythonExpression("result", BOOL_TYPE)
         scope.emit_guarded(is_allowed, code)
         scope.write_variable("relayed", TRUE_LITERAL)
-    is_awaited = armed["failure_route"] or scope.may_have_fact(Fact.GATEWAY_SELECTED)
-    scope.add_facts(
+    is_awaited = armed["failure_route"] or scope.may_have_request_fact(Fact.GATEWAY_SELECTED)
+    scope.add_request_facts(
         Fact.REQUEST_RELAYED,
-        TARGET_UNCHANGED_FACT,
+        NO_NEW_TARGET_SINCE_RELAY_FACT,
         *[Fact.RELAY_RESULT_AWAITED] * is_awaited,
         removed=[
             Fact.NOT_YET_REPLIED_OR_RELAYED,
             Fact.URI_OR_NEXT_HOP_CHANGED,
             Fact.MULTIPLE_BRANCHES,
-            *_routes_disarmed_by_relay(scope),
+            *_t_on_routes_cleared_by_relay(scope),
         ],
     )
     return is_allowed
@@ -146,14 +151,16 @@ def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) 
     gateway.
     """
     option = next_hop and f", next_hop={next_hop}"
-    if scope.context == FAILURE_ROUTE_CONTEXT:
-        may_repeat = scope.is_kamailio and scope.may_have_fact(TARGET_UNCHANGED_FACT)
+    if scope.routing_phase == ROUTING_PHASE_FAILURE:
+        may_repeat = scope.is_kamailio and scope.may_have_request_fact(
+            NO_NEW_TARGET_SINCE_RELAY_FACT
+        )
         return f"await relay_with_routes(request{option}{', needs_new_target=True' * may_repeat})"
     if has_routes:
         return f"await relay_with_routes(request{option})"
-    if scope.may_have_fact(Fact.GATEWAY_SELECTED):
+    if scope.may_have_request_fact(Fact.GATEWAY_SELECTED):
         return f"await relay(request{option})"
-    has_options = scope.may_have_fact(Fact.NEXT_HOP_SET) or default_relay_options(scope)
+    has_options = scope.may_have_request_fact(Fact.NEXT_HOP_SET) or default_relay_options(scope)
     return f"relay(request{option})" if has_options else f"request.relay({option[2:]})"
 
 
@@ -163,17 +170,17 @@ def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
 
     If the script never checks for preloaded routes, the policy rejects such requests instead.
     """
-    if SCRIPT_CHECKS_PRELOADED_ROUTE_KEY in scope.constants and scope.may_have_fact(
+    if SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE in scope.constants and scope.may_have_request_fact(
         Fact.PRELOADED_ROUTE_UNCHECKED
     ):
-        test = build_initial_request_test(scope)
+        test = build_out_of_dialog_condition(scope)
         if scope.is_variable_assigned("follows_route"):
             test = logical_and(test, negate_expression(scope.read_variable("follows_route")))
         scope.emit_guarded(test, "request.remove_routes()")
-        scope.add_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
+        scope.add_request_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
 
 
-def _build_second_relay_test(scope: TranslationScope) -> PythonExpression:
+def _build_can_relay_again_condition(scope: TranslationScope) -> PythonExpression:
     """Return the condition under which a `t_relay()` in Kamailio's request route succeeds, given
     that an earlier statement may already have relayed the request.
 
@@ -181,7 +188,7 @@ def _build_second_relay_test(scope: TranslationScope) -> PythonExpression:
     """
     with_fact = scope.flow_state.request_types_with_fact
     relayed, changed = with_fact(Fact.REQUEST_RELAYED), with_fact(Fact.URI_OR_NEXT_HOP_CHANGED)
-    if not scope.is_kamailio or scope.context == FAILURE_ROUTE_CONTEXT or not relayed:
+    if not scope.is_kamailio or scope.routing_phase == ROUTING_PHASE_FAILURE or not relayed:
         return TRUE_LITERAL
     if with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):  # this is the first relay on some paths
         if changed & relayed:
@@ -198,7 +205,7 @@ def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool
     The differences depend on what the script has done to the request before the relay.
     """
     path = scope.flow_state
-    if scope.context == REQUEST_ROUTE_CONTEXT and path.reachable_request_types_mask & ~(
+    if scope.routing_phase == ROUTING_PHASE_REQUEST and path.reachable_request_types_mask & ~(
         path.request_types_with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
         | path.request_types_with_fact(Fact.REQUEST_RELAYED)
     ):
@@ -206,8 +213,8 @@ def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool
     reply_routes = (*path.facts_with_prefix("onreply_route["), DEFAULT_ONREPLY_ROUTE_KEY)
     for key in reply_routes if has_failure_route else ():
         route = scope.previous_pass_route_summaries.get(key)
-        acts = route and route.side_effect_kinds & {ROUTE_ONLY_SETS_FLAGS, ROUTE_HAS_OTHER_EFFECT}
-        if acts and not all(map(_ignores_failure_responses, route.nodes)):
+        acts = route and route.side_effect_kinds & {SIDE_EFFECT_SETS_FLAG, SIDE_EFFECT_OTHER}
+        if acts and not all(map(_ignores_failure_responses, route.code_nodes)):
             text = f"{key} runs only for forwarded responses, so not before the failure_route"
             scope.add_report_note(text)
 
@@ -238,11 +245,13 @@ def _report_missing_route_headers(scope: TranslationScope) -> None:
 
     def unrouted_methods(fact: Fact) -> set[str]:
         kinds = -1 if fact in later_facts else path.request_types_with_fact(fact)
-        return path.restricted_to(unrouted & kinds).methods
+        return path.restricted_to_request_types(unrouted & kinds).possible_sip_methods
 
-    nat_fixed = path.restricted_to(path.request_types_with_fact(Fact.NAT_CONTACT_FIXED))
+    nat_fixed = path.restricted_to_request_types(
+        path.request_types_with_fact(Fact.NAT_CONTACT_FIXED)
+    )
     without_path = nat_fixed.request_types_with_fact(Fact.PATH_HEADER_NOT_ADDED)
-    if "REGISTER" in path.restricted_to(without_path).methods:
+    if "REGISTER" in path.restricted_to_request_types(without_path).possible_sip_methods:
         scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
     fixed_methods = unrouted_methods(Fact.NAT_CONTACT_FIXED) & _DIALOG_CREATING_METHODS
     if methods := " and ".join(sorted(fixed_methods)):
@@ -251,7 +260,10 @@ def _report_missing_route_headers(scope: TranslationScope) -> None:
         text = "sipherd adds Record-Route to every call that it tracks or anchors"
         scope.add_report_note(text, SEVERITY_MINOR)
     # topoh and topos leave REGISTER and PUBLISH as they are
-    if path.restricted_to(unrouted).methods - {"REGISTER", "PUBLISH"} and scope.hides_topology:
+    if (
+        path.restricted_to_request_types(unrouted).possible_sip_methods - {"REGISTER", "PUBLISH"}
+        and scope.hides_topology
+    ):
         scope.add_report_note(
             "the original also hides the topology of requests that it does not record-route:"
             " call request.hide_topology() for them"
@@ -293,12 +305,12 @@ def _translate_address_argument(scope: TranslationScope, call: Call) -> str | No
     if not transport and scope.is_kamailio and call.name in ("t_relay", "forward"):
         transport = "$pr"  # these two use the transport on which the request arrived
     hop = f"sip:{match[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
-    report_ack_ignores_destination(scope)
+    report_that_ack_ignores_destination(scope)
     return as_str(translate_format_string(scope, hop)).text
 
 
 def _emit_timeout_avps(scope: TranslationScope) -> None:
-    for parameter, option in RELAY_OPTION_BY_TIMEOUT_MODPARAM.items():
+    for parameter, option in RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM.items():
         avp = scope.modparam(parameter)
         avp = avp if avp.startswith("$") else avp and f"$avp({avp})"
         if not avp or not (option or scope.flow_state.is_reachable_by_initial_invite):
@@ -312,7 +324,7 @@ def _emit_timeout_avps(scope: TranslationScope) -> None:
             scope.emit_line(f"set_dialog_timeout(request, {seconds})")
 
 
-def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
+def _t_on_routes_cleared_by_relay(scope: TranslationScope) -> list[str]:
     """Return the keys of the routes set by `t_on_failure()` or `t_on_branch()` that must be set
     again after a `t_relay()`, because the relay clears them.
 
@@ -322,7 +334,7 @@ def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
     return [key for kind in kinds for key in scope.flow_state.facts_with_prefix(kind)]
 
 
-def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
+def _record_entry_state_of_t_on_routes(scope: TranslationScope, kind: str) -> bool:
     """Record the request's state at this relay as an entry state of each route that a `t_on_*()`
     function has set, for use when that route is translated.
 
@@ -333,17 +345,17 @@ def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
         Fact.NOT_YET_REPLIED_OR_RELAYED,
         Fact.RELAY_RESULT_AWAITED,
         Fact.URI_OR_NEXT_HOP_CHANGED,
-        *_routes_disarmed_by_relay(scope),
+        *_t_on_routes_cleared_by_relay(scope),
         *[Fact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
     ]
     if kind == "failure_route" and not scope.is_kamailio:
         removed.append(Fact.GATEWAY_IN_REQUEST_URI)
     has_effect = False
-    added = [Fact.REQUEST_RELAYED, TARGET_UNCHANGED_FACT] * (kind == "failure_route")
+    added = [Fact.REQUEST_RELAYED, NO_NEW_TARGET_SINCE_RELAY_FACT] * (kind == "failure_route")
     state = scope.flow_state.with_facts(added, removed)
     for key in scope.flow_state.facts_with_prefix(f"{kind}["):
         armed_for = scope.flow_state.request_types_with_fact(key)
-        scope.record_route_entry(key, state.restricted_to(armed_for))
+        scope.store_state_at_route_call(key, state.restricted_to_request_types(armed_for))
         has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
     return has_effect
 
@@ -351,12 +363,14 @@ def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
 def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_on_failure("X")`, `t_on_branch("X")` and `t_on_reply("X")`."""
     kind, name = _ROUTE_TYPE_BY_T_ON_FUNCTION[call.name], argument_text(scope, call)
-    key = _REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]
-    if "$" in name or scope.context == REPLY_ROUTE_CONTEXT:
-        return reject_call(scope, call, f'assign the function to request.values["{key}"]')
+    key = _ARMED_ROUTE_KEY_BY_ROUTE_TYPE[kind]
+    if "$" in name or scope.routing_phase == ROUTING_PHASE_REPLY:
+        return reject_script_function_call(
+            scope, call, f'assign the function to request.values["{key}"]'
+        )
     is_defined = bool(name) and (kind, name) in scope.route_blocks
     replaced = scope.flow_state.facts_with_prefix(f"{kind}[")
-    scope.add_facts(*[f"{kind}[{name}]"] * is_defined, removed=replaced)
+    scope.add_request_facts(*[f"{kind}[{name}]"] * is_defined, removed=replaced)
     if is_defined and scope.route_has_effect(kind, name):
         scope.get_variable_usage(key).value_types.add(kind)
         value = scope.function_name_by_route[kind, name]
@@ -364,13 +378,14 @@ def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression
         value = "None"
     else:
         return scope.skip_statement(f"{kind}[{name}] does nothing that sipherd needs")
-    if scope.context == BRANCH_ROUTE_CONTEXT:
-        if scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
+    if scope.routing_phase == ROUTING_PHASE_BRANCH:
+        if scope.may_have_request_fact(Fact.MULTIPLE_BRANCHES):
             scope.add_report_note(f"parallel branches all get the {kind} of the last one")
         if replaced and kind == "onreply_route" and not scope.is_kamailio:
             scope.add_report_note(f"this replaces {replaced[0]}, whereas OpenSIPS runs both")
-    elif not scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED) and (
-        scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.REQUEST_RELAYED)
+    elif not scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED) and (
+        scope.routing_phase == ROUTING_PHASE_REQUEST
+        and scope.may_have_request_fact(Fact.REQUEST_RELAYED)
     ):
         scope.add_report_note(f"set the {kind} before the relay")
     scope.emit_line(f'request.values["{key}"] = {value}')
@@ -382,17 +397,20 @@ def _convert_new_transaction(scope: TranslationScope, call: Call) -> PythonExpre
     changes made to the target after this call. For a Kamailio INVITE that may reach a failure
     route, emit code that saves the current target.
     """
-    is_call = scope.context == REQUEST_ROUTE_CONTEXT and "INVITE" in scope.flow_state.methods
+    is_call = (
+        scope.routing_phase == ROUTING_PHASE_REQUEST
+        and "INVITE" in scope.flow_state.possible_sip_methods
+    )
     if scope.is_kamailio and is_call and "t_on_failure" in scope.script_text:
         scope.emit_line("save_first_target(request)")
     return scope.skip_statement("sipherd creates and ends transactions by itself")
 
 
 def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
-    name = _REQUEST_VALUES_KEY_BY_ROUTE_TYPE.get(argument_text(scope, call))
+    name = _ARMED_ROUTE_KEY_BY_ROUTE_TYPE.get(argument_text(scope, call))
     statement = scope.statement
     if name is None:
-        return reject_call(scope, call, "unknown type of route")
+        return reject_script_function_call(scope, call, "unknown type of route")
     body = (
         [*statement.then_body, *statement.else_body]
         if isinstance(statement, IfStatement)
@@ -404,58 +422,66 @@ def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
     return PythonExpression(f'"{name}" in request.values', BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
-def _convert_route_type_test(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_current_route_type_check(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `is_reply()`, `t_is_failure_route()` and similar into `True` or `False`. The result
     depends only on the type of the enclosing route block, which is known during conversion.
     """
     scope.skip_statement("the type of the route decides this test")
     if call.name == "is_request":
-        return FALSE_LITERAL if scope.context == REPLY_ROUTE_CONTEXT else TRUE_LITERAL
-    return TRUE_LITERAL if scope.context in call.name else FALSE_LITERAL
+        return FALSE_LITERAL if scope.routing_phase == ROUTING_PHASE_REPLY else TRUE_LITERAL
+    return TRUE_LITERAL if scope.routing_phase in call.name else FALSE_LITERAL
 
 
 def _convert_check_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.skip_statement("sipherd handles retransmissions, CANCEL and ACK before the policy runs")
-    return FALSE_LITERAL if scope.context == REQUEST_ROUTE_CONTEXT else TRUE_LITERAL
+    return FALSE_LITERAL if scope.routing_phase == ROUTING_PHASE_REQUEST else TRUE_LITERAL
 
 
 def _convert_response_status_test(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_check_status("486|408")` and the tests for a timeout."""
-    context, name = scope.context, call.name
-    if context not in (REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT):
-        return reject_call(scope, call, _NO_RESPONSE_REASON)
+    context, name = scope.routing_phase, call.name
+    if context not in (ROUTING_PHASE_REPLY, ROUTING_PHASE_FAILURE):
+        return reject_script_function_call(scope, call, _NO_RESPONSE_REPORT_TEXT)
     if not scope.is_kamailio and scope.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY:
         scope.skip_statement("this test is false in OpenSIPS, which has no transaction here yet")
         return FALSE_LITERAL
     if name == "t_check_status":
-        status = "reply.status" if context == REPLY_ROUTE_CONTEXT else _FAILURE_STATUS_EXPR
+        status = "reply.status" if context == ROUTING_PHASE_REPLY else _CODE_FOR_FAILED_RELAY_STATUS
         return build_status_test(scope, status, argument_text(scope, call))
-    if context == REPLY_ROUTE_CONTEXT:
+    if context == ROUTING_PHASE_REPLY:
         is_known = not name.startswith("t_any")
-        return FALSE_LITERAL if is_known else reject_call(scope, call, "test it in a failure route")
+        return (
+            FALSE_LITERAL
+            if is_known
+            else reject_script_function_call(scope, call, "test it in a failure route")
+        )
     if name != "t_local_replied":
         test = "is_timeout({})" if name.endswith("timeout") else "{}.had_response"
         in_any = f'any({test.format("attempt")} for attempt in request.values["attempts"])'
-        text = in_any if name.startswith("t_any") else test.format(_FAILURE_RESULT_EXPR)
+        text = in_any if name.startswith("t_any") else test.format(_CODE_FOR_FAILED_RELAY_RESULT)
         return PythonExpression(text, BOOL_TYPE)
     if argument_text(scope, call) == "last":
-        text = f"{_FAILURE_RESULT_EXPR}.response is None"
+        text = f"{_CODE_FOR_FAILED_RELAY_RESULT}.response is None"
         return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
-    return PythonExpression(f"not {_FAILURE_RESULT_EXPR}.had_response", BOOL_TYPE, NOT_PRECEDENCE)
+    return PythonExpression(
+        f"not {_CODE_FOR_FAILED_RELAY_RESULT}.had_response", BOOL_TYPE, NOT_PRECEDENCE
+    )
 
 
-def _read_response(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+def _convert_response_variable(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression:
     """Translate `$rs` and `$rr` of a response, or `$T_reply_code` and `$T_reply_reason`."""
     is_status = variable.variable_class in ("rs", "T_reply_code")
-    if scope.context == REPLY_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
         status, reason = "reply.status", "reply.reason"
     elif variable.variable_class in ("rs", "rr"):
         return NONE_LITERAL
-    elif scope.context == FAILURE_ROUTE_CONTEXT:
-        status = _FAILURE_STATUS_EXPR
-        reason = f'getattr({_FAILURE_RESULT_EXPR}.response, "reason", "Request Timeout")'
+    elif scope.routing_phase == ROUTING_PHASE_FAILURE:
+        status = _CODE_FOR_FAILED_RELAY_STATUS
+        reason = f'getattr({_CODE_FOR_FAILED_RELAY_RESULT}.response, "reason", "Request Timeout")'
     else:
-        return scope.report_unsupported(f"${variable.variable_class}", _NO_RESPONSE_REASON)
+        return scope.report_unsupported(f"${variable.variable_class}", _NO_RESPONSE_REPORT_TEXT)
     return PythonExpression(status, INT_TYPE) if is_status else PythonExpression(reason, STR_TYPE)
 
 
@@ -468,7 +494,7 @@ def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
             emit_relay_option(scope, option, "None")
         elif argument_text(scope, call, at) not in ("", "0"):
             time = as_int(translate_argument(scope, call.arguments[at]))
-            number = constant_number(time)
+            number = int_literal_value(time)
             seconds = (
                 f"{number / 1000:g}" if number else f"{time.as_parenthesized_operand(7)} / 1000"
             )
@@ -476,7 +502,7 @@ def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
     return TRUE_LITERAL
 
 
-def _assign_timeout(
+def _convert_timeout_assignment(
     scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     """Translate OpenSIPS' `$T_fr_inv_timeout = seconds` and `$T_fr_timeout = seconds`."""
@@ -500,7 +526,7 @@ def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpres
 
 def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.skip_statement("relay() tries all contacts in the order of their q values")
-    return FALSE_LITERAL if scope.context == FAILURE_ROUTE_CONTEXT else TRUE_LITERAL
+    return FALSE_LITERAL if scope.routing_phase == ROUTING_PHASE_FAILURE else TRUE_LITERAL
 
 
 def _convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -511,9 +537,11 @@ def _convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_b2bua(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `b2b_init_request("top hiding")` into B2BUA mode and a relay."""
     if argument_text(scope, call) != "top hiding":
-        return reject_call(scope, call, "only the B2B scenario 'top hiding' is supported")
+        return reject_script_function_call(
+            scope, call, "only the B2B scenario 'top hiding' is supported"
+        )
     scope.emit_line("request.b2bua()")
-    scope.add_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    scope.add_request_facts(removed=[Fact.NOT_RECORD_ROUTED])
     return convert_relay(scope, Call(call.name, []))
 
 
@@ -521,8 +549,10 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `uac_req_send()`, which sends what the script has put into `$uac_req(...)`."""
     fields = set(re.findall(r"\$uac_req\((\w+)\)\s*=[^=]", scope.script_text)) - {"all"}
     if not {"method", "ruri"} <= fields or fields & {"auser", "apasswd", "evroute"}:
-        return reject_call(scope, call, "use request.send_request(), or a gateway with a password")
-    if "hdrs" in fields and re.search(_MANAGED_UAC_HEADER_REGEX, scope.script_text):
+        return reject_script_function_call(
+            scope, call, "use request.send_request(), or a gateway with a password"
+        )
+    if "hdrs" in fields and re.search(_UAC_HEADER_SET_BY_SIPHERD_REGEX, scope.script_text):
         scope.add_report_note("send_request() gives 500 for a header that sipherd writes itself")
     if re.search(_UNSUPPORTED_UAC_METHOD_REGEX, scope.script_text):
         scope.add_report_note("send_request() gives 500 for this method")
@@ -540,7 +570,7 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
 _UNSUPPORTED_UAC_METHOD_REGEX: Final = (
     rf'\$uac_req\(method\)\s*=\s*"(?:{"|".join(CALL_CONTROL_METHODS)}|[A-Z]*[^A-Z"][^"]*)"'
 )
-_MANAGED_UAC_HEADER_REGEX: Final = (
+_UAC_HEADER_SET_BY_SIPHERD_REGEX: Final = (
     r'(?i)\$uac_req\(hdrs\)\s*=(?:"[^"]*"|[^;"])*?"(?:[^"]*\\n)?(?:Route|From|To|Via|CSeq|Call-ID):'
 )
 _UAC_REQ_FIELDS: Final = {
@@ -552,12 +582,12 @@ _UAC_REQ_FIELDS: Final = {
     "turi": "to_uri={} or None",
     "ouri": "next_hop={}",  # so a request for a local user passes the policy, as in Kamailio
 }
-HANDLERS: Final[dict[str, CallTranslator]] = {
+CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "relay": convert_relay,
     "arm": _convert_t_on_route,
     "new_transaction": _convert_new_transaction,
     "t_is_set": _convert_t_is_set,
-    "route_type": _convert_route_type_test,
+    "route_type": _convert_current_route_type_check,
     "check_transaction": _convert_check_transaction,
     "response_test": _convert_response_status_test,
     "t_set_fr": _convert_t_set_fr,
@@ -568,13 +598,13 @@ HANDLERS: Final[dict[str, CallTranslator]] = {
     "b2bua": _convert_b2bua,
     "send_request": _convert_send_request,
 }
-VARIABLE_READERS: Final[dict[str, Callable[..., PythonExpression]]] = dict.fromkeys(
-    ("rs", "rr", "T_reply_code", "T_reply_reason"), _read_response
+VARIABLE_READ_TRANSLATORS: Final[dict[str, Callable[..., PythonExpression]]] = dict.fromkeys(
+    ("rs", "rr", "T_reply_code", "T_reply_reason"), _convert_response_variable
 )
-VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
-    **dict.fromkeys(("T_fr_inv_timeout", "T_fr_timeout"), _assign_timeout),
+ASSIGNMENT_TRANSLATORS_BY_VARIABLE: Final[dict[str, Callable[..., None]]] = {
+    **dict.fromkeys(("T_fr_inv_timeout", "T_fr_timeout"), _convert_timeout_assignment),
     # the relay reads these AVPs
     **dict.fromkeys(
-        (f"modparam {name}" for name in RELAY_OPTION_BY_TIMEOUT_MODPARAM), lambda *_: None
+        (f"modparam {name}" for name in RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM), lambda *_: None
     ),
 }

@@ -6,23 +6,26 @@ import re
 from typing import Final
 
 from proxy.constants import reason_phrase
-from workers.convert.functions.access import report_ignored_auth_failure, report_ignored_changes
-from workers.convert.functions.dialogs import build_save_call
+from workers.convert.functions.access import (
+    report_ignored_auth_failure,
+    report_ignored_message_edits,
+)
+from workers.convert.functions.dialogs import build_registrar_save_call
 from workers.convert.functions.messages import translate_header_lines
 from workers.convert.language.arguments import (
-    CallTranslator,
+    ScriptFunctionTranslator,
     argument_text,
-    reject_call,
-    text_argument,
+    reject_script_function_call,
     translate_argument,
+    translate_argument_to_str,
 )
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
-    BRANCH_ROUTE_CONTEXT,
-    FAILURE_ROUTE_CONTEXT,
-    REPLY_ROUTE_CONTEXT,
-    REQUEST_ROUTE_CONTEXT,
+    ROUTING_PHASE_BRANCH,
+    ROUTING_PHASE_FAILURE,
+    ROUTING_PHASE_REPLY,
+    ROUTING_PHASE_REQUEST,
     TranslationScope,
 )
 from workers.convert.language.variables import translate_format_string
@@ -33,36 +36,40 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
-    constant_number,
-    constant_value,
+    int_literal_value,
     logical_and,
     str_literal,
+    str_literal_value,
 )
 from workers.convert.output.layout import IfNode, SimpleStatementNode
 from workers.convert.script.grammar import Call, format_expression
 from workers.convert.tables.mappings import SEVERITY_MINOR
 
-_REPLY_HEADERS_EXPRESSION: Final = 'request.values.get("reply_headers", [])'
+_PYTHON_TO_GET_ADDED_REPLY_HEADERS: Final = 'request.values.get("reply_headers", [])'
 # A script with any of these knows its domains.
 
 
 def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sl_send_reply(404, "Not here")` and similar."""
-    if scope.context in (REPLY_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT):
-        return reject_call(scope, call, f"a {scope.context} route cannot respond here")
+    if scope.routing_phase in (ROUTING_PHASE_REPLY, ROUTING_PHASE_BRANCH):
+        return reject_script_function_call(
+            scope, call, f"a {scope.routing_phase} route cannot respond here"
+        )
     status = as_int(translate_argument(scope, call.arguments[0]))
-    number = constant_number(status)
+    number = int_literal_value(status)
     if number is not None and not 100 <= number <= 699:
-        return reject_call(scope, call, "this is not a status code")
+        return reject_script_function_call(scope, call, "this is not a status code")
     if number == 100:
         return scope.skip_statement("sipherd sends 100 Trying by itself")
-    if scope.may_have_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
+    if scope.may_have_request_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
         text = f"{format_expression(call)}: authorize() has already sent 401, 407 or 403"
         scope.add_report_note(text, SEVERITY_MINOR)
-        scope.add_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
-        if not scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+        scope.add_request_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
+        if not scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
             return TRUE_LITERAL
-    if scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.REQUEST_RELAYED):
+    if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.may_have_request_fact(
+        Fact.REQUEST_RELAYED
+    ):
         text = "a response after the relay cancels it; the original let it continue"
         scope.add_report_note(text)
     arguments = [status.text]
@@ -70,18 +77,24 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     # Kamailio's t_reply() takes a variable or a constant, but no mixture.
     is_literal = scope.is_kamailio and call.name == "t_reply" and not text.startswith("$")
     reason = str_literal(text) if is_literal else as_str(translate_format_string(scope, text))
-    if text and not (number and constant_value(reason) == reason_phrase(number).decode()):
+    if text and not (number and str_literal_value(reason) == reason_phrase(number).decode()):
         arguments.append(reason.text)
-    headers = [_REPLY_HEADERS_EXPRESSION] if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED) else []
+    headers = (
+        [_PYTHON_TO_GET_ADDED_REPLY_HEADERS]
+        if scope.may_have_request_fact(Fact.REPLY_HEADERS_ADDED)
+        else []
+    )
     if number is None or 300 <= number < 400:
         headers.append(f"redirect_contacts(request, {status.text})")
     arguments += [f"headers={' + '.join(headers)}"] if headers else []
     arguments += (
-        [f"body={text_argument(scope, call, 2).text}"] if call.name.endswith("body") else []
+        [f"body={translate_argument_to_str(scope, call, 2).text}"]
+        if call.name.endswith("body")
+        else []
     )
     scope.emit_line(f"request.reply({', '.join(arguments)})")
     if number and number >= 200:
-        scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+        scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
     return TRUE_LITERAL
 
 
@@ -89,7 +102,7 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
     """Translate `options_reply()`, which sends 200 to an OPTIONS whose Request-URI has no user
     part.
     """
-    report_ignored_changes(scope, call)
+    report_ignored_message_edits(scope, call)
     has_no_user = PythonExpression("not request.uri.user", BOOL_TYPE, NOT_PRECEDENCE)
     test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)
     headers = '{"Accept": "*/*", "Accept-Encoding": "", "Accept-Language": "en"}'
@@ -98,14 +111,14 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_reply_error(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.context == FAILURE_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_FAILURE:
         scope.emit_line("request.reply(487 if request.cancelled else 500)")
         return TRUE_LITERAL
-    needs_response = scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
-    if scope.context != REQUEST_ROUTE_CONTEXT or not needs_response:
+    needs_response = scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+    if scope.routing_phase != ROUTING_PHASE_REQUEST or not needs_response:
         return scope.skip_statement("relay() and save() send their own error responses")
     scope.emit_line("request.reply(500)")
-    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
     return TRUE_LITERAL
 
 
@@ -116,17 +129,21 @@ def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpre
         return lines
     pairs = lines if isinstance(lines, str) else f"[{', '.join(f'({line})' for line in lines)}]"
     scope.emit_line(f'request.values.setdefault("reply_headers", []).extend({pairs})')
-    scope.add_facts(Fact.REPLY_HEADERS_ADDED)
+    scope.add_request_facts(Fact.REPLY_HEADERS_ADDED)
     return TRUE_LITERAL
 
 
 def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.context != REPLY_ROUTE_CONTEXT:
-        return reject_call(scope, call, "only an on_reply handler can change a response")
+    if scope.routing_phase != ROUTING_PHASE_REPLY:
+        return reject_script_function_call(
+            scope, call, "only an on_reply handler can change a response"
+        )
     if "503" in " ".join(map(format_expression, scope.enclosing_conditions)):
         scope.add_report_note("a 503 becomes 500 without running a reply route")
     status = as_int(translate_argument(scope, call.arguments[0])).text
-    scope.emit_line(f"reply.change_status({status}, {text_argument(scope, call, 1).text})")
+    scope.emit_line(
+        f"reply.change_status({status}, {translate_argument_to_str(scope, call, 1).text})"
+    )
     return TRUE_LITERAL
 
 
@@ -135,10 +152,14 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
     flags = argument_text(scope, call, 1)
     number = int(flags, 16) if re.fullmatch("(?:0x)?[0-9]+", flags) else 0
     is_silent = "no-reply" in flags or ("r" in flags and "-" not in flags) or number & 2
-    if scope.context != REQUEST_ROUTE_CONTEXT or is_silent:
-        return reject_call(scope, call, "request.save() works on the request, and always responds")
+    if scope.routing_phase != ROUTING_PHASE_REQUEST or is_silent:
+        return reject_script_function_call(
+            scope, call, "request.save() works on the request, and always responds"
+        )
     tested = scope.flow_state.request_types_with_fact(Fact.DOMAIN_TESTED)
-    is_tested = "REGISTER" in scope.flow_state.restricted_to(tested).methods
+    is_tested = (
+        "REGISTER" in scope.flow_state.restricted_to_request_types(tested).possible_sip_methods
+    )
     if not is_tested and not scope.modparam("alias"):
         scope.add_report_note(
             "the original registers any domain, sipherd only its own:"
@@ -157,10 +178,10 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
         modes = enumerate(("off", "lazy", "strict"))
         mode = next((name for at, name in modes if re.search(f"p{at}|path-{name}", flags)), "none")
         scope.constants["[registrar] path_mode"] = f'"{mode}"'
-    report_ignored_changes(scope, call)
+    report_ignored_message_edits(scope, call)
     report_ignored_auth_failure(scope)
-    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
-    return build_save_call(scope)
+    scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    return build_registrar_save_call(scope)
 
 
 def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -170,11 +191,11 @@ def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpr
         "not await request.accept_subscription()", BOOL_TYPE, NOT_PRECEDENCE
     )
     scope.emitted_nodes.append(IfNode(is_other, [SimpleStatementNode("request.reply(489)")], []))
-    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
     return TRUE_LITERAL
 
 
-HANDLERS: Final[dict[str, CallTranslator]] = {
+CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "reply": _convert_reply,
     "options_reply": _convert_options_reply,
     "reply_error": _convert_reply_error,

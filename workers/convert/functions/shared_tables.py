@@ -6,8 +6,8 @@ import re
 from typing import Final, NamedTuple
 
 from workers.convert.language.scope import TranslationScope
-from workers.convert.language.script_variables import initial_parameter_value
-from workers.convert.language.variables import ParsedVariable, translate_text
+from workers.convert.language.script_variables import initial_value_from_modparam
+from workers.convert.language.variables import ParsedVariable, translate_interpolated_string
 from workers.convert.output.code import (
     ANY_TYPE,
     BOOL_TYPE,
@@ -32,7 +32,7 @@ class _TableEntryExpressions(NamedTuple):
     key: str
     default_value_code: str  # the value of a missing key; "" for null
     expiry_s: int
-    write_restarts_expiry: bool
+    is_expiry_reset_on_write: bool
 
 
 def policy_table_name(name: str) -> str:
@@ -40,7 +40,9 @@ def policy_table_name(name: str) -> str:
     return re.sub(r"[^\w-]+", "_", name.strip(), flags=re.ASCII)[:32]
 
 
-def build_table(scope: TranslationScope, name: str, seconds: int, may_grow: bool = True) -> str:
+def declare_shared_table(
+    scope: TranslationScope, name: str, seconds: int, may_grow: bool = True
+) -> str:
     """Declare a shared table in the generated settings and return the Python code that accesses it.
     Its entries expire after `seconds`, or never if that is 0. `may_grow` means that the script
     computes keys, whether it writes the entries itself or an operator does.
@@ -60,10 +62,14 @@ def _translate_table_entry(
     """
     if variable.variable_class == "shv":
         module = "pv" if scope.is_kamailio else "cfgutils"
-        initial = initial_parameter_value(scope, f"{module}.shvset", variable.argument).text
+        initial = initial_value_from_modparam(scope, f"{module}.shvset", variable.argument).text
         key = quote_python_string(variable.argument)
         return _TableEntryExpressions(
-            build_table(scope, "shared_variables", 0, may_grow=False), key, initial, 0, False
+            declare_shared_table(scope, "shared_variables", 0, may_grow=False),
+            key,
+            initial,
+            0,
+            False,
         )
     name, arrow, key = variable.argument.partition("=>")
     definitions = scope.modparam("htable.htable")
@@ -75,8 +81,8 @@ def _translate_table_entry(
     }
     seconds = options.get("autoexpire", 0)
     return _TableEntryExpressions(
-        build_table(scope, name, seconds, may_grow="$" in key),
-        translate_text(scope, key.lstrip()).text,
+        declare_shared_table(scope, name, seconds, may_grow="$" in key),
+        translate_interpolated_string(scope, key.lstrip()).text,
         str(options.get("initval", "")),
         seconds,
         bool(seconds and options.get("updateexpire", 1)),
@@ -100,7 +106,7 @@ def read_table_entry(scope: TranslationScope, variable: ParsedVariable) -> Pytho
             f"{entry.table}.get({entry.key}{default})", STR_OR_INT_TYPE if default else ANY_TYPE
         )
     by = 1 if variable.variable_class == "shtinc" else -1
-    expiry = f", seconds={entry.expiry_s}" if entry.write_restarts_expiry else ""
+    expiry = f", seconds={entry.expiry_s}" if entry.is_expiry_reset_on_write else ""
     if entry.default_value_code == "0":
         return PythonExpression(f"{entry.table}.increment({entry.key}, {by}{expiry})", INT_TYPE)
     arguments = f"{entry.table}, {entry.key}, {by}, {entry.default_value_code or None}{expiry}"
@@ -127,5 +133,5 @@ def write_table_entry(
         scope.emit_line(f"set_entry({entry.table}, {entry.key}, {code.text})")
     else:
         scope.emit_line(f"{entry.table}.set({entry.key}, {code.text})")
-    if entry.expiry_s and not entry.write_restarts_expiry and code.kind != NONE_TYPE:
+    if entry.expiry_s and not entry.is_expiry_reset_on_write and code.kind != NONE_TYPE:
         scope.add_report_note("updateexpire=0: here, an assignment restarts the expiry")

@@ -12,9 +12,9 @@ from workers.convert.functions.external_lookups import (
     convert_subscriber_query,
 )
 from workers.convert.functions.log_lines import LEVEL_BY_FUNCTION, convert_log
-from workers.convert.functions.shared_tables import build_table
+from workers.convert.functions.shared_tables import declare_shared_table
 from workers.convert.language.arguments import (
-    CallTranslator,
+    ScriptFunctionTranslator,
     argument_text,
     literal_text,
     translate_argument,
@@ -24,16 +24,20 @@ from workers.convert.language.comparisons import build_null_test
 from workers.convert.language.flow_state import IN_DIALOG_REQUESTS_MASK, Fact
 from workers.convert.language.matching import translate_pattern, validated_regex_literal
 from workers.convert.language.scope import (
-    REPLY_ROUTE_CONTEXT,
-    REQUEST_ROUTE_CONTEXT,
+    ROUTING_PHASE_REPLY,
+    ROUTING_PHASE_REQUEST,
     TranslationScope,
 )
 from workers.convert.language.script_variables import avp_stack, build_json_field, sql_result_key
 from workers.convert.language.variable_reads import (
-    MSG_APPLY_CHANGES_CALLS_KEY,
-    received_message_code,
+    MSG_APPLY_CHANGES_USED_MARKER,
+    python_for_received_message,
 )
-from workers.convert.language.variables import parse_variable, translate_text, translate_variable
+from workers.convert.language.variables import (
+    parse_variable,
+    translate_interpolated_string,
+    translate_variable,
+)
 from workers.convert.output.code import (
     ANY_TYPE,
     ATOM_PRECEDENCE,
@@ -47,10 +51,10 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
-    combine,
-    constant_value,
+    binary_operation,
     is_unsupported,
     negate_expression,
+    str_literal_value,
 )
 from workers.convert.runtime.values import parse_network
 from workers.convert.script.grammar import Call, Literal, format_expression
@@ -81,7 +85,7 @@ def _translate_string_arguments(scope: TranslationScope, call: Call) -> list[Pyt
     is embedded in a quoted string, and "" if it is the argument itself.
     """
     return [
-        translate_text(scope, literal_text(scope, argument))
+        translate_interpolated_string(scope, literal_text(scope, argument))
         if isinstance(argument, Literal)
         else as_str(translate_argument(scope, argument))
         for argument in call.arguments
@@ -100,7 +104,7 @@ def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpressio
     expressions = _translate_string_arguments(scope, call)
     if len(expressions) != len(set(re.findall(r"\{\d\}", template))):
         return _report_unsupported_arguments(scope, call)
-    networks = constant_value(expressions[1]) if call.name == "is_in_subnet" else None
+    networks = str_literal_value(expressions[1]) if call.name == "is_in_subnet" else None
     if networks is not None and not all(map(parse_network, networks.split(","))):
         reason = f"{networks} is not a list of IP networks"
         return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY)
@@ -122,7 +126,7 @@ def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
     text = as_str(scope.translate_as_value(call.arguments[0]))
     if call.name == "strlen":
         return PythonExpression(f"len({text.text})", INT_TYPE)
-    if (constant := constant_value(text)) is not None:
+    if (constant := str_literal_value(text)) is not None:
         return FALSE_LITERAL if constant else TRUE_LITERAL
     return negate_expression(text)
 
@@ -132,7 +136,7 @@ def _convert_search(scope: TranslationScope, call: Call) -> PythonExpression:
     the start and end of every line.
     """
     pattern = translate_pattern(scope, scope.translate_as_value(call.arguments[0]), by_line=True)
-    message = received_message_code(scope)
+    message = python_for_received_message(scope)
     text = f"{message}.text" if call.name == "search" else f"decode({message}.body)"
     code = PythonExpression(f"matches({text}, {pattern.text}, re.I | re.M)", BOOL_TYPE)
     return pattern if is_unsupported(pattern) else code
@@ -142,7 +146,7 @@ def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression
     """Translate `pcre_match(text, pattern)` with the flags that the regex module's options set."""
     text = _translate_string_arguments(scope, call)[0]
     pattern = as_str(translate_argument(scope, call.arguments[1]))
-    if (source := constant_value(pattern)) is not None:
+    if (source := str_literal_value(pattern)) is not None:
         pattern = validated_regex_literal(scope, source)
     options = {"caseless": "re.I", "multiline": "re.M", "dotall": "re.S", "extended": "re.X"}
     flags = [
@@ -159,29 +163,33 @@ def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpress
     """Translate `is_present_hf("Name")`. It tests the headers of the message as it was received,
     without the script's changes.
     """
-    name = translate_text(scope, argument_text(scope, call).rstrip(":"))
-    if len(call.arguments) != 1 or not re.fullmatch(r"[\w.-]+", constant_value(name) or "variable"):
+    name = translate_interpolated_string(scope, argument_text(scope, call).rstrip(":"))
+    if len(call.arguments) != 1 or not re.fullmatch(
+        r"[\w.-]+", str_literal_value(name) or "variable"
+    ):
         return _report_unsupported_arguments(scope, call)
-    return combine(name, "in", PythonExpression(f"{received_message_code(scope)}.headers"))
+    return binary_operation(
+        name, "in", PythonExpression(f"{python_for_received_message(scope)}.headers")
+    )
 
 
 def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `msg_apply_changes()`. After this call, the script's reads of the request see the
     changes made so far, instead of the request as it was received.
     """
-    if scope.context == REPLY_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
         reason = "reads see the received response; use reply.headers for the changed one"
         scope.add_report_note(f"msg_apply_changes(): {reason}")
         return TRUE_LITERAL
-    if scope.context != REQUEST_ROUTE_CONTEXT:
+    if scope.routing_phase != ROUTING_PHASE_REQUEST:
         scope.skip_statement("msg_apply_changes() fails in a failure or branch route")
         return FALSE_LITERAL
     unrouted = scope.flow_state.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
-    if scope.flow_state.restricted_to(~unrouted & ~IN_DIALOG_REQUESTS_MASK):
+    if scope.flow_state.restricted_to_request_types(~unrouted & ~IN_DIALOG_REQUESTS_MASK):
         scope.add_report_note(
             "msg_apply_changes() fails in Kamailio after record_route(), not here"
         )
-    scope.get_variable_usage(MSG_APPLY_CHANGES_CALLS_KEY).value_types.add(ANY_TYPE)
+    scope.get_variable_usage(MSG_APPLY_CHANGES_USED_MARKER).value_types.add(ANY_TYPE)
     scope.emit_line('request.values["applied changes"] = request.snapshot()')
     return TRUE_LITERAL
 
@@ -225,7 +233,7 @@ def _convert_unset(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_printf(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `pv_printf("$var(x)", "text $rU")` and `avp_printf()`."""
-    text = translate_text(scope, argument_text(scope, call, 1))
+    text = translate_interpolated_string(scope, argument_text(scope, call, 1))
     emit_variable_assignment(scope, argument_text(scope, call), text)
     return TRUE_LITERAL
 
@@ -237,12 +245,12 @@ def _convert_dialog_value(scope: TranslationScope, call: Call) -> PythonExpressi
         value = as_str(translate_argument(scope, call.arguments[1])).text
         scope.emit_line(f"set_dialog_variable(request, {name}, {value})")
         return TRUE_LITERAL
-    return _emit_optional_output(
+    return _emit_assignment_unless_null(
         scope, f"dialog_variable(request, {name})", argument_text(scope, call, 1), "str"
     )
 
 
-def _emit_optional_output(
+def _emit_assignment_unless_null(
     scope: TranslationScope, code: str, target: str, function: str
 ) -> PythonExpression:
     """Emit code that assigns a value to the script variable `target` unless the value is null.
@@ -264,7 +272,9 @@ def _convert_json_get(scope: TranslationScope, call: Call) -> PythonExpression:
         code = build_json_field(scope, document, path, ".")
         value = PythonExpression("found[0]", ANY_TYPE)
     else:
-        document, key = (translate_text(scope, argument_text(scope, call, at)) for at in (0, 1))
+        document, key = (
+            translate_interpolated_string(scope, argument_text(scope, call, at)) for at in (0, 1)
+        )
         is_quoted = call.name == "json_get_field"
         code = f"non_null(item(json_field({document.text}, {key.text}, quoted={is_quoted})))"
         value = PythonExpression("found[0]", STR_TYPE)
@@ -293,14 +303,14 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
     if not re.fullmatch(r"local(?::\w+)?", engine):
         reason = "an external cache that other programs may share"
         return scope.report_unsupported(format_expression(call), reason)
-    table = build_table(scope, engine, 0)
+    table = declare_shared_table(scope, engine, 0)
     key = _translate_string_arguments(scope, Call("", call.arguments[1:2]))[0].text
     if call.name == "cache_remove":
         scope.emit_line(f"{table}.remove({key})")
         return TRUE_LITERAL
     if call.name.endswith("fetch"):
         function = "str" if call.name == "cache_fetch" else "number_of"
-        expression = _emit_optional_output(
+        expression = _emit_assignment_unless_null(
             scope, f"{table}.get({key})", argument_text(scope, call, 2), function
         )
         scope.return_code = PythonExpression("(1 if found else -2)", INT_TYPE)
@@ -327,7 +337,7 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
 
 
 # Each handler, with the functions that it translates and their maximum number of arguments.
-_TRANSLATORS_AND_FUNCTION_NAMES: Final[list[tuple[CallTranslator, str]]] = [
+_SCRIPT_FUNCTIONS_PER_TRANSLATOR: Final[list[tuple[ScriptFunctionTranslator, str]]] = [
     (_convert_string_test, " ".join(f"{name}/3" for name in _STRING_TEST_TEMPLATES)),
     (convert_log, " ".join(f"{name}/3" for name in LEVEL_BY_FUNCTION)),
     (_convert_operator, "strlen/1 strempty/1 selval/3"),
@@ -352,7 +362,9 @@ _TRANSLATORS_AND_FUNCTION_NAMES: Final[list[tuple[CallTranslator, str]]] = [
 ]
 
 
-def _limit_argument_count(handler: CallTranslator, maximum: int) -> CallTranslator:
+def _limit_argument_count(
+    handler: ScriptFunctionTranslator, maximum: int
+) -> ScriptFunctionTranslator:
     def convert(scope: TranslationScope, call: Call) -> PythonExpression:
         return (_report_unsupported_arguments if len(call.arguments) > maximum else handler)(
             scope, call
@@ -361,8 +373,8 @@ def _limit_argument_count(handler: CallTranslator, maximum: int) -> CallTranslat
     return convert
 
 
-VALUE_FUNCTIONS: Final[dict[str, CallTranslator]] = {
+VALUE_FUNCTION_TRANSLATORS: Final[dict[str, ScriptFunctionTranslator]] = {
     name: _limit_argument_count(handler, int(maximum))
-    for handler, names in _TRANSLATORS_AND_FUNCTION_NAMES
+    for handler, names in _SCRIPT_FUNCTIONS_PER_TRANSLATOR
     for name, maximum in re.findall(r"(\w+)/(\d)", names)
 }

@@ -6,9 +6,9 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
+from workers.convert.language.scope import ROUTING_PHASE_REPLY, TranslationScope
 from workers.convert.language.variables import translate_format_string
-from workers.convert.output.code import PythonExpression, as_str, constant_value
+from workers.convert.output.code import PythonExpression, as_str, str_literal_value
 from workers.convert.script.grammar import (
     BinaryOperation,
     Call,
@@ -21,7 +21,7 @@ from workers.convert.script.tokens import NUMBER_TOKEN, unquote_string_literal
 from workers.convert.script.tokens import STRING_TOKEN as QUOTED
 from workers.convert.tables.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
 
-CallTranslator = Callable[[TranslationScope, Call], PythonExpression]
+ScriptFunctionTranslator = Callable[[TranslationScope, Call], PythonExpression]
 ANY_ARGUMENT_PATTERN: Final = "*"
 
 
@@ -49,7 +49,7 @@ def check_arguments(
     return None
 
 
-def reject_call(
+def reject_script_function_call(
     scope: TranslationScope, call: Call, reason: str, severity: str = SEVERITY_ROUTING
 ) -> PythonExpression:
     """Report a script function call as unsupported, and return code that fails the request with
@@ -58,7 +58,9 @@ def reject_call(
     return scope.report_unsupported(format_expression(call), reason, severity)
 
 
-def text_argument(scope: TranslationScope, call: Call, index: int = 0) -> PythonExpression:
+def translate_argument_to_str(
+    scope: TranslationScope, call: Call, index: int = 0
+) -> PythonExpression:
     """Translate argument number `index` of a script function call into a Python expression of type
     str.
     """
@@ -73,7 +75,9 @@ def translate_argument(scope: TranslationScope, value: Expression) -> PythonExpr
     if isinstance(value, Literal) and value.kind == QUOTED:
         return translate_format_string(scope, literal_text(scope, value))
     code = scope.translate_as_value(value)
-    text = None if isinstance(value, Variable) else constant_value(code)  # such as NAME + ": $rU"
+    text = (
+        None if isinstance(value, Variable) else str_literal_value(code)
+    )  # such as NAME + ": $rU"
     return code if text is None else translate_format_string(scope, text)
 
 
@@ -117,9 +121,9 @@ def argument_text(scope: TranslationScope, call: Call, index: int = 0) -> str:
     return literal_text(scope, call.arguments[index]) if len(call.arguments) > index else ""
 
 
-def message_object_name(scope: TranslationScope) -> str:
+def request_or_reply_variable_name(scope: TranslationScope) -> str:
     """Return the variable that holds the SIP message in the code generated for the current route.
 
     It is "reply" in a route that handles responses and "request" in any other.
     """
-    return "reply" if scope.context == REPLY_ROUTE_CONTEXT else "request"
+    return "reply" if scope.routing_phase == ROUTING_PHASE_REPLY else "request"

@@ -1,7 +1,7 @@
 """Translation of a script's assignment statements.
 
 Assignments to routing variables, such as `$ru` and `$du`, use the handlers in
-`scope.variable_assigners`.
+`scope.variable_assignment_translators`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from workers.convert.functions.shared_tables import write_table_entry
 from workers.convert.language.comparisons import (
     COMPARISON_OPERATORS,
-    FUNCTION_LIKE_OPERATORS,
+    OPERATORS_WITH_CALL_SYNTAX,
     build_null_test,
 )
 from workers.convert.language.scope import TranslationScope
@@ -59,7 +59,7 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         value = BinaryOperation(statement.operator[0], statement.target, value)
     if not scope.is_kamailio and any(map(_compares_calculation, walk_expression(value))):
         scope.add_report_note("in an assignment, OpenSIPS compares before it calculates")
-    if isinstance(value, Call) and value.name not in (*FUNCTION_LIKE_OPERATORS, "strempty"):
+    if isinstance(value, Call) and value.name not in (*OPERATORS_WITH_CALL_SYNTAX, "strempty"):
         code = scope.translate_return_code(value)
     else:
         code = scope.translate_as_value(value)
@@ -68,8 +68,8 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         if variable.variable_class in SCRIPT_VARIABLE_CLASSES
         else ""
     )
-    if setting in scope.variable_assigners:
-        scope.variable_assigners[setting](scope, variable, code)
+    if setting in scope.variable_assignment_translators:
+        scope.variable_assignment_translators[setting](scope, variable, code)
     elif setting:
         scope.add_report_note(f"{target}: its effect through {setting} is not converted")
     is_valid = _build_operand_not_null_test(scope, value, statement.operator == "+=")
@@ -117,7 +117,7 @@ def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonE
     assigner = (
         None
         if variable.subscript
-        else scope.variable_assigners.get(variable.variable_class)
+        else scope.variable_assignment_translators.get(variable.variable_class)
         or _ASSIGNER_BY_VARIABLE_CLASS.get(variable.variable_class)
     )
     is_variable = target.startswith("$") and not variable.transformations

@@ -7,15 +7,15 @@ from itertools import product
 from typing import Final
 
 from workers.convert.language.arguments import (
-    CallTranslator,
+    ScriptFunctionTranslator,
     argument_text,
-    reject_call,
+    reject_script_function_call,
     translate_argument,
 )
 from workers.convert.language.flow_state import FlowState
 from workers.convert.language.scope import (
     MAIN_ROUTE,
-    REPLY_ROUTE_CONTEXT,
+    ROUTING_PHASE_REPLY,
     SUBROUTE_TYPES,
     TranslatedRouteSummary,
     TranslationScope,
@@ -44,7 +44,7 @@ def translate_route_call(
     return code, or "" if it is ignored.
     """
     name = re.sub(r"[\"'\s]", "", format_expression(call.arguments[0])) if call.arguments else ""
-    kind = SUBROUTE_TYPES[scope.context]
+    kind = SUBROUTE_TYPES[scope.routing_phase]
     if not name or (kind, name) not in scope.route_blocks:
         code = scope.report_unsupported(f"route({name})", "there is no such route")
         if not result_type:
@@ -57,10 +57,10 @@ def translate_route_call(
     for number, value in enumerate(values, 1):
         scope.write_variable(f"{prefix}{number}", value)
     key = scope.mark_route_reachable(kind, name)
-    scope.record_route_entry(key, scope.flow_state)
+    scope.store_state_at_route_call(key, scope.flow_state)
     summary = scope.previous_pass_route_summaries.get(key) or TranslatedRouteSummary()
     function = scope.function_name_by_route[kind, name]
-    text = f"{function}(request{', reply' * (scope.context == REPLY_ROUTE_CONTEXT)})"
+    text = f"{function}(request{', reply' * (scope.routing_phase == ROUTING_PHASE_REPLY)})"
     scope.return_code, scope.function_with_unknown_error_code, code = None, "", TRUE_LITERAL
     if result_type:
         kinds = scope.current_function.return_type_by_route
@@ -68,7 +68,7 @@ def translate_route_call(
         code = _emit_call_with_result(scope, PythonExpression(text, result_type), summary)
     else:
         _emit_route_call(scope, text, summary)
-    _update_facts_after_call(scope, summary)
+    _update_flow_state_after_route_call(scope, summary)
     return code
 
 
@@ -84,11 +84,11 @@ def _emit_route_call(scope: TranslationScope, text: str, summary: TranslatedRout
     """Emit a call of a route whose return code is ignored. If that route executes `exit`, the
     generated caller exits too.
     """
-    if "exit" not in summary.jump_keywords:
+    if "exit" not in summary.ways_to_leave_route:
         scope.skip_statement("the route does nothing that sipherd needs")
         if summary.has_side_effect:
             scope.emit_line(text)
-    elif "return" not in summary.jump_keywords:
+    elif "return" not in summary.ways_to_leave_route:
         scope.emit_line(text)
         scope.emitted_nodes.append(JumpNode("exit"))
     else:
@@ -104,7 +104,7 @@ def _emit_call_with_result(
     """Emit a call of a route, and return the Python expression for its return code. At run time,
     None means that the route has executed `exit`.
     """
-    if "exit" in summary.jump_keywords:
+    if "exit" in summary.ways_to_leave_route:
         scope.emit_line(f"result = {code.text}")
         has_exited = PythonExpression("result is None", BOOL_TYPE, COMPARISON_PRECEDENCE)
         scope.emitted_nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
@@ -114,7 +114,9 @@ def _emit_call_with_result(
     return code
 
 
-def _update_facts_after_call(scope: TranslationScope, summary: TranslatedRouteSummary) -> None:
+def _update_flow_state_after_route_call(
+    scope: TranslationScope, summary: TranslatedRouteSummary
+) -> None:
     """Update the flow analysis state after a `route(X)` call.
 
     The route's effects are applied. Request types for which it exits cannot reach the code below.
@@ -124,7 +126,7 @@ def _update_facts_after_call(scope: TranslationScope, summary: TranslatedRouteSu
         return
     scope.current_function.added_request_facts |= summary.added_request_facts
     groups = [
-        *scope.flow_state.restricted_to(
+        *scope.flow_state.restricted_to_request_types(
             ~entered.reachable_request_types_mask
         ).request_type_mask_by_facts.items()
     ]
@@ -143,21 +145,23 @@ def _update_facts_after_call(scope: TranslationScope, summary: TranslatedRouteSu
 def _convert_route_exists(scope: TranslationScope, call: Call) -> PythonExpression:
     """Evaluate `route_exists("X")` and `route_if_exists("X")` at conversion time."""
     if "$" in argument_text(scope, call):
-        return reject_call(scope, call, "the route name must be a constant")
+        return reject_script_function_call(scope, call, "the route name must be a constant")
     if ("route", argument_text(scope, call)) not in scope.route_blocks:
         scope.skip_statement("there is no such route")
         return FALSE_LITERAL
     if call.name != "route_if_exists":
         return TRUE_LITERAL
     return translate_route_call(
-        scope, call, "" if call is scope.call_with_ignored_result else BOOL_TYPE
+        scope, call, "" if call is scope.current_call_if_result_unused else BOOL_TYPE
     )
 
 
 def _convert_async(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `async(rest_get(...), resume)` into an `await`, followed by the resume route."""
     if not isinstance(call.arguments[0], Call):
-        return reject_call(scope, call, "the first argument must be a function call")
+        return reject_script_function_call(
+            scope, call, "the first argument must be a function call"
+        )
     scope.emit_side_effects(scope.translate_as_condition(call.arguments[0]))
     if len(call.arguments) > 1:
         translate_route_call(scope, Call("route", call.arguments[1:2]))
@@ -178,7 +182,7 @@ def _convert_sleep(scope: TranslationScope, call: Call) -> PythonExpression:
     return TRUE_LITERAL
 
 
-HANDLERS: Final[dict[str, CallTranslator]] = {
+CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "route_exists": _convert_route_exists,
     "async": _convert_async,
     "sleep": _convert_sleep,

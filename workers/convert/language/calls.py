@@ -14,9 +14,13 @@ from workers.convert.functions import (
     relays,
     responses,
 )
-from workers.convert.functions.value_functions import VALUE_FUNCTIONS
+from workers.convert.functions.value_functions import VALUE_FUNCTION_TRANSLATORS
 from workers.convert.language import called_routes
-from workers.convert.language.arguments import CallTranslator, check_arguments, reject_call
+from workers.convert.language.arguments import (
+    ScriptFunctionTranslator,
+    check_arguments,
+    reject_script_function_call,
+)
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.scope import TranslationScope
 from workers.convert.output.code import (
@@ -27,7 +31,7 @@ from workers.convert.output.code import (
     PythonExpression,
 )
 from workers.convert.script.grammar import Call, format_expression
-from workers.convert.tables.functions import FUNCTION_MAP
+from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_SECURITY, NameMapping
 
 _CALL_TRANSLATOR_MODULES: Final = (
@@ -41,46 +45,50 @@ _CALL_TRANSLATOR_MODULES: Final = (
     relays,
     responses,
 )
-HANDLERS: Final[dict[str, CallTranslator]] = {
-    mode: handler for topic in _CALL_TRANSLATOR_MODULES for mode, handler in topic.HANDLERS.items()
+CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
+    mode: handler
+    for topic in _CALL_TRANSLATOR_MODULES
+    for mode, handler in topic.CALL_TRANSLATORS_BY_MODE.items()
 }
 
 
 def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate a call into a Python expression, emitting any statements that must precede it."""
-    row = FUNCTION_MAP.get(call.name)
+    row = CONVERSION_BY_FUNCTION_NAME.get(call.name)
     if call.name == "msg_apply_changes":
-        added_headers = scope.flow_state.facts_with_prefix(messages.ADDED_HEADER_FACT_PREFIX)
-        scope.add_facts(Fact.MSG_APPLY_CHANGES_CALLED, removed=added_headers)
-    outer = scope.return_code_before_call
-    scope.return_code_before_call = scope.return_code
+        added_headers = scope.flow_state.facts_with_prefix(messages.STATE_HEADER_ADDED_PREFIX)
+        scope.add_request_facts(Fact.MSG_APPLY_CHANGES_CALLED, removed=added_headers)
+    outer = scope.return_code_before_current_call
+    scope.return_code_before_current_call = scope.return_code
     scope.return_code = None
     try:
-        if call.name in VALUE_FUNCTIONS:
-            return VALUE_FUNCTIONS[call.name](scope, call)
+        if call.name in VALUE_FUNCTION_TRANSLATORS:
+            return VALUE_FUNCTION_TRANSLATORS[call.name](scope, call)
         if row is None:
-            return reject_call(scope, call, "unknown function", SEVERITY_SECURITY)
-        return _translate_by_mapping(scope, call, row)
+            return reject_script_function_call(scope, call, "unknown function", SEVERITY_SECURITY)
+        return _translate_by_function_table_row(scope, call, row)
     except IndexError:
-        return reject_call(scope, call, "an argument is missing", SEVERITY_SECURITY)
+        return reject_script_function_call(scope, call, "an argument is missing", SEVERITY_SECURITY)
     finally:
-        scope.return_code_before_call = outer
+        scope.return_code_before_current_call = outer
         scope.function_with_unknown_error_code = (
             call.name if row and row.has_multiple_error_codes else ""
         )
 
 
-def _translate_by_mapping(
+def _translate_by_function_table_row(
     scope: TranslationScope, call: Call, mapping: NameMapping
 ) -> PythonExpression:
     mode, text = mapping.conversion_mode, mapping.sipherd_equivalent
     if mode == "missing":
-        return reject_call(scope, call, text, mapping.severity)
+        return reject_script_function_call(scope, call, text, mapping.severity)
     if mode == "remark":
         scope.add_report_note(f"{format_expression(call)}: {text}", mapping.severity)
         return TRUE_LITERAL
     if "await " in text and mode != "arm" and not scope.can_await:
-        return reject_call(scope, call, "an on_reply handler cannot wait", mapping.severity)
+        return reject_script_function_call(
+            scope, call, "an on_reply handler cannot wait", mapping.severity
+        )
     if rejection := check_arguments(scope, call, mapping.arguments, mapping.severity):
         return rejection
     if mode == "done":
@@ -92,4 +100,4 @@ def _translate_by_mapping(
     if mode == "act":
         scope.emit_line(text)
         return TRUE_LITERAL
-    return HANDLERS[mode](scope, call)
+    return CALL_TRANSLATORS_BY_MODE[mode](scope, call)

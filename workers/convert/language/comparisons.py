@@ -39,15 +39,15 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
-    combine,
-    constant_number,
-    constant_value,
+    binary_operation,
+    int_literal_value,
     is_side_effect_free,
     logical_and,
     logical_or,
     negate_expression,
     str_literal,
-    strip_or_none_suffix,
+    str_literal_value,
+    without_trailing_or_none,
 )
 from workers.convert.runtime.values import parse_network
 from workers.convert.script.grammar import (
@@ -69,11 +69,11 @@ _OPERATOR_FUNCTIONS: Final[dict[str, Callable[..., bool]]] = {
     "<=": operator.le,
     ">=": operator.ge,
 }
-_MIXED_TYPES: Final = (ANY_TYPE, STR_OR_INT_TYPE)
+_TYPES_THAT_MAY_BE_STR_OR_INT: Final = (ANY_TYPE, STR_OR_INT_TYPE)
 COMPARISON_OPERATORS: Final = frozenset(
     [*_OPERATOR_FUNCTIONS, *_NEGATED_OPERATORS, *_NEGATED_OPERATORS.values()]
 )
-VARIABLE_BY_KEYWORD: Final = {
+PSEUDO_VARIABLE_BY_CORE_KEYWORD: Final = {
     "uri": "$ru",
     "from_uri": "$fu",
     "to_uri": "$tu",
@@ -86,7 +86,7 @@ VARIABLE_BY_KEYWORD: Final = {
     "status": "$rs",
     "retcode": "$rc",
 }
-FUNCTION_LIKE_OPERATORS: Final = ("strlen", "selval")  # they look like calls, but yield a value
+OPERATORS_WITH_CALL_SYNTAX: Final = ("strlen", "selval")  # they look like calls, but yield a value
 
 
 def translate_comparison(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
@@ -97,7 +97,7 @@ def translate_comparison(scope: TranslationScope, value: BinaryOperation) -> Pyt
     return code if comparator == value.operator else negate_expression(code)
 
 
-def _keyword_name(scope: TranslationScope, value: Expression) -> str:
+def _bare_word_in_lowercase(scope: TranslationScope, value: Expression) -> str:
     is_word = (
         isinstance(value, Literal) and value.kind == WORD_TOKEN and value.text not in scope.defines
     )
@@ -112,14 +112,17 @@ def _translate_keyword_test(
         return build_method_test(scope, methods)
     if value.operator != "==":
         return None
-    left, right = _keyword_name(scope, value.left), _keyword_name(scope, value.right)
+    left, right = (
+        _bare_word_in_lowercase(scope, value.left),
+        _bare_word_in_lowercase(scope, value.right),
+    )
     if "myself" in (left, right):
         tested = value.left if right == "myself" else value.right
-        name = VARIABLE_BY_KEYWORD.get(_keyword_name(scope, tested))
+        name = PSEUDO_VARIABLE_BY_CORE_KEYWORD.get(_bare_word_in_lowercase(scope, tested))
         return scope.translate_as_condition(Call("is_myself", [Variable(name) if name else tested]))
     if left == "af" and right in ("inet", "inet6"):
         among = "in" if right == "inet6" else "not in"
-        return combine(str_literal(":"), among, translate_variable(scope, "$si"))
+        return binary_operation(str_literal(":"), among, translate_variable(scope, "$si"))
     is_address = left in ("src_ip", "dst_ip")
     if not isinstance(value.right, Literal):
         if not is_address:
@@ -163,8 +166,8 @@ def _compare_operands(
         return PythonExpression(f"re.search({pattern.text}, {text.text})", BOOL_TYPE)
     if isinstance(value, CaseLabelComparison) and scope.is_kamailio:  # the label's type decides
         comparator = "ieq" if isinstance(constant, int) else "eq"
-    if isinstance(value.left, Call) and value.left.name not in FUNCTION_LIKE_OPERATORS:
-        return _compare_call_result(scope, value, comparator)
+    if isinstance(value.left, Call) and value.left.name not in OPERATORS_WITH_CALL_SYNTAX:
+        return _compare_function_result(scope, value, comparator)
     is_numeric = scope.is_kamailio and comparator not in ("==", "=~", "eq")
     left = (translate_number if is_numeric else _translate_operand)(scope, value.left)
     if comparator == "=~":
@@ -178,7 +181,7 @@ def _compare_operands(
     )
     if is_null and comparator in ("==", "eq", "ieq"):
         return build_null_test(left)
-    if not scope.is_kamailio or _keyword_name(scope, value.left):
+    if not scope.is_kamailio or _bare_word_in_lowercase(scope, value.left):
         comparator = comparator if comparator in _OPERATOR_FUNCTIONS else "=="
         if isinstance(constant, int) and left.kind in (STR_TYPE, OPTIONAL_STR_TYPE):
             report_mixed_operand_types(scope, value)  # the test is then false, also for `!=`
@@ -188,7 +191,11 @@ def _compare_operands(
                 else FALSE_LITERAL
             )
         code = _compare_as_opensips(comparator, left, right)
-        if isinstance(constant, int) and value.operator == "!=" and left.kind in _MIXED_TYPES:
+        if (
+            isinstance(constant, int)
+            and value.operator == "!="
+            and left.kind in _TYPES_THAT_MAY_BE_STR_OR_INT
+        ):
             return logical_or(PythonExpression(f"isinstance({left.text}, str)", BOOL_TYPE), code)
         return code
     if comparator == "eq":
@@ -222,7 +229,7 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
     if isinstance(script_constant_value(scope, first), str):
         return as_int(scope.translate_as_value(value))
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
-    return combine(left, "+", right, INT_TYPE)
+    return binary_operation(left, "+", right, INT_TYPE)
 
 
 def report_mixed_operand_types(scope: TranslationScope, value: Expression) -> None:
@@ -238,9 +245,9 @@ def build_null_test(code: PythonExpression) -> PythonExpression:
     """Return the condition `code == $null`."""
     if code.kind == NONE_TYPE or (code.kind not in NULLABLE_TYPES and is_side_effect_free(code)):
         return TRUE_LITERAL if code.kind == NONE_TYPE else FALSE_LITERAL
-    if (plain := strip_or_none_suffix(code)) != code:
+    if (plain := without_trailing_or_none(code)) != code:
         return negate_expression(plain)
-    return combine(code, "is", NONE_LITERAL)
+    return binary_operation(code, "is", NONE_LITERAL)
 
 
 def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) -> PythonExpression:
@@ -249,8 +256,8 @@ def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) ->
     """
     if left.kind in (OPTIONAL_INT_TYPE, NONE_TYPE) and right.kind in (INT_TYPE, OPTIONAL_INT_TYPE):
         return build_integer_comparison("==", as_int(left), as_int(right))
-    if left.kind == OPTIONAL_STR_TYPE and (constant_value(right) or constant_number(right)):
-        return _build_python_comparison("==", strip_or_none_suffix(left), as_str(right))
+    if left.kind == OPTIONAL_STR_TYPE and (str_literal_value(right) or int_literal_value(right)):
+        return _build_python_comparison("==", without_trailing_or_none(left), as_str(right))
     if left.kind == STR_TYPE or (
         left.kind in (OPTIONAL_STR_TYPE, NONE_TYPE) and right.kind in (STR_TYPE, OPTIONAL_STR_TYPE)
     ):
@@ -264,19 +271,19 @@ def _compare_as_opensips(
     """Return the Python code for a comparison by OpenSIPS' rules. The run-time helper `compare()`
     is used only if the operand types are unknown.
     """
-    text = constant_value(right)
+    text = str_literal_value(right)
     if left.kind == right.kind == INT_TYPE:
         return build_integer_comparison(comparator, left, right)
-    if constant_number(right) is not None and left.kind == NONE_TYPE:
+    if int_literal_value(right) is not None and left.kind == NONE_TYPE:
         return FALSE_LITERAL
-    if constant_number(right) is not None and comparator != "==":
+    if int_literal_value(right) is not None and comparator != "==":
         is_number = PythonExpression(f"isinstance({left.text}, int)", BOOL_TYPE)
         return logical_and(is_number, _build_python_comparison(comparator, left, right))
-    if comparator == "==" and (constant_number(right) is not None or text == ""):
+    if comparator == "==" and (int_literal_value(right) is not None or text == ""):
         return _build_python_comparison(comparator, left, right)
     if comparator == "==" and text:
         left = (
-            strip_or_none_suffix(left)
+            without_trailing_or_none(left)
             if left.kind == OPTIONAL_STR_TYPE and text.isdigit()
             else as_str(left)
         )
@@ -292,10 +299,10 @@ def _build_python_comparison(
     comparator: str, left: PythonExpression, right: PythonExpression
 ) -> PythonExpression:
     """Return the Python comparison of two expressions of the same type."""
-    for read_constant in (constant_value, constant_number):
+    for read_constant in (str_literal_value, int_literal_value):
         if None not in (constants := (read_constant(left), read_constant(right))):
             return TRUE_LITERAL if _OPERATOR_FUNCTIONS[comparator](*constants) else FALSE_LITERAL
-    return combine(left, comparator, right)
+    return binary_operation(left, comparator, right)
 
 
 def build_integer_comparison(
@@ -307,7 +314,7 @@ def build_integer_comparison(
     """
     comparator = comparator.replace("ieq", "==")
     match = RETURN_CODE_PATTERN.fullmatch(left.text)
-    if not match or constant_number(right) is None:
+    if not match or int_literal_value(right) is None:
         return _build_python_comparison(comparator, left, right)
     yes, no = (
         build_integer_comparison(comparator, PythonExpression(match[at], INT_TYPE), right)
@@ -323,7 +330,7 @@ def build_integer_comparison(
     )
 
 
-def _compare_call_result(
+def _compare_function_result(
     scope: TranslationScope, value: BinaryOperation, comparator: str
 ) -> PythonExpression:
     """Translate a comparison of a function call with a number, such as `f() == 1`. As in the
@@ -331,7 +338,7 @@ def _compare_call_result(
     """
     expression = scope.translate_as_condition(value.left)
     right = translate_number(scope, value.right)
-    if comparator not in _OPERATOR_FUNCTIONS or constant_number(right) is None:
+    if comparator not in _OPERATOR_FUNCTIONS or int_literal_value(right) is None:
         return scope.report_unsupported(format_expression(value), "compare a call with a number")
     yes, no = (
         build_integer_comparison(comparator, PythonExpression(digit, INT_TYPE), right)

@@ -10,16 +10,16 @@ from typing import Final
 
 from workers.convert.functions.access import IS_AUTHENTICATED_EXPRESSION
 from workers.convert.language.expressions import USE_SEPARATE_CONDITION_HINT
-from workers.convert.language.flow_state import UNREACHABLE_STATE, Fact, FlowState
+from workers.convert.language.flow_state import UNREACHABLE_CODE_STATE, Fact, FlowState
 from workers.convert.language.idioms import (
     called_functions,
-    conversion_modes,
+    conversion_modes_of_calls,
     find_unconverted_actions,
     selects_ack_or_cancel,
     walk_statements,
 )
 from workers.convert.language.matching import build_method_test
-from workers.convert.language.scope import LOG_FUNCTIONS, REQUEST_ROUTE_CONTEXT, TranslationScope
+from workers.convert.language.scope import LOG_FUNCTIONS, ROUTING_PHASE_REQUEST, TranslationScope
 from workers.convert.language.variables import ParsedVariable
 from workers.convert.output.code import (
     AUTH_FAILURE_RETURN_CODE,
@@ -61,15 +61,15 @@ from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, sp
 SUCCESS_RETURN_CODE: Final = PythonExpression("1", INT_TYPE)
 FAILURE_RETURN_CODE: Final = PythonExpression("-1", INT_TYPE)
 # values of `scope.return_code` that only apply if the call has failed; it returns 1 on success
-FAILURE_RETURN_CODES: Final = (
+RETURN_CODES_VALID_ONLY_ON_FAILURE: Final = (
     FAILURE_RETURN_CODE,
     LOOKUP_FAILURE_RETURN_CODE,
     AUTH_FAILURE_RETURN_CODE,
 )
 RETURN_CODE_READ_PATTERN: Final = re.compile(r"\$\(?(?:rc|retcode)\b\)?|\$\?|\bretcode\b")
-UNREACHABLE_REASON: Final = "no request gets here"
+DEFAULT_UNREACHABLE_CODE_REASON: Final = "no request gets here"
 # Tests that are only constant where they are constant in the original too, or that have own notes.
-_MODES_WITHOUT_CONSTANT_TEST_NOTE: Final = frozenset(
+_MODES_NOT_REPORTED_IF_CONSTANT: Final = frozenset(
     split_words(
         "is_method has_totag route_type route_exists check_transaction flood_check flag is_local"
         " loose_route bool has_body nat_test find_gateway check_address response_test uac_auth"
@@ -77,7 +77,7 @@ _MODES_WITHOUT_CONSTANT_TEST_NOTE: Final = frozenset(
     )
 )
 # Functions whose failure is in tables/differences, if the script only responds.
-_DOCUMENTED_FAILURE_CALL_PATTERN: Final = re.compile(
+_CALL_WITH_DOCUMENTED_FAILURE_PATTERN: Final = re.compile(
     r"\b(?:t_relay\w*|forward|sanity_check|sipmsg_validate)\("
 )
 _FLAG_ASSIGNMENT_PATTERN: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = True')
@@ -86,7 +86,7 @@ _UNSUPPORTED_CALL_PATTERN: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
 
 def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$rc`, the return code of the last function or route."""
-    rc = scope.return_code or scope.return_code_before_call
+    rc = scope.return_code or scope.return_code_before_current_call
     if rc is None:
         return scope.report_unsupported("$rc", "the last function's return code is not available")
     statement = scope.statement
@@ -127,7 +127,7 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         USE_SEPARATE_CONDITION_HINT in report_entry.explanation
         for *_, report_entry in scope.report.verdicts_with_line_ranges[verdict_count:]
     )
-    needs_lines |= "authorize" in conversion_modes(test)
+    needs_lines |= "authorize" in conversion_modes_of_calls(test)
     if needs_lines and (nested := _split_condition(statement)):
         del scope.emitted_nodes[nodes:], scope.report.verdicts_with_line_ranges[verdict_count:]
         scope.flow_state = before
@@ -136,13 +136,13 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         translate_if(scope, nested)
         return
     if selects_ack_or_cancel(test):
-        _report_ack_and_cancel(scope, statement.then_body)
+        _report_dropped_ack_cancel_actions(scope, statement.then_body)
     notes = slice(verdict_count, len(scope.report.verdicts_with_line_ranges))
     read_by_test = _variables_read(scope)
     scope.enclosing_conditions.append(test)
-    then, other = _translate_branches(scope, statement, code)
+    then, other = _translate_if_branches(scope, statement, code)
     scope.enclosing_conditions.pop()
-    _report_lost_branches(scope, statement, code, before)
+    _report_dropped_if_branches(scope, statement, code, before)
     may_act = bool(_UNSUPPORTED_CALL_PATTERN.search(code.text)) or not is_side_effect_free(
         PythonExpression(code.text.replace("missing(", "str("))
     )
@@ -165,12 +165,12 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         del scope.report.verdicts_with_line_ranges[notes]
         for name in read_by_test:
             usage = scope.current_function.variable_usage[name]
-            usage.read_for_request_types_mask = read.get(name, 0)
+            usage.request_type_mask_of_reads = read.get(name, 0)
             if name not in read:
                 usage.reading_routes.clear()
 
 
-def _report_lost_branches(
+def _report_dropped_if_branches(
     scope: TranslationScope, statement: IfStatement, code: PythonExpression, before: FlowState
 ) -> None:
     """Report the branches of an `if` statement that can never run in sipherd. Such a branch is
@@ -179,12 +179,14 @@ def _report_lost_branches(
     """
     test, is_true = statement.test, code == TRUE_LITERAL
     if selects_ack_or_cancel(test, False) and not scope.narrow_flow_state(before, test, False):
-        _report_ack_and_cancel(scope, _unreachable_statements(scope, statement.else_body))
+        _report_dropped_ack_cancel_actions(
+            scope, _unreachable_statements(scope, statement.else_body)
+        )
     if not is_true and code != FALSE_LITERAL:
         return
-    modes = conversion_modes(test) - _MODES_WITHOUT_CONSTANT_TEST_NOTE
+    modes = conversion_modes_of_calls(test) - _MODES_NOT_REPORTED_IF_CONSTANT
     if (modes or _reads_return_code(test)) and scope.narrow_flow_state(before, test, not is_true):
-        _report_unreachable_branch(scope, statement, is_true)
+        _report_unreachable_if_branch(scope, statement, is_true)
 
 
 def _variables_read(scope: TranslationScope) -> dict[str, int]:
@@ -193,7 +195,7 @@ def _variables_read(scope: TranslationScope) -> dict[str, int]:
     """
     usages = scope.current_function.variable_usage.items()
     return {
-        name: usage.read_for_request_types_mask for name, usage in usages if usage.reading_routes
+        name: usage.request_type_mask_of_reads for name, usage in usages if usage.reading_routes
     }
 
 
@@ -206,9 +208,12 @@ def _skip_unused_nat_test(
     flags = [_FLAG_ASSIGNMENT_PATTERN.fullmatch(getattr(line, "text", "")) for line in body]
     if "nat_test(" not in code.text or not all(flags) or not is_side_effect_free(code):
         return code
-    kinds = reduce(or_, (scope.request_types_reading_flag(line[1]) for line in flags if line))
+    kinds = reduce(or_, (scope.request_type_mask_for_flag_reads(line[1]) for line in flags if line))
     return logical_and(
-        build_method_test(scope, scope.flow_state.restricted_to(kinds).methods), code
+        build_method_test(
+            scope, scope.flow_state.restricted_to_request_types(kinds).possible_sip_methods
+        ),
+        code,
     )
 
 
@@ -231,9 +236,11 @@ def _split_condition(statement: IfStatement) -> IfStatement | None:
     return replace(statement, test=test.left, else_body=inner)
 
 
-def _report_ack_and_cancel(scope: TranslationScope, statements: list[Statement]) -> None:
+def _report_dropped_ack_cancel_actions(
+    scope: TranslationScope, statements: list[Statement]
+) -> None:
     """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
-    if scope.context == REQUEST_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REQUEST:
         scope.skip_statement("sipherd handles ACK and CANCEL before the policy runs")
         if action := next(find_unconverted_actions(statements, scope.route_blocks, True), ""):
             scope.add_report_note(f"{action} does not run for ACK or CANCEL")
@@ -252,7 +259,7 @@ def _reads_return_code(test: Expression) -> bool:
     return bool(RETURN_CODE_READ_PATTERN.search(format_expression(test)))
 
 
-def _report_unreachable_branch(
+def _report_unreachable_if_branch(
     scope: TranslationScope, statement: IfStatement, constant_result: bool
 ) -> None:
     """Report script actions that can never run because their `if` condition is constant in sipherd.
@@ -265,7 +272,9 @@ def _report_unreachable_branch(
     why = f"this condition is always {str(constant_result).lower()} in sipherd"
     if action := next(find_unconverted_actions(lost, scope.route_blocks), ""):
         scope.add_report_note(f"{action} never runs: {why}")
-    elif not _DOCUMENTED_FAILURE_CALL_PATTERN.search(format_expression(statement.test)) and not all(
+    elif not _CALL_WITH_DOCUMENTED_FAILURE_PATTERN.search(
+        format_expression(statement.test)
+    ) and not all(
         (calls := called_functions(skipped)) and all(call.name in LOG_FUNCTIONS for call in calls)
         for skipped in walk_statements(lost, scope.route_blocks)
     ):
@@ -274,25 +283,25 @@ def _report_unreachable_branch(
 
 def explain_unreachable(cause: Statement | None) -> str:
     """Return the report's reason for dropping code that is unreachable because of `cause`."""
-    if isinstance(cause, IfStatement) and "relay" in conversion_modes(cause.test):
+    if isinstance(cause, IfStatement) and "relay" in conversion_modes_of_calls(cause.test):
         return "sipherd itself responds with 500 if a relay fails, for example on a DNS error"
-    if isinstance(cause, IfStatement) and "anchor_media" in conversion_modes(cause.test):
+    if isinstance(cause, IfStatement) and "anchor_media" in conversion_modes_of_calls(cause.test):
         return "[media] when_unavailable decides what happens if no media relay accepts a call"
-    return UNREACHABLE_REASON
+    return DEFAULT_UNREACHABLE_CODE_REASON
 
 
-def _translate_branches(
+def _translate_if_branches(
     scope: TranslationScope, statement: IfStatement, code: PythonExpression
 ) -> list[CodeNodes]:
     """Translate both branches of an `if`, and merge the flow analysis states at their ends."""
     start, assigned = scope.flow_state, scope.current_function.assigned_variables
     rc, inexact_rc = scope.return_code, scope.function_with_unknown_error_code
     reason = "".join(scope.skip_reasons[-1:]) or explain_unreachable(statement)
-    branches, ends, assigned_at_ends, codes = list[CodeNodes](), UNREACHABLE_STATE, [], set()
+    branches, ends, assigned_at_ends, codes = list[CodeNodes](), UNREACHABLE_CODE_STATE, [], set()
     for test_result, body in ((True, statement.then_body), (False, statement.else_body)):
         condition = code if test_result else negate_expression(code)
         scope.flow_state = scope.narrow_flow_state(start, statement.test, test_result)
-        scope.return_code = _return_code_in_branch(statement.test, test_result, rc, condition)
+        scope.return_code = _return_code_in_if_branch(statement.test, test_result, rc, condition)
         scope.function_with_unknown_error_code = inexact_rc
         scope.current_function.assigned_variables = set(assigned)
         if condition == FALSE_LITERAL or not scope.flow_state:
@@ -302,20 +311,21 @@ def _translate_branches(
                 )
             branches.append([])
             continue
-        if scope.return_code in FAILURE_RETURN_CODES and "relay" in conversion_modes(
-            statement.test
+        if (
+            scope.return_code in RETURN_CODES_VALID_ONLY_ON_FAILURE
+            and "relay" in conversion_modes_of_calls(statement.test)
         ):
-            scope.add_facts(removed=[Fact.RELAY_RESULT_AWAITED])  # nothing was relayed
+            scope.add_request_facts(removed=[Fact.RELAY_RESULT_AWAITED])  # nothing was relayed
         is_rejected = condition.text == negate_expression(IS_AUTHENTICATED_EXPRESSION).text
         if is_rejected:
-            scope.add_facts(
+            scope.add_request_facts(
                 Fact.AUTH_REJECTION_ALREADY_SENT, removed=[Fact.NOT_YET_REPLIED_OR_RELAYED]
             )
         branches.append(simplify_nodes(scope.translate_block(body)))
         if (
             is_rejected
             and scope.flow_state
-            and not scope.may_have_fact(Fact.AUTH_REJECTION_ALREADY_SENT)
+            and not scope.may_have_request_fact(Fact.AUTH_REJECTION_ALREADY_SENT)
         ):
             branches[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
         elif scope.flow_state:
@@ -331,7 +341,7 @@ def _translate_branches(
     return branches
 
 
-def _return_code_in_branch(
+def _return_code_in_if_branch(
     test: Expression, test_result: bool, rc: PythonExpression | None, condition: PythonExpression
 ) -> PythonExpression | None:
     """Return the value of `$rc` inside one branch of an `if` statement.
@@ -339,13 +349,13 @@ def _return_code_in_branch(
     The branch is the one where `test` evaluates to `test_result`. `rc` is the return code left by
     the function calls in `test`.
     """
-    if not has_call(test) or (rc is not None and rc not in FAILURE_RETURN_CODES):
+    if not has_call(test) or (rc is not None and rc not in RETURN_CODES_VALID_ONLY_ON_FAILURE):
         return rc and simplify_return_code(rc, condition)
     if isinstance(test, UnaryOperation) and test.operator == "!":
-        return _return_code_in_branch(test.operand, not test_result, rc, condition)
+        return _return_code_in_if_branch(test.operand, not test_result, rc, condition)
     if isinstance(test, BinaryOperation) and test.operator == ("&&" if test_result else "||"):
         return (
-            _return_code_in_branch(test.right, test_result, rc, condition)
+            _return_code_in_if_branch(test.right, test_result, rc, condition)
             if has_call(test.right)
             else None
         )

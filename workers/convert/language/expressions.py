@@ -8,8 +8,8 @@ from workers.convert.language.called_routes import translate_route_call
 from workers.convert.language.calls import translate_call
 from workers.convert.language.comparisons import (
     COMPARISON_OPERATORS,
-    FUNCTION_LIKE_OPERATORS,
-    VARIABLE_BY_KEYWORD,
+    OPERATORS_WITH_CALL_SYNTAX,
+    PSEUDO_VARIABLE_BY_CORE_KEYWORD,
     build_integer_comparison,
     build_null_test,
     report_mixed_operand_types,
@@ -18,8 +18,8 @@ from workers.convert.language.comparisons import (
 )
 from workers.convert.language.scope import OperandNeedsStatementError, TranslationScope
 from workers.convert.language.script_variables import ZERO_LITERAL
-from workers.convert.language.variable_reads import read_variable
-from workers.convert.language.variables import preserve_original_digits, script_constant_value
+from workers.convert.language.variable_reads import translate_variable_read
+from workers.convert.language.variables import avoid_number_reformatting, script_constant_value
 from workers.convert.output.code import (
     ADDITION_PRECEDENCE,
     ANY_TYPE,
@@ -37,16 +37,16 @@ from workers.convert.output.code import (
     as_bool,
     as_int,
     as_str,
-    combine,
+    binary_operation,
     concatenate,
-    constant_number,
-    constant_value,
+    int_literal_value,
     is_unsupported,
     logical_and,
     logical_or,
     negate_expression,
     str_literal,
-    strip_or_none_suffix,
+    str_literal_value,
+    without_trailing_or_none,
 )
 from workers.convert.script.grammar import (
     BinaryOperation,
@@ -64,8 +64,8 @@ from workers.convert.tables.mappings import SEVERITY_SECURITY
 USE_SEPARATE_CONDITION_HINT: Final = "move it into a separate condition"
 _BOOLEAN_OPERATORS: Final = frozenset(["!", "defined", "&&", "||", *COMPARISON_OPERATORS])
 # Both servers round towards 0 and survive division by zero; Python rounds down and raises.
-_DIVISION_HELPERS: Final = {"/": "quotient", "%": "remainder"}
-_KEYWORD_VALUES: Final = {
+_DIVISION_FUNCTION_BY_OPERATOR: Final = {"/": "quotient", "%": "remainder"}
+_PYTHON_LITERAL_BY_SCRIPT_KEYWORD: Final = {
     "null": NONE_LITERAL,
     "max_len": PythonExpression("65535", INT_TYPE),
     **dict.fromkeys(("yes", "true", "on", "enable"), PythonExpression("1", INT_TYPE)),
@@ -92,7 +92,7 @@ def translate_condition(scope: TranslationScope, value: Expression) -> PythonExp
     if _is_condition(value):
         return _fold_constant_condition(translate_value(scope, value))
     if not scope.is_kamailio:
-        return _fold_constant_condition(strip_or_none_suffix(translate_value(scope, value)))
+        return _fold_constant_condition(without_trailing_or_none(translate_value(scope, value)))
     number = translate_number(scope, value)  # so a non-numeric string is false
     return build_integer_comparison(">", number, ZERO_LITERAL)
 
@@ -100,7 +100,7 @@ def translate_condition(scope: TranslationScope, value: Expression) -> PythonExp
 def _is_condition(value: Expression) -> bool:
     """Return True for an expression that yields true or false, rather than a value."""
     if isinstance(value, Call):
-        return value.name not in FUNCTION_LIKE_OPERATORS
+        return value.name not in OPERATORS_WITH_CALL_SYNTAX
     return (
         isinstance(value, UnaryOperation | BinaryOperation) and value.operator in _BOOLEAN_OPERATORS
     )
@@ -156,7 +156,7 @@ def _fold_constant_condition(code: PythonExpression) -> PythonExpression:
     """Fold a constant expression into `TRUE_LITERAL` or `FALSE_LITERAL`; return any other
     unchanged.
     """
-    constant = constant_number(code) if code.kind == INT_TYPE else constant_value(code)
+    constant = int_literal_value(code) if code.kind == INT_TYPE else str_literal_value(code)
     if code.kind == NONE_TYPE or constant is not None:
         return TRUE_LITERAL if constant else FALSE_LITERAL
     return code
@@ -168,7 +168,7 @@ def _fold_constant_condition(code: PythonExpression) -> PythonExpression:
 def translate_value(scope: TranslationScope, value: Expression) -> PythonExpression:
     """Translate a script expression into the Python code for its value."""
     if isinstance(value, Variable):
-        return read_variable(scope, value.text)
+        return translate_variable_read(scope, value.text)
     if isinstance(value, Literal):
         return _translate_literal(scope, value)
     if isinstance(value, Call) and value.name == "route":
@@ -198,11 +198,15 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
     """Translate `+`, which adds if its left operand is an integer and concatenates otherwise."""
     left = translate_value(scope, value.left)
     if left.kind in (INT_TYPE, BOOL_TYPE):
-        return combine(as_int(left), "+", translate_number(scope, value.right), INT_TYPE)
-    right = translate_value(scope, preserve_original_digits(value.right))
+        return binary_operation(as_int(left), "+", translate_number(scope, value.right), INT_TYPE)
+    right = translate_value(scope, avoid_number_reformatting(value.right))
     right = as_int(right) if right.kind == BOOL_TYPE else right
     if left.kind in (STR_TYPE, OPTIONAL_STR_TYPE, NONE_TYPE):
-        if constant_number(right) is not None and not scope.is_kamailio and left.kind != NONE_TYPE:
+        if (
+            int_literal_value(right) is not None
+            and not scope.is_kamailio
+            and left.kind != NONE_TYPE
+        ):
             report_mixed_operand_types(scope, value)
         return concatenate([left, right])
     kind = ANY_TYPE if is_unsupported(left) else STR_OR_INT_TYPE
@@ -212,11 +216,13 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
 def _translate_arithmetic(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
     """Translate an integer operation other than `+`."""
     sign = value.operator
-    if sign not in (*_DIVISION_HELPERS, "-", "*", "&", "|", "^", "<<", ">>"):
+    if sign not in (*_DIVISION_FUNCTION_BY_OPERATOR, "-", "*", "&", "|", "^", "<<", ">>"):
         return scope.report_unsupported(format_expression(value), "unknown operator")
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
-    if sign in _DIVISION_HELPERS:
-        return PythonExpression(f"{_DIVISION_HELPERS[sign]}({left.text}, {right.text})", INT_TYPE)
+    if sign in _DIVISION_FUNCTION_BY_OPERATOR:
+        return PythonExpression(
+            f"{_DIVISION_FUNCTION_BY_OPERATOR[sign]}({left.text}, {right.text})", INT_TYPE
+        )
     text = f" {sign} ".join(
         side.as_parenthesized_operand(ATOM_PRECEDENCE) for side in (left, right)
     )
@@ -232,10 +238,10 @@ def _translate_literal(scope: TranslationScope, value: Literal) -> PythonExpress
         is_text = isinstance(constant, str)
         return str_literal(str(constant)) if is_text else PythonExpression(str(constant), INT_TYPE)
     text = scope.defines.get(value.text, value.text).strip()
-    if text.lower() in _KEYWORD_VALUES:
-        return _KEYWORD_VALUES[text.lower()]
-    if text.startswith("$") or text in VARIABLE_BY_KEYWORD:
-        return read_variable(scope, VARIABLE_BY_KEYWORD.get(text, text))
+    if text.lower() in _PYTHON_LITERAL_BY_SCRIPT_KEYWORD:
+        return _PYTHON_LITERAL_BY_SCRIPT_KEYWORD[text.lower()]
+    if text.startswith("$") or text in PSEUDO_VARIABLE_BY_CORE_KEYWORD:
+        return translate_variable_read(scope, PSEUDO_VARIABLE_BY_CORE_KEYWORD.get(text, text))
     if value.kind == ADDRESS_TOKEN or value.text in scope.defines:
         return str_literal(text)
     return scope.report_unsupported(text, "unknown keyword", SEVERITY_SECURITY)

@@ -106,12 +106,12 @@ class FlowState:
             if kinds & others
         ]
         for one, two in ((self, other), (other, self)):  # the requests that take only one path
-            both += one.restricted_to(
+            both += one.restricted_to_request_types(
                 ~two.reachable_request_types_mask
             ).request_type_mask_by_facts.items()
         return FlowState(both)
 
-    def restricted_to(self, mask: int) -> FlowState:
+    def restricted_to_request_types(self, mask: int) -> FlowState:
         """Return a copy restricted to the kinds of request (method, initial or in-dialog) in
         `mask`.
         """
@@ -148,7 +148,7 @@ class FlowState:
         )
 
     @property
-    def methods(self) -> set[str]:
+    def possible_sip_methods(self) -> set[str]:
         """The request methods that can reach this point."""
         return {
             method
@@ -171,7 +171,7 @@ class FlowState:
         )
 
 
-UNREACHABLE_STATE: Final = FlowState()
+UNREACHABLE_CODE_STATE: Final = FlowState()
 REQUEST_ARRIVAL_STATE: Final = FlowState(
     [
         (
@@ -239,11 +239,11 @@ def narrow_state_by_condition(
         is_uncommon = bool(methods - {*TRACKED_SIP_METHODS, "ACK", "CANCEL"})
         if ("ACK" in methods) != test_result:
             state_before = state_before.with_facts(removed=[Fact.ACK_TAKES_SAME_PATH])
-        return state_before.restricted_to(
+        return state_before.restricted_to_request_types(
             mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
         )
     if isinstance(test, Call) and test.name == "has_totag":
-        return state_before.restricted_to(
+        return state_before.restricted_to_request_types(
             IN_DIALOG_REQUESTS_MASK if test_result else ~IN_DIALOG_REQUESTS_MASK
         )
     if isinstance(test, Call) and test.name in _LOOSE_ROUTE_FUNCTIONS and not test_result:

@@ -24,7 +24,7 @@ from workers.convert.script.grammar import (
     format_expression,
     walk_expression,
 )
-from workers.convert.tables.functions import FUNCTION_MAP
+from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
     SEVERITY_ROUTING,
@@ -33,7 +33,7 @@ from workers.convert.tables.mappings import (
 )
 
 # The modes of the functions that only test something, respond, or do what the core does anyway.
-_CONVERSION_MODES_WITHOUT_ACTION: Final = frozenset(
+_MODES_OF_CALLS_SAFE_TO_OMIT: Final = frozenset(
     split_words(
         "done bool is_method has_totag loose_route is_direction route_type is_first_hop"
         " check_transaction is_local is_next_hop_set nat_test has_body max_forwards t_is_set"
@@ -45,7 +45,7 @@ _CONVERSION_MODES_WITHOUT_ACTION: Final = frozenset(
 _ACK_OR_CANCEL: Final = {"ACK", "CANCEL"}
 _VAR_OR_AVP_PATTERN: Final = re.compile(r"\$\(?(?:var|x?avp)\(")
 # Routes whose usual work sipherd does in its own way, with the further actions that this covers.
-_BUILT_IN_FUNCTION_REGEX_BY_ROUTE: Final = {
+_REDUNDANT_CALLS_REGEX_BY_ROUTE: Final = {
     "xhttp:request": r"jsonrpc_dispatch|xhttp_reply",  # see [control] http
     "local_route": r"acc_(?:db|log)_request|script_trace",  # a call that times out has a CDR
     "error_route": r"script_trace",  # a malformed request gets 400
@@ -56,12 +56,16 @@ _WS_UPGRADE_VARIABLE_PATTERN: Final = re.compile(
 RouteBlocksByTypeAndName = Mapping[tuple[str, str], RouteBlock]
 
 
-def conversion_modes(value: Expression) -> set[str]:
+def conversion_modes_of_calls(value: Expression) -> set[str]:
     """Return the `conversion_mode` of each OpenSIPS function that an expression calls. The mode
-    comes from `FUNCTION_MAP` and says how the converter translates the function.
+    comes from `CONVERSION_BY_FUNCTION_NAME` and says how the converter translates the function.
     """
     calls = (node.name for node in walk_expression(value) if isinstance(node, Call))
-    return {FUNCTION_MAP[name].conversion_mode for name in calls if name in FUNCTION_MAP}
+    return {
+        CONVERSION_BY_FUNCTION_NAME[name].conversion_mode
+        for name in calls
+        if name in CONVERSION_BY_FUNCTION_NAME
+    }
 
 
 def _tested_methods(test: Expression) -> set[str] | None:
@@ -145,7 +149,7 @@ def severity_of_unconverted_route(block: RouteBlock, routes: RouteBlocksByTypeAn
         r"[$@]|_ip\b", _WS_UPGRADE_VARIABLE_PATTERN.sub("", tests)
     ):
         return SEVERITY_SECURITY  # the script restricts who may connect
-    if replaced := _BUILT_IN_FUNCTION_REGEX_BY_ROUTE.get(block.name or block.route_type):
+    if replaced := _REDUNDANT_CALLS_REGEX_BY_ROUTE.get(block.name or block.route_type):
         actions = find_unconverted_actions(block.body, routes)
         is_minor = all(re.match(replaced, action) for action in actions)
     else:
@@ -174,7 +178,7 @@ def is_called_conditionally(name: str, routes: RouteBlocksByTypeAndName) -> bool
 
 
 def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool) -> bool:
-    row = FUNCTION_MAP.get(call.name)
+    row = CONVERSION_BY_FUNCTION_NAME.get(call.name)
     if row is None:
         return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset", "strempty")
     if call.name == "dlg_manage":  # the core matches ACK and CANCEL to their dialog
@@ -186,4 +190,4 @@ def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool) -> bool:
     is_limited = row.conversion_mode == "done" and row.arguments[:1] not in ((), ("*",), ("...",))
     if is_limited and first_argument(call):
         return bool(re.fullmatch(row.arguments[0], first_argument(call)))
-    return row.conversion_mode in _CONVERSION_MODES_WITHOUT_ACTION
+    return row.conversion_mode in _MODES_OF_CALLS_SAFE_TO_OMIT

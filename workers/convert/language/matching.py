@@ -7,7 +7,7 @@ import warnings
 from functools import cache, reduce
 
 from workers.convert.language.flow_state import TRACKED_SIP_METHODS
-from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
+from workers.convert.language.scope import ROUTING_PHASE_REPLY, TranslationScope
 from workers.convert.language.variables import script_constant_value
 from workers.convert.output.code import (
     ATOM_PRECEDENCE,
@@ -21,8 +21,7 @@ from workers.convert.output.code import (
     TRUE_LITERAL,
     PythonExpression,
     as_str,
-    combine,
-    constant_value,
+    binary_operation,
     logical_and,
     logical_or,
     negate_expression,
@@ -30,6 +29,7 @@ from workers.convert.output.code import (
     quote_python_string,
     regex_literal,
     str_literal,
+    str_literal_value,
 )
 from workers.convert.runtime.values import python_regex
 from workers.convert.script.grammar import Expression
@@ -40,7 +40,7 @@ def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpre
 
     The condition omits methods that no message can have at this point of the converted script.
     """
-    possible = scope.flow_state.methods
+    possible = scope.flow_state.possible_sip_methods
     odd = sorted(methods - {*TRACKED_SIP_METHODS, "ACK", "CANCEL"}) if "other" in possible else []
     tested = [method for method in TRACKED_SIP_METHODS if method in methods & possible]
     others = [method for method in TRACKED_SIP_METHODS if method in possible - methods]
@@ -48,7 +48,7 @@ def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpre
         return FALSE_LITERAL
     if not odd and not others:
         return TRUE_LITERAL
-    owner = "reply" if scope.context == REPLY_ROUTE_CONTEXT else "request"
+    owner = "reply" if scope.routing_phase == ROUTING_PHASE_REPLY else "request"
     is_negated = "other" in tested or (len(others) == 1 and others != ["other"] and not odd)
     names = [*map(quote_python_string, others if is_negated else [*tested, *odd])]
     comparison = f"in ({', '.join(names)})" if names[1:] else f"== {names[0]}"
@@ -65,7 +65,7 @@ def translate_regex_match(
     source = script_constant_value(scope, right)
     if left.text.endswith(".status") and isinstance(source, str):
         return build_status_test(scope, left.text, source)
-    if prefix := re.fullmatch(r"\^((?:[0-9#_-]|\\[+*.])+)", constant_value(pattern) or ""):
+    if prefix := re.fullmatch(r"\^((?:[0-9#_-]|\\[+*.])+)", str_literal_value(pattern) or ""):
         head = quote_python_string(prefix[1].replace("\\", ""))
         return PythonExpression(
             f"{as_str(left).as_parenthesized_operand(ATOM_PRECEDENCE)}.startswith({head})",
@@ -77,7 +77,9 @@ def translate_regex_match(
     test = PythonExpression(f"matches({text}, {pattern.text})", BOOL_TYPE)
     if scope.is_kamailio or expression.kind not in NULLABLE_TYPES:
         return test
-    return logical_and(combine(expression, "is not", NONE_LITERAL), test)  # null matches nothing
+    return logical_and(
+        binary_operation(expression, "is not", NONE_LITERAL), test
+    )  # null matches nothing
 
 
 def translate_pattern(
@@ -86,7 +88,7 @@ def translate_pattern(
     """Return a Python expression for the `re` equivalent of a POSIX extended regular expression. A
     constant pattern is translated now; any other is translated when the policy runs.
     """
-    source = constant_value(as_str(pattern))
+    source = str_literal_value(as_str(pattern))
     if source is None:
         option = ", by_line=True" * by_line
         return PythonExpression(f"python_regex({as_str(pattern).text}{option})", STR_TYPE)
@@ -114,7 +116,7 @@ def build_status_test(scope: TranslationScope, name: str, pattern: str) -> Pytho
 
     For example, "5[0-9][0-9]" becomes `500 <= status <= 599`.
     """
-    source = constant_value(checked := translate_pattern(scope, str_literal(pattern)))
+    source = str_literal_value(checked := translate_pattern(scope, str_literal(pattern)))
     if source is None:
         return checked
     if re.search(r"\$\(?[A-Za-z]", pattern):

@@ -6,7 +6,11 @@ from enum import Enum
 from typing import Final
 
 from workers.convert.language.arguments import argument_text
-from workers.convert.language.idioms import called_functions, conversion_modes, walk_statements
+from workers.convert.language.idioms import (
+    called_functions,
+    conversion_modes_of_calls,
+    walk_statements,
+)
 from workers.convert.language.scope import LOG_FUNCTIONS, TranslationScope
 from workers.convert.script.grammar import (
     AssignStatement,
@@ -35,7 +39,7 @@ class Outcome(Enum):
 def outcome_of_result(scope: TranslationScope, call: Call, result: bool) -> Outcome:
     """Return what the script does if `call`, in the current statement, has this result."""
     statement = scope.statement
-    if call is scope.call_with_ignored_result:
+    if call is scope.current_call_if_result_unused:
         return Outcome.CONTINUES
     if isinstance(statement, AssignStatement) and statement.value is call:
         is_used = _is_used_outside_logs(scope, format_expression(statement.target))
@@ -74,7 +78,7 @@ def _endings(scope: TranslationScope, statements: list[Statement]) -> set[str]:
         if isinstance(inner, JumpStatement) and inner.kind in ("exit", "drop"):
             endings.add(inner.kind)
         for call in called_functions(inner):
-            modes = conversion_modes(call)
+            modes = conversion_modes_of_calls(call)
             is_success = argument_text(scope, call).startswith(("1", "2", "3"))
             if modes & _SERVING_MODES or ("reply" in modes and is_success):
                 endings.add("serve")

@@ -6,14 +6,14 @@ from collections import Counter
 from functools import reduce
 from typing import Final
 
-from workers.convert.language.conditions import UNREACHABLE_REASON
+from workers.convert.language.conditions import DEFAULT_UNREACHABLE_CODE_REASON
 from workers.convert.language.flow_state import REQUEST_ARRIVAL_STATE, FlowState
 from workers.convert.language.idioms import called_functions, first_argument, walk_statements
 from workers.convert.language.scope import (
-    CONTEXT_BY_ROUTE_TYPE,
     DEFAULT_ONREPLY_ROUTE_KEY,
     LOG_FUNCTIONS,
     MAIN_ROUTE,
+    ROUTING_PHASE_BY_ROUTE_TYPE,
     SUBROUTE_TYPES,
     RouteTranslation,
     TranslationScope,
@@ -34,8 +34,10 @@ from workers.convert.script.reading import SourceLine
 from workers.convert.script.tokens import STRING_TOKEN, TokenizedSource
 
 MAX_PASSES: Final = 30
-PASSES_BEFORE_FACTS_ONLY_GROW: Final = 6  # passes after which a route's entry facts can only grow
-FULL_RETRANSLATION_PASS_COUNT: Final = 1  # initial passes in which every route is retranslated
+PASSES_BEFORE_FORCED_CONVERGENCE: Final = (
+    6  # passes after which a route's entry facts can only grow
+)
+INITIAL_PASSES_WITHOUT_REUSE: Final = 1  # initial passes in which every route is retranslated
 
 
 def translate_routes(
@@ -61,7 +63,7 @@ def translate_routes(
             now.python_name_by_script_name = resolve_name_collisions(
                 searchable_text(lines, {}), _route_function_names(now)
             )
-            now.repeatable_routes = _routes_that_may_run_repeatedly(blocks)
+            now.routes_that_may_run_repeatedly = _routes_that_may_run_repeatedly(blocks)
         if now.run(last):
             break
         last = now
@@ -73,7 +75,7 @@ def translate_routes(
     now.report.verdicts_with_line_ranges.sort(
         key=lambda mark: (
             mark[0] == mark[1] and mark[2].verdict == VERDICT_CONVERTED,
-            mark[2].explanation != UNREACHABLE_REASON,
+            mark[2].explanation != DEFAULT_UNREACHABLE_CODE_REASON,
         )
     )
     return now, now.report
@@ -84,7 +86,7 @@ def _route_function_names(scope: TranslationScope) -> list[str]:
     return [
         name
         for (kind, route), name in scope.function_name_by_route.items()
-        if kind in CONTEXT_BY_ROUTE_TYPE and (kind, route) != ("route", "")
+        if kind in ROUTING_PHASE_BY_ROUTE_TYPE and (kind, route) != ("route", "")
     ]
 
 
@@ -149,7 +151,9 @@ class TranslationPass(RouteTranslator):
         `previous_pass`.
         """
         self.route_entry_states = previous_pass.route_entry_states if previous_pass else {}
-        order = _callees_first(previous_pass.translations) if previous_pass else []
+        order = (
+            _routes_in_dependency_order(previous_pass.translation_by_route) if previous_pass else []
+        )
         # Alternate the order, so that facts flow from callers to callees and back.
         waiting = [
             *(order if self.pass_number % 2 else reversed(order)),
@@ -158,18 +162,20 @@ class TranslationPass(RouteTranslator):
         ]
         for key in waiting:
             kind, _, name = key[:-1].partition("[")
-            if key not in self.translations and (kind, name) in self.route_blocks:
+            if key not in self.translation_by_route and (kind, name) in self.route_blocks:
                 translation = self._translate_if_changed(
                     key, self.route_blocks[kind, name], previous_pass
                 )
-                self.translations[key] = translation
+                self.translation_by_route[key] = translation
                 dict.__setitem__(self.previous_pass_route_summaries, key, translation.summary)
-                waiting += translation.function.reachable_route_keys
-        for key in _callees_first(self.translations):
-            self._merge_result(key, self.translations[key])
-        self.translations = {key: self.translations[key] for key in self.route_summaries}
+                waiting += translation.route_state.reachable_route_keys
+        for key in _routes_in_dependency_order(self.translation_by_route):
+            self._merge_result(key, self.translation_by_route[key])
+        self.translation_by_route = {
+            key: self.translation_by_route[key] for key in self.route_summaries
+        }
         for callers in self.route_entry_states.values():
-            for key in callers.keys() - self.translations.keys():
+            for key in callers.keys() - self.translation_by_route.keys():
                 del callers[key]
         return (
             previous_pass is not None
@@ -178,14 +184,14 @@ class TranslationPass(RouteTranslator):
             and self.next_pass_return_types == previous_pass.next_pass_return_types
         )
 
-    def _entry_state(self, key: str) -> FlowState | None:
+    def _flow_state_on_route_entry(self, key: str) -> FlowState | None:
         """Return what is known about the request on entry to a route. Return None if no call of
         this route has been translated yet.
         """
         states = [*self.route_entry_states.get(key, {}).values()]
         known = dict.get(self.previous_pass_route_summaries, key)
         if (
-            self.pass_number >= PASSES_BEFORE_FACTS_ONLY_GROW
+            self.pass_number >= PASSES_BEFORE_FORCED_CONVERGENCE
             and known
             and known.flow_state_at_entry
         ):
@@ -196,11 +202,11 @@ class TranslationPass(RouteTranslator):
         self, key: str, block: RouteBlock, previous_pass: TranslationPass | None
     ) -> RouteTranslation:
         """Translate a route, or reuse the previous result if its inputs are unchanged."""
-        state = self._entry_state(key)
-        old = previous_pass.translations.get(key) if previous_pass else None
+        state = self._flow_state_on_route_entry(key)
+        old = previous_pass.translation_by_route.get(key) if previous_pass else None
         if (
             old
-            and self.pass_number > FULL_RETRANSLATION_PASS_COUNT
+            and self.pass_number > INITIAL_PASSES_WITHOUT_REUSE
             and self._is_translation_current(key, old, state)
         ):
             return old
@@ -209,7 +215,7 @@ class TranslationPass(RouteTranslator):
         variables.dependencies = {}
         self.report.verdicts_with_line_ranges = []
         summary = self.translate_route(key, block, state)
-        for called in old.function.flow_state_by_called_route if old else ():
+        for called in old.route_state.flow_state_by_called_route if old else ():
             self.route_entry_states[called].pop(key, None)
         for called, entered in self.current_function.flow_state_by_called_route.items():
             self.route_entry_states.setdefault(called, {})[key] = entered
@@ -226,10 +232,10 @@ class TranslationPass(RouteTranslator):
             translation.summary.flow_state_at_entry != (state or REQUEST_ARRIVAL_STATE)
             or translation.summary.return_type != self.return_type_by_route.get(key, "")
             or self.previous_pass_route_summaries.have_dependencies_changed(
-                translation.route_summaries_used
+                translation.route_summary_dependencies
             )
             or self.previous_pass_variable_usage.have_dependencies_changed(
-                translation.variable_usages_used
+                translation.variable_usage_dependencies
             )
         )
 
@@ -238,19 +244,19 @@ class TranslationPass(RouteTranslator):
         pass.
         """
         self.route_summaries[key] = translation.summary
-        for name, usage in translation.function.variable_usage.items():
+        for name, usage in translation.route_state.variable_usage.items():
             total = self.variable_usage.setdefault(name, VariableUsage())
             total.reading_routes |= usage.reading_routes
             total.writing_routes |= usage.writing_routes
-            total.read_for_request_types_mask |= usage.read_for_request_types_mask
+            total.request_type_mask_of_reads |= usage.request_type_mask_of_reads
             total.value_types |= usage.value_types
-            total.may_read_previous_run_value |= usage.may_read_previous_run_value
-        for route, kind in translation.function.return_type_by_route.items():
+            total.may_be_read_from_earlier_route_run |= usage.may_be_read_from_earlier_route_run
+        for route, kind in translation.route_state.return_type_by_route.items():
             self.next_pass_return_types[route] = (
                 INT_TYPE if INT_TYPE in (kind, self.next_pass_return_types.get(route)) else kind
             )
         is_omitted = not translation.summary.has_side_effect and not key.startswith("route")
-        for first, last, entry in translation.report_verdicts:
+        for first, last, entry in translation.verdicts_for_report:
             if is_omitted and entry.verdict == VERDICT_CONVERTED:
                 entry = ReportEntry(
                     VERDICT_NOTHING_TO_DO, f"{key} at most writes to the debug log or sets flags"
@@ -258,7 +264,7 @@ class TranslationPass(RouteTranslator):
             self.report.verdicts_with_line_ranges.append((first, last, entry))
 
 
-def _callees_first(translations: dict[str, RouteTranslation]) -> list[str]:
+def _routes_in_dependency_order(translations: dict[str, RouteTranslation]) -> list[str]:
     """Return the reachable routes, each before the routes that call it, unless they call each other
     in a cycle.
     """
@@ -266,7 +272,7 @@ def _callees_first(translations: dict[str, RouteTranslation]) -> list[str]:
     visited: set[str] = set()
     for first in sorted(translations.keys() & {MAIN_ROUTE, DEFAULT_ONREPLY_ROUTE_KEY}):
         stack = (
-            [(first, iter(translations[first].function.reachable_route_keys))]
+            [(first, iter(translations[first].route_state.reachable_route_keys))]
             if first not in visited
             else []
         )
@@ -282,6 +288,6 @@ def _callees_first(translations: dict[str, RouteTranslation]) -> list[str]:
             else:
                 visited.add(following)
                 stack.append(
-                    (following, iter(translations[following].function.reachable_route_keys))
+                    (following, iter(translations[following].route_state.reachable_route_keys))
                 )
     return list(order)

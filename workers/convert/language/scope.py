@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from workers.convert.language.flow_state import (
     REQUEST_ARRIVAL_STATE,
-    UNREACHABLE_STATE,
+    UNREACHABLE_CODE_STATE,
     FlowState,
     narrow_state_by_condition,
 )
@@ -48,40 +48,42 @@ from workers.convert.script.tokens import STRING_TOKEN as QUOTED
 from workers.convert.script.tokens import unquote_string_literal
 from workers.convert.tables.mappings import SEVERITY_ROUTING, split_words
 
-REQUEST_ROUTE_CONTEXT = "request"
-REPLY_ROUTE_CONTEXT = "reply"
-FAILURE_ROUTE_CONTEXT = "failure"
-BRANCH_ROUTE_CONTEXT = "branch"
+ROUTING_PHASE_REQUEST = "request"
+ROUTING_PHASE_REPLY = "reply"
+ROUTING_PHASE_FAILURE = "failure"
+ROUTING_PHASE_BRANCH = "branch"
 # A plain route is translated once for each context that calls it, under a route type of its own.
 SUBROUTE_TYPES: Final = {
-    REQUEST_ROUTE_CONTEXT: "route",
+    ROUTING_PHASE_REQUEST: "route",
     **{
         context: f"route on {context}"
-        for context in (REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT)
+        for context in (ROUTING_PHASE_REPLY, ROUTING_PHASE_FAILURE, ROUTING_PHASE_BRANCH)
     },
 }
-CONTEXT_BY_ROUTE_TYPE: Final = {
-    "onreply_route": REPLY_ROUTE_CONTEXT,
-    "failure_route": FAILURE_ROUTE_CONTEXT,
-    "branch_route": BRANCH_ROUTE_CONTEXT,
+ROUTING_PHASE_BY_ROUTE_TYPE: Final = {
+    "onreply_route": ROUTING_PHASE_REPLY,
+    "failure_route": ROUTING_PHASE_FAILURE,
+    "branch_route": ROUTING_PHASE_BRANCH,
     **{kind: context for context, kind in SUBROUTE_TYPES.items()},
 }
 LOG_FUNCTIONS: Final = split_words(
     "xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml"
 )
 # What a route does: it only sets flags, only logs or changes the response, or anything else.
-ROUTE_ONLY_SETS_FLAGS = "flag"
-ROUTE_LOGS_OR_EDITS_REPLY = "message"
-ROUTE_HAS_OTHER_EFFECT = "other"
+SIDE_EFFECT_SETS_FLAG = "flag"
+SIDE_EFFECT_LOGS_OR_EDITS_REPLY = "message"
+SIDE_EFFECT_OTHER = "other"
 MAIN_ROUTE: Final = "route[]"
 DEFAULT_ONREPLY_ROUTE_KEY: Final = "onreply_route[]"  # it needs no arming
 # Keys in `TranslationScope.constants` for facts about the script as a whole.
-SCRIPT_IS_KAMAILIO_KEY = "the script is Kamailio's"
-SCRIPT_DISPATCHES_BY_PRIORITY_KEY = "ds_select_dst() takes the gateway with the highest priority"
-SCRIPT_DISPATCHES_BY_WEIGHT_KEY = "ds_select_dst() shares calls by the weights of the gateways"
-SCRIPT_USES_DISPATCHER_FILE_KEY = "the sets of dispatcher come from a file, not from a table"
-SCRIPT_CDR_FIELDS_KEY = "the extra CDR fields, as name=variable"
-SCRIPT_CHECKS_PRELOADED_ROUTE_KEY = "the script looks at the Route of new requests"
+SCRIPT_PROPERTY_IS_KAMAILIO = "the script is Kamailio's"
+SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY = (
+    "ds_select_dst() takes the gateway with the highest priority"
+)
+SCRIPT_PROPERTY_DISPATCHES_BY_WEIGHT = "ds_select_dst() shares calls by the weights of the gateways"
+SCRIPT_PROPERTY_USES_DISPATCHER_FILE = "the sets of dispatcher come from a file, not from a table"
+SCRIPT_PROPERTY_EXTRA_CDR_FIELDS = "the extra CDR fields, as name=variable"
+SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE = "the script looks at the Route of new requests"
 
 
 class OperandNeedsStatementError(Exception):
@@ -100,8 +102,8 @@ class TranslatedRouteSummary:
     call it and the next translation pass use this information.
     """
 
-    nodes: CodeNodes = field(default_factory=list)
-    jump_keywords: set[str] = field(default_factory=lambda: {"exit", "return"})
+    code_nodes: CodeNodes = field(default_factory=list)
+    ways_to_leave_route: set[str] = field(default_factory=lambda: {"exit", "return"})
     flow_state_at_entry: FlowState | None = None
     flow_state_after_return: FlowState | None = None
     added_request_facts: frozenset[str] = frozenset()
@@ -119,9 +121,9 @@ class VariableUsage:
     writing_routes: set[str] = field(default_factory=set)
     value_types: set[str] = field(default_factory=set)
     # of a flag: the kinds of request for which it is read, as a bit mask
-    read_for_request_types_mask: int = 0
+    request_type_mask_of_reads: int = 0
     # a route may read the value from its own previous run
-    may_read_previous_run_value: bool = False
+    may_be_read_from_earlier_route_run: bool = False
 
 
 ResultT = TypeVar("ResultT")
@@ -162,7 +164,7 @@ class RouteTranslationState:
     """The converter's state for the script route that it is translating into a Python function."""
 
     name: str
-    context: str
+    routing_phase: str
     initial_value_by_variable: dict[str, str] = field(default_factory=dict)
     assigned_variables: set[str] = field(default_factory=set)
     added_request_facts: set[str] = field(default_factory=set)
@@ -180,11 +182,11 @@ class RouteTranslation:
     The next translation pass reuses it if none of those inputs has changed.
     """
 
-    function: RouteTranslationState
+    route_state: RouteTranslationState
     summary: TranslatedRouteSummary
-    route_summaries_used: dict[str, TranslatedRouteSummary | None]
-    variable_usages_used: dict[str, VariableUsage | None]
-    report_verdicts: list[tuple[int, int, ReportEntry]]
+    route_summary_dependencies: dict[str, TranslatedRouteSummary | None]
+    variable_usage_dependencies: dict[str, VariableUsage | None]
+    verdicts_for_report: list[tuple[int, int, ReportEntry]]
 
 
 class TranslationScope:
@@ -195,20 +197,20 @@ class TranslationScope:
     """
 
     # the translations of the variables that describe routing, by the variable's class
-    variable_readers: Mapping[str, Callable[..., PythonExpression]]
-    variable_assigners: Mapping[str, Callable[..., None]]
+    variable_read_translators: Mapping[str, Callable[..., PythonExpression]]
+    variable_assignment_translators: Mapping[str, Callable[..., None]]
 
     def __init__(
         self,
         route_blocks: Mapping[tuple[str, str], RouteBlock],
         defines: Mapping[str, str],
-        line_locations: list[str],
+        source_location_by_line: list[str],
         report: ReportCollector,
         last: TranslationScope | None = None,
     ) -> None:
         self.route_blocks = route_blocks
         self.defines = defines
-        self.line_locations = line_locations
+        self.source_location_by_line = source_location_by_line
         self.report = report
         self.function_name_by_route: dict[tuple[str, str], str] = (
             last.function_name_by_route if last else _function_names(route_blocks)
@@ -219,7 +221,9 @@ class TranslationScope:
             last.python_name_by_script_name if last else {}
         )
         # the routes that may run more than once for a request
-        self.repeatable_routes: set[str] = last.repeatable_routes if last else set()
+        self.routes_that_may_run_repeatedly: set[str] = (
+            last.routes_that_may_run_repeatedly if last else set()
+        )
         self.pass_number: int = last.pass_number + 1 if last else 0
         self.previous_pass_route_summaries = PreviousPassResults[TranslatedRouteSummary](
             last.route_summaries if last else {}
@@ -231,12 +235,12 @@ class TranslationScope:
         self.next_pass_return_types: dict[str, str] = {}
         self.route_summaries: dict[str, TranslatedRouteSummary] = {}
         self.variable_usage: dict[str, VariableUsage] = {}
-        self.translations: dict[str, RouteTranslation] = {}
+        self.translation_by_route: dict[str, RouteTranslation] = {}
         # The present position in the script.
-        self.current_function = RouteTranslationState("", REQUEST_ROUTE_CONTEXT)
+        self.current_function = RouteTranslationState("", ROUTING_PHASE_REQUEST)
         self.flow_state = REQUEST_ARRIVAL_STATE
         # the facts at the current route's returns so far
-        self.flow_state_at_returns = UNREACHABLE_STATE
+        self.flow_state_at_returns = UNREACHABLE_CODE_STATE
         self.emitted_nodes: CodeNodes = []
         self.statement: Statement | None = None
         self.current_block: tuple[list[Statement], int] = [], 0  # with the statement's index
@@ -246,10 +250,10 @@ class TranslationScope:
         self.flow_states_at_loop_breaks: list[FlowState] | None = None
         self.return_code: PythonExpression | None = None
         # `$rc` before the present call
-        self.return_code_before_call: PythonExpression | None = None
+        self.return_code_before_current_call: PythonExpression | None = None
         # the last function, if sipherd cannot tell its error codes apart
         self.function_with_unknown_error_code = ""
-        self.call_with_ignored_result: Expression | None = None
+        self.current_call_if_result_unused: Expression | None = None
         self.skip_reasons: list[str] = []
         # the depth in right operands of `and` and `or`, which cannot emit lines
         self.short_circuit_operand_depth = 0
@@ -265,7 +269,7 @@ class TranslationScope:
         statements, at = self.current_block
         return statements[at + 1 : limit and at + 1 + limit]
 
-    def may_have_fact(self, *facts: str) -> bool:
+    def may_have_request_fact(self, *facts: str) -> bool:
         """Return True if any of the flow analysis facts, such as "relayed", may be true for a
         request at the current script statement.
         """
@@ -274,7 +278,7 @@ class TranslationScope:
     @property
     def is_kamailio(self) -> bool:
         """True for a Kamailio script, and False for an OpenSIPS script."""
-        return SCRIPT_IS_KAMAILIO_KEY in self.constants
+        return SCRIPT_PROPERTY_IS_KAMAILIO in self.constants
 
     @property
     def hides_topology(self) -> bool:
@@ -284,18 +288,18 @@ class TranslationScope:
         return any(f"modparam {each}.so" in self.constants for each in ("topoh", "topos"))
 
     @property
-    def context(self) -> str:
+    def routing_phase(self) -> str:
         """The phase of routing in which the current route runs: request, reply, failure or
         branch.
         """
-        return self.current_function.context
+        return self.current_function.routing_phase
 
     @property
     def can_await(self) -> bool:
         """True if the generated code may use `await` here. False in a reply route, because on_reply
         handlers are synchronous.
         """
-        return self.current_function.context != REPLY_ROUTE_CONTEXT
+        return self.current_function.routing_phase != ROUTING_PHASE_REPLY
 
     @property
     def is_in_log_statement(self) -> bool:
@@ -303,8 +307,8 @@ class TranslationScope:
         `xlog()`.
         """
         return (
-            isinstance(self.call_with_ignored_result, Call)
-            and self.call_with_ignored_result.name in LOG_FUNCTIONS
+            isinstance(self.current_call_if_result_unused, Call)
+            and self.current_call_if_result_unused.name in LOG_FUNCTIONS
         )
 
     def modparam(self, name: str) -> str:
@@ -315,7 +319,7 @@ class TranslationScope:
         """Return True if the script turns on the module parameter MODULE.NAME."""
         return (self.modparam(name) or "0").lower() not in ("0", "no", "false", "off")
 
-    def add_facts(self, *added: str, removed: Iterable[str] = ()) -> None:
+    def add_request_facts(self, *added: str, removed: Iterable[str] = ()) -> None:
         """Update the flow analysis: add facts about the request, such as "relayed", and drop
         `removed`.
         """
@@ -381,7 +385,7 @@ class TranslationScope:
         kind, _, name = key[:-1].partition("[")
         return self.function_name_by_route[kind, name]
 
-    def record_route_entry(self, key: str, state: FlowState) -> None:
+    def store_state_at_route_call(self, key: str, state: FlowState) -> None:
         """Record the flow analysis state with which the current route calls the route `key`."""
         calls = self.current_function.flow_state_by_called_route
         calls[key] = calls[key].merged_with(state) if key in calls else state
@@ -435,7 +439,7 @@ class TranslationScope:
         `state_before` is the state before the `if`. The result keeps only the kinds of request for
         which the condition `test` can have the truth value `test_result`.
         """
-        if self.current_function.context == REPLY_ROUTE_CONTEXT and any(
+        if self.current_function.routing_phase == ROUTING_PHASE_REPLY and any(
             isinstance(item, Call) and item.name == "has_totag" for item in walk_expression(test)
         ):
             return state_before  # here it tests the response's To tag
@@ -445,13 +449,15 @@ class TranslationScope:
 
     def build_not_implemented_raise(self, construct: str) -> str:
         """Return a `raise NotImplementedError` statement, which results in a 500 response."""
-        return f"raise NotImplementedError({self._quote_with_location(construct)})"
+        return f"raise NotImplementedError({self._string_literal_with_location(construct)})"
 
-    def _quote_with_location(self, construct: str) -> str:
+    def _string_literal_with_location(self, construct: str) -> str:
         """Return a Python string literal that contains the current script file and line, and then
         the text `construct`.
         """
-        return quote_python_string(f"{self.line_locations[self.statement_first_line]} {construct}")
+        return quote_python_string(
+            f"{self.source_location_by_line[self.statement_first_line]} {construct}"
+        )
 
     def report_unsupported(
         self, construct: str, reason: str, severity: str = SEVERITY_ROUTING
@@ -459,7 +465,7 @@ class TranslationScope:
         """Report an unsupported construct and return code that fails the request with 500."""
         short = construct if len(construct) < 58 else construct[:54] + "..."
         self.add_report_note(f"{short}: {reason}", severity)
-        return PythonExpression(f"missing({self._quote_with_location(short)})", ANY_TYPE)
+        return PythonExpression(f"missing({self._string_literal_with_location(short)})", ANY_TYPE)
 
     def add_report_note(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Add a note on the current script statement to the conversion report.
@@ -499,16 +505,16 @@ class TranslationScope:
             usage is not None and bool(usage.reading_routes)
         )
 
-    def request_types_reading_flag(self, flag: str) -> int:
+    def request_type_mask_for_flag_reads(self, flag: str) -> int:
         """Return the bit mask of the request kinds (method, initial or in-dialog) for which the
         script reads a flag; -1 if not known yet.
         """
         usage = self.previous_pass_variable_usage.get(flag)
         if usage is None:
             return 0 if self.previous_pass_variable_usage else -1
-        return int(usage.read_for_request_types_mask)
+        return int(usage.request_type_mask_of_reads)
 
-    def is_variable_in_request_values(self, name: str) -> bool:
+    def must_store_variable_on_request(self, name: str) -> bool:
         """Return True if a script variable must be stored in `request.values`.
 
         That is needed when its value must outlive one call of the generated function.
@@ -518,7 +524,7 @@ class TranslationScope:
             return False
         readers, writers = usage.reading_routes, usage.writing_routes
         is_in_several = max(len(readers), len(writers)) > 1 or len(readers | writers) > 1
-        return is_in_several or (usage.may_read_previous_run_value and bool(writers))
+        return is_in_several or (usage.may_be_read_from_earlier_route_run and bool(writers))
 
     def read_variable(self, name: str, kind: str = BOOL_TYPE) -> PythonExpression:
         """Return the Python code that reads the variable `name`, which stands for a script flag or
@@ -526,11 +532,11 @@ class TranslationScope:
         """
         usage = self.get_variable_usage(name)
         usage.reading_routes.add(self.current_function.name)
-        usage.read_for_request_types_mask |= self.flow_state.reachable_request_types_mask
+        usage.request_type_mask_of_reads |= self.flow_state.reachable_request_types_mask
         is_assigned = name in self.current_function.assigned_variables
-        if not is_assigned and self.current_function.name in self.repeatable_routes:
-            usage.may_read_previous_run_value = True
-        if self.is_variable_in_request_values(name):
+        if not is_assigned and self.current_function.name in self.routes_that_may_run_repeatedly:
+            usage.may_be_read_from_earlier_route_run = True
+        if self.must_store_variable_on_request(name):
             return PythonExpression(f'request.values.get("{name}")', kind)
         if not is_assigned:
             self.current_function.initial_value_by_variable.setdefault(
@@ -544,11 +550,14 @@ class TranslationScope:
         """
         usage = self.get_variable_usage(name)
         usage.value_types.add(value.kind)
-        if not self.request_types_reading_flag(name) & self.flow_state.reachable_request_types_mask:
+        if (
+            not self.request_type_mask_for_flag_reads(name)
+            & self.flow_state.reachable_request_types_mask
+        ):
             self.emit_side_effects(value)
             return
         usage.writing_routes.add(self.current_function.name)
-        target = f'request.values["{name}"]' if self.is_variable_in_request_values(name) else name
+        target = f'request.values["{name}"]' if self.must_store_variable_on_request(name) else name
         self.emit_line(f"{target} = {value.text}")
         self.current_function.assigned_variables.add(name)
 

@@ -13,10 +13,10 @@ from functools import cache
 from typing import Final
 
 from workers.convert.language.scope import (
-    CONTEXT_BY_ROUTE_TYPE,
     DEFAULT_ONREPLY_ROUTE_KEY,
-    REPLY_ROUTE_CONTEXT,
-    REQUEST_ROUTE_CONTEXT,
+    ROUTING_PHASE_BY_ROUTE_TYPE,
+    ROUTING_PHASE_REPLY,
+    ROUTING_PHASE_REQUEST,
     TranslationScope,
 )
 from workers.convert.language.variables import (
@@ -94,7 +94,9 @@ def sql_result_key(name: str) -> str:
     return quote_python_string(f"result {name.strip().lower()}")
 
 
-def initial_parameter_value(scope: TranslationScope, setting: str, name: str) -> PythonExpression:
+def initial_value_from_modparam(
+    scope: TranslationScope, setting: str, name: str
+) -> PythonExpression:
     """Return the value that a modparam such as `pv.varset` gives a variable; 0 without one."""
     for line in scope.modparam(setting).splitlines():
         if line.startswith(f"{name}="):
@@ -188,8 +190,8 @@ def read_script_variable(
         return scope.report_unsupported(text, "the variable's name is computed at run time")
     name = resolved_variable_name(scope, variable)
     setting = modparam_using_variable(scope, variable)
-    if setting in scope.variable_readers:
-        return scope.variable_readers[setting](scope, variable)
+    if setting in scope.variable_read_translators:
+        return scope.variable_read_translators[setting](scope, variable)
     field = _GATEWAY_FIELD_BY_MODPARAM.get(setting) or _GATEWAY_FIELD_BY_MODPARAM.get(
         variable.argument.replace("[0]", "")
     )
@@ -198,7 +200,7 @@ def read_script_variable(
     scope.get_variable_usage(name).reading_routes.add(scope.current_function.name)
     initial = NONE_LITERAL
     if variable.variable_class in ("var", "vz") and scope.is_kamailio:
-        initial = initial_parameter_value(scope, "pv.varset", variable.argument)
+        initial = initial_value_from_modparam(scope, "pv.varset", variable.argument)
     if (
         scope.pass_number
         and not _known_types(scope, name)
@@ -208,7 +210,7 @@ def read_script_variable(
             return scope.report_unsupported(text, f"only {setting} sets it")
         if _may_be_set_outside_converted_code(scope, variable):
             scope.add_report_note(f"{text}: no converted statement sets it")
-    if variable.variable_class in ("avp", "xavp") and _is_avp_hidden(scope, name):
+    if variable.variable_class in ("avp", "xavp") and _is_avp_set_in_separate_avp_list(scope, name):
         scope.add_report_note(f"{text}: the original hides the request's AVPs from the reply route")
     if variable.variable_class == "avp" and (
         variable.subscript not in ("", "0") or _avp_needs_stack(scope, name)
@@ -218,7 +220,7 @@ def read_script_variable(
         return scope.report_unsupported(text, "this variable has no index")
     if variable.variable_class == "xavp":
         return _read_xavp(scope, text, variable, name)
-    code = _read_single_value(scope, variable, name, initial)
+    code = _read_scalar_variable(scope, variable, name, initial)
     if variable.variable_class == "json":
         path = variable.argument[len(script_variable_name(variable)) :]
         return PythonExpression(f"item({build_json_field(scope, code, path, '/')})", ANY_TYPE)
@@ -247,7 +249,7 @@ def _assigned_variables(script: str) -> set[tuple[str, str]]:
     return {(base, name.lower()) for base, name in pairs}
 
 
-def _is_avp_hidden(scope: TranslationScope, name: str) -> bool:
+def _is_avp_set_in_separate_avp_list(scope: TranslationScope, name: str) -> bool:
     """Return True if the current route reads an AVP that it cannot see in the original server.
     Reply routes may have their own list of AVPs there, so they do not see the AVPs that other
     routes set, and vice versa.
@@ -258,23 +260,25 @@ def _is_avp_hidden(scope: TranslationScope, name: str) -> bool:
     previous = scope.previous_pass_variable_usage.get(name)
     if not is_separate or not previous or name in scope.current_function.assigned_variables:
         return False
-    contexts = {CONTEXT_BY_ROUTE_TYPE[key.partition("[")[0]] for key in previous.writing_routes}
-    if scope.context == REPLY_ROUTE_CONTEXT:
-        return bool(contexts - {REPLY_ROUTE_CONTEXT})
-    return REPLY_ROUTE_CONTEXT in contexts and scope.context != REQUEST_ROUTE_CONTEXT
+    contexts = {
+        ROUTING_PHASE_BY_ROUTE_TYPE[key.partition("[")[0]] for key in previous.writing_routes
+    }
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
+        return bool(contexts - {ROUTING_PHASE_REPLY})
+    return ROUTING_PHASE_REPLY in contexts and scope.routing_phase != ROUTING_PHASE_REQUEST
 
 
-def _read_single_value(
+def _read_scalar_variable(
     scope: TranslationScope, variable: ParsedVariable, name: str, initial: PythonExpression
 ) -> PythonExpression:
     members, key = _known_types(scope, name), quote_python_string(name)
     is_set = name in scope.current_function.assigned_variables
     usage, previous = scope.get_variable_usage(name), scope.previous_pass_variable_usage.get(name)
     is_recursive = scope.current_function.name in scope.current_function.reachable_route_keys
-    usage.may_read_previous_run_value |= is_recursive or not is_set
+    usage.may_be_read_from_earlier_route_run |= is_recursive or not is_set
     kind = _union_type(members if is_set else members | {initial.kind})
-    may_be_stale = usage.may_read_previous_run_value or (
-        previous and previous.may_read_previous_run_value
+    may_be_stale = usage.may_be_read_from_earlier_route_run or (
+        previous and previous.may_be_read_from_earlier_route_run
     )
     if variable.variable_class in PER_PROCESS_VARIABLE_CLASSES and may_be_stale:
         default = "" if is_set or initial == NONE_LITERAL else f", {initial.text}"
@@ -288,8 +292,10 @@ def _read_single_value(
 
 def _must_store_in_request_values(scope: TranslationScope, name: str) -> bool:
     previous = scope.previous_pass_variable_usage.get(name)
-    is_local = previous and previous.reading_routes and not previous.may_read_previous_run_value
-    return not is_local or scope.is_variable_in_request_values(name)
+    is_local = (
+        previous and previous.reading_routes and not previous.may_be_read_from_earlier_route_run
+    )
+    return not is_local or scope.must_store_variable_on_request(name)
 
 
 def _read_avp_stack(
@@ -382,7 +388,7 @@ def write_script_variable(
         if (
             variable.variable_class in PER_PROCESS_VARIABLE_CLASSES
             and previous
-            and previous.may_read_previous_run_value
+            and previous.may_be_read_from_earlier_route_run
         ):
             scope.emit_line(f'set_var(request, "{name}", {code.text})')
         else:
@@ -396,7 +402,7 @@ def write_script_variable(
 def _may_statement_run_repeatedly(scope: TranslationScope) -> bool:
     """Return True if the current statement may run more than once for a request."""
     return (
-        scope.current_function.name in scope.repeatable_routes
+        scope.current_function.name in scope.routes_that_may_run_repeatedly
         or scope.flow_states_at_loop_breaks is not None
     )
 

@@ -27,7 +27,7 @@ class PeriodicRoute(NamedTuple):
     modparam lines that declare it.
     """
 
-    block: RouteBlock
+    route_block: RouteBlock
     interval_seconds: int
     modparam_lines: list[GlobalSetting]
 
@@ -91,7 +91,9 @@ def build_periodic_functions(
             for _, _, entry in timer_report.verdicts_with_line_ranges
         ):
             continue
-        body = _rewrite_for_server(PolicyBuilder(own, "").main_function_body() or "request")
+        body = _replace_request_with_server(
+            PolicyBuilder(own, "").main_function_body() or "request"
+        )
         if not _can_run_without_request(body):
             continue
         body = body.replace('"""The main route."""', f'"""{block.route_type}[{block.name}]."""')
@@ -107,20 +109,22 @@ def build_periodic_functions(
         for first, last in rows if is_called else (*rows, (block.first_line, block.last_line)):
             report.override_verdict(first, last, f"routing.py, {name}", VERDICT_CONVERTED)
         if not seconds and ".table(" in body:
-            note = ReportEntry(VERDICT_NEEDS_DECISION, NOTE_ON_START_RUNS_AT_RELOAD, SEVERITY_MINOR)
-            report.overriding_verdicts.append((block.first_line, block.first_line, note))
+            note = ReportEntry(VERDICT_NEEDS_DECISION, ON_START_RERUN_WARNING_TEXT, SEVERITY_MINOR)
+            report.forced_verdicts_with_line_ranges.append(
+                (block.first_line, block.first_line, note)
+            )
         decorator = f"every({seconds})" if seconds else "on_start"
         yield f"\n@sipherd.{decorator}\nasync def {name}(server: sipherd.Server) -> None:\n{body}"
 
 
-NOTE_ON_START_RUNS_AT_RELOAD: Final = (
+ON_START_RERUN_WARNING_TEXT: Final = (
     "on_start also runs after a reload, and then sets these table entries again"
 )
 _REQUEST_IDENTIFIER_PATTERN: Final = re.compile(
     r"""(b?"(?:\\.|[^"\\\n])*"|b?'(?:\\.|[^'\\\n])*'|\#.*)|\brequest\b"""
 )
 _SERVER_METHOD_PATTERN: Final = re.compile(r"\bserver\b(?!,\s*await )(?:\.(\w+))?")
-METHODS_USABLE_WITHOUT_REQUEST: Final = frozenset(
+API_CALLS_USABLE_WITHOUT_REQUEST: Final = frozenset(
     split_words(
         "log sql_query sql_execute http_get http_post table ban send_request translate count"
     )
@@ -131,12 +135,12 @@ def _can_run_without_request(body: str) -> bool:
     """Return True if generated code can run without a SIP request, as a timer function must."""
     code = _REQUEST_IDENTIFIER_PATTERN.sub(lambda match: "" if match[1] else match[0], body)
     return all(
-        match[1] in METHODS_USABLE_WITHOUT_REQUEST
+        match[1] in API_CALLS_USABLE_WITHOUT_REQUEST
         for match in _SERVER_METHOD_PATTERN.finditer(code)
     )
 
 
-def _rewrite_for_server(text: str) -> str:
+def _replace_request_with_server(text: str) -> str:
     """Adapt a generated function body to run without a SIP request, as a timer function does. The
     variable `request` becomes `server`, and `request.drop()` becomes `return`.
     """

@@ -29,24 +29,24 @@ from workers.convert.output.code import (
     parse_expression,
     quote_python_string,
     regex_literal,
-    strip_or_none_suffix,
+    without_trailing_or_none,
 )
 from workers.convert.runtime.values import python_regex
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
 # How a transformation treats null.
-NULL_STAYS_NULL = "passes"  # the code needs a str, and null stays null
-EMPTY_STAYS_EMPTY = "keeps"  # the same, and the result is "" or 0 exactly for ""
-EMPTY_BECOMES_NULL = "rejects"  # the code yields null for "", so null can be passed as ""
+NULL_INPUT_STAYS_NULL = "passes"  # the code needs a str, and null stays null
+EMPTY_INPUT_STAYS_EMPTY = "keeps"  # the same, and the result is "" or 0 exactly for ""
+EMPTY_INPUT_BECOMES_NULL = "rejects"  # the code yields null for "", so null can be passed as ""
 NULL_INPUT_ACCEPTED = "takes"  # the code accepts any value
 
 
 class Transformation(NamedTuple):
     """Python code for a transformation, with {0} for the value and {1}, {2} for its arguments."""
 
-    template: str
-    kind: str = STR_TYPE
-    null_handling: str = NULL_STAYS_NULL
+    code_template: str
+    result_type: str = STR_TYPE
+    null_handling: str = NULL_INPUT_STAYS_NULL
     # one letter for each: i for an integer, s for a string, c for a character
     argument_types: str = ""
 
@@ -54,7 +54,7 @@ class Transformation(NamedTuple):
 def _substring_transformation(
     template: str, arguments: str = "", kind: str = OPTIONAL_STR_TYPE
 ) -> Transformation:
-    return Transformation(template, kind, EMPTY_BECOMES_NULL, arguments)
+    return Transformation(template, kind, EMPTY_INPUT_BECOMES_NULL, arguments)
 
 
 def _hash_transformation(name: str) -> Transformation:
@@ -62,7 +62,7 @@ def _hash_transformation(name: str) -> Transformation:
 
 
 _BASE64_ENCODE_TRANSFORMATION: Final = Transformation(
-    "base64.b64encode(encode({0})).decode()", STR_TYPE, EMPTY_STAYS_EMPTY
+    "base64.b64encode(encode({0})).decode()", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
 )
 _PERCENT_DECODE_TRANSFORMATION: Final = Transformation(
     "decode(urllib.parse.unquote_to_bytes(encode({0})))"
@@ -75,24 +75,26 @@ _URI_PARTS: Final = {
     "uri.schema": "scheme",
 }
 _COMMON_TRANSFORMATIONS: Final = {
-    "s.len": Transformation("len({0})", INT_TYPE, EMPTY_STAYS_EMPTY),
-    "s.tolower": Transformation("{0}.lower()", STR_TYPE, EMPTY_STAYS_EMPTY),
-    "s.toupper": Transformation("{0}.upper()", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.len": Transformation("len({0})", INT_TYPE, EMPTY_INPUT_STAYS_EMPTY),
+    "s.tolower": Transformation("{0}.lower()", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
+    "s.toupper": Transformation("{0}.upper()", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
     "s.trim": Transformation("{0}.strip()"),
     **{
         f"s.{name}": _hash_transformation(name)
         for name in ("md5", "sha1", "sha256", "sha384", "sha512")
     },
-    "s.encode.hexa": Transformation("encode({0}).hex()", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.encode.hexa": Transformation("encode({0}).hex()", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
     "s.escape.common": Transformation(
-        r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR_TYPE, EMPTY_STAYS_EMPTY
+        r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
     ),
     "s.unescape.common": Transformation(
-        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR_TYPE, EMPTY_STAYS_EMPTY
+        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
     ),
-    "s.escape.user": Transformation("""escape({0}, "!*'()&=+$,;?")""", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.escape.user": Transformation(
+        """escape({0}, "!*'()&=+$,;?")""", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
+    ),
     "s.escape.param": Transformation(
-        """escape({0}, "!*'()[]/:&+$")""", STR_TYPE, EMPTY_STAYS_EMPTY
+        """escape({0}, "!*'()[]/:&+$")""", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
     ),
     "s.unescape.user": _PERCENT_DECODE_TRANSFORMATION,
     "s.unescape.param": _PERCENT_DECODE_TRANSFORMATION,
@@ -125,7 +127,7 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     ),
     "s.encode.base64": _BASE64_ENCODE_TRANSFORMATION,
     "s.decode.base64": Transformation("from_base64({0})", OPTIONAL_STR_TYPE),
-    "s.urlencode.param": Transformation('escape({0}, "")', STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.urlencode.param": Transformation('escape({0}, "")', STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
     **{
         key: _substring_transformation(f'uri_part({{0}}, "{name}")')
         for key, name in _URI_PARTS.items()
@@ -150,16 +152,16 @@ _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.select": Transformation(
         "field_at({0}, {1}, {2})", OPTIONAL_STR_TYPE, NULL_INPUT_ACCEPTED, "ic"
     ),
-    "s.int.text": Transformation("{0}", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.int.text": Transformation("{0}", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
     "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
     "s.rindex": Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
     "s.triml": Transformation("{0}.lstrip()"),
     "s.trimr": Transformation("{0}.rstrip()"),
-    "s.reverse": Transformation("{0}[::-1]", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.reverse": Transformation("{0}[::-1]", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
     "s.b64encode": _BASE64_ENCODE_TRANSFORMATION,
     "s.b64decode": Transformation("from_base64({0}, needs_padding=False)", OPTIONAL_STR_TYPE),
     "rest.escape": Transformation(
-        'urllib.parse.quote(encode({0}), "")', STR_TYPE, EMPTY_STAYS_EMPTY
+        'urllib.parse.quote(encode({0}), "")', STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
     ),
     "rest.unescape": _PERCENT_DECODE_TRANSFORMATION,
     **{
@@ -179,7 +181,7 @@ _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     ),
 }
 _REGEX_ALTERNATION_PATTERN: Final = re.compile(r"[^()]*\|[^()]*")
-_REGEX_MATCHING_TO_END_PATTERN: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
+_END_ANCHOR_OR_WILDCARD_PATTERN: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
 _CONTACT_PATTERN: Final = re.compile(r"(?i)\$\((?:ct|hdr\((?:Contact|m)\)(?:\[[^]]*\])?)\{tobody")
 _BACKSLASH_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
 
@@ -209,7 +211,9 @@ def translate_transformation(
         return scope.report_unsupported(text, f"unsupported transformation {{{transformation}}}")
     if name.startswith("tobody.") and _CONTACT_PATTERN.match(text):
         why = "with several contacts, Kamailio returns null and sipherd reads the first"
-        is_likely = "REGISTER" in scope.flow_state.methods and not scope.is_in_log_statement
+        is_likely = (
+            "REGISTER" in scope.flow_state.possible_sip_methods and not scope.is_in_log_statement
+        )
         scope.add_report_note(f"{text}: {why}", SEVERITY_ROUTING if is_likely else SEVERITY_MINOR)
     return _apply_transformation(row, code, arguments)
 
@@ -254,23 +258,23 @@ def _apply_transformation(
     """Fill a transformation's template, so that a null value gives a null result."""
 
     def filled(value: PythonExpression) -> PythonExpression:
-        is_argument = re.search(r"[( ]\{0\}[,)]", transformation.template)
-        text = transformation.template.format(
+        is_argument = re.search(r"[( ]\{0\}[,)]", transformation.code_template)
+        text = transformation.code_template.format(
             value.text if is_argument else value.as_parenthesized_operand(ATOM_PRECEDENCE),
             *arguments,
         )
-        return parse_expression(text, transformation.kind)
+        return parse_expression(text, transformation.result_type)
 
     if transformation.null_handling == NULL_INPUT_ACCEPTED:
         return filled(code)
-    if transformation.null_handling == EMPTY_BECOMES_NULL or code.kind not in NULLABLE_TYPES:
+    if transformation.null_handling == EMPTY_INPUT_BECOMES_NULL or code.kind not in NULLABLE_TYPES:
         return filled(as_str(code))
     kind = {STR_TYPE: OPTIONAL_STR_TYPE, INT_TYPE: OPTIONAL_INT_TYPE}.get(
-        transformation.kind, transformation.kind or ANY_TYPE
+        transformation.result_type, transformation.result_type or ANY_TYPE
     )
     if (
-        transformation.null_handling == EMPTY_STAYS_EMPTY
-        and (plain := strip_or_none_suffix(code)).kind == STR_TYPE
+        transformation.null_handling == EMPTY_INPUT_STAYS_EMPTY
+        and (plain := without_trailing_or_none(code)).kind == STR_TYPE
     ):
         return PythonExpression(f"{filled(plain).text} or None", kind, OR_PRECEDENCE)
     function = f"lambda text: {filled(PythonExpression('text', STR_TYPE)).text}"
@@ -289,7 +293,7 @@ def build_substitution(
     pattern = python_regex(match[2], by_line="s" not in match[4])
     for group in (
         _REGEX_ALTERNATION_PATTERN.findall(pattern)
-        if not _REGEX_MATCHING_TO_END_PATTERN.search(pattern)
+        if not _END_ANCHOR_OR_WILDCARD_PATTERN.search(pattern)
         else ()
     ):
         if any(b.startswith(a) for a, b in combinations(group.split("|"), 2)):
@@ -297,7 +301,7 @@ def build_substitution(
             scope.add_report_note(f"{group}: {reason}")
     flags = "i" * ("i" in match[4]) + ("s" if "s" in match[4] else "m")
     parts, template = [], ""
-    for part in split_format_string(re.sub(r"\\(.)", _keep_escaped_dollar_literal, match[3])):
+    for part in split_format_string(re.sub(r"\\(.)", _convert_escaped_dollar_sign, match[3])):
         if isinstance(part, str):
             template += (text := re.sub(r"\\(.)", _convert_replacement_escape, part))
             parts.append(regex_literal(text))
@@ -317,7 +321,7 @@ def build_substitution(
     return PythonExpression(f"substitute({as_str(code).text}, {arguments})", OPTIONAL_STR_TYPE)
 
 
-def _keep_escaped_dollar_literal(escape: re.Match[str]) -> str:
+def _convert_escaped_dollar_sign(escape: re.Match[str]) -> str:
     return "$$" if escape[1] == "$" else escape[0]
 
 

@@ -12,8 +12,8 @@ from workers.convert.language.assignments import translate_assignment
 from workers.convert.language.called_routes import read_route_parameter, translate_route_call
 from workers.convert.language.conditions import (
     FAILURE_RETURN_CODE,
-    FAILURE_RETURN_CODES,
     RETURN_CODE_READ_PATTERN,
+    RETURN_CODES_VALID_ONLY_ON_FAILURE,
     SUCCESS_RETURN_CODE,
     explain_unreachable,
     read_return_code,
@@ -24,22 +24,22 @@ from workers.convert.language.conditions import (
 from workers.convert.language.expressions import translate_condition, translate_value
 from workers.convert.language.flow_state import (
     REQUEST_ARRIVAL_STATE,
-    UNREACHABLE_STATE,
+    UNREACHABLE_CODE_STATE,
     Fact,
     FlowState,
 )
 from workers.convert.language.idioms import find_unconverted_actions
 from workers.convert.language.scope import (
-    BRANCH_ROUTE_CONTEXT,
-    CONTEXT_BY_ROUTE_TYPE,
     DEFAULT_ONREPLY_ROUTE_KEY,
     LOG_FUNCTIONS,
     MAIN_ROUTE,
-    REPLY_ROUTE_CONTEXT,
-    REQUEST_ROUTE_CONTEXT,
-    ROUTE_HAS_OTHER_EFFECT,
-    ROUTE_LOGS_OR_EDITS_REPLY,
-    ROUTE_ONLY_SETS_FLAGS,
+    ROUTING_PHASE_BRANCH,
+    ROUTING_PHASE_BY_ROUTE_TYPE,
+    ROUTING_PHASE_REPLY,
+    ROUTING_PHASE_REQUEST,
+    SIDE_EFFECT_LOGS_OR_EDITS_REPLY,
+    SIDE_EFFECT_OTHER,
+    SIDE_EFFECT_SETS_FLAG,
     SUBROUTE_TYPES,
     RouteTranslationState,
     TranslatedRouteSummary,
@@ -56,8 +56,8 @@ from workers.convert.output.code import (
     PythonExpression,
     as_bool,
     as_int,
-    combine,
-    constant_number,
+    binary_operation,
+    int_literal_value,
     is_side_effect_free,
     is_unsupported,
     negate_expression,
@@ -96,23 +96,26 @@ from workers.convert.script.grammar import (
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 
 _READER_BY_VARIABLE_CLASS: Final = {
-    **destinations.VARIABLE_READERS,
-    **relays.VARIABLE_READERS,
+    **destinations.VARIABLE_READ_TRANSLATORS,
+    **relays.VARIABLE_READ_TRANSLATORS,
     **dict.fromkeys(("rc", "retcode", "?"), read_return_code),
     "param": read_route_parameter,
 }
 _ASSIGNER_BY_VARIABLE_CLASS: Final = (
-    destinations.VARIABLE_ASSIGNERS
-    | dialogs.VARIABLE_ASSIGNERS
-    | messages.VARIABLE_ASSIGNERS
-    | relays.VARIABLE_ASSIGNERS
+    destinations.ASSIGNMENT_TRANSLATORS_BY_VARIABLE
+    | dialogs.ASSIGNMENT_TRANSLATORS_BY_VARIABLE
+    | messages.ASSIGNMENT_TRANSLATORS_BY_VARIABLE
+    | relays.ASSIGNMENT_TRANSLATORS_BY_VARIABLE
 )
 
 
 class RouteTranslator(TranslationScope):
     """Translates a route block into the node tree of a Python function."""
 
-    variable_readers, variable_assigners = _READER_BY_VARIABLE_CLASS, _ASSIGNER_BY_VARIABLE_CLASS
+    variable_read_translators, variable_assignment_translators = (
+        _READER_BY_VARIABLE_CLASS,
+        _ASSIGNER_BY_VARIABLE_CLASS,
+    )
     # the report's explanation for the converted statements of the current route
     explanation_for_converted_lines = ""
 
@@ -123,18 +126,18 @@ class RouteTranslator(TranslationScope):
         determined about the request when the route starts; None means a newly received request.
         """
         kind = key.partition("[")[0]
-        context = CONTEXT_BY_ROUTE_TYPE[kind]
+        context = ROUTING_PHASE_BY_ROUTE_TYPE[kind]
         is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
         self.flow_state = entry_state = entry_state or REQUEST_ARRIVAL_STATE
         self.current_function = RouteTranslationState(key, context)
-        self.flow_state_at_returns = UNREACHABLE_STATE
+        self.flow_state_at_returns = UNREACHABLE_CODE_STATE
         self.return_code = None
         self.explanation_for_converted_lines = (
             f"routing.py, {'route' if is_called else kind}[{block.name}]"
         )
-        if context != REQUEST_ROUTE_CONTEXT:
-            self.repeatable_routes.add(key)
-        self._record_converted(block.first_line, block.last_line)
+        if context != ROUTING_PHASE_REQUEST:
+            self.routes_that_may_run_repeatedly.add(key)
+        self._report_lines_as_converted(block.first_line, block.last_line)
         if block.syntax_error:
             self.statement_first_line = block.syntax_error.line_index
             reason = f"syntax error: {block.syntax_error.reason}"
@@ -155,27 +158,27 @@ class RouteTranslator(TranslationScope):
                 nodes.pop()
             nodes = drop_trailing_returns(nodes, not is_called)
         jumps = collect_jump_kinds(nodes) | (set() if always_ends_in_jump(nodes) else {"return"})
-        effects = self._collect_effect_kinds(nodes)
+        effects = self._classify_side_effects(nodes)
         return TranslatedRouteSummary(
-            nodes=nodes,
-            jump_keywords=jumps,
+            code_nodes=nodes,
+            ways_to_leave_route=jumps,
             flow_state_at_entry=entry_state,
             flow_state_after_return=self.flow_state_at_returns.merged_with(self.flow_state),
             added_request_facts=frozenset(self.current_function.added_request_facts),
             return_type=self.return_type_by_route.get(key, ""),
             # nothing reads the flags after a failure route that does not relay
             has_side_effect=bool(
-                effects - {ROUTE_ONLY_SETS_FLAGS} if kind == "failure_route" else effects
+                effects - {SIDE_EFFECT_SETS_FLAG} if kind == "failure_route" else effects
             ),
             side_effect_kinds=effects,
             initial_value_by_variable=self.current_function.initial_value_by_variable,
         )
 
-    def _record_converted(self, first_line: int, last_line: int) -> None:
+    def _report_lines_as_converted(self, first_line: int, last_line: int) -> None:
         explanation = self.explanation_for_converted_lines
         self.report.record_verdict(first_line, last_line, VERDICT_CONVERTED, explanation)
 
-    def _collect_effect_kinds(self, nodes: CodeNodes) -> frozenset[str]:
+    def _classify_side_effects(self, nodes: CodeNodes) -> frozenset[str]:
         """Return the kinds of side effect, such as setting flags, that a route's generated code
         has. Debug logging is ignored.
         """
@@ -191,7 +194,11 @@ class RouteTranslator(TranslationScope):
                 kinds |= known.side_effect_kinds
             elif text and not (is_test and is_side_effect_free(PythonExpression(text))):
                 kinds.add(
-                    next(kind for kind, line in _LINE_REGEX_BY_SIDE_EFFECT if re.match(line, text))
+                    next(
+                        kind
+                        for kind, line in _SIDE_EFFECT_KINDS_AND_CODE_REGEXES
+                        if re.match(line, text)
+                    )
                 )
         return frozenset(kinds - {""})
 
@@ -241,14 +248,16 @@ class RouteTranslator(TranslationScope):
         self.statement_last_line = statement.last_line
         self.skip_reasons = []
         size = len(self.emitted_nodes)
-        is_late = self.may_have_fact(Fact.RELAY_RESULT_AWAITED)
+        is_late = self.may_have_request_fact(Fact.RELAY_RESULT_AWAITED)
         verdict_count = len(self.report.verdicts_with_line_ranges)
         _STATEMENT_TRANSLATORS[type(statement)](self, statement)  # type: ignore[operator]
         code_nodes = self.emitted_nodes[size:]
         if code_nodes:
             code_nodes[0].comments = statement.comments + code_nodes[0].comments
-            self._record_converted(statement.first_line, statement.last_line)  # such as `else {`
-            self._record_converted(statement.first_line, statement.first_line)
+            self._report_lines_as_converted(
+                statement.first_line, statement.last_line
+            )  # such as `else {`
+            self._report_lines_as_converted(statement.first_line, statement.first_line)
         elif all(
             first != self.statement_first_line
             for first, _, _ in self.report.verdicts_with_line_ranges[verdict_count:]
@@ -262,14 +271,14 @@ class RouteTranslator(TranslationScope):
             is_late
             and is_simple
             and code_nodes
-            and not self.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+            and not self.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
             and not self.is_in_log_statement
         ):
             self.add_report_note("this runs only after the relay has its final response")
         self.statement, self.statement_first_line, self.statement_last_line, self.skip_reasons = (
             outer
         )
-        self.call_with_ignored_result = None
+        self.current_call_if_result_unused = None
 
     def _translate_call_statement(self, statement: ExpressionStatement) -> None:
         call, following = statement.value, next(iter(self.following_statements(1)), None)
@@ -279,10 +288,10 @@ class RouteTranslator(TranslationScope):
             and next_expression
             and RETURN_CODE_READ_PATTERN.search(format_expression(next_expression))
         ):
-            self.call_with_ignored_result = call if call.name in LOG_FUNCTIONS else None
+            self.current_call_if_result_unused = call if call.name in LOG_FUNCTIONS else None
             self.return_code = self.translate_return_code(call)
             return
-        self.call_with_ignored_result = call
+        self.current_call_if_result_unused = call
         if isinstance(call, Call) and call.name == "route":
             translate_route_call(self, call)
             return
@@ -290,7 +299,7 @@ class RouteTranslator(TranslationScope):
         self.emit_side_effects(code)
         self.return_code = (
             (self.return_code or SUCCESS_RETURN_CODE)
-            if code == TRUE_LITERAL and self.return_code not in FAILURE_RETURN_CODES
+            if code == TRUE_LITERAL and self.return_code not in RETURN_CODES_VALID_ONLY_ON_FAILURE
             else None
         )
         if code == IS_AUTHENTICATED_EXPRESSION:
@@ -312,9 +321,12 @@ class RouteTranslator(TranslationScope):
             code_test = rf"{target}(?!{sign_test})\s*(?:[=!]=|[<>])|(?:[=!]=|switch\()\s*{target}"
             if re.search(code_test, self.script_text):
                 report_inexact_return_code(self)
-        if code == TRUE_LITERAL and self.return_code in (None, *FAILURE_RETURN_CODES):
+        if code == TRUE_LITERAL and self.return_code in (None, *RETURN_CODES_VALID_ONLY_ON_FAILURE):
             return SUCCESS_RETURN_CODE
-        if is_unsupported(code) or self.return_code not in (None, *FAILURE_RETURN_CODES):
+        if is_unsupported(code) or self.return_code not in (
+            None,
+            *RETURN_CODES_VALID_ONLY_ON_FAILURE,
+        ):
             self.emit_side_effects(code)
             return self.return_code or code._replace(kind=INT_TYPE)
         failure = self.return_code or FAILURE_RETURN_CODE
@@ -373,7 +385,7 @@ class RouteTranslator(TranslationScope):
             code = as_int(code)
         else:
             code = PythonExpression(f"return_code({code.text})", INT_TYPE)
-        number, is_top = constant_number(code), not self.current_function.name.startswith("route")
+        number, is_top = int_literal_value(code), not self.current_function.name.startswith("route")
         is_last = self.current_function.name == MAIN_ROUTE or is_top
         if not self.flow_state:
             return
@@ -383,42 +395,49 @@ class RouteTranslator(TranslationScope):
             self.translate_exit(statement.kind == "drop" or (is_core_reply and number == 0))
             return
         if number is None and not isinstance(value, Call):  # 0 ends the script
-            self._emit_exit_if_zero(self._emit_result_assignment(code))
+            self._emit_exit_if_return_code_is_zero(self._emit_result_assignment(code))
             code = PythonExpression("result", INT_TYPE)
         if kind == BOOL_TYPE and code.kind != BOOL_TYPE:
-            code = PythonExpression(str(number > 0)) if number else combine(code, ">", ZERO_LITERAL)
+            code = (
+                PythonExpression(str(number > 0))
+                if number
+                else binary_operation(code, ">", ZERO_LITERAL)
+            )
         self.flow_state_at_returns = self.flow_state_at_returns.merged_with(self.flow_state)
         self._emit_jump(JumpNode("return", code.text if kind else ""))
 
-    def _emit_exit_if_zero(self, code: PythonExpression) -> None:
+    def _emit_exit_if_return_code_is_zero(self, code: PythonExpression) -> None:
         outer, path, self.emitted_nodes = self.emitted_nodes, self.flow_state, []
         self.translate_exit()
-        outer.append(IfNode(combine(code, "==", ZERO_LITERAL), self.emitted_nodes, []))
+        outer.append(IfNode(binary_operation(code, "==", ZERO_LITERAL), self.emitted_nodes, []))
         self.emitted_nodes, self.flow_state = outer, path
 
     def _emit_jump(self, jump: JumpNode) -> None:
         self.emitted_nodes.append(jump)
-        self.flow_state = UNREACHABLE_STATE
+        self.flow_state = UNREACHABLE_CODE_STATE
 
     def translate_exit(self, is_drop: bool = False) -> None:
         """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""
-        context = self.context
-        if context == REQUEST_ROUTE_CONTEXT and self.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+        context = self.routing_phase
+        if context == ROUTING_PHASE_REQUEST and self.may_have_request_fact(
+            Fact.NOT_YET_REPLIED_OR_RELAYED
+        ):
             is_relayed = (
                 self.read_variable("relayed")
-                if self.may_have_fact(Fact.REQUEST_RELAYED)
+                if self.may_have_request_fact(Fact.REQUEST_RELAYED)
                 else FALSE_LITERAL
             )
             self.emit_guarded(negate_expression(is_relayed), "request.drop()")
-        elif is_drop and context == BRANCH_ROUTE_CONTEXT:
+        elif is_drop and context == ROUTING_PHASE_BRANCH:
             self.emit_line('request.values["drop_branch"] = True')
-        elif is_drop and context == REPLY_ROUTE_CONTEXT:
+        elif is_drop and context == ROUTING_PHASE_REPLY:
             self.emit_guarded(
                 PythonExpression("reply.status < 200", BOOL_TYPE, COMPARISON_PRECEDENCE),
                 "reply.drop()",
             )
-            if self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY or self.may_have_fact(
-                Fact.NOT_YET_REPLIED_OR_RELAYED
+            if (
+                self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
+                or self.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
             ):
                 self.add_report_note("only provisional responses can be dropped")
         self._emit_jump(JumpNode("exit"))
@@ -434,13 +453,16 @@ class RouteTranslator(TranslationScope):
         return translate_value(self, value)
 
 
-_LINE_REGEX_BY_SIDE_EFFECT: Final = (
+_SIDE_EFFECT_KINDS_AND_CODE_REGEXES: Final = (
     ("", r'request\.log\(.*, level="debug"'),
-    (ROUTE_ONLY_SETS_FLAGS, r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)$'),
+    (SIDE_EFFECT_SETS_FLAG, r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)$'),
     # a failure route would see it
-    (ROUTE_HAS_OTHER_EFFECT, r"reply\.change_status\((?![12]\d\d,)"),
-    (ROUTE_LOGS_OR_EDITS_REPLY, r"request\.log\(|(?:del )?reply\.|\w+\(reply\b|\w+ = (?!await)"),
-    (ROUTE_HAS_OTHER_EFFECT, ""),
+    (SIDE_EFFECT_OTHER, r"reply\.change_status\((?![12]\d\d,)"),
+    (
+        SIDE_EFFECT_LOGS_OR_EDITS_REPLY,
+        r"request\.log\(|(?:del )?reply\.|\w+\(reply\b|\w+ = (?!await)",
+    ),
+    (SIDE_EFFECT_OTHER, ""),
 )
 _STATEMENT_TRANSLATORS: Final = {
     ExpressionStatement: RouteTranslator._translate_call_statement,

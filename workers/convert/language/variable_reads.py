@@ -1,7 +1,8 @@
 """Translates each read of a pseudo-variable in an OpenSIPS or Kamailio script into a Python
 expression.
 
-Routing variables, such as `$ru` and `$du`, use the handlers in `scope.variable_readers`.
+Routing variables, such as `$ru` and `$du`, use the handlers in
+`scope.variable_read_translators`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final
 
 from workers.convert.functions.shared_tables import read_table_entry
 from workers.convert.language.flow_state import Fact
-from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
+from workers.convert.language.scope import ROUTING_PHASE_REPLY, TranslationScope
 from workers.convert.language.script_variables import (
     avp_stack,
     read_script_variable,
@@ -26,7 +27,7 @@ from workers.convert.language.variables import (
     ParsedVariable,
     parse_variable,
     translate_format_string,
-    translate_text,
+    translate_interpolated_string,
 )
 from workers.convert.output.code import (
     ANY_TYPE,
@@ -37,19 +38,19 @@ from workers.convert.output.code import (
     STR_TYPE,
     PythonExpression,
     as_str,
-    constant_value,
     parse_expression,
     quote_python_string,
     str_literal,
+    str_literal_value,
 )
 from workers.convert.script.grammar import Literal
 from workers.convert.script.tokens import WORD_TOKEN
 
-MSG_APPLY_CHANGES_CALLS_KEY: Final = "calls of msg_apply_changes()"
-_CONTACT: Final = 'MESSAGE.headers.get("Contact", "")'
-_CONTACT_PARAMS_EXPR: Final = f'name_addr({_CONTACT}, "params") or ""'
-_SECOND_VIA: Final = 'item(MESSAGE.headers.get_all("Via", split=True), 1)'
-_MESSAGE_VARIABLE_TABLE: Final = f"""
+MSG_APPLY_CHANGES_USED_MARKER: Final = "calls of msg_apply_changes()"
+_CONTACT_HEADER_EXPR: Final = 'MESSAGE.headers.get("Contact", "")'
+_CONTACT_PARAMS_EXPR: Final = f'name_addr({_CONTACT_HEADER_EXPR}, "params") or ""'
+_SECOND_VIA_HEADER_EXPR: Final = 'item(MESSAGE.headers.get_all("Via", split=True), 1)'
+_PYTHON_FOR_MESSAGE_VARIABLES: Final = f"""
 str(MESSAGE.from_uri) | {STR_TYPE} | fu from from.uri
 uri_user(MESSAGE.from_uri) or None | {OPTIONAL_STR_TYPE} | fU from.user
 uri_host(MESSAGE.from_uri) | {STR_TYPE} | fd from.domain
@@ -70,12 +71,12 @@ len(encode(MESSAGE.text)) | {INT_TYPE} | ml msg:len msg(len)
 MESSAGE.headers.get("User-Agent") | {OPTIONAL_STR_TYPE} | ua
 MESSAGE.headers.get("Contact") | {OPTIONAL_STR_TYPE} | ct
 MESSAGE.headers.get("Content-Type") | {OPTIONAL_STR_TYPE} | cT
-name_addr({_CONTACT}, "uri") | {OPTIONAL_STR_TYPE} | ct.fields(uri) sel(contact.uri)
-uri_part(name_addr({_CONTACT}, "uri") or "", "host") | {OPTIONAL_STR_TYPE} | sel(contact.uri.host)
+name_addr({_CONTACT_HEADER_EXPR}, "uri") | {OPTIONAL_STR_TYPE} | ct.fields(uri) sel(contact.uri)
+uri_part(name_addr({_CONTACT_HEADER_EXPR}, "uri") or "", "host") | {OPTIONAL_STR_TYPE} | sel(contact.uri.host)
 param_value({_CONTACT_PARAMS_EXPR}, "expires") | {OPTIONAL_STR_TYPE} | sel(contact.expires)
 param_value(MESSAGE.headers["Via"], "branch") | {OPTIONAL_STR_TYPE} | sel(via[1].branch)
-{_SECOND_VIA} | {OPTIONAL_STR_TYPE} | sel(via[2])
-param_value({_SECOND_VIA} or "", "branch") | {OPTIONAL_STR_TYPE} | sel(via[2].branch)
+{_SECOND_VIA_HEADER_EXPR} | {OPTIONAL_STR_TYPE} | sel(via[2])
+param_value({_SECOND_VIA_HEADER_EXPR} or "", "branch") | {OPTIONAL_STR_TYPE} | sel(via[2].branch)
 name_addr(MESSAGE.headers.get("P-Asserted-Identity", ""), "uri") | {OPTIONAL_STR_TYPE} | ai
 name_addr(MESSAGE.headers.get("P-Preferred-Identity", ""), "uri") | {OPTIONAL_STR_TYPE} | pu
 name_addr(MESSAGE.headers.get("Remote-Party-ID", ""), "uri") | {OPTIONAL_STR_TYPE} | re
@@ -99,7 +100,7 @@ str(uuid.uuid4()) | {STR_TYPE} | uuid uuid(g) uuid(r)
 dialog_state(request) | {OPTIONAL_INT_TYPE} | DLG_status
 request.dialog.id if request.dialog else None | {OPTIONAL_STR_TYPE} | DLG_did
 """
-_REQUEST_VARIABLE_TABLE: Final = f"""
+_PYTHON_FOR_REQUEST_VARIABLES: Final = f"""
 request.method | {STR_TYPE} | rm
 1 | {INT_TYPE} | mt
 str(request.original_uri) | {STR_TYPE} | ou ouri
@@ -122,7 +123,7 @@ accounting_user(request) | {STR_TYPE} | Au
 accounting_user(request).rpartition("@")[0] | {STR_TYPE} | AU
 request.dialog and ("downstream" if request.from_caller else "upstream") | str | None | DLG_dir
 """
-_REPLY_VARIABLE_TABLE: Final = f"""
+_PYTHON_FOR_REPLY_VARIABLES: Final = f"""
 reply.method | {STR_TYPE} | rm
 2 | {INT_TYPE} | mt
 getattr(reply.source, "host", "") | {STR_TYPE} | si src_ip
@@ -131,7 +132,7 @@ getattr(reply.source, "transport", "") | {STR_TYPE} | pr proto socket_in(proto)
 (reply.socket or ":0").rpartition(":")[0].strip("[]") | {STR_TYPE} | Ri socket_in(ip)
 int((reply.socket or ":0").rpartition(":")[2]) | {INT_TYPE} | Rp socket_in(port)
 """
-_OPENSIPS_VARIABLE_TABLE: Final = f"""
+_PYTHON_FOR_OPENSIPS_VARIABLES: Final = f"""
 decode(MESSAGE.body) or None | {OPTIONAL_STR_TYPE} | rb
 item(MESSAGE.headers.get_all("Contact", split=True)) | {OPTIONAL_STR_TYPE} | ct
 """
@@ -142,8 +143,8 @@ def _message_variables(is_reply: bool, is_kamailio: bool) -> dict[str, PythonExp
     """Return the Python expression for each pseudo-variable that reads the SIP message, by variable
     name. Each line of the source tables has the form `Python code | type | variable names`.
     """
-    table = _MESSAGE_VARIABLE_TABLE + _OPENSIPS_VARIABLE_TABLE * (not is_kamailio)
-    table += _REPLY_VARIABLE_TABLE if is_reply else _REQUEST_VARIABLE_TABLE
+    table = _PYTHON_FOR_MESSAGE_VARIABLES + _PYTHON_FOR_OPENSIPS_VARIABLES * (not is_kamailio)
+    table += _PYTHON_FOR_REPLY_VARIABLES if is_reply else _PYTHON_FOR_REQUEST_VARIABLES
     return {
         name: parse_expression(text, kind)
         for text, kind, names in re.findall(r"(.+?) \| (.+) \| (.+)", table)
@@ -151,38 +152,38 @@ def _message_variables(is_reply: bool, is_kamailio: bool) -> dict[str, PythonExp
     }
 
 
-def received_message_code(scope: TranslationScope) -> str:
+def python_for_received_message(scope: TranslationScope) -> str:
     """Return the Python expression for the SIP message from which script variables are read.
 
     As in the original server, this is the received message without the script's own changes.
     """
-    if scope.context == REPLY_ROUTE_CONTEXT:
+    if scope.routing_phase == ROUTING_PHASE_REPLY:
         return "reply.received"
     return (
         "applied(request)"
-        if scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY)
+        if scope.is_variable_assigned(MSG_APPLY_CHANGES_USED_MARKER)
         else "request.received"
     )
 
 
-def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
+def translate_variable_read(scope: TranslationScope, text: str) -> PythonExpression:
     """Return the Python expression that reads the script's pseudo-variable `text` and applies its
     transformations, such as `{s.len}`.
     """
     variable = parse_variable(text)
-    code = _read_untransformed(scope, text, variable)
+    code = _translate_without_transformations(scope, text, variable)
     for change in variable.transformations:
         code = translate_transformation(scope, text, code, change)
     return code
 
 
-def _read_untransformed(
+def _translate_without_transformations(
     scope: TranslationScope, text: str, variable: ParsedVariable
 ) -> PythonExpression:
     if variable.variable_class in SCRIPT_VARIABLE_CLASSES:
         return read_script_variable(scope, text, variable)
     if variable.variable_class == "hdr":
-        return _read_header(scope, variable)
+        return _translate_sip_header_read(scope, variable)
     if variable.variable_class.startswith("@"):  # the other spelling of a select
         variable = ParsedVariable("sel", text[1:], "", ())
     if variable.subscript:
@@ -192,31 +193,37 @@ def _read_untransformed(
         if variable.argument
         else variable.variable_class
     )
-    code = _message_variables(scope.context == REPLY_ROUTE_CONTEXT, scope.is_kamailio).get(key)
+    code = _message_variables(scope.routing_phase == ROUTING_PHASE_REPLY, scope.is_kamailio).get(
+        key
+    )
     if code is not None:
-        if "original_uri" in code.text and scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY):
+        if "original_uri" in code.text and scope.is_variable_assigned(
+            MSG_APPLY_CHANGES_USED_MARKER
+        ):
             scope.add_report_note(f"{text} does not change with msg_apply_changes()")
         is_contact_uri = key.startswith(("ct.fields(uri", "sel(contact.uri"))
-        if is_contact_uri and scope.may_have_fact(Fact.NAT_CONTACT_FIXED):
+        if is_contact_uri and scope.may_have_request_fact(Fact.NAT_CONTACT_FIXED):
             scope.add_report_note(f"{text} is the received URI, without the source address")
-        return code._replace(text=code.text.replace("MESSAGE", received_message_code(scope)))
-    reader = scope.variable_readers.get(variable.variable_class) or _READER_BY_VARIABLE_CLASS.get(
+        return code._replace(text=code.text.replace("MESSAGE", python_for_received_message(scope)))
+    reader = scope.variable_read_translators.get(
         variable.variable_class
-    )
+    ) or _TRANSLATOR_BY_VARIABLE_CLASS.get(variable.variable_class)
     code = reader(scope, variable) if reader else None
     is_known = key in _message_variables(False, scope.is_kamailio)
     reason = "it is not available for a response" if is_known else "unknown variable"
     return code or scope.report_unsupported(text, reason)
 
 
-def _read_header(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+def _translate_sip_header_read(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression:
     """Return the Python expression for a read of a SIP header: `$hdr(name)`, `$(hdr(name)[index])`
     or `$hdrc(name)`.
     """
-    name = translate_text(scope, variable.argument)
-    headers = f"{received_message_code(scope)}.headers"
+    name = translate_interpolated_string(scope, variable.argument)
+    headers = f"{python_for_received_message(scope)}.headers"
     if (
-        not re.fullmatch(r"[\w.!%+~-]+", constant_value(name) or "variable")
+        not re.fullmatch(r"[\w.!%+~-]+", str_literal_value(name) or "variable")
         or not variable.argument
     ):
         return scope.report_unsupported(f"$hdr({variable.argument})", "this is not a header name")
@@ -233,7 +240,7 @@ def _read_header(scope: TranslationScope, variable: ParsedVariable) -> PythonExp
     )
 
 
-def _read_formatted_time(
+def _translate_formatted_time(
     scope: TranslationScope, variable: ParsedVariable
 ) -> PythonExpression | None:
     """Return the Python expression for the formatted current time: Kamailio's `$timef(%H)` or
@@ -243,7 +250,7 @@ def _read_formatted_time(
     return code if "%" in variable.argument else None
 
 
-def _read_environment_variable(
+def _translate_environment_variable(
     scope: TranslationScope, variable: ParsedVariable
 ) -> PythonExpression:
     name = as_str(translate_format_string(scope, variable.argument))
@@ -262,7 +269,7 @@ def _translate_custom_parameter(
     return PythonExpression(f"str({name})" if is_number else name, STR_TYPE)  # a select is a string
 
 
-def _read_defined_name(
+def _translate_preprocessor_define(
     scope: TranslationScope, variable: ParsedVariable
 ) -> PythonExpression | None:
     if variable.argument not in scope.defines:
@@ -275,12 +282,16 @@ def _read_defined_name(
     )
 
 
-def _read_dialog_variable(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+def _translate_dialog_variable(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression:
     name = as_str(translate_format_string(scope, variable.argument.strip('"')))
     return PythonExpression(f"dialog_variable(request, {name.text})", OPTIONAL_STR_TYPE)
 
 
-def _read_sql_result(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
+def _translate_sql_result(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression | None:
     """Return the Python expression for a read of an SQL result: `$dbr(name=>rows)` or
     `$dbr(name=>[row,column])`.
     """
@@ -294,7 +305,9 @@ def _read_sql_result(scope: TranslationScope, variable: ParsedVariable) -> Pytho
     return PythonExpression(f"cell({result}, {row}, {column})", ANY_TYPE)
 
 
-def _read_avp_count(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
+def _translate_avp_count(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression | None:
     """Return the Python expression for `$cnt($avp(name))`, the number of values of an AVP."""
     counted = parse_variable(variable.argument)
     is_stack = counted.variable_class == "avp" and re.fullmatch(r"[\w:-]+", counted.argument)
@@ -302,18 +315,18 @@ def _read_avp_count(scope: TranslationScope, variable: ParsedVariable) -> Python
 
 
 # A reader returns None for an argument that it does not know.
-_READER_BY_VARIABLE_CLASS: Final[
+_TRANSLATOR_BY_VARIABLE_CLASS: Final[
     dict[str, Callable[[TranslationScope, ParsedVariable], PythonExpression | None]]
 ] = {
-    "dbr": _read_sql_result,
-    "env": _read_environment_variable,
-    "cnt": _read_avp_count,
+    "dbr": _translate_sql_result,
+    "env": _translate_environment_variable,
+    "cnt": _translate_avp_count,
     "sel": _translate_custom_parameter,
-    "_s": lambda scope, named: translate_text(scope, named.argument),
-    **dict.fromkeys(("time", "timef"), _read_formatted_time),
-    **dict.fromkeys(("def", "defn", "defv"), _read_defined_name),
+    "_s": lambda scope, named: translate_interpolated_string(scope, named.argument),
+    **dict.fromkeys(("time", "timef"), _translate_formatted_time),
+    **dict.fromkeys(("def", "defn", "defv"), _translate_preprocessor_define),
     **dict.fromkeys(("sht", "shtinc", "shtdec", "shv"), read_table_entry),
-    **dict.fromkeys(("hdrc", "hdrcnt"), _read_header),
-    **dict.fromkeys(("dlg_var", "dlg_val"), _read_dialog_variable),
+    **dict.fromkeys(("hdrc", "hdrcnt"), _translate_sip_header_read),
+    **dict.fromkeys(("dlg_var", "dlg_val"), _translate_dialog_variable),
     **dict.fromkeys(("null", "NULL"), lambda scope, named: NONE_LITERAL),
 }

@@ -16,9 +16,9 @@ from workers.convert.output.code import (
     PythonExpression,
     as_str,
     concatenate,
-    constant_value,
     quote_python_string,
     str_literal,
+    str_literal_value,
     with_default,
 )
 from workers.convert.script.grammar import (
@@ -48,7 +48,7 @@ _TRANSFORMATION_PATTERN: Final = re.compile(r"\{((?:\\.|[^{}\\]|\{[^{}]*\})*)\}"
 _VARIABLE_NAME_PATTERN: Final = re.compile(
     r"\$(?:(?:ct|err|from|to|ruri|ouri|auth|src|msg)\.\w+|\w+|[?$(])"
 )
-_FLAG_CALL_PATTERN: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")
+_SET_OR_TEST_FLAG_PATTERN: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")
 
 
 class ParsedVariable(NamedTuple):
@@ -133,7 +133,7 @@ def resolve_name_collisions(text: str, routes: Iterable[str]) -> dict[tuple[str,
     """Give each flag of a script a Python name that no route and no other flag has."""
     names = {("taken", route): route for route in routes}
     for kind, flag in sorted(
-        {(kind, python_flag_name(flag)) for kind, flag in _FLAG_CALL_PATTERN.findall(text)}
+        {(kind, python_flag_name(flag)) for kind, flag in _SET_OR_TEST_FLAG_PATTERN.findall(text)}
     ):
         _allocate_python_name(names, (f"{kind}flag", flag), flag)
     return names
@@ -189,7 +189,7 @@ def split_format_string(text: str) -> Iterator[str | Variable]:
         yield text[start:]
 
 
-def preserve_original_digits(value: Expression) -> Expression:
+def avoid_number_reformatting(value: Expression) -> Expression:
     """Rewrite a script variable that ends in `{s.int}` or `{uri.port}` so that it is inserted into
     a string with its original digits, rather than as a reformatted number.
 
@@ -205,7 +205,7 @@ def translate_format_part(scope: TranslationScope, part: str | Variable) -> Pyth
     """
     if isinstance(part, str):
         return str_literal(part)
-    code = scope.translate_as_value(preserve_original_digits(part))
+    code = scope.translate_as_value(avoid_number_reformatting(part))
     # Kamailio's transformations never yield null: they fail, and then nothing is printed.
     changes = parse_variable(part.text).transformations
     return (
@@ -217,14 +217,14 @@ def translate_format_part(scope: TranslationScope, part: str | Variable) -> Pyth
 
 def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
     """Join the translated parts of a format string into one str expression."""
-    values = [item for item in parts if constant_value(item) is None]
+    values = [item for item in parts if str_literal_value(item) is None]
     if all(item.kind == STR_TYPE for item in values) and len(values) < 3:
         return concatenate(parts)
     if len(parts) == 1:
         is_text = parts[0].kind in (OPTIONAL_STR_TYPE, NONE_TYPE)
         if is_text or parts[0].kind not in NULLABLE_TYPES:
             return as_str(with_default(parts[0], str_literal("<null>")))
-    texts = map(constant_value, parts)
+    texts = map(str_literal_value, parts)
     template = "".join(
         "{}" if item is None else re.sub("[{}]", r"\g<0>\g<0>", item) for item in texts
     )
@@ -232,7 +232,7 @@ def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
     return PythonExpression(f"fill({quote_python_string(template)}, {arguments})", STR_TYPE)
 
 
-def translate_text(scope: TranslationScope, text: str) -> PythonExpression:
+def translate_interpolated_string(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a string with embedded variables into a str expression; null is "<null>"."""
     return join_format_parts(
         [translate_format_part(scope, item) for item in split_format_string(text)]
@@ -246,4 +246,4 @@ def translate_format_string(scope: TranslationScope, text: str) -> PythonExpress
     parts = list(split_format_string(text))
     if len(parts) == 1 and isinstance(parts[0], Variable):
         return scope.translate_as_value(parts[0])
-    return translate_text(scope, text)
+    return translate_interpolated_string(scope, text)

@@ -8,7 +8,7 @@ from functools import cache, reduce
 from typing import Final, NamedTuple
 
 from workers.convert.runtime import values
-from workers.convert.runtime.source import helpers_in
+from workers.convert.runtime.source import functions_defined_in_module
 from workers.convert.runtime.values import number_of
 from workers.convert.tables.mappings import split_words
 
@@ -74,7 +74,8 @@ _SIDE_EFFECT_OR_CALL_PATTERN: Final = re.compile(
 _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
     [
         *filter(
-            re.compile("(?!set_|push_|add_|delete_|create_|change_)").match, helpers_in(values)
+            re.compile("(?!set_|push_|add_|delete_|create_|change_)").match,
+            functions_defined_in_module(values),
         ),
         *split_words(
             "any bool dict filter format getattr int isinstance len map range str destination_uri"
@@ -107,7 +108,7 @@ def parse_expression(text: str, kind: str = ANY_TYPE) -> PythonExpression:
     return PythonExpression(text, kind, min(levels))
 
 
-def combine(
+def binary_operation(
     left: PythonExpression, operator: str, right: PythonExpression, kind: str = BOOL_TYPE
 ) -> PythonExpression:
     """Build `left operator right` for `and`, `or`, `+` or a comparison, with any parentheses."""
@@ -127,7 +128,7 @@ def logical_and(left: PythonExpression, right: PythonExpression) -> PythonExpres
         return left
     if none := _merge_into_membership(negate_expression(left), negate_expression(right)):
         return negate_expression(none)
-    return combine(left, "and", right)
+    return binary_operation(left, "and", right)
 
 
 def logical_or(left: PythonExpression, right: PythonExpression) -> PythonExpression:
@@ -138,7 +139,7 @@ def logical_or(left: PythonExpression, right: PythonExpression) -> PythonExpress
         return right
     if right == FALSE_LITERAL or (left.text == right.text and is_side_effect_free(left)):
         return left
-    return _merge_into_membership(left, right) or combine(left, "or", right)
+    return _merge_into_membership(left, right) or binary_operation(left, "or", right)
 
 
 def split_outside_brackets(text: str, operators: tuple[str, ...]) -> list[str]:
@@ -247,12 +248,12 @@ def _parse_string_literal(text: str) -> str | None:
     return str(ast.literal_eval(text)) if is_literal else None
 
 
-def constant_value(value: PythonExpression) -> str | None:
+def str_literal_value(value: PythonExpression) -> str | None:
     """Return the value of a string literal, or None for any other expression."""
     return _parse_string_literal(value.text)
 
 
-def constant_number(value: PythonExpression) -> int | None:
+def int_literal_value(value: PythonExpression) -> int | None:
     """Return the value of an integer literal, or None for any other expression."""
     return int(value.text) if re.fullmatch(r"-?\d+", value.text) else None
 
@@ -262,7 +263,7 @@ def is_unsupported(value: PythonExpression) -> bool:
     return bool(re.fullmatch(rf"missing\((?:{STRING_LITERAL_REGEX})\)", value.text))
 
 
-def strip_or_none_suffix(value: PythonExpression) -> PythonExpression:
+def without_trailing_or_none(value: PythonExpression) -> PythonExpression:
     """Strip a trailing `or None` from a generated expression.
 
     That suffix is added where an empty part of a SIP message must read as null in the script.
@@ -285,7 +286,7 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
         (OPTIONAL_STR_TYPE, STR_TYPE),
         (OPTIONAL_INT_TYPE, INT_TYPE),
     )
-    kind, plain = default.kind if is_same else STR_OR_INT_TYPE, strip_or_none_suffix(value)
+    kind, plain = default.kind if is_same else STR_OR_INT_TYPE, without_trailing_or_none(value)
     is_empty = is_same and default.text in ('""', "0")
     if plain != value and is_empty:
         return plain
@@ -298,7 +299,7 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
     if is_get and has_one_argument and not may_hold_none:
         return PythonExpression(f"{value.text[:-1]}, {default.text})", kind)
     if is_empty:
-        return combine(value, "or", default, kind)
+        return binary_operation(value, "or", default, kind)
     return PythonExpression(f"if_null({value.text}, {default.text})", kind)
 
 
@@ -337,20 +338,20 @@ def as_int(value: PythonExpression) -> PythonExpression:
         return PythonExpression(f"int({as_bool(value).text})", INT_TYPE)
     if value.kind in (OPTIONAL_INT_TYPE, NONE_TYPE):
         return with_default(value, PythonExpression("0", INT_TYPE))
-    if (text := constant_value(value)) is not None:
+    if (text := str_literal_value(value)) is not None:
         return PythonExpression(str(number_of(text)), INT_TYPE)
-    return PythonExpression(f"number_of({strip_or_none_suffix(value).text})", INT_TYPE)
+    return PythonExpression(f"number_of({without_trailing_or_none(value).text})", INT_TYPE)
 
 
 def concatenate(parts: list[PythonExpression]) -> PythonExpression:
     """Join expressions of any type into one str expression, such as `"sip:" + user`."""
     joined: list[PythonExpression] = []
     for part in map(as_str, parts):
-        before, text = constant_value(joined[-1]) if joined else None, constant_value(part)
+        before, text = str_literal_value(joined[-1]) if joined else None, str_literal_value(part)
         if before is not None and text is not None:
             joined[-1] = str_literal(before + text)
         elif text != "":
             joined.append(part)
     return reduce(
-        lambda head, tail: combine(head, "+", tail, STR_TYPE), joined or [str_literal("")]
+        lambda head, tail: binary_operation(head, "+", tail, STR_TYPE), joined or [str_literal("")]
     )

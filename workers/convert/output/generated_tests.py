@@ -22,7 +22,7 @@ class SampleRequest(NamedTuple):
     test_name: str
     method: str
     uri: str
-    extra_arguments: dict[str, Any]
+    request_keyword_arguments: dict[str, Any]
 
 
 def _sample_requests(domain: str) -> list[SampleRequest]:
@@ -111,7 +111,7 @@ def generate_policy_tests(directory: Path, domain: str, policy: str) -> str:
         with redirect_stderr(StringIO()):  # hide the errors logged for unconverted statements
             kit = PolicyKit(**kit_options)
             kit.register(phone, contact)
-            sent = kit.request(case.method, case.uri, **case.extra_arguments)
+            sent = kit.request(case.method, case.uri, **case.request_keyword_arguments)
         lines = [str(item) for item in sent if "100 Trying" not in item.line]
         tests.append(_format_test(case, lines, _explain_failure(kit.log, lines)))
     header = TEST_FILE_HEADER.format(
@@ -138,7 +138,9 @@ def _format_test(case: SampleRequest, lines: list[str], failure: str) -> str:
     """Return the source of a generated test that sends a sample request and expects the output
     `lines`. If `failure` gives a reason, the test is marked xfail.
     """
-    extra_arguments = "".join(f", {name}={value!r}" for name, value in case.extra_arguments.items())
+    extra_arguments = "".join(
+        f", {name}={value!r}" for name, value in case.request_keyword_arguments.items()
+    )
     arguments = f"{case.method!r}, {case.uri!r}{extra_arguments}".replace("'", '"')
     out = [f"def test_{case.test_name}() -> None:"]
     out += wrap_statement(f"sent = send(kit(), {arguments})", 1)

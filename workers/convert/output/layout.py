@@ -96,7 +96,7 @@ def collect_jump_kinds(nodes: CodeNodes) -> set[str]:
     return {node.kind for node in walk_nodes(nodes) if isinstance(node, JumpNode)}
 
 
-def clean_comments(comments: list[str]) -> list[str]:
+def comments_to_plain_text(comments: list[str]) -> list[str]:
     """Convert script comments to plain text lines for the generated policy.
 
     Comment markers, commented-out code and separator lines such as `#####` are removed.
@@ -187,7 +187,7 @@ class PythonFunctionWriter:
             self.lines.append(f"{lead}):")
 
     def _write_comments(self, comments: list[str], depth: int) -> None:
-        lines, lead = clean_comments(comments), "    " * depth + "# "
+        lines, lead = comments_to_plain_text(comments), "    " * depth + "# "
         if any(len(lead + line) > MAX_LINE_LENGTH for line in lines):
             lines = textwrap.wrap(" ".join(lines), MAX_LINE_LENGTH - len(lead))
         self.lines += [lead + line for line in lines]
@@ -256,7 +256,7 @@ def drop_trailing_returns(nodes: CodeNodes, may_drop_exits: bool) -> CodeNodes:
         if not may_drop_exits and "exit" in collect_jump_kinds(inside):
             break
         nodes.pop()
-        if _ROUTE_CALL_PATTERN.fullmatch(last.test.text):
+        if _ROUTE_FUNCTION_CALL_PATTERN.fullmatch(last.test.text):
             nodes.append(SimpleStatementNode(last.test.text, comments=last.comments))
             break
         if not is_side_effect_free(last.test):
@@ -327,11 +327,11 @@ def _drop_redundant_return(nodes: CodeNodes, end: CodeNode) -> None:
         (code_node.kind, code_node.value) if isinstance(code_node, JumpNode) else None
         for code_node in last.then_body
     ]
-    if jumps == [(end.kind, end.value)] and _ROUTE_CALL_PATTERN.fullmatch(last.test.text):
+    if jumps == [(end.kind, end.value)] and _ROUTE_FUNCTION_CALL_PATTERN.fullmatch(last.test.text):
         nodes[-1] = SimpleStatementNode(last.test.text, comments=last.comments)
 
 
-_ROUTE_CALL_PATTERN: Final = re.compile(
+_ROUTE_FUNCTION_CALL_PATTERN: Final = re.compile(
     r"\w+\(request[^()]*\)"
 )  # a route call, which may have side effects
 

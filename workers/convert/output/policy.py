@@ -11,13 +11,13 @@ from typing import Final
 from proxy.sip.uri import escape_user
 from workers.convert.functions.relays import default_relay_options
 from workers.convert.language.scope import (
-    CONTEXT_BY_ROUTE_TYPE,
     DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,
-    REPLY_ROUTE_CONTEXT,
-    SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
-    SCRIPT_IS_KAMAILIO_KEY,
-    SCRIPT_USES_DISPATCHER_FILE_KEY,
+    ROUTING_PHASE_BY_ROUTE_TYPE,
+    ROUTING_PHASE_REPLY,
+    SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE,
+    SCRIPT_PROPERTY_IS_KAMAILIO,
+    SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
     TranslatedRouteSummary,
 )
 from workers.convert.language.translator import RouteTranslator
@@ -30,7 +30,7 @@ from workers.convert.output.layout import (
     PythonFunctionWriter,
     SimpleStatementNode,
     always_ends_in_jump,
-    clean_comments,
+    comments_to_plain_text,
     flatten_code,
 )
 from workers.convert.runtime.source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
@@ -45,7 +45,9 @@ _PRE_OPENSIPS_3_1_SETTING_PATTERN: Final = re.compile(
     r"(?m)^[ \t]*(?:listen|children|debug|fork|disable_tcp)\s*="
 )
 # Without these functions, a gateway from dispatcher.list is only a next hop that is pinged.
-_NEEDS_RELAY_TO_PATTERN: Final = re.compile("ds_mark_dst|uac_auth|load_balance|drouting|lcr")
+_GATEWAY_STATE_FEATURES_PATTERN: Final = re.compile(
+    "ds_mark_dst|uac_auth|load_balance|drouting|lcr"
+)
 _ON_REPLY_TEMPLATE: Final = '''
 @sipherd.on_reply
 def on_reply(request: sipherd.Request, reply: sipherd.Reply) -> None:
@@ -65,14 +67,14 @@ class PolicyBuilder:
         # source of the periodic task functions
         self.periodic_function_sources = periodic_function_sources
         self.title = title
-        self.routes = translator.route_summaries
+        self.translated_routes = translator.route_summaries
         self._function_name_for_route = translator.function_name
         self.async_function_names: set[str] = set()
         self.rejects_preloaded_route = False
 
     def build_source_text(self) -> str:
         """Return the complete source text of routing.py."""
-        self._add_route_checks()
+        self._add_route_header_checks()
         functions = self._build_functions()
         if any(key.startswith("onreply_route") for key in functions):
             first = "    every_reply(request, reply)\n" * (DEFAULT_ONREPLY_ROUTE_KEY in functions)
@@ -89,7 +91,9 @@ class PolicyBuilder:
             f"\n\n{text}" for name, text in SOURCE_BY_HELPER_FUNCTION.items() if name in used
         )
         constants = self.translator.constants | {
-            "IS_KAMAILIO": str(is_kamailio := SCRIPT_IS_KAMAILIO_KEY in self.translator.constants),
+            "IS_KAMAILIO": str(
+                is_kamailio := SCRIPT_PROPERTY_IS_KAMAILIO in self.translator.constants
+            ),
             "IS_OLD_OPENSIPS": str(
                 bool(
                     not is_kamailio
@@ -101,8 +105,8 @@ class PolicyBuilder:
             "STORES_RECEIVED": str("fix_nated_register" in self.translator.script_text),
             "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
             "USES_RELAY_TO": str(
-                SCRIPT_USES_DISPATCHER_FILE_KEY not in self.translator.constants
-                or bool(_NEEDS_RELAY_TO_PATTERN.search(self.translator.script_text))
+                SCRIPT_PROPERTY_USES_DISPATCHER_FILE not in self.translator.constants
+                or bool(_GATEWAY_STATE_FEATURES_PATTERN.search(self.translator.script_text))
             ),
             "RELAY_OPTIONS": repr(default_relay_options(self.translator)).replace("'", '"'),
         }
@@ -121,24 +125,24 @@ class PolicyBuilder:
         body = re.sub(r"\n{4,}", "\n\n\n", body.strip())
         return "\n\n".join([f'"""{self.title}\n"""', *filter(None, head)]) + f"\n\n\n{body}\n"
 
-    def _add_route_checks(self) -> None:
+    def _add_route_header_checks(self) -> None:
         """Insert the checks that only sipherd needs at the start of the generated main route.
 
         It rejects initial requests with a preloaded Route, which the original t_relay() ignores but
         sipherd would follow. For B2BUA calls, it also relays in-dialog requests.
         """
-        text = "".join(flatten_code(route.nodes) for route in self.routes.values())
-        main = self.routes.get(MAIN_ROUTE) or TranslatedRouteSummary()
-        if SCRIPT_CHECKS_PRELOADED_ROUTE_KEY not in self.translator.constants and re.search(
+        text = "".join(flatten_code(route.code_nodes) for route in self.translated_routes.values())
+        main = self.translated_routes.get(MAIN_ROUTE) or TranslatedRouteSummary()
+        if SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE not in self.translator.constants and re.search(
             r"relay\w*\(", text
         ):
             self.rejects_preloaded_route = True
             test = "not request.in_dialog and request.has_route"
-            main.nodes.insert(
+            main.code_nodes.insert(
                 0, _build_conditional_exit(test, 'request.reply(403, "Preload Route denied")')
             )
         if "request.b2bua()" in text:
-            main.nodes.insert(
+            main.code_nodes.insert(
                 0, _build_conditional_exit("request.came_by_our_route", "request.relay()")
             )
 
@@ -150,20 +154,20 @@ class PolicyBuilder:
 
     def _build_functions(self) -> dict[str, str]:
         """Return the source of each route that is used: the main route, then in script order."""
-        keys = {self._function_name_for_route(key): key for key in self.routes}
+        keys = {self._function_name_for_route(key): key for key in self.translated_routes}
         has_default = (
-            DEFAULT_ONREPLY_ROUTE_KEY in self.routes
-            and self.routes[DEFAULT_ONREPLY_ROUTE_KEY].has_side_effect
+            DEFAULT_ONREPLY_ROUTE_KEY in self.translated_routes
+            and self.translated_routes[DEFAULT_ONREPLY_ROUTE_KEY].has_side_effect
         )
         used = [
             key
             for key in (MAIN_ROUTE, *[DEFAULT_ONREPLY_ROUTE_KEY] * has_default)
-            if key in self.routes
+            if key in self.translated_routes
         ]
         callers: dict[str, set[str]] = {key: set() for key in used}
         waiting = []
         for key in used:
-            text = flatten_code(self.routes[key].nodes)
+            text = flatten_code(self.translated_routes[key].code_nodes)
             names = _identifiers_in_code(text)
             if "await" in names or key == MAIN_ROUTE or key.startswith(("failure_", "branch_")):
                 waiting.append(key)
@@ -174,20 +178,22 @@ class PolicyBuilder:
             if self._function_name_for_route(key) not in self.async_function_names:
                 self.async_function_names.add(self._function_name_for_route(key))
                 waiting += callers[key]
-        used.sort(key=lambda key: (key != MAIN_ROUTE, self._route_block(key).first_line, key))
-        return {key: self._build_function_source(key, self.routes[key]) for key in used}
+        used.sort(
+            key=lambda key: (key != MAIN_ROUTE, self._route_block_for_key(key).first_line, key)
+        )
+        return {key: self._build_function_source(key, self.translated_routes[key]) for key in used}
 
     def _build_function_source(self, key: str, summary: TranslatedRouteSummary) -> str:
         kind, name = key.partition("[")[0], self._function_name_for_route(key)
-        exits = "exit" in summary.jump_keywords
+        exits = "exit" in summary.ways_to_leave_route
         is_called = kind.startswith("route") and key != MAIN_ROUTE
         return_type, words = "None", {"exit": "", "return": ""}
         if summary.return_type:
             return_type = f"{summary.return_type}{' | None' * exits}"
             words = {"exit": "None", "return": "1" if summary.return_type == INT_TYPE else "True"}
-        elif exits and "return" in summary.jump_keywords and is_called:
+        elif exits and "return" in summary.ways_to_leave_route and is_called:
             return_type, words = "bool", {"exit": "True", "return": "False"}
-        nodes, writer = list(summary.nodes), PythonFunctionWriter({**words, "break": ""})
+        nodes, writer = list(summary.code_nodes), PythonFunctionWriter({**words, "break": ""})
         while return_type == "None" and nodes and isinstance(nodes[-1], JumpNode):
             nodes.pop()  # the function ends here anyway
         writer.write_body(nodes, 1, is_tail=return_type == "None")
@@ -197,7 +203,7 @@ class PolicyBuilder:
             self._add_await_if_async, "\n".join(writer.lines or ["    return"])
         )
         parameters = "request: sipherd.Request" + ", reply: sipherd.Reply" * (
-            CONTEXT_BY_ROUTE_TYPE[kind] == REPLY_ROUTE_CONTEXT
+            ROUTING_PHASE_BY_ROUTE_TYPE[kind] == ROUTING_PHASE_REPLY
         )
         head = (
             f"{'async ' * (name in self.async_function_names)}def "
@@ -215,7 +221,7 @@ class PolicyBuilder:
         lines = [
             *decorator,
             head,
-            f'    """{_route_docstring(self._route_block(key), key)}"""',
+            f'    """{_route_docstring(self._route_block_for_key(key), key)}"""',
             *initial,
             body,
         ]
@@ -224,7 +230,7 @@ class PolicyBuilder:
     def _add_await_if_async(self, call: re.Match[str]) -> str:
         return f"await {call[0]}" if call[1] in self.async_function_names else call[0]
 
-    def _route_block(self, key: str) -> RouteBlock:
+    def _route_block_for_key(self, key: str) -> RouteBlock:
         kind, _, name = key[:-1].partition("[")
         return self.translator.route_blocks[kind, name]
 
@@ -262,7 +268,7 @@ def _route_docstring(block: RouteBlock, key: str) -> str:
     """Return a route function's docstring: the script's comment on the route, or its name."""
     text = ""
     for comment in block.comments[-3:]:
-        lines = [line for line in clean_comments([comment]) if line[0] not in "-["]
+        lines = [line for line in comments_to_plain_text([comment]) if line[0] not in "-["]
         text = " ".join([text, *lines]) if comment[:1] == "#" else " ".join(lines[:1])
     text = textwrap.shorten(
         text.replace("\\", "/").replace('"', "'"), MAX_LINE_LENGTH - 12, placeholder=""

@@ -16,7 +16,7 @@ VERDICT_NOTHING_TO_DO = "nothing to do"
 VERDICT_NEEDS_DECISION = "to decide"
 # a later line of a block that is reported on its first line
 VERDICT_CONTINUATION_LINE: Final = "continued"
-GENERAL_DIFFERENCES_NOTE: Final = (
+POINTER_TO_DIFFERENCES_DOC: Final = (
     "The differences that concern every script are in docs/converter-differences.md."
 )
 
@@ -40,10 +40,10 @@ class ReportCollector:
     applies, but a verdict that asks the operator for a decision always takes precedence.
     """
 
-    def __init__(self, lines: list[SourceLine]) -> None:
-        self.lines = lines
+    def __init__(self, script_lines: list[SourceLine]) -> None:
+        self.script_lines = script_lines
         self.verdicts_with_line_ranges: list[tuple[int, int, ReportEntry]] = []
-        self.overriding_verdicts: list[tuple[int, int, ReportEntry]] = []
+        self.forced_verdicts_with_line_ranges: list[tuple[int, int, ReportEntry]] = []
 
     def record_verdict(
         self,
@@ -66,7 +66,9 @@ class ReportCollector:
         self, first_line: int, last_line: int, text: str, verdict: str = VERDICT_NOTHING_TO_DO
     ) -> None:
         """Record a verdict for a line range that overrides all other verdicts on it."""
-        self.overriding_verdicts.append((first_line, last_line, ReportEntry(verdict, text)))
+        self.forced_verdicts_with_line_ranges.append(
+            (first_line, last_line, ReportEntry(verdict, text))
+        )
 
     def verdicts_per_line(self) -> list[list[ReportEntry]]:
         """Return the conversion report entries that apply to each script line.
@@ -74,7 +76,7 @@ class ReportCollector:
         A line gets all entries that ask the operator for a decision. If there are none, it gets the
         entry with the narrowest line range.
         """
-        found: list[list[ReportEntry]] = [[] for _ in self.lines]
+        found: list[list[ReportEntry]] = [[] for _ in self.script_lines]
         for first_line, last_line, entry in sorted(
             self.verdicts_with_line_ranges, key=lambda mark: mark[0] - mark[1]
         ):
@@ -85,7 +87,7 @@ class ReportCollector:
                         found[row] = [*(found[row] if has_decision else []), entry]
                 elif not has_decision:
                     found[row] = [entry]
-        for first_line, last_line, entry in self.overriding_verdicts:
+        for first_line, last_line, entry in self.forced_verdicts_with_line_ranges:
             found[first_line : last_line + 1] = [[entry] for _ in range(first_line, last_line + 1)]
         return found
 
@@ -101,8 +103,8 @@ SEVERITY_HEADINGS: Final = {
 class SourceLineVerdict(NamedTuple):
     """A source line and its verdict in the conversion report."""
 
-    line: SourceLine
-    entry: ReportEntry
+    source_line: SourceLine
+    report_entry: ReportEntry
 
 
 def summarize_verdicts(line_reports: list[SourceLineVerdict], has_general_problems: bool) -> str:
@@ -111,7 +113,9 @@ def summarize_verdicts(line_reports: list[SourceLineVerdict], has_general_proble
     It is incomplete if important lines need a decision, or if `has_general_problems` is True.
     """
     severities = [
-        item.entry.severity for item in line_reports if item.entry.verdict == VERDICT_NEEDS_DECISION
+        item.report_entry.severity
+        for item in line_reports
+        if item.report_entry.verdict == VERDICT_NEEDS_DECISION
     ]
     lines = f"{len(severities)} line{'s' * (len(severities) != 1)}"
     if has_general_problems or any(item != SEVERITY_MINOR for item in severities):
@@ -128,7 +132,7 @@ _PASSWORD_PATTERN: Final = re.compile(
 )
 _COMMENT_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*")|#(?!!).*|//.*""")
 _MARKDOWN_LINK_PATTERN: Final = re.compile(r"\[([^\[\]]+)\]\(([^()]+)\)")
-MAX_LOCATIONS_PER_DIFFERENCE: Final = 8
+MAX_LINES_LISTED_PER_DIFFERENCE: Final = 8
 
 
 def _format_known_differences(lines: list[SourceLine]) -> list[str]:
@@ -148,8 +152,8 @@ def _format_known_differences(lines: list[SourceLine]) -> list[str]:
         }
         if rows:
             locations = [lines[row].location for row in sorted(rows)]
-            more = len(locations) - MAX_LOCATIONS_PER_DIFFERENCE
-            shown = ", ".join(locations[:MAX_LOCATIONS_PER_DIFFERENCE])
+            more = len(locations) - MAX_LINES_LISTED_PER_DIFFERENCE
+            shown = ", ".join(locations[:MAX_LINES_LISTED_PER_DIFFERENCE])
             out += [f"  {shown} and {more} more" if more > 0 else f"  {shown}"]
             out += [f"      Old server: {old}.", f"      sipherd: {new}."]
     out = [_MARKDOWN_LINK_PATTERN.sub(r"\1 (docs/\2)", text).replace("`", "") for text in out]
@@ -161,15 +165,17 @@ def format_report(line_reports: list[SourceLineVerdict], summary: str, remarks: 
 
     The lines that need a decision by the operator come first, the most severe at the top.
     """
-    out = [f"{summary}.", *remarks, GENERAL_DIFFERENCES_NOTE]
+    out = [f"{summary}.", *remarks, POINTER_TO_DIFFERENCES_DOC]
     for severity in SEVERITIES:
         found = [
-            item for item in line_reports if item.entry[::2] == (VERDICT_NEEDS_DECISION, severity)
+            item
+            for item in line_reports
+            if item.report_entry[::2] == (VERDICT_NEEDS_DECISION, severity)
         ]
         out += ["", f"For you to decide: {SEVERITY_HEADINGS[severity]}", ""] if found else []
         for line, entry in found:
             out += [f"  {line.location}  {entry.explanation}", f"      {line.text.strip()}"]
-    out += _format_known_differences([item.line for item in line_reports])
+    out += _format_known_differences([item.source_line for item in line_reports])
     by_reason: dict[str, list[str]] = {}
     for line, entry in line_reports:
         if entry.verdict == VERDICT_NOTHING_TO_DO and line.text.strip():
@@ -179,8 +185,10 @@ def format_report(line_reports: list[SourceLineVerdict], summary: str, remarks: 
     for reason, quotes in by_reason.items():
         out += [f"  {reason}", *quotes]
     out += ["", "Carried over:", ""]
-    for (entry, _), rows in groupby(line_reports, key=lambda item: (item.entry, item.line.file)):
-        first_line, *source_lines = (item.line for item in rows)
+    for (entry, _), rows in groupby(
+        line_reports, key=lambda item: (item.report_entry, item.source_line.file)
+    ):
+        first_line, *source_lines = (item.source_line for item in rows)
         if entry.verdict == VERDICT_CONVERTED:
             upto = f"-{source_lines[-1].number}" if source_lines else ""
             out.append(f"  {first_line.location}{upto}  {entry.explanation}")

@@ -11,7 +11,7 @@ from typing import Final
 from workers.convert.runtime import access, messages, routing, values
 
 
-def helpers_in(module: ModuleType) -> dict[str, Callable[..., object]]:
+def functions_defined_in_module(module: ModuleType) -> dict[str, Callable[..., object]]:
     """Return a dict from name to function with the functions that `module` defines, without those
     that it imports.
     """
@@ -22,7 +22,7 @@ def helpers_in(module: ModuleType) -> dict[str, Callable[..., object]]:
 SOURCE_BY_HELPER_FUNCTION: Final = {
     name: "\n" + re.sub(r"  # type: .*", "", inspect.getsource(function))
     for module in (routing, messages, access, values)
-    for name, function in helpers_in(module).items()
+    for name, function in functions_defined_in_module(module).items()
 }
 _IMPORTABLE_STDLIB_MODULES: Final = (
     "base64 functools hashlib ipaddress json os random re time urllib.parse uuid"

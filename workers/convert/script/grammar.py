@@ -532,7 +532,7 @@ class ScriptParser:
 
 
 _TOP_LEVEL_KEYWORDS: Final = frozenset({"loadmodule", "modparam"})
-_SETTINGS_WITHOUT_SIGN: Final = ("loadpath", "mpath", "cfgengine")
+_SETTINGS_WITHOUT_EQUALS_SIGN: Final = ("loadpath", "mpath", "cfgengine")
 _OPERATOR_ALIASES: Final = {"or": "||", "and": "&&", "mod": "%"}
 _STATEMENT_PARSERS: Final = {
     "if": ScriptParser._parse_if,
@@ -611,7 +611,7 @@ class ParsedScript:
             parser.consume_comments_before(token.first_line)
             if token.kind in (WORD_TOKEN, NUMBER_TOKEN) and parser.peek().text in ("(", "="):
                 self._parse_setting()
-            elif token.text.startswith("loadmodule") or token.text in _SETTINGS_WITHOUT_SIGN:
+            elif token.text.startswith("loadmodule") or token.text in _SETTINGS_WITHOUT_EQUALS_SIGN:
                 parser.consume_token()
                 value = (
                     parser.consume_token()

@@ -37,7 +37,9 @@ _COMMENT_SCANNERS: Final = (
 _STRING_OR_VARIABLE_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\$\w*\([^()]*\))""")
 _IDENTIFIER_PATTERN: Final = re.compile(r"\w+")
 _TEMPLATE_TAG_PATTERN: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
-_PLACEHOLDER_PATTERN: Final = re.compile(r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@")
+_TEMPLATE_PLACEHOLDER_PATTERN: Final = re.compile(
+    r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@"
+)
 
 
 # Modules that identify each server. In OpenSIPS, `#!ifdef` is only a comment.
@@ -56,11 +58,11 @@ class SubstdefRule(NamedTuple):
     flag `g`, and otherwise 1.
     """
 
-    name: str
+    macro_name: str
     pattern: re.Pattern[str]
     replacement: str
     max_replacements: int
-    definition: str | None  # what replaces `name` as a whole word outside strings
+    macro_value: str | None  # what replaces `macro_name` as a whole word outside strings
 
     def apply(self, line: str) -> str:
         """Return a script line with this rule applied. The pattern is replaced in quoted strings
@@ -72,8 +74,8 @@ class SubstdefRule(NamedTuple):
                 pieces[at] = self.pattern.sub(
                     self._expand_backreferences, piece, self.max_replacements
                 )
-            elif self.definition is not None and self.name in piece:
-                pieces[at] = re.sub(rf"\b{self.name}\b", lambda _: self.definition, piece)
+            elif self.macro_value is not None and self.macro_name in piece:
+                pieces[at] = re.sub(rf"\b{self.macro_name}\b", lambda _: self.macro_value, piece)
         return "".join(pieces)
 
     def _expand_backreferences(self, match: re.Match[str]) -> str:
@@ -101,12 +103,12 @@ class Preprocessor:
         self.defines = dict(defines)
         self.lines: list[SourceLine] = []
         self.notes: list[PreprocessorNote] = []
-        self.all_lines: list[SourceLine] = []
+        self.active_and_skipped_lines: list[SourceLine] = []
         self.ifdef_stack: list[tuple[str, bool]] = []
         self.substitutions: list[tuple[str, SubstdefRule]] = []  # with text that any match has
-        self.defined_names = {*defines, "KAMAILIO_5"}
+        self.names_defined_for_ifdef = {*defines, "KAMAILIO_5"}
         self.is_opensips = False
-        self.substituted_names: set[str] = set()  # names already substituted in all lines
+        self.names_defined_by_substdef: set[str] = set()  # names already substituted in all lines
         self._comment_depth = 0  # of the /* comments that are open
         self.file_permissions = 0o666  # intersection of all source files' permissions
         self._command_line_defines = frozenset(defines)
@@ -116,7 +118,7 @@ class Preprocessor:
             self.defines = {
                 name: self.defines.get(value, value) for name, value in self.defines.items()
             }
-        code = "\n".join(line.text for line in self.all_lines)
+        code = "\n".join(line.text for line in self.active_and_skipped_lines)
         names_kamailio = "kamailio" in script.name or re.search(r"(?m)^mpath.*kamailio", code)
         self.is_kamailio = bool(
             _KAMAILIO_SCRIPT_PATTERN.search(code)
@@ -126,7 +128,7 @@ class Preprocessor:
             reason = (
                 f"an #!endif is missing: the lines after `{self.ifdef_stack[-1][0]}` may be skipped"
             )
-            self._report(self.all_lines[-1], reason)
+            self._report(self.active_and_skipped_lines[-1], reason)
 
     def _report(self, line: SourceLine, text: str) -> None:
         self.notes.append(PreprocessorNote(line, True, text))
@@ -142,7 +144,7 @@ class Preprocessor:
             lines.pop()
         pending = ""
         for line in lines:
-            self.all_lines.append(line)
+            self.active_and_skipped_lines.append(line)
             if self._comment_depth:
                 self._add_line(line)
                 continue
@@ -176,7 +178,7 @@ class Preprocessor:
                 text = rule.apply(text)
         return text
 
-    def _flatten_comments(self, text: str) -> str:
+    def _blank_nested_comment_delimiters(self, text: str) -> str:
         """Replace the `/*` and `*/` of comments inside other comments with blanks. OpenSIPS and
         Kamailio allow nested comments; afterwards only the outermost comment remains.
         """
@@ -190,16 +192,18 @@ class Preprocessor:
 
     def _add_line(self, line: SourceLine) -> None:
         was_in_comment = self._comment_depth > 0
-        text = self._flatten_comments(self._apply_substitutions(line.text))
+        text = self._blank_nested_comment_delimiters(self._apply_substitutions(line.text))
         if not was_in_comment and (module := _LOADMODULE_PATTERN.match(text)):
-            self.defined_names.add(f"MOD_{module[1]}")
+            self.names_defined_for_ifdef.add(f"MOD_{module[1]}")
         if _TEMPLATE_TAG_PATTERN.search(text):
             self._report(line, "template syntax: render it first; both branches were kept")
             text = _TEMPLATE_TAG_PATTERN.sub("", text)
         if "{{" in text or "${" in text or "@@" in text:
             code = "" if was_in_comment else strip_comments(text)
-            is_code = bool(_PLACEHOLDER_PATTERN.search(code))
-            text = _PLACEHOLDER_PATTERN.sub(partial(self._fill_placeholder, line, is_code), text)
+            is_code = bool(_TEMPLATE_PLACEHOLDER_PATTERN.search(code))
+            text = _TEMPLATE_PLACEHOLDER_PATTERN.sub(
+                partial(self._fill_placeholder, line, is_code), text
+            )
         self.lines.append(line._replace(text=text))
 
     def _fill_placeholder(self, line: SourceLine, is_code: bool, match: re.Match[str]) -> str:
@@ -227,7 +231,7 @@ class Preprocessor:
             advice = ": add it and convert again" if is_needed else " (optional)"
             self.notes.append(PreprocessorNote(line, is_needed, f"{name} was not found{advice}"))
             return
-        if depth == MAX_INCLUDE_DEPTH or len(self.all_lines) > MAX_LINES:
+        if depth == MAX_INCLUDE_DEPTH or len(self.active_and_skipped_lines) > MAX_LINES:
             self._report(line, f"{name} includes itself, or too many files")
             return
         self.notes.append(PreprocessorNote(line, False, f"included {name}"))
@@ -266,7 +270,7 @@ class Preprocessor:
             return
         match = _IDENTIFIER_PATTERN.search(arguments)
         name = match[0] if match else ""
-        is_active = (name in self.defined_names) == (directive == "ifdef")
+        is_active = (name in self.names_defined_for_ifdef) == (directive == "ifdef")
         reason = f"{name} is {'not ' if directive == 'ifdef' else ''}defined"
         self.ifdef_stack.append((reason, is_active))
 
@@ -292,7 +296,7 @@ class Preprocessor:
     def _defined_value(self, name: str) -> str:
         """Return an operand's value: "0" for an undefined name, "1" for one without a value."""
         if name.isidentifier():
-            default = _PREDEFINED_VALUES.get(name, str(int(name in self.defined_names)))
+            default = _PREDEFINED_VALUES.get(name, str(int(name in self.names_defined_for_ifdef)))
             name = self.defines.get(name, "").strip() or default
         return name.strip("\"'")
 
@@ -304,7 +308,7 @@ class Preprocessor:
         if name in self._command_line_defines and directive.endswith("envs"):
             self.defines[name] = '"{}"'.format(self.defines[name].strip('"'))
         if name in self._command_line_defines or (
-            name in self.defined_names and directive.startswith("try")
+            name in self.names_defined_for_ifdef and directive.startswith("try")
         ):
             return
         if "env" in directive:
@@ -316,7 +320,7 @@ class Preprocessor:
             )
         if name in self.defines and any(name in earlier.text for earlier in self.lines):
             self._report(line, f"the new value of {name} also applies to the lines above")
-        self.defined_names.add(name)
+        self.names_defined_for_ifdef.add(name)
         self.defines[name] = self._apply_substitutions(strip_comments(value))
 
     def _on_subst_directive(self, line: SourceLine, directive: str, arguments: str) -> None:
@@ -333,8 +337,8 @@ class Preprocessor:
                 line, f"{new} is evaluated at the start: give the value with -A {name}=..."
             )
         if directive != "subst" and _IDENTIFIER_PATTERN.fullmatch(name):
-            self.defined_names.add(name)
-            self.substituted_names.add(name)
+            self.names_defined_for_ifdef.add(name)
+            self.names_defined_by_substdef.add(name)
             new = self.defines[name] if name in self._command_line_defines else new
             definition = self.defines[name] = f'"{new}"' if directive == "substdefs" else new
         try:

@@ -55,7 +55,7 @@ def read_script_text(path: Path) -> str:
     return decode_script_bytes(path.read_bytes())
 
 
-def normalize_value(value: str) -> str:
+def normalize_bool_or_hex_setting(value: str) -> str:
     """Convert a boolean word such as "yes" or "no" to "1" or "0", and a hexadecimal number to
     decimal. Return any other setting value unchanged.
     """

@@ -11,7 +11,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from workers.convert.language.scope import SCRIPT_IS_KAMAILIO_KEY, SCRIPT_USES_DISPATCHER_FILE_KEY
+from workers.convert.language.scope import (
+    SCRIPT_PROPERTY_IS_KAMAILIO,
+    SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
+)
 from workers.convert.output.code import quote_python_string
 from workers.convert.output.report import (
     VERDICT_CONVERTED,
@@ -20,14 +23,17 @@ from workers.convert.output.report import (
     ReportCollector,
 )
 from workers.convert.script.grammar import GlobalSetting
-from workers.convert.script.reading import normalize_value
-from workers.convert.settings.converters import SETTING_CONVERTER_BY_MODE, DispatcherEntry
-from workers.convert.settings.listeners import complete_listeners
+from workers.convert.script.reading import normalize_bool_or_hex_setting
+from workers.convert.settings.converters import (
+    SETTING_CONVERTER_BY_CONVERSION_KIND,
+    DispatcherEntry,
+)
+from workers.convert.settings.listeners import apply_listener_defaults
 from workers.convert.tables.mappings import SEVERITY_ROUTING
 from workers.convert.tables.settings import (
-    ORIGINAL_MODPARAM_DEFAULTS,
-    PRECONDITIONS_BY_SETTINGS,
-    find_setting,
+    KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS,
+    SCRIPT_FEATURES_NEEDED_BY_SETTINGS,
+    find_setting_conversion_rule,
 )
 from workers.settings.sections import Config
 
@@ -48,27 +54,37 @@ class SettingsBuilder:
         self,
         report: ReportCollector,
         defines: dict[str, str],
-        directory: Path,
+        script_directory: Path,
         is_kamailio: bool,
-        interfaces: Mapping[str, list[str]],
+        addresses_by_interface: Mapping[str, list[str]],
     ) -> None:
-        self.interfaces = interfaces  # the IP addresses of this machine, by interface
+        self.addresses_by_interface = (
+            addresses_by_interface  # the IP addresses of this machine, by interface
+        )
         self.report = report
         self.defines = defines
-        self.directory = directory
+        self.script_directory = script_directory
         self.is_kamailio = is_kamailio
         self.route_blocks_source = ""
-        self.used_words: set[str] = set()  # in the routes, also as `name()` without arguments
-        self.rows: list[tuple[GlobalSetting, str, str]] = []  # each setting's line, name and value
+        self.words_in_route_blocks: set[str] = (
+            set()
+        )  # in the routes, also as `name()` without arguments
+        self.parsed_script_settings: list[
+            tuple[GlobalSetting, str, str]
+        ] = []  # each setting's line, name and value
         # the last value of each of the script's settings
         self.script_setting_values: dict[str, str] = {}
         self.sections: dict[str, dict[str, SettingValue]] = {}
         self.gateway_sets: dict[str, dict[str, TomlValue]] = {}
         self.members_by_gateway_set: dict[str, dict[str, dict[str, TomlValue]]] = {}
         self.dispatcher_list_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
-        self.constants: dict[str, str] = {SCRIPT_IS_KAMAILIO_KEY: ""} if is_kamailio else {}
-        self.current_setting = GlobalSetting("", [], 0, 0)
-        self.target: str = ""  # what the current setting becomes, such as "[nat] ping"
+        self.constants_for_route_translation: dict[str, str] = (
+            {SCRIPT_PROPERTY_IS_KAMAILIO: ""} if is_kamailio else {}
+        )
+        self.current_script_setting = GlobalSetting("", [], 0, 0)
+        self.current_toml_setting_name: str = (
+            ""  # what the current setting becomes, such as "[nat] ping"
+        )
         self.listeners: list[str] = []  # as the script has them
         self.referenced_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
@@ -83,32 +99,38 @@ class SettingsBuilder:
             lambda match: self.resolve_defines(match[0]),
             routes_text,
         )
-        self.rows = [
-            (setting, name, normalize_value(value))
+        self.parsed_script_settings = [
+            (setting, name, normalize_bool_or_hex_setting(value))
             for setting in settings
-            for name, value in self._names_and_values(setting)
+            for name, value in self._parse_script_setting_line(setting)
         ]
-        self.script_setting_values = {name: value for _, name, value in self.rows}
-        self.listeners = self.list_values("listen") + self.list_values("socket")
-        self.used_words = {*re.findall(r"\w+", routes_text)}
-        self.used_words.update(re.findall(r"\w+\(\)", routes_text.replace('""', "")))
+        self.script_setting_values = {name: value for _, name, value in self.parsed_script_settings}
+        self.listeners = self.get_all_script_setting_values(
+            "listen"
+        ) + self.get_all_script_setting_values("socket")
+        self.words_in_route_blocks = {*re.findall(r"\w+", routes_text)}
+        self.words_in_route_blocks.update(re.findall(r"\w+\(\)", routes_text.replace('""', "")))
         for name, value in self.script_setting_values.items():
             is_list = name in ("alias", "htable.htable") or name.endswith(("varset", "shvset"))
-            self.constants[f"modparam {name}"] = (
-                "\n".join(self.list_values(name)) if is_list else value
+            self.constants_for_route_translation[f"modparam {name}"] = (
+                "\n".join(self.get_all_script_setting_values(name)) if is_list else value
             )
         self._add_default_values()
-        if self.list_values("dispatcher.list_file") and not any(
-            self.list_values("dispatcher.db_url")
+        if self.get_all_script_setting_values("dispatcher.list_file") and not any(
+            self.get_all_script_setting_values("dispatcher.db_url")
         ):
-            self.constants[SCRIPT_USES_DISPATCHER_FILE_KEY] = ""
+            self.constants_for_route_translation[SCRIPT_PROPERTY_USES_DISPATCHER_FILE] = ""
         # Other settings depend on the listeners, and tls.cfg overrides the parameters of `tls`.
         first = ("listen", "socket", "alias", "websocket.so")
-        rows = sorted(self.rows, key=lambda row: row[1] in ("websocket.so", "tls.config"))
-        for self.current_setting, name, value in (row for row in rows if row[1] in first):
+        rows = sorted(
+            self.parsed_script_settings, key=lambda row: row[1] in ("websocket.so", "tls.config")
+        )
+        for self.current_script_setting, name, value in (row for row in rows if row[1] in first):
             self.convert_setting(name, value)
-        complete_listeners(self)
-        for self.current_setting, name, value in (row for row in rows if row[1] not in first):
+        apply_listener_defaults(self)
+        for self.current_script_setting, name, value in (
+            row for row in rows if row[1] not in first
+        ):
             self.convert_setting(name, value)
 
     def _add_default_values(self) -> None:
@@ -117,39 +139,40 @@ class SettingsBuilder:
         """
         values = self.script_setting_values
         defaults = {
-            name: pair[not self.is_kamailio] for name, pair in ORIGINAL_MODPARAM_DEFAULTS.items()
+            name: pair[not self.is_kamailio]
+            for name, pair in KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS.items()
         }
         if self.is_kamailio and "dispatcher.db_url" not in values:
             defaults["dispatcher.list_file"] = "dispatcher.list"
         defaults["uac_registrant.db_url"] = values.get("db_default_url")
-        lines = {name: setting for setting, name, _ in self.rows}
+        lines = {name: setting for setting, name, _ in self.parsed_script_settings}
         for name, default in defaults.items():
             line = lines.get(f"{name.partition('.')[0]}.so")
             if line and default and name not in values and not self._unmet_precondition(name):
                 values[name] = default
-                self.rows.insert(0, (line, name, default))
+                self.parsed_script_settings.insert(0, (line, name, default))
 
-    def list_values(self, name: str) -> list[str]:
+    def get_all_script_setting_values(self, name: str) -> list[str]:
         """Return every value that the script gives the setting `name`, which may occur on several
         lines.
         """
-        return [value for _, row_name, value in self.rows if row_name == name]
+        return [value for _, row_name, value in self.parsed_script_settings if row_name == name]
 
     def _unmet_precondition(self, name: str) -> str:
         """Return "" if the setting `name` has an effect in this script. Otherwise return a list of
         functions or settings, one of which the script would have to use for it to have an effect.
         """
-        for settings, words in PRECONDITIONS_BY_SETTINGS.items():
+        for settings, words in SCRIPT_FEATURES_NEEDED_BY_SETTINGS.items():
             if any(fnmatch.fnmatchcase(name, pattern) for pattern in settings.split()):
                 values = [f"{key}={value}" for key, value in self.script_setting_values.items()]
                 is_met = any(
-                    fnmatch.filter(values if "=" in word else self.used_words, word)
+                    fnmatch.filter(values if "=" in word else self.words_in_route_blocks, word)
                     for word in words.split()
                 )
                 return "" if is_met else ", ".join(words.split())
         return ""
 
-    def _names_and_values(self, setting: GlobalSetting) -> list[tuple[str, str]]:
+    def _parse_script_setting_line(self, setting: GlobalSetting) -> list[tuple[str, str]]:
         """Return (name, value) for each setting on one line of the script. Names have the form used
         in tables/settings.py: "module.parameter" for `modparam`, and "module.so" for `loadmodule`.
         """
@@ -164,7 +187,9 @@ class SettingsBuilder:
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
         name, text = setting.name.replace(".", "_").upper(), self.resolve_defines(value)
         is_number = re.fullmatch(r"-?\d+", self.defines.get(value, value))
-        self.constants[name] = str(int(text)) if is_number else quote_python_string(text)
+        self.constants_for_route_translation[name] = (
+            str(int(text)) if is_number else quote_python_string(text)
+        )
         lines = setting.first_line, setting.last_line
         self.report.record_verdict(*lines, VERDICT_CONVERTED, f"routing.py, {name}")
         return []
@@ -181,37 +206,41 @@ class SettingsBuilder:
     def convert_setting(self, name: str, value: str) -> None:
         """Convert one script setting by its rule in tables/settings.py."""
         # tls_mgm has `[domain]value`
-        row = find_setting(name, normalize_value(value.rpartition("]")[2]))
+        row = find_setting_conversion_rule(
+            name, normalize_bool_or_hex_setting(value.rpartition("]")[2])
+        )
         text, mode = row.sipherd_equivalent, row.conversion_mode
         if mode == "nothing":
-            self.record_no_effect(text)
+            self.report_setting_has_no_effect(text)
         elif words := self._unmet_precondition(name):
-            self.record_no_effect(f"matters only to scripts with {words}")
+            self.report_setting_has_no_effect(f"matters only to scripts with {words}")
         elif mode == "set" and name.endswith("_flag") and not self._is_flag_set(value):
-            self.record_no_effect("no route sets this flag")
+            self.report_setting_has_no_effect("no route sets this flag")
         elif mode == "missing":
-            self.report_decision(f"{name}: {text}", row.severity)
+            self.report_setting_needs_review(f"{name}: {text}", row.severity)
         else:
             place = text if mode == "policy" else f"sipherd.toml, {text}"
-            self._record_verdict(VERDICT_CONVERTED, place)
-            self.target = text
-            SETTING_CONVERTER_BY_MODE[mode](self, name, value)
+            self._report_setting_conversion_result(VERDICT_CONVERTED, place)
+            self.current_toml_setting_name = text
+            SETTING_CONVERTER_BY_CONVERSION_KIND[mode](self, name, value)
 
     def _is_flag_set(self, flag: str) -> bool:
         pattern = rf"\bsetflag(?:\(\$|\s|\({re.escape(flag)}\b)"
         return bool(re.search(pattern, self.route_blocks_source))
 
-    def _record_verdict(self, verdict: str, text: str, severity: str = SEVERITY_ROUTING) -> None:
-        lines = self.current_setting.first_line, self.current_setting.last_line
+    def _report_setting_conversion_result(
+        self, verdict: str, text: str, severity: str = SEVERITY_ROUTING
+    ) -> None:
+        lines = self.current_script_setting.first_line, self.current_script_setting.last_line
         self.report.record_verdict(*lines, verdict, text, severity)
 
-    def record_no_effect(self, reason: str) -> None:
+    def report_setting_has_no_effect(self, reason: str) -> None:
         """Note in the conversion report why the current script setting needs no conversion."""
-        self._record_verdict(VERDICT_NOTHING_TO_DO, reason)
+        self._report_setting_conversion_result(VERDICT_NOTHING_TO_DO, reason)
 
-    def report_decision(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
+    def report_setting_needs_review(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Note in the conversion report that the current script setting needs manual review."""
-        self._record_verdict(VERDICT_NEEDS_DECISION, text, severity)
+        self._report_setting_conversion_result(VERDICT_NEEDS_DECISION, text, severity)
 
     def set_setting(self, setting: str, value: TomlValue, note: str = "") -> None:
         """Set a setting such as "[routing] script", optionally with a trailing comment."""
@@ -240,7 +269,7 @@ class SettingsBuilder:
 
     def find_file(self, name: str) -> Path | None:
         """Find a file that the script names, next to the script or at its path; None if missing."""
-        given, beside = self.directory / name, self.directory / Path(name).name
+        given, beside = self.script_directory / name, self.script_directory / Path(name).name
         candidates = (beside, given) if Path(name).is_absolute() else (given, beside)
         for path in filter(os.path.isfile, candidates):
             return self.referenced_files.setdefault(name, path.absolute())
@@ -261,18 +290,21 @@ class SettingsBuilder:
                     comment_text = _replace_forbidden_characters(comment)
                     out.append(f"{line:<38} # {comment_text}" if comment else line)
             if section == "listen":
-                out += [f"# {line}" for line in _format_pairs(self.pending_tls_listeners)]
+                out += [
+                    f"# {line}" for line in _format_toml_assignments(self.pending_tls_listeners)
+                ]
         for name, values in self.gateway_sets.items():
-            out += ["", f"[gateways.{name}]", *_format_pairs(values)]
+            out += ["", f"[gateways.{name}]", *_format_toml_assignments(values)]
             if members := self.members_by_gateway_set.get(name):
                 out += ["", f"[gateways.{name}.members]"]
                 out += [
-                    f"{key} = {{ {', '.join(_format_pairs(members[key]))} }}" for key in members
+                    f"{key} = {{ {', '.join(_format_toml_assignments(members[key]))} }}"
+                    for key in members
                 ]
         return "\n".join(out) + "\n"
 
 
-def _format_pairs(values: dict[str, TomlValue]) -> list[str]:
+def _format_toml_assignments(values: dict[str, TomlValue]) -> list[str]:
     return [f"{key} = {_format_toml_value(value)}" for key, value in values.items()]
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from workers.convert.language.scope import SCRIPT_CDR_FIELDS_KEY
+from workers.convert.language.scope import SCRIPT_PROPERTY_EXTRA_CDR_FIELDS
 from workers.convert.script.reading import read_script_text
 from workers.convert.script.tokens import parse_script_number
 from workers.convert.settings import listeners, tls
 from workers.convert.settings.listeners import LOOPBACK_ADDRESS, is_unicast_ip
-from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, split_words
+from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORD_KEEPING, split_words
 from workers.settings.database_url import USERINFO_PATTERN
 from workers.settings.gateways import validate_sip_uri
 from workers.settings.sections import Config
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 # Variables whose values are in the standard CDR fields `caller`, `callee`, `source` and `call_id`.
 _STANDARD_CDR_VARIABLES: Final = split_words("$fU $fd $fu $tU $td $tu $si $ci")
 # Variables that have the same value when a request is relayed as when it is accounted.
-_RELAY_INVARIANT_VARIABLE_PATTERN: Final = re.compile(
+_VARIABLE_UNCHANGED_AFTER_RELAY_PATTERN: Final = re.compile(
     r"\$(?:[ft][Uudn]|ft|[ro][Uud]|s[ip]|ci|ua|a[uUrdi]|Au|pr|proto|R[ip]|hdr\([\w-]+\))"
 )
-_LOG_CALL_PATTERN: Final = re.compile(
+_XLOG_STATEMENT_PATTERN: Final = re.compile(
     r'\bx(?:log|info|dbg|err|warn|notice)\w*\s*\((?:"(?:\\.|[^"\\])*"|[\w\s,])*\)'
 )
 # early versions of Kamailio took a timer up to this value for seconds
-MAX_TIMER_VALUE_MEANING_SECONDS: Final = 120
+MAX_TM_TIMER_READ_AS_SECONDS: Final = 120
 
 
 class DispatcherEntry(NamedTuple):
@@ -44,28 +44,32 @@ class DispatcherEntry(NamedTuple):
     attributes: str
 
 
-def _convert_number(builder: SettingsBuilder, name: str, value: str) -> None:
+def _convert_numeric_setting(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert a number, and report one that is outside the range of sipherd's setting."""
     match = re.fullmatch(r"(\d+)(?:\s+use_auto_scaling_profile.*)?", value)
     if not match:
-        builder.report_decision(f"{name}: {value} is not a number")
+        builder.report_setting_needs_review(f"{name}: {value} is not a number")
         return
     number: float = parse_script_number(match[1]) or (
         math.inf if name.startswith("registrar.max_") else 0
     )
     is_in_milliseconds = name.startswith("tm.") and builder.is_kamailio
-    if is_in_milliseconds and number > MAX_TIMER_VALUE_MEANING_SECONDS:
+    if is_in_milliseconds and number > MAX_TM_TIMER_READ_AS_SECONDS:
         number = number / 1000 if name == "tm.fr_timer" else math.ceil(number / 1000)
     elif is_in_milliseconds:
-        builder.report_decision(f"{name}: taken for seconds, but Kamailio 5 reads milliseconds")
-    section, key = builder.target[1:].split("] ")
+        builder.report_setting_needs_review(
+            f"{name}: taken for seconds, but Kamailio 5 reads milliseconds"
+        )
+    section, key = builder.current_toml_setting_name[1:].split("] ")
     model: Any = Config.model_fields[section].annotation
     allowed = number
     for limits in model.model_fields[key].metadata:
         allowed = min(max(allowed, getattr(limits, "ge", 0)), getattr(limits, "le", math.inf))
     if allowed != number and number != math.inf:
-        builder.report_decision(f"{name}: sipherd uses {allowed}, not {number}", SEVERITY_MINOR)
-    builder.set_setting(builder.target, allowed, name)
+        builder.report_setting_needs_review(
+            f"{name}: sipherd uses {allowed}, not {number}", SEVERITY_MINOR
+        )
+    builder.set_setting(builder.current_toml_setting_name, allowed, name)
 
 
 def _convert_database_url(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -73,15 +77,17 @@ def _convert_database_url(builder: SettingsBuilder, name: str, value: str) -> No
     url = re.sub(r"^\s*(?:\w+\s*=>|\d+\s+)", "", value).strip()  # the connection's name or number
     scheme, _, path = url.partition("://")
     if path and scheme not in DATABASE_DEFAULT_PORTS:
-        builder.report_decision(f"{name}: {scheme} databases are not supported")
+        builder.report_setting_needs_review(f"{name}: {scheme} databases are not supported")
         return
     # The old servers do not decode escapes in a password.
     account, sign, rest = url.rpartition("@")
     url = account.replace("%", "%25").replace("@", "%40") + sign + rest
     url = f"sqlite:///{path}" if scheme == "sqlite" else url
-    location = _database_location(url) if path else ""
+    location = _database_host_and_name(url) if path else ""
     if not location:
-        builder.report_decision(f"{name}: invalid host: set the database in [storage] urls")
+        builder.report_setting_needs_review(
+            f"{name}: invalid host: set the database in [storage] urls"
+        )
         return
     # Redis stores registrations in addition to an SQL database
     is_redis = scheme.startswith("redis")
@@ -92,12 +98,12 @@ def _convert_database_url(builder: SettingsBuilder, name: str, value: str) -> No
     ]
     if not listed:
         builder.append_to_list_setting("storage", "urls", url)
-    elif _database_location(listed[0]) != location:
-        text = f"differs from {_database_location(listed[0])}, but sipherd reads only one database"
-        builder.report_decision(f"{name}: {text}")
+    elif _database_host_and_name(listed[0]) != location:
+        text = f"differs from {_database_host_and_name(listed[0])}, but sipherd reads only one database"
+        builder.report_setting_needs_review(f"{name}: {text}")
     elif len({tuple(re.findall(r"://([^:@/]*).*@", item)) for item in (listed[0], url)}) > 1:
         text = "sipherd uses the account of the first database URL, which needs these rights too"
-        builder.report_decision(f"{name}: {text}", SEVERITY_RECORDS)
+        builder.report_setting_needs_review(f"{name}: {text}", SEVERITY_RECORD_KEEPING)
 
 
 DATABASE_DEFAULT_PORTS: Final = {  # URL schemes and their default ports
@@ -108,7 +114,7 @@ DATABASE_DEFAULT_PORTS: Final = {  # URL schemes and their default ports
 }
 
 
-def _database_location(url: str) -> str:
+def _database_host_and_name(url: str) -> str:
     """Return a database URL's host, non-default port and name, or "" if it has none."""
     try:
         # the password may contain / ? #
@@ -123,8 +129,8 @@ def _database_location(url: str) -> str:
 
 def _convert_boolean(builder: SettingsBuilder, name: str, value: str) -> None:
     if not value.isdecimal():
-        builder.report_decision(f"{name}: {value} is neither yes nor no")
-    builder.set_setting(builder.target, value != "0", name)
+        builder.report_setting_needs_review(f"{name}: {value} is neither yes nor no")
+    builder.set_setting(builder.current_toml_setting_name, value != "0", name)
 
 
 def _convert_use_domain(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -135,7 +141,9 @@ def _convert_use_domain(builder: SettingsBuilder, name: str, value: str) -> None
     if name.startswith("usrloc") and values.keys() & {"usrloc.db_url", "db_default_url"}:
         builder.set_setting("[storage] use_domain", value != "0", name)
     if values.get("usrloc.use_domain", value) != values.get("auth_db.use_domain", value):
-        builder.report_decision("usrloc and auth_db differ in use_domain: sipherd uses it")
+        builder.report_setting_needs_review(
+            "usrloc and auth_db differ in use_domain: sipherd uses it"
+        )
         value = "1"
     _convert_boolean(builder, name, value)
 
@@ -144,21 +152,27 @@ def _convert_path_mode(builder: SettingsBuilder, name: str, value: str) -> None:
     values = builder.script_setting_values
     mode = {"0": "off", "1": "lazy"}.get(values.get("registrar.path_mode", "2"), "strict")
     builder.set_setting(
-        builder.target, "none" if values.get("registrar.use_path") == "0" else mode, name
+        builder.current_toml_setting_name,
+        "none" if values.get("registrar.use_path") == "0" else mode,
+        name,
     )
 
 
-def _convert_sql_only(builder: SettingsBuilder, name: str, value: str) -> None:
-    builder.set_from_toml(builder.target, name)
+def _convert_usrloc_sql_only_mode(builder: SettingsBuilder, name: str, value: str) -> None:
+    builder.set_from_toml(builder.current_toml_setting_name, name)
     if builder.is_kamailio:
-        builder.report_decision("servers that share the table location need [cluster] instead")
+        builder.report_setting_needs_review(
+            "servers that share the table location need [cluster] instead"
+        )
 
 
 def _convert_dialog_db_mode(builder: SettingsBuilder, name: str, value: str) -> None:
     if mode := {"0": "none", "1": "realtime", "2": "delayed", "3": "shutdown"}.get(value):
-        builder.set_setting(builder.target, mode, name)
+        builder.set_setting(builder.current_toml_setting_name, mode, name)
     else:
-        builder.report_decision(f"{name}: {value} is not a known mode", SEVERITY_RECORDS)
+        builder.report_setting_needs_review(
+            f"{name}: {value} is not a known mode", SEVERITY_RECORD_KEEPING
+        )
 
 
 def _convert_dialog_profiles(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -166,18 +180,18 @@ def _convert_dialog_profiles(builder: SettingsBuilder, name: str, value: str) ->
 
     If the script declares a profile both with and without values, the last declaration applies.
     """
-    key = builder.target.partition(" ")[2]
+    key = builder.current_toml_setting_name.partition(" ")[2]
     other_key = "profiles_no_value" if key == "profiles" else "profiles"
     others = builder.get_list_setting("dialog", other_key)
     names = [re.sub(r"/\w+$", "", item.strip()) for item in re.split("[;,]", value)]
     if re.search(r"/\w", value):
-        builder.report_decision(f"{name}: configure [cluster] to share profiles")
+        builder.report_setting_needs_review(f"{name}: configure [cluster] to share profiles")
     others[:] = [item for item in others if item not in names]
     for item in filter(None, names):
         if re.fullmatch(r"[\w.-]{1,31}", item, re.ASCII):
             builder.append_to_list_setting("dialog", key, item, name)
         else:
-            builder.report_decision(f"{item} is not a valid profile name")
+            builder.report_setting_needs_review(f"{item} is not a valid profile name")
 
 
 def _convert_media_relays(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -191,14 +205,16 @@ def _convert_media_relays(builder: SettingsBuilder, name: str, value: str) -> No
         if match and is_unicast_ip(match[2]):
             builder.append_to_list_setting("media", "rtpengine", prefix + match[1])
         else:
-            builder.report_decision(f"replace {part} with an IP address and a UDP port")
+            builder.report_setting_needs_review(f"replace {part} with an IP address and a UDP port")
 
 
 def _convert_media_relay_table(builder: SettingsBuilder, name: str, value: str) -> None:
     if builder.is_kamailio:
-        builder.report_decision(f"{name}: copy the rows of its table to [media] rtpengine")
+        builder.report_setting_needs_review(
+            f"{name}: copy the rows of its table to [media] rtpengine"
+        )
     else:
-        builder.set_setting(builder.target, "rtpengine", name)
+        builder.set_setting(builder.current_toml_setting_name, "rtpengine", name)
         _convert_database_url(builder, name, value)
 
 
@@ -206,7 +222,7 @@ def _convert_rtpproxy(builder: SettingsBuilder, name: str, value: str) -> None:
     """Report that rtpproxy is not supported. If the script uses an rtpproxy on localhost and no
     rtpengine, configure rtpengine at its usual local address instead.
     """
-    builder.report_decision(
+    builder.report_setting_needs_review(
         f"{name}: rtpproxy is not supported: install rtpengine and check [media] rtpengine"
     )
     is_local = name.endswith("sock") and re.search(r"localhost|127\.0\.0\.1|unix:", value)
@@ -217,7 +233,7 @@ def _convert_rtpproxy(builder: SettingsBuilder, name: str, value: str) -> None:
 def _convert_dispatcher_list(builder: SettingsBuilder, name: str, value: str) -> None:
     """Read the gateways from dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
     if builder.script_setting_values.get("dispatcher.db_url"):
-        builder.record_no_effect("the dispatcher reads its database instead")
+        builder.report_setting_has_no_effect("the dispatcher reads its database instead")
         return
     path, file = builder.find_file(value), Path(value).name
     builder.dispatcher_list_gateways.clear()  # only the last list_file counts
@@ -233,12 +249,12 @@ def _convert_dispatcher_list(builder: SettingsBuilder, name: str, value: str) ->
             entry = DispatcherEntry(uri, int(flags or 0), int(priority or 0), attributes)
             builder.dispatcher_list_gateways.setdefault(str(int(group)), []).append(entry)
             for key in re.findall(r"\b(socket|sockname|obproxy|maxload|ping_from|cc)=", attributes):
-                builder.report_decision(f"{file}:{number}: {key} is not converted")
+                builder.report_setting_needs_review(f"{file}:{number}: {key} is not converted")
         elif row:
-            builder.report_decision(f"{file}:{number}: not a valid gateway: {row}")
+            builder.report_setting_needs_review(f"{file}:{number}: not a valid gateway: {row}")
     if not builder.dispatcher_list_gateways:
         reason = "has no gateways" if path else "was not found: put it next to the script"
-        builder.report_decision(f"{file} {reason}, so the gateway sets are empty")
+        builder.report_setting_needs_review(f"{file} {reason}, so the gateway sets are empty")
 
 
 def _convert_registrant(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -250,15 +266,15 @@ def _convert_registrant(builder: SettingsBuilder, name: str, value: str) -> None
 def _check_registrant_contact(builder: SettingsBuilder, name: str, value: str) -> None:
     address = builder.get_list_setting("listen", "udp")[0].rpartition("=")[2]
     if address not in (value, f"{value}:5060"):
-        builder.report_decision(f"{name}: sipherd registers {address} by default")
+        builder.report_setting_needs_review(f"{name}: sipherd registers {address} by default")
 
 
 def _check_column_name(builder: SettingsBuilder, name: str, value: str) -> None:
     """Report a column with a non-default name, because sipherd has no setting for it."""
     if value == re.sub(r".*\.|_col(?:umn)?$", "", name).replace("user", "username"):
-        builder.record_no_effect("sipherd uses the same name")
+        builder.report_setting_has_no_effect("sipherd uses the same name")
     else:
-        builder.report_decision(f"{name}: sipherd cannot use {value}: create a view")
+        builder.report_setting_needs_review(f"{name}: sipherd cannot use {value}: create a view")
 
 
 def _report_module_variable(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -267,19 +283,23 @@ def _report_module_variable(builder: SettingsBuilder, name: str, value: str) -> 
     use = re.compile(rf"(?:av[piu]|var)\((?:[si]:)?{variable}\b")
     text = f"{name}: the policy does not connect {value} to the module"
     is_set_by_module = re.match(r"\$(?!\(?(?:x?avp|var)\()", value)
-    if is_set_by_module or use.search(_LOG_CALL_PATTERN.sub("", builder.route_blocks_source)):
-        builder.report_decision(text)
+    if is_set_by_module or use.search(_XLOG_STATEMENT_PATTERN.sub("", builder.route_blocks_source)):
+        builder.report_setting_needs_review(text)
     elif use.search(builder.route_blocks_source):
-        builder.report_decision(text, SEVERITY_MINOR)
+        builder.report_setting_needs_review(text, SEVERITY_MINOR)
     else:
-        builder.record_no_effect("no route uses this variable")
+        builder.report_setting_has_no_effect("no route uses this variable")
 
 
 def _convert_address_family(builder: SettingsBuilder, name: str, value: str) -> None:
     if any("[" in listener for listener in builder.listeners):
-        builder.report_decision(f"{name}: with an IPv6 listener, sipherd uses AAAA", SEVERITY_MINOR)
+        builder.report_setting_needs_review(
+            f"{name}: with an IPv6 listener, sipherd uses AAAA", SEVERITY_MINOR
+        )
     else:
-        builder.record_no_effect("without an IPv6 listener, sipherd uses no AAAA records")
+        builder.report_setting_has_no_effect(
+            "without an IPv6 listener, sipherd uses no AAAA records"
+        )
 
 
 def _convert_cdr_fields(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -288,19 +308,25 @@ def _convert_cdr_fields(builder: SettingsBuilder, name: str, value: str) -> None
         column, _, source = map(str.strip, field.partition("="))
         if name == "acc.extra_fields":  # `tag->column`: the script assigns $acc_extra(tag)
             tag, _, column = map(str.strip, field.partition("->"))
-            column = builder.constants.setdefault(f"acc_extra {tag}", column or tag)
+            column = builder.constants_for_route_translation.setdefault(
+                f"acc_extra {tag}", column or tag
+            )
         elif name == "acc.log_extra" and source in _STANDARD_CDR_VARIABLES:
             continue
-        elif name != "acc.cdr_extra" and _RELAY_INVARIANT_VARIABLE_PATTERN.fullmatch(source):
-            fields = builder.constants.get(SCRIPT_CDR_FIELDS_KEY, "")
-            builder.constants[SCRIPT_CDR_FIELDS_KEY] = f"{fields} {column}={source}"
+        elif name != "acc.cdr_extra" and _VARIABLE_UNCHANGED_AFTER_RELAY_PATTERN.fullmatch(source):
+            fields = builder.constants_for_route_translation.get(
+                SCRIPT_PROPERTY_EXTRA_CDR_FIELDS, ""
+            )
+            builder.constants_for_route_translation[SCRIPT_PROPERTY_EXTRA_CDR_FIELDS] = (
+                f"{fields} {column}={source}"
+            )
         elif not re.fullmatch(rf"\$dlg_va[rl]\({re.escape(column)}\)", source):
             column = ""
         if column.isidentifier() and len(builder.get_list_setting("dialog", "cdr_variables")) < 32:
             builder.append_to_list_setting("dialog", "cdr_variables", column, name)
         else:
             text = f"{field} is not written: see docs/billing.md"
-            builder.report_decision(text, SEVERITY_RECORDS)
+            builder.report_setting_needs_review(text, SEVERITY_RECORD_KEEPING)
 
 
 def _convert_hep_collector(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -310,11 +336,15 @@ def _convert_hep_collector(builder: SettingsBuilder, name: str, value: str) -> N
     # TCP is the default of hep_id, except with the versions 1 and 2
     is_tcp = is_hep_id and not re.search(r"(?i)=\s*udp|version\s*=\s*[12]", value)
     if is_hep_id and "0" in (get("tracer.trace_on"), get("siptrace.trace_on")):
-        builder.record_no_effect("tracing is off")
+        builder.report_setting_has_no_effect("tracing is off")
     elif match and is_hep and is_unicast_ip(match[1]):
-        builder.set_setting(builder.target, f"{'tcp' if is_tcp else 'udp'}:{match[0]}", name)
+        builder.set_setting(
+            builder.current_toml_setting_name, f"{'tcp' if is_tcp else 'udp'}:{match[0]}", name
+        )
     else:
-        builder.report_decision("sipherd sends only HEP, to an IP address", SEVERITY_RECORDS)
+        builder.report_setting_needs_review(
+            "sipherd sends only HEP, to an IP address", SEVERITY_RECORD_KEEPING
+        )
 
 
 def _report_htable_options(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -322,22 +352,26 @@ def _report_htable_options(builder: SettingsBuilder, name: str, value: str) -> N
     table, _, rest = value.partition("=>")
     options = dict(re.findall(r"(\w+)\s*=\s*([^;\s]*)", rest))
     if "dbtable" in options:
-        builder.report_decision(f"load {table} from its database table in an on_start handler")
+        builder.report_setting_needs_review(
+            f"load {table} from its database table in an on_start handler"
+        )
     if options.get("dmqreplicate", "0") != "0":
-        builder.report_decision(f"configure [cluster] to replicate {table}")
+        builder.report_setting_needs_review(f"configure [cluster] to replicate {table}")
 
 
-SETTING_CONVERTER_BY_MODE: Final[dict[str, Callable[[SettingsBuilder, str, str], None]]] = {
-    "number": _convert_number,
+SETTING_CONVERTER_BY_CONVERSION_KIND: Final[
+    dict[str, Callable[[SettingsBuilder, str, str], None]]
+] = {
+    "number": _convert_numeric_setting,
     **dict.fromkeys(("together", "policy"), lambda *_: None),
-    "set": lambda builder, name, _: builder.set_from_toml(builder.target, name),
+    "set": lambda builder, name, _: builder.set_from_toml(builder.current_toml_setting_name, name),
     "port": listeners.check_port,
     "listener": listeners.convert_listeners,
     "websocket": listeners.convert_websocket_listeners,
     "domain": listeners.convert_alias,
     "advertised": listeners.check_advertised_address,
     "column_name": _check_column_name,
-    "sql_only": _convert_sql_only,
+    "sql_only": _convert_usrloc_sql_only_mode,
     "engine_table": _convert_media_relay_table,
     "rtpproxy": _convert_rtpproxy,
     "registrant_contact": _check_registrant_contact,

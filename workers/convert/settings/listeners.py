@@ -40,18 +40,18 @@ def convert_listeners(builder: SettingsBuilder, name: str, value: str) -> None:
         match = _LISTENER_PATTERN.match(part)
         assert match is not None
         if rest := _LISTENER_OPTION_PATTERN.sub("", part[match.end() :]).strip(" \t\"';"):
-            builder.report_decision(f"{rest} is not converted")
+            builder.report_setting_needs_review(f"{rest} is not converted")
         for transport in [match[1].lower()] if match[1] else _default_transports(builder, name):
             port = match[3] or ""
             if transport == "tls" and not match[1] and port.isdecimal():
                 port = str(int(port) + 1)
             if transport not in TRANSPORTS:
-                builder.report_decision(f"{transport} is not a supported transport")
+                builder.report_setting_needs_review(f"{transport} is not a supported transport")
             elif not _is_transport_disabled(builder, transport):
                 for index, host in enumerate(_listener_hosts(builder, match[2])):
                     _convert_listener(builder, transport, host, port, "" if index else part)
             elif match[1]:
-                builder.record_no_effect(f"the script disables {transport}")
+                builder.report_setting_has_no_effect(f"the script disables {transport}")
 
 
 def _is_transport_disabled(builder: SettingsBuilder, transport: str) -> bool:
@@ -70,7 +70,7 @@ def _default_transports(builder: SettingsBuilder, name: str) -> list[str]:
     return ["udp", "tcp", "tls"][: 2 + has_tls]
 
 
-def complete_listeners(builder: SettingsBuilder) -> None:
+def apply_listener_defaults(builder: SettingsBuilder) -> None:
     """Add default listeners, and apply the global `advertised_address` and `advertised_port`. A
     loopback UDP listener is added if there is no UDP listener. A Kamailio script without any
     listener gets one for each default transport.
@@ -86,7 +86,7 @@ def complete_listeners(builder: SettingsBuilder) -> None:
             builder.get_setting("listen", transport) or _is_transport_disabled(builder, transport)
         ):
             _convert_listener(builder, transport, LOOPBACK_ADDRESS, "", "")
-    hosts = filter(is_unicast_ip, builder.list_values("advertised_address"))
+    hosts = filter(is_unicast_ip, builder.get_all_script_setting_values("advertised_address"))
     host_by_family = {
         ":" in host: f"[{host.strip('[]')}]" if ":" in host else host for host in hosts
     }
@@ -101,7 +101,7 @@ def complete_listeners(builder: SettingsBuilder) -> None:
             if "=" not in listener and not is_taken:
                 listed[index] = f"{listener}={address}"
             advertised.append(listed[index].rpartition("=")[2])
-    builder.constants["advertised addresses"] = " ".join(advertised)
+    builder.constants_for_route_translation["advertised addresses"] = " ".join(advertised)
 
 
 def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
@@ -109,16 +109,20 @@ def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
     OpenSIPS or Kamailio would listen. An ordinary host is returned as the only item.
     """
     is_any = host in ("*", "0.0.0.0", "[::]")
-    names = sorted(builder.interfaces, key=lambda name: name == "lo") if is_any else [host]
+    names = (
+        sorted(builder.addresses_by_interface, key=lambda name: name == "lo") if is_any else [host]
+    )
     addresses = [
         f"[{address}]" if ":" in address else address
         for name in names
-        for address in builder.interfaces.get(name, ())
+        for address in builder.addresses_by_interface.get(name, ())
         if (":" in address) == (host == "[::]")
     ]
     if addresses:
         text = f"{host} became this machine's {', '.join(addresses)}"
-        builder.report_decision(f"{text}: change [listen] for another one", SEVERITY_MINOR)
+        builder.report_setting_needs_review(
+            f"{text}: change [listen] for another one", SEVERITY_MINOR
+        )
     return addresses or [LOOPBACK_ADDRESS if host == "localhost" else host]
 
 
@@ -132,7 +136,7 @@ def _valid_port_or_default(builder: SettingsBuilder, text: str, default: str) ->
     if is_port(text):
         return text
     if text:
-        builder.report_decision(f"{text} is not a port")
+        builder.report_setting_needs_review(f"{text} is not a port")
     return default
 
 
@@ -155,28 +159,34 @@ def _convert_listener(
 ) -> None:
     """Convert one listener, such as `udp:10.0.0.5:5060 as 203.0.113.5`."""
     if not is_unicast_ip(host):
-        builder.report_decision(f"replace {host or '*'} with an IP address")
+        builder.report_setting_needs_review(f"replace {host or '*'} with an IP address")
         host = LOOPBACK_ADDRESS
     port = _valid_port_or_default(builder, port, _default_port(builder, transport))
     address = f"{host}:{port}"
     known = builder.get_list_setting("listen", transport)
     if any(listener.endswith(f"={address}") for listener in known):
-        builder.report_decision(f"{address} is left out, because another listener advertises it")
+        builder.report_setting_needs_review(
+            f"{address} is left out, because another listener advertises it"
+        )
     if any(address in listener.split("=") for listener in known):
         return
     if match := re.search(r"\s(?:name|tag)\s+[\"']?([\w.-]+)", value):
-        builder.constants[f"listener {match[1]}"] = f"{transport}:{address}"
+        builder.constants_for_route_translation[f"listener {match[1]}"] = f"{transport}:{address}"
     advertised = _ADVERTISED_ADDRESS_PATTERN.search(value)
     if advertised and re.search(rf"(?i)\b(?!{transport}:){_TRANSPORT_PREFIX_REGEX}", advertised[0]):
-        builder.report_decision("a listener cannot advertise another transport")
+        builder.report_setting_needs_review("a listener cannot advertise another transport")
     if advertised and is_unicast_ip(advertised[1]) and (":" in host) == (":" in advertised[1]):
         suffix = f"={advertised[1]}:{_valid_port_or_default(builder, advertised[2] or '', port)}"
         if any(f"={listener}".endswith(suffix) for listener in known):
-            builder.report_decision(f"only one {transport} listener can advertise {suffix[1:]}")
+            builder.report_setting_needs_review(
+                f"only one {transport} listener can advertise {suffix[1:]}"
+            )
         else:
             address += suffix
     elif advertised:
-        builder.report_decision(f"advertise an address of {host}'s family, not {advertised[1]}")
+        builder.report_setting_needs_review(
+            f"advertise an address of {host}'s family, not {advertised[1]}"
+        )
         if _DOMAIN_PATTERN.fullmatch(advertised[1].lower()) and not is_unicast_ip(advertised[1]):
             builder.append_to_list_setting("node", "domains", advertised[1].lower())
     builder.append_to_list_setting("listen", transport, address)
@@ -186,7 +196,8 @@ def convert_websocket_listeners(builder: SettingsBuilder, name: str, value: str)
     """Convert the Kamailio TCP and TLS listeners that accept WebSocket into WS and WSS listeners,
     because sipherd cannot serve both protocols on one port.
 
-    They are those that the HTTP route requires by `$Rp != PORT`, or else the only one.
+    The WebSocket ports are taken from the `$Rp != PORT` tests in the `xhttp:request` route.
+    Without such a test, the listeners are converted only if they all have the same port.
     """
     route = re.search(r"(?s)xhttp:request.*?ws_handle_handshake", builder.route_blocks_source)
     tests = re.findall(r"\$Rp\s*!=\s*(\S+?)(?=[\s)&])", route[0] if route else "")
@@ -205,10 +216,12 @@ def convert_websocket_listeners(builder: SettingsBuilder, name: str, value: str)
     if moved:
         text = f"port {' and '.join(sorted(ports))} now accepts only WebSocket, and no plain SIP"
         is_sip_port = bool(ports & {"5060", "5061"})
-        builder.report_decision(text, SEVERITY_ROUTING if is_sip_port else SEVERITY_MINOR)
+        builder.report_setting_needs_review(
+            text, SEVERITY_ROUTING if is_sip_port else SEVERITY_MINOR
+        )
     else:
         text = "move the listeners that browsers use from tcp and tls to [listen] ws and wss"
-        builder.report_decision(text)
+        builder.report_setting_needs_review(text)
 
 
 def is_unicast_ip(host: str) -> bool:
@@ -228,14 +241,16 @@ def convert_alias(builder: SettingsBuilder, name: str, value: str) -> None:
         if _DOMAIN_PATTERN.fullmatch(host):
             builder.append_to_list_setting("node", "domains", host)
         elif host:
-            builder.report_decision(f"{host} is not a valid domain")
+            builder.report_setting_needs_review(f"{host} is not a valid domain")
 
 
 def check_advertised_address(builder: SettingsBuilder, name: str, value: str) -> None:
-    """Report an invalid `advertised_address` or `advertised_port`; see `complete_listeners`."""
+    """Report an invalid `advertised_address` or `advertised_port`; see
+    `apply_listener_defaults`.
+    """
     if name == "advertised_port":
         check_port(builder, name, value)
     elif not is_unicast_ip(value):
-        builder.report_decision(f"replace {value} with an IP address")
+        builder.report_setting_needs_review(f"replace {value} with an IP address")
         if not builder.is_kamailio and _DOMAIN_PATTERN.fullmatch(value.lower()):  # it is `myself`
             builder.append_to_list_setting("node", "domains", value.lower())

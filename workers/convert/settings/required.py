@@ -8,9 +8,9 @@ from typing import Final
 
 from proxy.storage.modes import DIALOG_MODE_NONE, NO_DB
 from workers.convert.language.scope import (
-    SCRIPT_DISPATCHES_BY_PRIORITY_KEY,
-    SCRIPT_DISPATCHES_BY_WEIGHT_KEY,
-    SCRIPT_USES_DISPATCHER_FILE_KEY,
+    SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY,
+    SCRIPT_PROPERTY_DISPATCHES_BY_WEIGHT,
+    SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
 )
 from workers.convert.settings.builder import SettingsBuilder, TomlValue
 from workers.convert.settings.converters import DispatcherEntry
@@ -43,7 +43,7 @@ def add_required_settings(
         if re.fullmatch(r"\[[\w.-]+\] \w+", name):  # a setting that a function needs
             builder.set_from_toml(f"{name} = {value}")
     _add_database_gateway_sets(builder, policy)
-    if SCRIPT_DISPATCHES_BY_PRIORITY_KEY in notes and "dispatcher" in builder.gateway_sets:
+    if SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY in notes and "dispatcher" in builder.gateway_sets:
         builder.gateway_sets["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
     _add_dispatcher_list_sets(builder, policy, notes)
     _add_sqlite_if_only_redis(builder)
@@ -86,7 +86,7 @@ def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
     """
     needs_dialog = r'anchor_media|b2bua\(|hide_topology|_profile\(|"load_balancer|"route_params"'
     is_needed = builder.get_setting("dialog", "cdr_file") or re.search(needs_dialog, policy)
-    is_tested = builder.used_words & {"is_known_dlg", "match_dialog", "validate_dialog"}
+    is_tested = builder.words_in_route_blocks & {"is_known_dlg", "match_dialog", "validate_dialog"}
     if is_tested and not is_needed:
         note = "the script decides which calls are tracked"
         builder.set_setting("[dialog] automatic", False, note)
@@ -141,7 +141,10 @@ def _add_database_gateway_sets(builder: SettingsBuilder, policy: str) -> None:
         # A script may load a module only for its pings, which OpenSIPS may send by default.
         is_loaded = f"{probe.partition('.')[0]}.so" in builder.script_setting_values
         is_pinged = options.get("probe", is_loaded and not builder.is_kamailio)
-        is_listed = table == "dispatcher" and SCRIPT_USES_DISPATCHER_FILE_KEY in builder.constants
+        is_listed = (
+            table == "dispatcher"
+            and SCRIPT_PROPERTY_USES_DISPATCHER_FILE in builder.constants_for_route_translation
+        )
         if mark in policy or ((f'"{table}"' in policy or is_pinged) and not is_listed):
             builder.gateway_sets[table] = {"table": table, **options}
             if table != "dr_gateways" or "gateway.strip" in policy:  # the policy sets the URI
@@ -173,9 +176,9 @@ def _add_dispatcher_list_sets(
             key=lambda row: (row[1].priority, row[0]),
             reverse=builder.is_kamailio,
         )
-        if is_ordered := SCRIPT_DISPATCHES_BY_PRIORITY_KEY in notes:
+        if is_ordered := SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY in notes:
             builder.gateway_sets[name]["order"] = "listed"
-        weights = _list_weights(ranked, builder.is_kamailio)
+        weights = _compute_dispatcher_weights(ranked, builder.is_kamailio)
         pings_all = builder.script_setting_values.get("dispatcher.ds_probing_mode") == "1"
         for at, row in ranked if is_ordered else enumerate(rows, 1):
             member: dict[str, TomlValue] = {"uri": row.uri}
@@ -186,13 +189,15 @@ def _add_dispatcher_list_sets(
                 row.flags & _DISPATCHER_FLAG_INACTIVE and not is_pinged
             ):
                 member["enabled"] = False
-            if SCRIPT_DISPATCHES_BY_WEIGHT_KEY in notes and at in weights:
+            if SCRIPT_PROPERTY_DISPATCHES_BY_WEIGHT in notes and at in weights:
                 member["weight"] = weights[at]
             member |= {"attrs": row.attributes} if row.attributes else {}
             builder.members_by_gateway_set.setdefault(name, {})[f"gateway-{number}-{at}"] = member
 
 
-def _list_weights(ranked: list[tuple[int, DispatcherEntry]], is_kamailio: bool) -> dict[int, int]:
+def _compute_dispatcher_weights(
+    ranked: list[tuple[int, DispatcherEntry]], is_kamailio: bool
+) -> dict[int, int]:
     """Return the weight of each gateway in a set from dispatcher.list. The keys are the gateway
     numbers given in `ranked`.
 

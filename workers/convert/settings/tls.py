@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from workers.convert.script.reading import normalize_value, read_script_text
+from workers.convert.script.reading import normalize_bool_or_hex_setting, read_script_text
 from workers.convert.tables.mappings import SEVERITY_SECURITY
 
 if TYPE_CHECKING:
@@ -18,13 +18,15 @@ def convert_certificate(builder: SettingsBuilder, name: str, value: str) -> None
     corresponding `[tls]` setting. If the file is missing or the setting already names another file,
     ask the user to decide in the conversion report.
     """
-    path, key = _split_domain(value)[1], builder.target.split()[1]
+    path, key = _split_domain(value)[1], builder.current_toml_setting_name.split()[1]
     if not (file := builder.find_file(path)):
-        builder.report_decision(f"{path} was not found: set it in [tls]")
+        builder.report_setting_needs_review(f"{path} was not found: set it in [tls]")
     elif builder.get_setting("tls", key) in (None, str(file)):
-        builder.set_setting(builder.target, str(file), name)
+        builder.set_setting(builder.current_toml_setting_name, str(file), name)
     else:
-        builder.report_decision(f"add {path} to [tls] {key if key == 'server_ca' else 'more'}")
+        builder.report_setting_needs_review(
+            f"add {path} to [tls] {key if key == 'server_ca' else 'more'}"
+        )
 
 
 def convert_ca_list(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -34,14 +36,14 @@ def convert_ca_list(builder: SettingsBuilder, name: str, value: str) -> None:
     if _split_domain(value)[0] in ("", *_list_domains(builder, "client")):
         convert_certificate(builder, name, value)
     else:
-        builder.record_no_effect("a required client certificate is reported")
+        builder.report_setting_has_no_effect("a required client certificate is reported")
 
 
 def convert_tls_cfg(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert the options in Kamailio's tls.cfg, under names such as `tls.server_method`."""
     path = builder.find_file(value)
     if path is None:
-        builder.report_decision(f"{Path(value).name} was not found: set [tls] yourself")
+        builder.report_setting_needs_review(f"{Path(value).name} was not found: set [tls] yourself")
         return
     sections = re.findall(r"(?ms)^\s*\[\s*(.*?)\s*\](.*?)(?=^\s*\[|\Z)", read_script_text(path))
     verifies = {"default": False}
@@ -50,7 +52,7 @@ def convert_tls_cfg(builder: SettingsBuilder, name: str, value: str) -> None:
     for title, text in sections:
         side = "server" if title[:1].lower() == "s" else "client"
         pairs = re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s#]+)", text)
-        options = {key.lower(): normalize_value(option) for key, option in pairs}
+        options = {key.lower(): normalize_bool_or_hex_setting(option) for key, option in pairs}
         if side == "client":
             switches = map(options.get, ("verify_certificate", "require_certificate"))
             verifies[title.partition(":")[2].strip()] = not {*switches} <= {None, "0"}
@@ -62,14 +64,16 @@ def convert_tls_cfg(builder: SettingsBuilder, name: str, value: str) -> None:
 def convert_tls_domains(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert `verify_cert` and `require_cert` of the `tls_mgm` domains. Both are on by default."""
     verify, require = (
-        dict(map(_split_domain, builder.list_values(f"tls_mgm.{option}_cert")))
+        dict(map(_split_domain, builder.get_all_script_setting_values(f"tls_mgm.{option}_cert")))
         for option in ("verify", "require")
     )
     for domain in _list_domains(builder, "server") or [""]:
         if "0" not in (verify.get(domain), require.get(domain)):
             text = "check request.certificate_names in the policy, and set [tls] client_ca"
             prefix = f"[{domain}] " * bool(domain)
-            builder.report_decision(f"{prefix}tls_mgm.require_cert: {text}", SEVERITY_SECURITY)
+            builder.report_setting_needs_review(
+                f"{prefix}tls_mgm.require_cert: {text}", SEVERITY_SECURITY
+            )
     verifies = {verify.get(domain) != "0" for domain in _list_domains(builder, "client") or [""]}
     _set_server_verification(builder, "tls_mgm.verify_cert", verifies)
 
@@ -77,14 +81,19 @@ def convert_tls_domains(builder: SettingsBuilder, name: str, value: str) -> None
 def _set_server_verification(builder: SettingsBuilder, name: str, verifies: set[bool]) -> None:
     builder.set_setting("[tls] verify_servers", any(verifies), name)
     if len(verifies) > 1:
-        builder.report_decision("[tls] verify_servers applies to all servers, not only to some")
+        builder.report_setting_needs_review(
+            "[tls] verify_servers applies to all servers, not only to some"
+        )
 
 
-def _list_domains(builder: SettingsBuilder, side: str) -> list[str]:
-    return [value.partition("=")[0] for value in builder.list_values(f"tls_mgm.{side}_domain")]
+def _list_domains(builder: SettingsBuilder, client_or_server: str) -> list[str]:
+    return [
+        value.partition("=")[0]
+        for value in builder.get_all_script_setting_values(f"tls_mgm.{client_or_server}_domain")
+    ]
 
 
 def _split_domain(value: str) -> tuple[str, str]:
     """Split `[domain]value`; the domain is "" if there is none."""
     domain, _, rest = value[1:].partition("]") if value.startswith("[") else ("", "", value)
-    return domain, normalize_value(rest.strip())
+    return domain, normalize_bool_or_hex_setting(rest.strip())

@@ -6,7 +6,7 @@ functions.py describes the format.
 
 from typing import Final
 
-FUNCTION_ROWS: Final = r"""
+FUNCTION_CONVERSION_TABLE: Final = r"""
 authorize() removes the credentials that it has verified | consume_credentials
     consume_credentials
 await request.authorize() | authorize safety

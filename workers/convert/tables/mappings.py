@@ -8,12 +8,12 @@ from typing import Final, NamedTuple
 
 SEVERITY_SECURITY = "safety"
 SEVERITY_ROUTING = "calls"
-SEVERITY_RECORDS = "records"
+SEVERITY_RECORD_KEEPING = "records"
 SEVERITY_MINOR = "comfort"
 SEVERITIES: Final = (
     SEVERITY_SECURITY,
     SEVERITY_ROUTING,
-    SEVERITY_RECORDS,
+    SEVERITY_RECORD_KEEPING,
     SEVERITY_MINOR,
 )  # most severe first
 
@@ -26,7 +26,7 @@ def split_words(text: str) -> tuple[str, ...]:
 class NameMapping(NamedTuple):
     """Table entry that maps an OpenSIPS or Kamailio name to its sipherd equivalent."""
 
-    name: str
+    original_name: str
     sipherd_equivalent: str
     conversion_mode: str
     severity: str = SEVERITY_ROUTING
@@ -34,7 +34,7 @@ class NameMapping(NamedTuple):
     has_multiple_error_codes: bool = False
 
 
-def parse_table(table: str) -> dict[str, NameMapping]:
+def parse_name_mapping_table(table: str) -> dict[str, NameMapping]:
     """Parse a text table of OpenSIPS or Kamailio names and their sipherd equivalents. Return the
     entries by original name. functions.py describes the format.
     """

@@ -6,7 +6,7 @@ functions.py describes the format.
 
 from typing import Final
 
-FUNCTION_ROWS: Final = r"""
+FUNCTION_CONVERSION_TABLE: Final = r"""
 request.method == "INVITE" | is_method
     is_method (*)
 request.in_dialog | has_totag

@@ -6,7 +6,7 @@ The format of the table is described in workers/convert/tables/functions.py.
 
 from typing import Final
 
-FUNCTION_ROWS: Final = r"""
+FUNCTION_CONVERSION_TABLE: Final = r"""
 request.relay() | relay
     t_relay t_relay_to t_relay_to_udp t_relay_to_tcp t_relay_to_tls forward (*, *)
 relay() tries the contacts in the order of their q values | serial_forking

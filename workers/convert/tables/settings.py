@@ -25,7 +25,7 @@ from __future__ import annotations
 from fnmatch import fnmatchcase
 from typing import Final
 
-from workers.convert.tables.mappings import NameMapping, parse_table
+from workers.convert.tables.mappings import NameMapping, parse_name_mapping_table
 
 SETTING_TABLE_TEXT: Final = """
 [listen] udp, tcp, tls, ws, wss | listener
@@ -358,7 +358,7 @@ only BLF is supported: see request.accept_subscription() | missing calls
 """
 
 # Loading one of these only makes functions, variables, transports or parameters available.
-MODULES_WITHOUT_OWN_BEHAVIOR: Final = """
+MODULES_INERT_ON_LOAD: Final = """
 acc alias_db async auth auth_db avp avpops benchmark cachedb_local cachedb_redis carrierroute
 cfgutils corex counters db_flatstore db_http db_mongodb db_mysql db_postgres db_redis db_sqlite
 db_text debugger dialog dialplan dispatcher diversion domain drouting enum event_route event_routing
@@ -374,7 +374,7 @@ uri uri_db userblacklist userblocklist usrloc utils uuid xlog xml
 
 # What applies if a script loads a module without setting a parameter, where sipherd's default is
 # different. The first value is Kamailio's and the second OpenSIPS'; None means no such parameter.
-ORIGINAL_MODPARAM_DEFAULTS: Final = {
+KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS: Final = {
     "tm.fr_timer": ("30000", None),
     "tm.fr_inv_timer": ("120000", None),
     "tm.fr_timeout": (None, "30"),
@@ -396,7 +396,7 @@ ORIGINAL_MODPARAM_DEFAULTS: Final = {
 }
 
 # Settings that have no effect unless the script uses one of these functions, keywords or settings.
-PRECONDITIONS_BY_SETTINGS: Final = {
+SCRIPT_FEATURES_NEEDED_BY_SETTINGS: Final = {
     "acc.cdr_start_on_confirmed acc.cdrs_table acc.cdr_*_id": "acc.cdr_enable=1",
     "b2b_*.*": "b2b_* ua_session_*",
     "domain.register_myself": "myself is_myself",
@@ -414,23 +414,25 @@ PRECONDITIONS_BY_SETTINGS: Final = {
     "uac.credential uac.auth_* uac_auth.*": "uac_auth* uac_req_send b2b_*",
 }
 
-_MODULE_WITHOUT_BEHAVIOR_NOTE: Final = (
+_NOTE_FOR_MODULE_INERT_ON_LOAD: Final = (
     "only provides functions and parameters, which are listed where they are used"
 )
-SETTING_MAP: Final = parse_table(
-    f"{SETTING_TABLE_TEXT}{_MODULE_WITHOUT_BEHAVIOR_NOTE} | nothing\n"
-    f" {' '.join(f'{name}.so' for name in MODULES_WITHOUT_OWN_BEHAVIOR.split())}"
+CONVERSION_RULE_BY_SETTING: Final = parse_name_mapping_table(
+    f"{SETTING_TABLE_TEXT}{_NOTE_FOR_MODULE_INERT_ON_LOAD} | nothing\n"
+    f" {' '.join(f'{name}.so' for name in MODULES_INERT_ON_LOAD.split())}"
 )
-_WILDCARD_SETTING_NAMES: Final = [name for name in SETTING_MAP if "*" in name or "?" in name]
+_WILDCARD_SETTING_NAMES: Final = [
+    name for name in CONVERSION_RULE_BY_SETTING if "*" in name or "?" in name
+]
 
 
-def find_setting(name: str, value: str) -> NameMapping:
+def find_setting_conversion_rule(name: str, value: str) -> NameMapping:
     """Return the conversion rule for a script setting; for an unknown one, a rule to report it."""
     for key in (f"{name}={value}", name):
-        if key in SETTING_MAP:
-            return SETTING_MAP[key]
+        if key in CONVERSION_RULE_BY_SETTING:
+            return CONVERSION_RULE_BY_SETTING[key]
     for pattern in _WILDCARD_SETTING_NAMES:
         key = f"{name}={value}" if "=" in pattern else name
         if ("." in pattern) == ("." in name) and fnmatchcase(key, pattern):
-            return SETTING_MAP[pattern]
+            return CONVERSION_RULE_BY_SETTING[pattern]
     return NameMapping(name, "not converted: check what it does in the old server", "missing")

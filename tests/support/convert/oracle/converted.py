@@ -15,9 +15,9 @@ from workers.convert.compare.message_diff import describe_step, find_differences
 from workers.convert.compare.scenarios import (
     TEST_USER_PASSWORD,
     CapturedMessage,
-    Flow,
     ScenarioPlayer,
     ScenarioStep,
+    TransportFlow,
 )
 from workers.convert.conversion import ConversionResult
 from workers.convert.output.report import VERDICT_NEEDS_DECISION
@@ -38,10 +38,10 @@ class KitNetwork:
         self.sent = kit.advance(0)
         self.listeners = [
             (TRANSPORT_NAMES[listener.transport].decode(), (listener.host.decode(), listener.port))
-            for listener in self.world.worker.identity.listeners
+            for listener in self.world.worker.server_identity.listeners
         ]
 
-    def send(self, flow: Flow, data: bytes) -> None:
+    def send(self, flow: TransportFlow, data: bytes) -> None:
         source = f"{flow.peer[0]}:{flow.peer[1]}" + ";transport=tcp" * (flow.transport == "tcp")
         listener = self.listeners.index((flow.transport, flow.server))
         self.sent += self.world.deliver(data, address(source), listener)
@@ -54,7 +54,7 @@ class KitNetwork:
         sent, self.sent, found = self.sent, [], []
         for datagram in sent:
             transport, server = self.listeners[datagram.listener]
-            flow = Flow(transport, (datagram.to.host.decode(), datagram.to.port), server)
+            flow = TransportFlow(transport, (datagram.to.host.decode(), datagram.to.port), server)
             if flow.peer == SERVER:  # a spiral
                 self.send(flow, datagram.data)
             else:
@@ -71,8 +71,10 @@ def convert_case(case: Case, directory: Path) -> ConversionResult:
 
 def list_decisions(made: ConversionResult) -> list[str]:
     """Return the report's lines that need a decision."""
-    rows = [each for each in made.line_reports if each.entry.verdict == VERDICT_NEEDS_DECISION]
-    return [f"{each.line.text.strip()}  <- {each.entry.explanation}" for each in rows]
+    rows = [
+        each for each in made.line_reports if each.report_entry.verdict == VERDICT_NEEDS_DECISION
+    ]
+    return [f"{each.source_line.text.strip()}  <- {each.report_entry.explanation}" for each in rows]
 
 
 def _build_kit(case: Case, directory: Path) -> PolicyKit:

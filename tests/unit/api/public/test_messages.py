@@ -401,4 +401,4 @@ def test_drop_after_a_response_keeps_the_transaction(tmp_path):
     kit = kit_for(tmp_path, invite_handler(body))
     kit.request("INVITE", BOB)
     assert lines(kit.advance(0.1)) == ["200 OK"]
-    assert kit.world.worker.transaction_layer.server_transactions.count == 1
+    assert kit.world.worker.transaction_layer.server_transactions.transaction_count == 1

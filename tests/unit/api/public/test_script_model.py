@@ -5,7 +5,7 @@ import hashlib
 
 import pytest
 
-from proxy.api.public.snapshot import wrap_snapshot
+from proxy.api.public.snapshot import snapshot_from_message
 from proxy.errors import ConfigError
 from proxy.sip.message import parse
 from tests.support.decorated_policies import (
@@ -330,6 +330,6 @@ def test_snapshot_has_the_via_and_contact_addresses(via, contact, expected):
         f"OPTIONS sip:b SIP/2.0\r\nVia: SIP/2.0/UDP {via};branch=z9hG4bK1\r\nContact: {contact}\r\n"
         "From: <sip:a@b>;tag=1\r\nTo: <sip:b>\r\nCall-ID: 1\r\nCSeq: 1 OPTIONS\r\n\r\n"
     )
-    message = wrap_snapshot(parse(text.encode()))
+    message = snapshot_from_message(parse(text.encode()))
     port = message.contact_uri and message.contact_uri.port
     assert (message.via_host, message.via_port, port) == expected

@@ -84,11 +84,11 @@ def test_row_may_name_any_transport():
 
 def test_only_first_20_bad_rows_are_reported():
     address_groups = AddressGroups()
-    assert (address_groups.bad_rows, address_groups.bad_row_errors) == (0, [])
+    assert (address_groups.bad_row_count, address_groups.bad_row_errors) == (0, [])
     address_groups.replace_entries(BAD * 20)
-    assert (address_groups.bad_rows, len(address_groups.bad_row_errors)) == (len(BAD) * 20, 20)
+    assert (address_groups.bad_row_count, len(address_groups.bad_row_errors)) == (len(BAD) * 20, 20)
     address_groups.replace_entries(ROWS)
-    assert (address_groups.bad_rows, address_groups.bad_row_errors) == (0, [])
+    assert (address_groups.bad_row_count, address_groups.bad_row_errors) == (0, [])
 
 
 def test_empty_columns_get_defaults_and_first_duplicate_wins():
@@ -108,7 +108,7 @@ def test_empty_columns_get_defaults_and_first_duplicate_wins():
 
 
 def test_check_address(groups):
-    assert groups.bad_rows == len(BAD)
+    assert groups.bad_row_count == len(BAD)
     assert info(groups, 1, "192.0.2.200", 5060, "udp") == "network"
     assert info(groups, 1, "192.0.3.1") is None
     assert info(groups, 2, "192.0.2.7", 5060, "udp") == "one host, one port"
@@ -163,7 +163,7 @@ def test_cidr_notation_in_ip_column(ip, mask, expected):
 def test_invalid_row_is_reported(row, reason):
     address_groups = AddressGroups()
     address_groups.replace_entries([[*row, b"0", b"any", None, None]])
-    assert address_groups.bad_rows == 1
+    assert address_groups.bad_row_count == 1
     assert address_groups.bad_row_errors[0].startswith(reason)
 
 
@@ -176,7 +176,7 @@ def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
     assert (
         groups.group_id_for_address(parse_address(b"192.0.2.7", 5060)),
         len(groups.entries),
-        groups.bad_rows,
+        groups.bad_row_count,
     ) == (
         -1,
         900,

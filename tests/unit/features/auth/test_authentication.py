@@ -14,19 +14,19 @@ from proxy.registrar.lookup import target_for
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 from proxy.sip.digest_algorithms import (
-    DIGEST_NAMES,
+    ALGORITHM_NAME_BY_ID,
     MD5,
     RESPONSE_HEX_LENGTHS,
     SHA_256,
     SHA_256_SESS,
     SHA_512_256,
 )
-from tests.support.calls.world import WALL_MS, address
+from tests.support.calls.world import START_UNIX_TIME_MS, address
 from tests.support.features.digest_auth import (
     ATTACKER,
     LIFETIME_MS,
     PHONE,
-    SECRET,
+    SIGNING_SECRET,
     AuthWorld,
     Phone,
     challenges,
@@ -63,12 +63,12 @@ def test_options_ping_to_server_is_not_challenged(world: AuthWorld, alice: Phone
     assert alice.send(b"OPTIONS", uri=BOB)[0].status == 407
 
 
-@pytest.mark.parametrize("algorithm", sorted(DIGEST_NAMES))
+@pytest.mark.parametrize("algorithm", sorted(ALGORITHM_NAME_BY_ID))
 @pytest.mark.parametrize("qop", [b"auth", b"auth-int"])
 def test_every_algorithm_and_qop(tmp_path: Path, algorithm: int, qop: bytes) -> None:
     alice = Phone(AuthWorld(tmp_path, algorithms=(algorithm,), qop=qop), b"alice", b"wonderland")
     (challenge,) = alice.request_challenges()
-    assert challenge.algorithm == DIGEST_NAMES[algorithm]
+    assert challenge.algorithm == ALGORITHM_NAME_BY_ID[algorithm]
     wrong = Phone(alice.world, b"alice", b"wonderbread").authorization(
         challenge, qop=qop, body=b"x"
     )
@@ -88,9 +88,9 @@ def test_unknown_user_and_wrong_password_are_indistinguishable(world: AuthWorld)
         phone.call_id = b"same"
         challenge = phone.request_challenges()[0]
         phone.send(headers=phone.authorization(challenge, nc=1))  # now both are cached
-        before = world.auth.verifier.secret_hash_count
+        before = world.auth.digest_verifier.hashes_computed_over_secrets
         response = phone.send(headers=phone.authorization(challenge, nc=2))[0]
-        worked.append(world.auth.verifier.secret_hash_count - before)
+        worked.append(world.auth.digest_verifier.hashes_computed_over_secrets - before)
         observed.append((response.status, [c._replace(nonce=b"") for c in challenges(response)]))
     assert observed[0] == observed[1]
     assert observed[0][0] == 401
@@ -241,7 +241,7 @@ def test_retransmission_to_another_worker_needs_same_source_port(
 def test_nonce_counted_by_another_node_is_stale(world: AuthWorld, alice: Phone) -> None:
     used = []
     for node in (1, 2):
-        world.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, node=node)
+        world.nonces = DigestNonceIssuer(SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS, node_id=node)
         world.start_worker()
         if used:
             (response,) = alice.send(headers=alice.authorization(used[0], nc=2))
@@ -253,7 +253,9 @@ def test_nonce_counted_by_another_node_is_stale(world: AuthWorld, alice: Phone) 
 
 def test_nonce_can_be_bound_to_source_ip(world: AuthWorld, alice: Phone) -> None:
     """The source port may differ, because a NAT can change it."""
-    world.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
+    world.nonces = DigestNonceIssuer(
+        SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True
+    )
     world.start_worker()
     challenge = alice.request_challenges()[0]
     for nc, (source, status) in enumerate((("203.0.113.7:9", 200), ("203.0.113.8:5060", 401)), 1):
@@ -299,7 +301,9 @@ def test_failed_invite_authentication_gets_407_again(world: AuthWorld, alice: Ph
 
 def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
-    world.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
+    world.nonces = DigestNonceIssuer(
+        SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True
+    )
     world.start_worker()
     world.auth.set_available_ha1_hashes((True, True, False))
     world.database.columns[b"alice"] = [*compute_all_ha1s(b"alice", b"example.com", b"wonderland")]
@@ -382,7 +386,7 @@ def test_digest_username_may_include_domain(world: AuthWorld, alice: Phone) -> N
 
 
 def test_nonce_table_evictions_are_counted(world: AuthWorld) -> None:
-    world.nonce_table = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
+    world.nonce_table = NonceTable.create(None, 1, LIFETIME_MS, START_UNIX_TIME_MS - 1_000_000)
     world.start_worker()
     for number in range(world.nonce_table.capacity + 1):
         phone = Phone(world, b"alice", b"wonderland")
@@ -454,7 +458,7 @@ def test_unknown_algorithm_is_rejected(alice: Phone, algorithm: bytes) -> None:
     assert alice.send(headers=line)[0].status in (400, 401)
 
 
-@pytest.mark.parametrize("algorithm", sorted(DIGEST_NAMES))
+@pytest.mark.parametrize("algorithm", sorted(ALGORITHM_NAME_BY_ID))
 def test_rfc2069_digest_is_accepted_only_if_allowed(tmp_path: Path, algorithm: int) -> None:
     """It is never accepted with a -sess algorithm."""
     for allowed in (False, True):
@@ -762,7 +766,7 @@ def test_failed_identity_lookup_gets_503(
 
 
 def test_no_capacity_to_wait_for_password_query_gets_503(tmp_path: Path) -> None:
-    world = AuthWorld(tmp_path, capacity=2)
+    world = AuthWorld(tmp_path, transaction_capacity=2)
     world.database.is_unresponsive = True
     alice, bob = Phone(world, b"alice", b"wonderland"), Phone(world, b"bob", b"builder")
     lines = [phone.authorization(phone.request_challenges()[0]) for phone in (alice, bob)]
@@ -770,11 +774,11 @@ def test_no_capacity_to_wait_for_password_query_gets_503(tmp_path: Path) -> None
     (response,) = bob.send(headers=lines[1])
     assert (response.status, response.named(b"Retry-After")) == (503, [b"5"])
     world.database.complete_queries()
-    assert [datagram.message.status for datagram in world.collect()] == [200]
+    assert [datagram.message.status for datagram in world.collect_sent_messages()] == [200]
 
 
 def test_no_capacity_to_wait_for_alias_query_gets_503(tmp_path: Path) -> None:
-    world = AuthWorld(tmp_path, capacity=2)
+    world = AuthWorld(tmp_path, transaction_capacity=2)
     alice, bob = Phone(world, b"alice", b"wonderland"), Phone(world, b"bob", b"builder")
     assert alice.register() == 200
     world.wait(40)
@@ -857,7 +861,7 @@ def test_authenticated_aor_when_any_identity_is_allowed(tmp_path, options, host,
             request.reply(200, user.aor.decode())
 
     world = AuthWorld(tmp_path, policy=policy, **options)
-    for domains in (world.worker.identity.domains, world.rules.domains):
+    for domains in (world.worker.server_identity.domains, world.registrar_rules.domains):
         domains.load_rows([[b"example.org", None, b"1"]])
     world.database.domains = [b"example.com", None]
     alice, to = Phone(world, b"alice", b"wonderland"), b"sip:bob@" + host
@@ -882,7 +886,7 @@ def test_busy_nonce_table_lock_gets_503(world: AuthWorld) -> None:
     No request may pass without its nonce use being counted, and a 503 does not make a phone discard
     its password.
     """
-    world.nonce_table = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
+    world.nonce_table = NonceTable.create(None, 1, LIFETIME_MS, START_UNIX_TIME_MS - 1_000_000)
     world.start_worker()
     world.nonce_table.arena.lock(4096)
     try:
@@ -907,14 +911,14 @@ def test_each_domain_is_a_realm(
     tmp_path: Path, use_domain: bool, host: bytes, realm: bytes
 ) -> None:
     world = AuthWorld(tmp_path, use_domain=use_domain)
-    for domains in (world.worker.identity.domains, world.worker.registrar.rules.domains):
+    for domains in (world.worker.server_identity.domains, world.worker.registrar.rules.domains):
         domains.load_rows([[b"example.org", None, b"1"]])
     challenges = Phone(world, b"alice", b"").request_challenges(to=b"sip:alice@" + host)
     assert {challenge.realm for challenge in challenges} == {realm}
 
 
 def test_register_fails_after_domain_is_removed(world: AuthWorld) -> None:
-    every = (world.worker.identity.domains, world.worker.registrar.rules.domains)
+    every = (world.worker.server_identity.domains, world.worker.registrar.rules.domains)
     alice, to = Phone(world, b"alice", b"wonderland"), b"sip:alice@example.net"
     for domains in every:
         domains.load_rows([[b"example.net", None, None]])

@@ -93,16 +93,18 @@ def test_each_header_variant_gets_same_response_on_both_paths(path_pair, offer, 
 @pytest.mark.parametrize("offer", [0, 1])
 def test_fast_path_computes_correct_digest(path_pair, offer):
     """If it did not, the general path would recompute the digest and hide the bug."""
-    verifier = path_pair.worlds[0].auth.verifier
+    verifier = path_pair.worlds[0].auth.digest_verifier
     for nc in range(1, 9):
-        before = verifier.secret_hash_count
+        before = verifier.hashes_computed_over_secrets
         assert (
             path_pair.compare_paths(
                 path_pair.phone.authorization(path_pair.challenges[offer], nc=nc)
             )
             == 200
         )
-        assert nc == 1 or verifier.secret_hash_count == before, "the password is cached by then"
+        assert nc == 1 or verifier.hashes_computed_over_secrets == before, (
+            "the password is cached by then"
+        )
 
 
 @settings(max_examples=200)
@@ -241,14 +243,16 @@ class CallPathPair(PathPair):
 @pytest.mark.parametrize("offer", [0, 1])
 def test_call_is_verified_in_place_and_loses_its_credentials(tmp_path, offer):
     path_pair = CallPathPair(tmp_path)
-    before = path_pair.worlds[0].auth.verifier.secret_hash_count
+    before = path_pair.worlds[0].auth.digest_verifier.hashes_computed_over_secrets
     for nc, method in enumerate((b"INVITE", b"MESSAGE", b"INVITE"), 1):
         sender = b"sip:alice@example.com" + (b";user=phone" if nc == 3 else b"")
         sent = path_pair.invite(path_pair.authorization(offer, method, nc), method, sender=sender)
         assert sent.is_request
         assert sent.named(b"Proxy-Authorization") == []
         assert sent.named(b"X-Account") == [b"alice@example.com"]
-    assert path_pair.worlds[0].auth.verifier.secret_hash_count == before, "the fast path decided"
+    assert path_pair.worlds[0].auth.digest_verifier.hashes_computed_over_secrets == before, (
+        "the fast path decided"
+    )
     assert path_pair.invite(path_pair.authorization(offer, nc=3)).status == 407, "a replay"
     assert path_pair.invite(path_pair.authorization(offer, b"MESSAGE", 4)).status == 407, (
         "another method's digest"

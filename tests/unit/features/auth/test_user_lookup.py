@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from proxy.core.pending import TIMED_OUT, Pending
+from proxy.core.pending import TIMED_OUT, PendingResult
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND
 from proxy.features.auth.user_lookup import PendingUserQuery
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
 from tests.support.features.digest_auth import LIFETIME_MS, AuthWorld, FakeQueryResult, Phone
-from workers.testing.fake_worker import SECRET
+from workers.testing.fake_worker import SIGNING_SECRET
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def workers(tmp_path: Path) -> tuple[AuthWorld, AuthWorld]:
         first.nonce_table,
         first.database,
     )
-    second.nonces = DigestNonceIssuer(SECRET, 2, lifetime_ms=LIFETIME_MS)
+    second.nonces = DigestNonceIssuer(SIGNING_SECRET, 2, lifetime_ms=LIFETIME_MS)
     second.start_worker()
     return first, second
 
@@ -47,7 +47,7 @@ def forward_notifications(source: AuthWorld, target: AuthWorld) -> None:
 
 
 def statuses(world: AuthWorld) -> list[int]:
-    return [datagram.message.status for datagram in world.collect()]
+    return [datagram.message.status for datagram in world.collect_sent_messages()]
 
 
 def test_one_query_serves_both_workers(workers):
@@ -183,7 +183,9 @@ def test_waiting_requests_per_user_are_limited(workers):
 def test_worker_with_too_many_pending_operations_sends_no_query(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path)
     for _ in range(MAX_PENDING_POLICY_LOOKUPS):
-        world.worker.pending_operations.try_add_with_timeout(Pending(), 9.0, world.worker.now)
+        world.worker.pending_policy_operations.try_add_with_timeout(
+            PendingResult(), 9.0, world.worker.now
+        )
     assert Phone(world, b"alice", b"wonderland").register() == 503
     assert (world.database.queries, world.auth.user_lookup.is_db_down) == ([], False)
 
@@ -316,7 +318,7 @@ def test_timed_out_query_uses_result_cached_by_another_worker(tmp_path: Path) ->
     world = AuthWorld(tmp_path)
     world.database.is_unresponsive = True
     waiting_phone(world, b"one")
-    world.auth.user_lookup.cache.store_result(
+    world.auth.user_lookup.user_cache.store_result(
         b"sexample.com\0alice", RESULT_NOT_FOUND, b"", world.worker.wall
     )
     assert [datagram.message.status for datagram in world.wait(2.1)] == [401]
@@ -328,10 +330,10 @@ def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Pat
     users = world.auth.user_lookup
     query = world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
     assert users.get_cached(query) is None
-    users.cache.store_result(query.cache_key, RESULT_FOUND, b"password", world.worker.wall)
+    users.user_cache.store_result(query.cache_key, RESULT_FOUND, b"password", world.worker.wall)
     with pytest.raises(StopIteration) as stopped:
         next(users.wait_for_result(query).__await__())
-    assert stopped.value.value.body == b"password"
+    assert stopped.value.value.encoded_rows == b"password"
     assert not users.waiters_by_cache_key
     assert not world.database.queries
 

@@ -15,7 +15,7 @@ from proxy.features.auth.user_queries import (
     SubscriberQuery,
 )
 from proxy.sip.digest import compute_all_ha1s
-from proxy.sip.digest_algorithms import DIGEST_NAMES, MD5
+from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID, MD5
 from tests.support.features.digest_auth import AuthWorld, Phone, challenges
 
 INVITE = b"INVITE"
@@ -115,7 +115,7 @@ def test_email_style_username_may_have_realm_appended(tmp_path):
 def test_one_realm_for_two_domains(tmp_path):
     """The second domain comes from the domain table and accepts subdomains."""
     node = AuthWorld(tmp_path, realm=b"example.com", algorithms=(MD5,))
-    for domains in (node.worker.identity.domains, node.rules.domains):
+    for domains in (node.worker.server_identity.domains, node.registrar_rules.domains):
         domains.load_rows([[b"example.org", None, b"1"]])
     database = node.database
     database.users = {}
@@ -408,7 +408,7 @@ def test_phone_cannot_choose_its_realm(tmp_path, realm, host):
 
 def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
     node = AuthWorld(tmp_path, use_domain=False, algorithms=(MD5,))
-    for domains in (node.worker.identity.domains, node.rules.domains):
+    for domains in (node.worker.server_identity.domains, node.registrar_rules.domains):
         domains.load_rows([[b"example.com", None, b"1"]])
     guesser = Phone(node, b"alice", b"guess")
     for number in range(10):
@@ -446,7 +446,7 @@ def test_first_of_two_credentials_for_own_realm_decides(node, alice):
 
 def test_algorithm_downgrade_is_rejected(tmp_path):
     """Credentials for an algorithm that was not offered fail even with the right password."""
-    node = AuthWorld(tmp_path, algorithms=(max(DIGEST_NAMES),))
+    node = AuthWorld(tmp_path, algorithms=(max(ALGORITHM_NAME_BY_ID),))
     alice = Phone(node, b"alice", b"wonderland")
     (challenge,) = alice.request_challenges()
     for algorithm in (b"MD5", b"SHA-256", b"MD5-sess"):

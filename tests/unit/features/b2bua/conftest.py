@@ -20,15 +20,15 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.decoded import decode
-from proxy.dialog.fields import copy_with_extension
+from proxy.dialog.decoded import decode_dialog_record
+from proxy.dialog.fields import copy_with_extension_field
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, parse_sdp
 from tests.support.b2bua.blind_transfer import assert_sessions_continue
 from tests.support.calls.flow import format_fields
 from tests.support.features.blf_harness import Harness
 from tests.support.recorded import recorded_section
-from workers.testing.fake_worker import WALL_MS
+from workers.testing.fake_worker import START_UNIX_TIME_MS
 
 RECORDINGS = Path(__file__).parent / "recordings"
 # fields that are not recorded, and the session-level part of SDP
@@ -56,11 +56,13 @@ def recording_of(harness: Harness) -> list[str]:
             count = len(list(copies))
             lines.append(f"{name} <- {summary}" + (f" x{count}" if count > 1 else ""))
     for key, payload in harness.world.dialog_table.scan(0, 99)[0]:
-        record = decode(key, copy_with_extension(payload, b"branches", b""))  # binary setup state
+        record = decode_dialog_record(
+            key, copy_with_extension_field(payload, b"branches", b"")
+        )  # binary setup state
         for part in (record, *record.callees):
             lines.append(f"{'dialog' if part is record else 'leg'} {record.did}")
             lines += field_lines(
-                UNRECORDED_FIELDS_PATTERN.sub("", " " + format_fields(part, WALL_MS))
+                UNRECORDED_FIELDS_PATTERN.sub("", " " + format_fields(part, START_UNIX_TIME_MS))
             )
     return lines
 

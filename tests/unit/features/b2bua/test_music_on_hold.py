@@ -369,7 +369,7 @@ class ClickToDial(Harness):
             ClickToDialParty(b"sip:%b@example.com" % name, b"For " + name)
             for name in (b"101", b"102")
         ]
-        tracker = self.world.bridge_manager.tracker
+        tracker = self.world.bridge_manager.dialog_tracker
         dialog = create_originated_call(
             tracker, *both, {}, (b"one", b"two"), renegotiate=renegotiates
         )
@@ -443,7 +443,7 @@ def test_first_party_gets_ack_before_bye(tmp_path):
     assert harness.received_methods(harness.first) == ["INVITE", "ACK", "BYE"]
     harness.send(harness.first, harness.first.reply(200, "BYE"))
     harness.advance(100)
-    assert not harness.world.bridge_manager.loopback.handlers_by_via_branch
+    assert not harness.world.bridge_manager.channel_to_own_policy.handlers_by_via_branch
 
 
 def test_replacement_worker_accepts_answer_of_second_party(tmp_path):

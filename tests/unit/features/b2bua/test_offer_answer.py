@@ -42,7 +42,7 @@ def test_481_to_ping_ends_bridged_call(tmp_path, status):
     harness.advance(3)
     for key, _ in harness.world.dialog_table.scan(0, 100)[0]:
         harness.probe_dialog(key)
-    harness.deliver(harness.world.collect())
+    harness.deliver(harness.world.collect_sent_messages())
     for phone in (harness.target, harness.carrier):
         harness.send(phone, phone.reply(status, "OPTIONS"))
     harness.advance(1)

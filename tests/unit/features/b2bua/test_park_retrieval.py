@@ -3,7 +3,7 @@
 import pytest
 
 from proxy.dialog.bridge import Bridge
-from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, PARKED_CALLS_PROFILE
 from proxy.features.b2bua.local_leg import free_parking_slot
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer
@@ -92,7 +92,7 @@ def test_second_retriever_gets_486(tmp_path):
     harness.send(late, late.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP))
     harness.advance(1)
     assert late.final_response().status == 486
-    records = [decode(*row) for row in harness.world.dialog_table.scan(0, 9)[0]]
+    records = [decode_dialog_record(*row) for row in harness.world.dialog_table.scan(0, 9)[0]]
     assert [record.rejected_by for record in records if record.end_code == 486] == [b"limit parked"]
 
 

@@ -138,7 +138,9 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     left = [each for each in ("carrier", "101", "103") if harness.phones[each].peer]
     peers = {name: harness.info_receiver(name) for name in left if name not in harness.hung_up}
     assert all(peers.values())
-    assert not harness.world.bridge_manager.target_offer_reinvites, "no offer request is left over"
+    assert not harness.world.bridge_manager.reinvites_for_target_sdp_offer, (
+        "no offer request is left over"
+    )
     assert all(peers.get(other, name) == name for name, other in peers.items())
     steps = [type(harness).__name__, policy.__name__, *filter(None, happened)]
     relay = harness.relays and harness.relays.relay

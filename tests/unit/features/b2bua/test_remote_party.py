@@ -10,11 +10,11 @@ from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
     CallEndpoint,
     TransferState,
-    record_party_left,
+    mark_party_as_departed,
     store_transfer_state,
 )
 from proxy.dialog.record import find_leg_offset
-from proxy.features.b2bua.remote_party import OtherSide
+from proxy.features.b2bua.remote_party import InDialogRequestRecipient
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from tests.support.b2bua.answered_call import Call
 from tests.support.calls.scripted_phone import ScriptedPhone
@@ -85,7 +85,10 @@ def withhold(record) -> None:
         (lambda record: setattr(record, "from_uri", b"sip:nobody@example.com"), False),
         (withhold, True),
         (lambda record: store_transfer_state(record, TransferState(STEP_CALLING_TARGET)), False),
-        (lambda record: record_party_left(record, CallEndpoint(record.key, b"", b"", True)), False),
+        (
+            lambda record: mark_party_as_departed(record, CallEndpoint(record.key, b"", b"", True)),
+            False,
+        ),
     ],
 )
 def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, supports_refer) -> None:
@@ -99,4 +102,4 @@ def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, supp
         find_leg_offset(dialog.encoded_record, record.callees[0].tag),
         False,
     )
-    assert OtherSide(world.worker, dialog).takes("REFER") == supports_refer
+    assert InDialogRequestRecipient(world.worker, dialog).takes("REFER") == supports_refer

@@ -14,7 +14,7 @@ from proxy.dialog.bridge import (
     read_transfer_state,
 )
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from tests.support.b2bua.attended_transfer import AttendedTransfer
@@ -41,7 +41,9 @@ def test_each_cdr_names_the_call_it_was_bridged_to(tmp_path):
     harness.advance(1)
     harness.answer(first, build_sdp(7000, host="192.0.2.1"))
     harness.answer(harness.carrier, CARRIER_SDP)
-    dialog_records = [decode(*row) for row in harness.world.dialog_table.scan(0, 100)[0]]
+    dialog_records = [
+        decode_dialog_record(*row) for row in harness.world.dialog_table.scan(0, 100)[0]
+    ]
     calls = {record.callees[0].tag: build_cdr(record) for record in dialog_records}
     joined = [calls[name]["joined"] for name in (b"102", b"103", b"101")]
     assert joined == [calls[name]["did"] for name in (b"101", b"102", b"102")]
@@ -105,7 +107,7 @@ def test_replacement_worker_ends_other_bridged_leg(tmp_path):
 
 def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
     harness, call = complete_transfer(tmp_path)
-    assert call.edit_record(lambda record: not setattr(record, "dialog_id_number", 99))
+    assert call.edit_record(lambda record: not setattr(record, "dialog_id_serial_number", 99))
     harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
     assert harness.new_methods(harness.target) == []
 
@@ -160,7 +162,7 @@ def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
     """They are also no longer needed once the call that carried the REFER has ended."""
     harness, Harness.last = BlindTransfer(tmp_path), None
     bridge_manager, key = harness.world.bridge_manager, transferred_call_key(harness)
-    assert bridge_manager.get_or_create_transfer(key).set_stored_state_fields(
+    assert bridge_manager.get_or_create_transfer(key).set_fields_in_transfer_state(
         step=step or STEP_CALLING_TARGET, target_call_key=b"new", moh_call_key=b"music"
     )
     assert step or bridge_manager.load_dialog(key).end(
@@ -266,7 +268,7 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     harness = BlindTransfer(tmp_path)
     harness.answer(harness.target, TARGET_SDP)
     bridge_manager, key = harness.world.bridge_manager, transferred_call_key(harness)
-    assert bridge_manager.get_or_create_transfer(key).set_stored_state_fields(
+    assert bridge_manager.get_or_create_transfer(key).set_fields_in_transfer_state(
         step=STEP_BRIDGING_CALLS
     )
     ended = bridge_manager.load_dialog(
@@ -370,7 +372,9 @@ def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
         STEP_CALLS_BRIDGED,
         STEP_TRANSFER_FAILED,
     ):
-        assert bridge_manager.get_or_create_transfer(call.key).set_stored_state_fields(step=step)
+        assert bridge_manager.get_or_create_transfer(call.key).set_fields_in_transfer_state(
+            step=step
+        )
         assert bridge_manager.is_being_transferred(other) == (
             step in (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET, STEP_BRIDGING_CALLS)
         )

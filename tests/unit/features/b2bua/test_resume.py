@@ -2,12 +2,12 @@
 
 import pytest
 
-from proxy.constants import DIALOG_WORK_DUE_IPC_TYPE, INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     CallEndpoint,
     TransferState,
-    record_party_left,
+    mark_party_as_departed,
     store_transfer_state,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
@@ -47,7 +47,7 @@ def test_billed_account_carries_over_to_new_call(payer):
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
-    (invite,) = call.kit.world.collect()
+    (invite,) = call.kit.world.collect_sent_messages()
     assert str(invite) == "198.51.100.9:5060 INVITE sip:0900@198.51.100.9"
     assert invite.header("From").startswith("<sip:alice@example.com>;tag=")
     assert not invite.message.named(b"Referred-By")
@@ -55,7 +55,7 @@ def test_billed_account_carries_over_to_new_call(payer):
     assert (record.forwarded_by, record.transferred_by) == (payer, b"b2b_bridge")
     call.kit.world.start_worker()
     call.kit.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
-    assert str(call.kit.world.collect()[0]) == str(invite)
+    assert str(call.kit.world.collect_sent_messages()[0]) == str(invite)
     assert call.kit.world.count("sipherd:transfers") == 1
 
 
@@ -131,7 +131,7 @@ def test_unauthenticated_from_identity_is_not_billed():
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
-    assert call.kit.world.collect() == []
+    assert call.kit.world.collect_sent_messages() == []
 
 
 @pytest.mark.parametrize("is_caller", [True, False])
@@ -164,7 +164,7 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
     )
     assert not request_target_offer(bridge_manager, b"another call", transfer_state, b"", b"")
     assert bridge_manager.load_dialog(before.key).edit_record(
-        lambda record: record_party_left(record, caller, caller) is None
+        lambda record: mark_party_as_departed(record, caller, caller) is None
     )
     assert not request_target_offer(bridge_manager, b"a call", transfer_state, b"", b"")
 
@@ -195,7 +195,9 @@ def test_transferee_is_not_moved_into_ended_call():
             False,
         ),
         (
-            lambda record, leg: record_party_left(record, CallEndpoint(b"", b"", leg.tag, True)),
+            lambda record, leg: mark_party_as_departed(
+                record, CallEndpoint(b"", b"", leg.tag, True)
+            ),
             False,
         ),
         (lambda record, leg: setattr(record.caller, "contact", b"sip:else@192.0.2.9"), False),
@@ -223,10 +225,10 @@ def test_first_party_may_ring_for_a_minute():
     bridge_manager = kit.world.bridge_manager
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = create_originated_call(
-        bridge_manager.tracker, *both, {b"ticket": b"17"}, (b"one", b"two")
+        bridge_manager.dialog_tracker, *both, {b"ticket": b"17"}, (b"one", b"two")
     )
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
-    (invite,) = kit.world.collect()
+    (invite,) = kit.world.collect_sent_messages()
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
     kit.answer(invite, 180)
     for _ in range(60):
@@ -244,7 +246,7 @@ def test_first_party_may_ring_for_a_minute():
     kit.world.start_worker()  # the replacement worker resumes the call
     assert not kit.advance(3)
     NotifyingSweep(kit.world.bridge_manager).process_due_dialogs()
-    assert str(kit.world.collect()[0]) == str(invite)
+    assert str(kit.world.collect_sent_messages()[0]) == str(invite)
 
 
 @pytest.mark.parametrize("first", [ABROAD, b"sip:example.com"])
@@ -252,10 +254,10 @@ def test_local_party_of_the_two_is_billed(first):
     kit = Call().kit
     bridge_manager = kit.world.bridge_manager
     both = ClickToDialParty(first, b""), ClickToDialParty(b"sip:c%61rol@192.0.2.100", b"")
-    dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
+    dialog = create_originated_call(bridge_manager.dialog_tracker, *both, {}, (b"one", b"two"))
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     invites = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
-    assert [*map(str, kit.world.collect())] == invites * (first == ABROAD)
+    assert [*map(str, kit.world.collect_sent_messages())] == invites * (first == ABROAD)
     assert bridge_manager.load_dialog(dialog.key).record().forwarded_by == b"carol@example.com"
 
 
@@ -266,11 +268,11 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, methods):
     """A 2xx without SDP also counts as a failure, because no media could be set up."""
     kit = Call().kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    bridge_manager, servers = kit.world.bridge_manager, kit.world.remaining_state()[0]
+    bridge_manager, servers = kit.world.bridge_manager, kit.world.transaction_and_timer_counts()[0]
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
+    dialog = create_originated_call(bridge_manager.dialog_tracker, *both, {}, (b"one", b"two"))
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
-    (invite,) = kit.world.collect()
+    (invite,) = kit.world.collect_sent_messages()
     sent = kit.answer(invite, status) + kit.advance(1)
     assert [datagram.message.method for datagram in sent][: len(methods)] == methods
     assert {datagram.to.host for datagram in sent} == {b"192.0.2.3"}
@@ -280,7 +282,7 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, methods):
     again = kit.answer(invite, status) + kit.advance(0)
     assert [datagram.message.method for datagram in again] == ["ACK"]
     kit.advance(10)
-    assert status == 200 or kit.world.remaining_state()[0] == servers, (
+    assert status == 200 or kit.world.transaction_and_timer_counts()[0] == servers, (
         "the locally generated INVITE has been acknowledged"
     )
 
@@ -290,22 +292,22 @@ def test_worker_that_owns_call_is_notified_to_continue():
     kit = Call().kit
     bridge_manager, worker = kit.world.bridge_manager, kit.world.worker
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
+    dialog = create_originated_call(bridge_manager.dialog_tracker, *both, {}, (b"one", b"two"))
     handed_over: list[tuple[int, bytes, bytes]] = []
     worker.hand_over_to_call_id_owner = lambda *notice: not handed_over.append(notice)
     bridge_manager.notify_owning_worker(dialog.key)
-    assert kit.world.collect() == []
+    assert kit.world.collect_sent_messages() == []
     ((listener, _, data),) = handed_over
-    assert (listener, data[0]) == (INTERNAL_MESSAGE_LISTENER_ID, DIALOG_WORK_DUE_IPC_TYPE)
+    assert (listener, data[0]) == (LISTENER_ID_FOR_IPC_MESSAGES, BRIDGED_LEG_ACTION_DUE_IPC_TYPE)
     assert datagram_call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
     worker.hand_over_to_call_id_owner = None
     bridge_manager.on_worker_message(data[1:])
-    assert [datagram.line for datagram in kit.world.collect()] == [
+    assert [datagram.line for datagram in kit.world.collect_sent_messages()] == [
         "INVITE sip:carol@192.0.2.3:5060"
     ]
     # the call has ended in the meantime
     bridge_manager.on_worker_message(data[1:].replace(dialog.key, b"gone\0tag\0"))
-    assert kit.world.collect() == []
+    assert kit.world.collect_sent_messages() == []
 
 
 @pytest.mark.parametrize("rings_s", [0, 2])
@@ -314,12 +316,18 @@ def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
     kit = Call().kit
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     key, invites = (
-        create_originated_call(kit.world.bridge_manager.tracker, *both, {}, (b"one", b"two")).key,
+        create_originated_call(
+            kit.world.bridge_manager.dialog_tracker, *both, {}, (b"one", b"two")
+        ).key,
         [],
     )
     for _ in range(5):
         kit.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
-        invites.append(any(datagram.line.startswith("INVITE") for datagram in kit.world.collect()))
+        invites.append(
+            any(
+                datagram.line.startswith("INVITE") for datagram in kit.world.collect_sent_messages()
+            )
+        )
         kit.advance(rings_s)
         kit.world.start_worker()
     assert invites == [True] * 3 + [rings_s > 0] * 2

@@ -130,7 +130,7 @@ def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
         b"an offer",
         b"a later answer",
     )
-    due = active_session_timers(record)[True].deadline
+    due = active_session_timers(record)[True].refresh_or_bye_due_at
     assert [
         sdp_for_session_refresh_if_due(record, transfer_state, now) for now in (due - 1, due)
     ] == [
@@ -138,10 +138,10 @@ def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
         transfer_state.interim_answer_sdp,
     ]
     assert (
-        sdp_for_session_refresh_if_due(record, replace(transfer_state, is_bye_pending=1), due)
+        sdp_for_session_refresh_if_due(record, replace(transfer_state, is_call_ending=1), due)
         == b""
     )
-    record.session_timers = record.session_timers.replace(b"INVITE", b"UPDATE")
+    record.session_timer_state = record.session_timer_state.replace(b"INVITE", b"UPDATE")
     assert sdp_for_session_refresh_if_due(record, transfer_state, due) == b"", (
         "the party is refreshed by UPDATE, which needs no SDP"
     )
@@ -246,7 +246,7 @@ def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
     answer = phone.final_response()
     harness.send(phone, phone.ack(answer))
     harness.world.wait(45), NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
-    (refresh,) = [datagram.message for datagram in harness.world.collect()]
+    (refresh,) = [datagram.message for datagram in harness.world.collect_sent_messages()]
     assert (refresh.method, refresh.body) == ("INVITE", answer.body)
 
 

@@ -47,7 +47,7 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
     harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
-    harness.deliver(harness.world.collect())
+    harness.deliver(harness.world.collect_sent_messages())
     harness.advance(3)
     method_by_datagram = {
         message.data: message.method for message in third.received if message.is_request
@@ -72,7 +72,7 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
         if is_command:
             both = [ClickToDialParty(uri.encode(), b"") for uri in (first.contact, third.aor)]
             create_originated_call(
-                harness.world.bridge_manager.tracker, *both, {}, (b"one", b"two")
+                harness.world.bridge_manager.dialog_tracker, *both, {}, (b"one", b"two")
             )
             harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
                 transferred_call_key(harness)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, encode
+from proxy.dialog.decoded import DialogRecord, encode_dialog_record
 from proxy.features.auth.authentication import Authentication
 from proxy.limits import bounds
 from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_USER
@@ -13,7 +13,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
 from proxy.subscriptions.notifier import (
-    MAX_CALL_PROBES_PER_TICK,
+    MAX_CALL_LIVENESS_CHECKS_PER_TICK,
     MAX_USERS_CHECKED_PER_TICK,
     Notifier,
 )
@@ -72,7 +72,9 @@ def test_blf_follows_call_from_ringing_to_end(harness):
     )
     hang_up(harness, "101", "102")
     assert active_blf_states(harness) == {}
-    assert not harness.notifier.user_calls._call_keys_by_party, "no state is kept for ended calls"
+    assert not harness.notifier.calls_by_user._call_keys_by_party, (
+        "no state is kept for ended calls"
+    )
 
 
 @pytest.mark.parametrize("contact", ["", "sip:line1@192.0.2.77"])
@@ -147,7 +149,7 @@ def test_reloaded_calls_are_tracked_and_only_watched_ones_are_pinged(tmp_path):
     harness.subscribe("103", "102")
     for both in (("101", "102"), ("103", "104")):
         ring(harness, *both), answer(harness, *both)
-    calls = harness.notifier.user_calls
+    calls = harness.notifier.calls_by_user
     calls.clear()
     assert calls.find_calls_of_user(b"102@example.com", {}) == []
     for key, payload in harness.world.dialog_table.scan(0, 9)[0]:
@@ -222,18 +224,18 @@ def test_notifier_iteration_limits_pings_and_users(harness):
         lambda wall: standalone_expiry_cutoffs(1, wall),
     )
     notifier = Notifier(
-        worker.dialog_tracker.subscriptions, harness.notifier.user_calls, *callbacks
+        worker.dialog_tracker.subscriptions, harness.notifier.calls_by_user, *callbacks
     )
     call = DialogRecord(b"k", from_uri=b"sip:101@example.com", to_uri=b"sip:102@example.com")
-    for number in range(MAX_CALL_PROBES_PER_TICK + 1):
-        notifier.user_calls.update_call(b"%d" % number, encode(call))
+    for number in range(MAX_CALL_LIVENESS_CHECKS_PER_TICK + 1):
+        notifier.calls_by_user.update_call(b"%d" % number, encode_dialog_record(call))
     for number in range(MAX_USERS_CHECKED_PER_TICK):
         notifier.on_subscription_change(b"%d@example.net" % number, 0)
     notifier.on_subscription_change(b"101@example.com", 1)
     notifier.probe_watched_calls()
     for count, is_looked_at in (
-        (MAX_CALL_PROBES_PER_TICK, False),
-        (MAX_CALL_PROBES_PER_TICK + 1, True),
+        (MAX_CALL_LIVENESS_CHECKS_PER_TICK, False),
+        (MAX_CALL_LIVENESS_CHECKS_PER_TICK + 1, True),
     ):
         notifier.tick(1, worker.wall_ms)
         assert (len(pinged), bool(notifier._subscription_count_by_watcher)) == (count, is_looked_at)
@@ -241,13 +243,15 @@ def test_notifier_iteration_limits_pings_and_users(harness):
 
 def test_corrupt_or_nameless_call_belongs_to_no_user(harness):
     ring(harness, "101", "102")
-    table, calls = harness.world.dialog_table, harness.notifier.user_calls
+    table, calls = harness.world.dialog_table, harness.notifier.calls_by_user
     ((key, payload),) = table.scan(0, 9)[0]
     assert table.commit(key, table.read_with_commit_stamp(key)[1], payload[:-9], 0, 1)
     assert calls.find_calls_of_user(b"101@example.com", {}) == []
     assert b"101@example.com" in calls.update_call(key, payload[:-9])
     assert not [*calls.live_calls()]
-    assert not any(b"@" in party for party in calls.update_call(key, encode(DialogRecord(key))))
+    assert not any(
+        b"@" in party for party in calls.update_call(key, encode_dialog_record(DialogRecord(key)))
+    )
 
 
 def test_group_call_shows_ringing_on_blf_of_each_member(tmp_path):
@@ -284,7 +288,9 @@ def test_refresh_triggers_full_state_notify(harness):
 def test_final_notify_is_sent_once(harness, ended_by):
     watcher = harness.phones["103"]
     if ended_by == "another node":  # that node's subscriptions are kept for a while
-        harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
+        harness.notifier._get_subscription_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(
+            2, wall, 60, 0
+        )
     if ended_by == "watcher":
         assert harness.subscribe("103", "102", expires=0).status == 200
         harness.advance(1)
@@ -562,7 +568,7 @@ def test_node_with_slow_clock_starts_at_cseq_1(tmp_path):
     harness.subscribe("101", "102")
     harness.notifier.on_subscription_change(b"102@example.com", harness.world.now)
     harness.notifier.tick(harness.world.now, harness.world.worker.wall_ms - 5_000)
-    assert [datagram.message.cseq for datagram in harness.world.collect()] == [1]
+    assert [datagram.message.cseq for datagram in harness.world.collect_sent_messages()] == [1]
 
 
 def test_presence_subscription_coexists_with_blf(harness):
@@ -576,7 +582,7 @@ def test_removed_call_still_updates_both_users_and_both_phones(harness):
     ring(harness, "101", "102")
     ((key, _),) = harness.world.dialog_table.scan(0, 9)[0]
     phones = {b"101@192.0.2.1 192.0.2.1", b"102@192.0.2.2 192.0.2.2"}
-    assert harness.notifier.user_calls.update_call(key, None) - {b""} == {
+    assert harness.notifier.calls_by_user.update_call(key, None) - {b""} == {
         b"101@example.com",
         b"102@example.com",
         *phones,
@@ -606,7 +612,9 @@ def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(harness, m
     monkeypatch.setattr(subscriptions, "MAX_BLF_WATCHERS_PER_USER", 2)
     assert harness.subscribe("103", "102").status == 200
     # the record is kept
-    harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
+    harness.notifier._get_subscription_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(
+        2, wall, 60, 0
+    )
     assert harness.subscribe("103", "102", expires=0).status == 200
     harness.advance(1)
     statuses = []
@@ -622,7 +630,7 @@ def test_subscriptions_stored_by_older_release_still_work(harness):
     subscriptions = harness.world.worker.dialog_tracker.subscriptions
     for user in (b"101@example.com", b"102@example.com"):
         for watcher in subscriptions.list_subscriptions(user):
-            del watcher.extensions[WATCHER_AOR_FIELD]
+            del watcher.extension_fields[WATCHER_AOR_FIELD]
             assert subscriptions.save_subscription(user, watcher, harness.world.worker.wall_ms)
     harness.start_notifier()
     ring(harness, "101", "102")
@@ -671,14 +679,16 @@ def test_accounts_at_subscription_limit_are_listed(harness, monkeypatch):
         b"%d@example.com" % n for n in (101, 102, 103)
     ]
     subscriptions = harness.world.worker.dialog_tracker.subscriptions
-    harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
+    harness.notifier._get_subscription_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(
+        2, wall, 60, 0
+    )
     harness.subscribe("103", "102", expires=0), harness.advance(1)
     assert sorted(harness.notifier.watchers_at_subscription_limit()) == [
         b"101@example.com",
         b"102@example.com",
     ]
     for watcher in subscriptions.list_subscriptions(b"103@example.com"):
-        del watcher.extensions[WATCHER_AOR_FIELD]
+        del watcher.extension_fields[WATCHER_AOR_FIELD]
         assert subscriptions.save_subscription(
             b"103@example.com", watcher, harness.world.worker.wall_ms
         )
@@ -743,7 +753,7 @@ def test_no_state_remains_for_unwatched_user(tmp_path, is_active):
     assert not any(
         (
             notifier._watched_users,
-            notifier._aor_by_phone_id,
+            notifier._aor_by_registered_contact_id,
             notifier._subscription_count_by_watcher,
             notifier._next_check_time_by_aor,
         )

@@ -98,7 +98,7 @@ def test_retransmitted_or_late_subscribe_changes_nothing(harness):
     for sent in phone.history[-2:]:
         assert harness.send(phone, sent)[-1].status == 200
     (watcher,) = subscriptions.list_subscriptions(b"102@example.com")
-    assert (watcher.methods, watcher.expires) == (started_at, started_at + 10)
+    assert (watcher.allowed_methods_mask, watcher.expires_at) == (started_at, started_at + 10)
 
 
 def test_restarted_phone_with_new_nat_port_replaces_its_subscription(harness):
@@ -136,9 +136,7 @@ def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
 
 def test_watcher_over_subscription_limit_gets_503(harness):
     assert harness.subscribe("101", "102").status == 200
-    harness.notify_sender.set_watchers_at_subscription_limit(
-        encode_pairs([(b"", b"101@example.com")])
-    )
+    harness.notify_sender.store_subscribers_at_limit(encode_pairs([(b"", b"101@example.com")]))
     response = harness.subscribe("101", "103")
     assert (response.status, response.named(b"Retry-After")) == (503, [b"60"])
     assert harness.subscribe("101", "102").status == 200, (
@@ -148,7 +146,7 @@ def test_watcher_over_subscription_limit_gets_503(harness):
     assert harness.world.count("sipherd:subscriptions_refused") == 1
     (logged,) = [each for _, event, each in harness.world.log.events if "rejected" in event]
     assert str(logged.pop("reason")) == "the subscriber has reached the limit of 1000 subscriptions"
-    harness.notify_sender.set_watchers_at_subscription_limit(encode_pairs([]))
+    harness.notify_sender.store_subscribers_at_limit(encode_pairs([]))
     assert harness.subscribe("101", "103").status == 200, "the watcher is below the limit again"
     expected = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}
     assert logged == {"watched": b"103@example.com", **expected}
@@ -191,7 +189,7 @@ def test_subscribe_gets_503_while_lock_is_busy(harness):
 def test_notifier_iteration_does_limited_work(harness, monkeypatch):
     """The notifier must keep its heartbeat and read changes, however many NOTIFYs are due."""
     monkeypatch.setattr(notifier, "MAX_USERS_CHECKED_PER_TICK", 1)
-    monkeypatch.setattr(notifier, "MAX_CALL_PROBES_PER_TICK", 1)
+    monkeypatch.setattr(notifier, "MAX_CALL_LIVENESS_CHECKS_PER_TICK", 1)
     watcher = harness.phones["101"]
     for user in ("102", "103"):
         harness.subscribe("101", user), ring(harness, "101", user, 0), answer(harness, "101", user)

@@ -35,7 +35,9 @@ def start_call(directory: Path, *more: str, **options: float) -> Flow:
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "phone mailbox 192.0.2.9:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob", *more])
     flow.world.core.policy = policy
-    flow.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(node=1, anycast=True)
+    flow.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(
+        node_id=1, is_anycast_cluster=True
+    )
     flow.run(["invite alice bob call_id=x", "show Reason"])
     return flow
 
@@ -45,7 +47,7 @@ def replicate_remote_response(flow: Flow, status: int, at: bytes = b"192.0.2.2:5
     tracker = flow.world.worker.dialog_tracker
     own_rules, tracker.store.rules = (
         tracker.store.rules,
-        DialogTrackingSettings(node=3, anycast=True),
+        DialogTrackingSettings(node_id=3, is_anycast_cluster=True),
     )
     call, response = (
         tracker.get_dialog(b"x\0alice1"),
@@ -82,7 +84,7 @@ def test_node_that_missed_the_response_withdraws_silently(
     assert all("CANCEL" in line and line.endswith(COMPLETED_ELSEWHERE) for line in sent)
     flow.run([f"reply {name} 487" for name in cancelled.split()])
     assert all("CANCEL" in line for line in flow.wait("200"))
-    assert (flow.run(["records"]), flow.world.remaining_state()) == (record, (0, 0, 0))
+    assert (flow.run(["records"]), flow.world.transaction_and_timer_counts()) == (record, (0, 0, 0))
     assert [event for _, event, _ in flow.world.log.events] == ["over"], (
         "the waiting policy is resumed"
     )
@@ -123,12 +125,12 @@ def test_which_node_keeps_the_call(tmp_path, case, leaves):
         at = b"192.0.2.7:5060" if "another" in case else b"192.0.2.2:5060"
         replicate_remote_response(flow, 486 if "failed" in case else 180, at)
     if "dead" in case:
-        worker.features[CallTracker].take_over_invite(flow.phones["alice"].invite)
+        worker.features[CallTracker].take_over_orphaned_invite(flow.phones["alice"].invite)
     flow.run(["reply desk 180", "reply desk 486"] if "desk" in case else [])
     # the node with the latest update
     node = 2 if "nobody" in case else 3 if "failed" in case else 1
     worker.dialog_tracker.store.rules = DialogTrackingSettings(
-        node=node, anycast="shared" not in case
+        node_id=node, is_anycast_cluster="shared" not in case
     )
     assert any("bob <- INVITE" in line for line in flow.wait("0.6")) != leaves
 
@@ -141,9 +143,11 @@ def test_call_is_left_to_live_node_for_which_any_phone_rings(tmp_path, phone, is
     flow.run(["reply third 180"])
     worker, rings = flow.world.worker, flow.phones[phone]
     call = worker.dialog_tracker.get_dialog(b"x\0alice1")
-    call.on_provisional(parse(rings.reply(180, "INVITE")), b"192.0.2.100:5060", rings.at.uri_target)
+    call.on_provisional(
+        parse(rings.reply(180, "INVITE")), b"192.0.2.100:5060", rings.at.hostport_with_uri_params
+    )
     if is_dead:
-        worker.features[CallTracker].take_over_invite(flow.phones["alice"].invite)
+        worker.features[CallTracker].take_over_orphaned_invite(flow.phones["alice"].invite)
     flow.run(["reply third 486"])
     assert any("<- INVITE" in line for line in flow.wait("0.6")) == is_dead
 

@@ -11,12 +11,12 @@ from proxy.api.request import Request
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES
 from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, LEG_FLAG_NOT_REGISTERED_PHONE
+from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, LEG_FLAG_CALLEE_IS_EXTERNAL
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.uac.dialog_requests import BYE_HEADERS_VARIABLE
+from proxy.features.uac.dialog_requests import DIALOG_VARIABLE_FOR_BYE_HEADERS
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.message import parse
 from tests.support.calls.bench import records, with_policy
@@ -84,7 +84,7 @@ def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
     (record,) = records(kit.world.dialog_table)
     assert (record.timeout_at, record.sharing_tag) == (kit.world.worker.wall + 60, b"east")
     assert record.flags & OPTIONS_PING_FLAGS == OPTIONS_PING_FLAGS
-    assert not record.callees[0].flags & LEG_FLAG_NOT_REGISTERED_PHONE, (
+    assert not record.callees[0].flags & LEG_FLAG_CALLEE_IS_EXTERNAL, (
         "the call went to its original Request-URI"
     )
 
@@ -207,7 +207,7 @@ def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, o
     )
     assert (moved.contact, moved.real_address) == (
         b"sip:new@198.51.100.9",
-        flow.phones[side].at.uri_target,
+        flow.phones[side].at.hostport_with_uri_params,
     )
 
 
@@ -328,7 +328,7 @@ def test_bye_includes_operator_headers_only_if_well_formed(
     dialog = flow.world.worker.dialog_tracker.get_dialog(key)
 
     def add(record: DialogRecord) -> bool:
-        record.variables[BYE_HEADERS_VARIABLE] = lines
+        record.variables[DIALOG_VARIABLE_FOR_BYE_HEADERS] = lines
         return True
 
     assert dialog.edit_record(add)
@@ -376,7 +376,7 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
                 record, leg, to_caller, "INFO", 9, print, RequestContent()
             )
     sides = [flow.phones[name].at for name in ("bob", "alice")]
-    assert [datagram.to for datagram in flow.world.collect()] == sides * 2
+    assert [datagram.to for datagram in flow.world.collect_sent_messages()] == sides * 2
 
 
 def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
@@ -384,7 +384,7 @@ def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
     flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
         record, record.callees[0], False, "INVITE", 9, print, offer
     )
-    flow.describe(flow.world.collect())
+    flow.describe(flow.world.collect_sent_messages())
     flow.run(["reply bob 200"])
     received = [
         (message.method, message.named(b"X"), message.body)
@@ -411,7 +411,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_r
         flow.world.bridge_manager.in_dialog_sender.probe_dialog(
             records(flow.world.dialog_table)[0].key, to_caller=True
         )
-        flow.describe(flow.world.collect())
+        flow.describe(flow.world.collect_sent_messages())
     else:
         flow.run(["wait 30", "sweep"])
     if was_away:
@@ -440,7 +440,7 @@ def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> Non
         flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
             record, record.callees[0], False, *arguments, on_response=statuses.append
         )
-        flow.describe(flow.world.collect())
+        flow.describe(flow.world.collect_sent_messages())
         flow.run([f"reply bob {status}"] * 2)
     assert [response.status for response in statuses] == [200, 200, 488]
 
@@ -462,7 +462,7 @@ def test_local_bye_to_calling_gateway_is_authenticated_with_next_cseq(tmp_path):
     kit.world.bridge_manager.end_call(
         records(kit.world.dialog_table)[0].key, EndReason.MI_TERMINATION
     )
-    _, bye = kit.world.collect()
+    _, bye = kit.world.collect_sent_messages()
     (again,) = kit.answer(bye, 407, headers={"Proxy-Authenticate": 'Digest realm="r", nonce="n"'})
     assert (again.to, again.message.cseq) == (address("192.0.2.50:5060"), bye.message.cseq + 1)
 
@@ -490,7 +490,9 @@ def test_liveness_check_pings_the_callee_that_answered(tmp_path: Path) -> None:
     for steps, pinged in (([], []), (["reply desk 200", "reply bob 487"], ["desk <- OPTIONS"])):
         flow.run(steps)
         flow.world.bridge_manager.in_dialog_sender.probe_dialog(key)
-        assert [line.partition(" sip")[0] for line in flow.describe(flow.world.collect())] == pinged
+        assert [
+            line.partition(" sip")[0] for line in flow.describe(flow.world.collect_sent_messages())
+        ] == pinged
     assert flow.run(["reply desk 408 OPTIONS"]) == []
     flow.run(["wait 30", "sweep", "wait 30", "sweep"])
     assert flow.run(["calls"])[0].startswith("alice-2 DELETED (Setup Timeout")
@@ -520,7 +522,9 @@ def test_branch_without_local_response_may_ring_for_another_node(
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["registered other 192.0.2.3:5060 user=bob"])
     tracker = flow.world.worker.dialog_tracker
-    tracker.store.rules = DialogTrackingSettings(node=tracker.store.rules.node, anycast=anycast)
+    tracker.store.rules = DialogTrackingSettings(
+        node_id=tracker.store.rules.node_id, is_anycast_cluster=anycast
+    )
     flow.run(["invite alice bob call_id=x", *["reply bob 100"] * has_response])
     ringing = parse(flow.phones["bob"].reply(180, "INVITE"))
     tracker.get_dialog(b"x\0alice1").on_provisional(ringing, b"192.0.2.100:5060", b"192.0.2.2:5060")

@@ -9,7 +9,7 @@ import pytest
 from proxy.api.request import Request
 from proxy.core.reply import Reply
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import LEG_FLAG_NOT_REGISTERED_PHONE
+from proxy.dialog.layout import LEG_FLAG_CALLEE_IS_EXTERNAL
 from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
 from proxy.features.uac.dialog_requests import InDialogSender
@@ -93,7 +93,7 @@ def test_early_dialog_stores_rewritten_contact(tmp_path):
     call.deliver(call.alice.request("INVITE", "sip:bob@example.com"), call.alice)
     call.deliver(call.bob.reply(180, "INVITE"), call.bob)
     (leg,) = call.record().callees
-    assert (leg.contact, leg.flags) == (BOB_CONTACT, LEG_FLAG_NOT_REGISTERED_PHONE)
+    assert (leg.contact, leg.flags) == (BOB_CONTACT, LEG_FLAG_CALLEE_IS_EXTERNAL)
 
 
 def test_target_refresh_stores_contact_rewritten_by_policy(tmp_path):
@@ -127,7 +127,7 @@ def test_local_bye_uses_from_and_to_known_to_each_party(tmp_path):
     dialog = tracker.get_dialog(call.record().key)
     assert dialog is not None
     InDialogSender(call.world.worker, tracker).end_call(dialog, EndReason.MI_TERMINATION)
-    to_bob, to_alice = (datagram.message for datagram in call.world.collect())
+    to_bob, to_alice = (datagram.message for datagram in call.world.collect_sent_messages())
     assert to_bob.from_addr.uri == b"sip:+4930123456@example.com"
     assert to_bob.to_addr.uri == b"sip:555@gateway.example.com"
     assert (to_bob.request_uri, to_alice.request_uri) == (BOB_CONTACT, ALICE_CONTACT)

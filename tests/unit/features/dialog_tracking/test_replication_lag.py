@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.layout import NEXT_CHECK_TIME_OFFSET, STATE_OFFSET
-from proxy.dialog.record import dialog_gauge_increment
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
+from proxy.dialog.record import packed_dialog_count_increment
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -46,7 +46,7 @@ class Nodes:
         self.flow.run(["failover"])
         tracker = self.flow.world.worker.dialog_tracker
         assert tracker is not None
-        tracker.store.rules = DialogTrackingSettings(node=node, replicated=True)
+        tracker.store.rules = DialogTrackingSettings(node_id=node, replicated=True)
 
     def replicate_call(self) -> None:
         """Replicate the first node's record of the call to the current node."""
@@ -58,8 +58,8 @@ class Nodes:
                 key,
                 commit_stamp,
                 body,
-                get_u32(body, NEXT_CHECK_TIME_OFFSET),
-                dialog_gauge_increment(body[STATE_OFFSET]),
+                get_u32(body, NEXT_TIMER_CHECK_AT_S_OFFSET),
+                packed_dialog_count_increment(body[STATE_OFFSET]),
             )
 
     def advance(self, seconds: float) -> None:
@@ -70,7 +70,7 @@ class Nodes:
         world.worker.dialog_tracker.store.retry_failed_commits(world.now)
 
     def calls(self) -> list[DialogRecord]:
-        return [decode(key, payload) for key, payload in self.rows()]
+        return [decode_dialog_record(key, payload) for key, payload in self.rows()]
 
 
 @pytest.fixture
@@ -165,7 +165,7 @@ def answer_before_replication(directory: Path, *steps: str, answer: str = "") ->
 
 
 def callees(flow: Flow) -> list[tuple[bytes | int, ...]]:
-    calls = [decode(*row) for row in flow.world.dialog_table.scan(0, 100)[0]]
+    calls = [decode_dialog_record(*row) for row in flow.world.dialog_table.scan(0, 100)[0]]
     legs = [leg for call in sorted(calls, key=lambda call: call.key) for leg in call.callees]
     return [
         (

@@ -7,7 +7,7 @@ import pytest
 from proxy.core.cseq import read_cseq_offset
 from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import FLAG_ANSWER_INFERRED
+from proxy.dialog.layout import FLAG_ANSWER_INFERRED_FROM_BYE
 from proxy.dialog.observations import UnmatchedMessage, apply_or_defer_unmatched_message
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import dialog_key
@@ -282,7 +282,7 @@ def test_route_gives_the_carriers_cseq_to_a_record_that_missed_the_answer(node: 
     node.follow_up(answer, "ACK")
 
     def forget_shift(record) -> bool:
-        record.callees[0].own_cseq_to_callee = 0
+        record.callees[0].proxy_cseq_to_callee = 0
         return True
 
     assert node.dialog.edit_record(forget_shift)
@@ -360,8 +360,10 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
     node.follow_up(answer, "ACK")
     node.takeover.dialog_store.commit_record(node.key, 0, record)
     node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
-    DialogSweep(node.takeover.call_tracker.tracker).process_due_dialogs()
-    InDialogSender(node.world.worker, node.takeover.call_tracker.tracker).probe_dialog(node.key)
+    DialogSweep(node.takeover.call_tracker.dialog_tracker).process_due_dialogs()
+    InDialogSender(node.world.worker, node.takeover.call_tracker.dialog_tracker).probe_dialog(
+        node.key
+    )
     (ping,) = requests(node.advance(0), "OPTIONS")
     assert (ping.to, ping.message.cseq) == (invite.to, invite.message.cseq + 1)
     assert summary(node.follow_up(answer, "INVITE")) == [f"INVITE {NORTH}"]
@@ -385,7 +387,7 @@ def test_reinvite_shows_that_a_ringing_call_was_answered(node: Node) -> None:
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     (hold,) = requests(node.follow_up(ringing, "INVITE"))
     node.answer(hold, 200)
-    assert node.record.flags & FLAG_ANSWER_INFERRED
+    assert node.record.flags & FLAG_ANSWER_INFERRED_FROM_BYE
     assert node.advance(30) == []
 
 
@@ -411,7 +413,7 @@ def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, calle
     node.dialog.edit_record(ping_both_parties_now)
     node.advance(30)
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
-    InDialogSender(node.world.worker, calls.tracker).run_pending_dialog_actions(node.key)
+    InDialogSender(node.world.worker, calls.dialog_tracker).run_pending_dialog_actions(node.key)
     for ping in node.advance(0):
         node.answer(ping, 481 if ping.to.host.decode() == BOB else callers_status)
     assert node.dialog.is_live == is_live
@@ -471,7 +473,9 @@ def test_call_that_has_ended_through_the_peer_stops_counting_after_a_ping(node: 
     )
     node.follow_up(answer, "ACK")
     enter_split_brain(node)
-    InDialogSender(node.world.worker, node.takeover.call_tracker.tracker).probe_dialog(node.key)
+    InDialogSender(node.world.worker, node.takeover.call_tracker.dialog_tracker).probe_dialog(
+        node.key
+    )
     node.answer(node.answer(node.advance(0)[0], 481)[0], 481)
     assert (
         node.takeover.dialog_store.profiles.count_dialogs(b"gateway", b"north", 0),

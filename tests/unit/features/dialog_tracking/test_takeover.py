@@ -90,7 +90,7 @@ def test_answer_of_authenticating_carrier_reaches_caller_and_cdr(node: Node, mod
     if mode == "stateless":  # an anycast peer has the fork
         take_call_setup_ownership(node.dialog, 2, 999)
     node.takeover.dialog_store.rules = DialogTrackingSettings(
-        replicated=True, anycast=mode == "stateless"
+        replicated=True, is_anycast_cluster=mode == "stateless"
     )
     answer = responses(node.answer(invite, 200) + node.advance(0))[-1]
     assert (answer.message.status, answer.message.cseq) == (200, first.message.cseq)
@@ -254,7 +254,7 @@ def test_active_node_takes_back_a_call_that_the_standby_claimed(node: Node) -> N
 def test_call_answered_through_the_peer_does_not_go_to_voicemail(node: Node, status: int) -> None:
     invite = node.ring("bob")
     dialog = node.dialog
-    dialog.callee_leg_offset = node.takeover.call_tracker.tracker.match_dialog(
+    dialog.callee_leg_offset = node.takeover.call_tracker.dialog_tracker.match_dialog(
         responses(node.answer(invite, 183))[0].message
     ).callee_leg_offset
     dialog.on_ack(True)

@@ -23,8 +23,8 @@ from tests.support.calls.bench import world
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
     GatewaySetDefinition,
-    build_dynamic_router,
     build_gateways,
+    build_router_from_dr_rules,
     gateway_snapshot_path,
     sync_gateway_disabled_flags,
     unique_gateway_entries,
@@ -52,7 +52,7 @@ class Node:
     def __init__(self, directory: Path) -> None:
         self.world = world(directory)
         self.worker = self.world.worker
-        self.worker.resolve = self.resolve
+        self.worker.next_hop_resolver = self.resolve
         self.dns_result = NextHopResult((NORTH,))
         self.table = GatewayTable.create(None, 8)
         self.reload()
@@ -72,7 +72,7 @@ class Node:
         self.world.sync_clock()
         self.addresses.refresh_addresses()
         gateways = [
-            self.worker.features[Gateways].sources.find_gateway(source, b"")
+            self.worker.features[Gateways].index_by_source_address.find_gateway(source, b"")
             for source in (NORTH, MOVED)
         ]
         return [gateway.name if gateway else "" for gateway in gateways]
@@ -92,7 +92,7 @@ def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
         None, {(0, b"1"): rule["on"], (0, b"2"): rule["off"]}, 0, b""
     )
     members = node.worker.features[Gateways].sets["carriers"].members
-    router = build_dynamic_router(
+    router = build_router_from_dr_rules(
         route_table, {"carriers": carriers, "users": {}}, members, node.table
     )
     assert [bool(router.select_gateways(number, 0, random.random)) for number in "12"] == [
@@ -109,7 +109,7 @@ def test_operator_command_overrides_carrier_state_in_table(tmp_path):
     members = node.worker.features[Gateways].sets["carriers"].members
     for in_table in (True, False):
         read = {"carriers": {"c": [in_table, False, "", [["south", 1]]]}, "users": {}}
-        router = build_dynamic_router(route_table, read, members, node.table)
+        router = build_router_from_dr_rules(route_table, read, members, node.table)
         node.table.write_u32(node.table.find_row(b"#c"), IS_DISABLED_FIELD, in_table)
         assert bool(router.select_gateways("1", 0, random.random)) != in_table
 
@@ -126,7 +126,9 @@ def test_address_removed_from_dns_is_no_longer_trusted(tmp_path):
     assert node.matched_gateways() == ["", "north"]
     node.dns_result = NextHopResult((), NO_SUCH_HOST)
     assert node.matched_gateways() == ["", ""]
-    south = node.worker.features[Gateways].sources.find_gateway(address("192.0.2.60:9"), b"")
+    south = node.worker.features[Gateways].index_by_source_address.find_gateway(
+        address("192.0.2.60:9"), b""
+    )
     assert south is not None
     assert south.name == "south"
 
@@ -135,7 +137,7 @@ def test_name_is_resolved_periodically_and_may_have_several_addresses(tmp_path):
     node, queries = Node(tmp_path), []
     node.dns_result = NextHopResult((NORTH, MOVED))
     assert node.matched_gateways() == ["north", "north"]
-    node.worker.resolve = lambda *arguments: queries.append(arguments[:3])
+    node.worker.next_hop_resolver = lambda *arguments: queries.append(arguments[:3])
     for _ in range(60):
         node.world.now += 1
         node.world.sync_clock()
@@ -147,7 +149,7 @@ def test_names_are_resolved_in_batches_of_100(tmp_path):
     node, queries = Node(tmp_path), []
     members = [Gateway(GatewayEntry(f"{n}", f"sip:g{n}.example.net"), 0) for n in range(130)]
     node.worker.features[Gateways].sets = {"many": GatewaySet(members, 0)}
-    node.worker.resolve = lambda host, *_: queries.append(host)
+    node.worker.next_hop_resolver = lambda host, *_: queries.append(host)
     for so_far in (100, 130, 130):
         node.addresses.refresh_addresses()
         assert len(queries) == len({*queries}) == so_far
@@ -210,17 +212,17 @@ def test_reload_with_unchanged_gateways_does_not_rebuild_them():
 
 
 def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
-    table = SimpleNamespace(gateway_file_version=0)
+    table = SimpleNamespace(db_gateway_list_version=0)
     source = GatewayDefinitionSource(tmp_path, table)
     assert source.reload_if_changed(SETS)
-    table.gateway_file_version = 1
+    table.db_gateway_list_version = 1
     assert not source.reload_if_changed(SETS)
     assert (source.reload_if_changed({}), source.gateway_sets) == (True, {}), (
         "a reload does not wait for the snapshot"
     )
     RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 1)), {}, 0, b"{}")
     assert [source.reload_if_changed(SETS) for _ in range(2)] == [True, False]
-    table.gateway_file_version = 2
+    table.db_gateway_list_version = 2
     assert not source.reload_if_changed(SETS)
     RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 2)), {}, 0, b'{"users": {}}')
     assert (source.reload_if_changed(SETS), source.data_from_database) == (True, {"users": {}}), (
@@ -245,7 +247,7 @@ def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
         False,
         True,
     )
-    assert build_gateways(source, table, float).random_float is float
+    assert build_gateways(source, table, float).random_float_function is float
 
 
 def test_explicit_registrar_overrides_account_domain():
@@ -277,7 +279,7 @@ def test_entry_disabled_in_config_is_disabled_in_reused_table_row(name):
         build_gateways(source, table)
     else:
         source.data_from_database = {"carriers": {"south": [False, False, "", []]}, "users": {}}
-        build_dynamic_router(
+        build_router_from_dr_rules(
             RouteTable.create_table_file(None, {}, 0, b""), source.data_from_database, [], table
         )
     sync_gateway_disabled_flags(source, table, None)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.profiles import QUOTA_ENCODING_BASE, DialogProfiles, gateway_quota_key
+from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, DialogProfiles, gateway_quota_key
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import CHANNEL_QUOTA_WAIT_S, Gateways
 from tests.support.calls.bench import with_policy
@@ -78,7 +78,10 @@ def test_prack_rack_uses_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
 
 
 def test_first_and_tenth_credential_rejection_are_logged(kit: PolicyKit) -> None:
-    kit.world.worker.features[Gateways].random_float, nonces = random.Random(1).random, set()
+    kit.world.worker.features[Gateways].random_float_function, nonces = (
+        random.Random(1).random,
+        set(),
+    )
     for _ in range(11):
         again = kit.answer(call(kit), 407, headers=challenge())[-1]
         nonces.add(digest_params(again)[b"cnonce"])
@@ -161,7 +164,7 @@ def test_each_gateway_address_has_own_ringing_timeout_and_response(
     for _ in range(150):
         for request in requests(kit.advance(0.1)):
             if (host := request.to.host.decode()[-2:]) not in host_by_second.values():
-                host_by_second[round(request.at - kit.world.started)] = host
+                host_by_second[round(request.at - kit.world.start_time)] = host
                 if status and host == "49":
                     kit.answer(request, status)
     assert host_by_second == expected
@@ -228,7 +231,7 @@ def test_call_waits_for_quota_unused_by_other_node(
     shares = worker.dialog_tracker.store.profiles.table
 
     def give(channels: int) -> None:
-        others = QUOTA_ENCODING_BASE - channels
+        others = COUNT_WHEN_QUOTA_IS_FULL - channels
         shares.store_peer_count(
             gateway_quota_key(b"north"),
             OTHER_NODES_PLACEHOLDER_NODE_ID,
@@ -251,7 +254,8 @@ def test_call_waits_for_quota_unused_by_other_node(
         if datagram.message.status != 100
     ]
     assert [
-        (datagram.line.split()[0], round(datagram.at - kit.world.started, 1)) for datagram in output
+        (datagram.line.split()[0], round(datagram.at - kit.world.start_time, 1))
+        for datagram in output
     ] == sent
 
 
@@ -276,7 +280,7 @@ def test_down_reason_distinguishes_unreachable_from_timeout(
 ) -> None:
     members = {"north": {"uri": f"sip:{host}"}, "south": {"uri": "sip:192.0.2.51"}}
     kit = trunk(tmp_path, members, {"gw.example.net": [NORTH_ADDRESS]})
-    kit.world.unreachable.add(fake_worker.address(NORTH_ADDRESS))
+    kit.world.unreachable_addresses.add(fake_worker.address(NORTH_ADDRESS))
     for _ in range(3):
         assert call(kit).to.host == b"192.0.2.51"
     assert kit.log[-1] == f"gateway is down {{'gateway': 'north', 'reason': {reason!r}}}"
@@ -321,12 +325,12 @@ def test_removed_gateway_is_no_longer_matched_by_source(tmp_path: Path) -> None:
     worker = kits[0].world.worker
     addresses = GatewayAddresses(worker)
     addresses.refresh_addresses()
-    assert worker.features[Gateways].sources.find_gateway(north, b"") is not None
+    assert worker.features[Gateways].index_by_source_address.find_gateway(north, b"") is not None
     worker.features[Gateways] = kits[1].world.worker.features.get(Gateways)
     for _ in range(2):
         addresses.refresh_addresses()
         kits[0].advance(31)
-    assert worker.features[Gateways].sources.find_gateway(north, b"") is None
+    assert worker.features[Gateways].index_by_source_address.find_gateway(north, b"") is None
 
 
 def test_two_gateways_at_one_address_are_distinguished_by_listener(tmp_path: Path) -> None:
@@ -381,7 +385,7 @@ def test_routes_are_selected_by_group_of_caller(tmp_path: Path) -> None:
     body = "assert request.routes('030', group=0)\n"
     body += "request.reply(299 if request.routes('030') else 298)"
     kit = with_policy(tmp_path, body, gateways=TRUNK, routes={"030": ["north"]})
-    kit.world.worker.features[Gateways].router.group_id_by_user = {
+    kit.world.worker.features[Gateways].dynamic_router.group_id_by_user = {
         "bob@example.com": 7,
         "eve@example.net": 7,
     }

@@ -46,11 +46,11 @@ class PingedGateway:
         """Send the next OPTIONS ping and return the messages sent."""
         self.number += 1
         self.prober.start_probe(b"probe%d@here\0%b" % (self.number, self.name.encode()))
-        return self.kit.world.collect()
+        return self.kit.world.collect_sent_messages()
 
     def state(self, field: int) -> int:
         """Return field `field` of the gateway's row in the shared table."""
-        table = self.kit.world.worker.features[Gateways].table
+        table = self.kit.world.worker.features[Gateways].state_table
         return table.read_u32(table.find_row(self.name.encode()), field)
 
 
@@ -89,7 +89,7 @@ def test_any_response_but_503_counts_as_up(tmp_path, status, misses):
     probed.kit.answer(datagram, status)
     assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == misses
     table, now_ms = (
-        probed.kit.world.worker.features[Gateways].table,
+        probed.kit.world.worker.features[Gateways].state_table,
         int(probed.kit.world.now * 1_000),
     )
     assert table.read_u64(table.find_row(b"north"), LAST_RESPONSE_AT_FIELD) == (
@@ -122,7 +122,7 @@ def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
 
 def test_gateway_that_ignores_options_but_takes_calls_stays_up(tmp_path):
     probed = PingedGateway(tmp_path)
-    table = probed.kit.world.worker.features[Gateways].table
+    table = probed.kit.world.worker.features[Gateways].state_table
     health.record_gateway_success(table, table.find_row(b"north"), 1, 1)  # a response to a call
     for takes_calls, is_down in ((False, 0), (True, 1)):
         if takes_calls:
@@ -145,7 +145,7 @@ def test_down_reason_distinguishes_dns_failure_from_503(tmp_path, name, reason):
 
 def test_dns_timeout_is_not_reported_as_no_address(tmp_path):
     probed = PingedGateway(tmp_path, "gone")
-    probed.kit.world.delays_dns = True
+    probed.kit.world.is_dns_delayed = True
     for _ in range(3):
         probed.ping(), probed.kit.advance(2.1)
     assert probed.kit.log == ["gateway is down {'gateway': 'gone', 'reason': b'no answer'}"]
@@ -203,6 +203,6 @@ def test_removed_gateway_is_not_pinged_and_its_response_is_ignored(tmp_path):
     probed = PingedGateway(tmp_path)
     (datagram,), worker = probed.ping(), probed.kit.world.worker
     worker.features[Gateways] = Gateways(
-        {}, worker.features[Gateways].table, worker.features[Gateways].random_float
+        {}, worker.features[Gateways].state_table, worker.features[Gateways].random_float_function
     )
     assert (probed.kit.answer(datagram, 200), probed.kit.log) == ([], [])

@@ -271,7 +271,7 @@ def test_contact_with_our_name_includes_gateway_transport(tmp_path: Path) -> Non
     policy = "request.record_route(); await request.relay_to('carriers')"
     kit = with_policy(tmp_path, policy, gateways={"carriers": {"members": members}})
     (listener,) = kit.world.listeners
-    kit.world.worker.identity = ServerIdentity(
+    kit.world.worker.server_identity = ServerIdentity(
         [listener], (b"example.com",), (address_with_transport(listener, TCP),)
     )
     invite = kit.request("INVITE", "sip:+49@example.com")[-1]

@@ -126,7 +126,8 @@ def test_other_calls_on_next_gateway_do_not_occupy_its_resource(tmp_path: Path) 
     kit = kit_of(tmp_path, ", resource='conf'")
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     members[:] = [
-        Gateway(member.entry._replace(resource="conf=1"), member.row) for member in members
+        Gateway(member.definition._replace(resource="conf=1"), member.state_table_row)
+        for member in members
     ]
     kit.gateway("south", calls=1)
     kit.answer(call(kit), 100)

@@ -28,8 +28,8 @@ NORTH = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50", "username":
 REGISTRATION = GatewayRegistration(
     call_id="reg-1@node1",
     cseq=8,
-    attempt=1,
-    entry=GatewayEntry(
+    attempt_number=1,
+    gateway=GatewayEntry(
         "north",
         "sip:192.0.2.50",
         registrar="sip:provider.example",
@@ -53,17 +53,17 @@ class Carrier:
         script = directory / "routing.py"
         script.write_text("async def on_request(request):\n    request.reply(200)\n")
         self.kit = PolicyKit(script, gateways=NORTH, listeners=LISTENERS)
-        self.table = self.kit.world.worker.features[Gateways].table
+        self.table = self.kit.world.worker.features[Gateways].state_table
         self.row = self.table.find_row(b"north")
 
     def register(self, cseq: int = REGISTRATION.cseq, attempt: int = 1, **more: object) -> Sent:
         expected = REGISTRATION._replace(
-            cseq=cseq, attempt=attempt, entry=REGISTRATION.entry._replace(**more)
+            cseq=cseq, attempt_number=attempt, gateway=REGISTRATION.gateway._replace(**more)
         )
         assert GatewayRegistration.decode(expected.encoded_message) == expected
         self.table.write_u32(self.row, REGISTER_CSEQ_FIELD, expected.cseq)
         TrunkRegistration(self.kit.world.worker, expected).send_register()
-        (sent,) = self.kit.world.collect()
+        (sent,) = self.kit.world.collect_sent_messages()
         return sent
 
     def respond(self, sent: Sent, status: int, **headers: str) -> list[Sent]:
@@ -98,7 +98,7 @@ def test_timekeeper_registration_message_format_is_unchanged() -> None:
 @pytest.mark.parametrize("part", ["registrar", "aor", "contact", "password"])
 def test_which_setting_changes_create_a_different_binding(part: str) -> None:
     other = REGISTRATION._replace(
-        entry=REGISTRATION.entry._replace(**{part: "sip:x@other.example"})
+        gateway=REGISTRATION.gateway._replace(**{part: "sip:x@other.example"})
     )
     assert (other.registrar_aor_and_contact == REGISTRATION.registrar_aor_and_contact) == (
         part == "password"
@@ -107,7 +107,9 @@ def test_which_setting_changes_create_a_different_binding(part: str) -> None:
 
 def test_gateway_may_be_removed_while_register_is_pending(carrier: Carrier) -> None:
     sent, worker = carrier.register(), carrier.kit.world.worker
-    worker.features[Gateways] = Gateways({}, carrier.table, worker.features[Gateways].random_float)
+    worker.features[Gateways] = Gateways(
+        {}, carrier.table, worker.features[Gateways].random_float_function
+    )
     assert (carrier.respond(sent, 200), carrier.kit.log) == ([], [])
 
 
@@ -230,9 +232,9 @@ def test_200_with_zero_expires_is_an_error(carrier: Carrier) -> None:
 )
 def test_timeout_is_distinguished_from_dns_failure(carrier: Carrier, uri: str, state: str) -> None:
     carrier.table.write_u32(carrier.row, REGISTER_CSEQ_FIELD, REGISTRATION.cseq)
-    expected = REGISTRATION._replace(entry=REGISTRATION.entry._replace(uri=uri))
+    expected = REGISTRATION._replace(gateway=REGISTRATION.gateway._replace(uri=uri))
     TrunkRegistration(carrier.kit.world.worker, expected).send_register()
-    for sent in carrier.kit.world.collect():
+    for sent in carrier.kit.world.collect_sent_messages():
         carrier.respond(sent, 100)
     carrier.kit.advance(40)
     assert carrier.state == state

@@ -15,7 +15,7 @@ from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE_FIELD,
     CALLS_ANSWERED_COUNTER,
     CALLS_ATTEMPTED_COUNTER,
-    CALLS_RUNG_COUNTER,
+    CALLS_RINGING_OR_ANSWERED_COUNTER,
     LAST_RESPONSE_AT_FIELD,
     OVER_CALL_LIMIT_COUNTER,
     OVER_CPS_LIMIT_COUNTER,
@@ -151,7 +151,7 @@ def test_no_gateway_is_tried_after_final_response(make_kit: KitFactory) -> None:
 
 @pytest.mark.parametrize(("capacity", "host"), [(0, b"192.0.2.51"), (3, b"192.0.2.50")])
 def test_operator_can_override_gateway_capacity(kit: PolicyKit, capacity, host) -> None:
-    table = kit.world.worker.features[Gateways].table
+    table = kit.world.worker.features[Gateways].state_table
     table.write_u32(table.find_row(b"north"), CALL_LIMIT_OVERRIDE_FIELD, capacity + 1)
     assert [call(kit).to.host for _ in range(3)] == [host] * 3
     assert call(kit).to.host == b"192.0.2.51"
@@ -184,7 +184,10 @@ def test_resource_is_selected_and_counted_separately(make_kit: KitFactory) -> No
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     resources = {"south": "conf=1;pstn=1", "spare": "conf=1"}
     members[:] = [
-        Gateway(member.entry._replace(resource=resources.get(member.name, "calls")), member.row)
+        Gateway(
+            member.definition._replace(resource=resources.get(member.name, "calls")),
+            member.state_table_row,
+        )
         for member in members
     ]
 
@@ -215,7 +218,7 @@ def test_resource_is_selected_and_counted_separately(make_kit: KitFactory) -> No
     assert [
         gateway_counter(kit, name, OVER_CALL_LIMIT_COUNTER) for name in ("north", "south", "spare")
     ] == [0, 2, 1]
-    table = kit.world.worker.features[Gateways].table
+    table = kit.world.worker.features[Gateways].state_table
     row = table.find_or_allocate_row(gateway_dialog_profile_value("spare", "conf").encode(), 1)
     table.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 2 + 1)  # operator override
     assert [called_hosts("conf") for _ in range(2)] == [["192.0.2.52"], []]
@@ -232,7 +235,9 @@ def test_gateway_that_did_not_get_the_call_releases_its_channels(
     kit = make_kit('await request.relay_to("carriers", resource="conf")')
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     more = {"resource": "conf=1", "per_second": 1}
-    members[:] = [Gateway(member.entry._replace(**more), member.row) for member in members]
+    members[:] = [
+        Gateway(member.definition._replace(**more), member.state_table_row) for member in members
+    ]
     first = call(kit)
     if outcome == "is late":
         kit.advance(4.1)
@@ -252,7 +257,9 @@ def test_least_loaded_order_is_computed_per_resource(make_kit: KitFactory) -> No
     body = 'await request.relay_to("all", resource=request.uri.user.decode().strip("-"))'
     kit = make_kit(body, {"all": {"order": "free", "members": members}})
     gateways = kit.world.worker.features[Gateways].sets["all"].members
-    gateways[:] = [Gateway(g.entry._replace(resource="a=9;b=9"), g.row) for g in gateways]
+    gateways[:] = [
+        Gateway(g.definition._replace(resource="a=9;b=9"), g.state_table_row) for g in gateways
+    ]
 
     def chosen_gateway(resource: str, only: str = "12") -> str:
         for name in "12":
@@ -273,14 +280,15 @@ def test_resource_subset_inherits_order_of_its_gateway_set(kit: PolicyKit) -> No
         kit.world.worker.features.get(Gateways),
         GatewayEntry("a", "sip:a", resource="conf=7"),
     )
-    subset = gateways.filter_by_resource(
-        GatewaySet([Gateway(entry, 3, True)], ORDER_AS_LISTED, first_try_ignores_priority=True),
+    subset = gateways.filter_by_load_balancer_resource(
+        GatewaySet([Gateway(entry, 3, True)], ORDER_AS_LISTED, balances_across_priorities=True),
         "conf",
     )
-    assert (subset.order, subset.first_try_ignores_priority) == (ORDER_AS_LISTED, True)
-    assert [(member.calls, member.row, member.keeps_request_uri) for member in subset.members] == [
-        (7, 3, True)
-    ]
+    assert (subset.selection_strategy, subset.balances_across_priorities) == (ORDER_AS_LISTED, True)
+    assert [
+        (member.max_concurrent_calls, member.state_table_row, member.keeps_request_uri)
+        for member in subset.members
+    ] == [(7, 3, True)]
 
 
 def test_table_set_uses_response_timeout_of_its_section(make_kit: KitFactory) -> None:
@@ -335,8 +343,12 @@ def test_policy_can_fall_back_to_another_set_when_first_is_full(make_kit: KitFac
 def gateway_counter(kit: PolicyKit, name: str, number: int) -> int:
     """Return a counter of the named gateway from the shared gateway table."""
     gateways = kit.world.worker.features.get(Gateways)
-    (row,) = [member.row for member in gateways.sets["carriers"].members if member.name == name]
-    return gateways.table.read_counter(row, number)
+    (row,) = [
+        member.state_table_row
+        for member in gateways.sets["carriers"].members
+        if member.name == name
+    ]
+    return gateways.state_table.read_counter(row, number)
 
 
 def test_gateway_over_cps_limit_is_skipped_and_holds_no_channel(make_kit: KitFactory) -> None:
@@ -408,7 +420,7 @@ def test_gateway_call_statistics(kit: PolicyKit) -> None:
     counted = (
         CALLS_ATTEMPTED_COUNTER,
         CALLS_ANSWERED_COUNTER,
-        CALLS_RUNG_COUNTER,
+        CALLS_RINGING_OR_ANSWERED_COUNTER,
         POST_DIAL_DELAY_MS_COUNTER,
         RESPONSE_TIMEOUTS_COUNTER,
         OVER_CALL_LIMIT_COUNTER,
@@ -423,7 +435,7 @@ def test_gateway_call_statistics(kit: PolicyKit) -> None:
         0,
         0,
     ]
-    worker, table = kit.world.worker, kit.world.worker.features[Gateways].table
+    worker, table = kit.world.worker, kit.world.worker.features[Gateways].state_table
     row = table.find_row(b"north")
     assert (table.failures_by_code(row), table.read_u64(row, LAST_RESPONSE_AT_FIELD)) == (
         {486: 1},
@@ -439,9 +451,13 @@ def test_three_call_timeouts_mark_gateway_down(kit: PolicyKit) -> None:
     assert "gateway is down {'gateway': 'north', 'reason': b'no answer'}" in kit.log
     assert [
         gateway_counter(kit, "north", number)
-        for number in (CALLS_ATTEMPTED_COUNTER, RESPONSE_TIMEOUTS_COUNTER, CALLS_RUNG_COUNTER)
+        for number in (
+            CALLS_ATTEMPTED_COUNTER,
+            RESPONSE_TIMEOUTS_COUNTER,
+            CALLS_RINGING_OR_ANSWERED_COUNTER,
+        )
     ] == [3, 3, 0]
-    table = kit.world.worker.features[Gateways].table
+    table = kit.world.worker.features[Gateways].state_table
     assert table.failures_by_code(table.find_row(b"north")) == {}, (
         "a timeout is not counted as a response code"
     )

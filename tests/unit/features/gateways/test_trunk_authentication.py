@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.bridge import CallEndpoint, store_transfer_state
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import BYE_PENDING_FLAGS
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.gateways.failover import Gateways
-from proxy.features.uac.dialog_requests import BYE_HEADERS_VARIABLE, InDialogSender
+from proxy.features.uac.dialog_requests import DIALOG_VARIABLE_FOR_BYE_HEADERS, InDialogSender
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.sources import GatewaySourceIndex
 from proxy.sip.patching import build_response
@@ -76,7 +76,7 @@ def test_challenged_invite_is_resent_with_credentials_and_next_cseq(kit: PolicyK
 
 def test_auth_int_digest_covers_body(kit: PolicyKit) -> None:
     # the same client nonce each time
-    kit.world.worker.features[Gateways].random_float = lambda: 0.5
+    kit.world.worker.features[Gateways].random_float_function = lambda: 0.5
     covers = challenge() | {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
     digests = set()
     for number, body in enumerate(("v=0", "v=0", "v=1")):
@@ -222,7 +222,9 @@ def test_rejected_bye_credentials_yield_500_and_end_call(kit: PolicyKit) -> None
     assert calls_on(kit, "north") == 0
     assert any(line.startswith("gateway refuses our login") for line in kit.log)
     gateways = kit.world.worker.features.get(Gateways)
-    assert gateways.table.failures_by_code(gateways.gateway("north").row) == {407: 1}
+    assert gateways.state_table.failures_by_code(gateways.gateway("north").state_table_row) == {
+        407: 1
+    }
 
 
 def test_bye_of_callee_is_authenticated_to_calling_gateway(kit: PolicyKit) -> None:
@@ -286,7 +288,7 @@ def test_per_target_headers_are_kept_in_authenticated_retry(tmp_path: Path) -> N
 
 
 def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) -> None:
-    sources = kit.world.worker.features[Gateways].sources = GatewaySourceIndex()
+    sources = kit.world.worker.features[Gateways].index_by_source_address = GatewaySourceIndex()
     for name, socket in (("them", ""), ("we", "192.0.2.100:5060")):
         entry = GatewayEntry(name, "sip:192.0.2.50", username=name, socket=socket)
         sources.set_addresses(Gateway(entry, 0), (address("192.0.2.50:5060"),))
@@ -300,7 +302,7 @@ def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) ->
 def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit) -> None:
     answer = answered_call(kit)
     other = Gateway(GatewayEntry("other", "sip:192.0.2.50", username="them"), 0)
-    sources = kit.world.worker.features[Gateways].sources = GatewaySourceIndex()
+    sources = kit.world.worker.features[Gateways].index_by_source_address = GatewaySourceIndex()
     sources.set_addresses(other, (address("192.0.2.50:5060"),))
     (bye,) = kit.follow_up(answer, "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
@@ -358,20 +360,20 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     dialog = tracker.get_dialog(key)
     assert dialog is not None
     dialog.edit_record(
-        lambda record: not record.variables.update({BYE_HEADERS_VARIABLE: b"X: 1\r\n"})
+        lambda record: not record.variables.update({DIALOG_VARIABLE_FOR_BYE_HEADERS: b"X: 1\r\n"})
     )
     # the dialog identifies the gateway
-    sources = worker.features[Gateways].sources = GatewaySourceIndex()
+    sources = worker.features[Gateways].index_by_source_address = GatewaySourceIndex()
     sources.set_addresses(
         Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),)
     )
     own = InDialogSender(worker, tracker)
     own.probe_dialog(key)
-    assert not kit.answer(kit.world.collect()[0], 407, headers=challenge()), (
+    assert not kit.answer(kit.world.collect_sent_messages()[0], 407, headers=challenge()), (
         "a challenge to a ping shows that the peer is alive"
     )
     own.end_call(dialog, EndReason.MI_TERMINATION)
-    to_north, to_caller = kit.world.collect()
+    to_north, to_caller = kit.world.collect_sent_messages()
     assert not kit.answer(to_caller, 407, headers=challenge()), (
         "a challenge from a phone gets no credentials"
     )
@@ -379,9 +381,9 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     (again,) = kit.answer(to_north, 407, headers=challenge())
     assert (again.message.cseq, again.header("X")) == (to_north.message.cseq + 1, "1")
     assert digest_params(again)[b"username"] == b"Us"
-    assert decode(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYE_PENDING_FLAGS, (
-        "the BYE is pending until its final response"
-    )
+    assert (
+        decode_dialog_record(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYE_PENDING_FLAGS
+    ), "the BYE is pending until its final response"
     assert not kit.answer(again, 407, headers=challenge("n2"))
     assert kit.log == ["gateway refuses our login {'gateway': 'north', 'status': 407}"]
 
@@ -389,16 +391,16 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
 def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKit) -> None:
     answered_call(kit)
     # the same client nonce each time
-    kit.world.worker.features[Gateways].random_float = lambda: 0.5
+    kit.world.worker.features[Gateways].random_float_function = lambda: 0.5
     covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
     own, digests, statuses, received = kit.world.bridge_manager.in_dialog_sender, set(), [], []
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
-        record = decode(*kit.world.dialog_table.scan(0, 1000)[0][0])
+        record = decode_dialog_record(*kit.world.dialog_table.scan(0, 1000)[0][0])
         arguments = "INVITE", number, statuses.append, RequestContent(body=body)
         own.send_in_dialog_request(
             record, record.callees[0], False, *arguments, on_response=received.append
         )
-        (again,) = requests(kit.answer(kit.world.collect()[0], 407, headers=covers))
+        (again,) = requests(kit.answer(kit.world.collect_sent_messages()[0], 407, headers=covers))
         digests.add(digest_params(again)[b"response"])
         assert requests(kit.answer(again, 200), "ACK")
     assert (len(digests), statuses, [message.status for message in received]) == (
@@ -413,7 +415,7 @@ def test_local_bye_is_not_resent_if_gateway_has_no_credentials(kit: PolicyKit) -
     answered_call(kit)
     bridge_manager, ((key, _),) = kit.world.bridge_manager, kit.world.dialog_table.scan(0, 1000)[0]
     bridge_manager.end_call(key, EndReason.MI_TERMINATION)
-    assert not kit.answer(kit.world.collect()[0], 407, headers=challenge())
+    assert not kit.answer(kit.world.collect_sent_messages()[0], 407, headers=challenge())
 
 
 @pytest.mark.parametrize("logins", [0, 1])
@@ -450,11 +452,11 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     )
     transfer = bridge_manager.get_or_create_transfer(key)
     transfer.request_transferee_offer(lambda sdp, offer: None)
-    (first,) = requests(kit.world.collect())
+    (first,) = requests(kit.world.collect_sent_messages())
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     lines = b"Content-Type: application/sdp\r\n"
     offer = build_response(second.message, 200, b"OK", b"", lines, b"v=0\r\n")
     assert kit.world.deliver(offer, second.to) == []
     assert transfer.answer_pending_offer(b"v=0", lambda: None)
-    (ack,) = requests(kit.world.collect(), "ACK")
+    (ack,) = requests(kit.world.collect_sent_messages(), "ACK")
     assert ack.message.cseq == second.message.cseq == first.message.cseq + 1

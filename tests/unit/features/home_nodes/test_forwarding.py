@@ -17,7 +17,7 @@ from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.lookup import Target, lookup
-from proxy.registrar.push import PushablePhone, PushRules
+from proxy.registrar.push import PushRecipient, PushRules
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import Message, parse
@@ -56,7 +56,7 @@ def phones(directory: Path, *registered: tuple[int, int]) -> list[Target]:
     bindings = []
     for number, (origin, q) in enumerate(registered):
         binding = Binding(b"sip:bob@10.0.0.%d" % number)
-        binding.origin, binding.q = origin, q
+        binding.origin_node, binding.q = origin, q
         bindings.append(binding)
     return looked_up(directory, bindings)
 
@@ -66,11 +66,11 @@ def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
     targets = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
     router = home_router(BERLIN, {2: MUNICH, 3: MUNICH})
     remote, local = router.select_contacts(received, CALLED, targets)
-    assert (remote.uri, remote.q, remote.response_timeout) == (CALLED, 900, 2.0)
+    assert (remote.uri, remote.q, remote.response_timeout_s) == (CALLED, 900, 2.0)
     assert remote.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
     assert local.uri == b"sip:bob@10.0.0.0"
-    local.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
-    assert router.target_via_other_node_after_push(invite(), CALLED, local) is None, (
+    local.push_notification_data = PushRecipient._make([b""] * len(PushRecipient._fields))
+    assert router.home_node_target_for_pushed_phone(invite(), CALLED, local) is None, (
         "a phone that re-registers here after a push is called from here"
     )
     received.is_from_peer_node = True
@@ -82,14 +82,14 @@ def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
 def test_remote_contact_keeps_its_lowered_priority(tmp_path):
     received: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
     binding = Binding(b"sip:bob@10.0.0.1")
-    binding.origin, binding.is_unresponsive = 2, True  # it does not respond to pings
+    binding.origin_node, binding.is_unresponsive = 2, True  # it does not respond to pings
     router, (phone,) = home_router(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
     assert router.select_contacts(received, CALLED, [phone])[0].q < 0
-    assert router.target_via_other_node_after_push(invite(), CALLED, phone) is None, (
+    assert router.home_node_target_for_pushed_phone(invite(), CALLED, phone) is None, (
         "it is not a push notification client"
     )
-    phone.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
-    assert router.target_via_other_node_after_push(invite(), CALLED, phone).q == phone.q
+    phone.push_notification_data = PushRecipient._make([b""] * len(PushRecipient._fields))
+    assert router.home_node_target_for_pushed_phone(invite(), CALLED, phone).q == phone.q
 
 
 def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
@@ -128,11 +128,11 @@ def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
     results = []
     for origin in (2, 9):
         binding = Binding(b"sip:bob@10.0.0.7")
-        binding.origin, binding.received = origin, b"203.0.113.7:1;transport=tcp;flow=5"
+        binding.origin_node, binding.received = origin, b"203.0.113.7:1;transport=tcp;flow=5"
         (tmp_path / str(origin)).mkdir()
         results += looked_up(tmp_path / str(origin), [binding])
     worker = World(tmp_path).worker
-    worker.features[HomeNodeRouter], worker.flow_tables = (
+    worker.features[HomeNodeRouter], worker.open_connection_tables = (
         home_router(BERLIN, {2: MUNICH}),
         FlowTables([FlowTable.create(0, 7)]),
     )
@@ -144,11 +144,11 @@ def test_disconnected_push_phone_is_reachable_for_methods_that_wake_it(tmp_path,
     binding = Binding(b"sip:bob@10.0.0.7")
     binding.received = b"203.0.113.7:1;transport=tcp;flow=5"
     (phone,) = looked_up(tmp_path, [binding])
-    phone.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
+    phone.push_notification_data = PushRecipient._make([b""] * len(PushRecipient._fields))
     (directory := tmp_path / "node").mkdir()
     worker = World(directory, push=PushRules((b"apns",), 604_800)).worker
     request_store = RequestStore(worker, LocationTable.create(str(directory / "kept"), 9), 0)
-    worker.features[PushNotifier], worker.flow_tables = (
+    worker.features[PushNotifier], worker.open_connection_tables = (
         PushNotifier(worker, request_store),
         FlowTables([FlowTable.create(0, 7)]),
     )
@@ -178,14 +178,14 @@ def two_homes(parent: Path, policy=None, **more: Any) -> tuple[World, World, Scr
         push = PushRules((b"apns",), 604_800)
         node = World(directory, script, listeners=(own.decode(),), node=number, push=push, **more)
         node.worker.features[HomeNodeRouter] = HomeNodeRouter(
-            node.worker.signer, own, {3 - number: (MUNICH, BERLIN)[number - 1]}
+            node.worker.branch_and_route_signer, own, {3 - number: (MUNICH, BERLIN)[number - 1]}
         )
         nodes.append(node)
     berlin, munich = nodes
     bob = ScriptedPhone("bob", address(PHONE_ADDRESSES["bob"]))
     munich.deliver(bob.register(), bob.at)
     payload = munich.location.read_with_commit_stamp(b"bob@example.com")[0]
-    assert decode(payload)[0].origin == 2
+    assert decode(payload)[0].origin_node == 2
     commit_location_record(berlin.location, b"bob@example.com", 0, payload)
     return berlin, munich, bob
 
@@ -208,7 +208,7 @@ def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     berlin.worker.features[HomeNodeRouter].peer_addresses[3] = b"203.0.113.1:5060"
     payload, commit_stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")
     (desk,), (mobile,) = decode(payload), decode(payload)
-    mobile.contact, mobile.origin = b"sip:bob@203.0.113.2", 3
+    mobile.contact, mobile.origin_node = b"sip:bob@203.0.113.2", 3
     commit_location_record(
         berlin.location, b"bob@example.com", commit_stamp, encode([desk, mobile])
     )

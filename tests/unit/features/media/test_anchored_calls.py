@@ -265,7 +265,7 @@ def test_cancel_while_waiting_for_relay_forwards_no_invite(call):
     call.proxy.send(call.alice, call.alice.cancel())
     assert call.alice.received[-1].status == 487
     call.relay.respond()
-    call.proxy.deliver(call.proxy.world.collect())
+    call.proxy.deliver(call.proxy.world.collect_sent_messages())
     assert not [message for message in call.bob.received if message.method == "INVITE"]
 
 
@@ -291,7 +291,7 @@ def test_100_trying_is_sent_after_relay_responds(call):
     call.send_invite()
     call.proxy.wait(0.3)
     call.relay.respond()
-    call.proxy.deliver(call.proxy.world.collect())
+    call.proxy.deliver(call.proxy.world.collect_sent_messages())
     assert port_in(call.bob.last("INVITE")) == 14000
     call.proxy.wait(0.2)
     assert call.alice.received[-1].status == 100
@@ -304,7 +304,7 @@ def test_responses_keep_their_order_while_waiting_for_relay(call):
     call.reply(call.bob, 200, "INVITE")
     assert call.alice.received[-1].status == 100
     call.relay.respond()
-    call.proxy.deliver(call.proxy.world.collect())
+    call.proxy.deliver(call.proxy.world.collect_sent_messages())
     assert [message.status for message in call.alice.received[-2:]] == [183, 200]
 
 

@@ -181,9 +181,9 @@ def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
     bridge_manager = proxy.world.bridge_manager
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(
-        create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two")).key
+        create_originated_call(bridge_manager.dialog_tracker, *both, {}, (b"one", b"two")).key
     )
-    proxy.deliver(proxy.world.collect())
+    proxy.deliver(proxy.world.collect_sent_messages())
     call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)
     assert port_in(call.alice.last("ACK")) == 24_000, (
         "the offer and the answer have passed the relay"

@@ -19,7 +19,7 @@ def parking_proxy(tmp_path, music: str) -> tuple[MediaProxy, list[object]]:
     """Return a `MediaProxy` that parks calls, and the list that collects its log warnings."""
     proxy, warnings = MediaProxy(tmp_path, with_registrar(parking_slots)), []
     worker = proxy.world.worker
-    worker.features[MediaAnchor].music_file = music
+    worker.features[MediaAnchor].music_on_hold_path = music
     worker.log.warning = lambda event, **fields: warnings.append((event, fields))
     return proxy, warnings
 
@@ -81,7 +81,7 @@ def test_parked_call_keeps_relay_options_of_policy(tmp_path):
         await parking_slots(request)
 
     proxy = MediaProxy(tmp_path, with_registrar(policy))
-    proxy.world.worker.features[MediaAnchor].music_file = "/music.wav"
+    proxy.world.worker.features[MediaAnchor].music_on_hold_path = "/music.wav"
     park(proxy, "carrier")
     assert proxy.relay.commands[0][b"record-call"] == b"yes"
 
@@ -92,7 +92,7 @@ def test_call_parked_before_music_was_configured_stays_inactive(tmp_path):
         call.request(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", is_initial=True),
         call.ack(),
     )
-    proxy.world.worker.features[MediaAnchor].music_file = "/music.wav"
+    proxy.world.worker.features[MediaAnchor].music_on_hold_path = "/music.wav"
     call.request(call.alice, "INVITE", sdp(4002))
     assert b"a=inactive" in call.alice.final_response().body
 
@@ -114,7 +114,7 @@ def test_playback_failure_is_logged_once_per_relay(tmp_path):
 def test_failed_stop_or_timeout_is_not_logged_as_playback_failure(tmp_path):
     call = Call(proxy := MediaProxy(tmp_path))
     media, call.offer = proxy.world.worker.features.get(MediaAnchor), ""
-    media.music_file, proxy.relay.can_play_media = "/music.wav", False
+    media.music_on_hold_path, proxy.relay.can_play_media = "/music.wav", False
     call.send_invite()
     for action in (start_music, stop_music):  # the call is not on any relay yet
         action(media, media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2"), b"bob")
@@ -144,7 +144,7 @@ def test_transferee_hears_music_from_transferor_bye_until_target_answers(
     tmp_path, music, is_late, tag
 ):
     call = Call(proxy := MediaProxy(tmp_path, transferring))
-    proxy.world.worker.features[MediaAnchor].music_file = music
+    proxy.world.worker.features[MediaAnchor].music_on_hold_path = music
     carol, transferor = proxy.phone("carol", 3), call.alice if tag == "bob" else call.bob
     call.set_up()
     proxy.send(
@@ -174,7 +174,7 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
             await anchored(call)
 
     call = Call(proxy := MediaProxy(tmp_path, policy))
-    proxy.world.worker.features[MediaAnchor].music_file = "/music.wav"
+    proxy.world.worker.features[MediaAnchor].music_on_hold_path = "/music.wav"
     proxy.phone("carol", 3)
     server, bob = proxy.phone("moh", 9), call.bob
     call.set_up()
@@ -190,7 +190,7 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
         proxy.wait(0)
     else:
         proxy.restart()
-    proxy.world.worker.features[MediaAnchor].music_file = "/music.wav"
+    proxy.world.worker.features[MediaAnchor].music_on_hold_path = "/music.wav"
     call.sweep(3)
     proxy.wait(0)
     commands = [command for command in call.relay.pop_commands() if " media " in command]

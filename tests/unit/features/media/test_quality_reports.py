@@ -7,14 +7,14 @@ from functools import partial
 import pytest
 
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
-from proxy.features.media.anchoring import record_with_quality_stats
+from proxy.features.media.anchoring import copy_record_with_quality_stats
 from proxy.features.media.quality import (
-    add_previous_relay_packet_counts,
     decode_quality_stats,
     merge_quality_stats,
+    stats_including_earlier_relays,
 )
 from proxy.features.topology_hiding.b2bua_tags import external_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
@@ -66,7 +66,7 @@ class Call:
     @property
     def media(self) -> object:
         (row,) = self.world.dialog_table.scan(0, 10)[0]
-        return build_cdr(decode(*row)).get("media")
+        return build_cdr(decode_dialog_record(*row)).get("media")
 
 
 @pytest.fixture
@@ -96,7 +96,7 @@ def test_report_does_not_change_cdr_already_written(call):
     assert call.world.worker.dialog_tracker.get_dialog(key).edit_record(seal)
     assert call.report(call.alice, SPACED) == 200
     assert not call.world.worker.dialog_tracker.get_dialog(key).edit_encoded_record(
-        partial(record_with_quality_stats, {"caller": {}})
+        partial(copy_record_with_quality_stats, {"caller": {}})
     )
     assert call.media is None
 
@@ -156,7 +156,10 @@ def test_subscribe_to_reports_and_publish_of_other_events_get_489(call):
 
 def test_report_may_use_topology_hidden_call_id(call):
     text = SPACED.replace(
-        "{call}", external_call_id(call.world.worker.signer, b"th", b"alice-1", b"tag").decode()
+        "{call}",
+        external_call_id(
+            call.world.worker.branch_and_route_signer, b"th", b"alice-1", b"tag"
+        ).decode(),
     )
     assert call.report(call.bob, text) == 200
     assert call.media == {"caller": METRICS}
@@ -165,7 +168,9 @@ def test_report_may_use_topology_hidden_call_id(call):
 def test_report_may_use_topology_hidden_tag(call):
     hiding = TopologyHidingState(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
     own = call.bob.last("INVITE").from_tag
-    hidden_tag = external_tag(call.world.worker.signer, hiding, DIRECTION_TO_CALLER, own)
+    hidden_tag = external_tag(
+        call.world.worker.branch_and_route_signer, hiding, DIRECTION_TO_CALLER, own
+    )
     assert hidden_tag != own
     assert call.report(call.bob, SPACED.replace("{of}", hidden_tag.decode())) == 200
     assert call.media == {"caller": METRICS}
@@ -182,8 +187,8 @@ def test_phone_reports_are_merged_with_relay_statistics():
         "silent": ["callee"],
     }
     more = {"caller": {"packets": 1, "jitter_ms": 3}}
-    assert add_previous_relay_packet_counts(stored, more) == {
+    assert stats_including_earlier_relays(stored, more) == {
         "caller": {"packets": 10, "jitter_ms": 3}
     }
     assert merge_quality_stats(b"a peer may say anything", {}) == b""
-    assert add_previous_relay_packet_counts(b"a peer may say anything", more) == more
+    assert stats_including_earlier_relays(b"a peer may say anything", more) == more

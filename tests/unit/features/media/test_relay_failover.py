@@ -62,7 +62,7 @@ def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
     call.reply(call.bob, 200, "INVITE", sdp(5002))
     call.request(call.alice, "INVITE", sdp(4004)), call.reply(call.bob, 488, "INVITE")
     media = call.proxy.world.worker.features.get(MediaAnchor)
-    media.music_file = "/music.wav"
+    media.music_on_hold_path = "/music.wav"
     start_music(media, media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2"), b"bob")
     assert first.pop_commands() == ["delete alice2"]
     assert second.pop_commands()[-3:] == [
@@ -86,7 +86,7 @@ def test_previous_relay_gets_delete_even_after_dialog_is_gone(pair):
     dialog = worker.dialog_tracker.get_dialog(call.bob.last("INVITE").call_id + b"\0alice2")
     call.hang_up_and_get_cdr()
     call.sweep(60)
-    assert worker.features[MediaAnchor].reload_dialog(dialog) is None
+    assert worker.features[MediaAnchor].get_current_dialog(dialog) is None
     first.calls, first.is_unresponsive = {b"left"}, True
     worker.features[MediaAnchor].delete_session_on_previous_relay(dialog, first.name, b"left")
     call.proxy.wait(4)

@@ -44,11 +44,11 @@ def test_marking_relay_down_again_keeps_its_retry_time(call):
     )
     member = relay_client.relays_by_name[call.relay.name]
     relay_client.set_relay_health(member.name, True)
-    retry = table.read_u64(member.row, NEXT_TRIAL_CALL_AT_FIELD)
+    retry = table.read_u64(member.state_table_row, NEXT_TRIAL_CALL_AT_FIELD)
     assert retry > call.proxy.world.worker.wall_ms
     call.proxy.wait(5)
     relay_client.set_relay_health(member.name, True)
-    assert table.read_u64(member.row, NEXT_TRIAL_CALL_AT_FIELD) == retry
+    assert table.read_u64(member.state_table_row, NEXT_TRIAL_CALL_AT_FIELD) == retry
 
 
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
@@ -64,7 +64,8 @@ def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
     call.proxy.wait(0.1)
     assert relay_client.is_relay_down(call.relay.name)
     assert (
-        call.proxy.table.down_reason(relay_client.relays_by_name[call.relay.name].row) == b"silent"
+        call.proxy.table.down_reason(relay_client.relays_by_name[call.relay.name].state_table_row)
+        == b"silent"
     )
 
 
@@ -135,7 +136,12 @@ def test_relays_share_calls_by_weight(tmp_path):
     relay_client = proxy.world.worker.features[MediaAnchor].relay_client
     weights = zip(relay_client.relays_by_name.items(), (1, 9), strict=True)
     relay_client.set_relays(
-        {0: [Gateway(GatewayEntry(name, "", weight=n), g.row) for (name, g), n in weights]}
+        {
+            0: [
+                Gateway(GatewayEntry(name, "", weight=n), g.state_table_row)
+                for (name, g), n in weights
+            ]
+        }
     )
     chosen = [relay_client.select_relays(b"call %d" % n).next_gateway(0).name for n in range(200)]
     assert 5 < chosen.count(proxy.relay.name) < 40
@@ -168,13 +174,13 @@ def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
     )
     ((key, _),) = call.proxy.world.dialog_table.scan(0, 1000)[0]
     before = tracker.get_dialog(key)
-    assert media.reload_dialog(before) is not None
+    assert media.get_current_dialog(before) is not None
     media.on_session_deleted(before, b"", "", {})
     assert call.request(call.alice, "INVITE", sdp(4002)) == 14002, (
         "the new call keeps its media session"
     )
     before.did = bytes(16)
-    assert media.reload_dialog(before) is None
+    assert media.get_current_dialog(before) is None
 
 
 def test_slow_relay_gets_only_one_delete(call):
@@ -234,7 +240,7 @@ def test_per_branch_offers_all_use_the_same_relay(tmp_path, number):
     full.defers_responses = True
     call.send_invite()
     full.respond()
-    proxy.deliver(proxy.world.collect())
+    proxy.deliver(proxy.world.collect_sent_messages())
     assert [len(relay.calls) for relay in (full, other)] == [0, 1]
     assert other.pop_commands() == ["offer alice2 4000"] * 2
     for phone in (call.bob, carol):

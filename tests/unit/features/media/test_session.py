@@ -8,14 +8,14 @@ from random import Random
 import pytest
 
 from proxy.features.media.session import (
-    BYTES_ATTRIBUTE_BY_STORED_NAME,
-    STR_ATTRIBUTE_BY_STORED_NAME,
+    SESSION_BYTES_FIELDS_BY_RECORD_KEY,
+    SESSION_STR_FIELDS_BY_RECORD_KEY,
     MediaSession,
     PartySdp,
     decode_media_session,
 )
 from proxy.features.media.zlib_format import MAX_UNCOMPRESSED_BYTES
-from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_SDP_PARTIES_PER_CALL
+from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_PARTIES_WITH_STORED_SDP
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import parse_address
 from proxy.sip.message import Message, parse
@@ -35,7 +35,9 @@ def state_of(session: MediaSession) -> dict[str, object]:
     names = [name for name in dir(session) if not name.startswith("_") and name != "relay_set"]
     state = {name: value for name in names if not callable(value := getattr(session, name))}
     return state | {
-        "sdp_by_tag": {tag: (s.received, s.rewritten) for tag, s in session.sdp_by_tag.items()}
+        "sdp_by_tag": {
+            tag: (s.received_sdp, s.rewritten_sdp) for tag, s in session.sdp_by_tag.items()
+        }
     }
 
 
@@ -71,40 +73,46 @@ def test_which_messages_answer_the_pending_offer(message, answered_by, is_answer
 def test_rollback_state_is_last_negotiated_sdp():
     """An unanswered offer never takes effect, and an answer clears the rollback state."""
     session = MediaSession()
-    session.record_sdp(build_message("INVITE", "alice", "bob"), b"first", b"")
+    session.update_offer_answer_state(build_message("INVITE", "alice", "bob"), b"first", b"")
     assert session.rollback_sdp == b""
-    session.record_sdp(build_message("INVITE", "bob", "alice", 200), b"yes", b"")
+    session.update_offer_answer_state(build_message("INVITE", "bob", "alice", 200), b"yes", b"")
     for text in (b"second", b"third"):
-        session.record_sdp(build_message("UPDATE", "alice", "bob"), text, b"")
+        session.update_offer_answer_state(build_message("UPDATE", "alice", "bob"), text, b"")
         assert session.rollback_sdp == b"first"
-    session.record_sdp(build_message("UPDATE", "bob", "alice", 200), b"yes", b"")
-    assert (session.rollback_sdp, session.sdp_by_tag[b"alice"].received) == (b"", b"third")
+    session.update_offer_answer_state(build_message("UPDATE", "bob", "alice", 200), b"yes", b"")
+    assert (session.rollback_sdp, session.sdp_by_tag[b"alice"].received_sdp) == (b"", b"third")
 
 
 def test_offer_after_completed_negotiation_is_not_glare():
     session = session_with(offerer=b"alice", answerer=b"bob")
     session.sdp_by_tag = {b"alice": PartySdp(b"offer"), b"bob": PartySdp(b"yes")}
-    session.record_sdp(build_message("UPDATE", "bob", "alice"), b"his own", b"")
-    assert (session.rollback_sdp, session.sdp_by_tag[b"alice"].received) == (b"yes", b"offer")
+    session.update_offer_answer_state(build_message("UPDATE", "bob", "alice"), b"his own", b"")
+    assert (session.rollback_sdp, session.sdp_by_tag[b"alice"].received_sdp) == (b"yes", b"offer")
 
 
 def test_early_forks_are_dropped_when_one_answers():
     session = MediaSession()
-    session.record_sdp(build_message("INVITE", "alice", ""), b"offer", b"")
+    session.update_offer_answer_state(build_message("INVITE", "alice", ""), b"offer", b"")
     for name, status, fork_count in (("bob", 183, 2), ("carol", 183, 3), ("carol", 200, 2)):
-        session.record_sdp(build_message("INVITE", name, "alice", status), b"yes", b"")
+        session.update_offer_answer_state(
+            build_message("INVITE", name, "alice", status), b"yes", b""
+        )
         assert len(session.sdp_by_tag) == fork_count
     assert session.has_sdp_of_both_parties(b"alice", b"carol")
 
 
 def test_only_first_early_forks_are_tracked_up_to_limit():
     session = MediaSession()
-    session.record_sdp(build_message("INVITE", "alice", ""), b"offer", b"")
-    for number in range(MAX_SDP_PARTIES_PER_CALL + 2):
-        session.record_sdp(build_message("INVITE", f"phone{number}", "alice", 183), b"yes", b"")
-    assert len(session.sdp_by_tag) == MAX_SDP_PARTIES_PER_CALL
-    session.record_sdp(build_message("INVITE", "phone0", "alice", 183), b"another", b"")
-    assert session.sdp_by_tag[b"phone0"].received == b"another"
+    session.update_offer_answer_state(build_message("INVITE", "alice", ""), b"offer", b"")
+    for number in range(MAX_PARTIES_WITH_STORED_SDP + 2):
+        session.update_offer_answer_state(
+            build_message("INVITE", f"phone{number}", "alice", 183), b"yes", b""
+        )
+    assert len(session.sdp_by_tag) == MAX_PARTIES_WITH_STORED_SDP
+    session.update_offer_answer_state(
+        build_message("INVITE", "phone0", "alice", 183), b"another", b""
+    )
+    assert session.sdp_by_tag[b"phone0"].received_sdp == b"another"
 
 
 def test_repeated_answer_is_served_from_cache():
@@ -113,11 +121,11 @@ def test_repeated_answer_is_served_from_cache():
     One from another fork must switch the relay to that fork.
     """
     session = MediaSession()
-    session.record_sdp(build_message("INVITE", "alice", ""), b"offer", b"")
+    session.update_offer_answer_state(build_message("INVITE", "alice", ""), b"offer", b"")
     carol, bob = (build_message("INVITE", name, "alice", 183) for name in ("carol", "bob"))
     assert session.cached_sdp_answer(bob, b"yes") == b""
-    session.record_sdp(carol, b"yes", b"of carol")
-    session.record_sdp(bob, b"yes", b"of bob")
+    session.update_offer_answer_state(carol, b"yes", b"of carol")
+    session.update_offer_answer_state(bob, b"yes", b"of bob")
     assert session.cached_sdp_answer(bob, b"yes") == b"of bob"
     assert session.cached_sdp_answer(bob, b"another") == b""
     assert session.cached_sdp_answer(carol, b"yes") == b""
@@ -139,7 +147,7 @@ def test_stored_sdp_is_size_limited(text, sides, is_kept):
     session = session_with(relay_name="engine", offerer=b"0", rollback_sdp=b"1")
     session.sdp_by_tag = {b"%d" % n: PartySdp(text, text) for n in range(sides)}
     media_session = decode_media_session(session.encode())
-    assert (media_session.relay_name, media_session.offerer) == ("engine", b"0")
+    assert (media_session.relay_name, media_session.offerer_tag) == ("engine", b"0")
     assert (b"0" in media_session.sdp_by_tag, media_session.rollback_sdp) == (
         is_kept,
         b"1" if is_kept else b"",
@@ -185,9 +193,9 @@ def test_rejected_offer_returns_call_to_original_relay():
     session = session_with(relay_name="first", session_number="7")
     session.move_to_relay("second", 8)
     session.move_to_relay("third", 9)
-    assert (session.relay_name, session.session_number) == ("third", "9")
+    assert (session.relay_name, session.relay_call_id_suffix) == ("third", "9")
     session.revert_to_previous_relay()
-    assert (session.relay_name, session.session_number, session.previous_relay) == (
+    assert (session.relay_name, session.relay_call_id_suffix, session.previous_relay) == (
         "first",
         "7",
         "",
@@ -201,8 +209,8 @@ def test_relay_set_number_is_parsed_with_fallback(group, number):
 
 
 def test_media_session_round_trip():
-    texts = {name: f"{name}ü" for name in STR_ATTRIBUTE_BY_STORED_NAME.values()}
-    tags = {name: name.encode() for name in BYTES_ATTRIBUTE_BY_STORED_NAME.values()}
+    texts = {name: f"{name}ü" for name in SESSION_STR_FIELDS_BY_RECORD_KEY.values()}
+    tags = {name: name.encode() for name in SESSION_BYTES_FIELDS_BY_RECORD_KEY.values()}
     session = session_with(**texts, **tags)
     session.sdp_by_tag = {b"alice": PartySdp(b"as it came", b"as it went"), b"bob": PartySdp()}
     assert state_of(session).keys() == {*texts, *tags, "sdp_by_tag"}
@@ -221,7 +229,8 @@ def test_sessions_are_exchanged_with_released_versions_in_zlib_format(size, is_c
         == pairs
     )
     assert (
-        decode_media_session(zlib.compress(encode_pairs(pairs), 1)).sdp_by_tag[b"a"].received == sdp
+        decode_media_session(zlib.compress(encode_pairs(pairs), 1)).sdp_by_tag[b"a"].received_sdp
+        == sdp
     )
 
 

@@ -92,9 +92,9 @@ def test_path_of_unregister_has_no_flow_token(kit: PolicyKit) -> None:
 
 def test_accepted_register_stores_binding_for_nat_keepalive(kit: PolicyKit) -> None:
     kit.answer(register(kit), 403)
-    assert not kit.world.worker.registrar.table.count
+    assert not kit.world.worker.registrar.location_table.count
     kit.answer(register(kit), 200)
-    ((_, payload),) = kit.world.worker.registrar.table.scan(0, 9)[0]
+    ((_, payload),) = kit.world.worker.registrar.location_table.scan(0, 9)[0]
     (phone,) = decode(payload)
     assert (phone.received, phone.socket) == (b"203.0.113.9:40001", b"192.0.2.100:5060")
 
@@ -125,10 +125,10 @@ class TcpPhone:
     def prepare(self) -> None:
         worker = self.kit.world.worker
         listener = address("192.0.2.100:5060")
-        worker.identity = ServerIdentity(
+        worker.server_identity = ServerIdentity(
             [listener], (b"example.com",), (address_with_transport(listener, TCP),)
         )
-        worker.flow_tables = FlowTables([self.flows])
+        worker.open_connection_tables = FlowTables([self.flows])
 
     def register(self) -> Sent:
         text = register(self.kit).message.data.partition(b"\r\nVia")[2].partition(b"\r\n")[2]
@@ -146,18 +146,18 @@ def test_closed_connection_yields_430(kit: PolicyKit) -> None:
     assert not phone.flows.has_registration(phone.flow)
     kit.answer(sent, 200)
     assert phone.flows.has_registration(phone.flow)  # so it is not closed as unused
-    ((_, payload),) = kit.world.worker.registrar.table.scan(0, 9)[0]
+    ((_, payload),) = kit.world.worker.registrar.location_table.scan(0, 9)[0]
     assert decode(payload)[0].socket == b"192.0.2.100:5060;transport=tcp"
     path = sent.header("Path")
     assert path is not None
     (invite,) = call(kit, path)
     assert invite.to.flow == phone.flow
     assert [flow.flow_id for flow in phone.flows.list_open_flows()] == [phone.flow]
-    kit.world.unreachable.add(invite.to)  # the failure is detected on writing
+    kit.world.unreachable_addresses.add(invite.to)  # the failure is detected on writing
     assert call(kit, path)[-1].line == "430 Flow Failed"
     phone.flows.mark_connection_closed(1)
     assert phone.flows.list_open_flows() == []
-    kit.world.unreachable.clear()
+    kit.world.unreachable_addresses.clear()
     assert call(kit, path)[-1].line == "430 Flow Failed"
 
 

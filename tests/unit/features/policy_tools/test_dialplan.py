@@ -105,7 +105,7 @@ def test_lowest_priority_value_wins_then_first_row():
 )
 def test_invalid_rule_is_reported_and_skipped(rule, error):
     rules = dialplan(rule, {"match_exp": "2"})
-    assert rules.bad_rows == 1
+    assert rules.bad_row_count == 1
     assert error in rules.bad_row_errors[0]
     assert rules.translate("2", 1) == (b"2", b"")
 
@@ -146,9 +146,9 @@ def test_old_rules_stay_in_effect_during_incremental_load():
 
 def test_number_of_reported_bad_rows_is_limited():
     plan = Dialplan()
-    assert (plan.bad_rows, plan.bad_row_errors, plan.translate("1", 1)) == (0, [], None)
+    assert (plan.bad_row_count, plan.bad_row_errors, plan.translate("1", 1)) == (0, [], None)
     plan = dialplan(*[{"match_exp": "("}] * (MAX_REPORTED_BAD_ROWS + 1))
-    assert (plan.bad_rows, len(plan.bad_row_errors)) == (
+    assert (plan.bad_row_count, len(plan.bad_row_errors)) == (
         MAX_REPORTED_BAD_ROWS + 1,
         MAX_REPORTED_BAD_ROWS,
     )

@@ -11,7 +11,7 @@ from proxy.api.request import Request
 from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
 from proxy.limits import counters as ids
 from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP, rate_limit_algorithm_id
-from proxy.limits.bounds import MAX_RATE_LIMIT
+from proxy.limits.bounds import MAX_RATE_LIMIT_REQUEST_COUNT
 from proxy.shm import pipe_view
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
@@ -38,7 +38,7 @@ def statuses(world: World, count: int) -> list[int]:
 def test_pipe_passes_requests_up_to_its_limit(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", 2, "SBT"))
     assert statuses(world, 4) == [200, 200, 503, 503]
-    assert world.counters.get(ids.RATE_LIMIT_DENIALS) == 2
+    assert world.counters.get(ids.REQUESTS_OVER_RATE_LIMIT) == 2
     world.now += 10.0
     world.sync_clock()
     assert statuses(world, 3) == [200, 200, 503]
@@ -55,7 +55,7 @@ def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
 
 @pytest.mark.parametrize(
     ("own", "declared", "passed"),
-    [((), 1, 1), ((), 3, 3), ((2,), 1, 2), ((0,), 1, 0), ((MAX_RATE_LIMIT,), 1, 4)],
+    [((), 1, 1), ((), 3, 3), ((2,), 1, 2), ((0,), 1, 0), ((MAX_RATE_LIMIT_REQUEST_COUNT,), 1, 4)],
 )
 def test_policy_limit_overrides_declared_limit(tmp_path, own, declared, passed):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", *own))
@@ -69,7 +69,7 @@ def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", algorithm="FEEDBACK"))
     world.declared_rate_limits["trunk"] = RateLimitPipeConfig(1, ALGORITHM_SLOT_BASED_TAILDROP)
     assert statuses(world, 1) == [200]
-    (pipe,) = pipe_view.list_pipes(world.pipes, 0)
+    (pipe,) = pipe_view.list_pipes(world.rate_limit_table, 0)
     assert (pipe.limit, pipe.algorithm) == (1, rate_limit_algorithm_id("FEEDBACK"))
 
 
@@ -103,7 +103,7 @@ def test_invalid_pipe_call_yields_500(ask, expected, tmp_path):
     assert statuses(world, 1) == [500]
     assert expected in errors[0]
     assert world.counters.get(ids.POLICY_ERRORS) == 1
-    assert world.pipes.pipe_count == 0
+    assert world.rate_limit_table.pipe_count == 0
 
 
 def test_pipe_name_may_have_any_bytes_and_length(tmp_path):
@@ -114,10 +114,10 @@ def test_pipe_name_may_have_any_bytes_and_length(tmp_path):
 
 def test_full_pipe_table_rejects_and_is_counted(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("new", 5, "SBT"))
-    for number in range(world.pipes.capacity):
+    for number in range(world.rate_limit_table.capacity):
         assert pipe_view.declare_pipe(
-            world.pipes, b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, 0
+            world.rate_limit_table, b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, 0
         )
     assert statuses(world, 2) == [503, 503]
     assert world.counters.get(ids.RATE_LIMIT_TABLE_FULL_ERRORS) == 2
-    assert world.counters.get(ids.RATE_LIMIT_DENIALS) == 0
+    assert world.counters.get(ids.REQUESTS_OVER_RATE_LIMIT) == 0

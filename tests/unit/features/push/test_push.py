@@ -11,14 +11,14 @@ import pytest
 from proxy.api.server import Task
 from proxy.core.local_names import ServerIdentity
 from proxy.features.lookups.http_lookup import (
-    PUSH_SERVICE_PSEUDO_URL,
+    PUSH_NOTIFICATION_URL_MARKER,
     HttpLookup,
     HttpLookupClient,
     HttpResult,
 )
 from proxy.features.push.wake_up import PushNotifier, push_caller_fields
 from proxy.features.stored_requests.request_store import RequestStore
-from proxy.registrar.push import PushablePhone, PushRules
+from proxy.registrar.push import PushRecipient, PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.header_ids import FROM
 from tests.support.calls.bench import relay_of, request
@@ -252,7 +252,7 @@ def test_cancel_ends_wait_and_sends_cancel_push(phones):
 
 @pytest.mark.parametrize("patience", [5.0, 20.0])
 def test_push_wait_uses_configured_timeout(phones, patience):
-    push = PushRules((b"apns",), 604_800, timeout_s=patience)
+    push = PushRules((b"apns",), 604_800, wait_for_register_s=patience)
     phones.kit.world.worker.registrar.rules = RegistrarRules([b"example.com"], push=push)
     phones.sleep()
     phones.kit.request("INVITE", "sip:bob@example.com")
@@ -271,7 +271,7 @@ def test_only_invite_and_message_trigger_push(phones):
     assert statuses(phones.kit.answer(message, 200)) == [200]
     phones.sent_to_mobile(phones.kit.request("OPTIONS", "sip:bob@example.com"))
     phones.kit.advance(5)
-    phones.kit.world.unreachable.add(phones.mobile_address)
+    phones.kit.world.unreachable_addresses.add(phones.mobile_address)
     for _ in range(2):
         assert statuses(phones.kit.request("OPTIONS", "sip:bob@example.com")) == [480]
         phones.sleep()
@@ -321,7 +321,7 @@ def test_phone_that_never_responds_gets_one_call_push(phones):
 
 
 def test_late_answer_is_accepted_although_push_token_is_invalid(phones):
-    phones.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (410, b"")
+    phones.kit.web.answers[PUSH_NOTIFICATION_URL_MARKER] = (410, b"")
     invite = phones.sent_to_mobile(phones.kit.request("INVITE", "sip:bob@example.com"))
     assert statuses(phones.kit.advance(25)) == []
     assert len(phones.pushes) == 1
@@ -336,7 +336,7 @@ def test_no_push_once_another_phone_has_answered_or_declined(phones, status):
     phones.sent_to_mobile(sent)
     kit.answer(next(datagram for datagram in sent if "192.0.2.2:5060" in datagram.line), status)
     phones.sleep()
-    kit.world.unreachable.add(phones.mobile_address)
+    kit.world.unreachable_addresses.add(phones.mobile_address)
     kit.advance(40)
     assert phones.pushes == []
 
@@ -380,7 +380,7 @@ def test_non_push_method_is_not_retried_after_430(phones):
 
 
 def test_send_failure_on_closed_connection_triggers_push(phones):
-    phones.kit.world.unreachable.add(phones.mobile_address)
+    phones.kit.world.unreachable_addresses.add(phones.mobile_address)
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100]
     assert [push["event"] for push in phones.pushes] == ["call"]
     phones.register()
@@ -390,7 +390,7 @@ def test_send_failure_on_closed_connection_triggers_push(phones):
 @pytest.mark.parametrize("sleeps", [True, False])
 def test_woken_phone_gets_its_share_of_max_breadth(phones, sleeps):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    phones.sleep() if sleeps else phones.kit.world.unreachable.add(phones.mobile_address)
+    phones.sleep() if sleeps else phones.kit.world.unreachable_addresses.add(phones.mobile_address)
     phones.kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "8"})
     phones.register()
     assert phones.sent_to_mobile(phones.kit.advance(0.3)).header("Max-Breadth") == "4"
@@ -402,7 +402,7 @@ def test_woken_phone_gets_its_share_of_max_breadth(phones, sleeps):
 )
 def test_push_token_is_dropped_only_after_410(phones, status, expected, refused, waiting):
     phones.sleep()
-    phones.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (status, b"")
+    phones.kit.web.answers[PUSH_NOTIFICATION_URL_MARKER] = (status, b"")
     sent = [
         datagram for _ in "12" for datagram in phones.kit.request("INVITE", "sip:bob@example.com")
     ]
@@ -432,7 +432,7 @@ def test_slow_push_service_does_not_block_call(phones, registers):
         phones.register()
         phones.kit.advance(0.3)
     lookup.finish(HttpResult(410))
-    assert statuses(phones.kit.world.collect()) == [480][registers:]
+    assert statuses(phones.kit.world.collect_sent_messages()) == [480][registers:]
     phones.sleep()
     phones.kit.request("INVITE", "sip:bob@example.com")
     assert len(lookups) == 1 + registers
@@ -442,7 +442,7 @@ def test_invite_is_resent_immediately_when_udp_phone_reregisters(phones):
     """Over UDP, the next retransmission would be seconds away."""
     kit, carol = phones.kit, ScriptedPhone("carol", address("192.0.2.5:5060"))
     listeners = [address("192.0.2.100:5060"), address("192.0.2.100:5070")]
-    kit.world.worker.identity = ServerIdentity(listeners, (b"example.com",))
+    kit.world.worker.server_identity = ServerIdentity(listeners, (b"example.com",))
     kit.world.deliver(carol.register(contact=f"<{carol.contact}{TOKEN}>"), carol.at, 1)
     kit.request("INVITE", "sip:carol@example.com")
     assert len(kit.advance(3.6)) == 3
@@ -486,8 +486,8 @@ def test_replacement_worker_resumes_waiting_call(phones):
     (row,) = phones.kit.world.worker.features[RequestStore].list_stored_requests()
     kit.world.start_worker()
     phones.prepare(os.getpid() + 1)
-    kit.world.core.receive_batch([(row.listener, row.sockaddr, 0, row.data)])
-    kit.world.collect()
+    kit.world.core.receive_batch([(row.listener, row.source_sockaddr, 0, row.raw_message)])
+    kit.world.collect_sent_messages()
     assert phones.stored_request_count == 1
     phones.register()
     invite = phones.sent_to_mobile(kit.advance(0.3))
@@ -504,7 +504,7 @@ def test_replacement_worker_keeps_original_push_deadline(phones):
     kit.advance(15)
     kit.world.start_worker()
     phones.prepare(os.getpid() + 1)
-    kit.world.core.receive_batch([(row.listener, row.sockaddr, 0, row.data)])
+    kit.world.core.receive_batch([(row.listener, row.source_sockaddr, 0, row.raw_message)])
     assert 480 in statuses(kit.advance(5.5))
 
 
@@ -512,7 +512,7 @@ def test_failed_flow_yields_480(tmp_path):
     """A 500 would make the caller try another server (RFC 5626 §5.3)."""
     phones = Phones(tmp_path)
     phones.register(token="")
-    phones.kit.world.unreachable |= {phones.mobile_address}
+    phones.kit.world.unreachable_addresses |= {phones.mobile_address}
     phones.kit.world.worker.features[PushNotifier] = None
     sent = phones.kit.request("INVITE", "sip:bob@example.com")
     assert statuses(sent)[-1] == 480
@@ -539,7 +539,7 @@ def test_request_is_not_stored_while_row_is_locked(phones):
     ],
 )
 def test_unnamed_apple_token_gets_the_remaining_type(kinds, prid):
-    client = PushablePhone(b"bob", f"apns TEAM.app.{kinds} {prid}".encode(), b"")
+    client = PushRecipient(b"bob", f"apns TEAM.app.{kinds} {prid}".encode(), b"")
     parameters = [client.push_parameters(event) for event in ("call", "message")]
     assert [(params["prid"], params["param"]) for params in parameters] == [
         ("AAAA", "TEAM.app.voip"),

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from tests.support.calls.bench import with_policy
 from tests.support.features.fake_media_relay import MediaProxy, sdp
 from tests.support.features.media_call import Call
@@ -58,7 +58,7 @@ def redirect_with_302(kit: PolicyKit, invite, *contacts: str, **headers: str) ->
 
 def record_of(kit: PolicyKit) -> DialogRecord:
     ((key, payload),) = kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]
-    return decode(key, payload)
+    return decode_dialog_record(key, payload)
 
 
 @pytest.mark.parametrize(

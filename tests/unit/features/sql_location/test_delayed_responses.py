@@ -91,7 +91,7 @@ def hold(
     queue: DelayedRegisterResponses, position: int, now: float = 0.0, changed: bool = True
 ) -> tuple[bool, Request]:
     request = Request()
-    return queue.delay_response(request, Saved(changed), Table(position), now), request  # type: ignore[arg-type]
+    return queue.queue_until_bindings_stored(request, Saved(changed), Table(position), now), request  # type: ignore[arg-type]
 
 
 def test_already_persisted_change_is_not_delayed():
@@ -163,11 +163,11 @@ def test_only_request_with_rejected_row_gets_500():
         version = queue.version_clock.next_version(position << 16)  # a minute later each
         requests.append(hold(queue, position)[1])
         if position == 2:
-            RejectedWriteLog(queue.rejected_writes.shared_list).add(
+            RejectedWriteLog(queue.rejected_writes.shared_rejection_list).add(
                 [1, aor_change_hash(AOR, version)], 3
             )
     # The replacement storage process rejects another user's change with the same version.
-    RejectedWriteLog(queue.rejected_writes.shared_list).add(
+    RejectedWriteLog(queue.rejected_writes.shared_rejection_list).add(
         [aor_change_hash(b"bob@example.com", version)], 3
     )
     ring.durable = 3
@@ -185,7 +185,7 @@ def test_rejection_published_during_release_gets_500():
     ring = Ring()
     queue, _ = delayed_responses(ring)
     log, version = (
-        RejectedWriteLog(queue.rejected_writes.shared_list),
+        RejectedWriteLog(queue.rejected_writes.shared_rejection_list),
         queue.version_clock.next_version(1),
     )
     request = hold(queue, 1)[1]
@@ -198,28 +198,30 @@ def test_row_rejected_before_response_is_queued_gets_500():
     """The database may be faster than the worker, and a phone may retransmit."""
     queue, _ = delayed_responses(Ring(durable=9, head_position=9))
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
-    binding.version = queue.version_clock.next_version(1)
-    RejectedWriteLog(queue.rejected_writes.shared_list).add(
-        {aor_change_hash(AOR, binding.version)}, 9
+    binding.replication_version = queue.version_clock.next_version(1)
+    RejectedWriteLog(queue.rejected_writes.shared_rejection_list).add(
+        {aor_change_hash(AOR, binding.replication_version)}, 9
     )
     others = [Binding(b"sip:alice@192.0.2.%d" % number, b"call") for number in (5, 6)]
     table = Table(9, encode([*others, binding]))
     for changed in (True, False):
         request = Request()
-        assert queue.delay_response(request, Saved(changed), table, 0.0)  # type: ignore[arg-type]
+        assert queue.queue_until_bindings_stored(request, Saved(changed), table, 0.0)  # type: ignore[arg-type]
         assert request.responses == [(500, b"")]
     other = Request(message=SimpleNamespace(call_id=b"another phone"))
     for each in (table, Table(9, b"no record"), Table(9)):
-        assert not queue.delay_response(other, Saved(False), each, 0.0)  # type: ignore[arg-type]
+        assert not queue.queue_until_bindings_stored(other, Saved(False), each, 0.0)  # type: ignore[arg-type]
 
 
 def test_rejection_log_overflow_yields_503_for_all_affected():
     ring = Ring()
     queue, _ = delayed_responses(ring)
-    log = RejectedWriteLog(queue.rejected_writes.shared_list)
+    log = RejectedWriteLog(queue.rejected_writes.shared_rejection_list)
     early, late = (hold(queue, position)[1] for position in (5, 6))
     log.add(range(MAX_REJECTED_WRITES + 1), 5)
-    again = RejectedWriteLog(queue.rejected_writes.shared_list)  # opened by a replacement process
+    again = RejectedWriteLog(
+        queue.rejected_writes.shared_rejection_list
+    )  # opened by a replacement process
     queue.send_responses_once_stored()
     again.add(range(10_000, 10_000 + MAX_REJECTED_WRITES), 6)  # this many are tracked individually
     ring.durable = 6

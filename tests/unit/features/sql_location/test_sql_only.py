@@ -8,7 +8,7 @@ import pytest
 
 from proxy.api.request import Policy, Request
 from proxy.constants import reason_phrase
-from proxy.core.pending import TIMED_OUT, Pending
+from proxy.core.pending import TIMED_OUT, PendingResult
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.registrar.binding import Binding, encode
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
@@ -27,20 +27,20 @@ class Node(World):
 
     def __init__(self, directory: Path, policy: Policy | None = None, capacity: int = 100) -> None:
         listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
-        super().__init__(directory, policy, capacity=capacity, listeners=listeners)
-        self.queries: list[tuple[int, FieldValues, Pending]] = []
+        super().__init__(directory, policy, transaction_capacity=capacity, listeners=listeners)
+        self.queries: list[tuple[int, FieldValues, PendingResult]] = []
         self.worker.features[SqlOnlyLocationClient] = SqlOnlyLocationClient(
             self.worker, self.query, b"Retry-After: 7\r\n"
         )
         self.alice = ScriptedPhone("alice", ALICE)
 
-    def query(self, kind: int, fields: FieldValues, pending: Pending) -> None:
+    def query(self, kind: int, fields: FieldValues, pending: PendingResult) -> None:
         self.queries.append((kind, fields, pending))
 
     def complete_query(self, result: object) -> list[Sent]:
         """Complete the last storage query with `result` and return the messages sent."""
         self.queries[-1][2].finish(result)
-        return self.collect()
+        return self.collect_sent_messages()
 
     def call(self, uri: str, method: str = "INVITE") -> list[str]:
         """Send a request from alice and return the messages sent immediately."""
@@ -95,7 +95,7 @@ def test_callee_is_looked_up_for_every_call(node):
     kind, fields, _ = node.queries[-1]
     assert (kind, fields) == (QueryKind.LOOK_UP_BINDINGS, [b"bob@example.com"])
     binding = Binding(b"sip:bob@192.0.2.2:5060")
-    binding.expires = node.worker.wall + 3_600
+    binding.expires_at = node.worker.wall + 3_600
     (invite,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
     assert str(invite) == "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"
     node.call("sip:bob@example.com")
@@ -112,7 +112,7 @@ def test_call_cancelled_during_lookup_is_not_forwarded(node):
     node.deliver(invite, ALICE)
     sent = node.deliver(invite.replace(b"INVITE", b"CANCEL"), ALICE)
     binding = Binding(b"sip:bob@192.0.2.2:5060")
-    binding.expires = node.worker.wall + 3_600
+    binding.expires_at = node.worker.wall + 3_600
     sent += node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
     assert [(datagram.to, datagram.line[:3]) for datagram in sent] == [
         (ALICE, "200"),
@@ -136,13 +136,13 @@ def test_in_dialog_request_causes_no_lookup(node):
 def test_lookup_result_expires_five_seconds_after_last_use(node):
     """A later caller's policy may await something before it reads the result."""
     binding = Binding(b"sip:bob@192.0.2.2:5060")
-    binding.expires = node.worker.wall + 3_600
+    binding.expires_at = node.worker.wall + 3_600
     for user in ("bob", "carol", "dave", "bob"):
         node.call(f"sip:{user}@example.com")
         node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
         node.wait(1)
     for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.0, "")):
-        node.worker.features[SqlOnlyLocationClient].expire_fetched_records(node.started + since)
+        node.worker.features[SqlOnlyLocationClient].expire_fetched_records(node.start_time + since)
         cached_users = sorted(
             key.partition(b"@")[0].decode() for key, _ in node.location.scan(0, 999)[0]
         )
@@ -153,7 +153,7 @@ def test_full_location_table_is_counted_but_not_an_error(node):
     record = encode([Binding(b"sip:bob@192.0.2.2:5060")])
     for number in range(node.location.capacity + 1):
         node.worker.features[SqlOnlyLocationClient].cache_record(b"%d" % number, record)
-    assert node.worker.registrar.error_counts.table_full == 1
+    assert node.worker.registrar.error_counts.table_full_errors == 1
 
 
 def test_malformed_request_uri_still_reaches_policy(tmp_path):

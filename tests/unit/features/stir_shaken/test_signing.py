@@ -133,8 +133,8 @@ def test_later_attempt_gets_a_fresh_iat_and_the_same_origid(tmp_path):
     assert new == old | {"iat": old["iat"] + 90}
     provider.kit.answer(second, 486)
     provider.kit.advance(40)
-    assert provider.kit.world.worker.features[StirShaken].states_by_relay == {}
-    assert provider.kit.world.remaining_state() == (0, 0, 0)
+    assert provider.kit.world.worker.features[StirShaken].call_states_by_invite == {}
+    assert provider.kit.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
 def test_forwarded_call_keeps_its_identity_and_gets_a_div_passport(tmp_path):

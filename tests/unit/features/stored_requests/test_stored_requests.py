@@ -54,8 +54,10 @@ def test_resumed_call_keeps_the_deadline_of_its_ring_timeout(kit):
     kit.advance(12)
     (row,) = kit.world.worker.features[RequestStore].list_stored_requests()
     kit.world.start_worker()
-    source = address_from_sockaddr(row.sockaddr)
-    resume_stored_request(kit.world.core, parse(row.data), source, row.listener, row.expires_at)
+    source = address_from_sockaddr(row.source_sockaddr)
+    resume_stored_request(
+        kit.world.core, parse(row.raw_message), source, row.listener, row.expires_at
+    )
     kit.answer(kit.advance(0)[-1], 180)
     assert not kit.advance(7.9)
     assert kit.advance(0.2)[0].message.method == "CANCEL"
@@ -68,7 +70,7 @@ def test_call_is_stored_after_one_second_until_final_response(kit, status):
     assert not kit.world.worker.features[RequestStore].list_stored_requests()
     kit.advance(1.1)
     (row,) = kit.world.worker.features[RequestStore].list_stored_requests()
-    assert row.data.startswith(b"INVITE sip:bob@example.com ")
+    assert row.raw_message.startswith(b"INVITE sip:bob@example.com ")
     assert (row.expires_at, row.listener) == (kit.world.worker.wall + 19, 1)
     kit.answer(invite, status)
     assert not kit.world.worker.features[RequestStore].list_stored_requests()
@@ -113,11 +115,11 @@ def test_finished_requests_are_swept_from_table(kit):
         kit.advance(1.1)
         if answered:
             kit.answer(invite, 200)
-    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 2
+    assert len(worker.features[RequestStore].state_table.scan(0, 1_000)[0]) == 2
     worker.features[RequestStore].delete_expired_requests(
         standalone_expiry_cutoffs(1, worker.wall + 1)
     )
-    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 1
+    assert len(worker.features[RequestStore].state_table.scan(0, 1_000)[0]) == 1
     assert len(worker.features[RequestStore].list_stored_requests()) == 1
     # no timer has fired, as if the worker had crashed
     worker.set_time(worker.now, worker.wall_ms + 20_000)
@@ -129,14 +131,14 @@ def test_row_version_increases_with_each_change(kit):
     worker, seen = kit.world.worker, []
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
-    ((key, payload),) = worker.features[RequestStore].table.scan(0, 1_000)[0]
+    ((key, payload),) = worker.features[RequestStore].state_table.scan(0, 1_000)[0]
     seen.append(decode(payload)[0])
     kit.answer(invite, 200)
-    seen.append(decode(worker.features[RequestStore].table.read_with_commit_stamp(key)[0])[0])
-    assert 0 < seen[0].version < seen[1].version
-    assert seen[0].origin == seen[1].origin == worker.registrar.rules.node
+    seen.append(decode(worker.features[RequestStore].state_table.read_with_commit_stamp(key)[0])[0])
+    assert 0 < seen[0].replication_version < seen[1].replication_version
+    assert seen[0].origin_node == seen[1].origin_node == worker.registrar.rules.node
     worker.features[RequestStore].remove(b"never kept")
-    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 1
+    assert len(worker.features[RequestStore].state_table.scan(0, 1_000)[0]) == 1
 
 
 def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):

@@ -196,11 +196,13 @@ def test_call_that_another_home_tracks_keeps_its_in_dialog_requests(tmp_path):
     site = Site(tmp_path, DEFAULT_POLICY)
     site.worker.features[ProtectedAddresses].set_cluster_hosts([PEER.encode()])
     site.worker.features[HomeNodeRouter] = HomeNodeRouter(
-        site.worker.signer, f"{SERVER}:5060".encode(), {2: PEER.encode()}
+        site.worker.branch_and_route_signer, f"{SERVER}:5060".encode(), {2: PEER.encode()}
     )
     peer = Agent(site, PEER)
     call = Call(peer, "c", f"<{peer.aor}>;tag=1", f"<{site.bob.aor}>", site.bob.aor)
-    mac = site.worker.signer.route_cookie(b"c", b"1", f"home:{SERVER}:5060".encode()).decode()
+    mac = site.worker.branch_and_route_signer.route_cookie(
+        b"c", b"1", f"home:{SERVER}:5060".encode()
+    ).decode()
     route = f"Route: <sip:{SERVER}:5060;lr;home={mac}>"
     assert call.send("INVITE", route, f"Record-Route: <sip:{PEER};lr>", contact=AT_CARRIER) == 200
     call.routes = call.routes[1:]

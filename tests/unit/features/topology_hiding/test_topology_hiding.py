@@ -104,7 +104,7 @@ def test_rewritten_tag_encodes_party_and_dialog_id():
     ):
         hiding = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
         party = decode_b2bua_tag(SIGNER, external_tag(SIGNER, hiding, side, b"same"))
-        assert (party.party, party.did, party.tag) == (side, did, b"same")
+        assert (party.party, party.dialog_id, party.tag) == (side, did, b"same")
         assert external_tag(SIGNER, hiding, side, b"") == b""
 
 
@@ -149,12 +149,12 @@ def test_replaces_parameters_are_case_insensitive():
 def test_cache_of_rewritten_values_is_limited():
     signer, hiding = (
         Signer(b"a secret of some length"),
-        TopologyHidingState(b"b", own_routes=b"<sip:h;lr;did=1>"),
+        TopologyHidingState(b"b", server_routes=b"<sip:h;lr;did=1>"),
     )
     for show in (
         partial(external_tag, signer, hiding, DIRECTION_TO_CALLER),
         partial(external_call_id, signer, b"th", b"x"),
     ):
-        signer.masked_call_id_and_tag_cache.update(dict.fromkeys(range(20_000)))
+        signer.encrypted_call_id_and_tag_cache.update(dict.fromkeys(range(20_000)))
         show(b"tag")
-        assert len(signer.masked_call_id_and_tag_cache) < 20_000
+        assert len(signer.encrypted_call_id_and_tag_cache) < 20_000

@@ -10,7 +10,7 @@ from proxy.core.client_request import ClientRequest
 from proxy.core.local_names import ServerIdentity
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.uac.policy_requests import PolicyRequestSpec, validate_request_spec
-from proxy.limits.bounds import MAX_LOCAL_REQUEST_BYTES
+from proxy.limits.bounds import MAX_POLICY_GENERATED_REQUEST_BYTES
 from proxy.registrar.lookup import lookup
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
@@ -71,12 +71,14 @@ def test_request_uses_connection_of_phone_while_open(tmp_path):
     table.reset()
     flow = table.add_connection(1, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr)
     source, worker = address_with_transport(source, TCP, flow), kit.world.worker
-    kit.register("sip:bob@example.com", "sip:bob@10.0.0.3", source=source.uri_target.decode())
-    listener = worker.identity.listeners[0]
-    worker.identity = ServerIdentity(
+    kit.register(
+        "sip:bob@example.com", "sip:bob@10.0.0.3", source=source.hostport_with_uri_params.decode()
+    )
+    listener = worker.server_identity.listeners[0]
+    worker.server_identity = ServerIdentity(
         [listener], (b"example.com",), (address_with_transport(listener, TCP),)
     )
-    worker.flow_tables = FlowTables([table])
+    worker.open_connection_tables = FlowTables([table])
     for header, is_kept_open in (("Require", False), ("Supported", True)):
         register = ScriptedPhone("eve", source).register(headers=f"{header}: telepathy")
         kit.world.deliver(register, source, FIRST_STREAM_LISTENER_ID)
@@ -91,7 +93,9 @@ def test_request_uses_connection_of_phone_while_open(tmp_path):
 
 def test_generated_call_id_maps_to_sending_worker(tmp_path):
     kit = harness(tmp_path)
-    kit.world.worker.features[PolicyServices].owns_call_id = lambda call_id: call_id[0] % 4 == 0
+    kit.world.worker.features[PolicyServices].is_call_id_owned_by_worker = lambda call_id: (
+        call_id[0] % 4 == 0
+    )
     owners = set()
     for number in range(8):
         kit.register(f"sip:bob{number}@example.com", "sip:bob@192.0.2.2:5060")
@@ -260,11 +264,11 @@ async def on_request(request):
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\nSubject: x'", 500),
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\n v : x\\r\\nto:x\\r\\n'", 500),
         (
-            f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_LOCAL_REQUEST_BYTES - 5}",
+            f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 5}",
             500,
         ),
         (
-            f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_LOCAL_REQUEST_BYTES - 6}",
+            f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 6}",
             299,
         ),
         ("'MESSAGE', 'sip:a@example.com', caller='tel:1'", 400),
@@ -306,7 +310,7 @@ def test_request_follows_path_of_binding(tmp_path):
 
 
 def test_full_worker_fails_generated_request_with_503(tmp_path):
-    world, results = World(tmp_path, capacity=2), []
+    world, results = World(tmp_path, transaction_capacity=2), []
     phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
     world.deliver(phone.request("MESSAGE", "sip:bob@192.0.2.2"), phone.at)
     assert world.layer.is_full()
@@ -315,7 +319,7 @@ def test_full_worker_fails_generated_request_with_503(tmp_path):
     )
     before = world.count("sipherd:transactions_refused")
     client_request.send_to(b"sip:192.0.2.9", b"")
-    assert (results, world.collect()) == ([503], [])
+    assert (results, world.collect_sent_messages()) == ([503], [])
     assert world.count("sipherd:transactions_refused") == before + 1
 
 

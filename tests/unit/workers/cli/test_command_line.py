@@ -24,7 +24,7 @@ import zmq
 
 from proxy.errors import ConfigError, ExitStatus, SipherdError
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
+from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.shm.location_table import LocationTable
 from tests.support.recorded import recorded, sections
 from tests.support.streams.pki import certificate
@@ -37,8 +37,8 @@ from workers.control.client import send_command
 from workers.control.health import HealthCheckResult, HealthStatus
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.settings.cluster import read_cluster_secret_key
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
-from workers.system.version import PROGRAM_DIRECTORY, VERSION
+from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
+from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 
 SHELL = Path(__file__).parent / "shell.txt"
 SECTIONS = sections(SHELL)
@@ -137,7 +137,7 @@ def test_command_output_matches_transcript(title, text, tmp_path, capsys, monkey
 
 def test_version_option_prints_version_and_directory(capsys, monkeypatch):
     status, out, err = run_cli(capsys, monkeypatch, "--version")
-    assert (status, out, err) == (0, f"sipherd {VERSION} in {PROGRAM_DIRECTORY}\n", "")
+    assert (status, out, err) == (0, f"sipherd {VERSION} in {INSTALLATION_DIRECTORY}\n", "")
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,9 @@ def test_invalid_arguments_exit_with_status_2(arguments, capsys, monkeypatch):
 )
 def test_ctl_parameters_may_look_like_options(arguments, method, params, monkeypatch, capsys):
     calls = []
-    monkeypatch.setattr("workers.cli.quick_commands.ctl", lambda *args: calls.append(args) or 0)
+    monkeypatch.setattr(
+        "workers.cli.quick_commands.run_control_command", lambda *args: calls.append(args) or 0
+    )
     assert run_cli(capsys, monkeypatch, "ctl", "--config=s.toml", *arguments)[0] == 0
     assert calls == [(Path("s.toml"), method, params)]
 
@@ -237,7 +239,9 @@ def test_json_output_escapes_only_what_encoding_requires(
     responses = [{"result": ["ë\x9b"]}, {"error": {"message": "ë\x9b"}}]
     monkeypatch.setattr("workers.control.client.send_command", lambda *_: responses.pop())
     with redirect_stdout(io.TextIOWrapper(io.BytesIO(), encoding)) as out:
-        assert [quick_commands.ctl(tmp_path / "s.toml", "ps", []) for _ in "12"] == [1, 0]
+        assert [
+            quick_commands.run_control_command(tmp_path / "s.toml", "ps", []) for _ in "12"
+        ] == [1, 0]
     assert out.detach().getvalue().decode() == f'[\n  "{printed}\\u009b"\n]\n'
     assert capsys.readouterr().err == f'{{"error": {{"message": "{printed}\\u009b"}}}}\n'
 
@@ -265,7 +269,9 @@ def test_failed_upgrade_falls_back_to_old_program(error, reason, monkeypatch):
         cli.main()
     assert ended.value.code == reason
     if isinstance(error, SipherdError):
-        monkeypatch.setenv(DRY_RUN_ENV_VAR, "1")  # in a trial run the old program is still running
+        monkeypatch.setenv(
+            UPGRADE_DRY_RUN_ENV_VAR, "1"
+        )  # in a trial run the old program is still running
         with pytest.raises(SystemExit) as ended:
             cli.main()
         assert ended.value.code == error.exit_status
@@ -464,8 +470,8 @@ def test_table_check_reports_users_contacts_and_errors(tmp_path, capsys, monkeyp
     for key, units in (
         (b"alice", 2),
         (b"bob", 1),
-        (b"carol", TOMBSTONE_GAUGE_VALUE),
-        (b"dave", TOMBSTONE_GAUGE_VALUE),
+        (b"carol", COUNT_INCREMENT_PER_UNREGISTERED_AOR),
+        (b"dave", COUNT_INCREMENT_PER_UNREGISTERED_AOR),
     ):
         table.commit(key, 0, b"payload", 50, units)
     out = run_cli(capsys, monkeypatch, "table", "check", str(tmp_path / "location.table"))[1]

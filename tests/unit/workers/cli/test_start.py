@@ -31,7 +31,7 @@ from workers.settings.sections import Config
 from workers.supervisor import signals, upgrade_state
 from workers.supervisor.slots import ProcessExit
 from workers.supervisor.system import RealSystemCalls
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
+from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.system import priority
 from workers.system.pure_python import PURE_PYTHON_ENV_VAR
 from workers.system.version import VERSION
@@ -66,9 +66,9 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
 
     def trial(policy: str, kinds: Callable[[list[ChildSpec]], list[ChildSpec]] = list) -> None:
         file.write_text(policy)
-        os.environ[DRY_RUN_ENV_VAR] = "1"
+        os.environ[UPGRADE_DRY_RUN_ENV_VAR] = "1"
         try:
-            assert start.serve(config, kinds(hand_over(before, pid=os.getppid()))) == 0
+            assert start.run_supervisor(config, kinds(hand_over(before, pid=os.getppid()))) == 0
         except (SipherdError, ImportError) as error:
             print(error, flush=True)
 
@@ -93,7 +93,10 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(
     before, is_reload_pending, capfd
 ):
     def supervise(children: Any, resources: Any, system: RealSystemCalls) -> Any:
-        assert (UPGRADE_STATE_FD_ENV_VAR in os.environ, os.get_inheritable(resources.lock_fd)) == (
+        assert (
+            UPGRADE_STATE_FD_ENV_VAR in os.environ,
+            os.get_inheritable(resources.runtime_dir_lock_fd),
+        ) == (
             False,
             False,
         )
@@ -111,7 +114,10 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(
         start.Supervisor, priority.raise_priority = supervise, lambda: steps.append("ahead")
         gc.unfreeze(), gc.disable()
         assert (
-            start.serve(before.config, hand_over(before, is_reload_pending=is_reload_pending)) == 7
+            start.run_supervisor(
+                before.config, hand_over(before, is_reload_pending=is_reload_pending)
+            )
+            == 7
         )
 
     steps: list[str] = []
@@ -134,11 +140,11 @@ def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
     def take_over() -> None:
         os.execve, os.environ["NOTIFY_SOCKET"] = become, manager
         with pytest.raises(SystemExit):
-            start.serve(before.config, hand_over(before)[1:])
+            start.run_supervisor(before.config, hand_over(before)[1:])
         with pytest.raises(
             SipherdError, match="no previous version to roll back to: this version has no"
         ):
-            start.serve(before.config, hand_over(before, rollback_target=None)[1:])
+            start.run_supervisor(before.config, hand_over(before, rollback_target=None)[1:])
 
     manager = str(tmp_path / "notify")
     assert run(take_over) == 0
@@ -164,7 +170,7 @@ def test_rollback_uses_previous_config_regardless_of_file(before):
 @pytest.mark.parametrize("enabled_by", ["nobody", "the file", "the environment", "being compiled"])
 def test_plain_sources_require_opt_in(enabled_by, monkeypatch):
     monkeypatch.setattr(start, "is_compiled", lambda: enabled_by == "being compiled")
-    monkeypatch.setattr(start, "serve", lambda config, specs: 0)
+    monkeypatch.setattr(start, "run_supervisor", lambda config, specs: 0)
     monkeypatch.setattr(
         os, "environ", {PURE_PYTHON_ENV_VAR: "1"} if enabled_by == "the environment" else {}
     )
@@ -186,7 +192,7 @@ def test_os_error_at_startup_gives_readable_message(config, file, error):
     def begin() -> None:
         start.LogOutput.open = refuse
         with pytest.raises(SipherdError, match=rf"^{error}: Too many open files\.$"):
-            start.serve(config, [])
+            start.run_supervisor(config, [])
 
     assert run(begin) == 0
 

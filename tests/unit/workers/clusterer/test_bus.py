@@ -16,8 +16,8 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from proxy.cluster.cluster_outbox import DATA_CHANNEL, HEARTBEAT_CHANNEL
-from proxy.cluster.frames import Frame, encode
+from proxy.cluster.cluster_outbox import DATA_SOCKET_ID, HEARTBEAT_SOCKET_ID
+from proxy.cluster.frames import Frame, encode_frame
 from proxy.cluster.messages import FrameKind
 from proxy.errors import SipherdError
 from proxy.limits import bounds
@@ -50,7 +50,7 @@ def free_port(host: str = "127.0.0.1") -> int:
 
 
 def frame(sender: int, text: bytes = b"x", hops: int = 0) -> bytes:
-    return encode(Frame(FrameKind.DATA, 1, sender, 2, 5, 1, text, hops))
+    return encode_frame(Frame(FrameKind.DATA, 1, sender, 2, 5, 1, text, hops))
 
 
 class Nodes:
@@ -122,7 +122,7 @@ def received_frames(bus: ClusterBus) -> list[bytes]:
 
 
 def deliver(
-    one: ClusterBus, two: ClusterBus, node: int, data: bytes, channel: int = DATA_CHANNEL
+    one: ClusterBus, two: ClusterBus, node: int, data: bytes, channel: int = DATA_SOCKET_ID
 ) -> bytes:
     """Send `data` once connected, and return the first frame that the peer receives."""
     wait_for(lambda: one.send(node, channel, data), one, two)
@@ -150,23 +150,25 @@ def test_frames_are_delivered_and_counted(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert deliver(two, one, 1, frame(2, b"")) == frame(2, b"")
     nodes.connect_all(one, 2)
-    assert one.send(2, DATA_CHANNEL, frame(1)), "setting the same peers again keeps the connection"
+    assert one.send(2, DATA_SOCKET_ID, frame(1)), (
+        "setting the same peers again keeps the connection"
+    )
     wait_for(lambda: received_frames(two), two)
-    assert deliver(one, two, 2, frame(1, b"beat"), HEARTBEAT_CHANNEL) == frame(1, b"beat")
-    assert one.counters["sent"] == two.counters["received"] == 3
-    assert one.counters["sent_bytes"] == two.counters["received_bytes"]
-    assert two.counters["received_bytes"] == len(2 * frame(1) + frame(1, b"beat"))
+    assert deliver(one, two, 2, frame(1, b"beat"), HEARTBEAT_SOCKET_ID) == frame(1, b"beat")
+    assert one.traffic_counters["sent"] == two.traffic_counters["received"] == 3
+    assert one.traffic_counters["sent_bytes"] == two.traffic_counters["received_bytes"]
+    assert two.traffic_counters["received_bytes"] == len(2 * frame(1) + frame(1, b"beat"))
     assert not one.has_failed_send, "the failure from before the connection is cleared"
-    assert [one.send(node, DATA_CHANNEL, frame(1)) for node in (3, 2)] == [False, True]
+    assert [one.send(node, DATA_SOCKET_ID, frame(1)) for node in (3, 2)] == [False, True]
     assert one.has_failed_send, "tracked separately for each peer"
-    assert not two.counters["impostors"]
+    assert not two.traffic_counters["impostors"]
 
 
 def test_poll_reports_socket_with_unread_frames_again(nodes: Nodes) -> None:
     one, two = nodes.pair()
-    assert all(one.send(2, DATA_CHANNEL, frame(1)) for _ in range(5))
+    assert all(one.send(2, DATA_SOCKET_ID, frame(1)) for _ in range(5))
     for _ in range(5):
-        wait_for(lambda: two.poller.poll(2) and has_message(two._router_sockets[DATA_CHANNEL]))
+        wait_for(lambda: two.poller.poll(2) and has_message(two._router_sockets[DATA_SOCKET_ID]))
         ready = two.poller.poll(60_000)  # no new frame arrives to wake the poller
         assert two.receive(1, ready) == [frame(1)]
 
@@ -174,49 +176,49 @@ def test_poll_reports_socket_with_unread_frames_again(nodes: Nodes) -> None:
 def test_frame_with_foreign_sender_is_accepted_only_if_relayed(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert deliver(one, two, 2, frame(3, hops=1)) == frame(3, hops=1)
-    one.send(2, DATA_CHANNEL, frame(3))
-    wait_for(lambda: received_frames(two) or two.counters["impostors"], two)
-    assert two.counters["impostors"] == 1
+    one.send(2, DATA_SOCKET_ID, frame(3))
+    wait_for(lambda: received_frames(two) or two.traffic_counters["impostors"], two)
+    assert two.traffic_counters["impostors"] == 1
     assert received_frames(two) == []
 
 
 def test_node_id_comparison_uses_both_bytes(nodes: Nodes) -> None:
     one, two = nodes.pair()
     two.set_peers({0x301: nodes.urls[1]}, {0x301: nodes.public[1]})
-    assert one.send(2, DATA_CHANNEL, frame(1))
+    assert one.send(2, DATA_SOCKET_ID, frame(1))
     assert deliver(one, two, 2, frame(0x301)) == frame(0x301)
 
 
 def test_heartbeat_is_read_before_queued_data(plain: Nodes) -> None:
     one, two = plain.pair()
-    for channel in (DATA_CHANNEL, HEARTBEAT_CHANNEL):
+    for channel in (DATA_SOCKET_ID, HEARTBEAT_SOCKET_ID):
         wait_for(partial(one.send, 2, channel, frame(1, b"%d" % channel)), one, two)
     wait_for(lambda: all(map(has_message, two._router_sockets.values())), one, two)
     assert two.receive(9, {*two._router_sockets.values()}) == [
-        frame(1, b"%d" % c) for c in (HEARTBEAT_CHANNEL, DATA_CHANNEL)
+        frame(1, b"%d" % c) for c in (HEARTBEAT_SOCKET_ID, DATA_SOCKET_ID)
     ]
 
 
 def test_sockets_use_shorter_timeouts_than_tcp_defaults(plain: Nodes) -> None:
     one = plain.open(1)
     plain.connect_all(one, 2)
-    dealer = one._dealer_sockets[2, HEARTBEAT_CHANNEL]
-    for sock in (dealer, one._router_sockets[DATA_CHANNEL]):
+    dealer = one._dealer_sockets[2, HEARTBEAT_SOCKET_ID]
+    for sock in (dealer, one._router_sockets[DATA_SOCKET_ID]):
         keepalive = sock.tcp_keepalive_idle, sock.tcp_keepalive_intvl, sock.tcp_keepalive_cnt
         assert (sock.tcp_keepalive, *keepalive) == (1, 10, 3, 3)
         assert (sock.tcp_maxrt, sock.handshake_ivl) == (3_000, 3_000)
         assert (sock.maxmsgsize, sock.ipv6) == (bounds.MAX_CLUSTER_FRAME_BYTES, 1)
     tries = dealer.connect_timeout, dealer.reconnect_ivl, dealer.reconnect_ivl_max
     assert (*tries, dealer.sndhwm) == (1_000, 100, 200, 4)
-    assert (dealer.routing_id, one._router_sockets[DATA_CHANNEL].backlog) == (b"1", 128)
+    assert (dealer.routing_id, one._router_sockets[DATA_SOCKET_ID].backlog) == (b"1", 128)
 
 
 def test_frames_from_removed_peer_are_rejected(nodes: Nodes) -> None:
     one, two = nodes.pair()
     nodes.connect_all(two)
     for hops in (0, 1):  # relayed frames are rejected too
-        one.send(2, DATA_CHANNEL, frame(1, b"late", hops))
-    wait_for(lambda: not received_frames(two) and two.counters["impostors"] == 2, two)
+        one.send(2, DATA_SOCKET_ID, frame(1, b"late", hops))
+    wait_for(lambda: not received_frames(two) and two.traffic_counters["impostors"] == 2, two)
     nodes.connect_all(two, 1)
     assert deliver(one, two, 2, frame(1, b"again")) == frame(1, b"again")
 
@@ -242,7 +244,7 @@ def test_frames_from_restarted_node_are_received(nodes: Nodes, is_missed: bool) 
     again = nodes.open(1)
     nodes.connect_all(again, 2)
     two, new_frame = nodes.opened[-2], frame(1, b"anew")
-    wait_for(lambda: again.send(2, DATA_CHANNEL, new_frame), again, two)
+    wait_for(lambda: again.send(2, DATA_SOCKET_ID, new_frame), again, two)
     assert wait_for(lambda: received_frames(two), again, two, timeout_s=10) == [new_frame]
 
 
@@ -253,16 +255,16 @@ def test_nothing_goes_to_a_node_without_a_key(secured: Nodes) -> None:
     unknown_node.set_peers({1: secured.urls[1]}, {})
     one.set_peers({2: secured.urls[2], 3: secured.urls[3]}, {2: secured.public[2]})
     secured.connect_all(two, 1)
-    wait_for(lambda: one.send(2, DATA_CHANNEL, frame(1)), one, two, unknown_node)
-    assert not one.send(3, DATA_CHANNEL, frame(1))
+    wait_for(lambda: one.send(2, DATA_SOCKET_ID, frame(1)), one, two, unknown_node)
+    assert not one.send(3, DATA_SOCKET_ID, frame(1))
 
 
 def test_peer_with_wrong_key_is_not_trusted(secured: Nodes) -> None:
     one, impostor = secured.open(1), secured.open(2, secret=secured.secret[3])
     secured.connect_all(one, 2)
     impostor.set_peers({1: secured.urls[1]}, {1: secured.public[1]})
-    wait_for(lambda: impostor.counters["refused_connections"], one, impostor)
-    assert not one.send(2, DATA_CHANNEL, frame(1))
+    wait_for(lambda: impostor.traffic_counters["refused_connections"], one, impostor)
+    assert not one.send(2, DATA_SOCKET_ID, frame(1))
 
 
 def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
@@ -270,7 +272,7 @@ def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
     unknown_node = nodes.open(3)  # in secure mode it has a valid key pair
     nodes.connect_all(unknown_node, 1, 2)
     wait_for(lambda: len(unknown_node._peers_rejecting_our_auth) == 2, unknown_node, one, two)
-    wait_for(lambda: two.counters["refused_connections"], two)
+    wait_for(lambda: two.traffic_counters["refused_connections"], two)
     assert unknown_node.pop_peers_that_rejected_our_auth() == {1, 2}
     assert {*two.pop_rejected_client_addresses()} == {"127.0.0.3"}
     assert (
@@ -280,7 +282,7 @@ def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
         set(),
         [],
     ), "each rejection is reported once"
-    assert not unknown_node.send(2, DATA_CHANNEL, frame(1))
+    assert not unknown_node.send(2, DATA_SOCKET_ID, frame(1))
     assert received_frames(two) == []
 
 
@@ -290,7 +292,10 @@ def test_all_rejections_are_counted_but_few_addresses_kept(plain: Nodes) -> None
         for _ in range(MAX_LOGGED_REJECTED_ADDRESSES + 2):
             opened.enter_context(intruder(plain, "127.0.0.3")).sendall(GREETING + READY)
         wait_for(
-            lambda: two.counters["refused_connections"] >= MAX_LOGGED_REJECTED_ADDRESSES + 2, two
+            lambda: (
+                two.traffic_counters["refused_connections"] >= MAX_LOGGED_REJECTED_ADDRESSES + 2
+            ),
+            two,
         )
     assert two.pop_rejected_client_addresses() == ["127.0.0.3"] * MAX_LOGGED_REJECTED_ADDRESSES
 
@@ -299,10 +304,14 @@ def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:
     one, two = nodes.open(1), nodes.open(2)
     nodes.connect_all(one, 2)
     wait_for(
-        lambda: one.send(2, DATA_CHANNEL, frame(1)) or two.counters["refused_connections"], one, two
+        lambda: (
+            one.send(2, DATA_SOCKET_ID, frame(1)) or two.traffic_counters["refused_connections"]
+        ),
+        one,
+        two,
     )
     nodes.connect_all(two, 1)
-    one.send(2, DATA_CHANNEL, frame(1))
+    one.send(2, DATA_SOCKET_ID, frame(1))
     one.reopen_failed_connections(0)
     one.reopen_failed_connections(REOPEN_FAILED_CONNECTION_AFTER_MS)
     assert deliver(one, two, 2, frame(1)) == frame(1)
@@ -312,12 +321,15 @@ def test_abandoned_connection_is_reestablished(secured: Nodes) -> None:
     one, plain = secured.open(1), ClusterBus(2, secured.urls[2], None)
     secured.connect_all(one, 2)
     wait_for(
-        lambda: one.send(2, DATA_CHANNEL, frame(1)) or plain.counters["refused_connections"], plain
+        lambda: (
+            one.send(2, DATA_SOCKET_ID, frame(1)) or plain.traffic_counters["refused_connections"]
+        ),
+        plain,
     )
     plain.close()
     two = secured.open(2)
     secured.connect_all(two, 1)
-    one.send(2, DATA_CHANNEL, frame(1))
+    one.send(2, DATA_SOCKET_ID, frame(1))
     one.reopen_failed_connections(0)
     one.reopen_failed_connections(REOPEN_FAILED_CONNECTION_AFTER_MS)
     assert not one.has_failed_send, "the new connection gets time to be established"
@@ -328,7 +340,7 @@ def test_plaintext_is_rejected_when_keys_are_configured(secured: Nodes) -> None:
     _, two = secured.pair()
     with intruder(secured, "127.0.0.1") as raw:
         raw.sendall(GREETING + READY)
-        wait_for(lambda: two.counters["refused_connections"], two)
+        wait_for(lambda: two.traffic_counters["refused_connections"], two)
 
 
 def intruder(nodes: Nodes, host: str) -> socket.socket:
@@ -383,7 +395,8 @@ def test_malformed_frames_are_counted(plain: Nodes) -> None:
         wait_for(lambda: READY_BACK in received or read_from(raw, received), two)
         raw.sendall(b"\x00\x05hello" + b"\x01\x02hi\x00\x2d" + frame(1))
         assert (
-            wait_for(lambda: received_frames(two) or two.counters["bad_frames"] == 2, two) is True
+            wait_for(lambda: received_frames(two) or two.traffic_counters["bad_frames"] == 2, two)
+            is True
         )
 
 
@@ -392,35 +405,35 @@ def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     data = frame(1, bytes(bounds.MAX_REPLICATION_BATCH_BYTES))
     for _ in range(5_000):  # 300 MB if all were queued
-        one.send(2, DATA_CHANNEL, data)
-    assert one.counters["dropped_frames"] > 4_000
+        one.send(2, DATA_SOCKET_ID, data)
+    assert one.traffic_counters["dropped_frames"] > 4_000
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 80_000
     assert received_frames(two), "delivery resumes on the same connection"
 
 
 def test_burst_of_history_frames_fits_in_send_queue(nodes: Nodes) -> None:
     one, _ = nodes.pair()
-    assert all(one.send(2, DATA_CHANNEL, frame(1, bytes(300))) for _ in range(300))
+    assert all(one.send(2, DATA_SOCKET_ID, frame(1, bytes(300))) for _ in range(300))
 
 
 def test_frames_to_absent_peer_are_dropped_and_counted(nodes: Nodes) -> None:
     one = nodes.open(1)
     nodes.connect_all(one, 2)
-    assert not one.send(2, DATA_CHANNEL, frame(1))
-    assert not one.send(2, HEARTBEAT_CHANNEL, frame(1))
-    assert not one.send(9, DATA_CHANNEL, frame(1))
-    assert (one.counters["dropped_frames"], one.counters["dropped_beats"]) == (2, 1)
+    assert not one.send(2, DATA_SOCKET_ID, frame(1))
+    assert not one.send(2, HEARTBEAT_SOCKET_ID, frame(1))
+    assert not one.send(9, DATA_SOCKET_ID, frame(1))
+    assert (one.traffic_counters["dropped_frames"], one.traffic_counters["dropped_beats"]) == (2, 1)
     failing = []
     for now in (
         7_000,
         7_000 + REOPEN_FAILED_CONNECTION_AFTER_MS - 1,
         7_000 + REOPEN_FAILED_CONNECTION_AFTER_MS,
     ):
-        one.send(2, HEARTBEAT_CHANNEL, frame(1))
+        one.send(2, HEARTBEAT_SOCKET_ID, frame(1))
         one.reopen_failed_connections(now)
         failing.append(one.has_failed_send)
     assert failing == [True, True, False], "the connection is reopened after the delay"
-    assert (one.counters["dropped_beats"], one.counters["sent"]) == (4, 0)
+    assert (one.traffic_counters["dropped_beats"], one.traffic_counters["sent"]) == (4, 0)
 
 
 def test_poller_blocks_until_timeout() -> None:
@@ -467,7 +480,7 @@ def test_shared_key_or_address_identifies_all_its_nodes(credentials) -> None:
         [b"id", b"", b"1.0", b"1", b"", b"::ffff:127.0.0.1", b"", *credentials]
     )
     assert (reply[4], refused) == (b"200", "")
-    assert admission.node_ids_for_user(reply[6]) == {2, 3}
+    assert admission.node_ids_for_zap_user_id(reply[6]) == {2, 3}
 
 
 def test_plain_mechanism_is_rejected_in_insecure_mode() -> None:

@@ -14,24 +14,24 @@ import orjson
 import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
-from proxy.cluster.cluster_outbox import DATA_CHANNEL
+from proxy.cluster.cluster_outbox import DATA_SOCKET_ID
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
 from proxy.cluster.digests import AntiEntropyDigests
-from proxy.cluster.frames import Frame, decode, encode
+from proxy.cluster.frames import Frame, decode_frame, encode_frame
 from proxy.cluster.link import LinkState
-from proxy.cluster.messages import ClusterHeartbeat, CountsReport, FrameKind, Hello
+from proxy.cluster.messages import ClusterHeartbeat, FrameKind, Hello, ProfileAndRateCountsReport
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.cluster.store import ExpiryCutoffs
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, QUOTA_ENCODING_BASE, gateway_quota_key
+from proxy.dialog.decoded import encode_dialog_record as encode_dialog
+from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, GATEWAY_CALLS_PROFILE, gateway_quota_key
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.gateways.gateway import GatewayEntry
 from proxy.limits import counters as ids
-from proxy.limits.counters import HISTORY_EVENTS_LOST
+from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from proxy.script_tables.record import NEVER_EXPIRES, ScriptTableRecord
-from proxy.script_tables.record import encode as encode_record
+from proxy.script_tables.record import encode_script_table_record as encode_record
 from proxy.shm import layout
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.dialog_table import DialogTable
@@ -40,7 +40,12 @@ from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.history_codec import join_events
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.script_records import ScriptRecordStore
-from proxy.shm.table_ids import DIALOGS, GATEWAY_STATES, LOCATION, SCRIPT_TABLES
+from proxy.shm.table_ids import (
+    DIALOGS_TABLE_ID,
+    GATEWAY_STATES_TABLE_ID,
+    LOCATION_TABLE_ID,
+    SCRIPT_TABLES_TABLE_ID,
+)
 from proxy.storage.queries import decode_storage_query
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.clusterer import WALL, Clusterer, config
@@ -54,7 +59,7 @@ from workers.clusterer.gateway_quotas import (
     GatewayChannelCounters,
 )
 from workers.clusterer.nodes import configured_nodes
-from workers.clusterer.operator_commands import MAX_COMMAND_RESULTS
+from workers.clusterer.operator_commands import MAX_STORED_COMMAND_RESULTS
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.replicated import (
     create_dialog_adapter,
@@ -107,15 +112,15 @@ def test_rows_are_sent_once_to_each_recipient(to, reachable, recipients, cluster
 
 
 def test_events_are_queued_until_peer_is_reachable(clusterer, context, monkeypatch):
-    monkeypatch.setattr(message_relays, "MAX_QUEUED_EVENTS", 3)
+    monkeypatch.setattr(message_relays, "MAX_QUEUED_HISTORY_EVENTS", 3)
     events = message_relays.HistoryEventRelay(clusterer.topology)
     clusterer.set_reachable()
     for number in range(5):
         assert events.send(bytes((InternalMessage.HISTORY_EVENT, number)))
-    assert context.tables.process_table.counter_total(HISTORY_EVENTS_LOST) == 2
+    assert context.tables.process_table.counter_total(CALL_AND_REGISTRATION_EVENTS_LOST) == 2
     assert clusterer.sent(FrameKind.HISTORY_EVENT) == []
     clusterer.set_reachable(2, 3)
-    events.tick(), events.tick()
+    events.send_queued_events(), events.send_queued_events()
     newest = [(node, bytes((number,))) for node in (2, 3) for number in (2, 3, 4)]
     assert clusterer.sent(FrameKind.HISTORY_EVENT) == newest
     assert events.send(bytes((InternalMessage.HISTORY_EVENT, 9)))
@@ -123,7 +128,7 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, context, monkeypat
         "sent at once while the peers are reachable"
     )
     frame = Frame(FrameKind.HISTORY_EVENT, 1, 2, 7, 5, 1, b"event")
-    clusterer.topology.clusters[1].on_frame(encode(frame), 0, WALL)
+    clusterer.topology.clusters[1].on_frame(encode_frame(frame), 0, WALL)
     assert context.tables.history_event_inbox.pop_batch(9) == [(0, b"", 0, b"event")]
 
 
@@ -142,7 +147,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, cont
     assert len(sent) == (1 if steady_ms else 2)
     for body in sent:
         torn = b"\x09\0cut" if steady_ms else b""
-        cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, body + torn)), 0, WALL)
+        cluster.on_frame(encode_frame(Frame(kind, 1, 2, 7, 5, 1, body + torn)), 0, WALL)
     assert [data for *_, data in context.tables.history_event_inbox.pop_batch(9)] == bodies
 
 
@@ -156,11 +161,11 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
     events.send(b"%c500" % InternalMessage.HISTORY_EVENT)
     while sent := clusterer.sent(FrameKind.HISTORY_EVENT):
         sent_counts += [int(body) for _, body in sent]
-        assert len(sent) < QUEUE_SIZE_BY_CHANNEL[DATA_CHANNEL] / 2, (
+        assert len(sent) < QUEUE_SIZE_BY_CHANNEL[DATA_SOCKET_ID] / 2, (
             "leaves queue capacity for table changes"
         )
         assert events.has_backlog == (len(sent_counts) < 501)
-        events.tick()
+        events.send_queued_events()
     assert sent_counts == [*range(501)]
 
 
@@ -194,10 +199,15 @@ def test_each_counter_is_added_to_its_statistic_once(clusterer, context):
         for cluster in clusterer.topology.clusters.values()
     ]
     for now, more in enumerate((2, 0, 1)):
-        for counts, mapping in ((clusterer.bus.counters, STATISTIC_BY_COUNTER[0]), *of_clusters):
+        for counts, mapping in (
+            (clusterer.bus.traffic_counters, STATISTIC_BY_COUNTER[0]),
+            *of_clusters,
+        ):
             for number, names in enumerate((word.split("=") for word in mapping.split()), 1):
                 counts[names[0]] += more * number
-                sums[ids.COLUMN_BY_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number
+                sums[ids.SHM_COLUMN_BY_COUNTER_NAME[f"sipherd:cluster_{names[-1]}"]] += (
+                    more * number
+                )
         report.tick(now, WALL)
         assert {each: context.tables.process_table.counter_total(each) for each in sums} == sums
 
@@ -207,15 +217,19 @@ def test_invalid_peer_frames_are_counted(clusterer, context):
     cluster.on_frame(b"no frame", 0, WALL)
     for kind, epoch, body in (
         (99, 5, b"of a later version"),
-        (FrameKind.HELLO, 5, Hello(1, 0, 0, 0, (LOCATION,)).encode()),
-        (FrameKind.COUNTS, 4, CountsReport(()).encode()),  # sent before the peer's last restart
+        (FrameKind.HELLO, 5, Hello(1, 0, 0, 0, (LOCATION_TABLE_ID,)).encode()),
+        (
+            FrameKind.COUNTS,
+            4,
+            ProfileAndRateCountsReport(()).encode(),
+        ),  # sent before the peer's last restart
     ):
         for _ in range(2):
-            cluster.on_frame(encode(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
+            cluster.on_frame(encode_frame(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     error_counters = (
         *(ids.CLUSTER_BAD_FRAMES, ids.CLUSTER_UNKNOWN_FRAMES),
-        *(ids.CLUSTER_HANDSHAKES_REJECTED, ids.CLUSTER_STALE_FRAMES),
+        *(ids.CLUSTER_HANDSHAKES_REJECTED, ids.CLUSTER_FRAMES_FROM_BEFORE_RESTART),
     )
     assert [context.tables.process_table.counter_total(counter) for counter in error_counters] == [
         1,
@@ -253,7 +267,7 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, con
     options = {"anycast": is_enabled, "provisioned": ("domain",) * is_enabled}
     settings = context.config.cluster.model_copy(update=options)
     context.config = context.config.model_copy(update={"cluster": settings})
-    context.change_reader_eventfds = [context.wakeup_fd] * 4
+    context.eventfds_of_change_readers = [context.wakeup_fd] * 4
     context.tables.history_event_inbox = None  # no history is kept
     cluster = Clusterer(context).topology.clusters[1]
     for kind in (
@@ -261,11 +275,13 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, con
         FrameKind.PROVISIONED_ROWS,
         FrameKind.HISTORY_EVENT,
     ):
-        cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
+        cluster.on_frame(
+            encode_frame(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL
+        )
     assert cluster.outbox.counters["unknown_frames"] == (0 if is_enabled else 2)
     query_ids = [
         decode_storage_query(data).query_id
-        for *_, data in context.tables.storage_queries.pop_batch(9)
+        for *_, data in context.tables.storage_query_inbox.pop_batch(9)
     ]
     assert query_ids == [2] * is_enabled, "the original sender, whichever node relayed them"
 
@@ -283,13 +299,13 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, con
         ("activate", {"tag": "other"}, "Sharing tag not found"),
         ("activate", {"tag": "vip/2"}, "Sharing tag not found"),
         ("synchronize", {"table": 1}, "No other node can be reached"),
-        ("synchronize", {"table": DIALOGS},
+        ("synchronize", {"table": DIALOGS_TABLE_ID},
          "No cluster of this node replicates this data: see [cluster] contents"),
     ],
 )  # fmt: skip
 def test_invalid_command_changes_nothing(name, arguments, error, clusterer):
     assert clusterer.run_command(name, **arguments) == error
-    assert clusterer.topology.saved_state.persistent_commands == []
+    assert clusterer.topology.saved_state.operator_commands_in_effect == []
     assert clusterer.peers == [{2, 3}]
 
 
@@ -314,14 +330,14 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, context):
         "status": False,
     }
     assert clusterer.run_command("set_cap_status", **pipes) == ""
-    context.tables.cluster.set_clusterer_start_epoch(clusterer.topology.saved_state.start_epoch)
+    context.tables.cluster_state.set_clusterer_run_id(clusterer.topology.saved_state.start_epoch)
     successor = Clusterer(context)
     assert successor.nodes == clusterer.nodes
     successor.commands.clear_node_removals()
-    left = [name for name, _ in successor.topology.saved_state.persistent_commands]
+    left = [name for name, _ in successor.topology.saved_state.operator_commands_in_effect]
     assert left == [*["set_status"] * 4, "set_cap_status"]
     assert Clusterer(context).nodes == {1: {2}, 2: {2}}, "a cleared removal is not applied again"
-    context.tables.cluster.set_clusterer_start_epoch(0)
+    context.tables.cluster_state.set_clusterer_run_id(0)
     assert Clusterer(context).nodes == {1: {2}, 2: {2, 3}}, (
         "a newly started server ignores the saved commands"
     )
@@ -351,11 +367,14 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, contex
     ):
         off = {"cluster": cluster, "capability": capability, "status": False}
         assert clusterer.run_command("set_cap_status", **off) == ""
-    assert clusterer.run_command("synchronize", table=LOCATION) == "No other node can be reached"
+    assert (
+        clusterer.run_command("synchronize", table=LOCATION_TABLE_ID)
+        == "No other node can be reached"
+    )
     clusterer.set_reachable(2)
     receiver = one.link_by_peer[2].receiver
     receiver.state, clusterer.topology.last_tick_at = LinkState.FOLLOWING, 77
-    assert clusterer.run_command("synchronize", table=LOCATION) == ""
+    assert clusterer.run_command("synchronize", table=LOCATION_TABLE_ID) == ""
     assert (receiver.state, receiver.next_resync_at) == (LinkState.CATCHING_UP, 77)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
     commands = CommandRegistry(context)
@@ -386,7 +405,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, contex
         clusterer.run_command("set_cap_status", cluster=cluster, capability=capability, status=True)
     assert (
         not one.replication.disabled_tables
-        | clusterer.topology.clusters[2].cluster_wide_counts.disabled_count_kinds
+        | clusterer.topology.clusters[2].profile_and_rate_limit_counts.disabled_count_kinds
     )
     assert receiver.next_resync_at == 99, "resynchronises the changes missed while disabled"
 
@@ -395,11 +414,11 @@ def test_synchronize_uses_any_cluster_with_reachable_node(clusterer):
     one, two = clusterer.topology.clusters.values()
     two.settings = one.settings
     two.link_by_peer[3].receiver.state = LinkState.FOLLOWING
-    assert clusterer.run_command("synchronize", table=LOCATION) == ""
+    assert clusterer.run_command("synchronize", table=LOCATION_TABLE_ID) == ""
 
 
 def test_obsolete_saved_commands_do_not_block_others(clusterer):
-    clusterer.topology.saved_state.persistent_commands = [
+    clusterer.topology.saved_state.operator_commands_in_effect = [
         ("of a later version", {}),
         ("remove_node", {"cluster": 1, "node": 2, "of a later version": 1}),
         ("remove_node", {"cluster": 2, "node": 9}),
@@ -410,10 +429,10 @@ def test_obsolete_saved_commands_do_not_block_others(clusterer):
 
 
 def test_command_results_are_limited_to_status_page_size(clusterer):
-    for _ in range(MAX_COMMAND_RESULTS + 3):
+    for _ in range(MAX_STORED_COMMAND_RESULTS + 3):
         clusterer.run_command("set_status", cluster=1, node=2, status=True)
-    assert [*clusterer.commands.results] == [
-        str(index) for index in range(4, MAX_COMMAND_RESULTS + 4)
+    assert [*clusterer.commands.error_by_command_id] == [
+        str(index) for index in range(4, MAX_STORED_COMMAND_RESULTS + 4)
     ]
 
 
@@ -425,7 +444,7 @@ def test_epoch_increases_despite_clock_rollback_or_lost_file(context):
     assert second.start_epoch == WALL + 1
     assert second.file.stat().st_mode & 0o007 == 0
     second.file.unlink()
-    context.tables.cluster.set_clusterer_start_epoch(second.start_epoch)
+    context.tables.cluster_state.set_clusterer_run_id(second.start_epoch)
     third = saved_state.load_saved_state(context, 5)
     assert third.start_epoch == WALL + 2
     nonsense = b'{"epoch": %d, "nodes": [[1]], "synced": 1, "standing": [7, ["x"], ["x", 5]]}'
@@ -437,7 +456,7 @@ def test_epoch_increases_despite_clock_rollback_or_lost_file(context):
             state.start_epoch,
             state.node_rows,
             state.synced_clusters,
-            state.persistent_commands,
+            state.operator_commands_in_effect,
         ) == (
             WALL + 9,
             None,
@@ -463,7 +482,7 @@ def test_synced_state_survives_restart(clusterer, context):
     clusterer.topology.clusters[1].link_by_peer[2].receiver.state = LinkState.CATCHING_UP
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     assert saved_state.load_saved_state(context, WALL).synced_clusters == [1]
-    clusterer.topology.clusters[1].anti_entropy.has_complete_copy = False
+    clusterer.topology.clusters[1].anti_entropy.has_completed_initial_sync = False
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     assert saved_state.load_saved_state(context, WALL).synced_clusters == [], (
         "a cluster that is no longer synced is not saved as synced"
@@ -504,14 +523,17 @@ def test_failed_state_file_write_is_retried(clusterer):
 def test_recreated_table_is_not_synced(is_same, context):
     before = saved_state.load_saved_state(context, WALL)
     before.synced_clusters = [1, "2"]
-    before.table_hash_seeds = before.table_hash_seeds if is_same else [5]
+    before.replicated_table_hash_seeds = before.replicated_table_hash_seeds if is_same else [5]
     before.node_rows, before.reachable_peers = [["1", None]], [2, 3]
     before.write()
     after = saved_state.load_saved_state(context, WALL)
     expected = ([1] if is_same else [], before.node_rows, before.reachable_peers)
     assert (after.synced_clusters, after.node_rows, after.reachable_peers) == expected
     clusters = Clusterer(context).topology.clusters.values()
-    assert [cluster.anti_entropy.has_complete_copy for cluster in clusters] == [is_same, False]
+    assert [cluster.anti_entropy.has_completed_initial_sync for cluster in clusters] == [
+        is_same,
+        False,
+    ]
 
 
 def test_node_that_lost_a_policy_table_is_not_synced(context, tmp_path):
@@ -526,19 +548,19 @@ def test_node_that_lost_a_policy_table_is_not_synced(context, tmp_path):
         memory.synced_clusters = [1]
         memory.write()
     assert results == [[], [1], []]
-    assert len(memory.table_hash_seeds) == 3, (
+    assert len(memory.replicated_table_hash_seeds) == 3, (
         "location, gateway states and the policy table; other tables do not matter"
     )
     settings = Clusterer(context).topology.clusters[1].settings
     assert (settings.tables, settings.optional_tables) == (
-        (LOCATION, GATEWAY_STATES),
-        (SCRIPT_TABLES,),
+        (LOCATION_TABLE_ID, GATEWAY_STATES_TABLE_ID),
+        (SCRIPT_TABLES_TABLE_ID,),
     ), "policy tables are optional, for 0.1.0 peers"
     cluster = context.config.cluster.model_copy(update={"contents": ("location",)})
     context.config = context.config.model_copy(update={"cluster": cluster})
-    assert saved_state.read_table_hash_seeds(context) == [context.tables.location.seed], (
-        "only the replicated tables"
-    )
+    assert saved_state.read_replicated_table_hash_seeds(context) == [
+        context.tables.location.hash_seed
+    ], "only the replicated tables"
 
 
 def test_synced_state_is_kept_while_node_list_is_unknown(clusterer):
@@ -552,10 +574,11 @@ def test_synced_state_is_kept_while_node_list_is_unknown(clusterer):
 
 def test_gateway_channels_are_divided_in_one_cluster_only(context):
     context.config = context.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
-    context.tables.profiles = ProfileTable.create(None, 16, 16)
+    context.tables.dialog_profiles = ProfileTable.create(None, 16, 16)
     topology = Clusterer(context).topology
     assert [
-        topology.clusters[cluster_id].replication.supports_gateway_quotas for cluster_id in (1, 2)
+        topology.clusters[cluster_id].replication.this_node_supports_gateway_quotas
+        for cluster_id in (1, 2)
     ] == [
         True,
         False,
@@ -593,8 +616,8 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(context, monkeypatch):
     members = ProfileTable.create(None, 16, 1_000)
     context.config = context.config.model_copy(update={"gateways": SETS})
     counters = GatewayChannelCounters(context, members)
-    assert members.join(gateway_quota_key(b"gone"), call_of(1), 7, 0, 1)
-    assert counters.set_quota(b"gone", 10 * QUOTA_ENCODING_BASE) == 1
+    assert members.add_dialog_within_limit(gateway_quota_key(b"gone"), call_of(1), 7, 0, 1)
+    assert counters.set_quota(b"gone", 10 * COUNT_WHEN_QUOTA_IS_FULL) == 1
     # so one pass covers 950 of 1,000 members
     monkeypatch.setattr(GatewayCallCountScanner, "CALLS_PER_SCAN_BATCH", 19)
     assert counters.gateway_usage(frozenset()) is None, (
@@ -627,10 +650,10 @@ def test_gateway_channel_assignment_is_retried(is_full):
     members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
     survey, quota_key, placed = GatewayCallCountScanner(members, 7), gateway_quota_key(b"north"), []
     survey.tick(frozenset(), frozenset(), 0.0)
-    assert members.join(GATEWAY_CALLS_PROFILE + b"\0north", call_of(1), 7, 0, 1)
+    assert members.add_dialog_within_limit(GATEWAY_CALLS_PROFILE + b"\0north", call_of(1), 7, 0, 1)
     if is_full:
         for number in range(2, members.member_slot_count + 1):
-            members.join(b"other\0", call_of(number), 7, 0, 1)
+            members.add_dialog_within_limit(b"other\0", call_of(number), 7, 0, 1)
         free_slot = partial(members.remove_member, b"other\0", call_of(2), 1)
     else:
         stripe_at = (
@@ -658,7 +681,7 @@ def test_ended_call_releases_gateway_channel(by_another_node, context, tmp_path)
     dialog = {"enabled": True, "profiles": ["caller"], "profiles_no_value": ["abroad"]}
     context.config = context.config.model_copy(update={"dialog": DialogSettings(**dialog)})
     calls = context.tables.dialogs = DialogTable.create(str(tmp_path / "calls"), 64)
-    members = context.tables.profiles = ProfileTable.create(None, 16, 16)
+    members = context.tables.dialog_profiles = ProfileTable.create(None, 16, 16)
     leg = Leg(state=DialogState.CONFIRMED)
     call = DialogRecord(b"call\0a", state=DialogState.CONFIRMED, callees=[leg])
     call.profiles = [(GATEWAY_CALLS_PROFILE, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
@@ -671,7 +694,9 @@ def test_ended_call_releases_gateway_channel(by_another_node, context, tmp_path)
         b"abroad\0",
     )
     for key in keys:
-        assert members.join(key, read_dialog_id(payload), calls.hash_key(call.key), 0, 1)
+        assert members.add_dialog_within_limit(
+            key, read_dialog_id(payload), calls.hash_key(call.key), 0, 1
+        )
     if by_another_node:
         ended = encode_dialog(replace(call, state=DialogState.DELETED))
         adapter = create_dialog_adapter(context)
@@ -687,9 +712,12 @@ def test_ended_call_releases_gateway_channel(by_another_node, context, tmp_path)
 
 
 def test_node_attributes_are_applied_to_cluster(clusterer, context):
-    assert [each.settings.seed for each in clusterer.topology.clusters.values()] == [True, False]
+    assert [each.settings.is_seed_node for each in clusterer.topology.clusters.values()] == [
+        True,
+        False,
+    ]
     nodes = [
-        node._replace(priority=99 - node.node_id, is_seed_node=True, no_ping_retries=6, db_id=1)
+        node._replace(priority=99 - node.node_id, is_seed_node=True, ping_retry_count=6, db_id=1)
         for node in clusterer.topology.nodes
     ]
     woken: list[bool] = []
@@ -700,14 +728,14 @@ def test_node_attributes_are_applied_to_cluster(clusterer, context):
     assert (woken, [each.enabled for each in topology.clusters.values()]) == ([True], [False] * 2)
     topology.set_nodes(nodes)
     ahead = [
-        topology.version_clock.observe_peer_version((WALL + lead_s * 1_000) << 16, WALL)
+        topology.record_version_clock.observe_peer_version((WALL + lead_s * 1_000) << 16, WALL)
         for lead_s in (29, 31)
     ]
     assert ahead == [True, False]
     for cluster in topology.clusters.values():
-        assert (cluster.settings.seed, cluster.replication.version_clock) == (
+        assert (cluster.settings.is_seed_node, cluster.replication.version_clock) == (
             True,
-            topology.version_clock,
+            topology.record_version_clock,
         )
         assert cluster.membership.failure_timeout_ms == 2 * context.config.cluster.silence_ms
         assert [*cluster.membership.peers] == sorted(cluster.link_by_peer, reverse=True)
@@ -728,8 +756,10 @@ def test_database_row_makes_running_node_a_seed(clusterer):
         cluster.tick(now, WALL + now)
         events.append(
             (
-                cluster.anti_entropy.has_complete_copy,
-                ClusterHeartbeat.decode(decode(cluster.drain_outbox()[0][2]).body).is_seed_node,
+                cluster.anti_entropy.has_completed_initial_sync,
+                ClusterHeartbeat.decode(
+                    decode_frame(cluster.drain_outbox()[0][2]).body
+                ).is_seed_node,
             )
         )
     assert events == [(False, False), (False, False), (True, True)]
@@ -786,8 +816,8 @@ def test_new_node_saves_all_peers_it_has_reached(clusterer, context):
 def test_status_shows_time_since_last_peer_frame(clusterer, context):
     one = clusterer.topology.clusters[1]
     one.tick(0, WALL)
-    beat = decode(one.drain_outbox()[0][2]).body
-    one.on_frame(encode(Frame(FrameKind.HEARTBEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
+    beat = decode_frame(one.drain_outbox()[0][2]).body
+    one.on_frame(encode_frame(Frame(FrameKind.HEARTBEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
     ClusterStatusReporter(clusterer.topology, {}).tick(1_300, WALL)
     status = orjson.loads(context.tables.cluster_status.read())["clusters"][0]["status"]
     assert status["peers"][0]["heard_ms_ago"] == 300
@@ -842,7 +872,8 @@ def test_cluster_shares_only_configured_tables(context):
     context.tables = replace(context.tables, subscriptions=context.tables.location)
     tables = {kind.name: kind.table_id for kind in REPLICATED_DATA_KINDS if kind.table_id}
     tables_by_content = {
-        name: [*open_replicated_table_store(context, [name]).codecs] for name in tables
+        name: [*open_replicated_table_store(context, [name]).record_codec_by_table_id]
+        for name in tables
     }
     nothing = {"dialogs": [], "tables": []}  # dialog tracking is off and there are no policy tables
     assert tables_by_content == {name: [table] for name, table in tables.items()} | nothing
@@ -875,20 +906,25 @@ def test_all_policy_tables_are_compared(context, tmp_path):
         ExpiryCutoffs(7, 0, 0, 0),
     )
     keys = b"c\0key", b"of others\0key"
-    assert [store.merge_peer_record(SCRIPT_TABLES, key, remote, cutoffs) for key in keys] == [
+    assert [
+        store.merge_peer_record(SCRIPT_TABLES_TABLE_ID, key, remote, cutoffs) for key in keys
+    ] == [
         remote,
         None,
     ]
-    assert [store.read_record(SCRIPT_TABLES, key) for key in keys] == [remote, None]
+    assert [store.read_record(SCRIPT_TABLES_TABLE_ID, key) for key in keys] == [remote, None]
     scanned = [key for results in iter_batches(store.scan_records, 1_000) for _, key, _ in results]
     assert scanned == [b"b\0key", b"c\0key"]
-    for excluded, included in (({SCRIPT_TABLES}, (LOCATION,)), (set(), (LOCATION, SCRIPT_TABLES))):
+    for excluded, included in (
+        ({SCRIPT_TABLES_TABLE_ID}, (LOCATION_TABLE_ID,)),
+        (set(), (LOCATION_TABLE_ID, SCRIPT_TABLES_TABLE_ID)),
+    ):
         store.exclude_tables(excluded)  # while a node of an earlier version is reachable
         assert store.tables == included
-    encoder = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
+    encoder = ChangeEncoder(AntiEntropyDigests(), store.record_codec_by_table_id, set())
     encoder.begin_collecting_changes(0)
     for key in (*keys, expected[0]):
-        context.tables.changes.append_change(SCRIPT_TABLES, key)
+        context.tables.change_ring.append_change(SCRIPT_TABLES_TABLE_ID, key)
     assert (store.read_changes(9, 0, encoder), encoder.change_count) == (3, 1)
 
 
@@ -898,7 +934,7 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(context):
         cluster = context.config.cluster.model_copy(update={"from_database": is_of_database})
         context.config = context.config.model_copy(update={"cluster": cluster})
         process: Any = SimpleNamespace(
-            topology=SimpleNamespace(
+            cluster_topology=SimpleNamespace(
                 nodes="known", peer_public_keys={9: b"old"}, set_nodes=calls.append
             ),
             command_executor=SimpleNamespace(
@@ -906,9 +942,9 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(context):
             ),
         )
         commit = ClustererProcess.prepare_reload(process, context)
-        assert process.topology.peer_public_keys, "the reload is not committed yet"
+        assert process.cluster_topology.peer_public_keys, "the reload is not committed yet"
         commit()
-        assert process.topology.peer_public_keys == {}
+        assert process.cluster_topology.peer_public_keys == {}
     assert calls == ["removed ones are back", configured_nodes(context.config), "known"]
 
 
@@ -921,8 +957,8 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(context):
         ("clusterer_remove_node", [1, 2], ("remove_node", 1, 2)),
         ("clusterer_shtag_set_active", ["vip/1"], ("activate", "vip/1")),
         ("clusterer_reload", [], ("reload",)),
-        ("ul_cluster_sync", [], ("synchronize", LOCATION)),
-        ("dlg_cluster_sync", [], ("synchronize", DIALOGS)),
+        ("ul_cluster_sync", [], ("synchronize", LOCATION_TABLE_ID)),
+        ("dlg_cluster_sync", [], ("synchronize", DIALOGS_TABLE_ID)),
     ],
 )
 def test_each_control_command_sends_matching_clusterer_command(
@@ -972,7 +1008,9 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     sending = SimpleNamespace(is_sending_changes=True, acked_backlog_position=4)
     cluster = SimpleNamespace(
         announce_shutdown=lambda accepts_no_calls: calls.append(f"leave, idle={accepts_no_calls}"),
-        replication=SimpleNamespace(backlog=SimpleNamespace(next_change_position=5)),
+        replication=SimpleNamespace(
+            backlog_of_local_changes=SimpleNamespace(next_change_position=5)
+        ),
         link_by_peer={
             2: SimpleNamespace(next_hop_node_id=2, sender=sending),
             3: SimpleNamespace(
@@ -990,7 +1028,7 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     process: Any = SimpleNamespace(
         process_context=SimpleNamespace(stop_fd=1, supervisor_liveness_fd=2),
         bus=SimpleNamespace(poller=poller, close=lambda: calls.append("close")),
-        clusters={1: cluster, 2: SimpleNamespace(**vars(cluster) | {"links": {}})},
+        clusters_by_id={1: cluster, 2: SimpleNamespace(**vars(cluster) | {"links": {}})},
         send_frames=lambda: calls.append("send"),
         status_reporter=SimpleNamespace(tick=lambda now, wall: None),
         _has_workers=lambda: next(workers),

@@ -17,7 +17,7 @@ import pytest
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
-from proxy.cluster.frames import Frame, decode, encode
+from proxy.cluster.frames import Frame, decode_frame, encode_frame
 from proxy.cluster.messages import FrameKind
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.limits.algorithms import ALGORITHM_TAILDROP
@@ -27,7 +27,11 @@ from proxy.registrar.edit import LocationEditor
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.table_ids import CLUSTER_CHANGE_READER_ID, LOCATION, STORAGE_CHANGE_READER_ID
+from proxy.shm.table_ids import (
+    CHANGE_LOG_READER_ID_FOR_CLUSTER,
+    CHANGE_LOG_READER_ID_FOR_STORAGE,
+    LOCATION_TABLE_ID,
+)
 from proxy.storage.queries import (
     QueryKind,
     QueryResultPart,
@@ -55,7 +59,7 @@ from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.wakeups import ChangeRingReaderWaker
+from workers.system.wakeups import WakerOfChangeRingReaders
 
 WALL = 1_700_000_000_000
 MANY = range(2, 30)
@@ -120,7 +124,7 @@ class World:
     def join(self, cluster: Cluster) -> None:
         """Create node 2 as a member of `cluster`."""
         self.store = MemoryStore(1_000)
-        settings = replace(cluster.settings, node=2, peers=(7,), seed=False)
+        settings = replace(cluster.settings, node=2, peers=(7,), is_seed_node=False)
         self.peer = Cluster(settings, self.store, HybridClock(), 1)
 
     def leave(self) -> None:
@@ -159,7 +163,7 @@ class World:
         """Record the clusterer's externally visible state if it has changed."""
         tables, tags = self.context.tables, self.peer.sharing_tags
         page = orjson.loads(tables.cluster_status.read())
-        active = [tag for tag in tags.names if tables.cluster.is_active_for_tag(tag.encode())]
+        active = [tag for tag in tags.names if tables.cluster_state.is_active_for_tag(tag.encode())]
         holders = [tags.get(tag).active_node for tag in tags.names]
         bad = tables.process_table.counter_total(CLUSTER_BAD_FRAMES)
         reason = page["clusters"][0]["status"]["why"].partition(":")[0]
@@ -171,7 +175,7 @@ class World:
             self.log_lines.append(f"{self.now} {state}")
 
     def say(self, node: int, data: bytes) -> None:
-        frame = decode(data)
+        frame = decode_frame(data)
         if frame.kind != FrameKind.HEARTBEAT:
             self.log_lines.append(f"{self.now} node {node}: {describe_frame(frame)}")
 
@@ -188,9 +192,9 @@ class World:
 @pytest.fixture
 def world(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + MAX_RING_READERS)]
-    context.stop_fd, context.supervisor_liveness_fd, *context.change_reader_eventfds = fds
-    context.change_ring_reader_waker = ChangeRingReaderWaker(
-        context.tables.changes, context.change_reader_eventfds
+    context.stop_fd, context.supervisor_liveness_fd, *context.eventfds_of_change_readers = fds
+    context.waker_for_table_change_readers = WakerOfChangeRingReaders(
+        context.tables.change_ring, context.eventfds_of_change_readers
     )
     context.clusterer_mailbox = Mailbox.open(1 << 16)
     world, addresses = World(context), Addresses()
@@ -216,8 +220,8 @@ def world(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iter
 
 ROWS = bytes((InternalMessage.PROVISIONED_ROWS,)) + b"\2\0rows"
 EVENT = bytes((InternalMessage.HISTORY_EVENT,)) + b"event"
-FOREIGN = encode(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
-ROWS_RESPONSE = encode(Frame(FrameKind.PROVISIONED_ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
+FOREIGN = encode_frame(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
+ROWS_RESPONSE = encode_frame(Frame(FrameKind.PROVISIONED_ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
 TIMELINE = """
 0 not synced, {}, bad frames 0, active for [], node 2: [0, 0]
 0 an event waits for node 2, after 1 iterations
@@ -290,26 +294,28 @@ set_peers 1, heartbeat 496, authenticate_peers 496, reopen_failed_connections 43
 
 def test_clusterer_follows_expected_timeline(world, context, lines):
     process = ClustererProcess(context)
-    world.join(process.clusters[CLUSTER])
+    world.join(process.clusters_by_id[CLUSTER])
     editor = LocationEditor(context.tables.location, build_registrar_rules(context), HybridClock())
     admit = partial(context.tables.rate_limits.check_request, b"p", 9, ALGORITHM_TAILDROP)
-    activate, changes = world.peer.activate_sharing_tag, context.tables.changes
+    activate, changes = world.peer.activate_sharing_tag, context.tables.change_ring
 
     def register_locally(*users: int) -> None:
         """Register phones at a local worker, which wakes the change ring's readers."""
-        context.tables.changes.cancel_reader_wakeup(STORAGE_CHANGE_READER_ID)
+        context.tables.change_ring.cancel_reader_wakeup(CHANGE_LOG_READER_ID_FOR_STORAGE)
         for user in users:
             aor, now_ms = b"%d@example.com" % user, WALL + world.now
             editor.add_binding(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
-        context.change_ring_reader_waker.wake()
+        context.waker_for_table_change_readers.wake()
 
     def register_at_peer(*users: int) -> None:
         """Register phones at the peer while the local storage process sleeps."""
-        changes.request_reader_wakeup(STORAGE_CHANGE_READER_ID, changes.head_position)
+        changes.request_reader_wakeup(CHANGE_LOG_READER_ID_FOR_STORAGE, changes.head_position)
         for user in users:
             one = binding.Binding(b"sip:b@h", b"c", 1)
-            one.version, one.origin = (WALL + world.now) << 16, 2
-            world.store.commit(LOCATION, b"%d@example.org" % user, binding.encode([one]), "edge")
+            one.replication_version, one.origin_node = (WALL + world.now) << 16, 2
+            world.store.commit(
+                LOCATION_TABLE_ID, b"%d@example.org" % user, binding.encode([one]), "edge"
+            )
 
     order = command_message("activate", tag="vip")
     world.steps.extend(
@@ -339,12 +345,12 @@ def test_clusterer_follows_expected_timeline(world, context, lines):
     )
     assert process.serve() == 0
     assert world.end_naps == [context.stop_fd, context.supervisor_liveness_fd]
-    assert process.topology.last_tick_at == world.now, "manual resyncs are timed from this"
-    wakeups = os.eventfd_read(context.change_reader_eventfds[STORAGE_CHANGE_READER_ID])
+    assert process.cluster_topology.last_tick_at == world.now, "manual resyncs are timed from this"
+    wakeups = os.eventfd_read(context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE])
     assert wakeups == 2, "one wakeup per batch"
     world.log_lines.append(", ".join(f"{name} {n}" for name, n in world.call_counts.items()))
     assert "\n".join(world.log_lines) == TIMELINE.strip()
-    ((*_, query),) = context.tables.storage_queries.pop_batch(9)
+    ((*_, query),) = context.tables.storage_query_inbox.pop_batch(9)
     expected = StorageQuery(
         QueryKind.PROVISIONING_SYNC_FROM_PEER, CLUSTERER_PSEUDO_WORKER_INDEX, 2, [b"more"]
     )
@@ -359,15 +365,16 @@ def test_secure_clusterer_startup(of_database, world, context, lines, tmp_path):
     generate_key_pair(keys["key_file"])
     with_cluster(context, **keys, tags={}, from_database=of_database)
     memory = load_saved_state(context, WALL)
-    memory.persistent_commands = [("remove_node", {"cluster": CLUSTER, "node": 2})]
-    memory.write(), context.tables.cluster.set_clusterer_start_epoch(memory.start_epoch)
+    memory.operator_commands_in_effect = [("remove_node", {"cluster": CLUSTER, "node": 2})]
+    memory.write(), context.tables.cluster_state.set_clusterer_run_id(memory.start_epoch)
     world.now, process = 9_000, ClustererProcess(context)
     process.run_iteration(())
-    assert [cluster.link_by_peer for cluster in process.clusters.values()] == [{}] * (
+    assert [cluster.link_by_peer for cluster in process.clusters_by_id.values()] == [{}] * (
         not of_database
     )
     query_kinds = [
-        decode_storage_query(data).kind for *_, data in context.tables.storage_queries.pop_batch(9)
+        decode_storage_query(data).kind
+        for *_, data in context.tables.storage_query_inbox.pop_batch(9)
     ]
     assert (query_kinds, process.next_tick_at > world.now) == (
         [QueryKind.READ_CLUSTER_NODES] * of_database,
@@ -376,12 +383,12 @@ def test_secure_clusterer_startup(of_database, world, context, lines, tmp_path):
     assert "not authenticated" not in "".join(lines)
     for update in (
         lambda: process.command_executor.publish_command_result(5),
-        lambda: process.topology.set_nodes([]),
+        lambda: process.cluster_topology.set_nodes([]),
     ):
         process.run_iteration(())
-        assert process.prepare_poll_timeout_ms() > 0
+        assert process.arm_wakeups_and_get_poll_timeout_ms() > 0
         update()
-        assert process.prepare_poll_timeout_ms() == 0
+        assert process.arm_wakeups_and_get_poll_timeout_ms() == 0
 
 
 def with_cluster(context: ChildProcessContext, **settings: object) -> None:
@@ -402,24 +409,27 @@ def nodes_in_the_database(context: ChildProcessContext, *nodes: int) -> None:
 
 def test_tag_survives_clusterer_restart_with_nodes_from_database(world, context):
     nodes_in_the_database(context, 2, 7)
-    page, epoch = context.tables.cluster, WALL << 16 | 7
+    page, epoch = context.tables.cluster_state, WALL << 16 | 7
     page.set_sharing_tag_state(b"vip", epoch, True)
     process = ClustererProcess(context)
     process.run_iteration(())
-    world.join(process.clusters[CLUSTER])
+    world.join(process.clusters_by_id[CLUSTER])
     world.now, world.inbox = 1, [ROWS_RESPONSE]
     process.run_iteration(())
-    assert (page.sharing_tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) == (epoch, True)
+    assert (page.sharing_tag_state_version(b"vip"), page.is_active_for_tag(b"vip")) == (epoch, True)
 
 
 def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, context):
     nodes_in_the_database(context, 2, 7)
     process = ClustererProcess(context)
     with_cluster(context, peer_keys={2: "x" * 40})
-    commit = context.prepare_reload(context)
+    commit = context.reload_prepare_callback(context)
     process.run_iteration(())
     commit()
-    assert ([*process.clusters[CLUSTER].link_by_peer], process.topology.peer_public_keys) == (
+    assert (
+        [*process.clusters_by_id[CLUSTER].link_by_peer],
+        process.cluster_topology.peer_public_keys,
+    ) == (
         [2],
         {2: "x" * 40},
     )
@@ -429,10 +439,10 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, context):
     context.config = context.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
     with_cluster(context, contents=("profiles",))
     context.tables.dialogs = DialogTable.create(str(context.config.node.runtime_dir / "calls"), 64)
-    context.tables.profiles = ProfileTable.create(None, 16, 16)
-    assert context.tables.profiles.join(b"trunk\0a", bytes(16), 7, 0, 1)
+    context.tables.dialog_profiles = ProfileTable.create(None, 16, 16)
+    assert context.tables.dialog_profiles.add_dialog_within_limit(b"trunk\0a", bytes(16), 7, 0, 1)
     process = ClustererProcess(context)
-    world.join(process.clusters[CLUSTER])
+    world.join(process.clusters_by_id[CLUSTER])
     process.run_iteration(())
     for status in (False, True):
         arguments = {
@@ -442,14 +452,16 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, context):
         }
         context.clusterer_mailbox.put(command_message("set_cap_status", **arguments))
         process.run_iteration(())
-    world.now, counts = 1_000, process.clusters[CLUSTER].cluster_wide_counts
+    world.now, counts = 1_000, process.clusters_by_id[CLUSTER].profile_and_rate_limit_counts
     counts.on_peer_counts(
         2, 1, 1, [(COUNT_KIND_DIALOG_PROFILE, GATEWAY_CALLS_PROFILE + b"\0north", 3)], world.now
     )
     process.run_iteration(())
     assert counts.local_counts == {(COUNT_KIND_DIALOG_PROFILE, b"trunk\0a"): 1}
     sizes = [
-        context.tables.profiles.member_count(GATEWAY_CALLS_PROFILE + b"\0north", WALL // 1_000 + s)
+        context.tables.dialog_profiles.member_count(
+            GATEWAY_CALLS_PROFILE + b"\0north", WALL // 1_000 + s
+        )
         for s in (10, 12)
     ]
     assert sizes == [3, 0], "node 2's count is valid for ten seconds"
@@ -458,11 +470,14 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, context):
 def test_reload_command_completes_once_nodes_are_loaded(world, context):
     nodes_in_the_database(context)
     process = ClustererProcess(context)
-    assert process.prepare_poll_timeout_ms() == 0
+    assert process.arm_wakeups_and_get_poll_timeout_ms() == 0
     context.clusterer_mailbox.put(command_message("reload"))
     process.run_iteration(())
-    assert (process.command_executor.results, process.prepare_poll_timeout_ms()) == ({}, 0)
-    ((*_, query),) = context.tables.storage_queries.pop_batch(9)
+    assert (
+        process.command_executor.error_by_command_id,
+        process.arm_wakeups_and_get_poll_timeout_ms(),
+    ) == ({}, 0)
+    ((*_, query),) = context.tables.storage_query_inbox.pop_batch(9)
     part = QueryResultPart(
         decode_storage_query(query).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
     )
@@ -471,13 +486,13 @@ def test_reload_command_completes_once_nodes_are_loaded(world, context):
     )
     process.run_iteration(())
     assert orjson.loads(context.tables.cluster_status.read())["answers"] == {"5": ""}
-    assert [node.node_id for node in process.topology.nodes] == [2, 7]
+    assert [node.node_id for node in process.cluster_topology.nodes] == [2, 7]
 
 
 def test_supervisor_exit_replicates_last_changes_and_stops(world, context, lines, tmp_path):
     with_cluster(context, key_file=tmp_path / "none is needed")
     process = ClustererProcess(context)
-    world.join(process.clusters[CLUSTER])
+    world.join(process.clusters_by_id[CLUSTER])
     context.tables.process_table.release_row(3)  # no worker is left
     editor = LocationEditor(context.tables.location, build_registrar_rules(context), HybridClock())
 
@@ -512,10 +527,10 @@ class Paced:
         with_cluster(world.context, further=(second_cluster,))
         self.world, world.now = world, 1_000
         self.process = ClustererProcess(world.context)
-        self.clusters = [*self.process.clusters.values()]
+        self.clusters = [*self.process.clusters_by_id.values()]
         self.next_tick_at = {CLUSTER: 9_000, 2: 9_000}
         self.tick_times: list[int] = []
-        for number, cluster in self.process.clusters.items():
+        for number, cluster in self.process.clusters_by_id.items():
             cluster.is_idle = True
             cluster.next_deadline = lambda number=number: self.next_tick_at[number]
             cluster.tick = lambda now, _, due=cluster.next_deadline: (
@@ -527,7 +542,7 @@ class Paced:
         """Run one loop iteration; return the times of its ticks and the next poll timeout."""
         self.tick_times, self.world.inbox = [], [ROWS_RESPONSE] * frames
         self.process.run_iteration(ready)
-        return self.tick_times[::2], self.process.prepare_poll_timeout_ms()
+        return self.tick_times[::2], self.process.arm_wakeups_and_get_poll_timeout_ms()
 
 
 @pytest.fixture
@@ -551,13 +566,13 @@ def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
 )
 def test_sleeps_until_earliest_cluster_tick(paced, next_ticks, pipes, wait):
     paced.next_tick_at = dict(zip(paced.next_tick_at, next_ticks, strict=True))
-    paced.clusters[0].cluster_wide_counts.on_peer_counts(
+    paced.clusters[0].profile_and_rate_limit_counts.on_peer_counts(
         2, 1, 1, [(COUNT_KIND_RATE_LIMIT, b"%d" % n, 1) for n in range(pipes)], 1_000
     )
-    assert paced.run_iteration(paced.process.change_ring_eventfd) == ([1_000], wait)
-    assert paced.process.change_ring.is_reader_sleeping(CLUSTER_CHANGE_READER_ID) == (wait > 1), (
-        "workers need to wake the reader only if it sleeps"
-    )
+    assert paced.run_iteration(paced.process.table_change_ring_eventfd) == ([1_000], wait)
+    assert paced.process.table_change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_CLUSTER) == (
+        wait > 1
+    ), "workers need to wake the reader only if it sleeps"
 
 
 @pytest.mark.parametrize("by_frames", [False, True])
@@ -566,12 +581,12 @@ def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
 
     def tick_after_frame() -> list[int]:
         if not by_frames:
-            return paced.run_iteration(process.change_ring_eventfd)[0]
+            return paced.run_iteration(process.table_change_ring_eventfd)[0]
         paced.clusters[1].next_deadline = lambda: -1  # it has a reply to send
         return paced.run_iteration(frames=1)[0]
 
     assert [tick_after_frame() for _ in range(6)] == [[1_000]] * 4 + [[]] * 2
-    assert process.prepare_poll_timeout_ms() == 1
+    assert process.arm_wakeups_and_get_poll_timeout_ms() == 1
     process.request_immediate_tick()
     assert tick_after_frame() == [1_000]
     paced.world.now += 1
@@ -581,16 +596,18 @@ def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
 
 def test_unread_change_waits_only_for_next_tick(paced):
     process, waits = paced.process, []
-    process.change_ring.append_change(LOCATION, b"somebody")
-    for process.tick_pacer.next_tick_at in (990, 1_001):
+    process.table_change_ring.append_change(LOCATION_TABLE_ID, b"somebody")
+    for process.replication_loop_pacer.next_tick_at in (990, 1_001):
         process.next_tick_at = 9_000
-        waits.append((process.prepare_poll_timeout_ms(), process.next_tick_at))
-        process.table_stores[0].read_changes(9, 0, paced.clusters[0].replication.change_encoder)
+        waits.append((process.arm_wakeups_and_get_poll_timeout_ms(), process.next_tick_at))
+        process.replicated_table_stores[0].read_changes(
+            9, 0, paced.clusters[0].replication.change_encoder
+        )
     assert waits == [(0, 990), (1, 1_001)]
 
 
 def test_frames_of_all_clusters_are_sent(paced, world):
-    world.send = lambda node, channel, data: paced.actions.append(decode(data).cluster_id)
+    world.send = lambda node, channel, data: paced.actions.append(decode_frame(data).cluster_id)
     for cluster in paced.clusters:
         cluster.announce_shutdown()
     paced.run_iteration()
@@ -636,7 +653,7 @@ def test_yields_cpu_after_heavy_work(
     process = paced.process
     process.next_tick_at, module.time.thread_time_ns = next_ticks, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
-        cluster.outbox.counters[work] = module.MIN_RECORDS_FOR_BATCH_SLEEP // 2
+        cluster.outbox.counters[work] = module.MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES // 2
         cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
     world.poll = lambda ms, is_nap=False: paced.actions.append(
         f"{'nap' if is_nap else 'wait'} {ms}"

@@ -9,7 +9,7 @@ import pytest
 from proxy.cluster.store import ExpiryCutoffs
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_location_record
-from proxy.shm.table_ids import LOCATION
+from proxy.shm.table_ids import LOCATION_TABLE_ID
 from tests.support.workers.changed_settings import with_setting
 from workers.clusterer.replicated import open_replicated_table_store
 
@@ -21,8 +21,8 @@ def record(node: int, ages: list[int]) -> bytes:
     now, bindings = int(time.time()), []
     for age in ages:
         binding = Binding(b"sip:%d@192.0.2.1" % age, b"call", 1)
-        binding.origin, binding.modified, binding.expires = node, now - age, now + 600
-        binding.version = (now - age) * 1_000 << 16
+        binding.origin_node, binding.modified_at, binding.expires_at = node, now - age, now + 600
+        binding.replication_version = (now - age) * 1_000 << 16
         bindings.append(binding)
     return encode(bindings)
 
@@ -44,7 +44,7 @@ def test_both_nodes_keep_the_newest_contacts(context, first, second, expected, i
     store = open_replicated_table_store(context, ["location"])
     now = int(time.time())
     for _ in range(2):  # the tombstones keep a repeated record from bringing the surplus back
-        store.merge_peer_record(LOCATION, AOR, remote, ExpiryCutoffs(7, now, 0, 0))
+        store.merge_peer_record(LOCATION_TABLE_ID, AOR, remote, ExpiryCutoffs(7, now, 0, 0))
         stored = decode(context.tables.location.read(AOR))
         live = sorted(binding.contact for binding in stored if binding.is_live(now))
         assert live == [b"sip:%d@192.0.2.1" % age for age in expected]

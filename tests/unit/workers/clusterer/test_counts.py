@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
-from proxy.dialog.decoded import DialogRecord, Leg, encode
+from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, gateway_quota_key
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
@@ -17,12 +17,12 @@ from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, RateLimitTable
+from proxy.shm.pipes import REQUEST_ADMITTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
-from workers.clusterer.counts import ProfileAndRateLimitCountSync
+from workers.clusterer.counts import ClusterCountExchange
 from workers.runtime.child import ChildProcessContext
 from workers.settings.sections import Config
 
@@ -62,9 +62,9 @@ class Site:
         """Start the node's clusterer."""
         tables = SimpleNamespace(
             rate_limits=self.pipes,
-            profiles=self.profiles,
+            dialog_profiles=self.profiles,
             dialogs=self.dialogs,
-            cluster=self.page,
+            cluster_state=self.page,
             process_table=self.slots,
         )
         context = SimpleNamespace(tables=tables, config=self.config, process_table_row=1)
@@ -73,10 +73,11 @@ class Site:
             clusters[9] = cast(
                 "object",
                 SimpleNamespace(  # type: ignore[assignment]
-                    link_by_peer=dict.fromkeys(self.pair), cluster_wide_counts=self.sites.silent
+                    link_by_peer=dict.fromkeys(self.pair),
+                    profile_and_rate_limit_counts=self.sites.silent,
                 ),
             )
-        self.counts = ProfileAndRateLimitCountSync(cast(ChildProcessContext, context), clusters)
+        self.counts = ClusterCountExchange(cast(ChildProcessContext, context), clusters)
 
     def call(self, number: int, tag: bytes = b"vip", key: bytes = KEY) -> bytes:
         """Add a call to the dialog table and to a profile, and return its dialog ID."""
@@ -84,17 +85,19 @@ class Site:
             key=b"call%d\0a" % number,
             node=1,
             dialog_id_epoch=1,
-            dialog_id_number=number,
+            dialog_id_serial_number=number,
             state=DialogState.CONFIRMED,
             owner_node=1,
             sharing_tag=tag,
             callees=[Leg(state=DialogState.CONFIRMED)],
         )
-        payload = encode(record)
+        payload = encode_dialog_record(record)
         self.dialogs.commit(record.key, 0, payload, 2**31, 0)
         did = payload[16:32]
         now_s = (WALL + self.sites.trio.now) // 1000
-        assert self.profiles.join(key, did, self.dialogs.hash_key(record.key), 0, now_s)
+        assert self.profiles.add_dialog_within_limit(
+            key, did, self.dialogs.hash_key(record.key), 0, now_s
+        )
         return did
 
     def hang_up(self, did: bytes, key: bytes = KEY) -> None:
@@ -106,7 +109,7 @@ class Site:
     def passing(self, algorithm: int, limit: int, offered: int, name: bytes = b"p") -> int:
         now = self.sites.trio.now
         return sum(
-            self.pipes.check_request(name, limit, algorithm, now) == ADMITTED
+            self.pipes.check_request(name, limit, algorithm, now) == REQUEST_ADMITTED
             for _ in range(offered)
         )
 
@@ -183,7 +186,7 @@ def test_the_size_of_a_profile_is_the_sum_over_the_nodes():
     assert sites.sizes() == [5, 5, 5]
     assert sites.sizes(b"trunk\0any\0value") == [1, 1, 1]
     assert sites.sizes(b"all\0") == sites.sizes(GATEWAY_CALLS_PROFILE + b"\0north") == [1, 1, 1]
-    assert sites.trio.clusters[3].cluster_wide_counts.local_counts == {
+    assert sites.trio.clusters[3].profile_and_rate_limit_counts.local_counts == {
         (COUNT_KIND_DIALOG_PROFILE, KEY): 1
     }
 
@@ -197,7 +200,7 @@ def test_profile_limit_is_cluster_wide_except_for_updates_in_flight():
     for step in range(40):  # one call at each site every 50 ms
         for site in (one, two):
             did = bytes((site.number, step)) + bytes(14)
-            admitted += site.profiles.join(KEY, did, 1, limit, now_s)
+            admitted += site.profiles.add_dialog_within_limit(KEY, did, 1, limit, now_s)
         sites.trio.run(50)
         sites.deliver()
         if step % 4 == 3:
@@ -205,7 +208,7 @@ def test_profile_limit_is_cluster_wide_except_for_updates_in_flight():
                 site.counts.publish_local_counts(sites.trio.now)
     # in the 200 ms between two updates, each node admits four calls unknown to the other
     assert limit < admitted <= limit + 4
-    assert not one.profiles.join(KEY, bytes(16), 1, limit, now_s)
+    assert not one.profiles.add_dialog_within_limit(KEY, bytes(16), 1, limit, now_s)
 
 
 def test_counts_of_crashed_peer_expire():
@@ -295,7 +298,7 @@ def test_peer_counts_leave_capacity_for_local_values():
     _one, two = sites.nodes
     cluster = sites.trio.clusters[1]
     for number in range(3_000):
-        cluster.cluster_wide_counts.set_local_count(
+        cluster.profile_and_rate_limit_counts.set_local_count(
             COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1
         )
     sites.run(4_000)
@@ -305,8 +308,10 @@ def test_peer_counts_leave_capacity_for_local_values():
         < len(values)
         <= 1 + 0.7 * two.profiles.profile_entry_capacity
     )
-    assert two.slots.counter_total(ids.PEER_COUNTERS_DROPPED) >= 3_000 - len(values)
-    cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, values[0][0], 7)
+    assert two.slots.counter_total(ids.LIMIT_COUNTS_FROM_PEERS_DROPPED) >= 3_000 - len(values)
+    cluster.profile_and_rate_limit_counts.set_local_count(
+        COUNT_KIND_DIALOG_PROFILE, values[0][0], 7
+    )
     sites.run(500)
     assert (values[0][0], 0, 7) in two.profiles.counts_by_prefix(b"trunk", WALL // 1000), (
         "an existing value is still updated"
@@ -314,9 +319,11 @@ def test_peer_counts_leave_capacity_for_local_values():
     two.call(1)
     assert two.size() == 1
     for key, *_ in values:
-        cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, key, 0)
+        cluster.profile_and_rate_limit_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, key, 0)
     sites.run(400)
-    cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"trunk\0new", 1)
+    cluster.profile_and_rate_limit_counts.set_local_count(
+        COUNT_KIND_DIALOG_PROFILE, b"trunk\0new", 1
+    )
     sites.run(400)
     assert two.size(b"trunk\0new") == 1, "capacity is free again"
 
@@ -331,13 +338,13 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
     two.profiles.arena.lock(stripe_at)
     sites.run(600)
     two.profiles.arena.unlock(stripe_at)
-    assert (two.size(), two.slots.counter_total(ids.PEER_COUNTERS_DROPPED)) == (0, 1)
+    assert (two.size(), two.slots.counter_total(ids.LIMIT_COUNTS_FROM_PEERS_DROPPED)) == (0, 1)
     sites.run(5_000)
     assert two.size() == 1
     two.profiles.arena.lock(stripe_at)
     one.hang_up(did), sites.run(400)
     two.profiles.arena.unlock(stripe_at)
-    assert two.slots.counter_total(ids.PEER_COUNTERS_DROPPED) == 1, (
+    assert two.slots.counter_total(ids.LIMIT_COUNTS_FROM_PEERS_DROPPED) == 1, (
         "the lost count of 0 is counted as refused"
     )
 
@@ -346,7 +353,9 @@ def test_large_update_is_applied_in_batches(monkeypatch):
     sites = Sites(3, pairs=((1, 3),))
     monkeypatch.setattr("workers.clusterer.counts.COUNTS_FROM_PEERS_PER_BATCH", 2)
     counts = [(COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
-    sites.trio.clusters[1].cluster_wide_counts.on_peer_counts(2, 1, 99, counts, sites.trio.now)
+    sites.trio.clusters[1].profile_and_rate_limit_counts.on_peer_counts(
+        2, 1, 99, counts, sites.trio.now
+    )
     one = sites.nodes[0]
     for more, sizes in ((True, [1, 1, 0]), (False, [1, 1, 1])):
         assert one.counts.apply_peer_counts(sites.trio.now, sites.trio.wall(1)) == more
@@ -378,7 +387,7 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
             site.page.set_sharing_tag_state(b"other", 1, active=site is active)
         sites.run(1_000)
         assert sites.sizes() == [5, 5, 5]
-        assert sites.trio.clusters[active.number].cluster_wide_counts.local_counts == {
+        assert sites.trio.clusters[active.number].profile_and_rate_limit_counts.local_counts == {
             (COUNT_KIND_DIALOG_PROFILE, KEY): 4
         }
     last = one.call(21, key=b"all\0")
@@ -388,7 +397,7 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
     for tag in (b"vip", b"other"):
         one.page.set_sharing_tag_state(tag, 2, active=False)
     sites.run(200)
-    assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {}
+    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {}
 
 
 def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
@@ -403,24 +412,24 @@ def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
     one.page.set_sharing_tag_state(b"vip", 1, active=True)
     two.page.set_sharing_tag_state(b"other", 1, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {
+    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
         (COUNT_KIND_DIALOG_PROFILE, KEY): 4
     }
-    assert sites.trio.clusters[2].cluster_wide_counts.local_counts == {
+    assert sites.trio.clusters[2].profile_and_rate_limit_counts.local_counts == {
         (COUNT_KIND_DIALOG_PROFILE, KEY): 2
     }
     assert sites.sizes() == [6, 6, 6]
     two.page.set_sharing_tag_state(b"other", 2, active=False)
     one.page.set_sharing_tag_state(b"other", 2, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {
+    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
         (COUNT_KIND_DIALOG_PROFILE, KEY): 6
     }
     assert sites.sizes() == [6, 6, 6]
     for active, calls in ((False, 4), (True, 6)):  # and all that once more
         one.page.set_sharing_tag_state(b"other", 3, active=active)
         sites.run(1_000)
-        assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {
+        assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
             (COUNT_KIND_DIALOG_PROFILE, KEY): calls
         }
 
@@ -432,10 +441,10 @@ def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
     colliding = [n for n, hash32 in enumerate(hashes) if hash32 & one.dialogs.bucket_mask == 5]
     for number, tag in zip(colliding, (b"vip", b"other", b"vip"), strict=False):
         one.call(number, tag)
-    assert one.profiles.join(KEY, b"a call that went", 5, 0, 1)
+    assert one.profiles.add_dialog_within_limit(KEY, b"a call that went", 5, 0, 1)
     one.page.set_sharing_tag_state(b"vip", 1, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {
+    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
         (COUNT_KIND_DIALOG_PROFILE, KEY): 2
     }
 
@@ -448,7 +457,7 @@ def test_without_tags_each_node_reports_calls_it_owns():
         two.call(number, b"")
     sites.run(2_000)
     assert three.size() == 3
-    assert sites.trio.clusters[2].cluster_wide_counts.local_counts == {}
+    assert sites.trio.clusters[2].profile_and_rate_limit_counts.local_counts == {}
 
 
 # -- pipes ----------------------------------------------------------------------------------------
@@ -530,19 +539,19 @@ def test_idle_pipes_are_reported_as_zero():
         two.passing(ALGORITHM_RED, 10, 1, name)
     sites.run(1_000)
     assert (
-        sites.trio.clusters[2].cluster_wide_counts.count_from_peer(
+        sites.trio.clusters[2].profile_and_rate_limit_counts.count_from_peer(
             1, COUNT_KIND_RATE_LIMIT, b"p", sites.trio.now
         )
         == 5
     )
     sites.run(40_000)
     assert (
-        sites.trio.clusters[2].cluster_wide_counts.count_from_peer(
+        sites.trio.clusters[2].profile_and_rate_limit_counts.count_from_peer(
             1, COUNT_KIND_RATE_LIMIT, b"p", sites.trio.now
         )
         == 0
     )
-    assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {}
+    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {}
 
 
 def test_counts_are_resent_when_reenabled():
@@ -550,10 +559,10 @@ def test_counts_are_resent_when_reenabled():
     one, two = sites.nodes
     one.call(1)
     sites.run(1_000)
-    counts = sites.trio.clusters[1].cluster_wide_counts
-    counts.set_enabled(COUNT_KIND_DIALOG_PROFILE, False)
+    counts = sites.trio.clusters[1].profile_and_rate_limit_counts
+    counts.set_exchange_enabled(COUNT_KIND_DIALOG_PROFILE, False)
     sites.run(1_000)
     assert two.size() == 0
-    counts.set_enabled(COUNT_KIND_DIALOG_PROFILE, True)
+    counts.set_exchange_enabled(COUNT_KIND_DIALOG_PROFILE, True)
     sites.run(1_000)
     assert two.size() == 1

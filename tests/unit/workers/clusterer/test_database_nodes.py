@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from proxy.shm.table_ids import STORAGE_CHANGE_READER_ID
+from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
 from proxy.storage.queries import (
     FieldValues,
     QueryResultPart,
@@ -23,7 +23,7 @@ from workers.clusterer.database_nodes import (
     NodeListLoader,
 )
 from workers.clusterer.nodes import (
-    NO_DATABASE_ID,
+    DB_ID_OF_NODE_NOT_IN_TABLE,
     ClusterNode,
     node_failure_timeout_ms,
     parse_node_rows,
@@ -45,9 +45,11 @@ class Table:
         config = SimpleNamespace(
             cluster=SimpleNamespace(from_database=True), node=SimpleNamespace(id=1)
         )
-        tables = SimpleNamespace(storage_queries=self.queries.inbox)
-        fds = {STORAGE_CHANGE_READER_ID: self.queries.eventfd}
-        context = SimpleNamespace(config=config, tables=tables, change_reader_eventfds=fds, log=log)
+        tables = SimpleNamespace(storage_query_inbox=self.queries.inbox)
+        fds = {CHANGE_LOG_READER_ID_FOR_STORAGE: self.queries.eventfd}
+        context = SimpleNamespace(
+            config=config, tables=tables, eventfds_of_change_readers=fds, log=log
+        )
         self.calls: list[str] = []
         memory = SimpleNamespace(node_rows=None, write=lambda: self.calls.append("write"))
         self.node_lists: list[list[ClusterNode]] = []
@@ -227,7 +229,7 @@ def test_every_column_of_node_row_is_used():
     config: Any = SimpleNamespace(cluster=SimpleNamespace(silence_ms=1_000))
     waits = [
         node_failure_timeout_ms(config, peer)
-        for peer in (node, other, node._replace(db_id=NO_DATABASE_ID))
+        for peer in (node, other, node._replace(db_id=DB_ID_OF_NODE_NOT_IN_TABLE))
     ]
     assert waits == [2_000, 1_000, 1_000]
 

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from proxy.cluster.cluster_outbox import ClusterOutbox
-from proxy.cluster.frames import decode
+from proxy.cluster.frames import decode_frame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import counters as ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
@@ -40,7 +40,7 @@ class Node:
         tables = SimpleNamespace(
             process_table=self.slots,
             worker_table=worker_table,
-            call_id_shards=shards,
+            worker_by_call_id_shard=shards,
             inboxes=[self.first, self.inbox],
         )
         context: Any = SimpleNamespace(
@@ -60,8 +60,8 @@ class Node:
 
     def receive_frames(self, other: Node) -> None:
         """Receive the frames that `other` has sent."""
-        for _, _, data in other.wire.frames:
-            frame = decode(data)
+        for _, _, data in other.wire.frames_to_send:
+            frame = decode_frame(data)
             self.handlers[frame.kind](self.link, frame, 0, 0)
 
     def close(self) -> None:
@@ -86,12 +86,12 @@ def message(listener: int = 0) -> bytes:
 
 def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
     one, two = nodes
-    one.messenger.send(message())
+    one.messenger.relay_to_peers(message())
     assert one.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)], (
         "handled locally while that node is unreachable"
     )
     one.link.next_hop_node_id = 2
-    one.messenger.send(message())
+    one.messenger.relay_to_peers(message())
     assert one.inbox.is_empty
     two.inbox.request_wakeup()
     two.receive_frames(one)
@@ -101,12 +101,12 @@ def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
 
 def test_copy_reaches_only_worker_of_other_node(nodes):
     one, two = nodes
-    one.messenger.send(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + OPTIONS)
+    one.messenger.relay_to_peers(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + OPTIONS)
     one.link.next_hop_node_id = 2
-    one.messenger.send(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + OPTIONS)
+    one.messenger.relay_to_peers(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + OPTIONS)
     two.receive_frames(one)
     copy = bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + b"\1\3" + OPTIONS
-    assert two.inbox.pop_batch(9) == [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, copy)]
+    assert two.inbox.pop_batch(9) == [(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, copy)]
     assert one.inbox.is_empty
     assert two.first.is_empty
 
@@ -115,25 +115,25 @@ def test_pending_invite_is_announced_to_all_workers(nodes):
     one, two = nodes
     invite = b"INVITE sip:bob@example.com SIP/2.0\r\nCall-ID: x\r\n\r\n"
     one.link.next_hop_node_id = 2
-    one.messenger.send(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + invite)
+    one.messenger.relay_to_peers(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + invite)
     two.receive_frames(one)
     copy = bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + b"\1\3" + invite
     assert (
         two.first.pop_batch(9)
         == two.inbox.pop_batch(9)
-        == [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, copy)]
+        == [(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, copy)]
     )
 
 
 def test_undeliverable_datagram_is_dropped(nodes):
     one, _ = nodes
-    one.messenger.send(message(listener=1))
+    one.messenger.relay_to_peers(message(listener=1))
     assert one.inbox.is_empty
     for _ in range(99):
-        one.messenger.send(message())
+        one.messenger.relay_to_peers(message())
     assert (
-        one.slots.counter_total(ids.COLUMN_BY_NAME["sipherd:inbox_full"])
+        one.slots.counter_total(ids.SHM_COLUMN_BY_COUNTER_NAME["sipherd:inbox_full"])
         == 99 - len(one.inbox.pop_batch(99))
         > 0
     )
-    one.messenger.send(b"\6{}")
+    one.messenger.relay_to_peers(b"\6{}")

@@ -12,7 +12,7 @@ import pytest
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.dialog import layout as at
-from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
@@ -23,12 +23,12 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.shm import layout
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.location_table import LocationTable
-from proxy.shm.table_ids import DIALOGS, LOCATION
+from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.cluster.dialog_node import ALL, KEY, WALL_MS, Node
-from workers.clusterer.replicated import LocationAdapter
+from workers.clusterer.replicated import BindingsReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 
 
@@ -109,7 +109,7 @@ def test_undeclared_profile_is_ignored(pair):
     record = dialog.record()
     record.profiles = [(b"other", b""), (b"all", b"x"), (b"caller", b"alice")]
     record.version += 1
-    assert pair.b.merge(KEY, encode(record))
+    assert pair.b.merge(KEY, encode_dialog_record(record))
     assert [row[0] for row in pair.b.members.counts_by_prefix(b"", 0)] == [b"caller\0alice"]
 
 
@@ -142,13 +142,13 @@ def test_peer_matches_retransmitted_invite_to_dialog(pair):
     again = pair.b.tracker.create(invite(), b"s:1")
     assert again is not None
     assert again.did == dialog.did
-    assert pair.b.tracker.match_invite(response(200), b"z9hG4bKx") is not None
-    assert pair.b.tracker.match_invite(response(200), b"z9hG4bKother") is None
+    assert pair.b.tracker.find_dialog_created_by_invite(response(200), b"z9hG4bKx") is not None
+    assert pair.b.tracker.find_dialog_created_by_invite(response(200), b"z9hG4bKother") is None
 
 
 def test_2xx_may_arrive_at_other_node(pair):
     pair.ringing()
-    matched = pair.b.tracker.match_invite(response(200), b"z9hG4bKx")
+    matched = pair.b.tracker.find_dialog_created_by_invite(response(200), b"z9hG4bKx")
     assert matched is not None
     matched.on_answer(response(200), b"s:2", b"")
     assert pair.b.table.count_early_and_active() == (0, 1)
@@ -282,11 +282,13 @@ def test_cdr_is_finalized_once(pair):
     dialog = pair.up()
     dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     late = replace(
-        decode(KEY, dialog.encoded_record), version=dialog.record().version + 99, owner_node=2
+        decode_dialog_record(KEY, dialog.encoded_record),
+        version=dialog.record().version + 99,
+        owner_node=2,
     )
     pair.a.sweep_to_tombstone()
-    assert not pair.a.merge(KEY, encode(late))
-    assert pair.b.merge(KEY, encode(late))
+    assert not pair.a.merge(KEY, encode_dialog_record(late))
+    assert pair.b.merge(KEY, encode_dialog_record(late))
     assert pair.b.replicate_from(pair.a)
     assert pair.are_equal()
 
@@ -294,16 +296,18 @@ def test_cdr_is_finalized_once(pair):
 def test_record_that_peer_would_reject_is_not_sent(pair):
     dialog = pair.up()
     invalid = replace(dialog.record(), from_uri=b"sip:a\x01@b")
-    payload = encode(invalid)
+    payload = encode_dialog_record(invalid)
     assert pair.a.table.commit(KEY, dialog.commit_stamp, payload, invalid.next_check_at, 0)
     assert pair.a.body() is None
     assert pair.a.adapter.body_to_replicate(b"no key of a call", dialog.encoded_record) is None
-    assert pair.a.process_table.counters(1).get(ids.CORRUPT_RECORDS) == 2
+    assert pair.a.process_table.counters(1).get(ids.CORRUPT_SHM_RECORDS) == 2
 
 
 def test_corrupt_record_is_replaced(pair):
     assert pair.b.table.commit(KEY, 0, b"garbage", 0, 0)
-    body = encode(DialogRecord(KEY, state=DialogState.EARLY, profiles=[(b"all", b"")]))
+    body = encode_dialog_record(
+        DialogRecord(KEY, state=DialogState.EARLY, profiles=[(b"all", b"")])
+    )
     assert pair.b.adapter.commit(KEY, pair.b.table.read_with_commit_stamp(KEY)[1], b"garbage", body)
     assert pair.b.profile_size() == 1
 
@@ -312,8 +316,8 @@ def test_profile_member_added_before_crash_counts_once(pair):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
-    did = dialog.encoded_record[at.DIALOG_ID_OFFSET : at.DIALOG_ID_END_OFFSET]
-    pair.b.members.join(ALL, did, pair.b.table.hash_key(KEY), 0, 1)
+    did = dialog.encoded_record[at.DIALOG_ID_OFFSET : at.OFFSET_AFTER_DIALOG_ID]
+    pair.b.members.add_dialog_within_limit(ALL, did, pair.b.table.hash_key(KEY), 0, 1)
     assert pair.b.replicate_from(pair.a)
     assert pair.b.profile_size() == 1
 
@@ -338,7 +342,7 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     pair = Pair(tmp_path)
     for number in range(100_000):
         with suppress(TableFull):
-            pair.b.members.join(ALL, number.to_bytes(16, "little"), 1, 0, 1)
+            pair.b.members.add_dialog_within_limit(ALL, number.to_bytes(16, "little"), 1, 0, 1)
         if pair.b.profile_size() == pair.b.members.member_slot_count:
             break
     dialog = pair.a.tracker.create(invite(), b"s:1")
@@ -347,34 +351,41 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     assert pair.b.replicate_from(pair.a), (
         "the call is replicated, and the full profile table is counted"
     )
-    assert pair.b.process_table.counters(1).get(ids.PROFILE_TABLE_FULL_ERRORS) == 1
+    assert pair.b.process_table.counters(1).get(ids.DIALOG_PROFILE_TABLE_FULL_ERRORS) == 1
 
 
 def test_store_replicates_and_scans_both_tables(pair, tmp_path):
     phone = Binding(b"sip:a@192.0.2.1", b"call", 1)
-    phone.version, phone.origin = 1, 1
-    location = LocationAdapter(LocationTable.create(str(tmp_path / "location.table"), 64))
-    ring = ChangeRing.create(None, 1_024)
+    phone.replication_version, phone.origin_node = 1, 1
+    location = BindingsReplicationAdapter(
+        LocationTable.create(str(tmp_path / "location.table"), 64)
+    )
+    ring = TableChangeRing.create(None, 1_024)
     store = ReplicatedTableStore(ring, [pair.a.adapter, location])
-    assert store.tables == (LOCATION, DIALOGS), "the order is the same on every node"
+    assert store.tables == (LOCATION_TABLE_ID, DIALOGS_TABLE_ID), (
+        "the order is the same on every node"
+    )
     for adapter in store.adapters.values():
         adapter.table.enable_change_log(ring, adapter.table_id)
     for number in range(40):
         assert pair.a.tracker.create(invite(number), b"s:1") is not None
         assert location.table.commit(b"u%d@example.com" % number, 0, encode_bindings([phone]), 0, 1)
-    encoder = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
+    encoder = ChangeEncoder(AntiEntropyDigests(), store.record_codec_by_table_id, set())
     encoder.begin_collecting_changes(0)
     assert store.read_changes(1_000, 0, encoder) == encoder.change_count == 80
     for limit in (7, 1_000):
         tables = [
             table for batch in iter_batches(store.scan_records, limit) for table, _, _ in batch
         ]
-        assert Counter(tables) == {LOCATION: 40, DIALOGS: 40}
-    for excluded, expected in (({LOCATION}, {DIALOGS: 40}), (set(), {LOCATION: 40, DIALOGS: 40})):
+        assert Counter(tables) == {LOCATION_TABLE_ID: 40, DIALOGS_TABLE_ID: 40}
+    for excluded, expected in (
+        ({LOCATION_TABLE_ID}, {DIALOGS_TABLE_ID: 40}),
+        (set(), {LOCATION_TABLE_ID: 40, DIALOGS_TABLE_ID: 40}),
+    ):
         store.exclude_tables(excluded)
         records = [record for batch in iter_batches(store.scan_records, 1_000) for record in batch]
         assert Counter(table for table, _, _ in records) == expected
-        for table, key, _ in [(LOCATION, b"gone", b""), *records]:
+        for table, key, _ in [(LOCATION_TABLE_ID, b"gone", b""), *records]:
             ring.append_change(table, key)
         assert store.read_changes(7, 0, encoder) == 7
         assert store.read_changes(1_000, 0, encoder) == len(records) + (not excluded) - 7

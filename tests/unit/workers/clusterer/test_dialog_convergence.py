@@ -9,7 +9,7 @@ from pathlib import Path
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from proxy.dialog.decoded import decode
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import FLAG_CDR_WRITTEN
 from proxy.dialog.outcome import compare_outcome_certainty
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
@@ -77,7 +77,7 @@ class Calls:
 
     def respond(self, node: Node, action: str) -> None:
         branch = b"z9hG4bK%d" % self.cseq
-        dialog = node.tracker.match_invite(response(200, cseq=self.cseq), branch)
+        dialog = node.tracker.find_dialog_created_by_invite(response(200, cseq=self.cseq), branch)
         if dialog is not None and action == "ring":
             dialog.on_provisional(response(180, cseq=self.cseq), b"s", b"d")
         elif dialog is not None and action == "answer":
@@ -100,7 +100,7 @@ class Calls:
         """Sweep ended dialogs on `node` and note which CDRs have been written."""
         DialogSweep(node.tracker).process_due_dialogs()
         for key, payload in node.table.scan(0, 1_000)[0]:
-            record = decode(key, payload)
+            record = decode_dialog_record(key, payload)
             if record.flags & FLAG_CDR_WRITTEN:
                 self.written.append((record.did, payload))
 
@@ -127,7 +127,7 @@ def test_all_nodes_converge_on_same_dialogs(opening_length, steps):
         assert views[0] == views[1] == views[2]
         live = 0
         for key, payload in views[0]:
-            record = decode(key, payload)
+            record = decode_dialog_record(key, payload)
             live += record.state != DialogState.DELETED and bool(record.profiles)
             # Other nodes may continue a dialog that one node has set aside for a new call.
             if key == KEY:

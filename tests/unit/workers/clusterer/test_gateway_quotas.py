@@ -16,7 +16,7 @@ import pytest
 
 from proxy.cluster.destinations import (
     RECORD_KIND_ADMIN_STATE,
-    RECORD_KIND_NODE_SITE,
+    RECORD_KIND_SITE_NAME_OF_NODE,
     GatewayStateStore,
 )
 from proxy.dialog.profiles import (
@@ -30,7 +30,7 @@ from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm import layout
-from proxy.shm.flows import STREAMS_PROCESS_ACCEPTING
+from proxy.shm.flows import STREAMS_PROCESS_STATE_ACCEPTING
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE_FIELD,
     CONSECUTIVE_TIMEOUTS_FIELD,
@@ -91,14 +91,16 @@ class Node:
         self.row = self.gateways.find_or_allocate_row(b"north", 1)
         self.profiles = DialogProfiles(self.members, (), (), True)
         context = copy.copy(context)
-        context.tables = replace(context.tables, gateways=self.gateways, profiles=self.members)
+        context.tables = replace(
+            context.tables, gateways=self.gateways, dialog_profiles=self.members
+        )
         context.config = context.config.model_copy(update={"gateways": SETS})
         assert context.config.node.id == LOCAL_NODE
         self.context = context
         self.channel_counters = GatewayChannelCounters(context, self.members)
 
     def enter(self, number: int, limit: int = 30) -> bool:
-        return self.profiles.add_member(KEY, did(number), 7, limit, NOW)
+        return self.profiles.add_dialog(KEY, did(number), 7, limit, NOW)
 
     def calls(self) -> int:
         trunks = self.channel_counters.gateway_usage(NO_DEPARTED_NODES)
@@ -125,7 +127,7 @@ def test_calls_are_limited_to_quota(node):
     assert gateway_quota(node.members, b"north", NOW) == 5
     assert CommandRegistry(node.context).call("gateway_list", {})["Gateways"][0]["share"] == 5
     assert node.channel_counters.set_quota(b"north", 3) == 5
-    assert node.profiles.remove_member(KEY, did(0), NOW)
+    assert node.profiles.remove_dialog(KEY, did(0), NOW)
     assert not node.enter(8)
     assert node.channel_counters.set_quota(b"north", 6) == 4
     assert [node.enter(number) for number in (8, 9, 10)] == [True, True, False]
@@ -154,7 +156,7 @@ def test_quota_update_is_retried_after_lock_timeout(node):
 def test_cluster_wide_limit_also_applies(node):
     node.channel_counters.set_quota(b"north", 5)
     for number in range(28):
-        assert node.members.join(KEY, did(number, 2), 7, 0, NOW)  # replicas
+        assert node.members.add_dialog_within_limit(KEY, did(number, 2), 7, 0, NOW)  # replicas
     assert [node.enter(number) for number in range(3)] == [True, True, False]
     assert node.calls() == 2
 
@@ -169,7 +171,7 @@ def test_unlimited_gateway_has_no_quota(node):
     trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks.keys() == {b"north"}
-    assert node.profiles.add_member(GATEWAY_CALLS_PROFILE + b"\0south", did(1), 7, 0, NOW)
+    assert node.profiles.add_dialog(GATEWAY_CALLS_PROFILE + b"\0south", did(1), 7, 0, NOW)
     assert not node.members.has_profile_entry(gateway_quota_key(b"south"))
     assert gateway_quota(node.members, b"south", NOW) is None
 
@@ -196,8 +198,10 @@ def test_load_balancer_resources_have_separate_quotas(node):
     assert {name: each.max_calls for name, each in trunks.items()} == entry.resource_limits
     assert [*entry.resource_limits.values()] == [4, 2]
     for number, name in enumerate((b"lb", b"lb", next(iter(entry.resource_limits)))):
-        assert node.members.join(GATEWAY_CALLS_PROFILE + b"\0" + name, did(number), 7, 0, NOW)
-    resources = gateways.GatewayCommands(node.context)._format_resources(entry)
+        assert node.members.add_dialog_within_limit(
+            GATEWAY_CALLS_PROFILE + b"\0" + name, did(number), 7, 0, NOW
+        )
+    resources = gateways.GatewayCommands(node.context)._format_load_balancer_resources(entry)
     assert {resource["name"]: resource["load"] for resource in resources} == {
         "pstn": 2,
         "transcoding": 1,
@@ -208,7 +212,7 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
     """The scan restarts if another node leaves before it completes."""
     calls = [did(number, 3 + number % 2) for number in range(8)]
     for call in calls:
-        node.members.join(KEY, call, 7, 0, NOW)
+        node.members.add_dialog_within_limit(KEY, call, 7, 0, NOW)
     survey, north, left = (
         GatewayCallCountScanner(node.members, LOCAL_NODE),
         frozenset({b"north"}),
@@ -229,7 +233,7 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
 def test_calls_from_previous_version_get_channels_for_a_minute(node):
     survey, placed = GatewayCallCountScanner(node.members, LOCAL_NODE), []
     for number, now in enumerate((90.0, 94.0, 96.0, 160.0, 170.0)):
-        node.members.join(KEY, did(number), 7, 0, NOW)
+        node.members.add_dialog_within_limit(KEY, did(number), 7, 0, NOW)
         assert survey.tick(frozenset({b"north"}), NO_DEPARTED_NODES, now)
         placed.append(node.members.member_count(gateway_quota_key(b"north"), NOW))
     assert placed == [1, 1, 3, 4, 4]
@@ -258,10 +262,10 @@ def test_leader_receives_limit_and_demand(node):
 
 def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
     for number in range(3):
-        node.members.join(KEY, did(number), 7, 0, NOW)
-        node.members.join(KEY, did(number, 2), 7, 0, NOW)
-        node.members.join(KEY, did(number, 3), 7, 0, NOW)
-    node.members.join(GATEWAY_CALLS_PROFILE + b"\0south", did(9), 7, 0, NOW)
+        node.members.add_dialog_within_limit(KEY, did(number), 7, 0, NOW)
+        node.members.add_dialog_within_limit(KEY, did(number, 2), 7, 0, NOW)
+        node.members.add_dialog_within_limit(KEY, did(number, 3), 7, 0, NOW)
+    node.members.add_dialog_within_limit(GATEWAY_CALLS_PROFILE + b"\0south", did(9), 7, 0, NOW)
     node.channel_counters.set_quota(b"north", 0)
     assert node.calls() == 3
     assert not node.members.has_profile_entry(gateway_quota_key(b"south")), (
@@ -269,7 +273,7 @@ def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
     )
     trunks = node.channel_counters.gateway_usage(frozenset({3}))
     assert trunks is not None
-    assert (trunks[b"north"].active_calls, trunks[b"north"].calls_of_departed_nodes) == (
+    assert (trunks[b"north"].active_calls, trunks[b"north"].active_calls_of_down_nodes) == (
         3,
         3,
     )
@@ -353,8 +357,8 @@ def test_node_without_gateways_does_not_claim_health_checks(context, berlin):
     berlin.context.config = berlin.context.config.model_copy(update={"gateways": {}})
     berlin.tick()
     assert not [
-        *GatewayStateStore(context.tables.destinations, 9, HybridClock()).records_of_kind(
-            RECORD_KIND_NODE_SITE
+        *GatewayStateStore(context.tables.gateway_states, 9, HybridClock()).records_of_kind(
+            RECORD_KIND_SITE_NAME_OF_NODE
         )
     ]
 
@@ -365,8 +369,8 @@ def test_timekeeper_publishes_site_with_wall_clock_version(context, berlin):
     os.eventfd_write(berlin.context.wakeup_fd, 1)  # a wakeup is pending as well
     before_s = int(time.time())
     assert timekeeper(berlin.context) == 0
-    (fact,) = GatewayStateStore(context.tables.destinations, 9, HybridClock()).records_of_kind(
-        RECORD_KIND_NODE_SITE
+    (fact,) = GatewayStateStore(context.tables.gateway_states, 9, HybridClock()).records_of_kind(
+        RECORD_KIND_SITE_NAME_OF_NODE
     )
     assert (
         record_version_for_time(before_s) <= fact.version < record_version_for_time(before_s + 600)
@@ -412,7 +416,7 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(context):
         SharedClusterState.create(None, 2, ["vip"]),
         SharedByteString.create(None, 1 << 16),
     )
-    context.tables = replace(context.tables, cluster=page, cluster_status=status)
+    context.tables = replace(context.tables, cluster_state=page, cluster_status=status)
     sites = [Site(context, *node) for node in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
     results = []
     sites[1].tick()
@@ -456,7 +460,9 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
     assert len(pings) == 1
     (group,) = berlin.timekeeper._gateway_definitions.gateway_sets.values()
     for enabled, queries in ((False, 1), (True, 2)):
-        set_enabled_override(group.members[0], enabled, berlin.timekeeper._state_store, WALL)
+        set_enabled_override(
+            group.members[0], enabled, berlin.timekeeper._gateway_state_store, WALL
+        )
         berlin.tick()
         assert len(pings) == queries
 
@@ -548,11 +554,11 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     north = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
     sets = {"carriers": GatewaySetSettings.model_validate({"members": {"north": north}})}
     berlin.context.config = berlin.context.config.model_copy(update={"gateways": sets})
-    flow, row, pings = SimpleNamespace(state=0), berlin.table.find_row(b"north"), []
+    flow, row, pings = SimpleNamespace(streams_process_state=0), berlin.table.find_row(b"north"), []
     berlin.context.stream_tables = SimpleNamespace(
-        flow_tables=SimpleNamespace(tables=[SimpleNamespace(state=0), flow])
+        flow_tables=SimpleNamespace(tables=[SimpleNamespace(streams_process_state=0), flow])
     )
-    for flow.state in (0, STREAMS_PROCESS_ACCEPTING, 0):
+    for flow.streams_process_state in (0, STREAMS_PROCESS_STATE_ACCEPTING, 0):
         berlin.seconds += 60
         berlin.tick()
         pings.append(
@@ -563,7 +569,7 @@ def test_no_pings_until_streams_process_is_ready(berlin):
         )
     assert pings == [(0, False), (1, True), (2, True)]
     assert berlin.table.read_u64(row, REGISTERED_AT_FIELD) == WALL // 1_000 + 124
-    berlin.context.tables.cluster = SharedClusterState.create(None, 1, ["vip"])
+    berlin.context.tables.cluster_state = SharedClusterState.create(None, 1, ["vip"])
     berlin.context.config = with_setting(berlin.context.config, "dialog", "sharing_tag", "vip")
     berlin.seconds += 600
     berlin.tick()
@@ -575,7 +581,7 @@ def test_no_pings_until_streams_process_is_ready(berlin):
 
 
 def test_state_change_is_published_again_after_lock_timeout(context, berlin):
-    neighbour, facts = Site(context, 2, "berlin"), context.tables.destinations
+    neighbour, facts = Site(context, 2, "berlin"), context.tables.gateway_states
     berlin.tick(), berlin.find(down=True)
     stripes = range(facts.lock_stripe_mask + 1)
     for number in stripes:
@@ -588,7 +594,7 @@ def test_state_change_is_published_again_after_lock_timeout(context, berlin):
 
 
 def test_enable_command_applies_until_configured_state_changes(context):
-    states = GatewayStateStore(context.tables.destinations, LOCAL_NODE, HybridClock())
+    states = GatewayStateStore(context.tables.gateway_states, LOCAL_NODE, HybridClock())
     for before, expected, now in product((True, False), repeat=3):
         set_enabled_override(GatewayEntry("north", "", before), expected, states, WALL)
         results = is_gateway_enabled(GatewayEntry("north", "", now), states)
@@ -596,7 +602,7 @@ def test_enable_command_applies_until_configured_state_changes(context):
 
 
 def test_command_superseded_by_configuration_does_not_return(context):
-    states = GatewayStateStore(context.tables.destinations, LOCAL_NODE, HybridClock())
+    states = GatewayStateStore(context.tables.gateway_states, LOCAL_NODE, HybridClock())
     timekeeper, table, results = GatewayHealthMonitor(context), context.tables.gateways, []
     row = table.find_or_allocate_row(b"north", NOW)
     steps = [
@@ -619,7 +625,7 @@ def test_command_superseded_by_configuration_does_not_return(context):
 
 
 def test_carrier_command_is_superseded_too_and_truncated_one_ignored(context):
-    states = GatewayStateStore(context.tables.destinations, LOCAL_NODE, HybridClock())
+    states = GatewayStateStore(context.tables.gateway_states, LOCAL_NODE, HybridClock())
     source = GatewayDefinitionSource(Path(), context.tables.gateways)
     source.data_from_database = {"carriers": {name: [False, False, "", []] for name in "ab"}}
     set_enabled_override(GatewayEntry("#a", "", True), False, states, WALL)
@@ -639,7 +645,7 @@ def test_dispatcher_priorities_only_order_failover(node):
     }
     source: Any = SimpleNamespace(gateway_sets=groups, route_snapshot=None)
     sets = build_gateways(source, node.gateways, lambda: 0.0).sets
-    assert [sets[table].first_try_ignores_priority for table in groups] == [False, False, True]
+    assert [sets[table].balances_across_priorities for table in groups] == [False, False, True]
 
 
 def test_rules_are_active_within_their_time_recurrence():
@@ -688,18 +694,18 @@ class Storage:
     def beat(self) -> None:
         if self.queries:
             self.queries -= 1
-            self.table.publish_gateway_file_version(self.table.gateway_file_version + 1)
+            self.table.publish_db_gateway_list_version(self.table.db_gateway_list_version + 1)
             self.table.count_db_load_attempt()
             self.table.set_loading_from_db(False)
 
 
 def test_reload_is_not_satisfied_by_earlier_load(context, monkeypatch):
     storage = Storage(context)
-    monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
+    monkeypatch.setattr(gateways, "mailbox_for_storage_queries", lambda _: storage)
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: storage.beat())
     commands = gateways.GatewayCommands(context)
     assert commands.ds_reload() == commands.reg_reload() == "OK"
-    assert context.tables.gateways.gateway_file_version == 3
+    assert context.tables.gateways.db_gateway_list_version == 3
     for field in ("aor", "contact", "registrar"):
         with pytest.raises(CommandError, match="No such registrant in database"):
             commands.reg_reload(**{field: "sip:x"})
@@ -711,7 +717,7 @@ def test_lb_resize_of_first_row_in_full_table_lasts_until_reload(context, monkey
     context.tables.gateways.find_or_allocate_row(b"north", 2**32 - 1)
     context.config = context.config.model_copy(update={"gateways": context.config.gateways | SETS})
     storage, commands, results = Storage(context), gateways.GatewayCommands(context), []
-    monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
+    monkeypatch.setattr(gateways, "mailbox_for_storage_queries", lambda _: storage)
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: storage.beat())
     for order in (lambda: commands.lb_resize("north", "calls", 3), commands.lb_reload):
         assert order() == "OK"

@@ -12,13 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from workers.clusterer.process import (
-    BATCH_SLEEP_TO_CPU_TIME_RATIO,
     CPU_TIME_BEFORE_YIELDING_NS,
     MAX_SLEEP_BETWEEN_BATCHES_MS,
-    MIN_RECORDS_FOR_BATCH_SLEEP,
+    MAX_TICK_CREDIT_FROM_IDLE_TIME_MS,
+    MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
     MIN_SLEEP_BETWEEN_BATCHES_MS,
     MIN_TICK_INTERVAL_MS,
-    TICK_BURST_ALLOWANCE_MS,
+    SLEEP_MS_PER_MS_OF_CPU_TIME,
     ClustererProcess,
     ReplicationLoopPacer,
 )
@@ -36,7 +36,7 @@ def poll_times(pacing: ReplicationLoopPacer, requested_at: list[int]) -> list[in
 
 def test_idle_period_allows_burst_then_one_poll_per_millisecond():
     times = poll_times(ReplicationLoopPacer(), [1_000] * 10)
-    saved = TICK_BURST_ALLOWANCE_MS // MIN_TICK_INTERVAL_MS + 1
+    saved = MAX_TICK_CREDIT_FROM_IDLE_TIME_MS // MIN_TICK_INTERVAL_MS + 1
     assert times[:saved] == [1_000] * saved
     assert times[saved:] == [1_000 + MIN_TICK_INTERVAL_MS * n for n in range(1, 11 - saved)]
 
@@ -46,7 +46,10 @@ def test_polls_never_exceed_burst_plus_one_per_millisecond(requested_at):
     times = poll_times(ReplicationLoopPacer(), requested_at)
     for begin, first in enumerate(times):
         for count, last in enumerate(times[begin:], 1):
-            assert count <= (last - first + TICK_BURST_ALLOWANCE_MS) // MIN_TICK_INTERVAL_MS + 1
+            assert (
+                count
+                <= (last - first + MAX_TICK_CREDIT_FROM_IDLE_TIME_MS) // MIN_TICK_INTERVAL_MS + 1
+            )
 
 
 def test_early_polls_do_not_postpone_next_poll_further():
@@ -59,15 +62,15 @@ def test_early_polls_do_not_postpone_next_poll_further():
 @pytest.mark.parametrize("source", ["", "database", "bus", "history", "cluster", "log", "records"])
 def test_clusterer_polls_often_for_sources_without_wakeup(source):
     config = SimpleNamespace(cluster=SimpleNamespace(from_database=source == "database"))
-    idle = SimpleNamespace(is_idle=True, outbox=SimpleNamespace(log_events=[]))
-    wire = SimpleNamespace(log_events=["node up"] * (source == "log"))
+    idle = SimpleNamespace(is_idle=True, outbox=SimpleNamespace(events_to_log=[]))
+    wire = SimpleNamespace(events_to_log=["node up"] * (source == "log"))
     process: Any = SimpleNamespace(
         replicated_record_count=5 + (source == "records"),
-        record_count_at_last_report=5,
+        replicated_count_at_last_status_report=5,
         process_context=SimpleNamespace(config=config),
         bus=SimpleNamespace(has_failed_send=source == "bus"),
-        history_event_relay=SimpleNamespace(has_backlog=source == "history"),
-        clusters={1: idle, 2: SimpleNamespace(is_idle=source != "cluster", outbox=wire)},
+        relay_for_history_events=SimpleNamespace(has_backlog=source == "history"),
+        clusters_by_id={1: idle, 2: SimpleNamespace(is_idle=source != "cluster", outbox=wire)},
     )
     assert ClustererProcess.is_idle.fget(process) == (not source)
 
@@ -77,35 +80,45 @@ def test_frames_are_read_until_none_remain_or_heartbeats_are_due(waiting, expect
     """Reading eight frames takes 5 ms."""
     frames, clock = iter([bytes(44)] * waiting), iter(range(1_005, 9_000, 5))
     monkeypatch.setattr("workers.clusterer.process.monotonic_ms", lambda: next(clock))
-    bus = SimpleNamespace(receive=lambda limit, _: [*islice(frames, limit)], counters=Counter())
-    process: Any = SimpleNamespace(bus=bus, clusters={})
+    bus = SimpleNamespace(
+        receive=lambda limit, _: [*islice(frames, limit)], traffic_counters=Counter()
+    )
+    process: Any = SimpleNamespace(bus=bus, clusters_by_id={})
     received = ClustererProcess.receive_frames(process, 1_000, ())
-    assert (received, bus.counters["bad_frames"]) == (expected > 0, expected)
+    assert (received, bus.traffic_counters["bad_frames"]) == (expected > 0, expected)
 
 
 def test_clusterer_naps_after_busy_iteration():
     pacing = ReplicationLoopPacer()
     assert (
         pacing.sleep_ms_before_next_batch(
-            MIN_RECORDS_FOR_BATCH_SLEEP - 1, MIN_RECORDS_FOR_BATCH_SLEEP - 1, 1_000_000
+            MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES - 1,
+            MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES - 1,
+            1_000_000,
         )
         == 0
     )
     assert (
         pacing.sleep_ms_before_next_batch(
-            2 * MIN_RECORDS_FOR_BATCH_SLEEP - 1, MIN_RECORDS_FOR_BATCH_SLEEP, 3_000_000
+            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES - 1,
+            MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
+            3_000_000,
         )
-        == 2 * BATCH_SLEEP_TO_CPU_TIME_RATIO
+        == 2 * SLEEP_MS_PER_MS_OF_CPU_TIME
     )
     assert (
         pacing.sleep_ms_before_next_batch(
-            2 * MIN_RECORDS_FOR_BATCH_SLEEP, 2 * MIN_RECORDS_FOR_BATCH_SLEEP, 4_000_000
+            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
+            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
+            4_000_000,
         )
         == MIN_SLEEP_BETWEEN_BATCHES_MS
     )
     assert (
         pacing.sleep_ms_before_next_batch(
-            2 * MIN_RECORDS_FOR_BATCH_SLEEP, 2 * MIN_RECORDS_FOR_BATCH_SLEEP, 4_000_000
+            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
+            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
+            4_000_000,
         )
         == 0
     )
@@ -127,10 +140,10 @@ def test_long_iteration_is_detected_for_yielding_cpu():
 def test_nap_duration_is_limited():
     pacing = ReplicationLoopPacer()
     assert (
-        pacing.sleep_ms_before_next_batch(MIN_RECORDS_FOR_BATCH_SLEEP, 0, 90_000_000)
+        pacing.sleep_ms_before_next_batch(MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES, 0, 90_000_000)
         == MAX_SLEEP_BETWEEN_BATCHES_MS
     )
     assert (
-        pacing.sleep_ms_before_next_batch(2 * MIN_RECORDS_FOR_BATCH_SLEEP, 0, 90_001_000)
+        pacing.sleep_ms_before_next_batch(2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES, 0, 90_001_000)
         == MIN_SLEEP_BETWEEN_BATCHES_MS
     )

@@ -13,9 +13,9 @@ from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
-from proxy.shm.table_ids import LOCATION
+from proxy.shm.table_ids import LOCATION_TABLE_ID
 from tests.unit.workers.clusterer.two_nodes import Pair
-from workers.clusterer.replicated import LocationAdapter
+from workers.clusterer.replicated import BindingsReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 
 A, B = b"<sip:alice@198.51.100.7>", b"<sip:alice@198.51.100.8>"
@@ -41,7 +41,12 @@ def assert_converged(pair: Pair) -> None:
 
 def record(contact: bytes = URI_A, version: int = 5, flags: int = 0, expires: int = 0) -> bytes:
     binding = Binding(contact, b"c", 1)
-    binding.version, binding.origin, binding.flags, binding.expires = version, 2, flags, expires
+    binding.replication_version, binding.origin_node, binding.flags, binding.expires_at = (
+        version,
+        2,
+        flags,
+        expires,
+    )
     return encode([binding])
 
 
@@ -235,13 +240,13 @@ def test_tombstones_go_when_every_node_has_them(pair):
 def test_expiry_is_not_replicated(pair):
     pair.register(1, b"alice", A, expires=60)
     pair.run(61_000, step_ms=100)
-    head = pair.nodes[1].cluster.replication.backlog.next_change_position
+    head = pair.nodes[1].cluster.replication.backlog_of_local_changes.next_change_position
     assert pair.sweep(1) == 1
     assert pair.sweep(2) == 0  # expired by this node's clock, but the owner's clock may be behind
     pair.run(5_000, step_ms=100)
     assert pair.sweep(2) == 1
     pair.run(100)
-    assert pair.nodes[1].cluster.replication.backlog.next_change_position == head
+    assert pair.nodes[1].cluster.replication.backlog_of_local_changes.next_change_position == head
     assert_converged(pair)
 
 
@@ -251,7 +256,7 @@ def test_expiry_is_not_replicated(pair):
 def test_merge_is_retried_after_concurrent_commit(pair):
     node = pair.nodes[1]
 
-    class Overtaken(LocationAdapter):
+    class Overtaken(BindingsReplicationAdapter):
         times = 3
 
         def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
@@ -262,24 +267,27 @@ def test_merge_is_retried_after_concurrent_commit(pair):
 
     adapter = Overtaken(node.table)
     store = ReplicatedTableStore(node.ring, [adapter])
-    assert store.merge_peer_record(LOCATION, ALICE, record(), AT_ONCE) is not None
+    assert store.merge_peer_record(LOCATION_TABLE_ID, ALICE, record(), AT_ONCE) is not None
     assert pair.users(1) == {ALICE: [URI_A, URI_B]}
     adapter.times = 1_000
     with pytest.raises(LockTimeout):
-        store.merge_peer_record(LOCATION, ALICE, record(version=9), AT_ONCE)
+        store.merge_peer_record(LOCATION_TABLE_ID, ALICE, record(version=9), AT_ONCE)
 
 
 def test_a_full_table_keeps_what_it_has(tmp_path):
     pair = Pair(tmp_path, nodes=1)
     small = LocationTable.create(str(tmp_path / "small.table"), 16)
-    store = ReplicatedTableStore(pair.nodes[1].ring, [LocationAdapter(small)])
+    store = ReplicatedTableStore(pair.nodes[1].ring, [BindingsReplicationAdapter(small)])
     for number in range(16):
-        assert store.merge_peer_record(LOCATION, b"u%d@example.com" % number, record(), AT_ONCE)
+        assert store.merge_peer_record(
+            LOCATION_TABLE_ID, b"u%d@example.com" % number, record(), AT_ONCE
+        )
     count = small.count
     with pytest.raises(TableFull):
-        store.merge_peer_record(LOCATION, b"one more", record(), AT_ONCE)
+        store.merge_peer_record(LOCATION_TABLE_ID, b"one more", record(), AT_ONCE)
     assert (
-        store.merge_peer_record(LOCATION, b"u0@example.com", record(version=6), AT_ONCE) is not None
+        store.merge_peer_record(LOCATION_TABLE_ID, b"u0@example.com", record(version=6), AT_ONCE)
+        is not None
     )
     assert small.count == count
     small.close()
@@ -304,10 +312,14 @@ def test_corrupt_record_is_replaced(pair):
     table = pair.nodes[1].table
     table.commit(ALICE, 0, b"garbage", 0, 1)
     store = pair.nodes[1].store
-    assert (store.read_record(LOCATION, ALICE), store.scan_records(0, 9_000)[0]) == (None, []), (
-        "a corrupt record is not replicated"
+    assert (store.read_record(LOCATION_TABLE_ID, ALICE), store.scan_records(0, 9_000)[0]) == (
+        None,
+        [],
+    ), "a corrupt record is not replicated"
+    assert (
+        pair.nodes[1].store.merge_peer_record(LOCATION_TABLE_ID, ALICE, record(), AT_ONCE)
+        == record()
     )
-    assert pair.nodes[1].store.merge_peer_record(LOCATION, ALICE, record(), AT_ONCE) == record()
     assert (table.count_aors_and_bindings(), store.record_body_before_last_merge) == ((1, 1), None)
 
 
@@ -315,17 +327,19 @@ def test_change_from_peer_is_not_replicated_again(pair):
     node = pair.nodes[1]
     for number in range(2):  # after a local change that has not been read
         pair.register(1, b"u%d" % number, A)
-        node.store.merge_peer_record(LOCATION, ALICE, record(version=5 + number), AT_ONCE)
+        node.store.merge_peer_record(LOCATION_TABLE_ID, ALICE, record(version=5 + number), AT_ONCE)
     assert [node.pending_change_count(limit) for limit in (1, 9, 9)] == [1, 1, 0]
     assert node.store.record_body_before_last_merge == record()
 
 
 def test_applied_record_sets_gauges_and_expiry(pair):
     node = pair.nodes[1]
-    node.store.merge_peer_record(LOCATION, ALICE, record(expires=77), ExpiryCutoffs(1, 10, 0, 0))
+    node.store.merge_peer_record(
+        LOCATION_TABLE_ID, ALICE, record(expires=77), ExpiryCutoffs(1, 10, 0, 0)
+    )
     assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((1, 1), 77)
     tombstone = record(version=600_000 << 16, flags=TOMBSTONE_FLAG, expires=1)
-    node.store.merge_peer_record(LOCATION, ALICE, tombstone, ExpiryCutoffs(1, 10, 0, 0))
+    node.store.merge_peer_record(LOCATION_TABLE_ID, ALICE, tombstone, ExpiryCutoffs(1, 10, 0, 0))
     assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((0, 0), 1_200)
 
 
@@ -335,17 +349,17 @@ def test_a_scan_gives_everything_once(pair):
     store = pair.nodes[1].store
     keys = [key for batch in iter_batches(store.scan_records, 16) for _, key, _ in batch]
     assert sorted(keys) == sorted(b"u%d@example.com" % n for n in range(300))
-    assert store.read_record(LOCATION, b"u300@example.com") is None
+    assert store.read_record(LOCATION_TABLE_ID, b"u300@example.com") is None
     assert ReplicatedTableStore(pair.nodes[1].ring, []).scan_records(0, 10) == ([], 0)
 
 
 def test_writer_crash_forces_full_rescan(pair):
     node = pair.nodes[1]
     assert node.store.has_read_all_changes
-    node.ring.append_stripe_change(LOCATION, 3)
+    node.ring.append_change_of_lock_stripe(LOCATION_TABLE_ID, 3)
     assert not node.store.has_read_all_changes
     assert node.pending_change_count(10) == CHANGES_LOST_SENTINEL
     assert node.store.has_read_all_changes
-    node.ring.append_stripe_change(99, 3)  # of a table that is not shared
+    node.ring.append_change_of_lock_stripe(99, 3)  # of a table that is not shared
     node.ring.append_change(99, b"x")
     assert node.pending_change_count(10) == 0

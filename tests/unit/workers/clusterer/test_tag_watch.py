@@ -48,8 +48,10 @@ class Node:
 
     def start(self, clusters: dict[int, Cluster] | None = None) -> None:
         """Start the clusterer's tag watch on the existing cluster page."""
-        self.location = SimpleNamespace(gauge_total=0, capacity=1_000, count=0)
-        tables = SimpleNamespace(cluster=self.page, location=self.location, dialogs=self.dialogs)
+        self.location = SimpleNamespace(statistics_total=0, capacity=1_000, count=0)
+        tables = SimpleNamespace(
+            cluster_state=self.page, location=self.location, dialogs=self.dialogs
+        )
         context = SimpleNamespace(tables=tables, config=self.config, log=self.log)
         self.clusters = {1: self.trio.clusters[self.number]} if clusters is None else clusters
         self.watch = SharingTagManager(cast(ChildProcessContext, context), self.clusters)
@@ -127,7 +129,7 @@ def test_address_on_two_nodes_is_logged_once(trio, log, lines, address_watcher):
     node.tick()
     assert lines == [], "the address is only on the other node"
     assert (
-        node.page.sharing_tag_epoch(b"vip")
+        node.page.sharing_tag_state_version(b"vip")
         == trio.clusters[OTHER].sharing_tags.get("vip").activation_epoch
     )
     address_watcher.local_addresses.add(VIP)
@@ -150,7 +152,7 @@ def test_no_decision_during_netlink_dump(trio, log, address_watcher):
     address_watcher.local_addresses.add(VIP)
     node.tick()
     address_watcher.local_addresses.clear()
-    address_watcher.is_complete = False
+    address_watcher.has_all_addresses = False
     assert not node.tick()
     assert node.is_active
 
@@ -229,7 +231,7 @@ def test_all_tags_of_all_clusters_are_watched(log, address_watcher):
     address_watcher.local_addresses.add(VIP), node.tick()
     second.clusters[OTHER].activate_sharing_tag("vip", 0, WALL)
     second.run(1_000, 50), second.leave(OTHER)
-    assert not node.watch.are_sharing_tags_settled
+    assert not node.watch.has_no_pending_tag_failover
     node.tick()
     assert [name for name in names if node.page.is_active_for_tag(name.encode())] == [
         "kept",
@@ -255,12 +257,12 @@ def test_restarted_clusterer_keeps_tag_epoch(trio, log, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     address_watcher.local_addresses.add(VIP)
     node.tick()
-    epoch = node.page.sharing_tag_epoch(b"vip")
+    epoch = node.page.sharing_tag_state_version(b"vip")
     trio.boot(LOCAL_NODE)
     node.start()
     assert not node.tick()
     assert node.is_active
-    assert node.page.sharing_tag_epoch(b"vip") == epoch
+    assert node.page.sharing_tag_state_version(b"vip") == epoch
     trio.run(3_000)
     assert not node.tick()
     assert node.is_active
@@ -278,9 +280,9 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, addre
     node.tick()
     assert node.is_active
     address_watcher.local_addresses.clear()
-    epoch = node.page.sharing_tag_epoch(b"vip")
+    epoch = node.page.sharing_tag_state_version(b"vip")
     node.tick(), node.tick()
-    assert (node.is_active, node.page.sharing_tag_epoch(b"vip")) == (False, epoch)
+    assert (node.is_active, node.page.sharing_tag_state_version(b"vip")) == (False, epoch)
     assert sum(f"virtual IP lost address={VIP} tag=vip" in line for line in lines) == 1
     node.clusters[1] = trio.clusters[LOCAL_NODE]
     node.tick()
@@ -304,7 +306,7 @@ def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, l
     node.start()
     for _ in range(2):  # before and after it has received frames from its peer
         node.tick()
-        assert (node.is_active, node.page.sharing_tag_epoch(b"vip")) == (
+        assert (node.is_active, node.page.sharing_tag_state_version(b"vip")) == (
             holder == LOCAL_NODE,
             epoch,
         )
@@ -331,7 +333,7 @@ def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
     cluster.settings = replace(cluster.settings, tables=(), optional_tables=(1, 3))
     node.tick()
     wall = WALL + trio.now
-    assert node.page.clusterer_start_epoch() == cluster.outbox.node_start_epoch
+    assert node.page.clusterer_run_id() == cluster.outbox.node_start_epoch
     assert node.page.is_synced(1) == cluster.anti_entropy.is_synced()
     cutoffs = cluster.replication.compute_expiry_cutoffs(wall)
     assert node.page.expiry_cutoffs() == (
@@ -339,11 +341,11 @@ def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
         cutoffs.replica_expiry_grace_s,
         cutoffs.tombstone_cutoff_version,
     )
-    assert node.page.fully_replicated_version() == cluster.replication.fully_replicated_version()
+    assert node.page.replication_watermark() == cluster.replication.fully_replicated_version()
     trio.run(20_000, 50)
     node.tick()
     assert node.page.is_synced(1)
-    assert node.page.fully_replicated_version() >> 16 > wall - 60_000
+    assert node.page.replication_watermark() >> 16 > wall - 60_000
     cluster.resync_now(trio.now), node.tick()
     assert not node.page.is_synced(1)
     trio.boot(LOCAL_NODE)
@@ -374,8 +376,11 @@ def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
         expected[1].replica_expiry_grace_s,
         expected[1].tombstone_cutoff_version,
     )
-    assert node.page.fully_replicated_version() == new.fully_replicated_version()
-    node.location.gauge_total, node.location.count = 251 * layout.TOMBSTONE_GAUGE_VALUE, 251
+    assert node.page.replication_watermark() == new.fully_replicated_version()
+    node.location.statistics_total, node.location.count = (
+        251 * layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR,
+        251,
+    )
     trio.now += 1_000
     node.tick()
     assert (old.is_low_on_table_space, new.is_low_on_table_space) == (True, True)
@@ -386,19 +391,22 @@ def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
     cluster = trio.clusters[LOCAL_NODE]
     trio.run(20_000, 50)
     node.tick()
-    assert node.page.expiry_cutoffs()[2] < node.page.fully_replicated_version()
-    node.location.gauge_total, node.location.count = 251 * layout.TOMBSTONE_GAUGE_VALUE, 251
+    assert node.page.expiry_cutoffs()[2] < node.page.replication_watermark()
+    node.location.statistics_total, node.location.count = (
+        251 * layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR,
+        251,
+    )
     trio.run(1_000, 50)
     node.tick()
     assert (
         node.page.expiry_cutoffs()[2]
-        == node.page.fully_replicated_version()
+        == node.page.replication_watermark()
         == cluster.replication.fully_replicated_version()
     )
-    node.location.gauge_total, node.location.count = 0, 0
+    node.location.statistics_total, node.location.count = 0, 0
     trio.run(1_000, 50)
     node.tick()
-    assert node.page.expiry_cutoffs()[2] < node.page.fully_replicated_version()
+    assert node.page.expiry_cutoffs()[2] < node.page.replication_watermark()
 
 
 def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
@@ -424,9 +432,9 @@ def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
 
 def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
-    assert not node.watch.are_sharing_tags_settled, "the addresses have not been checked yet"
+    assert not node.watch.has_no_pending_tag_failover, "the addresses have not been checked yet"
     node.tick()
-    assert node.watch.are_sharing_tags_settled
+    assert node.watch.has_no_pending_tag_failover
     address_watcher.local_addresses.add(VIP)
     node.tick()
     trio.run(200)
@@ -434,16 +442,16 @@ def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, address_w
     other.activate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
     node.tick()
-    assert node.watch.are_sharing_tags_settled
+    assert node.watch.has_no_pending_tag_failover
     other.deactivate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
-    assert not node.watch.are_sharing_tags_settled, "the address is local, and no node is active"
+    assert not node.watch.has_no_pending_tag_failover, "the address is local, and no node is active"
     other.activate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
-    assert node.watch.are_sharing_tags_settled
+    assert node.watch.has_no_pending_tag_failover
     del trio.clusters[OTHER]
     trio.run(3_000)
-    assert not node.watch.are_sharing_tags_settled, "the active node is unreachable"
+    assert not node.watch.has_no_pending_tag_failover, "the active node is unreachable"
 
 
 def test_tag_watch_keeps_running_without_netlink(trio, log, lines, monkeypatch):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.frames import Frame, decode
+from proxy.cluster.frames import Frame, decode_frame
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.registrar.binding import LocationErrorCounts
@@ -15,13 +15,13 @@ from proxy.registrar.lookup import lookup
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import RegisterResult, Registrar
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.location_table import LocationTable
-from proxy.shm.table_ids import LOCATION
+from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.replicated import LocationAdapter
+from workers.clusterer.replicated import BindingsReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 
 WALL = 1_700_000_000_000
@@ -44,8 +44,8 @@ class Node:
 
     def begin(self) -> None:
         """Create a new change ring and clock, as a starting supervisor does."""
-        self.ring = ChangeRing.create(None, self.units)
-        self.table.enable_change_log(self.ring, LOCATION)
+        self.ring = TableChangeRing.create(None, self.units)
+        self.table.enable_change_log(self.ring, LOCATION_TABLE_ID)
         self.clock = HybridClock()
         self.store: ReplicatedTableStore
         self.cluster: Cluster
@@ -98,9 +98,11 @@ class Pair:
         """Start a clusterer for node `number` on its existing table."""
         node = self.nodes[number]
         node.epoch += 1
-        node.store = ReplicatedTableStore(node.ring, [LocationAdapter(node.table)])
+        node.store = ReplicatedTableStore(node.ring, [BindingsReplicationAdapter(node.table)])
         peers = tuple(n for n in self.nodes if n != number)
-        settings = ClusterProtocolSettings(number, peers, node.store.tables, seed=number == 1)
+        settings = ClusterProtocolSettings(
+            number, peers, node.store.tables, is_seed_node=number == 1
+        )
         node.cluster = Cluster(settings, node.store, HybridClock(), node.epoch)
 
     def run(self, ms: int, step_ms: int = 10) -> None:
@@ -116,7 +118,7 @@ class Pair:
     def deliver(self, source: int, target: int, data: bytes) -> None:
         if source in self.cut or target in self.cut:
             return
-        if self.held is not None and decode(data).kind == FrameKind.DATA:
+        if self.held is not None and decode_frame(data).kind == FrameKind.DATA:
             self.held.append((target, data))
             return
         self.nodes[target].cluster.on_frame(data, self.now, self.wall)
@@ -126,7 +128,7 @@ class Pair:
         held, self.held = self.held or [], None
         for target, data in held:
             self.nodes[target].cluster.on_frame(data, self.now, self.wall)
-        return [decode(data) for _, data in held]
+        return [decode_frame(data) for _, data in held]
 
     def register(
         self, number: int, user: bytes, contact: bytes, expires: int = 3_600
@@ -164,7 +166,8 @@ class Pair:
 
     def roots(self) -> set[int]:
         return {
-            node.cluster.replication.record_checksums.root_digest for node in self.nodes.values()
+            node.cluster.replication.checksums_of_records.root_digest
+            for node in self.nodes.values()
         }
 
     def users(self, number: int) -> dict[bytes, list[bytes]]:

@@ -21,12 +21,17 @@ from proxy.registrar.binding import Binding, decode, encode
 from proxy.shm.history import HistoryEvent
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import WorkerCommand
-from proxy.versions.hlc import version_milliseconds
+from proxy.versions.hlc import version_timestamp_ms
 from tests.support.workers.changed_settings import with_setting
 from workers.control import process as control
 from workers.control.commands import CommandRegistry
-from workers.control.commands.command import CommandError, CommandGroup, invoke_command, runs_inline
-from workers.control.forks import MAX_FORKS
+from workers.control.commands.command import (
+    CommandError,
+    CommandGroup,
+    invoke_command,
+    runs_in_control_process,
+)
+from workers.control.forks import MAX_FORKED_PROCESSES
 from workers.control.metrics import MetricsEndpoint
 from workers.control.process import JsonRpcServer
 from workers.control.statistics import read_private_memory_stats
@@ -37,7 +42,7 @@ from workers.settings.file import load_config
 from workers.settings.node import MetricSettings
 from workers.settings.value_types import parse_endpoint
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.system.wakeups import ChangeRingReaderWaker
+from workers.system.wakeups import WakerOfChangeRingReaders
 from workers.timekeeper.load import SystemLoadSampler
 
 ADD = {"table_name": "location", "aor": "alice@example.com", "contact": "sip:a@192.0.2.1:5070"}
@@ -58,7 +63,7 @@ def command_error(commands: CommandRegistry, name: str, params: Any) -> tuple[in
 def test_ul_add_makes_this_node_the_contact_origin(commands, context):
     commands.call("ul_add", LEFT)
     payload, _ = context.tables.location.read_with_commit_stamp(b"alice@example.com")
-    assert [binding.origin for binding in decode(payload)] == [7]
+    assert [binding.origin_node for binding in decode(payload)] == [7]
 
 
 @pytest.mark.parametrize(
@@ -74,7 +79,7 @@ def test_binding_changed_by_command_gets_current_version(context, name, params):
     context.tables.location.commit(b"alice@example.com", 0, encode([phone]), 2**31, 1)
     CommandRegistry(context).call(name, params)
     stored = decode(context.tables.location.read(b"alice@example.com"))
-    assert max(version_milliseconds(binding.version) for binding in stored) >= began_ms
+    assert max(version_timestamp_ms(binding.replication_version) for binding in stored) >= began_ms
     is_current = [
         HistoryEvent.decode(data).at_ms >= began_ms
         for *_, data in context.tables.history_event_inbox.pop_batch(9)
@@ -135,7 +140,7 @@ def test_non_numeric_parameter_is_rejected(argument):
 
 def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, context):
     for name, limit in ((b"calm", 90), (b"strict", 50)):
-        context.tables.rate_limits.check_request(
+        context.tables.rate_limits.reject_if_not_allowed(
             name, limit, ALGORITHM_CPU_FEEDBACK, monotonic_ms()
         )
     for _ in range(2):
@@ -233,7 +238,9 @@ def test_slow_messages_is_derived_from_latency_histogram(commands, context):
     row = context.tables.process_table.counters(3)
     for kind, step, count in ((0, 9, 1), (0, 10, 2), (4, 13, 4)):  # up to 0.1 s, 0.25 s, beyond 1 s
         row.add(
-            measures.FIRST_PROCESSING_TIME_COLUMN + kind * measures.COLUMNS_PER_HISTOGRAM + step,
+            measures.BASE_COLUMN_OF_PROCESSING_TIMES
+            + kind * measures.SHM_COLUMNS_PER_HISTOGRAM
+            + step,
             count,
         )
     assert commands.call("get_statistics", ["slow_messages"]) == {"core:slow_messages": 6}
@@ -346,7 +353,7 @@ def test_after_a_reload_commands_know_the_new_domains(context):
     endpoint.commands.call("ul_add", LEFT)
     assert command_error(endpoint.commands, "ul_show_contact", params) == (404, "AOR not found")
     context.config = with_setting(context.config, "node", "domains", ("example.com", "new.example"))
-    context.prepare_reload(context)()
+    context.reload_prepare_callback(context)()
     result = endpoint.commands.call("ul_show_contact", params)
     assert result["AOR"] == "alice@example.com", (
         "without authentication, all domains are equivalent"
@@ -354,8 +361,8 @@ def test_after_a_reload_commands_know_the_new_domains(context):
 
 
 def test_command_wakes_change_ring_readers(context):
-    reader, changes = os.eventfd(0, os.EFD_NONBLOCK), context.tables.changes
-    context.change_ring_reader_waker = ChangeRingReaderWaker(changes, [reader])
+    reader, changes = os.eventfd(0, os.EFD_NONBLOCK), context.tables.change_ring
+    context.waker_for_table_change_readers = WakerOfChangeRingReaders(changes, [reader])
     assert changes.request_reader_wakeup(0, changes.head_position)
     handle_line(
         JsonRpcServer(context), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT})
@@ -372,12 +379,12 @@ def test_oversized_batch_response_is_an_error(context, monkeypatch):
 
 def test_exception_in_command_returns_json_rpc_error(context, lines):
     endpoint = JsonRpcServer(context)
-    endpoint.commands._commands["ps"] = runs_inline(lambda: 1 / 0)
+    endpoint.commands._commands["ps"] = runs_in_control_process(lambda: 1 / 0)
     response = orjson.loads(handle_line(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
     assert response["error"]["code"] == -32_603
     assert response["id"] == "x"
     assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
-    endpoint.commands._commands["ps"] = runs_inline(
+    endpoint.commands._commands["ps"] = runs_in_control_process(
         lambda: load_config(context.config.path.parent / "none")
     )
     response = orjson.loads(handle_line(endpoint, rpc_request("ps", 7)))
@@ -416,12 +423,12 @@ def test_slow_command_does_not_block_others(context, monkeypatch):
     async def scenario() -> None:
         waits = [
             asyncio.create_task(endpoint.handle_request_line(rpc_request("wait", n)))
-            for n in range(MAX_FORKS + 1)
+            for n in range(MAX_FORKED_PROCESSES + 1)
         ]
         assert b"ul_dump" in await endpoint.handle_request_line(rpc_request("which", 1))
         assert not any(task.done() for task in waits)
         await asyncio.sleep(0)
-        assert len(forks) == MAX_FORKS, "the last command waits for a free fork"
+        assert len(forks) == MAX_FORKED_PROCESSES, "the last command waits for a free fork"
         while waits:
             os.write(write, b"at last")
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -468,7 +475,7 @@ def test_fork_runs_niced_and_leaks_nothing(context, lines, monkeypatch):
     assert niceness == min(19, os.nice(0) + 5)
     with pytest.raises(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
-    endpoint.commands._commands["pid"] = runs_inline(lambda: os.getpid())
+    endpoint.commands._commands["pid"] = runs_in_control_process(lambda: os.getpid())
     requests = (
         rpc_request("pid", 1),
         rpc_request("pid", 1) + b" " * 4_096,
@@ -476,7 +483,7 @@ def test_fork_runs_niced_and_leaks_nothing(context, lines, monkeypatch):
     )
     is_inline = [b":%d," % os.getpid() in handle_line(endpoint, line) for line in requests]
     assert is_inline == [True, False, False], "a long or batched request is handled in a fork"
-    monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("workers.control.forks.FORKED_PROCESS_TIMEOUT_S", 0.0)
     error = orjson.loads(handle_line(endpoint, rpc_request("hang", 1) + b" " * 80 + b"\t"))["error"]
     assert error["message"] == "Internal error: timed out"
     assert re.search("command failed asked=.*hang.* error=.*timed out", lines[-1])

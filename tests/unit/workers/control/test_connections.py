@@ -19,22 +19,22 @@ from proxy.constants import TCP
 from proxy.errors import SipherdError
 from proxy.limits.source import parse_source_key
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.flows import STREAMS_PROCESS_STOPPED
+from proxy.shm.flows import STREAMS_PROCESS_STATE_STOPPED
 from tests.support.streams.loop_harness import harness
 from tests.support.workers.changed_settings import with_setting
 from workers.control.client import ServerNotResponding, send_command
-from workers.control.commands.command import runs_inline
+from workers.control.commands.command import runs_in_control_process
 from workers.control.connections import (
     BufferedSocketStream,
     LimitedConnectionServer,
     ReadLimitExceeded,
     accept_without_fd_leak,
 )
-from workers.control.forks import ForkRunner
-from workers.control.process import MAX_LINE_BYTES, JsonRpcServer
+from workers.control.forks import ForkedProcessRunner
+from workers.control.process import MAX_JSON_RPC_LINE_BYTES, JsonRpcServer
 from workers.runtime.logs import Log
 from workers.settings.value_types import Endpoint
-from workers.streams.process import StreamsProcess
+from workers.streams.process import StreamTransportProcess
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system.stream_listeners import StreamListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
@@ -104,8 +104,8 @@ async def send_line(client: socket.socket, line: bytes) -> bytes:
 
 
 def test_command_fork_closes_inherited_connections(echo_server, context):
-    forks = ForkRunner(context)
-    forks.servers_to_close_in_fork += [
+    forks = ForkedProcessRunner(context)
+    forks.servers_to_close_in_child += [
         LimitedConnectionServer("nobody", MAX_CONNECTIONS, echo_server.echo, None),
         echo_server.connections,
     ]
@@ -117,7 +117,10 @@ def test_command_fork_closes_inherited_connections(echo_server, context):
             *(stream.connection for stream in echo_server.connections._tasks_by_stream),
         ]
         paths = [Path(f"/proc/self/fd/{sock.fileno()}") for sock in sockets]
-        assert bytes(await forks.run_in_fork(lambda: bytes(map(Path.is_socket, paths)))) == b"\0\0"
+        assert (
+            bytes(await forks.run_in_child_process(lambda: bytes(map(Path.is_socket, paths))))
+            == b"\0\0"
+        )
         assert all(map(Path.is_socket, paths))
 
     echo_server.open(scenario)
@@ -132,7 +135,7 @@ def test_failed_fork_logs_traceback_and_returns_no_result(context, tmp_path):
 
     context.log = SimpleNamespace(error=error)
     with pytest.raises(ChildProcessError):
-        asyncio.run(ForkRunner(context).run_in_fork(lambda: fail(12)))
+        asyncio.run(ForkedProcessRunner(context).run_in_child_process(lambda: fail(12)))
     logged = (tmp_path / "log").read_text()
     assert logged.startswith("command failed ZeroDivisionError")
     assert "1 // depth" in "".join(logged.splitlines()[-2:]), "the end of a long traceback is kept"
@@ -309,7 +312,7 @@ def test_idle_client_is_closed_and_half_closed_client_is_answered(
 def test_active_client_is_kept_unless_it_stops_reading(echo_server, context, monkeypatch):
     monkeypatch.setattr("workers.control.process.MAX_CONNECTIONS", 2)
     endpoint = JsonRpcServer(context)
-    endpoint.commands._commands["much"] = runs_inline(lambda: "x" * (1 << 20))
+    endpoint.commands._commands["much"] = runs_in_control_process(lambda: "x" * (1 << 20))
     echo_server.connections = endpoint.connections
 
     async def scenario() -> None:
@@ -330,7 +333,9 @@ def test_active_client_is_kept_unless_it_stops_reading(echo_server, context, mon
 
 def test_pipelining_client_does_not_starve_others(echo_server, context):
     endpoint, received = JsonRpcServer(context), []
-    endpoint.commands._commands["say"] = runs_inline(lambda: received.append(1) or len(received))
+    endpoint.commands._commands["say"] = runs_in_control_process(
+        lambda: received.append(1) or len(received)
+    )
     echo_server.connections, line = (
         endpoint.connections,
         b'{"jsonrpc":"2.0","id":1,"method":"say"}\n',
@@ -365,11 +370,15 @@ def test_failed_callback_closes_waiting_connections(echo_server, context, lines)
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(endpoint.on_callback_error)
         client = echo_server.client()
-        assert b"Parse error" in await send_line(client, b"x" * MAX_LINE_BYTES + b"\n")
-        assert b"too long" in await send_line(echo_server.client(), b"x" * MAX_LINE_BYTES + b"x\n")
+        assert b"Parse error" in await send_line(client, b"x" * MAX_JSON_RPC_LINE_BYTES + b"\n")
+        assert b"too long" in await send_line(
+            echo_server.client(), b"x" * MAX_JSON_RPC_LINE_BYTES + b"x\n"
+        )
         assert await loop.sock_recv(echo_server.clients[-1], 1) == b""
         reader, writer = os.pipe()
-        command = loop.create_task(endpoint.fork_runner.run_in_fork(lambda: os.read(reader, 9)))
+        command = loop.create_task(
+            endpoint.child_process_runner.run_in_child_process(lambda: os.read(reader, 9))
+        )
         await asyncio.sleep(0)  # the fork now exists and must hold no connection open
         loop.call_soon(lambda: 1 / 0)
         assert await loop.sock_recv(client, 1) == b""
@@ -453,7 +462,9 @@ def test_long_request_is_sent_completely_to_a_slow_server(tmp_path, log, monkeyp
 
     async def reply(stream: BufferedSocketStream) -> None:
         await asyncio.sleep(0.05)
-        await stream.send(b"[%d]\n" % (await stream.read_until(b"\n", MAX_LINE_BYTES)).count(b"x"))
+        await stream.send(
+            b"[%d]\n" % (await stream.read_until(b"\n", MAX_JSON_RPC_LINE_BYTES)).count(b"x")
+        )
 
     async def scenario() -> None:
         assert await asyncio.to_thread(send_command, tmp_path, "ps", ["x" * 900_000]) == [900_000]
@@ -544,7 +555,7 @@ def test_connections_of_banned_source_are_closed(context, monkeypatch):
         socket.create_connection(("127.0.0.1", server.port), source_address=("127.0.0.2", 0)),
     ):
         server.run_iterations()
-        process = StreamsProcess.__new__(StreamsProcess)
+        process = StreamTransportProcess.__new__(StreamTransportProcess)
         context.tables.flood_sources = sources
         context.stream_tables = SimpleNamespace(listeners=())
         process.process_context, process.loop = context, server.loop
@@ -566,18 +577,28 @@ def test_connections_of_banned_source_are_closed(context, monkeypatch):
             context.config = with_setting(context.config, "streams", name, value)
         process.prepare_reload(context)()
         assert server.loop.connection_limiter.limits.max_connections_per_source == 3
-        assert server.loop.handshaker.origins == ("https://phone.test",)
+        assert server.loop.connection_handshaker.allowed_websocket_origins == (
+            "https://phone.test",
+        )
 
 
 def test_exiting_streams_process_invalidates_its_flows(context):
     with harness() as server:
-        process = StreamsProcess.__new__(StreamsProcess)
-        process.process_context, process.loop, process.flows = context, server.loop, server.flows
-        process.dispatcher = WorkerDispatcher(context)
+        process = StreamTransportProcess.__new__(StreamTransportProcess)
+        process.process_context, process.loop, process.flow_table = (
+            context,
+            server.loop,
+            server.flows,
+        )
+        process.dispatcher_to_workers = WorkerDispatcher(context)
         context.supervisor_liveness_fd, context.stop_fd = os.eventfd(0), os.eventfd(1)
-        assert (process.serve(), server.flows.state) == (0, STREAMS_PROCESS_STOPPED)
+        assert (process.serve(), server.flows.streams_process_state) == (
+            0,
+            STREAMS_PROCESS_STATE_STOPPED,
+        )
         assert (
-            process.dispatcher.seen_worker_table_version == context.tables.worker_table.version
+            process.dispatcher_to_workers.seen_worker_table_version
+            == context.tables.worker_table.commands_version
         ), "it has read the current worker table"
         for fd in (context.supervisor_liveness_fd, context.stop_fd):
             os.close(fd)

@@ -64,7 +64,9 @@ class Storage:
 @pytest.fixture
 def process(context: Any, monkeypatch: pytest.MonkeyPatch) -> Storage:
     fake = Storage(context)
-    monkeypatch.setattr(storage, "storage_mailbox", lambda _: SimpleNamespace(put=fake.put))
+    monkeypatch.setattr(
+        storage, "mailbox_for_storage_queries", lambda _: SimpleNamespace(put=fake.put)
+    )
     return fake
 
 
@@ -333,9 +335,9 @@ OPTIONAL_TABLES += ["registrant", "rtpengine"]  # optional tables
 
 
 def test_outdated_table_version_is_reported_until_upgraded(tmp_path):
-    url, number = f"sqlite:///{tmp_path}/old.db", schema.TABLE_VERSIONS[schema.location]
+    url, number = f"sqlite:///{tmp_path}/old.db", schema.TABLE_VERSIONS[schema.location_table]
     create_tables(url)
-    index = next(iter(schema.location.indexes)).name
+    index = next(iter(schema.location_table.indexes)).name
     with closing(sqlite3.connect(tmp_path / "old.db")) as plain, plain:
         plain.execute("UPDATE version SET table_version = 7 WHERE table_name = 'location'")
         plain.execute(f"DROP INDEX {index}")

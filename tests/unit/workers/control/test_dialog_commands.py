@@ -7,12 +7,12 @@ from functools import partial
 
 import pytest
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog import layout as at
-from proxy.dialog.bridge import CallEndpoint, TransferState, read_bridge, record_party_left
-from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.bridge import CallEndpoint, TransferState, mark_party_as_departed, read_bridge
+from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_gauge_increment, dialog_key
+from proxy.dialog.record import dialog_key, packed_dialog_count_increment
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.topology_hiding import FLAG_B2BUA
 from proxy.limits.counters import CREATED_DIALOGS
@@ -24,7 +24,7 @@ from workers.control.commands.b2b import (
     LEG_TYPE_SERVER,
     SESSION_STATE_BRIDGED,
     SESSION_STATE_BRIDGING,
-    parse_entity,
+    parse_click_to_dial_party,
 )
 from workers.control.commands.command import CommandError
 from workers.runtime.child import ChildProcessContext
@@ -76,7 +76,7 @@ class DialogCommands:
         record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
         record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
         assert self.table.commit(
-            record.key, 0, encode(record), 2**31, dialog_gauge_increment(state)
+            record.key, 0, encode_dialog_record(record), 2**31, packed_dialog_count_increment(state)
         )
 
     def call(self, name: str, **params: object) -> object:
@@ -91,14 +91,14 @@ class DialogCommands:
         key = dialog_key(b"call-" + name, b"tag-" + name)
         payload, _ = self.table.read_with_commit_stamp(key)
         assert payload is not None
-        return decode(key, payload)
+        return decode_dialog_record(key, payload)
 
     def internal_messages(self) -> list[bytes]:
         return [
             data
             for slot in self.context.tables.worker_table.active_slots()
             for listener, _, _, data in self.context.tables.inbox(slot).pop_batch(100)
-            if listener == INTERNAL_MESSAGE_LISTENER_ID
+            if listener == LISTENER_ID_FOR_IPC_MESSAGES
         ]
 
 
@@ -122,7 +122,7 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(control):
 
 
 def joined(record: DialogRecord, endpoint: CallEndpoint, peer: CallEndpoint) -> bool:
-    record_party_left(record, endpoint, peer)
+    mark_party_as_departed(record, endpoint, peer)
     return True
 
 
@@ -205,7 +205,11 @@ def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(control):
     call = control.record(b"dora")
     call.version = HybridClock().next_version(int(time.time() + 30) * 1_000, 0)
     assert control.table.commit(
-        call.key, control.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
+        call.key,
+        control.table.read_with_commit_stamp(call.key)[1],
+        encode_dialog_record(call),
+        2**31,
+        0,
     )
     assert control.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
     assert control.record(b"dora").version > call.version
@@ -218,7 +222,11 @@ def test_dlg_end_dlg_retries_after_concurrent_change(control, monkeypatch):
     def overtaken(record: DialogRecord, now: int) -> bool:
         monkeypatch.setattr(dialog_base, "mark_for_termination", want_end)
         assert control.table.commit(
-            call.key, control.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
+            call.key,
+            control.table.read_with_commit_stamp(call.key)[1],
+            encode_dialog_record(call),
+            2**31,
+            0,
         )
         return want_end(record, now)
 
@@ -284,7 +292,9 @@ def test_bridged_party_renegotiates_if_configured(context, renegotiates):
     (call,) = (each for each in control.call("dlg_list")["Dialogs"] if "b2b" in each["callid"])
     key = dialog_key(call["callid"].encode(), call["caller_tag"].encode())
     plan = TransferState.decode(
-        (record := decode(key, control.table.read_with_commit_stamp(key)[0])).transfer_state
+        (
+            record := decode_dialog_record(key, control.table.read_with_commit_stamp(key)[0])
+        ).transfer_state
     )
     assert (
         plan.needs_transferee_offer,
@@ -297,7 +307,7 @@ def test_bridged_party_renegotiates_if_configured(context, renegotiates):
     assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer_request
     assert b";branch=z9hG4bK" in plan.refer_request
     assert record.flags & at.FLAG_HAS_BRIDGE_STATE
-    assert read_bridge(encode(record)) is not None
+    assert read_bridge(encode_dialog_record(record)) is not None
     follow_up = TransferState.decode(plan.follow_up_transfer)
     assert (plan.control_command, follow_up.control_command, follow_up.has_transferor_left) == (
         *[b"b2b_trigger_scenario"] * 2,
@@ -322,10 +332,13 @@ def test_profile_is_shown_as_replicated_if_peers_share_it(control, content, expe
 @pytest.mark.parametrize("display_name", ['Anna"', "Anna\\", "An\nna"])
 def test_display_name_that_breaks_quoting_is_rejected(display_name):
     assert (
-        parse_entity("client1", "1,sip:ben@example.com,Anna").build_from_header(b"") == b'"Anna" <>'
+        parse_click_to_dial_party("client1", "1,sip:ben@example.com,Anna").from_header_for_caller(
+            b""
+        )
+        == b'"Anna" <>'
     )
     with pytest.raises(CommandError, match="Bad format for client1"):
-        parse_entity("client1", f"1,sip:ben@example.com,{display_name}")
+        parse_click_to_dial_party("client1", f"1,sip:ben@example.com,{display_name}")
 
 
 def test_dialog_state_changes_are_logged_at_debug_level(context, lines):
@@ -349,7 +362,7 @@ def test_dialog_state_changes_are_logged_at_debug_level(context, lines):
     assert record.state == DialogState.DELETED
     forked = [*record.callees, Leg(b"latest", b"sip:c@192.0.2.3")]
     for record.callees, logged_tag in ((forked, "latest"), ([], '""')):
-        tracker.store.on_dialog_state_change(record.key, 4, encode(record))
+        tracker.store.on_dialog_state_change(record.key, 4, encode_dialog_record(record))
         assert f" to_tag={logged_tag} " in lines[-1]
 
 
@@ -388,7 +401,7 @@ def test_gateway_profile_is_not_listed_without_gateways(control):
 
 def test_unanswered_call_with_non_utf_8_call_id_is_listed(control):
     record = DialogRecord(dialog_key(b"call-\xff", b"a"), 7, 16, 4, DialogState.UNCONFIRMED)
-    assert control.table.commit(record.key, 0, encode(record), 2**31, 0)
+    assert control.table.commit(record.key, 0, encode_dialog_record(record), 2**31, 0)
     listed = control.call("dlg_list", callid="call-\\xff")["Dialog"]
     assert (listed["callee_cseq"], listed["CALLEES"]) == ("0", [])
 
@@ -410,6 +423,10 @@ def test_b2bua_call_is_listed_as_b2b_session(control):
     call = control.record(b"ben")
     call.topology_hiding = encode_pairs([(b"", FLAG_B2BUA)])
     assert control.table.commit(
-        call.key, control.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
+        call.key,
+        control.table.read_with_commit_stamp(call.key)[1],
+        encode_dialog_record(call),
+        2**31,
+        0,
     )
     assert [session["key"] for session in control.call("b2b_list")["Tuples"]] == ["7.10.2"]

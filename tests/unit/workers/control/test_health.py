@@ -21,8 +21,8 @@ import orjson
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.record import dialog_gauge_increment
+from proxy.dialog.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.record import packed_dialog_count_increment
 from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
@@ -39,7 +39,7 @@ from workers.control import health, metrics
 from workers.control.client import ServerNotResponding, ServerNotRunning, send_command
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
-from workers.control.forks import ForkRunner
+from workers.control.forks import ForkedProcessRunner
 from workers.control.health import (
     FIRST_WORKER_PROCESS_TABLE_ROW,
     HealthCheckInputs,
@@ -408,9 +408,9 @@ def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     }
     waiter.actions_by_sleep[40] = lambda: 1 / 0  # ends the watch
     with open(waiter.directory / "heard", "w") as watch, redirect_stdout(watch):
-        assert quick_commands.pid(file) == 0
+        assert quick_commands.print_supervisor_pid(file) == 0
         with pytest.raises(ZeroDivisionError):
-            quick_commands.health(file, watch=True)
+            quick_commands.print_health(file, watch=True)
         output = (waiter.directory / "heard").read_text()
     assert output == f"{os.getpid()}\n0 serving\n1 not serving: the server is stopping\n"
     started_at = waiter.slept
@@ -494,7 +494,7 @@ def test_every_statistic_has_a_metric_of_its_own(full_node):
     values = samples(full_node)
     for name, kind in NodeStatistics(full_node).select_statistic_types(["all"]).items():
         name = re.sub(r":\d+-", ":N-", name)
-        assert name in counters.COLUMN_BY_NAME or name in COMPUTED_STATISTICS, name
+        assert name in counters.SHM_COLUMN_BY_COUNTER_NAME or name in COMPUTED_STATISTICS, name
         suffix = "_total" if kind == "incremental" else ""
         assert to_prometheus_name(name) + suffix in values or name.startswith("pkmem:"), name
     assert (
@@ -519,9 +519,9 @@ def test_metrics_include_peer_calls_and_omit_unknown_values(full_node, monkeypat
         "read_private_memory_stats",
         lambda _: read_private_memory_stats(os.getpid()) | reserved,
     )
-    table = full_node.tables.profiles
+    table = full_node.tables.dialog_profiles
     for number, value in enumerate((b"a", b"a", b"b")):
-        assert table.join(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
+        assert table.add_dialog_within_limit(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
     assert table.store_peer_count(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
     (
         full_node.config_reload_state.set_active_revision(3, 7),
@@ -590,7 +590,7 @@ def test_derived_statistics_are_read_from_tables(full_node):
     for number, state in enumerate((DialogState.EARLY, *[DialogState.CONFIRMED] * 2)):
         call = DialogRecord(key=b"call%d\0a" % number, state=state)
         assert tables.dialogs.commit(
-            call.key, 0, encode(call), 2**31, dialog_gauge_increment(state)
+            call.key, 0, encode_dialog_record(call), 2**31, packed_dialog_count_increment(state)
         )
     nodes = [{"link_state": state} for state in ("Up", "Up", "Probe")]
     status_page = {"clusters": [{"status": STATUS, "list": {"Nodes": nodes}}]}
@@ -627,7 +627,7 @@ def test_derived_statistics_are_read_from_tables(full_node):
 
 
 def test_metrics_and_health_endpoint_agree(context, pages, monkeypatch):
-    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context))
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
 
     def health_metrics() -> tuple[float, float, int]:
         values, health = samples(context), asyncio.run(endpoint.handle_request(b"/health"))
@@ -659,7 +659,7 @@ def test_impairment_reaches_health_endpoints_and_metrics(
     context.tables.cluster_status.write(orjson.dumps(cluster))
     result = health.current_health(get_health_sources(context.tables))
     assert (result.status, result.reason.rpartition(": ")[2]) == (status, "broken")
-    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context))
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
     statuses = [asyncio.run(endpoint.handle_request(at)).status for at in (b"/health", b"/live")]
     assert statuses == [readiness, 200]
     gauges = samples(context)
@@ -670,15 +670,17 @@ def test_impairment_reaches_health_endpoints_and_metrics(
 
 def test_message_counters_and_latency_histograms(full_node):
     row = full_node.tables.process_table.counters(3)
-    row.add(measures.FIRST_RECEIVED_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE"), 4)
-    row.add(measures.FIRST_SENT_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("INVITE"), 2)
-    row.add(measures.FIRST_SENT_STATUS_COLUMN + 503 - measures.FIRST_STATUS_CODE, 6)
-    row.add(measures.FIRST_RECEIVED_STATUS_COLUMN + 486 - measures.FIRST_STATUS_CODE, 7)
-    row.add(measures.FIRST_RECEIVED_STATUS_COLUMN + 699 - measures.FIRST_STATUS_CODE, 1)
-    row.add(measures.FIRST_QUEUE_TIME_COLUMN + 1, 3)
-    row.add(measures.FIRST_QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT - 1, 2)
-    row.add(measures.FIRST_QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT, 5_250_000)
-    row.add(measures.FIRST_PROCESSING_TIME_COLUMN + measures.COLUMNS_PER_HISTOGRAM, 1)
+    row.add(
+        measures.BASE_COLUMN_OF_REQUESTS_RECEIVED + measures.COUNTED_SIP_METHODS.index("BYE"), 4
+    )
+    row.add(measures.BASE_COLUMN_OF_REQUESTS_SENT + measures.COUNTED_SIP_METHODS.index("INVITE"), 2)
+    row.add(measures.BASE_COLUMN_OF_RESPONSES_SENT + 503 - measures.LOWEST_SIP_STATUS_CODE, 6)
+    row.add(measures.BASE_COLUMN_OF_RESPONSES_RECEIVED + 486 - measures.LOWEST_SIP_STATUS_CODE, 7)
+    row.add(measures.BASE_COLUMN_OF_RESPONSES_RECEIVED + 699 - measures.LOWEST_SIP_STATUS_CODE, 1)
+    row.add(measures.BASE_COLUMN_OF_QUEUE_TIMES + 1, 3)
+    row.add(measures.BASE_COLUMN_OF_QUEUE_TIMES + measures.HISTOGRAM_BUCKET_COUNT - 1, 2)
+    row.add(measures.BASE_COLUMN_OF_QUEUE_TIMES + measures.HISTOGRAM_BUCKET_COUNT, 5_250_000)
+    row.add(measures.BASE_COLUMN_OF_PROCESSING_TIMES + measures.SHM_COLUMNS_PER_HISTOGRAM, 1)
     values = samples(full_node)
     assert values["sipherd_requests_received_total method=BYE"] == 4
     assert values["sipherd_requests_received_total method=other"] == 0
@@ -785,7 +787,8 @@ def test_manual_and_alert_rules_name_only_exported_metrics(full_node, file):
 )
 def test_status_code_for_each_request(context, line, host, status):
     response = raw_http_response(
-        MetricsEndpoint(context, ADDRESS, ForkRunner(context)), line + b"\r\n" + host + b"\r\n"
+        MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context)),
+        line + b"\r\n" + host + b"\r\n",
     )
     head, _, body = response.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 %d " % status)
@@ -797,7 +800,7 @@ def test_status_code_for_each_request(context, line, host, status):
 )
 def test_health_endpoint_accepts_common_load_balancer_probes(context, line):
     response = raw_http_response(
-        MetricsEndpoint(context, ADDRESS, ForkRunner(context)), line + b" HTTP/1.0\r\n\r\n"
+        MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context)), line + b" HTTP/1.0\r\n\r\n"
     )
     assert response.startswith(b"HTTP/1.1 503 ")
     assert response.endswith(b"not serving: the server is starting\n")
@@ -816,15 +819,15 @@ def test_foreign_host_header_gets_no_metrics(context, monkeypatch, path, name, s
     monkeypatch.setattr(socket, "gethostname", lambda: name)
     request = b"GET %b HTTP/1.1\r\nHost: page.example\r\n\r\n" % path
     assert (
-        raw_http_response(MetricsEndpoint(context, ADDRESS, ForkRunner(context)), request).split()[
-            1
-        ]
+        raw_http_response(
+            MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context)), request
+        ).split()[1]
         == status
     )
 
 
 def test_domain_added_by_reload_is_accepted_as_host(context):
-    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context))
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
     request, statuses = b"GET /metrics HTTP/1.1\r\nHost: sip.new.example\r\n\r\n", []
     for domains in (("example.com",), ("new.example",)):
         context.config = with_setting(context.config, "node", "domains", domains)
@@ -837,12 +840,12 @@ def test_incomplete_request_times_out(context, monkeypatch):
     monkeypatch.setattr(MetricsEndpoint, "response_timeout_s", 3_600.0)
     for half in (b"GET /health", b"GET /health HTTP/1.1\r\nContent-Length: 2\r\n\r\n"):
         with pytest.raises(TimeoutError):
-            raw_http_response(MetricsEndpoint(context, ADDRESS, ForkRunner(context)), half)
+            raw_http_response(MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context)), half)
 
 
 def test_metrics_response_is_cached_for_a_second(context):
     now = 10.0
-    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context), lambda: now)
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context), lambda: now)
     first = asyncio.run(endpoint.handle_request(b"/metrics"))
     assert first.content_type.startswith("text/plain; version=0.0.4;")
     context.tables.process_table.counters(3).add(counters.REQUESTS_RECEIVED)
@@ -855,7 +858,7 @@ def test_metrics_response_is_cached_for_a_second(context):
 
 def test_cache_lifetime_starts_when_response_is_ready(context):
     times = [11.5, 11.0, 10.0]
-    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context), times.pop)
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context), times.pop)
     first = asyncio.run(endpoint.handle_request(b"/metrics"))
     assert (asyncio.run(endpoint.handle_request(b"/metrics")).body is first.body, times) == (
         True,
@@ -865,7 +868,7 @@ def test_cache_lifetime_starts_when_response_is_ready(context):
 
 def test_internal_error_returns_500_and_is_logged(full_node, lines):
     full_node.tables.storage_status.write(b"no JSON")
-    endpoint = MetricsEndpoint(full_node, ADDRESS, ForkRunner(full_node), lambda: 10.0)
+    endpoint = MetricsEndpoint(full_node, ADDRESS, ForkedProcessRunner(full_node), lambda: 10.0)
     assert [asyncio.run(endpoint.handle_request(b"/metrics")).status for _ in range(2)] == [
         500,
         500,
@@ -874,7 +877,7 @@ def test_internal_error_returns_500_and_is_logged(full_node, lines):
 
 
 def test_password_guessing_throttles_only_requests_with_credentials(context):
-    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context))
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
     endpoint._auth_delays_by_source[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS_PER_SOURCE
     credentials, results = b"Authorization: Basic eDp5\r\n", []
     for source, header in (

@@ -18,7 +18,7 @@ from tests.support.workers.control_client import ADDRESS, raw_http_response
 from workers.control import http_endpoint
 from workers.control.commands import CommandRegistry
 from workers.control.connections import BufferedSocketStream
-from workers.control.forks import ForkRunner
+from workers.control.forks import ForkedProcessRunner
 from workers.control.http_commands import HttpCommandEndpoint
 from workers.settings.control import ControlSettings
 from workers.settings.value_types import Endpoint
@@ -41,7 +41,7 @@ def http_request(
     control = ControlSettings.model_validate(settings)
     context.config = context.config.model_copy(update={"control": control})
     endpoint = HttpCommandEndpoint(
-        context, ADDRESS, run, CommandRegistry(context), ForkRunner(context)
+        context, ADDRESS, run, CommandRegistry(context), ForkedProcessRunner(context)
     )
     lines = [f"{first} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     head = "\r\n".join([*lines, f"Content-Length: {len(body)}", "\r\n"])
@@ -137,9 +137,9 @@ def test_status_page_has_security_and_no_store_headers(context):
     endpoint = HttpCommandEndpoint(
         context,
         ADDRESS,
-        ForkRunner(context).run_in_fork,
+        ForkedProcessRunner(context).run_in_child_process,
         CommandRegistry(context),
-        ForkRunner(context),
+        ForkedProcessRunner(context),
     )
     page = raw_http_response(endpoint, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")  # type: ignore[arg-type]
     head = page.partition(b"\r\n\r\n")[0].decode()
@@ -173,7 +173,7 @@ def test_listen_address_and_listen_failure_are_logged_once(context, lines, monke
         with socket.create_server(("127.0.0.1", 0)) as occupying_socket:
             address = Endpoint(*occupying_socket.getsockname())
             endpoint = HttpCommandEndpoint(
-                context, address, None, CommandRegistry(context), ForkRunner(context)
+                context, address, None, CommandRegistry(context), ForkedProcessRunner(context)
             )  # type: ignore[arg-type]
             task = asyncio.create_task(endpoint.serve())
             assert (
@@ -234,7 +234,7 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(context):
 
 def test_form_post_redirects_back_and_page_failure_is_reported(context, monkeypatch):
     endpoint = HttpCommandEndpoint(
-        context, ADDRESS, None, CommandRegistry(context), ForkRunner(context)
+        context, ADDRESS, None, CommandRegistry(context), ForkedProcessRunner(context)
     )
     pressed = asyncio.run(endpoint.handle_request(b"/", b"q=%C3%A4+b"))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
@@ -255,7 +255,7 @@ def test_form_post_redirects_back_and_page_failure_is_reported(context, monkeypa
         b"The status page is unavailable: the process that ran the command crashed.\n",
     )
     monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: signal.pause())
-    monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("workers.control.forks.FORKED_PROCESS_TIMEOUT_S", 0.0)
     assert http_request(context, "GET /", {}) == (
         500,
         b"The status page is unavailable: timed out.\n",

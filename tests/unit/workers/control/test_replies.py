@@ -31,9 +31,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.constants import TCP, TLS
 from proxy.dialog.bridge import ParkingState
-from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
-from proxy.dialog.record import dialog_gauge_increment, dialog_key
+from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
+from proxy.dialog.record import dialog_key, packed_dialog_count_increment
 from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION
 from proxy.dialog.states import DialogState
 from proxy.features.auth import subscriber
@@ -84,7 +84,7 @@ from workers.storage.database import Database
 from workers.storage.gateway_tables import GatewayTableLoader, configured_gateway_tables
 from workers.storage.setup import create_tables
 from workers.system.version import VERSION
-from workers.tables.streams import StreamTables
+from workers.tables.streams import SharedStreamTransportResources
 from workers.tables.users import (
     ADDRESS_CACHED_TABLE_ID,
     DIALPLAN_CACHED_TABLE_ID,
@@ -98,9 +98,9 @@ REPLIES = Path(__file__).parent / "replies.txt"
 WIDTH = 140
 INLINE_RESULT_MARKER = "  =>  "  # precedes a result that fits on its command's line
 TABLES = {
-    number: name.lower()
+    number: name.removesuffix("_TABLE_ID").lower()
     for name, number in vars(table_ids).items()
-    if name.isupper() and not name.endswith("_READER_ID")
+    if name.endswith("_TABLE_ID")
 }
 NOW = 1_700_000_000  # 2023-11-14 23:13:20 at UTC+1
 SETTINGS = """
@@ -259,14 +259,14 @@ def make_calls(context: ChildProcessContext) -> None:
         record.callees = [callee]
         if name == b"ben":  # this call was forked to two contacts
             record.callees += [Leg(b"desk", b"sip:d@192.0.2.2", b"", b"", DialogState.EARLY, 0, 9)]
-            callee.sdp, record.variables = b"v=1", {OPENSIPS_DATA_VARIABLE: b"of OpenSIPS"}
+            callee.sdp, record.variables = b"v=1", {VARIABLE_NAME_FOR_OPENSIPS_DATA: b"of OpenSIPS"}
         if name == b"dora":
             record.caller_account = b"4930777@example.com"
         if name in slot_by_user:
             record.transferred_by = b"bob@example.com"
             record.parking_state = ParkingState(b"bob", slot_by_user[name], 60, NOW + 30).encode()
         assert context.tables.dialogs.commit(
-            record.key, 0, encode(record), 2**31, dialog_gauge_increment(state)
+            record.key, 0, encode_dialog_record(record), 2**31, packed_dialog_count_increment(state)
         )
 
 
@@ -302,12 +302,14 @@ def make_gateways(context: ChildProcessContext) -> None:
         pipes.check_request(b"trunk1", 10, ALGORITHM_SLOT_BASED_TAILDROP, now_ms - ago_ms)
         pipes.check_request(b"calls", 5, ALGORITHM_TAILDROP, now_ms)
     for node in (3, 2):
-        pipe_view.store_peer_count(pipes, b"trunk1", node, 1, 2 * node, now_ms)
+        pipe_view.store_peer_request_count(pipes, b"trunk1", node, 1, 2 * node, now_ms)
     for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
         assert create_ban_manager(context).ban(host, 60)
     # Two nodes have started the same counter, each with its own expiry.
     parts = tuple(script_record.PerNodeValue((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
-    counted = script_record.encode(script_record.ScriptTableRecord(node_values=parts))
+    counted = script_record.encode_script_table_record(
+        script_record.ScriptTableRecord(node_values=parts)
+    )
     context.tables.script_tables["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
 
 
@@ -316,16 +318,16 @@ def make_users(context: ChildProcessContext) -> None:
     phone = Binding(b"sip:carol@10.0.0.1;ob", b"1@10.0.0.1", 7)
     phone.received, phone.path, phone.q = b"192.0.2.3:1024", b"<sip:edge.example.com;lr>", 500
     phone.socket, phone.instance = b"192.0.2.10:5061;transport=tls", b"<urn:uuid:1>"
-    phone.flags, phone.user_agent, phone.expires = (
+    phone.flags, phone.user_agent, phone.expires_at = (
         FLAG_BEHIND_NAT | 5 << FIRST_USER_DEFINED_FLAG_BIT,
         b"Snom",
         NOW + 60,
     )
-    phone.extensions = {REGISTERED_SINCE_FIELD: b"%d" % (NOW - 7_200)}
+    phone.extension_fields = {REGISTERED_SINCE_FIELD: b"%d" % (NOW - 7_200)}
     lost, asleep = Binding(b"sip:carol@10.0.0.2"), Binding(b"sip:dave@192.0.2.4")
-    lost.expires, asleep.expires = NOW, NOW + 60
+    lost.expires_at, asleep.expires_at = NOW, NOW + 60
     lost.is_unresponsive = asleep.is_unresponsive = True
-    asleep.extensions = {PUSH_TOKEN_FIELD: b"apns x y"}
+    asleep.extension_fields = {PUSH_TOKEN_FIELD: b"apns x y"}
     tombstone = make_binding_tombstone(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
     phones = (
         (b"carol", [lost, tombstone, phone]),
@@ -335,7 +337,9 @@ def make_users(context: ChildProcessContext) -> None:
     for name, contacts in phones:
         commit_bindings(context.tables.location, name + b"@example.com", 0, contacts)
     tables = context.tables.access_control_tables
-    user_cache = UserCache(tables.query_cache, ttl=100, negative_ttl=10, stale_seconds=1_000)
+    user_cache = UserCache(
+        tables.query_cache, ttl=100, negative_ttl=10, max_age_while_db_down_s=1_000
+    )
     record = subscriber.pack_ha1s((None, *compute_all_ha1s(b"alice", b"example.com", b"x")[1:]))
     user_cache.store_result(b"sexample.com\0alice", RESULT_FOUND, record, NOW - 5)
     user_cache.store_result(b"aexample.com\0sales", RESULT_FOUND, b"alice\0example.com", NOW)
@@ -372,10 +376,14 @@ def make_subscriptions(context: ChildProcessContext) -> None:
     """Create a damaged record and three subscriptions, one of them expired."""
     context.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
     subscriptions = create_subscription_store(context, HybridClock())
-    for name, left, subscriptions.node in ((b"104", 600, 7), (b"105", 7_200, 2), (b"106", -1, 7)):
+    for name, left, subscriptions.node_id in (
+        (b"104", 600, 7),
+        (b"105", 7_200, 2),
+        (b"106", -1, 7),
+    ):
         watcher = Binding(b"sip:%b@192.0.2.4" % name, name, 1)
-        watcher.instance, watcher.expires = subscription_id(name, b"t"), NOW + left
-        watcher.extensions = {
+        watcher.instance, watcher.expires_at = subscription_id(name, b"t"), NOW + left
+        watcher.extension_fields = {
             WATCHER_URI_FIELD: b"sip:%b@example.com" % name,
             EVENT_FIELD: b"dialog",
         }
@@ -392,9 +400,9 @@ def make_connections(context: ChildProcessContext) -> None:
     flows[0].add_connection(1, 1, TCP, False, NOW - 3, phone)
     flows[1].mark_registered(flow)
     lost = Binding(b"sip:gina@192.0.2.8")
-    lost.received, lost.expires = b"192.0.2.8:5060;transport=tls;flow=%x" % (flow + 1), NOW + 60
+    lost.received, lost.expires_at = b"192.0.2.8:5060;transport=tls;flow=%x" % (flow + 1), NOW + 60
     commit_bindings(context.tables.location, b"gina@example.com", 0, [lost])
-    context.stream_tables = StreamTables(
+    context.stream_tables = SharedStreamTransportResources(
         (), (Mailbox.open(4_096), Mailbox.open(4_096)), FlowTables(flows)
     )
 
@@ -529,7 +537,7 @@ def fill(context: ChildProcessContext) -> None:
         tables.worker_table.report_phase(index, phase, 2 + index)
     for make in (make_calls, make_gateways, make_users, make_connections, make_history):
         make(context)
-    context.change_reader_eventfds = [-1] * MAX_RING_READERS
+    context.eventfds_of_change_readers = [-1] * MAX_RING_READERS
     PolicyCounters(tables.policy_counters, context.config.metrics.counters).count("abroad", 4)
     tables.cluster_status = SharedByteString.create(None, 1 << 16)
     context.clusterer_mailbox = Clusterer(tables.cluster_status)
@@ -542,7 +550,9 @@ def hang_other_processes(context: ChildProcessContext, monkeypatch: pytest.Monke
     monkeypatch.setattr(time, "monotonic", lambda: len(passed))
     monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
     context.clusterer_mailbox.put = lambda _: True
-    context.tables.call_id_shards.distribute_shards([1])  # the first worker no longer serves
+    context.tables.worker_by_call_id_shard.distribute_shards(
+        [1]
+    )  # the first worker no longer serves
     # one generation ahead of the address list
     context.tables.domain_and_address_rows.publish_rows(DOMAIN_CACHED_TABLE_ID, [])
 
@@ -616,23 +626,23 @@ def page(context: ChildProcessContext, commands: CommandRegistry, query: str) ->
 
 def changes_and_messages(context: ChildProcessContext, since: int) -> Iterator[str]:
     """Yield the table changes after `since` and the messages sent to other processes."""
-    tables, ring = context.tables, context.tables.changes
+    tables, ring = context.tables, context.tables.change_ring
     while ring.read_entry(since) == ENTRY_RECORD_CHANGED:
-        since = ring.next_position
-        yield f"{TABLES[ring.table]} {ring.key.replace(bytes(1), b' ').decode()}"
+        since = ring.next_read_position
+        yield f"{TABLES[ring.last_read_table_id]} {ring.last_read_key.replace(bytes(1), b' ').decode()}"
     for slot in tables.worker_table.active_slots():
         for *_, data in tables.inbox(slot).pop_batch(99):
             text = re.sub("[\1-\x1f]", lambda sign: str(ord(sign[0])), data[1:].decode())
             text = text.replace("\0", " ")
             yield f"worker {slot + 1}: {InternalMessage(data[0]).name} {text}"
-    for *_, data in tables.storage_queries.pop_batch(99):
+    for *_, data in tables.storage_query_inbox.pop_batch(99):
         query = decode_storage_query(data)
         yield f"storage: {QueryKind(query.kind).name} {b' '.join(query.fields).decode()}"
     for *_, data in tables.history_event_inbox.pop_batch(99):
         event = HistoryEvent.decode(data)
         yield f"history: {EventKind(event.kind).name} {event.user.decode()} {event.phrase.decode()}"
     for number, mailbox in enumerate(
-        context.stream_tables.mailboxes if context.stream_tables else ()
+        context.stream_tables.outgoing_message_queues if context.stream_tables else ()
     ):
         for *_, data in mailbox.inbox.pop_batch(99):
             yield f"streams {number + 1}: {int.from_bytes(data, 'little'):x}"
@@ -672,7 +682,7 @@ def play_section(context: ChildProcessContext, lines: str) -> Iterator[str]:
         if line.startswith("$ "):
             command, since = (
                 line.partition(INLINE_RESULT_MARKER)[0],
-                context.tables.changes.head_position,
+                context.tables.change_ring.head_position,
             )
             reply = run_command(context, commands, command[2:])
             effects = "; ".join(dict.fromkeys(changes_and_messages(context, since)))
@@ -706,14 +716,16 @@ def test_command_results_match_transcript(
         monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
         if title in {"gateways", "calls in profiles"}:  # counts reported by a departed node
             for group in (b"caller\0x", b"gateway\0north"):
-                assert context.tables.profiles.store_peer_count(group, 2, 1, 50, NOW - 1, NOW - 9)
+                assert context.tables.dialog_profiles.store_peer_count(
+                    group, 2, 1, 50, NOW - 1, NOW - 9
+                )
         if "not synchronised" in title:
             context.tables.cluster_status.write(b"")
         if "rows" in title:
             others.find_rows(context)
         if "do not respond" in title:
             hang_other_processes(context, monkeypatch)
-        [*changes_and_messages(context, context.tables.changes.head_position)]
+        [*changes_and_messages(context, context.tables.change_ring.head_position)]
     actual = "\n".join(play_section(context, text)).strip("\n")
     if others is not None:
         others.close()

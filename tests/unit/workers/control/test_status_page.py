@@ -395,7 +395,7 @@ def test_page_lists_failures_of_last_24_hours(context, timekeeper):
         timekeeper.record_event(
             CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours)
         )
-    assert timekeeper.daily_metrics_sampler.failures_since_update == 2
+    assert timekeeper.daily_metrics_sampler.failure_events_since_update == 2
     text = visible_text(page(context))
     assert ("23 hours ago" in text, "25 hours ago" in text) == (True, False)
 
@@ -500,7 +500,7 @@ def test_day_view_has_three_graphs(context, timekeeper):
     day, now = DailyMetricsSampler(context), int(time.time())
     for step in range(400):
         for second in (0, 1, 100):
-            day.failures_since_update += step % 2
+            day.failure_events_since_update += step % 2
             day.tick(now - (400 - step) * METRIC_SAMPLE_INTERVAL_S + second)
     assert len(load_metric_samples(path)) == DAY_S // METRIC_SAMPLE_INTERVAL_S
     assert DailyMetricsSampler(context)._samples == load_metric_samples(path), (

@@ -22,7 +22,7 @@ from tests.support.features.stir_shaken import INTERMEDIATE, THEIR_SIGNER, write
 from tests.support.streams.pki import certificate
 from workers.lookups import certificate_cache
 from workers.lookups.certificate_cache import CertificateCache
-from workers.lookups.certificate_download import RepositoryClient, download_certificate
+from workers.lookups.certificate_download import CertificateRepositoryClient, download_certificate
 from workers.lookups.certificate_urls import (
     CertificateUrl,
     FetchError,
@@ -128,7 +128,7 @@ def get_from(repository: CertificateRepository, path: str, scheme: str = "http")
     )
 
     async def get() -> bytes:
-        client = RepositoryClient()
+        client = CertificateRepositoryClient()
         try:
             return await client.get(url, "127.0.0.1")
         finally:
@@ -146,7 +146,7 @@ def test_client_uses_the_given_address_and_accepts_only_a_small_200():
             with pytest.raises(FetchError, match=cause):
                 get_from(repository, path)
         host = f"cr.test:{repository.server_port}"
-        assert repository.requests == [
+        assert repository.requested_hosts_and_paths == [
             (host, p) for p in ("/a%20b", "/moved", "/missing", "/large")
         ]
 

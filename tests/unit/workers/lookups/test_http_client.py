@@ -49,7 +49,11 @@ def test_response_is_complete_with_its_last_byte(response, status, body, is_reus
     parser = HttpResponseParser(MAX_BODY)
     done = [parser.feed(response[at : at + piece]) for at in range(0, len(response), piece)]
     assert done == [False] * (len(done) - 1) + [True]
-    assert (parser.status, parser.body, parser.is_reusable) == (status, body, is_reusable)
+    assert (parser.status, parser.body, parser.is_connection_reusable) == (
+        status,
+        body,
+        is_reusable,
+    )
 
 
 @pytest.mark.parametrize(

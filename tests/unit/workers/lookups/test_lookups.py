@@ -22,7 +22,7 @@ from proxy.features.lookups.http_lookup import (
     LOOKUP_RESPONSE_TOO_LARGE,
     LOOKUP_TIMED_OUT,
     LOOKUP_UNREACHABLE,
-    PUSH_SERVICE_PSEUDO_URL,
+    PUSH_NOTIFICATION_URL_MARKER,
     HttpLookupRequest,
 )
 from workers.lookups.process import PUSH_FAILURE_WARNING_INTERVAL_S, HttpLookupService
@@ -107,7 +107,7 @@ def test_pushes_and_lookups_have_separate_concurrency_limits(play):
         for number in range(1, 5):
             requester.start_query(HttpLookupRequest(number, 1, 40, f"{url}0"))
             requester.start_query(
-                HttpLookupRequest(10 + number, 1, 40, PUSH_SERVICE_PSEUDO_URL, "", PUSH)
+                HttpLookupRequest(10 + number, 1, 40, PUSH_NOTIFICATION_URL_MARKER, "", PUSH)
             )
         assert (requester.active_lookup_count, len(requester.push_tasks)) == (2, 3)
         await finish_queries(requester)
@@ -136,13 +136,13 @@ def test_webhook_sender_failure_ends_process(context, tmp_path):
 
 def test_process_sleeps_until_worker_sends_request(play):
     async def ask(requester: HttpLookupService, url: str) -> None:
-        requester.drain_mailbox()
-        assert requester.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}5").encode())
+        requester.start_queued_queries()
+        assert requester.query_queue.put(HttpLookupRequest(1, 1, 30_000, f"{url}5").encode())
         wakeups = poll()
-        wakeups.register(requester.mailbox.eventfd, POLLIN)
+        wakeups.register(requester.query_queue.eventfd, POLLIN)
         for is_woken in (True, False):
             assert bool(wakeups.poll(0)) == is_woken
-            requester.drain_mailbox()
+            requester.start_queued_queries()
         await finish_queries(requester)
 
     assert play(ask) == [(1, 200, LOOKUP_OK)]
@@ -158,7 +158,7 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
         requester.process_context.stop_fd = requester.process_context.supervisor_liveness_fd = (
             stop
         ) = os.eventfd(0)
-        requester.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}plain").encode())
+        requester.query_queue.put(HttpLookupRequest(1, 1, 30_000, f"{url}plain").encode())
         serving = asyncio.create_task(requester.serve())
         while len(beats) < 2 or requester.active_lookup_count:
             await asyncio.sleep(0)
@@ -166,7 +166,7 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
             asyncio.get_running_loop().get_exception_handler()
             == requester.process_context.log.on_asyncio_exception
         )
-        assert asyncio.get_running_loop().remove_reader(requester.mailbox.eventfd), (
+        assert asyncio.get_running_loop().remove_reader(requester.query_queue.eventfd), (
             "the mailbox eventfd is watched"
         )
         requester.push_tasks.add(push := asyncio.create_task(asyncio.Event().wait()))
@@ -237,7 +237,7 @@ def test_push_response_status_is_mapped_for_worker(play):
                 update=push
             )
             await requester.send_push_and_report_result(
-                HttpLookupRequest(1, 1, 30_000, PUSH_SERVICE_PSEUDO_URL, "", PUSH)
+                HttpLookupRequest(1, 1, 30_000, PUSH_NOTIFICATION_URL_MARKER, "", PUSH)
             )
 
     assert [status for _, status, _ in play(ask)] == list(status_by_path.values())
@@ -262,11 +262,13 @@ def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
             }
             push = json.dumps({"provider": provider}).encode()
             requester.send_result(
-                HttpLookupRequest(1, 1, 1, PUSH_SERVICE_PSEUDO_URL, "", push), status, LOOKUP_OK
+                HttpLookupRequest(1, 1, 1, PUSH_NOTIFICATION_URL_MARKER, "", push),
+                status,
+                LOOKUP_OK,
             )
             logged.append(sum("push failed" in line for line in lines))
         requester.send_result(
-            HttpLookupRequest(1, 1, 1, PUSH_SERVICE_PSEUDO_URL, "", b'{"provider":"own"}'),
+            HttpLookupRequest(1, 1, 1, PUSH_NOTIFICATION_URL_MARKER, "", b'{"provider":"own"}'),
             0,
             LOOKUP_TIMED_OUT,
         )

@@ -21,7 +21,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded
 
-from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLookupRequest
+from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookupRequest
 from workers.lookups import push_services
 from workers.lookups.process import HttpLookupService
 from workers.lookups.push_services import (
@@ -160,7 +160,7 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(context, 
         requester.push_client = services
         assert (
             await requester.send_push(
-                HttpLookupRequest(1, 1, 9, PUSH_SERVICE_PSEUDO_URL, "", text.encode())
+                HttpLookupRequest(1, 1, 9, PUSH_NOTIFICATION_URL_MARKER, "", text.encode())
             )
             == 405
         )

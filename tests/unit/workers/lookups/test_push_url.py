@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLookupRequest
+from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookupRequest
 from workers.lookups.process import HttpLookupService
 from workers.lookups.push_services import PushServiceClient
 from workers.runtime.mailbox import Mailbox
@@ -51,7 +51,9 @@ def push(context, tmp_path) -> Callable[[PushServer, int], list[int]]:
         requester = HttpLookupService(context, Mailbox.open(4_096))
         # serves other providers only
         requester.push_client = PushServiceClient(PushSettings(google_account=account))
-        request = HttpLookupRequest(1, 0, 5_000, PUSH_SERVICE_PSEUDO_URL, "application/json", PUSH)
+        request = HttpLookupRequest(
+            1, 0, 5_000, PUSH_NOTIFICATION_URL_MARKER, "application/json", PUSH
+        )
         statuses = [await requester.send_push(request) for _ in range(times)]
         await requester.client.close()
         await asyncio.sleep(0.01)  # for both ends to close their sockets

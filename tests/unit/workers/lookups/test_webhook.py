@@ -194,7 +194,7 @@ def test_backoff_is_reset_when_server_recovers(context, outbox, receiver, send, 
 def run_until_backoff(sender: WebhookSender, monkeypatch: pytest.MonkeyPatch) -> Awaitable[None]:
     async def serve() -> None:
         with pytest.raises(TypeError):
-            await sender.serve()
+            await sender.deliver_events_forever()
 
     # makes the first sleep raise, which ends the loop
     monkeypatch.setattr(webhook, "OUTBOX_POLL_INTERVAL_S", None)

@@ -10,10 +10,15 @@ import pytest
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.shm.changes import MAX_RING_READERS, ChangeRing
+from proxy.shm.changes import MAX_RING_READERS, TableChangeRing
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.shared_row_lists import SharedRowLists
-from proxy.shm.table_ids import DIALOGS, LOCATION, NOTIFIER_CHANGE_READER_ID, SCRIPT_TABLES
+from proxy.shm.table_ids import (
+    CHANGE_LOG_READER_ID_FOR_NOTIFIER,
+    DIALOGS_TABLE_ID,
+    LOCATION_TABLE_ID,
+    SCRIPT_TABLES_TABLE_ID,
+)
 from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
 from proxy.subscriptions.notification import Notification
@@ -27,7 +32,7 @@ from proxy.subscriptions.subscriptions import (
 )
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite, response
-from workers.notifier.process import CHANGE_RING_POLL_INTERVAL_MS, IDLE_SLEEP_MS, NotifierProcess
+from workers.notifier.process import IDLE_SLEEP_MS, TABLE_CHANGES_POLL_INTERVAL_MS, NotifierProcess
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_dialog_tracker, create_subscription_store
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
@@ -62,16 +67,16 @@ class Harness:
         self, event: bytes = b"dialog", user: bytes = BOB, watcher_name: bytes = b"104"
     ) -> None:
         watcher = Binding(b"sip:104@192.0.2.4", b"watching", 1)
-        watcher.instance, watcher.origin = subscription_id(b"watching", b"t"), 7
-        watcher.modified = self.wall_ms // 1_000
-        watcher.expires = watcher.modified + 600
+        watcher.instance, watcher.origin_node = subscription_id(b"watching", b"t"), 7
+        watcher.modified_at = self.wall_ms // 1_000
+        watcher.expires_at = watcher.modified_at + 600
         fields = {
             WATCHER_URI_FIELD: b"sip:%b@x" % watcher_name,
             EVENT_FIELD: event,
             WATCHED_URI_FIELD: b"sip:" + user,
             LOCAL_TAG_FIELD: b"u",
         }
-        watcher.extensions = {**fields, WATCHER_AOR_FIELD: watcher_name + b"@x"}
+        watcher.extension_fields = {**fields, WATCHER_AOR_FIELD: watcher_name + b"@x"}
         assert self.subscriptions.save_subscription(user, watcher, self.wall_ms)
 
     def ring(self, user: bytes = BOB, number: int = 1) -> None:
@@ -108,24 +113,24 @@ def harness(context: ChildProcessContext) -> Harness:
 
 def test_notifier_is_idle_until_there_is_a_subscription(harness):
     assert harness.wait_ms == IDLE_SLEEP_MS
-    harness.context.change_ring_reader_waker.eventfds.extend(
+    harness.context.waker_for_table_change_readers.reader_eventfds.extend(
         [eventfd := os.eventfd(0, os.EFD_NONBLOCK)] * MAX_RING_READERS
     )
     (
-        harness.context.tables.changes.append_change(LOCATION, b"somebody"),
-        harness.context.change_ring_reader_waker.wake(),
+        harness.context.tables.change_ring.append_change(LOCATION_TABLE_ID, b"somebody"),
+        harness.context.waker_for_table_change_readers.wake(),
     )
     assert os.eventfd_read(eventfd) == 1, "a change wakes the notifier"
     os.close(eventfd), harness.run_notifier(0.1)
-    assert harness.wait_ms == CHANGE_RING_POLL_INTERVAL_MS, (
+    assert harness.wait_ms == TABLE_CHANGES_POLL_INTERVAL_MS, (
         "it polls, because more changes may follow"
     )
     harness.run_notifier(0.1), harness.watch()
     (idle,) = harness.notified_bodies()
-    assert harness.wait_ms == CHANGE_RING_POLL_INTERVAL_MS
-    assert not harness.context.tables.changes.is_reader_sleeping(NOTIFIER_CHANGE_READER_ID), (
-        "it needs no wakeup while polling"
-    )
+    assert harness.wait_ms == TABLE_CHANGES_POLL_INTERVAL_MS
+    assert not harness.context.tables.change_ring.is_reader_sleeping(
+        CHANGE_LOG_READER_ID_FOR_NOTIFIER
+    ), "it needs no wakeup while polling"
     assert b"confirmed" not in idle
     harness.ring()
     (active,) = harness.notified_bodies()
@@ -149,7 +154,7 @@ def test_all_changes_of_one_iteration_are_notified(harness, event, word):
         harness.watch(event, user)
     assert [word in body for body in harness.notified_bodies()] == [False, False]
     phone = Binding(b"sip:phone@192.0.2.2", b"c", 1)
-    phone.expires = harness.wall_ms // 1_000 + 600
+    phone.expires_at = harness.wall_ms // 1_000 + 600
     for number, user in enumerate(users):
         if event == b"dialog":
             harness.ring(user, number)
@@ -193,13 +198,13 @@ def test_removed_dialog_clears_blf_state(harness, cause):
     harness.run_notifier(70)
     tables, key = harness.context.tables, harness.call.key
     if cause != "normal change":
-        tables.dialogs.enable_change_log(ChangeRing.create(None, 4_096), DIALOGS)
+        tables.dialogs.enable_change_log(TableChangeRing.create(None, 4_096), DIALOGS_TABLE_ID)
     assert tables.dialogs.commit(key, tables.dialogs.read_with_commit_stamp(key)[1], None, 0, 0)
     if cause == "writer crash":
-        tables.changes.append_stripe_change(DIALOGS, 0)
+        tables.change_ring.append_change_of_lock_stripe(DIALOGS_TABLE_ID, 0)
     elif cause == "ring overrun":
         for _ in range(CHANGE_RING_CAPACITY_UNITS + 1):
-            tables.changes.append_change(LOCATION, b"somebody")
+            tables.change_ring.append_change(LOCATION_TABLE_ID, b"somebody")
     assert b"confirmed" not in harness.notified_bodies()[-1]
 
 
@@ -219,10 +224,10 @@ def test_notifier_sends_heartbeats_while_scanning_dialogs(harness, pauses, monke
     harness.watch(), harness.run_notifier(0.1)
     assert len(pauses) > 20
     # two writer crashes are reported for each table
-    for table, reads in ((SCRIPT_TABLES, 0), (DIALOGS, 1)):
+    for table, reads in ((SCRIPT_TABLES_TABLE_ID, 0), (DIALOGS_TABLE_ID, 1)):
         pauses.clear()
         for _ in range(2):
-            harness.context.tables.changes.append_stripe_change(table, 0)
+            harness.context.tables.change_ring.append_change_of_lock_stripe(table, 0)
         harness.run_notifier(0.1)
         assert bool(pauses) == reads
         pauses.clear(), harness.run_notifier(0.1)
@@ -291,7 +296,7 @@ def test_calls_are_probed_when_their_end_may_have_been_missed(dead, harness):
 
 
 def test_backup_node_sends_no_notify_until_it_becomes_active(context):
-    context.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
+    context.tables.cluster_state = page = SharedClusterState.create(None, 7, ("vip",))
     harness = Harness(context)
     harness.watch(), harness.ring()
     assert len(harness.run_notifier()[InternalMessage.SEND_DIALOG_NOTIFY]) == 1, (
@@ -311,18 +316,18 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(context):
         "states that were notified long ago are resent too"
     )
     page.set_expiry_cutoffs(77, 88, 5)
-    assert harness.blf_states._get_expiry_cutoffs(99) == (7, 99, 0, 77), (
+    assert harness.blf_states._get_subscription_expiry_cutoffs(99) == (7, 99, 0, 77), (
         "expired subscriptions are removed at once"
     )
     harness.subscriptions.sharing_tag = b""
-    assert harness.blf_states._get_expiry_cutoffs(99) == (7, 99, 5, 77), (
+    assert harness.blf_states._get_subscription_expiry_cutoffs(99) == (7, 99, 5, 77), (
         "another node's subscriptions are kept for longer"
     )
 
 
 @pytest.mark.parametrize("takes_over", [False, True])
 def test_calls_taken_over_without_watchers_are_probed_later(takes_over, context):
-    context.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
+    context.tables.cluster_state = page = SharedClusterState.create(None, 7, ("vip",))
     page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=False)
     context.predecessor_last_heartbeat_at = 1.0
     harness = Harness(context)

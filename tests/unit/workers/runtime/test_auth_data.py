@@ -12,8 +12,8 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.core.pending import TIMED_OUT, Pending
-from proxy.core.registry import Features
+from proxy.core.pending import TIMED_OUT, PendingResult
+from proxy.core.registry import FeatureRegistry
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND, UserCache
@@ -41,7 +41,7 @@ from workers.timekeeper.process import TableSweeper
 from workers.udp.authentication import (
     QUERY_KIND_BY_CACHED_TABLE_ID,
     DatabaseTableCacheLoader,
-    create_nonces,
+    create_nonce_issuer,
     send_credentials_to_other_workers,
 )
 
@@ -66,7 +66,7 @@ def tables(context: ChildProcessContext) -> AccessControlTables:
 
 
 def cache_of(tables: AccessControlTables) -> UserCache:
-    return UserCache(tables.query_cache, ttl=100, negative_ttl=10, stale_seconds=1000)
+    return UserCache(tables.query_cache, ttl=100, negative_ttl=10, max_age_while_db_down_s=1000)
 
 
 @pytest.mark.parametrize("realm", ["example.com", "voice"])
@@ -121,16 +121,16 @@ def test_auth_drop_without_user_clears_cache(context, tables):
 
 def test_next_query_discards_timed_out_queries(context, tmp_path_factory):
     world = World(tmp_path_factory.mktemp("world"))
-    context.change_reader_eventfds = [-1] * 9  # no reader needs a wakeup
+    context.eventfds_of_change_readers = [-1] * 9  # no reader needs a wakeup
     client = StorageClient(context, world.worker)
     for seconds in (0, LATE_QUERY_RESULT_WAIT_S + 1, 0):
-        client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
+        client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], PendingResult())
         world.wait(seconds)
     assert list(client.in_flight_queries) == [3]
 
 
 def test_lists_complete_with_first_version_storage_status(context, tables):
-    lists = DatabaseTableCacheLoader(context, tables, worker=None, send_query=None)  # type: ignore[arg-type]
+    lists = DatabaseTableCacheLoader(context, tables, worker=None, query_sender=None)  # type: ignore[arg-type]
     lists.applied_version_by_table = dict.fromkeys(lists.applied_version_by_table, 1)
     assert not lists.is_initial_load_done, "no storage status has been published yet"
     status = {"databases": [{"state": "up"}], "loaded": True}
@@ -152,7 +152,7 @@ def test_lists_complete_with_first_version_storage_status(context, tables):
 def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
     context, tables, states, loaded, is_complete
 ):
-    lists = DatabaseTableCacheLoader(context, tables, worker=None, send_query=None)  # type: ignore[arg-type]
+    lists = DatabaseTableCacheLoader(context, tables, worker=None, query_sender=None)  # type: ignore[arg-type]
     lists.applied_version_by_table, lists.are_digest_algorithms_known = (
         dict.fromkeys(lists.applied_version_by_table, 1),
         True,
@@ -206,7 +206,7 @@ class ListLoadingWorker:
             context, context.tables.access_control_tables, self.world.worker, self.query
         )
 
-    def query(self, kind: int, _fields: object, pending: Pending) -> None:
+    def query(self, kind: int, _fields: object, pending: PendingResult) -> None:
         self.query_kinds.append(kind)
         rows = [[b"new.example", None, b"0"]] if kind == QueryKind.DOMAINS else []
         status = self.status.get(QueryKind(kind), QueryStatus.FAILED)
@@ -225,7 +225,7 @@ class ListLoadingWorker:
     @property
     def serves(self) -> bool:
         worker = self.world.worker
-        domain_sets = worker.identity.domains, worker.registrar.rules.domains
+        domain_sets = worker.server_identity.domains, worker.registrar.rules.domains
         return all(domains.is_local_host(b"new.example") for domains in domain_sets)
 
 
@@ -251,7 +251,7 @@ def test_one_worker_loads_lists_and_all_apply_them(context, tables, tmp_path_fac
     assert QueryKind.READ_STORED_HA1_ALGORITHMS in first.query_kinds
     assert other.play(1) == []
     assert other.serves
-    other.world.worker.identity.domains.load_rows([])  # as if the objects had been recreated
+    other.world.worker.server_identity.domains.load_rows([])  # as if the objects had been recreated
     other.lists.reload_all_tables()
     assert other.serves
 
@@ -347,7 +347,7 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
 
 @pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_CACHED_TABLE_ID))
 def test_worker_waits_for_each_list_that_storage_supports(context, tables, lacking):
-    lists, results = DatabaseTableCacheLoader(context, tables, worker=None, send_query=None), []  # type: ignore[arg-type]
+    lists, results = DatabaseTableCacheLoader(context, tables, worker=None, query_sender=None), []  # type: ignore[arg-type]
     lists.applied_version_by_table, lists.are_digest_algorithms_known = (
         dict.fromkeys(lists.applied_version_by_table, 1) | {lacking: 0},
         True,
@@ -366,7 +366,7 @@ def test_user_credentials_are_shared_with_other_workers(context):
 
 
 def features_with(auth):
-    features = Features()
+    features = FeatureRegistry()
     features[Authentication] = auth
     return features
 
@@ -389,7 +389,7 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
     auth = SimpleNamespace(uses_policy_passwords=False, set_available_ha1_hashes=offered.append)
     rows = [[b"1", b"0"], [b"False", b"True"]]  # booleans as SQLite and PostgreSQL return them
 
-    def finish_query(_kind: int, _fields: object, pending: Pending) -> None:
+    def finish_query(_kind: int, _fields: object, pending: PendingResult) -> None:
         pending.finish(SimpleNamespace(status=QueryStatus.ANSWERED, rows=[rows.pop(0)]))
 
     lists = DatabaseTableCacheLoader(
@@ -401,7 +401,7 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
     # FAILED: the table does not exist
     for status in (QueryStatus.UNAVAILABLE, None, QueryStatus.FAILED):
         pending, lists.next_digest_algorithm_query_at, lists.are_digest_algorithms_known = (
-            Pending(),
+            PendingResult(),
             305.0,
             False,
         )
@@ -421,7 +421,7 @@ def test_nonces_are_unique_per_node_and_worker(context):
         cluster = config.cluster.model_copy(update={"anycast": anycast})
         own = config.node.model_copy(update={"id": node})
         context.config = config.model_copy(update={"cluster": cluster, "node": own})
-        nonce = create_nonces(context, config.auth).generate(9, b"example.com", 0, b"")
+        nonce = create_nonce_issuer(context, config.auth).generate(9, b"example.com", 0, b"")
         assert (int(nonce[12:16], 16) == node) == anycast
         nonces.add(nonce)
     assert len(nonces) == 8

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import pytest
 
 from proxy.errors import ConfigError, ShmError, SipherdError
-from proxy.limits.counters import HISTORY_EVENTS_LOST
+from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.inbox import Inbox
 from workers.runtime.child import (
@@ -41,8 +41,8 @@ from workers.supervisor.restarts import (
     record_child_failure,
 )
 from workers.supervisor.signals import (
-    COMMAND_SIGNALS,
-    MAX_READ_BYTES_WITHOUT_ALLOCATION,
+    ALLOCATION_FREE_READ_BUFFER_BYTES,
+    OPERATOR_COMMAND_SIGNALS,
     SupervisorPoller,
 )
 from workers.supervisor.slots import ChildSlot, ProcessExit
@@ -144,7 +144,7 @@ def test_exit_descriptions():
 def test_titles_count_from_one():
     spec = ChildSpec("udp worker", lambda context: 0, reads_sip_udp_sockets=True)
     assert [spec.process_title(index) for index in range(2)] == ["udp worker 1", "udp worker 2"]
-    assert ChildSpec("streams", lambda context: 0, count=2).process_title(1) == "streams 2"
+    assert ChildSpec("streams", lambda context: 0, process_count=2).process_title(1) == "streams 2"
     assert ChildSpec("control", lambda context: 0).process_title(0) == "control"
 
 
@@ -156,8 +156,8 @@ def resources() -> Iterator[SupervisorResources]:
     """Yield supervisor resources that consist of the readiness pipe only."""
     stub = SupervisorResources.__new__(SupervisorResources)
     stub.readiness_pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    stub._readiness_pipe_buffer, stub._readiness_buffer_unread_bytes = (
-        bytearray(MAX_READ_BYTES_WITHOUT_ALLOCATION),
+    stub._readiness_pipe_buffer, stub._unread_byte_count_in_buffer = (
+        bytearray(ALLOCATION_FREE_READ_BUFFER_BYTES),
         0,
     )
     yield stub
@@ -177,14 +177,14 @@ class FailingSet(set[int]):
         super().update(*others)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("count", [1, MAX_READ_BYTES_WITHOUT_ALLOCATION // 4, 500])
+@pytest.mark.parametrize("count", [1, ALLOCATION_FREE_READ_BUFFER_BYTES // 4, 500])
 def test_all_children_that_reported_ready_are_up(resources, count):
     os.write(resources.readiness_pipe[1], struct.pack(f"={count}i", *range(1, count + 1)))
     ready: set[int] = set()
-    resources.read_ready_pids(ready)
+    resources.collect_ready_child_pids(ready)
     assert ready == {*range(1, count + 1)}
     ready.clear()
-    resources.read_ready_pids(ready)
+    resources.collect_ready_child_pids(ready)
     assert not ready
 
 
@@ -192,15 +192,15 @@ def test_readiness_report_survives_memory_error(resources):
     os.write(resources.readiness_pipe[1], struct.pack("=2i", 7, 8))
     short = FailingSet()
     with pytest.raises(MemoryError):
-        resources.read_ready_pids(short)
+        resources.collect_ready_child_pids(short)
     os.write(resources.readiness_pipe[1], struct.pack("=i", 9))
-    resources.read_ready_pids(short)
-    resources.read_ready_pids(short)
+    resources.collect_ready_child_pids(short)
+    resources.collect_ready_child_pids(short)
     assert short == {7, 8, 9}
 
 
 def test_signals_survive_memory_error(resources):
-    sent, eventfd = sorted(COMMAND_SIGNALS), os.eventfd(1)
+    sent, eventfd = sorted(OPERATOR_COMMAND_SIGNALS), os.eventfd(1)
     before, waiter, read = signal.pthread_sigmask(signal.SIG_BLOCK, sent), SupervisorPoller(), []
     for number in sent:
         signal.raise_signal(number)
@@ -261,7 +261,7 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
         return None if len(prepared) < 2 else lambda: committed.append(context.policy_bytecode)
 
     prepared, committed, reload_state, results = [], [], context.config_reload_state, []
-    context.prepare_reload = prepare
+    context.reload_prepare_callback = prepare
     (
         reload_state.store_revision(ConfigRevision(context.config, b"new")),
         reload_state.propose_new_config(),
@@ -276,7 +276,7 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
         step(), context.heartbeat()
         results.append(
             (
-                reload_state.can_process_apply_config(context.process_table_row),
+                reload_state.is_config_accepted_by_process(context.process_table_row),
                 context.policy_bytecode,
                 reload_state.get_active_revision(context.process_table_row),
             )
@@ -327,7 +327,7 @@ def test_rejected_revision_leaves_no_state(context: ChildProcessContext):
         reload_state.propose_new_config(),
         reload_state.commit_or_abort_reload(should_commit=True),
     )
-    context.heartbeat_and_yield()
+    context.heartbeat_and_yield_cpu()
     assert context.policy_bytecode == b"good"
     successor = SharedConfigReloadState(fd=reload_state.fd)  # as seen by the upgraded program
     assert (
@@ -369,9 +369,13 @@ def test_lost_events_are_counted(context):
         log=context.log,
     )
     for number in range(100):
-        third.log.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
+        third.log.add_to_event_history(
+            HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com")
+        )
     lost = 100 - len(context.tables.history_event_inbox.pop_batch(100))
-    assert context.tables.process_table.counters(3).get(HISTORY_EVENTS_LOST) == lost > 0
+    assert (
+        context.tables.process_table.counters(3).get(CALL_AND_REGISTRATION_EVENTS_LOST) == lost > 0
+    )
 
 
 def test_child_logs_failure_to_acquire_resources(log, lines):
@@ -380,7 +384,10 @@ def test_child_logs_failure_to_acquire_resources(log, lines):
 
     resources_stub = SimpleNamespace(init_forked_child=enter_child)
     supervisor = SimpleNamespace(
-        resources=resources_stub, slots=[], generations=SimpleNamespace(all_generations=[]), log=log
+        resources=resources_stub,
+        child_process_slots=[],
+        worker_generations=SimpleNamespace(all_generations=[]),
+        log=log,
     )
     assert Supervisor._child_main(supervisor, slot()) == ExitCode.CRASHED
     assert 'failed to start what="udp worker" reason="out of memory"' in lines[-1]

@@ -131,7 +131,7 @@ def test_each_ban_is_logged_once(flood, lines):
 
 def test_ban_raises_event_for_history_and_webhooks(flood, log):
     events = Inbox.create(None, 4_096)
-    log.set_event_inbox(events, list)
+    log.set_event_history_queue(events, list)
     started_ms = wall_ms()
     flood.count_passed("192.0.2.1", 10)
     (history_event,) = [HistoryEvent.decode(data) for *_, data in events.pop_batch(9)]
@@ -140,7 +140,7 @@ def test_ban_raises_event_for_history_and_webhooks(flood, log):
         history_event.kind,
         history_event.user,
         history_event.source,
-        history_event.seconds,
+        history_event.duration_s,
     ) == (EventKind.BANNED, source, source, 45)
     assert started_ms <= history_event.at_ms <= wall_ms()
 

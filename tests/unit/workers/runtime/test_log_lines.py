@@ -110,7 +110,7 @@ def test_failed_callback_is_logged_and_lost_line_is_counted(log, lines):
     assert [line.split()[-1] for line in lines] == ["reason=KeyError(3)", "reason='late'"]
     lost = Log(LoggerSettings("a", 1, False), SharedLogLevels(), lambda line: False)
     lost.info("no room")
-    assert lost.dropped_lines == 1
+    assert lost.dropped_line_count == 1
 
 
 def test_per_process_log_levels_survive_upgrade():
@@ -158,10 +158,10 @@ def test_each_undelivered_line_is_counted():
     with sock:
         sink = sink_at(sock.fileno(), b"line\n" * 20_000)
     sink._socket.close()
-    assert sink.dropped_lines == 20_000
+    assert sink.dropped_line_count == 20_000
     full = LogSink(Path("/dev/full"), bytes(MAX_UNWRITTEN_LOG_BYTES - 4))
     assert [full.write(data) for data in (b"a\nb\nc\n", b"a\nb\n")] == [False, True]
-    assert (full.dropped_lines, len(full.backlog)) == (3, MAX_UNWRITTEN_LOG_BYTES)
+    assert (full.dropped_line_count, len(full.backlog)) == (3, MAX_UNWRITTEN_LOG_BYTES)
 
 
 def test_old_file_is_kept_if_reopen_fails(tmp_path):
@@ -192,4 +192,4 @@ def test_line_has_time_and_process_despite_flood_of_other_events(log, lines, tok
     when, *rest = lines[-1].split()
     assert rest == ["info", f"test[{os.getpid()}]:", "other"]
     assert started_at <= datetime.fromisoformat(when) <= datetime.now(UTC)
-    assert not log.is_history_enabled
+    assert not log.is_event_history_enabled

@@ -49,7 +49,7 @@ def test_write_error_drops_line_without_raising(error):
 
     log = Log(LoggerSettings("control", 3, False), SharedLogLevels("info"), write)
     log.notice("it happened")
-    assert log.dropped_lines == 1
+    assert log.dropped_line_count == 1
 
 
 def test_next_written_line_reports_dropped_lines_once():
@@ -173,11 +173,11 @@ def test_full_pipe_only_drops_lines():
     logger = Log(LoggerSettings("a", 1, False), SharedLogLevels(), pipe.write)
     for number in range(2_000):
         logger.info(f"event {number}", text="x" * 2_000)
-    assert logger.dropped_lines > 0
+    assert logger.dropped_line_count > 0
     received = b""
     while piece := pipe.read():
         received += piece
-    assert received.count(b"\n") == 2_000 - logger.dropped_lines
+    assert received.count(b"\n") == 2_000 - logger.dropped_line_count
 
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])  # the latter is systemd's journal
@@ -193,8 +193,8 @@ def test_sink_never_blocks_and_limits_its_backlog(kind):
     for _ in range(200):
         sink.write(b"x" * 9_999 + b"\n")
     assert sink.has_backlog
-    assert sink.dropped_lines > 0
-    before = sink.dropped_lines
+    assert sink.dropped_line_count > 0
+    before = sink.dropped_line_count
     total = 0
     while sink.has_backlog:
         total += len(os.read(reader, 1 << 20))
@@ -223,7 +223,7 @@ def test_lines_are_buffered_while_disk_is_full(tmp_path, monkeypatch, number, li
         patch.setattr(os, "write", refuse)
         sink.write(b"one\n")
     assert sink.has_backlog == (number != errno.EPIPE)
-    assert sink.dropped_lines == (number == errno.EPIPE)
+    assert sink.dropped_line_count == (number == errno.EPIPE)
     sink.write(b"two\n")
     assert (tmp_path / "log").read_bytes() == lines
 
@@ -247,9 +247,11 @@ def test_a_file_is_appended_to(tmp_path):
 def test_events_lost_to_full_queue_are_counted():
     ring, lost = Inbox.create(None, 4_096), []
     logger = log([])
-    logger.set_event_inbox(ring, lambda: lost.append(1))
+    logger.set_event_history_queue(ring, lambda: lost.append(1))
     for number in range(100):
-        logger.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
+        logger.add_to_event_history(
+            HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com")
+        )
     assert len(lost) == 100 - len(ring.pop_batch(100)) > 0
 
 

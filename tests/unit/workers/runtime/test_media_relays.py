@@ -17,14 +17,14 @@ from tests.support.calls.world import World
 from workers.control.commands import CommandRegistry
 from workers.runtime.media_relays import (
     build_media_relay_sets,
-    build_relay_gateways,
     is_relay_enabled_in_any_set,
     set_relay_enabled,
+    wrap_media_relays_as_gateways,
 )
 from workers.settings.media import MediaSettings
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
-from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
+from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def config(config: Config) -> Config:
 def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path):
     (tmp_path / "w").mkdir()
     worker = World(tmp_path / "w").worker
-    follower = MediaRelayUpdater(context, worker, MediaRelaySockets(lambda *_: None))
+    follower = MediaRelayListUpdater(context, worker, MediaRelaySockets(lambda *_: None))
     follower.set_relays_and_hold_music(build_media_relay_sets(context.config.media, {}), "")
     media = worker.features.get(MediaAnchor)
     assert isinstance(media, MediaAnchor)
@@ -59,7 +59,7 @@ def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path):
     assert chosen(3) == set()
     media.relays_with_playback_error.add("lan")
     follower.set_relays_and_hold_music(build_media_relay_sets(context.config.media, {}), "song.wav")
-    assert (media.music_file, media.relays_with_playback_error) == ("song.wav", set())
+    assert (media.music_on_hold_path, media.relays_with_playback_error) == ("song.wav", set())
     assert chosen(3) == set(), "a reload keeps the relays disabled"
     assert commands.call("rtpengine:enable", ["192.0.2.7:2223", "1"]) == "OK"
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
@@ -91,7 +91,7 @@ def test_rtpengine_enable_gets_current_version(context, of_set):
     assert (
         CommandRegistry(context).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
     )
-    (fact,) = GatewayStateStore(context.tables.destinations, 2, HybridClock()).records_of_kind(
+    (fact,) = GatewayStateStore(context.tables.gateway_states, 2, HybridClock()).records_of_kind(
         RECORD_KIND_ADMIN_STATE
     )
     assert fact.written_at_ms >= began_ms
@@ -103,7 +103,7 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(context, tmp_p
     sockets: Any = SimpleNamespace(send=lambda relay, datagram: sent.append(datagram))
     sets = build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7", "3 == 192.0.2.8")), {})
     for _ in range(2):  # like two workers with the same PID
-        follower = MediaRelayUpdater(context, worker, sockets)
+        follower = MediaRelayListUpdater(context, worker, sockets)
         follower.set_relays_and_hold_music(sets, "")
         worker.features[MediaAnchor].relay_client.set_relay_health("192.0.2.8:2223", True)
         follower.tick()
@@ -111,7 +111,7 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(context, tmp_p
     assert len(set(sent)) == len(sent) > 1, (
         "unique cookies, because rtpengine resends its response to a known one"
     )
-    states = GatewayStateStore(context.tables.destinations, 2, worker.version_clock)
+    states = GatewayStateStore(context.tables.gateway_states, 2, worker.record_version_clock)
     set_relay_enabled(0, sets[0][0], False, states, worker.wall_ms)
     follower.tick()
     assert not is_relay_enabled_in_any_set(sets, sets[0][0], states)
@@ -122,7 +122,7 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(context, tmp_p
         is None
     )
     assert context.tables.gateways.read_u32(
-        worker.features[MediaAnchor].relay_client.relays_by_name["192.0.2.7:2223"].row,
+        worker.features[MediaAnchor].relay_client.relays_by_name["192.0.2.7:2223"].state_table_row,
         IS_DISABLED_FIELD,
     )
 
@@ -146,7 +146,7 @@ def test_relays_that_overflow_table_do_not_affect_others():
     sets = build_media_relay_sets(
         MediaSettings(rtpengine=tuple(f"192.0.2.{n}" for n in range(1, 40))), {}
     )
-    assert 0 < len(build_relay_gateways(sets, GatewayTable.create(None, 16))[0]) < 39
+    assert 0 < len(wrap_media_relays_as_gateways(sets, GatewayTable.create(None, 16))[0]) < 39
 
 
 def test_relay_response_is_received_on_sending_socket():

@@ -16,13 +16,13 @@ from typing import Any
 import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS
-from proxy.limits.counters import CERTIFICATE_DAYS_LEFT, CONNECTIONS_OPENED
+from proxy.limits.counters import CONNECTIONS_OPENED, TLS_CERTIFICATE_DAYS_LEFT
 from proxy.limits.source import parse_source_key
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.flows import (
-    STREAMS_PROCESS_ACCEPTING,
-    STREAMS_PROCESS_STOPPED,
+    STREAMS_PROCESS_STATE_ACCEPTING,
+    STREAMS_PROCESS_STATE_STOPPED,
     FlowTable,
     FlowTables,
 )
@@ -39,11 +39,11 @@ from workers.runtime.mailbox import Mailbox
 from workers.settings.certificates import TlsContexts
 from workers.settings.streams import TlsSettings
 from workers.settings.value_types import Endpoint
-from workers.streams.process import StreamsProcess, run, stat_tls_files
+from workers.streams.process import StreamTransportProcess, run, stat_tls_files
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system.stream_listeners import StreamListener, open_listening_socket
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
-from workers.tables.streams import TLS_TICKET_KEY_BYTES, StreamTables
+from workers.tables.streams import TLS_TICKET_KEY_BYTES, SharedStreamTransportResources
 
 
 @pytest.mark.parametrize("verifies", [True, False])
@@ -88,19 +88,21 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
     context.stream_tables = SimpleNamespace(
         listeners=listeners, tls_ticket_key=bytes(TLS_TICKET_KEY_BYTES)
     )
-    process: Any = StreamsProcess.__new__(StreamsProcess)
-    process.process_context, process.tls_file_states = context, stat_tls_files(context.config)
+    process: Any = StreamTransportProcess.__new__(StreamTransportProcess)
+    process.process_context, process.tls_file_metadata = context, stat_tls_files(context.config)
     counted = context.tables.process_table.counters(3)
-    process.loop = SimpleNamespace(handshaker=process.build_handshaker(context), counters=counted)
-    assert process.update_cert_days_left() == counted.get(CERTIFICATE_DAYS_LEFT) == 29
+    process.loop = SimpleNamespace(
+        connection_handshaker=process.build_tls_ws_proxy_handshaker(context), counters=counted
+    )
+    assert process.update_cert_days_left() == counted.get(TLS_CERTIFICATE_DAYS_LEFT) == 29
 
     def renewed(write: Callable[[], object]) -> bool:
-        before = process.loop.handshaker
+        before = process.loop.connection_handshaker
         write(), process.reload_certificates()
-        return process.loop.handshaker is not before
+        return process.loop.connection_handshaker is not before
 
     phone = phone_context()
-    contexts = [process.build_handshaker(context).certificates for _ in range(2)]
+    contexts = [process.build_tls_ws_proxy_handshaker(context).certificates for _ in range(2)]
     session = handshake(contexts[0].server_contexts[0], phone).session
     assert handshake(contexts[1].server_contexts[-1], phone, session).session_reused, (
         "session tickets are valid in all contexts"
@@ -119,23 +121,23 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
     assert "Permission denied" in lines[-1]
     assert renewed(lambda: certificate(tmp_path, "sip.example.com", stem="shown", days=9))
     assert "certificate reloaded days_left=8" in lines[-1]
-    assert counted.get(CERTIFICATE_DAYS_LEFT) == 8
+    assert counted.get(TLS_CERTIFICATE_DAYS_LEFT) == 8
     assert renewed(lambda: key.chmod(0o640)), "the file may have been unreadable until now"
     certificate(tmp_path, "sip.example.com", stem="shown", days=5)
     process.loop.connection_limiter = SimpleNamespace()
     process.prepare_reload(context)()
-    assert (counted.get(CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), (
+    assert (counted.get(TLS_CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), (
         "loaded by the reload"
     )
     context.index = 1
-    counted.set(CERTIFICATE_DAYS_LEFT, 0)
+    counted.set(TLS_CERTIFICATE_DAYS_LEFT, 0)
     assert process.update_cert_days_left() == 4
-    assert counted.get(CERTIFICATE_DAYS_LEFT) == 0, "only one of several processes reports it"
+    assert counted.get(TLS_CERTIFICATE_DAYS_LEFT) == 0, "only one of several processes reports it"
     later = time.time() + 10 * 86_400
     monkeypatch.setattr(time, "time", lambda: later)
     assert process.update_cert_days_left() == 0, "the certificate has expired"
     context.index, later = 0, later - 8 * 86_400
-    assert (renewed(lambda: None), counted.get(CERTIFICATE_DAYS_LEFT)) == (False, 2), (
+    assert (renewed(lambda: None), counted.get(TLS_CERTIFICATE_DAYS_LEFT)) == (False, 2), (
         "the gauge follows the time without a renewal"
     )
 
@@ -176,10 +178,12 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
             stack.enter_context(socket.create_connection(sock.getsockname())).sendall(b"\x16")
             assert is_readable(sock, 5_000)
         mailboxes = (Mailbox.open(4_096), Mailbox.open(4_096))
-        context.stream_tables = StreamTables((*listeners.values(),), mailboxes, FlowTables(tables))
+        context.stream_tables = SharedStreamTransportResources(
+            (*listeners.values(),), mailboxes, FlowTables(tables)
+        )
         assert run(context) == 0
         loop, counted = (
-            context.prepare_reload.__self__.loop,
+            context.reload_prepare_callback.__self__.loop,
             context.tables.process_table.counters(context.process_table_row),
         )
         for connection in [*loop.connections.values()]:
@@ -188,9 +192,15 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
         os.close(fd)
     assert done == [context.config.streams.memory_mb, "files", "frozen", 50_000, "batch"]
     assert (loop.flows, loop.wake_fd) == (tables[index], mailboxes[index].eventfd)
-    assert (loop.listeners_by_id, loop.handshaker.origins) == (listeners, ("https://phone.test",))
-    assert (counted.get(CONNECTIONS_OPENED), loop.flows.state) == (2, STREAMS_PROCESS_STOPPED)
-    assert counted.get(CERTIFICATE_DAYS_LEFT) == (0 if index else 29)
+    assert (loop.listeners_by_id, loop.connection_handshaker.allowed_websocket_origins) == (
+        listeners,
+        ("https://phone.test",),
+    )
+    assert (counted.get(CONNECTIONS_OPENED), loop.flows.streams_process_state) == (
+        2,
+        STREAMS_PROCESS_STATE_STOPPED,
+    )
+    assert counted.get(TLS_CERTIFICATE_DAYS_LEFT) == (0 if index else 29)
 
 
 def test_bans_are_checked_each_second_and_certificates_each_minute(context, monkeypatch):
@@ -202,18 +212,24 @@ def test_bans_are_checked_each_second_and_certificates_each_minute(context, monk
     context.stop_fd, context.supervisor_liveness_fd = -2, -3
     loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, run_iteration=tick)
     loop.wait_for_events = lambda longest: done.append(f"rests {longest}") or []
-    process: Any = StreamsProcess.__new__(StreamsProcess)
-    process.process_context, process.loop, process.flows = context, loop, FlowTable.create(0, 7)
-    process.dispatcher = WorkerDispatcher(context)
+    process: Any = StreamTransportProcess.__new__(StreamTransportProcess)
+    process.process_context, process.loop, process.flow_table = (
+        context,
+        loop,
+        FlowTable.create(0, 7),
+    )
+    process.dispatcher_to_workers = WorkerDispatcher(context)
     process.enforce_bans = lambda: done.append("bans")
     process.reload_certificates = lambda: done.append(loop.now)
     monkeypatch.setattr(
-        ChildProcessContext, "heartbeat", lambda _: done.append(process.flows.state)
+        ChildProcessContext,
+        "heartbeat",
+        lambda _: done.append(process.flow_table.streams_process_state),
     )
     assert process.serve() == 0
     watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
     assert Counter(done) == watched | {
-        STREAMS_PROCESS_ACCEPTING: 261,
+        STREAMS_PROCESS_STATE_ACCEPTING: 261,
         "rests 0.1": 260,
         "bans": 130,
         1_060: 1,
@@ -236,7 +252,7 @@ def test_all_certificate_files_are_watched_even_with_embedded_key(config, tmp_pa
 
 
 def test_new_ban_closes_connections_as_another_ban_expires(context):
-    process: Any = StreamsProcess.__new__(StreamsProcess)
+    process: Any = StreamTransportProcess.__new__(StreamTransportProcess)
     with harness() as server, server.connect(), server.connect():
         process.process_context, process.loop = context, server.loop
         for host in ("127.0.0.2", "127.0.0.1"):
@@ -253,7 +269,7 @@ def test_new_ban_closes_connections_as_another_ban_expires(context):
 
 def test_worker_started_after_streams_process_receives_messages(context):
     inbox = Inbox.create(str(context.config.node.runtime_dir / inbox_file_name(5)), 65_536)
-    context.tables.call_id_shards.distribute_shards([5])
+    context.tables.worker_by_call_id_shard.distribute_shards([5])
     WorkerDispatcher(context).report_unsent_request(b"BYE")
     assert [data for *_, data in inbox.pop_batch(9)] == [UNSENT + b"BYE"]
 
@@ -266,7 +282,7 @@ def test_draining_workers_get_their_own_calls_and_are_woken(context):
         context.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
         context.inbox_eventfds[index] = os.eventfd(0)
         assert inboxes[-1].request_wakeup()
-    context.tables.worker_table.increment_table_version()
+    context.tables.worker_table.increment_commands_version()
     delivery, phone = WorkerDispatcher(context), parse_address(b"127.0.0.1", 5060)
     delivery.refresh_draining_workers()
     for index in slots:

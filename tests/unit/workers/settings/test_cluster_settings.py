@@ -35,9 +35,9 @@ def test_two_node_cluster_defaults(tmp_path):
     assert cluster.sharing_tag_names == ("vip", "b")
     assert cluster.tags["b"].address == "2001:db8::9"
     assert str(cluster.peers[2]) == "127.0.0.2:6100"
-    assert config.replicated_contents(cluster) == {"location", "limits", "destinations"}
-    assert config.is_content_replicated("location")
-    assert not config.is_content_replicated("dialogs")
+    assert config.replicated_data_kinds(cluster) == {"location", "limits", "destinations"}
+    assert config.is_data_kind_replicated("location")
+    assert not config.is_data_kind_replicated("dialogs")
 
 
 def test_provisioned_selects_shared_database_tables(tmp_path):
@@ -52,31 +52,35 @@ def test_cluster_is_off_by_default(tmp_path):
     config = load_config_text(tmp_path, "")
     assert not config.cluster.is_clustering_enabled
     assert config.cluster.clusters == ()
-    assert not config.is_content_replicated("location")
+    assert not config.is_data_kind_replicated("location")
 
 
 def test_enabled_features_are_replicated(tmp_path):
     calls = PAIR + "[dialog]\nenabled = true\ndefault_timeout = 50_000\n"
     config = load_config_text(tmp_path, calls)
-    contents = config.replicated_contents(config.cluster)
+    contents = config.replicated_data_kinds(config.cluster)
     shared = {"location", "dialogs", "subscriptions", "profiles", "limits", "destinations"}
     assert contents == shared
     # A call can reappear for as long as it may last, so its tombstone must be kept that long.
     assert (
-        build_cluster_protocol_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s
+        build_cluster_protocol_settings(
+            config, config.cluster, (2,)
+        ).timers.max_replicated_record_lifetime_s
         == 50_000
     )
     config = load_config_text(
         tmp_path, calls + "[push]\nurl = 'http://h'"
     )  # likewise a push binding
     assert (
-        build_cluster_protocol_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s
+        build_cluster_protocol_settings(
+            config, config.cluster, (2,)
+        ).timers.max_replicated_record_lifetime_s
         == 604_800
     )
     shared = load_config_text(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
     assert not shared.is_content_replicated("location")
     cached = '[storage]\nmode = "full-sharing-cachedb-cluster"\nurls = ["redis://h"]'
-    assert load_config_text(tmp_path, PAIR + cached).is_content_replicated("location")
+    assert load_config_text(tmp_path, PAIR + cached).is_data_kind_replicated("location")
 
 
 @pytest.mark.parametrize(
@@ -93,8 +97,8 @@ def test_enabled_features_are_replicated(tmp_path):
 )
 def test_enabling_feature_adds_it_to_cluster_contents(tmp_path, text, content):
     pair = PAIR + 'tags = { vip = "backup" }\n'
-    assert not load_config_text(tmp_path, pair).is_content_replicated(content)
-    assert load_config_text(tmp_path, pair + text).is_content_replicated(content)
+    assert not load_config_text(tmp_path, pair).is_data_kind_replicated(content)
+    assert load_config_text(tmp_path, pair + text).is_data_kind_replicated(content)
 
 
 def test_intervals_are_converted_to_milliseconds(tmp_path):
@@ -112,14 +116,14 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
     pace = ClusterTimers(
         heartbeat_interval_ms=100,
         peer_failure_timeout_ms=900,
-        seed_fallback_delay_ms=3_000,
+        seed_node_snapshot_wait_ms=3_000,
         resync_interval_ms=40_000,
-        max_record_lifetime_s=7_200,
+        max_replicated_record_lifetime_s=7_200,
     )
     assert build_cluster_protocol_settings(config, config.cluster, (2,)) == ClusterProtocolSettings(
         7,
         (2,),
-        seed=True,
+        is_seed_node=True,
         tags=("vip",),
         timers=pace,
         allows_relay_via_peers=False,
@@ -136,18 +140,18 @@ def test_clusters_with_different_contents(tmp_path):
         tmp_path, PAIR + 'contents = ["location"]\n' + tags + second_toml + third
     )
     assert clusters_sharing_profile_counts(config) == [3]
-    assert all(map(config.is_content_replicated, ("location", "limits", "tables")))
+    assert all(map(config.is_data_kind_replicated, ("location", "limits", "tables")))
     assert (config.cluster.cluster_ids, config.cluster.sharing_tag_names) == (
         (1, 2, 3),
         ("vip", "b"),
     )
-    assert config.replicated_contents(config.cluster.further[0]) == {"limits"}
+    assert config.replicated_data_kinds(config.cluster.further[0]) == {"limits"}
     settings = build_cluster_protocol_settings(config, config.cluster.further[0], (2,))
     assert (settings.node, settings.cluster, settings.peers) == (1, 2, (2,))
     assert settings.tags == ()
     assert settings.validate() == []
     seeds = [
-        build_cluster_protocol_settings(config, cluster, (2,)).seed
+        build_cluster_protocol_settings(config, cluster, (2,)).is_seed_node
         for cluster in config.cluster.clusters
     ]
     assert seeds == [False, True, False]
@@ -176,7 +180,7 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
         quota_cluster,
     )
     lifetimes = [
-        build_cluster_protocol_settings(config, cluster, ()).timers.max_record_lifetime_s
+        build_cluster_protocol_settings(config, cluster, ()).timers.max_replicated_record_lifetime_s
         for cluster in config.cluster.clusters
     ]
     assert lifetimes == [43_200 if "dialogs" in first else 7_200, 7_200]
@@ -277,7 +281,7 @@ def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
 def test_one_sharing_tag_covers_dialogs_and_registrations(tmp_path, text, dialog, location):
     config = load_config_text(tmp_path, PAIR + 'tags = { vip = "backup", b = "backup" }\n' + text)
     assert (config.dialog.sharing_tag, config.location.sharing_tag) == (dialog, location)
-    assert config.is_content_replicated("waking") == bool(location)
+    assert config.is_data_kind_replicated("waking") == bool(location)
 
 
 def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):

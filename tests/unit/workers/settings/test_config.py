@@ -441,10 +441,10 @@ def test_the_shipped_file_names_every_setting():
 @pytest.mark.parametrize(
     ("text", "attribute", "value"),
     [
-        ("", "distinguishes_domains", False),
-        ("[auth]\nuse_domain = true", "distinguishes_domains", True),
-        ("[auth]\nenabled = true", "distinguishes_domains", True),
-        ("[auth]\nenabled = true\nuse_domain = false", "distinguishes_domains", False),
+        ("", "is_domain_part_of_user_identity", False),
+        ("[auth]\nuse_domain = true", "is_domain_part_of_user_identity", True),
+        ("[auth]\nenabled = true", "is_domain_part_of_user_identity", True),
+        ("[auth]\nenabled = true\nuse_domain = false", "is_domain_part_of_user_identity", False),
         ("[push]\nmax_expires = 9_000", "max_registration_seconds", 7_200),
         ("[push]\nurl = 'http://h'\nmax_expires = 9_000", "max_registration_seconds", 9_000),
         (

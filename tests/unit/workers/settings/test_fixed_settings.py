@@ -8,7 +8,7 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.core.registry import Features
+from proxy.core.registry import FeatureRegistry
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -17,7 +17,7 @@ from proxy.limits.feedback import PidGains
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.table_ids import DIALOGS, LOCATION
+from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.sip.digest_algorithms import MD5, SHA_256, SHA_512_256
 from proxy.streams.admission import ConnectionAdmission
 from proxy.versions.hlc import HybridClock
@@ -40,13 +40,13 @@ from workers.settings.routing_rules import (
 )
 from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
-from workers.storage.mirror import default_domain, implied_domain_of_location_rows
+from workers.storage.mirror import default_sip_domain, implied_domain_of_location_rows
 from workers.storage.process import db_write_interval_by_table
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.process import build_stream_limits
 from workers.supervisor.resources import LogOutput
 from workers.tables.cluster import inherit_cluster_state
-from workers.tables.dialogs import dialog_ping_intervals_and_timeouts
+from workers.tables.dialogs import make_dialog_timer_settings
 from workers.tables.limits import build_rate_limit_timing, create_configured_rate_limit_pipes
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import (
@@ -57,9 +57,9 @@ from workers.tables.users import (
 )
 from workers.udp import authentication
 from workers.udp.anycast import setup_anycast_router
-from workers.udp.authentication import create_nonces
+from workers.udp.authentication import create_nonce_issuer
 from workers.udp.process import (
-    build_home_node_router,
+    build_router_via_registering_node,
     create_resolver,
     setup_delayed_register_responses,
 )
@@ -137,13 +137,17 @@ def config(config: Config) -> Config:
 
 def test_ratelimit_settings_reach_pipes_table(config, context):
     timing = PipeTiming(
-        timer_interval_ms=7_000,
+        counting_interval_ms=7_000,
         window_size_ms=4_000,
-        slot_period_ms=500,
-        is_limit_per_interval=True,
+        time_slot_length_ms=500,
+        is_limit_per_interval_not_second=True,
         idle_expiry_ms=90_000,
     )
-    assert build_rate_limit_timing(config.ratelimit) == timing == context.tables.rate_limits.timing
+    assert (
+        build_rate_limit_timing(config.ratelimit)
+        == timing
+        == context.tables.rate_limits.timing_settings
+    )
     assert context.tables.rate_limits.capacity == 33
 
 
@@ -160,7 +164,7 @@ def test_configured_limits_apply_from_startup(config, log):
     tables = open_shared_tables(with_setting(config, "flood", "enabled", False), log)
     (pipe,) = pipe_view.list_pipes(tables.rate_limits, 1_000)
     assert (pipe.name, pipe.limit) == (b"own", 0)
-    assert pipe_view.get_pid_gains(tables.rate_limits) == PidGains()
+    assert pipe_view.get_pid_controller_gains(tables.rate_limits) == PidGains()
     assert tables.flood_sources is not None
     assert tables.flood_sources.max_datagrams_per_interval > 10_000_000
     tables.close(clean=True)
@@ -170,10 +174,10 @@ def test_dialog_settings_reach_dialog_table(config, context):
     expected = DialogTimerSettings(
         options_ping_interval_s=41,
         reinvite_ping_interval_s=301,
-        race_condition_timeout_s=8,
-        delete_delay=7,
+        cancel_2xx_race_timeout_s=8,
+        ended_dialog_retention_s=7,
     )
-    assert dialog_ping_intervals_and_timeouts(config.dialog) == expected
+    assert make_dialog_timer_settings(config.dialog) == expected
     assert (context.tables.dialogs.capacity, context.tables.dialogs.opensips_hash_size) == (
         300,
         1_024,
@@ -188,11 +192,15 @@ def test_dialog_setup_timeout_follows_timer_c(config, context):
     context.config = with_setting(config, "limits", "timer_c_seconds", 1_000)
     rules = dialog_rules_from_config(context)
     assert build_dialog_rules(config.dialog, 7, 180, replicated=True).replicated
-    assert (rules.setup_timeout_s, rules.tag, rules.anycast) == (1_120, b"vip", False)
+    assert (rules.setup_timeout_s, rules.default_sharing_tag, rules.is_anycast_cluster) == (
+        1_120,
+        b"vip",
+        False,
+    )
     cluster = config.cluster.model_copy(update={"anycast": True})
     context.config = config.model_copy(update={"cluster": cluster})
     assert (
-        dialog_rules_from_config(context).anycast,
+        dialog_rules_from_config(context).is_anycast_cluster,
         dialog_rules_from_config(context).replicated,
     ) == (True, False)
 
@@ -201,17 +209,20 @@ def test_worker_uses_one_clock_for_all_versions(context, tmp_path_factory):
     """Two clocks could issue the same version twice."""
     worker = World(tmp_path_factory.mktemp("world")).worker
     enable_dialog_tracking(context, worker)
-    assert worker.features[CallTracker].tracker.store.version_clock is worker.version_clock
+    assert (
+        worker.features[CallTracker].dialog_tracker.store.version_clock
+        is worker.record_version_clock
+    )
 
 
 def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, context):
     section = {"profiles": ["customer"], "profiles_no_value": ["all"], "sharing_tag": "vip"}
     for name, value in section.items():
         context.config = with_setting(context.config, "dialog", name, value)
-    names = create_dialog_tracker(context, HybridClock()).store.profiles.has_value_by_profile
+    names = create_dialog_tracker(context, HybridClock()).store.profiles.takes_value_by_profile_name
     assert (names[b"customer"], names[b"all"]) == (True, False)
     subscriptions = create_subscription_store(context, HybridClock())
-    assert (subscriptions.node, subscriptions.sharing_tag) == (7, b"vip")
+    assert (subscriptions.node_id, subscriptions.sharing_tag) == (7, b"vip")
 
 
 @pytest.mark.parametrize("is_listed", [False, True])
@@ -289,11 +300,13 @@ def test_resolver_uses_configured_servers_and_timeout(config, context):
 
 def test_location_table_and_inboxes_have_configured_size(context):
     assert context.tables.location.capacity == 1_000
-    assert {inbox.size for inbox in context.tables.inboxes if inbox is not None} == {262_144}
+    assert {inbox.capacity_bytes for inbox in context.tables.inboxes if inbox is not None} == {
+        262_144
+    }
 
 
 def test_push_table_capacity_follows_calls_setting(context):
-    assert context.tables.stored_requests.capacity == 4 * 25
+    assert context.tables.requests_awaiting_phones.capacity == 4 * 25
 
 
 @pytest.mark.parametrize(
@@ -305,7 +318,7 @@ def test_home_nodes_are_mapped_to_site_addresses(config, context, node, own):
     cluster = {"bind": "tcp://127.0.0.1", "peers": peers, "insecure": True, "homes": homes}
     node_section = {**config.node.model_dump(), "id": node}
     context.config = Config.model_validate({"node": node_section, "cluster": cluster})
-    router: Any = build_home_node_router(context, None)  # type: ignore[arg-type]
+    router: Any = build_router_via_registering_node(context, None)  # type: ignore[arg-type]
     assert router.own_address == own
     assert router.peer_addresses[3] == b"10.1.0.10:5060"
     assert (2 in router.peer_addresses) == (node == 9)
@@ -316,7 +329,7 @@ def test_rows_omit_default_domain_without_use_domain(config, context):
     context.config = with_setting(config, "storage", "use_domain", False)
     assert implied_domain_of_location_rows(context) == b"example.com"
     context.config = Config.model_validate({"listen": {"udp": ["[2001:db8::5]:5060"]}})
-    assert default_domain(context) == b"[2001:db8::5]"
+    assert default_sip_domain(context) == b"[2001:db8::5]"
 
 
 @pytest.mark.parametrize(
@@ -331,7 +344,7 @@ def test_database_write_intervals_follow_settings(modes, seconds):
     dialog = {"enabled": True, "db_mode": modes[1], "db_update_period": 77}
     config = Config.model_validate({"storage": storage, "dialog": dialog})
     assert db_write_interval_by_table(config) == dict(
-        zip((LOCATION, DIALOGS), seconds, strict=True)
+        zip((LOCATION_TABLE_ID, DIALOGS_TABLE_ID), seconds, strict=True)
     )
 
 
@@ -347,12 +360,16 @@ def test_auth_tables_have_configured_size(context):
 
 def test_credential_cache_uses_configured_ttls(config, context):
     user_cache = build_query_cache(config.auth, context.tables.access_control_tables)
-    assert (user_cache.ttl, user_cache.negative_ttl, user_cache.stale_seconds) == (70, 7, 700)
+    assert (user_cache.ttl, user_cache.negative_ttl, user_cache.max_age_while_db_down_s) == (
+        70,
+        7,
+        700,
+    )
 
 
 def test_handshaker_uses_configured_origins_and_proxies(config):
     greeter = ConnectionHandshaker(config.streams, None)
-    assert greeter.origins == ("https://phone.example.com",)
+    assert greeter.allowed_websocket_origins == ("https://phone.example.com",)
     assert parse_source_key("198.51.100.7") in greeter.trusted_proxies
 
 
@@ -362,8 +379,8 @@ def test_tombstone_grace_covers_maximum_clock_lead(config, log):
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     config = Config.model_validate({**sections, "cluster": cluster})
     tables = open_shared_tables(config, log)
-    assert tables.cluster is not None
-    for page in (tables.cluster, inherit_cluster_state(tables.cluster.arena, config)):
+    assert tables.cluster_state is not None
+    for page in (tables.cluster_state, inherit_cluster_state(tables.cluster_state.arena, config)):
         assert page.expiry_cutoffs()[:2] == (
             config.node.id,
             DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 14,
@@ -376,8 +393,8 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
     for _ in range(2):
         tables = open_shared_tables(config, log)
         persistent = [
-            *(tables.location, tables.dialogs, tables.subscriptions, tables.destinations),
-            *(tables.query_cache, tables.stored_requests, *tables.script_tables.values()),
+            *(tables.location, tables.dialogs, tables.subscriptions, tables.gateway_states),
+            *(tables.query_cache, tables.requests_awaiting_phones, *tables.script_tables.values()),
         ]
         results = [table.crash_recovery_result for table in persistent]
         tables.close(clean=True)
@@ -398,10 +415,10 @@ def test_each_list_has_a_page_to_itself(context):
 
 
 def test_nonce_settings_and_default_realm_apply_from_startup(config, context):
-    nonces = create_nonces(context, config.auth)
+    nonces = create_nonce_issuer(context, config.auth)
     assert (nonces.lifetime_ms, nonces.binds_nonce_to_source) == (70_000, True)
     context.config, context.listeners = Config(), [address(f"192.0.2.{n}:5060") for n in (5, 6)]
-    assert authentication.auth_rules_for_child(context).default_realm == b"192.0.2.5"
+    assert authentication.auth_rules_from_config(context).default_realm == b"192.0.2.5"
 
 
 def test_no_two_workers_make_the_same_nonce(config, context):
@@ -409,7 +426,7 @@ def test_no_two_workers_make_the_same_nonce(config, context):
     for node in (7, 8):
         context.config = with_setting(config, "node", "id", node)
         for context.index in (0, 1):
-            origins.add(create_nonces(context, config.auth).issuer_id)
+            origins.add(create_nonce_issuer(context, config.auth).issuer_id)
     assert len(origins) == 4
 
 
@@ -446,7 +463,7 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
 
 def test_write_through_wait_uses_configured_limits(context):
     worker: Any = SimpleNamespace(
-        version_clock=None, internal_message_handlers={}, features=Features()
+        version_clock=None, internal_message_handlers={}, features=FeatureRegistry()
     )
     parked = setup_delayed_register_responses(context, worker)
     assert (parked.max_wait_s, parked.max_queue_length) == (2.5, 17)
@@ -486,9 +503,9 @@ def test_admission_enforces_per_source_limit_and_bans(config):
     assert all(admission.try_admit(trusted) for _ in range(4))
     admission.banned_sources = frozenset({trusted})
     assert not admission.try_admit(trusted)
-    assert admission.open_count == 7
-    for admission.open_count, admission.pending_handshake_count in ((19, 6), (20, 7)):
-        assert admission.is_full == (admission.open_count == 20)
+    assert admission.open_connection_count == 7
+    for admission.open_connection_count, admission.pending_handshake_count in ((19, 6), (20, 7)):
+        assert admission.is_full == (admission.open_connection_count == 20)
         assert admission.is_at_handshake_limit == (admission.pending_handshake_count == 7)
 
 
@@ -498,7 +515,7 @@ def test_child_counts_and_grace_periods_follow_settings():
     settings |= {"listen": {"tcp": ["127.0.0.1"]}, "streams": {"processes": 2}, "cluster": pair}
     settings["workers"] = {"udp": 3, "grace_seconds": 7}
     specs = build_child_specs(Config(**settings))
-    actual = {spec.role: (spec.count, spec.shutdown_grace_s) for spec in specs}
+    actual = {spec.role: (spec.process_count, spec.shutdown_grace_s) for spec in specs}
     assert [spec.role for spec in specs if spec.starts_before_workers] == ["storage"]
     assert [spec.role for spec in specs if spec.reads_sip_udp_sockets] == ["udp worker"]
     assert [spec.role for spec in specs if spec.upgrade_grace_s == 30] == ["control"]
@@ -525,17 +542,17 @@ def test_anycast_nodes_identify_themselves(config, context):
     def identification() -> list[bool]:
         worker: Any = SimpleNamespace(internal_message_handlers={}, dialog_tracker=None)
         nonces, calls = (
-            create_nonces(context, context.config.auth),
+            create_nonce_issuer(context, context.config.auth),
             dialog_rules_from_config(context),
         )
-        worker.identity = build_server_identity(context)
-        in_via = b";node=7;" in worker.identity.via_prefixes[0]
+        worker.server_identity = build_server_identity(context)
+        in_via = b";node=7;" in worker.server_identity.via_prefixes[0]
         siblings = setup_anycast_router(context, worker)
         notifies_peers = (
             siblings is not None
             and worker.send_to_anycast_peers == siblings.broadcast_message_to_peers
         )
-        return [in_via, nonces.node == 7, calls.anycast, notifies_peers]
+        return [in_via, nonces.node_id == 7, calls.is_anycast_cluster, notifies_peers]
 
     context.listeners = [address("192.0.2.5:5060")]
     assert not any(identification())

@@ -891,7 +891,7 @@ def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
         "request.message.header(USER_AGENT) == b'x'",
         "request.source.host.decode() + ':5060'",
         "(await request.http_get('http://x')).json().get('to'), number.lower.__name__",
-        "request.worker.resolve(number, 0, b'', print)",
+        "request.worker.next_hop_resolver(number, 0, b'', print)",
     ],
 )
 def test_valid_code_gives_no_warning(text, tmp_path):

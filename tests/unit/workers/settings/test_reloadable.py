@@ -35,24 +35,24 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
         lambda w: w.features[Authentication].nonce_issuer.binds_nonce_to_source,
         True,
     ),
-    ("auth", "cache_ttl", 70): (lambda w: w.features[UserLookup].cache.ttl, 70),
+    ("auth", "cache_ttl", 70): (lambda w: w.features[UserLookup].user_cache.ttl, 70),
     ("auth", "check_uri", False): (lambda w: w.features[Authentication].rules.check_uri, False),
-    ("auth", "negative_ttl", 7): (lambda w: w.features[UserLookup].cache.negative_ttl, 7),
+    ("auth", "negative_ttl", 7): (lambda w: w.features[UserLookup].user_cache.negative_ttl, 7),
     ("auth", "nonce_lifetime", 60): (
         lambda w: w.features[Authentication].nonce_issuer.lifetime_ms, 60_000),
     ("auth", "qop", "auth-int"): (lambda w: w.features[Authentication].rules.qop, b"auth-int"),
     ("auth", "realm", "voice"): (lambda w: w.features[Authentication].rules.realm, b"voice"),
-    ("auth", "stale_seconds", 700): (lambda w: w.features[UserLookup].cache.stale_seconds, 700),
+    ("auth", "stale_seconds", 700): (lambda w: w.features[UserLookup].user_cache.max_age_while_db_down_s, 700),
     ("dialog", "automatic", False): (
         lambda w: w.dialog_tracker.store.rules.tracks_all_calls,
         False,
     ),
     ("dialog", "default_timeout", 600): (
-        lambda w: w.dialog_tracker.store.rules.default_timeout,
+        lambda w: w.dialog_tracker.store.rules.default_max_call_duration_s,
         600,
     ),
     ("dialog", "delete_delay", 7): (
-        lambda w: w.dialog_tracker.store.rules.timer_settings.delete_delay,
+        lambda w: w.dialog_tracker.store.rules.timer_settings.ended_dialog_retention_s,
         7,
     ),
     ("dialog", "late_requests", "relay"): (
@@ -80,12 +80,12 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
         lambda w: [*w.features[PolicyServices].custom_counters.values()], ["abroad"]),
     ("node", "domains", ("c.example",)):
         (lambda w: w.registrar.rules.domains.default_domain, b"c.example"),
-    ("overload", "answers_per_second", 77): (lambda w: w.load_shedder.max_reject_rate, 77.0),
+    ("overload", "answers_per_second", 77): (lambda w: w.load_shedder.max_503s_per_s, 77.0),
     ("overload", "retry_after", 33): (lambda w: w.load_shedder.retry_after, 33),
-    ("overload", "stale_ms", 800): (lambda w: w.load_shedder.stale_after, 0.8),
-    ("overload", "target_ms", 20): (lambda w: w.load_shedder.target_delay, 0.02),
+    ("overload", "stale_ms", 800): (lambda w: w.load_shedder.max_message_age_s, 0.8),
+    ("overload", "target_ms", 20): (lambda w: w.load_shedder.target_queue_delay_s, 0.02),
     ("push", "max_expires", 7_000): (lambda w: w.registrar.rules.push.max_expires, 7_000),
-    ("push", "seconds", 9): (lambda w: w.registrar.rules.push.timeout_s, 9.0),
+    ("push", "seconds", 9): (lambda w: w.registrar.rules.push.wait_for_register_s, 9.0),
     ("push", "services", ("fcm",)): (lambda w: w.registrar.rules.push.providers, (b"fcm",)),
     ("ratelimit", "default_algorithm", "RED"): (
         lambda w: w.features[Ratelimit]._default_algorithm,
@@ -104,10 +104,10 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
     ("registrar", "short_expires", "raise"): (
         lambda w: w.registrar.rules.rejects_short_expires_with_423, False
     ),
-    ("registrar", "when_full", "replace"): (lambda w: w.registrar.rules.replace_when_full, True),
+    ("registrar", "when_full", "replace"): (lambda w: w.registrar.rules.replaces_binding_at_max_contacts, True),
     ("routing", "answer_seconds", 25): (lambda w: w.invite_timeout_s, 25.0),
     ("routing", "emergency", ("110", "117", "118", "144")): (
-        lambda w: w.emergency_matcher.numbers, [b"110", b"117", b"118", b"144"]),
+        lambda w: w.emergency_call_matcher.numbers, [b"110", b"117", b"118", b"144"]),
 }
 # fmt: on
 TESTED_ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere
@@ -165,13 +165,13 @@ async def find_password(user, domain): return None
         file.write_text(text.format(statement))
         script, worker = load_policy(file), node.worker
         WorkerConfigRevision(context, script).apply(worker, IDLE_LOOP)
-        assert (worker.on_reply, worker.features[PolicyServices].find_password) == (
+        assert (worker.policy_reply_handler, worker.features[PolicyServices].find_password) == (
             script.on_reply,
             script.find_password,
         )
         results.append(
             (
-                worker.features[TopologyHiding].used_by_policy,
+                worker.features[TopologyHiding].policy_uses_topology_hiding,
                 worker.features[CallTracker].stores_sdp,
             )
         )

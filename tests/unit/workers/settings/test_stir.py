@@ -57,7 +57,11 @@ def signer_under(*extensions: x509.ExtensionType) -> CertificateWithKey:
 def test_valid_certificate_is_cached_for_a_day_or_until_its_chain_expires(tmp_path):
     store, now = trust_store(tmp_path), time.time()
     result = store.validate(THEIR_SIGNER.chain_pem, now)
-    assert (result.status, result.provider, result.expires_at) == (200, "567J", now + 86_400)
+    assert (result.status, result.service_provider_code, result.expires_at) == (
+        200,
+        "567J",
+        now + 86_400,
+    )
     expiring = issue_ca_certificate("Expiring", ROOT, days=(-1, 0.5))
     result = store.validate(issue_signer_certificate("1234", expiring).chain_pem, now)
     assert result.expires_at == expiring.certificate.not_valid_after_utc.timestamp()

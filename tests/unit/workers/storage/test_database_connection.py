@@ -20,7 +20,7 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError
 
 from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
-from proxy.limits.measures import METRIC_COLUMN_COUNT
+from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS
 from proxy.shm.process_table import ProcessTable
 from tests.support.servers.process_harness import wait_for
 from tests.support.storage.sqlite_database import (
@@ -40,7 +40,7 @@ from workers.storage.database import (
     install_statement_counters,
     make_engine,
 )
-from workers.storage.postgresql import TimeoutConnection
+from workers.storage.postgresql import ConnectionWithReadTimeout
 
 
 class RecordingLog:
@@ -220,7 +220,7 @@ def test_each_statement_sends_heartbeat():
 
 
 def test_slow_and_failing_statements_are_counted(monkeypatch):
-    counters = ProcessTable.create(None, 1, METRIC_COLUMN_COUNT).counters(0)
+    counters = ProcessTable.create(None, 1, SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
     database = Database("sqlite://", RecordingLog())  # type: ignore[arg-type]
     database.run_in_transaction(lambda each: each.execution_options(skip_user_error_events=True))
     install_statement_counters(counters, database.engine)
@@ -374,10 +374,10 @@ def test_url_may_override_timeouts(monkeypatch, kind, more, expected):
         connect_args.update(options or _[-1])
         raise ConnectionError  # never actually connect
 
-    def connect_mortal(arguments: type[TimeoutConnection], **options: Any) -> None:
+    def connect_mortal(arguments: type[ConnectionWithReadTimeout], **options: Any) -> None:
         connect(**options, timeout_s=arguments.timeout_s)
 
-    monkeypatch.setattr(TimeoutConnection, "connect", classmethod(connect_mortal))
+    monkeypatch.setattr(ConnectionWithReadTimeout, "connect", classmethod(connect_mortal))
     event.listen(engine, "do_connect", connect)
     with pytest.raises(ConnectionError):
         engine.connect()
@@ -450,7 +450,7 @@ def test_unresponsive_postgresql_connection_is_closed(ends, message):
         peers: list[socket.socket] = []
         threading.Thread(target=let_in, daemon=True).start()
         port, plain = listener.getsockname()[1], "sslmode=disable gssencmode=disable"
-        connection = TimeoutConnection.connect(f"host=127.0.0.1 port={port} {plain}")
+        connection = ConnectionWithReadTimeout.connect(f"host=127.0.0.1 port={port} {plain}")
     connection.timeout_s = 60.0 if ends else 0.01
     if ends:
         peers[0].shutdown(socket.SHUT_WR)

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.record import dialog_gauge_increment, dialog_key
+from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.record import dialog_key, packed_dialog_count_increment
 from proxy.dialog.rows import dialog_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
@@ -45,13 +45,13 @@ def mirror(
     """Yield the mirror of a node that replicates only dialogs, with time frozen."""
     now, tables = time.time(), context.tables
     monkeypatch.setattr(time, "time", lambda: now)
-    monkeypatch.setattr(Config, "is_content_replicated", lambda _, content: content == "dialogs")
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda _, content: content == "dialogs")
     tables.process_table.claim_row(0, os.getpid(), "supervisor", int(now) + STARTED)
     (tmp_path / "rows.db").write_bytes(empty_database())
     database = Database(f"sqlite:///{tmp_path}/rows.db", context.log)
     assert tables.dialogs is not None
-    assert tables.profiles is not None
-    yield DialogSqlMirror(context, database, tables.dialogs, tables.profiles)
+    assert tables.dialog_profiles is not None
+    yield DialogSqlMirror(context, database, tables.dialogs, tables.dialog_profiles)
     database.close()
 
 
@@ -72,11 +72,13 @@ def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
 
 def store(mirror: DialogSqlMirror, record: DialogRecord, payload: bytes = b"") -> None:
     commit_stamp = mirror.table.read_with_commit_stamp(record.key)[1]
-    assert mirror.table.commit(record.key, commit_stamp, payload or encode(record), 0, 0)
+    assert mirror.table.commit(
+        record.key, commit_stamp, payload or encode_dialog_record(record), 0, 0
+    )
 
 
 def insert(mirror: DialogSqlMirror, record: DialogRecord, **changed: Any) -> None:
-    row = schema.dialog.insert().values(dialog_row(record) | changed)
+    row = schema.dialog_table.insert().values(dialog_row(record) | changed)
     mirror.database.run_in_transaction(lambda connection: connection.execute(row))
 
 
@@ -93,10 +95,10 @@ def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     store(mirror, damaged, b"x")
     mirror.queue_changed_keys([damaged.key]), mirror.flush()
     insert(mirror, damaged), insert(mirror, remote), insert(mirror, ended)
-    assert (mirror.reconcile_with_database(), table.count, table.gauge_total) == (
+    assert (mirror.reconcile_with_database(), table.count, table.statistics_total) == (
         2,
         2,
-        2 * dialog_gauge_increment(UP),
+        2 * packed_dialog_count_increment(UP),
     )
     assert table.expires_at(remote.key) == now + 600
     assert mirror.profile_table.counts_by_prefix(b"", now) == [(b"all\0", 2, 0)]
@@ -115,7 +117,9 @@ def test_opensips_change_wins_unless_dialog_changed_since_start(
     stored.version += later
     store(mirror, stored), insert(mirror, call(basis, node=9), timeout=stored.timeout_at + 7)
     assert mirror.reconcile_with_database() == counts
-    dialog_record = decode(stored.key, mirror.table.read_with_commit_stamp(stored.key)[0])
+    dialog_record = decode_dialog_record(
+        stored.key, mirror.table.read_with_commit_stamp(stored.key)[0]
+    )
     assert (dialog_record.timeout_at - stored.timeout_at, dialog_record.node) == (
         7 if counts else 0,
         9,
@@ -184,7 +188,7 @@ def test_opensips_change_gets_higher_version_regardless_of_clock(mirror):
     store(mirror, stored := call(50)), insert(mirror, stored, timeout=stored.timeout_at + 7)
     mirror.reconcile_with_database()
     assert (
-        decode(stored.key, mirror.table.read_with_commit_stamp(stored.key)[0]).version
+        decode_dialog_record(stored.key, mirror.table.read_with_commit_stamp(stored.key)[0]).version
         > stored.version
     )
 
@@ -213,10 +217,10 @@ def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):
     table, (ended, locked), later = mirror.table, (call(-1, n) for n in (1, 2)), call(0, 3)
     mirror.record_version_at_last_shutdown = later.version
     store(mirror, locked), table.lock_stripe(table.hash_key(locked.key) & table.lock_stripe_mask)
-    assert mirror.compute_row_changes(locked.key, encode(locked)) is None
+    assert mirror.compute_row_changes(locked.key, encode_dialog_record(locked)) is None
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(locked.key)))
     # changed concurrently
-    store(mirror, later), mirror.compute_row_changes(later.key, encode(call(-1, 3)))
+    store(mirror, later), mirror.compute_row_changes(later.key, encode_dialog_record(call(-1, 3)))
     store(mirror, ended), mirror.queue_all_records()
     assert (versions(mirror), table.count) == ([later.version], 1)
 

@@ -95,7 +95,9 @@ def load_synchronously(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPat
         tables._load(configured_gateway_tables(tables._process_context.config))
         return True
 
-    monkeypatch.setattr(gateways, "storage_mailbox", lambda _: SimpleNamespace(put=read))
+    monkeypatch.setattr(
+        gateways, "mailbox_for_storage_queries", lambda _: SimpleNamespace(put=read)
+    )
 
 
 def snapshot_files(context: Any) -> set[str]:
@@ -105,46 +107,46 @@ def snapshot_files(context: Any) -> set[str]:
 def test_old_snapshots_are_deleted_and_latest_survives_restart(context, database):
     tables = GatewayTableLoader(context, [database])
     # the last generation has one digit more than the previous one
-    context.tables.gateways.publish_gateway_file_version(8 - MAX_SNAPSHOT_FILES)
+    context.tables.gateways.publish_db_gateway_list_version(8 - MAX_SNAPSHOT_FILES)
     for _ in range(MAX_SNAPSHOT_FILES + 2):
         tables._load(configured_gateway_tables(context.config))
-    last = context.tables.gateways.gateway_file_version
+    last = context.tables.gateways.db_gateway_list_version
     assert snapshot_files(context) == {
         f"gateways-{last - number}.book" for number in range(MAX_SNAPSHOT_FILES)
     }
-    assert len(tables._open_route_snapshots) == MAX_SNAPSHOT_FILES
-    tables._open_route_snapshots.clear()  # the process has exited
-    context.tables.gateways.publish_gateway_file_version(0)  # as after a reboot
+    assert len(tables._route_snapshots_kept_open) == MAX_SNAPSHOT_FILES
+    tables._route_snapshots_kept_open.clear()  # the process has exited
+    context.tables.gateways.publish_db_gateway_list_version(0)  # as after a reboot
     successor = GatewayTableLoader(context, [])
-    assert context.tables.gateways.gateway_file_version == last
-    assert len(successor._open_route_snapshots) == 1, (
+    assert context.tables.gateways.db_gateway_list_version == last
+    assert len(successor._route_snapshots_kept_open) == 1, (
         "kept for processes that have not opened it yet"
     )
     started_at = time.monotonic()
     successor.start_load_if_due(0.0), wait_for(successor)
-    assert context.tables.gateways.gateway_file_version == last, "there is no database"
+    assert context.tables.gateways.db_gateway_list_version == last, "there is no database"
     before = successor._thread
     successor.start_load_if_due(started_at + LOAD_RETRY_DELAY_S - 0.1)
     assert successor._thread is before, "the retry waits for its delay"
     assert before.daemon, "a hung database does not delay the process's exit"
     successor._databases = [database]
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
-    assert context.tables.gateways.gateway_file_version == last + 1
+    assert context.tables.gateways.db_gateway_list_version == last + 1
     successor.request_load(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
-    assert context.tables.gateways.gateway_file_version == last + 2, "loaded only once"
+    assert context.tables.gateways.db_gateway_list_version == last + 2, "loaded only once"
 
 
 def test_unfinished_snapshot_falls_back_to_previous_one(context, database):
     GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
     (context.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
     (context.config.node.runtime_dir / "gateways-copy.book").touch()
-    context.tables.gateways.publish_gateway_file_version(0)
+    context.tables.gateways.publish_db_gateway_list_version(0)
     successor = GatewayTableLoader(context, [database])
-    assert context.tables.gateways.gateway_file_version == 1
+    assert context.tables.gateways.db_gateway_list_version == 1
     successor._load(configured_gateway_tables(context.config))
-    assert context.tables.gateways.gateway_file_version == 2
+    assert context.tables.gateways.db_gateway_list_version == 2
 
 
 def test_next_database_is_read_when_first_is_unavailable(context, database, tmp_path, lines):
@@ -156,11 +158,11 @@ def test_next_database_is_read_when_first_is_unavailable(context, database, tmp_
     for is_allowed in (True, False):
         database.breaker.is_enabled = is_allowed
         tables._load(configured_gateway_tables(context.config))
-        read.append((context.tables.gateways.gateway_file_version, tables._is_load_requested))
+        read.append((context.tables.gateways.db_gateway_list_version, tables._is_load_requested))
     assert read == [(1, False), (1, False)]
     tables._databases = [database, Database(database.url, context.log)]
     tables._load(configured_gateway_tables(context.config))
-    assert context.tables.gateways.gateway_file_version == 2, (
+    assert context.tables.gateways.db_gateway_list_version == 2, (
         "a disabled database does not hide the next one"
     )
     assert sum('cannot load gateways reason="no such table' in line for line in lines) == 1
@@ -177,7 +179,7 @@ def test_readers_see_latest_snapshot(context, database):
     for gateway in "bc":
         GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
         assert source.reload_if_changed(context.config.gateways)
-        router = build_gateways(source, context.tables.gateways).router
+        router = build_gateways(source, context.tables.gateways).dynamic_router
         results.append(
             [member.name for member in router.select_gateways("4940", 0, random.random).members]
         )
@@ -188,7 +190,7 @@ def test_readers_see_latest_snapshot(context, database):
 def test_reload_waits_limited_time_for_added_tables(context, database):
     tables = GatewayTableLoader(context, [database])
     tables.start_load_if_due(0.0), wait_for(tables)
-    read = context.tables.gateways.gateway_file_version
+    read = context.tables.gateways.db_gateway_list_version
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     for same in ({}, {"own": own}):
         expected = with_gateway_sets(context, {**context.config.gateways, **same})
@@ -199,12 +201,14 @@ def test_reload_waits_limited_time_for_added_tables(context, database):
     expected = with_gateway_sets(context, more)
     assert tables.prepare_reload(expected) is None
     tables.start_load_if_due(0.0), wait_for(tables)
-    assert context.tables.gateways.gateway_file_version == read + 1
+    assert context.tables.gateways.db_gateway_list_version == read + 1
     commit = tables.prepare_reload(expected)
     assert commit is not None
     context.config = expected.config
     commit(), tables.start_load_if_due(0.0), wait_for(tables)
-    assert context.tables.gateways.gateway_file_version == read + 1, "the tables are not read twice"
+    assert context.tables.gateways.db_gateway_list_version == read + 1, (
+        "the tables are not read twice"
+    )
     other = with_gateway_sets(context, {**more, "c": GatewaySetSettings(table="load_balancer")})
     started_at = time.monotonic()
     assert tables.prepare_reload(other) is None
@@ -251,7 +255,7 @@ def test_tables_read_before_and_after_reload(context, before, after, read):
     context.config, new_sets, seen = with_tables(before).config, with_tables(after), []
     tables = GatewayTableLoader(context, [])
     tables._load = lambda each: seen.append(
-        "".join(each.gateway_sets) + "m" * each.uses_relay_table
+        "".join(each.gateway_sets) + "m" * each.uses_rtpengine_table
     )
     finish_load()
     while (commit := tables.prepare_reload(new_sets)) is None:
@@ -390,7 +394,7 @@ def test_dr_number_routing_shows_matching_rule(context, database):
         commands.call("dr_carrier_status", ["dear"])
     source = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
     source.reload_if_changed(context.config.gateways)
-    router = build_gateways(source, context.tables.gateways).router
+    router = build_gateways(source, context.tables.gateways).dynamic_router
     assert router is not None
     assert started_at <= source.data_from_database["read_at"] <= time.time()
     assert len(router.select_gateways("4930", 2, random.random).members) == 2
@@ -399,7 +403,7 @@ def test_dr_number_routing_shows_matching_rule(context, database):
     context.tables.gateways.write_u32(
         context.tables.gateways.find_row(b"#cheap"), IS_DISABLED_FIELD, 0
     )
-    states = GatewayStateStore(context.tables.destinations, 7, HybridClock())
+    states = GatewayStateStore(context.tables.gateway_states, 7, HybridClock())
     # as a peer does when the change is replicated
     sync_gateway_disabled_flags(source, context.tables.gateways, states)
     assert not router.select_gateways("4930", 2, random.random)

@@ -23,7 +23,7 @@ from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.row_differences import NO_KNOWN_ROWS
 from proxy.registrar.rules import RegistrarRules
-from proxy.registrar.tombstones import make_binding_tombstone, wildcard_contact_bindings
+from proxy.registrar.tombstones import make_binding_tombstone, make_list_with_wildcard_binding
 from proxy.storage.rejected_writes import aor_change_hash
 from proxy.versions.hlc import HybridClock
 from tests.support.storage.sqlite_database import NOW, empty_database, execute, phone, rescan
@@ -36,8 +36,8 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.location_mirror import TOMBSTONE_TABLE_RETRY_S, LocationSqlMirror
-from workers.storage.mirror import WriteBatch, default_domain, record_version_for_time
-from workers.storage.mirrored_table import SURPLUS_QUEUED_KEYS_BEFORE_PRUNING
+from workers.storage.mirror import WriteBatch, default_sip_domain, record_version_for_time
+from workers.storage.mirrored_table import MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE
 from workers.storage.row_writer import DELETE_CHUNK_ROWS
 from workers.storage.shutdown_marker import write_shutdown_marker
 
@@ -49,7 +49,7 @@ MakeMirror = Callable[[], LocationSqlMirror]
 def make_mirror(
     context: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[MakeMirror]:
-    monkeypatch.setattr(Config, "is_content_replicated", lambda _, content: content == "location")
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda _, content: content == "location")
     url = f"sqlite:///{tmp_path}/rows.db"
     (tmp_path / "rows.db").write_bytes(empty_database())
     databases: list[Database] = []
@@ -97,7 +97,10 @@ def put(mirror: LocationSqlMirror, *bindings: Binding, key: bytes = AOR) -> None
 
 def changed_at(second: int, binding: Binding) -> Binding:
     """Return `binding`, marked as changed `second` seconds from now."""
-    binding.version, binding.modified = record_version_for_time(NOW + second), NOW + second
+    binding.replication_version, binding.modified_at = (
+        record_version_for_time(NOW + second),
+        NOW + second,
+    )
     return binding
 
 
@@ -147,9 +150,9 @@ def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror,
             lambda connection, query=query: connection.execute(query)
         )
         make_mirror().reconcile_with_database()
-        assert [loaded.origin for loaded in stored(context)] == [7, 7]
+        assert [loaded.origin_node for loaded in stored(context)] == [7, 7]
         for loaded in stored(context):
-            assert 0 < loaded.version <= int(time.time() + 1) * 1_000 << 16
+            assert 0 < loaded.replication_version <= int(time.time() + 1) * 1_000 << 16
             assert encode([loaded])
 
 
@@ -202,7 +205,7 @@ def test_late_committed_removal_is_still_read(mirror, make_mirror, editor):
 def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, context, editor, ahead_s, left):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     tombstone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
-    tombstone.version = record_version_for_time(int(time.time()) + ahead_s)
+    tombstone.replication_version = record_version_for_time(int(time.time()) + ahead_s)
     mirror.database.run_in_transaction(
         lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
     )
@@ -221,7 +224,7 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, context)
     write(mirror)
     mirror.start_rescan()
     tombstone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
-    tombstone.version = record_version_for_time(NOW + 2)
+    tombstone.replication_version = record_version_for_time(NOW + 2)
     mirror.database.run_in_transaction(
         lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
     )
@@ -237,7 +240,7 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, context)
 
 def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, context):
     live, tombstone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
-    live.version = tombstone.version = record_version_for_time(NOW - 9)
+    live.replication_version = tombstone.replication_version = record_version_for_time(NOW - 9)
     mirror.record_version_at_last_shutdown = record_version_for_time(NOW)
     assert mirror.compute_row_changes(AOR, encode([live])) is None, "it expires at the same moment"
     commit_bindings(
@@ -253,7 +256,7 @@ def test_flow_written_by_peer_is_deleted_whatever_its_contact(mirror, make_mirro
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1", 1), phone(b"sip:b@h1", 2)])
     assert write(mirror) == ["sip:a@h1", "sip:b@h1"]
     tombstone = make_binding_tombstone(phone(b"sip:a@h2", 1), NOW, 8)
-    tombstone.version = record_version_for_time(NOW + 2)
+    tombstone.replication_version = record_version_for_time(NOW + 2)
     commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [tombstone])
     assert write(other) == ["sip:b@h1"]
 
@@ -264,7 +267,7 @@ def test_rows_are_deleted_even_without_removals_table(mirror, editor, lines, mon
     execute(mirror, "DROP TABLE sipherd_removed")
     assert editor.remove_aor(AOR, NOW * 1_000)
     assert write(mirror) == []
-    usable = [mirror.tombstone_table.is_usable]
+    usable = [mirror.tombstone_table.is_table_accessible]
     # the database is not accessed
     mirror.tombstone_table.write(None, [(AOR, stored(mirror.process_context)[0])])
     for seconds in (TOMBSTONE_TABLE_RETRY_S - 5, TOMBSTONE_TABLE_RETRY_S + 5):
@@ -272,7 +275,7 @@ def test_rows_are_deleted_even_without_removals_table(mirror, editor, lines, mon
         with monkeypatch.context() as patched:
             patched.setattr(time, "monotonic", lambda later=later: later)
             assert mirror.tombstone_table.read_new_tombstones() == []
-        usable.append(mirror.tombstone_table.is_usable)
+        usable.append(mirror.tombstone_table.is_table_accessible)
     assert usable == [False, False, True], "the table is created again"
     assert sum("cannot share deleted registrations" in line for line in lines) == 1
     execute(mirror, "DROP TABLE sipherd_removed"), mirror.poll_remote_changes()
@@ -293,7 +296,7 @@ def test_removals_are_recorded_on_retry_after_deadlock(mirror, editor):
 
     event.listen(mirror.database.engine, "before_cursor_execute", lose)
     assert write(mirror) == []
-    assert (len(attempts), mirror.tombstone_table.is_usable) == (2, True)
+    assert (len(attempts), mirror.tombstone_table.is_table_accessible) == (2, True)
 
 
 def test_removal_record_is_kept_for_longest_registration(make_mirror, context):
@@ -352,9 +355,9 @@ def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, context):
 
 def test_bindings_added_and_removed_during_outage_use_no_memory(mirror, editor):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
-    removed = [b"%d" % number for number in range(SURPLUS_QUEUED_KEYS_BEFORE_PRUNING)]
+    removed = [b"%d" % number for number in range(MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE)]
     mirror.queue_changed_keys([AOR, *removed])
-    assert len(mirror.keys_to_write) == SURPLUS_QUEUED_KEYS_BEFORE_PRUNING + 1
+    assert len(mirror.keys_to_write) == MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE + 1
     # rows that have yet to be deleted
     mirror.db_state_by_key[b"x"] = mirror.db_state_by_key[b"y"] = NO_KNOWN_ROWS
     mirror.queue_changed_keys([b"x", b"y", b"another"])
@@ -370,7 +373,7 @@ def test_stripe_or_whole_table_can_be_marked_pending(mirror, monkeypatch):
     assert {*mirror.keys_to_write} == keys
     mirror.flush()
     stripes = {key: table.hash_key(key) & table.lock_stripe_mask for key in keys}
-    mirror.queue_hash_table_section(last := max(stripes.values()))
+    mirror.queue_records_of_lock_stripe(last := max(stripes.values()))
     assert {*mirror.keys_to_write} == {key for key in keys if stripes[key] == last}
 
 
@@ -378,7 +381,11 @@ def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, edit
     """Otherwise a process that reads or writes 100,000 records would be considered hung."""
     mirror, seen = make_mirror(), []
     table, keys = mirror.table, [b"u%d@example.com" % number for number in range(5)]
-    for name in ("RECORDS_PER_TABLE_SCAN_BATCH", "RECORDS_PER_RESCAN_STEP", "ROWS_PER_RESCAN_STEP"):
+    for name in (
+        "RECORDS_PER_TABLE_SCAN_BATCH",
+        "MEMORY_RECORDS_PER_RESCAN_STEP",
+        "ROWS_PER_RESCAN_STEP",
+    ):
         monkeypatch.setattr(f"workers.storage.mirror.{name}", 2)
     monkeypatch.setattr(LocationSqlMirror, "rows_per_page", 2)
     monkeypatch.setattr(
@@ -445,7 +452,7 @@ def test_concurrent_register_and_database_change_are_both_kept(
         table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     elif event_ == "removal received":
         tombstone = make_binding_tombstone(phone(b"sip:a@h"), NOW, 8)
-        tombstone.version = record_version_for_time(NOW + 2)
+        tombstone.replication_version = record_version_for_time(NOW + 2)
         mirror.database.run_in_transaction(
             lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
         )
@@ -494,7 +501,7 @@ def test_unreadable_removals_table_is_logged_once_and_skipped(mirror, make_mirro
         mirror.reconcile_with_database() if is_new else mirror.poll_remote_changes()
     (logged,) = (line for line in lines if "cannot share deleted registrations" in line)
     assert 'reason="no such column: sipherd_removed.id" remedy="sipherd db upgrade"' in logged
-    assert not mirror.tombstone_table.is_usable
+    assert not mirror.tombstone_table.is_table_accessible
 
 
 @pytest.mark.parametrize(("is_local", "written"), [(False, "00:00:07"), (True, "09:00:07")])
@@ -540,7 +547,7 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
     assert is_written_whole(changed_at(7, make_binding_tombstone(phone(b"sip:a@h"), NOW, 7))), (
         "all bindings have been removed"
     )
-    counted = (ids.STORAGE_ROWS_WRITTEN, ids.STORAGE_FAILURES, ids.FULL_COMPARISONS_WITH_DATABASE)
+    counted = (ids.STORAGE_ROWS_WRITTEN, ids.STORAGE_FAILURES, ids.TABLE_COMPARISONS_WITH_DATABASE)
     assert [*map(mirror.counters.get, counted)] == [6 * len(keys), 0, 1]
 
 
@@ -585,7 +592,11 @@ def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
     """Without an index the table is not searched for those rows, because it may be large."""
     if not has_index:
         execute(mirror, "DROP INDEX username_domain_idx")
-    other, key, (tombstone,) = make_mirror(), user + b"@example.com", wildcard_contact_bindings()
+    other, key, (tombstone,) = (
+        make_mirror(),
+        user + b"@example.com",
+        make_list_with_wildcard_binding(),
+    )
     other.reconcile_with_database()
     put(mirror, changed_at(0, phone(b"sip:bob@h")), key=b"bob@example.com")
     commit_bindings(
@@ -642,7 +653,7 @@ def test_opensips_row_is_newer_than_bindings_from_before_start(
     )
     context.tables.process_table.claim_row(0, os.getpid(), "supervisor", NOW - 100)
     (started := make_mirror()).reconcile_with_database()
-    assert sorted(binding.version for binding in stored(context)) == [
+    assert sorted(binding.replication_version for binding in stored(context)) == [
         record_version_for_time(NOW + n) for n in expected
     ]
     assert (mirror.clock.uses_local_time, started.clock.uses_local_time) == (False, True)
@@ -670,7 +681,7 @@ def test_returning_node_recognizes_its_rows_by_id_or_version(
         "workers.storage.mirror.consume_shutdown_marker", lambda *_: record_version_for_time(NOW)
     )
     mirror, binding = make_mirror(), changed_at(-9, phone(b"sip:a@h"))
-    binding.version += 1
+    binding.replication_version += 1
     put(mirror, binding)
     execute(mirror, f"UPDATE location SET {change}")
     mirror.reconcile_with_database()
@@ -686,31 +697,32 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, context)
     assert (len(contacts(mirror)), mirror.counters.get(ids.STORAGE_ROWS_WRITTEN)) == (3, 3 + 1)
     (other := make_mirror()).reconcile_with_database()
     remote, local = changed_at(-2, phone(b"sip:1@h")), changed_at(-1, phone(b"sip:2@h"))
-    remote.origin = 8
+    remote.origin_node = 8
     put(other, first[0], remote, first[2])
     commit_bindings(
         mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [*first[:2], local]
     )
     rescan(mirror)
-    assert [(binding.origin, binding.modified - NOW) for binding in stored(context)] == [
+    assert [(binding.origin_node, binding.modified_at - NOW) for binding in stored(context)] == [
         (7, -9),
         (8, -2),
         (7, -1),
     ]
     assert sum(
-        f"{local.version:x}" in row for row in execute(mirror, "SELECT kv_store FROM location")
+        f"{local.replication_version:x}" in row
+        for row in execute(mirror, "SELECT kv_store FROM location")
     )
 
 
 def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, context, monkeypatch):
-    monkeypatch.setattr(Config, "is_content_replicated", lambda *_: False)
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda *_: False)
     mirror = make_mirror()
     put(mirror, changed_at(80_000, phone(b"sip:a@h")))
     (
         commit_bindings(mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], []),
         mirror.reconcile_with_database(),
     )
-    assert [binding.version for binding in stored(context)] == [
+    assert [binding.replication_version for binding in stored(context)] == [
         record_version_for_time(NOW + 80_000)
     ]
     put(mirror, changed_at(160_000, phone(b"sip:a@h")))
@@ -718,9 +730,9 @@ def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, context, mon
         commit_bindings(mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], []),
         mirror.reconcile_with_database(),
     )
-    assert stored(context)[0].version <= record_version_for_time(int(time.time()) + 86_400), (
-        "at most one day ahead"
-    )
+    assert stored(context)[0].replication_version <= record_version_for_time(
+        int(time.time()) + 86_400
+    ), "at most one day ahead"
 
 
 def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
@@ -750,12 +762,12 @@ def test_default_domain_is_first_listen_address(context):
     context.config = with_setting(
         with_setting(context.config, "node", "domains", ()), "listen", "udp", listeners
     )
-    assert default_domain(context) == b"[::1]"
+    assert default_sip_domain(context) == b"[::1]"
 
 
 def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, context):
     over, table = changed_at(-9, phone(b"sip:over@h")), mirror.table
-    over.expires = NOW - 1
+    over.expires_at = NOW - 1
     (
         put(mirror, over, key=b"bob"),
         commit_bindings(table, b"bob", table.read_with_commit_stamp(b"bob")[1], []),

@@ -17,12 +17,12 @@ import pytest
 from sqlalchemy.engine import make_url
 from sqlalchemy.sql.expression import Executable
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
-from proxy.core.pending import TIMED_OUT, Pending
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
+from proxy.core.pending import TIMED_OUT, PendingResult
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_PENDING
 from proxy.features.auth.user_queries import SubscriberQuery
-from proxy.limits.counters import MESSAGES_LOST_TO_FULL_INBOX
-from proxy.shm.table_ids import LOCATION
+from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
+from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage.queries import (
     FieldValues,
     QueryKind,
@@ -281,7 +281,7 @@ def status_page(states: str, *tables: int, loaded: bool = False) -> bytes:
     [
         (b"", True),
         (status_page("down up"), True),
-        (status_page("up", LOCATION), False),
+        (status_page("up", LOCATION_TABLE_ID), False),
         (status_page("up", loaded=True), False),
         (status_page("down"), False),
     ],
@@ -322,7 +322,7 @@ def test_replacement_worker_does_not_wait_for_storage(context):
 
 def fill(ring):
     for size in (1_000, 1):
-        while ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, bytes(size)):
+        while ring.push(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, bytes(size)):
             pass
 
 
@@ -330,24 +330,24 @@ def fill(ring):
 def world(context: ChildProcessContext, tmp_path: Path) -> Iterator[World]:
     """Yield a worker that can wake the storage process."""
     (tmp_path / "world").mkdir()
-    context.change_reader_eventfds = [os.eventfd(0, os.EFD_NONBLOCK)]
+    context.eventfds_of_change_readers = [os.eventfd(0, os.EFD_NONBLOCK)]
     yield World(tmp_path / "world")
-    os.close(context.change_reader_eventfds[0])
+    os.close(context.eventfds_of_change_readers[0])
 
 
 def test_query_that_never_fits_into_the_queue_is_counted_as_lost(context, world):
-    fill(context.tables.storage_queries)
-    StorageClient(context, world.worker).query(QueryKind.DOMAINS, [], Pending(), 0.5)
+    fill(context.tables.storage_query_inbox)
+    StorageClient(context, world.worker).query(QueryKind.DOMAINS, [], PendingResult(), 0.5)
     world.wait(1)
-    assert context.tables.process_table.counter_total(MESSAGES_LOST_TO_FULL_INBOX) == 1
+    assert context.tables.process_table.counter_total(IPC_MESSAGES_LOST_TO_FULL_INBOX) == 1
 
 
 def test_query_is_retried_when_queue_is_full(context, world):
-    ring = context.tables.storage_queries
+    ring = context.tables.storage_query_inbox
     fill(ring)
     context.index = 3
     client = StorageClient(context, world.worker)
-    first, second = Pending(), Pending()
+    first, second = PendingResult(), PendingResult()
     client.query(QueryKind.DOMAINS, [], first)
     world.wait(0.5)
     assert not first.is_done
@@ -372,8 +372,8 @@ def test_query_is_retried_when_queue_is_full(context, world):
     assert ring.is_empty, "a query that has timed out is not retried"
 
 
-class RecordingPending(Pending):
-    """`Pending` that records every result it is finished with."""
+class RecordingPending(PendingResult):
+    """`PendingResult` that records every result it is finished with."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -397,15 +397,17 @@ def test_late_result_is_delivered_but_query_eventually_discarded(context, world,
     assert late.results == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
     assert list(client.in_flight_queries) == [2]
     world.wait(LATE_QUERY_RESULT_WAIT_S)
-    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], PendingResult())
     world.wait(1.2)
     monkeypatch.setattr(storage_client, "MAX_IN_FLIGHT_QUERIES", 1)
-    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], PendingResult())
     assert list(client.in_flight_queries) == [3, 4], "the next query evicts the oldest"
-    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], PendingResult())
     assert list(client.in_flight_queries) == [4, 5]
-    while world.worker.pending_operations.try_add_with_timeout(Pending(), 60.0, world.worker.now):
-        refused = Pending()
+    while world.worker.pending_policy_operations.try_add_with_timeout(
+        PendingResult(), 60.0, world.worker.now
+    ):
+        refused = PendingResult()
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], refused)
     assert (refused.result, list(client.in_flight_queries)) == (TIMED_OUT, [4, 5])
 
@@ -420,7 +422,7 @@ def test_query_with_longer_timeout_is_answered_later(context, world):
     client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], normal)
     assert list(client.in_flight_queries) == [0xFFFF_FFFF, 0]
     world.wait(LATE_QUERY_RESULT_WAIT_S + 1)
-    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], PendingResult())
     assert (patient.results, normal.results) == ([], [TIMED_OUT])
     client.on_result_part(
         encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
@@ -433,7 +435,7 @@ def test_query_with_longer_timeout_is_answered_later(context, world):
 
 
 def test_no_wait_when_no_database_is_configured(context, world):
-    context.config, pending = Config(), Pending()
+    context.config, pending = Config(), PendingResult()
     context.stop_fd = context.supervisor_liveness_fd = context.wakeup_fd
     wait_for_storage_ready(context, 3_600.0)
     StorageClient(context, world.worker).query(QueryKind.DOMAINS, [], pending)
@@ -442,8 +444,8 @@ def test_no_wait_when_no_database_is_configured(context, world):
 
 def test_result_for_crashed_worker_is_ignored_by_replacement(context, world):
     before = StorageClient(context, world.worker, 4_711 << 16)
-    before.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
-    successor, pending = StorageClient(context, world.worker, 4_712 << 16), Pending()
+    before.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], PendingResult())
+    successor, pending = StorageClient(context, world.worker, 4_712 << 16), PendingResult()
     successor.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], pending)
     for number, row in ((before.last_query_id, b"alice"), (successor.last_query_id, b"bob")):
         successor.on_result_part(
@@ -492,7 +494,7 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     for at in (91.0, 165.0, 167.0):
         groups.count_lookups(1, at), groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
         preloads.append(groups.last_row_id == 0)
-        while groups.tick(now):
+        while groups.preload_next_batch(now):
             pass
     is_read = state == RESULT_FOUND
     assert preloads == [is_read, False, is_read], "no second preload soon after a successful one"
@@ -502,14 +504,14 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         query.cache_key
     )
     record = query.encode_result_rows([[*(value.encode() for value in last), b"", b""]])
-    assert (entry.state, entry.body) == (state, record if is_read else b"")
+    assert (entry.lookup_status, entry.encoded_rows) == (state, record if is_read else b"")
     if is_read:
         cache = build_query_cache(context.config.auth, context.tables.access_control_tables)
         # only entries about to expire are fetched again
         for later, fetched in ((74, now), (75, now + 75)):
             groups.last_row_id = ROWS_PER_PAGE
             assert (
-                groups.tick(now + later),
+                groups.preload_next_batch(now + later),
                 cache.get_result(query.cache_key).result_received_at,
             ) == (
                 False,
@@ -519,10 +521,10 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 500.0)
         assert groups.last_row_id == 7, "a running preload continues"
         databases.run_in_transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
-        assert not groups.tick(now)
+        assert not groups.preload_next_batch(now)
         groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 700.0)
         groups.last_row_id, databases.databases[0].breaker.is_enabled = 0, False
-        assert not groups.tick(now), "the database has become unavailable"
+        assert not groups.preload_next_batch(now), "the database has become unavailable"
         groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 999.0)
         assert groups.last_row_id < 0
     databases.close()

@@ -22,8 +22,8 @@ from proxy.storage.provisioned import SYNC_BUCKET_COUNT, record_bucket_index, re
 from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.storage.row_messages import (
     RowSyncResponse,
-    decode,
-    encode_root_hash_announcement,
+    decode_row_sync_message,
+    encode_all_rows_hash_announcement,
     encode_sync_response,
 )
 from tests.support.storage.sqlite_database import empty_database
@@ -44,7 +44,7 @@ from workers.storage.provisioning import (
     ProvisioningReplicator,
     ProvisioningSyncThread,
 )
-from workers.storage.provisioning_state import _read_database_write_marker
+from workers.storage.provisioning_state import _read_database_change_token
 from workers.storage.row_caches import MAX_CHANGED_USERS_BEFORE_FULL_FLUSH, RowCacheInvalidator
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import add_user
@@ -77,7 +77,7 @@ class Side:
         self.thread = ProvisioningSyncThread(
             context, tables or TABLES, self.inbox, self.sent.append
         )
-        self.thread._sync_state.load_replication_state(wall_ms())
+        self.thread._row_replication_state.load_replication_state(wall_ms())
 
     def step(self, other: Side) -> None:
         """Process one message (or garbage) and deliver the resulting messages to `other`."""
@@ -88,7 +88,7 @@ class Side:
             if isinstance(datagram, dict):
                 self.changes.append(datagram)
             else:
-                is_root = isinstance(decode(datagram[1])[2], int)
+                is_root = isinstance(decode_row_sync_message(datagram[1])[2], int)
                 assert datagram[0] == (BROADCAST_NODE_ID if is_root else other.number)
                 other.inbox.put((self.number, datagram[1]))
         self.sent.clear()
@@ -110,21 +110,21 @@ def test_rows_written_on_one_node_are_reported_on_both(context, tmp_path, lines)
             {"subscriber": [["alice", "example.com"]], "domain": [["a"], ["b"]]}
         ]
     assert (
-        Side(context, tmp_path, 1).thread._sync_state.record_index.root_hash
-        == one.thread._sync_state.record_index.root_hash
+        Side(context, tmp_path, 1).thread._row_replication_state.record_index.root_hash
+        == one.thread._row_replication_state.record_index.root_hash
     )
     assert any("invalid table replication message node=2" in line for line in lines)
     assert (
-        one.thread._sync_state.record_index.root_hash
-        == other.thread._sync_state.record_index.root_hash
+        one.thread._row_replication_state.record_index.root_hash
+        == other.thread._row_replication_state.record_index.root_hash
     )
     for event in ("local row changes detected ", "rows received from node node=1 "):
         (line,) = (line for line in lines if event in line)
         assert {"subscriber=1", "domain=2"} <= {*line.split()}
     fewer = Side(context, tmp_path, 1, "domain")
-    assert [*fewer.thread._sync_state.record_index.tables] == ["domain"], (
-        "the other tables are no longer replicated"
-    )
+    assert [*fewer.thread._row_replication_state.record_index.record_states_by_table] == [
+        "domain"
+    ], "the other tables are no longer replicated"
 
 
 def test_node_announces_checksum_right_after_applying_rows(context, tmp_path, monkeypatch):
@@ -137,8 +137,8 @@ def test_node_announces_checksum_right_after_applying_rows(context, tmp_path, mo
     )
     exchange(one, other)
     assert (
-        encode_root_hash_announcement(
-            one.thread._table_names_hash, one.thread._sync_state.record_index.root_hash
+        encode_all_rows_hash_announcement(
+            one.thread._table_names_hash, one.thread._row_replication_state.record_index.root_hash
         )
         in reported
     )
@@ -155,7 +155,7 @@ def test_removal_reaches_node_that_was_offline_for_weeks(context, tmp_path):
     assert not in_database(other, "SELECT * FROM subscriber")
     results = []
     for days in (0, 80, 100):
-        one.thread._sync_state.load_replication_state(wall_ms() + days * 86_400_000)
+        one.thread._row_replication_state.load_replication_state(wall_ms() + days * 86_400_000)
         with closing(sqlite3.connect(tmp_path / "1.db")) as database:
             removed = "SELECT COUNT(*) FROM sipherd_provisioned WHERE told = 0"
             results += database.execute(removed).fetchone()
@@ -184,8 +184,8 @@ def test_timing_of_checksum_announcements_and_requests(context, tmp_path, monkey
     monkeypatch.setattr(provisioning, "time", clock)
     mark = side.thread._table_names_hash
     same, other, third = (
-        encode_root_hash_announcement(mark, n)
-        for n in (side.thread._sync_state.record_index.root_hash, 5, 6)
+        encode_all_rows_hash_announcement(mark, n)
+        for n in (side.thread._row_replication_state.record_index.root_hash, 5, 6)
     )
     part, last = (
         encode_sync_response(mark, RowSyncResponse({}, [], next_bucket)) for next_bucket in (77, 0)
@@ -207,7 +207,7 @@ def test_timing_of_checksum_announcements_and_requests(context, tmp_path, monkey
     ):
         clock.monotonic = lambda second=second: second
         side.inbox.put((2, received)), side.thread._run_iteration()
-        reported = [(node, decode(message)[2]) for node, message in side.sent]
+        reported = [(node, decode_row_sync_message(message)[2]) for node, message in side.sent]
         assert [content[0] for node, content in reported if node == 2] == requests, second
         assert len(reported) - len(requests) == announces, second
         for message in (other, last, third, last):  # each peer has its own state
@@ -231,7 +231,9 @@ def test_thread_sleeps_until_due_and_longer_after_slow_scan(context, tmp_path, m
         return 2, b"?"
 
     thread._peer_message_queue, durations = SimpleNamespace(get=wait), iter((0.0, 2.0, 0.0))
-    thread._sync_state.scan_for_changes = lambda _: clock.append(clock[-1] + next(durations))
+    thread._row_replication_state.scan_for_changes = lambda _: clock.append(
+        clock[-1] + next(durations)
+    )
     for _ in range(6):
         thread._run_iteration()
     thread._pause(5.0)
@@ -249,7 +251,7 @@ def test_thread_survives_database_errors(context, tmp_path, lines):
         if error := next(errors):
             raise error
 
-    thread._sync_state.load_replication_state, thread._run_iteration = (
+    thread._row_replication_state.load_replication_state, thread._run_iteration = (
         lambda _: step("load"),
         lambda: step("turn"),
     )
@@ -291,7 +293,12 @@ def test_cluster_node_starts_row_replication_thread(context, monkeypatch):
     seen: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
     def work(self):
-        seen.put(([*self._sync_state.record_index.tables], threading.current_thread().daemon))
+        seen.put(
+            (
+                [*self._row_replication_state.record_index.record_states_by_table],
+                threading.current_thread().daemon,
+            )
+        )
 
     monkeypatch.setattr(ProvisioningSyncThread, "run", work)
     changed = {"provisioned": TABLES, "bind": Endpoint("127.0.0.1", 5555)}
@@ -315,7 +322,9 @@ def test_changed_row_is_updated_in_place_on_peer(context, tmp_path):
     exchange(one, other)
     for side, attrs, now in ((one, "x=1", 9), (other, "x=2", 1)):
         in_database(side, f"UPDATE domain SET attrs = '{attrs}'")
-        side.thread._sync_state.scan_for_changes(now)  # the later change wins despite a slow clock
+        side.thread._row_replication_state.scan_for_changes(
+            now
+        )  # the later change wins despite a slow clock
         side.thread._next_data_hash_broadcast_at = 0.0
         exchange(one, other)
         for each, number in ((one, 1), (other, 7)):
@@ -350,7 +359,10 @@ def test_unshareable_rows_do_not_block_others(context, tmp_path, lines):
         "only one of the two deletions is replicated"
     )
     in_database(one, "DROP TABLE domain"), scan(one)
-    assert one.thread._sync_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT).records == []
+    assert (
+        one.thread._row_replication_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT).records
+        == []
+    )
 
 
 def test_a_table_of_several_pages_is_read_to_its_end(context, tmp_path, monkeypatch):
@@ -372,8 +384,8 @@ def test_a_table_of_several_pages_is_read_to_its_end(context, tmp_path, monkeypa
         assert sum(len(change["domain"]) for change in side.changes) == 81
         started = Side(context, tmp_path, side.number, "domain")
         assert (
-            started.thread._sync_state.record_index.tables
-            == side.thread._sync_state.record_index.tables
+            started.thread._row_replication_state.record_index.record_states_by_table
+            == side.thread._row_replication_state.record_index.record_states_by_table
         )
     in_database(one, "DELETE FROM domain WHERE id IN (9, 80)")
     assert scan(one) == {"domain": [["80.example"], ["9.example"]]}
@@ -395,7 +407,7 @@ def config(config: Config) -> Config:
 def test_changed_rows_trigger_reload_in_their_readers(context):
     reloads: list[Any] = []
     readers = RowCacheInvalidator(context, SimpleNamespace(request_load=reloads.append))  # type: ignore[arg-type]
-    context.tables.call_id_shards.distribute_shards([1])
+    context.tables.worker_by_call_id_shard.distribute_shards([1])
     readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
     readers.on_rows_changed({"dialplan": [["1"]]})
     messages = [data for *_, data in context.tables.inbox(1).pop_batch(9)]
@@ -480,7 +492,11 @@ def test_mass_deletion_is_replicated_only_after_a_delay(context, tmp_path, lines
                 in_database(side, f"INSERT INTO domain (id, domain, attrs) VALUES {rows}")
         before = count, content
         assert (
-            len(side.thread._sync_state.scan_for_changes(now + second * 1_000).get("domain", ()))
+            len(
+                side.thread._row_replication_state.scan_for_changes(now + second * 1_000).get(
+                    "domain", ()
+                )
+            )
             == reported
         ), second
     assert sum("many rows are gone table=domain rows=" in line for line in lines) == waits
@@ -492,10 +508,10 @@ def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
     """MariaDB reports a table's update time in whole seconds."""
     rows = [SimpleNamespace(table_name="domain", update_time="09:00:07", is_new=is_new)]
     rows.append(SimpleNamespace(table_name="uri", update_time=None, is_new=None))
-    results = SimpleNamespace(all=lambda: rows)
+    results = SimpleNamespace(header_values=lambda: rows)
     dialect = SimpleNamespace(name="mysql", is_mariadb=True)
     connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: results)
-    assert (_read_database_write_marker(connection, ["domain"]) == rows) is not is_new
+    assert (_read_database_change_token(connection, ["domain"]) == rows) is not is_new
 
 
 def raise_unavailable(*_: object) -> None:
@@ -504,15 +520,15 @@ def raise_unavailable(*_: object) -> None:
 
 def pull(one: Side, other: Side) -> dict[str, Any]:
     """Pull once from `one` into `other` without scanning; return the keys changed on `other`."""
-    rows = other.thread._sync_state
+    rows = other.thread._row_replication_state
     changes = rows.apply_sync_response(
-        one.thread._sync_state.build_sync_response(0, rows.record_index.bucket_checksums)
+        one.thread._row_replication_state.build_sync_response(0, rows.record_index.bucket_checksums)
     )
     return {table: sorted(keys) for table, keys in changes.items()}
 
 
 def scan(side: Side, now_ms: int = 0) -> dict[str, Any]:
-    changes = side.thread._sync_state.scan_for_changes(now_ms or wall_ms())
+    changes = side.thread._row_replication_state.scan_for_changes(now_ms or wall_ms())
     return {table: sorted(keys) for table, keys in changes.items()}
 
 
@@ -523,7 +539,7 @@ def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
     def traces(connection: Any, tables: list[str]) -> Any:
         return [connection.exec_driver_sql(f"SELECT * FROM {name}").all() for name in tables]
 
-    monkeypatch.setattr(provisioning_state, "_read_database_write_marker", traces)
+    monkeypatch.setattr(provisioning_state, "_read_database_change_token", traces)
 
 
 @pytest.mark.usefixtures("by_checksums")
@@ -550,16 +566,16 @@ def test_immediate_undo_of_replicated_change_is_replicated_back(context, tmp_pat
 def test_write_during_scan_and_later_undo_are_both_detected(context, tmp_path, monkeypatch):
     side, traces = (
         Side(context, tmp_path, 1, "domain"),
-        provisioning_state._read_database_write_marker,
+        provisioning_state._read_database_change_token,
     )
 
     def come_between(*arguments: Any) -> Any:
-        monkeypatch.setattr(provisioning_state, "_read_database_write_marker", traces)
+        monkeypatch.setattr(provisioning_state, "_read_database_change_token", traces)
         results = traces(*arguments)
         in_database(side, "INSERT INTO domain (domain) VALUES ('a')")
         return results
 
-    monkeypatch.setattr(provisioning_state, "_read_database_write_marker", come_between)
+    monkeypatch.setattr(provisioning_state, "_read_database_change_token", come_between)
     assert scan(side) == {"domain": [["a"]]}
     in_database(side, "DELETE FROM domain")
     assert scan(side) == {"domain": [["a"]]}
@@ -570,7 +586,7 @@ def test_each_response_fits_message_size_limit(context, tmp_path, monkeypatch, r
     """The cases are many removals, which have no rows, and a few long rows."""
     monkeypatch.setattr(provisioning_state, "SYNC_RESPONSE_TARGET_BYTES", 2_000)
     side, keys = Side(context, tmp_path, 1, "domain"), [[f"{n}.example"] for n in range(records)]
-    rows = side.thread._sync_state
+    rows = side.thread._row_replication_state
     if letters:
         values = ", ".join(f"('{name}', '{'ü' * letters}')" for (name,) in keys)
         in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {values}")
@@ -579,7 +595,9 @@ def test_each_response_fits_message_size_limit(context, tmp_path, monkeypatch, r
         rows._record_local_changes(
             "domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms()
         )
-    full = {record_bucket_index(number) for number in rows.record_index.tables["domain"]}
+    full = {
+        record_bucket_index(number) for number in rows.record_index.record_states_by_table["domain"]
+    }
     peer_checksums = [int(bucket in full) for bucket in range(SYNC_BUCKET_COUNT)]
     responses = [rows.build_sync_response(0, peer_checksums)]
     while responses[-1].next_bucket_index:
@@ -604,10 +622,10 @@ def test_responses_cover_all_tables_bucket_by_bucket(context, tmp_path, monkeypa
     rows += f", ('{names[0]}', ''), ('{names[-1]}', '')"
     in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     add_user(side.url, "alice", "example.com", "example.com", "secret"), scan(side)
-    responses = [side.thread._sync_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT)]
+    responses = [side.thread._row_replication_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT)]
     while responses[-1].next_bucket_index:
         responses.append(
-            side.thread._sync_state.build_sync_response(
+            side.thread._row_replication_state.build_sync_response(
                 responses[-1].next_bucket_index, [0] * SYNC_BUCKET_COUNT
             )
         )
@@ -681,7 +699,7 @@ def test_delete_update_and_insert_apply_together_without_version_table(context, 
     one, other = (Side(context, tmp_path, number, "domain") for number in (1, 2))
     (
         in_database(other, "DROP TABLE sipherd_provisioned"),
-        other.thread._sync_state.load_replication_state(0),
+        other.thread._row_replication_state.load_replication_state(0),
         scan(other),
     )
     for rows in ("('a', 1), ('b', 1)", "('b', 2), ('c', 2)"):
@@ -704,7 +722,9 @@ def test_conflicting_rows_converge_on_one_winner(context, tmp_path):
             scan(side, now_ms)
         pull(*sides), pull(*sides[::-1])
         assert [scan(side) for side in sides] == [{}, {}]
-        assert len({side.thread._sync_state.record_index.root_hash for side in sides}) == 1
+        assert (
+            len({side.thread._row_replication_state.record_index.root_hash for side in sides}) == 1
+        )
         one, other = (in_database(side, "SELECT attrs FROM domain") for side in sides)
         assert one == other
         return one[0][0] if one else ""
@@ -714,8 +734,8 @@ def test_conflicting_rows_converge_on_one_winner(context, tmp_path):
     third = Side(context, tmp_path, 3, "domain")
     assert (scan(third), pull(sides[1], third)) == ({}, {"domain": [["a"]]})
     assert (
-        third.thread._sync_state.record_index.root_hash
-        == sides[0].thread._sync_state.record_index.root_hash
+        third.thread._row_replication_state.record_index.root_hash
+        == sides[0].thread._row_replication_state.record_index.root_hash
     )
     write(sides[1], "while it was stopped")
     sides[1] = Side(context, tmp_path, 2, "domain")
@@ -742,7 +762,7 @@ def test_unscanned_local_change_is_neither_sent_nor_overwritten(context, tmp_pat
 
 def test_tables_are_scanned_only_when_they_may_have_changed(context, tmp_path, monkeypatch):
     side = Side(context, tmp_path, 1, "domain")
-    rows = side.thread._sync_state
+    rows = side.thread._row_replication_state
     for name in "ab":  # a new connection restarts the change counter
         (
             rows.read_only_database.drop_connection(),
@@ -765,7 +785,7 @@ def test_tables_are_scanned_only_when_they_may_have_changed(context, tmp_path, m
 
 def test_undo_after_half_finished_scan_is_detected(context, tmp_path, monkeypatch):
     side = Side(context, tmp_path, 1, "domain")
-    rows = side.thread._sync_state
+    rows = side.thread._row_replication_state
     in_database(side, "INSERT INTO domain (domain, attrs) VALUES ('a', 'old')"), scan(side)
     root = rows.record_index.root_hash
     in_database(side, "UPDATE domain SET attrs = 'new'")
@@ -801,7 +821,7 @@ def test_changes_are_reported_despite_outage_halfway(context, tmp_path, monkeypa
     add_user(one.url, "alice", "example.com", "example.com", "secret"), scan(other)
     in_database(one, "INSERT INTO domain (domain) VALUES ('a')")
     for side, step in ((one, lambda: scan(one)), (other, lambda: pull(one, other))):
-        writing = side.thread._sync_state.writable_database
+        writing = side.thread._row_replication_state.writable_database
 
         def once(work: Any, writing: Any = writing) -> Any:
             writing.run_in_transaction = raise_unavailable

@@ -21,7 +21,7 @@ from sqlalchemy.exc import DBAPIError
 
 from loadtests.phones.wire import build_register
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.decoded import decode as decode_call
+from proxy.dialog.decoded import decode_dialog_record as decode_call
 from proxy.dialog.layout import FLAG_OPTIONS_PING_CALLER
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rows import dialog_row
@@ -39,7 +39,11 @@ from proxy.registrar.rows import LocationRow
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.continuity import last_shutdown_token_and_time
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.table_ids import DIALOGS, LOCATION, STORAGE_CHANGE_READER_ID
+from proxy.shm.table_ids import (
+    CHANGE_LOG_READER_ID_FOR_STORAGE,
+    DIALOGS_TABLE_ID,
+    LOCATION_TABLE_ID,
+)
 from proxy.sip.address import Address
 from proxy.storage import schema
 from proxy.storage.queries import (
@@ -80,7 +84,7 @@ from workers.storage import (
 from workers.storage.cdr_tables import CdrTableWriter
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database
-from workers.storage.database_set import UNCOMMITTED_CHANGE_MARGIN_S
+from workers.storage.database_set import MAX_CHANGE_QUEUEING_DELAY_S
 from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import record_version_for_time
 from workers.storage.policy_sql import PolicySqlSession
@@ -103,7 +107,7 @@ class Storage:
 
     def __init__(self, context: ChildProcessContext) -> None:
         self.context, self.now = context, 100.0
-        context.change_reader_eventfds = [-1] * 8
+        context.eventfds_of_change_readers = [-1] * 8
         self.begin()
         self.editor = LocationEditor(
             context.tables.location, build_registrar_rules(context), HybridClock()
@@ -190,7 +194,7 @@ class Storage:
         """Send a query to the storage process and return the result parts with their status."""
         encoded = [field if isinstance(field, bytes) else b"%d" % field for field in fields]
         query = encode_storage_query(StorageQuery(kind, 0, 0, [*encoded]))
-        assert self.context.tables.storage_queries.push(0, b"", 0, query)
+        assert self.context.tables.storage_query_inbox.push(0, b"", 0, query)
         self.advance()
         messages = [data for *_, data in self.context.tables.inbox(0).pop_batch(9)]
         return [
@@ -248,11 +252,11 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     """The confirmation does not wait for dialogs that are written as well."""
     storage.play()
     storage.register("alice")
-    ring, stores, seen = storage.context.tables.changes, storage.process.database_set, []
+    ring, stores, seen = storage.context.tables.change_ring, storage.process.database_set, []
 
     def record(event: object) -> None:
         seen.append(
-            (event, ring.processed_position(STORAGE_CHANGE_READER_ID) == ring.head_position)
+            (event, ring.processed_position(CHANGE_LOG_READER_ID_FOR_STORAGE) == ring.head_position)
         )
 
     def flush(table_id: int) -> bool:
@@ -261,10 +265,14 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
 
     monkeypatch.setattr(stores, "flush", flush)
     monkeypatch.setattr(
-        storage.process.rejected_write_log, "add", lambda _, at: record(("refused", at))
+        storage.process.log_of_writes_rejected_by_db, "add", lambda _, at: record(("refused", at))
     )
     assert storage.play() == [{"alice"}, set()]
-    assert seen == [(LOCATION, False), (("refused", ring.head_position), False), (DIALOGS, True)]
+    assert seen == [
+        (LOCATION_TABLE_ID, False),
+        (("refused", ring.head_position), False),
+        (DIALOGS_TABLE_ID, True),
+    ]
     messages = storage.context.tables.inbox(0).pop_batch(9)
     assert messages[-1][-1][0] == InternalMessage.DATABASE_WRITES_COMMITTED
 
@@ -288,7 +296,10 @@ def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage
     storage.call(2), storage.advance(1)
     assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
     stores.mirrored_tables[1].database_rescan_iterator = iter([True])
-    assert [stores.continue_rescan(), stores.continue_rescan()] == [True, False]
+    assert [stores.rescan_recovered_databases_step(), stores.rescan_recovered_databases_step()] == [
+        True,
+        False,
+    ]
     tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()
     assert [
@@ -309,8 +320,8 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     storage.register("a"), storage.call(1)
     storage.advance(1)
     assert (
-        context.tables.changes.processed_position(STORAGE_CHANGE_READER_ID)
-        == context.tables.changes.head_position
+        context.tables.change_ring.processed_position(CHANGE_LOG_READER_ID_FOR_STORAGE)
+        == context.tables.change_ring.head_position
     ) == has_phones
     assert [*store.server.primary.documents] == [b"a@example.com"] * has_phones
     assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
@@ -375,9 +386,9 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     assert storage.play(1) == [{"a"}, second]
     assert in_use() == [True, bool(second)]
     forgotten_before = deletions_written_up_to_version(
-        storage.context.tables.storage_status.read(), LOCATION
+        storage.context.tables.storage_status.read(), LOCATION_TABLE_ID
     )
-    has_all = forgotten_before >= record_version_for_time(started_at - UNCOMMITTED_CHANGE_MARGIN_S)
+    has_all = forgotten_before >= record_version_for_time(started_at - MAX_CHANGE_QUEUEING_DELAY_S)
     assert has_all == bool(second), "an inactive database may still have the removed rows"
     storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0)
     storage.play(1)
@@ -512,7 +523,7 @@ def test_databases_lost_while_idle_are_shown_as_down(storage, records):
         event.listen(database.engine, "commit", lose_connection)
     for table in storage.process.database_set.mirrored_tables:
         table.start_rescan()
-    storage.process.database_set.continue_rescan()
+    storage.process.database_set.rescan_recovered_databases_step()
     end_call(records, 1), storage.advance(11), storage.advance(1)
     assert [each["state"] for each in storage.status["databases"]] == ["down", "down"]
 
@@ -531,7 +542,7 @@ def test_change_ring_overrun_triggers_full_comparison(storage, lines):
     storage.register("b"), storage.play()
     storage.register("a"), storage.call()
     storage.editor.remove_aor(b"b@example.com", int(time.time()) * 1_000)
-    ring = storage.context.tables.changes
+    ring = storage.context.tables.change_ring
     for _ in range(70_000):  # more than the ring holds
         ring.append_change(99, b"x")
     assert (storage.play()[0], storage.users("dialog", "callid")) == ({"a"}, {"call-1"})
@@ -553,9 +564,9 @@ ROWS = (
     ("limit", "size", "seconds", "status"),
     [
         (MAX_SQL_ROWS, 9, 60.0, QueryStatus.ANSWERED),
-        (MAX_SQL_ROWS + 1, 9, 60.0, QueryStatus.TOO_LARGE),
+        (MAX_SQL_ROWS + 1, 9, 60.0, QueryStatus.RESULT_TOO_LARGE),
         # each value has a length prefix
-        (4, MAX_SQL_RESULT_BYTES // 4 - 6, 60.0, QueryStatus.TOO_LARGE),
+        (4, MAX_SQL_RESULT_BYTES // 4 - 6, 60.0, QueryStatus.RESULT_TOO_LARGE),
         (1, MAX_SQL_RESULT_BYTES - len("zeroblob(?)") - 2 * 4, 60.0, QueryStatus.ANSWERED),
         (1 << 40, 0, 0.05, QueryStatus.TIMED_OUT),
     ],
@@ -601,7 +612,7 @@ def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
     storage.query(QueryKind.POLICY_SQL_QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
     assert (
         started_at + 3
-        <= storage.process.policy_sql_pool.batch_queue.get()[0].deadline
+        <= storage.process.policy_sql_pool.batch_queue.get()[0].monotonic_deadline_s
         <= time.monotonic() + 3
     )
 
@@ -672,14 +683,14 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     storage.execute("DELETE FROM location WHERE username = 'e'")
     phones = storage.process.database_set.mirrored_tables[0]
     phones.start_rescan(), storage.advance()
-    assert not phones.continue_rescan()
+    assert not phones.rescan_recovered_databases_step()
     assert storage.play()[0] == {*names}
     user_cache, keys = get_subscriber_cache(context, context.tables.access_control_tables), []
-    context.tables.storage_queries.push(0, b"", 0, b"no query")
+    context.tables.storage_query_inbox.push(0, b"", 0, b"no query")
     for number, name in enumerate(user.encode() for user in names):
         keys.append(subscriber_cache_key(name, b"example.com", b"", b""))
         query = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
-        context.tables.storage_queries.push(0, b"", 0, encode_storage_query(query))
+        context.tables.storage_query_inbox.push(0, b"", 0, encode_storage_query(query))
     storage.advance()
     messages = [
         data
@@ -692,7 +703,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         user_cache.table.count,
     ) == (6, 0)
     storage.query(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
-    assert {user_cache.get_result(key).state for key in keys} == {RESULT_FOUND}
+    assert {user_cache.get_result(key).lookup_status for key in keys} == {RESULT_FOUND}
 
 
 def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
@@ -704,7 +715,9 @@ def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
 
 
 def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(storage):
-    storage.context.change_reader_eventfds[STORAGE_CHANGE_READER_ID] = eventfd = os.eventfd(0)
+    storage.context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE] = eventfd = (
+        os.eventfd(0)
+    )
     storage.end(), storage.begin()
     assert storage.process.provisioning_replicator._wake_fd == eventfd
     inbox = storage.context.tables.inbox(0)
@@ -733,7 +746,7 @@ def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monke
         QueryKind.POLICY_SQL_QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 3.0)
     )
     for share in (0, 0.5, 1.6):
-        storage.context.tables.storage_queries.push(0, b"", 0, encode_storage_query(select_one))
+        storage.context.tables.storage_query_inbox.push(0, b"", 0, encode_storage_query(select_one))
         storage.process.tick(storage.now + 1 + share * process.MIN_BACKGROUND_TASK_INTERVAL_S)
     assert len(times) == runs
     storage.process.tick(times[-1])  # woken for another reason
@@ -762,7 +775,7 @@ def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
         for name in names:
             storage.register(name)
         assert storage.play()[0] == names
-    assert storage.process.database_set.mirrored_tables[0].write_full_rows_until == 0, (
+    assert storage.process.database_set.mirrored_tables[0].full_row_writes_end_at == 0, (
         "no other writer was detected"
     )
 
@@ -824,7 +837,7 @@ def test_rows_omit_new_default_domain_after_reload(storage):
         storage.editor.add_binding(aor, phone(b"sip:a@h"), now, now * 1_000)
     for domains in (("example.com", "b.example"), ("b.example", "example.com")):
         context.config = with_setting(context.config, "node", "domains", domains)
-        context.prepare_reload(context)()
+        context.reload_prepare_callback(context)()
         storage.play(1)
         names = "username || '@' || ifnull(domain, '')"
         results.append(storage.users(column=names))
@@ -950,7 +963,7 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
     storage.execute(f"UPDATE location SET {by_opensips}")
     ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, b"alice@example.com")
     (remote,) = decode(record)
-    assert remote.version == record_version_for_time(remote.modified) > 0, (
+    assert remote.replication_version == record_version_for_time(remote.modified_at) > 0, (
         "the version follows last_modified, so that the newer contact is called"
     )
     again = build_register("alice", 5071, 2, domain="example.com")
@@ -961,7 +974,7 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
             QueryResultPart(0, QueryStatus.ANSWERED, False, [])
         ]
     assert storage.users(column="socket") == {"udp:127.0.0.1:5060"}
-    assert storage.process.sql_only_registrar.scratch_location_table.count == 0, (
+    assert storage.process.sql_only_registrar.location_table_for_current_aor.count == 0, (
         "otherwise the private table would fill up"
     )
     stale = build_register("alice", 5071, 1, domain="example.com")
@@ -989,7 +1002,7 @@ def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
                 storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")[0][0]
                 == b"200"
             )
-            context.prepare_reload(context)()
+            context.reload_prepare_callback(context)()
         assert storage.query(QueryKind.LOOK_UP_BINDINGS, f"{user}@{domain}".encode())
     assert storage.users(column="domain") == {None, "new.example", "next.example"}
     assert min(storage.users(column="last_modified")) >= started_at, "in the database's time zone"
@@ -1047,13 +1060,13 @@ def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
     context, reloaded = storage.context, copy(storage.context)
     added = {"routes": GatewaySetSettings(table="dispatcher")}
     reloaded.config = context.config.model_copy(update={"gateways": added})
-    assert context.prepare_reload(reloaded) is None
+    assert context.reload_prepare_callback(reloaded) is None
     storage.advance(), storage.process.gateway_loader._thread.join()
-    commit, context.config = context.prepare_reload(reloaded), reloaded.config
+    commit, context.config = context.reload_prepare_callback(reloaded), reloaded.config
     commit(), storage.advance(), storage.process.gateway_loader._thread.join()
-    assert context.tables.gateways.gateway_file_version == 1, "loaded only once"
+    assert context.tables.gateways.db_gateway_list_version == 1, "loaded only once"
     storage.query(QueryKind.RELOAD_GATEWAYS), storage.process.gateway_loader._thread.join()
-    assert context.tables.gateways.gateway_file_version == 2
+    assert context.tables.gateways.db_gateway_list_version == 2
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
@@ -1063,7 +1076,7 @@ def test_reload_applies_to_registrar_in_sql_only_mode(storage):
         settings = {"min_expires": 60, "default_expires": 90, "max_expires": longest}
         registrar = RegistrarSettings.model_validate(settings)
         context.config = context.config.model_copy(update={"registrar": registrar})
-        context.prepare_reload(context)()
+        context.reload_prepare_callback(context)()
         request = build_register(user, 5071, domain="example.com")
         ((_, _, headers),) = storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
         granted.append(int(headers.partition(b"expires=")[2].split()[0]))
@@ -1129,7 +1142,7 @@ def test_dialog_created_by_opensips_is_adopted(storage):
         < call.version
         <= record_version_for_time(int(time.time()) + 1)
     )
-    assert context.tables.profiles.counts_by_prefix(b"", now) == [(b"caller\0alice", 1, 0)]
+    assert context.tables.dialog_profiles.counts_by_prefix(b"", now) == [(b"caller\0alice", 1, 0)]
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -1146,8 +1159,8 @@ def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
     storage.end(), storage.begin(), storage.play(1)
     (after,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     assert (after.timeout_at - 7, after.created_ms) == (before.timeout_at, before.created_ms)
-    assert (after.dialog_id_number, after.version > before.version) == (
-        before.dialog_id_number,
+    assert (after.dialog_id_serial_number, after.version > before.version) == (
+        before.dialog_id_serial_number,
         True,
     )
     assert sum("row not loaded table=dialog key=theirs-2" in line for line in lines) == 1
@@ -1155,21 +1168,28 @@ def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_dialog_that_ends_while_row_is_loaded_stays_ended(storage, monkeypatch):
-    tracker, table, encode = storage.call(), storage.context.tables.dialogs, dialog_mirror.encode
+    tracker, table, encode = (
+        storage.call(),
+        storage.context.tables.dialogs,
+        dialog_mirror.encode_dialog_record,
+    )
     storage.play(1)
     (call,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     call.version += 1  # by another node
     storage.execute("DELETE FROM dialog"), storage.put(dialog_row(call))
 
     def come_between(record: DialogRecord) -> bytes:
-        monkeypatch.setattr(dialog_mirror, "encode", encode)
+        monkeypatch.setattr(dialog_mirror, "encode_dialog_record", encode)
         tracker.store.set_time(time.time_ns() // 1_000_000 + 1_000)
         assert tracker.match_dialog(in_dialog_request(b"BYE", 2)).on_bye_response(2, 200)
         return encode(record)
 
-    monkeypatch.setattr(dialog_mirror, "encode", come_between)
+    monkeypatch.setattr(dialog_mirror, "encode_dialog_record", come_between)
     storage.query(QueryKind.SYNC_DIALOGS)
-    assert (dialog_mirror.encode, storage.users("dialog", "callid")) == (encode, set())
+    assert (dialog_mirror.encode_dialog_record, storage.users("dialog", "callid")) == (
+        encode,
+        set(),
+    )
 
 
 CALLS = [  # name, owning node, start time, time at which the row was written
@@ -1184,7 +1204,7 @@ CALLS = [  # name, owning node, start time, time at which the row was written
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
     """Only dialogs that the local table cannot know to have ended are restored."""
-    monkeypatch.setattr(Config, "is_content_replicated", lambda *_: is_shared)
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda *_: is_shared)
     storage.end(), storage.begin()
     context, now, up = storage.context, int(time.time()), DialogState.CONFIRMED_NA
     for number, (name, node, started_at, written) in enumerate(CALLS):
@@ -1207,7 +1227,7 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
     assert call.state == call.callees[0].state == DialogState.CONFIRMED, (
         "restored as confirmed, because the row may predate the ACK"
     )
-    assert context.tables.profiles.counts_by_prefix(b"", now) == [
+    assert context.tables.dialog_profiles.counts_by_prefix(b"", now) == [
         (b"caller\0alice", 1 + is_shared, 0)
     ]
     assert storage.users("dialog", "callid") == {"ours", "theirs", "by a wrong clock"}
@@ -1221,7 +1241,7 @@ def test_each_node_writes_its_cdrs_to_database_once(context, log, lines, tmp_pat
     create_tables(url)
     database = Database(url, log)
     # as if another version had run `sipherd db create`
-    database.run_in_transaction(schema.cdr_export_progress.drop)
+    database.run_in_transaction(schema.cdr_export_progress_table.drop)
     detail = {"start": 99.9, "answer": 100.6, "end": 160.601, "code": 200, "phrase": "Done"}
     detail |= {
         "phrase": "Done",
@@ -1413,8 +1433,8 @@ def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     storage.reject_rows("alice"), storage.reject_rows("bob", database=1)
     storage.register("alice"), storage.register("bob")
     stores = storage.process.database_set
-    storage.process.read_change_ring(storage.now)
-    assert stores.flush(LOCATION)
+    storage.process.queue_table_changes_for_db(storage.now)
+    assert stores.flush(LOCATION_TABLE_ID)
     assert [len(stores.pop_rejected_writes()) for _ in range(2)] == refused
     assert storage.users() == {"bob"}
     assert not any(
@@ -1599,7 +1619,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
 def test_stripe_notification_covers_current_and_deleted_records(storage):
     storage.play()
     storage.register("a"), storage.play(1)
-    table, ring = storage.context.tables.location, storage.context.tables.changes
+    table, ring = storage.context.tables.location, storage.context.tables.change_ring
     names = (f"b{number}" for number in range(10_000))
     first = next(
         n for n in names if not table.hash_key(f"{n}@example.com".encode()) & table.lock_stripe_mask
@@ -1608,7 +1628,7 @@ def test_stripe_notification_covers_current_and_deleted_records(storage):
     table.commit(b"a@example.com", table.read_with_commit_stamp(b"a@example.com")[1], None, 0, 0)
     storage.process.table_change_reader.skip_to_ring_head()  # the per-key notifications are lost
     for stripe in range(table.lock_stripe_mask + 1):
-        ring.append_stripe_change(LOCATION, stripe)
+        ring.append_change_of_lock_stripe(LOCATION_TABLE_ID, stripe)
     assert storage.play(1)[0] == {first}
 
 
@@ -1621,8 +1641,8 @@ def test_write_to_one_database_does_not_wait_for_failed_one(storage, has_all):
     storage.execute("ALTER TABLE location RENAME TO gone", database=has_all)
     storage.register("a")
     stores = storage.process.database_set
-    storage.process.read_change_ring(storage.now)
-    assert stores.flush(LOCATION) == has_all
+    storage.process.queue_table_changes_for_db(storage.now)
+    assert stores.flush(LOCATION_TABLE_ID) == has_all
     assert storage.users() == ({"a"} if has_all else set())
     assert [
         stores.mirrored_databases.index(active_database)
@@ -1631,13 +1651,13 @@ def test_write_to_one_database_does_not_wait_for_failed_one(storage, has_all):
 
 
 @pytest.mark.parametrize("settings", [{"policy": "parallel", "calls": "realtime"}])
-@pytest.mark.parametrize("table", [LOCATION, DIALOGS])
+@pytest.mark.parametrize("table", [LOCATION_TABLE_ID, DIALOGS_TABLE_ID])
 def test_flush_fails_when_all_databases_fail(storage, table):
     storage.play()
     stores = storage.process.database_set
     for database in stores.databases:
         event.listen(database.engine, "commit", lose_connection)
-    storage.register("a"), storage.call(), storage.process.read_change_ring(storage.now)
+    storage.register("a"), storage.call(), storage.process.queue_table_changes_for_db(storage.now)
     assert not stores.flush(table)
 
 
@@ -1652,25 +1672,28 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
             mirror.last_fully_written_at = now - 500 * number
     for later in (0, longest):
         settled_at = stores.tombstone_purge_cutoff_by_table(now + later)
-        results.append([settled_at[str(table)] for table in (LOCATION, DIALOGS)])
-    cutoff = record_version_for_time(now - UNCOMMITTED_CHANGE_MARGIN_S)
+        results.append([settled_at[str(table)] for table in (LOCATION_TABLE_ID, DIALOGS_TABLE_ID)])
+    cutoff = record_version_for_time(now - MAX_CHANGE_QUEUEING_DELAY_S)
     monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     storage.register("a"), storage.register("b")
-    stores.all_changes_queued_as_of = 0
+    stores.changes_queued_until_unix_time = 0
     read = [
-        (storage.process.read_change_ring(storage.now), stores.all_changes_queued_as_of > 0)
+        (
+            storage.process.queue_table_changes_for_db(storage.now),
+            stores.changes_queued_until_unix_time > 0,
+        )
         for _ in range(3)
     ]
     assert read == [(1, False), (1, False), (0, True)], (
         "not reported as complete while changes remain"
     )
     assert results == [
-        [record_version_for_time(now - 500 - UNCOMMITTED_CHANGE_MARGIN_S), cutoff],
+        [record_version_for_time(now - 500 - MAX_CHANGE_QUEUEING_DELAY_S), cutoff],
         [record_version_for_time(now), cutoff],
     ]
     longest = storage.context.config.dialog.default_timeout
     assert stores.tombstone_purge_cutoff_by_table(now + longest)[
-        str(DIALOGS)
+        str(DIALOGS_TABLE_ID)
     ] == record_version_for_time(now)
 
 
@@ -1688,7 +1711,7 @@ def test_status_shows_state_of_each_database(storage):
     ]
     field_names = ("mode", "policy", "loaded", "away", "tables", "pending", "written", "lists")
     listed = [storage.status[name] for name in field_names]
-    assert listed == [WRITE_THROUGH, "failover", True, False, [LOCATION], 0, True, True]
+    assert listed == [WRITE_THROUGH, "failover", True, False, [LOCATION_TABLE_ID], 0, True, True]
     breaker, results = storage.process.database_set.mirrored_databases[0].database.breaker, []
     breaker.retry_at = inf
     for again in (b"0", b"1"):
@@ -1706,7 +1729,7 @@ def test_removal_by_another_node_is_applied_within_a_second(storage, delay):
     storage.register("a"), storage.play(1)
     mirror, now = storage.process.database_set.mirrored_tables[delay], int(time.time())
     tombstone = make_binding_tombstone(phone(b"sip:a@h"), now, 8)
-    tombstone.version = record_version_for_time(now + 2)
+    tombstone.replication_version = record_version_for_time(now + 2)
     removals = [(b"a@example.com", tombstone)]
     mirror.database.run_in_transaction(
         lambda connection: mirror.tombstone_table.write(connection, removals)
@@ -1733,7 +1756,10 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
 
     def sleep(milliseconds: float) -> list[tuple[int, int]]:
         slept.append(
-            (milliseconds, context.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER_ID))
+            (
+                milliseconds,
+                context.tables.change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_STORAGE),
+            )
         )
         assert {context.stop_fd, context.supervisor_liveness_fd, storage.process.wake_fd} == {
             *watched
@@ -1780,11 +1806,11 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
     monkeypatch.setattr(
         select, "poll", lambda: SimpleNamespace(register=lambda *_: None, poll=sleep)
     )
-    context.change_ring_reader_waker = SimpleNamespace(wake=lambda: done.append("wake"))
+    context.waker_for_table_change_readers = SimpleNamespace(wake=lambda: done.append("wake"))
     tables.process_table.release_row(3)  # the last worker
     assert storage.process.serve() == 0
     assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
-    assert not tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER_ID)
+    assert not tables.change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_STORAGE)
     # the eventfd must be drained, or the process would never sleep again
     with pytest.raises(BlockingIOError):
         os.eventfd_read(eventfd)
@@ -1798,10 +1824,13 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
 def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
     storage.play()
     assert storage.process._arm_wakeups_before_sleep()
-    assert storage.context.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER_ID) == is_woken
+    assert (
+        storage.context.tables.change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_STORAGE)
+        == is_woken
+    )
     storage.register("a")
     assert storage.process._arm_wakeups_before_sleep() != is_woken
-    storage.context.tables.storage_queries.push(0, b"", 0, b"no query")
+    storage.context.tables.storage_query_inbox.push(0, b"", 0, b"no query")
     assert not storage.process._arm_wakeups_before_sleep()
     storage.play()
 
@@ -1847,7 +1876,7 @@ def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
         results.append(context.tables.location.count)
     assert results == [0, 0, 3, 3]
     assert sum("virtual IP acquired address=127.0.0.2" in line for line in lines) == 1
-    monkeypatch.setattr(Config, "is_content_replicated", lambda *_: True)
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda *_: True)
     assert (
         process.VirtualIpTakeoverWatcher(context, storage.process.database_set)._address_watcher
         is None
@@ -1863,10 +1892,13 @@ def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     storage.process.shut_down()  # with nothing to be written
     storage.register("a"), storage.register("b"), storage.register("c")
     monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
-    storage.context.tables.storage_queries.push(0, b"", 0, b"a last query")
+    storage.context.tables.storage_query_inbox.push(0, b"", 0, b"a last query")
     storage.process.shut_down()
     (logged,) = (line for line in lines if "changes not written" in line)
-    assert ("records=3" in logged, storage.context.tables.storage_queries.is_empty) == (True, True)
+    assert ("records=3" in logged, storage.context.tables.storage_query_inbox.is_empty) == (
+        True,
+        True,
+    )
     assert not [*storage.context.config.node.runtime_dir.glob("*.db-wal")], (
         "the database files are closed"
     )
@@ -1949,4 +1981,4 @@ def test_change_reader_is_given_time_in_milliseconds(storage):
     storage.process.table_change_reader = SimpleNamespace(
         read_changes=lambda _, at: times.append(at) or [], has_missed_changes=0
     )
-    assert (storage.process.read_change_ring(1.5), times) == (0, [1_500])
+    assert (storage.process.queue_table_changes_for_db(1.5), times) == (0, [1_500])

@@ -143,7 +143,7 @@ class FakeResources:
             location=SimpleNamespace(count=0, capacity=10, count_aors_and_bindings=lambda: (0, 7)),
             close=lambda clean: self.closed.append(clean),
             worker_table=WorkerTable.create(None),
-            call_id_shards=ShardTable.create(None, 2),
+            worker_by_call_id_shard=ShardTable.create(None, 2),
         )
         for index in range(2):
             self.tables.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
@@ -153,7 +153,7 @@ class FakeResources:
         self.child_nice_value = 0
         self.systemd_notifier = SystemdNotifier()
         self.live_upgrade_history = LiveUpgradeHistory()
-        sink = SimpleNamespace(has_backlog=False, dropped_lines=0, flush=lambda: None)
+        sink = SimpleNamespace(has_backlog=False, dropped_line_count=0, flush=lambda: None)
         self.log_output = SimpleNamespace(
             sink=sink, forward_child_lines=lambda: self.done.update(["passed on"])
         )
@@ -169,7 +169,7 @@ class FakeResources:
     def store_sockets_in_systemd(self) -> None:
         self.done["sockets kept"] += 1
 
-    def allocate_for_workers(self, endpoints: Any, indexes: list[int]) -> None:
+    def open_worker_sockets_and_files(self, endpoints: Any, indexes: list[int]) -> None:
         if self.no_room:
             raise SocketError("udp 192.0.2.1:5060 cannot be bound.")
 
@@ -182,10 +182,10 @@ class FakeResources:
     def wake_all_children(self) -> None:
         self.done["all woken"] += 1
 
-    def apply_revision(self, revision: Any) -> None:
+    def apply_config_revision(self, revision: Any) -> None:
         self.config = revision.config
 
-    def read_ready_pids(self, ready: set[int]) -> None:
+    def collect_ready_child_pids(self, ready: set[int]) -> None:
         ready |= self.up
         self.up = set()
 
@@ -197,7 +197,11 @@ class World:
         specs = [
             ChildSpec("control", lambda child: 0, shutdown_grace_s=3.0, upgrade_grace_s=1.0),
             ChildSpec(
-                "worker", lambda child: 0, count=2, reads_sip_udp_sockets=True, shutdown_grace_s=5.0
+                "worker",
+                lambda child: 0,
+                process_count=2,
+                reads_sip_udp_sockets=True,
+                shutdown_grace_s=5.0,
             ),
         ]
         children = create_initial_slots(specs, self.property.config.listen.udp)
@@ -205,17 +209,17 @@ class World:
 
     @property
     def pids(self) -> list[int]:
-        return [slot.pid for slot in self.supervisor.slots]
+        return [slot.pid for slot in self.supervisor.child_process_slots]
 
     @property
     def stop_fds(self) -> list[int]:
-        return [slot.stop_fd for slot in self.supervisor.slots if slot.stop_fd >= 0]
+        return [slot.stop_fd for slot in self.supervisor.child_process_slots if slot.stop_fd >= 0]
 
     def close(self) -> None:
         for fd in self.stop_fds:
             os.close(fd)
         self.property.tables.worker_table.arena.close()
-        self.property.tables.call_id_shards.arena.close()
+        self.property.tables.worker_by_call_id_shard.arena.close()
         os.close(self.property.config_reload_state.fd)
 
     def run(self, *steps: Any) -> int:
@@ -236,7 +240,7 @@ class World:
     def later(self, seconds: float) -> Any:
         def step() -> None:
             self.machine.clock += seconds
-            for slot in self.supervisor.slots:
+            for slot in self.supervisor.child_process_slots:
                 self.property.rows.heartbeats[slot.row] += 1
 
         return step
@@ -257,7 +261,7 @@ class System:
         self.world = World(drain_s)
         self.machine, self.property = self.world.machine, self.world.property
         self.supervisor = self.world.supervisor
-        self.generations = self.supervisor.generations
+        self.generations = self.supervisor.worker_generations
         self.worker_table = self.property.tables.worker_table
         self.machine.at_each_wait = self.step_children
         self.calls: dict[int, int] = {}  # calls in progress, by worker position
@@ -272,11 +276,11 @@ class System:
 
     @property
     def stage(self) -> SupervisorStage:
-        return self.supervisor.lifecycle.stage
+        return self.supervisor.lifecycle_state.stage
 
     def step_children(self) -> None:
         """Simulate what all children do between two waits of the supervisor."""
-        slots = {slot.pid: slot for slot in self.supervisor.slots}
+        slots = {slot.pid: slot for slot in self.supervisor.child_process_slots}
         for pid in list(self.machine.running):
             slot = slots.get(pid)
             if slot is None:
@@ -331,9 +335,9 @@ class System:
             self.worker_table.report_phase(
                 index, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live
             )
-        if 0 < self.worker_table.acked_table_version(index) < self.worker_table.version:
+        if 0 < self.worker_table.acked_commands_version(index) < self.worker_table.commands_version:
             os.eventfd_read(slot.stop_fd)  # fails unless the worker was notified
-        self.worker_table.ack_table_version(index, self.worker_table.version)
+        self.worker_table.ack_commands_version(index, self.worker_table.commands_version)
 
     def assert_sockets_are_read(self) -> None:
         """Assert that a worker is always reading the sockets, except briefly during a handover."""

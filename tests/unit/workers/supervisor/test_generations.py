@@ -233,7 +233,7 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
     for _ in range(2):
         generations.start_generation("a signal", 3, (OTHER,))
         generations.abandon_new_generation("workers failed")
-    family = ChildProcesses(system.supervisor.slots, generations.all_generations)
+    family = ChildProcesses(system.supervisor.child_process_slots, generations.all_generations)
     after = WorkerGenerations(system.property, system.machine, family, id)
     assert (
         after.target_worker_count,
@@ -292,7 +292,7 @@ def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
     for slot in slots:
         slot.pid = 1_000 + slot.index
         worker_table.report_phase(slot.index, WorkerPhase.EMPTY)
-        worker_table.ack_table_version(slot.index, worker_table.version)
+        worker_table.ack_commands_version(slot.index, worker_table.commands_version)
     assert system.generations.are_all_workers_drained
     assert not worker_table.is_stopping
     system.generations.reject_new_requests(100.0)
@@ -302,7 +302,7 @@ def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
     ] * 2
     for slot in slots:
         assert not system.generations.are_all_workers_drained
-        worker_table.ack_table_version(slot.index, worker_table.version)
+        worker_table.ack_commands_version(slot.index, worker_table.commands_version)
     assert system.generations.are_all_workers_drained
     worker_table.report_phase(slots[1].index, WorkerPhase.SERVING)
     assert not system.generations.are_all_workers_drained
@@ -371,7 +371,7 @@ def test_every_pair_of_events_at_every_moment(first):
     if first == "TTIN":
         assert {
             WorkerGenerationState.PREPARING,
-            WorkerGenerationState.TAKING_OVER,
+            WorkerGenerationState.REPLACING_OLD_WORKERS,
             WorkerGenerationState.DRAINING,
             WorkerGenerationState.EXITING,
         } <= steps_seen
@@ -386,9 +386,11 @@ class MemoryFaultInjector:
         resources.tables.worker_table = system.generations._worker_table = self.guarded(
             system.worker_table
         )
-        resources.tables.call_id_shards = self.guarded(resources.tables.call_id_shards)
+        resources.tables.worker_by_call_id_shard = self.guarded(
+            resources.tables.worker_by_call_id_shard
+        )
         for name in (
-            "allocate_for_workers",
+            "open_worker_sockets_and_files",
             "close_unused_sockets",
             "bind_sockets",
             "store_sockets_in_systemd",
@@ -430,7 +432,7 @@ def test_new_generation_takes_over_despite_any_single_failure():
             system.machine.signals.append(signal.SIGTTIN)
 
         def observe(system: System = system, observed: list[Any] = observed) -> None:
-            generations, slots = system.generations, system.supervisor.slots
+            generations, slots = system.generations, system.supervisor.child_process_slots
             left = system.scarce.left
             system.scarce.left = 0
             pids = {slot.pid for slot in slots}

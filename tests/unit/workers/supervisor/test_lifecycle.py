@@ -34,11 +34,11 @@ from workers.supervisor import upgrade
 from workers.supervisor.process import SupervisorStage
 from workers.supervisor.slots import ChildProcesses, ChildSlot
 from workers.supervisor.upgrade_state import ProgramCommand
-from workers.system.version import PROGRAM_DIRECTORY, VERSION
+from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 
 RECORDING_FILE = Path(__file__).parent / "lifecycle.txt"
 RECORDED_RESOURCE_METHODS = (
-    "allocate_for_workers",
+    "open_worker_sockets_and_files",
     "close_unused_sockets",
     "bind_sockets",
     "store_sockets_in_systemd",
@@ -49,13 +49,15 @@ RECORDED_WORKER_TABLE_METHODS = (
     "reset_phase",
     "set_command",
     "set_listeners_kept_while_draining",
-    "increment_table_version",
+    "increment_commands_version",
     "set_stopping",
 )
-COUNTER_NAME_BY_COLUMN = {column: name for name, column in counters.COLUMN_BY_NAME.items()}
+COUNTER_NAME_BY_COLUMN = {
+    column: name for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items()
+}
 FIELDS = (  # substitutions that normalize the fields of a log line
     (re.escape(VERSION), "VERSION"),
-    (re.escape(PROGRAM_DIRECTORY), "FOLDER"),
+    (re.escape(INSTALLATION_DIRECTORY), "FOLDER"),
     (r"<\w+\.(\w+): \d+>", r"\1"),
     (r"ProcessExit\(pid=\d+, code=(\w+), signal=(\w+)\)", r"\1/\2"),
     (r"'(\w+)': ", r" \1="),
@@ -98,7 +100,7 @@ class RecordedSupervisor(System):
 
     def __init__(self) -> None:
         super().__init__()
-        self.slots = self.supervisor.slots
+        self.slots = self.supervisor.child_process_slots
         self.lines: list[str] = []
         self.iteration_actions: list[str] = []
         self.up: set[str] = set()
@@ -123,8 +125,8 @@ class RecordedSupervisor(System):
         resources.tables.worker_table = self.generations._worker_table = RecordingProxy(
             self.worker_table, RECORDED_WORKER_TABLE_METHODS, self.record
         )
-        resources.tables.call_id_shards = RecordingProxy(
-            resources.tables.call_id_shards, ("distribute_shards",), self.record
+        resources.tables.worker_by_call_id_shard = RecordingProxy(
+            resources.tables.worker_by_call_id_shard, ("distribute_shards",), self.record
         )
         resources.log_output.forward_child_lines = lambda: self.record("pass on the log")
         resources.tables.process_table = RecordingProxy(rows, ("release_row",), self.record)
@@ -192,7 +194,10 @@ class RecordedSupervisor(System):
         self.end(pid, code, number)
 
     def step_children(self) -> None:
-        gauges, cleared = self.property.rows.gauges, dict.fromkeys(counters.GAUGE_COLUMNS, 0)
+        gauges, cleared = (
+            self.property.rows.gauges,
+            dict.fromkeys(counters.SHM_COLUMNS_OF_GAUGES, 0),
+        )
         if gauges:
             self.record("no gauges of", sorted(row for row in gauges if gauges[row] == cleared))
             gauges.clear()
@@ -217,7 +222,7 @@ class RecordedSupervisor(System):
             self.property.rows.heartbeats[slot.row] += 1
         if (
             slot.process_title in self.broken
-            and slot.program_number == self.property.live_upgrade_history.current_program_number
+            and slot.program_number == self.property.live_upgrade_history.exec_sequence_number
         ):
             self.machine.end(slot.pid, ExitCode.CRASHED)
             return False
@@ -345,9 +350,9 @@ class RecordedSupervisor(System):
         history, config, recorder = (
             self.property.live_upgrade_history,
             self.property.config,
-            self.supervisor.lifecycle,
+            self.supervisor.lifecycle_state,
         )
-        history.current_program_number, history.inherited_upgrade_state = (
+        history.exec_sequence_number, history.inherited_upgrade_state = (
             2,
             SimpleNamespace(children=known_roles, rollback_target=before),
         )

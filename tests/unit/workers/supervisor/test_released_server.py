@@ -31,7 +31,7 @@ from workers.tables import shared_files
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_post_upgrade_table_opener,
+    make_inherited_table_opener,
 )
 from workers.tables.inherited import inherit_tables
 
@@ -70,11 +70,12 @@ def test_upgrade_adopts_all_tables_and_children(running):
     assert tables.process_table.counter_total(counters.REGISTERS_ACCEPTED) == 3
     assert (
         tables.process_table.counter_total(
-            measures.FIRST_RECEIVED_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("REGISTER")
+            measures.BASE_COLUMN_OF_REQUESTS_RECEIVED
+            + measures.COUNTED_SIP_METHODS.index("REGISTER")
         )
         == 3
     )
-    assert tables.process_table.column_count >= measures.METRIC_COLUMN_COUNT
+    assert tables.process_table.counter_count_in_all_files >= measures.SHM_COLUMNS_FOR_ALL_METRICS
     roles = {child["role"] for child in running.raw_state["children"]}
     assert {slot.spec.role for slot in family.slots if slot.pid} == roles
 
@@ -113,17 +114,22 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
         "further",
         "further.state",
         create_further_file,
-        make_post_upgrade_table_opener(shared_files.SharedByteString),
+        make_inherited_table_opener(shared_files.SharedByteString),
     )
     monkeypatch.setattr(shared_files, "SharedTables", WithMore)
     monkeypatch.setattr(
         "workers.tables.inherited.SHARED_FILE_SPECS", (*shared_files.SHARED_FILE_SPECS, added)
     )
     monkeypatch.setattr(shared_files, "SHARED_FILE_SPECS", (*shared_files.SHARED_FILE_SPECS, added))
-    monkeypatch.setattr(measures, "METRIC_COLUMN_COUNT", measures.METRIC_COLUMN_COUNT + 5)
+    monkeypatch.setattr(
+        measures, "SHM_COLUMNS_FOR_ALL_METRICS", measures.SHM_COLUMNS_FOR_ALL_METRICS + 5
+    )
     specs = [ChildSpec("further", lambda child: 0), *child_specs(config)]
     resources, family = take_over(running, config, specs)
-    assert resources.tables.process_table.column_count == measures.METRIC_COLUMN_COUNT
+    assert (
+        resources.tables.process_table.counter_count_in_all_files
+        == measures.SHM_COLUMNS_FOR_ALL_METRICS
+    )
     assert {path.name for path in (running.directory / "new").iterdir()} >= {
         "further.state",
         "processes-2.table",
@@ -150,7 +156,9 @@ def test_policy_tables_are_created_by_upgrade_and_inherited(running):
 
 
 def create_further_file(opening: SharedFileOpenContext) -> shared_files.SharedByteString:
-    return shared_files.SharedByteString.create(opening.path_for_fresh_file("further.state"))
+    return shared_files.SharedByteString.create(
+        opening.delete_old_file_and_get_path("further.state")
+    )
 
 
 class WithMore(shared_files.SharedTables):

@@ -51,7 +51,7 @@ def test_supervisor_applies_new_revision(context):
         config=context.config, tables=context.tables, log_output=context
     )
     settings = {"log": {"level": "error"}, "ratelimit": {"pipes": [{"name": "new", "limit": 3}]}}
-    SupervisorResources.apply_revision(
+    SupervisorResources.apply_config_revision(
         resources, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
     assert [pipe[0] for pipe in list_pipes(context.tables.rate_limits, 1_000)] == [b"new"]
@@ -60,7 +60,7 @@ def test_supervisor_applies_new_revision(context):
         NEW_CODE,
     )
     context.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"])
-    SupervisorResources.apply_revision(
+    SupervisorResources.apply_config_revision(
         resources, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
     assert context.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"], (

@@ -40,12 +40,12 @@ from workers.supervisor.upgrade_restore import (
     build_upgrade_state,
 )
 from workers.supervisor.upgrade_state import UpgradeState, build_rollback_state
-from workers.system.version import PROGRAM_DIRECTORY, VERSION
+from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 from workers.tables.runtime_dir import RuntimeDirInUse
 
 SPECS = [
     ChildSpec("streams", int),
-    ChildSpec("udp worker", int, count=3, reads_sip_udp_sockets=True),
+    ChildSpec("udp worker", int, process_count=3, reads_sip_udp_sockets=True),
 ]
 
 
@@ -63,7 +63,11 @@ def resources(config: Config, tmp_path: Path) -> Iterator[SupervisorResources]:
     )
     opened = SupervisorResources.open(config, LogOutput.open(config), SystemdNotifier(), {})
     yield opened
-    for fd in (*opened.inbox_eventfds, *opened.change_reader_eventfds, opened.lock_fd):
+    for fd in (
+        *opened.inbox_eventfds,
+        *opened.eventfds_of_change_readers,
+        opened.runtime_dir_lock_fd,
+    ):
         os.close(fd)
     opened.stream_tables.stop_listening()
 
@@ -94,7 +98,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
     resources.child_nice_value = 3
     family, (group,) = (
         create_initial_slots(SPECS, resources.config.listen.udp),
-        resources.socket_groups.values(),
+        resources.reuseport_groups_by_endpoint.values(),
     )
     for child_slot in family.slots:
         resources.open_stop_eventfd(child_slot)
@@ -108,7 +112,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
     assert (context.index, context.is_first_process_of_role) == (1, False)
     assert (context.process_table_row, context.predecessor_last_heartbeat_at) == (slot.row, 77.0)
     assert (context.role, context.log_levels) == ("udp worker", output.log_levels)
-    assert (context.sockets, context.neighbour_worker_sockets) == (
+    assert (context.sockets, context.other_worker_sockets_by_fd) == (
         [group.fds[1:2]],
         [group.fds[2:]],
     )
@@ -120,7 +124,14 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
     ]
     assert [*map(is_open, group.fds)] == [False, True, True]
     assert not any(
-        map(is_open, (resources.liveness_pipe[1], resources.readiness_pipe[0], output.pipe.reader))
+        map(
+            is_open,
+            (
+                resources.supervisor_liveness_pipe[1],
+                resources.readiness_pipe[0],
+                output.pipe.reader,
+            ),
+        )
     )
     assert [listener.fd for listener in resources.stream_tables.listeners] == [-1]
     assert (context.config, context.tables is resources.tables) == (resources.config, True)
@@ -128,7 +139,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
         context.policy_bytecode, compile_script(resources.config.routing.script)
     )
     shared = (
-        "lookups_mailbox clusterer_mailbox stream_tables inbox_eventfds change_reader_eventfds "
+        "lookups_mailbox clusterer_mailbox stream_tables inbox_eventfds eventfds_of_change_readers "
         "wakeup_fd secret policy_bytecode "
         "config_reload_state"
     )
@@ -137,7 +148,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
     ] == []
     assert (context.stop_fd, context.supervisor_liveness_fd) == (
         slot.stop_fd,
-        resources.liveness_pipe[0],
+        resources.supervisor_liveness_pipe[0],
     )
     context.log.error("nobody reads this")
     assert resources.tables.process_table.counters(slot.row).get(LOG_LINES_DROPPED) == 1
@@ -156,18 +167,27 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
 
 def test_streams_process_keeps_its_listeners_and_no_udp_socket(resources, setup_calls):
     family = create_initial_slots(SPECS, resources.config.listen.udp)
-    resources.allocate_for_workers([Endpoint("127.0.0.2", free_port())], [3])
-    events = [*resources.inbox_eventfds, *resources.change_reader_eventfds, resources.wakeup_fd]
+    resources.open_worker_sockets_and_files([Endpoint("127.0.0.2", free_port())], [3])
+    events = [
+        *resources.inbox_eventfds,
+        *resources.eventfds_of_change_readers,
+        resources.eventfd_for_waking_children,
+    ]
     assert (len(events), any(map(os.get_blocking, events))) == (
         MAX_WORKER_SLOTS + MAX_RING_READERS + 1,
         False,
     )
     assert not any(
-        map(os.get_inheritable, (*events, *resources.liveness_pipe, *resources.readiness_pipe))
+        map(
+            os.get_inheritable,
+            (*events, *resources.supervisor_liveness_pipe, *resources.readiness_pipe),
+        )
     )
     context = resources.init_forked_child(family.slots[0], family.slots, family.generations)
     assert (context.sockets, is_open(context.stream_tables.listeners[0].fd)) == ([], True)
-    assert not any(is_open(fd) for group in resources.socket_groups.values() for fd in group.fds)
+    assert not any(
+        is_open(fd) for group in resources.reuseport_groups_by_endpoint.values() for fd in group.fds
+    )
 
 
 def test_closed_stop_fd_is_cleared_even_if_new_one_fails(monkeypatch):
@@ -187,9 +207,9 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
     slots = [create_worker_slot(SPECS[1], 3 + number, 2, number) for number in range(2)]
     endpoints = (Endpoint("127.0.0.2", other), Endpoint("127.0.0.3", other))
     new = WorkerGeneration(2, endpoints, slots, WorkerGenerationState.PREPARING)
-    resources.allocate_for_workers(new.endpoints, [3, 4])
+    resources.open_worker_sockets_and_files(new.endpoints, [3, 4])
     (one, two), slots[0].heartbeat_at = (
-        (resources.socket_groups[endpoint].fds for endpoint in endpoints),
+        (resources.reuseport_groups_by_endpoint[endpoint].fds for endpoint in endpoints),
         77.0,
     )
     context = resources.init_forked_child(slots[0], slots, [old, new])
@@ -202,7 +222,7 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
         True,
         0.0,
     )
-    assert (context.sockets, context.neighbour_worker_sockets) == (
+    assert (context.sockets, context.other_worker_sockets_by_fd) == (
         [one[:1], two[:1]],
         [one[1:], two[1:]],
     )
@@ -210,8 +230,8 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
     assert context.listener_ids_by_draining_worker == dict.fromkeys(range(3), (-1, -1))
     for row, role in ((0, "supervisor"), (slots[0].row, "udp worker 4")):
         process = resources.tables.process_table.read_row(row)
-        assert (process.pid, process.role, process.version) == (os.getpid(), role, VERSION)
-        assert process.program_directory[-9:] == PROGRAM_DIRECTORY[-9:]
+        assert (process.pid, process.role, process.program_version) == (os.getpid(), role, VERSION)
+        assert process.program_directory[-9:] == INSTALLATION_DIRECTORY[-9:]
         assert 1e9 < process.started_at <= time.time()
     for fd in (*one, *two):
         os.close(fd)
@@ -219,34 +239,36 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
 
 def test_kernel_steers_calls_to_owner_for_any_worker_count(resources):
     """This holds on every address, with the Call-ID at the earliest offset that is searched."""
-    endpoints = [*resources.socket_groups, Endpoint("127.0.0.2", free_port())]
+    endpoints = [*resources.reuseport_groups_by_endpoint, Endpoint("127.0.0.2", free_port())]
     messages = [message_with(call_id).replace(b"a@b", b"b") for call_id in "abcdefgh"]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as phone:
         for workers in (3, 2, 4):
             if workers != resources.config.workers.udp:
-                resources.allocate_for_workers(endpoints, [*range(3, 3 + workers)])
+                resources.open_worker_sockets_and_files(endpoints, [*range(3, 3 + workers)])
                 resources.bind_sockets(workers)
-            for (endpoint, group), sent in product(resources.socket_groups.items(), messages):
+            for (endpoint, group), sent in product(
+                resources.reuseport_groups_by_endpoint.items(), messages
+            ):
                 phone.sendto(sent, (endpoint.host, endpoint.port))
                 assert (
                     os.read(group.fds[datagram_call_id_hash(sent) % SHARD_COUNT % workers], 999)
                     == sent
                 )
-    assert [*resources.socket_groups] == endpoints
+    assert [*resources.reuseport_groups_by_endpoint] == endpoints
     resources.close_unused_sockets(set())
-    assert resources.socket_groups == {}
+    assert resources.reuseport_groups_by_endpoint == {}
 
 
 def test_socket_failure_for_more_workers_gives_readable_error(resources, tmp_path, monkeypatch):
-    ((endpoint, group),) = resources.socket_groups.items()
-    resources.allocate_for_workers([endpoint], [3, 4, 5, 6])
+    ((endpoint, group),) = resources.reuseport_groups_by_endpoint.items()
+    resources.open_worker_sockets_and_files([endpoint], [3, 4, 5, 6])
     with socket.socket(fileno=os.dup(group.fds[3])) as fourth:
         fourth.bind(("127.0.0.1", 0))  # a socket cannot be bound twice
     resources.bind_sockets(4)
     assert "cannot bind socket" in (tmp_path / "log").read_text()
     monkeypatch.setattr(socket, "SOCK_DGRAM", 99)  # an invalid socket type
     with pytest.raises(SipherdError, match=f"udp {endpoint} cannot be bound"):
-        resources.allocate_for_workers([endpoint], [*range(3, 8)])
+        resources.open_worker_sockets_and_files([endpoint], [*range(3, 8)])
     resources.close_unused_sockets(set())
 
 
@@ -277,7 +299,10 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
         manager,
         {fd_store_name(stored_group.endpoint): stored_group.fds},
     )
-    assert (resources.socket_groups[stored_group.endpoint].fds[:1], resources.systemd_notifier) == (
+    assert (
+        resources.reuseport_groups_by_endpoint[stored_group.endpoint].fds[:1],
+        resources.systemd_notifier,
+    ) == (
         stored_group.fds,
         manager,
     )
@@ -307,14 +332,18 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
                 config, state.model_copy(update=change), SystemdNotifier(), tmp_path
             )
     resources.close_unused_sockets(set())
-    for fd in (*resources.inbox_eventfds, *resources.change_reader_eventfds, resources.lock_fd):
+    for fd in (
+        *resources.inbox_eventfds,
+        *resources.eventfds_of_change_readers,
+        resources.runtime_dir_lock_fd,
+    ):
         os.close(fd)
 
 
 def test_upgrade_state_preserves_generations_and_children(resources):
     first = create_initial_slots(SPECS, resources.config.listen.udp)
     (old,), slots = first.generations, [create_worker_slot(SPECS[1], 5 + n, 4, n) for n in range(2)]
-    old.state, old.deadline, old.version = WorkerGenerationState.CLOSING, 99.5, 7
+    old.state, old.deadline, old.version = WorkerGenerationState.STOPPING_MESSAGE_DELIVERY, 99.5, 7
     endpoints = (Endpoint("127.0.0.3", 5070), Endpoint("127.0.0.2", 5060))
     new = WorkerGeneration(4, endpoints, slots, WorkerGenerationState.SERVING)
     family = ChildProcesses([*first.slots, *slots], [old, new])
@@ -341,7 +370,7 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     resources.config_reload_state.propose_new_config()
     resources.config_reload_state.commit_or_abort_reload(should_commit=True)
     resources.config_reload_state.set_active_revision(family.slots[1].row, 1)
-    resources.allocate_for_workers([Endpoint("127.0.0.2", free_port())], [3])
+    resources.open_worker_sockets_and_files([Endpoint("127.0.0.2", free_port())], [3])
     resources.lookups_mailbox.put(b"a query"), resources.clusterer_mailbox.put(b"an order")
     state = build_upgrade_state(resources, family, is_reload_pending=False)
     assert state.command == resources.live_upgrade_history.start_command
@@ -355,11 +384,23 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     )
     assert (tmp_path / "trace-off.state").exists()
     eventfds = [
-        [box.eventfd for box in version.stream_tables.mailboxes] for version in (resources, adopted)
+        [box.eventfd for box in version.stream_tables.outgoing_message_queues]
+        for version in (resources, adopted)
     ]
     assert eventfds[0] == eventfds[1]
-    same = ["child_nice_value", "socket_groups", "liveness_pipe", "readiness_pipe", "secret"]
-    same += ["inbox_eventfds", "change_reader_eventfds", "lock_fd", "systemd_notifier"]
+    same = [
+        "child_nice_value",
+        "reuseport_groups_by_endpoint",
+        "supervisor_liveness_pipe",
+        "readiness_pipe",
+        "node_secret",
+    ]
+    same += [
+        "inbox_eventfds",
+        "eventfds_of_change_readers",
+        "runtime_dir_lock_fd",
+        "systemd_notifier",
+    ]
     resources.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 5)
     assert adopted.log_output.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"]
     assert adopted.log_output.pipe.fds == resources.log_output.pipe.fds
@@ -379,7 +420,7 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     )
     now = build_upgrade_state(adopted, family, is_reload_pending=False)
     assert (now.rollback_target, now.log_backlog) == (state.rollback_target, state.log_backlog)
-    assert (adopted.live_upgrade_history.current_program_number, now.program_number) == (2, 3)
+    assert (adopted.live_upgrade_history.exec_sequence_number, now.program_number) == (2, 3)
     assert (now.pid, now.rollback_reason) == (os.getpid(), "")
     adopted.log.error("new")
     waited, entry = map(orjson.loads, (tmp_path / "log").read_bytes().splitlines()[-2:])

@@ -35,14 +35,14 @@ from workers.runtime.child import ChildSpec
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import steering
-from workers.supervisor.resources import SupervisorResources, _map_listeners_to_old_workers
+from workers.supervisor.resources import SupervisorResources, _listener_numbers_by_old_worker
 from workers.supervisor.slots import ChildSlot, WorkerGeneration, WorkerGenerationState
 from workers.supervisor.sockets import (
     ReuseportSocketGroup,
     SocketError,
     adopt_inherited_socket_group,
     fd_store_name,
-    has_listening_address,
+    is_any_listen_address_local,
     open_socket_group,
 )
 from workers.supervisor.steering import CALL_ID_SEARCH_LIMITS_TO_TRY, attach_call_id_steering
@@ -100,11 +100,11 @@ CALL_IDS = (
 def test_narrowing_group_keeps_bound_sockets(group):
     for _ in range(2):
         group.add_sockets_until_count(5)
-        group.close_unbound()
+        group.close_unbound_sockets()
         assert len(group.fds) == 3
     group.add_sockets_until_count(5)
     group.bind()
-    group.close_unbound()
+    group.close_unbound_sockets()
     assert len(group.fds) == 5
     with socket.socket(fileno=os.dup(group.fds[4])) as last:
         assert last.getsockname() == ("127.0.0.1", group.endpoint.port)
@@ -143,7 +143,7 @@ def test_each_worker_reads_own_and_neighbour_sockets():
     groups = {one: SimpleNamespace(fds=[10, 11, 12, 13]), two: SimpleNamespace(fds=[20, 21])}
     slots = [worker_of(1, 0), worker_of(1, 1)]
     generation = WorkerGeneration(1, (one, two), slots, WorkerGenerationState.SERVING)
-    resources: Any = SimpleNamespace(socket_groups=groups)
+    resources: Any = SimpleNamespace(reuseport_groups_by_endpoint=groups)
     results = [
         [SupervisorResources._worker_socket_fds(resources, slot, generation, n) for n in (0, 1, 2)]
         for slot in slots
@@ -156,17 +156,19 @@ def test_listeners_are_mapped_to_predecessor_numbers():
     one, two, three = (Endpoint(f"127.0.0.{n}", 5060) for n in (1, 2, 3))
     older = WorkerGeneration(1, (one, two), [worker_of(1, 0)], WorkerGenerationState.DRAINING)
     newer = WorkerGeneration(2, (two, three), [worker_of(2, 0)], WorkerGenerationState.SERVING)
-    assert _map_listeners_to_old_workers(newer, [older, newer]) == {2: (1, -1)}
-    assert _map_listeners_to_old_workers(older, [older, newer]) == {}
+    assert _listener_numbers_by_old_worker(newer, [older, newer]) == {2: (1, -1)}
+    assert _listener_numbers_by_old_worker(older, [older, newer]) == {}
     third = WorkerGeneration(3, (three,), [worker_of(3, 0)], WorkerGenerationState.PREPARING)
-    assert _map_listeners_to_old_workers(third, [older, newer, third]) == {2: (-1,), 4: (1,)}
+    assert _listener_numbers_by_old_worker(third, [older, newer, third]) == {2: (-1,), 4: (1,)}
 
 
 def test_wake_all_signals_shared_and_worker_eventfds():
     shared_fd, *own = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(4))
     worker_table = SimpleNamespace(active_slots=lambda: [1, 2])
     resources: Any = SimpleNamespace(
-        wakeup_fd=shared_fd, inbox_eventfds=own, tables=SimpleNamespace(worker_table=worker_table)
+        eventfd_for_waking_children=shared_fd,
+        inbox_eventfds=own,
+        tables=SimpleNamespace(worker_table=worker_table),
     )
     SupervisorResources.wake_all_children(resources)
     assert [os.eventfd_read(fd) for fd in (shared_fd, *own[1:])] == [1, 1, 1]
@@ -222,12 +224,12 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
             (0, "Call-ID: "),
             (
                 393,
-                f"{LOOKALIKES[1]}{'a' * (reach.max_bytes_after_false_match - 48)}\r\nCall-ID: ",
+                f"{LOOKALIKES[1]}{'a' * (reach.max_bytes_after_partial_name_match - 48)}\r\nCall-ID: ",
             ),
         )
         for number, (less, name) in product(range(9), far):  # at the limit of the search range
             call_id = f"{number}".ljust(reach.max_call_id_bytes - 1, "a")
-            sent = message_with(call_id, name, reach.max_bytes_from_start - 80 - less)
+            sent = message_with(call_id, name, reach.max_bytes_from_message_start - 80 - less)
             client.sendto(sent, ("127.0.0.1", group.endpoint.port))
             assert members[(datagram_call_id_hash(sent) % SHARD_COUNT) % 3].recv(2_000) == sent, (
                 sent
@@ -319,11 +321,11 @@ def test_nonlocal_address_can_be_bound():
 
 def test_is_reachable_requires_listen_addresses_to_be_local():
     local, absent = Endpoint("127.0.0.1", 5060), Endpoint("192.0.2.77", 5060)
-    assert has_listening_address([local])
-    assert has_listening_address([Endpoint("0.0.0.0", 5060), absent])
-    assert not has_listening_address([local, absent])
-    assert not has_listening_address([Endpoint("::1", 5060), absent])
-    assert not has_listening_address([local, Endpoint("2001:db8::77", 5060)])
+    assert is_any_listen_address_local([local])
+    assert is_any_listen_address_local([Endpoint("0.0.0.0", 5060), absent])
+    assert not is_any_listen_address_local([local, absent])
+    assert not is_any_listen_address_local([Endpoint("::1", 5060), absent])
+    assert not is_any_listen_address_local([local, Endpoint("2001:db8::77", 5060)])
 
 
 @pytest.mark.parametrize(
@@ -336,7 +338,7 @@ def test_is_reachable_has_result_when_probe_socket_fails(number, expected, monke
         raise OSError(number, "")
 
     monkeypatch.setattr(socket, "socket", refuse)
-    assert has_listening_address([Endpoint("::1", 5060)]) == expected
+    assert is_any_listen_address_local([Endpoint("::1", 5060)]) == expected
 
 
 def test_ipv6_sockets_are_v6only():
@@ -509,7 +511,7 @@ class DropCountingSocket:
 
 @pytest.fixture
 def shedder() -> LoadShedder:
-    return LoadShedder(OverloadRules(max_reject_rate=1.0), SALT)
+    return LoadShedder(OverloadRules(max_503s_per_s=1.0), SALT)
 
 
 def overload(shedder: LoadShedder) -> None:
@@ -518,7 +520,8 @@ def overload(shedder: LoadShedder) -> None:
         shedder.decide_admission(REQUEST_KIND_REGISTER_REFRESH, 0)
         shedder.observe_queue_delay(1.0, 1.0, 1.0 + number * 0.05)
     assert (
-        shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction
+        shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH)
+        * shedder.silent_drop_fraction
         > HALF
     )
 
@@ -528,7 +531,7 @@ def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
     # left behind by a killed worker
     attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, 65_536))
     counting, reading = DropCountingSocket(sock), [[]]
-    counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
+    counters = ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
     log = RecordingLog()
     early = LoadSheddingSocketFilter(shedder, lambda: reading[-1], counters, log)  # type: ignore[arg-type]
     reading.append([counting])  # the worker serves from now on
@@ -540,7 +543,8 @@ def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
     assert received_datagrams(sock, sent) == sent
     early.update_filters(100.2)
     below = int(
-        shedder.shedding_threshold(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction
+        shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH)
+        * shedder.silent_drop_fraction
     )
     assert received_datagrams(sock, sent) == [
         data for data in sent if shedding_hash(data, SALT) >> 16 >= below
@@ -564,12 +568,15 @@ def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
 
 def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(sock):
     sent, shedder = [request(b"REGISTER", number) for number in range(50)], SimpleNamespace()
-    shedder.hash_salt, shedder.shedding_threshold, shedder.count_kernel_drops = (
+    shedder.hash_salt, shedder.hash_threshold_for_shedding, shedder.count_kernel_drops = (
         SALT,
         lambda kind: 65_536,
         int,
     )
-    counters, reading = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0), []
+    counters, reading = (
+        ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0),
+        [],
+    )
     early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
     reading += [DropCountingSocket(sock), DropCountingSocket(sock)]
     for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.5)):
@@ -587,9 +594,9 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(sock):
 def test_every_socket_gets_filter_and_loses_it_after_overload(sock):
     sent, results = [request(b"REGISTER", 1)], []
     shedder: Any = SimpleNamespace(
-        hash_salt=SALT, shedding_threshold=lambda kind: 65_536, count_kernel_drops=int
+        hash_salt=SALT, hash_threshold_for_shedding=lambda kind: 65_536, count_kernel_drops=int
     )
-    counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
+    counters = ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:
         reading: Any = [DropCountingSocket(first), DropCountingSocket(sock)]
         early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
@@ -600,7 +607,7 @@ def test_every_socket_gets_filter_and_loses_it_after_overload(sock):
 
 
 def test_socket_filter_does_not_close_descriptors(sock, shedder):
-    counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
+    counters = ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
     early = LoadSheddingSocketFilter(
         shedder, lambda: [DropCountingSocket(sock)], counters, RecordingLog()
     )  # type: ignore
@@ -614,21 +621,21 @@ def test_reload_creates_configured_sockets_and_releases_unused_ones():
     files: list[tuple[int, int]] = []
     forgotten: list[str] = []
     resources: Any = SupervisorResources.__new__(SupervisorResources)
-    resources.config, resources.socket_groups = Config.model_validate(settings), {}
+    resources.config, resources.reuseport_groups_by_endpoint = Config.model_validate(settings), {}
     resources.tables = SimpleNamespace(
         prepare_worker_slot=lambda index, _, size: files.append((index, size))
     )
     resources.systemd_notifier = SimpleNamespace(remove_stored_fds=forgotten.append)
-    resources.allocate_for_workers([endpoint], [3, 4])
-    group = resources.socket_groups[endpoint]
+    resources.open_worker_sockets_and_files([endpoint], [3, 4])
+    group = resources.reuseport_groups_by_endpoint[endpoint]
     assert (len(group.fds), group.receive_buffer_bytes) == (2, 65_536)
     assert files == [(3, 262_144), (4, 262_144)]
-    resources.allocate_for_workers([endpoint], [5, 6, 7])
-    assert (resources.socket_groups, len(group.fds)) == ({endpoint: group}, 3)
+    resources.open_worker_sockets_and_files([endpoint], [5, 6, 7])
+    assert (resources.reuseport_groups_by_endpoint, len(group.fds)) == ({endpoint: group}, 3)
     resources.close_unused_sockets({endpoint})
     assert len(group.fds) == 2, "the third socket was for an aborted reload"
     resources.close_unused_sockets(set())
-    assert (resources.socket_groups, group.fds, len(forgotten)) == ({}, [], 1)
+    assert (resources.reuseport_groups_by_endpoint, group.fds, len(forgotten)) == ({}, [], 1)
 
 
 def test_overload_start_and_end_are_logged_once(log, lines):
@@ -643,14 +650,14 @@ def test_overload_start_and_end_are_logged_once(log, lines):
         0.6,
         *[0.0] * (OVERLOAD_ENDS_AFTER_NO_SHEDDING_S + 3),
     ):
-        watch.tick()
+        watch.log_overload_start_or_end()
     started, ended = lines
     assert "overloaded delay_ms=250 turned_away=40%" in started
     assert "overload ended seconds=3" in ended
     assert counted == [(OVERLOAD_EPISODES, 1)]
     for shedder.shed_fraction in (0.4, *[0.0] * OVERLOAD_ENDS_AFTER_NO_SHEDDING_S):
         assert "overload ended seconds=1" not in lines[-1]
-        watch.tick()
+        watch.log_overload_start_or_end()
     assert "overload ended seconds=1" in lines[-1]
 
 

@@ -45,7 +45,7 @@ def test_supervisor_heartbeat_is_in_milliseconds(world):
 
 def test_awaited_children_are_forked_before_workers_and_others_after(world):
     specs = [
-        ChildSpec("streams", int, count=2),
+        ChildSpec("streams", int, process_count=2),
         ChildSpec("worker", int, reads_sip_udp_sockets=True),
         ChildSpec("storage", int, starts_before_workers=True),
     ]
@@ -102,7 +102,7 @@ def test_worker_killed_after_drain_is_not_replaced_and_stop_is_clean(system):
     """A worker whose replacement had not been forked yet is not replaced either."""
 
     def relapse() -> None:
-        system.supervisor.slots[1].failures.extend([system.machine.clock] * 7)
+        system.supervisor.child_process_slots[1].failures.extend([system.machine.clock] * 7)
         system.machine.end(system.world.pids[1], ExitCode.CRASHED)
 
     system.lingering, system.calls = {1}, {1: 1}
@@ -126,7 +126,7 @@ def test_stopping_writes_every_stop_fd(world):
 
 def test_retired_child_is_not_replaced_during_shutdown(world):
     def leave() -> None:
-        world.supervisor.slots[1].exit_deadline = 1e9
+        world.supervisor.child_process_slots[1].exit_deadline = 1e9
         world.machine.end(world.pids[1], ExitCode.OK)
 
     world.machine.script = [world.all_up, world.term, leave, world.all_end]
@@ -136,7 +136,7 @@ def test_retired_child_is_not_replaced_during_shutdown(world):
 
 def test_replacement_of_retired_child_is_left_alone_while_calls_drain(system):
     def ask() -> None:
-        system.supervisor.slots[0].exit_deadline = system.machine.clock + 1.0
+        system.supervisor.child_process_slots[0].exit_deadline = system.machine.clock + 1.0
 
     system.calls = {0: 1}
     assert system.run(ask, system.send(signal.SIGTERM)) == 0
@@ -301,7 +301,10 @@ def test_long_traceback_is_logged_from_its_end(world):
 
 def test_children_that_run_already_are_neither_forked_nor_announced_again(world):
     """This is the state after an upgrade that adds one new child."""
-    slots, serving = world.supervisor.slots, world.supervisor.generations.serving_generation
+    slots, serving = (
+        world.supervisor.child_process_slots,
+        world.supervisor.worker_generations.serving_generation,
+    )
     for slot in serving.slots:
         slot.pid = world.machine.fork(int)
     world.supervisor = Supervisor(ChildProcesses(slots, [serving]), world.property, world.machine)
@@ -348,7 +351,7 @@ def test_suspension_of_all_processes_is_not_a_hang(world, seconds):
 
 def test_slot_awaiting_restart_is_not_checked_for_hangs(world):
     def crash() -> None:
-        world.supervisor.slots[1].failures.extend([world.machine.clock] * 12)
+        world.supervisor.child_process_slots[1].failures.extend([world.machine.clock] * 12)
         world.machine.end(world.pids[1], None, signal.SIGSEGV)
 
     assert world.run(crash, *[world.silent(1.0, FIRST_ROW)] * 15) == 0
@@ -365,7 +368,7 @@ def test_pending_log_lines_are_flushed_soon(world):
 def test_dropped_log_lines_are_counted_at_once_and_reported_after_the_backlog(world):
     sink, logged = world.property.log_output.sink, world.property.count_logged
     for dropped in (3, 4):
-        sink.has_backlog, sink.dropped_lines = True, dropped
+        sink.has_backlog, sink.dropped_line_count = True, dropped
         world.supervisor._flush_log()
     assert world.property.rows.counts[LOG_LINES_DROPPED] == 7
     assert logged == []
@@ -376,7 +379,7 @@ def test_dropped_log_lines_are_counted_at_once_and_reported_after_the_backlog(wo
 
 
 def test_failed_iteration_is_followed_by_a_pause(world):
-    world.supervisor.slots[0].respawn_at = 0.0
+    world.supervisor.child_process_slots[0].respawn_at = 0.0
     assert world.supervisor._seconds_to_next_deadline() == 0.0
     world.supervisor._on_iteration_error(ValueError())
     assert world.supervisor._seconds_to_next_deadline() == PAUSE_AFTER_LOOP_ERROR_S

@@ -16,7 +16,7 @@ from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.sockets import free_port, is_open
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
-from workers.supervisor.resources import SupervisorResources, _open_socket_groups
+from workers.supervisor.resources import SupervisorResources, _open_reuseport_socket_groups
 from workers.supervisor.sockets import ReuseportSocketGroup
 from workers.supervisor.systemd import MAX_FDS_PER_MESSAGE, SystemdNotifier, take_systemd_fds
 
@@ -122,7 +122,7 @@ def test_fd_store_is_cleared_before_sockets_are_stored(listener, make_notifier):
         for endpoint in endpoints
     }
     manager = make_notifier({"NOTIFY_SOCKET": listener.getsockname()})
-    holdings: Any = SimpleNamespace(socket_groups=groups, systemd_notifier=manager)
+    holdings: Any = SimpleNamespace(reuseport_groups_by_endpoint=groups, systemd_notifier=manager)
     SupervisorResources.store_sockets_in_systemd(holdings)
     messages = []
     for _ in range(4):
@@ -177,7 +177,7 @@ def test_nonlocal_address_and_small_receive_buffer_are_logged(log, lines):
     addresses = [f"{host}:{free_port()}" for host in ("127.0.0.1", "192.0.2.77")]
     config = Config.model_validate({"listen": {"udp": addresses, "receive_buffer": rmem_max + 8}})
     with without_root_privileges():
-        groups = _open_socket_groups(config, log, {})
+        groups = _open_reuseport_socket_groups(config, log, {})
     for endpoint in config.listen.udp:
         groups[endpoint].close()
     remedy = f'remedy="sysctl -w net.core.rmem_max={rmem_max + 8}"'
@@ -191,7 +191,9 @@ def test_kept_sockets_of_another_address_are_closed(log, lines):
     listen = {"udp": [f"127.0.0.1:{free_port()}"], "receive_buffer": 65_536}
     fds = [os.eventfd(0) for _ in range(3)]
     stored = {"a": fds[:2], "b": fds[2:]}
-    (group,) = _open_socket_groups(Config.model_validate({"listen": listen}), log, stored).values()
+    (group,) = _open_reuseport_socket_groups(
+        Config.model_validate({"listen": listen}), log, stored
+    ).values()
     assert (any(map(is_open, fds)), lines) == (False, [])
     for fd in group.fds:
         os.close(fd)

@@ -23,11 +23,11 @@ from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade_state
 from workers.supervisor.slots import ProcessExit
 from workers.supervisor.upgrade import parse_dry_run_result
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
+from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.supervisor.upgrade_restore import adopt_inherited_children, build_rollback_target
 from workers.supervisor.upgrade_state import (
     LiveUpgradeHistory,
-    PreviousProgram,
+    PreviousServerVersion,
     ProgramCommand,
     SavedChild,
     SavedWorkerGeneration,
@@ -52,7 +52,7 @@ def saved_child(row: int, **values: Any) -> SavedChild:
 
 def build_state(**values: Any) -> UpgradeState:
     defaults = {
-        "form": upgrade_state.FORMAT_VERSION,
+        "form": upgrade_state.UPGRADE_STATE_FORMAT_VERSION,
         "family": upgrade_state.IPC_VERSION,
         "pid": os.getpid(),
     }
@@ -76,8 +76,8 @@ def build_state(**values: Any) -> UpgradeState:
     return UpgradeState(**{**defaults, **more, **values})
 
 
-def previous(area: int) -> PreviousProgram:
-    return PreviousProgram(
+def previous(area: int) -> PreviousServerVersion:
+    return PreviousServerVersion(
         program_number=1, command=command(), config_revision="eA==", config_reload_state_fd=area
     )
 
@@ -149,12 +149,12 @@ def test_state_is_valid_for_one_process_only():
     environment = {UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(build_state()))}
     assert upgrade_state.read_upgrade_state(environment).pid == os.getpid()
     with pytest.raises(SipherdError, match="belongs to another process"):
-        upgrade_state.read_upgrade_state({**environment, DRY_RUN_ENV_VAR: "1"})
+        upgrade_state.read_upgrade_state({**environment, UPGRADE_DRY_RUN_ENV_VAR: "1"})
     parents = {
         UPGRADE_STATE_FD_ENV_VAR: str(
             upgrade_state.write_upgrade_state(build_state(pid=os.getppid()))
         ),
-        DRY_RUN_ENV_VAR: "1",
+        UPGRADE_DRY_RUN_ENV_VAR: "1",
     }
     assert upgrade_state.read_upgrade_state(parents).pid == os.getppid()
 
@@ -205,7 +205,7 @@ def test_rollback_state_uses_format_of_previous_program():
     assert all(getattr(rollback, name) == getattr(received, name) for name in same)
     assert [(child.role, child.pid) for child in rollback.children] == [("control", 7)]
     lineage = LiveUpgradeHistory.from_upgrade_state(rollback)
-    assert (lineage.current_program_number, lineage.rollback_target, lineage.rollback_reason) == (
+    assert (lineage.exec_sequence_number, lineage.rollback_target, lineage.rollback_reason) == (
         1,
         None,
         "version 2: too bad",
@@ -297,7 +297,7 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
     assert {*os.listdir("/proc/self/fd")} <= before
     os.set_inheritable(state.lock_fd, True)
     variables = {UPGRADE_STATE_FD_ENV_VAR: str(fd := upgrade_state.write_upgrade_state(state))}
-    upgrade_state.accept_upgrade_state(state, variables)
+    upgrade_state.close_or_adopt_inherited_fds(state, variables)
     assert (variables, os.get_inheritable(state.lock_fd)) == ({}, False)
     assert not any(
         os.path.exists(f"/proc/self/fd/{descriptor}") for descriptor in (fd, *state.files.values())
@@ -401,7 +401,7 @@ def test_new_process_roles_get_rows_after_inherited_ones():
     )
     specs = [
         ChildSpec("control", int),
-        ChildSpec("tracer", int, count=2),
+        ChildSpec("tracer", int, process_count=2),
         ChildSpec("udp worker", int, reads_sip_udp_sockets=True),
         ChildSpec("storage", int),
     ]

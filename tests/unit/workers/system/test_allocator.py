@@ -19,7 +19,7 @@ def status_mb(field):
     return int(re.search(field + r":\\s*(\\d+)", open("/proc/self/status").read())[1]) // 1024
 
 older_objects = [bytearray(size) for size in range(600)]
-allocator.install()
+allocator.install_object_allocator()
 """
 
 

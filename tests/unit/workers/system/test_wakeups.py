@@ -8,15 +8,15 @@ import pytest
 
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.inbox import Inbox
 from tests.support.workers.child_fixtures import is_readable
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.system.wakeups import (
-    ChangeRingReaderWaker,
     EventfdWakeupListener,
+    WakerOfChangeRingReaders,
     signal_eventfd,
     wake_inbox_owners,
 )
@@ -47,9 +47,9 @@ def test_signalling_saturated_eventfd_is_harmless():
 
 
 def test_change_in_any_table_wakes_sleeping_readers():
-    ring = ChangeRing.create(None, 64)
+    ring = TableChangeRing.create(None, 64)
     eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(3)]
-    readers = ChangeRingReaderWaker(ring, eventfds)
+    readers = WakerOfChangeRingReaders(ring, eventfds)
     assert ring.request_reader_wakeup(1, ring.head_position)
     assert ring.request_reader_wakeup(2, ring.head_position)
     readers.wake()
@@ -68,7 +68,7 @@ def test_table_is_skipped_until_it_changes_or_a_record_is_due(context):
     assert rest.is_sweep_needed(NOW)
     assert not rest.is_sweep_needed(NOW)
     binding = Binding(b"sip:a@192.0.2.1")
-    binding.expires = NOW + 60
+    binding.expires_at = NOW + 60
     commit_bindings(table, b"a@x", 0, [binding])
     assert rest.is_sweep_needed(NOW)
     assert not rest.is_sweep_needed(NOW + 59)
@@ -87,11 +87,11 @@ def test_wakeup_causes_one_iteration_which_wakes_change_readers(context):
             signal_eventfd(context.supervisor_liveness_fd), signal_eventfd(wakeup_fd)
         return 20
 
-    iterations, ring = [], context.tables.changes
+    iterations, ring = [], context.tables.change_ring
     context.stop_fd, context.supervisor_liveness_fd, wakeup_fd, reader = fds = [
         os.eventfd(0) for _ in range(4)
     ]
-    context.change_ring_reader_waker.eventfds.append(reader)
+    context.waker_for_table_change_readers.reader_eventfds.append(reader)
     assert run_periodic_loop(context, iteration, wakeup_fd) == 0
     assert (len(iterations), iterations[2] - iterations[1] > 0.015) == (3, True)
     assert (context.is_ready, is_readable(reader)) == (True, True)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from proxy.shm.continuity import (
+    init_no_records_lost_since,
     last_shutdown_token_and_time,
     mark_no_records_lost_since,
     no_records_lost_since_ms,
     record_clean_shutdown,
-    reset_time_if_records_were_lost,
 )
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
@@ -28,7 +28,7 @@ def open_table(tmp_path, log):
         table = open_and_resize_table(
             opening, "location.table", LocationTable, capacity, lambda payload: 1
         )
-        reset_time_if_records_were_lost(table, now)
+        init_no_records_lost_since(table, now)
         return table
 
     return opened
@@ -48,7 +48,7 @@ def test_timestamp_written_by_earlier_version_is_honoured(open_table):
     table.arena.put_u64(616, 301)
     assert no_records_lost_since_ms(table) == 301_000
     before = table.arena.copy(0, 4_096)
-    table.set_timestamp_for_older_versions(400)
+    table.set_legacy_no_loss_until_time(400)
     mark_no_records_lost_since(table, 500)
     assert table.arena.copy(0, 4_096) == before, (
         "unchanged, so that the earlier version deletes no rows after a rollback"

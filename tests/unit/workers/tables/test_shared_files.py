@@ -11,7 +11,7 @@ from workers.settings.sections import Config
 from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.inherited import inherit_tables, mapped_files
 from workers.tables.shared_files import open_shared_tables
-from workers.tables.streams import MAX_STREAMS_PROCESSES, StreamTables
+from workers.tables.streams import MAX_STREAMS_PROCESSES, SharedStreamTransportResources
 
 
 def with_all(config: Config, **sections: Any) -> Config:
@@ -26,7 +26,8 @@ def test_each_start_has_new_hash_seeds_and_removes_upgrade_counters(config, log,
         (tmp_path / "processes-2.table").touch()
         tables = open_shared_tables(config, log)
         seeds |= {
-            table.seed for table in (tables.profiles, tables.rate_limits, tables.flood_sources)
+            table.seed
+            for table in (tables.dialog_profiles, tables.rate_limits, tables.flood_sources)
         }
         assert not (tmp_path / "processes-2.table").exists()
         tables.close(clean=True)
@@ -49,8 +50,8 @@ def test_synced_state_is_per_cluster(config, log):
     first = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["location"]}
     second = {"id": 5, "peers": {3: "tcp://127.0.0.3"}, "contents": ["limits"]}
     tables = open_shared_tables(with_all(config, cluster=first | {"further": [second]}), log)
-    tables.cluster.set_synced(5, True)
-    assert [tables.cluster.is_synced(cluster_id) for cluster_id in (1, 5)] == [False, True]
+    tables.cluster_state.set_synced(5, True)
+    assert [tables.cluster_state.is_synced(cluster_id) for cluster_id in (1, 5)] == [False, True]
     tables.close(clean=True)
 
 
@@ -70,14 +71,22 @@ def test_capacity_change_outcome_is_logged(config, log, lines):
 def test_every_stream_listener_is_handed_over_and_closed(config):
     hosts = [f"127.0.0.{number}:{free_port()}" for number in (1, 2)]
     config = with_all(config, listen={"tcp": hosts})
-    streams = StreamTables.open(config)
-    assert len(streams.mailboxes) == len(streams.flow_tables.tables) == MAX_STREAMS_PROCESSES
-    assert all(streams.mailboxes[0].put(bytes(30_000)) for _ in range(9)), "a burst fits"
+    streams = SharedStreamTransportResources.open(config)
+    assert (
+        len(streams.outgoing_message_queues)
+        == len(streams.flow_tables.tables)
+        == MAX_STREAMS_PROCESSES
+    )
+    assert all(streams.outgoing_message_queues[0].put(bytes(30_000)) for _ in range(9)), (
+        "a burst fits"
+    )
     sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
-    eventfds = tuple(mailbox.eventfd for mailbox in streams.mailboxes)
+    eventfds = tuple(mailbox.eventfd for mailbox in streams.outgoing_message_queues)
     for stream_tables in (
         streams,
-        StreamTables.from_descriptors(config, sockets, streams.file_descriptors(), eventfds),
+        SharedStreamTransportResources.from_descriptors(
+            config, sockets, streams.file_descriptors(), eventfds
+        ),
     ):
         assert [address.hostport.decode() for address in stream_tables.listen_addresses] == hosts
         stream_tables.stop_listening()

@@ -15,11 +15,11 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.record import dialog_gauge_increment
+from proxy.dialog.decoded import encode_dialog_record as encode_dialog
+from proxy.dialog.record import packed_dialog_count_increment
 from proxy.dialog.states import DialogState
 from proxy.errors import ShmError, ShmUnavailable
-from proxy.limits.measures import METRIC_COLUMN_COUNT
+from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS
 from proxy.registrar.binding import Binding, encode
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import table_ids
@@ -37,7 +37,7 @@ from workers.system.clocks import wall_ms
 from workers.tables import runtime_dir as module
 from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.inherited import inherit_tables, mapped_files
-from workers.tables.location import SHARED_FILE_SPECS, create_scratch_location_table
+from workers.tables.location import SHARED_FILE_SPECS, create_private_location_table
 from workers.tables.persistent import quarantine_file
 from workers.tables.runtime_dir import (
     LOCK_FILE,
@@ -52,7 +52,7 @@ from workers.tables.shared_files import (
     HISTORY_EVENT_QUEUE_FILE,
     open_shared_tables,
 )
-from workers.tables.streams import StreamTables
+from workers.tables.streams import SharedStreamTransportResources
 
 
 def record(contact: bytes) -> bytes:
@@ -63,7 +63,7 @@ def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_pa
     for name in ("sources.table", "cluster.state", "worker-1.private"):
         (tmp_path / name).write_text("of the last start")
     open_shared_tables(config, log).close(clean=True)
-    create_scratch_location_table(config, "worker-1").close(clean=True)
+    create_private_location_table(config, "worker-1").close(clean=True)
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "changes.ring",
         "destinations.table",
@@ -112,7 +112,7 @@ def test_records_are_migrated_when_capacity_changes(config, log, tmp_path):
     larger = config.model_copy(update={"location": LocationSettings(capacity=5_000)})
     again = open_shared_tables(larger, log)
     table = again.location
-    assert (table.capacity, table.count, table.gauge_total) == (5_000, 300, 600)
+    assert (table.capacity, table.count, table.statistics_total) == (5_000, 300, 600)
     assert again.location.expires_at(b"u7@x") == 106
     again.close(clean=True)
     for expected, capacity in ((299, 5_000), (300, 300)):
@@ -147,7 +147,7 @@ def test_removed_policy_entries_stay_uncounted_after_resize(config, log):
             for name in ("alice", "bob"):
                 notes.set(name, b"away")
             notes.remove("bob")
-        assert (records.capacity, records.count, records.gauge_total) == (capacity, 2, 1)
+        assert (records.capacity, records.count, records.statistics_total) == (capacity, 2, 1)
         tables.close(clean=True)
 
 
@@ -157,9 +157,11 @@ def test_dialog_gauges_are_preserved_by_resize(config, log):
         tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
         states = (DialogState.EARLY, *[DialogState.CONFIRMED] * 2, DialogState.DELETED)
         for number, state in enumerate(states if capacity == 100 else ()):
-            call = DialogRecord(key=b"%d\0a" % number, node=7, dialog_id_number=number, state=state)
+            call = DialogRecord(
+                key=b"%d\0a" % number, node=7, dialog_id_serial_number=number, state=state
+            )
             tables.dialogs.commit(
-                call.key, 0, encode_dialog(call), 2**31, dialog_gauge_increment(state)
+                call.key, 0, encode_dialog(call), 2**31, packed_dialog_count_increment(state)
             )
         assert (tables.dialogs.capacity, tables.dialogs.count_early_and_active()) == (
             capacity,
@@ -171,7 +173,7 @@ def test_dialog_gauges_are_preserved_by_resize(config, log):
 def test_profiles_without_values_have_room_for_all_calls_too(config, log):
     dialog = DialogSettings(enabled=True, capacity=5_000, profiles_no_value=("a", "b", "c"))
     tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
-    assert tables.profiles.member_slot_count >= 40_000
+    assert tables.dialog_profiles.member_slot_count >= 40_000
     tables.close(clean=True)
 
 
@@ -195,14 +197,14 @@ def test_each_table_reports_changes_under_its_id(config, log):
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     tables = open_shared_tables(Config.model_validate({**sections, **settings}), log)
     table_by_id = {
-        table_ids.LOCATION: tables.location,
-        table_ids.DIALOGS: tables.dialogs,
-        table_ids.GATEWAY_STATES: tables.destinations,
-        table_ids.SUBSCRIPTIONS: tables.subscriptions,
-        table_ids.STORED_REQUESTS: tables.stored_requests,
-        table_ids.SCRIPT_TABLES: tables.script_tables["notes"],
+        table_ids.LOCATION_TABLE_ID: tables.location,
+        table_ids.DIALOGS_TABLE_ID: tables.dialogs,
+        table_ids.GATEWAY_STATES_TABLE_ID: tables.gateway_states,
+        table_ids.SUBSCRIPTIONS_TABLE_ID: tables.subscriptions,
+        table_ids.STORED_REQUESTS_TABLE_ID: tables.requests_awaiting_phones,
+        table_ids.SCRIPT_TABLES_TABLE_ID: tables.script_tables["notes"],
     }
-    reader = ChangeReader(tables.changes)
+    reader = ChangeReader(tables.change_ring)
     for table in table_by_id.values():
         table.commit(b"key", 0, b"record", 99, 1)
     assert [change.table for change in reader.read_changes(9, 0)] == [*table_by_id]
@@ -223,7 +225,7 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
         tables = open_shared_tables(config, log)
         assert (tables.history_event_inbox is not None) == is_kept
         if is_kept:
-            assert tables.history_event_inbox.size == HISTORY_EVENT_QUEUE_BYTES
+            assert tables.history_event_inbox.capacity_bytes == HISTORY_EVENT_QUEUE_BYTES
             assert tables.history_event_inbox.is_empty == is_fresh_start, (
                 "the events survive a restart"
             )
@@ -234,14 +236,14 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
 
 def test_reused_worker_position_starts_empty(config, log, tmp_path):
     tables = open_shared_tables(config, log)
-    assert {tables.call_id_shards.owning_worker(call) for call in range(9)} == {0, 1}, (
+    assert {tables.worker_by_call_id_shard.owning_worker(call) for call in range(9)} == {0, 1}, (
         "both workers own calls"
     )
     assert tables.inbox(0).push(0, b"", 0, b"late")
-    assert tables.draining_calls[0].add(7)
+    assert tables.calls_of_draining_workers[0].add(7)
     tables.prepare_worker_slot(0, tmp_path, 4_096)
     assert tables.inbox(0).is_empty
-    assert not tables.draining_calls[0].contains_call(7)
+    assert not tables.calls_of_draining_workers[0].contains_call(7)
     tables.close(clean=True)
 
 
@@ -253,11 +255,11 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     tables.process_table = ProcessTable.create(None, tables.process_table.row_count, 5)
     path = str(tmp_path / "processes-2.table")  # from the next version, which lacks one counter
     tables.process_table.extra_counters_table = ProcessTable.create(
-        path, tables.process_table.row_count, METRIC_COLUMN_COUNT - 6
+        path, tables.process_table.row_count, SHM_COLUMNS_FOR_ALL_METRICS - 6
     )
     tables.script_tables["notes"].commit(b"key", 0, b"record", 99, 1)
     tables.inbox(1).push(0, b"", 0, b"late")
-    tables.draining_calls[1].add(7)
+    tables.calls_of_draining_workers[1].add(7)
     fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
     assert {*fds} == {path.name for path in tmp_path.iterdir()}
     del fds["figures.state"]
@@ -265,17 +267,17 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     for number in (1, 2):
         earlier.append(tables)
         tables = inherit_tables(fds, SharedFileOpenContext(tmp_path, config, log))
-        tables.process_table.counters(3).add(METRIC_COLUMN_COUNT - 1)
+        tables.process_table.counters(3).add(SHM_COLUMNS_FOR_ALL_METRICS - 1)
         assert (
-            tables.process_table.column_count,
-            tables.process_table.counter_total(METRIC_COLUMN_COUNT - 1),
+            tables.process_table.counter_count_in_all_files,
+            tables.process_table.counter_total(SHM_COLUMNS_FOR_ALL_METRICS - 1),
         ) == (
-            METRIC_COLUMN_COUNT,
+            SHM_COLUMNS_FOR_ALL_METRICS,
             number,
         )
         fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
         assert {*fds} == {path.name for path in tmp_path.iterdir()} >= {"processes-3.table"}
-    assert (tables.inbox(1).pop_next(), tables.draining_calls[1].contains_call(7)) == (
+    assert (tables.inbox(1).pop_next(), tables.calls_of_draining_workers[1].contains_call(7)) == (
         b"late",
         True,
     )
@@ -287,24 +289,24 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
 
 
 def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
-    assert StreamTables.open(config) is None
+    assert SharedStreamTransportResources.open(config) is None
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     config = Config.model_validate({**sections, "listen": {"tcp": [f"127.0.0.1:{free_port()}"]}})
     numbers = set()
     for _ in range(2):
-        streams = StreamTables.open(config)
+        streams = SharedStreamTransportResources.open(config)
         assert streams is not None
         numbers |= {
             table.add_connection(0, 0, 0, False, 0, b"") for table in streams.flow_tables.tables
         }
         sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
-        eventfds = tuple(mailbox.eventfd for mailbox in streams.mailboxes)
-        streams.mailboxes[-1].put(b"late")
-        upgraded = StreamTables.from_descriptors(
+        eventfds = tuple(mailbox.eventfd for mailbox in streams.outgoing_message_queues)
+        streams.outgoing_message_queues[-1].put(b"late")
+        upgraded = SharedStreamTransportResources.from_descriptors(
             config, sockets, streams.file_descriptors(), eventfds
         )
         assert upgraded.listen_addresses == streams.listen_addresses
-        assert upgraded.mailboxes[-1].pop_messages(9) == [b"late"]
+        assert upgraded.outgoing_message_queues[-1].pop_messages(9) == [b"late"]
         assert [table.process_index for table in upgraded.flow_tables.tables] == [
             *range(len(eventfds))
         ]
@@ -335,18 +337,20 @@ def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
     tables = open_shared_tables(config, log)
     for number, state in enumerate((DialogState.CONFIRMED, DialogState.EARLY, DialogState.DELETED)):
         key, leg = b"call%d\0a" % number, Leg(state=state)
-        record = DialogRecord(key=key, node=7, dialog_id_number=number, state=state, callees=[leg])
+        record = DialogRecord(
+            key=key, node=7, dialog_id_serial_number=number, state=state, callees=[leg]
+        )
         record.profiles = memberships
         assert tables.dialogs.commit(key, 0, encode_dialog(record), 2**31, 0)
     for number in range(50):
         assert tables.dialogs.commit(b"damaged%d" % number, 0, b"", 2**31, 0)
     tables.close(clean=True)
     again = open_shared_tables(config, log)
-    assert sorted(again.profiles.counts_by_prefix(b"", 0)) == [
+    assert sorted(again.dialog_profiles.counts_by_prefix(b"", 0)) == [
         (b"all\0", 2, 0),
         (b"trunk\0a", 2, 0),
     ]
-    assert sorted(again.profiles.list_dialog_hashes(b"all\0")) == sorted(
+    assert sorted(again.dialog_profiles.list_dialog_hashes(b"all\0")) == sorted(
         again.dialogs.hash_key(b"call%d\0a" % number) for number in (0, 1)
     )
     assert sum("dialog profiles rebuilt members=4" in line for line in lines) == 1
@@ -370,8 +374,8 @@ def test_profiles_have_room_for_all_calls(config, log, contents, groups, members
     for capacity in (5_000, 100):  # a lower capacity, but existing calls keep their slots
         dialog = dialog.model_copy(update={"capacity": capacity})
         tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
-        assert groups <= tables.profiles.profile_entry_capacity < 2 * groups
-        assert members <= tables.profiles.member_slot_count < 2 * members
+        assert groups <= tables.dialog_profiles.profile_entry_capacity < 2 * groups
+        assert members <= tables.dialog_profiles.member_slot_count < 2 * members
         for number in range(101):
             tables.dialogs.commit(b"%d" % number, 0, b"", 2**31, 0)
         tables.close(clean=True)
@@ -434,10 +438,10 @@ def test_file_is_not_renamed_on_temporary_os_error(config, log, tmp_path):
     resource.setrlimit(resource.RLIMIT_NOFILE, (1, hard))
     try:
         with pytest.raises(ShmUnavailable, match="cannot be mapped: Too many open"):
-            location.open(SharedFileOpenContext(tmp_path, config, log, b""))
+            location.startup_opener(SharedFileOpenContext(tmp_path, config, log, b""))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    again = location.open(SharedFileOpenContext(tmp_path, config, log, b""))
+    again = location.startup_opener(SharedFileOpenContext(tmp_path, config, log, b""))
     assert again.read_with_commit_stamp(b"a@x")[0] == record(b"sip:a@b")
     again.close(clean=True)
 

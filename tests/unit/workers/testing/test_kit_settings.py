@@ -9,7 +9,7 @@ import pytest
 
 from proxy.errors import SipherdError
 from proxy.features.auth.address_groups import AddressGroups
-from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL
+from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.sip.address import parse_address
 from proxy.sip.sdp import extract_sdp
@@ -129,11 +129,11 @@ def test_tcp_call_is_relayed_to_tcp_gateway(kit):
         "INVITE", "sip:1@office.example", source="192.0.2.1:40000;transport=tcp"
     )
     assert harness.log[0].startswith("tcp ")
-    assert (trying.to.uri_target, trying.listener) == (
+    assert (trying.to.hostport_with_uri_params, trying.listener) == (
         b"192.0.2.1:40000;transport=tcp",
         invite.listener,
     )
-    assert invite.to.uri_target == b"192.0.2.50:5060;transport=tcp"
+    assert invite.to.hostport_with_uri_params == b"192.0.2.50:5060;transport=tcp"
     assert invite.header("Via").startswith("SIP/2.0/TCP 203.0.113.5:5060;")
     assert trying.header("Via").startswith("SIP/2.0/TCP 192.0.2.1:40000;")
     assert harness.answer(invite, 486)[-1].line.startswith("486")
@@ -176,7 +176,7 @@ def test_pipes_and_profiles_use_configured_names_and_limits(kit):
 def test_call_media_is_anchored_at_media_relay(kit, media, sdp_address):
     more = f"[dialog]\nenabled = true\n[media]\nmusic = '/wait.wav'\n{media}\n"
     harness = kit(more)
-    assert harness.world.worker.features[MediaAnchor].music_file == "/wait.wav"
+    assert harness.world.worker.features[MediaAnchor].music_on_hold_path == "/wait.wav"
     harness.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
     _, invite = harness.receive(CALL + "c=IN IP6 2001:db8::1\n")
     assert extract_sdp(invite.message).count(b"c=IN %b\r\n" % sdp_address) == 2
@@ -217,7 +217,7 @@ def test_call_to_push_binding_sends_push_notification(kit):
     harness.request("INVITE", "sip:bob@office.example")
     harness.advance(1.5)
     ((url, body),) = harness.web.asked
-    assert (url, json.loads(body)["prid"]) == (PUSH_SERVICE_PSEUDO_URL, "00fc")
+    assert (url, json.loads(body)["prid"]) == (PUSH_NOTIFICATION_URL_MARKER, "00fc")
     assert harness.count("sipherd:pushes_refused") == 0
 
 
@@ -332,7 +332,9 @@ def test_kit_acts_as_compliant_caller_and_callee(kit):
     assert {(datagram.to.host, datagram.header("Route")) for datagram in sent} == {
         (b"10.0.0.2", None)
     }
-    assert {(datagram.listener, datagram.header("Contact")) for datagram in sent} == {(0, None)}
+    assert {(datagram.listener_index, datagram.header("Contact")) for datagram in sent} == {
+        (0, None)
+    }
     ack, info, bye = (datagram.message.cseq for datagram in sent)
     assert invite.message.cseq == ack < info < bye
     (refused,) = harness.answer(sent[-1], 481)
@@ -351,7 +353,7 @@ def test_kit_caller_acks_failures_and_hangs_up_on_same_listener(kit):
         harness.request("INVITE", "sip:bob@office.example", listener=1)[-1] for _ in range(3)
     ]
     assert harness.answer(invites[0], 302)[-1].line.startswith("302")
-    assert {datagram.listener for datagram in harness.hang_up()} == {1}
+    assert {datagram.listener_index for datagram in harness.hang_up()} == {1}
     sent = [datagram for _ in range(200) for datagram in harness.advance(0.4)]
     assert sum(datagram.to.host == b"192.0.2.1" for datagram in sent) == 2, (
         "no response is retransmitted"
@@ -477,7 +479,7 @@ def test_all_configured_listeners_exist_with_advertised_addresses(tmp_path):
     world = PolicyKit(EXAMPLES.parent / "routing.py", settings=settings).world
     own = [listener.hostport for listener in (*world.listeners, *world.streams)]
     assert own == [b"10.0.0.5:5060", b"10.0.1.5:5060"] * 2
-    assert [listener.port for listener in world.advertised] == [5060, 5070, 5060, 5080]
+    assert [listener.port for listener in world.advertised_addresses] == [5060, 5070, 5060, 5080]
 
 
 def test_each_request_is_new_and_comes_from_given_source(kit):
@@ -503,7 +505,10 @@ def test_kit_uses_all_dns_addresses_and_dialplan_rules(kit):
     harness.add_rule("^1", "local")
     invite = harness.request("INVITE", "sip:1@office.example")[-1]
     assert "+49301" in harness.log[0]
-    assert harness.answer(invite, 503)[-1].to.uri_target == b"192.0.2.9:5060;transport=tcp"
+    assert (
+        harness.answer(invite, 503)[-1].to.hostport_with_uri_params
+        == b"192.0.2.9:5060;transport=tcp"
+    )
 
 
 def test_a_kit_leaves_no_files_behind(kit, tmp_path, monkeypatch):

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, encode
+from proxy.dialog.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_gauge_increment, dialog_key
+from proxy.dialog.record import dialog_key, packed_dialog_count_increment
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.store import DialogStore
@@ -57,16 +57,16 @@ class EndedCalls:
                 key=dialog_key(b"call-%d" % self.call_count, b"tag"),
                 node=1,
                 dialog_id_epoch=5,
-                dialog_id_number=self.call_count,
+                dialog_id_serial_number=self.call_count,
                 state=DialogState.DELETED,
                 created_ms=(NOW - 60) * 1000,
                 ended_ms=(NOW - 50) * 1000,
                 end_reason=EndReason.FAILED,
                 end_code=486,
             )
-            payload = encode(record)
+            payload = encode_dialog_record(record)
             assert self.table.commit(
-                record.key, 0, payload, NOW - 1, dialog_gauge_increment(DialogState.DELETED)
+                record.key, 0, payload, NOW - 1, packed_dialog_count_increment(DialogState.DELETED)
             )
 
     def new_sweep(self) -> DialogExpirySweep:
@@ -78,7 +78,7 @@ class EndedCalls:
         log = SimpleNamespace(is_level_enabled=lambda _: False, error=self.log)
         tables = SimpleNamespace(process_table=self.slots)
         context: Any = SimpleNamespace(
-            tables=tables, process_table_row=0, log=log, heartbeat_and_yield=lambda: None
+            tables=tables, process_table_row=0, log=log, heartbeat_and_yield_cpu=lambda: None
         )
         return DialogExpirySweep(context, DialogTracker(store), CdrFile(self.path))
 

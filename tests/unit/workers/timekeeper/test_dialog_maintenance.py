@@ -13,10 +13,10 @@ from types import SimpleNamespace
 import orjson
 import pytest
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog.call_detail import build_cdr, format_cdr
 from proxy.dialog.deadlines import BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
-from proxy.dialog.decoded import encode
+from proxy.dialog.decoded import encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     BYE_PENDING_FLAGS,
@@ -29,8 +29,8 @@ from proxy.shm.history import HistoryEvent
 from proxy.shm.history_codec import split_events
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.shm.table_ids import DIALOGS
-from proxy.storage.status import DELETIONS_WRITTEN_JSON_KEY
+from proxy.shm.table_ids import DIALOGS_TABLE_ID
+from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite, response
 from tests.support.shm.processes import run
@@ -102,7 +102,7 @@ class Node:
             for slot in tables.worker_table.active_slots()
             for row in tables.inbox(slot).pop_batch(100)
         ]
-        return [data for listener, _, _, data in rows if listener == INTERNAL_MESSAGE_LISTENER_ID]
+        return [data for listener, _, _, data in rows if listener == LISTENER_ID_FOR_IPC_MESSAGES]
 
 
 @pytest.fixture
@@ -145,8 +145,8 @@ def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     ]
     assert node.context.tables.process_table.counter_total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
-    adopted = replace(first.record(), dialog_id_number=DIALOG_ID_OPENSIPS_FORMAT_BIT | 7)
-    line = format_cdr(adopted.key, encode(adopted), ())
+    adopted = replace(first.record(), dialog_id_serial_number=DIALOG_ID_OPENSIPS_FORMAT_BIT | 7)
+    line = format_cdr(adopted.key, encode_dialog_record(adopted), ())
     assert all(node.timekeeper._expiry_sweep._write_cdrs(file, [line]) for _ in range(2))
     assert read_last_cdr_dialog_ids(file.path)[2:] == [adopted.unique_dialog_id]
 
@@ -159,7 +159,7 @@ def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monke
     node.context.config = with_setting(node.context.config, "webhook", "url", "http://127.0.0.1:1/")
     history = EventHistoryWriter(node.context)
     history.tick(0.0, NOW * 1_000)
-    DialogMaintenance(node.context, history).report_answered_calls(0.0, NOW * 1_000)
+    DialogMaintenance(node.context, history).report_answered_calls_to_webhook(0.0, NOW * 1_000)
     assert len(pauses) > 40
     pauses.clear()
     node.tracker.store.set_time((NOW + 5) * 1_000)
@@ -172,13 +172,13 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
     context, pauses, is_crowded, tombstones, monkeypatch
 ):
     """While nothing changes, one batch runs per second."""
-    monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
-    context.tables.cluster = SharedClusterState.create(None, 7)
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda self, content: True)
+    context.tables.cluster_state = SharedClusterState.create(None, 7)
     node, done = Node(context), Counter()
     node.call()
     node.timekeeper._expiry_sweep = SimpleNamespace(
         **dict.fromkeys(("tombstone_cursor", "profile_member_cursor"), 1),
-        is_table_nearly_full=is_crowded,
+        is_dialog_table_nearly_full=is_crowded,
         process_due_dialogs=int,
         sweep_tombstones=lambda *_: done.update(["graves"]),
         remove_stale_profile_members=lambda: done.update(["members"]) or 0,
@@ -231,7 +231,7 @@ def test_ended_calls_are_logged_without_cdr_file(context, tmp_path, lines):
 
 @pytest.mark.parametrize("is_active", [True, False])
 def test_active_node_adds_ended_calls_to_history_of_all_nodes(context, is_active):
-    page = context.tables.cluster = SharedClusterState.create(None, 7, ("east",))
+    page = context.tables.cluster_state = SharedClusterState.create(None, 7, ("east",))
     page.set_sharing_tag_state(b"east", 1, is_active)
     context.clusterer_mailbox = Mailbox.open(4_096)
     node, history = Node(context), EventHistoryWriter(context)
@@ -295,9 +295,9 @@ def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
             == 0
         )
     node.tick(1), TableSweeper(node.context).tick(1.0, NOW)
-    assert [(table.recovered_slot_count, table.recovered_lock_count) for table in written] == [
-        (1, 1)
-    ] * 3
+    assert [
+        (table.recovered_slot_count, table.recovered_abandoned_lock_count) for table in written
+    ] == [(1, 1)] * 3
     columns = (counters.LEAKED_SHM_SLOTS_RECLAIMED, counters.LOCKS_RECOVERED_AFTER_CRASH)
     assert [tables.process_table.counter_total(column) for column in columns] == [2, 2]
 
@@ -309,7 +309,7 @@ def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
     put(node.context, b"alice@x", NOW + 60, NOW + 90)
     day = DailyMetricsSampler(node.context)
     for started_at, failed in ((NOW, 4), (NOW - 3_600, 0)):  # the clock was set back
-        day.failures_since_update = failed
+        day.failure_events_since_update = failed
         day.tick(started_at), day.tick(started_at + 60)
         assert day._samples == [[started_at, 2, 1, failed]]
     (node.context.config.node.runtime_dir / DAILY_STATS_FILE).with_suffix(".new").mkdir()
@@ -324,7 +324,7 @@ def test_day_samples_are_checked_every_10_s_and_written_on_change(context):
         [],
     )
     for seconds, failed in ((0, 0), (9, 2), (10, 1), (20, 0)):
-        day.failures_since_update += failed
+        day.failure_events_since_update += failed
         day.tick(NOW + seconds)
         results.append(load_metric_samples(path))
         path.unlink(missing_ok=True)
@@ -359,7 +359,7 @@ def test_orphaned_profile_members_are_removed(node, lines):
 
 def test_calls_of_failed_node_are_checked_shortly_after_failover(context):
     """The delay lets that node's last changes arrive first."""
-    page = context.tables.cluster = SharedClusterState.create(None, 7, ("east",))
+    page = context.tables.cluster_state = SharedClusterState.create(None, 7, ("east",))
     node = Node(context)
     node.ended(tag=b"east")
     assert node.tick(10) == 1
@@ -372,14 +372,16 @@ def test_tombstone_is_removed_once_all_nodes_and_database_have_it(context, tmp_p
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["dialogs"]}
     cluster = {"cluster": ClusterSettings.model_validate(pair)}
     context.config = configured(tmp_path, db_mode=mode).model_copy(update=cluster)
-    page = context.tables.cluster = SharedClusterState.create(None, 7)
+    page = context.tables.cluster_state = SharedClusterState.create(None, 7)
     node, late, left = Node(context), 1 << 62, []
     node.ended()
     assert node.tick(5) == 1
     for seconds, (nodes, database) in enumerate([(late, 0), (0, late), (late, late)], 6):
         page.set_expiry_cutoffs(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
         context.tables.storage_status.write(
-            orjson.dumps({DELETIONS_WRITTEN_JSON_KEY: {str(DIALOGS): database}})
+            orjson.dumps(
+                {JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS: {str(DIALOGS_TABLE_ID): database}}
+            )
         )
         left.append(node.tick(seconds))
     assert left == [1, 1, 0]

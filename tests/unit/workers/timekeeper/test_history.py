@@ -8,7 +8,7 @@ import pytest
 
 from proxy.constants import TLS
 from proxy.dialog import rejection_sources
-from proxy.dialog.decoded import DialogRecord, decode, encode
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.ended_call import call_history_event, encode_call_event
 from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
 from proxy.dialog.states import DialogState
@@ -20,7 +20,7 @@ from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.history import EventKind, History, HistoryEvent
-from proxy.shm.history_codec import add_answered_call, split_events
+from proxy.shm.history_codec import add_answered_call_to_history, split_events
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
 from workers.control.event_text import (
@@ -32,7 +32,7 @@ from workers.control.event_text import (
 from workers.runtime.day_samples import load_metric_samples
 from workers.runtime.mailbox import Mailbox
 from workers.tables.runtime_dir import DAILY_STATS_FILE, EVENT_HISTORY_FILE
-from workers.tables.streams import StreamTables
+from workers.tables.streams import SharedStreamTransportResources
 from workers.timekeeper.event_files import open_event_file
 from workers.timekeeper.history import EventHistoryWriter, expired_binding_events
 from workers.timekeeper.process import TableSweeper
@@ -147,11 +147,16 @@ def test_push_phone_is_present_while_connected_then_asleep(context):
     phone = Binding(b"sip:bob@192.0.2.8")
     flow = flows.add_connection(0, 1, TLS, False, NOW, b"")
     phone.received = b"192.0.2.8:5060;transport=tls;flow=%x" % flow
-    phone.extensions = {PUSH_TOKEN_FIELD: b"apns x y"}
+    phone.extension_fields = {PUSH_TOKEN_FIELD: b"apns x y"}
     context.tables.location.commit(BOB, 0, encode_bindings([phone]), 2**31, 1)
-    for context.stream_tables in (None, StreamTables((), (), FlowTables([flows]))):
+    for context.stream_tables in (
+        None,
+        SharedStreamTransportResources((), (), FlowTables([flows])),
+    ):
         assert CommandRegistry(context).call("phone_list", [])["there"] == 1
-    context.stream_tables = StreamTables((), (), FlowTables([FlowTable.create(0, 5)]))
+    context.stream_tables = SharedStreamTransportResources(
+        (), (), FlowTables([FlowTable.create(0, 5)])
+    )
     assert CommandRegistry(context).call("phone_list", [])["asleep"] == 1
 
 
@@ -174,7 +179,7 @@ def test_exact_number_match_excludes_similar_numbers(context, timekeeper):
 def test_unregistered_contact_does_not_also_expire():
     phones = [Binding(b"sip:%d@192.0.2.1" % number) for number in range(3)]
     for phone, expires in zip(phones, (NOW, NOW, NOW + 1), strict=True):
-        phone.expires = expires
+        phone.expires_at = expires
     payload = encode_bindings([make_binding_tombstone(phones[0], NOW, 7), *phones[1:]])
     results = [
         expired_binding_events(ALICE, data, standalone_expiry_cutoffs(7, NOW))
@@ -186,14 +191,14 @@ def test_unregistered_contact_does_not_also_expire():
 def test_each_contact_expires_and_peer_contact_after_grace_period(context, timekeeper):
     phones = [Binding(b"sip:%d@192.0.2.%d" % (number, number)) for number in range(3)]
     for phone, origin in zip(phones, (7, 8, 7), strict=True):
-        phone.expires, phone.origin = NOW, origin
+        phone.expires_at, phone.origin_node = NOW, origin
     payload = encode_bindings(phones)
     events = [
         expired_binding_events(BOB, payload, BindingExpiryCutoffs(7, NOW + late, 5, 0))
         for late in (4, 5)
     ]
     assert [*map(len, events)] == [2, 3]
-    phones[0].expires, phones[1].expires = NOW - 2, NOW - 1
+    phones[0].expires_at, phones[1].expires_at = NOW - 2, NOW - 1
     context.tables.location.commit(BOB, 0, encode_bindings(phones), NOW - 2, 3)
     assert (
         TableSweeper(context, timekeeper).remove_expired_bindings(NOW)
@@ -267,7 +272,9 @@ def test_transferred_call_names_transferor(timekeeper, context):
         b"carl@x.org",
     )
     record.rejection_phrase = b"Busy Here"
-    timekeeper.record_event(call_history_event(decode(record.key, encode(record))))
+    timekeeper.record_event(
+        call_history_event(decode_dialog_record(record.key, encode_dialog_record(record)))
+    )
     expected = ', transferred by carl@x.org: the callee responded 486 "Busy Here"'
     assert history_texts(context, "4930111") == [f"called {BOB.decode()}{expected}"]
     assert history_texts(context, "4930222") == [f"{ALICE.decode()} called{expected}"]
@@ -295,7 +302,7 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(timekeeper, context
         record.created_ms, record.end_code = NOW * 1_000 + number, 486
         record.state = DialogState.DELETED
         for _ in range(4):  # as when a media relay does not respond
-            timekeeper.record_ended_call(record.key, encode(record))
+            timekeeper.record_ended_call(record.key, encode_dialog_record(record))
     (one,) = history_texts(context, ALICE.decode())
     assert ", 3 times since " in one
 
@@ -307,16 +314,16 @@ def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(timekeeper, cont
     record.created_ms = record.ended_ms = NOW * 1_000
     for name in b"abacbcadde":
         record.answered_ms = NOW * 1_000 * (name in b"de")
-        timekeeper.record_ended_call(b"%c\0a" % name, encode(record))
+        timekeeper.record_ended_call(b"%c\0a" % name, encode_dialog_record(record))
     history_events = [HistoryEvent.decode(message[1:]) for message in mailbox.pop_messages(9)]
-    timekeeper.replicate_calls()
+    timekeeper.replicate_answered_call_events()
     (answered,) = mailbox.pop_messages(9)
     history_events += map(HistoryEvent.decode, split_events(answered[1:]))
     assert [(event.call_id, event.node) for event in history_events] == [
         (b"%c" % name, 7) for name in b"abcade"
     ]
     record.created_ms, record.answered_ms = record.created_ms + 1, 0  # the same phone tries again
-    timekeeper.record_ended_call(b"a\0a", encode(record))
+    timekeeper.record_ended_call(b"a\0a", encode_dialog_record(record))
     assert len(mailbox.pop_messages(9)) == 1
 
 
@@ -327,7 +334,7 @@ def test_queued_events_wait_for_history_file_while_space_remains(
     events, later = context.tables.history_event_inbox, EventHistoryWriter(context)
     events.push(0, b"", 0, b"of another version")
     for number in range(200):
-        context.log.add_to_history(CALL._replace(code=200, call_id=b"c%d@x" % number))
+        context.log.add_to_event_history(CALL._replace(code=200, call_id=b"c%d@x" % number))
     later.tick(0.0, NOW * 1_000)
     assert "cannot write history reason=" in lines[-1]
     timekeeper.tick(1.0, NOW * 1_000)
@@ -336,7 +343,7 @@ def test_queued_events_wait_for_history_file_while_space_remains(
         1,
         True,
     )
-    while events.used_bytes < events.size // 2:
+    while events.used_bytes < events.capacity_bytes // 2:
         events.push(0, b"", 0, CALL._replace(kind=99).encode().ljust(9_000))
     later.tick(1.0, NOW * 1_000)
     assert (events.is_empty, len(lines)) == (True, 1)
@@ -399,7 +406,7 @@ def test_resized_history_file_keeps_events(context, timekeeper, lines):
     timekeeper.close()
     path.with_suffix(".new").write_bytes(b"of one that died in the midst of this")
     larger = open_event_file(History, path, 2 << 20, pytest.fail)
-    assert larger.file_bytes == 2 << 20 == path.stat().st_size
+    assert larger.file_size_bytes == 2 << 20 == path.stat().st_size
     assert History.open_shared(str(path)).search(ALICE, 9) == [
         CALL._replace(node=context.config.node.id)
     ]
@@ -420,11 +427,11 @@ def test_zero_history_hours_disables_history(context):
     path.write_bytes(b"of before")
     timekeeper = EventHistoryWriter(context)
     (
-        context.log.add_to_history(CALL),
-        context.log.add_to_history(CALL._replace(code=503, occurrences=3)),
+        context.log.add_to_event_history(CALL),
+        context.log.add_to_event_history(CALL._replace(code=503, occurrences=3)),
     )
     timekeeper.tick(0.0, NOW * 1_000)
-    assert timekeeper.daily_metrics_sampler.failures_since_update == 3
+    assert timekeeper.daily_metrics_sampler.failure_events_since_update == 3
     assert [since for since, *_ in load_metric_samples(path.with_name(DAILY_STATS_FILE))] == [NOW]
     assert not path.exists()
     with pytest.raises(CommandError, match="history_hours is 0"):
@@ -441,10 +448,13 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
     record.source, record.state = (b"[%b]:5060" if b":" in host else b"%b:5060") % host, 5
     history, body = (
         History.create(None, MIN_FILE_BYTES),
-        encode_call_event(record.key, encode(record), 7),
+        encode_call_event(record.key, encode_dialog_record(record), 7),
     )
     # repeated after a crash before the dialog was removed
-    assert [add_answered_call(history.ring, body) for _ in range(2)] == [True, False]
+    assert [add_answered_call_to_history(history.ring_buffer, body) for _ in range(2)] == [
+        True,
+        False,
+    ]
     for subject in (b"4930111", BOB, host, b"C1@x", b"c1"):
         assert history.search(subject, 9) == [call_history_event(record)._replace(node=7)]
 

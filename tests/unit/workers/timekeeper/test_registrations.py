@@ -28,7 +28,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
     GatewaySetsByName,
     build_gateway_set_definitions,
-    carrier_account_settings,
+    settings_shared_across_sets,
 )
 from workers.settings.gateways import GatewaySetSettings
 from workers.timekeeper import registrations
@@ -63,7 +63,7 @@ class RegistrationHarness:
         self.wall += seconds
         self.requests.clear()
         self.registrations.start_due_registrations(groups, is_active, self.wall)
-        return [(request.entry.aor, request.entry.register) for request in self.requests]
+        return [(request.gateway.aor, request.gateway.register) for request in self.requests]
 
     def registered(self, seconds: int) -> None:
         self.table.write_u32(self.row, REGISTRATION_STATE_FIELD, STATE_REGISTERED)
@@ -94,7 +94,7 @@ def timekeeper(make: Callable[[], RegistrationHarness]) -> RegistrationHarness:
     """Return a keeper whose trunk is registered for 300 seconds."""
     timekeeper = make()
     assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 300)]
-    assert timekeeper.requests[0].entry.registrar == "sip:192.0.2.50"
+    assert timekeeper.requests[0].gateway.registrar == "sip:192.0.2.50"
     assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_REGISTERING
     timekeeper.registered(300)
     return timekeeper
@@ -107,7 +107,7 @@ def test_registration_is_refreshed_before_expiry(timekeeper: RegistrationHarness
     assert timekeeper.requests[0].cseq == first.cseq + CSEQS_RESERVED_PER_REGISTRATION, (
         "each REGISTER may be challenged"
     )
-    assert timekeeper.requests[0].attempt == 1, "no attempt has failed"
+    assert timekeeper.requests[0].attempt_number == 1, "no attempt has failed"
     timekeeper.registered(2)
     assert timekeeper.tick(gateway_sets(), 0) == [], "half of its lifetime is left"
 
@@ -118,7 +118,7 @@ def test_registration_is_optional_and_uses_configured_registrar(
     timekeeper = make()
     assert timekeeper.tick(gateway_sets(register_seconds=0)) == []
     timekeeper.tick(gateway_sets(registrar="sip:192.0.2.60"))
-    entry = timekeeper.requests[0].entry
+    entry = timekeeper.requests[0].gateway
     assert (entry.registrar, entry.uri) == ("sip:192.0.2.60", "sip:192.0.2.50")
 
 
@@ -136,10 +136,10 @@ def test_failed_registration_is_retried_with_attempt_count(timekeeper: Registrat
         timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_REGISTRAR_ERROR)
         assert timekeeper.tick(gateway_sets(), 59) == []
         assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 300)]
-        assert timekeeper.requests[0].attempt == attempt
+        assert timekeeper.requests[0].attempt_number == attempt
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_REGISTRAR_ERROR)
     timekeeper.tick(gateway_sets(password="y"))
-    assert timekeeper.requests[0].attempt == 1, "new credentials reset the attempt count"
+    assert timekeeper.requests[0].attempt_number == 1, "new credentials reset the attempt count"
 
 
 def test_registration_without_result_is_retried_after_timeout(
@@ -176,7 +176,7 @@ def test_backup_node_neither_registers_nor_unregisters(timekeeper: RegistrationH
 def test_trunk_sharing_tag_selects_registering_node(
     context: ChildProcessContext, make: Callable[[], RegistrationHarness]
 ) -> None:
-    page = context.tables.cluster = SharedClusterState.create(None, 1, ("trunks",))
+    page = context.tables.cluster_state = SharedClusterState.create(None, 1, ("trunks",))
     timekeeper, groups = make(), gateway_sets()
     members = groups["trunk"].members
     members[:] = [member._replace(tag="elsewhere") for member in members]
@@ -217,7 +217,7 @@ def test_changed_provider_unregisters_old_and_registers_new(
 ) -> None:
     other, before = gateway_sets(uri="sip:198.51.100.7"), timekeeper.requests[0].cseq
     assert timekeeper.tick(other) == [("sip:us@192.0.2.50", 0), ("sip:us@198.51.100.7", 300)]
-    assert timekeeper.requests[0].entry.uri == "sip:192.0.2.50"
+    assert timekeeper.requests[0].gateway.uri == "sip:192.0.2.50"
     assert before < timekeeper.requests[0].cseq < timekeeper.requests[1].cseq
     assert timekeeper.tick(other) == []
 
@@ -330,6 +330,6 @@ def test_aor_and_registrar_follow_from_gateway_settings() -> None:
         (entry,) = gateway_sets(**settings)["trunk"].members
         assert {name: getattr(entry, name) for name in expected} == expected
     (entry,) = gateway_sets(username="")["trunk"].members
-    assert carrier_account_settings(entry) == {}, (
+    assert settings_shared_across_sets(entry) == {}, (
         "without a username, the table's account fields apply"
     )

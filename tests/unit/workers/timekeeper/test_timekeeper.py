@@ -28,15 +28,18 @@ from proxy.shm import pipe_view
 from proxy.shm.gateway_table import IS_DOWN_FIELD, STATE_CHANGED_AT_FIELD
 from proxy.shm.history import EventKind, History
 from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
-from proxy.shm.pipes import ADMITTED, REJECTED
+from proxy.shm.pipes import REQUEST_ADMITTED, REQUEST_REJECTED
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.shm.table_ids import LOCATION
-from proxy.storage.status import DELETIONS_WRITTEN_JSON_KEY
+from proxy.shm.table_ids import LOCATION_TABLE_ID
+from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from proxy.versions.hlc import HybridClock
 from tests.support.workers.expiring_records import put
 from workers.runtime.child import ChildProcessContext
-from workers.settings.contents import GATEWAY_STATES_DATA_NAME, SCRIPT_TABLES_DATA_NAME
+from workers.settings.contents import (
+    CLUSTER_CONTENTS_GATEWAY_STATES,
+    CLUSTER_CONTENTS_SCRIPT_TABLES,
+)
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import ListenSettings
 from workers.settings.sections import Config
@@ -45,7 +48,7 @@ from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import (
     format_proc_net_address,
     read_proc_file,
-    receive_queue_bytes,
+    sum_udp_receive_queue_bytes,
 )
 from workers.system.memory import MIN_PEAK_TRANSACTIONS_FOR_TRIM, MemoryTrimmer
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
@@ -72,7 +75,7 @@ def test_sweep_removes_only_expired_bindings(context):
     put(context, b"ever@x", 0)
     assert TableSweeper(context).remove_expired_bindings(NOW) == 3
     location = context.tables.location
-    assert (location.count, location.gauge_total) == (3, 3)
+    assert (location.count, location.statistics_total) == (3, 3)
     assert location.read_with_commit_stamp(b"gone@x") == (None, 0)
     assert context.tables.process_table.counter_total(counters.CONTACTS_EXPIRED) == 3
 
@@ -104,7 +107,7 @@ def test_sweep_runs_once_a_second(context):
 def test_a_repair_is_counted_once(context):
     sweeper = TableSweeper(context)
     context.tables.location.arena.add_u64(FILE_SPECIFIC_HEADER_OFFSET + 16, 2)
-    assert context.tables.location.recovered_lock_count == 2
+    assert context.tables.location.recovered_abandoned_lock_count == 2
     for second in (10.0, 11.0):
         sweeper.tick(second, NOW)
         assert context.tables.process_table.counter_total(counters.LOCKS_RECOVERED_AFTER_CRASH) == 2
@@ -122,7 +125,7 @@ def a_gateway(context: ChildProcessContext, now_ms: int) -> None:
         (lambda context, now_ms: None, False),
         (a_gateway, True),
         # from a database
-        (lambda context, now_ms: context.tables.gateways.publish_gateway_file_version(1), True),
+        (lambda context, now_ms: context.tables.gateways.publish_db_gateway_list_version(1), True),
         (
             lambda context, now_ms: context.tables.rate_limits.check_request(
                 b"busy", 100, ALGORITHM_NETWORK_LOAD, now_ms
@@ -181,11 +184,11 @@ def test_full_table_is_logged_once_a_minute_per_node(context, lines):
 
 def test_alarms_survive_statistics_reset(context, lines):
     worker, alarms = context.tables.process_table.counters(3), ErrorCounterLogger(context)
-    worker.add(counters.MESSAGES_LOST_TO_FULL_INBOX, 9)
+    worker.add(counters.IPC_MESSAGES_LOST_TO_FULL_INBOX, 9)
     alarms.tick(10.0)
-    context.tables.process_table.reset_counter(counters.MESSAGES_LOST_TO_FULL_INBOX)
+    context.tables.process_table.reset_counter(counters.IPC_MESSAGES_LOST_TO_FULL_INBOX)
     for second in (20.0, 80.0):
-        worker.add(counters.MESSAGES_LOST_TO_FULL_INBOX, 6)
+        worker.add(counters.IPC_MESSAGES_LOST_TO_FULL_INBOX, 6)
         alarms.tick(second)
     assert [line.rpartition(" ")[2].strip() for line in lines] == ["lost=9", "lost=12"]
 
@@ -194,9 +197,9 @@ def test_each_exceeded_limit_has_its_log_line(context, lines):
     worker, alarms = context.tables.process_table.counters(3), ErrorCounterLogger(context)
     line_by_counter = {
         counters.REJECTED_AT_TRANSACTION_LIMIT: "too many transactions refused=1",
-        counters.MESSAGES_LOST_TO_FULL_INBOX: "inbox full lost=2",
+        counters.IPC_MESSAGES_LOST_TO_FULL_INBOX: "inbox full lost=2",
         counters.DATAGRAMS_DROPPED_BY_KERNEL: "receive queue full lost=3",
-        counters.CORRUPT_RECORDS: "record unreadable times=4",
+        counters.CORRUPT_SHM_RECORDS: "record unreadable times=4",
         counters.TOMBSTONES_DROPPED_UNREPLICATED: (
             "tombstones dropped early records=5 capacity=1000"
         ),
@@ -212,16 +215,16 @@ def test_each_exceeded_limit_has_its_log_line(context, lines):
 
 def test_peer_bindings_and_tombstones_follow_cluster_cutoffs(context, monkeypatch):
     monkeypatch.setattr(
-        Config, "is_content_replicated", lambda self, content: content == "location"
+        Config, "is_data_kind_replicated", lambda self, content: content == "location"
     )
     page = SharedClusterState.create(None, 7, [], [1], 5)
-    context.tables.cluster = page
+    context.tables.cluster_state = page
     for name, origin in ((b"ours@x", 7), (b"theirs@x", 8)):
         binding = Binding(b"sip:a@192.0.2.1")
-        binding.expires, binding.origin, binding.version = NOW, origin, 1
+        binding.expires_at, binding.origin_node, binding.replication_version = NOW, origin, 1
         commit_bindings(context.tables.location, name, 0, [binding])
     tombstone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW, 7)
-    tombstone.version = (NOW - 900) * 1_000 << 16
+    tombstone.replication_version = (NOW - 900) * 1_000 << 16
     commit_bindings(context.tables.location, b"gone@x", 0, [tombstone])
     sweeper = TableSweeper(context)
     assert sweeper.remove_expired_bindings(NOW + 4) == 1
@@ -231,24 +234,24 @@ def test_peer_bindings_and_tombstones_follow_cluster_cutoffs(context, monkeypatc
         1,
         (0, 0),
     )
-    page.set_expiry_cutoffs(tombstone.version + 1, 0, 5)
+    page.set_expiry_cutoffs(tombstone.replication_version + 1, 0, 5)
     assert sweeper.remove_expired_bindings(NOW + 6) == 0
     assert context.tables.location.count == 0
 
 
 def test_unreplicated_bindings_expire_without_grace_period(context):
-    context.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
+    context.tables.cluster_state = SharedClusterState.create(None, 7, [], [1], 5)
     put(context, b"gone@x", NOW)
     assert TableSweeper(context).remove_expired_bindings(NOW) == 1
 
 
 def test_active_tag_holder_expires_all_bindings_without_grace_period(context, monkeypatch):
-    monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
-    page = context.tables.cluster = SharedClusterState.create(None, 7, ["vip"], [1], 5)
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda self, content: True)
+    page = context.tables.cluster_state = SharedClusterState.create(None, 7, ["vip"], [1], 5)
     location = context.config.location.model_copy(update={"sharing_tag": "vip"})
     context.config = context.config.model_copy(update={"location": location})
     binding = Binding(b"sip:a@192.0.2.1")
-    binding.expires, binding.origin, binding.version = NOW, 8, 1
+    binding.expires_at, binding.origin_node, binding.replication_version = NOW, 8, 1
     commit_bindings(context.tables.location, b"theirs@x", 0, [binding])
     assert TableSweeper(context).remove_expired_bindings(NOW) == 0
     page.set_sharing_tag_state(b"vip", 1, active=True)
@@ -256,45 +259,49 @@ def test_active_tag_holder_expires_all_bindings_without_grace_period(context, mo
 
 
 def test_a_tombstone_stays_until_the_database_and_every_node_have_it(context, monkeypatch):
-    monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
-    nodes = context.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda self, content: True)
+    nodes = context.tables.cluster_state = SharedClusterState.create(None, 7, [], [1], 5)
     storage = StorageSettings(mode="single-instance-sql-write-back")
     context.config = context.config.model_copy(update={"storage": storage})
     tombstone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW - 900, 7)
-    tombstone.version = (NOW - 900) * 1_000 << 16
+    tombstone.replication_version = (NOW - 900) * 1_000 << 16
     commit_bindings(context.tables.location, b"gone@x", 0, [tombstone])
     sweeper, page = TableSweeper(context), context.tables.storage_status
-    late = tombstone.version + 1
+    late = tombstone.replication_version + 1
     for stored, replicated, left in (
-        (tombstone.version, late, 1),
-        (late, tombstone.version, 1),
+        (tombstone.replication_version, late, 1),
+        (late, tombstone.replication_version, 1),
         (late, late, 0),
     ):
-        page.write(orjson.dumps({DELETIONS_WRITTEN_JSON_KEY: {str(LOCATION): stored}}))
+        page.write(
+            orjson.dumps({JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS: {str(LOCATION_TABLE_ID): stored}})
+        )
         nodes.set_expiry_cutoffs(replicated, 0, 5)
         sweeper.remove_expired_bindings(NOW)
         assert context.tables.location.count == left
 
 
-@pytest.mark.parametrize("shared", [SCRIPT_TABLES_DATA_NAME, GATEWAY_STATES_DATA_NAME])
+@pytest.mark.parametrize(
+    "shared", [CLUSTER_CONTENTS_SCRIPT_TABLES, CLUSTER_CONTENTS_GATEWAY_STATES]
+)
 def test_tombstone_is_removed_once_every_node_has_it(context, tmp_path, monkeypatch, shared):
     """Otherwise a node that was offline would restore the entry."""
-    monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: content == shared)
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda self, content: content == shared)
     records = ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)
     context.tables.script_tables = {"a": records}
-    page = context.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
+    page = context.tables.cluster_state = SharedClusterState.create(None, 7, [], [1], 5)
     long_ago = time.time_ns() // 1_000_000 - 700_000
     writer = ScriptTableContext(
         7, HybridClock(), lambda: long_ago, context.tables.process_table.counters(3)
     )
     table = ScriptTable("a", records, 60, writer)
     table.set("key", 1, seconds=0), table.remove("key")
-    gateways = GatewayStateStore(context.tables.destinations, 7, HybridClock())
+    gateways = GatewayStateStore(context.tables.gateway_states, 7, HybridClock())
     (
         gateways.write_state(RECORD_KIND_ADMIN_STATE, b"north", b"\1", long_ago),
         gateways.remove_state(RECORD_KIND_ADMIN_STATE, b"north", long_ago),
     )
-    sweeper, left, tables = TableSweeper(context), [], (records, context.tables.destinations)
+    sweeper, left, tables = TableSweeper(context), [], (records, context.tables.gateway_states)
     locks = [(each, number) for each in tables for number in range(each.lock_stripe_mask + 1)]
     late = 1 << 62
     steps = ((late, 0, []), (0, late, []), (late, late, locks), (late, late, []))
@@ -307,7 +314,8 @@ def test_tombstone_is_removed_once_every_node_has_it(context, tmp_path, monkeypa
             table.arena.unlock(table.stripe_lock_offset(number))
         left.append(tuple(table.count for table in tables))
     assert left == [
-        *[(shared == SCRIPT_TABLES_DATA_NAME, shared == GATEWAY_STATES_DATA_NAME)] * 3,
+        *[(shared == CLUSTER_CONTENTS_SCRIPT_TABLES, shared == CLUSTER_CONTENTS_GATEWAY_STATES)]
+        * 3,
         (0, 0),
     ]
     assert context.tables.process_table.counter_total(counters.LOCK_TIMEOUTS) == 1
@@ -315,13 +323,13 @@ def test_tombstone_is_removed_once_every_node_has_it(context, tmp_path, monkeypa
 
 def test_tombstones_are_evicted_to_make_space_for_bindings(context, lines, monkeypatch, pauses):
     """Tombstones may fill a quarter of the table, even if some nodes have not received them."""
-    monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
-    context.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda self, content: True)
+    context.tables.cluster_state = SharedClusterState.create(None, 7, [], [1], 5)
     for number in range(9):
         put(context, b"here%d@x" % number, 0)
     for number in range(255):
         tombstone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW, 7)
-        tombstone.version = number + 1
+        tombstone.replication_version = number + 1
         commit_bindings(context.tables.location, b"gone%d@x" % number, 0, [tombstone])
     sweeper = TableSweeper(context)
     for seconds in (10, 20, 30, 40):
@@ -347,7 +355,7 @@ def test_policy_entry_is_kept_while_peers_may_renew_it(context, tmp_path, pauses
     )
     ScriptTable("a", records, 60, writer).set("key", 1)
     for grace_s in (9_000, 5):
-        context.tables.cluster = SharedClusterState.create(None, 7, [], [1], grace_s)
+        context.tables.cluster_state = SharedClusterState.create(None, 7, [], [1], grace_s)
         TableSweeper(context).sweep_script_tables()
         left.append(records.count)
     assert (left, len(pauses)) == ([1, 0], 4)
@@ -395,8 +403,8 @@ def test_queues_are_found_by_the_address_they_are_bound_to():
     v4 = format_proc_net_address(Endpoint("127.0.0.1", 5060))
     assert v4 == "0100007F:13C4"
     assert format_proc_net_address(Endpoint("::1", 5060)) == f"{'0' * 24}01000000:13C4"
-    assert receive_queue_bytes(PROC_NET_UDP, {v4}) == 0x1B00
-    assert receive_queue_bytes("", {v4}) == 0
+    assert sum_udp_receive_queue_bytes(PROC_NET_UDP, {v4}) == 0x1B00
+    assert sum_udp_receive_queue_bytes("", {v4}) == 0
     assert read_proc_file(Path("/proc/nothing")) == "", "as on a machine without IPv6"
 
 
@@ -408,14 +416,14 @@ def test_network_pipe_sees_queue_of_real_socket(context):
         gauge = SystemLoadSampler(context)
         gauge.tick(10.0)
         pipes = context.tables.rate_limits
-        assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 10_000) == ADMITTED
+        assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 10_000) == REQUEST_ADMITTED
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.sendto(bytes(1_000), receiver.getsockname())
         gauge.tick(11.0)  # the first tick that finds a NETWORK pipe
-        assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 11_000) == REJECTED
+        assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 11_000) == REQUEST_REJECTED
         receiver.recv(2_000)
         gauge.tick(11.2)
-        assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 11_200) == ADMITTED
+        assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 11_200) == REQUEST_ADMITTED
 
 
 def test_ipv4_and_ipv6_queues_are_summed(context, tmp_path, monkeypatch):
@@ -427,7 +435,7 @@ def test_ipv4_and_ipv6_queues_are_summed(context, tmp_path, monkeypatch):
     SystemLoadSampler(context).tick(10.0)
     assert (
         context.tables.rate_limits.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
-        == REJECTED
+        == REQUEST_REJECTED
     )
 
 
@@ -474,8 +482,8 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(
         return [tick(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
 
     clock, followed, swept = [100.0], [], []
-    timekeeper = SimpleNamespace(reports_answered_calls=is_followed)
-    timekeeper.report_answered_calls = lambda now, _: followed.append(now)
+    timekeeper = SimpleNamespace(is_answered_call_webhook_enabled=is_followed)
+    timekeeper.report_answered_calls_to_webhook = lambda now, _: followed.append(now)
     timekeeper.tick = lambda now, wall_ms: swept.append((now, wall_ms))
     monkeypatch.setattr(process, "DialogMaintenance", lambda _child, _history: timekeeper)
     monkeypatch.setattr(process, "run_periodic_loop", run_ticks)
@@ -508,7 +516,7 @@ def test_cpu_time_of_process_is_read():
 def test_cpu_load_of_workers_and_of_all_processes(context):
     slots = context.tables.process_table
     for each in slots.occupied_rows():
-        slots.release_row(each.row)
+        slots.release_row(each.state_table_row)
     for row, pid, role in ((16, 1_001, "udp worker 1"), (17, 1_002, "udp worker 2")):
         slots.claim_row(row, pid, role, 0)
     slots.claim_row(7, 1_003, "control", 0)

@@ -11,11 +11,11 @@ import pytest
 from proxy.dialog.layout import FLAG_CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.shm.table_ids import DIALOGS, LOCATION
+from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.workers.changed_settings import with_setting
@@ -83,7 +83,7 @@ def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(context, timek
     timekeeper.record_event(event)  # repeated by a process that was killed before acknowledging it
     timekeeper.record_event(event._replace(user=BOB, node=9))
     for later in (5, 6):
-        context.log.add_to_history(event._replace(at_ms=NOW_MS + later))
+        context.log.add_to_event_history(event._replace(at_ms=NOW_MS + later))
     timekeeper.tick(1.0, NOW_MS)
     assert [each["time"] * 1_000 - NOW_MS for each in webhook_events(timekeeper)] == [0, 5, 6]
 
@@ -95,7 +95,7 @@ def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(context, timek
 def test_events_wait_limited_time_for_outbox_file(context, timekeeper, lines, failures, types):
     # a previous version still holds the file
     before, timekeeper = timekeeper, EventHistoryWriter(context)
-    context.log.add_to_history(HistoryEvent(EventKind.MOVED, NOW_MS, ALICE))
+    context.log.add_to_event_history(HistoryEvent(EventKind.MOVED, NOW_MS, ALICE))
     for number in range(failures):
         (
             timekeeper.tick(OUTBOX_OPEN_RETRY_DELAY_S * number, NOW_MS),
@@ -111,7 +111,7 @@ def test_events_wait_limited_time_for_outbox_file(context, timekeeper, lines, fa
 def test_unavailable_history_delays_webhook_for_at_most_a_minute(context, timekeeper):
     timekeeper.webhook.outbox.close()
     later, results = EventHistoryWriter(context), []
-    context.log.add_to_history(HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, code=403))
+    context.log.add_to_event_history(HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, code=403))
     for second in range(62):
         later.tick(float(second), NOW_MS)
         results.append(len(webhook_events(later)))
@@ -214,16 +214,16 @@ def node(calls):
 
 
 def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
-    node.timekeeper.report_answered_calls(0.0, NOW_MS)
+    node.timekeeper.report_answered_calls_to_webhook(0.0, NOW_MS)
     call = node.call(is_answered=False)
     call.set_variable(b"colour", b"green")
     call.set_variable(b"size", b"small")
     call.set_variable(b"shape", b"round")
-    node.timekeeper.report_answered_calls(1.0, NOW_MS + 1_000)
+    node.timekeeper.report_answered_calls_to_webhook(1.0, NOW_MS + 1_000)
     assert node.queued_events() == []
     call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     for second in range(2, 5):
-        node.timekeeper.report_answered_calls(float(second), NOW_MS + 1_000 * second)
+        node.timekeeper.report_answered_calls_to_webhook(float(second), NOW_MS + 1_000 * second)
         call.on_in_dialog_request(in_dialog_request(b"INFO", second))
     (started,) = webhook_events(node.history)
     assert started["type"] == "call_started"
@@ -231,7 +231,7 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
     node.tracker.store.set_time(NOW_MS + 9_000)
     call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     node.timekeeper.tick(100.0, NOW_MS + 100_000)
-    node.timekeeper.report_answered_calls(101.0, NOW_MS + 101_000)
+    node.timekeeper.report_answered_calls_to_webhook(101.0, NOW_MS + 101_000)
     assert node.queued_events() == [("call_started", 0), ("call_ended", 9_000)]
     assert webhook_events(node.history)[1]["data"]["variables"] == VARIABLES
     record = json.loads(calls.config.dialog.cdr_file.read_text())
@@ -273,7 +273,7 @@ def test_short_call_is_kept_until_its_events_are_queued(
     node.timekeeper.tick(6.0, NOW_MS + 6_000)
     node.history.tick(7.0, NOW_MS)
     # it may be noted after that
-    node.history.webhook.outbox.processed_until_ms = NOW_MS + looked_ms
+    node.history.webhook.outbox.events_queued_until_ms = NOW_MS + looked_ms
     node.timekeeper.tick(20.0, NOW_MS + 20_000)
     assert (node.queued_events(), node.tracker.store.table.count) == (events, 0)
 
@@ -291,10 +291,10 @@ def test_call_answered_between_timekeepers_is_reported_by_next_one(
 ):
     calls.config = with_setting(calls.config, "webhook", "events", event_names)
     if looked:
-        node.timekeeper.report_answered_calls(0.0, NOW_MS)
+        node.timekeeper.report_answered_calls_to_webhook(0.0, NOW_MS)
     node.call()
-    DialogMaintenance(calls, node.history).report_answered_calls(60.0, NOW_MS + 60_000)
-    assert (node.queued_events(), node.timekeeper.reports_answered_calls) == (
+    DialogMaintenance(calls, node.history).report_answered_calls_to_webhook(60.0, NOW_MS + 60_000)
+    assert (node.queued_events(), node.timekeeper.is_answered_call_webhook_enabled) == (
         events,
         event_names == WEBHOOK_EVENT_NAMES,
     )
@@ -303,15 +303,17 @@ def test_call_answered_between_timekeepers_is_reported_by_next_one(
 @pytest.mark.parametrize("fell_behind", [False, True])
 def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell_behind):
     """Either the writer crashed before notifying, or the change ring was overrun."""
-    node.timekeeper.report_answered_calls(0.0, NOW_MS)
-    node.tracker.store.table.enable_change_log(ChangeRing.create(None, 4_096), DIALOGS)
+    node.timekeeper.report_answered_calls_to_webhook(0.0, NOW_MS)
+    node.tracker.store.table.enable_change_log(
+        TableChangeRing.create(None, 4_096), DIALOGS_TABLE_ID
+    )
     node.call()
     if fell_behind:
         for _ in range(CHANGE_RING_CAPACITY_UNITS + 1):
-            calls.tables.changes.append_change(LOCATION, b"somebody")
+            calls.tables.change_ring.append_change(LOCATION_TABLE_ID, b"somebody")
     else:
-        calls.tables.changes.append_stripe_change(DIALOGS, 0)
-    node.timekeeper.report_answered_calls(1.0, NOW_MS + 1_000)
+        calls.tables.change_ring.append_change_of_lock_stripe(DIALOGS_TABLE_ID, 0)
+    node.timekeeper.report_answered_calls_to_webhook(1.0, NOW_MS + 1_000)
     assert node.queued_events() == [("call_started", 0)]
 
 
@@ -320,7 +322,7 @@ def test_calls_that_start_or_end_together_are_all_reported(node):
     dialogs, results = [], []
     for iteration in range(2):
         dialogs += [node.call(number=number) for number in (2 * iteration, 2 * iteration + 1)]
-        node.timekeeper.report_answered_calls(float(iteration), NOW_MS)
+        node.timekeeper.report_answered_calls_to_webhook(float(iteration), NOW_MS)
         results.append(len(node.queued_events()))
     for call in dialogs:
         assert call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
@@ -331,7 +333,7 @@ def test_calls_that_start_or_end_together_are_all_reported(node):
 def test_corrupt_record_does_not_block_other_calls(node):
     assert node.tracker.store.table.commit(b"damaged\0a", 0, b"no record", 2**31, 0)
     node.call()
-    node.timekeeper.report_answered_calls(0.0, NOW_MS)
+    node.timekeeper.report_answered_calls_to_webhook(0.0, NOW_MS)
     assert node.queued_events() == [("call_started", 0)]
 
 
@@ -340,12 +342,12 @@ def test_reported_ended_call_does_not_start_again(node):
     assert node.call().end(
         DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, FLAG_CDR_WRITTEN
     )
-    node.timekeeper.report_answered_calls(0.0, NOW_MS)
+    node.timekeeper.report_answered_calls_to_webhook(0.0, NOW_MS)
     assert node.queued_events() == []
 
 
 def test_only_active_node_reports_call(calls):
-    page = calls.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
+    page = calls.tables.cluster_state = SharedClusterState.create(None, 7, ["vip"])
     calls.config = with_setting(calls.config, "dialog", "sharing_tag", "vip")
     node, results = Node(calls), []
     node.history.tick(0.0, NOW_MS)
@@ -353,7 +355,7 @@ def test_only_active_node_reports_call(calls):
     for second in range(1, 5):
         if second == 3:
             page.set_sharing_tag_state(b"vip", 1, active=True)
-        node.timekeeper.report_answered_calls(float(second), NOW_MS + 1_000 * second)
+        node.timekeeper.report_answered_calls_to_webhook(float(second), NOW_MS + 1_000 * second)
         results.append(len(node.queued_events()))
     assert results == [0, 0, 1, 1]
 
@@ -382,7 +384,7 @@ def test_no_outbox_file_without_webhook_url(context, timekeeper):
     timekeeper = EventHistoryWriter(context)
     timekeeper.tick(0.0, NOW_MS)
     assert not (context.config.node.runtime_dir / "webhook.ring").exists()
-    assert timekeeper.webhook.is_ready, "the outbox is ready without a URL"
+    assert timekeeper.webhook.can_accept_events, "the outbox is ready without a URL"
 
 
 @pytest.mark.parametrize(
@@ -400,4 +402,4 @@ def test_the_timekeeper_follows_a_reload(calls):
     calls.config = calls.config.model_copy(update={"dialog": dialog})
     calls.prepare_reload(calls)()
     intervals = timekeeper._dialog_tracker.store.rules.timer_settings
-    assert (intervals.race_condition_timeout_s, intervals.delete_delay) == (9, 8)
+    assert (intervals.cancel_2xx_race_timeout_s, intervals.ended_dialog_retention_s) == (9, 8)

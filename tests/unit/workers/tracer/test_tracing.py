@@ -11,7 +11,7 @@ from typing import Any, Self
 import pytest
 
 from loadtests.machine.ports import free_port
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID, TLS
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES, TLS
 from proxy.limits import bounds
 from proxy.limits.counters import MESSAGES_TRACED, TRACED_MESSAGES_LOST
 from proxy.shm.inbox import Inbox
@@ -21,7 +21,7 @@ from proxy.tracing.selection import TraceSelector
 from proxy.tracing.traces import (
     CONFIG_FILE_TRACE_NAME,
     OUTGOING_MESSAGE_FLAG,
-    STATUS_PAGE_COLLECTOR,
+    STATUS_PAGE_AS_TRACE_DESTINATION,
     Trace,
     decode_traces,
     encode_traces,
@@ -73,7 +73,7 @@ def test_received_and_sent_messages_are_copied_in_order(context):
             (0, phone, TIMESTAMP_NS, b"ACK" + BYE[3:]),
             (0, phone, TIMESTAMP_NS, b""),
             (0, phone, 0, BYE),  # another worker has already seen it
-            (INTERNAL_MESSAGE_LISTENER_ID, b"", TIMESTAMP_NS, b"BYE"),
+            (LISTENER_ID_FOR_IPC_MESSAGES, b"", TIMESTAMP_NS, b"BYE"),
         ]
     )
     tap.trace_sent([(b"\r\n", PHONE, 0, None), (b"ACK" + BYE[3:], BY_TLS, 0, None)])
@@ -96,8 +96,8 @@ def test_unmatched_message_does_not_hide_later_ones_in_batch(context):
         context.tables.tracer_inbox,
         TrafficStats(context.tables.process_table.counters(3)),
     )
-    selection = TraceSelector([Trace(2, "one", STATUS_PAGE_COLLECTOR, caller="alice")])
-    traffic.trace_tap = TraceTap(
+    selection = TraceSelector([Trace(2, "one", STATUS_PAGE_AS_TRACE_DESTINATION, caller="alice")])
+    traffic.sip_trace_tap = TraceTap(
         ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters
     )
     expected = invite().data
@@ -124,15 +124,15 @@ def test_worker_follows_current_traces(context):
     traces, seen = context.tables.traces, []
     worker: Any = SimpleNamespace(internal_message_handlers={})
     traffic = TrafficStats(context.tables.process_table.counters(3))
-    worker.identity = SimpleNamespace(listeners=[SERVER])
+    worker.server_identity = SimpleNamespace(listeners=[SERVER])
     follower = TraceTapInstaller(context, worker, traffic)
     first = (
         b"INVITE sip:b@b SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.2;branch=z9hG4bK1\r\nCall-ID: 1\r\n"
         b"From: <sip:alice@a>;tag=1\r\nTo: <sip:b@b>\r\nCSeq: 1 INVITE\r\n\r\n"
     )
     alice, all_of_it = (
-        Trace(1, "alice", STATUS_PAGE_COLLECTOR, caller="alice"),
-        Trace(2, "all", STATUS_PAGE_COLLECTOR),
+        Trace(1, "alice", STATUS_PAGE_AS_TRACE_DESTINATION, caller="alice"),
+        Trace(2, "all", STATUS_PAGE_AS_TRACE_DESTINATION),
     )
     for expected, data in (([], first), ([alice], first), ([alice, all_of_it], BYE), ([], BYE)):
         traces.write(encode_traces(expected))
@@ -147,11 +147,11 @@ def test_worker_follows_current_traces(context):
         (v6, v6),
         (address_with_transport(SERVER, TLS), SERVER),
     ):
-        worker.identity = SimpleNamespace(listeners=[PHONE, listener])  # as after a reload
+        worker.server_identity = SimpleNamespace(listeners=[PHONE, listener])  # as after a reload
         follower.update_tap()
-        tap = traffic.trace_tap
+        tap = traffic.sip_trace_tap
         follower.update_tap()
-        assert traffic.trace_tap is tap, "nothing has changed since"
+        assert traffic.sip_trace_tap is tap, "nothing has changed since"
         traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, BYE)])
         ((_, addresses, _, _),) = context.tables.tracer_inbox.pop_batch(9)
         assert addresses == address.sockaddr + PHONE.sockaddr
@@ -174,7 +174,7 @@ class World:
 
     def command(self, order: bytes) -> list[Trace]:
         ring = self.context.tables.tracer_inbox
-        ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, order)
+        ring.push(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, order)
         self.tracer.run_iteration(self.now, 1_000_000)
         return decode_traces(self.context.tables.traces.read())
 
@@ -192,7 +192,7 @@ class World:
         return self.command((text % (name, collector, ends_at)).encode())
 
 
-@pytest.mark.parametrize("where", ["udp:127.0.0.1:9", STATUS_PAGE_COLLECTOR])
+@pytest.mark.parametrize("where", ["udp:127.0.0.1:9", STATUS_PAGE_AS_TRACE_DESTINATION])
 def test_traces_begin_and_end(context, lines, where):
     with World(context) as world:
         context.tables.inbox(0).pop_batch(9)
@@ -227,9 +227,9 @@ def test_copy_has_source_and_destination_but_no_credentials(context, own, phone,
     context.config = with_setting(context.config, "node", "id", 12)
     with hep.Collector("udp", 5.0) as collector, World(context) as world:
         for name, where in (
-            ("a", STATUS_PAGE_COLLECTOR),
+            ("a", STATUS_PAGE_AS_TRACE_DESTINATION),
             ("b", f"udp:127.0.0.1:{collector.port}"),
-            ("c", STATUS_PAGE_COLLECTOR),
+            ("c", STATUS_PAGE_AS_TRACE_DESTINATION),
         ):
             world.begin(name, where)
         tap = world.tap(own)
@@ -279,7 +279,7 @@ def test_traced_messages_are_kept_as_long_as_the_history(context, hours, expecte
     for message in (BYE, BYE.replace(b"sip:a", b"sip:" + b"a" * 5_000)):
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, now * 1_000_000, message)
     for later in (3_600, 25 * 3_600, 49 * 3_600) if path.exists() else ():
-        memory.tick(float(later), now + later)
+        memory.delete_expired_messages(float(later), now + later)
         results.append(len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9)))
     assert results == expected
 
@@ -291,7 +291,7 @@ def test_disabling_history_stops_storing_traced_messages(context):
     )
     for iteration, (hours, is_kept) in enumerate(((24, True), (0, False), (24, True))):
         context.config = with_setting(context.config, "control", "history_hours", hours)
-        memory.tick(100.0 * iteration, 1_766_300_000)
+        memory.delete_expired_messages(100.0 * iteration, 1_766_300_000)
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, 1_766_300_000_000_000, BYE)
         assert path.exists() == is_kept
     assert path.stat().st_size >= 16_000_000
@@ -309,7 +309,7 @@ def test_unavailable_message_file_is_retried(context, lines, is_held, expected, 
         before.close(), path.write_bytes(b"half of it")
     memory = TracedMessageRecorder(context)
     for now in (1.0, 5.0, 11.0):
-        memory.tick(now, 1_766_300_000)
+        memory.delete_expired_messages(now, 1_766_300_000)
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, TIMESTAMP_NS // 1_000, BYE)
         results.append(memory._file is not None)
         before.close()
@@ -331,7 +331,7 @@ def test_reload_changes_collector_of_configured_trace(context):
             candidate.config = context.config.model_copy(
                 update={"trace": TraceSettings(hep=expected)}
             )
-            commit, context.config = context.prepare_reload(candidate), candidate.config
+            commit, context.config = context.reload_prepare_callback(candidate), candidate.config
             commit()
             assert traced() == ([(CONFIG_FILE_TRACE_NAME, expected)] if expected else [])
         world.command(b'{"on":false}')
@@ -339,7 +339,7 @@ def test_reload_changes_collector_of_configured_trace(context):
         world.command(b'{"on":true}')
         assert len(traced()) == 1
         world.command(b'{"on":false}')
-        context.prepare_reload(context)()
+        context.reload_prepare_callback(context)()
         assert len(traced()) == 1, "the configuration file re-enables the trace"
 
 
@@ -375,10 +375,10 @@ def test_collector_connection_is_closed_when_trace_ends(context, is_requested):
         url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
         context.config = with_setting(context.config, "trace", "hep", None if is_requested else url)
         with World(context) as world:
-            world.begin("one", url if is_requested else STATUS_PAGE_COLLECTOR)
+            world.begin("one", url if is_requested else STATUS_PAGE_AS_TRACE_DESTINATION)
             collector, *_ = world.tracer._collectors.values()
             with listener.accept()[0] as connection:
-                context.prepare_reload(context)()  # a reload leaves it connected
+                context.reload_prepare_callback(context)()  # a reload leaves it connected
                 world.command(b'{"end":"one"}' if is_requested else b'{"on":false}')
                 assert (collector.sock, connection.recv(9)) == (None, b"")
 
@@ -386,13 +386,13 @@ def test_collector_connection_is_closed_when_trace_ends(context, is_requested):
 def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(context):
     numbers = []
     with World(context) as world:
-        world.begin("stays", STATUS_PAGE_COLLECTOR)
+        world.begin("stays", STATUS_PAGE_AS_TRACE_DESTINATION)
         for _ in range(TRACE_MASK_BIT_COUNT + 1):
-            numbers.append(world.begin("goes", STATUS_PAGE_COLLECTOR)[1].number)
+            numbers.append(world.begin("goes", STATUS_PAGE_AS_TRACE_DESTINATION)[1].number)
             world.command(b'{"end":"goes"}')
-        world.begin("last", STATUS_PAGE_COLLECTOR)
+        world.begin("last", STATUS_PAGE_AS_TRACE_DESTINATION)
     assert numbers == [*range(2, TRACE_MASK_BIT_COUNT + 1), 2, 3]
-    assert World(context).begin("of a successor", STATUS_PAGE_COLLECTOR)[2].number == 5
+    assert World(context).begin("of a successor", STATUS_PAGE_AS_TRACE_DESTINATION)[2].number == 5
 
 
 def test_copy_goes_to_matching_traces_and_expires(context, lines):
@@ -402,7 +402,7 @@ def test_copy_goes_to_matching_traces_and_expires(context, lines):
     )
     with socket.create_server(("127.0.0.1", 0)) as listener, World(context) as world:
         collector_uri = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
-        world.begin("one", STATUS_PAGE_COLLECTOR), world.begin("two", collector_uri)
+        world.begin("one", STATUS_PAGE_AS_TRACE_DESTINATION), world.begin("two", collector_uri)
         assert f"trace started name=two collector={collector_uri}" in lines[-1]
         for bit in (1, 3):
             context.tables.tracer_inbox.push(1 << bit, addresses, 1_000_000_000_000, BYE)
@@ -436,12 +436,12 @@ def test_buffer_for_stalled_collector_is_limited(context):
         for iteration in range(400):
             collector.send(packet), collector.send(packet)
             collector.poll(iteration / 10)
-        assert collector.dropped_packets > 0
+        assert collector.dropped_packet_count > 0
         assert not collector.trace_end_reason  # a configured trace does not end
         listener.accept()[0].close()
-        lost = collector.dropped_packets + collector.unsent_packet_count
+        lost = collector.dropped_packet_count + collector.unsent_packet_count
         collector.poll(50.0)
-        assert (collector.dropped_packets, collector.next_connect_at) == (
+        assert (collector.dropped_packet_count, collector.next_connect_at) == (
             lost,
             50.0 + RECONNECT_INTERVAL_S,
         )
@@ -449,12 +449,12 @@ def test_buffer_for_stalled_collector_is_limited(context):
             sum(map(len, collector.queued_packets)),
             b"",
         )
-        collector.dropped_packets = 0
+        collector.dropped_packet_count = 0
         for _ in range(MAX_BUFFERED_BYTES // len(packet) + 1):
             collector.send(packet)
-        lost = collector.dropped_packets
+        lost = collector.dropped_packet_count
         collector.send(packet)
-        assert collector.dropped_packets == lost + 1 > 1
+        assert collector.dropped_packet_count == lost + 1 > 1
         collector.close()
 
 
@@ -470,13 +470,13 @@ def test_unsent_packets_count_as_lost_when_collector_disconnects():
         for _ in range(3):
             collector.send(bytes(500_000))
         collector.poll(0.1)
-        assert (collector.is_connected, collector.dropped_packets) == (True, 0), (
+        assert (collector.is_connected, collector.dropped_packet_count) == (True, 0), (
             "the collector is only slow"
         )
         listener.accept()[0].close()
         assert is_readable(collector.sock, 20_000)
         collector.poll(0.2)
-        assert (collector.dropped_packets, collector.buffered_bytes) == (3, 0)
+        assert (collector.dropped_packet_count, collector.buffered_bytes) == (3, 0)
 
 
 def test_reconnected_collector_gets_each_packet_once():
@@ -491,7 +491,7 @@ def test_reconnected_collector_gets_each_packet_once():
                 collector.poll(now + 0.4)
                 received.append(connection.recv(99, socket.MSG_DONTWAIT))
             collector.poll(now + 1.0)
-        assert (received, collector.dropped_packets, collector.buffered_bytes) == (
+        assert (received, collector.dropped_packet_count, collector.buffered_bytes) == (
             [b"123"] * 2,
             0,
             0,
@@ -515,7 +515,7 @@ def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
                 left -= len(connection.recv(left)) if is_readable(connection, 5) else 0
         assert is_readable(collector.sock, 20_000)
         collector.poll(0.2)
-        assert (left, collector.dropped_packets, collector.trace_end_reason) == (
+        assert (left, collector.dropped_packet_count, collector.trace_end_reason) == (
             0,
             1,
             "the collector closed the connection",
@@ -531,10 +531,10 @@ def test_only_requested_trace_ends_when_collector_is_not_listening(ends_at, ende
     for _ in range(3):
         collector.send(BYE)
     assert collector.trace_end_reason == ended
-    assert collector.dropped_packets >= 2
-    collector.dropped_packets, collector.trace_end_reason = 0, ""
+    assert collector.dropped_packet_count >= 2
+    collector.dropped_packet_count, collector.trace_end_reason = 0, ""
     collector.send(bytes(70_000))  # more than a datagram holds
-    assert (collector.dropped_packets, collector.trace_end_reason) == (1, "")
+    assert (collector.dropped_packet_count, collector.trace_end_reason) == (1, "")
     collector.close()
 
 
@@ -546,7 +546,7 @@ def test_initially_unreachable_collector_gets_later_packets():
         collector.send(b"first")
         collector.address = collector_socket.getsockname()
         collector.send(b"second"), collector.close()
-        assert (collector.dropped_packets, collector_socket.recv(9, socket.MSG_DONTWAIT)) == (
+        assert (collector.dropped_packet_count, collector_socket.recv(9, socket.MSG_DONTWAIT)) == (
             1,
             b"second",
         )

@@ -35,11 +35,11 @@ def anycast_router_at(world: World, mailbox: Mailbox, number: int = 2) -> Anycas
     context: Any = SimpleNamespace(config=config, clusterer_mailbox=mailbox)
     process_table = SimpleNamespace(counters=lambda _row: world.counters)
     context.tables, context.process_table_row = SimpleNamespace(process_table=process_table), 0
-    world.worker.identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
+    world.worker.server_identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
     siblings = setup_anycast_router(context, world.worker)
     assert (
         world.worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE]
-        == siblings.on_message_broadcast_by_peer
+        == siblings.on_sip_broadcast_from_peer
     )
     return siblings
 
@@ -129,7 +129,7 @@ def test_multi_digit_node_id_in_via_is_recognized(node, own):
 
 
 def test_via_contains_node_id(node):
-    assert node.world.worker.identity.via_prefixes == (
+    assert node.world.worker.server_identity.via_prefixes == (
         b"Via: SIP/2.0/UDP 192.0.2.100:5060;node=2;branch=",
     )
 
@@ -148,7 +148,7 @@ def test_invite_retransmission_and_cancel_go_to_node_setting_up_call(node):
 def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
     """The dialog record belongs to another node, which has forwarded the same INVITE."""
     alice, tracker = node.flow.phones["alice"], node.world.worker.dialog_tracker
-    tracker.store.rules = DialogTrackingSettings(node=3, anycast=True)
+    tracker.store.rules = DialogTrackingSettings(node_id=3, is_anycast_cluster=True)
     ((key, _),) = tracker.store.table.scan(0, 100)[0]
     assert tracker.get_dialog(key).edit_record(bool)
     assert node.receive(alice.cancel()) == 3
@@ -158,7 +158,9 @@ def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
 
 def test_ack_for_failure_goes_to_node_that_retransmits_it(node):
     alice = node.flow.phones["alice"]
-    node.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(node=3, anycast=True)
+    node.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(
+        node_id=3, is_anycast_cluster=True
+    )
     node.flow.run(["reply bob 603"])
     assert node.receive(alice.ack(alice.final_response())) == 3
 
@@ -229,7 +231,7 @@ def test_reinvite_waits_for_dialog_replication(node):
 def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy, method):
     """Only the dialog record says where the callee is."""
     node = Node(tmp_path, f"policy={policy}")
-    node.world.worker.features[TopologyHiding].used_by_policy = True
+    node.world.worker.features[TopologyHiding].policy_uses_topology_hiding = True
     node.flow.run(["reply bob 200"])
     store = node.world.worker.dialog_tracker.store
     ((key, call),) = store.table.scan(0, 100)[0]
@@ -245,9 +247,9 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     broken = request.replace(request.split()[1], b"sip:192.0.2.100;=;th=2")
     assert node.receive(broken) == 0, "handled locally, without crashing the worker"
     assert store.remove_record(key, store.read_record(key)[1])
-    node.world.worker.features[TopologyHiding].used_by_policy = False
+    node.world.worker.features[TopologyHiding].policy_uses_topology_hiding = False
     assert node.receive(request) == 0, "no wait if the policy does not use topology hiding"
-    node.world.worker.features[TopologyHiding].used_by_policy = True
+    node.world.worker.features[TopologyHiding].policy_uses_topology_hiding = True
     assert node.anycast_router.forward_if_owned_by_other_node(0, PHONE, request)
     assert node.target_node() == 0
     store.commit_record(key, 0, call)
@@ -274,7 +276,7 @@ def test_cancel_waits_long_enough_for_announcement_of_pending_invite(node):
     invite, cancel = alice.request("INVITE", "sip:bob@example.com"), alice.cancel()
     assert node.anycast_router.forward_if_owned_by_other_node(0, PHONE, cancel)
     node.flow.run(["wait 0.49"])
-    node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + invite)
+    node.anycast_router.on_sip_broadcast_from_peer(b"\1\0" + invite)
     node.flow.run(["wait 0.02"])
     assert node.target_node(cancel) == 1
 
@@ -290,7 +292,7 @@ def test_node_without_dialog_tracking_handles_all_calls(tmp_path):
 def test_invite_and_cancel_go_to_node_whose_policy_is_waiting(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
-    node.anycast_router.on_message_broadcast_by_peer(b"\1\1" + invite)
+    node.anycast_router.on_sip_broadcast_from_peer(b"\1\1" + invite)
     assert node.receive(invite) == node.receive(alice.cancel()) == 257
     assert node.receive(alice.request("INVITE", "sip:bob@example.com")) == 0
 
@@ -302,8 +304,10 @@ def test_call_owner_takes_precedence_over_nonce_issuer(node):
 
 def test_reload_keeps_announced_invites_and_uses_new_via(node):
     alice, before = node.flow.phones["alice"], node.anycast_router
-    before.on_message_broadcast_by_peer(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
-    node.world.worker.identity = ServerIdentity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
+    before.on_sip_broadcast_from_peer(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
+    node.world.worker.server_identity = ServerIdentity(
+        (Address.parse(b"198.51.100.1", 5070),), (), node=2
+    )
     assert setup_anycast_router(before.process_context, node.world.worker, before) is before, (
         "neighbouring workers share the router"
     )
@@ -318,7 +322,7 @@ def test_oldest_announced_invites_are_evicted(node, monkeypatch):
     alice = node.flow.phones["alice"]
     invites = [alice.request("INVITE", "sip:bob@example.com") for _ in range(3)]
     for invite in invites:
-        node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + invite)
+        node.anycast_router.on_sip_broadcast_from_peer(b"\1\0" + invite)
     assert [node.receive(invite) for invite in invites] == [0, 1, 1]
 
 
@@ -338,16 +342,16 @@ def test_response_to_several_nodes_is_copied_to_all(node):
     node.flow.run(["retransmit bob"])
     answer = node.flow.phones["bob"].last_sent("200")
     assert node.mailbox.pop_messages(9) == [bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + answer]
-    node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + answer)
+    node.anycast_router.on_sip_broadcast_from_peer(b"\1\0" + answer)
     assert node.mailbox.pop_messages(9) == [], "a copy is not copied again"
 
 
 def test_response_copied_from_peer_stops_retransmissions(node):
     node.flow.run(["request alice MESSAGE sip:bob@example.com"])
     bob = node.flow.phones["bob"]
-    node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + bob.reply(200, "MESSAGE"))
+    node.anycast_router.on_sip_broadcast_from_peer(b"\1\0" + bob.reply(200, "MESSAGE"))
     assert node.anycast_router.owner_node_by_pending_invite == {}
-    (response,) = node.world.collect()
+    (response,) = node.world.collect_sent_messages()
     assert (response.to, response.message.status) == (node.flow.phones["alice"].at, 200)
     assert node.flow.run(["wait 40"]) == []
 
@@ -367,17 +371,19 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, final_
     ended = announced.pop()
     peer_router = anycast_router_at(two.world, mailbox := Mailbox.open(1 << 16))
     (
-        peer_router.on_message_broadcast_by_peer(b"\1\0" + ended),
-        peer_router.on_message_broadcast_by_peer(b"\1\0" + ended),
+        peer_router.on_sip_broadcast_from_peer(b"\1\0" + ended),
+        peer_router.on_sip_broadcast_from_peer(b"\1\0" + ended),
     )
-    (cancel,) = two.world.collect()
+    (cancel,) = two.world.collect_sent_messages()
     assert two.describe([cancel]) == ["bob <- CANCEL sip:bob@192.0.2.2:5060 [vias 1, mf 70]"]
     assert cancel.message.named(b"Reason") == parse(ended).named(b"Reason")
     assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, (
         "only an ACK is sent"
     )
-    peer_router.on_message_broadcast_by_peer(b"\1\0" + ended)
-    assert (announced, two.world.collect()) == ([], []), "the call setup ended long ago"
+    peer_router.on_sip_broadcast_from_peer(b"\1\0" + ended)
+    assert (announced, two.world.collect_sent_messages()) == ([], []), (
+        "the call setup ended long ago"
+    )
     assert (peer_router.owner_node_by_pending_invite, mailbox.pop_messages(9)) == ({}, []), (
         "no state is kept and nothing is copied again"
     )

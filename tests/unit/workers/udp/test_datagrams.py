@@ -231,7 +231,7 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(worker_socket, 
         "127.0.0.9",
     )
     sources.insert_and_ban(parse_source_key(banned_ip), 9_000, 0)
-    worker_socket.guard = FloodGuard(
+    worker_socket.flood_guard = FloodGuard(
         sources,
         dispatch.counters,
         ids.DATAGRAMS_FROM_BANNED_SOURCES,
@@ -340,7 +340,7 @@ def test_discard_drops_queued_datagrams(worker_socket, peers, dispatch):
 def test_queue_delay_is_that_of_oldest_datagram(worker_socket, peers, dispatch, inboxes):
     batch: list[tuple[int, bytes, int, bytes]] = []
     worker_socket.receive(dispatch, time.time_ns(), HOUR_NS, batch, 64)
-    assert worker_socket.waited_ns == 0
+    assert worker_socket.last_batch_queue_delay_ns == 0
     before_ns = time.time_ns()
     peers[0].sendto(b"REGISTER first", port_of(worker_socket))
     after_ns = time.time_ns()
@@ -348,23 +348,27 @@ def test_queue_delay_is_that_of_oldest_datagram(worker_socket, peers, dispatch, 
         peers[0].sendto(b"REGISTER %d" % number, port_of(worker_socket))
     later_ns = after_ns + 7_000_000_000
     assert worker_socket.receive(dispatch, later_ns, HOUR_NS, batch, 64) == 3
-    assert later_ns - after_ns <= worker_socket.waited_ns <= later_ns - before_ns
-    assert {received_ns for _, _, received_ns, _ in batch} == {later_ns - worker_socket.waited_ns}
+    assert later_ns - after_ns <= worker_socket.last_batch_queue_delay_ns <= later_ns - before_ns
+    assert {received_ns for _, _, received_ns, _ in batch} == {
+        later_ns - worker_socket.last_batch_queue_delay_ns
+    }
 
 
 def test_queue_delay_is_clamped_after_clock_step(worker_socket, peers, dispatch):
     for now_ns, waited_ns in ((time.time_ns() + HOUR_NS, 5_000), (time.time_ns() - HOUR_NS, 0)):
         peers[0].sendto(b"REGISTER", port_of(worker_socket))
         worker_socket.receive(dispatch, now_ns, 5_000, [], 64)
-        assert worker_socket.waited_ns == waited_ns
+        assert worker_socket.last_batch_queue_delay_ns == waited_ns
 
 
 def test_receive_timestamp_is_passed_to_owner(worker_socket, peers, dispatch, inboxes):
     peers[0].sendto(message_for_other_worker(b"INVITE sip:b@a"), port_of(worker_socket))
     now_ns = time.time_ns() + 3_000_000
     worker_socket.receive(dispatch, now_ns, HOUR_NS, [], 64)
-    assert [entry[2] for entry in inboxes[1].pop_batch(9)] == [now_ns - worker_socket.waited_ns]
-    assert worker_socket.waited_ns >= 3_000_000
+    assert [entry[2] for entry in inboxes[1].pop_batch(9)] == [
+        now_ns - worker_socket.last_batch_queue_delay_ns
+    ]
+    assert worker_socket.last_batch_queue_delay_ns >= 3_000_000
 
 
 def test_nat_ping_responses_are_collected_separately(worker_socket, peers, dispatch, inboxes):
@@ -372,9 +376,9 @@ def test_nat_ping_responses_are_collected_separately(worker_socket, peers, dispa
     tail = b";rport=5060\r\nCall-ID: a@b\r\nCSeq: 1 OPTIONS\r\n\r\n"
     pong, other = head + b"nat0000cafe" + tail, head + b"nat0000cafe1" + tail
     for expected in (None, []):
-        dispatch.keepalive_responses = expected
+        dispatch.received_keepalive_responses = expected
         for data in (pong, other, pong[:79]):
             peers[0].sendto(data, port_of(worker_socket))
         local, handed_over = received(worker_socket, dispatch, inboxes)
         assert len(local + handed_over) == (3 if expected is None else 2)
-    assert dispatch.keepalive_responses == [404 << 32 | 0xCAFE]
+    assert dispatch.received_keepalive_responses == [404 << 32 | 0xCAFE]

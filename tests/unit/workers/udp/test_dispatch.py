@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER_ID, INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import FIRST_STREAM_LISTENER_ID, LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import counters as ids
 from proxy.shm import layout
 from proxy.shm.draining_calls import DrainingWorkerCalls
@@ -32,7 +32,7 @@ from workers.runtime.mailbox import Mailbox
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
-from workers.udp.draining import DrainingCallIdPublisher
+from workers.udp.draining import RetiringWorkerCallIdPublisher
 
 OUR_WORKER, OTHER_WORKER, DRAINING_WORKER = 0, 1, 5
 
@@ -115,7 +115,7 @@ def test_handoffs_and_inbox_overflows_are_counted():
     assert 0 < delivered < 20
     assert [
         post.slots.counter_total(counter)
-        for counter in (ids.DATAGRAMS_TO_OTHER_WORKERS, ids.MESSAGES_LOST_TO_FULL_INBOX)
+        for counter in (ids.DATAGRAMS_TO_OTHER_WORKERS, ids.IPC_MESSAGES_LOST_TO_FULL_INBOX)
     ] == [
         delivered,
         20 - delivered,
@@ -124,9 +124,9 @@ def test_handoffs_and_inbox_overflows_are_counted():
 
 def test_call_mapped_to_unused_worker_position_stays_local():
     post = DispatchSetup()
-    post.dispatch.shard_table.distribute_shards([2])
+    post.dispatch.call_id_shard_table.distribute_shards([2])
     assert post.receiver_of(invite(OTHER_WORKER)[0]) == OUR_WORKER
-    post.dispatch.shard_table.distribute_shards([3])
+    post.dispatch.call_id_shard_table.distribute_shards([3])
     assert post.receiver_of(invite(OTHER_WORKER)[0]) == OUR_WORKER
 
 
@@ -139,7 +139,7 @@ def test_internal_message_wakes_sleeping_worker(context):
     assert send_internal_message(context, 1, 3, b"do it")
     assert os.eventfd_read(context.inbox_eventfds[1]) == 1
     assert context.tables.inbox(1).pop_batch(10) == [
-        (INTERNAL_MESSAGE_LISTENER_ID, b"", 0, b"\x03do it")
+        (LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, b"\x03do it")
     ]
     for fd in context.inbox_eventfds:
         os.close(fd)
@@ -147,7 +147,7 @@ def test_internal_message_wakes_sleeping_worker(context):
 
 def test_internal_message_goes_to_owner_of_call(context):
     for call_id in (b"a@b", b"c", b"d-e-f"):
-        owner = context.tables.call_id_shards.owning_worker(hash_call_id(call_id))
+        owner = context.tables.worker_by_call_id_shard.owning_worker(hash_call_id(call_id))
         assert send_to_worker_of_call(context, call_id, 1, call_id)
         assert [data for *_, data in context.tables.inbox(owner).pop_batch(10)] == [
             b"\x01" + call_id
@@ -159,13 +159,13 @@ def test_full_inbox_rejects_message(context):
     while send_internal_message(context, 0, 1, b"x" * 60_000):
         sent += 1
     assert 60 < sent < 80
-    assert context.tables.process_table.counter_total(ids.MESSAGES_LOST_TO_FULL_INBOX) == 1
+    assert context.tables.process_table.counter_total(ids.IPC_MESSAGES_LOST_TO_FULL_INBOX) == 1
 
 
 def test_broadcast_reaches_all_workers(context):
     for index in (0, 1):
         context.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
-    context.tables.worker_table.increment_table_version()
+    context.tables.worker_table.increment_commands_version()
     broadcast_to_workers(context, 1, b"news")
     assert [context.tables.inbox(index).pop_batch(9)[0][-1] for index in (0, 1)] == [b"\1news"] * 2
     while send_internal_message(context, 0, 1, bytes(60_000)):
@@ -183,15 +183,17 @@ def test_worker_started_after_sender_receives_messages(context):
     draining_calls = DrainingWorkerCalls.create(str(directory / draining_calls_file_name(index)))
     for slot in (0, index):  # the first has no draining calls
         tables.worker_table.init_slot(slot, 2, WorkerCommand.DRAIN)
-    tables.worker_table.increment_table_version()
+    tables.worker_table.increment_commands_version()
     draining_calls.add(hash_call_id(b"old"))
-    assert [tables.inboxes[index], tables.draining_calls[index]] == [None, None]
+    assert [tables.inboxes[index], tables.calls_of_draining_workers[index]] == [None, None]
     for number in (1, 2):
         assert send_internal_message(context, index, number, b"errand")
         assert send_to_worker_of_call(context, b"old", number, b"call")
     messages = [data for *_, data in inbox.pop_batch(9)]
     assert messages == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
-    assert None not in (tables.inboxes[index], tables.draining_calls[index]), "each is mapped once"
+    assert None not in (tables.inboxes[index], tables.calls_of_draining_workers[index]), (
+        "each is mapped once"
+    )
     assert not send_internal_message(context, CLUSTERER_PSEUDO_WORKER_INDEX, 1, b"there is none")
     streams = WorkerDispatcher(context)
     streams.refresh_draining_workers()
@@ -205,7 +207,7 @@ def test_worker_started_after_sender_receives_messages(context):
     assert lost
     counted = [
         tables.process_table.counter_total(counter)
-        for counter in (ids.DATAGRAMS_TO_OTHER_WORKERS, ids.MESSAGES_LOST_TO_FULL_INBOX)
+        for counter in (ids.DATAGRAMS_TO_OTHER_WORKERS, ids.IPC_MESSAGES_LOST_TO_FULL_INBOX)
     ]
     assert counted == [10 - lost, lost]
 
@@ -245,14 +247,14 @@ def test_expired_messages_are_not_retried(context):
     deliveries.retry_pending(time.monotonic() + 3)
     assert not deliveries.pending_messages
     assert [data for *_, data in context.tables.inbox(0).pop_batch(9)] == [b"\3later"]
-    lost = context.tables.process_table.counter_total(ids.MESSAGES_LOST_TO_FULL_INBOX)
+    lost = context.tables.process_table.counter_total(ids.IPC_MESSAGES_LOST_TO_FULL_INBOX)
     assert lost == 1 + MAX_MESSAGES_AWAITING_RETRY + 1
 
 
 def test_draining_worker_keeps_calls_it_sent_requests_in():
     draining_calls, live = DrainingWorkerCalls.create(), {5, 6}
     layer: Any = SimpleNamespace(call_id_hashes=lambda: set(live))
-    publisher = DrainingCallIdPublisher(draining_calls, layer)
+    publisher = RetiringWorkerCallIdPublisher(draining_calls, layer)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
     sent = [(texts[0], 7), (texts[0], 0)]
     publisher.publish_call_ids_in_outbox(
@@ -268,7 +270,7 @@ def test_draining_worker_keeps_calls_it_sent_requests_in():
         False,
     ]
     live.symmetric_difference_update({5, 7})
-    publisher.unpublish_finished_calls()
+    publisher.remove_finished_calls_from_shared_set()
     assert [draining_calls.contains_call(call) for call in calls] == [False, True, False, False]
     publisher.publish_call(5)
     assert draining_calls.contains_call(5), "a new call with the same Call-ID"
@@ -282,7 +284,7 @@ def test_message_survives_a_descheduled_lock_holder(context, monkeypatch, messag
         time.sleep(0.02)
         inbox.arena.unlock(layout.HEADER_BYTES)
 
-    monkeypatch.setattr("proxy.shm.inbox.LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
+    monkeypatch.setattr("proxy.shm.inbox.NORMAL_LOCK_TIMEOUT_NS", 30_000_000_000)
     inbox = context.tables.inboxes[1] = Inbox.create(None, 4_096)
     is_held = os.eventfd(0)
     holder = spawn(hold_lock)

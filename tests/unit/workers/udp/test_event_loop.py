@@ -17,7 +17,7 @@ import pytest
 from proxy.constants import TLS
 from proxy.limits import counters as ids
 from proxy.limits import measures
-from proxy.shm.changes import ChangeRing
+from proxy.shm.changes import TableChangeRing
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.inbox import Inbox
@@ -27,7 +27,7 @@ from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.timers import TimerOwner
 from tests.support.calls.world import World
 from tests.support.workers.transaction_user import Caller
-from workers.system.wakeups import ChangeRingReaderWaker
+from workers.system.wakeups import WakerOfChangeRingReaders
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallDispatcher
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
@@ -62,7 +62,7 @@ def loop(world: World) -> WorkerEventLoop:
     resolver: Any = IdleResolver()
     wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
     inbox = Inbox.create(size=4096)
-    readers = ChangeRingReaderWaker(ChangeRing.create(None, 64), [])
+    readers = WakerOfChangeRingReaders(TableChangeRing.create(None, 64), [])
     dispatch = CallDispatcher(0, ShardTable.create(None, 1), [inbox], [wake_fd], world.counters)
     return WorkerEventLoop(
         world.core, [], dispatch, inbox, wake_fd, readers, resolver, Poller(select.epoll())
@@ -98,7 +98,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
         broadcast = parse_address(b"127.255.255.255", 5060)
         closed_flow = address_with_transport(PEER, TLS, 7)
         loop.transaction_layer.outbox = [(OPTIONS_REQUEST, broadcast, 0, None)] * 2
-        loop.send_outbox()
+        loop.send_queued_messages()
         assert (loop.counters.get(ids.SEND_ERRORS), loop.counters.get(ids.SENT_DATAGRAMS)) == (2, 0)
         del world.log.events[1:]
         loop.on_send_failures([(b"SIP/2.0 200 OK\r\nVia: x", closed_flow, 0, None)])
@@ -131,7 +131,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
 def test_rest_returns_only_events_of_other_descriptors(loop):
     own_event, *others = ((loop.wake_fd + n, select.EPOLLIN) for n in range(3))
     assert wait_with(loop, lambda timeout, limit: [own_event, *others]) == others
-    assert loop.counters.get(ids.WORKER_WAKEUPS_BY_INBOX) == 1
+    assert loop.counters.get(ids.WORKER_WAKEUPS_BY_IPC_MESSAGE) == 1
 
 
 def test_only_readable_sockets_are_read(loop):
@@ -156,7 +156,7 @@ def test_only_readable_sockets_are_read(loop):
 
 def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     fds = [loop.wake_fd + n for n in (1, 2, 3)]
-    loop.neighbour_worker_sockets = {
+    loop.other_worker_sockets_by_fd = {
         fds[0]: DelayedSocket(1_000, 3),
         fds[1]: DelayedSocket(1_000, 4),
     }
@@ -169,7 +169,7 @@ def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     loop.run_iteration()
     columns = ids.DATAGRAMS_READ_FOR_OTHER_WORKER, ids.RECEIVED_DATAGRAMS, ids.EVENT_LOOP_ITERATIONS
     assert [loop.counters.get(column) for column in columns] == [7, 8, 1]
-    assert loop.neighbour_worker_sockets[fds[0]].max_delay_ns == own.max_delay_ns > 0
+    assert loop.other_worker_sockets_by_fd[fds[0]].max_delay_ns == own.max_delay_ns > 0
 
 
 def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
@@ -185,7 +185,7 @@ class BackloggedSocket(BatchSocket):
     """Fake socket with queued datagrams."""
 
     def __init__(self) -> None:
-        self.fd, self.listener, self.guard, self.waited_ns = 5, 0, None, 0
+        self.fd, self.listener, self.flood_guard, self.last_batch_queue_delay_ns = 5, 0, None, 0
         self.waits = 3
 
     def receive(
@@ -200,7 +200,7 @@ class BackloggedSocket(BatchSocket):
 
 def test_datagrams_queued_during_stall_are_dropped(loop, world):
     loop.sockets_being_read.append(BackloggedSocket())  # type: ignore[arg-type]
-    loop.neighbour_worker_sockets[9] = neighbour = BackloggedSocket()  # type: ignore[assignment]
+    loop.other_worker_sockets_by_fd[9] = neighbour = BackloggedSocket()  # type: ignore[assignment]
     loop.run_iteration()
     loop.run_iteration()
     assert loop.sockets_being_read[0].waits == 3
@@ -210,7 +210,7 @@ def test_datagrams_queued_during_stall_are_dropped(loop, world):
         patch.setattr(time, "monotonic", lambda: later)
         loop.run_iteration()
     assert loop.sockets_being_read[0].waits == neighbour.waits == 0
-    assert counters.get(ids.DATAGRAMS_DROPPED_AFTER_STALL) == 6
+    assert counters.get(ids.DATAGRAMS_DROPPED_AFTER_WORKER_STALL) == 6
     _, event, logged = world.log.events[-1]
     assert (event, logged["dropped"], logged["seconds"] >= 2.5) == ("stood still", 6, True)
 
@@ -218,9 +218,9 @@ def test_datagrams_queued_during_stall_are_dropped(loop, world):
 class DelayedSocket(BackloggedSocket):
     """Fake socket that returns batches of datagrams with a given queue delay."""
 
-    def __init__(self, waited_ns: int, count: int = BATCH) -> None:
+    def __init__(self, last_batch_queue_delay_ns: int, count: int = BATCH) -> None:
         super().__init__()
-        self.waited_ns = waited_ns
+        self.last_batch_queue_delay_ns = last_batch_queue_delay_ns
         self.count = count
         self.reads = 0
 
@@ -230,7 +230,7 @@ class DelayedSocket(BackloggedSocket):
         self.reads += 1
         self.max_delay_ns = most_ns
         count = min(self.count, limit)
-        batch += [(0, PEER.sockaddr, now_ns - self.waited_ns, b"\r\n")] * count
+        batch += [(0, PEER.sockaddr, now_ns - self.last_batch_queue_delay_ns, b"\r\n")] * count
         return count
 
 
@@ -286,11 +286,11 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
     assert results == [BATCH, 32, 16, 16, 32, 16, MIN_BATCH, MIN_BATCH]
     loop.sockets_being_read.clear()
     for _ in range(MIN_BATCH + 1):
-        loop.inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
+        loop.ipc_inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
     loop.run_iteration()
     assert (
         loop.counters.get(ids.DATAGRAMS_FROM_OTHER_WORKERS),
-        loop.delay_in_unemptied_queues_ns > 0,
+        loop.oldest_backlog_wait_ns > 0,
     ) == (
         MIN_BATCH,
         True,
@@ -304,11 +304,11 @@ def test_standing_queue_activates_load_shedder(loop, world):
     shedder = world.worker.load_shedder
     loop.sockets_being_read.append(DelayedSocket(40_000_000, BATCH - 1))  # type: ignore[arg-type]
     assert not loop.run_iteration()
-    assert (loop.queue_delay_ns, loop.delay_in_unemptied_queues_ns) == (40_000_000, 0)
+    assert (loop.queue_delay_ns, loop.oldest_backlog_wait_ns) == (40_000_000, 0)
     assert not shedder.is_shedding
     loop.sockets_being_read += [DelayedSocket(30_000_000), DelayedSocket(20_000_000)]  # type: ignore[list-item]
     assert loop.run_iteration()
-    assert (loop.queue_delay_ns, loop.delay_in_unemptied_queues_ns) == (40_000_000, 30_000_000)
+    assert (loop.queue_delay_ns, loop.oldest_backlog_wait_ns) == (40_000_000, 30_000_000)
     assert shedder.is_shedding
     assert shedder.drop_if_received_before_ns == 0
 
@@ -318,23 +318,23 @@ def test_lateness_is_judged_by_receive_timestamp(loop, world):
     loop.sockets_being_read.append(DelayedSocket(600_000_000, 1))  # type: ignore[arg-type]
     loop.run_iteration()
     assert shedder.is_shedding
-    assert shedder.is_too_old_even_for_503
-    loop.inbox.push(0, PEER.sockaddr, came_ns := time.time_ns() - 900_000_000, b"\r\n")
-    loop.inbox.push(0, PEER.sockaddr, came_ns + 200_000_000, b"\r\n")
+    assert shedder.is_message_too_old_for_503
+    loop.ipc_inbox.push(0, PEER.sockaddr, came_ns := time.time_ns() - 900_000_000, b"\r\n")
+    loop.ipc_inbox.push(0, PEER.sockaddr, came_ns + 200_000_000, b"\r\n")
     loop.sockets_being_read.clear()
     loop.run_iteration()
     assert loop.counters.get(ids.DATAGRAMS_FROM_OTHER_WORKERS) == 2
     assert 900_000_000 <= loop.queue_delay_ns <= time.time_ns() - came_ns
-    assert (shedder.is_too_old_even_for_503, loop.delay_in_unemptied_queues_ns) == (True, 0)
+    assert (shedder.is_message_too_old_for_503, loop.oldest_backlog_wait_ns) == (True, 0)
     for _ in range(BATCH):
-        loop.inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
+        loop.ipc_inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
     loop.run_iteration()
-    assert loop.delay_in_unemptied_queues_ns >= 900_000_000, "more messages may be waiting"
-    loop.inbox.push(0xFFFF, b"", 0, b"\0")  # internal messages have no timestamp
+    assert loop.oldest_backlog_wait_ns >= 900_000_000, "more messages may be waiting"
+    loop.ipc_inbox.push(0xFFFF, b"", 0, b"\0")  # internal messages have no timestamp
     loop.run_iteration()
     assert loop.queue_delay_ns == 0
     assert not shedder.is_shedding
-    assert not shedder.is_too_old_even_for_503
+    assert not shedder.is_message_too_old_for_503
 
 
 def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
@@ -344,12 +344,13 @@ def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
     loop.once_per_second_tasks.append(lambda: now.append(1_000.25))
     loop.run_iteration()
     column = (
-        measures.FIRST_PROCESSING_TIME_COLUMN
-        + measures.HISTOGRAM_MESSAGE_CLASSES.index("other request") * measures.COLUMNS_PER_HISTOGRAM
+        measures.BASE_COLUMN_OF_PROCESSING_TIMES
+        + measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("other request")
+        * measures.SHM_COLUMNS_PER_HISTOGRAM
     )
     sums_us = [
         loop.counters.get(first_column + measures.HISTOGRAM_BUCKET_COUNT)
-        for first_column in (measures.FIRST_QUEUE_TIME_COLUMN, column)
+        for first_column in (measures.BASE_COLUMN_OF_QUEUE_TIMES, column)
     ]
     assert sums_us == [3_000, 253_000]
 
@@ -362,7 +363,7 @@ class PongSocket(DelayedSocket):
     def receive(
         self, dispatch: Any, now_ns: int, most_ns: int, batch: list[object], limit: int = BATCH
     ) -> int:
-        dispatch.keepalive_responses += [200 << 32] * self.keepalive_responses
+        dispatch.received_keepalive_responses += [200 << 32] * self.keepalive_responses
         return self.keepalive_responses + self.count
 
 
@@ -371,7 +372,7 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
     sock, now, naps, results = PongSocket(1_000, 0), [1_000.0], [], []
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     monkeypatch.setattr(time, "sleep", naps.append)
-    loop.dispatcher.keepalive_responses, loop.sockets_being_read = [], [sock]
+    loop.call_dispatcher.received_keepalive_responses, loop.sockets_being_read = [], [sock]
     for sock.keepalive_responses, sock.count in (
         (0, 0),
         (2, 0),
@@ -384,8 +385,8 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
         wait_with(loop, lambda timeout, limit: [(5, select.EPOLLIN)])
         results.append((more, len(naps)))
     assert results == [(False, 0), (False, 1), (False, 1), (False, 2), (False, 2), (True, 2)]
-    loop.core.worker.internal_message_handlers[9] = (received := []).append
-    loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
+    loop.proxy_core.worker.internal_message_handlers[9] = (received := []).append
+    loop.ipc_inbox.push(0xFFFF, b"", 0, b"\x09news")
     loop.run_iteration()
     loop.timeout_check_callbacks.append(received.append), now.append(1_000.25)
     loop.run_iteration()
@@ -399,19 +400,19 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
         slept.append(poll_timeout)
         return []
 
-    loop.inbox.push(0, b"", 0, b"a message")
+    loop.ipc_inbox.push(0, b"", 0, b"a message")
     assert wait_with(loop, sleep) == []
     assert slept == []
-    loop.inbox.pop_batch(64)
+    loop.ipc_inbox.pop_batch(64)
     wait_with(loop, sleep)
     assert slept == [HEARTBEAT_INTERVAL_S]
-    assert not loop.inbox.wakeup_request_id(), "no wakeup is needed now"
+    assert not loop.ipc_inbox.wakeup_request_id(), "no wakeup is needed now"
 
 
 def test_all_sockets_use_current_flood_guard(loop):
     own, others = BackloggedSocket(), BackloggedSocket()
     loop.sockets.append(own)  # type: ignore[arg-type]
-    loop.neighbour_worker_sockets[5] = others  # type: ignore[assignment]
+    loop.other_worker_sockets_by_fd[5] = others  # type: ignore[assignment]
     sources = FloodSourceTable.create(
         None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
     )
@@ -419,7 +420,7 @@ def test_all_sockets_use_current_flood_guard(loop):
     for guard in (FloodGuard(sources, loop.counters, *columns, lambda *_: None), None):
         loop.set_flood_guard(guard)
         loop.run_iteration()
-        assert own.guard is others.guard is guard
+        assert own.flood_guard is others.flood_guard is guard
         assert guard is None or guard.now_ms == int(loop.worker.now * 1_000)
 
 
@@ -460,7 +461,7 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     loop.transaction_layer.send_request(
         b"z9hG4bKx", "OPTIONS", OPTIONS_REQUEST % 1, nobody, 3, caller, 0.0
     )
-    loop.send_outbox()
+    loop.send_queued_messages()
     assert [sender.sent for sender in senders.values()] == [[b"to 0"], [b"to 3"]]
     assert (caller.failures, loop.counters.get(ids.INTERNAL_ERRORS)) == (1, 1)
     assert loop.counters.get(ids.SENT_DATAGRAMS) == 2
@@ -470,12 +471,12 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
 
 def test_listen_handles_internal_messages_and_returns_sip_messages(loop):
     received: list[bytes] = []
-    loop.core.worker.internal_message_handlers[9] = received.append
-    loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
-    loop.inbox.push(0, PEER.sockaddr, 0, OPTIONS_REQUEST % 1)
+    loop.proxy_core.worker.internal_message_handlers[9] = received.append
+    loop.ipc_inbox.push(0xFFFF, b"", 0, b"\x09news")
+    loop.ipc_inbox.push(0, PEER.sockaddr, 0, OPTIONS_REQUEST % 1)
     loop.once_per_second_tasks.append(lambda: received.append(b"a second"))
     before = time.monotonic()
-    assert [data for *_, data in loop.process_internal_messages()] == [OPTIONS_REQUEST % 1]
+    assert [data for *_, data in loop.process_ipc_messages_at_startup()] == [OPTIONS_REQUEST % 1]
     assert (received, loop.transaction_layer.outbox) == ([b"news", b"a second"], [])
     assert before <= loop.worker.now <= time.monotonic()
 
@@ -489,7 +490,7 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
         return []
 
     loop.run_timers(now - 0.7)
-    for loop.max_sleep_s in (0.5, 0.2):
+    for loop.max_next_sleep_s in (0.5, 0.2):
         wait_with(loop, sleep)
     for seconds in (9.0, 0.05, 0.001):
         loop.transaction_layer.timers.start(now, seconds, TimerOwner(), 0)
@@ -499,7 +500,7 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
     assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, SHORT_SLEEP_S, 0], (
         "a periodic check runs every second"
     )
-    loop.transaction_layer.outbox, loop.max_sleep_s, now = [], 0.5, now + 0.4
+    loop.transaction_layer.outbox, loop.max_next_sleep_s, now = [], 0.5, now + 0.4
     assert loop.poll_timeout_s() == 0.0, "epoll would treat a negative timeout as infinite"
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.core.local_names import ServerIdentity
-from proxy.limits.measures import FIRST_RECEIVED_STATUS_COLUMN, FIRST_STATUS_CODE
+from proxy.limits.measures import BASE_COLUMN_OF_RESPONSES_RECEIVED, LOWEST_SIP_STATUS_CODE
 from proxy.registrar.nat_pings import parse_ping_response
 from proxy.shm.worker_table import WorkerCommand
 from tests.support.calls.world import World, address
@@ -41,9 +41,10 @@ class Harness:
             self.world.deliver(REGISTER % (n, n, n, n, n), address("198.51.100.7:5060"))
         self.traffic = TrafficStats(world.counters)
         loop: Any = SimpleNamespace(
-            dispatcher=SimpleNamespace(keepalive_responses=None), traffic_stats=self.traffic
+            dispatcher=SimpleNamespace(received_keepalive_responses=None),
+            traffic_stats=self.traffic,
         )
-        self.dispatch = loop.dispatcher
+        self.dispatch = loop.call_dispatcher
         self.pinger = NatPinger(context, world.worker, loop)
 
     def pinged(self, seconds: int = INTERVAL) -> int:
@@ -53,7 +54,7 @@ class Harness:
             self.world.now += 0.2
             self.world.sync_clock()
             self.pinger.tick(self.world.now)
-            results += self.world.collect()
+            results += self.world.collect_sent_messages()
         self.responses = [
             result.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for result in results
         ]
@@ -72,11 +73,11 @@ def test_worker_pings_its_share_until_it_has_handed_over(harness):
     harness.pinged()
     assert 0 < harness.pinged() < PHONES
     worker_table.set_command(1, WorkerCommand.NO_WORKER)
-    worker_table.increment_table_version()
+    worker_table.increment_commands_version()
     harness.pinged()  # in this round the other worker's phones may be pinged twice
     assert harness.pinged() == PHONES
     worker_table.set_command(0, WorkerCommand.NO_WORKER)
-    worker_table.increment_table_version()
+    worker_table.increment_commands_version()
     assert harness.pinged() == 0
 
 
@@ -91,13 +92,18 @@ def test_two_workers_ping_each_phone_once_between_them(harness):
 def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
     tables, worker, harness.context.index = harness.context.tables, harness.world.worker, 1
     tables.worker_table.set_command(0, WorkerCommand.NO_WORKER)
-    tables.worker_table.increment_table_version(), tables.call_id_shards.distribute_shards([1])
-    worker.identity = ServerIdentity([address("192.0.2.200:5060"), *harness.world.listeners], ())
+    (
+        tables.worker_table.increment_commands_version(),
+        tables.worker_by_call_id_shard.distribute_shards([1]),
+    )
+    worker.server_identity = ServerIdentity(
+        [address("192.0.2.200:5060"), *harness.world.listeners], ()
+    )
     harness.context.listeners = harness.world.listeners
     worker.registrar.rules = build_registrar_rules(harness.context)
     harness.pinged()
     assert (harness.pinged(), harness.listeners) == (PHONES, {1})
-    assert harness.pinger.ping_scheduler.location_editor.rules is worker.registrar.rules
+    assert harness.pinger.ping_scheduler.location_editor.registrar_rules is worker.registrar.rules
 
 
 def test_ping_response_over_connection_is_not_counted_as_dropped(harness):
@@ -109,11 +115,11 @@ def test_ping_response_over_connection_is_not_counted_as_dropped(harness):
 def test_worker_without_shards_sends_no_pings(harness):
     """Neither does a worker that lacks the listener on which the phones registered."""
     assert harness.pinged(2 * INTERVAL)
-    worker, identity = harness.world.worker, harness.world.worker.identity
-    worker.identity = ServerIdentity([address("192.0.2.200:5060")], ())  # as after a reload
+    worker, identity = harness.world.worker, harness.world.worker.server_identity
+    worker.server_identity = ServerIdentity([address("192.0.2.200:5060")], ())  # as after a reload
     assert harness.pinged() == 0
-    worker.identity = identity
-    harness.context.tables.call_id_shards.distribute_shards([1])
+    worker.server_identity = identity
+    harness.context.tables.worker_by_call_id_shard.distribute_shards([1])
     assert harness.pinged() == 0
 
 
@@ -121,10 +127,10 @@ def test_worker_without_shards_sends_no_pings(harness):
 def test_ping_interval_follows_settings(harness, interval, rounds):
     harness.context.config = with_setting(harness.context.config, "nat", "ping", interval)
     harness.context.tables.worker_table.set_command(1, WorkerCommand.NO_WORKER)
-    harness.context.tables.worker_table.increment_table_version()
+    harness.context.tables.worker_table.increment_commands_version()
     harness.pinged(60)
     assert harness.pinged(60) == rounds * PHONES
-    assert (harness.dispatch.keepalive_responses is None) == (interval == 0), (
+    assert (harness.dispatch.received_keepalive_responses is None) == (interval == 0), (
         "ping responses are collected only if pings are enabled"
     )
 
@@ -145,18 +151,23 @@ def test_anycast_nodes_mark_their_pings(harness, anycast, marker):
 
 def test_response_to_other_workers_ping_is_forwarded(harness):
     assert harness.pinged(2 * INTERVAL) == harness.world.count("sipherd:nat_pings")
-    harness.dispatch.keepalive_responses = [*harness.keepalive_responses[-3:], 481 << 32 | 7]
+    harness.dispatch.received_keepalive_responses = [
+        *harness.keepalive_responses[-3:],
+        481 << 32 | 7,
+    ]
     harness.pinged(1)
     own, other = (harness.context.tables.inbox(index).pop_batch(9) for index in (0, 1))
     assert own == []
     assert [data for *_, data in other] == [bytes((InternalMessage.NAT_PING_RESPONSES, 7, 0, 0, 0))]
     assert harness.world.count("core:rcv_replies") == 4
     codes = [
-        harness.world.counters.get(FIRST_RECEIVED_STATUS_COLUMN + code - FIRST_STATUS_CODE)
+        harness.world.counters.get(
+            BASE_COLUMN_OF_RESPONSES_RECEIVED + code - LOWEST_SIP_STATUS_CODE
+        )
         for code in (200, 481)
     ]
     assert codes == [3, 1]
-    harness.dispatch.keepalive_responses, harness.context.index = (
+    harness.dispatch.received_keepalive_responses, harness.context.index = (
         list(range(1 << 20, (1 << 20) + PING_RESPONSES_PER_IPC_MESSAGE + 9)),
         1,
     )
@@ -182,7 +193,7 @@ def test_ping_response_received_by_other_worker_is_recorded(harness):
 
 def test_tracing_also_sees_ping_responses(harness):
     harness.pinged(1)
-    assert harness.dispatch.keepalive_responses == []
-    harness.traffic.trace_tap = TraceTap.__new__(TraceTap)  # a tap that copies nothing
+    assert harness.dispatch.received_keepalive_responses == []
+    harness.traffic.sip_trace_tap = TraceTap.__new__(TraceTap)  # a tap that copies nothing
     harness.pinged(1)
-    assert harness.dispatch.keepalive_responses is None
+    assert harness.dispatch.received_keepalive_responses is None

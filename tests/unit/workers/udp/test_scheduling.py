@@ -6,14 +6,14 @@ import os
 
 from proxy.limits import counters as ids
 from proxy.shm.process_table import ProcessTable
-from workers.udp.process import set_tuned_for_throughput
-from workers.udp.scheduling import LoadBasedSchedulingSwitch
+from workers.udp.process import set_batch_scheduling_and_huge_pages
+from workers.udp.scheduling import CpuSchedulingPolicySwitch
 
 
 def test_worker_uses_sched_batch_only_while_its_batches_are_large():
     counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
     counters.add(ids.RECEIVED_DATAGRAMS, 1_000)  # by the worker that this one replaces
-    switch, is_batch = LoadBasedSchedulingSwitch(counters, set_tuned_for_throughput), []
+    switch, is_batch = CpuSchedulingPolicySwitch(counters, set_batch_scheduling_and_huge_pages), []
     for received, handed_in, iterations in (
         (60, 0, 10),
         (51, 10, 10),

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
+from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import counters as ids
 from proxy.limits import measures
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.shm.process_table import Counters, ProcessTable
 from proxy.sip.address import Address, parse_address
 from proxy.transaction.layer import TransactionLayer, TransactionUser
-from proxy.transaction.states import TransactionStat
+from proxy.transaction.states import TransactionStatisticIndex
 from proxy.transaction.timers import TimerConfig
 from tests.support.calls.call_messages import invite
 from workers.udp.counter_publisher import (
@@ -32,7 +32,7 @@ PEER = parse_address(b"192.0.2.1", 5060)
 
 @pytest.fixture
 def counters() -> Counters:
-    return ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
+    return ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
 
 
 @pytest.mark.parametrize("method", measures.COUNTED_SIP_METHODS[:-1])
@@ -79,35 +79,39 @@ def test_batch_is_counted_and_its_latency_recorded(counters):
     register, ringing = b"REGISTER sip:b SIP/2.0\r\n", b"SIP/2.0 180 Ringing\r\n"
     batch = [(0, b"", 0, register), (0, b"", 0, register), (1, b"", 0, ringing)]
     traffic.count_received(batch)
-    traffic.count_received([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, b"\x01INVITE")])
+    traffic.count_received([(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, b"\x01INVITE")])
     traffic.count_sent([(b"SIP/2.0 200 OK\r\n", PEER, 0, None), (b"BYE sip:a SIP", PEER, 0, None)])
     traffic.record_latency(2_000_000, 400_000)
     traffic.record_latency(5_000_000, 5_000_000)  # no messages, so nothing is recorded
     method = measures.COUNTED_SIP_METHODS.index
-    assert counters.get(measures.FIRST_RECEIVED_METHOD_COLUMN + method("REGISTER")) == 2
-    assert counters.get(measures.FIRST_RECEIVED_STATUS_COLUMN + 80) == 1
-    assert counters.get(measures.FIRST_SENT_STATUS_COLUMN + 100) == 1
-    assert counters.get(measures.FIRST_SENT_METHOD_COLUMN + method("BYE")) == 1
+    assert counters.get(measures.BASE_COLUMN_OF_REQUESTS_RECEIVED + method("REGISTER")) == 2
+    assert counters.get(measures.BASE_COLUMN_OF_RESPONSES_RECEIVED + 80) == 1
+    assert counters.get(measures.BASE_COLUMN_OF_RESPONSES_SENT + 100) == 1
+    assert counters.get(measures.BASE_COLUMN_OF_REQUESTS_SENT + method("BYE")) == 1
     register_at = (
-        measures.FIRST_PROCESSING_TIME_COLUMN
-        + measures.HISTOGRAM_MESSAGE_CLASSES.index("REGISTER") * measures.COLUMNS_PER_HISTOGRAM
+        measures.BASE_COLUMN_OF_PROCESSING_TIMES
+        + measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("REGISTER")
+        * measures.SHM_COLUMNS_PER_HISTOGRAM
     )
     response_at = (
-        measures.FIRST_PROCESSING_TIME_COLUMN
-        + measures.HISTOGRAM_MESSAGE_CLASSES.index("response") * measures.COLUMNS_PER_HISTOGRAM
+        measures.BASE_COLUMN_OF_PROCESSING_TIMES
+        + measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("response")
+        * measures.SHM_COLUMNS_PER_HISTOGRAM
     )
     assert counters.get(register_at + histogram_bucket(2_400)) == 2
     assert counters.get(register_at + measures.HISTOGRAM_BUCKET_COUNT) == 4_800
     assert counters.get(response_at + histogram_bucket(2_400)) == 1
-    assert counters.get(measures.FIRST_QUEUE_TIME_COLUMN + histogram_bucket(2_000)) == 3
-    assert counters.get(measures.FIRST_QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT) == 6_000
+    assert counters.get(measures.BASE_COLUMN_OF_QUEUE_TIMES + histogram_bucket(2_000)) == 3
+    assert (
+        counters.get(measures.BASE_COLUMN_OF_QUEUE_TIMES + measures.HISTOGRAM_BUCKET_COUNT) == 6_000
+    )
 
 
 def test_last_histogram_ends_at_last_column(counters):
     traffic = TrafficStats(counters)
     traffic.count_received([(0, b"", 0, b"SIP/2.0 699 No\r\n"), (0, b"", 0, b"SIP/2.0 200 ")])
     traffic.record_latency(10**13, 0)
-    assert counters.get(measures.METRIC_COLUMN_COUNT - 1) == 2 * 10**10
+    assert counters.get(measures.SHM_COLUMNS_FOR_ALL_METRICS - 1) == 2 * 10**10
 
 
 # -- Counts of a worker's components are added to its counters
@@ -118,7 +122,9 @@ SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
 
 def test_every_component_count_has_a_counter_of_its_own():
     assert len(set(PUBLISHED_COUNTERS)) == len(PUBLISHED_COUNTERS)
-    assert {column for column, _ in TRANSACTION_COUNTERS} == set(range(2, 1 + max(TransactionStat)))
+    assert {column for column, _ in TRANSACTION_COUNTERS} == set(
+        range(2, 1 + max(TransactionStatisticIndex))
+    )
 
 
 def test_differences_are_added_and_gauges_set(context):
@@ -129,9 +135,14 @@ def test_differences_are_added_and_gauges_set(context):
     layer.send_request(b"z9hG4bKx", "MESSAGE", b"MESSAGE", SOMEWHERE, 0, TransactionUser(), 0.0)
     layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     layer.timers.fire_due(0.5)
-    faults.table_full = 3
+    faults.table_full_errors = 3
     tallies.copy_counters_to_shared_memory()
-    faults.table_full, faults.lock_timeouts, faults.corrupt_records, faults.commit_conflicts = (
+    (
+        faults.table_full_errors,
+        faults.lock_timeouts,
+        faults.corrupt_records,
+        faults.commit_conflicts,
+    ) = (
         5,
         6,
         7,

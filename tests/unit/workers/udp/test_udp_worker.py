@@ -23,8 +23,8 @@ from loadtests.phones.wire import build_register
 from proxy.cluster.destinations import GatewayStateStore
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS, UDP
 from proxy.core.local_names import ServerIdentity
-from proxy.core.pending import Pending
-from proxy.core.registry import Features
+from proxy.core.pending import PendingResult
+from proxy.core.registry import FeatureRegistry
 from proxy.core.signing.signer import Signer
 from proxy.dialog.layout import LEG_FLAG_LOST_IN_CRASH
 from proxy.errors import ConfigError
@@ -53,13 +53,13 @@ from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
 from proxy.limits.counters import (
     EVENT_LOOP_ITERATIONS,
-    MESSAGES_LOST_TO_FULL_INBOX,
+    IPC_MESSAGES_LOST_TO_FULL_INBOX,
     RECEIVED_DATAGRAMS,
 )
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.gateway_table import IS_DOWN_FIELD
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.shm.table_ids import STORAGE_CHANGE_READER_ID
+from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.digest_algorithms import MD5
@@ -94,11 +94,11 @@ from workers.udp.authentication import ROWS_SERIALIZED_PER_BATCH, setup_database
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.gateways import GatewayUpdater
 from workers.udp.lifecycle import SHUTDOWN_ACK_WAIT_S, WorkerLifecycle
-from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
+from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 from workers.udp.neighbours import (
+    MAX_DATAGRAM_BATCH_TO_KEEP_HELPING,
+    MAX_DATAGRAM_BATCH_TO_START_HELPING,
     OPTIONS_AND_REGISTER_COUNTER_IDS,
-    START_WATCHING_UP_TO_BATCH_SIZE,
-    STOP_WATCHING_ABOVE_BATCH_SIZE,
     NeighbourWorkerSocketWatcher,
     should_read_neighbour_sockets,
 )
@@ -144,7 +144,7 @@ def test_the_resolver_knows_each_name_server_and_each_transport(context):
     )
     resolver = create_resolver(context, lambda fd, readable, writable: None)
     assert resolver._nameservers == ["127.0.0.2", "127.0.0.3"]
-    assert resolver._transports == (UDP, TCP, TLS)
+    assert resolver._supported_sip_transports == (UDP, TCP, TLS)
 
 
 def test_host_name_is_recognized_as_local(context, monkeypatch):
@@ -178,7 +178,10 @@ def test_the_registrar_follows_its_settings(context):
     settings = RegistrarSettings.model_validate(registrar)
     context.config = context.config.model_copy(update={"registrar": settings})
     rules = build_registrar_rules(context)
-    assert (rules.replace_when_full, rules.retry_after) == (True, b"Retry-After: 7\r\n")
+    assert (rules.replaces_binding_at_max_contacts, rules.retry_after) == (
+        True,
+        b"Retry-After: 7\r\n",
+    )
     assert (rules.rejects_short_expires_with_423, rules.requires_path_support) == (False, True)
     assert (rules.cseq_delay, rules.match_call_id, rules.node) == (3, True, 7)
 
@@ -198,26 +201,26 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(context, 
     configure("192.0.2.7:2223")
     directory, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
     worker = FakeWorker(directory, RoutingScript(empty_policy), dialogs=calls).worker
-    relay_updater = MediaRelayUpdater(context, worker, MediaRelaySockets(lambda fd: None))
+    relay_updater = MediaRelayListUpdater(context, worker, MediaRelaySockets(lambda fd: None))
     follower = GatewayUpdater(context, worker, relay_updater)
     gateways = worker.features.get(Gateways)
-    assert [*gateways.sources.addresses_by_name()] == ["teams"], (
+    assert [*gateways.index_by_source_address.addresses_by_gateway_name()] == ["teams"], (
         "its requests are recognised by source address"
     )
     assert gateways.timeouts_by_set_name["phones"].response_timeout == 3
-    assert gateways.table.is_disabled(gateways.table.find_row(b"teams"))
+    assert gateways.state_table.is_disabled(gateways.state_table.find_row(b"teams"))
     configure("192.0.2.8:2223")
-    worker.identity = ServerIdentity([V4], ())  # as after a reload
+    worker.server_identity = ServerIdentity([V4], ())  # as after a reload
     follower.tick()
     assert worker.features.get(Gateways) is gateways
-    assert worker.identity.advertised_name_by_hostport == {
+    assert worker.server_identity.advertised_name_by_hostport == {
         (b"sbc.example.com", 5061): b"sbc.example.com:5061"
     }
     assert [
         member.name
         for member in worker.features[MediaAnchor].relay_client.relay_sets_by_number[0].members
     ] == ["192.0.2.8:2223"]
-    assert worker.features[MediaAnchor].music_file == "/192.0.2.8:2223.wav"
+    assert worker.features[MediaAnchor].music_on_hold_path == "/192.0.2.8:2223.wav"
 
 
 async def empty_policy(request: object) -> None:
@@ -252,11 +255,11 @@ def run_initial_wait(
         ),
         database_lists=lists[0],
         gateways=lists[1],
-        worker=SimpleNamespace(set_time=lambda *_: None),
+        worker_context=SimpleNamespace(set_time=lambda *_: None),
         policy_tasks=SimpleNamespace(run_start_handlers=lambda: None),
         loop=SimpleNamespace(
-            process_internal_messages=listen,
-            core=SimpleNamespace(receive_batch=processed.extend),
+            process_ipc_messages_at_startup=listen,
+            proxy_core=SimpleNamespace(receive_batch=processed.extend),
             counters=SimpleNamespace(add=lambda *counted: reported.append(counted)),
         ),
     )
@@ -299,7 +302,7 @@ def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
     results = run_initial_wait(waiting.copy, (Lists(), Lists()), commands=commands)
     assert results == (
         [],
-        [(MESSAGES_LOST_TO_FULL_INBOX, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2,
+        [(IPC_MESSAGES_LOST_TO_FULL_INBOX, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2,
     ), "drops start with the third batch"
     assert run_initial_wait(waiting.copy, (Lists(), Lists()), is_supervised=False) == ([], [])
     lists = Lists(), Lists()
@@ -346,9 +349,9 @@ def test_ready_worker_stands_by_until_next_command(context, tmp_path, command, s
     with worker_with_settings(context, tmp_path / "own") as harness:
         worker_table, lifecycle, notifications = harness.worker_table, harness.worker.lifecycle, []
         worker_table.set_command(0, command)
-        context._report_ready = lambda: notifications.append("up")
+        context._on_ready_callback = lambda: notifications.append("up")
         assert (lifecycle.wait_until_started(), notifications) == (serves, ["up"])
-        assert worker_table.phase(0) is WorkerPhase.READY
+        assert worker_table.lifecycle_phase(0) is WorkerPhase.READY
         worker_table.set_command(0, WorkerCommand.INITIALIZE)
         os.eventfd_write(context.stop_fd, 1)
         assert lifecycle.wait_for_supervisor(20_000), "a command is waiting"
@@ -373,8 +376,8 @@ def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
     worker = SimpleNamespace(
         now=100.0,
         transaction_layer=layer,
-        features=Features(),
-        pending_operations=SimpleNamespace(count=0),
+        features=FeatureRegistry(),
+        pending_policy_operations=SimpleNamespace(count=0),
     )
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
     lifecycle.worker, lifecycle.worker_table = worker, SimpleNamespace(is_stopping=True)  # type: ignore[assignment]
@@ -421,7 +424,7 @@ def test_answered_calls_are_no_unfinished_work():
     assert lifecycle.count_unfinished_requests() == 1, (
         "a REGISTER that waits for the database counts"
     )
-    lifecycle.worker.pending_operations.count = 2
+    lifecycle.worker.pending_policy_operations.count = 2
     assert lifecycle.count_unfinished_requests() == 3, "a policy's pending lookups count too"
 
 
@@ -449,26 +452,26 @@ def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
     assert should_read_neighbour_sockets(
         False,
         100,
-        100 * START_WATCHING_UP_TO_BATCH_SIZE,
-        100 * START_WATCHING_UP_TO_BATCH_SIZE,
+        100 * MAX_DATAGRAM_BATCH_TO_START_HELPING,
+        100 * MAX_DATAGRAM_BATCH_TO_START_HELPING,
     )
     assert not should_read_neighbour_sockets(
         False,
         100,
-        100 * START_WATCHING_UP_TO_BATCH_SIZE + 1,
-        100 * START_WATCHING_UP_TO_BATCH_SIZE + 1,
+        100 * MAX_DATAGRAM_BATCH_TO_START_HELPING + 1,
+        100 * MAX_DATAGRAM_BATCH_TO_START_HELPING + 1,
     )
     assert should_read_neighbour_sockets(
         True,
         100,
-        100 * STOP_WATCHING_ABOVE_BATCH_SIZE,
-        100 * STOP_WATCHING_ABOVE_BATCH_SIZE,
+        100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING,
+        100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING,
     )
     assert not should_read_neighbour_sockets(
         True,
         100,
-        100 * STOP_WATCHING_ABOVE_BATCH_SIZE + 1,
-        100 * STOP_WATCHING_ABOVE_BATCH_SIZE + 1,
+        100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING + 1,
+        100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING + 1,
     )
     assert should_read_neighbour_sockets(True, 100, 100, 50)
     assert not should_read_neighbour_sockets(True, 100, 100, 49), (
@@ -504,13 +507,13 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
     own = SimpleNamespace(anycast_router="siblings")
     loop_stub: Any = SimpleNamespace(
         counters=counters,
-        neighbour_worker_sockets={},
-        readable_neighbour_sockets=[],
+        other_worker_sockets_by_fd={},
+        readable_other_worker_sockets=[],
         flood_guard="guard",
         sockets=[own],
     )
     quiet, borrowed = (
-        SimpleNamespace(fd=sock.fileno(), guard=None) for sock in (neighbour, own_socket)
+        SimpleNamespace(fd=sock.fileno(), flood_guard=None) for sock in (neighbour, own_socket)
     )
     with select.epoll() as poller:
         neighbours = NeighbourWorkerSocketWatcher([quiet, borrowed], loop_stub, poller)
@@ -518,17 +521,17 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
         assert poller.poll(0) == []
         neighbours.start_or_stop_watching(is_serving=True)
         assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
-        assert loop_stub.neighbour_worker_sockets == {quiet.fd: quiet, borrowed.fd: borrowed}
+        assert loop_stub.other_worker_sockets_by_fd == {quiet.fd: quiet, borrowed.fd: borrowed}
         assert wakes_only_one(poller, borrowed.fd)
-        assert (borrowed.guard, borrowed.anycast_router) == ("guard", "siblings")
+        assert (borrowed.flood_guard, borrowed.anycast_router) == ("guard", "siblings")
 
         counters |= {EVENT_LOOP_ITERATIONS: 10, RECEIVED_DATAGRAMS: 1_000}
         neighbours.start_or_stop_watching(is_serving=True)
         assert poller.poll(0) == []
-        assert loop_stub.neighbour_worker_sockets == {}
+        assert loop_stub.other_worker_sockets_by_fd == {}
 
         neighbours.start_or_stop_watching(is_serving=True)  # nothing came since
-        assert loop_stub.neighbour_worker_sockets
+        assert loop_stub.other_worker_sockets_by_fd
         # Phones register one by one, then all at once; then they make calls.
         steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
         for iterations, stateless, is_helping in steps:
@@ -539,14 +542,14 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
             for each, more in counts.items():
                 counters[each] = counters.get(each) + more
             neighbours.start_or_stop_watching(is_serving=True)
-            assert bool(loop_stub.neighbour_worker_sockets) == is_helping
+            assert bool(loop_stub.other_worker_sockets_by_fd) == is_helping
         neighbours.start_or_stop_watching(is_serving=True)
-        loop_stub.readable_neighbour_sockets = [borrowed]
+        loop_stub.readable_other_worker_sockets = [borrowed]
         (
             neighbours.start_or_stop_watching(is_serving=False),
             neighbours.start_or_stop_watching(is_serving=False),
         )
-        assert (loop_stub.neighbour_worker_sockets, loop_stub.readable_neighbour_sockets) == (
+        assert (loop_stub.other_worker_sockets_by_fd, loop_stub.readable_other_worker_sockets) == (
             {},
             [],
         )
@@ -565,7 +568,7 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     results = []
     for recovery.cluster_state in (
         None,
-        SimpleNamespace(is_responsible_for=lambda tag, node: (tag, node) in active_tags),
+        SimpleNamespace(is_responsible_for_record=lambda tag, node: (tag, node) in active_tags),
     ):
         rows = [(7, os.getpid()), (7, 2**31 - 1), (8, os.getpid()), (9, 2**31 - 1)]
         results.append(
@@ -581,7 +584,7 @@ def test_replacement_worker_answers_stored_requests(context, tmp_path):
     with worker_with_settings(context, tmp_path / "own") as harness:
         own, core, request_store = (
             harness.phone.getsockname(),
-            harness.worker.loop.core,
+            harness.worker.loop.proxy_core,
             harness.worker.stored_requests,
         )
         phone, now = Address.parse(b"127.0.0.1", own[1]), int(time.time())
@@ -602,7 +605,7 @@ def test_replacement_worker_answers_stored_requests(context, tmp_path):
         core.worker.load_shedder.observe_queue_delay(9.0, 0.0, core.worker.now)
         core.worker.load_shedder.set_age_cutoffs(9.0, 0.0, time.time_ns())
         recovery.resume_orphaned_requests()
-        harness.worker.loop.send_outbox()
+        harness.worker.loop.send_queued_messages()
         (response,) = (parse(harness.phone.recv(4_096)),)
         assert (response.status, response.call_id) == (200, parse(owned[0]).call_id)
         with pytest.raises(BlockingIOError):
@@ -611,7 +614,7 @@ def test_replacement_worker_answers_stored_requests(context, tmp_path):
         counts = []
         for _ in range(2):
             recovery.tick()
-            counts.append(request_store.table.count)
+            counts.append(request_store.shared_request_table.count)
             core.worker.set_time(core.worker.now + EXPIRY_SWEEP_INTERVAL_S, core.worker.wall_ms)
         assert counts == [4, 3]
         assert (
@@ -627,7 +630,7 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(context, tmp_
     """It does so after loading its lists, and later removes the expired ones."""
     with worker_with_settings(context, tmp_path / "own", 2, nat={"ping": 0}) as harness:
         worker, own, slept = harness.worker, harness.phone.getsockname()[1], []
-        context.tables.call_id_shards.distribute_shards([0])
+        context.tables.worker_by_call_id_shard.distribute_shards([0])
         harness.phone.connect(("127.0.0.1", context.listeners[1].port))
         phone = Address.parse(b"127.0.0.1", own)
         for number, left in enumerate((60, 60, -1)):
@@ -645,17 +648,17 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(context, tmp_
         worker.max_sleep_s = lambda: 0.005
         assert (worker.serve(), slept) == (0, [[], 0.005])
         statuses = [parse(harness.phone.recv(4_096)).status for _ in range(2)]
-        assert (statuses, worker.stored_requests.table.count) == ([200, 200], 2)
+        assert (statuses, worker.stored_requests.shared_request_table.count) == ([200, 200], 2)
 
 
 def test_stored_requests_of_peer_expire_by_location_sharing_tag(context, tmp_path):
     with worker_with_settings(context, tmp_path / "own") as harness:
-        page = context.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
+        page = context.tables.cluster_state = SharedClusterState.create(None, 7, ["vip"])
         page.set_expiry_cutoffs(77, 88, 5)
         context.config = with_setting(context.config, "location", "sharing_tag", "vip")
         before = int(time.time())
         node, now, *rest = StoredRequestRecovery(
-            context, harness.worker.loop.core, None
+            context, harness.worker.loop.proxy_core, None
         )._expiry_cutoffs()
         assert (node, before <= now <= time.time(), rest) == (0, True, [5, 77])
 
@@ -681,28 +684,30 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(context, tmp_path):
             assert harness.worker.stored_requests._write(b"%016d" % number, row.to_binding())
             invites.append(ann.invite)
         StoredRequestRecovery(
-            context, harness.worker.loop.core, harness.worker.stored_requests
+            context, harness.worker.loop.proxy_core, harness.worker.stored_requests
         ).resume_orphaned_requests()
         for invite in invites:
-            dialog = harness.worker.worker.dialog_tracker.match_invite(invite, invite.branch)
+            dialog = harness.worker.worker_context.dialog_tracker.find_dialog_created_by_invite(
+                invite, invite.branch
+            )
             assert [leg.flags & LEG_FLAG_LOST_IN_CRASH for leg in dialog.record().callees] == [
                 LEG_FLAG_LOST_IN_CRASH
             ]
-        bridges = harness.worker.worker.features[CallTracker].bridge_manager
-        assert bridges.resume_transfer.func is resume_transfer, "transfers are resumed too"
+        bridges = harness.worker.worker_context.features[CallTracker].bridge_manager
+        assert bridges.resume_transfer_callback.func is resume_transfer, "transfers are resumed too"
 
 
 def test_tag_takeover_resumes_stored_requests_at_once(context, tmp_path, monkeypatch):
     resumed: list[int] = []
     with worker_with_settings(context, tmp_path / "own") as harness:
-        page = context.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
+        page = context.tables.cluster_state = SharedClusterState.create(None, 7, ["vip"])
         monkeypatch.setattr(
             StoredRequestRecovery,
             "_on_sharing_tag_change",
-            lambda _: resumed.append(page.sharing_tag_epoch(b"vip")),
+            lambda _: resumed.append(page.sharing_tag_state_version(b"vip")),
         )
         recovery = StoredRequestRecovery(
-            context, harness.worker.loop.core, harness.worker.stored_requests
+            context, harness.worker.loop.proxy_core, harness.worker.stored_requests
         )
         recovery.tick()
         page.set_sharing_tag_state(b"vip", 5, True)
@@ -723,7 +728,7 @@ def worker_with_settings(
     node = context.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
     context.config = Config.model_validate({"node": node, **sections})
     context.tables = open_shared_tables(context.config, context.log)
-    context.change_reader_eventfds = [-1] * MAX_RING_READERS  # no reader needs a wakeup
+    context.eventfds_of_change_readers = [-1] * MAX_RING_READERS  # no reader needs a wakeup
     with ExitStack() as opened:
         harness = Harness(context, opened, listeners)
         opened.callback(context.tables.close, clean=True)
@@ -735,23 +740,27 @@ def test_register_gets_503_when_database_write_times_out(context, tmp_path):
     storage = {"mode": "single-instance-sql-write-through", "wait_seconds": 0.1, "parked": 77}
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 0}}
     with worker_with_settings(context, tmp_path / "own", **sections) as harness:
-        worker = harness.worker.worker
+        worker = harness.worker.worker_context
         assert (
             worker.internal_message_handlers[InternalMessage.DATABASE_WRITES_COMMITTED]
             == worker.features[DelayedRegisterResponses].send_responses_once_stored
         )
         parked = worker.features.get(DelayedRegisterResponses)
-        assert (parked.change_ring_reader_index, parked.max_wait_s, parked.max_queue_length) == (
-            STORAGE_CHANGE_READER_ID,
+        assert (
+            parked.storage_process_reader_index,
+            parked.max_wait_s,
+            parked.max_queue_length,
+        ) == (
+            CHANGE_LOG_READER_ID_FOR_STORAGE,
             0.1,
             77,
         )
-        parked.counters.add(MESSAGES_LOST_TO_FULL_INBOX, 1)
-        assert worker.counters.get(MESSAGES_LOST_TO_FULL_INBOX) == 1, (
+        parked.counters.add(IPC_MESSAGES_LOST_TO_FULL_INBOX, 1)
+        assert worker.counters.get(IPC_MESSAGES_LOST_TO_FULL_INBOX) == 1, (
             "counted in the worker's own row"
         )
         assert harness.send() == []
-        harness.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
+        harness.worker.worker_context.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
         assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
         (response,) = wait_for(lambda: harness.send(b"\r\n\r\n"))
     assert response.status == 503
@@ -763,19 +772,22 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(context, tmp_path):
     with worker_with_settings(
         context, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}
     ) as harness:
-        first = harness.worker.worker
-        assert (first.features[RequestStore].pid, PolicySqlClient in first.features) == (
+        first = harness.worker.worker_context
+        assert (first.features[RequestStore].worker_pid, PolicySqlClient in first.features) == (
             os.getpid(),
             True,
         )
         assert (PushNotifier in first.features, first.timer_c_s) == (True, 500.0)
-        assert (first.features.get(HomeNodeRouter), first.signer.mac_key0) == (
+        assert (
+            first.features.get(HomeNodeRouter),
+            first.branch_and_route_signer.mac_key_first_half,
+        ) == (
             None,
-            Signer(context.secret).mac_key0,
+            Signer(context.secret).mac_key_first_half,
         )
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 12}}
     with worker_with_settings(context, tmp_path / "two", **sections) as harness:
-        worker = harness.worker.worker
+        worker = harness.worker.worker_context
         assert (
             worker.features.get(PushNotifier),
             worker.features[SqlOnlyLocationClient].expire_fetched_records
@@ -783,7 +795,7 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(context, tmp_path):
         ) == (None, True)
         worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
         assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
-        assert worker.registrar.table is not context.tables.location
+        assert worker.registrar.location_table is not context.tables.location
         assert worker.features[SqlOnlyLocationClient].retry_after_header == b"Retry-After: 12\r\n"
         assert harness.worker.storage_client.last_query_id >> 16 == os.getpid(), (
             "query IDs differ from a predecessor's"
@@ -802,7 +814,7 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(context, tmp_path):
     with worker_with_settings(
         context, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}
     ) as harness:
-        worker, sockets = harness.worker.worker, harness.worker.loop.sockets
+        worker, sockets = harness.worker.worker_context, harness.worker.loop.sockets
         assert (
             worker.features[HomeNodeRouter].own_address,
             worker.features[HomeNodeRouter].peer_addresses,
@@ -811,23 +823,23 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(context, tmp_path):
             others,
         )
         assert [*worker.features[PolicyServices].tables] == ["kept"]
-        assert worker.features[PolicyServices].tables["kept"]._context.node == 7, (
+        assert worker.features[PolicyServices].tables["kept"]._context.node_id == 7, (
             "peers can tell which node wrote a record"
         )
         assert [socket.anycast_router.broadcast_message_to_peers for socket in sockets] == [
             worker.send_to_anycast_peers
         ] * 2
         assert wakes_only_one(harness.worker.poller, sockets[1].fd)
-        assert worker.nat_ping_scheduler.cluster is context.tables.cluster is not None
+        assert worker.nat_ping_scheduler.cluster is context.tables.cluster_state is not None
         siblings = sockets[0].anycast_router
-        context.prepare_reload(context)()
+        context.reload_prepare_callback(context)()
         assert sockets[1].anycast_router is siblings, "a reload keeps what peers have announced"
         by_tcp = address_with_transport(V4, TCP)
         context.listeners[1] = Address.parse(b"192.0.2.1", 5060)
         listener = SimpleNamespace(advertised_address=by_tcp)
         context.stream_tables = SimpleNamespace(listen_addresses=(by_tcp,), listeners=[listener])
         identity = build_server_identity(context)
-        assert (identity.get_routable_listener_mask(V4), identity.stream_listeners) == (
+        assert (identity.routable_listener_mask_getter(V4), identity.stream_listeners) == (
             1 | 1 << FIRST_STREAM_LISTENER_ID,
             (by_tcp,),
         )
@@ -837,11 +849,11 @@ def test_worker_uses_inbox_eventfd_and_shards_of_its_position(context, tmp_path)
     with worker_with_settings(context, tmp_path / "own", 2) as harness:
         context.index, context.listener_ids_by_draining_worker = 1, {0: (0, 1), 1: (1, 0)}
         context.inbox_eventfds[1] = 99_999
-        context.tables.call_id_shards.distribute_shards([1])
+        context.tables.worker_by_call_id_shard.distribute_shards([1])
         context.tables.inbox(1).push(0, V4.sockaddr, 0, b"\r\n")
         second = UdpWorker(context)
-        assert (second.loop.wake_fd, second.loop.inbox.is_empty) == (99_999, False)
-        assert second.loop.dispatcher.owns_call_id(b"any")
+        assert (second.loop.wake_fd, second.loop.ipc_inbox.is_empty) == (99_999, False)
+        assert second.loop.call_dispatcher.owns_call_id(b"any")
         assert [
             worker.old_listener_id_by_current_id for worker in second.lifecycle.draining_workers
         ] == [
@@ -857,7 +869,7 @@ def test_http_lookup_carries_worker_position_and_unique_number(context, tmp_path
     """The number includes the PID, so results for a previous worker do not match."""
     context.lookups_mailbox = Mailbox.open(1 << 16)
     with worker_with_settings(context, tmp_path / "own") as harness:
-        worker, context.index = harness.worker.worker, 1
+        worker, context.index = harness.worker.worker_context, 1
         assert (
             worker.internal_message_handlers[InternalMessage.HTTP_RESULT]
             == worker.features[HttpLookupClient].on_result
@@ -873,29 +885,29 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(context, 
     sections, queries = {"storage": {"urls": ["sqlite:///x.db"]}, "workers": {"udp": 3}}, []
     auth = {"enabled": True, "nonce_lifetime": 77}
     with worker_with_settings(context, tmp_path / "own", auth=auth, **sections) as harness:
-        worker, context.index = harness.worker.worker, 1
+        worker, context.index = harness.worker.worker_context, 1
         context.tables.access_control_tables.domain_and_address_rows.publish_rows(
             DOMAIN_CACHED_TABLE_ID, [[b"new.example", None, b"0"]]
         )
         setup_database_access(
             context, worker, lambda kind, fields, pending: queries.append((kind, fields))
         )
-        assert worker.identity.domains.is_local_host(b"new.example"), "known from the start"
+        assert worker.server_identity.domains.is_local_host(b"new.example"), "known from the start"
         assert worker.features[Authentication].nonce_issuer.lifetime_ms == 77_000
         for kind in (SUBSCRIBER_QUERY_KIND, ALIAS_QUERY_KIND, ALLOWED_URIS_QUERY_KIND):
-            worker.features[UserLookup].send_query(kind, [kind], Pending())
+            worker.features[UserLookup].user_query_sender(kind, [kind], PendingResult())
         assert queries == [
             (QueryKind.SUBSCRIBER, [SUBSCRIBER_QUERY_KIND]),
             (QueryKind.ALIASES, [ALIAS_QUERY_KIND]),
             (QueryKind.READ_URI_TABLE, [ALLOWED_URIS_QUERY_KIND]),
         ]
-        worker.features[UserLookup].notify_workers(b"news")
+        worker.features[UserLookup].other_workers_notifier(b"news")
         assert [len(context.tables.inbox(index).pop_batch(9)) for index in range(3)] == [1, 0, 1]
 
 
 def test_response_to_other_workers_ping_is_broadcast(context, tmp_path):
     with worker_with_settings(context, tmp_path / "own", workers={"udp": 3}) as harness:
-        harness.worker.loop.dispatcher.keepalive_responses = [200 << 32 | 7]
+        harness.worker.loop.call_dispatcher.received_keepalive_responses = [200 << 32 | 7]
         harness.worker.loop.run_iteration()
         assert [len(context.tables.inbox(index).pop_batch(9)) for index in range(3)] == [0, 1, 1]
 
@@ -905,15 +917,15 @@ def test_reload_keeps_domains_from_database(context, tmp_path):
     with worker_with_settings(
         context, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
-        worker = harness.worker.worker
+        worker = harness.worker.worker_context
         context.tables.access_control_tables.domain_and_address_rows.publish_rows(
             DOMAIN_CACHED_TABLE_ID, [[b"new.example", None, b"0"]]
         )
         harness.worker.loop.run_timers(worker.now + 1.0)
-        context.prepare_reload(context)()
-        assert worker.identity.domains.is_local_host(b"new.example")
+        context.reload_prepare_callback(context)()
+        assert worker.server_identity.domains.is_local_host(b"new.example")
         assert worker.registrar.rules.domains.is_local_host(b"new.example")
-        queries = context.tables.storage_queries
+        queries = context.tables.storage_query_inbox
         queries.pop_batch(99)
         worker.internal_message_handlers[InternalMessage.RELOAD_CACHED_TABLE](
             bytes((ADDRESS_CACHED_TABLE_ID,))
@@ -929,7 +941,7 @@ def test_reload_keeps_domains_from_database(context, tmp_path):
             DOMAIN_CACHED_TABLE_ID, []
         )
         harness.worker.loop.run_timers(worker.now + 2.0)
-        assert not worker.identity.domains.is_local_host(b"new.example"), (
+        assert not worker.server_identity.domains.is_local_host(b"new.example"), (
             "the list is checked every second"
         )
 
@@ -950,7 +962,7 @@ def test_address_is_untrusted_after_last_table_row_is_removed(context, tmp_path)
             )
             harness.worker.database_lists.apply_updates_from_shared_memory()
             groups.append(
-                harness.worker.worker.features[AddressGroups].group_id_for_address(
+                harness.worker.worker_context.features[AddressGroups].group_id_for_address(
                     parse_address(b"192.0.2.9", 5060)
                 )
             )
@@ -967,10 +979,10 @@ def test_reload_keeps_offered_digest_algorithms(context, tmp_path):
         harness.worker.database_lists.on_digest_algorithm_query_result(
             SimpleNamespace(result=result)
         )
-        nonces = harness.worker.worker.features[Authentication].nonce_issuer
-        context.prepare_reload(context)()
-        assert harness.worker.worker.features[Authentication].offered_algorithms == (MD5,)
-        assert harness.worker.worker.features[Authentication].nonce_issuer is nonces, (
+        nonces = harness.worker.worker_context.features[Authentication].nonce_issuer
+        context.reload_prepare_callback(context)()
+        assert harness.worker.worker_context.features[Authentication].offered_algorithms == (MD5,)
+        assert harness.worker.worker_context.features[Authentication].nonce_issuer is nonces, (
             "a nonce is never issued twice"
         )
 
@@ -981,7 +993,7 @@ def test_later_of_two_list_loads_wins(context, tmp_path):
     with worker_with_settings(
         context, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
-        worker, lists = harness.worker.worker, harness.worker.database_lists
+        worker, lists = harness.worker.worker_context, harness.worker.database_lists
         lists.tick()
         for rows in ([[b"old.example", None, b"0"]] * (ROWS_SERIALIZED_PER_BATCH + 1), []):
             lists.on_table_loaded(
@@ -1014,10 +1026,10 @@ def test_later_of_two_list_loads_wins(context, tmp_path):
 def test_tagged_periodic_task_runs_on_active_node_only(context):
     page = SharedClusterState.create(None, 7, ["vip"])
     results = []
-    for context.tables.cluster in (None, page):
-        results.append(create_task_scheduler(context, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
+    for context.tables.cluster_state in (None, page):
+        results.append(create_task_scheduler(context, None)._is_active_for_sharing_tag("vip"))  # type: ignore[arg-type]
     page.set_sharing_tag_state(b"vip", 1, active=True)
-    results.append(create_task_scheduler(context, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
+    results.append(create_task_scheduler(context, None)._is_active_for_sharing_tag("vip"))  # type: ignore[arg-type]
     assert results == [True, False, True]
 
 
@@ -1026,8 +1038,8 @@ def test_periodic_task_run_blocks_next_while_its_process_lives(context):
     for context.process_table_row in (5, 3, 0):  # the first row has no process
         works = create_task_scheduler(context, None)  # type: ignore[arg-type]
         results.append(
-            works._shared_job_run_table.try_begin_run(
-                b"work", 1, 1_000 + len(results), works._process_liveness_check
+            works._job_runs_of_all_workers.try_begin_run(
+                b"work", 1, 1_000 + len(results), works._is_process_alive
             )
         )
     assert results == [True, True, False]
@@ -1056,12 +1068,12 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
     sections = {"gateways": {"out": {"table": "dispatcher"}}, "media": {"table": "rtpengine"}}
     sections |= {"dialog": {"enabled": True}, "storage": {"urls": ["sqlite:///x.db"]}}
     with worker_with_settings(context, tmp_path / "own", **sections) as harness:
-        worker = harness.worker.worker
+        worker = harness.worker.worker_context
         read = {"groups": {"out": {"1": [["a", "sip:192.0.2.1"]]}}, "engines": ["192.0.2.7:2223"]}
         route_table = RouteTable.create_table_file(
             str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
         )
-        context.tables.gateways.publish_gateway_file_version(1)
+        context.tables.gateways.publish_db_gateway_list_version(1)
         harness.worker.loop.run_timers(worker.now + 1.0)
         assert (
             harness.worker.gateways.is_initial_load_done,
@@ -1077,7 +1089,9 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
                 "the snapshot predates the new gateway set"
             )
         context.config = config
-        assert [*worker.features[Gateways].sources.addresses_by_name()] == ["a"]
+        assert [*worker.features[Gateways].index_by_source_address.addresses_by_gateway_name()] == [
+            "a"
+        ]
         assert [*worker.features[MediaAnchor].relay_client.relays_by_name] == ["192.0.2.7:2223"]
         worker.features[MediaAnchor].relays_with_playback_error.add("192.0.2.7:2223")
         harness.worker.gateways.tick()
@@ -1089,10 +1103,13 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
 
 def test_reload_applies_gateways_and_worker_registers_trunk_on_request(context, tmp_path):
     with worker_with_settings(context, tmp_path / "own") as harness:
-        worker, uri = harness.worker.worker, f"sip:127.0.0.1:{harness.phone.getsockname()[1]}"
+        worker, uri = (
+            harness.worker.worker_context,
+            f"sip:127.0.0.1:{harness.phone.getsockname()[1]}",
+        )
         gateways = {"out": {"members": {"a": {"uri": uri}}}}
         context.config = Config.model_validate({"node": context.config.node, "gateways": gateways})
-        context.prepare_reload(context)()
+        context.reload_prepare_callback(context)()
         assert [*worker.features[Gateways].sets] == ["out"]
         entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
         worker.internal_message_handlers[InternalMessage.REGISTER_TRUNK](
@@ -1106,7 +1123,7 @@ def test_disabled_media_relay_is_unused_within_a_second(context, tmp_path):
     with worker_with_settings(
         context, tmp_path / "own", dialog={"enabled": True}, media=media
     ) as harness:
-        worker = harness.worker.worker
+        worker = harness.worker.worker_context
         assert (
             CommandRegistry(context).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
         )
@@ -1119,7 +1136,7 @@ def test_disabled_media_relay_is_unused_within_a_second(context, tmp_path):
         }
         table, off = context.tables.gateways, []
         # disabled by another node
-        states = GatewayStateStore(context.tables.destinations, 9, worker.version_clock)
+        states = GatewayStateStore(context.tables.gateway_states, 9, worker.record_version_clock)
         for entry in build_media_relay_sets(context.config.media, {})[0]:
             set_relay_enabled(0, entry, False, states, worker.wall_ms)
             harness.worker.media_relay_updater.tick()
@@ -1137,9 +1154,11 @@ def test_media_relay_that_is_down_is_pinged(context, tmp_path, host):
         name, received = f"{host}:{relay.getsockname()[1]}", []
         sections = {"dialog": {"enabled": True}, "media": {"rtpengine": [name]}}
         with worker_with_settings(context, tmp_path / "own", **sections) as harness:
-            worker = harness.worker.worker
+            worker = harness.worker.worker_context
             context.tables.gateways.write_u32(
-                worker.features[MediaAnchor].relay_client.relays_by_name[name].row, IS_DOWN_FIELD, 1
+                worker.features[MediaAnchor].relay_client.relays_by_name[name].state_table_row,
+                IS_DOWN_FIELD,
+                1,
             )
             harness.worker.loop.run_timers(worker.now + 1.0)
             ping, source = relay.recvfrom(999)
@@ -1154,7 +1173,8 @@ def test_media_relay_that_is_down_is_pinged(context, tmp_path, host):
             assert harness.worker.loop.wait_for_events() is None
             harness.worker.loop.run_iteration()
             assert not context.tables.gateways.read_u32(
-                worker.features[MediaAnchor].relay_client.relays_by_name[name].row, IS_DOWN_FIELD
+                worker.features[MediaAnchor].relay_client.relays_by_name[name].state_table_row,
+                IS_DOWN_FIELD,
             )
             for opened in harness.worker.media_relay_sockets.socket_by_fd.values():
                 opened.close()
@@ -1185,16 +1205,16 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(context, tmp_path, setti
     with worker_with_settings(context, tmp_path / "own", **settings) as harness:
         harness.worker.loop.run_iteration()
         assert harness.worker.max_sleep_s() > HEARTBEAT_INTERVAL_S, "there is no phone to ping"
-        assert harness.worker.loop.dispatcher.keepalive_responses == (
+        assert harness.worker.loop.call_dispatcher.received_keepalive_responses == (
             [] if settings["nat"]["ping"] else None
         )
         assert harness.send(), "register a phone, which may be behind NAT"
-        worker, rests = harness.worker.worker, [harness.worker.max_sleep_s()]
+        worker, rests = harness.worker.worker_context, [harness.worker.max_sleep_s()]
         for later in (0.9, 0.2):
             worker.set_time(worker.now + later, worker.wall_ms)
             rests.append(harness.worker.max_sleep_s())
-        query = Pending()
-        worker.pending_operations.try_add_with_timeout(query, 1.0, worker.now)
+        query = PendingResult()
+        worker.pending_policy_operations.try_add_with_timeout(query, 1.0, worker.now)
         rests.append(harness.worker.max_sleep_s())
         query.finish(None)
         harness.worker.resolver.active_lookups[b"gw"] = query

@@ -28,7 +28,7 @@ from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
-from proxy.tracing.traces import STATUS_PAGE_COLLECTOR, Trace, encode_traces
+from proxy.tracing.traces import STATUS_PAGE_AS_TRACE_DESTINATION, Trace, encode_traces
 from proxy.transaction.layer import TransactionUser
 from tests.support.calls.call_messages import invite, response
 from tests.support.calls.scripted_phone import ScriptedPhone
@@ -44,7 +44,7 @@ from workers.settings.policy_script import compile_script
 from workers.settings.routing import ResolverSettings
 from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings
-from workers.tables.streams import StreamTables
+from workers.tables.streams import SharedStreamTransportResources
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S, reject_new_requests
 from workers.udp.process import UdpWorker, run
@@ -84,17 +84,17 @@ def harness(context: ChildProcessContext) -> Iterator[Harness]:
 
 
 def test_worker_reads_sockets_once_told_to_serve(harness):
-    assert harness.worker_table.phase(0) is WorkerPhase.BEGINNING
+    assert harness.worker_table.lifecycle_phase(0) is WorkerPhase.BEGINNING
     assert harness.worker.transaction_layer.capacity == 3_000
     assert harness.command(WorkerCommand.SERVE)
-    assert harness.worker_table.phase(0) is WorkerPhase.SERVING
-    assert harness.worker_table.acked_table_version(0) == harness.worker_table.version
+    assert harness.worker_table.lifecycle_phase(0) is WorkerPhase.SERVING
+    assert harness.worker_table.acked_commands_version(0) == harness.worker_table.commands_version
     assert harness.worker_table.socket_drop_baseline(0) == 0, "stored for a replacement worker"
     assert [response.status for response in harness.send()] == [200]
     assert harness.count(ids.RECEIVED_DATAGRAMS) == 1
     harness.send()
     assert harness.worker.loop.queue_delay_ns > 0, "the time spent in the socket's queue"
-    assert harness.worker.loop.last_received_at == harness.worker.worker.now
+    assert harness.worker.loop.last_received_at == harness.worker.worker_context.now
 
 
 @pytest.mark.parametrize("is_commanded", [True, False])
@@ -108,9 +108,9 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
         yield [(server, select.EPOLLIN), (server, select.EPOLLOUT)]
         assert context.tables.process_table.read_row(context.process_table_row).last_heartbeat_at
         for data in requests:
-            worker.loop.inbox.push(0, phone.sockaddr, 0, data)
+            worker.loop.ipc_inbox.push(0, phone.sockaddr, 0, data)
         worker.resolver.query_count += 2
-        context._report_ready = lambda: beats.append(None)
+        context._on_ready_callback = lambda: beats.append(None)
         harness.worker_table.set_command(0, WorkerCommand.EXIT)
         os.eventfd_write(context.stop_fd, 1)
         yield [
@@ -120,7 +120,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     events, server = wakings(), 99_999
     worker.watched_fds.add(server)
     worker.resolver.process_ready_socket = lambda *arguments: received.append(arguments)
-    worker.neighbour_socket_watcher.start_or_stop_watching = serves.append
+    worker.next_worker_socket_watcher.start_or_stop_watching = serves.append
     watched: dict[int, int] = {}
     worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
     worker.loop.poller.epoll = worker.poller
@@ -142,7 +142,7 @@ def test_worker_is_ready_after_storage_and_runs_without_gc(harness, monkeypatch)
     context, steps = harness.context, []
     context.config = with_setting(context.config, "workers", "memory_mb", 16_000)
     monkeypatch.setattr("workers.udp.process.wait_for_storage_ready", steps.append)
-    context._report_ready = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
+    context._on_ready_callback = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
     harness.worker_table.set_command(0, WorkerCommand.EXIT)
 
     def action() -> None:
@@ -155,14 +155,14 @@ def test_worker_is_ready_after_storage_and_runs_without_gc(harness, monkeypatch)
 
 def test_worker_told_to_leave_before_serving_handles_nothing(harness):
     request = build_register("u", harness.phone.getsockname()[1], domain="example.com")
-    harness.worker.loop.inbox.push(0, harness.context.listeners[0].sockaddr, 0, request)
+    harness.worker.loop.ipc_inbox.push(0, harness.context.listeners[0].sockaddr, 0, request)
     harness.worker_table.set_command(0, WorkerCommand.EXIT)
     assert (harness.worker.serve(), harness.context.tables.location.count) == (0, 0)
 
 
 def test_leaving_worker_drains_inbox_messages_without_timestamp(harness):
     """Such messages, like REGISTERs handed over for state, never mark a batch as full."""
-    harness.worker.worker.internal_message_handlers[99] = (received := []).append
+    harness.worker.worker_context.internal_message_handlers[99] = (received := []).append
     for _ in range(BATCH + 1):
         send_internal_message(harness.context, 0, 99, b"")
     assert (harness.worker.finish_and_exit(), len(received)) == (0, BATCH + 1)
@@ -186,7 +186,7 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(harness, by
         os.eventfd_write(harness.context.supervisor_liveness_fd, os.eventfd_read(fd))
 
     worker.on_socket_event = hear
-    worker.worker.internal_message_handlers[99] = another_comes
+    worker.worker_context.internal_message_handlers[99] = another_comes
     worker.loop.sockets[0].anycast_router = SimpleNamespace(
         forward_if_owned_by_other_node=another_comes
     )
@@ -202,7 +202,7 @@ def test_exception_in_dns_callback_does_not_end_worker(harness):
     harness.worker.resolver.process_ready_socket = lambda *_: 1 / 0
     before = time.monotonic()
     harness.worker.on_socket_event(99_999, select.EPOLLIN)
-    assert before <= harness.worker.worker.now, "the clock is updated after the sleep"
+    assert before <= harness.worker.worker_context.now, "the clock is updated after the sleep"
     assert harness.count(ids.INTERNAL_ERRORS) == 1
 
 
@@ -222,7 +222,7 @@ def test_closed_nameserver_port_fails_lookup_at_once(context):
 
 
 def test_worker_has_handler_for_every_internal_message(harness):
-    internal_messages = harness.worker.worker.internal_message_handlers
+    internal_messages = harness.worker.worker_context.internal_message_handlers
     to_others = {
         "CLUSTER_COMMAND",
         "PROVISIONED_ROWS",
@@ -249,7 +249,10 @@ def test_worker_has_handler_for_every_internal_message(harness):
 def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     harness.command(WorkerCommand.SERVE)
     harness.send()
-    worker, worker_address = harness.worker.worker, b"127.0.0.1:%d" % harness.phone.getpeername()[1]
+    worker, worker_address = (
+        harness.worker.worker_context,
+        b"127.0.0.1:%d" % harness.phone.getpeername()[1],
+    )
     phone = b"127.0.0.1:%d" % harness.phone.getsockname()[1]
     head = BYE.partition(b"\r\n")[2].replace(b"BYE", b"INVITE")[:-2]
     head += b"Contact: <sip:%b>\r\n\r\n" % phone
@@ -276,7 +279,10 @@ def test_replacement_worker_drops_datagrams_queued_during_stall(
         harness.worker_table.set_command(0, WorkerCommand.SERVE)
         assert harness.send() == [], "the first iteration precedes the first poll for commands"
         harness.worker.loop.run_iteration()
-        results = context.tables.location.count, harness.count(ids.DATAGRAMS_DROPPED_AFTER_STALL)
+        results = (
+            context.tables.location.count,
+            harness.count(ids.DATAGRAMS_DROPPED_AFTER_WORKER_STALL),
+        )
         assert results == (1 - dropped, dropped)
 
 
@@ -289,23 +295,28 @@ def test_each_counter_is_incremented_once_per_request(harness):
     assert harness.statistics() == dict.fromkeys(each, 1) | received
     phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
     second = build_register("second", phone.port, domain="example.com")
-    harness.worker.loop.inbox.push(0, phone.sockaddr, 0, second)  # handed over by another worker
+    harness.worker.loop.ipc_inbox.push(
+        0, phone.sockaddr, 0, second
+    )  # handed over by another worker
     harness.worker.loop.run_iteration()
     assert harness.statistics() == dict.fromkeys(each, 2) | received | {"sipherd:handed_in": 1}
     assert (
         harness.count(
-            measures.FIRST_RECEIVED_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("REGISTER")
+            measures.BASE_COLUMN_OF_REQUESTS_RECEIVED
+            + measures.COUNTED_SIP_METHODS.index("REGISTER")
         )
         == 2
     )
 
 
 def test_worker_checks_overload_and_traces_each_second(harness):
-    harness.worker.worker.load_shedder.shed_fraction = 0.4
-    harness.context.tables.traces.write(encode_traces([Trace(1, "page", STATUS_PAGE_COLLECTOR)]))
+    harness.worker.worker_context.load_shedder.shed_fraction = 0.4
+    harness.context.tables.traces.write(
+        encode_traces([Trace(1, "page", STATUS_PAGE_AS_TRACE_DESTINATION)])
+    )
     harness.worker.loop.run_timers(1.0)
     assert harness.count(ids.OVERLOAD_EPISODES) == 1
-    assert harness.worker.loop.traffic_stats.trace_tap is not None
+    assert harness.worker.loop.traffic_stats.sip_trace_tap is not None
 
 
 def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness):
@@ -322,7 +333,7 @@ def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness)
     )
     harness.command(WorkerCommand.DRAIN)
     done[2:] = []
-    worker.loop.run_timers(worker.worker.now + 1.0)
+    worker.loop.run_timers(worker.worker_context.now + 1.0)
     assert done == [
         worker.transaction_layer.capacity_slots_used,
         "work",
@@ -334,19 +345,21 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
     """Another worker is woken for its calls, and a change ring reader for each registration."""
     tables, eventfds = harness.context.tables, [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2)]
     harness.context.inbox_eventfds[1] = eventfds[1]
-    harness.context.change_ring_reader_waker.eventfds.append(eventfds[0])
+    harness.context.waker_for_table_change_readers.reader_eventfds.append(eventfds[0])
     harness.command(WorkerCommand.SERVE)
     assert tables.inbox(1).request_wakeup()
-    assert tables.changes.request_reader_wakeup(0, tables.changes.head_position)
+    assert tables.change_ring.request_reader_wakeup(0, tables.change_ring.head_position)
     other_call = next(
-        n for n in range(99) if tables.call_id_shards.owning_worker(hash_call_id(b"%d" % n)) == 1
+        n
+        for n in range(99)
+        if tables.worker_by_call_id_shard.owning_worker(hash_call_id(b"%d" % n)) == 1
     )
     assert harness.send(BYE.replace(b"of-before", b"%d" % other_call)) == []
     assert [response.status for response in harness.send()] == [200]
     assert [os.eventfd_read(eventfd) for eventfd in eventfds] == [1, 1]
     assert len(tables.inbox(1).pop_batch(9)) == 1
-    worker, request = harness.worker.worker, BYE.replace(b"of-before", b"%d" % other_call)
-    assert not worker.features[PolicyServices].owns_call_id(b"%d" % other_call)
+    worker, request = harness.worker.worker_context, BYE.replace(b"of-before", b"%d" % other_call)
+    assert not worker.features[PolicyServices].is_call_id_owned_by_worker(b"%d" % other_call)
     assert worker.hand_over_to_call_id_owner(0, SOMEWHERE.sockaddr, request), (
         "a request that turns out to need state is handed over"
     )
@@ -365,32 +378,36 @@ def test_reload_applies_new_settings_and_policy(harness, tmp_path):
     context, file = harness.context, tmp_path / "policy.py"
     registrar = {"min_expires": 60, "default_expires": 90, "max_expires": 90}
     context.config = context.config.model_copy(update={"registrar": RegistrarSettings(**registrar)})
-    context.prepare_reload(context)()
+    context.reload_prepare_callback(context)()
     assert granted() <= 90
     file.write_bytes(REJECTING_POLICY)
     context.policy_bytecode = compile_script(file)
-    commit = context.prepare_reload(context)
+    commit = context.reload_prepare_callback(context)
     assert granted() <= 90, "nothing changes before the commit"
     commit()
     assert [response.status for response in harness.send()] == [499]
 
 
 def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp_path):
-    worker, core, file = harness.worker.worker, harness.worker.loop.core, tmp_path / "policy.py"
+    worker, core, file = (
+        harness.worker.worker_context,
+        harness.worker.loop.proxy_core,
+        tmp_path / "policy.py",
+    )
     file.write_bytes(LOGGING_POLICY)
     harness.context.policy_bytecode = compile_script(file)
     before = harness.worker.policy_script.namespace
-    harness.context.prepare_reload(harness.context)()
+    harness.context.reload_prepare_callback(harness.context)()
     script = harness.worker.policy_script
     handlers = (
-        worker.on_reply,
+        worker.policy_reply_handler,
         worker.features[PolicyServices].find_password,
         harness.worker.periodic_tasks._jobs,
     )
     assert handlers == (script.on_reply, script.find_password, script.periodic_tasks)
     assert None not in handlers
     assert (
-        worker.features[TopologyHiding].used_by_policy,
+        worker.features[TopologyHiding].policy_uses_topology_hiding,
         worker.features[CallTracker].stores_sdp,
         core.policy_rewrites_caller_id,
     ) == (True, True, True)
@@ -404,9 +421,9 @@ def test_old_policies_are_released_after_their_last_request(harness):
     for _ in range(2):
         calls.append(worker.policy_script.on_request)  # the reference that a running request holds
         names.append(worker.policy_script.namespace)
-        harness.context.prepare_reload(harness.context)()
+        harness.context.reload_prepare_callback(harness.context)()
     for second, left in enumerate(([True, True], [True, False], [False, False]), 1):
-        worker.loop.run_timers(worker.worker.now + 2.0 * second)
+        worker.loop.run_timers(worker.worker_context.now + 2.0 * second)
         assert [*map(bool, names)] == left
         if calls:
             calls.pop()
@@ -423,15 +440,15 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     (response,) = harness.send(BYE)
     assert response.status == 404, "the policy still handles in-dialog requests"
     assert harness.count(ids.REJECTED_DURING_SHUTDOWN) == 1
-    assert harness.worker_table.phase(0) is WorkerPhase.EMPTY
-    worker, phases = harness.worker.worker, []
+    assert harness.worker_table.lifecycle_phase(0) is WorkerPhase.EMPTY
+    worker, phases = harness.worker.worker_context, []
     harness.worker.transaction_layer.create_server_transaction(
         invite(), SOMEWHERE, 0, TransactionUser()
     )
     for seconds in (0.0, SHUTDOWN_RESPONSE_WAIT_S - 1.0, 1.0):
         worker.set_time(worker.now + seconds, worker.wall_ms)
         harness.worker.lifecycle.execute_supervisor_command()
-        phases.append(harness.worker_table.phase(0))
+        phases.append(harness.worker_table.lifecycle_phase(0))
     assert phases == [WorkerPhase.DRAINING, WorkerPhase.DRAINING, WorkerPhase.EMPTY], (
         "the worker drains while the call rings"
     )
@@ -453,13 +470,13 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
     harness.command(WorkerCommand.SERVE)
     assert harness.command(WorkerCommand.DRAIN, retained_listeners)
     assert [response.status for response in harness.send()] == statuses
-    assert harness.worker_table.phase(0) is WorkerPhase.EMPTY
+    assert harness.worker_table.lifecycle_phase(0) is WorkerPhase.EMPTY
     layer, request = harness.worker.transaction_layer, BYE.replace(b"of-before", b"of-now")
     phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
     loop, now, draining_calls = (
         harness.worker.loop,
-        harness.worker.worker.now,
-        harness.context.tables.draining_calls[0],
+        harness.worker.worker_context.now,
+        harness.context.tables.calls_of_draining_workers[0],
     )
     assert harness.worker.poller.poll(0) == [], "the other listener does not wake it"
     layer.send_request(b"z9hG4bKbye", "BYE", request, phone, 0, TransactionUser(), now)
@@ -468,13 +485,13 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
         "the response must reach this worker"
     )
     harness.worker.lifecycle.execute_supervisor_command()
-    assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
+    assert (harness.worker_table.lifecycle_phase(0), harness.worker_table.active_calls(0)) == (
         WorkerPhase.DRAINING,
         1,
     )
     layer.match_received_message(parse(b"SIP/2.0 200 OK\r\n" + request.partition(b"\n")[2]), now)
     harness.worker.lifecycle.execute_supervisor_command()
-    assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
+    assert (harness.worker_table.lifecycle_phase(0), harness.worker_table.active_calls(0)) == (
         WorkerPhase.DRAINING,
         0,
     ), "a completed transaction is not an active call"
@@ -486,20 +503,20 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
         486, response(486).data, now
     )
     harness.worker.lifecycle.execute_supervisor_command()
-    assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
+    assert (harness.worker_table.lifecycle_phase(0), harness.worker_table.active_calls(0)) == (
         WorkerPhase.DRAINING,
         0,
     ), "its ACK"
-    shards = harness.context.tables.call_id_shards
+    shards = harness.context.tables.worker_by_call_id_shard
     calls = {
         shards.owning_worker(hash_call_id(call_id)): call_id
         for call_id in (b"%d" % n for n in range(99))
     }
     shards.distribute_shards([1])
-    keeping = loop.draining_call_id_publisher
+    keeping = loop.call_id_publisher_while_draining
     assert harness.command(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, retained_listeners)
-    owned = [loop.dispatcher.owns_call_id(calls[index]) for index in (0, 1)]
-    assert (owned, loop.draining_call_id_publisher) == ([True, False], keeping)
+    owned = [loop.call_dispatcher.owns_call_id(calls[index]) for index in (0, 1)]
+    assert (owned, loop.call_id_publisher_while_draining) == ([True, False], keeping)
 
 
 @pytest.mark.parametrize("left", [0, 1])
@@ -515,20 +532,20 @@ def test_draining_worker_keeps_only_the_removed_listener(context, left):
         assert results == [[200], [200], [503], []]
         phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
         request = build_register("back", phone.port, domain="example.com")
-        harness.worker.loop.inbox.push(1 - left, phone.sockaddr, 0, request)
+        harness.worker.loop.ipc_inbox.push(1 - left, phone.sockaddr, 0, request)
         assert [response.status for response in harness.send()] == [200]
 
 
 def test_worker_answers_datagram_on_neighbours_socket(harness):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as neighbour:
         neighbour.bind(("127.0.0.1", 0))
-        harness.context.neighbour_worker_sockets, own = (
+        harness.context.other_worker_sockets_by_fd, own = (
             [[neighbour.fileno()]],
             harness.phone.getsockname()[1],
         )
         worker = harness.worker = UdpWorker(harness.context)
         harness.command(WorkerCommand.SERVE)
-        worker.neighbour_socket_watcher.start_or_stop_watching(is_serving=True)
+        worker.next_worker_socket_watcher.start_or_stop_watching(is_serving=True)
         harness.phone.sendto(
             build_register("u", own, domain="example.com"), neighbour.getsockname()
         )
@@ -541,8 +558,8 @@ def test_draining_call_is_passed_to_predecessor(context):
     eventfd = context.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
     tables.worker_table.init_slot(0, 2, WorkerCommand.INITIALIZE)
     tables.worker_table.init_slot(1, 1, WorkerCommand.DRAIN)
-    tables.call_id_shards.distribute_shards([0])
-    tables.draining_calls[1].add(datagram_call_id_hash(BYE))
+    tables.worker_by_call_id_shard.distribute_shards([0])
+    tables.calls_of_draining_workers[1].add(datagram_call_id_hash(BYE))
     assert tables.inbox(1).request_wakeup()
     with ExitStack() as open:
         open.callback(os.close, eventfd)
@@ -560,31 +577,33 @@ def test_udp_size_limit_applies_only_with_tcp_listener(context, transport, udp_b
     listen = ListenSettings.model_validate({transport: [f"127.0.0.1:{free_port()}"]})
     update = {"listen": listen, "streams": StreamSettings(udp_bytes=udp_bytes)}
     context.config = context.config.model_copy(update=update)
-    context.stream_tables = StreamTables.open(context.config)
+    context.stream_tables = SharedStreamTransportResources.open(context.config)
     with ExitStack() as open:
         worker = Harness(context, open).worker
         large, flows = (
-            worker.worker.large_request_tcp_selector,
+            worker.worker_context.tcp_selector_for_large_requests,
             context.stream_tables.flow_tables.tables[0],
         )
         assert (None if large is None else large.max_udp_bytes) == limit
-        assert worker.worker.flow_tables is context.stream_tables.flow_tables
-        assert worker.resolver._transports == (UDP, TCP if transport == "tcp" else WS)
-        assert InternalMessage.REQUEST_SEND_FAILED in worker.worker.internal_message_handlers
+        assert worker.worker_context.open_connection_tables is context.stream_tables.flow_tables
+        assert worker.resolver._supported_sip_transports == (UDP, TCP if transport == "tcp" else WS)
+        assert (
+            InternalMessage.REQUEST_SEND_FAILED in worker.worker_context.internal_message_handlers
+        )
         flows.reset()
         # messages that are not sent over UDP go to the streams process
         for data in (response(200).data, BYE):
             worker.transaction_layer.send_stateless(
                 data, address_with_transport(SOMEWHERE, TCP), FIRST_STREAM_LISTENER_ID
             )
-        worker.loop.send_outbox()
-        assert len(context.stream_tables.mailboxes[0].inbox.pop_batch(9)) == 2
+        worker.loop.send_queued_messages()
+        assert len(context.stream_tables.outgoing_message_queues[0].ipc_inbox.pop_batch(9)) == 2
         for data in (response(200).data, BYE):  # over a closed connection
             worker.transaction_layer.send_stateless(
                 data, address_with_transport(SOMEWHERE, WS, 7), FIRST_STREAM_LISTENER_ID
             )
-        worker.loop.send_outbox()
-        byes = measures.FIRST_SENT_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE")
+        worker.loop.send_queued_messages()
+        byes = measures.BASE_COLUMN_OF_REQUESTS_SENT + measures.COUNTED_SIP_METHODS.index("BYE")
         assert [worker.loop.counters.get(counter) for counter in (byes, ids.SEND_ERRORS)] == [2, 2]
     context.stream_tables.stop_listening()
 
@@ -636,7 +655,7 @@ def test_draining_worker_rejects_only_on_removed_listeners(harness):
 
 
 def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch):
-    shards, now = harness.context.tables.call_id_shards, time.monotonic()
+    shards, now = harness.context.tables.worker_by_call_id_shard, time.monotonic()
     other_call = next(n for n in range(99) if shards.owning_worker(hash_call_id(b"%d" % n)) == 1)
     harness.command(WorkerCommand.SERVE)
     for later in (0.0, 0.001):
@@ -653,25 +672,27 @@ def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch
 def test_dialog_update_blocked_by_lock_is_retried_later(harness, lines):
     harness.command(WorkerCommand.SERVE)
     harness.send()
-    tracker, table = harness.worker.worker.dialog_tracker, harness.context.tables.dialogs
+    tracker, table = harness.worker.worker_context.dialog_tracker, harness.context.tables.dialogs
     call = tracker.create(invite(), b"s:1")
     hashed = table.hash_key(call.key)
     table.lock_stripe(hashed & table.lock_stripe_mask)
     call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     table.arena.unlock(table.stripe_lock_offset(hashed))
     assert call.state == DialogState.UNCONFIRMED
-    harness.worker.worker.set_time(harness.worker.worker.now + 2.0, harness.worker.worker.wall_ms)
+    harness.worker.worker_context.set_time(
+        harness.worker.worker_context.now + 2.0, harness.worker.worker_context.wall_ms
+    )
     assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S, (
         "the pending retry shortens the sleep"
     )
-    harness.worker.loop.run_timers(harness.worker.worker.now + 1.0)
+    harness.worker.loop.run_timers(harness.worker.worker_context.now + 1.0)
     assert call.state == DialogState.CONFIRMED_NA
     assert sum("dialog state changed" in line for line in lines) == 1
 
 
 def test_flooding_source_is_dropped_except_emergency_calls(harness):
     harness.command(WorkerCommand.SERVE)
-    bans = harness.worker.worker.features[PolicyServices].bans
+    bans = harness.worker.worker_context.features[PolicyServices].bans
     bans.count_wrong_password("127.0.0.1")  # must not be counted
     # at the very start of a sampling interval
     bans.on_rate_exceeded(parse_source_key("127.0.0.9"), 60_000)
@@ -686,7 +707,7 @@ def test_flooding_source_is_dropped_except_emergency_calls(harness):
         0,
     )
     phone = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
-    harness.context.tables.call_id_shards.distribute_shards([0])
+    harness.context.tables.worker_by_call_id_shard.distribute_shards([0])
     time.sleep(0.002)  # only a few datagrams of a flood are inspected per millisecond
     assert not harness.send(phone.request("INVITE", "sip:113@example.com"))
     assert harness.send(phone.request("INVITE", "sip:112@example.com")), "an emergency call passes"

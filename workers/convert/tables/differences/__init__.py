@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from workers.convert.tables.mappings import split_words
 
-TOPICS: Final = split_words(
+TOPIC_FILE_STEMS: Final = split_words(
     "routing responses headers nat transports access gateways dialogs values limits"
 )
 
@@ -32,7 +32,7 @@ class KnownDifference(NamedTuple):
 
 def load_differences() -> dict[str, list[KnownDifference]]:
     """Return the known differences by the title of their topic."""
-    paths = (Path(__file__).with_name(f"{topic}.toml") for topic in TOPICS)
+    paths = (Path(__file__).with_name(f"{topic}.toml") for topic in TOPIC_FILE_STEMS)
     documents = (tomllib.loads(path.read_text(encoding="utf-8")) for path in paths)
     return {
         document["title"]: [KnownDifference(**entry) for entry in document["difference"]]
