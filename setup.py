@@ -184,7 +184,7 @@ def linker_script():
 def copy_atomically(source, target):
     """Copy a module atomically, because a server or another build may be reading `target`."""
     target.parent.mkdir(parents=True, exist_ok=True)
-    part = target.with_name(f"{target.tls_server_name}.{os.getpid()}")
+    part = target.with_name(f"{target.name}.{os.getpid()}")
     shutil.copyfile(source, part)
     part.replace(target)
 
