@@ -217,7 +217,8 @@ class Sipherd(Server):
         return (
             f'[node]\nid = 1\ndomains = ["{DOMAIN}"]\nsecret = "load-and-end-to-end-tests-0001"\n'
             f"runtime_dir = {json.dumps(str(self.runtime_dir))}\n"
-            f"[listen]\nudp = {json.dumps(listen)}\n{streams}[workers]\nudp = {self.udp_worker_count}\n"
+            f"[listen]\nudp = {json.dumps(listen)}\n{streams}"
+            f"[workers]\nudp = {self.udp_worker_count}\n"
             f"drain_seconds = {SHUTDOWN_DRAIN_S}\n"
             f"[location]\ncapacity = {capacity}\n"
         ) + ("" if self.sheds_load else NO_LOAD_SHEDDING_TOML)

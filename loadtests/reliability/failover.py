@@ -204,13 +204,8 @@ class FailoverRun:
         server = (VIRTUAL_IP, 5060)
         sockets = [await SharedPhoneSocket.open(server, PHONES_IP) for _ in range(8)]
         phones = [
-            FailoverCallee(
-                await SharedPhoneSocket.open(server, PHONES_IP),
-                self.counters,
-                self.rng,
-                self.failover_events,
-            )
-            for _ in range(8)
+            FailoverCallee(phone_socket, self.counters, self.rng, self.failover_events)
+            for phone_socket in [await SharedPhoneSocket.open(server, PHONES_IP) for _ in range(8)]
         ]
         users = [
             Registrant(f"callee{i}", registrant.phone_socket, self.counters)

@@ -348,8 +348,7 @@ class Relay:
         self, target: Target, branch: bytes, listener: int, max_breadth: int
     ) -> bytes:
         """Build the bytes of the request that is forwarded to `target` from `listener`. `branch` is
-        its Via branch parameter. `max_breadth` is its Max-Breadth value, or 0 to add none.
-        """
+        its Via branch parameter. `max_breadth` is its Max-Breadth value, or 0 to add none."""
         if self.topology_hiding_state is not None:
             topology = self.worker.features.topology_hiding_filter
             assert topology is not None

@@ -130,8 +130,7 @@ def is_valid_dialog_key(key: bytes) -> bool:
 def is_valid_dialog_record(payload: bytes) -> bool:
     """Return True if a dialog record from a peer or the database is safe to use.
 
-    It must be well formed, its strings must be safe in SIP headers, and its numbers must be in
-    range.
+    It must be well formed, with strings that are safe in SIP headers and numbers that are in range.
     """
     if not is_record_well_formed(payload):
         return False
@@ -139,10 +138,9 @@ def is_valid_dialog_record(payload: bytes) -> bool:
     leg_count = p[LEG_COUNT_OFFSET]
     if leg_count > MAX_DIALOG_LEGS or get_u16(p, END_REASON_OFFSET) > MAX_END_REASON_ID:
         return False
-    if (
-        not _are_valid_timestamps(payload, CREATED_MS_OFFSET, 3)
-        or get_u32(p, INVITE_CSEQ_OFFSET) > HIGHEST_CSEQ
-    ):
+    if not _are_valid_timestamps(payload, CREATED_MS_OFFSET, 3):
+        return False
+    if get_u32(p, INVITE_CSEQ_OFFSET) > HIGHEST_CSEQ:
         return False
     start = RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES
     for field in range(EXTENSION_FIELDS_INDEX):
@@ -180,11 +178,8 @@ def is_valid_dialog_record(payload: bytes) -> bool:
     while leg < RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES and _is_plausible_leg(
         payload, leg
     ):
-        start = (
-            RECORD_HEADER_BYTES
-            + leg_count * LEG_HEADER_BYTES
-            + get_u32(p, leg + LEG_STRINGS_OFFSET)
-        )
+        start = RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES
+        start += get_u32(p, leg + LEG_STRINGS_OFFSET)
         if start < end:  # overlapping strings would be corrupted by a later change
             return False
         end = start

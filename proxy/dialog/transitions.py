@@ -211,18 +211,15 @@ def copy_updated_for_1xx(
 def copy_updated_for_2xx(
     payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse, cancelled: bool
 ) -> bytearray | None:
-    """Return a copy of the encoded dialog record `payload`, updated for a callee's 2xx to the
-    INVITE. Return None if nothing changes. `did` is the dialog ID, and `cancelled` is True if a
-    CANCEL was received for the INVITE.
-    """
+    """Return a copy of the dialog record `payload` updated for a callee's 2xx to the INVITE, or
+    None if nothing changes. `did` is the dialog ID. `cancelled` is True after a CANCEL."""
     p = payload
     response, contact, address = callee.response, callee.contact, callee.public_address_behind_nat
     socket, destination = callee.local_socket_address, callee.branch_destination
     leg = find_leg_offset(payload, response.to_tag)
     if not contact and not (leg >= 0 and has_contact_uri(response, _leg_contact(payload, leg))):
         contact = remote_target(response)
-    routes = extract_route_set_to_callee(response, did)
-    event = EVENT_INVITE_2XX
+    routes, event = extract_route_set_to_callee(response, did), EVENT_INVITE_2XX
     if get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:  # the dialog can no longer be revived
         return None
     if leg >= 0:

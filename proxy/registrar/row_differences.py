@@ -91,9 +91,8 @@ def compute_row_changes(
     bindings in memory. `by_call_id` makes the Call-ID part of each row's ID. `default_domain` is
     the domain to omit from rows when OpenSIPS runs without domains.
 
-    Every change raises a binding's version, so a row with the same version as its binding is up to
-    date. A row with a higher version was written with a wrong clock. That row is deleted first,
-    because a write never replaces a row with a higher version.
+    Every change raises a binding's version, so a row with the same version is up to date. A higher
+    version comes from a wrong clock: that row is deleted first, because no write would replace it.
     """
     known = known_rows or NO_KNOWN_ROWS
     versions = known.versions_by_row_id

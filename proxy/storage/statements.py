@@ -65,7 +65,8 @@ class VersionColumn(NamedTuple):
 
     def invalid_version_sql(self, dialect: str, row: str = "") -> str:
         """Return an SQL condition that is true if a row's version column holds no valid version."""
-        return f"{self.version_sql(dialect, row)} > {self.sql_literal(MAX_ROW_VERSION_AS_HEX, dialect)}"
+        version = self.version_sql(dialect, row)
+        return f"{version} > {self.sql_literal(MAX_ROW_VERSION_AS_HEX, dialect)}"
 
     def version_sql(self, dialect: str, row: str = "") -> str:
         """Return an SQL expression that extracts the hex digits of a row's version from its column.
@@ -172,7 +173,8 @@ def delete_row_unless_newer(version_column: VersionColumn, dialect: str) -> Dele
     own_prefix: BindParameter[Any] = bindparam("ours", version_column.marker_prefix)
     condition = (
         f"({version_column.column_name} IS NULL "
-        f"OR substr({version_column.column_name}, 1, {version_column.marker_prefix_length}) <> :ours "
+        f"OR substr({version_column.column_name}, 1, {version_column.marker_prefix_length}) "
+        "<> :ours "
         f"OR {version_column.version_sql(dialect)} <= :known "
         f"OR {version_column.invalid_version_sql(dialect)})"
     )

@@ -143,7 +143,8 @@ def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
         for names, options in command.arguments:
             parser.add_argument(*names, **options)
         if command.usage_of_unparsed_args:
-            parser.usage = f"{parser.format_usage().partition(': ')[2].strip()} {command.usage_of_unparsed_args}"
+            usage = parser.format_usage().partition(": ")[2].strip()
+            parser.usage = f"{usage} {command.usage_of_unparsed_args}"
             parser.set_defaults(words=[])
     return main_parser
 

@@ -153,14 +153,22 @@ class ClustererProcess:
         ) = 0
         self.last_status_report_at = 0
         self.has_no_pending_tag_failover = False  # as of the last check
-        self.max_delay_of_periodic_work_ms = (
-            0  # how long a report or tag check may be delayed to share a wake-up
-        )
+        # how long a report or tag check may be delayed to share a wake-up
+        self.max_delay_of_periodic_work_ms = 0
         # records sent and applied: now, and at the last report
         self.replicated_record_count = self.replicated_count_at_last_status_report = 0
-        self.poller_for_shutdown_events = (
-            ZmqEpollPoller()
-        )  # the events that interrupt a batching sleep
+        # the events that interrupt a batching sleep
+        self.poller_for_shutdown_events = ZmqEpollPoller()
+        self._register_fds_with_pollers(process_context)
+        if secret is None:
+            process_context.log.warning("nodes are not authenticated", bind=config.cluster.bind)
+        if not config.cluster.from_database:
+            self.cluster_topology.set_nodes(configured_nodes(config))
+            self.command_executor.replay_saved_commands()
+        process_context.reload_prepare_callback = self.prepare_reload
+
+    def _register_fds_with_pollers(self, process_context: ChildProcessContext) -> None:
+        """Register the file descriptors that wake or stop this process."""
         for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd):
             self.poller_for_shutdown_events.register(fd)
             self.bus.poller.register(fd)
@@ -169,12 +177,6 @@ class ClustererProcess:
             self.bus.poller.register(fd, select.EPOLLIN | select.EPOLLET)
         if self.sharing_tag_manager.address_watch_fd >= 0:
             self.bus.poller.register(self.sharing_tag_manager.address_watch_fd)
-        if secret is None:
-            process_context.log.warning("nodes are not authenticated", bind=config.cluster.bind)
-        if not config.cluster.from_database:
-            self.cluster_topology.set_nodes(configured_nodes(config))
-            self.command_executor.replay_saved_commands()
-        process_context.reload_prepare_callback = self.prepare_reload
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare to reload the cluster's node list and keys. Return the function that applies the

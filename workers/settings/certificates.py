@@ -397,7 +397,8 @@ class TlsContexts:
             )
             if now < info.not_before:
                 yield (
-                    f"{pair.certificate_path} is not valid before {valid_from}: clients reject it until then"
+                    f"{pair.certificate_path} is not valid before {valid_from}: "
+                    "clients reject it until then"
                 )
             elif now >= info.not_after:
                 yield f"{pair.certificate_path} expired on {valid_until}: clients reject it"

@@ -162,7 +162,8 @@ def _check_str_bytes_mix_in_concatenation(
     if kind in STRING_TYPES and _are_all_of_opposite_string_type(values, kind):
         yield (
             node,
-            f"{_describe_type(left, kind)}: write {_format_as_str_or_bytes_literal(kind, values[0])}",
+            f"{_describe_type(left, kind)}: "
+            f"write {_format_as_str_or_bytes_literal(kind, values[0])}",
         )
 
 

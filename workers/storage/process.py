@@ -155,9 +155,8 @@ class StorageProcess:
         self.log_of_writes_rejected_by_db = RejectedWriteLog(
             process_context.tables.registrations_rejected_by_db
         )
-        self.counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        process_table = process_context.tables.process_table
+        self.counters = process_table.counters(process_context.process_table_row)
         self.wake_fd = process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE]
         self.is_write_through = settings.mode in SYNCHRONOUS_WRITE_MODES
         self.write_interval_s_by_table = db_write_interval_by_table(process_context.config)
@@ -528,8 +527,8 @@ class StorageProcess:
                     "flushes": self.flush_count,
                     "pending": self.database_set.pending_write_count,
                     "written": self.last_flush_succeeded,
-                    JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS: self.database_set.tombstone_purge_cutoff_by_table(
-                        int(time.time())
+                    JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS: (
+                        self.database_set.tombstone_purge_cutoff_by_table(int(time.time()))
                     ),
                     "databases": self.database_set.status_per_database(),
                     STATUS_KEY_FOR_IMPAIRMENTS: self._describe_impairments(),

@@ -33,7 +33,8 @@ def git_clone_version(clone: Path) -> str:
             ).stdout.split()
         except (OSError, subprocess.CalledProcessError):
             continue
-        return f"{NEXT_RELEASE_VERSION}.dev{len(fields) if LAST_RELEASE_COMMIT in commits else 0}+g{fields[0]}"
+        commit_count = len(fields) if LAST_RELEASE_COMMIT in commits else 0
+        return f"{NEXT_RELEASE_VERSION}.dev{commit_count}+g{fields[0]}"
     return ""
 
 

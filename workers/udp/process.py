@@ -116,9 +116,8 @@ class UdpWorker:
             timers.timer_c,
         )
         self.dialog_state_logger = enable_dialog_tracking(process_context, self.worker_context)
-        self.worker_context.hand_over_to_call_id_owner = (
-            dispatch.pass_stateful_request_to_owner_worker
-        )
+        pass_to_owner = dispatch.pass_stateful_request_to_owner_worker
+        self.worker_context.hand_over_to_call_id_owner = pass_to_owner
         self._setup_http_lookups()
         self.policy_script = revision.policy_script
         self.replaced_policy_scripts: list[RoutingScript] = []

@@ -448,7 +448,10 @@ def _invite_key(request: Packet) -> tuple[str, str, str]:
 def _build_final_headers_and_body(has_sdp: bool) -> str:
     if not has_sdp:
         return "Content-Length: 0\r\n\r\n"
-    return f"{ALLOW_HEADER}Content-Type: application/sdp\r\nContent-Length: {len(SAMPLE_AUDIO_SDP)}\r\n\r\n{SAMPLE_AUDIO_SDP}"
+    return (
+        f"{ALLOW_HEADER}Content-Type: application/sdp\r\n"
+        f"Content-Length: {len(SAMPLE_AUDIO_SDP)}\r\n\r\n{SAMPLE_AUDIO_SDP}"
+    )
 
 
 def _build_cancel_or_failure_ack(method: str, invite: Packet, to: str = "") -> bytes:

@@ -35,8 +35,8 @@ class Violation(NamedTuple):
         if self.call is None:
             return self.text
         return (
-            f"{self.call.dialled_number} {'hidden ' * self.call.hides_topology}{self.call.scenario_name}: "
-            f"{self.text}"
+            f"{self.call.dialled_number} {'hidden ' * self.call.hides_topology}"
+            f"{self.call.scenario_name}: {self.text}"
         )
 
 

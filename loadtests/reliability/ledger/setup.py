@@ -51,7 +51,8 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     the peer's public key, the cluster link is not encrypted and users are not replicated.
     """
     server, cluster = _read_tutorial("toml")
-    dialog = f'cdr_file = "{directory / CDR_FILE}"\noptions_ping_interval = {IN_DIALOG_PING_INTERVAL_S}\n'
+    dialog = f'cdr_file = "{directory / CDR_FILE}"\n'
+    dialog += f"options_ping_interval = {IN_DIALOG_PING_INTERVAL_S}\n"
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
     peer = 3 - node
     secure = [("peer_keys = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]

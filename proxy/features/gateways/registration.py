@@ -165,7 +165,8 @@ class TrunkRegistration:
             via.decode(),
             f"Max-Forwards: 70\r\nFrom: <{entry.third_party_registrant or entry.aor}>;tag={tag}\r\n"
             f"To: <{entry.aor}>\r\nCall-ID: {call_id}\r\nCSeq: {self.current_cseq} REGISTER\r\n"
-            f"Contact: <{self.contact}>{entry.contact_params}\r\nExpires: {self.requested_expires_s}\r\n",
+            f"Contact: <{self.contact}>{entry.contact_params}\r\n"
+            f"Expires: {self.requested_expires_s}\r\n",
             self.digest_client.authorization_headers(b"REGISTER", registrar, cnonce).decode(),
             "Content-Length: 0\r\n\r\n",
         )

@@ -77,9 +77,7 @@ def build_hidden_request(
         relay.topology_hiding_state = hiding_state
     signer, received, dialog = relay.worker.branch_and_route_signer, relay.message, relay.dialog
     from_caller = relay.is_sent_by_caller
-    kind = (
-        DIRECTION_TO_CALLER if from_caller else DIRECTION_TO_CALLEE
-    )  # the direction of its responses
+    kind = DIRECTION_TO_CALLER if from_caller else DIRECTION_TO_CALLEE  # where its responses go
     if not message.to_tag and message.method != "CANCEL":
         kind = VIA_TOKEN_KIND_INITIAL_REQUEST
         hiding_state = _hiding_state_from_request(message, hiding_state, relay)
