@@ -80,7 +80,7 @@ cdef class BindingsCodec(RecordCodec):
     cpdef bytes encode_delta(self, bytes body, unsigned long long static_hash)
     @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", expanded=bytes)
     cpdef bytes expand_delta(self, bytes body, bytes local)
-    cpdef bytes merge_location_records(self, bytes local, bytes remote)
+    cpdef bytes merge(self, bytes local, bytes remote)
     @cython.locals(
         count=Py_ssize_t, index=Py_ssize_t, expired_count=Py_ssize_t, offset=Py_ssize_t,
         selected=list,
