@@ -292,9 +292,8 @@ set_peers 1, heartbeat 496, authenticate_peers 496, reopen_failed_connections 43
 """
 
 
-def test_clusterer_follows_expected_timeline(world, context, lines):
-    process = ClustererProcess(context)
-    world.join(process.clusters_by_id[CLUSTER])
+def schedule_timeline_steps(world, context) -> None:
+    """Queue the events whose effects `TIMELINE` lists."""
     editor = LocationEditor(context.tables.location, build_registrar_rules(context), HybridClock())
     admit = partial(context.tables.rate_limits.check_request, b"p", 9, ALGORITHM_TAILDROP)
     activate, changes = world.peer.activate_sharing_tag, context.tables.change_ring
@@ -343,6 +342,12 @@ def test_clusterer_follows_expected_timeline(world, context, lines):
             (99_000, "", int),
         )
     )
+
+
+def test_clusterer_follows_expected_timeline(world, context, lines):
+    process = ClustererProcess(context)
+    world.join(process.clusters_by_id[CLUSTER])
+    schedule_timeline_steps(world, context)
     assert process.serve() == 0
     assert world.end_naps == [context.stop_fd, context.supervisor_liveness_fd]
     assert process.cluster_topology.last_tick_at == world.now, "manual resyncs are timed from this"

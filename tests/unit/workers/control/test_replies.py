@@ -629,7 +629,8 @@ def changes_and_messages(context: ChildProcessContext, since: int) -> Iterator[s
     tables, ring = context.tables, context.tables.change_ring
     while ring.read_entry(since) == ENTRY_RECORD_CHANGED:
         since = ring.next_read_position
-        yield f"{TABLES[ring.last_read_table_id]} {ring.last_read_key.replace(bytes(1), b' ').decode()}"
+        key = ring.last_read_key.replace(bytes(1), b" ").decode()
+        yield f"{TABLES[ring.last_read_table_id]} {key}"
     for slot in tables.worker_table.active_slots():
         for *_, data in tables.inbox(slot).pop_batch(99):
             text = re.sub("[\1-\x1f]", lambda sign: str(ord(sign[0])), data[1:].decode())

@@ -79,6 +79,15 @@ def test_only_configured_cas_are_trusted(tmp_path):
     assert tls_contexts.server.verify_mode == ssl.CERT_OPTIONAL
 
 
+def assert_session_resumes_in_rebuilt_context(process, context) -> None:
+    phone = phone_context()
+    contexts = [process.build_tls_ws_proxy_handshaker(context).certificates for _ in range(2)]
+    session = handshake(contexts[0].server_contexts[0], phone).session
+    assert handshake(contexts[1].server_contexts[-1], phone, session).session_reused, (
+        "session tickets are valid in all contexts"
+    )
+
+
 def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, lines, monkeypatch):
     path, key = certificate(tmp_path, "sip.example.com", stem="shown")
     context.config = context.config.model_copy(
@@ -101,12 +110,7 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
         write(), process.reload_certificates()
         return process.loop.connection_handshaker is not before
 
-    phone = phone_context()
-    contexts = [process.build_tls_ws_proxy_handshaker(context).certificates for _ in range(2)]
-    session = handshake(contexts[0].server_contexts[0], phone).session
-    assert handshake(contexts[1].server_contexts[-1], phone, session).session_reused, (
-        "session tickets are valid in all contexts"
-    )
+    assert_session_resumes_in_rebuilt_context(process, context)
     assert not renewed(lambda: None)
     assert renewed(lambda: os.utime(key, (1, 1))), "the key file may be written last"
     for write in (lambda: path.write_text("half of it"), lambda: None):

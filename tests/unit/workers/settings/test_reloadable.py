@@ -42,7 +42,9 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
         lambda w: w.features[Authentication].nonce_issuer.lifetime_ms, 60_000),
     ("auth", "qop", "auth-int"): (lambda w: w.features[Authentication].rules.qop, b"auth-int"),
     ("auth", "realm", "voice"): (lambda w: w.features[Authentication].rules.realm, b"voice"),
-    ("auth", "stale_seconds", 700): (lambda w: w.features[UserLookup].user_cache.max_age_while_db_down_s, 700),
+    ("auth", "stale_seconds", 700): (
+        lambda w: w.features[UserLookup].user_cache.max_age_while_db_down_s, 700
+    ),
     ("dialog", "automatic", False): (
         lambda w: w.dialog_tracker.store.rules.tracks_all_calls,
         False,
@@ -104,7 +106,9 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
     ("registrar", "short_expires", "raise"): (
         lambda w: w.registrar.rules.rejects_short_expires_with_423, False
     ),
-    ("registrar", "when_full", "replace"): (lambda w: w.registrar.rules.replaces_binding_at_max_contacts, True),
+    ("registrar", "when_full", "replace"): (
+        lambda w: w.registrar.rules.replaces_binding_at_max_contacts, True
+    ),
     ("routing", "answer_seconds", 25): (lambda w: w.invite_timeout_s, 25.0),
     ("routing", "emergency", ("110", "117", "118", "144")): (
         lambda w: w.emergency_call_matcher.numbers, [b"110", b"117", b"118", b"144"]),

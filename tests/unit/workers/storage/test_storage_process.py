@@ -1549,6 +1549,24 @@ def test_ended_dialog_is_not_reloaded_from_its_stale_row(storage):
     assert (table.count, storage.users("dialog", "callid")) == (0, set())
 
 
+def assert_invalid_and_excess_queries_fail(storage, monkeypatch) -> None:
+    assert (
+        storage.query_parts(QueryKind.POLICY_SQL_QUERY, b"no query")[0].status == QueryStatus.FAILED
+    )
+    assert (
+        storage.query_parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
+    )
+    assert storage.query_parts(QueryKind.LOOK_UP_BINDINGS, b"for another mode") == []
+    monkeypatch.setattr(policy_sql_pool, "MAX_QUEUED_QUERIES", 0)
+    (part,) = storage.query_parts(
+        QueryKind.POLICY_SQL_QUERY, *encode_sql_query("SELECT 1", {}, 3.0)
+    )
+    assert (part.status, storage.process.policy_sql_pool.threads) == (
+        QueryStatus.TOO_MANY_QUERIES,
+        [],
+    )
+
+
 def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines):
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
@@ -1600,18 +1618,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
     with pytest.raises(DatabaseUnavailable):
         storage.process.database_set.fetch_rows(text("SELECT 1"))
-    assert (
-        storage.query_parts(QueryKind.POLICY_SQL_QUERY, b"no query")[0].status == QueryStatus.FAILED
-    )
-    assert (
-        storage.query_parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
-    )
-    assert storage.query_parts(QueryKind.LOOK_UP_BINDINGS, b"for another mode") == []
-    monkeypatch.setattr(policy_sql_pool, "MAX_QUEUED_QUERIES", 0)
-    (part,) = storage.query_parts(
-        QueryKind.POLICY_SQL_QUERY, *encode_sql_query("SELECT 1", {}, 3.0)
-    )
-    assert (part.status, queries.threads) == (QueryStatus.TOO_MANY_QUERIES, [])
+    assert_invalid_and_excess_queries_fail(storage, monkeypatch)
     for each in (*writers, *readers):
         each.database.close()
 

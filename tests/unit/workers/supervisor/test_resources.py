@@ -94,6 +94,21 @@ def setup_calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object, ...]]:
     return calls
 
 
+def assert_context_shares_resources(context, resources) -> None:
+    assert (context.config, context.tables is resources.tables) == (resources.config, True)
+    assert is_same_policy_bytecode(
+        context.policy_bytecode, compile_script(resources.config.routing.script)
+    )
+    shared = (
+        "lookups_mailbox clusterer_mailbox stream_tables inbox_eventfds eventfds_of_change_readers "
+        "wakeup_fd secret policy_bytecode "
+        "config_reload_state"
+    )
+    assert [
+        name for name in shared.split() if getattr(context, name) != getattr(resources, name)
+    ] == []
+
+
 def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, setup_calls):
     resources.child_nice_value = 3
     family, (group,) = (
@@ -134,18 +149,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
         )
     )
     assert [listener.fd for listener in resources.stream_tables.listeners] == [-1]
-    assert (context.config, context.tables is resources.tables) == (resources.config, True)
-    assert is_same_policy_bytecode(
-        context.policy_bytecode, compile_script(resources.config.routing.script)
-    )
-    shared = (
-        "lookups_mailbox clusterer_mailbox stream_tables inbox_eventfds eventfds_of_change_readers "
-        "wakeup_fd secret policy_bytecode "
-        "config_reload_state"
-    )
-    assert [
-        name for name in shared.split() if getattr(context, name) != getattr(resources, name)
-    ] == []
+    assert_context_shares_resources(context, resources)
     assert (context.stop_fd, context.supervisor_liveness_fd) == (
         slot.stop_fd,
         resources.supervisor_liveness_pipe[0],
@@ -361,6 +365,28 @@ def test_upgrade_state_preserves_generations_and_children(resources):
     resources.close_unused_sockets(set())
 
 
+def assert_same_inherited_resources(adopted, resources) -> None:
+    eventfds = [
+        [box.eventfd for box in version.stream_tables.outgoing_message_queues]
+        for version in (resources, adopted)
+    ]
+    assert eventfds[0] == eventfds[1]
+    same = [
+        "child_nice_value",
+        "reuseport_groups_by_endpoint",
+        "supervisor_liveness_pipe",
+        "readiness_pipe",
+        "node_secret",
+    ]
+    same += [
+        "inbox_eventfds",
+        "eventfds_of_change_readers",
+        "runtime_dir_lock_fd",
+        "systemd_notifier",
+    ]
+    assert [getattr(adopted, name) for name in same] == [getattr(resources, name) for name in same]
+
+
 def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     family = create_initial_slots(SPECS, resources.config.listen.udp)
     resources.child_nice_value, resources.policy_bytecode = 3, b"of this program"
@@ -383,30 +409,12 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
         resources.config, state, resources.systemd_notifier, tmp_path
     )
     assert (tmp_path / "trace-off.state").exists()
-    eventfds = [
-        [box.eventfd for box in version.stream_tables.outgoing_message_queues]
-        for version in (resources, adopted)
-    ]
-    assert eventfds[0] == eventfds[1]
-    same = [
-        "child_nice_value",
-        "reuseport_groups_by_endpoint",
-        "supervisor_liveness_pipe",
-        "readiness_pipe",
-        "node_secret",
-    ]
-    same += [
-        "inbox_eventfds",
-        "eventfds_of_change_readers",
-        "runtime_dir_lock_fd",
-        "systemd_notifier",
-    ]
+    assert_same_inherited_resources(adopted, resources)
     resources.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 5)
     assert adopted.log_output.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"]
     assert adopted.log_output.pipe.fds == resources.log_output.pipe.fds
     assert state.settings == restart_only_settings(resources.config)
     assert state.counters == COUNTER_NAMES[:163]
-    assert [getattr(adopted, name) for name in same] == [getattr(resources, name) for name in same]
     assert adopted.lookups_mailbox.pop_messages(9) == [b"a query"]
     assert adopted.clusterer_mailbox.pop_messages(9) == [b"an order"]
     assert (

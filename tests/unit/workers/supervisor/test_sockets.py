@@ -224,7 +224,9 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
             (0, "Call-ID: "),
             (
                 393,
-                f"{LOOKALIKES[1]}{'a' * (reach.max_bytes_after_partial_name_match - 48)}\r\nCall-ID: ",
+                LOOKALIKES[1]
+                + "a" * (reach.max_bytes_after_partial_name_match - 48)
+                + "\r\nCall-ID: ",
             ),
         )
         for number, (less, name) in product(range(9), far):  # at the limit of the search range
