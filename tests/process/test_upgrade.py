@@ -170,8 +170,8 @@ def edits_for_extra_role(target: str) -> dict[str, tuple[str, str]]:
     return {
         "cli/roles": (point, f'{point}        ChildSpec("further", {target}),\n'),
         "tables/inherited": (
-            "measures.METRIC_COLUMN_COUNT -",
-            "measures.METRIC_COLUMN_COUNT + 9 -",
+            "measures.SHM_COLUMNS_FOR_ALL_METRICS -",
+            "measures.SHM_COLUMNS_FOR_ALL_METRICS + 9 -",
         ),
     }
 

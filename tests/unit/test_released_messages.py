@@ -139,7 +139,7 @@ def test_statistics_keep_their_names_and_columns() -> None:
     counts = [
         "CALLS_ATTEMPTED_COUNTER",
         "CALLS_ANSWERED_COUNTER",
-        "CALLS_RUNG_COUNTER",
+        "CALLS_RINGING_OR_ANSWERED_COUNTER",
         "POST_DIAL_DELAY_MS_COUNTER",
         "OVER_CALL_LIMIT_COUNTER",
         "OVER_CPS_LIMIT_COUNTER",

@@ -264,11 +264,13 @@ async def on_request(request):
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\nSubject: x'", 500),
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\n v : x\\r\\nto:x\\r\\n'", 500),
         (
-            f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 5}",
+            "'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', "
+            f"body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 5}",
             500,
         ),
         (
-            f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 6}",
+            "'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', "
+            f"body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 6}",
             299,
         ),
         ("'MESSAGE', 'sip:a@example.com', caller='tel:1'", 400),
