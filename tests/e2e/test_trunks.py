@@ -207,10 +207,8 @@ def test_our_name_is_used_in_via_contact_and_record_route(
             invite, received_invite, answer = call(phone, trunk, "named")
             assert received_invite.get("Contact") == f"<sip:{phone.user}{us}"
             assert received_invite.route[0].startswith(f"<sip:{OUR_NAME};transport=tls;lr;")
-            byes, invites = (
-                len(trunk.received_requests("BYE")),
-                len(trunk.received_requests("INVITE")),
-            )
+            byes = len(trunk.received_requests("BYE"))
+            invites = len(trunk.received_requests("INVITE"))
             side, contact = Dialog.for_caller(invite, answer), f"Contact: {phone.contact}\r\n"
             phone.send(
                 side.build_in_dialog_request(

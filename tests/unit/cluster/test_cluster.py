@@ -740,6 +740,11 @@ def test_nodes_with_different_tables_do_not_replicate(pair):
     assert not pair.has_record(2, b"call")
 
 
+def root_digests(nodes: ManualCluster) -> set[Any]:
+    """Return the distinct checksums that the nodes have computed over all their records."""
+    return {each.replication.checksums_of_records.root_digest for each in nodes.clusters.values()}
+
+
 def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     trio = ManualCluster(3, optional_tables=(NEWER_TABLE,), secret_fingerprint=b"the same on all.")
     trio.settings["optional_tables"] = ()
@@ -774,15 +779,7 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     assert all(table != NEWER_TABLE for table, _, _ in sent_records)
     assert all(trio.has_record(number, b"call") for number in (2, 3))
     assert all(cluster.anti_entropy.is_synced() for cluster in trio.clusters.values())
-    assert (
-        len(
-            {
-                cluster.replication.checksums_of_records.root_digest
-                for cluster in trio.clusters.values()
-            }
-        )
-        == 1
-    )
+    assert len(root_digests(trio)) == 1
 
     assert not is_listed()
     trio.clusters[3].announce_shutdown()
@@ -794,15 +791,7 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     assert is_listed()
     for key in (b"before", b"meanwhile", b"after"):
         assert holders(key) == [1, 2, 3]
-    assert (
-        len(
-            {
-                cluster.replication.checksums_of_records.root_digest
-                for cluster in trio.clusters.values()
-            }
-        )
-        == 1
-    )
+    assert len(root_digests(trio)) == 1
 
 
 def test_changes_missed_while_a_table_was_hidden_are_fetched_later():

@@ -21,6 +21,16 @@ def document(number: int, ends_at: int = 0) -> LocationDocument:
     return LocationDocument(version, DOCUMENT_JSON_PREFIX + version, ends_at)
 
 
+def assert_client_fails_fast(url: str) -> None:
+    """Check that a Redis client has short timeouts and does not retry."""
+    with open_redis_client(url) as client:
+        own = client.connection
+        assert (own.socket_connect_timeout, own.socket_timeout) == (2, 4), (
+            "longer timeouts would look like a hung process"
+        )
+        assert own.retry.get_retries() == 0, "no retries, because a failover may have happened"
+
+
 def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_server):  # noqa: F811
     store, url = Store(redis_server.database_url(), LOG), redis_server.database_url()
     assert setup.create_tables(url) == setup.upgrade_tables(url) == []
@@ -69,12 +79,7 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
         b"u2": document(9).version
     }
 
-    with open_redis_client(url) as client:
-        own = client.connection
-        assert (own.socket_connect_timeout, own.socket_timeout) == (2, 4), (
-            "longer timeouts would look like a hung process"
-        )
-        assert own.retry.get_retries() == 0, "no retries, because a failover may have happened"
+    assert_client_fails_fast(url)
     store.close()
     wait_for(lambda: redis_server.run_admin_command("INFO")["connected_clients"] == 1)
     redis_server.run_admin_command("REPLICAOF", "127.0.0.1", redis_server.port)
