@@ -73,7 +73,7 @@ def test_difference_is_reported_only_where_it_exists(tmp_path, head, main, text,
     ],
 )
 def test_gateways_are_pinged_even_if_no_route_uses_them(tmp_path, head, table):
-    settings = tomllib.loads(convert(tmp_path, head, "").files["sipherd.toml"])
+    settings = tomllib.loads(convert(tmp_path, head, "").output_text_by_file_name["sipherd.toml"])
     assert next(iter(settings.get("gateways", ())), None) == table
 
 
@@ -91,7 +91,8 @@ def test_password_from_the_script_needs_no_database(tmp_path):
 
 def test_comments_and_log_messages_do_not_change_the_policy(tmp_path):
     main = 'lookup("location"); xlog("no fix_nated_register"); /* fix_nated_register(); */'
-    assert "STORES_RECEIVED = False" in convert(tmp_path, "", main).files["routing.py"]
+    policy = convert(tmp_path, "", main).output_text_by_file_name["routing.py"]
+    assert "STORES_RECEIVED = False" in policy
 
 
 def test_line_that_one_kind_of_route_reaches_is_not_listed_as_unreachable(tmp_path):

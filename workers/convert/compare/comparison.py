@@ -142,9 +142,7 @@ def build_comparison_plan(
         _example_number(n) if sign == "=~" else n
         for sign, n in _DIALED_NUMBER_TEST_PATTERN.findall(text)
     ]
-    numbers = [fromkey for fromkey in dict.fromkeys(numbers) if re.fullmatch(r"[\w+*-]+", fromkey)][
-        :20
-    ]
+    numbers = [n for n in dict.fromkeys(numbers) if re.fullmatch(r"[\w+*-]+", n)][:20]
     methods = sorted(set(re.findall(r"\b(PUBLISH|SUBSCRIBE|INFO|REFER|NOTIFY)\b", text)))
     peers = find_peer_addresses(
         " ".join([*map(read_script_text, conversion.referenced_files.values()), text])

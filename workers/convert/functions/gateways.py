@@ -203,7 +203,8 @@ def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpressi
         text = "a call with a send socket or disable_6xx_block is not counted as load"
         scope.add_report_note(text)
     continues = call.name != "lb_start" and scope.may_have_request_fact(Fact.GATEWAY_SELECTED)
-    options = f"resource={translate_argument_to_str(scope, call, 1).text}, {_build_skip_argument(scope, 'load_balancer')}"
+    resource = translate_argument_to_str(scope, call, 1).text
+    options = f"resource={resource}, {_build_skip_argument(scope, 'load_balancer')}"
     code = _build_gateway_selection_expression(
         scope, call, f"select_gateways(request, {name}, {options})"
     )

@@ -145,7 +145,8 @@ def translate_header_lines(
     has_names = all(colon and re.fullmatch(r"[\w.-]+ *", name) for name, colon, _ in lines)
     has_line_end = argument_text(scope, call).endswith("\n")
     if "$" in text and not (has_names and (has_line_end or "$" not in text.split()[-1])):
-        return f"header_pairs({translate_argument_to_str(scope, call).text})"  # a variable may hold lines
+        # A variable may hold several header lines.
+        return f"header_pairs({translate_argument_to_str(scope, call).text})"
     if not has_names:
         return reject_script_function_call(scope, call, "this is not a header line")
     if not has_line_end:
@@ -389,9 +390,8 @@ def _convert_set_body(scope: TranslationScope, call: Call) -> PythonExpression:
         for at in range(2 * (call.name == "set_body"))
     ]
     warn_if_change_affects_all_branches(scope, "body")
-    scope.emit_line(
-        f"{request_or_reply_variable_name(scope)}.replace_body({', '.join(arguments or [_EMPTY_STRING_AS_PYTHON_CODE])})"
-    )
+    arguments_code = ", ".join(arguments or [_EMPTY_STRING_AS_PYTHON_CODE])
+    scope.emit_line(f"{request_or_reply_variable_name(scope)}.replace_body({arguments_code})")
     return TRUE_LITERAL
 
 

@@ -72,7 +72,8 @@ MESSAGE.headers.get("User-Agent") | {OPTIONAL_STR_TYPE} | ua
 MESSAGE.headers.get("Contact") | {OPTIONAL_STR_TYPE} | ct
 MESSAGE.headers.get("Content-Type") | {OPTIONAL_STR_TYPE} | cT
 name_addr({_CONTACT_HEADER_EXPR}, "uri") | {OPTIONAL_STR_TYPE} | ct.fields(uri) sel(contact.uri)
-uri_part(name_addr({_CONTACT_HEADER_EXPR}, "uri") or "", "host") | {OPTIONAL_STR_TYPE} | sel(contact.uri.host)
+uri_part(name_addr({_CONTACT_HEADER_EXPR}, "uri") or "", "host") | {OPTIONAL_STR_TYPE} | \
+sel(contact.uri.host)
 param_value({_CONTACT_PARAMS_EXPR}, "expires") | {OPTIONAL_STR_TYPE} | sel(contact.expires)
 param_value(MESSAGE.headers["Via"], "branch") | {OPTIONAL_STR_TYPE} | sel(via[1].branch)
 {_SECOND_VIA_HEADER_EXPR} | {OPTIONAL_STR_TYPE} | sel(via[2])

@@ -99,7 +99,8 @@ def _convert_database_url(builder: SettingsBuilder, name: str, value: str) -> No
     if not listed:
         builder.append_to_list_setting("storage", "urls", url)
     elif _database_host_and_name(listed[0]) != location:
-        text = f"differs from {_database_host_and_name(listed[0])}, but sipherd reads only one database"
+        first = _database_host_and_name(listed[0])
+        text = f"differs from {first}, but sipherd reads only one database"
         builder.report_setting_needs_review(f"{name}: {text}")
     elif len({tuple(re.findall(r"://([^:@/]*).*@", item)) for item in (listed[0], url)}) > 1:
         text = "sipherd uses the account of the first database URL, which needs these rights too"
