@@ -279,7 +279,7 @@ def make_gateways(context: ChildProcessContext) -> None:
     counts = {
         "CALLS_ATTEMPTED_COUNTER": 40,
         "CALLS_ANSWERED_COUNTER": 39,
-        "CALLS_RUNG_COUNTER": 3,
+        "CALLS_RINGING_OR_ANSWERED_COUNTER": 3,
         "POST_DIAL_DELAY_MS_COUNTER": 2_600,
         "RESPONSE_TIMEOUTS_COUNTER": 5,
         "OVER_CALL_LIMIT_COUNTER": 6,

@@ -78,7 +78,7 @@ def test_enabled_features_are_replicated(tmp_path):
         == 604_800
     )
     shared = load_config_text(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
-    assert not shared.is_content_replicated("location")
+    assert not shared.is_data_kind_replicated("location")
     cached = '[storage]\nmode = "full-sharing-cachedb-cluster"\nurls = ["redis://h"]'
     assert load_config_text(tmp_path, PAIR + cached).is_data_kind_replicated("location")
 

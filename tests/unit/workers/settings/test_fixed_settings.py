@@ -285,7 +285,7 @@ def test_auth_settings_reach_authentication_rules(config):
 
 def test_policy_table_uses_configured_lifetime():
     config = Config.model_validate({"tables": {"kept": {"seconds": 77}}})
-    worker: Any = SimpleNamespace(version_clock=None, counters=None)
+    worker: Any = SimpleNamespace(record_version_clock=None, counters=None)
     files: Any = {"kept": None}
     assert build_script_tables(config, files, worker)["kept"]._default_ttl_s == 77
 
@@ -463,7 +463,7 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
 
 def test_write_through_wait_uses_configured_limits(context):
     worker: Any = SimpleNamespace(
-        version_clock=None, internal_message_handlers={}, features=FeatureRegistry()
+        record_version_clock=None, internal_message_handlers={}, features=FeatureRegistry()
     )
     parked = setup_delayed_register_responses(context, worker)
     assert (parked.max_wait_s, parked.max_queue_length) == (2.5, 17)

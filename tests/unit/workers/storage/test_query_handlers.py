@@ -138,7 +138,7 @@ def test_missing_table_is_logged_once(handler, lines):
     answered = [QueryStatus.FAILED, QueryStatus.ANSWERED, QueryStatus.ANSWERED]
     assert [handler.results[number][0] for number in range(6)] == 2 * answered
     (logged,) = [line for line in lines if "query refused" in line]
-    assert "kind=READ_ADDRESS_TABLE" in logged
+    assert "kind=ADDRESSES" in logged
     handler.database_set.bad = "[]"  # a table that exists but cannot be read
     handler.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 9, []))
     assert handler.results[9][0] == QueryStatus.FAILED
@@ -151,7 +151,7 @@ def test_missing_table_is_logged_once(handler, lines):
     handler.handle_query(StorageQuery(QueryKind.READ_ADDRESS_TABLE, 0, 20, []))
     handler.database_set.bad = "[]"
     handler.handle_query(StorageQuery(QueryKind.READ_ADDRESS_TABLE, 0, 21, []))
-    assert sum("kind=READ_ADDRESS_TABLE" in line for line in lines) == 2, (
+    assert sum("kind=ADDRESSES" in line for line in lines) == 2, (
         "logged again for a different error"
     )
 

@@ -41,7 +41,7 @@ class Harness:
             self.world.deliver(REGISTER % (n, n, n, n, n), address("198.51.100.7:5060"))
         self.traffic = TrafficStats(world.counters)
         loop: Any = SimpleNamespace(
-            dispatcher=SimpleNamespace(received_keepalive_responses=None),
+            call_dispatcher=SimpleNamespace(received_keepalive_responses=None),
             traffic_stats=self.traffic,
         )
         self.dispatch = loop.call_dispatcher

@@ -405,7 +405,7 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
         WorkerCommand.SERVE,
     )
     lifecycle.draining_workers = [SimpleNamespace(worker_index=0)]  # type: ignore[list-item]
-    lifecycle.event_loop = SimpleNamespace(dispatcher=dispatch)  # type: ignore[assignment]
+    lifecycle.event_loop = SimpleNamespace(call_dispatcher=dispatch)  # type: ignore[assignment]
     lifecycle.on_worker_table_change()
     for order in (WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, WorkerCommand.NO_WORKER):
         worker_table.set_command(0, order)
