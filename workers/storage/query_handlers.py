@@ -197,6 +197,14 @@ BUILTIN_QUERIES: Final[dict[int, tuple[int, Callable[[FieldValues], Executable]]
 # queries whose tables or columns are optional
 QUERIES_ON_OPTIONAL_TABLES: Final = {QueryKind.DIALPLAN, QueryKind.READ_STORED_HA1_ALGORITHMS}
 
+# the `kind` field of the "query refused" log line, where it is not the member's name
+LOGGED_NAME_BY_QUERY_KIND: Final = {
+    QueryKind.READ_URI_TABLE: "URIS",
+    QueryKind.READ_ADDRESS_TABLE: "ADDRESSES",
+    QueryKind.READ_CLUSTER_NODES: "NODES",
+    QueryKind.READ_STORED_HA1_ALGORITHMS: "HASHES",
+}
+
 
 class StorageQueryHandler:
     """Runs sipherd's predefined SQL queries, such as subscriber, alias and domain lookups, on
@@ -237,9 +245,9 @@ class StorageQueryHandler:
                 self.schema_errors.add(storage_query.kind)
             if self.logged_errors.get(storage_query.kind) != str(error):
                 self.logged_errors[storage_query.kind] = str(error)
-                self.process_context.log.error(
-                    "query refused", kind=QueryKind(storage_query.kind).name, error=error
-                )
+                kind = QueryKind(storage_query.kind)
+                logged_kind = LOGGED_NAME_BY_QUERY_KIND.get(kind, kind.name)
+                self.process_context.log.error("query refused", kind=logged_kind, error=error)
             self.send_result(storage_query, QueryStatus.FAILED, [])
         else:
             self.logged_errors.pop(storage_query.kind, None)
