@@ -72,7 +72,7 @@ NAME_AND_FIELDS_BY_EVENT_KIND: Final[dict[int, tuple[str, dict[str, str]]]] = {
     ),
     EventKind.GATEWAY_DOWN: ("gateway_down", {"gateway": "user", "reason": "phrase"}),
     EventKind.GATEWAY_UP: ("gateway_up", {"gateway": "user"}),
-    EventKind.BANNED: ("banned", {"source": "source", "seconds": "seconds"}),
+    EventKind.BANNED: ("banned", {"source": "source", "seconds": "duration_s"}),
     EventKind.NODE_LOST: ("node_lost", {"peer": "user"}),
     EventKind.NODE_BACK: ("node_back", {"peer": "user"}),
 }
