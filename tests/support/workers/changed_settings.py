@@ -9,7 +9,7 @@ from workers.settings.sections import Config
 
 IDLE_LOOP: Any = SimpleNamespace(  # a loop that reads nothing
     set_flood_guard=lambda guard: None,
-    dispatcher=SimpleNamespace(owns_call_id=lambda call_id: True),
+    call_dispatcher=SimpleNamespace(owns_call_id=lambda call_id: True),
     sockets=[SimpleNamespace(anycast_router=None)],
 )
 
