@@ -31,7 +31,7 @@ def test_nonces_are_unique():
 
 
 def test_nonce_names_the_node_that_counts_its_uses():
-    issuer, other = nonces(1, node=7), nonces(2, node=65_287)  # 0xff07
+    issuer, other = nonces(1, node_id=7), nonces(2, node_id=65_287)  # 0xff07
     generated = {issuer.generate(NOW, REALM, 3, b"") for _ in range(50)}
     assert len({nonce_serial(nonce) for nonce in generated}) == 50
     assert {nonce[12:16] for nonce in generated} == {b"0007"}
@@ -117,7 +117,7 @@ def test_retransmission_hash_covers_every_byte():
 
 @pytest.mark.parametrize("node", [0, 7])
 def test_consecutive_nonces_share_a_page_of_the_table_and_use_all_sets(node):
-    issuer = nonces(node=node)
+    issuer = nonces(node_id=node)
     sets = [nonce_serial(issuer.generate(NOW, REALM, 3, b"")) % 128 for _ in range(4_000)]
     assert all(len({each // 8 for each in sets[at : at + 8]}) == 1 for at in range(0, 4_000, 8))
     assert len(set(sets[::2])) == 128  # even if only one of two offered algorithms is used
