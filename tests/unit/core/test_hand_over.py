@@ -50,7 +50,7 @@ async def wait_and_reply(request: Any) -> None:
 
 
 async def send_and_reply(request: Any) -> None:
-    await request.storage_request_sender("OPTIONS", "sip:192.0.2.8")
+    await request.send_request("OPTIONS", "sip:192.0.2.8")
     request.reply(200)
 
 

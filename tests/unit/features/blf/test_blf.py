@@ -640,10 +640,10 @@ def test_subscriptions_stored_by_older_release_still_work(harness):
 
 def test_subscription_records_the_notifying_node(harness):
     subscriptions = harness.world.worker.dialog_tracker.subscriptions
-    subscriptions.node, subscriptions.sharing_tag = 7, b"vip"
+    subscriptions.node_id, subscriptions.sharing_tag = 7, b"vip"
     harness.subscribe("101", "103")
     stored = {
-        (subscription.contact, subscription.origin, subscription.tag)
+        (subscription.contact, subscription.origin_node, subscription.sharing_tag)
         for subscription in subscriptions.list_subscriptions(b"103@example.com")
     }
     assert (b"sip:101@192.0.2.1:5060", 7, b"vip") in stored
