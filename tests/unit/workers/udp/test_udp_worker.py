@@ -564,7 +564,7 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     active_tags = {(b"vip", 7), (b"vip", 8)}
     recovery = StoredRequestRecovery.__new__(StoredRequestRecovery)
     recovery.process_context = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
-    recovery.sharing_tag, recovery.request_store = b"vip", SimpleNamespace(pid=os.getppid())
+    recovery.sharing_tag, recovery.request_store = b"vip", SimpleNamespace(worker_pid=os.getppid())
     results = []
     for recovery.cluster_state in (
         None,

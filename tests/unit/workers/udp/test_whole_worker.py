@@ -597,7 +597,7 @@ def test_udp_size_limit_applies_only_with_tcp_listener(context, transport, udp_b
                 data, address_with_transport(SOMEWHERE, TCP), FIRST_STREAM_LISTENER_ID
             )
         worker.loop.send_queued_messages()
-        assert len(context.stream_tables.outgoing_message_queues[0].ipc_inbox.pop_batch(9)) == 2
+        assert len(context.stream_tables.outgoing_message_queues[0].inbox.pop_batch(9)) == 2
         for data in (response(200).data, BYE):  # over a closed connection
             worker.transaction_layer.send_stateless(
                 data, address_with_transport(SOMEWHERE, WS, 7), FIRST_STREAM_LISTENER_ID
