@@ -525,8 +525,14 @@ def test_gateway_object_copies_settings_from_its_entry() -> None:
     entry = GatewayEntry("north", "sip:192.0.2.1", **texts, **numbers)
     gateway = Gateway(entry, 0)
     expected = (*numbers, "uri", "prefix", "socket", "attrs", "username", "password", "our_name")
+    attribute_by_setting = {
+        "calls": "max_concurrent_calls",
+        "per_second": "max_calls_per_second",
+        "our_name": "advertised_hostport",
+    }
     for name in expected:
-        actual, configured = getattr(gateway, name), getattr(entry, name)
+        actual = getattr(gateway, attribute_by_setting.get(name, name))
+        configured = getattr(entry, name)
         assert (actual.decode() if isinstance(actual, bytes) else actual) == configured
 
 

@@ -28,7 +28,8 @@ class Clock:
 class SimulatedServer:
     """Uses `us` per call at once, `later_us` per call after 30 seconds, and 1 % of a core."""
 
-    case, state_cleanup_wait_s, nodes = ALL_CASES["trunk"], 33.0, (SimpleNamespace(log="the log"),)
+    benchmark_case = ALL_CASES["trunk"]
+    state_cleanup_wait_s, nodes = 33.0, (SimpleNamespace(log="the log"),)
 
     def __init__(self, clock: Clock, title: str, us: float, later_us: float = 0.0) -> None:
         self.clock, self.title, self.us, self.later_us = clock, title, us, later_us

@@ -322,8 +322,8 @@ def test_invalidated_token_shortens_the_binding_to_the_normal_expiry(phones, req
     )
     phones.editor.remove_push_token(AOR, TOKEN, NOW * 1_000)
     (after,) = phones.bindings()
-    assert after.version > before.version
-    before.expires_at, before.version = NOW + left, after.version
+    assert after.replication_version > before.replication_version
+    before.expires_at, before.replication_version = NOW + left, after.replication_version
     del before.extension_fields[PUSH_TOKEN_FIELD]
     assert after == before
 

@@ -160,7 +160,7 @@ def test_no_cached_state_leaks_from_one_phone_to_the_next(registrar):
             data = register(PLAIN, b"Allow: " + allow, **to).data
             request = parse(data.replace(b"sip:example.com", b"sip:example.net", 1))
             results.append(instance.save(request, registrar.source, LISTENER, NOW * 1_000).status)
-            assert registrar.bindings(aor)[0].methods == methods_mask(allow)
+            assert registrar.bindings(aor)[0].allowed_methods_mask == methods_mask(allow)
         if cseq == 2:
             instance.rules.domains.load_rows([])
     assert results == [200] * 4 + [404] * 2

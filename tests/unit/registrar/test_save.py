@@ -54,15 +54,15 @@ def test_a_refresh_rewrites_what_changed_only(registrar):
     (after,) = registrar.bindings()
     assert result.headers == b"Contact: <" + URI1 + b">;expires=3600\r\n"
     assert result.is_record_changed
-    assert after.version > before.version
+    assert after.replication_version > before.replication_version
     assert (after.cseq, after.expires_at, after.modified_at) == (2, NOW + 4600, NOW + 1000)
-    before.version, before.cseq = after.version, 2
+    before.replication_version, before.cseq = after.replication_version, 2
     before.expires_at, before.modified_at = after.expires_at, after.modified_at
     assert before == after
     assert registrar.table.expires_at(AOR) == NOW + 4600
     registrar.clock = HybridClock()  # as in another worker whose clock is behind
     registrar.register(*lines, cseq=3)
-    assert registrar.bindings()[0].replication_version > after.version
+    assert registrar.bindings()[0].replication_version > after.replication_version
     registrar.use(tag=b"vip")  # as after a reload
     registrar.register(*lines, cseq=4)
     assert registrar.bindings()[0].sharing_tag == b"vip"
@@ -92,7 +92,7 @@ def test_refresh_with_changed_strings_replaces_the_binding(registrar, fields, li
     assert getattr(after, changed) != getattr(before, changed)
     assert after.modified_at == NOW + 9
     registrar.register(C1, b"User-Agent: a", cseq=3)
-    before.cseq, before.version = 3, registrar.bindings()[0].replication_version
+    before.cseq, before.replication_version = 3, registrar.bindings()[0].replication_version
     assert registrar.bindings() == [before], "fields missing from the refresh are cleared"
 
 

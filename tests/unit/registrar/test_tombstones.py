@@ -61,7 +61,7 @@ def test_tombstone_has_the_contact_uri_and_a_later_version(node):
         1,
         7,
     )
-    assert left.version > before.version
+    assert left.replication_version > before.replication_version
     assert left.call_id == left.user_agent == left.received == left.socket == b""
     assert lookup(node.table, AOR, "INVITE", NOW) == []
     assert node.table.statistics_total == COUNT_INCREMENT_PER_UNREGISTERED_AOR
@@ -227,14 +227,14 @@ def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
     assert table.scan_expired(NOW + MIN_TOMBSTONE_AGE_S, 0, 10)[0] == [AOR]
     assert (
         expire_bindings(
-            table, AOR, BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.version)
+            table, AOR, BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.replication_version)
         )
         == 0
     )
     assert len(node.bindings()) == 1
     assert (
         expire_bindings(
-            table, AOR, BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.version + 1)
+            table, AOR, BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.replication_version + 1)
         )
         == 0
     )
@@ -269,5 +269,5 @@ def test_versions_rise_above_tombstones_of_a_faster_clock(node):
     (left,) = node.bindings()
     node.clock = HybridClock()
     node.register(contact(C2), cseq=3)
-    assert min(binding.replication_version for binding in node.bindings()) == left.version
-    assert max(binding.replication_version for binding in node.bindings()) > left.version
+    assert min(binding.replication_version for binding in node.bindings()) == left.replication_version
+    assert max(binding.replication_version for binding in node.bindings()) > left.replication_version
