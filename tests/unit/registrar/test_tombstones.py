@@ -227,14 +227,18 @@ def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
     assert table.scan_expired(NOW + MIN_TOMBSTONE_AGE_S, 0, 10)[0] == [AOR]
     assert (
         expire_bindings(
-            table, AOR, BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.replication_version)
+            table,
+            AOR,
+            BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.replication_version),
         )
         == 0
     )
     assert len(node.bindings()) == 1
     assert (
         expire_bindings(
-            table, AOR, BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.replication_version + 1)
+            table,
+            AOR,
+            BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.replication_version + 1),
         )
         == 0
     )
@@ -269,5 +273,9 @@ def test_versions_rise_above_tombstones_of_a_faster_clock(node):
     (left,) = node.bindings()
     node.clock = HybridClock()
     node.register(contact(C2), cseq=3)
-    assert min(binding.replication_version for binding in node.bindings()) == left.replication_version
-    assert max(binding.replication_version for binding in node.bindings()) > left.replication_version
+    assert (
+        min(binding.replication_version for binding in node.bindings()) == left.replication_version
+    )
+    assert (
+        max(binding.replication_version for binding in node.bindings()) > left.replication_version
+    )

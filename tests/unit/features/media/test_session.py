@@ -66,7 +66,7 @@ def build_message(method: str, from_tag: str, to: str, status: int = 0) -> Messa
     ],
 )
 def test_which_messages_answer_the_pending_offer(message, answered_by, is_answer):
-    session = session_with(offerer=b"bob", answerer=answered_by)
+    session = session_with(offerer_tag=b"bob", answerer_tag=answered_by)
     assert session.carries_sdp_answer(message) == is_answer
 
 
@@ -84,7 +84,7 @@ def test_rollback_state_is_last_negotiated_sdp():
 
 
 def test_offer_after_completed_negotiation_is_not_glare():
-    session = session_with(offerer=b"alice", answerer=b"bob")
+    session = session_with(offerer_tag=b"alice", answerer_tag=b"bob")
     session.sdp_by_tag = {b"alice": PartySdp(b"offer"), b"bob": PartySdp(b"yes")}
     session.update_offer_answer_state(build_message("UPDATE", "bob", "alice"), b"his own", b"")
     assert (session.rollback_sdp, session.sdp_by_tag[b"alice"].received_sdp) == (b"yes", b"offer")
@@ -144,7 +144,7 @@ def test_repeated_answer_is_served_from_cache():
 )
 def test_stored_sdp_is_size_limited(text, sides, is_kept):
     """If the SDP is dropped, the call still keeps its media relay."""
-    session = session_with(relay_name="engine", offerer=b"0", rollback_sdp=b"1")
+    session = session_with(relay_name="engine", offerer_tag=b"0", rollback_sdp=b"1")
     session.sdp_by_tag = {b"%d" % n: PartySdp(text, text) for n in range(sides)}
     media_session = decode_media_session(session.encode())
     assert (media_session.relay_name, media_session.offerer_tag) == ("engine", b"0")
@@ -190,7 +190,7 @@ def test_first_t38_offer_would_lose_srtp_keys(receiver, before, text, would):
 
 
 def test_rejected_offer_returns_call_to_original_relay():
-    session = session_with(relay_name="first", session_number="7")
+    session = session_with(relay_name="first", relay_call_id_suffix="7")
     session.move_to_relay("second", 8)
     session.move_to_relay("third", 9)
     assert (session.relay_name, session.relay_call_id_suffix) == ("third", "9")
