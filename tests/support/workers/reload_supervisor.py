@@ -128,7 +128,7 @@ class Process:
         self.log = SimpleNamespace(error=lambda event, **fields: None)
         self.applier = ConfigReloadApplier(reload_state, row)
 
-    def prepare_reload(self, candidate: Any) -> Any:
+    def reload_prepare_callback(self, candidate: Any) -> Any:
         assert candidate.config is not self.config
         if not self.accepts_reload:
             raise ZeroDivisionError
