@@ -73,7 +73,8 @@ def test_converted_default_script_works_on_kamailios_database(tmp_path):
     settings.write_text(f'node.runtime_dir = "var"\n{text}')
     scenarios = [
         Scenario("", "REGISTER", "sip:127.0.0.1", "bob"),
-        Scenario("", "INVITE", "sip:bob@127.0.0.1"),
+        # No media relay runs here, so the INVITE is forwarded only after the relay's timeout.
+        Scenario("", "INVITE", "sip:bob@127.0.0.1", wait_s=10),
         Scenario("", "REGISTER", "sip:127.0.0.1", password="wrong"),
     ]
     plan = comparison.ServerComparisonPlan(("127.0.0.1", 5060), "127.0.0.1", [], scenarios)
