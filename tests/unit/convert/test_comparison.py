@@ -58,7 +58,7 @@ def play(directory: Path, handler: str, scenario: Scenario) -> list[str]:
     ("options", "steps"),
     [
         (
-            {"in_dialog": ["INVITE", "callee:BYE"]},
+            {"in_dialog_requests": ["INVITE", "callee:BYE"]},
             "INVITE, 180 to INVITE, 200 to INVITE, in-dialog ACK, in-dialog INVITE, 200 to INVITE,"
             " in-dialog ACK, in-dialog callee:BYE, 200 to BYE from 10.77.0.1",
         ),

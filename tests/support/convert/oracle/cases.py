@@ -108,7 +108,7 @@ class Case:
 def _parse_request(text: str) -> Scenario:
     method, uri, *options = shlex.split(text)
     given: dict[str, Any] = dict(option.split("=", 1) for option in options)
-    names = {"from": "caller", "wait": "wait_s", "then": "in_dialog"}
+    names = {"from": "caller", "wait": "wait_s", "then": "in_dialog_requests"}
     kinds = {
         "wait": float,
         "then": lambda value: value.split(",") if value else [],
