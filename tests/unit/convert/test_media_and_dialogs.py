@@ -105,3 +105,11 @@ def test_hiding_match_does_not_find_a_record_routed_subscription(tmp_path, metho
     kit = converted_kit(tmp_path, text)
     request = kit.request(method, "sip:1@192.0.2.7", headers={"Event": "presence"})[-1]
     assert sent in str(kit.follow_up(kit.answer(request, 200)[-1], "INFO")[-1])
+
+
+@pytest.mark.parametrize(("size", "is_logged"), [(4_000, False), (4_200, True)])
+def test_dialog_variable_that_does_not_fit_is_logged(tmp_path, size, is_logged):
+    kit = converted_kit(tmp_path, script("create_dialog(); $dlg_val(a) = $hdr(X-A);"))
+    sent = kit.request("INVITE", "sip:bob@192.0.2.7", headers={"X-A": "a" * size})
+    assert sent[-1].line == "INVITE sip:bob@192.0.2.7"
+    assert ("dialog variable does not fit" in " ".join(kit.log)) == is_logged

@@ -14,6 +14,11 @@ REJECT = '{ send_reply(503, "No"); exit; }'
 SAVE = 'if (is_method("REGISTER")) { save("location"); exit; }'
 STRIP_ALL = '$var(f) = "codec-strip-all codec-transcode-PCMA"'
 PASSWORD = 'pv_www_authenticate("$fd", "secret", "0")'
+PROXY_PASSWORD = PASSWORD.replace("www", "proxy")
+CHALLENGE = '{ auth_challenge("$fd", "0"); exit; }'
+REGISTER_ONLY = 'if (!is_method("REGISTER")) exit;'
+CDR_FIELD = "$acc_extra(a) = $fu;"
+TIMEOUT = "$DLG_timeout = 60;"
 BRANCH_FLAG = (
     'branch_route[b] { if (isbflagset("B")) strip(1); setbflag("B"); }\n'
     "failure_route[f] { t_relay(); }\n"
@@ -55,6 +60,18 @@ def convert(directory, head, main):
         ("", "$var(r) = do_routing(1); if ($var(r) < -1) exit;", "no other codes", True),
         ("", "$var(r) = do_routing(1); if ($var(r) < 0) exit;", "no other codes", False),
         (KAMAILIO + "use_dns_cache=off\n", "", "TTL", True),
+        (KAMAILIO, 'xlog("$RAi");', "shows the name $RAi", True),
+        (KAMAILIO, f"if (!{PROXY_PASSWORD}) {CHALLENGE}", "401, but authorize() with 407", True),
+        (KAMAILIO, f"if (!{PASSWORD}) {CHALLENGE}", "407, but authorize() with 401", True),
+        (KAMAILIO, f"{REGISTER_ONLY} if (!{PASSWORD}) {CHALLENGE}", "but authorize()", False),
+        ("", CDR_FIELD, "overwrites", True),
+        ("", f"if (has_totag()) {CDR_FIELD} else {CDR_FIELD}", "overwrites", True),
+        ("", f"if (has_totag()) {CDR_FIELD}", "overwrites", False),
+        ("", f"if (!has_totag()) {CDR_FIELD}", "overwrites", False),
+        (KAMAILIO, "$dlg_var(sdp) = $rb;", "4,096 bytes", True),
+        (KAMAILIO, "$dlg_var(user) = $fU;", "4,096 bytes", False),
+        ("", f'if ($sp) create_dialog("B"); else create_dialog(); {TIMEOUT}', "hangs up", True),
+        ("", f'create_dialog("pB"); {TIMEOUT}', "hangs up", False),
     ],
 )
 def test_difference_is_reported_only_where_it_exists(tmp_path, head, main, text, is_reported):

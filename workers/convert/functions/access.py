@@ -53,6 +53,7 @@ IS_AUTHENTICATED_EXPRESSION: Final = PythonExpression(
 MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
 MAX_RATE_LIMIT_PIPES: Final = 65_536  # the limit of [ratelimit] capacity
 _ALIAS_WITHOUT_PORT_PATTERN: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
+_AUTHORIZED_BY: Final = "the last authentication was of the kind "  # the prefix of a fact
 _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE: Final = "test reply.source for the source of a response"
 
 
@@ -81,6 +82,10 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
         options = f"flags={1 if is_pv else flags}{', use_domain=True' * uses_domain}"
         scope.emit_line(f"user = check_identity(request, user, {options})")
     scope.return_code = AUTH_FAILURE_RETURN_CODE
+    scope.add_request_facts(
+        _AUTHORIZED_BY + _challenge_kind(call),
+        removed=scope.flow_state.facts_with_prefix(_AUTHORIZED_BY),
+    )
     return IS_AUTHENTICATED_EXPRESSION
 
 
@@ -117,8 +122,33 @@ def report_ignored_auth_failure(scope: TranslationScope) -> None:
         scope.add_request_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
 
 
+def _challenge_kind(call: Call) -> str:
+    """Return "www" (401), "proxy" (407), or "auth" if the method decides the status code."""
+    return next((kind for kind in ("www", "proxy") if kind in call.name), "auth")
+
+
+def _challenge_status(kind: str, method: str) -> int:
+    return 401 if kind == "www" or (kind == "auth" and method == "REGISTER") else 407
+
+
+def _report_different_challenge(scope: TranslationScope, call: Call) -> None:
+    """Report a challenge whose status code is not the one that `authorize()` has sent."""
+    state = scope.flow_state
+    rejected = state.request_types_with_fact(Fact.AUTH_REJECTION_ALREADY_SENT)
+    for fact in state.facts_with_prefix(_AUTHORIZED_BY):
+        affected = state.restricted_to_request_types(rejected & state.request_types_with_fact(fact))
+        for method in sorted(affected.possible_sip_methods):
+            old = _challenge_status(_challenge_kind(call), method)
+            new = _challenge_status(fact.removeprefix(_AUTHORIZED_BY), method)
+            if old != new:
+                text = f"the original challenges with {old}, but authorize() with {new}"
+                scope.add_report_note(f"{text}, to match the credentials that the script checks")
+                return
+
+
 def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
     report_ignored_message_edits(scope, call)
+    _report_different_challenge(scope, call)
     if argument_text(scope, call, 1) in ("", "0"):  # phones that lack qop could authenticate
         scope.constants["[auth] allow_rfc2069"] = "true"
     if scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):

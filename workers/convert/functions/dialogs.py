@@ -84,6 +84,7 @@ _STATE_ACCOUNTING_ENABLED: Final = "the script accounts for the request"
 _STATE_AFTER_DLG_MANAGE: Final = "dlg_manage() has created the dialog"
 _STATE_PROFILE_SET_BEFORE_DIALOG: Final = "set_dlg_profile() has run before the dialog exists"
 _BYE_ON_TIMEOUT_PATTERN: Final = re.compile(r"timeout_bye|create_dialog\s*\(\s*.\w*B")
+_NO_BYE_ON_TIMEOUT_PATTERN: Final = re.compile(r"create_dialog\s*\((?!\s*.\w*B)")
 _LONGEST_USUAL_CALL_S: Final = 6 * 3600
 
 
@@ -367,8 +368,9 @@ def _report_bye_at_dialog_timeout(scope: TranslationScope, is_chosen: bool) -> N
     original script did not. The note is added only if `is_chosen` is True, which means that the
     script sets its own timeout.
     """
-    if scope.is_modparam_enabled("dialog.send_bye") or _BYE_ON_TIMEOUT_PATTERN.search(
-        scope.script_text
+    if scope.is_modparam_enabled("dialog.send_bye") or (
+        _BYE_ON_TIMEOUT_PATTERN.search(scope.script_text)
+        and not _NO_BYE_ON_TIMEOUT_PATTERN.search(scope.script_text)
     ):
         scope.constants["the script ends calls at their timeout"] = ""
     elif is_chosen:
@@ -474,6 +476,12 @@ def _assign_cdr_field(
 ) -> None:
     """Translate `$acc_extra(name) = value` into a dialog variable, which the CDR can include."""
     name = scope.constants.get(f"acc_extra {variable.argument}", variable.argument)
+    assignment = rf"\$acc_extra\({re.escape(variable.argument)}\)\s*=(?![=~])"
+    is_repeated = len(re.findall(assignment, scope.script_text)) > 1
+    in_dialog = scope.flow_state.in_dialog
+    if in_dialog is None or (in_dialog and is_repeated):
+        text = f"a call has one CDR, so an in-dialog request overwrites the INVITE's {name}"
+        scope.add_report_note(text, SEVERITY_RECORD_KEEPING)
     emit_variable_assignment(scope, f"$dlg_var({name})", as_str(code))
 
 

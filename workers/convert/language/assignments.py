@@ -6,6 +6,7 @@ Assignments to routing variables, such as `$ru` and `$du`, use the handlers in
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Final
 
@@ -166,6 +167,8 @@ def _assign_dialog_variable(
 ) -> None:
     if scope.is_kamailio and code.text.lstrip("-").isdigit():
         scope.add_report_note("Kamailio rejects a number for $dlg_var(); here it is stored")
+    if re.search(r"(?:\.received|applied\(request\))\.(?:body|text)\b", code.text):
+        scope.add_report_note("a large body is not stored: a dialog's variables hold 4,096 bytes")
     name = as_str(translate_format_string(scope, variable.argument.strip('"')))
     # Kamailio scripts may set it long before dlg_manage(), even for requests that they reject.
     option = ", creates=False" if scope.is_kamailio else ""

@@ -195,8 +195,14 @@ def set_dialog_variable(
     if creates and request.dialog is None and request.method == "INVITE" and not request.in_dialog:
         request.create_dialog()
     request.values[f"dlg {name}"] = text = None if value is None else str(value)
-    if request.dialog:
-        request.dialog.set_variable(name, text)
+    store_in_dialog(request, name, text)
+
+
+def store_in_dialog(request: sipherd.Request, name: str, text: str | None) -> None:
+    """Store a variable in the dialog, if there is one. Log an error if the value does not fit."""
+    dialog = request.dialog
+    if dialog and not dialog.set_variable(name, text) and dialog.state != "terminated":
+        request.log("dialog variable does not fit", level="error", variable=name)
 
 
 def create_dialog(request: sipherd.Request, flags: str = "") -> bool:
@@ -206,8 +212,8 @@ def create_dialog(request: sipherd.Request, flags: str = "") -> bool:
     """
     is_created = request.create_dialog(flags)
     for key, value in request.values.items():
-        if key.startswith("dlg ") and request.dialog:
-            request.dialog.set_variable(key[len("dlg ") :], value)
+        if key.startswith("dlg "):
+            store_in_dialog(request, key[len("dlg ") :], value)
     return is_created
 
 
