@@ -140,7 +140,7 @@ def test_non_numeric_parameter_is_rejected(argument):
 
 def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, context):
     for name, limit in ((b"calm", 90), (b"strict", 50)):
-        context.tables.rate_limits.reject_if_not_allowed(
+        context.tables.rate_limits.check_request(
             name, limit, ALGORITHM_CPU_FEEDBACK, monotonic_ms()
         )
     for _ in range(2):

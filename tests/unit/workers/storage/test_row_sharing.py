@@ -508,7 +508,7 @@ def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
     """MariaDB reports a table's update time in whole seconds."""
     rows = [SimpleNamespace(table_name="domain", update_time="09:00:07", is_new=is_new)]
     rows.append(SimpleNamespace(table_name="uri", update_time=None, is_new=None))
-    results = SimpleNamespace(header_values=lambda: rows)
+    results = SimpleNamespace(all=lambda: rows)
     dialect = SimpleNamespace(name="mysql", is_mariadb=True)
     connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: results)
     assert (_read_database_change_token(connection, ["domain"]) == rows) is not is_new

@@ -683,7 +683,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     storage.execute("DELETE FROM location WHERE username = 'e'")
     phones = storage.process.database_set.mirrored_tables[0]
     phones.start_rescan(), storage.advance()
-    assert not phones.rescan_recovered_databases_step()
+    assert not phones.continue_rescan()
     assert storage.play()[0] == {*names}
     user_cache, keys = get_subscriber_cache(context, context.tables.access_control_tables), []
     context.tables.storage_query_inbox.push(0, b"", 0, b"no query")

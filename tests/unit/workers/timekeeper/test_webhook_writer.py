@@ -33,6 +33,7 @@ from workers.timekeeper.webhook import (
     MAX_ANSWER_DETECTION_DELAY_MS,
     MAX_OUTBOX_OPEN_FAILURES,
     MAX_REJECTED_REQUEST_EVENTS_PER_TICK,
+    NAME_AND_FIELDS_BY_EVENT_KIND,
     OUTBOX_OPEN_RETRY_DELAY_S,
 )
 
@@ -400,6 +401,13 @@ def test_the_timekeeper_follows_a_reload(calls):
     dialog = {**calls.config.dialog.model_dump(), "race_condition_timeout": 9, "delete_delay": 8}
     dialog = DialogSettings.model_validate(dialog)
     calls.config = calls.config.model_copy(update={"dialog": dialog})
-    calls.prepare_reload(calls)()
+    calls.reload_prepare_callback(calls)()
     intervals = timekeeper._dialog_tracker.store.rules.timer_settings
     assert (intervals.cancel_2xx_race_timeout_s, intervals.ended_dialog_retention_s) == (9, 8)
+
+
+def test_webhook_fields_name_existing_history_event_attributes():
+    names = {
+        name for _, fields in NAME_AND_FIELDS_BY_EVENT_KIND.values() for name in fields.values()
+    }
+    assert {name for name in names if not hasattr(HistoryEvent, name)} == set()
