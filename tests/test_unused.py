@@ -14,7 +14,8 @@ from vulture import Vulture
 from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
 ROOT = Path(__file__).resolve().parent.parent
-ENTRIES = ["@command", "@at_once", "@model_validator", "@compiles"]  # called via these decorators
+# Functions with these decorators are called through them.
+ENTRIES = ["@command", "@register_subcommand", "@model_validator", "@compiles"]
 
 # fmt: off
 USED_ELSEWHERE = {
@@ -44,6 +45,7 @@ USED_ELSEWHERE = {
         "all_processes_percent", "argparse_options", "expected_version", "is_preconfigured",
         "modparam_lines", "records_needing_full_write", "subscribe_cseq",
         "priority_and_row_index", "rejected_calls", "workers_percent",
+        "has_no_gaps", "known_rows_after_write", "original_name",
     },
     "only tests use them": {
         "STIMULI_BY_MACHINE", "rejected_lookup_count", "ring_end_position",
@@ -52,7 +54,7 @@ USED_ELSEWHERE = {
         "from_sockaddr", "get_used_nonce_counts", "highest_nonce_count",
         "json_text", "notify_status", "outstanding_query_count", "pipe_count", "read_aor",
         "recovered_slot_count", "sql_parameters_per_refresh", "transaction_and_timer_counts",
-        "retransmission_count",
+        "retransmission_count", "shard_count", "start_time", "times_opened",
         "hashes_computed_over_secrets", "set_fingerprint", "sockets_to_watch", "used_nc_bitmap",
         "version_counter", "versions_by_aor", "via_span", "written_at_ms",
     },
@@ -61,7 +63,7 @@ USED_ELSEWHERE = {
 # Statistics that are addressed by index, and tables for the compiled modules.
 USED_BY_INDEX = re.compile(
     r"\w+_\dXX(_SENT)?|REJECTIONS_\w+|HEADER_(ID_BY_(COMPACT_NAME|HASH)"
-    r"|NAME_(LOWERCASE_BITS|LENGTHS|TEXTS))"
+    r"|NAME_LENGTHS)|LOWERCASE_HEADER_NAMES_BY_ID|MASKS_TO_LOWERCASE_HEADER_NAMES"
 )
 
 
