@@ -55,7 +55,7 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     table.commit(b"before", 0, b"x", 0, 1)
     table.enable_change_log(ring, TABLE)
     table.commit(b"alice", 0, b"new", 0, 1)
-    inserted_at = table.last_change_ring_position
+    inserted_at = table.ring_position_of_last_write
     assert not table.commit(b"alice", 0, b"y", 0, 1), "a failed commit changes nothing"
     assert table.commit(b"nobody", 0, None, 0, 0), "deleting a missing key changes nothing"
     table.commit(b"alice", table.read_with_commit_stamp(b"alice")[1], b"newer", 0, 1)
@@ -64,7 +64,7 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     assert (
         ring.ring_slot_count
         < inserted_at
-        < table.last_change_ring_position
+        < table.ring_position_of_last_write
         == reader.position
         == ring.head_position
     )

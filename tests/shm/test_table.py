@@ -212,10 +212,10 @@ def test_scan_step_is_short_even_over_empty_buckets(make_table):
 
 def test_each_kind_of_commit_reports_its_change_ring_position(table):
     table.enable_change_log(TableChangeRing.create(), 5)
-    positions = [table.last_change_ring_position]
+    positions = [table.ring_position_of_last_write]
     for payload in (b"one", b"two", None):
         put(table, b"alice", payload)
-        positions.append(table.last_change_ring_position)
+        positions.append(table.ring_position_of_last_write)
     assert positions == sorted({*positions})
     table.set_legacy_no_loss_until_time(1 << 40)
     assert table.arena.u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 32) == 1 << 40, (

@@ -55,7 +55,7 @@ class Request:
 
 @dataclass
 class Table:
-    last_change_ring_position: int = 0
+    ring_position_of_last_write: int = 0
     record: bytes | None = None
 
     def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:

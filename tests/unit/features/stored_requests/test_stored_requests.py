@@ -115,11 +115,11 @@ def test_finished_requests_are_swept_from_table(kit):
         kit.advance(1.1)
         if answered:
             kit.answer(invite, 200)
-    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 2
+    assert len(worker.features[RequestStore].shared_request_table.scan(0, 1_000)[0]) == 2
     worker.features[RequestStore].delete_expired_requests(
         standalone_expiry_cutoffs(1, worker.wall + 1)
     )
-    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 1
+    assert len(worker.features[RequestStore].shared_request_table.scan(0, 1_000)[0]) == 1
     assert len(worker.features[RequestStore].list_stored_requests()) == 1
     # no timer has fired, as if the worker had crashed
     worker.set_time(worker.now, worker.wall_ms + 20_000)
@@ -131,14 +131,16 @@ def test_row_version_increases_with_each_change(kit):
     worker, seen = kit.world.worker, []
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
-    ((key, payload),) = worker.features[RequestStore].table.scan(0, 1_000)[0]
+    ((key, payload),) = worker.features[RequestStore].shared_request_table.scan(0, 1_000)[0]
     seen.append(decode(payload)[0])
     kit.answer(invite, 200)
-    seen.append(decode(worker.features[RequestStore].table.read_with_commit_stamp(key)[0])[0])
+    seen.append(
+        decode(worker.features[RequestStore].shared_request_table.read_with_commit_stamp(key)[0])[0]
+    )
     assert 0 < seen[0].replication_version < seen[1].replication_version
     assert seen[0].origin_node == seen[1].origin_node == worker.registrar.rules.node
     worker.features[RequestStore].remove(b"never kept")
-    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 1
+    assert len(worker.features[RequestStore].shared_request_table.scan(0, 1_000)[0]) == 1
 
 
 def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
