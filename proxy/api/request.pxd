@@ -26,7 +26,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport as_bytes, as_text
 from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message
-from proxy.sip.uri cimport Uri, parse_uri, replace_uri_parts
+from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
 cdef list RECORDED_MISSING_AWAITS
 cdef bytes REJECTED_BY_RATE_LIMIT, REJECTED_BAD_REQUEST

@@ -91,7 +91,7 @@ from proxy.sip.header_ids import (
 from proxy.sip.headers import NameAddr, parse_contacts, parse_name_addr, rewrite_name_addr
 from proxy.sip.message import Message
 from proxy.sip.sdp import SessionDescription, parse_message_sdp
-from proxy.sip.uri import Uri, parse_uri, replace_uri_parts
+from proxy.sip.uri import Uri, parse_uri, uri_with
 
 if cython.compiled:
     from proxy.api.slots import put_method  # importing it also speeds up attribute access
@@ -500,10 +500,10 @@ class Request(ProxyRequest, Server):
         uri = self._parsed_uri()
         if uri.scheme == b"tel" and (host or (user and port is None)):
             as_sip = parse_uri(b"sip:%b@invalid;user=phone" % uri.user)  # RFC 3261 §19.1.6
-            changed = replace_uri_parts(as_sip, user, host, port)
+            changed = uri_with(as_sip, user, host, port)
             self.set_request_uri(changed if host else b"tel:" + parse_uri(changed).user)
         else:
-            self.set_request_uri(replace_uri_parts(uri, user, host, port))
+            self.set_request_uri(uri_with(uri, user, host, port))
 
     def change_from(
         self,
@@ -612,7 +612,7 @@ class Request(ProxyRequest, Server):
         return MustAwaitWrapper("follow", follow_if_redirected(self, outcome, at_most))
 
     def routes(self, number: str | bytes = "", *, group: int | None = None) -> Routes:
-        """Return the gateways that the `dr_rules_table` routing table lists for the called number,
+        """Return the gateways that the `dr_rules` routing table lists for the called number,
         to pass to `relay_to`.
 
         The result is false if no rule matches. `group` is the rule group; the default is the
@@ -685,9 +685,7 @@ class Request(ProxyRequest, Server):
         if user is not None or host is not None:
             user = None if user is None else as_bytes(user)
             host = None if host is None else as_bytes(host)
-            uri = replace_uri_parts(
-                parse_uri(address.uri if uri is None else uri), user, host, None
-            )
+            uri = uri_with(parse_uri(address.uri if uri is None else uri), user, host, None)
         self.relay_state.rewrite_dialog_header(header, rewrite_name_addr(address, display, uri))
 
 

@@ -16,7 +16,7 @@ from proxy.core.next_hop.flows cimport (
 from proxy.core.relay cimport Relay
 from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
-from proxy.sip.uri cimport Uri, aor_key, parse_uri, replace_uri_parts
+from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with
 
 cdef int TARGET_FROM_SIGNED_ROUTE_FLAG
 cdef int CALLER_CONTACT_INDEX, FROM_URI_INDEX, LEG_CONTACT_INDEX, LEG_NAT_ADDRESS_INDEX

@@ -39,7 +39,7 @@ from proxy.sip.header_ids import REPLACES, ROUTE
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
 from proxy.sip.references import split_replaces_value
-from proxy.sip.uri import aor_key, parse_uri, replace_uri_parts
+from proxy.sip.uri import aor_key, parse_uri, uri_with
 
 
 def target_for_request_uri(relay: Relay) -> Target:
@@ -123,7 +123,7 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
     uri = parse_uri(request_uri)
     caller = parse_uri(request.from_uri)
     if uri.is_sip and uri.user and caller.is_sip and is_private_address(uri.host):
-        key = aor_key(parse_uri(replace_uri_parts(caller, uri.user, None, None)))
+        key = aor_key(parse_uri(uri_with(caller, uri.user, None, None)))
         registrar, now = worker.registrar, worker.wall
         for phone in lookup(
             registrar.location_table, key, request.method, now, registrar.error_counts

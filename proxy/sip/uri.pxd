@@ -72,7 +72,7 @@ cpdef bytes unescape_user(bytes user)
 @cython.locals(pieces=list, part=bytes, value=int)
 cdef bytes _decode_percent_escapes(bytes text, frozenset keep_escaped)
 cpdef bytes canonical_ipv6(bytes host)
-cpdef bytes replace_uri_parts(Uri uri, bytes user, bytes host, object port)
+cpdef bytes uri_with(Uri uri, bytes user, bytes host, object port)
 cdef bytes _canonical_host(Uri uri)
 @cython.locals(size=Py_ssize_t, offset=Py_ssize_t)
 cdef bint _is_canonical_aor(Uri uri) noexcept

@@ -311,7 +311,7 @@ def escape_user(text: bytes) -> bytes:
     )
 
 
-def replace_uri_parts(uri: Uri, user: bytes | None, host: bytes | None, port: int | None) -> bytes:
+def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None) -> bytes:
     """Return a SIP URI with a new user, host or port; raise ValueError if one is invalid.
 
     None keeps a part unchanged. Port 0 removes the port, and a new host drops the old port.

@@ -390,7 +390,7 @@ provisioned_row_versions_table = _table(
     _number_column("here", None, UNSIGNED_BIGINT),
 )
 
-# Not in OpenSIPS: how far each node's CDRs are written to `acc_table` and `missed_calls_table`.
+# Not in OpenSIPS: how far each node's CDRs are written to `acc` and `missed_calls`.
 # There are two
 # rows per node.
 cdr_export_progress_table = _table(
@@ -399,7 +399,7 @@ cdr_export_progress_table = _table(
     _text_column("first", 64, None),
     _number_column("position", None, UNSIGNED_BIGINT),
 )
-# Not in OpenSIPS: the recent calls in `acc_table` and `missed_calls_table`, so that nodes add each
+# Not in OpenSIPS: the recent calls in `acc` and `missed_calls`, so that nodes add each
 # once.
 cdr_index_table = _table(
     "sipherd_cdr_index",

@@ -1,4 +1,4 @@
-"""Nodes that share a database leave one row per call in `acc` and `missed_calls_table`."""
+"""Nodes that share a database leave one row per call in `acc` and `missed_calls`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""CDRs are written to OpenSIPS' `acc` and `missed_calls_table` tables exactly once."""
+"""CDRs are written to OpenSIPS' `acc` and `missed_calls` tables exactly once."""
 
 from __future__ import annotations
 

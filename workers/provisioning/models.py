@@ -166,7 +166,7 @@ class Destination(RequestBody):
     """A gateway or carrier to which a routing rule sends calls."""
 
     name: str = Field(pattern=f"^#?{GATEWAY_NAME_REGEX}$", examples=["north"])
-    """An existing gateway, or `#` and a carrier of the table `dr_carriers_table`."""
+    """An existing gateway, or `#` and a carrier of the table `dr_carriers`."""
 
     weight: int = Field(1, ge=0, le=MAX_INTEGER_VALUE)
     """Its share of the calls if the rule's `order` is `weight`."""

@@ -63,7 +63,7 @@ Row = dict[str, Any]
 
 class TableStore(ProvisioningRecordStore[BodyT]):
     """Base class for provisioning API access to a table that is read as a whole, such as `domain`
-    or `dr_rules_table`. One API record may consist of several rows.
+    or `dr_rules`. One API record may consist of several rows.
     """
 
     primary_key_column: ClassVar[str] = "id"
@@ -289,19 +289,19 @@ def _parse_address(row: Row) -> AddressRow:
 
 
 class GatewayStore(TableStore[Gateway]):
-    """Reads and writes gateways in the database table `dr_gateways_table`."""
+    """Reads and writes gateways in the database table `dr_gateways`."""
 
     table_name = "dr_gateways"
     column_missing_in_kamailio = "state"
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
-        """Return the API id of the record that a `dr_gateways_table` row belongs to, which is the
+        """Return the API id of the record that a `dr_gateways` row belongs to, which is the
         gateway name.
         """
         return [read_text_column(row, "gwid")]
 
     def rows_to_record(self, rows: list[Row]) -> RecordJson:
-        """Convert a gateway's `dr_gateways_table` row to the fields of its API response."""
+        """Convert a gateway's `dr_gateways` row to the fields of its API response."""
         row = rows[0]
         mode = read_text_column(row, "probe_mode")
         return {
@@ -315,7 +315,7 @@ class GatewayStore(TableStore[Gateway]):
         }
 
     def record_to_rows(self, entry: RecordToWrite[Gateway]) -> list[Row]:
-        """Convert a gateway from the API to its `dr_gateways_table` row, returned as a one-element
+        """Convert a gateway from the API to its `dr_gateways` row, returned as a one-element
         list.
         """
         body = entry.body
@@ -371,7 +371,7 @@ class GatewayStore(TableStore[Gateway]):
 
 
 class RouteStore(TableStore[Route]):
-    """Reads and writes routes in the database table `dr_rules_table`, where one row can belong to
+    """Reads and writes routes in the database table `dr_rules`, where one row can belong to
     several routing groups.
     """
 
@@ -380,7 +380,7 @@ class RouteStore(TableStore[Route]):
     primary_key_column = "ruleid"
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
-        """Return the API ids of the routes that a `dr_rules_table` row belongs to: one
+        """Return the API ids of the routes that a `dr_rules` row belongs to: one
         "GROUP/PREFIX" for each routing group that the row lists.
         """
         prefix = gateway_rows.parse_prefix_column(row, "prefix") or EMPTY_ROUTE_PREFIX_IN_URL
@@ -388,7 +388,7 @@ class RouteStore(TableStore[Route]):
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
     def pop_record_rows(self, record_id: str) -> list[Row]:
-        """Return the `dr_rules_table` rows that belong only to this route, to be overwritten or
+        """Return the `dr_rules` rows that belong only to this route, to be overwritten or
         deleted.
 
         A row that also serves other routing groups stays, with this route's group removed from it.
@@ -402,7 +402,7 @@ class RouteStore(TableStore[Route]):
         return own_rows
 
     def rows_to_record(self, rows: list[Row]) -> RecordJson:
-        """Convert the `dr_rules_table` rows of one route to the fields of its API response."""
+        """Convert the `dr_rules` rows of one route to the fields of its API response."""
         rules = [
             {
                 "gateways": [
@@ -422,7 +422,7 @@ class RouteStore(TableStore[Route]):
         return {"rules": rules}
 
     def record_to_rows(self, entry: RecordToWrite[Route]) -> list[Row]:
-        """Convert a route from the API to `dr_rules_table` rows, one for each of its rules."""
+        """Convert a route from the API to `dr_rules` rows, one for each of its rules."""
         group, _, prefix = entry.id.partition("/")
         return [
             {

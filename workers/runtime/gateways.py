@@ -298,7 +298,7 @@ def build_router_from_dr_rules(
     table: GatewayTable,
 ) -> DynamicRouter:
     """Build the `DynamicRouter`, the equivalent of OpenSIPS' drouting module. It selects gateways
-    from the `dr_gateways_table` table by the number prefix rules in `dr_rules_table`.
+    from the `dr_gateways` table by the number prefix rules in `dr_rules`.
     """
     carriers = {name: Carrier(*item) for name, item in table_data["carriers"].items()}
     now, rows = int(time.time()), {}
@@ -318,7 +318,7 @@ def build_router_from_dr_rules(
 
 
 def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
-    """Return a placeholder `GatewayEntry` named "#NAME" for a carrier in `dr_carriers_table`.
+    """Return a placeholder `GatewayEntry` named "#NAME" for a carrier in `dr_carriers`.
 
     It lets an operator enable and disable the carrier in the same way as a gateway.
     """
@@ -326,7 +326,7 @@ def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
 
 
 def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
-    """Decode a JSON list of dynamic routing rules (`dr_rules_table`), as stored for one routing
+    """Decode a JSON list of dynamic routing rules (`dr_rules`), as stored for one routing
     group and number prefix.
     """
     return [DynamicRoutingRule(*fields) for fields in orjson.loads(value)]

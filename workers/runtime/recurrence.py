@@ -74,7 +74,7 @@ _DATETIME_PATTERN: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
 
 class RoutingRuleProvider(Protocol):
     """The interface of an object that provides the routing rules loaded from the database, together
-    with their time conditions (the `timerec` column of `dr_rules_table`).
+    with their time conditions (the `timerec` column of `dr_rules`).
     """
 
     route_snapshot: RouteTable | None

@@ -194,7 +194,7 @@ class DialogSettings(SettingsSection):
     """
 
     cdr_tables: StrictBool = False
-    """Also write CDRs to the table `acc` or `missed_calls_table` of each database in
+    """Also write CDRs to the table `acc` or `missed_calls` of each database in
     `[storage]`.
     """
 

@@ -1,4 +1,4 @@
-"""An index that keeps one row per call in `acc` and `missed_calls_table`.
+"""An index that keeps one row per call in `acc` and `missed_calls`.
 
 Several nodes may write a CDR for the same call, and those tables have no column for the dialog ID.
 The extra table `sipherd_cdr_index` therefore records how to find the row of each recent call.
@@ -28,7 +28,7 @@ _cdr_index_table: Final = schema.cdr_index_table
 
 
 class CdrRow(NamedTuple):
-    """A CDR, and the row that it becomes in `acc` or `missed_calls_table`."""
+    """A CDR, and the row that it becomes in `acc` or `missed_calls`."""
 
     cdr: CdrFields
     table_name: str

@@ -1,4 +1,4 @@
-"""Copies CDRs to the `acc` and `missed_calls_table` tables, in the format that OpenSIPS uses.
+"""Copies CDRs to the `acc` and `missed_calls` tables, in the format that OpenSIPS uses.
 
 The CDR file has one line per call. Each database follows the file at its own pace and stores its
 position in the same transaction as the rows. Every call is therefore written exactly once, even
@@ -37,7 +37,7 @@ _export_progress_columns: Final = schema.cdr_export_progress_table.c
 def _cdr_to_row(
     cdr: CdrFields, table: Table, clock: DatabaseClock, ascii_only: bool
 ) -> dict[str, Any]:
-    """Build the `acc` or `missed_calls_table` row for a CDR.
+    """Build the `acc` or `missed_calls` row for a CDR.
 
     Extra columns are filled from the CDR fields or variables of the same name. With `ascii_only`,
     text is escaped to ASCII.

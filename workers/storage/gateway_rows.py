@@ -129,7 +129,7 @@ class GatewayRowParser:
         return _parse_registrant_row(convert_uacreg(row, self._default_uacreg_contact_hostport))
 
     def parse_carriers(self, rows: Iterable[Row], gateways: set[str]) -> dict[str, Carrier]:
-        """Parse the `dr_carriers_table` rows into carriers by name."""
+        """Parse the `dr_carriers` rows into carriers by name."""
         carriers: dict[str, Carrier] = {}
 
         def add_row(row: Row) -> None:
@@ -153,7 +153,7 @@ class GatewayRowParser:
     def parse_rules(
         self, rows: Iterable[Row], gateways: set[str], carriers: Iterable[str]
     ) -> dict[tuple[GroupId, bytes], bytes]:
-        """Parse the `dr_rules_table` rows into JSON rule lists, keyed by group and prefix."""
+        """Parse the `dr_rules` rows into JSON rule lists, keyed by group and prefix."""
         encoded_rules: dict[tuple[GroupId, bytes], bytes] = {}
         rules_by_prefix: defaultdict[tuple[GroupId, bytes], list[bytes]] = defaultdict(list)
         known_names = gateways | {f"#{name}" for name in carriers}
@@ -186,7 +186,7 @@ class GatewayRowParser:
         return encoded_rules
 
     def parse_user_groups(self, rows: Iterable[Row]) -> dict[str, GroupId]:
-        """Parse the `dr_groups_table` rows into the routing group of each caller."""
+        """Parse the `dr_groups` rows into the routing group of each caller."""
         group_by_user: dict[str, GroupId] = {}
 
         def add_row(row: Row) -> None:
@@ -301,7 +301,7 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
 
 
 def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
-    """Parse a `load_balancer_table` row into (group ID, gateway). The `resources` column lists
+    """Parse a `load_balancer` row into (group ID, gateway). The `resources` column lists
     capacities, such as "pstn=30;transc=10". The smallest becomes the gateway's call limit.
     """
     resources = read_text_column(row, "resources")
@@ -327,7 +327,7 @@ def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
 
 
 def _parse_dr_gateways_row(row: Row) -> tuple[GroupId, GatewayEntry]:
-    """Parse a `dr_gateways_table` row into (gateway set ID, gateway). Unlike `dispatcher`, this
+    """Parse a `dr_gateways` row into (gateway set ID, gateway). Unlike `dispatcher`, this
     table does not group its gateways into sets, so the ID is always 0.
     """
     return 0, GatewayEntry(

@@ -306,7 +306,7 @@ class _GatewayTableReader:
     @cached_property
     def lcr_tables(self) -> kamailio_lcr.LcrTables | None:
         """Kamailio's `lcr_*` tables if they are used in place of a missing or empty
-        `dr_gateways_table` table; otherwise None.
+        `dr_gateways` table; otherwise None.
         """
         if self._has_rows(DR_GATEWAYS_TABLE) or not self._has_rows("lcr_gw"):
             return None

@@ -101,7 +101,7 @@ def _gateway_name(gateway_id: int) -> str:
 
 
 def _convert_gateway(row: Row, now: int) -> Row:
-    """Convert a row of Kamailio's `lcr_gw` table to a `dr_gateways_table` row. The gateway is
+    """Convert a row of Kamailio's `lcr_gw` table to a `dr_gateways` row. The gateway is
     disabled if Kamailio has marked it as defunct (out of service) until after the Unix time `now`.
     """
     host = read_text_column(row, "ip_addr") or read_text_column(row, "hostname")

@@ -103,7 +103,7 @@ def convert_uacreg(row: Row, default_contact_address: str) -> Row:
 
 
 def convert_dr_gateway(row: Row) -> Row:
-    """Convert a row of Kamailio's `dr_gateways_table` table to OpenSIPS' columns.
+    """Convert a row of Kamailio's `dr_gateways` table to OpenSIPS' columns.
 
     In Kamailio, `gwid` is both the primary key and the gateway's name, so it is copied to `id`.
     """
@@ -111,14 +111,14 @@ def convert_dr_gateway(row: Row) -> Row:
 
 
 def convert_dr_gateway_list(row: Row) -> Row:
-    """Convert a row of Kamailio's `dr_gw_lists` table to a row of OpenSIPS' `dr_carriers_table`
+    """Convert a row of Kamailio's `dr_gw_lists` table to a row of OpenSIPS' `dr_carriers`
     table. The row's `id` becomes the carrier ID, because routing rules refer to the list as `#ID`.
     """
     return {**row, "carrierid": row["id"]}
 
 
 def convert_dr_rule(row: Row) -> Row:
-    """Convert a row of Kamailio's `dr_rules_table` table to OpenSIPS' columns.
+    """Convert a row of Kamailio's `dr_rules` table to OpenSIPS' columns.
 
     In `timerec`, OpenSIPS has an end time field after the start time and Kamailio does not, so an
     empty field is inserted.

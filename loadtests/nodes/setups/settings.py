@@ -19,7 +19,7 @@ def provider_policy(statement: str = "", uses_lcr: bool = False) -> str:
     """Return the example provider policy, with the Python `statement` executed before each call is
     routed.
 
-    With `uses_lcr`, the carriers are selected by the rules in `dr_rules_table`.
+    With `uses_lcr`, the carriers are selected by the rules in `dr_rules`.
     """
     policy: str = re.findall(r"^```python\n(.*?)^```", TUTORIAL_POLICY.read_text(), re.M | re.S)[0]
     if statement:

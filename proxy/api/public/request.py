@@ -194,11 +194,11 @@ class Request(RequestEditor):
         return self._request.alias_lookup()
 
     def routes(self, number: str = "", *, group: int | None = None) -> Routes:
-        """Return the gateways that the `dr_rules_table` table lists for a number, for `relay_to`.
+        """Return the gateways that the `dr_rules` table lists for a number, for `relay_to`.
 
         Args:
             number: The number; by default the user part of the Request-URI.
-            group: The rule group; by default the caller's group in `dr_groups_table`.
+            group: The rule group; by default the caller's group in `dr_groups`.
 
         Returns:
             The gateways. The result is false if no rule matches.

@@ -4,7 +4,7 @@ from proxy.core.user cimport User as InternalUser
 from proxy.registrar.lookup cimport Target as InternalTarget, target_for
 from proxy.sip.address cimport Address as InternalAddress
 from proxy.sip.grammar cimport contains_text
-from proxy.sip.uri cimport Uri as InternalUri, parse_uri, replace_uri_parts
+from proxy.sip.uri cimport Uri as InternalUri, parse_uri, uri_with
 
 cpdef str decode_text(bytes data)
 cpdef bytes encode_text(object text)

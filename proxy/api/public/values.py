@@ -20,7 +20,7 @@ from proxy.registrar.lookup import target_for
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
 from proxy.sip.address import Address as InternalAddress
 from proxy.sip.uri import Uri as InternalUri
-from proxy.sip.uri import escape_user, parse_uri, replace_uri_parts
+from proxy.sip.uri import escape_user, parse_uri, uri_with
 
 if not cython.compiled:
     from proxy.sip.grammar import contains_text
@@ -127,7 +127,7 @@ class Uri:
         """
         new_user = None if user is None else encode_text(user)
         new_host = None if host is None else encode_text(host)
-        return wrap_uri(parse_uri(replace_uri_parts(self._uri, new_user, new_host, port)))
+        return wrap_uri(parse_uri(uri_with(self._uri, new_user, new_host, port)))
 
     def __str__(self) -> str:
         return decode_text(self._uri.raw)

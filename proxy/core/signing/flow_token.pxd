@@ -5,7 +5,7 @@ from libc.string cimport memcpy
 from proxy.core.signing.signer cimport Signer, matches_hex16, put_hex16
 from proxy.sip.grammar cimport Bytes, slice_bytes, find_byte, find_text, slice_equals, scan_number
 from proxy.sip.message cimport Message
-from proxy.sip.uri cimport Uri, parse_uri, replace_uri_parts
+from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
 cdef int MAC_HEX_DIGITS, RECORD_ROUTE, SIP_PORT
 cdef bytes ROUTE_SIGNATURE_PARAM

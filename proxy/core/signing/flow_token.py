@@ -19,7 +19,7 @@ from proxy.constants import SIP_PORT
 from proxy.core.signing.signer import Signer
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.message import Message
-from proxy.sip.uri import parse_uri, replace_uri_parts
+from proxy.sip.uri import parse_uri, uri_with
 
 if not cython.compiled:
     from proxy.core.signing.signer import matches_hex16
@@ -149,7 +149,7 @@ def contact_with_address(contact: bytes, real_address: bytes) -> bytes:
     """
     hostport, _, params = real_address.partition(b";")
     host, _, port = hostport.rpartition(b":")
-    uri = replace_uri_parts(parse_uri(contact), None, host, int(port))
+    uri = uri_with(parse_uri(contact), None, host, int(port))
     if params:  # a parameter must not occur twice (RFC 3261 §19.1.1)
         uri = TRANSPORT_PARAMS_PATTERN.sub(b"", uri) + b";" + params
     return b"<" + uri + b">"

@@ -44,7 +44,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.identity import store_caller_id_headers
 from proxy.features.media.anchoring import is_media_anchored
 from proxy.features.pickup.call_pickup import reject_unauthorized_pickup
-from proxy.sip.uri import parse_uri, replace_uri_parts
+from proxy.sip.uri import parse_uri, uri_with
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
@@ -162,7 +162,7 @@ def _parking_slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
     the Request-URI.
     """
     domains = request.worker.registrar.rules.domains
-    return domains.aor_key_for_uri(parse_uri(replace_uri_parts(request.uri, slot, None, None)))
+    return domains.aor_key_for_uri(parse_uri(uri_with(request.uri, slot, None, None)))
 
 
 def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | None:

@@ -20,7 +20,7 @@ from proxy.registrar.domains import Domains
 from proxy.sip.header_ids import REFER_TO, REFERRED_BY
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.message import Message
-from proxy.sip.uri import Uri, escape_user, parse_uri, replace_uri_parts
+from proxy.sip.uri import Uri, escape_user, parse_uri, uri_with
 
 TARGET_INVITE_CSEQ: Final = 1  # can start at 1 because the From tag is new
 VISUAL_SEPARATORS: Final = b"-.()"  # RFC 3966 §5.1.1
@@ -57,14 +57,14 @@ def parse_refer_to(
             local_uri = local_uri or _default_domain_uri(refer, domains)
             number = uri.user.partition(b";")[0].translate(None, VISUAL_SEPARATORS)
             return ReferTarget(
-                replace_uri_parts(local_uri, number, None, None) if local_uri else target_uri,
+                uri_with(local_uri, number, None, None) if local_uri else target_uri,
                 replaces,
             )
         contact_hosts = {
             parse_uri(item).host for item in map(_uri_of_contact, refer.named(b"Contact")) if item
         }
         if local_uri is not None and is_phone and uri.user and uri.host in contact_hosts:
-            return ReferTarget(replace_uri_parts(local_uri, uri.user, None, None), replaces)
+            return ReferTarget(uri_with(local_uri, uri.user, None, None), replaces)
         return ReferTarget(_without_method_param(target_uri), replaces)
     except (BadMessage, ValueError):
         return None

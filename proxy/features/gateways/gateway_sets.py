@@ -202,7 +202,7 @@ def find_source_gateway(request: ProxyRequest) -> Gateway | None:
 
 
 def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | None) -> Routes:
-    """Return the gateways that the dynamic routing table `dr_rules_table` lists for the called
+    """Return the gateways that the dynamic routing table `dr_rules` lists for the called
     `number`. `group` is the rule group; if it is None, the group of `caller` is used.
     """
     gateways: Gateways | None = worker.features.get(Gateways)

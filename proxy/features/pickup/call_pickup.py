@@ -34,7 +34,7 @@ from proxy.registrar.layout import TARGET_FROM_3XX_OR_REFER_FLAG
 from proxy.registrar.lookup import Target
 from proxy.shm.table import SharedHashTable
 from proxy.sip.header_ids import RECORD_ROUTE
-from proxy.sip.uri import parse_uri, replace_uri_parts
+from proxy.sip.uri import parse_uri, uri_with
 from proxy.subscriptions.user_calls import UserCallIndex, normalize_contact
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
         worker.dialog_tracker.store.table, worker.registrar.location_table, domains
     )
     await _scan_early_dialogs(request, calls, worker.dialog_tracker.store.table)
-    aor = domains.aor_key_for_uri(parse_uri(replace_uri_parts(request.uri, user, None, None)))
+    aor = domains.aor_key_for_uri(parse_uri(uri_with(request.uri, user, None, None)))
     call_role = next(
         iter(calls.find_calls_of_user(aor, calls.registered_phones(aor, worker.wall))), None
     )

@@ -16,7 +16,7 @@ from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message
-from proxy.sip.uri import Uri, parse_uri, replace_uri_parts
+from proxy.sip.uri import Uri, parse_uri, uri_with
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
@@ -136,7 +136,7 @@ def _next_redirect_uri(
         try:
             uri = parse_uri(contact.uri.partition(b"?")[0])
             if uri.scheme == b"tel" or uri.host == phone_host:
-                uri = parse_uri(replace_uri_parts(called_uri, uri.user, None, None))
+                uri = parse_uri(uri_with(called_uri, uri.user, None, None))
             if domains.aor_key_for_uri(uri) not in visited:
                 return uri.raw
         except (BadMessage, ValueError):

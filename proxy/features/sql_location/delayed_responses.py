@@ -35,7 +35,7 @@ class LocationTableInterface(Protocol):
     change has reached the database.
     """
 
-    last_change_ring_position: int
+    ring_position_of_last_write: int
 
     def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
         """Return an AoR's record and its commit stamp, a number that changes with every write of
@@ -96,7 +96,7 @@ class DelayedRegisterResponses(Feature):
         repeat a REGISTER whose change has not been written yet.
         """
         if result.is_record_changed:
-            position, version = table.last_change_ring_position, self.version_clock.last_version
+            position, version = table.ring_position_of_last_write, self.version_clock.last_version
         else:
             position = self.table_change_ring.head_position
             version = _newest_binding_version(request, result, table)

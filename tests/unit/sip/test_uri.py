@@ -8,10 +8,10 @@ from proxy.sip.uri import (
     aor_key_of_version_0_1_0,
     escape_user,
     parse_uri,
-    replace_uri_parts,
     unescape_user,
     uri_equal,
     uri_has_host,
+    uri_with,
 )
 
 
@@ -179,21 +179,21 @@ def test_escape_round_trip():
 )
 def test_uri_with_rejects_invalid_parts(uri, host, fault):
     with pytest.raises(ValueError, match=fault):
-        replace_uri_parts(parse_uri(uri), b"bob", host, None)
+        uri_with(parse_uri(uri), b"bob", host, None)
     with pytest.raises(ValueError, match="is not a valid user or host"):
-        replace_uri_parts(parse_uri(b"sip:a@b"), b"bob:password", None, None)
+        uri_with(parse_uri(b"sip:a@b"), b"bob:password", None, None)
 
 
 def test_replacing_the_host_drops_the_old_port():
     uri = parse_uri(b"sip:bob@a:5070;x")
-    assert replace_uri_parts(uri, None, b"B", None) == b"sip:bob@B;x"
-    assert replace_uri_parts(uri, b"eve", None, None) == b"sip:eve@a:5070;x"
-    assert replace_uri_parts(uri, b"", None, None) == b"sip:a:5070;x"
+    assert uri_with(uri, None, b"B", None) == b"sip:bob@B;x"
+    assert uri_with(uri, b"eve", None, None) == b"sip:eve@a:5070;x"
+    assert uri_with(uri, b"", None, None) == b"sip:a:5070;x"
     for rest in (b"", b"?y=1", b";x?y=1", b"?y=1;2"):
         uri = parse_uri(b"sips:bob:pw@[::1]:5070" + rest)
-        assert replace_uri_parts(uri, None, None, 7) == b"sips:bob:pw@[::1]:7" + rest
-        assert replace_uri_parts(uri, None, None, 0) == b"sips:bob:pw@[::1]" + rest
-    assert replace_uri_parts(parse_uri(b"sip:h;x"), b"bob", None, 7) == b"sip:bob@h:7;x"
+        assert uri_with(uri, None, None, 7) == b"sips:bob:pw@[::1]:7" + rest
+        assert uri_with(uri, None, None, 0) == b"sips:bob:pw@[::1]" + rest
+    assert uri_with(parse_uri(b"sip:h;x"), b"bob", None, 7) == b"sip:bob@h:7;x"
 
 
 def test_names_host_matches_a_host_or_subdomain_without_parsing():
