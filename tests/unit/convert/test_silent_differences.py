@@ -60,7 +60,6 @@ def convert(directory, head, main):
         ("", "$var(r) = do_routing(1); if ($var(r) < -1) exit;", "no other codes", True),
         ("", "$var(r) = do_routing(1); if ($var(r) < 0) exit;", "no other codes", False),
         (KAMAILIO + "use_dns_cache=off\n", "", "TTL", True),
-        (KAMAILIO, 'xlog("$RAi");', "shows the name $RAi", True),
         (KAMAILIO, f"if (!{PROXY_PASSWORD}) {CHALLENGE}", "401, but authorize() with 407", True),
         (KAMAILIO, f"if (!{PASSWORD}) {CHALLENGE}", "407, but authorize() with 401", True),
         (KAMAILIO, f"{REGISTER_ONLY} if (!{PASSWORD}) {CHALLENGE}", "but authorize()", False),

@@ -17,9 +17,8 @@ from workers.convert.output.code import (
     str_literal,
     str_literal_value,
 )
-from workers.convert.output.report import VERDICT_NEEDS_DECISION
+from workers.convert.output.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION
 from workers.convert.script.grammar import Call, Variable
-from workers.convert.tables.mappings import SEVERITY_MINOR
 
 LEVEL_BY_FUNCTION: Final = {
     **dict.fromkeys(("xlog", "xlogl", "xlogm", "xerr", "xcrit", "xalert", "xbug"), "error"),
@@ -71,5 +70,7 @@ def _translate_log_part(scope: TranslationScope, part: str | Variable) -> Python
         return code
     del scope.report.verdicts_with_line_ranges[verdict_count:]
     note = f"the log line shows the name {part.text}, whose value is not available"
-    scope.add_report_note(note, SEVERITY_MINOR)
+    scope.report.record_verdict(
+        scope.statement_first_line, scope.statement_last_line, VERDICT_CONVERTED, note
+    )
     return str_literal(part.text)
