@@ -81,7 +81,7 @@ class Prometheus:
         query = urlencode({"query": expression, "time": at or time.time()})
         url = f"http://{self.address}/api/v1/query?{query}"
         try:
-            with urllib.build_request.urlopen(url, timeout=20) as response:
+            with urllib.request.urlopen(url, timeout=20) as response:
                 series = json.load(response)["data"]["result"]
         except OSError:  # still starting
             return []

@@ -164,11 +164,7 @@ def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, servic
 def is_synced_with_all_nodes(server: Server) -> bool:
     """Return True if the node is fully synced with all nodes of both sites."""
     clusters = server.ctl("cluster_status")["Clusters"]
-    states = [
-        [*cluster["nodes"].template_substitutions()]
-        for cluster in clusters
-        if cluster["cluster_id"] == 3
-    ]
+    states = [[*cluster["nodes"].values()] for cluster in clusters if cluster["cluster_id"] == 3]
     return states == [[UP_TO_DATE_TEXT] * 3]
 
 

@@ -517,7 +517,7 @@ def test_idle_clients_do_not_block_metrics(metrics):
     silent = [metrics.connect() for _ in range(60)]
     for client in silent[::2]:
         with contextlib.suppress(ConnectionError):
-            client.datagram_sender(b"GET /metr")
+            client.send(b"GET /metr")
     assert metrics.get()
     assert metrics.server.ctl("uptime")
     for client in silent:

@@ -260,7 +260,7 @@ def test_replacement_reads_queue_of_killed_worker(server):
     with server.client_of(victim) as client:
         os.kill(victim, signal.SIGSTOP)
         for _ in range(20):
-            client.datagram_sender(b"pid")
+            client.send(b"pid")
         os.kill(victim, signal.SIGKILL)
         responses = {client.recv(100) for _ in range(20)}
     assert len(responses) == 1
@@ -283,7 +283,7 @@ def is_listed_as(server: Server, title: str) -> int:
 def test_a_crash_is_logged_and_replaced(server):
     victim = server.workers()[1]
     with server.client_of(victim) as client:
-        client.datagram_sender(b"crash")
+        client.send(b"crash")
         wait_for(lambda: "ZeroDivisionError" in server.log)
         assert ask_pid(client) != victim
     wait_for(lambda: "process replaced" in server.log)
@@ -294,7 +294,7 @@ def test_repeated_crashes_back_off_and_recover(server):
     with server.client_of(victim) as client:
         started = time.monotonic()
         for _ in range(8):
-            client.datagram_sender(b"segv")
+            client.send(b"segv")
             ask_pid(client)
         assert time.monotonic() - started > 0.2
     wait_for(lambda: "process ended" in server.log)
@@ -305,7 +305,7 @@ def test_a_stopped_worker_is_replaced(make_server):
     victim = server.workers()[0]
     with server.client_of(victim) as client:
         os.kill(victim, signal.SIGSTOP)
-        client.datagram_sender(b"pid")
+        client.send(b"pid")
         assert int(client.recv(100)) != victim
     assert not is_alive(victim)
     assert server.ctl("get_statistics", "hangs") == {"sipherd:hangs": 1}
@@ -315,7 +315,7 @@ def test_spinning_worker_dumps_its_stack(make_server):
     server = make_server(SHORT_TIMEOUT_SETTINGS).start()
     victim = server.workers()[0]
     with server.client_of(victim) as client:
-        client.datagram_sender(b"hang")
+        client.send(b"hang")
         assert ask_pid(client) != victim
     assert "process hangs" in server.log
     assert "in run_command" in server.log  # faulthandler's dump

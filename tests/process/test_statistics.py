@@ -43,8 +43,8 @@ def test_transaction_and_dns_counters_are_reported(make_server):
         server = make_server(SETTINGS + settings, "sip", SCRIPT).start()
         with server.client() as client:
             port = client.getsockname()[1]
-            client.datagram_sender(message(f"127.0.0.1:{silent.getsockname()[1]}", "one", port))
-            client.datagram_sender(message("gw.example.net:5060", "two", port))
+            client.send(message(f"127.0.0.1:{silent.getsockname()[1]}", "one", port))
+            client.send(message("gw.example.net:5060", "two", port))
 
             def counted() -> list[int]:
                 statistics = server.ctl("get_statistics", *STATISTICS)

@@ -102,7 +102,7 @@ def test_datagram_sent_while_server_is_down_is_handled_later(make_server, manage
         before = ask_pid(client)
         server.signal(signal.SIGKILL)
         server.wait()
-        client.datagram_sender(b"is anybody there")
+        client.send(b"is anybody there")
         restart(server, manager)
         after = int(client.recv(100))  # the reply to the datagram sent in between
     assert after != before

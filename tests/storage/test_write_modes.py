@@ -270,7 +270,7 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
         assert not refresher.refresh_rows(connection, good), "the rows already have the new version"
         connection.rollback()
     (totals,) = rows("SELECT COUNT(*) AS n, MIN(expires) AS e, MAX(cseq) AS c FROM location")
-    assert tuple(totals.template_substitutions()) == (1_000, 7, 8)
+    assert tuple(totals.values()) == (1_000, 7, 8)
     assert rows(f"SELECT 1 FROM location WHERE kv_store <> '{new}\"}}'") == []
 
 
