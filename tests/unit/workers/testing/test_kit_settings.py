@@ -332,9 +332,7 @@ def test_kit_acts_as_compliant_caller_and_callee(kit):
     assert {(datagram.to.host, datagram.header("Route")) for datagram in sent} == {
         (b"10.0.0.2", None)
     }
-    assert {(datagram.listener_index, datagram.header("Contact")) for datagram in sent} == {
-        (0, None)
-    }
+    assert {(datagram.listener, datagram.header("Contact")) for datagram in sent} == {(0, None)}
     ack, info, bye = (datagram.message.cseq for datagram in sent)
     assert invite.message.cseq == ack < info < bye
     (refused,) = harness.answer(sent[-1], 481)
@@ -353,7 +351,7 @@ def test_kit_caller_acks_failures_and_hangs_up_on_same_listener(kit):
         harness.request("INVITE", "sip:bob@office.example", listener=1)[-1] for _ in range(3)
     ]
     assert harness.answer(invites[0], 302)[-1].line.startswith("302")
-    assert {datagram.listener_index for datagram in harness.hang_up()} == {1}
+    assert {datagram.listener for datagram in harness.hang_up()} == {1}
     sent = [datagram for _ in range(200) for datagram in harness.advance(0.4)]
     assert sum(datagram.to.host == b"192.0.2.1" for datagram in sent) == 2, (
         "no response is retransmitted"

@@ -179,7 +179,7 @@ def test_cdrs_are_written_once_file_becomes_writable(calls):
     lifetimes.process_due_dialogs()
     assert calls.table.count == 3
     calls.path.parent.mkdir()
-    lifetimes.tracker.store.set_time((NOW + 60) * 1000)
+    lifetimes.dialog_tracker.store.set_time((NOW + 60) * 1000)
     lifetimes.process_due_dialogs()
     assert calls.table.count == 0
     assert calls.written() == Counter(calls.all_dids())

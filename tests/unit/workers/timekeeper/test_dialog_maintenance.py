@@ -196,7 +196,7 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
 def test_cdr_is_not_written_for_concurrently_changed_call(node):
     """A late 2xx may revive the call."""
     dialog, lifetimes = node.ended(), node.timekeeper._expiry_sweep
-    lifetimes.tracker.store.set_time((NOW + 5) * 1_000)
+    lifetimes.dialog_tracker.store.set_time((NOW + 5) * 1_000)
     lifetimes.on_ended_dialog_timer(lifetimes.tracker.get_dialog(dialog.key))
     assert dialog.set_variable(b"price", b"3")
     lifetimes.on_sweep_done()

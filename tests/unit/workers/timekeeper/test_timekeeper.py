@@ -516,7 +516,7 @@ def test_cpu_time_of_process_is_read():
 def test_cpu_load_of_workers_and_of_all_processes(context):
     slots = context.tables.process_table
     for each in slots.occupied_rows():
-        slots.release_row(each.state_table_row)
+        slots.release_row(each.row_index)
     for row, pid, role in ((16, 1_001, "udp worker 1"), (17, 1_002, "udp worker 2")):
         slots.claim_row(row, pid, role, 0)
     slots.claim_row(7, 1_003, "control", 0)
