@@ -561,9 +561,6 @@ class Replication:
         """Return True if a peer's record is acceptable although its timestamp is in the future. The
         timestamp may be further ahead than usual if the peer's clock is correct now, because the
         record was then written before that clock was corrected.
-
-        A larger lead is tolerated if the peer's clock is correct now, because the record was then
-        written before the clock was corrected.
         """
         max_lead_ms = self.settings.max_clock_lead_ms
         # on an indirect link, the peer's heartbeats do not reach this node

@@ -15,9 +15,6 @@ class LocationTable(FileBackedHashTable):
     statistics, each record stores its number of live bindings. A record whose bindings were all
     removed stores a large constant instead, so that one sum yields both the number of bindings and
     the number of such AoRs.
-
-    For statistics, each record stores its number of live bindings, or the special value
-    `layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR` if all its bindings were removed.
     """
 
     FILE_TYPE_TAG = b"location"

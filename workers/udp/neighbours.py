@@ -37,9 +37,6 @@ class NeighbourWorkerSocketWatcher:
     """Makes an idle worker also read the sockets of the next worker, while traffic is low. A
     datagram on those sockets then wakes whichever of the two workers is asleep. This lowers latency
     if the other worker's CPU is busy.
-
-    It is on only while traffic is low. A datagram on those sockets then wakes whichever of the two
-    workers is asleep. This lowers latency if the other worker's CPU is busy.
     """
 
     def __init__(

@@ -128,8 +128,6 @@ def _outgoing_leg_hiding_state(
 ) -> TopologyHidingState:
     """Return the topology hiding state of the leg on which a request is sent out. After a transfer,
     that leg belongs to a different dialog from the one in which the request arrived.
-
-    After a transfer, that is another dialog than the one in which the request arrived.
     """
     if (
         not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE

@@ -65,8 +65,6 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
     """Translate the Replaces header of an INVITE for topology hiding. Return the INVITE with the
     Call-ID and tags by which its recipient knows the replaced dialog, or None if the header needs
     no change.
-
-    Return None if the header needs no change.
     """
     if worker.dialog_tracker is None:
         return None

@@ -197,7 +197,7 @@ def test_cdr_is_not_written_for_concurrently_changed_call(node):
     """A late 2xx may revive the call."""
     dialog, lifetimes = node.ended(), node.timekeeper._expiry_sweep
     lifetimes.dialog_tracker.store.set_time((NOW + 5) * 1_000)
-    lifetimes.on_ended_dialog_timer(lifetimes.tracker.get_dialog(dialog.key))
+    lifetimes.on_ended_dialog_timer(lifetimes.dialog_tracker.get_dialog(dialog.key))
     assert dialog.set_variable(b"price", b"3")
     lifetimes.on_sweep_done()
     assert node.table.count == 1
