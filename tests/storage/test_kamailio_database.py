@@ -98,7 +98,7 @@ async def on_request(request):
     elif host == b"address.example":
         result = str(request.source_group)
     elif host == b"routes.example" and (routes := request.routes(group=1)):
-        result = routes.members[0].entry.uri[-4:]
+        result = routes.members[0].definition.uri[-4:]
     request.reply(200, result)
 """
 SETTINGS = """

@@ -106,7 +106,7 @@ def test_oversized_result_is_not_buffered(sql_server, open_session):
 
 
 def test_sql_ascii_database_is_read_as_utf_8(postgresql, open_session):
-    postgresql.sql(
+    postgresql.execute_sql(
         "CREATE DATABASE ascii OWNER sipherd ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0"
     )
     url = postgresql.database_url("ascii")
@@ -114,7 +114,7 @@ def test_sql_ascii_database_is_read_as_utf_8(postgresql, open_session):
     assert check_database(url) == []
     insert = "INSERT INTO domain (domain) VALUES (:name::text)"
     assert open_session(url, reading=False).write(insert, {"name": "zoë"}, 3.0) == 1
-    postgresql.sql(r"INSERT INTO domain (domain) VALUES (E'zo\xeb')", "ascii")
+    postgresql.execute_sql(r"INSERT INTO domain (domain) VALUES (E'zo\xeb')", "ascii")
     query = "SELECT domain FROM domain ORDER BY id"
     database = Database(url, LOG)
     assert database.fetch_rows(text(query)) == [("zoë",), ("zo\ufffd",)]

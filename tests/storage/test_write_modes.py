@@ -134,7 +134,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
         "out of order, whichever node got the previous REGISTER"
     )
     assert phones[1].try_register("shared", cseq=30, expires=0) == 200
-    phones[0].send(phones[0].invite("nobody"))
+    phones[0].send(phones[0].build_invite("nobody"))
     assert phones[0].receive_final_response("INVITE").status in {404, 480}
     wait_for(lambda: rows("SELECT 1 FROM location WHERE username = 'u0'") == [])
 

@@ -101,8 +101,9 @@ def assert_context_shares_resources(context, resources) -> None:
     )
     shared = (
         "lookups_mailbox clusterer_mailbox stream_tables inbox_eventfds eventfds_of_change_readers "
-        "secret policy_bytecode config_reload_state"
+        "policy_bytecode config_reload_state"
     )
+    assert context.secret == resources.node_secret
     assert context.wakeup_fd == resources.eventfd_for_waking_children
     assert [
         name for name in shared.split() if getattr(context, name) != getattr(resources, name)

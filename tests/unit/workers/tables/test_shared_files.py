@@ -26,8 +26,9 @@ def test_each_start_has_new_hash_seeds_and_removes_upgrade_counters(config, log,
         (tmp_path / "processes-2.table").touch()
         tables = open_shared_tables(config, log)
         seeds |= {
-            table.seed
-            for table in (tables.dialog_profiles, tables.rate_limits, tables.flood_sources)
+            tables.dialog_profiles.hash_seed,
+            tables.rate_limits.hash_seed,
+            tables.flood_sources.seed,
         }
         assert not (tmp_path / "processes-2.table").exists()
         tables.close(clean=True)

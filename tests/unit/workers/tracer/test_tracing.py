@@ -445,7 +445,7 @@ def test_buffer_for_stalled_collector_is_limited(context):
             lost,
             50.0 + RECONNECT_INTERVAL_S,
         )
-        assert (collector.buffered_bytes, collector.unsent_bytes) == (
+        assert (collector.buffered_bytes, collector.remainder_of_partial_write) == (
             sum(map(len, collector.queued_packets)),
             b"",
         )
