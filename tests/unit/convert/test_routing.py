@@ -69,3 +69,13 @@ def test_reply_error_in_a_failure_route_replaces_the_failure(tmp_path):
     script += "failure_route[next] { route(out); } route[out] { if (!t_relay()) sl_reply_error(); }"
     kit = converted_kit(tmp_path, script)
     assert kit.answer(kit.request("INVITE", "sip:1@192.0.2.9")[-1], 486)[-1].message.status == 500
+
+
+@pytest.mark.parametrize(
+    ("statement", "is_reported"),
+    [("t_next_contacts();", False), ("if (!t_next_contacts()) exit;", True)],
+)
+def test_result_of_next_contacts_is_reported_if_it_is_tested(tmp_path, statement, is_reported):
+    script = KAMAILIO.format(f"t_load_contacts();\n{statement}\nt_relay();")
+    report = convert_text(tmp_path, script).output_text_by_file_name["convert.txt"]
+    assert ("even if there is only one target" in report) == is_reported

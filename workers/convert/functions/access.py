@@ -261,7 +261,7 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
 def _report_deny_list(scope: TranslationScope, call: Call) -> None:
     """Report a table lookup that rejects the listed sources, because it fails open."""
     if outcome_of_result(scope, call, True) is Outcome.REJECTS:
-        text = "this deny list lets every source pass while sipherd cannot read its table"
+        text = "a deny list here lets every source pass while sipherd cannot read its table"
         scope.add_report_note(f"{text}, as after a start without the database", SEVERITY_SECURITY)
 
 

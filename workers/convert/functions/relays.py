@@ -526,7 +526,11 @@ def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpres
 
 def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.skip_statement("relay() tries all contacts in the order of their q values")
-    return FALSE_LITERAL if scope.routing_phase == ROUTING_PHASE_FAILURE else TRUE_LITERAL
+    if scope.routing_phase == ROUTING_PHASE_FAILURE:
+        return FALSE_LITERAL
+    if call is not scope.current_call_if_result_unused:
+        scope.add_report_note(f"{call.name}() is true here, even if there is only one target")
+    return TRUE_LITERAL
 
 
 def _convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
