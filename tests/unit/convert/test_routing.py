@@ -79,3 +79,18 @@ def test_result_of_next_contacts_is_reported_if_it_is_tested(tmp_path, statement
     script = KAMAILIO.format(f"t_load_contacts();\n{statement}\nt_relay();")
     report = convert_text(tmp_path, script).output_text_by_file_name["convert.txt"]
     assert ("even if there is only one target" in report) == is_reported
+
+
+@pytest.mark.parametrize("contact_host", ["10.1.1.1", "192.0.2.1"])
+def test_saved_nat_flag_applies_whether_or_not_sipherd_detects_nat(tmp_path, contact_host):
+    script = KAMAILIO.format(
+        'if (is_method("REGISTER")) { setbflag(6); save("location"); exit; }\n'
+        'lookup("location"); if (isbflagset(6)) append_hf("X-Nat: 1\\r\\n"); t_relay();'
+    )
+    kit = converted_kit(
+        tmp_path, script + 'modparam("usrloc", "nat_bflag", 6)\nalias=example.com\n'
+    )
+    bob, contact = "sip:bob@example.com", {"Contact": f"<sip:bob@{contact_host}>"}
+    kit.request("REGISTER", "sip:example.com", to=bob, headers=contact)
+    assert "save_with_nat_flag(request" in (tmp_path / "routing.py").read_text()
+    assert kit.request("INVITE", bob)[-1].header("X-Nat") == "1"

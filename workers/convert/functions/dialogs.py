@@ -247,6 +247,8 @@ def _convert_script_flag_function(scope: TranslationScope, call: Call) -> Python
     kind = re.sub(r"^(?:reset|set|is)|set$", "", call.name)
     name = _flag_name(scope, kind, argument.text if isinstance(argument, Literal) else value, value)
     is_nat = kind == "bflag" and value == scope.modparam("usrloc.nat_bflag")
+    if is_nat:
+        set_script_wide_flag(scope, f"NAT flag {name}")
     if call.name.startswith("is"):
         return _translate_isflagset(scope, call, name, is_nat)
     if call.name == "setflag" and value == scope.modparam("dialog.dlg_flag"):
@@ -318,13 +320,15 @@ def _translate_isflagset(
 
 def build_registrar_save_call(scope: TranslationScope) -> PythonExpression:
     """Return the code for `save()`, which also stores the branch flags that the script tests."""
-    arguments = ""
+    arguments, helper = "", "save_with_nat_flag"
     for fact in scope.flow_state.facts_with_prefix(_STATE_BRANCH_FLAG_SET_PREFIX):
         name = fact.removeprefix(_STATE_BRANCH_FLAG_SET_PREFIX)
         set_script_wide_flag(scope, f"saved {name}")
         if scope.is_variable_assigned(f"looked up {name}"):
             arguments += f", {name}={scope.read_variable(name).text}"
-    text = f"save_with_flags(request{arguments})" if arguments else "request.save()"
+            if not scope.is_variable_assigned(f"NAT flag {name}"):
+                helper = "save_with_flags"
+    text = f"{helper}(request{arguments})" if arguments else "request.save()"
     return PythonExpression(text, BOOL_TYPE)
 
 

@@ -132,6 +132,13 @@ def save_with_flags(request: sipherd.Request, **flags: Any) -> bool:
     return True
 
 
+def save_with_nat_flag(request: sipherd.Request, **flag: Any) -> bool:
+    """Implement `save()` with only the NAT flag. A binding behind NAT has that flag anyway, which
+    saves the cost of storing it.
+    """
+    return request.save() if request.behind_nat else save_with_flags(request, **flag)
+
+
 def registered_contact(request: sipherd.Request, target: Any) -> Any:
     """Return the registered contact whose branch flags apply to `target`, or None. `target`
     defaults to the current destination. The contact that `lookup()` found still applies after the
