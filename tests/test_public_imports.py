@@ -70,7 +70,7 @@ def test_converted_policies_can_ask_whether_a_uri_is_local(tmp_path):
     script = tmp_path / "routing.py"
     script.write_text(
         "async def on_request(request):\n"
-        "    request.reply(200 if request.worker.server_identity.is_ours(request.uri) else 404)\n"
+        "    request.reply(200 if request.worker.identity.is_ours(request.uri) else 404)\n"
     )
     kit = PolicyKit(script)
     assert kit.request("MESSAGE", "sip:bob@example.com")[-1].line == "200 OK"

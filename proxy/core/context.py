@@ -128,6 +128,11 @@ class WorkerContext:
         self.tcp_selector_for_large_requests: LargeRequestTcpSelector | None = None
         self.dialog_tracker: DialogTracker | None = None  # None: dialog tracking is off
 
+    @property
+    def identity(self) -> ServerIdentity:
+        """The name under which policies from earlier converters read `server_identity`."""
+        return self.server_identity
+
     def set_time(self, monotonic: float, wall_ms: int) -> None:
         """Set the time of this loop iteration: monotonic seconds and wall-clock milliseconds."""
         self.now = monotonic
