@@ -7,6 +7,7 @@ import re
 from itertools import chain, groupby
 from typing import Final, NamedTuple
 
+from workers.convert.script.preprocessor import strip_comments
 from workers.convert.script.reading import SourceLine
 from workers.convert.tables.differences import load_differences
 from workers.convert.tables.mappings import SEVERITIES, SEVERITY_MINOR, SEVERITY_ROUTING
@@ -130,7 +131,6 @@ _PASSWORD_PATTERN: Final = re.compile(
     r"((?::[\w.-]+|//[\w.-]*):)[^\s\"',)]+(?=@)"
     r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"?\s*[, ]\s*\"))[^\"\n]+"
 )
-_COMMENT_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*")|#(?!!).*|//.*""")
 _MARKDOWN_LINK_PATTERN: Final = re.compile(r"\[([^\[\]]+)\]\(([^()]+)\)")
 MAX_LINES_LISTED_PER_DIFFERENCE: Final = 8
 
@@ -139,7 +139,8 @@ def _format_known_differences(lines: list[SourceLine]) -> list[str]:
     """Return the report's section on the known differences that concern the given script lines."""
     rows_by_name: dict[str, list[int]] = {}
     for row, line in enumerate(lines):
-        code = _COMMENT_PATTERN.sub(r"\1", line.text).replace("$(", "$")
+        text = line.text.lstrip().removeprefix("#!")  # a directive is not a comment
+        code = strip_comments(text).replace("$(", "$")
         for name in re.findall(r"\$?\w[\w.]*", code):
             rows_by_name.setdefault(name, []).append(row)
     out = []
