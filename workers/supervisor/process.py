@@ -275,9 +275,8 @@ class Supervisor:
         if self._unreported_dropped_log_lines and not sink.has_backlog:
             self.log.warning("log lines dropped", lines=self._unreported_dropped_log_lines)
             self._unreported_dropped_log_lines = 0
-        sink.dropped_line_count = (
-            0  # also if the warning was dropped, which would otherwise repeat it
-        )
+        # Reset it last. Otherwise a dropped warning would cause another warning.
+        sink.dropped_line_count = 0
 
     def _on_iteration_error(self, error: Exception) -> None:
         """Log an exception in the supervisor's main loop, which then continues.

@@ -254,7 +254,7 @@ def draining_calls_file_name(worker_index: int) -> str:
 
 def open_shared_tables(config: Config, log: Log) -> SharedTables:
     """Open all of this node's shared-memory files at startup. Persistent files from the previous
-    run are reused, and the others are created anew.
+    run are reused, and the others are recreated.
     """
     context = SharedFileOpenContext(config.node.runtime_dir, config, log)
     worker_files = [

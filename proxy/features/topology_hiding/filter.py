@@ -24,7 +24,7 @@ from proxy.sip.message import Message
 class TopologyHiding(TopologyFilter):
     """The filter that applies topology hiding to outgoing messages and undoes it in incoming ones.
 
-    It is always installed, because calls that use hiding go on even if a reloaded policy hides
+    It is always installed, because calls that use hiding continue even if a reloaded policy hides
     nothing.
     """
 

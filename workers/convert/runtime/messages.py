@@ -143,8 +143,6 @@ def registered_contact(request: sipherd.Request, target: Any) -> Any:
     """Return the registered contact whose branch flags apply to `target`, or None. `target`
     defaults to the current destination. The contact that `lookup()` found still applies after the
     script has set `$du`. In a Kamailio script, it also applies after a branch has failed.
-
-    The contact from `lookup()` outlasts a new `$du`, and in Kamailio a failure.
     """
     target = target or request.values.get("destination")
     if getattr(target, "aor", None):

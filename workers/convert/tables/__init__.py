@@ -1,1 +1,1 @@
-"""What the converter knows about each function and setting of Kamailio and OpenSIPS."""
+"""Conversion tables for the functions and settings of Kamailio and OpenSIPS."""
