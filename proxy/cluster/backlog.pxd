@@ -3,7 +3,7 @@ cimport cython
 from proxy.shm.packed cimport get_u16, put_u16
 from proxy.sip.bytes_builder cimport BytesBuilder
 
-cdef Py_ssize_t ENTRY_HEADER_BYTES
+cdef Py_ssize_t _ENTRY_HEADER_BYTES
 cdef bytes _EMPTY_ENTRY_HEADER
 
 cpdef bytes encode_backlog_entry(unsigned int table, bytes key)

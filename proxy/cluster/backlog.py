@@ -21,10 +21,10 @@ if not cython.compiled:
 
 BacklogEntry = tuple[int, bytes]  # table, key
 
-ENTRY_HEADER_BYTES = 3
-_EMPTY_ENTRY_HEADER = bytes(ENTRY_HEADER_BYTES)
+_ENTRY_HEADER_BYTES = 3
+_EMPTY_ENTRY_HEADER = bytes(_ENTRY_HEADER_BYTES)
 # entries per chunk (the last batch may exceed it); a chunk is searched linearly
-ENTRIES_PER_CHUNK = 1_024
+_ENTRIES_PER_CHUNK = 1_024
 
 
 class ReplicationBacklog:
@@ -49,7 +49,7 @@ class ReplicationBacklog:
         """
         if (
             not self._entry_chunks
-            or self.next_change_position - self._chunk_start_positions[-1] >= ENTRIES_PER_CHUNK
+            or self.next_change_position - self._chunk_start_positions[-1] >= _ENTRIES_PER_CHUNK
         ):
             self._entry_chunks.append(bytearray())
             self._chunk_start_positions.append(self.next_change_position)
@@ -128,7 +128,7 @@ def decode_backlog_entries(
     offset = 0
     entries: list[BacklogEntry] = []
     while offset < size and len(entries) < limit:
-        key_at = offset + ENTRY_HEADER_BYTES
+        key_at = offset + _ENTRY_HEADER_BYTES
         end = key_at + get_u16(p, offset + 1)
         if skip_count:
             skip_count -= 1

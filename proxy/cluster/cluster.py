@@ -32,15 +32,15 @@ from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock
 
 FrameHandler = Callable[[PeerLink, Frame, int, int], None]
-HOUSEKEEPING_INTERVAL_MS = 1_000
+_HOUSEKEEPING_INTERVAL_MS = 1_000
 # the heartbeat fields that describe the node's state
-HEARTBEAT_NODE_STATE_SLICE = slice(
+_HEARTBEAT_NODE_STATE_SLICE = slice(
     *map(ClusterHeartbeat._fields.index, ("has_completed_initial_sync", "steady_clock_ms"))
 )
-LINK_CHECK_INTERVAL_MS = 50  # interval for checking links and snapshots while there is activity
+_LINK_CHECK_INTERVAL_MS = 50  # interval for checking links and snapshots while there is activity
 # The most common frames, which trigger no link check. The heartbeat handler schedules one if
 # needed.
-FRAME_KINDS_WITHOUT_LINK_CHECK = (FrameKind.DATA, FrameKind.ACK, FrameKind.HEARTBEAT)
+_FRAME_KINDS_WITHOUT_LINK_CHECK = (FrameKind.DATA, FrameKind.ACK, FrameKind.HEARTBEAT)
 
 
 class Cluster:
@@ -159,7 +159,7 @@ class Cluster:
             self.outbox.counters["stale_frames"] += 1
         elif self.enabled or frame.kind == FrameKind.HEARTBEAT:
             link.unanswered_request_count = 0
-            if frame.kind not in FRAME_KINDS_WITHOUT_LINK_CHECK:
+            if frame.kind not in _FRAME_KINDS_WITHOUT_LINK_CHECK:
                 self._next_link_check_at = -1
             handler(link, frame, now, wall_ms)
 
@@ -247,7 +247,7 @@ class Cluster:
         """
         self.is_idle = self._is_replication_idle()
         if not self.is_idle:
-            return now + LINK_CHECK_INTERVAL_MS
+            return now + _LINK_CHECK_INTERVAL_MS
         peer_deadlines = [
             p.last_seen_at + self.membership.failure_timeout_ms
             for p in self.membership.peers.values()
@@ -259,7 +259,7 @@ class Cluster:
             if link.next_hop_node_id
         ]
         return max(
-            now + LINK_CHECK_INTERVAL_MS, min(deadlines, default=now + HOUSEKEEPING_INTERVAL_MS)
+            now + _LINK_CHECK_INTERVAL_MS, min(deadlines, default=now + _HOUSEKEEPING_INTERVAL_MS)
         )
 
     def _is_replication_idle(self) -> bool:
@@ -344,7 +344,7 @@ class Cluster:
         previous = self.membership.peers[link.peer_node_id].last_heartbeat
         if (
             previous is None
-            or heartbeat[HEARTBEAT_NODE_STATE_SLICE] != previous[HEARTBEAT_NODE_STATE_SLICE]
+            or heartbeat[_HEARTBEAT_NODE_STATE_SLICE] != previous[_HEARTBEAT_NODE_STATE_SLICE]
         ):
             self._next_link_check_at = -1
         if not self.membership.is_peer_alive(link.peer_node_id, now):
@@ -415,7 +415,7 @@ class Cluster:
             # send counts and heartbeat in one wake-up
             self._next_usage_report_at = max(self._next_usage_report_at, self._next_heartbeat_at)
         if now >= self._next_housekeeping_at:
-            self._next_housekeeping_at = now + HOUSEKEEPING_INTERVAL_MS
+            self._next_housekeeping_at = now + _HOUSEKEEPING_INTERVAL_MS
             self.profile_and_rate_limit_counts.expire_peer_counts(now)
         if now >= self._next_full_usage_report_at:
             self._next_full_usage_report_at = now + timers.all_limit_counts_interval_ms

@@ -15,7 +15,7 @@ from proxy.cluster.settings import ClusterProtocolSettings
 # channels: the data socket, and a separate one so that heartbeats are never delayed
 DATA_SOCKET_ID = 0
 HEARTBEAT_SOCKET_ID = 1
-MAX_QUEUED_LOG_EVENTS = 256
+_MAX_QUEUED_LOG_EVENTS = 256
 
 
 class ClusterOutbox:
@@ -84,5 +84,5 @@ class ClusterOutbox:
 
     def log_event(self, event: str, detail: str) -> None:
         """Queue an event for the log, unless the event queue is full."""
-        if len(self.events_to_log) < MAX_QUEUED_LOG_EVENTS:
+        if len(self.events_to_log) < _MAX_QUEUED_LOG_EVENTS:
             self.events_to_log.append((event, detail))

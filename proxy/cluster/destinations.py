@@ -30,7 +30,7 @@ MAX_RECORD_WRITE_ATTEMPTS: Final = 64
 RECORDS_PER_SCAN_BATCH: Final = 500
 MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 NEVER_EXPIRES: Final = 0xFFFF_FFFF_FFFF_FFFF
-GATEWAY_STATE_CODEC: Final = merge.LastWriterWinsCodec()
+_GATEWAY_STATE_CODEC: Final = merge.LastWriterWinsCodec()
 
 
 class GatewayStateRecord(NamedTuple):
@@ -102,14 +102,14 @@ class GatewayStateStore:
             body, commit_stamp = self.table.read_with_commit_stamp(key)
             stored_payload = (
                 merge.extract_record_payload(body)
-                if body is not None and GATEWAY_STATE_CODEC.is_valid_body(body)
+                if body is not None and _GATEWAY_STATE_CODEC.is_valid_body(body)
                 else None
             )
             if stored_payload == payload:
                 return False
             min_version = (
-                GATEWAY_STATE_CODEC.highest_replication_version(body)
-                if body is not None and GATEWAY_STATE_CODEC.is_valid_body(body)
+                _GATEWAY_STATE_CODEC.highest_replication_version(body)
+                if body is not None and _GATEWAY_STATE_CODEC.is_valid_body(body)
                 else 0
             )
             version = self.record_version_clock.next_version(now_ms, min_version)
@@ -132,7 +132,7 @@ def state_record_key(kind: bytes, subject: bytes) -> bytes:
 def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
     """Decode a gateway state record; return None for a tombstone or a malformed body."""
     payload = (
-        merge.extract_record_payload(body) if GATEWAY_STATE_CODEC.is_valid_body(body) else None
+        merge.extract_record_payload(body) if _GATEWAY_STATE_CODEC.is_valid_body(body) else None
     )
     if payload is None:
         return None
@@ -154,7 +154,7 @@ def commit_state_record(
     if merge.extract_record_payload(body) is not None:
         return table.commit(key, commit_stamp, body, NEVER_EXPIRES, 1)
     expires_at = (
-        GATEWAY_STATE_CODEC.highest_replication_version(body) >> 16
+        _GATEWAY_STATE_CODEC.highest_replication_version(body) >> 16
     ) // 1_000 + MIN_TOMBSTONE_AGE_S
     return table.commit(key, commit_stamp, body, expires_at, 0)
 
@@ -169,7 +169,7 @@ def sweep_tombstones(table: DestinationHealthTable, now_s: int, cutoff_version: 
             body, commit_stamp = table.read_with_commit_stamp(key)
             if (
                 body is not None
-                and GATEWAY_STATE_CODEC.copy_without_expired_entries(
+                and _GATEWAY_STATE_CODEC.copy_without_expired_entries(
                     body, 0, now_s, 0, cutoff_version
                 )
                 is None

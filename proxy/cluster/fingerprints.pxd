@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.shm.packed cimport get_u64, put_u64, prefetch
 
-cdef Py_ssize_t FINGERPRINT_ENTRY_BYTES, INITIAL_ENTRY_CAPACITY
+cdef Py_ssize_t _FINGERPRINT_ENTRY_BYTES, _INITIAL_ENTRY_CAPACITY
 
 
 @cython.final

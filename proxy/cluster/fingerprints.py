@@ -12,8 +12,8 @@ import cython
 if not cython.compiled:
     from proxy.shm.little_endian import get_u64, prefetch, put_u64
 
-FINGERPRINT_ENTRY_BYTES = 24
-INITIAL_ENTRY_CAPACITY = 64
+_FINGERPRINT_ENTRY_BYTES = 24
+_INITIAL_ENTRY_CAPACITY = 64
 
 
 class FingerprintTable:
@@ -24,8 +24,8 @@ class FingerprintTable:
 
     def __init__(self) -> None:
         self.used_entry_count = 0
-        self._index_mask = INITIAL_ENTRY_CAPACITY - 1
-        self._entries = bytearray(FINGERPRINT_ENTRY_BYTES * INITIAL_ENTRY_CAPACITY)
+        self._index_mask = _INITIAL_ENTRY_CAPACITY - 1
+        self._entries = bytearray(_FINGERPRINT_ENTRY_BYTES * _INITIAL_ENTRY_CAPACITY)
 
     def get_fingerprint(self, key_hash: int) -> int:
         """Return the fingerprint (content hash) of the record with this key hash; 0 if absent."""
@@ -78,18 +78,18 @@ class FingerprintTable:
         # 0 marks a free entry; this affects one hash in 2^64
         key_hash = key_hash if key_hash else 1
         index = key_hash & self._index_mask
-        offset = FINGERPRINT_ENTRY_BYTES * index
+        offset = _FINGERPRINT_ENTRY_BYTES * index
         while get_u64(p, offset) != 0 and get_u64(p, offset) != key_hash:
             index = (index + 1) & self._index_mask
-            offset = FINGERPRINT_ENTRY_BYTES * index
+            offset = _FINGERPRINT_ENTRY_BYTES * index
         return offset
 
     def prefetch(self, key_hash: int) -> int:
         """Prefetch the table entry for a record's key hash into the CPU cache."""
-        offset = FINGERPRINT_ENTRY_BYTES * (key_hash & self._index_mask)
+        offset = _FINGERPRINT_ENTRY_BYTES * (key_hash & self._index_mask)
         prefetch(self._entries, offset)
         # some entries span two cache lines
-        prefetch(self._entries, offset + FINGERPRINT_ENTRY_BYTES - 1)
+        prefetch(self._entries, offset + _FINGERPRINT_ENTRY_BYTES - 1)
         return 0
 
     def _delete_entry(self, offset: int) -> None:
@@ -97,34 +97,34 @@ class FingerprintTable:
         lookups still find them.
         """
         p = self._entries
-        hole = offset // FINGERPRINT_ENTRY_BYTES
+        hole = offset // _FINGERPRINT_ENTRY_BYTES
         index = hole
         while True:
             index = (index + 1) & self._index_mask
-            key_hash = get_u64(p, FINGERPRINT_ENTRY_BYTES * index)
+            key_hash = get_u64(p, _FINGERPRINT_ENTRY_BYTES * index)
             if key_hash == 0:
                 break
             # Move an entry into the hole if the index that its key hashes to is at or before the
             # hole.
             if ((index - key_hash) & self._index_mask) >= ((index - hole) & self._index_mask):
-                _copy_entry(p, FINGERPRINT_ENTRY_BYTES * hole, p, FINGERPRINT_ENTRY_BYTES * index)
+                _copy_entry(p, _FINGERPRINT_ENTRY_BYTES * hole, p, _FINGERPRINT_ENTRY_BYTES * index)
                 hole = index
-        put_u64(p, FINGERPRINT_ENTRY_BYTES * hole, 0)
-        put_u64(p, FINGERPRINT_ENTRY_BYTES * hole + 8, 0)
-        put_u64(p, FINGERPRINT_ENTRY_BYTES * hole + 16, 0)
+        put_u64(p, _FINGERPRINT_ENTRY_BYTES * hole, 0)
+        put_u64(p, _FINGERPRINT_ENTRY_BYTES * hole + 8, 0)
+        put_u64(p, _FINGERPRINT_ENTRY_BYTES * hole + 16, 0)
 
     def _grow(self) -> None:
         old_entries = self._entries
         size = self._index_mask + 1
         self._index_mask = 2 * size - 1
-        self._entries = bytearray(2 * FINGERPRINT_ENTRY_BYTES * size)
+        self._entries = bytearray(2 * _FINGERPRINT_ENTRY_BYTES * size)
         p = old_entries
         q = self._entries
         for entry_index in range(size):
-            key_hash = get_u64(p, FINGERPRINT_ENTRY_BYTES * entry_index)
+            key_hash = get_u64(p, _FINGERPRINT_ENTRY_BYTES * entry_index)
             if key_hash:
                 _copy_entry(
-                    q, self.find_entry_offset(key_hash), p, FINGERPRINT_ENTRY_BYTES * entry_index
+                    q, self.find_entry_offset(key_hash), p, _FINGERPRINT_ENTRY_BYTES * entry_index
                 )
 
 
@@ -132,5 +132,5 @@ def _copy_entry(
     target: bytearray, target_offset: int, source: bytearray, source_offset: int
 ) -> None:
     """Copy one hash table entry from the buffer `source` to the buffer `target`."""
-    for word_offset in range(0, FINGERPRINT_ENTRY_BYTES, 8):
+    for word_offset in range(0, _FINGERPRINT_ENTRY_BYTES, 8):
         put_u64(target, target_offset + word_offset, get_u64(source, source_offset + word_offset))

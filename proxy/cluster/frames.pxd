@@ -5,7 +5,7 @@ from proxy.sip.bytes_builder cimport BytesBuilder
 
 cdef int RECORD_HEADER_BYTES
 cdef bytes _RECORD_HEADER_PLACEHOLDER
-cdef unsigned int MAX_RECORDS_PER_CLUSTER_FRAME, MAX_RECORD_KEY_BYTES, MAX_RECORD_BODY_BYTES
+cdef unsigned int MAX_RECORDS_PER_CLUSTER_FRAME, _MAX_RECORD_KEY_BYTES, _MAX_RECORD_BODY_BYTES
 
 @cython.locals(builder=BytesBuilder, key=bytes, body=bytes, table="unsigned int")
 cpdef bytes encode_records(bytes body_prefix, list records)

@@ -68,8 +68,8 @@ FRAME_HEADER_STRUCT = Struct("<HBBHHHHBBHIQQII")
 
 # Cython compiles these to C constants.
 MAX_RECORDS_PER_CLUSTER_FRAME = bounds.MAX_RECORDS_PER_CLUSTER_FRAME
-MAX_RECORD_KEY_BYTES = bounds.MAX_REPLICATED_KEY_BYTES
-MAX_RECORD_BODY_BYTES = bounds.MAX_REPLICATED_RECORD_BYTES
+_MAX_RECORD_KEY_BYTES = bounds.MAX_REPLICATED_KEY_BYTES
+_MAX_RECORD_BODY_BYTES = bounds.MAX_REPLICATED_RECORD_BYTES
 
 
 class Frame:
@@ -212,7 +212,7 @@ def decode_records(data: bytes, offset: int) -> list[ReplicatedRecord]:
         length = get_u32(p, offset)
         key_size = p[offset + 6] | p[offset + 7] << 8
         body_size = get_u32(p, offset + 8)
-        if key_size > MAX_RECORD_KEY_BYTES or body_size > MAX_RECORD_BODY_BYTES:
+        if key_size > _MAX_RECORD_KEY_BYTES or body_size > _MAX_RECORD_BODY_BYTES:
             raise BadClusterFrame(f"invalid record: key size {key_size}, body size {body_size}")
         if RECORD_HEADER_BYTES + key_size + body_size > length or length > size - offset:
             raise BadClusterFrame(f"a record of {length} bytes does not fit into its frame")

@@ -15,11 +15,11 @@ from enum import IntEnum
 
 from proxy.cluster.settings import ClusterTimers
 
-NOT_WAITING_FOR_ACK = -1
+_NOT_WAITING_FOR_ACK = -1
 # minimum interval between log messages about one rejected peer
 REJECTED_PEER_LOG_INTERVAL_MS = 60_000
 # consecutive unanswered requests (a few seconds) that make a peer unresponsive
-MAX_UNANSWERED_PEER_REQUESTS = 8
+_MAX_UNANSWERED_PEER_REQUESTS = 8
 
 
 class LinkState(IntEnum):
@@ -126,7 +126,7 @@ class LinkSender:
         self.acked_backlog_position = 0
         self.is_peer_synced = False  # the peer has confirmed that it lacks no older changes
         self.last_progress_at = 0
-        self.ack_wait_started_at = NOT_WAITING_FOR_ACK  # not reset by retransmissions
+        self.ack_wait_started_at = _NOT_WAITING_FOR_ACK  # not reset by retransmissions
         self.last_retransmit_at = 0
         self.retransmit_timeout_ms = timers.retransmit_timeout_ms
         # end positions of the frames in flight
@@ -137,7 +137,7 @@ class LinkSender:
         self.is_sending_changes = True
         self.sent_backlog_position = self.acked_backlog_position = position
         self.is_peer_synced = False
-        self.ack_wait_started_at = NOT_WAITING_FOR_ACK
+        self.ack_wait_started_at = _NOT_WAITING_FOR_ACK
         self.last_progress_at = now
         self.retransmit_timeout_ms = self.timers.retransmit_timeout_ms
         self._unacked_batch_end_positions.clear()
@@ -146,7 +146,7 @@ class LinkSender:
         """Stop sending changes, for example because the peer is unreachable."""
         self.is_sending_changes = False
         self.is_peer_synced = False
-        self.ack_wait_started_at = NOT_WAITING_FOR_ACK
+        self.ack_wait_started_at = _NOT_WAITING_FOR_ACK
         self._unacked_batch_end_positions.clear()
 
     def may_send(self, backlog_head: int) -> bool:
@@ -168,7 +168,7 @@ class LinkSender:
         """Record that the changes up to backlog position `end_position` were sent to the peer."""
         if not self._unacked_batch_end_positions:
             self.last_progress_at = now
-        if self.ack_wait_started_at == NOT_WAITING_FOR_ACK:
+        if self.ack_wait_started_at == _NOT_WAITING_FOR_ACK:
             self.ack_wait_started_at = now
         self._unacked_batch_end_positions.append(end_position)
         self.sent_backlog_position = end_position
@@ -193,13 +193,15 @@ class LinkSender:
             self._unacked_batch_end_positions and self._unacked_batch_end_positions[0] <= position
         ):
             self._unacked_batch_end_positions.popleft()
-        self.ack_wait_started_at = now if self._unacked_batch_end_positions else NOT_WAITING_FOR_ACK
+        self.ack_wait_started_at = (
+            now if self._unacked_batch_end_positions else _NOT_WAITING_FOR_ACK
+        )
 
     def ack_wait_ms(self, now: int) -> int:
         """Return how many ms the peer's acknowledgement has been pending; 0 if none is."""
         return (
             0
-            if self.ack_wait_started_at == NOT_WAITING_FOR_ACK
+            if self.ack_wait_started_at == _NOT_WAITING_FOR_ACK
             else max(0, now - self.ack_wait_started_at)
         )
 
@@ -215,7 +217,7 @@ class LinkSender:
         ):
             return False
         if position >= self.sent_backlog_position:
-            self.ack_wait_started_at = NOT_WAITING_FOR_ACK
+            self.ack_wait_started_at = _NOT_WAITING_FOR_ACK
         self.sent_backlog_position = self.acked_backlog_position = position
         self.last_retransmit_at = self.last_progress_at = now
         self._unacked_batch_end_positions.clear()
@@ -264,7 +266,7 @@ class PeerLink:
         """True if the peer is reachable, but does not respond to this node's replication requests.
         It may have removed this node from its cluster.
         """
-        return self.unanswered_request_count >= MAX_UNANSWERED_PEER_REQUESTS
+        return self.unanswered_request_count >= _MAX_UNANSWERED_PEER_REQUESTS
 
     @property
     def is_idle(self) -> bool:

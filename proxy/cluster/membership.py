@@ -13,7 +13,7 @@ from proxy.cluster.messages import ClusterHeartbeat
 NO_NEXT_HOP = 0
 NEVER_SEEN_TIMESTAMP = -(10**12)
 # how far ahead a clock may have been before it was corrected
-MAX_LEAD_BEFORE_CLOCK_CORRECTION_MS = 3_600_000
+_MAX_LEAD_BEFORE_CLOCK_CORRECTION_MS = 3_600_000
 DEFAULT_NODE_PRIORITY = 50  # default node priority, as in OpenSIPS' clusterer table
 
 
@@ -124,7 +124,7 @@ class Membership:
         peer = self.peers[node]
         is_clock_plausible = peer.last_heartbeat is not None and peer.clock_offset_ms <= max_lead_ms
         return (
-            max(max_lead_ms, MAX_LEAD_BEFORE_CLOCK_CORRECTION_MS)
+            max(max_lead_ms, _MAX_LEAD_BEFORE_CLOCK_CORRECTION_MS)
             if is_clock_plausible
             else max_lead_ms
         )

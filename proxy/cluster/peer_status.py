@@ -12,11 +12,11 @@ from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.shm import table_ids
 
 UP_TO_DATE_TEXT: Final = "has everything"
-LAG_WARNING_THRESHOLD_MS: Final = 1_000  # below this delay a change counts as in flight, not late
-REPLICATION_STALL_THRESHOLD_MS: Final = 5_000
+_LAG_WARNING_THRESHOLD_MS: Final = 1_000  # below this delay a change counts as in flight, not late
+_REPLICATION_STALL_THRESHOLD_MS: Final = 5_000
 # up to this many missing changes are broken down by table
-MAX_MISSING_CHANGES_SHOWN_BY_TABLE: Final = 1_000
-RECORD_DISPLAY_NAME_BY_TABLE: Final = {
+_MAX_MISSING_CHANGES_SHOWN_BY_TABLE: Final = 1_000
+_RECORD_DISPLAY_NAME_BY_TABLE: Final = {
     table_ids.LOCATION_TABLE_ID: "contact",
     table_ids.DIALOGS_TABLE_ID: "call",
     table_ids.GATEWAY_STATES_TABLE_ID: "gateway",
@@ -40,13 +40,13 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
         return link.replication_stall_reason
     ack_wait_ms = sender.ack_wait_ms(now)
     if (
-        ack_wait_ms >= LAG_WARNING_THRESHOLD_MS
+        ack_wait_ms >= _LAG_WARNING_THRESHOLD_MS
         or sender.frames_in_flight >= sender.max_frames_in_flight
     ):
         missing_changes = describe_missing_changes(
             cluster.replication.backlog_of_local_changes, sender.acked_backlog_position
         )
-        if ack_wait_ms < REPLICATION_STALL_THRESHOLD_MS:
+        if ack_wait_ms < _REPLICATION_STALL_THRESHOLD_MS:
             return f"{missing_changes} behind, catching up"
         return f"{missing_changes} behind, stalled for {ack_wait_ms // 1_000} s"
     is_synced = peer.last_heartbeat is None or peer.last_heartbeat.has_completed_initial_sync
@@ -74,10 +74,10 @@ def describe_missing_changes(backlog: ReplicationBacklog, position: int) -> str:
     table, such as "2 contacts, 1 call", or only a total if there are many changes.
     """
     count = backlog.next_change_position - position
-    if count > MAX_MISSING_CHANGES_SHOWN_BY_TABLE or position < backlog.oldest_change_position:
+    if count > _MAX_MISSING_CHANGES_SHOWN_BY_TABLE or position < backlog.oldest_change_position:
         return f"{count} changes"
     count_by_table = Counter(table for table, _ in {*backlog.changes_since(position, count)})
     return ", ".join(
-        f"{total} {RECORD_DISPLAY_NAME_BY_TABLE.get(table, 'record')}{'s' * (total > 1)}"
+        f"{total} {_RECORD_DISPLAY_NAME_BY_TABLE.get(table, 'record')}{'s' * (total > 1)}"
         for table, total in sorted(count_by_table.items())
     )

@@ -24,12 +24,12 @@ from proxy.shm.shared_cluster_state import (
 
 # A peer normally confirms that its changes have reached every node. It cannot while another node is
 # down, so its backlog is assumed to have arrived after this time.
-PEER_CATCH_UP_TIMEOUT_MS: Final = 10_000
+_PEER_CATCH_UP_TIMEOUT_MS: Final = 10_000
 # in heartbeat intervals; the virtual IP may move before the peer counts as down
-INTERVALS_UNTIL_HEARTBEAT_IS_LATE: Final = 2.5
-REQUIRED_CLOCK_LAG_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
-MAX_CLOCK_LAG_JITTER_MS: Final = 50
-CLOCK_CORRECTION_THRESHOLD_MS: Final = 250
+_INTERVALS_UNTIL_HEARTBEAT_IS_LATE: Final = 2.5
+_REQUIRED_CLOCK_LAG_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
+_MAX_CLOCK_LAG_JITTER_MS: Final = 50
+_CLOCK_CORRECTION_THRESHOLD_MS: Final = 250
 
 
 class PeerDialogSyncTracker:
@@ -47,7 +47,7 @@ class PeerDialogSyncTracker:
         self._lost_peer_wait_ends_at = 0
         # SIP message count when all peers were lost; None once another message has arrived
         self._sip_message_count_at_peer_loss: int | None = None
-        self._clock_lag_samples: deque[tuple[int, int]] = deque(maxlen=REQUIRED_CLOCK_LAG_SAMPLES)
+        self._clock_lag_samples: deque[tuple[int, int]] = deque(maxlen=_REQUIRED_CLOCK_LAG_SAMPLES)
 
     @property
     def peer_ids_hash(self) -> int:
@@ -68,7 +68,7 @@ class PeerDialogSyncTracker:
         """
         cluster = self.cluster
         late_before = (
-            now - INTERVALS_UNTIL_HEARTBEAT_IS_LATE * cluster.settings.timers.heartbeat_interval_ms
+            now - _INTERVALS_UNTIL_HEARTBEAT_IS_LATE * cluster.settings.timers.heartbeat_interval_ms
         )
         return self.lost_peer_wait_ms > 0 and any(
             link.next_hop_node_id == link.peer_node_id
@@ -134,7 +134,7 @@ class PeerDialogSyncTracker:
         """Mark a reconnected peer as caught up once this node has received all changes that the
         peer made while it was unreachable.
 
-        Without a confirmation from the peer, this is assumed after `PEER_CATCH_UP_TIMEOUT_MS`.
+        Without a confirmation from the peer, this is assumed after `_PEER_CATCH_UP_TIMEOUT_MS`.
         """
         if self._is_caught_up_with_peer(link):
             return
@@ -152,7 +152,7 @@ class PeerDialogSyncTracker:
             and last_heartbeat is not None
             and last_heartbeat.fully_replicated_until_ms >= peer_since
         )
-        if is_confirmed or now - reconnected_at >= PEER_CATCH_UP_TIMEOUT_MS:
+        if is_confirmed or now - reconnected_at >= _PEER_CATCH_UP_TIMEOUT_MS:
             self._synced_start_epoch_by_peer[link.peer_node_id] = link.receiver.peer_start_epoch
             del self._reconnect_times_by_peer[link.peer_node_id]
 
@@ -190,10 +190,10 @@ class PeerDialogSyncTracker:
             self._clock_lag_samples.append(sample)
         lags = [lag for _, lag in self._clock_lag_samples]
         is_stable = (
-            len(lags) == REQUIRED_CLOCK_LAG_SAMPLES
-            and max(lags) - min(lags) <= MAX_CLOCK_LAG_JITTER_MS
+            len(lags) == _REQUIRED_CLOCK_LAG_SAMPLES
+            and max(lags) - min(lags) <= _MAX_CLOCK_LAG_JITTER_MS
         )
-        if not is_stable or abs(max(lags)) < CLOCK_CORRECTION_THRESHOLD_MS:
+        if not is_stable or abs(max(lags)) < _CLOCK_CORRECTION_THRESHOLD_MS:
             return 0
         self._clock_lag_samples.clear()
         return max(lags)  # the sample with the shortest network delay

@@ -42,8 +42,8 @@ from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.limits import bounds
 
 # up to this many gateways, poll faster: a call may be waiting for a channel
-MAX_GATEWAYS_FOR_FAST_POLLING = 100
-FAST_USAGE_POLL_INTERVAL_MS = 50
+_MAX_GATEWAYS_FOR_FAST_POLLING = 100
+_FAST_USAGE_POLL_INTERVAL_MS = 50
 
 
 class ChannelCounters(Protocol):
@@ -101,8 +101,8 @@ class QuotaCoordinator:
         leader, it also assigns the quotas.
         """
         self.next_tick_at = now + (
-            FAST_USAGE_POLL_INTERVAL_MS
-            if len(self.local_quotas) <= MAX_GATEWAYS_FOR_FAST_POLLING
+            _FAST_USAGE_POLL_INTERVAL_MS
+            if len(self.local_quotas) <= _MAX_GATEWAYS_FOR_FAST_POLLING
             else self.settings.timers.changed_limit_counts_interval_ms
         )
         if self.gateway_call_counters is None:

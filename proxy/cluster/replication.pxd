@@ -6,9 +6,10 @@ from proxy.cluster.frames cimport encode_records
 from proxy.versions.hlc cimport HybridClock
 from proxy.cluster.change_encoder cimport ChangeEncoder
 
-cdef Py_ssize_t MAX_CHANGES_PER_READ, RECORDS_PER_CHECKSUM_SCAN_STEP, MAX_REPLICATION_BATCH_RECORDS
-cdef Py_ssize_t MAX_BATCH_BYTES
-cdef Py_ssize_t FULL_RECORD_NEEDED
+cdef Py_ssize_t _MAX_CHANGES_PER_READ, _RECORDS_PER_CHECKSUM_SCAN_STEP
+cdef Py_ssize_t MAX_REPLICATION_BATCH_RECORDS
+cdef Py_ssize_t _MAX_BATCH_BYTES
+cdef Py_ssize_t _FULL_RECORD_NEEDED
 
 
 @cython.final

@@ -34,14 +34,14 @@ from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import RecordCodec
 
-MAX_CHANGES_PER_READ = 4_096
-RECORDS_PER_CHECKSUM_SCAN_STEP = 1_024
-MAX_BACKLOG_TIMESTAMPS = 4_096
+_MAX_CHANGES_PER_READ = 4_096
+_RECORDS_PER_CHECKSUM_SCAN_STEP = 1_024
+_MAX_BACKLOG_TIMESTAMPS = 4_096
 # result of `Replication.apply_records` for a delta record whose static part is missing
-FULL_RECORD_NEEDED = -1
+_FULL_RECORD_NEEDED = -1
 # Cython compiles these to C constants.
 MAX_REPLICATION_BATCH_RECORDS = bounds.MAX_REPLICATION_BATCH_RECORDS
-MAX_BATCH_BYTES = bounds.MAX_REPLICATION_BATCH_BYTES
+_MAX_BATCH_BYTES = bounds.MAX_REPLICATION_BATCH_BYTES
 
 
 class Replication:
@@ -78,7 +78,7 @@ class Replication:
         self.fully_replicated_until_ms = 0
         # (backlog position, wall clock time)
         self._backlog_positions_with_wall_ms: deque[tuple[int, int]] = deque(
-            maxlen=MAX_BACKLOG_TIMESTAMPS
+            maxlen=_MAX_BACKLOG_TIMESTAMPS
         )
         self.change_encoder = ChangeEncoder(
             self.checksums_of_records,
@@ -117,7 +117,7 @@ class Replication:
         A full scan is needed at startup and after local changes were missed.
         """
         records, cursor = self.replicated_tables.scan_records(
-            self.checksum_scan_cursor, RECORDS_PER_CHECKSUM_SCAN_STEP
+            self.checksum_scan_cursor, _RECORDS_PER_CHECKSUM_SCAN_STEP
         )
         self.checksums_of_records.update_records(
             self.replicated_tables.record_codec_by_table_id, records
@@ -160,7 +160,7 @@ class Replication:
     def _read_local_changes_into_backlog(self, now: int) -> bool:
         encoder = self.change_encoder
         encoder.begin_collecting_changes(self.backlog_of_local_changes.next_change_position)
-        change_count = self.replicated_tables.read_changes(MAX_CHANGES_PER_READ, now, encoder)
+        change_count = self.replicated_tables.read_changes(_MAX_CHANGES_PER_READ, now, encoder)
         if change_count == CHANGES_LOST_SENTINEL:
             self.frame_and_log_outbox.log_event(
                 "changes lost", "the change ring was overrun: comparing everything"
@@ -173,7 +173,7 @@ class Replication:
             self.backlog_of_local_changes.extend(
                 encoder.finish_collecting_changes(), encoder.change_count
             )
-        return change_count >= MAX_CHANGES_PER_READ
+        return change_count >= _MAX_CHANGES_PER_READ
 
     def _send_change_batches(self, link: PeerLink, now: int) -> bool:
         """Send pending record changes to a peer, up to its limit of unacknowledged frames. Return
@@ -275,7 +275,7 @@ class Replication:
             if body is not None:
                 records[entry] = body
                 size += len(key) + len(body)
-                if size >= MAX_BATCH_BYTES:
+                if size >= _MAX_BATCH_BYTES:
                     break
         full_records = [(table, key, body) for (table, key), body in records.items()]
         data = encode_records(CHANGE_BATCH_HEADER_STRUCT.pack(start_position), full_records)
@@ -461,7 +461,7 @@ class Replication:
             return
         verdict = receiver.check_batch_order(start_position, frame.sequence)
         applied = self.apply_records(link, records, wall_ms) if verdict > 0 else 0
-        if verdict < 0 or applied == FULL_RECORD_NEEDED:
+        if verdict < 0 or applied == _FULL_RECORD_NEEDED:
             link.needs_retransmission = True
             self.frame_and_log_outbox.counters["gaps" if verdict < 0 else "incomplete"] += 1
         elif verdict > 0:
@@ -487,7 +487,7 @@ class Replication:
         """Merge the records received from a peer into the local tables.
 
         On success, return 1 plus the number of records that changed local data. Return 0 if a
-        record could not be applied. Return `FULL_RECORD_NEEDED` if the peer sent only the changed
+        record could not be applied. Return `_FULL_RECORD_NEEDED` if the peer sent only the changed
         part of a record and the whole record is needed.
         """
         codecs = self.replicated_tables.record_codec_by_table_id
@@ -522,7 +522,7 @@ class Replication:
                 outcome = 0
                 break
             except RecordVersionForDeltaMissing:
-                outcome = FULL_RECORD_NEEDED
+                outcome = _FULL_RECORD_NEEDED
                 break
             if stored is not None:
                 applied_count += 1

@@ -49,9 +49,9 @@ from proxy.limits import bounds
 from proxy.shm.hash_functions import hash_64bit_words, mix64
 
 # Kept small because this work delays other processes that wait for the CPU.
-RECORDS_PER_SNAPSHOT_SCAN = 64
-MAX_SCANS_PER_LOOP_PASS = 8
-MAX_FRAMES_PER_LOOP_PASS = 1
+_RECORDS_PER_SNAPSHOT_SCAN = 64
+_MAX_SCANS_PER_LOOP_PASS = 8
+_MAX_FRAMES_PER_LOOP_PASS = 1
 _MAX_BATCH_RECORDS = bounds.MAX_REPLICATION_BATCH_RECORDS
 _MAX_CLUSTER_SNAPSHOT_FRAME_BYTES = bounds.MAX_CLUSTER_SNAPSHOT_FRAME_BYTES
 _U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
@@ -173,8 +173,8 @@ class OutgoingSnapshot:
         while (
             self.end_message is None
             and len(self.frames_in_flight) < window
-            and len(frames) < MAX_FRAMES_PER_LOOP_PASS
-            and scans < MAX_SCANS_PER_LOOP_PASS
+            and len(frames) < _MAX_FRAMES_PER_LOOP_PASS
+            and scans < _MAX_SCANS_PER_LOOP_PASS
         ):
             if not self.is_scan_finished and count_records_fitting_frame(
                 self.unsent_records
@@ -190,7 +190,7 @@ class OutgoingSnapshot:
         return frames
 
     def _scan_next_records(self, store: ReplicatedTables) -> None:
-        records, self.scan_cursor = store.scan_records(self.scan_cursor, RECORDS_PER_SNAPSHOT_SCAN)
+        records, self.scan_cursor = store.scan_records(self.scan_cursor, _RECORDS_PER_SNAPSHOT_SCAN)
         self.is_scan_finished = self.scan_cursor == 0
         if self.excluded_tables:
             records = [record for record in records if record[0] not in self.excluded_tables]

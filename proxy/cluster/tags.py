@@ -21,8 +21,8 @@ from dataclasses import dataclass
 
 NODE_ID_BITS_IN_TAG_EPOCH = 16
 NODE_ID_MASK_IN_TAG_EPOCH = 0xFFFF
-SHARING_TAG_ACTIVE = "active"
-SHARING_TAG_BACKUP = "backup"
+_SHARING_TAG_ACTIVE = "active"
+_SHARING_TAG_BACKUP = "backup"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class SharingTags:
 
     def state(self, name: str) -> str:
         """Return this node's state for a sharing tag as in OpenSIPS: "active" or "backup"."""
-        return SHARING_TAG_ACTIVE if self.is_active(name) else SHARING_TAG_BACKUP
+        return _SHARING_TAG_ACTIVE if self.is_active(name) else _SHARING_TAG_BACKUP
 
     def activate(self, name: str, wall_ms: int) -> int:
         """Make this node active for a sharing tag.

@@ -34,10 +34,10 @@ from proxy.sip.uri import parse_uri, uri_has_host
 from proxy.transaction.layer import Transaction, TransactionUser
 
 # Preferred 4xx responses: they tell the caller how to resubmit (§16.7 step 6).
-PREFERRED_4XX_STATUSES = (401, 407, 415, 420, 484)
+_PREFERRED_4XX_STATUSES = (401, 407, 415, 420, 484)
 CHALLENGE_STATUSES = (401, 407)
 STATUS_FLOW_FAILED = 430  # RFC 5626 §11.6
-UNREACHABLE_STATUSES = (408, STATUS_FLOW_FAILED)
+_UNREACHABLE_STATUSES = (408, STATUS_FLOW_FAILED)
 
 
 class BranchOwner:
@@ -262,9 +262,9 @@ def _response_rank(status: int) -> tuple[int, int]:
         return (0, status)
     if status >= 600:
         return (1, status)
-    if status in PREFERRED_4XX_STATUSES:
-        return (status // 100 + 1, PREFERRED_4XX_STATUSES.index(status))
-    if status in UNREACHABLE_STATUSES:
+    if status in _PREFERRED_4XX_STATUSES:
+        return (status // 100 + 1, _PREFERRED_4XX_STATUSES.index(status))
+    if status in _UNREACHABLE_STATUSES:
         return (5, 999)  # only a timeout: any other 4xx is more informative
     if status == 503:
         return (6, 999)

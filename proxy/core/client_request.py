@@ -23,7 +23,7 @@ STATUS_TIMEOUT = 408
 STATUS_UNREACHABLE = 503
 STATUS_FORBIDDEN = 403
 NULL_TRANSACTION_USER = TransactionUser()
-SEND_CANCEL_TIMER_ID = 1  # timer ID
+_SEND_CANCEL_TIMER_ID = 1  # timer ID
 
 # Builds a request from (method, Via line, our Contact URI without `sip:`).
 RequestBuilder = Callable[[str, bytes, bytes], bytes]
@@ -179,7 +179,7 @@ class ClientRequest(TransactionUser):
         client, layer = self.client_transaction, self.worker.transaction_layer
         if (
             client is not None
-            and timer == SEND_CANCEL_TIMER_ID
+            and timer == _SEND_CANCEL_TIMER_ID
             and client.state == TransactionState.PROCEEDING
         ):
             layer.abandon_transaction(client)  # no transaction timer would ever end it (§9.1)
@@ -197,7 +197,7 @@ class ClientRequest(TransactionUser):
             now,
             client.call_id_hash,
         )
-        layer.timers.start(now, layer.transaction_timeout_s, self, SEND_CANCEL_TIMER_ID)
+        layer.timers.start(now, layer.transaction_timeout_s, self, _SEND_CANCEL_TIMER_ID)
 
     def report_final_status(self, status: int) -> None:
         """Call `final_status_callback` with the final status, at most once."""

@@ -18,7 +18,7 @@ if not cython.compiled:
     from proxy.sip.grammar import find_byte, skip_digits
 
 DEFAULT_EMERGENCY_DESTINATIONS = (b"112", b"911", b"urn:service:sos", b"esnet")
-SOS_URN_PATTERN = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
+_SOS_URN_PATTERN = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
 MAX_DATAGRAM_BYTES_SEARCHED = 2_048  # bytes searched in an unparsed datagram
 
 
@@ -78,7 +78,7 @@ class EmergencyMatcher:
         emergency number.
         """
         is_sos = uri.scheme == b"urn" and (
-            SOS_URN_PATTERN.match(uri.raw) or self._uri_pattern.match(uri.raw)
+            _SOS_URN_PATTERN.match(uri.raw) or self._uri_pattern.match(uri.raw)
         )
         return self.numbers[0] if is_sos and self.numbers else uri.user
 

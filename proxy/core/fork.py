@@ -52,16 +52,16 @@ from proxy.transaction.timers import TimerOwner
 
 NULL_TRANSACTION_USER = TransactionUser()
 EMPTY_BYTES = b""
-FINAL_STATUS_AFTER_PEER_TAKEOVER = 500  # the final status of a dropped fork, which is never sent
-LOCAL_REQUEST_MAX_FORWARDS = 70  # for locally generated requests
+_FINAL_STATUS_AFTER_PEER_TAKEOVER = 500  # the final status of a dropped fork, which is never sent
+_LOCAL_REQUEST_MAX_FORWARDS = 70  # for locally generated requests
 
 # Reason headers for CANCEL; without them a phone lists a missed call (RFC 3326 §3.1).
-COMPLETED_ELSEWHERE_REASON_HEADER = b'Reason: SIP;cause=200;text="Call completed elsewhere"\r\n'
-CANCEL_REASON_AFTER_6XX_FORMAT = b'Reason: SIP;cause=%d;text="%b"\r\n'
+_COMPLETED_ELSEWHERE_REASON_HEADER = b'Reason: SIP;cause=200;text="Call completed elsewhere"\r\n'
+_CANCEL_REASON_AFTER_6XX_FORMAT = b'Reason: SIP;cause=%d;text="%b"\r\n'
 
 # Replaces the request after its 2xx. If the request were kept for 64*T1, it would take most of a
 # call's memory.
-FREED_REQUEST_PLACEHOLDER = cast("Relay", None)
+_FREED_REQUEST_PLACEHOLDER = cast("Relay", None)
 
 
 class ForkOwner(TransactionUser):
@@ -422,7 +422,7 @@ class Fork(ResponseContext):
         if is_first:
             self.untried_q_value_groups = None
             if self.open_branch_count:
-                self.cancel_reason_headers = COMPLETED_ELSEWHERE_REASON_HEADER
+                self.cancel_reason_headers = _COMPLETED_ELSEWHERE_REASON_HEADER
                 self._cancel_open_branches(now)
             owner = self.owner
             self.owner = None
@@ -430,7 +430,7 @@ class Fork(ResponseContext):
                 owner.on_fork_succeeded(self, now)
             if self.dialog_observer is not None:
                 self.dialog_observer.on_fork_succeeded(self)
-            self.relay = FREED_REQUEST_PLACEHOLDER
+            self.relay = _FREED_REQUEST_PLACEHOLDER
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a branch's timeout or transport error by trying the target's next address. If
@@ -493,7 +493,7 @@ class Fork(ResponseContext):
         if status >= 600 and not self.continues_after_6xx and not self.final_status:
             self.untried_q_value_groups = None
             if self.open_branch_count > 0:
-                self.cancel_reason_headers = CANCEL_REASON_AFTER_6XX_FORMAT % (
+                self.cancel_reason_headers = _CANCEL_REASON_AFTER_6XX_FORMAT % (
                     status,
                     reason_phrase(status),
                 )
@@ -588,7 +588,7 @@ class Fork(ResponseContext):
         if not self.final_status:
             self.final_status = status
             if status < 300:
-                self.cancel_reason_headers = COMPLETED_ELSEWHERE_REASON_HEADER
+                self.cancel_reason_headers = _COMPLETED_ELSEWHERE_REASON_HEADER
             if self.dialog_observer is not None:
                 self.dialog_observer.on_fork_failed(
                     self, self.best_failed_branch() if self.branches else None
@@ -619,7 +619,7 @@ class Fork(ResponseContext):
         self.owner = self.dialog_observer = self.response_rewriter = self.untried_q_value_groups = (
             None
         )
-        self.final_status = FINAL_STATUS_AFTER_PEER_TAKEOVER
+        self.final_status = _FINAL_STATUS_AFTER_PEER_TAKEOVER
         self.discard_failure_responses()
         for branch in self.branches:
             branch.state = FINAL_RESPONSE_RECEIVED
@@ -789,7 +789,7 @@ class Fork(ResponseContext):
             # another node may have received the 1xx
             if is_any_pending and self.worker.send_to_anycast_peers is not None:
                 cancel = build_cancel(
-                    self.relay.message, LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers
+                    self.relay.message, _LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers
                 )
                 self.worker.send_to_anycast_peers(cancel)
         else:
@@ -840,7 +840,9 @@ class Fork(ResponseContext):
         layer = self.worker.transaction_layer
         key = invite_transaction.key
         if layer.find_client_transaction(key, "CANCEL") is None:
-            datagram = build_cancel(request, LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers)
+            datagram = build_cancel(
+                request, _LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers
+            )
             listener = self.worker.server_identity.find_compatible_listener(
                 address, invite_transaction.listener
             )

@@ -5,7 +5,7 @@ from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef frozenset HEADERS_POLICY_CANNOT_CHANGE
+cdef frozenset _HEADERS_POLICY_CANNOT_CHANGE
 cdef int CONTACT
 cdef Py_ssize_t MAX_ADDED_HEADERS_BYTES, MAX_DIALOG_CONTACT_BYTES, MAX_ADDED_HEADERS
 cdef Py_ssize_t MAX_HEADER_NAME_BYTES

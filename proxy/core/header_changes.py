@@ -39,7 +39,7 @@ from proxy.sip.uri import parse_uri
 if not cython.compiled:
     from proxy.sip.grammar import TOKEN_CHARS, equals_ignore_case, find_byte, header_id_at
 
-HEADERS_POLICY_CANNOT_CHANGE = frozenset(
+_HEADERS_POLICY_CANNOT_CHANGE = frozenset(
     {
         CALL_ID,
         CONTENT_LENGTH,
@@ -237,7 +237,7 @@ def _validate_header_name(name: bytes) -> None:
         end += 1
     if not 0 < end <= MAX_HEADER_NAME_BYTES or end < len(name):
         raise ValueError(f"{name!r} is not a valid header name")
-    if _header_id_of_name(name) in HEADERS_POLICY_CANNOT_CHANGE:
+    if _header_id_of_name(name) in _HEADERS_POLICY_CANNOT_CHANGE:
         raise ValueError(
             f"{name.decode()} is a protected header that a policy cannot change directly"
         )

@@ -3,7 +3,7 @@ from proxy.registrar.domains cimport Domains
 from proxy.sip.address cimport Address
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef int URI_CACHE_SIZE, MAX_CACHED_URI_BYTES, SIP_PORT, FIRST_STREAM_LISTENER_ID, UDP
+cdef int _URI_CACHE_SIZE, _MAX_CACHED_URI_BYTES, SIP_PORT, FIRST_STREAM_LISTENER_ID, UDP
 
 @cython.final
 cdef class ServerIdentity:

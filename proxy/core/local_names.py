@@ -15,8 +15,8 @@ from proxy.registrar.domains import Domains
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri, parse_uri
 
-URI_CACHE_SIZE = 64  # maximum number of cached local URIs
-MAX_CACHED_URI_BYTES = 128  # maximum length of a cached URI
+_URI_CACHE_SIZE = 64  # maximum number of cached local URIs
+_MAX_CACHED_URI_BYTES = 128  # maximum length of a cached URI
 
 
 class ServerIdentity:
@@ -151,8 +151,8 @@ class ServerIdentity:
         """Cache a parsed URI that names this server and has no user part, so that it need not be
         parsed again. A full cache is cleared first.
         """
-        if len(uri.raw) <= MAX_CACHED_URI_BYTES:
-            if len(self._uri_cache) >= URI_CACHE_SIZE:
+        if len(uri.raw) <= _MAX_CACHED_URI_BYTES:
+            if len(self._uri_cache) >= _URI_CACHE_SIZE:
                 self._uri_cache.clear()
             self._uri_cache[uri.raw] = uri
 

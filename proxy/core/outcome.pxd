@@ -4,8 +4,8 @@ from proxy.core.pending cimport PendingResult, rounded_timeout_s
 from proxy.sip.message cimport Message
 from proxy.transaction.timers cimport Timers
 
-cdef int RELAY_TIMEOUT_TIMER_ID, INVITE_BACKUP_TIMER_ID
-cdef double DELAY_BEFORE_INVITE_BACKUP_S
+cdef int _RELAY_TIMEOUT_TIMER_ID, _INVITE_BACKUP_TIMER_ID
+cdef double _DELAY_BEFORE_INVITE_BACKUP_S
 
 @cython.final
 cdef class Outcome(PendingResult):

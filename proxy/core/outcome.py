@@ -8,9 +8,9 @@ from proxy.core.fork import Fork
 from proxy.core.pending import PendingResult, rounded_timeout_s
 from proxy.sip.message import Message
 
-RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of an `Outcome`
-INVITE_BACKUP_TIMER_ID = 1
-DELAY_BEFORE_INVITE_BACKUP_S = 1.0  # calls that are answered sooner are never stored
+_RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of an `Outcome`
+_INVITE_BACKUP_TIMER_ID = 1
+_DELAY_BEFORE_INVITE_BACKUP_S = 1.0  # calls that are answered sooner are never stored
 
 
 class Outcome(PendingResult):
@@ -65,9 +65,9 @@ class Outcome(PendingResult):
             cython.int, self.timeout * 1_000
         )
         timers = fork.worker.transaction_layer.timers
-        timers.start(now, self.timeout, self, RELAY_TIMEOUT_TIMER_ID)
+        timers.start(now, self.timeout, self, _RELAY_TIMEOUT_TIMER_ID)
         if fork.is_invite and not fork.is_in_dialog:
-            timers.start(now, DELAY_BEFORE_INVITE_BACKUP_S, self, INVITE_BACKUP_TIMER_ID)
+            timers.start(now, _DELAY_BEFORE_INVITE_BACKUP_S, self, _INVITE_BACKUP_TIMER_ID)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the expiry of one of the two timers of a `relay()` call.
@@ -76,7 +76,7 @@ class Outcome(PendingResult):
         INVITE has rung long enough to be stored for crash recovery.
         """
         fork = self.fork
-        if fork is not None and timer == INVITE_BACKUP_TIMER_ID:
+        if fork is not None and timer == _INVITE_BACKUP_TIMER_ID:
             self._store_invite_for_recovery(fork)
         elif fork is not None:
             fork.time_out_open_branches(now)

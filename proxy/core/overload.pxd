@@ -9,9 +9,9 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
 cdef int VERDICT_ADMIT, VERDICT_REJECT, REQUEST_KIND_ESTABLISHED_CALL, REQUEST_KIND_NEW_REGISTER
-cdef int REQUEST_KIND_REGISTER_REFRESH, REQUEST_KIND_OTHER, RETRY_AFTER_JITTER_MASK
+cdef int REQUEST_KIND_REGISTER_REFRESH, REQUEST_KIND_OTHER, _RETRY_AFTER_JITTER_MASK
 cdef int SHED_WITH_503, SHED_AFTER_LONG_QUEUEING
-cdef dict REQUEST_KIND_BY_METHOD, REJECTION_COUNTER_BY_REQUEST_KIND
+cdef dict REQUEST_KIND_BY_METHOD, _REJECTION_COUNTER_BY_REQUEST_KIND
 
 @cython.locals(shedder=LoadShedder, kind=int, request_hash="unsigned int", verdict=int)
 cpdef bint reject_if_overloaded(

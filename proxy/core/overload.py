@@ -30,7 +30,7 @@ REQUEST_KIND_ESTABLISHED_CALL = overload.REQUEST_KIND_ESTABLISHED_CALL
 REQUEST_KIND_NEW_REGISTER = overload.REQUEST_KIND_NEW_REGISTER
 REQUEST_KIND_REGISTER_REFRESH = overload.REQUEST_KIND_REGISTER_REFRESH
 REQUEST_KIND_OTHER = overload.REQUEST_KIND_OTHER
-RETRY_AFTER_JITTER_MASK = 0xFFFF  # low half of the hash; the high half decides on admission
+_RETRY_AFTER_JITTER_MASK = 0xFFFF  # low half of the hash; the high half decides on admission
 
 # BYE and similar methods without a To tag are not new work: the policy rejects them.
 REQUEST_KIND_BY_METHOD = {
@@ -43,7 +43,7 @@ REQUEST_KIND_BY_METHOD = {
     "REGISTER": overload.REQUEST_KIND_NEW_REGISTER,
     "UPDATE": overload.REQUEST_KIND_ESTABLISHED_CALL,
 }
-REJECTION_COUNTER_BY_REQUEST_KIND = {
+_REJECTION_COUNTER_BY_REQUEST_KIND = {
     overload.REQUEST_KIND_NEW_INVITE: SHED_INVITES,
     overload.REQUEST_KIND_OPTIONS: SHED_OPTIONS,
     overload.REQUEST_KIND_OTHER: SHED_OTHER_REQUESTS,
@@ -68,7 +68,7 @@ def reject_if_overloaded(
     worker.counters.add(
         SHED_AFTER_LONG_QUEUEING
         if shedder.is_message_too_old_for_503
-        else REJECTION_COUNTER_BY_REQUEST_KIND[kind],
+        else _REJECTION_COUNTER_BY_REQUEST_KIND[kind],
         1,
     )
     if verdict == VERDICT_REJECT:
@@ -87,7 +87,7 @@ def retry_after_header(shedder: LoadShedder, random_bits: int) -> bytes:
     """
     min_delay_s = shedder.retry_after
     return b"Retry-After: %d\r\n" % (
-        min_delay_s + (random_bits & RETRY_AFTER_JITTER_MASK) % (min_delay_s + 1)
+        min_delay_s + (random_bits & _RETRY_AFTER_JITTER_MASK) % (min_delay_s + 1)
     )
 
 

@@ -25,6 +25,6 @@ cdef class PendingOperations:
     cpdef on_operation_finished(self)
     cpdef on_operation_timed_out(self)
 
-cdef double MAX_TIMEOUT_ROUNDED_TO_TENTHS_S, MAX_POLICY_LOOKUP_SECONDS
+cdef double _MAX_TIMEOUT_ROUNDED_TO_TENTHS_S, MAX_POLICY_LOOKUP_SECONDS
 
 cpdef double rounded_timeout_s(double seconds) except? -1

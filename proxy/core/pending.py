@@ -27,7 +27,7 @@ class TimedOutResult:
 
 
 TIMED_OUT = TimedOutResult()
-MAX_TIMEOUT_ROUNDED_TO_TENTHS_S = 10.0  # shorter deadlines are rounded to tenths of a second
+_MAX_TIMEOUT_ROUNDED_TO_TENTHS_S = 10.0  # shorter deadlines are rounded to tenths of a second
 
 
 class PendingResultWaiter(Protocol):
@@ -135,6 +135,6 @@ def rounded_timeout_s(seconds: float) -> float:
         return float(MAX_POLICY_LOOKUP_SECONDS)
     if seconds >= 1 and seconds == cython.cast(cython.int, seconds):  # `round` is slow
         return float(seconds)
-    if seconds < MAX_TIMEOUT_ROUNDED_TO_TENTHS_S:
+    if seconds < _MAX_TIMEOUT_ROUNDED_TO_TENTHS_S:
         return max(1, round(seconds * 10)) / 10
     return float(round(seconds))

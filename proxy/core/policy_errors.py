@@ -8,8 +8,8 @@ from types import FrameType, TracebackType
 
 from proxy.limits.bounds import MAX_DISTINCT_POLICY_ERRORS
 
-POLICY_MODULE_NAME = "sipherd_routing"  # the `__name__` of a loaded policy
-STACK_FRAMES_IDENTIFYING_ERROR = 8  # innermost frames that identify an error
+_POLICY_MODULE_NAME = "sipherd_routing"  # the `__name__` of a loaded policy
+_STACK_FRAMES_IDENTIFYING_ERROR = 8  # innermost frames that identify an error
 MAX_TRACEBACK_CHARACTERS = 2_500
 
 
@@ -47,7 +47,7 @@ def _error_signature(error: BaseException) -> tuple[object, ...]:
     while trace is not None:
         lines.append((trace.tb_frame.f_code.co_filename, trace.tb_lineno))
         trace = trace.tb_next
-    return (type(error).__name__, *lines[-STACK_FRAMES_IDENTIFYING_ERROR:])
+    return (type(error).__name__, *lines[-_STACK_FRAMES_IDENTIFYING_ERROR:])
 
 
 def policy_error_location(error: BaseException) -> str:
@@ -67,7 +67,7 @@ def _is_policy_frame(frame: FrameType) -> bool:
     standard library or an installed package.
     """
     module, file = str(frame.f_globals.get("__name__")), frame.f_code.co_filename
-    if module == POLICY_MODULE_NAME:
+    if module == _POLICY_MODULE_NAME:
         return True
     package = module.partition(".")[0]
     if package in ("proxy", "workers") or package in sys.stdlib_module_names:

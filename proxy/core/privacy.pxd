@@ -8,7 +8,7 @@ from proxy.sip.uri cimport Uri, parse_uri
 
 cdef int P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, PRIVACY, PROXY_AUTHORIZATION
 cdef int REMOTE_PARTY_ID
-cdef tuple IDENTITY_HIDING_PRIVACY_VALUES, ANONYMOUS_USERS
+cdef tuple _IDENTITY_HIDING_PRIVACY_VALUES, _ANONYMOUS_USERS
 
 cpdef bint has_privacy_header(Message message) except *
 @cython.locals(is_added=bint)

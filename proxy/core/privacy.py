@@ -33,10 +33,10 @@ if TYPE_CHECKING:
 
 IDENTITY_HEADERS = (b"P-Asserted-Identity", b"P-Preferred-Identity", b"Remote-Party-ID")
 # Privacy values; "full" predates RFC 3323
-IDENTITY_HIDING_PRIVACY_VALUES = (b"id", b"user", b"header", b"full")
+_IDENTITY_HIDING_PRIVACY_VALUES = (b"id", b"user", b"header", b"full")
 # in Remote-Party-ID
-RPID_PRIVACY_PATTERN = re.compile(rb"""; *privacy *= *"?(?!off\b)[a-z]""", re.IGNORECASE)
-ANONYMOUS_USERS = (b"", b"anonymous", b"restricted", b"unavailable", b"unknown")
+_RPID_PRIVACY_PATTERN = re.compile(rb"""; *privacy *= *"?(?!off\b)[a-z]""", re.IGNORECASE)
+_ANONYMOUS_USERS = (b"", b"anonymous", b"restricted", b"unavailable", b"unknown")
 
 
 def has_privacy_header(message: Message) -> bool:
@@ -61,8 +61,8 @@ def asks_for_identity_privacy(message: Message, changes: HeaderChanges | None) -
             changes.values_after_changes(b"Remote-Party-ID"),
         )
     privacy_values = {part.strip().lower() for line in lines for part in re.split(b"[;,]", line)}
-    return not privacy_values.isdisjoint(IDENTITY_HIDING_PRIVACY_VALUES) or any(
-        map(RPID_PRIVACY_PATTERN.search, parties)
+    return not privacy_values.isdisjoint(_IDENTITY_HIDING_PRIVACY_VALUES) or any(
+        map(_RPID_PRIVACY_PATTERN.search, parties)
     )
 
 
@@ -82,7 +82,7 @@ def is_anonymous_uri(uri: Uri) -> bool:
     user = uri.user
     # lets numeric callers skip the name comparison
     is_number = len(user) > 0 and user[0] <= ord("9")
-    return uri.host.endswith(b".invalid") or (not is_number and user.lower() in ANONYMOUS_USERS)
+    return uri.host.endswith(b".invalid") or (not is_number and user.lower() in _ANONYMOUS_USERS)
 
 
 def claimed_caller_uri(message: Message) -> Uri | None:

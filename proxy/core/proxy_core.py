@@ -65,17 +65,17 @@ if not cython.compiled:
 
 
 ABSORBED_BY_TRANSACTION = int(TransactionMatchResult.ABSORBED_BY_TRANSACTION)
-REQUEST_FOR_NEW_TRANSACTION = int(TransactionMatchResult.NEW_REQUEST)
-RESPONSE_AFTER_FINAL_RESPONSE = int(TransactionMatchResult.RESPONSE_AFTER_FINAL)
-ACK_WITHOUT_TRANSACTION = int(TransactionMatchResult.STRAY_ACK)
-RESPONSE_WITHOUT_TRANSACTION = int(TransactionMatchResult.STRAY_RESPONSE)
+_REQUEST_FOR_NEW_TRANSACTION = int(TransactionMatchResult.NEW_REQUEST)
+_RESPONSE_AFTER_FINAL_RESPONSE = int(TransactionMatchResult.RESPONSE_AFTER_FINAL)
+_ACK_WITHOUT_TRANSACTION = int(TransactionMatchResult.STRAY_ACK)
+_RESPONSE_WITHOUT_TRANSACTION = int(TransactionMatchResult.STRAY_RESPONSE)
 DATAGRAM_KIND_SIP = scanner.DATAGRAM_KIND_SIP
 DATAGRAM_KIND_STUN = scanner.DATAGRAM_KIND_STUN
 MAX_TRACEBACK_CHARACTERS = 2_500
 # placeholder for a response that the fast path may forward without parsing
-RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH = object()
+_RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH = object()
 # messages parsed together before any is handled (see ARCHITECTURE.md)
-MESSAGES_PER_PARSE_BATCH = 32
+_MESSAGES_PER_PARSE_BATCH = 32
 
 
 class ProxyCore:
@@ -101,9 +101,9 @@ class ProxyCore:
         layer = self.worker.transaction_layer
         start = 0
         while start < len(batch):
-            part = batch[start : start + MESSAGES_PER_PARSE_BATCH]
+            part = batch[start : start + _MESSAGES_PER_PARSE_BATCH]
             messages = [
-                RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH
+                _RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH
                 if may_use_response_fast_path(self.worker, data, listener)
                 else _parse_datagram(listener, data)
                 for listener, _, _, data in part
@@ -111,7 +111,7 @@ class ProxyCore:
             response_mask = 0  # bitmask of the datagrams that are responses
             for index in range(len(messages)):
                 parsed = messages[index]
-                if parsed is RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH:
+                if parsed is _RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH:
                     response_mask |= 1 << index
                 elif isinstance(parsed, Message):
                     message = parsed
@@ -121,7 +121,7 @@ class ProxyCore:
             if response_mask:
                 self._handle_datagrams_in_bit_mask(part, messages, response_mask)
             self._handle_datagrams_in_bit_mask(part, messages, ~response_mask)
-            start += MESSAGES_PER_PARSE_BATCH
+            start += _MESSAGES_PER_PARSE_BATCH
 
     def _handle_datagrams_in_bit_mask(
         self,
@@ -150,7 +150,7 @@ class ProxyCore:
         try:
             if listener == LISTENER_ID_FOR_IPC_MESSAGES:
                 self._dispatch_internal_message(data)
-            elif parsed is RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH:
+            elif parsed is _RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH:
                 self.receive(data, address_from_sockaddr(sockaddr), listener)
             else:
                 self._dispatch_parsed_message(
@@ -264,14 +264,14 @@ class ProxyCore:
         if match == ABSORBED_BY_TRANSACTION:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
-        elif match == ACK_WITHOUT_TRANSACTION:
+        elif match == _ACK_WITHOUT_TRANSACTION:
             if not forward_ack_fast(worker, message, source, listener):
                 handle_unmatched_ack(
                     make_request(worker, message, source, listener), self.policy_rewrites_caller_id
                 )
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
             self._receive_cancel(make_request(worker, message, source, listener))
-        elif match == REQUEST_FOR_NEW_TRANSACTION and not (
+        elif match == _REQUEST_FOR_NEW_TRANSACTION and not (
             worker.load_shedder.is_shedding
             and reject_if_overloaded(worker, message, source, listener)
         ):
@@ -282,11 +282,11 @@ class ProxyCore:
         worker = self.worker
         worker.counters.add(RESPONSES_RECEIVED, 1)
         match = worker.transaction_layer.match_received_message(message, worker.now)
-        if match == RESPONSE_WITHOUT_TRANSACTION:
+        if match == _RESPONSE_WITHOUT_TRANSACTION:
             handle_unmatched_response(worker, message, source, listener)
             return
         worker.counters.add(STATEFUL_RESPONSES_RECEIVED, 1)
-        if match == RESPONSE_AFTER_FINAL_RESPONSE and worker.send_to_anycast_peers is not None:
+        if match == _RESPONSE_AFTER_FINAL_RESPONSE and worker.send_to_anycast_peers is not None:
             worker.send_to_anycast_peers(message.data)
 
     def _receive_cancel(self, request: ProxyRequest) -> None:

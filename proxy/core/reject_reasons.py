@@ -28,7 +28,7 @@ from proxy.sip.header_ids import REASON, WARNING
 from proxy.sip.uri import parse_uri
 
 # only these statuses are attributed to an empty lookup
-UNREGISTERED_USER_STATUSES = frozenset({404, 410, 480, 604})
+_UNREGISTERED_USER_STATUSES = frozenset({404, 410, 480, 604})
 CHALLENGE_STATUSES = frozenset({401, 407})
 MAX_CDR_FIELD_BYTES = 200  # maximum bytes kept of values from the network
 COUNTER_BY_REJECTION_SOURCE = {
@@ -49,7 +49,7 @@ def record_rejection(
     `rejected_by` names the check that denied the call, if one did. `branch` is the branch that was
     tried, if any.
     """
-    if rejected_by == REJECTED_NO_REGISTERED_PHONE and status not in UNREGISTERED_USER_STATUSES:
+    if rejected_by == REJECTED_NO_REGISTERED_PHONE and status not in _UNREGISTERED_USER_STATUSES:
         rejected_by = REJECTED_BY_POLICY
     fields = {} if branch is None else gateway_cdr_fields(relay, branch.target)
     if not rejected_by:

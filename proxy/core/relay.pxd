@@ -26,17 +26,17 @@ from proxy.sip.patching cimport build_forwarded_request, top_via_with_received
 from proxy.sip.uri cimport Uri, parse_uri
 from proxy.sip.fast_request cimport build_forwarded_request_fast
 
-cdef int DEFAULT_MAX_FORWARDS
-cdef int DEFAULT_MAX_BREADTH
-cdef Py_ssize_t MAX_ADDRESS_CACHE_KEY_BYTES
-cdef int ADDRESS_CACHE_SIZE
+cdef int _DEFAULT_MAX_FORWARDS
+cdef int _DEFAULT_MAX_BREADTH
+cdef Py_ssize_t _MAX_ADDRESS_CACHE_KEY_BYTES
+cdef int _ADDRESS_CACHE_SIZE
 cdef int FIRST_STREAM_LISTENER_ID
-cdef bytes DEFAULT_MAX_BREADTH_LINE
-cdef dict NO_REWRITTEN_HEADERS
-cdef list NO_ROUTES
+cdef bytes _DEFAULT_MAX_BREADTH_LINE
+cdef dict _NO_REWRITTEN_HEADERS
+cdef list _NO_ROUTES
 cdef BytesBuilder _request_buffer
 cdef int CONTACT, FROM, MAX_BREADTH, ROUTE, TO
-cdef tuple IDENTITY_HEADERS, TARGET_REFRESH_METHODS
+cdef tuple IDENTITY_HEADERS, _TARGET_REFRESH_METHODS
 cdef bytes CALLEE_FLOW_TOKEN_PARAM, CALLER_FLOW_TOKEN_PARAM, CALLER_CONTACT_TOKEN_PARAM
 cdef bytes FROM_TO_TOKEN_PARAM
 

@@ -44,16 +44,16 @@ if not cython.compiled:
     from proxy.sip.fast_request_pure import build_forwarded_request_fast
     from proxy.sip.grammar import contains_text
 
-DEFAULT_MAX_FORWARDS = 70
-ADDRESS_CACHE_SIZE = 65_536
-DEFAULT_MAX_BREADTH = bounds.MAX_BREADTH
-MAX_ADDRESS_CACHE_KEY_BYTES = bounds.MAX_MEMOIZED_INPUT_BYTES
-NO_REWRITTEN_HEADERS: dict[int, bytes] = {}
-NO_ROUTES: list[bytes] = []
+_DEFAULT_MAX_FORWARDS = 70
+_ADDRESS_CACHE_SIZE = 65_536
+_DEFAULT_MAX_BREADTH = bounds.MAX_BREADTH
+_MAX_ADDRESS_CACHE_KEY_BYTES = bounds.MAX_MEMOIZED_INPUT_BYTES
+_NO_REWRITTEN_HEADERS: dict[int, bytes] = {}
+_NO_ROUTES: list[bytes] = []
 ANONYMOUS_FROM = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
 # target refresh methods: RFC 3261 §12.2, RFC 6665
-TARGET_REFRESH_METHODS = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")
-DEFAULT_MAX_BREADTH_LINE = b"Max-Breadth: %d\r\n" % DEFAULT_MAX_BREADTH
+_TARGET_REFRESH_METHODS = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")
+_DEFAULT_MAX_BREADTH_LINE = b"Max-Breadth: %d\r\n" % _DEFAULT_MAX_BREADTH
 _request_buffer = BytesBuilder()
 
 
@@ -89,7 +89,7 @@ class Relay:
         self.drops_last_route_value = False
         self.adds_record_route = False
         self.pending_header_changes: HeaderChanges | None = None
-        self.headers_before_rewrite: dict[int, bytes] = NO_REWRITTEN_HEADERS
+        self.headers_before_rewrite: dict[int, bytes] = _NO_REWRITTEN_HEADERS
         self.outgoing_listener = -1  # the outgoing listener, if the Route names one (RFC 5658)
         self.loop_hash = -1
         self.remaining_routes: list[bytes] | None = None
@@ -145,7 +145,7 @@ class Relay:
         """
         self.own_route_count = 1
         self.outgoing_listener = self.listener
-        self.remaining_routes = NO_ROUTES
+        self.remaining_routes = _NO_ROUTES
         self.dialog_id = did
         self.flow_tokens = flow_tokens
 
@@ -170,7 +170,7 @@ class Relay:
         """
         message = self.message
         index = message.first_header_index(CONTACT)
-        if index < 0 or message.method not in TARGET_REFRESH_METHODS:
+        if index < 0 or message.method not in _TARGET_REFRESH_METHODS:
             return
         real_address = caller_real_address(message, self.source)
         if not real_address or (
@@ -195,7 +195,7 @@ class Relay:
     def get_remaining_routes(self) -> list[bytes]:
         """Return the Route values that remain after our own are removed."""
         if self.remaining_routes is None:
-            self.remaining_routes = NO_ROUTES
+            self.remaining_routes = _NO_ROUTES
             if self.message.has(ROUTE):
                 values = self.message.values(ROUTE)
                 if self.drops_last_route_value:
@@ -267,9 +267,9 @@ class Relay:
         if (
             not target.path
             and not self.get_remaining_routes()
-            and len(text) <= MAX_ADDRESS_CACHE_KEY_BYTES
+            and len(text) <= _MAX_ADDRESS_CACHE_KEY_BYTES
         ):
-            if len(self.worker.ip_literal_address_cache) >= ADDRESS_CACHE_SIZE:
+            if len(self.worker.ip_literal_address_cache) >= _ADDRESS_CACHE_SIZE:
                 self.worker.ip_literal_address_cache.clear()
             self.worker.ip_literal_address_cache[text] = address
 
@@ -282,7 +282,7 @@ class Relay:
         such a URI.
         """
         key = target.uri
-        if len(key) <= MAX_ADDRESS_CACHE_KEY_BYTES and key.startswith(b"sip:"):
+        if len(key) <= _MAX_ADDRESS_CACHE_KEY_BYTES and key.startswith(b"sip:"):
             for offset in range(len(b"sip:"), len(key)):
                 if not ord("0") <= key[offset] <= ord("9") and key[offset] != ord("+"):
                     key = b"sip:" + key[offset:] if key[offset] == ord("@") else key
@@ -382,10 +382,10 @@ class Relay:
                 request_uri = _add_route_header(new_lines, routes, request_uri, is_strict)
                 drop_count = len(message.values(ROUTE))
         if max_breadth and (
-            max_breadth < DEFAULT_MAX_BREADTH or self.is_invite or message.has(MAX_BREADTH)
+            max_breadth < _DEFAULT_MAX_BREADTH or self.is_invite or message.has(MAX_BREADTH)
         ):
             edits = self._set_max_breadth(edits, new_lines, max_breadth)
-        hops = message.max_forwards - 1 if message.max_forwards >= 0 else DEFAULT_MAX_FORWARDS
+        hops = message.max_forwards - 1 if message.max_forwards >= 0 else _DEFAULT_MAX_FORWARDS
         if self.source.flow:
             branch += b";i=" + format_connection_id(self.source)
         via, top_via, lines = identity.via_prefixes[listener], self.top_via, new_lines.to_bytes()
@@ -416,22 +416,22 @@ class Relay:
         if index >= 0:
             return (*edits, (index, b"%d" % breadth))
         header_buffer.add(
-            DEFAULT_MAX_BREADTH_LINE
-            if breadth == DEFAULT_MAX_BREADTH
+            _DEFAULT_MAX_BREADTH_LINE
+            if breadth == _DEFAULT_MAX_BREADTH
             else b"Max-Breadth: %d\r\n" % breadth
         )
         return edits
 
     def max_breadth(self) -> int:
         """Return the request's Max-Breadth (RFC 5393), which limits its parallel branches.
-        `DEFAULT_MAX_BREADTH` is used if the header is absent or larger.
+        `_DEFAULT_MAX_BREADTH` is used if the header is absent or larger.
         """
         value = self.message.header(MAX_BREADTH)
         if value is None:
-            return DEFAULT_MAX_BREADTH
+            return _DEFAULT_MAX_BREADTH
         if not value.isdigit() or len(value) > 5:
             raise BadMessage("Max-Breadth is not a number")
-        return min(int(value), DEFAULT_MAX_BREADTH)
+        return min(int(value), _DEFAULT_MAX_BREADTH)
 
     def _add_record_routes(
         self, header_buffer: BytesBuilder, listener: int, target: Target

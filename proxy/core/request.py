@@ -58,11 +58,11 @@ if TYPE_CHECKING:
 # a peer's ring timeout may fire early, by rounding and clock skew
 RING_TIMEOUT_TOLERANCE_MS = 1_000
 EMPTY_BYTES = b""
-SEND_100_TRYING_TIMER_ID = 0
+_SEND_100_TRYING_TIMER_ID = 0
 # how often 100 Trying may be postponed; after three seconds, peers may consider us down
-MAX_TIMES_TO_POSTPONE_100_TRYING = 15
+_MAX_TIMES_TO_POSTPONE_100_TRYING = 15
 # leaves room for lines that the core and the policy add
-MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
+_MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
 
 
 def _allocate_fork_object(relay: Relay) -> Fork:
@@ -310,7 +310,7 @@ class ServerRequest(PolicyRunner):
             unsupported := self.relay_state.unsupported_option_tags()
         ):
             self.reject(420, b"Unsupported: " + unsupported + b"\r\n")
-        elif message.header_count > MAX_RELAYED_HEADER_LINES:
+        elif message.header_count > _MAX_RELAYED_HEADER_LINES:
             self.reject(513)
         else:
             self.rejected_by = EMPTY_BYTES
@@ -342,7 +342,7 @@ class ServerRequest(PolicyRunner):
         if self.relay_state.is_invite:
             if worker.trying_delay_s > 0:
                 self.server_transaction.start_transaction_user_timer(
-                    worker.now, worker.trying_delay_s, SEND_100_TRYING_TIMER_ID
+                    worker.now, worker.trying_delay_s, _SEND_100_TRYING_TIMER_ID
                 )
             else:
                 self.send_response(100, b"Trying", b"", b"")
@@ -633,9 +633,9 @@ class ServerRequest(PolicyRunner):
         server = self.server_transaction
         if server is None or server.datagram or self.final_status or self.dropped:
             return
-        if timer < MAX_TIMES_TO_POSTPONE_100_TRYING and self._would_be_lost_on_crash():
+        if timer < _MAX_TIMES_TO_POSTPONE_100_TRYING and self._would_be_lost_on_crash():
             worker = self.worker
-            if timer == SEND_100_TRYING_TIMER_ID and worker.send_to_anycast_peers is not None:
+            if timer == _SEND_100_TRYING_TIMER_ID and worker.send_to_anycast_peers is not None:
                 worker.send_to_anycast_peers(self.message.data)
             server.start_transaction_user_timer(now, worker.trying_delay_s, timer + 1)
         else:

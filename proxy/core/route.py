@@ -17,7 +17,7 @@ from proxy.sip.uri import Uri, parse_uri
 if not cython.compiled:
     from proxy.sip.grammar import contains_text, find_byte, slice_bytes, slice_equals
 
-ROUTE_COOKIE_BYTES = 16
+_ROUTE_COOKIE_BYTES = 16
 
 
 def remove_own_routes(relay: Relay) -> bool:
@@ -119,7 +119,7 @@ def _is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
 def _has_valid_route_cookie(relay: Relay, uri: Uri) -> bool:
     """Return True if this server's Route URI has a valid signature for the request's dialog."""
     cookie = uri.param(b"k")
-    if cookie is None or len(cookie) != ROUTE_COOKIE_BYTES:
+    if cookie is None or len(cookie) != _ROUTE_COOKIE_BYTES:
         return False
     did = uri.param(b"did") or b""
     if not _verify_route_cookie(relay, cookie, 0, did):

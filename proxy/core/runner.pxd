@@ -24,7 +24,7 @@ cdef int POLICY_ERRORS, MAX_ASYNC_OPERATIONS_PER_REQUEST
 cdef class Sleep(PendingResult):
     pass
 
-cdef PendingResult POLICY_FINISHED_SENTINEL
+cdef PendingResult _POLICY_FINISHED_SENTINEL
 
 cdef class PolicyRunner(ForkOwner):
     cdef readonly WorkerContext worker

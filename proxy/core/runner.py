@@ -41,7 +41,7 @@ class Sleep(PendingResult):
 
 
 # returned instead of an awaitable when the policy has finished
-POLICY_FINISHED_SENTINEL = PendingResult()
+_POLICY_FINISHED_SENTINEL = PendingResult()
 
 
 class PolicyRunner(ForkOwner):
@@ -107,7 +107,7 @@ class PolicyRunner(ForkOwner):
         if coroutine is None:
             return
         try:
-            awaited = _advance(coroutine, POLICY_FINISHED_SENTINEL)
+            awaited = _advance(coroutine, _POLICY_FINISHED_SENTINEL)
         except BadMessage as error:
             self.coroutine = None
             self.on_bad_message(error)
@@ -118,7 +118,7 @@ class PolicyRunner(ForkOwner):
             self.coroutine = None
             self.on_policy_error(error)
         else:
-            if awaited is POLICY_FINISHED_SENTINEL:
+            if awaited is _POLICY_FINISHED_SENTINEL:
                 self.coroutine = None
                 self.on_policy_returned()
             elif not isinstance(awaited, PendingResult) or not self.is_valid_await_target(awaited):

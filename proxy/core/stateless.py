@@ -437,7 +437,7 @@ def _send_to_target(
     """
     try:
         address = request.relay_state.resolve_target(
-            target, PendingStatelessSend(request, target, max_breadth, challenge_count)
+            target, _PendingStatelessSend(request, target, max_breadth, challenge_count)
         )
     except NextHopUnreachable:
         request.worker.counters.add(REQUESTS_DROPPED, 1)
@@ -473,7 +473,7 @@ def _send_to_address(
     worker.counters.add(REQUESTS_FORWARDED, 1)
 
 
-class PendingStatelessSend:
+class _PendingStatelessSend:
     """An ACK or CANCEL that is waiting for the DNS lookup of its target."""
 
     def __init__(

@@ -55,25 +55,25 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
     from proxy.sip.grammar import find_byte
 
-ENDING_PARTY_BY_REASON = {
+_ENDING_PARTY_BY_REASON = {
     EndReason.DOWNSTREAM_BYE: b"caller",  # OpenSIPS names the direction in which the BYE travels
     EndReason.UPSTREAM_BYE: b"callee",
     EndReason.CANCELLED: b"caller",
     EndReason.FAILED: b"callee",
 }
-END_REASON_TEXTS_AS_BYTES = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
-ENDING_PARTY_BY_REASON_ID = tuple(
-    ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason
+_END_REASON_TEXTS_AS_BYTES = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
+_ENDING_PARTY_BY_REASON_ID = tuple(
+    _ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason
 )
 END_REASON_FAILED = int(EndReason.FAILED)
 STATUS_OK = 200
 EMPTY_BYTES = b""
 HEX_DIGITS = b"0123456789abcdef"
 # 1 for each byte that needs no escaping in a JSON string
-IS_PLAIN_JSON_BYTE = bytes(0x20 <= byte < 0x7F and byte not in b'"\\' for byte in range(256))
+_IS_PLAIN_JSON_BYTE = bytes(0x20 <= byte < 0x7F and byte not in b'"\\' for byte in range(256))
 COLON = ord(":")
 SEMICOLON = ord(";")
-OPENING_BRACKET = ord("[")
+_OPENING_BRACKET = ord("[")
 _cdr_buffer = BytesBuilder()
 
 
@@ -185,9 +185,9 @@ def _add_outcome_fields_to_cdr(payload: bytes) -> int:
     )
     _cdr_buffer.add(b',"code":')
     _cdr_buffer.add_number(STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET))
-    _add_json_string_to_cdr(b',"reason":', END_REASON_TEXTS_AS_BYTES[reason])
+    _add_json_string_to_cdr(b',"reason":', _END_REASON_TEXTS_AS_BYTES[reason])
     _add_json_string_to_cdr(
-        b',"hung_up":', b"proxy" if is_local else ENDING_PARTY_BY_REASON_ID[reason]
+        b',"hung_up":', b"proxy" if is_local else _ENDING_PARTY_BY_REASON_ID[reason]
     )
     _add_json_string_to_cdr(b',"refused_by":', EMPTY_BYTES if is_answered else rejected_by)
     _add_json_string_to_cdr(
@@ -310,12 +310,12 @@ def _host_of_address(source: bytes) -> bytes:
         end -= 1
     if end <= 0:
         return EMPTY_BYTES
-    return p[1 : end - 1] if p[0] == OPENING_BRACKET and end > 1 else p[:end]
+    return p[1 : end - 1] if p[0] == _OPENING_BRACKET and end > 1 else p[:end]
 
 
 def _add_json_string_to_cdr(prefix: bytes, text: bytes) -> int:
     """Append `prefix`, and then `text` as a JSON string, to the CDR being built."""
-    p, is_plain, line = text, IS_PLAIN_JSON_BYTE, _cdr_buffer
+    p, is_plain, line = text, _IS_PLAIN_JSON_BYTE, _cdr_buffer
     line.add(prefix)
     for index in range(len(text)):
         if not is_plain[p[index]]:

@@ -292,8 +292,9 @@ class DialogRecordLayout:
 
 
 DIALOG_LAYOUT: Final = DialogRecordLayout(DialogRecord, at.STRING_FIELD_COUNT)
-LEG_LAYOUT: Final = DialogRecordLayout(Leg, at.LEG_STRING_FIELD_COUNT)
-STRING_INDEX_BY_CALLER_FIELD: Final = {  # the caller's strings are stored among those of the dialog
+_LEG_LAYOUT: Final = DialogRecordLayout(Leg, at.LEG_STRING_FIELD_COUNT)
+# the caller's strings are stored among those of the dialog
+_STRING_INDEX_BY_CALLER_FIELD: Final = {
     "contact": at.CALLER_CONTACT_INDEX,
     "route_set": at.CALLER_ROUTES_INDEX,
     "socket": at.CALLER_SOCKET_INDEX,
@@ -308,7 +309,7 @@ def decode_dialog_record(key: bytes, payload: bytes) -> DialogRecord:
         raise CorruptRecord(f"corrupt dialog record of {len(payload)} bytes")
     p = payload
     caller = Leg([*key.split(b"\0", 2), b""][1], state=p[at.STATE_OFFSET])
-    for name, index in STRING_INDEX_BY_CALLER_FIELD.items():
+    for name, index in _STRING_INDEX_BY_CALLER_FIELD.items():
         setattr(caller, name, read_dialog_string(p, index))
     return DialogRecord(
         key=key,
@@ -325,7 +326,7 @@ def decode_dialog_record(key: bytes, payload: bytes) -> DialogRecord:
 
 def _decode_leg(record: bytes, leg_offset: int) -> Leg:
     return Leg(
-        **LEG_LAYOUT.decode_fields(
+        **_LEG_LAYOUT.decode_fields(
             record[leg_offset : leg_offset + at.LEG_HEADER_BYTES],
             lambda index: read_leg_string(record, leg_offset, index),
         )
@@ -338,7 +339,7 @@ def encode_dialog_record(record: DialogRecord) -> bytes:
         raise CorruptRecord("a dialog has more than 255 legs or profiles")
     head = bytearray(at.RECORD_HEADER_BYTES)
     strings = DIALOG_LAYOUT.encode_fields(head, record)
-    for name, index in STRING_INDEX_BY_CALLER_FIELD.items():
+    for name, index in _STRING_INDEX_BY_CALLER_FIELD.items():
         strings[index] = getattr(record.caller, name)
     strings[at.VARIABLES_INDEX] = encode_pairs(list(record.variables.items()))
     strings[at.PROFILES_INDEX] = encode_pairs(record.profiles)
@@ -350,7 +351,7 @@ def encode_dialog_record(record: DialogRecord) -> bytes:
     for callee in record.callees:
         leg = bytearray(at.LEG_HEADER_BYTES)
         put_u32(leg, at.LEG_STRINGS_OFFSET, sum(map(len, strings)))
-        texts = LEG_LAYOUT.encode_fields(leg, callee)
+        texts = _LEG_LAYOUT.encode_fields(leg, callee)
         _write_string_lengths(leg, at.LEG_STRING_LENGTHS_OFFSET, texts)
         legs.append(leg)
         strings += texts

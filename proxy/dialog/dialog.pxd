@@ -19,7 +19,7 @@ from proxy.shm.packed cimport immutable_copy, mutable_copy, get_u32, get_u64, pu
 from proxy.sip.message cimport Message
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 
-cdef bytes NEXT_STATE_BY_STATE_AND_EVENT
+cdef bytes _NEXT_STATE_BY_STATE_AND_EVENT
 cdef int DIALOG_EVENT_COUNT, STATE_EARLY, STATE_DELETED, EVENT_ACK, EVENT_BYE, EVENT_INVITE_FAILED
 cdef int EVENT_LIFETIME_EXPIRED, END_REASON_FAILED
 cdef int END_REASON_CANCELLED

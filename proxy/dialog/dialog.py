@@ -103,7 +103,7 @@ if not cython.compiled:
         put_u32,
     )
 
-NEXT_STATE_BY_STATE_AND_EVENT = flatten_transitions()
+_NEXT_STATE_BY_STATE_AND_EVENT = flatten_transitions()
 STATE_EARLY = int(DialogState.EARLY)
 STATE_DELETED = int(DialogState.DELETED)
 EVENT_ACK = int(DialogEvent.ACK)
@@ -126,7 +126,7 @@ TIMEOUT_END_REASONS = frozenset(
     }
 )
 # a call that this server rejects within this time cannot have waited for a response
-MAX_DELAY_OF_IMMEDIATE_REJECTION_MS = 1_000
+_MAX_DELAY_OF_IMMEDIATE_REJECTION_MS = 1_000
 
 
 @cython.freelist(64)
@@ -394,7 +394,7 @@ class Dialog:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.encoded_record
             state = p[STATE_OFFSET]
-            if NEXT_STATE_BY_STATE_AND_EVENT[state * DIALOG_EVENT_COUNT + event] != STATE_DELETED:
+            if _NEXT_STATE_BY_STATE_AND_EVENT[state * DIALOG_EVENT_COUNT + event] != STATE_DELETED:
                 return False
             draft = mutable_copy(self.encoded_record)
             if code:
@@ -625,7 +625,7 @@ class Dialog:
             if (
                 not rejected_by
                 or rejected_by.startswith(REMOTE_REJECTION_SOURCES)
-                or ringing_ms < MAX_DELAY_OF_IMMEDIATE_REJECTION_MS
+                or ringing_ms < _MAX_DELAY_OF_IMMEDIATE_REJECTION_MS
             ):
                 return 0
         elif reason not in TIMEOUT_END_REASONS:

@@ -10,8 +10,8 @@ cdef int FLAGS_OFFSET
 cdef int FROM_URI_INDEX, SOURCE_ADDRESS_INDEX, TO_URI_INDEX
 cdef unsigned int FLAG_CALLER_ANONYMOUS, FLAG_CALLER_AUTHENTICATED, STATUS_OK
 cdef bytes CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, EMPTY_BYTES
-cdef int HISTORY_EVENT_KIND_CALL, COLON, QUESTION_MARK, SEMICOLON
-cdef Py_ssize_t MAX_EVENT_TEXT_BYTES, MAX_CLOCK_STEP_MS
+cdef int _HISTORY_EVENT_KIND_CALL, COLON, _QUESTION_MARK, SEMICOLON
+cdef Py_ssize_t _MAX_EVENT_TEXT_BYTES, _MAX_CLOCK_STEP_MS
 
 @cython.locals(p="const unsigned char *", key_bytes="const unsigned char *", is_answered=bint,
                is_anonymous="unsigned int", account=bytes, texts=tuple, connected_ms="long long",

@@ -30,16 +30,16 @@ from proxy.shm.history_codec import encode_event
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
-HISTORY_EVENT_KIND_CALL = int(EventKind.CALL)
-MAX_EVENT_TEXT_BYTES = MAX_BYTES_PER_TEXT_FIELD
+_HISTORY_EVENT_KIND_CALL = int(EventKind.CALL)
+_MAX_EVENT_TEXT_BYTES = MAX_BYTES_PER_TEXT_FIELD
 STATUS_OK = 200
 # extension field of a failed call: the Reason and Warning headers of the response
 FAILURE_DETAILS_FIELD = b"details"
 EMPTY_BYTES = b""
 COLON = ord(":")
 SEMICOLON = ord(";")
-QUESTION_MARK = ord("?")
-MAX_CLOCK_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
+_QUESTION_MARK = ord("?")
+_MAX_CLOCK_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
 
 
 def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
@@ -71,7 +71,14 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
     duration_ms = connected_ms if is_answered and connected_ms > 0 else 0
     code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
     return encode_event(
-        HISTORY_EVENT_KIND_CALL, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node
+        _HISTORY_EVENT_KIND_CALL,
+        get_u64(p, CREATED_MS_OFFSET),
+        texts,
+        code,
+        duration_ms,
+        1,
+        0,
+        node,
     )
 
 
@@ -90,7 +97,7 @@ def read_time_minus_clock_adjustment(payload: bytes, offset: int, clock_step_fie
     if len(step) < 8:
         return wall_ms
     step_ms = get_u64(step, 0) if cython.compiled else decode_clock_step(step)  # signed in C
-    return wall_ms - step_ms if -MAX_CLOCK_STEP_MS < step_ms < MAX_CLOCK_STEP_MS else wall_ms
+    return wall_ms - step_ms if -_MAX_CLOCK_STEP_MS < step_ms < _MAX_CLOCK_STEP_MS else wall_ms
 
 
 def read_caller_account(payload: bytes) -> bytes:
@@ -113,7 +120,7 @@ def user_at_host(uri: bytes) -> bytes:
     p = uri
     offset = _find_start_of_user_at_host(p, len(uri))
     return p[
-        offset : min(_find_end_of_user_at_host(p, offset, len(uri)), offset + MAX_EVENT_TEXT_BYTES)
+        offset : min(_find_end_of_user_at_host(p, offset, len(uri)), offset + _MAX_EVENT_TEXT_BYTES)
     ]
 
 
@@ -133,7 +140,7 @@ def _find_start_of_user_at_host(data: bytes, end: int) -> int:
 def _find_end_of_user_at_host(data: bytes, offset: int, end: int) -> int:
     """Return the offset at which user@host ends, before any port, parameters or headers."""
     host_end = offset
-    while host_end < end and data[host_end] != SEMICOLON and data[host_end] != QUESTION_MARK:
+    while host_end < end and data[host_end] != SEMICOLON and data[host_end] != _QUESTION_MARK:
         host_end += 1
     port_start = host_end
     while port_start > offset and 48 <= data[port_start - 1] <= 57:

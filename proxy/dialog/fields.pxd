@@ -7,7 +7,7 @@ from proxy.sip.grammar cimport slice_equals
 cdef int LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET, EXTENSION_FIELDS_INDEX
 cdef int RECORD_HEADER_BYTES, LEG_STRINGS_OFFSET, LEG_HEADER_BYTES
 cdef int PROFILE_COUNT_OFFSET, PROFILES_INDEX
-cdef Py_ssize_t NAME_VALUE_HEADER_BYTES, MAX_FIELD_NAME_BYTES, MAX_NAME_VALUE_LIST_BYTES
+cdef Py_ssize_t _NAME_VALUE_HEADER_BYTES, _MAX_FIELD_NAME_BYTES, _MAX_NAME_VALUE_LIST_BYTES
 cdef bytes EMPTY_BYTES
 
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t)
@@ -34,7 +34,7 @@ cdef bytearray _splice_name_value_pair(
     bytes name, bytes value
 )
 @cython.locals(start=Py_ssize_t, i=int)
-cdef Py_ssize_t dialog_string_offset(const unsigned char *record, int string_index) noexcept
+cdef Py_ssize_t _dialog_string_offset(const unsigned char *record, int string_index) noexcept
 @cython.locals(next_offset=Py_ssize_t)
 cdef Py_ssize_t find_name_value_pair(
     const unsigned char *record, Py_ssize_t offset, Py_ssize_t end, bytes name

@@ -35,20 +35,20 @@ if not cython.compiled:
     from proxy.sip.grammar import slice_equals
 
 EMPTY_BYTES = b""
-NAME_VALUE_HEADER_BYTES = 3  # the lengths of the name and of the value
-MAX_FIELD_NAME_BYTES = 0xFF
-MAX_NAME_VALUE_LIST_BYTES = 0xFFFF
+_NAME_VALUE_HEADER_BYTES = 3  # the lengths of the name and of the value
+_MAX_FIELD_NAME_BYTES = 0xFF
+_MAX_NAME_VALUE_LIST_BYTES = 0xFFFF
 
 
 def read_extension_field_value(payload: bytes, name: bytes) -> bytes:
     """Return the optional named field `name` of an encoded dialog record, or empty bytes."""
     p = payload
-    start = dialog_string_offset(p, EXTENSION_FIELDS_INDEX)
+    start = _dialog_string_offset(p, EXTENSION_FIELDS_INDEX)
     end = _extension_list_end(p, len(payload), start)
     offset = find_name_value_pair(p, start, end, name)
     if offset == end:
         return EMPTY_BYTES
-    offset += p[offset] + NAME_VALUE_HEADER_BYTES
+    offset += p[offset] + _NAME_VALUE_HEADER_BYTES
     return p[offset : offset + get_u16(p, offset - 2)]
 
 
@@ -69,11 +69,11 @@ def mutable_copy_with_extension_field(
     `record` may also be a bytearray. An empty value removes the field. Return None if the field
     already has this value.
     """
-    start = dialog_string_offset(record, EXTENSION_FIELDS_INDEX)
+    start = _dialog_string_offset(record, EXTENSION_FIELDS_INDEX)
     end = _extension_list_end(record, size, start)
     offset = find_name_value_pair(record, start, end, name)
     old_end = offset if offset == end else _name_value_pair_end(record, offset, end)
-    old_value_at = offset if offset == end else offset + record[offset] + NAME_VALUE_HEADER_BYTES
+    old_value_at = offset if offset == end else offset + record[offset] + _NAME_VALUE_HEADER_BYTES
     if slice_equals(record, old_value_at, old_end, value):
         return None
     return _splice_name_value_pair(
@@ -86,12 +86,12 @@ def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
     the value `value`.
     """
     p = payload
-    offset = dialog_string_offset(p, PROFILES_INDEX)
+    offset = _dialog_string_offset(p, PROFILES_INDEX)
     end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
     offset = find_name_value_pair(p, offset, end, name)
     while offset < end:
         next_offset = _name_value_pair_end(p, offset, end)
-        if slice_equals(p, offset + p[offset] + NAME_VALUE_HEADER_BYTES, next_offset, value):
+        if slice_equals(p, offset + p[offset] + _NAME_VALUE_HEADER_BYTES, next_offset, value):
             return True
         offset = find_name_value_pair(p, next_offset, end, name)
     return False
@@ -101,7 +101,7 @@ def mutable_copy_with_profile(payload: bytes, name: bytes, value: bytes) -> byte
     """Return a writable copy of an encoded dialog record that also lists the dialog profile `name`
     with the value `value`.
     """
-    end = dialog_string_offset(payload, PROFILES_INDEX + 1)
+    end = _dialog_string_offset(payload, PROFILES_INDEX + 1)
     draft = _splice_name_value_pair(payload, len(payload), PROFILES_INDEX, end, end, name, value)
     draft[PROFILE_COUNT_OFFSET] += 1
     return draft
@@ -112,12 +112,12 @@ def list_profile_keys(payload: bytes) -> list[bytes]:
     consists of the profile's name, a zero byte and the value.
     """
     p = payload
-    offset = dialog_string_offset(p, PROFILES_INDEX)
+    offset = _dialog_string_offset(p, PROFILES_INDEX)
     end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
     keys = []
     while offset < end:
         next_offset = _name_value_pair_end(p, offset, end)
-        value_at = offset + p[offset] + NAME_VALUE_HEADER_BYTES
+        value_at = offset + p[offset] + _NAME_VALUE_HEADER_BYTES
         key = zeroed_buffer(p[offset] + 1 + next_offset - value_at)
         put_bytes(key, 0, payload, offset + 1, p[offset])
         put_bytes(key, p[offset] + 1, payload, value_at, next_offset - value_at)
@@ -140,14 +140,16 @@ def _splice_name_value_pair(
     The record `record` has `size` bytes. `record[offset:old_end]`, within the list `string_index`,
     is replaced by `name` and `value`, or removed if `value` is None.
     """
-    new_end = offset if value is None else offset + NAME_VALUE_HEADER_BYTES + len(name) + len(value)
+    new_end = (
+        offset if value is None else offset + _NAME_VALUE_HEADER_BYTES + len(name) + len(value)
+    )
     growth = new_end - old_end
     length = (
         get_u16(record, STRING_LENGTHS_OFFSET + 2 * string_index)
         if size > RECORD_HEADER_BYTES
         else 0
     )
-    if len(name) > MAX_FIELD_NAME_BYTES or length + growth > MAX_NAME_VALUE_LIST_BYTES:
+    if len(name) > _MAX_FIELD_NAME_BYTES or length + growth > _MAX_NAME_VALUE_LIST_BYTES:
         raise CorruptRecord("a list in a dialog record is longer than 65535 bytes")
     draft = zeroed_buffer(size + growth)
     q = draft
@@ -167,7 +169,7 @@ def _splice_name_value_pair(
     return draft
 
 
-def dialog_string_offset(record: bytes, string_index: int) -> int:
+def _dialog_string_offset(record: bytes, string_index: int) -> int:
     """Return the offset of a string in an encoded dialog record. The string is one that belongs to
     the whole dialog rather than to a callee leg, such as the From URI. `string_index` is its index
     in layout.py.
@@ -194,7 +196,7 @@ def _name_value_pair_end(record: bytes, offset: int, end: int) -> int:
     """Return the offset just after the name-value pair at `offset` in a dialog record. Raise
     `CorruptRecord` if the pair extends beyond `end`.
     """
-    value_at = offset + record[offset] + NAME_VALUE_HEADER_BYTES
+    value_at = offset + record[offset] + _NAME_VALUE_HEADER_BYTES
     pair_end = value_at + get_u16(record, value_at - 2) if value_at <= end else value_at
     if pair_end > end:
         raise CorruptRecord("a list in a record is cut off")

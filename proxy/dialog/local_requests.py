@@ -40,7 +40,7 @@ class RequestContent:
     content_type: bytes = b"application/sdp"
 
 
-EMPTY_REQUEST_CONTENT = RequestContent()
+_EMPTY_REQUEST_CONTENT = RequestContent()
 
 
 def routing_to_party(party: Leg) -> DialogRouting:
@@ -72,7 +72,7 @@ def build_in_dialog_request(
     cseq: int,
     routing: DialogRouting,
     via: bytes,
-    content: RequestContent = EMPTY_REQUEST_CONTENT,
+    content: RequestContent = _EMPTY_REQUEST_CONTENT,
 ) -> bytes:
     """Build an in-dialog request to the caller if `to_caller` is True, or else to `callee`.
 

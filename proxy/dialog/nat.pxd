@@ -6,7 +6,7 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, uri_has_host, parse_uri
 
 cdef int CONTACT, RECORD_ROUTE, SIP_PORT
-cdef tuple PRIVATE_IPV6_PREFIXES
+cdef tuple _PRIVATE_IPV6_PREFIXES
 
 @cython.locals(private_uri=Uri)
 cpdef bytes real_address_for_contact(bytes contact, bytes known_private_uri, Address source)

@@ -16,7 +16,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, uri_has_host
 
 # RFC 4193, RFC 4291 §2.5.6: unique local and link-local addresses.
-PRIVATE_IPV6_PREFIXES = (b"fc", b"fd", b"fe8", b"fe9", b"fea", b"feb")
+_PRIVATE_IPV6_PREFIXES = (b"fc", b"fd", b"fe8", b"fe9", b"fea", b"feb")
 
 
 def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: Address) -> bytes:
@@ -103,7 +103,7 @@ def is_private_address(host: bytes) -> bool:
     """
     if b":" in host:
         host = host.strip(b"[]")
-        return host == b"::1" or host.startswith(PRIVATE_IPV6_PREFIXES)
+        return host == b"::1" or host.startswith(_PRIVATE_IPV6_PREFIXES)
     if host.count(b".") != 3 or not host[-1:].isdigit():
         return False  # a host name
     first_octet, _, rest = host.partition(b".")

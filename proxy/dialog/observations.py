@@ -67,7 +67,7 @@ from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
-UNMATCHED_MESSAGE_RETRY_MS: Final = 30_000
+_UNMATCHED_MESSAGE_RETRY_MS: Final = 30_000
 MAX_DIALOG_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
 STATUS_REQUEST_TERMINATED: Final = 487
 _MESSAGE_KEY_SEPARATOR: Final = b"\0!"
@@ -179,7 +179,7 @@ def apply_or_defer_unmatched_message(
         and _store_unmatched_message(store, unmatched)
     ):
         return ended_dialog
-    if 0 <= store.wall_ms - unmatched.time_ms < UNMATCHED_MESSAGE_RETRY_MS:
+    if 0 <= store.wall_ms - unmatched.time_ms < _UNMATCHED_MESSAGE_RETRY_MS:
         store.retry_until_replicated(partial(apply_or_defer_unmatched_message, store, unmatched))
     return ended_dialog
 

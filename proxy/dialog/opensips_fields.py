@@ -17,10 +17,10 @@ OPENSIPS_SDP_VARIABLE_NAMES: Final = (
     b"ucSDP",
 )  # variables with the caller's and the callee's SDP
 # Contacts advertised by OpenSIPS' topology hiding; must be present
-TOPOLOGY_HIDING_CONTACT_VARIABLES: Final = (b"Cct", b"cct")
+_TOPOLOGY_HIDING_CONTACT_VARIABLES: Final = (b"Cct", b"cct")
 # OpenSIPS' internal variables
 OPENSIPS_INTERNAL_VARIABLES: Final = frozenset(
-    (*OPENSIPS_SDP_VARIABLE_NAMES, b"aCSDP", b"acSDP", *TOPOLOGY_HIDING_CONTACT_VARIABLES)
+    (*OPENSIPS_SDP_VARIABLE_NAMES, b"aCSDP", b"acSDP", *_TOPOLOGY_HIDING_CONTACT_VARIABLES)
 )
 OPENSIPS_ONLY_COLUMNS: Final = (
     "script_flags",
@@ -38,8 +38,8 @@ OPENSIPS_RUNTIME_ONLY_FLAGS: Final = 1 << 0 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 9
 TypedVariable = tuple[bytes, bytes, bytes]  # name, type, value
 
 
-VARIABLE_TYPE_STRING: Final = b"1"
-VARIABLE_TYPE_INTEGER: Final = b"2"
+_VARIABLE_TYPE_STRING: Final = b"1"
+_VARIABLE_TYPE_INTEGER: Final = b"2"
 _LIST_FIELD_PATTERN: Final = re.compile(rb"([^\\#|]*+(?:\\.[^\\#|]*+)*+)([#|])", re.DOTALL)
 _ESCAPE_PATTERN: Final = re.compile(rb"\\(.)", re.DOTALL)
 _SEPARATOR_PATTERN: Final = re.compile(rb"[\\#|]")
@@ -58,9 +58,9 @@ def encode_opensips_list(
     pieces = []
     for name, value in pairs:
         kind = (
-            VARIABLE_TYPE_INTEGER
+            _VARIABLE_TYPE_INTEGER
             if name in integer_names and _INTEGER_PATTERN.fullmatch(value)
-            else VARIABLE_TYPE_STRING
+            else _VARIABLE_TYPE_STRING
         )
         pieces.append(b"%b#%b#%b|" % (_escape_separators(name), kind, _escape_separators(value)))
     return b"".join(pieces)
@@ -85,11 +85,11 @@ def parse_opensips_typed_list(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes
         if match[2] == b"|":
             name, value = _unescape(fields[0]), _unescape(fields[-1])
             if name and len(fields) == 2:
-                yield name, VARIABLE_TYPE_STRING, value
+                yield name, _VARIABLE_TYPE_STRING, value
             elif (
                 name
                 and len(fields) == 3
-                and fields[1] in (VARIABLE_TYPE_STRING, VARIABLE_TYPE_INTEGER)
+                and fields[1] in (_VARIABLE_TYPE_STRING, _VARIABLE_TYPE_INTEGER)
             ):
                 yield name, fields[1], value
             fields.clear()
@@ -115,7 +115,7 @@ def extract_opensips_data(
     flags = _to_u32(row["flags"]) & ~(handled_flags | OPENSIPS_RUNTIME_ONLY_FLAGS)
     if flags:
         pairs.append((OPENSIPS_DATA_KEY_FOR_DIALOG_FLAGS, b"%d" % flags))
-    numbers = sorted(name for name, kind, _ in variables if kind == VARIABLE_TYPE_INTEGER)
+    numbers = sorted(name for name, kind, _ in variables if kind == _VARIABLE_TYPE_INTEGER)
     if numbers:
         pairs.append(
             (
@@ -129,7 +129,7 @@ def extract_opensips_data(
     pairs += [
         (name, value)
         for name, _, value in variables
-        if name in TOPOLOGY_HIDING_CONTACT_VARIABLES and value
+        if name in _TOPOLOGY_HIDING_CONTACT_VARIABLES and value
     ]
     return encode_opensips_list(pairs)
 
@@ -150,7 +150,7 @@ def topology_hiding_contact_variables(opensips_data: bytes) -> list[tuple[bytes,
     gets an empty value.
     """
     preserved = dict(parse_opensips_list(opensips_data)) if opensips_data else {}
-    return [(name, preserved.get(name, b"")) for name in TOPOLOGY_HIDING_CONTACT_VARIABLES]
+    return [(name, preserved.get(name, b"")) for name in _TOPOLOGY_HIDING_CONTACT_VARIABLES]
 
 
 def restore_opensips_data(

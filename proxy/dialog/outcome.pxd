@@ -8,7 +8,7 @@ cdef unsigned int FLAG_ANSWER_INFERRED_FROM_BYE, FLAG_END_INFERRED_FROM_TIMEOUT
 cdef unsigned int FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
 cdef unsigned int FLAG_INVITE_REROUTED
 cdef unsigned int STATUS_REQUEST_TIMEOUT
-cdef int OUTCOME_CERTAINTY_NONE, OUTCOME_CERTAINTY_INFERRED, OUTCOME_CERTAINTY_OBSERVED
+cdef int _OUTCOME_CERTAINTY_NONE, _OUTCOME_CERTAINTY_INFERRED, _OUTCOME_CERTAINTY_OBSERVED
 
 @cython.locals(p="const unsigned char *")
 cpdef int certainty_of_call_answer(bytes payload) except -1

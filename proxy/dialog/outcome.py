@@ -30,27 +30,29 @@ if not cython.compiled:
 
 DIALOG_STATE_DELETED = int(DialogState.DELETED)
 STATUS_REQUEST_TIMEOUT = 408
-BYE_END_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
+_BYE_END_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
 # How certain an answer or an end is, in ascending order.
-OUTCOME_CERTAINTY_NONE = 0  # no answer, or an end that a node inferred while it received no traffic
-OUTCOME_CERTAINTY_INFERRED = 1  # also the rank of a call that has not ended
-OUTCOME_CERTAINTY_OBSERVED = 2
+_OUTCOME_CERTAINTY_NONE = (
+    0  # no answer, or an end that a node inferred while it received no traffic
+)
+_OUTCOME_CERTAINTY_INFERRED = 1  # also the rank of a call that has not ended
+_OUTCOME_CERTAINTY_OBSERVED = 2
 
 
 def certainty_of_call_answer(payload: bytes) -> int:
     """Return how certain it is that a call was answered.
 
-    The result is `OUTCOME_CERTAINTY_OBSERVED` if a node saw the 2xx or ACK,
-    `OUTCOME_CERTAINTY_INFERRED` if the answer was only deduced from a BYE, and
-    `OUTCOME_CERTAINTY_NONE` if no answer is recorded.
+    The result is `_OUTCOME_CERTAINTY_OBSERVED` if a node saw the 2xx or ACK,
+    `_OUTCOME_CERTAINTY_INFERRED` if the answer was only deduced from a BYE, and
+    `_OUTCOME_CERTAINTY_NONE` if no answer is recorded.
     """
     p = payload
     if not get_u64(p, ANSWERED_MS_OFFSET):
-        return OUTCOME_CERTAINTY_NONE
+        return _OUTCOME_CERTAINTY_NONE
     return (
-        OUTCOME_CERTAINTY_INFERRED
+        _OUTCOME_CERTAINTY_INFERRED
         if get_u32(p, FLAGS_OFFSET) & FLAG_ANSWER_INFERRED_FROM_BYE
-        else OUTCOME_CERTAINTY_OBSERVED
+        else _OUTCOME_CERTAINTY_OBSERVED
     )
 
 
@@ -59,23 +61,23 @@ def certainty_of_call_end(payload: bytes) -> int:
     call differ, the one with the higher result is preferred.
 
     An end that a SIP message proves ranks above one inferred from a timeout. A call that has not
-    ended ranks as `OUTCOME_CERTAINTY_INFERRED`.
+    ended ranks as `_OUTCOME_CERTAINTY_INFERRED`.
     """
     p = payload
     if p[STATE_OFFSET] != DIALOG_STATE_DELETED:
-        return OUTCOME_CERTAINTY_INFERRED
+        return _OUTCOME_CERTAINTY_INFERRED
     flags = get_u32(p, FLAGS_OFFSET)
     if flags & FLAG_END_INFERRED_FROM_TIMEOUT:
         return (
-            OUTCOME_CERTAINTY_NONE
+            _OUTCOME_CERTAINTY_NONE
             if flags & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
-            else OUTCOME_CERTAINTY_INFERRED
+            else _OUTCOME_CERTAINTY_INFERRED
         )
     # Earlier versions set no flag for their timeouts.
     is_timeout = get_u16(p, END_STATUS_CODE_OFFSET) == STATUS_REQUEST_TIMEOUT and not get_u64(
         p, ANSWERED_MS_OFFSET
     )
-    return OUTCOME_CERTAINTY_INFERRED if is_timeout else OUTCOME_CERTAINTY_OBSERVED
+    return _OUTCOME_CERTAINTY_INFERRED if is_timeout else _OUTCOME_CERTAINTY_OBSERVED
 
 
 def is_outcome_inferred(payload: bytes) -> bool:
@@ -84,8 +86,8 @@ def is_outcome_inferred(payload: bytes) -> bool:
     A peer node may then have more accurate data.
     """
     return (
-        certainty_of_call_answer(payload) == OUTCOME_CERTAINTY_INFERRED
-        or certainty_of_call_end(payload) != OUTCOME_CERTAINTY_OBSERVED
+        certainty_of_call_answer(payload) == _OUTCOME_CERTAINTY_INFERRED
+        or certainty_of_call_end(payload) != _OUTCOME_CERTAINTY_OBSERVED
     )
 
 
@@ -102,14 +104,14 @@ def compare_outcome_certainty(first: bytes, second: bytes) -> int:
     if answer_rank != certainty_of_call_answer(second):
         return answer_rank - certainty_of_call_answer(second)
     first_rank, second_rank = certainty_of_call_end(first), certainty_of_call_end(second)
-    if answer_rank == OUTCOME_CERTAINTY_NONE:
+    if answer_rank == _OUTCOME_CERTAINTY_NONE:
         is_rerouted = get_u32(first, FLAGS_OFFSET) & FLAG_INVITE_REROUTED
         if is_rerouted != get_u32(second, FLAGS_OFFSET) & FLAG_INVITE_REROUTED:
             return 1 if is_rerouted else -1
     elif (
         first[STATE_OFFSET] != second[STATE_OFFSET]
-        and first_rank != OUTCOME_CERTAINTY_NONE
-        and second_rank != OUTCOME_CERTAINTY_NONE
+        and first_rank != _OUTCOME_CERTAINTY_NONE
+        and second_rank != _OUTCOME_CERTAINTY_NONE
     ):
         return 0
     elif first_rank == second_rank and first[STATE_OFFSET] == DIALOG_STATE_DELETED:
@@ -122,4 +124,4 @@ def _is_ended_by_party(payload: bytes) -> bool:
 
     A node that has missed that BYE generates its own later.
     """
-    return get_u16(payload, END_REASON_OFFSET) in BYE_END_REASONS
+    return get_u16(payload, END_REASON_OFFSET) in _BYE_END_REASONS

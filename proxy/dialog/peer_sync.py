@@ -25,9 +25,9 @@ _REPLICATED_UNTIL_MS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 152
 _PEER_SET_HASH_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 160
 _SPLIT_BRAIN_SEEN_AT_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 168
 # A crashed peer leaves a few calls that look like split brain, but causes no new ones.
-SPLIT_BRAIN_WINDOW_MS: Final = 30_000
+_SPLIT_BRAIN_WINDOW_MS: Final = 30_000
 # replication may have gone on this long after the last check
-OUTAGE_DETECTION_DELAY_MS: Final = 5_000
+_OUTAGE_DETECTION_DELAY_MS: Final = 5_000
 
 
 class DialogReplicationTimestamps:
@@ -70,7 +70,7 @@ class DialogReplicationTimestamps:
     def is_call_known_to_peers(self, payload: bytes) -> bool:
         """Return True if a call began before the nodes lost contact, so that peers have a copy."""
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
-        return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + OUTAGE_DETECTION_DELAY_MS
+        return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + _OUTAGE_DETECTION_DELAY_MS
 
     def may_be_ringing_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
         """Return True if a call has ended unanswered on this node, but a peer's copy of its dialog
@@ -96,7 +96,7 @@ class DialogReplicationTimestamps:
         return (
             get_u64(payload, at.CREATED_MS_OFFSET)
             < synced_at
-            < ended_at + OUTAGE_DETECTION_DELAY_MS
+            < ended_at + _OUTAGE_DETECTION_DELAY_MS
         )
 
     def is_long_replication_outage(self, wall_ms: int) -> bool:
@@ -104,7 +104,7 @@ class DialogReplicationTimestamps:
         takes.
         """
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
-        return synced_at + OUTAGE_DETECTION_DELAY_MS < wall_ms
+        return synced_at + _OUTAGE_DETECTION_DELAY_MS < wall_ms
 
     def record_split_brain_evidence(self, wall_ms: int) -> None:
         """Record evidence that an unreachable node is still setting up calls, to detect split
@@ -116,7 +116,7 @@ class DialogReplicationTimestamps:
         """Return True if an unreachable peer seems to be setting up calls too (split brain)."""
         at_ms: int = self._dialog_table_memory.u64(_SPLIT_BRAIN_SEEN_AT_OFFSET)
         return at_ms > max(
-            self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET), wall_ms - SPLIT_BRAIN_WINDOW_MS
+            self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET), wall_ms - _SPLIT_BRAIN_WINDOW_MS
         )
 
 

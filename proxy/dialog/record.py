@@ -69,11 +69,11 @@ STATE_EARLY = int(DialogState.EARLY)
 STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
 STATE_CONFIRMED = int(DialogState.CONFIRMED)
 STATE_DELETED = int(DialogState.DELETED)
-HIGHEST_DIALOG_STATE_VALUE = int(max(DialogState))
-MAX_DIALOG_FIELD_BYTES = 0xFFFF
+_HIGHEST_DIALOG_STATE_VALUE = int(max(DialogState))
+_MAX_DIALOG_FIELD_BYTES = 0xFFFF
 HEX_DIGITS = b"0123456789abcdef"
-NO_SDP = b""
-MAX_DIALOG_ID_TEXT_BYTES = 32  # maximum length of a dialog ID as text
+_NO_SDP = b""
+_MAX_DIALOG_ID_TEXT_BYTES = 32  # maximum length of a dialog ID as text
 
 
 def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
@@ -103,7 +103,7 @@ def is_record_well_formed(payload: bytes) -> bool:
     ):
         return False
     strings_offset = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
-    if strings_offset > size or not 0 < p[STATE_OFFSET] <= HIGHEST_DIALOG_STATE_VALUE:
+    if strings_offset > size or not 0 < p[STATE_OFFSET] <= _HIGHEST_DIALOG_STATE_VALUE:
         return False
     end = strings_offset
     for field in range(EXTENSION_FIELDS_INDEX):
@@ -121,7 +121,7 @@ def is_record_well_formed(payload: bytes) -> bool:
         end = strings_offset + get_u32(p, offset + LEG_STRINGS_OFFSET)
         for field in range(LEG_STRING_FIELD_COUNT):
             end += get_u16(p, offset + LEG_STRING_LENGTHS_OFFSET + 2 * field)
-        if end > size or not 0 < p[offset + LEG_STATE_OFFSET] <= HIGHEST_DIALOG_STATE_VALUE:
+        if end > size or not 0 < p[offset + LEG_STATE_OFFSET] <= _HIGHEST_DIALOG_STATE_VALUE:
             return False
         offset += LEG_HEADER_BYTES
     return True
@@ -142,7 +142,7 @@ def format_dialog_id(payload: bytes) -> bytes:
     half = cython.declare(cython.uint, 0)
     p = payload
     if not cython.compiled:
-        out = bytearray(MAX_DIALOG_ID_TEXT_BYTES)
+        out = bytearray(_MAX_DIALOG_ID_TEXT_BYTES)
     if p[DIALOG_ID_OFFSET + 7] & 0x80:
         half = get_u32(p, DIALOG_ID_OFFSET + 4) & 0x7FFFFFFF
         offset = 0
@@ -161,12 +161,12 @@ def format_dialog_id(payload: bytes) -> bytes:
         out[offset] = HEX_DIGITS[half]
         text = out[: offset + 1]
         return text if cython.compiled else bytes(text)  # type: ignore[return-value]
-    offset = _put_hex(out, MAX_DIALOG_ID_TEXT_BYTES, get_u64(p, DIALOG_ID_OFFSET)) - 1
+    offset = _put_hex(out, _MAX_DIALOG_ID_TEXT_BYTES, get_u64(p, DIALOG_ID_OFFSET)) - 1
     out[offset] = ord(".")
     offset = _put_hex(out, offset, get_u32(p, DIALOG_ID_EPOCH_OFFSET)) - 1
     out[offset] = ord(".")
     offset = _put_hex(out, offset, get_u16(p, DIALOG_ID_NODE_OFFSET))
-    text = out[offset:MAX_DIALOG_ID_TEXT_BYTES]
+    text = out[offset:_MAX_DIALOG_ID_TEXT_BYTES]
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
 
 
@@ -305,7 +305,7 @@ def mutable_copy_with_added_leg(
     leg_count = p[LEG_COUNT_OFFSET]
     leg = RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES
     size = len(payload)
-    strings = (tag, contact, routes, socket, destination, NO_SDP, real_address)
+    strings = (tag, contact, routes, socket, destination, _NO_SDP, real_address)
     end = size + LEG_HEADER_BYTES + _checked_total_length(strings)
     draft = zeroed_buffer(end)
     q = draft
@@ -384,7 +384,7 @@ def _checked_total_length(strings: tuple[bytes, ...]) -> int:
     size = 0
     for text in strings:
         size += len(text)
-    if size > MAX_DIALOG_FIELD_BYTES:
+    if size > _MAX_DIALOG_FIELD_BYTES:
         for text in strings:
             _checked_string_length(text)
     return size
@@ -393,7 +393,7 @@ def _checked_total_length(strings: tuple[bytes, ...]) -> int:
 def _checked_string_length(text: bytes) -> int:
     """Return the length of `text`; raise `CorruptRecord` if it exceeds 65535 bytes."""
     length = len(text)
-    if length > MAX_DIALOG_FIELD_BYTES:
+    if length > _MAX_DIALOG_FIELD_BYTES:
         raise CorruptRecord("a string of a dialog is longer than 65535 bytes")
     return length
 

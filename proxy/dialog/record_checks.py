@@ -58,44 +58,44 @@ if not cython.compiled:
     from proxy.shm.named_values import count_valid_pairs
     from proxy.sip.grammar import find_byte
 
-MAX_END_REASON_ID = int(max(EndReason))
-MAX_TIMESTAMP_MS = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 32 bits
-MAX_HOST_PORT_BYTES = 64
+_MAX_END_REASON_ID = int(max(EndReason))
+_MAX_TIMESTAMP_MS = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 32 bits
+_MAX_HOST_PORT_BYTES = 64
 NAME_VALUE_LENGTH_PREFIX_BYTES = 3  # bytes per list entry in addition to the name and value
 MAX_VARIABLES_BYTES = MAX_ENCODED_DIALOG_VARIABLES_BYTES
-MAX_PROFILES_BYTES = MAX_PROFILES_PER_DIALOG * (
+_MAX_PROFILES_BYTES = MAX_PROFILES_PER_DIALOG * (
     NAME_VALUE_LENGTH_PREFIX_BYTES + MAX_DIALOG_PROFILE_NAME_BYTES + MAX_DIALOG_PROFILE_VALUE_BYTES
 )
 # Maximum length of each string, in layout order.
-MAX_BYTES_BY_DIALOG_STRING_INDEX = (
+_MAX_BYTES_BY_DIALOG_STRING_INDEX = (
     MAX_DIALOG_URI_BYTES,
     MAX_DIALOG_URI_BYTES,
     MAX_DIALOG_CONTACT_BYTES,
     MAX_DIALOG_ROUTES_BYTES,
-    MAX_HOST_PORT_BYTES,
+    _MAX_HOST_PORT_BYTES,
     MAX_SHARING_TAG_BYTES,
     MAX_VARIABLES_BYTES,
-    MAX_PROFILES_BYTES,
-    MAX_HOST_PORT_BYTES,
+    _MAX_PROFILES_BYTES,
+    _MAX_HOST_PORT_BYTES,
     MAX_DIALOG_SDP_BYTES,
-    MAX_HOST_PORT_BYTES,
+    _MAX_HOST_PORT_BYTES,
     MAX_DIALOG_URI_BYTES,
     MAX_DIALOG_URI_BYTES,
 )
-MAX_BYTES_BY_LEG_STRING_INDEX = (
+_MAX_BYTES_BY_LEG_STRING_INDEX = (
     MAX_FROM_TO_TAG_BYTES,
     MAX_DIALOG_CONTACT_BYTES,
     MAX_DIALOG_ROUTES_BYTES,
-    MAX_HOST_PORT_BYTES,
-    MAX_HOST_PORT_BYTES,
+    _MAX_HOST_PORT_BYTES,
+    _MAX_HOST_PORT_BYTES,
     MAX_DIALOG_SDP_BYTES,
-    MAX_HOST_PORT_BYTES,
+    _MAX_HOST_PORT_BYTES,
 )
 
-HIGHEST_CSEQ = MAX_CSEQ
-MAX_VARIABLE_OR_FIELD_NAME_BYTES = 0xFF
-MAX_EXTENSION_FIELDS_BYTES = 0xFFFF  # the content of extension fields is not validated
-LEG_CSEQ_OFFSETS = (
+_HIGHEST_CSEQ = MAX_CSEQ
+_MAX_VARIABLE_OR_FIELD_NAME_BYTES = 0xFF
+_MAX_EXTENSION_FIELDS_BYTES = 0xFFFF  # the content of extension fields is not validated
+_LEG_CSEQ_OFFSETS = (
     LEG_CALLEE_CSEQ_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
     LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
@@ -103,8 +103,8 @@ LEG_CSEQ_OFFSETS = (
     LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
     LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET,
 )
-TAB = 0x09
-SPACE = 0x20
+_TAB = 0x09
+_SPACE = 0x20
 ASCII_DEL = 0x7F
 
 
@@ -136,21 +136,21 @@ def is_valid_dialog_record(payload: bytes) -> bool:
         return False
     p = payload
     leg_count = p[LEG_COUNT_OFFSET]
-    if leg_count > MAX_DIALOG_LEGS or get_u16(p, END_REASON_OFFSET) > MAX_END_REASON_ID:
+    if leg_count > MAX_DIALOG_LEGS or get_u16(p, END_REASON_OFFSET) > _MAX_END_REASON_ID:
         return False
     if not _are_valid_timestamps(payload, CREATED_MS_OFFSET, 3):
         return False
-    if get_u32(p, INVITE_CSEQ_OFFSET) > HIGHEST_CSEQ:
+    if get_u32(p, INVITE_CSEQ_OFFSET) > _HIGHEST_CSEQ:
         return False
     start = RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES
     for field in range(EXTENSION_FIELDS_INDEX):
         end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
-        if end - start > MAX_BYTES_BY_DIALOG_STRING_INDEX[field]:
+        if end - start > _MAX_BYTES_BY_DIALOG_STRING_INDEX[field]:
             return False
         if field == VARIABLES_INDEX:
             if (
                 count_valid_pairs(
-                    payload, start, end, MAX_VARIABLE_OR_FIELD_NAME_BYTES, MAX_VARIABLES_BYTES
+                    payload, start, end, _MAX_VARIABLE_OR_FIELD_NAME_BYTES, MAX_VARIABLES_BYTES
                 )
                 < 0
             ):
@@ -169,7 +169,7 @@ def is_valid_dialog_record(payload: bytes) -> bool:
     if (
         end <= len(payload)
         and count_valid_pairs(
-            payload, start, end, MAX_VARIABLE_OR_FIELD_NAME_BYTES, MAX_EXTENSION_FIELDS_BYTES
+            payload, start, end, _MAX_VARIABLE_OR_FIELD_NAME_BYTES, _MAX_EXTENSION_FIELDS_BYTES
         )
         < 0
     ):
@@ -193,12 +193,12 @@ def _is_plausible_leg(payload: bytes, leg_offset: int) -> bool:
     p = payload
     if get_u16(
         p, leg_offset + LEG_END_REASON_OFFSET
-    ) > MAX_END_REASON_ID or not _are_valid_timestamps(
+    ) > _MAX_END_REASON_ID or not _are_valid_timestamps(
         payload, leg_offset + LEG_ANSWERED_MS_OFFSET, 2
     ):
         return False
-    for offset in LEG_CSEQ_OFFSETS:
-        if get_u32(p, leg_offset + offset) > HIGHEST_CSEQ:
+    for offset in _LEG_CSEQ_OFFSETS:
+        if get_u32(p, leg_offset + offset) > _HIGHEST_CSEQ:
             return False
     start = (
         RECORD_HEADER_BYTES
@@ -207,7 +207,7 @@ def _is_plausible_leg(payload: bytes, leg_offset: int) -> bool:
     )
     for field in range(LEG_EXTENSION_FIELDS_INDEX):
         end = start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * field)
-        if end - start > MAX_BYTES_BY_LEG_STRING_INDEX[field]:
+        if end - start > _MAX_BYTES_BY_LEG_STRING_INDEX[field]:
             return False
         if field != LEG_SDP_INDEX and not _is_header_safe(payload, start, end):
             return False
@@ -217,7 +217,7 @@ def _is_plausible_leg(payload: bytes, leg_offset: int) -> bool:
     )
     return (
         count_valid_pairs(
-            payload, start, end, MAX_VARIABLE_OR_FIELD_NAME_BYTES, MAX_EXTENSION_FIELDS_BYTES
+            payload, start, end, _MAX_VARIABLE_OR_FIELD_NAME_BYTES, _MAX_EXTENSION_FIELDS_BYTES
         )
         >= 0
     )
@@ -225,7 +225,7 @@ def _is_plausible_leg(payload: bytes, leg_offset: int) -> bool:
 
 def _are_valid_timestamps(payload: bytes, offset: int, count: int) -> bool:
     """Return True if `count` millisecond timestamps at `offset` fit into 32-bit seconds."""
-    while count > 0 and get_u64(payload, offset) <= MAX_TIMESTAMP_MS:
+    while count > 0 and get_u64(payload, offset) <= _MAX_TIMESTAMP_MS:
         count -= 1
         offset += 8
     return count == 0
@@ -235,6 +235,6 @@ def _is_header_safe(payload: bytes, start: int, end: int) -> bool:
     """Return True if a byte range is safe in a header: no control characters except tab."""
     p = payload
     for index in range(start, end):
-        if (p[index] < SPACE and p[index] != TAB) or p[index] == ASCII_DEL:
+        if (p[index] < _SPACE and p[index] != _TAB) or p[index] == ASCII_DEL:
             return False
     return True

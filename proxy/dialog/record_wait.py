@@ -12,8 +12,8 @@ from typing import Final
 from proxy.sip.message import Message
 
 # UDP retransmissions arrive after 0.5, 1.5, 3.5 and 7.5 seconds (RFC 3261 §17.1.1.2, §17.2.1).
-MAX_REPLICATION_WAIT_S: Final = 7.0
-MAX_WAITING_MESSAGES: Final = 1_000  # further messages are processed without waiting
+_MAX_REPLICATION_WAIT_S: Final = 7.0
+_MAX_WAITING_MESSAGES: Final = 1_000  # further messages are processed without waiting
 TRANSACTION_TIMEOUT_S: Final = 32.0
 
 
@@ -32,7 +32,7 @@ class RecentlySeenMessages:
         """
         if (
             not self.contains(key, now)
-            and len(self._first_seen_at_by_key_hash) >= MAX_WAITING_MESSAGES
+            and len(self._first_seen_at_by_key_hash) >= _MAX_WAITING_MESSAGES
         ):
             return None
         return self._first_seen_at_by_key_hash.setdefault(hash(key), now)
@@ -59,4 +59,4 @@ class MessagesAwaitingDialogReplication:
     def must_wait_for_record(self, message: Message, now: float) -> bool:
         """Return True if a message must still wait for its dialog record to be replicated here."""
         first_seen = self._waiting_messages.add((message.call_id, message.branch), now)
-        return first_seen is not None and now - first_seen < MAX_REPLICATION_WAIT_S
+        return first_seen is not None and now - first_seen < _MAX_REPLICATION_WAIT_S

@@ -30,11 +30,11 @@ cdef int LEG_STATE_OFFSET, LEG_TAG_INDEX, STATE_UNCONFIRMED, STATE_EARLY, STATE_
 cdef int STATE_CONFIRMED, STATE_DELETED
 cdef int INVITE_BRANCH_HASH_OFFSET, INVITE_CSEQ_OFFSET, LEG_CALLEE_CSEQ_OFFSET
 cdef int LEG_OWN_CSEQ_TO_CALLER_OFFSET
-cdef int ENDED_DIALOG_RETENTION_S
+cdef int _ENDED_DIALOG_RETENTION_S
 cdef int LEG_FLAG_2XX_MISSED
 cdef unsigned int FLAG_END_INFERRED_FROM_TIMEOUT, FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
-cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, CDR_FLAGS_OF_DELETED_DIALOG
-cdef unsigned int DIALOG_TIMER_NEVER_DUE
+cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, _CDR_FLAGS_OF_DELETED_DIALOG
+cdef unsigned int _DIALOG_TIMER_NEVER_DUE
 
 @cython.locals(draft=bytearray, p="unsigned char *", field=int)
 cpdef bytearray make_dialog_tombstone(bytes payload)
@@ -44,7 +44,7 @@ cpdef bint is_dialog_tombstone(bytes payload) noexcept
     remote_value="unsigned long long", local_value="unsigned long long", did=bytes, our_did=bytes,
     outcome_order=int,
 )
-cpdef bint is_peer_record_newer(bytes remote, bytes local) except -1
+cpdef bint _is_peer_record_newer(bytes remote, bytes local) except -1
 @cython.locals(remote_id="unsigned long long")
 cpdef bint _is_same_call(bytes remote, bytes local) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *")

@@ -130,11 +130,11 @@ STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
 STATE_CONFIRMED = int(DialogState.CONFIRMED)
 STATE_DELETED = int(DialogState.DELETED)
 # how long a call that ends through a merge is kept, for late messages
-ENDED_DIALOG_RETENTION_S = 5
-DIALOG_TIMER_NEVER_DUE = NO_DEADLINE
-INVITE_RETRANSMISSION_PERIOD_MS = 32_000  # 64*T1
+_ENDED_DIALOG_RETENTION_S = 5
+_DIALOG_TIMER_NEVER_DUE = NO_DEADLINE
+_INVITE_RETRANSMISSION_PERIOD_MS = 32_000  # 64*T1
 # for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
-CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
+_CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
     (
         LEG_CALLER_CSEQ_OFFSET,
         LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
@@ -149,8 +149,8 @@ CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
     ),
 )
 # extension fields that are written together with the 2xx
-FIELDS_WRITTEN_WITH_2XX = (b"gateways", b"number", b"answered_by", b"branches")
-CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
+_FIELDS_WRITTEN_WITH_2XX = (b"gateways", b"number", b"answered_by", b"branches")
+_CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 
 
 def make_dialog_tombstone(payload: bytes) -> bytearray:
@@ -162,8 +162,8 @@ def make_dialog_tombstone(payload: bytes) -> bytearray:
     p[LEG_COUNT_OFFSET] = 0
     p[PROFILE_COUNT_OFFSET] = 0
     put_u32(p, RECORD_LENGTH_OFFSET, RECORD_HEADER_BYTES)
-    put_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET, DIALOG_TIMER_NEVER_DUE)
-    put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | CDR_FLAGS_OF_DELETED_DIALOG)
+    put_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET, _DIALOG_TIMER_NEVER_DUE)
+    put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | _CDR_FLAGS_OF_DELETED_DIALOG)
     for field in range(STRING_FIELD_COUNT):
         put_u16(p, STRING_LENGTHS_OFFSET + 2 * field, 0)
     return draft
@@ -175,7 +175,7 @@ def is_dialog_tombstone(payload: bytes) -> bool:
     return p[STATE_OFFSET] == STATE_DELETED and get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITTEN != 0
 
 
-def is_peer_record_newer(remote: bytes, local: bytes) -> bool:
+def _is_peer_record_newer(remote: bytes, local: bytes) -> bool:
     """Return True if the peer's record `remote` wins over the local record `local`."""
     did = read_dialog_id(remote)
     our_did = read_dialog_id(local)
@@ -240,7 +240,7 @@ def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
         and get_u32(p, INVITE_BRANCH_HASH_OFFSET) == get_u32(q, INVITE_BRANCH_HASH_OFFSET)
         and get_u32(p, INVITE_CSEQ_OFFSET) == get_u32(q, INVITE_CSEQ_OFFSET)
         and get_u64(q, CREATED_MS_OFFSET)
-        < get_u64(p, CREATED_MS_OFFSET) + INVITE_RETRANSMISSION_PERIOD_MS
+        < get_u64(p, CREATED_MS_OFFSET) + _INVITE_RETRANSMISSION_PERIOD_MS
     )
 
 
@@ -347,7 +347,7 @@ def _copy_2xx_details_of_leg(
             winner = copy_with_leg_string(
                 winner, leg_offset, field, read_leg_string(loser, loser_leg_offset, field)
             )
-    for name in FIELDS_WRITTEN_WITH_2XX:
+    for name in _FIELDS_WRITTEN_WITH_2XX:
         winner = copy_with_extension_field(winner, name, read_extension_field_value(loser, name))
     draft = mutable_copy(winner)
     draft[leg_offset + LEG_FLAGS_OFFSET] &= ~LEG_FLAG_2XX_MISSED
@@ -431,7 +431,7 @@ def _copy_higher_cseqs(
     During a network partition both nodes send pings, and each request from a party reaches only one
     node.
     """
-    for last, generated, base, previous in CSEQ_FIELD_OFFSETS_BY_DIRECTION:
+    for last, generated, base, previous in _CSEQ_FIELD_OFFSETS_BY_DIRECTION:
         put_u32(
             draft,
             leg_offset + last,
@@ -569,7 +569,7 @@ def _derive_state_from_legs(draft: bytearray) -> int:
     ended_ms = get_u64(p, last_leg + LEG_ENDED_MS_OFFSET)
     reason = get_u16(p, last_leg + LEG_END_REASON_OFFSET)
     end_all_legs(draft, reason, ended_ms)
-    put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, ended_ms // 1000 + ENDED_DIALOG_RETENTION_S)
+    put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, ended_ms // 1000 + _ENDED_DIALOG_RETENTION_S)
     return 0
 
 
@@ -620,7 +620,7 @@ class DialogCodec(RecordCodec):
         beats an inferred one; then CDR progress and the version decide. If only the losing record
         has seen an ACK or BYE, that leg state is copied into the result.
         """
-        if is_peer_record_newer(remote, local):
+        if _is_peer_record_newer(remote, local):
             return _merge_ack_and_bye_state_of_legs(
                 _merge_2xx_details_of_dialog(remote, local), local
             )

@@ -5,8 +5,8 @@ from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 
 cdef int CONTACT, RECORD_ROUTE
-cdef Py_ssize_t ROUTE_SIGNATURE_PARAM_LENGTH, MAX_DIALOG_CONTACT_BYTES, MAX_DIALOG_ROUTES_BYTES
-cdef bytes DIALOG_ID_PARAMETER
+cdef Py_ssize_t _ROUTE_SIGNATURE_PARAM_LENGTH, MAX_DIALOG_CONTACT_BYTES, MAX_DIALOG_ROUTES_BYTES
+cdef bytes _DIALOG_ID_PARAMETER
 
 @cython.locals(index=int, data=bytes, start=int, end=int, uri=bytes)
 cpdef bytes remote_target(Message message)

@@ -13,8 +13,8 @@ if not cython.compiled:
     from proxy.sip.grammar import URI_CHARS, find_byte, slice_bytes, slice_equals, span_uri
 
 # length of the last parameter of our Record-Route URI
-ROUTE_SIGNATURE_PARAM_LENGTH = len(";k=0123456789abcdef")
-DIALOG_ID_PARAMETER = b";did="
+_ROUTE_SIGNATURE_PARAM_LENGTH = len(";k=0123456789abcdef")
+_DIALOG_ID_PARAMETER = b";did="
 
 
 def remote_target(message: Message) -> bytes:
@@ -86,11 +86,11 @@ def _is_own_record_route(response: Message, first_header_index: int, did: bytes)
     start = response.value_start[first_header_index]
     end = (
         find_byte(data, start, response.value_end[first_header_index], ord(">"))
-        - ROUTE_SIGNATURE_PARAM_LENGTH
+        - _ROUTE_SIGNATURE_PARAM_LENGTH
     )
     offset = start + 1  # flow tokens may lie between the dialog ID and the cookie
     return (
-        offset < end and data[start] == ord("<") and DIALOG_ID_PARAMETER + did in data[offset:end]
+        offset < end and data[start] == ord("<") and _DIALOG_ID_PARAMETER + did in data[offset:end]
     )
 
 

@@ -43,22 +43,22 @@ from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 DialogRow = dict[str, Any]
 
 VARS_COLUMN_PREFIX: Final = b"_v#1#"  # prefix of `vars` in a row written by sipherd
-LEGACY_VARS_COLUMN_PREFIX: Final = b"_v#"  # the prefix used by version 0.1.0
-DIALOG_VAR_FOR_RECORD_VERSION: Final = b"_v"
+_LEGACY_VARS_COLUMN_PREFIX: Final = b"_v#"  # the prefix used by version 0.1.0
+_DIALOG_VAR_FOR_RECORD_VERSION: Final = b"_v"
 HEX_DIGITS: Final = b"0123456789abcdefABCDEF"
 DIALOG_VAR_FOR_ENCODED_RECORD: Final = b"_sipherd"
 # extra headers for a BYE; not accepted from the database, which others can write
-DIALOG_VAR_FOR_BYE_HEADERS: Final = b"end_headers"
-RESERVED_DIALOG_VARS: Final = OPENSIPS_INTERNAL_VARIABLES | {
-    DIALOG_VAR_FOR_RECORD_VERSION,
+_DIALOG_VAR_FOR_BYE_HEADERS: Final = b"end_headers"
+_RESERVED_DIALOG_VARS: Final = OPENSIPS_INTERNAL_VARIABLES | {
+    _DIALOG_VAR_FOR_RECORD_VERSION,
     DIALOG_VAR_FOR_ENCODED_RECORD,
     VARIABLE_NAME_FOR_OPENSIPS_DATA,
 }
-DIALOG_VARS_IGNORED_ON_LOAD: Final = RESERVED_DIALOG_VARS | {DIALOG_VAR_FOR_BYE_HEADERS}
+_DIALOG_VARS_IGNORED_ON_LOAD: Final = _RESERVED_DIALOG_VARS | {_DIALOG_VAR_FOR_BYE_HEADERS}
 MAX_VARS_COLUMN_BYTES: Final = 65_535  # capacity of a BLOB column
-U32_MAX: Final = 0xFFFF_FFFF
+_U32_MAX: Final = 0xFFFF_FFFF
 STATES_STORED_IN_DATABASE: Final = (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
-FLAG_BY_OPENSIPS_BIT: Final = {  # OpenSIPS' bit in the `flags` column -> our flag
+_FLAG_BY_OPENSIPS_BIT: Final = {  # OpenSIPS' bit in the `flags` column -> our flag
     1 << 3: at.FLAG_BYE_ON_TIMEOUT,
     1 << 5: at.FLAG_OPTIONS_PING_CALLER,
     1 << 6: at.FLAG_OPTIONS_PING_CALLEE,
@@ -68,12 +68,12 @@ FLAG_BY_OPENSIPS_BIT: Final = {  # OpenSIPS' bit in the `flags` column -> our fl
     1 << 16: at.FLAG_CANCELLED,
     1 << 17: at.FLAG_CANCEL_CROSSED_2XX,
 }
-FLAGS_SHARED_WITH_OPENSIPS: Final = sum(FLAG_BY_OPENSIPS_BIT.values())
+_FLAGS_SHARED_WITH_OPENSIPS: Final = sum(_FLAG_BY_OPENSIPS_BIT.values())
 # OpenSIPS' flags for "started" and "SDP seen". Without them, OpenSIPS looks for SDP in the response
 # to a BYE, for a call that it has just deleted.
 OPENSIPS_REQUIRED_FLAGS: Final = 1 << 4 | 1 << 13 | 1 << 14
-KNOWN_OPENSIPS_FLAGS: Final = sum(FLAG_BY_OPENSIPS_BIT) | OPENSIPS_REQUIRED_FLAGS
-OPENSIPS_REINVITE_PING: Final = 1 << 11 | 1 << 12
+KNOWN_OPENSIPS_FLAGS: Final = sum(_FLAG_BY_OPENSIPS_BIT) | OPENSIPS_REQUIRED_FLAGS
+_OPENSIPS_REINVITE_PING: Final = 1 << 11 | 1 << 12
 REINVITE_PING_FLAGS: Final = at.FLAG_REINVITE_PING_CALLER | at.FLAG_REINVITE_PING_CALLEE
 COLUMN_WIDTHS: Final = {
     "callid": 255,
@@ -126,14 +126,14 @@ def dialog_row(record: DialogRecord) -> DialogRow:
         "caller_sock": _truncate_to_column("caller_sock", to_opensips_socket(record.caller.socket)),
         "callee_sock": _truncate_to_column("callee_sock", to_opensips_socket(leg.socket)),
         "state": int(record.state),
-        "start_time": (record.answered_ms or record.created_ms) // 1_000 & U32_MAX,
+        "start_time": (record.answered_ms or record.created_ms) // 1_000 & _U32_MAX,
         "timeout": record.timeout_at,
         "vars": _encode_vars_column(record),
         "profiles": _truncate_to_column("profiles", encode_opensips_list(record.profiles)) or None,
         "script_flags": None,
         "module_flags": 0,
         "flags": OPENSIPS_REQUIRED_FLAGS
-        | sum(bit for bit, flag in FLAG_BY_OPENSIPS_BIT.items() if record.flags & flag),
+        | sum(bit for bit, flag in _FLAG_BY_OPENSIPS_BIT.items() if record.flags & flag),
         "rt_on_answer": None,
         "rt_on_timeout": None,
         "rt_on_hangup": None,
@@ -162,7 +162,7 @@ def read_row_version(row: Mapping[str, Any]) -> int:
     The result is 0 if the column does not start with one, because another program wrote the row.
     """
     blob = _bytes_from_column(row["vars"])
-    for prefix in (VARS_COLUMN_PREFIX, LEGACY_VARS_COLUMN_PREFIX):
+    for prefix in (VARS_COLUMN_PREFIX, _LEGACY_VARS_COLUMN_PREFIX):
         digits = blob[len(prefix) : len(prefix) + 16]
         if blob.startswith(prefix) and len(digits) == 16 and not digits.strip(HEX_DIGITS):
             return int(digits, 16)
@@ -177,7 +177,7 @@ def read_version_before_external_edit(row: Mapping[str, Any]) -> int:
     is searched. The result is 0 if the version was removed.
     """
     digits = dict(parse_opensips_list(_bytes_from_column(row["vars"]))).get(
-        DIALOG_VAR_FOR_RECORD_VERSION, b""
+        _DIALOG_VAR_FOR_RECORD_VERSION, b""
     )
     return 0 if len(digits) != 16 or digits.strip(HEX_DIGITS) else int(digits, 16)
 
@@ -213,7 +213,7 @@ def dialog_record_from_row(
             read_column(record, leg, value)
     if not is_emptied:
         variables = {
-            name: value for name, value in texts.items() if name not in DIALOG_VARS_IGNORED_ON_LOAD
+            name: value for name, value in texts.items() if name not in _DIALOG_VARS_IGNORED_ON_LOAD
         }
         if opensips_data := extract_opensips_data(
             row, KNOWN_OPENSIPS_FLAGS, row_variables, _bytes_from_column(row["profiles"])
@@ -265,7 +265,7 @@ def _record_from_opensips_row(
         socket=from_opensips_socket(_bytes_from_column(row["callee_sock"])),
         answered_at_ms=started_ms,
     )
-    if _int_from_column(row["flags"]) & OPENSIPS_REINVITE_PING:
+    if _int_from_column(row["flags"]) & _OPENSIPS_REINVITE_PING:
         for party, name in zip((record.caller, leg), OPENSIPS_SDP_VARIABLE_NAMES, strict=True):
             party.sdp = (
                 variables.get(name, b"")
@@ -333,8 +333,8 @@ def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
 
 def _read_flags(record: DialogRecord, _leg: Leg, value: Any) -> None:
     opensips_flags = _int_from_column(value)
-    record.flags &= ~FLAGS_SHARED_WITH_OPENSIPS
-    record.flags |= sum(flag for bit, flag in FLAG_BY_OPENSIPS_BIT.items() if opensips_flags & bit)
+    record.flags &= ~_FLAGS_SHARED_WITH_OPENSIPS
+    record.flags |= sum(flag for bit, flag in _FLAG_BY_OPENSIPS_BIT.items() if opensips_flags & bit)
 
 
 _COLUMN_READERS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
@@ -368,7 +368,7 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
     pairs = [
         (name, value)
         for name, value in record.variables.items()
-        if name not in RESERVED_DIALOG_VARS
+        if name not in _RESERVED_DIALOG_VARS
     ]
     if record.flags & REINVITE_PING_FLAGS:
         sdps = zip(
@@ -464,7 +464,7 @@ def _bytes_from_column(value: Any) -> bytes:
     return bytes(value) if isinstance(value, bytes) else str(value).encode("utf-8", "replace")
 
 
-def _int_from_column(value: Any, maximum: int = U32_MAX) -> int:
+def _int_from_column(value: Any, maximum: int = _U32_MAX) -> int:
     try:
         return min(max(int(value or 0), 0), maximum)
     except (ValueError, OverflowError, TypeError):

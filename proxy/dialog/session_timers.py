@@ -13,8 +13,10 @@ from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
-IS_CALLER_BY_PARTY_NAME: Final = {b"caller": True, b"callee": False}
-BYE_BEFORE_EXPIRY_S: Final = 32  # an unrefreshed session is ended this long before it expires (§10)
+_IS_CALLER_BY_PARTY_NAME: Final = {b"caller": True, b"callee": False}
+_BYE_BEFORE_EXPIRY_S: Final = (
+    32  # an unrefreshed session is ended this long before it expires (§10)
+)
 
 
 class SessionTimer(NamedTuple):
@@ -31,7 +33,7 @@ class SessionTimer(NamedTuple):
         """The time at which this server must refresh the session or end the call."""
         if self.refresh_method:
             return self.refreshed_at + self.interval_s // 2
-        return self.refreshed_at + self.interval_s - min(BYE_BEFORE_EXPIRY_S, self.interval_s // 3)
+        return self.refreshed_at + self.interval_s - min(_BYE_BEFORE_EXPIRY_S, self.interval_s // 3)
 
     def session_expires_line(self, our_role: bytes, remote_role: bytes) -> bytes:
         """Return the Session-Expires header line.
@@ -58,7 +60,7 @@ def decode_session_timer(text: bytes) -> SessionTimer:
 def decode_session_timers(text: bytes) -> SessionTimersByLeg:
     """Parse the session timers of both legs from a dialog record's field."""
     return {
-        IS_CALLER_BY_PARTY_NAME[party]: decode_session_timer(value)
+        _IS_CALLER_BY_PARTY_NAME[party]: decode_session_timer(value)
         for party, value in decode_pairs(text)
     }
 
@@ -68,7 +70,7 @@ def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
     return encode_pairs(
         [
             (party, timers[is_caller].encode())
-            for party, is_caller in IS_CALLER_BY_PARTY_NAME.items()
+            for party, is_caller in _IS_CALLER_BY_PARTY_NAME.items()
             if is_caller in timers
         ]
     )

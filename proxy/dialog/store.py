@@ -57,15 +57,15 @@ if not cython.compiled:
         zeroed_buffer,
     )
 
-DIALOG_ID_BLOCK_SIZE = DIALOG_IDS_PER_BLOCK
-COMMIT_RETRY_INTERVAL_S = 0.25
+_DIALOG_ID_BLOCK_SIZE = DIALOG_IDS_PER_BLOCK
+_COMMIT_RETRY_INTERVAL_S = 0.25
 COMMIT_RETRY_BATCH_SIZE = 1_000  # changes waiting for replication that are retried per round
 # maximum queued retries per process; the oldest are dropped first
 MAX_QUEUED_COMMIT_RETRIES = 10_000
 STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
 STATE_CONFIRMED = int(DialogState.CONFIRMED)
 STATE_DELETED = int(DialogState.DELETED)
-OVERDUE_DIALOG_ABANDONED_AFTER_S = DIALOG_ABANDONED_AFTER_S
+_OVERDUE_DIALOG_ABANDONED_AFTER_S = DIALOG_ABANDONED_AFTER_S
 
 
 class DialogStore:
@@ -131,7 +131,7 @@ class DialogStore:
         """Return a new unique dialog ID, as the 16 bytes stored in a record."""
         if self.next_dialog_id == self.reserved_dialog_ids_end:
             self.next_dialog_id = self.table.reserve_dialog_id_block()
-            self.reserved_dialog_ids_end = self.next_dialog_id + DIALOG_ID_BLOCK_SIZE
+            self.reserved_dialog_ids_end = self.next_dialog_id + _DIALOG_ID_BLOCK_SIZE
         dialog_id = zeroed_buffer(16)
         p = dialog_id
         put_u64(p, 0, self.next_dialog_id)
@@ -299,7 +299,7 @@ class DialogStore:
             self.commit_retry_queue or self.changes_awaiting_replication
         ):
             return
-        self.next_commit_retry_at = now + COMMIT_RETRY_INTERVAL_S
+        self.next_commit_retry_at = now + _COMMIT_RETRY_INTERVAL_S
         for _ in range(min(len(self.changes_awaiting_replication), COMMIT_RETRY_BATCH_SIZE)):
             self.changes_awaiting_replication.popleft()()
         for _ in range(len(self.commit_retry_queue)):
@@ -344,4 +344,4 @@ def is_dialog_long_overdue(payload: bytes, now_s: int) -> bool:
     is_answered = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_AWAITING_ACK
     if is_answered and not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:
         due_at = get_u32(p, TIMEOUT_AT_S_OFFSET)
-    return 0 < due_at <= now_s - OVERDUE_DIALOG_ABANDONED_AFTER_S
+    return 0 < due_at <= now_s - _OVERDUE_DIALOG_ABANDONED_AFTER_S

@@ -12,7 +12,7 @@ import orjson
 
 CdrFields = Mapping[str, Any]
 
-MAX_CALL_END_TIME_MS: Final = (1 << 48) - 1
+_MAX_CALL_END_TIME_MS: Final = (1 << 48) - 1
 
 
 def parse_cdr_line(line: bytes) -> CdrFields:
@@ -31,7 +31,7 @@ def is_cdr(value: object) -> bool:
     if not isinstance(value, dict) or "did" not in value:
         return False
     end = value.get("end") or 0
-    is_valid_time = isinstance(end, int | float) and 0 <= end < MAX_CALL_END_TIME_MS / 1_000
+    is_valid_time = isinstance(end, int | float) and 0 <= end < _MAX_CALL_END_TIME_MS / 1_000
     return is_valid_time and isinstance(value.get("inferred") or [], list)
 
 
@@ -64,4 +64,4 @@ def cdr_precedence(cdr: CdrFields) -> int:
     The CDR with the more certain outcome ranks higher, and then the one with the earlier end.
     """
     end_ms = round(float(cdr.get("end") or 0) * 1_000)
-    return _outcome_certainty(cdr) << 48 | MAX_CALL_END_TIME_MS - end_ms
+    return _outcome_certainty(cdr) << 48 | _MAX_CALL_END_TIME_MS - end_ms

@@ -8,7 +8,7 @@ from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.shm.packed cimport get_u32
 
-cdef int FLAGS_OFFSET, STATE_OFFSET, STATE_DELETED, STATE_EARLY, SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
+cdef int FLAGS_OFFSET, STATE_OFFSET, STATE_DELETED, STATE_EARLY, _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
 cdef unsigned int FLAG_CDR_WRITE_STARTED, CLEANUP_PENDING_FLAGS, FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL
 
 

@@ -49,15 +49,15 @@ DUE_DIALOG_BATCH_SIZE = 64
 PROFILE_MEMBER_BATCH_SIZE = 200
 PROFILE_ENTRIES_PER_SWEEP = 5_000
 TOMBSTONE_BATCH_SIZE = 200
-NEARLY_FULL_FREE_SPACE_DIVISOR = 4  # the table is nearly full when less than 1/4 of it is free
+_NEARLY_FULL_FREE_SPACE_DIVISOR = 4  # the table is nearly full when less than 1/4 of it is free
 MIN_TOMBSTONE_AGE_S = 1  # minimum tombstone age, to give reachable nodes time to receive it
-VERSION_CLOCK_TICKS_PER_SECOND = 1000 << 16
+_VERSION_CLOCK_TICKS_PER_SECOND = 1000 << 16
 # newer members are skipped, because their dialog may not be stored yet
-MIN_AGE_OF_STALE_PROFILE_MEMBER_S = 5
+_MIN_AGE_OF_STALE_PROFILE_MEMBER_S = 5
 STATUS_REQUEST_TIMEOUT = 408
 # After waiting for peers, two sweeps apply their ACKs and BYEs, which may be in any order. The
 # third sweep draws the conclusions.
-SWEEPS_TO_WAIT_AFTER_PEER_RESYNC = 3
+_SWEEPS_TO_WAIT_AFTER_PEER_RESYNC = 3
 
 
 class DialogSweep:
@@ -75,7 +75,7 @@ class DialogSweep:
         self.profile_entry_scan_cursor = 0
         self._peer_sync_times = DialogReplicationTimestamps(dialog_tracker.store.table)
         # sweeps started since this node last waited for a peer
-        self._sweeps_since_peer_sync = SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
+        self._sweeps_since_peer_sync = _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
         self._has_seen_split_brain = False
         # unmatched messages that the last sweep could not apply
         self._keys_of_messages_to_retry: set[bytes] = set()
@@ -114,7 +114,7 @@ class DialogSweep:
         checked_count = 0
         is_in_sync = store.peer_replication_state() == PEERS_IN_SYNC
         self._sweeps_since_peer_sync = self._sweeps_since_peer_sync + 1 if is_in_sync else 0
-        if not is_in_sync or self._sweeps_since_peer_sync >= SWEEPS_TO_WAIT_AFTER_PEER_RESYNC:
+        if not is_in_sync or self._sweeps_since_peer_sync >= _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC:
             self._has_seen_split_brain = store.is_split_brain()
         cursor = -1
         while cursor:
@@ -172,7 +172,7 @@ class DialogSweep:
         if ended_dialog is not None:
             self.send_byes_and_release_media(ended_dialog)
         if not is_applied and (
-            self._sweeps_since_peer_sync < SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
+            self._sweeps_since_peer_sync < _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
             or key not in self._keys_of_messages_to_retry
         ):
             self._keys_of_messages_to_retry.add(key)
@@ -187,7 +187,7 @@ class DialogSweep:
 
         The wait ends early if the dialog table is nearly full.
         """
-        has_swept_enough = self._sweeps_since_peer_sync >= SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
+        has_swept_enough = self._sweeps_since_peer_sync >= _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
         if has_swept_enough and self.dialog_tracker.store.peer_replication_state() == PEERS_IN_SYNC:
             return False
         return not self.is_dialog_table_nearly_full
@@ -204,7 +204,7 @@ class DialogSweep:
         - A split brain was seen, so the peer has been handling calls too.
         """
         is_uncertain = self._has_seen_split_brain or is_outcome_inferred(payload)
-        if not is_uncertain and self._sweeps_since_peer_sync < SWEEPS_TO_WAIT_AFTER_PEER_RESYNC:
+        if not is_uncertain and self._sweeps_since_peer_sync < _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC:
             is_uncertain = self._peer_sync_times.may_be_ringing_on_peer(
                 payload, self.dialog_tracker.store.rules
             )
@@ -216,8 +216,8 @@ class DialogSweep:
         """True if more than three quarters of the dialog table is in use."""
         table = self.dialog_tracker.store.table
         return (
-            NEARLY_FULL_FREE_SPACE_DIVISOR * table.count
-            > (NEARLY_FULL_FREE_SPACE_DIVISOR - 1) * table.capacity
+            _NEARLY_FULL_FREE_SPACE_DIVISOR * table.count
+            > (_NEARLY_FULL_FREE_SPACE_DIVISOR - 1) * table.capacity
         )
 
     def sweep_tombstones(self, cutoff_version: int, replicated_version: int = 0) -> int:
@@ -235,7 +235,7 @@ class DialogSweep:
         early_cutoff = cutoff_version
         if self.is_dialog_table_nearly_full:
             early_cutoff = max(
-                cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSION_CLOCK_TICKS_PER_SECOND
+                cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * _VERSION_CLOCK_TICKS_PER_SECOND
             )
         has_capacity = table.count < MAX_DIALOG_TABLE_FILL_FRACTION * table.capacity
         rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
@@ -279,7 +279,7 @@ class DialogSweep:
                 if not key:
                     table.free_member_slot_left_by_crash(member)
                 elif (
-                    joined_at + MIN_AGE_OF_STALE_PROFILE_MEMBER_S <= store.wall
+                    joined_at + _MIN_AGE_OF_STALE_PROFILE_MEMBER_S <= store.wall
                     and not self.dialog_tracker.is_dialog_live(did, dialog_hash)
                 ):
                     removed += table.remove_member(key, did, store.wall)

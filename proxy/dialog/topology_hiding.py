@@ -42,11 +42,11 @@ FLAG_HAS_DIALOG_RECORD = b"t"  # flag: the call has a dialog record
 FLAG_KEEP_CONTACT_USER = b"u"  # flag: Contacts keep their user part
 FLAG_PARAMS_IN_CONTACT_USER = b"n"  # flag: our parameters are encoded in the user part
 FLAG_B2BUA = b"b"  # flag: B2BUA mode, with our own tags and CSeq numbers
-ALL_HIDING_FLAG_LETTERS = (
+_ALL_HIDING_FLAG_LETTERS = (
     FLAG_HAS_DIALOG_RECORD + FLAG_KEEP_CONTACT_USER + FLAG_PARAMS_IN_CONTACT_USER + FLAG_B2BUA
 )
 # key suffix after a callee's tag: its CSeq offset, set by its first request
-CSEQ_OFFSET_KEY_SUFFIX = b"\0"
+_CSEQ_OFFSET_KEY_SUFFIX = b"\0"
 DIRECTION_TO_CALLER = b"1"
 DIRECTION_TO_CALLEE = b"2"
 HIDING_STATE_FIELD_COUNT = 5
@@ -110,7 +110,7 @@ class TopologyHidingState:
         """
         if not self.is_b2bua:
             return 0
-        caller_offset, _, callee_offset = self.flags.strip(ALL_HIDING_FLAG_LETTERS).partition(b"/")
+        caller_offset, _, callee_offset = self.flags.strip(_ALL_HIDING_FLAG_LETTERS).partition(b"/")
         return int((caller_offset if to_callee else callee_offset) or 0)
 
 
@@ -164,7 +164,7 @@ def _parse_hiding_state(
     flags, prefix = (
         (shared_fields, b"") if space < 0 else (shared_fields[:space], shared_fields[space + 1 :])
     )
-    cseq_offset = find_pair_value(hiding_field, tag + CSEQ_OFFSET_KEY_SUFFIX) or b""
+    cseq_offset = find_pair_value(hiding_field, tag + _CSEQ_OFFSET_KEY_SUFFIX) or b""
     return TopologyHidingState(flags + cseq_offset, prefix, own_routes, to_caller, to_callee)
 
 
@@ -204,7 +204,7 @@ def build_hiding_state_fields(
     # drop untracked early dialogs so that they cannot fill the record
     if len(pairs) > 2 * MAX_DIALOG_LEGS:
         for name in list(pairs):
-            if find_leg_offset(payload, name.removesuffix(CSEQ_OFFSET_KEY_SUFFIX)) < 0:
+            if find_leg_offset(payload, name.removesuffix(_CSEQ_OFFSET_KEY_SUFFIX)) < 0:
                 del pairs[name]
     pairs[b""], pairs[tag] = hiding.flags + b" " + hiding.call_id_prefix, hiding.server_routes
     fields = {b"hidden": encode_pairs([*pairs.items()])}
@@ -223,7 +223,7 @@ def build_cseq_offset_fields(
     If this server has already sent a request on the callee's behalf, the offset is 0.
     """
     pairs = dict(decode_pairs(_read_hiding_field(payload)))
-    offset_key = read_leg_string(payload, leg_offset, LEG_TAG_INDEX) + CSEQ_OFFSET_KEY_SUFFIX
+    offset_key = read_leg_string(payload, leg_offset, LEG_TAG_INDEX) + _CSEQ_OFFSET_KEY_SUFFIX
     if offset_key in pairs:
         return {}
     is_first = get_u32(payload, leg_offset + LEG_OWN_CSEQ_TO_CALLER_OFFSET) == 0

@@ -66,13 +66,13 @@ if not cython.compiled:
 
 STATE_CONFIRMED = int(DialogState.CONFIRMED)
 STATE_DELETED = int(DialogState.DELETED)
-MAX_URI_BYTES = MAX_DIALOG_URI_BYTES
+_MAX_URI_BYTES = MAX_DIALOG_URI_BYTES
 EMPTY_BYTES = b""
-BRANCH_MAGIC_COOKIE = b"z9hG4bK"
-U32_MASK = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
+_BRANCH_MAGIC_COOKIE = b"z9hG4bK"
+_U32_MASK = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
 MAX_RECORD_WRITE_ATTEMPTS = 8
 # 64*T1: how long an INVITE may be retransmitted after its response
-RETRANSMISSION_WINDOW_MS = 32_000
+_RETRANSMISSION_WINDOW_MS = 32_000
 
 
 class DialogTracker:
@@ -110,7 +110,7 @@ class DialogTracker:
             did = store.table.to_opensips_id(store.new_dialog_id(), invite.call_id)
             if store.rules.is_anycast_cluster:
                 seed = mix64(fnv1a(invite.call_id, branch ^ invite.cseq))
-                did = cluster_wide_dialog_id(did, seed & U32_MASK)
+                did = cluster_wide_dialog_id(did, seed & _U32_MASK)
             is_rekeyed = False
             payload, commit_stamp = store.read_record(key)
             if payload is not None:
@@ -201,9 +201,9 @@ class DialogTracker:
         node, so that a peer recognizes the INVITE. RFC 2543 phones send no unique branch, so their
         Request-URI is hashed instead. That is enough because these phones do not fork.
         """
-        if not branch.startswith(BRANCH_MAGIC_COOKIE):
+        if not branch.startswith(_BRANCH_MAGIC_COOKIE):
             branch = request_uri
-        return mix64(fnv1a(branch, 0)) & U32_MASK
+        return mix64(fnv1a(branch, 0)) & _U32_MASK
 
     def get_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under a key, or None."""
@@ -367,7 +367,7 @@ def _is_late_retransmission(payload: bytes, cseq: int, branch_hash: int, now_ms:
     if p[STATE_OFFSET] == STATE_DELETED and get_u32(p, FLAGS_OFFSET) & FLAG_CANCELLED:
         since_ms = get_u64(p, ENDED_MS_OFFSET)
     is_setup_over = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_DELETED
-    return is_setup_over and since_ms + RETRANSMISSION_WINDOW_MS > now_ms
+    return is_setup_over and since_ms + _RETRANSMISSION_WINDOW_MS > now_ms
 
 
 def _is_final_bye_response(message: Message) -> bool:
@@ -377,4 +377,4 @@ def _is_final_bye_response(message: Message) -> bool:
 
 def _truncate_uri(uri: bytes) -> bytes:
     """Truncate a URI to the maximum length that a dialog record stores."""
-    return uri if len(uri) <= MAX_URI_BYTES else uri[:MAX_URI_BYTES]
+    return uri if len(uri) <= _MAX_URI_BYTES else uri[:_MAX_URI_BYTES]

@@ -96,7 +96,7 @@ if not cython.compiled:
         put_u64,
     )
 
-TRANSITION_TABLE = flatten_transitions()
+_TRANSITION_TABLE = flatten_transitions()
 STATE_EARLY = int(DialogState.EARLY)
 STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
 STATE_CONFIRMED = int(DialogState.CONFIRMED)
@@ -106,19 +106,19 @@ EVENT_INVITE_2XX = int(DialogEvent.INVITE_2XX)
 EVENT_INVITE_2XX_AFTER_BYE = int(DialogEvent.INVITE_2XX_AFTER_BYE)
 EVENT_ACK = int(DialogEvent.ACK)
 EVENT_BYE = int(DialogEvent.BYE)
-END_REASON_CALLEE_BYE = int(EndReason.UPSTREAM_BYE)
-END_REASON_CALLER_BYE = int(EndReason.DOWNSTREAM_BYE)
+_END_REASON_CALLEE_BYE = int(EndReason.UPSTREAM_BYE)
+_END_REASON_CALLER_BYE = int(EndReason.DOWNSTREAM_BYE)
 # Responses to a BYE that end the dialog or its INVITE usage (RFC 5057 §5.1; for 408 and 481, RFC
 # 3261 §15.1.1). After any other failure the sender may retry.
-DIALOG_ENDING_STATUSES = frozenset(
+_DIALOG_ENDING_STATUSES = frozenset(
     {403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604}
 )
 STATUS_OK = 200
 STATUS_REQUEST_TIMEOUT = 408
-SDP_FIRST_BYTE = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
+_SDP_FIRST_BYTE = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
 EMPTY_BYTES = b""
 # minimum interval between writes that only keep an early dialog alive
-SETUP_TIMEOUT_RESET_INTERVAL_S = 60
+_SETUP_TIMEOUT_RESET_INTERVAL_S = 60
 
 
 class CalleeResponse:
@@ -151,7 +151,7 @@ def storable_sdp(message: Message) -> bytes:
     if start == end:
         return EMPTY_BYTES
     data = message.data
-    is_sdp_only = data[start] == SDP_FIRST_BYTE  # a multipart body starts with a boundary instead
+    is_sdp_only = data[start] == _SDP_FIRST_BYTE  # a multipart body starts with a boundary instead
     text = data[start:end] if is_sdp_only else extract_sdp(message)
     return text if len(text) <= MAX_DIALOG_SDP_BYTES else EMPTY_BYTES
 
@@ -161,7 +161,7 @@ def is_setup_timeout_recently_reset(payload: bytes, store: DialogStore) -> bool:
 
     The record then needs no write just to show that the call is still being handled.
     """
-    min_remaining_s = store.rules.setup_timeout_s - SETUP_TIMEOUT_RESET_INTERVAL_S
+    min_remaining_s = store.rules.setup_timeout_s - _SETUP_TIMEOUT_RESET_INTERVAL_S
     return get_u32(payload, NEXT_TIMER_CHECK_AT_S_OFFSET) > store.wall + min_remaining_s
 
 
@@ -174,7 +174,7 @@ def copy_updated_for_1xx(
     p = payload
     response = callee.response
     state = p[STATE_OFFSET]
-    next_state = TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_INVITE_1XX]
+    next_state = _TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_INVITE_1XX]
     tag = response.to_tag
     if not next_state:
         return None
@@ -227,7 +227,7 @@ def copy_updated_for_2xx(
             event = EVENT_INVITE_2XX_AFTER_BYE
         if get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
             return None  # a retransmission, possibly crossing the BYE
-        if not TRANSITION_TABLE[p[leg + LEG_STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
+        if not _TRANSITION_TABLE[p[leg + LEG_STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
             return None
         if contact and _leg_contact(payload, leg) != contact:
             payload = copy_with_leg_string(payload, leg, LEG_CONTACT_INDEX, contact)
@@ -260,7 +260,7 @@ def copy_updated_for_2xx(
     draft[leg + LEG_STATE_OFFSET] = STATE_AWAITING_ACK
     draft[leg + LEG_FLAGS_OFFSET] |= callee.dialog_leg_flags
     put_u64(draft, leg + LEG_ANSWERED_MS_OFFSET, store.wall_ms)
-    if TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
+    if _TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
         _mark_answered(draft, store, response.status, cancelled)
     if event == EVENT_INVITE_2XX_AFTER_BYE and store.rules.replicated:
         # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
@@ -344,7 +344,7 @@ def copy_updated_for_ack(
     `has_missed_2xx` is True if the leg counts as answered only because of this ACK.
     """
     p = payload
-    if not TRANSITION_TABLE[p[leg_offset + LEG_STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
+    if not _TRANSITION_TABLE[p[leg_offset + LEG_STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
         return None
     # the BYE was applied first
     if has_missed_2xx and p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN:
@@ -354,7 +354,7 @@ def copy_updated_for_ack(
         )
     draft = mutable_copy(payload)
     draft[leg_offset + LEG_STATE_OFFSET] = STATE_CONFIRMED
-    if TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
+    if _TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
         draft[STATE_OFFSET] = STATE_CONFIRMED
         put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, get_u32(p, TIMEOUT_AT_S_OFFSET))
         schedule_dialog_check_before_expiry(draft, store)
@@ -363,7 +363,7 @@ def copy_updated_for_ack(
 
 def is_bye_successful(status: int) -> bool:
     """Return True if this final response to a BYE ends the dialog, as 2xx, 408 and 481 do."""
-    return status < 300 or status in DIALOG_ENDING_STATUSES
+    return status < 300 or status in _DIALOG_ENDING_STATUSES
 
 
 def copy_updated_for_bye_response(
@@ -392,7 +392,7 @@ def copy_updated_for_bye_response(
     offset = leg_offset + (LEG_CALLER_CSEQ_OFFSET if from_caller else LEG_CALLEE_CSEQ_OFFSET)
     has_higher_cseq = cseq > get_u32(p, offset)
     state = p[leg_offset + LEG_STATE_OFFSET]
-    ends_dialog = is_successful and TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_BYE] != 0
+    ends_dialog = is_successful and _TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_BYE] != 0
     is_first_bye = is_successful and (p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN) == 0
     if not ends_dialog and not has_higher_cseq and not is_first_bye:
         return None
@@ -405,9 +405,9 @@ def copy_updated_for_bye_response(
         # needed when merging with a node that saw the 2xx (replica.py)
         if state == STATE_EARLY:
             put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, bye_received_ms)
-            put_u16(q, leg_offset + LEG_END_REASON_OFFSET, END_REASON_CALLER_BYE)
+            put_u16(q, leg_offset + LEG_END_REASON_OFFSET, _END_REASON_CALLER_BYE)
     if ends_dialog:
-        reason = END_REASON_CALLER_BYE if from_caller else END_REASON_CALLEE_BYE
+        reason = _END_REASON_CALLER_BYE if from_caller else _END_REASON_CALLEE_BYE
         ended_ms = max(bye_received_ms, get_u64(p, leg_offset + LEG_ANSWERED_MS_OFFSET))
         if ended_ms > bye_received_ms and store.clock_step_ms() != read_clock_step(
             payload, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
@@ -459,7 +459,7 @@ def copy_updated_for_missed_2xx(
     if store.rules.replicated:
         draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_FLAG_2XX_MISSED
     put_u64(draft, leg_offset + LEG_ANSWERED_MS_OFFSET, wall_ms)
-    if TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_INVITE_2XX]:
+    if _TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_INVITE_2XX]:
         _mark_answered(draft, store, STATUS_OK, False)
         put_u64(draft, ANSWERED_MS_OFFSET, wall_ms)
         if is_inferred:

@@ -13,7 +13,7 @@ from proxy.shm.hash_functions import fnv1a, mix64
 PROBE_ALWAYS: Final = 0
 PROBE_WHILE_DOWN: Final = 1
 PROBE_NEVER: Final = 2
-FIELD_COUNT_IN_OLD_VERSIONS: Final = (
+_FIELD_COUNT_IN_OLD_VERSIONS: Final = (
     21  # number of `GatewayEntry` fields that earlier versions know
 )
 # fields for outbound registration, in the order used by messages and checksums
@@ -89,14 +89,14 @@ class GatewayEntry(NamedTuple):
     @property
     def fields_known_to_old_versions(self) -> tuple[Any, ...]:
         """The values of the fields that earlier sipherd versions know, in the order they expect."""
-        return tuple(self)[:FIELD_COUNT_IN_OLD_VERSIONS]
+        return tuple(self)[:_FIELD_COUNT_IN_OLD_VERSIONS]
 
     @property
     def extension_fields(self) -> dict[str, Any]:
         """The non-empty fields that earlier sipherd versions do not know, as a dict by name."""
         pairs = zip(
-            self._fields[FIELD_COUNT_IN_OLD_VERSIONS:],
-            tuple(self)[FIELD_COUNT_IN_OLD_VERSIONS:],
+            self._fields[_FIELD_COUNT_IN_OLD_VERSIONS:],
+            tuple(self)[_FIELD_COUNT_IN_OLD_VERSIONS:],
             strict=True,
         )
         return {name: value for name, value in pairs if value}

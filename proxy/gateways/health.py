@@ -19,11 +19,11 @@ from proxy.shm.gateway_table import (
 )
 
 FAILURES_BEFORE_FASTER_PINGS = 2  # consecutive failures after which it is pinged every second
-FAILURES_TO_MARK_DOWN = 3  # consecutive failures after which it is down
-SUCCESSES_TO_MARK_UP = 2  # successes after which it is up again
+_FAILURES_TO_MARK_DOWN = 3  # consecutive failures after which it is down
+_SUCCESSES_TO_MARK_UP = 2  # successes after which it is up again
 # interval at which one real call may test a gateway that is down
-DOWN_GATEWAY_TRIAL_INTERVAL_MS = 30_000
-MAX_RETRY_AFTER_S = 300  # maximum Retry-After that is honoured
+_DOWN_GATEWAY_TRIAL_INTERVAL_MS = 30_000
+_MAX_RETRY_AFTER_S = 300  # maximum Retry-After that is honoured
 
 
 def record_gateway_success(
@@ -39,7 +39,7 @@ def record_gateway_success(
         return False
     responses = table.read_u32(row, CONSECUTIVE_RESPONSES_FIELD) + 1
     table.write_u32(row, CONSECUTIVE_RESPONSES_FIELD, responses)
-    if responses < SUCCESSES_TO_MARK_UP:
+    if responses < _SUCCESSES_TO_MARK_UP:
         table.write_u64(row, NEXT_TRIAL_CALL_AT_FIELD, wall_ms)
         return False
     return set_gateway_health(table, row, False, b"", wall_ms)
@@ -64,7 +64,7 @@ def record_gateway_failure(
     if table.read_u32(row, IS_DOWN_FIELD):
         table.write_u32(row, CONSECUTIVE_RESPONSES_FIELD, 0)
         return False
-    return timeout_count >= FAILURES_TO_MARK_DOWN and set_gateway_health(
+    return timeout_count >= _FAILURES_TO_MARK_DOWN and set_gateway_health(
         table, row, True, reason, wall_ms
     )
 
@@ -77,7 +77,7 @@ def set_gateway_health(
     If several processes report the same change, only one of them gets True.
     """
     table.write_u32(row, CONSECUTIVE_RESPONSES_FIELD, 0)
-    table.write_u64(row, NEXT_TRIAL_CALL_AT_FIELD, wall_ms + DOWN_GATEWAY_TRIAL_INTERVAL_MS)
+    table.write_u64(row, NEXT_TRIAL_CALL_AT_FIELD, wall_ms + _DOWN_GATEWAY_TRIAL_INTERVAL_MS)
     if not table.compare_swap_u32(row, IS_DOWN_FIELD, not is_down, is_down):
         return False
     table.set_down_reason(row, reason)
@@ -87,7 +87,7 @@ def set_gateway_health(
 
 def suspend_gateway(table: GatewayTable, row: int, seconds: int, wall_ms: int) -> None:
     """Suspend a gateway for the time that its Retry-After requests (RFC 3261 §21.5.4)."""
-    table.write_u64(row, PAUSED_UNTIL_FIELD, wall_ms + 1_000 * min(seconds, MAX_RETRY_AFTER_S))
+    table.write_u64(row, PAUSED_UNTIL_FIELD, wall_ms + 1_000 * min(seconds, _MAX_RETRY_AFTER_S))
 
 
 def record_trial_call(table: GatewayTable, row: int, wall_ms: int) -> None:
@@ -97,7 +97,7 @@ def record_trial_call(table: GatewayTable, row: int, wall_ms: int) -> None:
     call by that interval. Nothing is recorded for a gateway that is up.
     """
     if table.read_u32(row, IS_DOWN_FIELD):
-        table.write_u64(row, NEXT_TRIAL_CALL_AT_FIELD, wall_ms + DOWN_GATEWAY_TRIAL_INTERVAL_MS)
+        table.write_u64(row, NEXT_TRIAL_CALL_AT_FIELD, wall_ms + _DOWN_GATEWAY_TRIAL_INTERVAL_MS)
 
 
 def parse_retry_after(value: bytes) -> int:

@@ -16,7 +16,7 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
-SHM_FILE_KIND = b"routes"
+_SHM_FILE_KIND = b"routes"
 FILE_LAYOUT_DESCRIPTION = (
     "u32 holds for each time; u64 slots: hash at bit 32, place / 8 + 1; "
     "records: u32 key, u32 value, both padded to 8; text"
@@ -34,7 +34,7 @@ class RouteTable:
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
         geometry = layout.read_header(
-            arena, SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION
+            arena, _SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION
         ).sizes_and_offsets
         _, self._bucket_count, self._buckets_offset, self._records_offset = geometry[:4]
         self._metadata_offset, self._metadata_size_bytes, self._used_prefix_lengths_bitmap = (
@@ -88,7 +88,7 @@ class RouteTable:
         arena.put(text_at, extra_data)
         mask = sum([1 << length for length in lengths])
         geometry = (recurrence_count, count, slots_at, records_at, text_at, len(extra_data), mask)
-        layout.write_header(arena, SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION, geometry)
+        layout.write_header(arena, _SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION, geometry)
         return RouteTable(arena)
 
     @property

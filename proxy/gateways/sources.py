@@ -10,14 +10,14 @@ from proxy.gateways.gateway import Gateway
 from proxy.limits.source import Network
 from proxy.sip.address import Address
 
-ANY_LISTENER_OR_PORT: Final = None  # wildcard for our listener or the gateway's port
+_ANY_LISTENER_OR_PORT: Final = None  # wildcard for our listener or the gateway's port
 # the key under which all gateways of a host are indexed
-WILDCARD_LISTENER_AND_PORT: Final = (ANY_LISTENER_OR_PORT, ANY_LISTENER_OR_PORT)
-MAX_CACHED_HOSTS: Final = 65_536
+_WILDCARD_LISTENER_AND_PORT: Final = (_ANY_LISTENER_OR_PORT, _ANY_LISTENER_OR_PORT)
+_MAX_CACHED_HOSTS: Final = 65_536
 ListenerAndPort = tuple[bytes | None, int | None]
 
 
-class GatewayNetworkIndex:
+class _GatewayNetworkIndex:
     """The IP networks from which gateways send requests, according to their `sources` setting.
 
     Use the `in` operator to test whether a host is in one of the networks. The gateways' own
@@ -49,7 +49,7 @@ class GatewayNetworkIndex:
                 address = ipaddress.ip_address(host.strip(b"[]").decode())
             except ValueError:  # a host name
                 return ()
-            if len(self._gateways_by_host_cache) >= MAX_CACHED_HOSTS:
+            if len(self._gateways_by_host_cache) >= _MAX_CACHED_HOSTS:
                 self._gateways_by_host_cache.clear()
             gateways = tuple(
                 gateway for network, gateway in self.network_gateway_pairs if address in network
@@ -74,7 +74,7 @@ class GatewaySourceIndex:
         # host -> (our listener, the gateway's port) -> gateways, in the order of the sets
         self._gateways_by_host: dict[bytes, dict[ListenerAndPort, dict[Gateway, None]]] = {}
         self._addresses_by_gateway: dict[Gateway, tuple[Address, ...]] = {}
-        self._networks = GatewayNetworkIndex(gateways, self._gateways_by_host.keys())
+        self._networks = _GatewayNetworkIndex(gateways, self._gateways_by_host.keys())
         self._has_networks = len(self._networks.network_gateway_pairs) > 0
         # a live view of the IP addresses of all gateways; without networks, a plain dict lookup
         self.hosts: Container[bytes] = (
@@ -93,7 +93,7 @@ class GatewaySourceIndex:
             gateways_by_key = self._gateways_by_host.get(address.host, {})
             for key in _source_keys(gateway, address):
                 gateways_by_key.get(key, {}).pop(gateway, None)
-            if not gateways_by_key.get(WILDCARD_LISTENER_AND_PORT):
+            if not gateways_by_key.get(_WILDCARD_LISTENER_AND_PORT):
                 self._gateways_by_host.pop(address.host, None)
         self._addresses_by_gateway[gateway] = new_addresses
         for address in new_addresses:
@@ -110,13 +110,15 @@ class GatewaySourceIndex:
     def gateways_at_host(self, host: bytes) -> set[Gateway]:
         """Return the gateways at an IP address."""
         return {
-            *self._gateways_by_host.get(host, {}).get(WILDCARD_LISTENER_AND_PORT, ()),
+            *self._gateways_by_host.get(host, {}).get(_WILDCARD_LISTENER_AND_PORT, ()),
             *self._networks.gateways_at(host),
         }
 
     def has_host_and_port(self, gateway: Gateway, host: bytes, port: int) -> bool:
         """Return True if one of a gateway's resolved addresses has this host and port."""
-        return gateway in self._gateways_by_host.get(host, {}).get((ANY_LISTENER_OR_PORT, port), ())
+        return gateway in self._gateways_by_host.get(host, {}).get(
+            (_ANY_LISTENER_OR_PORT, port), ()
+        )
 
     def find_gateway(self, source: Address, socket: bytes) -> Gateway | None:
         """Return the gateway that sent a request from the address `source`, or None.
@@ -129,12 +131,12 @@ class GatewaySourceIndex:
         gateways_by_key = self._gateways_by_host.get(source.host)
         if gateways_by_key is None:
             return self._networks.find_gateway(source.host, socket) if self._has_networks else None
-        candidates = gateways_by_key.get(WILDCARD_LISTENER_AND_PORT, {})
+        candidates = gateways_by_key.get(_WILDCARD_LISTENER_AND_PORT, {})
         if len(candidates) > 1:
             for key in (
                 (socket, source.port),
-                (socket, ANY_LISTENER_OR_PORT),
-                (ANY_LISTENER_OR_PORT, source.port),
+                (socket, _ANY_LISTENER_OR_PORT),
+                (_ANY_LISTENER_OR_PORT, source.port),
             ):
                 if gateways_by_key.get(key):
                     candidates = gateways_by_key[key]
@@ -151,7 +153,7 @@ def _source_keys(gateway: Gateway, address: Address) -> tuple[ListenerAndPort, .
     socket, port = gateway.socket, address.port
     return (
         (socket, port),
-        (socket, ANY_LISTENER_OR_PORT),
-        (ANY_LISTENER_OR_PORT, port),
-        (ANY_LISTENER_OR_PORT, ANY_LISTENER_OR_PORT),
+        (socket, _ANY_LISTENER_OR_PORT),
+        (_ANY_LISTENER_OR_PORT, port),
+        (_ANY_LISTENER_OR_PORT, _ANY_LISTENER_OR_PORT),
     )

@@ -32,22 +32,22 @@ REQUEST_KIND_REGISTER_REFRESH: Final = 5  # REGISTER from a registered phone, or
 REQUEST_KIND_COUNT: Final = 6
 
 # requests older than this multiple of the target are shed first
-MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY: Final = 5
+_MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY: Final = 5
 
 VERDICT_ADMIT: Final = 0
 VERDICT_REJECT: Final = 1  # with a 503
 VERDICT_DROP: Final = 2  # the request is stale, or there is no capacity to respond
 
-CONTROLLER_UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
+_CONTROLLER_UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
 # change of the shed fraction per second, for each second of excess delay
-INTEGRAL_GAIN: Final = 12.5
-PROPORTIONAL_GAIN: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
+_INTEGRAL_GAIN: Final = 12.5
+_PROPORTIONAL_GAIN: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
 # shed fraction factor after an interval without a queue, as in PIE
-SHED_DECAY_FACTOR_PER_INTERVAL: Final = 0.93
-MAX_CONTROLLER_TIME_STEP_S: Final = 0.2  # cap on the elapsed time used in an update
+_SHED_DECAY_FACTOR_PER_INTERVAL: Final = 0.93
+_MAX_CONTROLLER_TIME_STEP_S: Final = 0.2  # cap on the elapsed time used in an update
 SHEDDING_HASH_RANGE: Final = 65_536  # exclusive upper bound of the 16-bit hash value
 HASHED_MESSAGE_PREFIX_BYTES: Final = 256  # the first line and the topmost Via, with its branch
-INFINITE_DELAY_S: Final = 1_000.0  # seconds; longer than any real queueing delay
+_INFINITE_DELAY_S: Final = 1_000.0  # seconds; longer than any real queueing delay
 HASH_MULTIPLIER: Final = 0x9E3779B1
 MASK32: Final = 0xFFFFFFFF
 
@@ -132,7 +132,7 @@ class LoadShedder:
         self.shed_if_received_before_ns = self.drop_if_received_before_ns = 0
         self.standing_queue_delay_s = 0.0
         self.shed_request_count = 0  # since the last controller update
-        self._min_queue_delay_s = INFINITE_DELAY_S
+        self._min_queue_delay_s = _INFINITE_DELAY_S
         self._previous_min_queue_delay_s = 0.0
         self._shed_fraction_updated_at = 0.0
         if not cython.compiled:
@@ -161,7 +161,7 @@ class LoadShedder:
         """
         if queue_delay_s < self._min_queue_delay_s:
             self._min_queue_delay_s = queue_delay_s
-        if now >= self._shed_fraction_updated_at + CONTROLLER_UPDATE_INTERVAL_S:
+        if now >= self._shed_fraction_updated_at + _CONTROLLER_UPDATE_INTERVAL_S:
             self._update_shed_fraction(now)
         self.is_shedding = (
             self.shed_fraction > 0
@@ -185,10 +185,10 @@ class LoadShedder:
         self.shed_if_received_before_ns = self.drop_if_received_before_ns
         if (
             self.shed_fraction > 0
-            and queue_delay_s > MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s
+            and queue_delay_s > _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s
         ):
             self.shed_if_received_before_ns = now_ns - int(
-                MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s * 1e9
+                _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s * 1e9
             )
 
     def classify_message_age(self, received_ns: int) -> None:
@@ -207,17 +207,17 @@ class LoadShedder:
         This is one step of a PI controller. The share of silent drops and the threshold of each
         request class are then updated to match.
         """
-        elapsed = min(now - self._shed_fraction_updated_at, MAX_CONTROLLER_TIME_STEP_S)
+        elapsed = min(now - self._shed_fraction_updated_at, _MAX_CONTROLLER_TIME_STEP_S)
         delay = min(self._min_queue_delay_s, self._previous_min_queue_delay_s)
         if self.shed_fraction > 0 or delay > self.target_queue_delay_s:
-            change = INTEGRAL_GAIN * elapsed * (delay - self.target_queue_delay_s)
-            change += PROPORTIONAL_GAIN * (delay - self.standing_queue_delay_s)
+            change = _INTEGRAL_GAIN * elapsed * (delay - self.target_queue_delay_s)
+            change += _PROPORTIONAL_GAIN * (delay - self.standing_queue_delay_s)
             if delay <= 0 and self.standing_queue_delay_s <= 0:
-                self.shed_fraction *= SHED_DECAY_FACTOR_PER_INTERVAL
+                self.shed_fraction *= _SHED_DECAY_FACTOR_PER_INTERVAL
             self.shed_fraction = min(max(self.shed_fraction + change, 0.0), 1.0)
         self.standing_queue_delay_s = delay
         self._previous_min_queue_delay_s = self._min_queue_delay_s
-        self._min_queue_delay_s = INFINITE_DELAY_S
+        self._min_queue_delay_s = _INFINITE_DELAY_S
         self._shed_fraction_updated_at = now
         self._update_drop_fraction(elapsed)
         self._update_thresholds()

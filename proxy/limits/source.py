@@ -11,10 +11,10 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
-IPV4_SOURCE_KEY_PREFIX: Final = 0xFFFF << 32
+_IPV4_SOURCE_KEY_PREFIX: Final = 0xFFFF << 32
 AF_INET6: Final = 10  # Linux
-V4_MAPPED_PREFIX: Final = b"\0\0\xff\xff"  # prefix of an IPv4-mapped IPv6 address
-SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX: Final = 1  # key of ::/64, because 0 marks an empty slot
+_V4_MAPPED_PREFIX: Final = b"\0\0\xff\xff"  # prefix of an IPv4-mapped IPv6 address
+_SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX: Final = 1  # key of ::/64, because 0 marks an empty slot
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -27,19 +27,19 @@ def parse_source_key(text: str) -> int:
     address = ipaddress.ip_address(text.removesuffix("/64").strip("[]"))
     if isinstance(address, ipaddress.IPv6Address):
         if address.ipv4_mapped is None:
-            return int(address) >> 64 or SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX
+            return int(address) >> 64 or _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX
         address = address.ipv4_mapped
-    return IPV4_SOURCE_KEY_PREFIX | int(address)
+    return _IPV4_SOURCE_KEY_PREFIX | int(address)
 
 
 def source_key_from_sockaddr(sockaddr: bytes) -> int:
     """Convert a raw sockaddr_in or sockaddr_in6 to the integer key used by flood protection."""
     if int.from_bytes(sockaddr[:2], sys.byteorder) != AF_INET6:
-        return IPV4_SOURCE_KEY_PREFIX | int.from_bytes(sockaddr[4:8], "big")
+        return _IPV4_SOURCE_KEY_PREFIX | int.from_bytes(sockaddr[4:8], "big")
     prefix = int.from_bytes(sockaddr[8:16], "big")
-    if prefix == 0 and sockaddr[16:20] == V4_MAPPED_PREFIX:
-        return IPV4_SOURCE_KEY_PREFIX | int.from_bytes(sockaddr[20:24], "big")
-    return prefix or SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX
+    if prefix == 0 and sockaddr[16:20] == _V4_MAPPED_PREFIX:
+        return _IPV4_SOURCE_KEY_PREFIX | int.from_bytes(sockaddr[20:24], "big")
+    return prefix or _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX
 
 
 def format_source_key(source_key: int) -> str:
@@ -48,7 +48,7 @@ def format_source_key(source_key: int) -> str:
     """
     if source_key >> 32 == 0xFFFF:
         return str(ipaddress.IPv4Address(source_key & 0xFFFFFFFF))
-    prefix = 0 if source_key == SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX else source_key << 64
+    prefix = 0 if source_key == _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX else source_key << 64
     return f"{ipaddress.IPv6Address(prefix)}/64"
 
 
@@ -66,8 +66,8 @@ def _source_key_range(network: Network) -> tuple[int, int]:
     """Return the first and last source key of a network, widened to a whole /64 for IPv6."""
     first, last = int(network[0]), int(network[-1])
     if isinstance(network, ipaddress.IPv4Network) or first >> 32 == 0xFFFF:  # or IPv4-mapped
-        return IPV4_SOURCE_KEY_PREFIX | first, IPV4_SOURCE_KEY_PREFIX | last
+        return _IPV4_SOURCE_KEY_PREFIX | first, _IPV4_SOURCE_KEY_PREFIX | last
     return (
-        first >> 64 or SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX,
-        last >> 64 or SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX,
+        first >> 64 or _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX,
+        last >> 64 or _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX,
     )

@@ -45,8 +45,8 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
     from proxy.shm.named_values import count_valid_pairs
 
-MAX_BINDINGS_PER_RECORD = 255  # the count is stored in one byte
-MAX_STRING_BYTES = 0xFFFF
+_MAX_BINDINGS_PER_RECORD = 255  # the count is stored in one byte
+_MAX_STRING_BYTES = 0xFFFF
 
 
 class LocationErrorCounts:
@@ -145,7 +145,7 @@ def _decode_binding(payload: bytes, offset: int) -> Binding:
 def encode(bindings: list[Binding]) -> bytes:
     """Serialize bindings into a location record, preserving their order."""
     count = len(bindings)
-    if not 0 < count <= MAX_BINDINGS_PER_RECORD:
+    if not 0 < count <= _MAX_BINDINGS_PER_RECORD:
         raise CorruptRecord(f"a location record cannot hold {count} bindings")
     head = bytearray(HEADER_BYTES + count * BINDING_HEADER_BYTES)
     pieces = [b""]
@@ -190,7 +190,7 @@ def _encode_binding(
         binding.sharing_tag,
     ):
         length = len(text)
-        if length > MAX_STRING_BYTES:
+        if length > _MAX_STRING_BYTES:
             raise CorruptRecord("a string of a binding is longer than 65535 bytes")
         put_u16(p, field, length)
         string_parts.append(text)

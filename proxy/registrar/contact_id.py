@@ -10,7 +10,7 @@ from zlib import crc32
 from proxy.shm.opensips_hash import opensips_hash
 
 INT63_MASK: Final = 2**63 - 1  # SQLite integers are signed
-CONTACT_HASH_MASK: Final = 0x3FFF
+_CONTACT_HASH_MASK: Final = 0x3FFF
 
 
 def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
@@ -24,7 +24,7 @@ def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
     The remaining low bits are a hash of the contact and Call-ID.
     """
     row_id: int = (opensips_hash(aor) & 0xFFFF) << 46 | crc32(aor) << 14
-    return row_id | crc32(call_id, crc32(contact)) & CONTACT_HASH_MASK
+    return row_id | crc32(call_id, crc32(contact)) & _CONTACT_HASH_MASK
 
 
 def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int]:
@@ -38,7 +38,7 @@ def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int
     for contact, call_id in contacts:
         row_id = contact_id(aor, contact, call_id)
         while row_id in ids:
-            row_id = row_id & ~CONTACT_HASH_MASK | row_id + 1 & CONTACT_HASH_MASK
+            row_id = row_id & ~_CONTACT_HASH_MASK | row_id + 1 & _CONTACT_HASH_MASK
         ids.append(row_id)
     return ids
 

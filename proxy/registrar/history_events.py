@@ -8,7 +8,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.registration import ParsedRegister
 from proxy.shm.history import EventKind, HistoryEvent
 
-EVENT_KIND_BY_BINDING_CHANGE = (0, EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED)
+_EVENT_KIND_BY_BINDING_CHANGE = (0, EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED)
 
 
 class RegistrationEventLogger:
@@ -27,7 +27,7 @@ class RegistrationEventLogger:
         if self.history_writer.is_event_history_enabled:
             source, user_agent = registration.source.hostport, registration.user_agent
             event = HistoryEvent(
-                EVENT_KIND_BY_BINDING_CHANGE[kind],
+                _EVENT_KIND_BY_BINDING_CHANGE[kind],
                 registration.now_ms,
                 registration.aor,
                 source=source,

@@ -43,8 +43,8 @@ if not cython.compiled:
 
 DEFAULT_Q = 1000  # RFC 3261 §20.10 gives no default, but §16.6 needs an order
 # the smallest size of that extension field, including its length fields
-MIN_BYTES_OF_REGISTER_SOURCE_FIELD = len(REGISTERED_FROM_HOSTS_FIELD) + 4
-UNRESPONSIVE_CONTACT_Q_VALUE = -1  # a contact that fails its NAT pings is tried last
+_MIN_BYTES_OF_REGISTER_SOURCE_FIELD = len(REGISTERED_FROM_HOSTS_FIELD) + 4
+_UNRESPONSIVE_CONTACT_Q_VALUE = -1  # a contact that fails its NAT pings is tried last
 
 
 @cython.freelist(64)
@@ -131,7 +131,7 @@ def lookup(
                 if target.uri.endswith(PUSH_CONTACT_URI_SUFFIX):
                     target.push_notification_data = read_binding_push_data(payload, offset, aor_key)
                     # a push client may ignore pings, so it keeps its q
-                    if target.q == UNRESPONSIVE_CONTACT_Q_VALUE:
+                    if target.q == _UNRESPONSIVE_CONTACT_Q_VALUE:
                         q = get_u16(payload, offset + Q_VALUE_OFFSET)
                         target.q = DEFAULT_Q if q == NO_Q_VALUE else q
                 targets.append(target)
@@ -173,7 +173,7 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     q = get_u16(payload, offset + Q_VALUE_OFFSET)
     target.q = DEFAULT_Q if q == NO_Q_VALUE else q
     if get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
-        target.q = UNRESPONSIVE_CONTACT_Q_VALUE
+        target.q = _UNRESPONSIVE_CONTACT_Q_VALUE
     target.methods = methods
     target.flags = get_u16(payload, offset + FLAGS_OFFSET)
     target.origin = get_u16(payload, offset + ORIGIN_NODE_OFFSET)
@@ -200,7 +200,7 @@ def read_register_source_hosts(payload: bytes, offset: int) -> bytes:
     start = binding_text_field_offset(payload, offset, BINDING_STRING_COUNT)
     end = binding_text_fields_end_offset(payload, offset)
     if (
-        end - start < MIN_BYTES_OF_REGISTER_SOURCE_FIELD
+        end - start < _MIN_BYTES_OF_REGISTER_SOURCE_FIELD
         or count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) < 0
     ):
         return b""
@@ -223,7 +223,7 @@ def _q_sort_key(target: Target) -> int:
 
 
 def _flow_sort_key(target: Target) -> tuple[bool, int]:
-    return target.q != UNRESPONSIVE_CONTACT_Q_VALUE, target.version
+    return target.q != _UNRESPONSIVE_CONTACT_Q_VALUE, target.version
 
 
 def has_live_binding(table: SharedHashTable, aor_key: bytes, now: int) -> bool:

@@ -43,16 +43,16 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32
     from proxy.sip.grammar import find_byte, slice_equals
 
-PING_VIA_BRANCH_PREFIX = b"z9hG4bKnat"
-BRANCH_PARAMETER = b";branch=" + PING_VIA_BRANCH_PREFIX
-MIN_PING_RESPONSE_BYTES = (
+_PING_VIA_BRANCH_PREFIX = b"z9hG4bKnat"
+_BRANCH_PARAMETER = b";branch=" + _PING_VIA_BRANCH_PREFIX
+_MIN_PING_RESPONSE_BYTES = (
     80  # minimum response size, and search limit for the status line and the Via
 )
-PING_VIA_BRANCH_BYTES = len(PING_VIA_BRANCH_PREFIX) + 8
-MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried last
+_PING_VIA_BRANCH_BYTES = len(_PING_VIA_BRANCH_PREFIX) + 8
+_MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried last
 # fraction of the granted expiry; some phones refresh only 30 s before it ends
-EXPIRES_FRACTION_UNTIL_OVERDUE = 0.99
-MAX_PING_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
+_EXPIRES_FRACTION_UNTIL_OVERDUE = 0.99
+_MAX_PING_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
 _ping_buffer = BytesBuilder()
 
 NatPing = tuple[bytes, Address, int]  # datagram, destination, listener index
@@ -64,17 +64,19 @@ def parse_ping_response(data: bytes) -> int:
     This fast path expects our Via to be echoed unchanged. `NatPingScheduler.on_response` handles
     other forms.
     """
-    if len(data) < MIN_PING_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
+    if len(data) < _MIN_PING_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
         return -1
-    line_end = find_byte(data, 12, MIN_PING_RESPONSE_BYTES, ord("\n"))
+    line_end = find_byte(data, 12, _MIN_PING_RESPONSE_BYTES, ord("\n"))
     offset = (
         -1
         if line_end < 0
-        else find_byte(data, line_end, min(len(data), line_end + MIN_PING_RESPONSE_BYTES), ord(";"))
+        else find_byte(
+            data, line_end, min(len(data), line_end + _MIN_PING_RESPONSE_BYTES), ord(";")
+        )
     )
-    digits = offset + len(BRANCH_PARAMETER)
+    digits = offset + len(_BRANCH_PARAMETER)
     end = digits + 8
-    if offset < 0 or len(data) <= end or not slice_equals(data, offset, digits, BRANCH_PARAMETER):
+    if offset < 0 or len(data) <= end or not slice_equals(data, offset, digits, _BRANCH_PARAMETER):
         return -1
     if data[end] != ord(";") and data[end] != ord("\r"):
         return -1
@@ -141,7 +143,7 @@ class NatPingScheduler:
         now_at = first_bucket + (end_bucket - first_bucket) * (wall_ms % round_ms) // round_ms
         pings: list[NatPing] = []
         if (
-            wall_ms - self.last_run_at_ms > MAX_PING_CATCH_UP_MS
+            wall_ms - self.last_run_at_ms > _MAX_PING_CATCH_UP_MS
             or not first_bucket <= self.next_table_bucket <= end_bucket
         ):
             self.next_table_bucket = now_at
@@ -230,7 +232,7 @@ class NatPingScheduler:
         ping_id = hash_call_id(aor + received + contact)
         missed = self.missed_pings_in_previous_cycle.pop(ping_id, 0)
         self.missed_ping_counts[ping_id] = missed + 1
-        if missed >= MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
+        if missed >= _MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
             self.unresponsive_contacts[ping_id] = (aor, contact, received)
             if self._on_unresponsive(aor, contact, payload, offset, missed, now):
                 return
@@ -247,12 +249,12 @@ class NatPingScheduler:
         expires = get_u32(payload, offset + EXPIRES_OFFSET)
         received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
         is_overdue = (
-            expires != 0 and now > modified + (expires - modified) * EXPIRES_FRACTION_UNTIL_OVERDUE
+            expires != 0 and now > modified + (expires - modified) * _EXPIRES_FRACTION_UNTIL_OVERDUE
         )
         with suppress(ShmError):  # the record is locked; the next ping retries
             # a push client may be suspended
             if (
-                missed_pings >= MAX_MISSED_PINGS
+                missed_pings >= _MAX_MISSED_PINGS
                 and is_overdue
                 and not contact.endswith(PUSH_CONTACT_URI_SUFFIX)
             ):
@@ -292,7 +294,7 @@ class NatPingScheduler:
 
         Any status code shows that the contact is alive.
         """
-        if len(branch) != PING_VIA_BRANCH_BYTES or not branch.startswith(PING_VIA_BRANCH_PREFIX):
+        if len(branch) != _PING_VIA_BRANCH_BYTES or not branch.startswith(_PING_VIA_BRANCH_PREFIX):
             return False
         try:
             ping_id = int(branch[-8:], 16)

@@ -13,7 +13,7 @@ LocationRow = dict[str, Any]
 NAT_FLAG_NAME: Final = "NAT"
 SIPHERD_FLAGS_KV_KEY: Final = "_fl"
 # The kv_store keys that rows.py writes, apart from those for text too long for its column.
-SIPHERD_KV_STORE_KEYS: Final = frozenset(
+_SIPHERD_KV_STORE_KEYS: Final = frozenset(
     {"_v", "_rc", "_q", "_ri", "_on", "_st", "_la", SIPHERD_FLAGS_KV_KEY}
 )
 
@@ -36,7 +36,7 @@ def extract_opensips_data(row: Mapping[str, Any]) -> OpensipsContactData:
     keys = {
         name: value
         for name, value in texts.items()
-        if name not in SIPHERD_KV_STORE_KEYS and not (name[:1] == "_" and name[1:] in row)
+        if name not in _SIPHERD_KV_STORE_KEYS and not (name[:1] == "_" and name[1:] in row)
     }
     names = tuple(name for name in str(row["cflags"] or "").split() if name != NAT_FLAG_NAME)
     flags = row["flags"] if isinstance(row["flags"], int) else 0

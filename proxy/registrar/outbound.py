@@ -11,7 +11,7 @@ from proxy.sip.headers import parse_contacts, parse_routes, split_commas
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-REQUIRE_OUTBOUND_HEADER: Final = b"Require: outbound\r\n"
+_REQUIRE_OUTBOUND_HEADER: Final = b"Require: outbound\r\n"
 
 
 def outbound_require_header(request: Message, accepts_path: bool) -> bytes:
@@ -28,7 +28,7 @@ def outbound_require_header(request: Message, accepts_path: bool) -> bytes:
         return b""
     for contact in parse_contacts(request.headers(CONTACT)):
         if contact_reg_id(contact):
-            return REQUIRE_OUTBOUND_HEADER
+            return _REQUIRE_OUTBOUND_HEADER
     return b""
 
 

@@ -14,8 +14,8 @@ from proxy.sip.headers import parse_via
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-MAX_HOSTS_BELOW_TOP_VIA = 3
-MAX_HOST_BYTES = 45  # length of the longest IPv6 address
+_MAX_HOSTS_BELOW_TOP_VIA = 3
+_MAX_HOST_BYTES = 45  # length of the longest IPv6 address
 
 
 def source_and_via_hosts(request: Message, source: Address) -> bytes:
@@ -25,12 +25,12 @@ def source_and_via_hosts(request: Message, source: Address) -> bytes:
     if request.via_count == 1:
         return source.host
     hosts = [source.host]
-    for value in request.values(VIA)[1 : 1 + MAX_HOSTS_BELOW_TOP_VIA]:
+    for value in request.values(VIA)[1 : 1 + _MAX_HOSTS_BELOW_TOP_VIA]:
         try:
             via = parse_via(value)
         except BadMessage:
             break
-        hosts.append((via.received or via.host)[:MAX_HOST_BYTES])
+        hosts.append((via.received or via.host)[:_MAX_HOST_BYTES])
     return b" ".join(hosts)
 
 

@@ -38,11 +38,11 @@ if TYPE_CHECKING:
 # phones never send this, so their refreshes bypass the fast path
 PUSH_CONTACT_URI_SUFFIX: Final = b";wakes"
 # how long before expiry a phone refreshes; RFC 8599 requires over 120
-REFRESH_BEFORE_EXPIRY_S: Final = 130
-MIN_PUSH_EXPIRES_S: Final = 2 * REFRESH_BEFORE_EXPIRY_S  # minimum registration expiry (§5.6.1)
+_REFRESH_BEFORE_EXPIRY_S: Final = 130
+_MIN_PUSH_EXPIRES_S: Final = 2 * _REFRESH_BEFORE_EXPIRY_S  # minimum registration expiry (§5.6.1)
 
 # Parameter names from RFC 8599, and the parameter and service names that Linphone used before it.
-PUSH_TOKEN_PARAMETERS: Final = {
+_PUSH_TOKEN_PARAMETERS: Final = {
     b"pn-provider": 0,
     b"pn-param": 1,
     b"pn-prid": 2,
@@ -50,14 +50,14 @@ PUSH_TOKEN_PARAMETERS: Final = {
     b"app-id": 1,
     b"pn-tok": 2,
 }
-UNSTORED_PUSH_PARAMETERS: Final = (
+_UNSTORED_PUSH_PARAMETERS: Final = (
     b"pn-purr",
     b"pn-timeout",
     b"pn-silent",
     b"pn-msg-str",
     b"pn-call-str",
 )
-PUSH_PROVIDER_BY_LEGACY_NAME: Final = {
+_PUSH_PROVIDER_BY_LEGACY_NAME: Final = {
     b"apple": b"apns",
     b"android": b"fcm",
     b"firebase": b"fcm",
@@ -81,7 +81,7 @@ class PushRules(NamedTuple):
 
     def granted_expires(self, seconds: int) -> int:
         """Return the expiry granted to a push registration that requests `seconds` > 0."""
-        return min(max(seconds, MIN_PUSH_EXPIRES_S), self.max_expires)
+        return min(max(seconds, _MIN_PUSH_EXPIRES_S), self.max_expires)
 
 
 class PushContact(NamedTuple):
@@ -174,13 +174,13 @@ def parse_push_contact(
     uri_parts = [contact.uri[:offset] + head]
     for param in params:
         name, _, value = param.partition(b"=")
-        if name.lower() in PUSH_TOKEN_PARAMETERS:
-            values[PUSH_TOKEN_PARAMETERS[name.lower()]] = value
-        elif name.lower() not in UNSTORED_PUSH_PARAMETERS:
+        if name.lower() in _PUSH_TOKEN_PARAMETERS:
+            values[_PUSH_TOKEN_PARAMETERS[name.lower()]] = value
+        elif name.lower() not in _UNSTORED_PUSH_PARAMETERS:
             uri_parts.append(param)
     stripped_uri = b";".join(uri_parts)
     param_name = values[0].lower()
-    param_name = values[0] = PUSH_PROVIDER_BY_LEGACY_NAME.get(param_name, param_name)
+    param_name = values[0] = _PUSH_PROVIDER_BY_LEGACY_NAME.get(param_name, param_name)
     if not requested_expires:
         return PushContact(stripped_uri, b" ".join(values) if values[2] else b"", b"")
     if param_name and param_name not in rules.providers:
@@ -195,16 +195,16 @@ def parse_push_contact(
         raise BadMessage("Push parameters too long", 400)
     if not all(_TOKEN_CHARACTERS_PATTERN.fullmatch(unquote_to_bytes(part)) for part in values):
         raise BadMessage("Invalid characters in push parameters", 400)
-    if rejects_short_expires_with_423 and requested_expires < MIN_PUSH_EXPIRES_S:
+    if rejects_short_expires_with_423 and requested_expires < _MIN_PUSH_EXPIRES_S:
         raise RequestRejected(
-            "Interval Too Brief", 423, b"Min-Expires: %d\r\n" % MIN_PUSH_EXPIRES_S
+            "Interval Too Brief", 423, b"Min-Expires: %d\r\n" % _MIN_PUSH_EXPIRES_S
         )
     return PushContact(stripped_uri + PUSH_CONTACT_URI_SUFFIX, token, features)
 
 
 def _feature_caps_lines(providers: tuple[bytes, ...], with_pnsreg: bool) -> bytes:
     """Return Feature-Caps lines (RFC 6809) for providers, with `sip.pnsreg` if `with_pnsreg`."""
-    pnsreg = b';+sip.pnsreg="%d"' % REFRESH_BEFORE_EXPIRY_S if with_pnsreg else b""
+    pnsreg = b';+sip.pnsreg="%d"' % _REFRESH_BEFORE_EXPIRY_S if with_pnsreg else b""
     return b"".join(
         b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (provider, pnsreg) for provider in providers
     )

@@ -13,11 +13,11 @@ from proxy.sip.patching cimport via_matches_source
 from proxy.sip.uri cimport Uri, aor_key, aor_key_of_version_0_1_0, uri_has_host, parse_uri
 
 cdef int ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORTED, USER_AGENT, VIA, SIP_PORT
-cdef dict EMPTY_PUSH_TOKEN_DICT
+cdef dict _EMPTY_PUSH_TOKEN_DICT
 cdef int MAX_CONTACT_BYTES, MAX_SIP_INSTANCE_BYTES, MAX_PATH_HEADER_BYTES
 cdef int MAX_USER_AGENT_BYTES
-cdef int URI_START_INDEX_IN_TO_OFFSETS
-cdef long long MAX_CSEQ, MAX_EXPIRY_TIME
+cdef int _URI_START_INDEX_IN_TO_OFFSETS
+cdef long long MAX_CSEQ, _MAX_EXPIRY_TIME
 cdef unsigned int ALL_METHODS_MASK
 
 

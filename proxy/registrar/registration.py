@@ -28,10 +28,10 @@ from proxy.sip.uri import Uri, aor_key, aor_key_of_version_0_1_0, parse_uri, uri
 if not cython.compiled:
     from proxy.sip.grammar import contains_text, slice_bytes
 
-MAX_EXPIRY_TIME = 0xFFFF_FFFF  # the latest expiry time that a record can store
-EMPTY_PUSH_TOKEN_DICT: dict[bytes, bytes] = {}
+_MAX_EXPIRY_TIME = 0xFFFF_FFFF  # the latest expiry time that a record can store
+_EMPTY_PUSH_TOKEN_DICT: dict[bytes, bytes] = {}
 
-URI_START_INDEX_IN_TO_OFFSETS = (
+_URI_START_INDEX_IN_TO_OFFSETS = (
     2  # index into `Message.to_offsets`, as defined in proxy/sip/values.py
 )
 
@@ -87,7 +87,7 @@ class ParsedRegister:
         if self.received_address and 0 < self.registrar_rules.nat_expires < seconds:
             seconds = self.registrar_rules.nat_expires
         expires = self.now_s + seconds
-        return expires if expires < MAX_EXPIRY_TIME else MAX_EXPIRY_TIME
+        return expires if expires < _MAX_EXPIRY_TIME else _MAX_EXPIRY_TIME
 
 
 def parse_register_request(
@@ -117,15 +117,15 @@ def parse_register_request(
     registration.supports_path = False
     registration.allowed_methods_mask = ALL_METHODS_MASK
     registration.user_agent = registration.feature_caps = b""
-    registration.push_tokens = EMPTY_PUSH_TOKEN_DICT
+    registration.push_tokens = _EMPTY_PUSH_TOKEN_DICT
     if request.has(REQUIRE):
         _check_require_options(request.values(REQUIRE), rules)
     if request.has(PATH) and rules.accepts_path:
         _read_path(registration, request)
     to_uri = slice_bytes(
         request.data,
-        request.to_offsets[URI_START_INDEX_IN_TO_OFFSETS],
-        request.to_offsets[URI_START_INDEX_IN_TO_OFFSETS + 1],
+        request.to_offsets[_URI_START_INDEX_IN_TO_OFFSETS],
+        request.to_offsets[_URI_START_INDEX_IN_TO_OFFSETS + 1],
     )
     parsed_to_uri = parse_uri(to_uri)
     _read_aor(registration, parsed_to_uri)

@@ -17,9 +17,9 @@ cdef int REG_ID_OFFSET, STRINGS_START_OFFSET, BINDING_HEADER_BYTES
 cdef int CONTACT_STRING_INDEX, FORMAT_VERSION, HEADER_BYTES, SIP_INSTANCE_STRING_INDEX
 cdef int TOMBSTONE_FLAG
 cdef int BINDING_STRING_COUNT
-cdef int FORMAT_VERSION_WITHOUT_STRINGS, DELTA_RECORD_HASH_BYTES, MAX_BINDINGS
-cdef int MAX_LOCATION_RECORD_BYTES
-cdef unsigned long long U64_MASK
+cdef int FORMAT_VERSION_WITHOUT_STRINGS, _DELTA_RECORD_HASH_BYTES, MAX_BINDINGS
+cdef int _MAX_LOCATION_RECORD_BYTES
+cdef unsigned long long _U64_MASK
 cdef BytesBuilder _scratch_record_builder
 
 @cython.locals(reg_id="unsigned int")
@@ -31,20 +31,20 @@ cpdef unsigned long long _binding_fingerprint(bytes payload, Py_ssize_t offset) 
     remote_value="unsigned long long", local_value="unsigned long long", origin="unsigned int",
     our_origin="unsigned int",
 )
-cpdef bint is_peer_binding_newer(
+cpdef bint _is_peer_binding_newer(
     bytes remote, Py_ssize_t offset, bytes local, Py_ssize_t local_offset
 ) except *
 cdef tuple _tie_break_key(bytes payload, Py_ssize_t offset)
 cdef bytes _raw_string_fields_of_binding(bytes payload, Py_ssize_t offset)
 @cython.locals(count=Py_ssize_t, index=Py_ssize_t, remote_wins=Py_ssize_t, newest_bindings=dict)
-cpdef bytes merge_location_records(bytes local, bytes remote)
+cpdef bytes _merge_location_records(bytes local, bytes remote)
 @cython.locals(merge_key=bytes, current=tuple)
 cdef bint _keep_newer_binding(dict newest_bindings, bytes payload, Py_ssize_t offset) except *
 @cython.locals(wildcard_record=bytes, wildcard_offset=Py_ssize_t, payload=bytes, offset=Py_ssize_t,
                local_count=Py_ssize_t)
 cdef bytes _apply_wildcard_removal(dict newest_bindings, bytes local, bytes remote)
 @cython.locals(value="unsigned long long", other_value="unsigned long long")
-cpdef bint is_binding_older(
+cpdef bint _is_binding_older(
     bytes payload, Py_ssize_t offset, bytes other, Py_ssize_t other_offset
 ) except -1
 @cython.locals(

@@ -62,11 +62,11 @@ if not cython.compiled:
 
 # A delta record has the header, the binding headers and a hash of the strings. Most changes are
 # refreshes, which leave the strings unchanged.
-DELTA_RECORD_HASH_BYTES = 8
+_DELTA_RECORD_HASH_BYTES = 8
 MAX_BINDINGS = 255
-MAX_LOCATION_RECORD_BYTES = 60_000  # slightly less than a table slot can hold
+_MAX_LOCATION_RECORD_BYTES = 60_000  # slightly less than a table slot can hold
 _scratch_record_builder = BytesBuilder()
-U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
+_U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
 def binding_merge_key(payload: bytes, offset: int) -> bytes:
@@ -105,7 +105,7 @@ def _binding_fingerprint(payload: bytes, offset: int) -> int:
     )
 
 
-def is_peer_binding_newer(remote: bytes, offset: int, local: bytes, local_offset: int) -> bool:
+def _is_peer_binding_newer(remote: bytes, offset: int, local: bytes, local_offset: int) -> bool:
     """Return True if the peer's state of a binding wins over the local one.
 
     The higher version wins. If the versions are equal, the higher origin node ID wins. If those are
@@ -144,7 +144,7 @@ def _raw_string_fields_of_binding(payload: bytes, offset: int) -> bytes:
     ]
 
 
-def merge_location_records(local: bytes, remote: bytes) -> bytes:
+def _merge_location_records(local: bytes, remote: bytes) -> bytes:
     """Merge two location records; return `local` itself if `remote` has nothing newer."""
     if binding_count(local) < 0:
         return remote
@@ -180,7 +180,7 @@ def _apply_wildcard_removal(
     if get_u16(wildcard_record, wildcard_offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
         for name in list(newest_bindings):
             payload, offset = newest_bindings[name]
-            if is_binding_older(payload, offset, wildcard_record, wildcard_offset):
+            if _is_binding_older(payload, offset, wildcard_record, wildcard_offset):
                 del newest_bindings[name]
     local_count = 0
     for payload, _ in newest_bindings.values():
@@ -192,7 +192,7 @@ def _apply_wildcard_removal(
     return _build_merged_record(newest_bindings)
 
 
-def is_binding_older(payload: bytes, offset: int, other: bytes, other_offset: int) -> bool:
+def _is_binding_older(payload: bytes, offset: int, other: bytes, other_offset: int) -> bool:
     """Return True if one binding has a lower version than another.
 
     The first binding is at `offset` in the record `payload`, and the second is at `other_offset` in
@@ -212,7 +212,7 @@ def _keep_newer_binding(
 ) -> bool:
     merge_key = binding_merge_key(payload, offset)
     current = newest_bindings.get(merge_key)
-    if current is not None and not is_peer_binding_newer(payload, offset, current[0], current[1]):
+    if current is not None and not _is_peer_binding_newer(payload, offset, current[0], current[1]):
         return False
     newest_bindings[merge_key] = (payload, offset)
     return True
@@ -242,7 +242,7 @@ def _count_bindings_that_fit(
     for number, name in enumerate(binding_keys):
         payload, offset = newest_bindings[name]
         size += BINDING_HEADER_BYTES + len(_raw_string_fields_of_binding(payload, offset))
-        if number == MAX_BINDINGS or (number and size > MAX_LOCATION_RECORD_BYTES):
+        if number == MAX_BINDINGS or (number and size > _MAX_LOCATION_RECORD_BYTES):
             return number
     return len(binding_keys)
 
@@ -282,15 +282,15 @@ def _is_valid_delta(body: bytes) -> bool:
     p = body
     size = len(body)
     if (
-        size < HEADER_BYTES + BINDING_HEADER_BYTES + DELTA_RECORD_HASH_BYTES
+        size < HEADER_BYTES + BINDING_HEADER_BYTES + _DELTA_RECORD_HASH_BYTES
         or get_u32(p, 4) != size
     ):
         return False
-    if size != HEADER_BYTES + p[1] * BINDING_HEADER_BYTES + DELTA_RECORD_HASH_BYTES:
+    if size != HEADER_BYTES + p[1] * BINDING_HEADER_BYTES + _DELTA_RECORD_HASH_BYTES:
         return False
     for index in range(p[1]):
         version = get_u64(p, HEADER_BYTES + index * BINDING_HEADER_BYTES)
-        if version == 0 or version == U64_MASK:
+        if version == 0 or version == _U64_MASK:
             return False
     return True
 
@@ -350,9 +350,9 @@ class BindingsCodec(RecordCodec):
         for index in range(binding_count(body)):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
             if get_u16(body, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
-                tombstone_hash = (tombstone_hash + _binding_fingerprint(body, offset)) & U64_MASK
+                tombstone_hash = (tombstone_hash + _binding_fingerprint(body, offset)) & _U64_MASK
             else:
-                live_hash = (live_hash + _binding_fingerprint(body, offset)) & U64_MASK
+                live_hash = (live_hash + _binding_fingerprint(body, offset)) & _U64_MASK
         self.live_data_fingerprint = live_hash
         self.tombstone_fingerprint = tombstone_hash
         return 0
@@ -374,10 +374,10 @@ class BindingsCodec(RecordCodec):
         draft = _scratch_record_builder
         draft.reset()
         draft.add_slice(body, 0, end)
-        draft.add_slice(body, 0, DELTA_RECORD_HASH_BYTES)  # placeholder for the hash
+        draft.add_slice(body, 0, _DELTA_RECORD_HASH_BYTES)  # placeholder for the hash
         q = draft.buffer
         q[0] = FORMAT_VERSION_WITHOUT_STRINGS
-        put_u32(q, 4, end + DELTA_RECORD_HASH_BYTES)
+        put_u32(q, 4, end + _DELTA_RECORD_HASH_BYTES)
         put_u64(q, end, static_hash)
         return draft.to_bytes()
 
@@ -390,7 +390,7 @@ class BindingsCodec(RecordCodec):
         """
         if body[0] != FORMAT_VERSION_WITHOUT_STRINGS:
             return body
-        end = len(body) - DELTA_RECORD_HASH_BYTES
+        end = len(body) - _DELTA_RECORD_HASH_BYTES
         if local is None or binding_count(local) != body[1]:
             return None
         if get_u64(body, end) != hash_64bit_words(local, end):
@@ -411,7 +411,7 @@ class BindingsCodec(RecordCodec):
         The result has the bindings of both, each in its newer state. If the peer has nothing newer,
         the `local` object itself is returned.
         """
-        return merge_location_records(local, remote)
+        return _merge_location_records(local, remote)
 
     def copy_without_expired_entries(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int

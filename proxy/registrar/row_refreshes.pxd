@@ -7,8 +7,8 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
 cdef int CSEQ_OFFSET, EXPIRES_OFFSET, MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET
 cdef int BINDING_VERSION_OFFSET
 cdef int HEADER_BYTES
-cdef unsigned int MAX_DB_CSEQ
-cdef str VERSION_PREFIX_IN_KV_STORE_COLUMN
+cdef unsigned int _MAX_DB_CSEQ
+cdef str _VERSION_PREFIX_IN_KV_STORE_COLUMN
 
 @cython.locals(copy=bytearray, p="unsigned char *")
 cpdef long long digest_without_refreshed_fields(bytes payload) except? 0

@@ -32,8 +32,8 @@ if not cython.compiled:
 SQL_PARAMETER_NAMES_FOR_REFRESH = ("identity", "known", "expires", "cseq", "modified", "now")
 RefreshUpdateParameters = tuple[int, str, int, int, str, str]
 
-VERSION_PREFIX_IN_KV_STORE_COLUMN = KV_STORE_PREFIX
-MAX_DB_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
+_VERSION_PREFIX_IN_KV_STORE_COLUMN = KV_STORE_PREFIX
+_MAX_DB_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
 
 
 class LocationWritePlan(NamedTuple):
@@ -112,11 +112,11 @@ def plan_location_writes(
         refreshes.append(
             (
                 rows[0],
-                f"{VERSION_PREFIX_IN_KV_STORE_COLUMN}{version:016x}",
+                f"{_VERSION_PREFIX_IN_KV_STORE_COLUMN}{version:016x}",
                 get_u32(p, HEADER_BYTES + EXPIRES_OFFSET),
-                cseq if cseq < MAX_DB_CSEQ else MAX_DB_CSEQ,
+                cseq if cseq < _MAX_DB_CSEQ else _MAX_DB_CSEQ,
                 db_time,
-                f"{VERSION_PREFIX_IN_KV_STORE_COLUMN}{new_version:016x}",
+                f"{_VERSION_PREFIX_IN_KV_STORE_COLUMN}{new_version:016x}",
             )
         )
         new_rows[key] = KnownDatabaseRows(

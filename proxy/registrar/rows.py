@@ -31,12 +31,12 @@ from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 LocationRow = dict[str, Any]
 DatetimeConverter = Callable[[int], Any]  # converts Unix time to the database's DATETIME value
 
-ALL_SIP_METHODS_MASK: Final = 0xFFFF_FFFF
+_ALL_SIP_METHODS_MASK: Final = 0xFFFF_FFFF
 KV_STORE_PREFIX: Final = '{"_v":"'  # prefix of kv_store in a row written by sipherd
 HEX_DIGITS: Final = "0123456789abcdefABCDEF"
 MAX_TIMESTAMP: Final = 0xFFFF_FFFF
 BINDING_VERSION_TICKS_PER_SECOND: Final = 1_000 << 16  # ticks of the hybrid logical clock
-CALL_ID_FOR_ROWS_WITHOUT_ONE: Final = "Default-Call-ID"
+_CALL_ID_FOR_ROWS_WITHOUT_ONE: Final = "Default-Call-ID"
 COLUMN_WIDTHS: Final = {
     "username": 64,
     "domain": 64,
@@ -48,10 +48,10 @@ COLUMN_WIDTHS: Final = {
     "socket": 64,
     "sip_instance": 255,
 }
-NUL_PLACEHOLDER: Final = "\u2400"  # replaces a zero byte, which OpenSIPS treats as an error
-NUL_PLACEHOLDER_AS_JSON: Final = "\\u2400"
+_NUL_PLACEHOLDER: Final = "\u2400"  # replaces a zero byte, which OpenSIPS treats as an error
+_NUL_PLACEHOLDER_AS_JSON: Final = "\\u2400"
 # kv_store key for each column's full value
-KV_STORE_KEY_BY_COLUMN: Final = {column: f"_{column}" for column in COLUMN_WIDTHS}
+_KV_STORE_KEY_BY_COLUMN: Final = {column: f"_{column}" for column in COLUMN_WIDTHS}
 
 
 def split_aor(key: bytes) -> tuple[bytes, bytes]:
@@ -103,7 +103,7 @@ def location_row(
         if binding.socket
         else None,
         "methods": None
-        if binding.allowed_methods_mask == ALL_SIP_METHODS_MASK
+        if binding.allowed_methods_mask == _ALL_SIP_METHODS_MASK
         else binding.allowed_methods_mask & 0x7FFF_FFFF,
         "sip_instance": fit_to_column("sip_instance", binding.instance, kv_items)
         if binding.instance
@@ -126,7 +126,7 @@ def _encode_kv_store(version: int, kv_items: Mapping[str, str]) -> str:
     """
     texts = orjson.dumps(kv_items).decode()
     if "\\u0000" in texts:
-        kv_items = {name: text.replace("\0", NUL_PLACEHOLDER) for name, text in kv_items.items()}
+        kv_items = {name: text.replace("\0", _NUL_PLACEHOLDER) for name, text in kv_items.items()}
         texts = orjson.dumps(kv_items).decode()
     if not texts.isascii():  # the column may accept only ASCII
         texts = json.dumps(kv_items, separators=(",", ":"))
@@ -188,8 +188,8 @@ def parse_kv_store(kv_store: Any) -> dict[str, str]:
     if not isinstance(parsed, dict):
         return {}
     items = {name: value for name, value in parsed.items() if isinstance(value, str)}
-    if NUL_PLACEHOLDER in kv_store or NUL_PLACEHOLDER_AS_JSON in kv_store:
-        items = {name: value.replace(NUL_PLACEHOLDER, "\0") for name, value in items.items()}
+    if _NUL_PLACEHOLDER in kv_store or _NUL_PLACEHOLDER_AS_JSON in kv_store:
+        items = {name: value.replace(_NUL_PLACEHOLDER, "\0") for name, value in items.items()}
     return items
 
 
@@ -227,7 +227,7 @@ class LocationRowReader:
         kv_items = parse_kv_store(row["kv_store"])
         binding = Binding(_bytes_from_column("contact", row, kv_items))
         binding.call_id = (
-            _bytes_from_column("callid", row, kv_items) or CALL_ID_FOR_ROWS_WITHOUT_ONE.encode()
+            _bytes_from_column("callid", row, kv_items) or _CALL_ID_FOR_ROWS_WITHOUT_ONE.encode()
         )
         binding.cseq = _int_from_column(row["cseq"], 0x7FFF_FFFF)
         binding.expires_at = _parse_expires(row["expires"])
@@ -236,7 +236,7 @@ class LocationRowReader:
         binding.instance = _bytes_from_column("sip_instance", row, kv_items).strip(b'"')
         binding.socket = from_opensips_socket(_bytes_from_column("socket", row, kv_items))
         binding.allowed_methods_mask = (
-            ALL_SIP_METHODS_MASK if row["methods"] is None else _int_from_column(row["methods"])
+            _ALL_SIP_METHODS_MASK if row["methods"] is None else _int_from_column(row["methods"])
         )
         binding.replication_version = read_kv_store_version(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
@@ -267,7 +267,7 @@ class LocationRowReader:
 
 def _bytes_from_column(column: str, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
     value = row[column]
-    full_value = kv_items.get(KV_STORE_KEY_BY_COLUMN[column])
+    full_value = kv_items.get(_KV_STORE_KEY_BY_COLUMN[column])
     if full_value is not None:
         encoded = full_value.encode("latin-1", "ignore")
         text = fit_to_column(column, encoded, {}).rstrip(" ")
@@ -288,7 +288,7 @@ def _parse_binding_extension_fields(text: str) -> dict[bytes, bytes]:
         return {}
 
 
-def _int_from_column(value: Any, maximum: int = ALL_SIP_METHODS_MASK) -> int:
+def _int_from_column(value: Any, maximum: int = _ALL_SIP_METHODS_MASK) -> int:
     try:
         return min(max(int(value or 0), 0), maximum)
     except (ValueError, OverflowError, TypeError):

@@ -14,9 +14,9 @@ from proxy.registrar.domains import Domains
 from proxy.registrar.methods import methods_mask
 from proxy.registrar.push import PushRules
 
-PATH_MODES = ("none", "off", "lazy", "strict")
-NEVER_TOO_BRIEF_EXPIRES_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
-ALLOW_HEADER_CACHE_SIZE = 1024
+_PATH_MODES = ("none", "off", "lazy", "strict")
+_NEVER_TOO_BRIEF_EXPIRES_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
+_ALLOW_HEADER_CACHE_SIZE = 1024
 
 
 def _no_jitter() -> float:
@@ -98,7 +98,7 @@ class RegistrarRules:
             ),
             (when_full in ("replace", "refuse"), "when_full must be replace or refuse"),
             (short_expires in ("refuse", "raise"), "short_expires must be refuse or raise"),
-            (path_mode in PATH_MODES, f"path_mode must be one of {', '.join(PATH_MODES)}"),
+            (path_mode in _PATH_MODES, f"path_mode must be one of {', '.join(_PATH_MODES)}"),
             (retry_after >= 0, "retry_after must not be negative"),
             (self.cseq_delay >= 0, "cseq_delay must not be negative"),
             (0 < self.node <= 0xFFFF, "the node's id must be between 1 and 65535"),
@@ -119,7 +119,7 @@ class RegistrarRules:
             mask = methods_mask(allow)
             if len(allow) > MAX_MEMOIZED_INPUT_BYTES:
                 return mask
-            if len(self._method_mask_by_allow_header) >= ALLOW_HEADER_CACHE_SIZE:
+            if len(self._method_mask_by_allow_header) >= _ALLOW_HEADER_CACHE_SIZE:
                 self._method_mask_by_allow_header.clear()
             self._method_mask_by_allow_header[allow] = mask
         return mask
@@ -129,7 +129,7 @@ class RegistrarRules:
         return (
             self.rejects_short_expires_with_423
             and 0 < seconds < self.min_expires
-            and seconds < NEVER_TOO_BRIEF_EXPIRES_S
+            and seconds < _NEVER_TOO_BRIEF_EXPIRES_S
         )
 
     def granted_expires(self, seconds: int) -> int:

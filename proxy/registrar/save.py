@@ -51,7 +51,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
 MAX_COMMIT_ATTEMPTS = 8  # commit conflicts in a row before replying 503
-REG_ID_PARAM = b";reg-id="  # in a Contact line of the response, if that binding is a flow
+_REG_ID_PARAM = b";reg-id="  # in a Contact line of the response, if that binding is a flow
 
 
 @cython.freelist(16)
@@ -331,7 +331,7 @@ def _may_use_outbound(request: Message, contact_headers: bytes) -> bool:
     """
     if not request.has(SUPPORTED) and not request.has(REQUIRE):
         return False
-    return REG_ID_PARAM in contact_headers
+    return _REG_ID_PARAM in contact_headers
 
 
 def _highest_version(stored_bindings: list[Binding]) -> int:

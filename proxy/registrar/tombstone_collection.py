@@ -20,8 +20,8 @@ from proxy.registrar.record import (
 from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.shm.table import SharedHashTable
 
-TABLE_RECORDS_PER_ALLOWED_TOMBSTONE = 4  # tombstone-only records may fill 1/4 of the table
-TABLE_RECORDS_PER_RECORD_KEPT_FREE = 16  # no such record may remain once the last 1/16 is in use
+_TABLE_RECORDS_PER_ALLOWED_TOMBSTONE = 4  # tombstone-only records may fill 1/4 of the table
+_TABLE_RECORDS_PER_RECORD_KEPT_FREE = 16  # no such record may remain once the last 1/16 is in use
 
 
 def has_excess_tombstones(table: SharedHashTable) -> bool:
@@ -36,9 +36,9 @@ def _count_excess_tombstones(table: SharedHashTable) -> int:
     free space.
     """
     tombstone_count = table.statistics_total // COUNT_INCREMENT_PER_UNREGISTERED_AOR
-    max_tombstones = table.capacity // TABLE_RECORDS_PER_ALLOWED_TOMBSTONE
+    max_tombstones = table.capacity // _TABLE_RECORDS_PER_ALLOWED_TOMBSTONE
     free_records = (
-        table.capacity - table.capacity // TABLE_RECORDS_PER_RECORD_KEPT_FREE - table.count
+        table.capacity - table.capacity // _TABLE_RECORDS_PER_RECORD_KEPT_FREE - table.count
     )
     return max(tombstone_count - max_tombstones, -free_records)
 

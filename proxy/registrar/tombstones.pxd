@@ -3,7 +3,7 @@ cimport cython
 from proxy.registrar.binding cimport Binding
 
 cdef int TOMBSTONE_FLAG, EXPIRY_TIME_OF_TOMBSTONES
-cdef Py_ssize_t MAX_TOMBSTONES_PER_AOR
+cdef Py_ssize_t _MAX_TOMBSTONES_PER_AOR
 
 cpdef bytes binding_key(Binding binding)
 @cython.locals(tombstone=Binding)

@@ -37,7 +37,7 @@ from proxy.limits.bounds import MAX_CONTACT_TOMBSTONES
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import EXPIRY_TIME_OF_TOMBSTONES, TOMBSTONE_FLAG, WILDCARD_CONTACT
 
-MAX_TOMBSTONES_PER_AOR = MAX_CONTACT_TOMBSTONES
+_MAX_TOMBSTONES_PER_AOR = MAX_CONTACT_TOMBSTONES
 
 
 def binding_key(binding: Binding) -> bytes:
@@ -108,9 +108,9 @@ def bindings_with_tombstones(
         for name, item in tombstone_by_key.items()
         if name not in names and item.replication_version >= wildcard_version
     ]
-    if len(tombstones) > MAX_TOMBSTONES_PER_AOR:
+    if len(tombstones) > _MAX_TOMBSTONES_PER_AOR:
         tombstones.sort(key=_newest_first_sort_key)
-        del tombstones[MAX_TOMBSTONES_PER_AOR:]
+        del tombstones[_MAX_TOMBSTONES_PER_AOR:]
     return remaining + tombstones
 
 

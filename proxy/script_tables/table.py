@@ -33,12 +33,12 @@ from proxy.sip.grammar import as_bytes
 from proxy.versions.hlc import HybridClock, version_timestamp_ms
 
 MAX_COMMIT_ATTEMPTS: Final = 64  # retries when another process changes the record concurrently
-MAX_EVICTIONS_PER_WRITE: Final = 16  # maximum evictions to make a large record fit
-SWEEP_BATCH_SIZE: Final = 64
+_MAX_EVICTIONS_PER_WRITE: Final = 16  # maximum evictions to make a large record fit
+_SWEEP_BATCH_SIZE: Final = 64
 # delay before checking whether a permanent value's tombstone can be dropped
-TOMBSTONE_PURGE_CHECK_DELAY_MS: Final = 600_000
-MAX_TTL_S: Final = 10**16  # maximum TTL, so that the expiry fits in 64 bits of milliseconds
-SCRIPT_RECORD_CODEC: Final = ScriptRecordCodec()
+_TOMBSTONE_PURGE_CHECK_DELAY_MS: Final = 600_000
+_MAX_TTL_S: Final = 10**16  # maximum TTL, so that the expiry fits in 64 bits of milliseconds
+_SCRIPT_RECORD_CODEC: Final = ScriptRecordCodec()
 _KEY_HASH_BYTES: Final = 16
 
 StrOrBytes = str | bytes
@@ -162,7 +162,7 @@ class ScriptTable:
     def _expiry_ms(self, seconds: float | None, now_ms: int) -> int:
         """Return the expiry time, in wall-clock ms, of a value written now."""
         lifetime_s = self._default_ttl_s if seconds is None else seconds
-        if not 0 <= lifetime_s <= MAX_TTL_S:
+        if not 0 <= lifetime_s <= _MAX_TTL_S:
             raise ValueError(f"invalid lifetime of {seconds} seconds")
         return now_ms + max(int(1_000 * lifetime_s), 1) if lifetime_s else NEVER_EXPIRES
 
@@ -283,9 +283,9 @@ def _commit_decoded_record(
     """
     due_ms = record.latest_expiry_ms(record.tombstone_expires_at_ms)
     if due_ms == NEVER_EXPIRES:
-        check_at_ms = version_timestamp_ms(record.newest_version) + TOMBSTONE_PURGE_CHECK_DELAY_MS
+        check_at_ms = version_timestamp_ms(record.newest_version) + _TOMBSTONE_PURGE_CHECK_DELAY_MS
         due_ms = record.latest_expiry_ms(check_at_ms)
-    for _ in range(MAX_EVICTIONS_PER_WRITE):
+    for _ in range(_MAX_EVICTIONS_PER_WRITE):
         try:
             return records.commit(
                 name, commit_stamp, body, due_ms, int(len(record.node_values) > 0)
@@ -310,15 +310,15 @@ def delete_expired_records(
     """
     local_node, grace_s, tombstone_cutoff = cutoffs
     for names in iter_batches(
-        partial(records.scan_expired, now_ms - 1_000 * grace_s), SWEEP_BATCH_SIZE
+        partial(records.scan_expired, now_ms - 1_000 * grace_s), _SWEEP_BATCH_SIZE
     ):
         for name in names:
             body, commit_stamp = records.read_with_commit_stamp(name)
             if body is None:
                 continue
-            if not SCRIPT_RECORD_CODEC.is_valid_body(
+            if not _SCRIPT_RECORD_CODEC.is_valid_body(
                 body
-            ) or not SCRIPT_RECORD_CODEC.copy_without_expired_entries(
+            ) or not _SCRIPT_RECORD_CODEC.copy_without_expired_entries(
                 body, local_node, now_ms // 1_000, grace_s, tombstone_cutoff
             ):
                 records.commit(name, commit_stamp, None, 0, 0)

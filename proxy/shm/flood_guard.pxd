@@ -5,8 +5,8 @@ from proxy.shm.process_table cimport Counters
 from proxy.shm.flood_sources cimport FloodSourceTable
 
 cdef int _VERDICT_BIT_OVER_RATE_LIMIT, _VERDICT_BIT_SOURCE_BANNED, _VERDICT_BIT_TABLE_ENTRY_EVICTED
-cdef int MAX_EMERGENCY_CALL_CHECKS_PER_MS
-cdef int MAX_EMERGENCY_CALLS_PER_S
+cdef int _MAX_EMERGENCY_CALL_CHECKS_PER_MS
+cdef int _MAX_EMERGENCY_CALLS_PER_S
 
 
 @cython.final

@@ -11,8 +11,8 @@ from proxy.shm.process_table import Counters
 _VERDICT_BIT_OVER_RATE_LIMIT = answers.VERDICT_SOURCE_OVER_LIMIT
 _VERDICT_BIT_SOURCE_BANNED = answers.VERDICT_SOURCE_BANNED
 _VERDICT_BIT_TABLE_ENTRY_EVICTED = answers.VERDICT_FLAG_TABLE_ENTRY_EVICTED
-MAX_EMERGENCY_CALL_CHECKS_PER_MS = 4
-MAX_EMERGENCY_CALLS_PER_S = 50  # per worker: enough for a few calls, but not for a flood
+_MAX_EMERGENCY_CALL_CHECKS_PER_MS = 4
+_MAX_EMERGENCY_CALLS_PER_S = 50  # per worker: enough for a few calls, but not for a flood
 
 
 class FloodGuard:
@@ -73,7 +73,7 @@ class FloodGuard:
             self.last_emergency_check_at_ms = self.now_ms
             self.emergency_call_checks_this_ms = 0
         self.emergency_call_checks_this_ms += 1
-        return self.emergency_call_checks_this_ms <= MAX_EMERGENCY_CALL_CHECKS_PER_MS
+        return self.emergency_call_checks_this_ms <= _MAX_EMERGENCY_CALL_CHECKS_PER_MS
 
     def is_allowed_emergency_call(self, datagram: bytes) -> bool:
         """Return True if a banned source's datagram is an emergency call that may pass."""
@@ -84,7 +84,7 @@ class FloodGuard:
             self.last_emergency_call_at_s = second
             self.emergency_calls_this_second = 0
         self.emergency_calls_this_second += 1
-        return self.emergency_calls_this_second <= MAX_EMERGENCY_CALLS_PER_S
+        return self.emergency_calls_this_second <= _MAX_EMERGENCY_CALLS_PER_S
 
     def count_drop(self) -> None:
         """Increment the statistics counter of datagrams that were dropped because their source is

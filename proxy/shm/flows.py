@@ -17,7 +17,7 @@ FILE_LAYOUT_DESCRIPTION: Final = (
     "u32 serial state top | slots of 64: u32 serial bound opened, u16 listener, u8 transport ours, "
     "u16 length, sockaddr"
 )
-MAX_FLOWS_PER_PROCESS: Final = 1 << 17
+_MAX_FLOWS_PER_PROCESS: Final = 1 << 17
 STREAMS_PROCESS_STATE_STOPPED: Final = 0  # process state: not running
 STREAMS_PROCESS_STATE_ACCEPTING: Final = 1
 
@@ -67,9 +67,9 @@ class FlowTable:
         `process_index` is the index of the streams process that owns it. `serial` is the arbitrary
         start value of the serial numbers in its flow IDs.
         """
-        arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
+        arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + _MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
         layout.write_header(
-            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (MAX_FLOWS_PER_PROCESS, process_index)
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (_MAX_FLOWS_PER_PROCESS, process_index)
         )
         arena.put_u32(_LAST_FLOW_SERIAL_OFFSET, serial & _MASK32)
         return FlowTable(arena, process_index)
@@ -82,8 +82,8 @@ class FlowTable:
         ).sizes_and_offsets[:2]
         layout.raise_if_header_mismatch(
             arena,
-            slots != MAX_FLOWS_PER_PROCESS
-            or arena.size != _FLOW_SLOTS_OFFSET + MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES,
+            slots != _MAX_FLOWS_PER_PROCESS
+            or arena.size != _FLOW_SLOTS_OFFSET + _MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES,
         )
         return FlowTable(arena, process_index)
 
@@ -154,7 +154,7 @@ class FlowTable:
         """Return True if the connection with this flow ID is open."""
         slot = flow_id >> 32 & _SLOT_INDEX_MASK
         if (
-            slot >= MAX_FLOWS_PER_PROCESS
+            slot >= _MAX_FLOWS_PER_PROCESS
             or self.arena.u32(_STREAMS_PROCESS_STATE_OFFSET) == _STREAMS_PROCESS_STATE_STOPPED
         ):
             return False
@@ -166,7 +166,7 @@ class FlowTable:
             return True
         slot = flow_id >> 32 & _SLOT_INDEX_MASK
         if (
-            slot >= MAX_FLOWS_PER_PROCESS
+            slot >= _MAX_FLOWS_PER_PROCESS
             or self.streams_process_state == STREAMS_PROCESS_STATE_STOPPED
         ):
             return False

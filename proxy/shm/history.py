@@ -29,23 +29,23 @@ from proxy.shm.history_codec import (
     list_repeats_and_copies_of_event,
 )
 
-EVENT_STRUCT: Final = Struct("<BBHHBBQIII8B")
-EVENT_TIME_AND_REPEAT_SPAN_STRUCT: Final = Struct("<8xQ8xI")
-OCCURRENCE_COUNT_OFFSET: Final = EVENT_HEADER_BYTES + 20
-REPEAT_DURATION_OFFSET: Final = EVENT_HEADER_BYTES + 24
+_EVENT_STRUCT: Final = Struct("<BBHHBBQIII8B")
+_EVENT_TIME_AND_REPEAT_SPAN_STRUCT: Final = Struct("<8xQ8xI")
+_OCCURRENCE_COUNT_OFFSET: Final = EVENT_HEADER_BYTES + 20
+_REPEAT_DURATION_OFFSET: Final = EVENT_HEADER_BYTES + 24
 MAX_BYTES_PER_TEXT_FIELD: Final = history_codec.MAX_TEXT_BYTES
 MAX_PHONE_NUMBER_DIGITS: Final = 15
-ASCII_DIGITS: Final = b"0123456789"
+_ASCII_DIGITS: Final = b"0123456789"
 SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
 MAX_EVENTS_TO_CHECK_FOR_DUPLICATES: Final = (
     16  # recent events of a user that are checked for duplicates
 )
-REPEAT_MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
+_REPEAT_MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
 # A repeated call replaces the stored event, so that the event has the newest Call-ID. After this
-# many repeats, calls that follow each other within MAX_MS_BETWEEN_CALLS_IN_FLOOD only increase the
+# many repeats, calls that follow each other within _MAX_MS_BETWEEN_CALLS_IN_FLOOD only increase the
 # count.
-MIN_REPEATS_FOR_CALL_FLOOD: Final = 10
-MAX_MS_BETWEEN_CALLS_IN_FLOOD: Final = 2_000
+_MIN_REPEATS_FOR_CALL_FLOOD: Final = 10
+_MAX_MS_BETWEEN_CALLS_IN_FLOOD: Final = 2_000
 
 
 class EventKind(IntEnum):
@@ -74,10 +74,10 @@ class EventCategory(IntEnum):
 
 
 # Statuses that do not count as failures, such as busy, cancelled and declined.
-NON_FAILURE_STATUS_CODES: Final = frozenset((0, 200, 408, 486, 487, 600, 603))
+_NON_FAILURE_STATUS_CODES: Final = frozenset((0, 200, 408, 486, 487, 600, 603))
 # Those statuses do count as failures if one of our own limits caused them.
-LIMIT_REJECTION_PREFIXES: Final = (b"limit ", b"pipe ")
-FAILURE_EVENT_KINDS: Final = {
+_LIMIT_REJECTION_PREFIXES: Final = (b"limit ", b"pipe ")
+_FAILURE_EVENT_KINDS: Final = {
     EventKind.REFUSED,
     EventKind.BANNED,
     EventKind.GATEWAY_DOWN,
@@ -120,13 +120,13 @@ class HistoryEvent(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> HistoryEvent:
         """Parse a serialized event, ignoring fields from newer versions; ShmError if truncated."""
-        if len(body) < EVENT_STRUCT.size:
+        if len(body) < _EVENT_STRUCT.size:
             raise ShmError("truncated event")
-        kind, account, code, node, transferor, details, at_ms, *numbers = EVENT_STRUCT.unpack_from(
+        kind, account, code, node, transferor, details, at_ms, *numbers = _EVENT_STRUCT.unpack_from(
             body
         )
         sizes = [*numbers[3:], account, transferor, details]
-        *texts, account, transferor, details = split_text_fields(body, EVENT_STRUCT.size, sizes)
+        *texts, account, transferor, details = split_text_fields(body, _EVENT_STRUCT.size, sizes)
         return cls._make(
             [kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details]
         )
@@ -146,9 +146,9 @@ class HistoryEvent(NamedTuple):
         """The `EventCategory` under which operators can list this event, such as failures or lost
         registrations.
         """
-        if self.kind in FAILURE_EVENT_KINDS or self.code not in NON_FAILURE_STATUS_CODES:
+        if self.kind in _FAILURE_EVENT_KINDS or self.code not in _NON_FAILURE_STATUS_CODES:
             return EventCategory.FAILURES
-        if self.rejected_by.startswith(LIMIT_REJECTION_PREFIXES):
+        if self.rejected_by.startswith(_LIMIT_REJECTION_PREFIXES):
             return EventCategory.FAILURES
         if self.gateways:
             return EventCategory.GATEWAY_CALLS
@@ -199,7 +199,7 @@ class HistoryEvent(NamedTuple):
         """Return True if this event repeats the earlier event `earlier`, so both can be merged.
 
         A repeat has the same parties, source host and outcome, and occurs within
-        `REPEAT_MERGE_WINDOW_MS`. An answered call is never a repeat.
+        `_REPEAT_MERGE_WINDOW_MS`. An answered call is never a repeat.
         """
         return (
             (self.kind, self.user, self.callee_aor)
@@ -208,7 +208,7 @@ class HistoryEvent(NamedTuple):
             and self.code == earlier.code != 200
             and (self.rejected_by, self.phrase) == (earlier.rejected_by, earlier.phrase)
             and self.details == earlier.details
-            and 0 <= self.at_ms - earlier.at_ms < REPEAT_MERGE_WINDOW_MS
+            and 0 <= self.at_ms - earlier.at_ms < _REPEAT_MERGE_WINDOW_MS
         )
 
     def should_replace(self, earlier: HistoryEvent) -> bool:
@@ -220,14 +220,16 @@ class HistoryEvent(NamedTuple):
         """
         gap_ms = self.at_ms - earlier.last_occurrence_ms
         return self.call_id not in (b"", earlier.call_id) and gap_ms >= (
-            0 if earlier.occurrences < MIN_REPEATS_FOR_CALL_FLOOD else MAX_MS_BETWEEN_CALLS_IN_FLOOD
+            0
+            if earlier.occurrences < _MIN_REPEATS_FOR_CALL_FLOOD
+            else _MAX_MS_BETWEEN_CALLS_IN_FLOOD
         )
 
 
 def _last_occurrence_ms(body: bytes) -> int:
     """Return the wall-clock time in ms at which an encoded history event last occurred."""
-    at_ms, until_s = EVENT_TIME_AND_REPEAT_SPAN_STRUCT.unpack_from(
-        body.ljust(EVENT_TIME_AND_REPEAT_SPAN_STRUCT.size, b"\0")
+    at_ms, until_s = _EVENT_TIME_AND_REPEAT_SPAN_STRUCT.unpack_from(
+        body.ljust(_EVENT_TIME_AND_REPEAT_SPAN_STRUCT.size, b"\0")
     )
     return int(at_ms + until_s * 1_000)
 
@@ -245,7 +247,7 @@ class History(EventFile):
         if is_answered_call(body):
             return add_answered_call_to_history(self.ring_buffer, body)
         if (
-            len(body) >= EVENT_STRUCT.size + MAX_BYTES_PER_TEXT_FIELD
+            len(body) >= _EVENT_STRUCT.size + MAX_BYTES_PER_TEXT_FIELD
         ):  # a text field may have been truncated
             event = HistoryEvent.decode(body)
         match = self.find_duplicate_or_repeat(event)
@@ -266,10 +268,10 @@ class History(EventFile):
             )
             append_event(self.ring_buffer, event.encode(), event.category)
             if self.ring_buffer.has_event(position):  # unless the new event has overwritten it
-                arena.put_u32(offset + OCCURRENCE_COUNT_OFFSET, 0)
+                arena.put_u32(offset + _OCCURRENCE_COUNT_OFFSET, 0)
             return True
-        arena.put_u32(offset + REPEAT_DURATION_OFFSET, until_s)
-        arena.put_u32(offset + OCCURRENCE_COUNT_OFFSET, occurrences)
+        arena.put_u32(offset + _REPEAT_DURATION_OFFSET, until_s)
+        arena.put_u32(offset + _OCCURRENCE_COUNT_OFFSET, occurrences)
         return False
 
     def newest_events_in_category(self, category: EventCategory) -> Iterator[HistoryEvent]:
@@ -367,7 +369,7 @@ class History(EventFile):
                     data[max(0, position - MAX_PHONE_NUMBER_DIGITS) : position + len(suffix)]
                 )
                 position = data.find(needle, position + 1)
-        digits = {digit_run[len(digit_run.rstrip(ASCII_DIGITS)) :] for digit_run in digit_runs}
+        digits = {digit_run[len(digit_run.rstrip(_ASCII_DIGITS)) :] for digit_run in digit_runs}
         for number in {
             digit_run[position:]
             for digit_run in digits

@@ -32,8 +32,8 @@ from typing import Final, NamedTuple
 from proxy.errors import ShmError
 from proxy.shm.arena import Arena, hash64
 
-FILE_MAGIC: Final = b"SIPHERD\x00"
-HEADER_VERSION: Final = 1
+_FILE_MAGIC: Final = b"SIPHERD\x00"
+_HEADER_VERSION: Final = 1
 HEADER_BYTES: Final = 4096
 CACHE_LINE_BYTES: Final = 64
 
@@ -204,37 +204,37 @@ def write_header(
     """Write the header of a new shared memory file. The magic number is written last, so that an
     incomplete file is rejected.
     """
-    arena.put_u32(8, HEADER_VERSION)
+    arena.put_u32(8, _HEADER_VERSION)
     arena.put(_FILE_KIND_OFFSET, kind.ljust(16, b"\0"))
-    arena.put_u64(_LAYOUT_HASH_OFFSET, hash64(layout.encode(), HEADER_VERSION))
+    arena.put_u64(_LAYOUT_HASH_OFFSET, hash64(layout.encode(), _HEADER_VERSION))
     arena.put_u64(_FILE_SIZE_OFFSET, arena.size)
     arena.put_u64(_CREATION_TIME_OFFSET, created_at)
     arena.put_u64(_HASH_SEED_OFFSET, seed)
     for index, value in enumerate(geometry):
         arena.put_u64(_SIZES_AND_OFFSETS_START + 8 * index, value)
     set_boot_id(arena, boot_id)
-    arena.put(0, FILE_MAGIC)
+    arena.put(0, _FILE_MAGIC)
     arena.put_u64(
-        _HEADER_CHECKSUM_OFFSET, arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, HEADER_VERSION)
+        _HEADER_CHECKSUM_OFFSET, arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, _HEADER_VERSION)
     )
 
 
 def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
     """Validate and return a file's header; raise ShmError with the reason if it is unusable."""
     path = arena.path
-    if arena.size < HEADER_BYTES or arena.copy(0, 8) != FILE_MAGIC:
+    if arena.size < HEADER_BYTES or arena.copy(0, 8) != _FILE_MAGIC:
         raise ShmError(f"{path} is not a sipherd shared file")
-    if arena.u32(8) != HEADER_VERSION:
+    if arena.u32(8) != _HEADER_VERSION:
         raise ShmError(
-            f"{path} has layout version {arena.u32(8)}, this program needs {HEADER_VERSION}"
+            f"{path} has layout version {arena.u32(8)}, this program needs {_HEADER_VERSION}"
         )
     if arena.u64(_HEADER_CHECKSUM_OFFSET) != arena.hash_range(
-        0, _HEADER_CHECKSUM_OFFSET, HEADER_VERSION
+        0, _HEADER_CHECKSUM_OFFSET, _HEADER_VERSION
     ):
         raise ShmError(f"{path} has a damaged header: its checksum is wrong")
     if arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0") != kind:
         raise ShmError(f"{path} is not a {kind.decode()} file")
-    if arena.u64(_LAYOUT_HASH_OFFSET) != hash64(layout.encode(), HEADER_VERSION):
+    if arena.u64(_LAYOUT_HASH_OFFSET) != hash64(layout.encode(), _HEADER_VERSION):
         raise ShmError(f"{path} was written by a program with another record layout")
     if arena.u64(_FILE_SIZE_OFFSET) != arena.size:
         raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE_OFFSET)}")

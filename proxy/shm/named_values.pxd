@@ -4,7 +4,7 @@ from proxy.shm.packed cimport get_u16
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
-cdef bytes ALL_BYTE_VALUES
+cdef bytes _ALL_BYTE_VALUES
 cdef BytesBuilder _encode_buffer
 
 @cython.locals(p="const unsigned char *", i=Py_ssize_t, name_end=Py_ssize_t, value_at=Py_ssize_t,

@@ -16,7 +16,7 @@ if not cython.compiled:
     from proxy.sip.grammar import slice_equals
 
 NameValuePairs = list[tuple[bytes, bytes]]
-ALL_BYTE_VALUES = bytes(range(256))
+_ALL_BYTE_VALUES = bytes(range(256))
 _encode_buffer = BytesBuilder()
 
 
@@ -61,10 +61,10 @@ def encode_pairs(items: NameValuePairs) -> bytes:
         if len(name) > 0xFF or len(value) > 0xFFFF:
             raise CorruptRecord("a name of more than 255 or a value of more than 65535 bytes")
         low, high = len(value) & 0xFF, len(value) >> 8
-        draft.add_slice(ALL_BYTE_VALUES, len(name), len(name) + 1)
+        draft.add_slice(_ALL_BYTE_VALUES, len(name), len(name) + 1)
         draft.add(name)
-        draft.add_slice(ALL_BYTE_VALUES, low, low + 1)
-        draft.add_slice(ALL_BYTE_VALUES, high, high + 1)
+        draft.add_slice(_ALL_BYTE_VALUES, low, low + 1)
+        draft.add_slice(_ALL_BYTE_VALUES, high, high + 1)
         draft.add(value)
     return draft.to_bytes()
 

@@ -3,7 +3,7 @@ cimport cython
 from proxy.shm.hash_functions cimport fnv1a_slice
 from proxy.shm.packed cimport immutable_copy, get_u64, mutable_copy, put_u32
 
-cdef unsigned int MASK32, MASK31, U32_TOP_BIT
+cdef unsigned int MASK32, _MASK31, _U32_TOP_BIT
 cdef unsigned long long HASH_MULTIPLIER
 
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, offset=Py_ssize_t, end=Py_ssize_t,

@@ -10,8 +10,8 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u64, immutable_copy, mutable_copy, put_u32
 
 MASK32 = 0xFFFFFFFF
-MASK31 = 0x7FFFFFFF
-U32_TOP_BIT = 0x80000000
+_MASK31 = 0x7FFFFFFF
+_U32_TOP_BIT = 0x80000000
 HASH_MULTIPLIER = 0x9E3779B1  # odd, so the multiplication is a bijection
 
 
@@ -39,10 +39,10 @@ def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
     value. Otherwise two nodes, each with its own counter, could write the same ID to one table. The
     top bit is set, to distinguish this format from the format of sipherd 0.1.0.
     """
-    low = fnv1a_slice(did, 8, 14, 0) + get_u64(did, 0) * HASH_MULTIPLIER & MASK31
+    low = fnv1a_slice(did, 8, 14, 0) + get_u64(did, 0) * HASH_MULTIPLIER & _MASK31
     dialog_id = mutable_copy(did)
     put_u32(dialog_id, 0, low)
-    put_u32(dialog_id, 4, opensips_hash(call_id) & size - 1 | U32_TOP_BIT)
+    put_u32(dialog_id, 4, opensips_hash(call_id) & size - 1 | _U32_TOP_BIT)
     return immutable_copy(dialog_id)
 
 
@@ -56,5 +56,5 @@ def cluster_wide_dialog_id(did: bytes, common_id: int) -> bytes:
     if not did[7] & 0x80:
         return did
     dialog_id = mutable_copy(did)
-    put_u32(dialog_id, 0, common_id & MASK31)
+    put_u32(dialog_id, 0, common_id & _MASK31)
     return immutable_copy(dialog_id)

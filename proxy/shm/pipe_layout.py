@@ -73,7 +73,7 @@ REQUESTS_PER_TIME_SLOT_OFFSET: Final = (
     PEER_REQUEST_COUNTS_OFFSET + bounds.MAX_RATE_LIMIT_PEER_NODES * BYTES_PER_PEER_REPORT
 )
 
-TIME_SLOTS_KEPT_BEYOND_WINDOW: Final = 14
+_TIME_SLOTS_KEPT_BEYOND_WINDOW: Final = 14
 FILE_LAYOUT_DESCRIPTION: Final = (
     f"entry: in_use name_length algorithm drop_rate limit used_at declared remotes name "
     f"offered {OFFERED_REQUEST_COUNTS_OFFSET} admitted {ADMITTED_REQUEST_COUNTS_OFFSET} remote "
@@ -108,7 +108,7 @@ class PipeTiming(NamedTuple):
         It exceeds the sliding window by a few slots, so that a process that stalled briefly still
         finds its whole window.
         """
-        return self.time_slots_per_window + TIME_SLOTS_KEPT_BEYOND_WINDOW
+        return self.time_slots_per_window + _TIME_SLOTS_KEPT_BEYOND_WINDOW
 
 
 class PipeFileGeometry(NamedTuple):

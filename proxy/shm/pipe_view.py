@@ -14,8 +14,8 @@ from proxy.shm.pipes import RateLimitTable
 _MASK32: Final = 0xFFFFFFFF
 _MASK64: Final = 0xFFFFFFFFFFFFFFFF
 _PID_CONTROLLER_GAIN_SCALE: Final = 1_000_000
-MS_PER_DECISECOND: Final = 100  # the age of a peer's count is stored in tenths of a second
-PEER_COUNT_TTL_DECISECONDS: Final = 100
+_MS_PER_DECISECOND: Final = 100  # the age of a peer's count is stored in tenths of a second
+_PEER_COUNT_TTL_DECISECONDS: Final = 100
 
 
 class RateLimitPipeSnapshot(NamedTuple):
@@ -222,7 +222,7 @@ def store_peer_request_count(
         arena.put_u64(offset + 8, incarnation)
     if arena.u32(entry + at.STORED_PEER_REPORT_COUNT_OFFSET) <= slot:
         arena.put_u32(entry + at.STORED_PEER_REPORT_COUNT_OFFSET, slot + 1)
-    reported_at = now_ms // MS_PER_DECISECOND & _MASK32
+    reported_at = now_ms // _MS_PER_DECISECOND & _MASK32
     arena.put_u64(offset + 16, reported_at << 32 | min(count, _MASK32))
     if count:
         arena.put_u64(entry + at.LAST_USE_TIME_OFFSET, now_ms)
@@ -251,8 +251,8 @@ def _is_peer_count_fresh(packed_count: int, now_ms: int) -> bool:
     `packed_count` packs the count and its receive time. `RateLimitTable._sum_peer_request_counts`
     applies the same rule.
     """
-    age = now_ms // MS_PER_DECISECOND - (packed_count >> 32)
-    return packed_count != 0 and age <= PEER_COUNT_TTL_DECISECONDS
+    age = now_ms // _MS_PER_DECISECOND - (packed_count >> 32)
+    return packed_count != 0 and age <= _PEER_COUNT_TTL_DECISECONDS
 
 
 def _counts_by_peer(pipes: RateLimitTable, entry: int, now_ms: int) -> dict[int, int]:

@@ -54,7 +54,7 @@ _MEMBER_SLOT_BEING_FILLED_BIT = 0x80000000
 _MAX_PROBES_FOR_PROFILE_ENTRY = 256  # slots probed for a profile entry, starting at its hash
 _MAX_PROBES_FOR_MEMBER_SLOT = 128
 _MAX_SLOTS_SCANNED_PER_RESULT = 50  # slots that `scan_members` scans per requested member
-NO_PROFILE_ENTRY = -1
+_NO_PROFILE_ENTRY = -1
 # Exported for `ProfileCountTracker`, which scans all profile entries.
 KEY_HASH_ARRAY_OFFSET = _KEY_HASH_ARRAY_OFFSET
 PROFILE_ENTRY_BYTES = _PROFILE_ENTRY_BYTES
@@ -504,7 +504,7 @@ class ProfileTable:
                 start_index + step & mask, key, hash32
             ):
                 return start_index + step & mask
-        return NO_PROFILE_ENTRY
+        return _NO_PROFILE_ENTRY
 
     def _entry_has_key(self, entry_index: int, key: bytes, hash32: int) -> bool:
         """Return True if the table entry at the index `entry_index` belongs to the dialog profile

@@ -26,7 +26,7 @@ _LOCK_RESULT_BUSY = BUSY
 _LOCK_RESULT_OWNER_DIED = OWNER_DIED
 _RECOVERED_SLOT_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 24
 
-HASH_TABLE_FILE_KINDS = (b"location", b"dialog", b"script", b"answers", b"destinations", b"table")
+_HASH_TABLE_FILE_KINDS = (b"location", b"dialog", b"script", b"answers", b"destinations", b"table")
 _FILE_KIND_OFFSET = 16  # offset of the kind in the file header
 _LOCK_WAIT_DURING_CHECK_NS = 2_000_000_000  # a check can afford to wait for locks
 
@@ -157,7 +157,7 @@ def check_table_file(path: str) -> TableCheckReport:
     kind = arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0")
     header = layout.read_header(
         arena,
-        kind if kind in HASH_TABLE_FILE_KINDS else HASH_TABLE_FILE_KINDS[0],
+        kind if kind in _HASH_TABLE_FILE_KINDS else _HASH_TABLE_FILE_KINDS[0],
         layout.TABLE_LAYOUT_DESCRIPTION,
     )
     table = attach.open_table(SharedHashTable, arena, header)

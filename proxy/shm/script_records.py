@@ -8,7 +8,7 @@ from typing import Final
 
 from proxy.shm.attach import FileBackedHashTable
 
-EVICTION_SAMPLE_SIZE: Final = 8  # records sampled to choose one for eviction
+_EVICTION_SAMPLE_SIZE: Final = 8  # records sampled to choose one for eviction
 MAX_TIMESTAMP: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 
@@ -29,10 +29,10 @@ class ScriptRecordStore(FileBackedHashTable):
         is deleted. Return False if none was evicted.
         """
         keys, _ = self.scan_expired(
-            MAX_TIMESTAMP, self.hash_key(key) & self.bucket_mask, EVICTION_SAMPLE_SIZE
+            MAX_TIMESTAMP, self.hash_key(key) & self.bucket_mask, _EVICTION_SAMPLE_SIZE
         )
         if not keys:
-            keys, _ = self.scan_expired(MAX_TIMESTAMP, 0, EVICTION_SAMPLE_SIZE)
+            keys, _ = self.scan_expired(MAX_TIMESTAMP, 0, _EVICTION_SAMPLE_SIZE)
         if not keys:
             return False
         soonest = min(keys, key=self.expires_at)

@@ -12,7 +12,7 @@ FILE_TYPE_TAG: Final = b"page"
 FILE_LAYOUT_DESCRIPTION: Final = (
     "u32 turn, u32 length, u64 check | two halves, the text of turn n in half n mod 2"
 )
-DEFAULT_FILE_BYTES: Final = 65_536
+_DEFAULT_FILE_BYTES: Final = 65_536
 
 _WRITE_COUNT_OFFSET: Final = layout.HEADER_BYTES
 _DOUBLE_BUFFER_OFFSET: Final = 2 * layout.HEADER_BYTES
@@ -30,7 +30,7 @@ class SharedByteString:
         self.buffer_bytes = (arena.size - _DOUBLE_BUFFER_OFFSET) // 2
 
     @staticmethod
-    def create(path: str | None = None, size: int = DEFAULT_FILE_BYTES) -> SharedByteString:
+    def create(path: str | None = None, size: int = _DEFAULT_FILE_BYTES) -> SharedByteString:
         """Create an empty shared byte string that can hold slightly less than half of `size` bytes.
 
         It is in anonymous shared memory if `path` is None.

@@ -17,7 +17,7 @@ FILE_TYPE_TAG = b"rows"
 FILE_LAYOUT_DESCRIPTION = (
     "list: lock generation | 2 halves: length checksum bytes; rows: count, then length + bytes"
 )
-NULL_FIELD_LENGTH = 0xFFFFFFFF  # length value that encodes NULL
+_NULL_FIELD_LENGTH = 0xFFFFFFFF  # length value that encodes NULL
 
 _ROW_LISTS_OFFSET = layout.HEADER_BYTES
 _LIST_GENERATION_OFFSET = layout.LOCK_BYTES
@@ -174,7 +174,7 @@ def pack_row_chunk(rows: Iterable[DatabaseRow]) -> bytes:
     for row in rows:
         pieces.append(len(row).to_bytes(4, "little"))
         for value in row:
-            length = NULL_FIELD_LENGTH if value is None else len(value)
+            length = _NULL_FIELD_LENGTH if value is None else len(value)
             pieces += (length.to_bytes(4, "little"), value or b"")
     return b"".join(pieces)
 
@@ -190,7 +190,7 @@ def unpack_rows(data: bytes) -> Iterator[list[bytes | None]]:
         for _ in range(fields):
             length = int.from_bytes(view[offset : offset + 4], "little")
             offset += 4
-            if length == NULL_FIELD_LENGTH:
+            if length == _NULL_FIELD_LENGTH:
                 row.append(None)
             else:
                 row.append(data[offset : offset + length])

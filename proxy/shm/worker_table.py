@@ -71,7 +71,7 @@ class WorkerPhase(enum.IntEnum):
     EMPTY = 4  # accepts no new work and has no calls left
 
 
-COMMANDS_OF_WORKERS_HANDLING_CALLS: Final = frozenset(
+_COMMANDS_OF_WORKERS_HANDLING_CALLS: Final = frozenset(
     {
         WorkerCommand.SERVE,
         WorkerCommand.DRAIN,
@@ -255,7 +255,7 @@ class WorkerTable:
             running = [
                 worker_slot
                 for worker_slot, command in enumerate(commands)
-                if command in COMMANDS_OF_WORKERS_HANDLING_CALLS
+                if command in _COMMANDS_OF_WORKERS_HANDLING_CALLS
             ]
             draining = [
                 worker_slot

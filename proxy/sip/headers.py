@@ -22,7 +22,7 @@ if not cython.compiled:
 _MAX_EXPIRES = bounds.MAX_EXPIRES_SECONDS
 _MAX_CONTACTS = bounds.MAX_CONTACTS_PER_REGISTER
 _MAX_ROUTES = bounds.MAX_ROUTE_HEADER_VALUES
-EXPIRES_IF_MALFORMED = 3600  # RFC 3261 §20.19, and §20.10 for the parameter
+_EXPIRES_IF_MALFORMED = 3600  # RFC 3261 §20.19, and §20.10 for the parameter
 
 
 def find_param(params: bytes, name: bytes) -> bytes | None:
@@ -381,7 +381,7 @@ def _contact_from_offsets(data: bytes, buffer: bytes, offsets: list[int]) -> Con
     if offsets[12] >= 0:
         contact_value.expires = _parse_quoted_number(buffer, offsets[12], offsets[13], _MAX_EXPIRES)
         if contact_value.expires < 0:
-            contact_value.expires = EXPIRES_IF_MALFORMED
+            contact_value.expires = _EXPIRES_IF_MALFORMED
     contact_value.instance = (
         unquote(slice_bytes(data, offsets[14], offsets[15])) if offsets[14] >= 0 else b""
     )
@@ -414,7 +414,7 @@ def parse_expires(value: bytes) -> int:
     """Parse an Expires value in seconds; a malformed one counts as 3600 (RFC 3261 §20.19)."""
     p = value
     number = scan_number(p, 0, len(value), _MAX_EXPIRES)
-    return EXPIRES_IF_MALFORMED if number < 0 else number
+    return _EXPIRES_IF_MALFORMED if number < 0 else number
 
 
 def split_commas(value: bytes) -> list[bytes]:

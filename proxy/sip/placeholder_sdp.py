@@ -11,10 +11,10 @@ from typing import Final
 from proxy.sip.address import Address
 from proxy.sip.sdp import parse_sdp
 
-DISCARD_PORT: Final = 9  # the discard port (RFC 863): nothing sends or listens there
-MEDIA_SECTION_PATTERN: Final = re.compile(rb"(?m)^(?=m=)")
-ATTRIBUTES_COPIED_FROM_OFFER: Final = (b"a=rtpmap:", b"a=fmtp:", b"a=mid:")
-DEFAULT_AUDIO_SECTION: Final = (
+_DISCARD_PORT: Final = 9  # the discard port (RFC 863): nothing sends or listens there
+_MEDIA_SECTION_PATTERN: Final = re.compile(rb"(?m)^(?=m=)")
+_ATTRIBUTES_COPIED_FROM_OFFER: Final = (b"a=rtpmap:", b"a=fmtp:", b"a=mid:")
+_DEFAULT_AUDIO_SECTION: Final = (
     b"m=audio 9 RTP/AVP 8 0 9 101\r\na=rtpmap:101 telephone-event/8000\r\na=fmtp:101 0-15\r\n"
 )
 
@@ -28,9 +28,9 @@ def build_placeholder_sdp(
     audio, such as music on hold, will be played on that party's behalf. Return b"" if the offer has
     no audio stream.
     """
-    sections = MEDIA_SECTION_PATTERN.split(offer)
+    sections = _MEDIA_SECTION_PATTERN.split(offer)
     media_sections = (
-        [DEFAULT_AUDIO_SECTION]
+        [_DEFAULT_AUDIO_SECTION]
         if not offer
         else [_answer_media_section(section) for section in sections[1:]]
     )
@@ -55,7 +55,7 @@ def _answer_media_section(section: bytes) -> bytes:
     if kind != b"m=audio" or port == b"0" or len(rest) < 2:
         return b" ".join([kind, b"0", *rest]) + b"\r\n"
     keys = [line for line in lines if line.startswith(b"a=crypto:")]
-    attributes = [line for line in lines if line.startswith(ATTRIBUTES_COPIED_FROM_OFFER)] + keys[
+    attributes = [line for line in lines if line.startswith(_ATTRIBUTES_COPIED_FROM_OFFER)] + keys[
         :1
     ]
-    return b"\r\n".join([b" ".join([kind, b"%d" % DISCARD_PORT, *rest]), *attributes, b""])
+    return b"\r\n".join([b" ".join([kind, b"%d" % _DISCARD_PORT, *rest]), *attributes, b""])

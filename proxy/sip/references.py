@@ -19,7 +19,7 @@ _EVENT_NAME_AND_REFER_CSEQ_REGEX: Final = (
     b"Event",
     re.compile(rb"(?is)refer\s*(?:;.*?)??;\s*id\s*=\s*(\d{1,10})\s*(?:;|$)"),
 )
-CSEQ_REFERENCE_SYNTAX_BY_METHOD: Final = {
+_CSEQ_REFERENCE_SYNTAX_BY_METHOD: Final = {
     "PRACK": _RACK_NAME_AND_CSEQ_REGEX,
     "SUBSCRIBE": _EVENT_NAME_AND_REFER_CSEQ_REGEX,
     "NOTIFY": _EVENT_NAME_AND_REFER_CSEQ_REGEX,
@@ -36,7 +36,7 @@ def shift_cseq_references(request: Message, map_cseq: Callable[[int], int]) -> d
     old number to the new one. Return the new header values by header index, omitting lines without
     a valid CSeq number.
     """
-    name, pattern = CSEQ_REFERENCE_SYNTAX_BY_METHOD[request.method]
+    name, pattern = _CSEQ_REFERENCE_SYNTAX_BY_METHOD[request.method]
     values = {}
     for index in request.header_indexes_by_name(name):
         value = request.value(index)

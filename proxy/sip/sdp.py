@@ -13,7 +13,7 @@ from proxy.sip.headers import find_param
 from proxy.sip.message import Message
 
 SDP_CONTENT_TYPE: Final = b"application/sdp"
-SDP_FIRST_LINE: Final = b"v=0"  # identifies SDP when Content-Type is missing
+_SDP_FIRST_LINE: Final = b"v=0"  # identifies SDP when Content-Type is missing
 STATIC_PAYLOAD_TYPES: Final = {
     "0": "PCMU",
     "3": "GSM",
@@ -22,7 +22,7 @@ STATIC_PAYLOAD_TYPES: Final = {
     "9": "G722",
     "18": "G729",
 }
-DIRECTIONS: Final = ("sendrecv", "sendonly", "recvonly", "inactive")
+_DIRECTIONS: Final = ("sendrecv", "sendonly", "recvonly", "inactive")
 NULL_ADDRESSES: Final = ("0.0.0.0", "::")
 _SDP_PART_TYPE_PATTERN = re.compile(
     rb"(?im)^content-type[ \t]*:[ \t]*application/sdp[ \t]*(?:;|\r?$)"
@@ -82,7 +82,7 @@ def parse_message_sdp(message: Message) -> SessionDescription:
 def parse_sdp(text: bytes) -> SessionDescription:
     """Parse SDP text, skipping malformed lines."""
     sdp = SessionDescription()
-    address, direction = "", DIRECTIONS[0]
+    address, direction = "", _DIRECTIONS[0]
     names: dict[str, str] = {}  # codec names by payload type, for the current stream
     for line in text.decode("utf-8", "replace").splitlines():
         kind, _, value = line.partition("=")
@@ -102,7 +102,7 @@ def parse_sdp(text: bytes) -> SessionDescription:
                 address = connection_address
             else:
                 stream.address = connection_address
-        elif kind == "a" and value in DIRECTIONS:
+        elif kind == "a" and value in _DIRECTIONS:
             if stream is None:
                 direction = value
             else:
@@ -145,7 +145,7 @@ def _sdp_span(message: Message) -> tuple[int, int]:
     kind, _, params = content_type.partition(b";")
     kind = kind.strip().lower()
     if kind == SDP_CONTENT_TYPE or (
-        not kind and message.data.startswith(SDP_FIRST_LINE, start, end)
+        not kind and message.data.startswith(_SDP_FIRST_LINE, start, end)
     ):
         return start, end
     if kind.startswith(b"multipart/"):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-TRANSPORT_PARAM: Final = b";transport="
+_TRANSPORT_PARAM: Final = b";transport="
 
 
 def to_opensips_socket(address: bytes) -> bytes:
     """Convert "host:port[;transport=x]" to OpenSIPS' "transport:host:port"."""
-    hostport, _, transport = address.partition(TRANSPORT_PARAM)
+    hostport, _, transport = address.partition(_TRANSPORT_PARAM)
     return (transport.partition(b";")[0] or b"udp") + b":" + hostport
 
 
@@ -17,5 +17,5 @@ def from_opensips_socket(name: bytes) -> bytes:
     """Convert OpenSIPS' "transport:host:port" to "host:port[;transport=x]"; b"" if invalid."""
     transport, _, hostport = name.partition(b":")
     return (
-        hostport if transport == b"udp" or not hostport else hostport + TRANSPORT_PARAM + transport
+        hostport if transport == b"udp" or not hostport else hostport + _TRANSPORT_PARAM + transport
     )

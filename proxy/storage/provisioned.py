@@ -21,7 +21,7 @@ _HASH_MULTIPLIER: Final = 0x9E3779B97F4A7C15
 NODE_ID_BITS_IN_VERSION: Final = 16  # low bits of a version; the higher bits are milliseconds
 MAX_NODE_ID: Final = 2**NODE_ID_BITS_IN_VERSION - 1
 # this many records may always be deleted at once, whatever the table size
-MASS_DELETE_THRESHOLD: Final = 20
+_MASS_DELETE_THRESHOLD: Final = 20
 
 # Columns that identify a record, for tables that have no unique constraint.
 RECORD_KEY_COLUMNS: Final[dict[str, tuple[str, ...]]] = {
@@ -197,7 +197,7 @@ def is_mass_deletion(deleted_count: int, remaining_count: int) -> bool:
     `deleted_count` is the number of provisioned records that disappeared from the table at once,
     and `remaining_count` is the number that remain.
     """
-    return deleted_count > MASS_DELETE_THRESHOLD and deleted_count > remaining_count
+    return deleted_count > _MASS_DELETE_THRESHOLD and deleted_count > remaining_count
 
 
 def record_bucket_index(record_id: int) -> int:

@@ -31,26 +31,28 @@ from sqlalchemy.types import UserDefinedType
 
 METADATA: Final = MetaData()
 NEVER_MODIFIED_TIMESTAMP: Final = "1900-01-01 00:00:01"
-MYSQL: Final = ("mysql", "mariadb")
+_MYSQL: Final = ("mysql", "mariadb")
 POSTGRESQL: Final = "postgresql"
 # OpenSIPS does not quote this name, so PostgreSQL folds it to lower case.
 BINDING_URI_COLUMN_NAME: Final = quoted_name("binding_URI", quote=False)
-TABLE_OPTIONS: Final[dict[str, Any]] = {
+_TABLE_OPTIONS: Final[dict[str, Any]] = {
     f"{dialect}_{option}": value
-    for dialect in MYSQL
+    for dialect in _MYSQL
     for option, value in (("engine", "InnoDB"), ("charset", "utf8mb4"))
 }
 
-UNSIGNED_INT: Final = Integer().with_variant(mysql.INTEGER(unsigned=True), *MYSQL)
+_UNSIGNED_INT: Final = Integer().with_variant(mysql.INTEGER(unsigned=True), *_MYSQL)
 # In PostgreSQL, the SMALLINT that OpenSIPS uses is signed and cannot hold ports above 32,767.
-UNSIGNED_SMALLINT: Final = (
+_UNSIGNED_SMALLINT: Final = (
     SmallInteger()
-    .with_variant(mysql.SMALLINT(unsigned=True), *MYSQL)
+    .with_variant(mysql.SMALLINT(unsigned=True), *_MYSQL)
     .with_variant(Integer(), POSTGRESQL)
 )
 # SQLite auto-increments only columns declared INTEGER, which hold 63 bits.
-UNSIGNED_BIGINT: Final = (
-    BigInteger().with_variant(mysql.BIGINT(unsigned=True), *MYSQL).with_variant(Integer(), "sqlite")
+_UNSIGNED_BIGINT: Final = (
+    BigInteger()
+    .with_variant(mysql.BIGINT(unsigned=True), *_MYSQL)
+    .with_variant(Integer(), "sqlite")
 )
 
 
@@ -64,11 +66,11 @@ class _RawSqliteDateTime(UserDefinedType[Any]):
 
 
 DATETIME_TYPE: Final = DateTime().with_variant(_RawSqliteDateTime(), "sqlite")
-FLOAT_2_DECIMALS: Final = Float().with_variant(mysql.FLOAT(10, 2), *MYSQL)
+_FLOAT_2_DECIMALS: Final = Float().with_variant(mysql.FLOAT(10, 2), *_MYSQL)
 
 
 def _id_column() -> Column[Any]:
-    return Column("id", UNSIGNED_INT, primary_key=True, autoincrement=True)
+    return Column("id", _UNSIGNED_INT, primary_key=True, autoincrement=True)
 
 
 def _char_type(width: int) -> CHAR:
@@ -85,7 +87,7 @@ def _nullable_text_column(name: str, width: int) -> Column[Any]:
     return Column(name, _char_type(width), nullable=True)
 
 
-def _number_column(name: str, default: int | None, column_type: Any = UNSIGNED_INT) -> Column[Any]:
+def _number_column(name: str, default: int | None, column_type: Any = _UNSIGNED_INT) -> Column[Any]:
     server_default = None if default is None else str(default)
     return Column(name, column_type, nullable=False, server_default=server_default)
 
@@ -97,7 +99,7 @@ def _last_modified_column() -> Column[Any]:
 
 
 def _table(name: str, *parts: Any, **options: Any) -> Table:
-    return Table(name, METADATA, *parts, **TABLE_OPTIONS, **options)
+    return Table(name, METADATA, *parts, **_TABLE_OPTIONS, **options)
 
 
 version_table = _table(
@@ -107,14 +109,14 @@ version_table = _table(
 )
 location_table = _table(
     "location",
-    Column("contact_id", UNSIGNED_BIGINT, primary_key=True, autoincrement=True),
+    Column("contact_id", _UNSIGNED_BIGINT, primary_key=True, autoincrement=True),
     _text_column("username", 64),
     _nullable_text_column("domain", 64),
     Column("contact", Text, nullable=False),
     _nullable_text_column("received", 255),
     _nullable_text_column("path", 255),
     _number_column("expires", None),
-    _number_column("q", 1, FLOAT_2_DECIMALS),
+    _number_column("q", 1, _FLOAT_2_DECIMALS),
     _text_column("callid", 255, "Default-Call-ID"),
     _number_column("cseq", 13, Integer),
     _last_modified_column(),
@@ -131,7 +133,7 @@ location_table = _table(
 )
 dialog_table = _table(
     "dialog",
-    Column("dlg_id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
+    Column("dlg_id", _UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     _text_column("callid", 255, None),
     _text_column("from_uri", 255, None),
     _text_column("from_tag", 64, None),
@@ -205,10 +207,10 @@ domain_table = _table(
 address_table = _table(
     "address",
     _id_column(),
-    _number_column("grp", 0, UNSIGNED_SMALLINT),
+    _number_column("grp", 0, _UNSIGNED_SMALLINT),
     _text_column("ip", 50, None),
-    _number_column("mask", 32, UNSIGNED_SMALLINT),
-    _number_column("port", 0, UNSIGNED_SMALLINT),
+    _number_column("mask", 32, _UNSIGNED_SMALLINT),
+    _number_column("port", 0, _UNSIGNED_SMALLINT),
     _text_column("proto", 4, "any"),
     _nullable_text_column("pattern", 64),
     _nullable_text_column("context_info", 32),
@@ -251,7 +253,7 @@ load_balancer_table = _table(
     _text_column("description", 128),
     Index("dsturi_idx", "dst_uri"),
 )
-INFO_FOR_TABLE_THAT_MAY_BE_MISSING: Final = {
+_INFO_FOR_TABLE_THAT_MAY_BE_MISSING: Final = {
     "optional": True
 }  # the table may be missing from a database
 dr_gateways_table = _table(
@@ -268,11 +270,11 @@ dr_gateways_table = _table(
     _nullable_text_column("socket", 128),
     _nullable_text_column("description", 128),
     UniqueConstraint("gwid", name="dr_gw_idx"),
-    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
+    info=_INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
 dr_rules_table = _table(
     "dr_rules",
-    Column("ruleid", UNSIGNED_INT, primary_key=True, autoincrement=True),
+    Column("ruleid", _UNSIGNED_INT, primary_key=True, autoincrement=True),
     _text_column("groupid", 255, None),
     _text_column("prefix", 64, None),
     _nullable_text_column("timerec", 255),
@@ -280,10 +282,10 @@ dr_rules_table = _table(
     _nullable_text_column("routeid", 255),
     _nullable_text_column("gwlist", 255),
     _text_column("sort_alg", 1, "N"),
-    Column("sort_profile", UNSIGNED_INT, nullable=True),
+    Column("sort_profile", _UNSIGNED_INT, nullable=True),
     _nullable_text_column("attrs", 255),
     _nullable_text_column("description", 128),
-    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
+    info=_INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
 dr_carriers_table = _table(
     "dr_carriers",
@@ -296,7 +298,7 @@ dr_carriers_table = _table(
     _nullable_text_column("attrs", 255),
     _nullable_text_column("description", 128),
     UniqueConstraint("carrierid", name="dr_carrier_idx"),
-    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
+    info=_INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
 dr_groups_table = _table(
     "dr_groups",
@@ -305,7 +307,7 @@ dr_groups_table = _table(
     _nullable_text_column("domain", 128),
     _number_column("groupid", 0),
     _nullable_text_column("description", 128),
-    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
+    info=_INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
 registrant_table = _table(
     "registrant",
@@ -318,19 +320,19 @@ registrant_table = _table(
     _nullable_text_column("password", 64),
     _text_column(BINDING_URI_COLUMN_NAME, 255),
     _nullable_text_column("binding_params", 64),
-    Column("expiry", UNSIGNED_INT, nullable=True),
+    Column("expiry", _UNSIGNED_INT, nullable=True),
     _nullable_text_column("forced_socket", 64),
     _nullable_text_column("cluster_shtag", 64),
     _number_column("state", 0, Integer),
     UniqueConstraint("aor", BINDING_URI_COLUMN_NAME, "registrar", name="registrant_idx"),
-    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
+    info=_INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
 rtpengine_table = _table(
     "rtpengine",
     _id_column(),
     Column("socket", Text, nullable=False),
     _number_column("set_id", None),
-    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
+    info=_INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
 
 
@@ -347,7 +349,7 @@ dialplan_table = _table(
     _nullable_text_column("timerec", 255),
     _number_column("disabled", 0, Integer),
     _nullable_text_column("attrs", 255),
-    info=INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
+    info=_INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
 
 
@@ -372,22 +374,22 @@ def _accounting_table(name: str, *extra_columns: Column[Any]) -> Table:
 # Not in OpenSIPS: tombstones of removed contacts, for nodes on this database that were down.
 removed_contacts_table = _table(
     "sipherd_removed",
-    Column("id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
+    Column("id", _UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     Column("aor", LargeBinary, nullable=False),
     Column("record", LargeBinary, nullable=False),
-    _number_column("version", None, UNSIGNED_BIGINT),
+    _number_column("version", None, _UNSIGNED_BIGINT),
     _number_column("noted_at", None),
     Index("noted_at_idx", "noted_at"),
 )
 # Not in OpenSIPS: versions and checksums of the rows replicated between per-node databases.
 provisioned_row_versions_table = _table(
     "sipherd_provisioned",
-    Column("id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
+    Column("id", _UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     _text_column("table_name", 64, None),
     Column("row_key", Text, nullable=False),
-    _number_column("version", None, UNSIGNED_BIGINT),
-    _number_column("told", None, UNSIGNED_BIGINT),
-    _number_column("here", None, UNSIGNED_BIGINT),
+    _number_column("version", None, _UNSIGNED_BIGINT),
+    _number_column("told", None, _UNSIGNED_BIGINT),
+    _number_column("here", None, _UNSIGNED_BIGINT),
 )
 
 # Not in OpenSIPS: how far each node's CDRs are written to `acc` and `missed_calls`.
@@ -395,16 +397,16 @@ provisioned_row_versions_table = _table(
 # rows per node.
 cdr_export_progress_table = _table(
     "sipherd_accounted",
-    Column("id", UNSIGNED_INT, primary_key=True, autoincrement=False),
+    Column("id", _UNSIGNED_INT, primary_key=True, autoincrement=False),
     _text_column("first", 64, None),
-    _number_column("position", None, UNSIGNED_BIGINT),
+    _number_column("position", None, _UNSIGNED_BIGINT),
 )
 # Not in OpenSIPS: the recent calls in `acc` and `missed_calls`, so that nodes add each
 # once.
 cdr_index_table = _table(
     "sipherd_cdr_index",
-    Column("id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
-    _number_column("cdr_rank", None, UNSIGNED_BIGINT),
+    Column("id", _UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
+    _number_column("cdr_rank", None, _UNSIGNED_BIGINT),
     Column("row_key", Text, nullable=False),
     _number_column("ended_at", None),
     Index("ended_at_idx", "ended_at"),

@@ -3,9 +3,9 @@ cimport cython
 from proxy.sip.grammar cimport Bytes, slice_bytes
 from proxy.streams.header_scan cimport cache_last_scan, message_size
 
-cdef int MAX_MESSAGE_BYTES, STUN_HEADER_BYTES, _CONTENT_LENGTH_MISSING, _CONTENT_LENGTH_INVALID
+cdef int MAX_MESSAGE_BYTES, _STUN_HEADER_BYTES, _CONTENT_LENGTH_MISSING, _CONTENT_LENGTH_INVALID
 cdef int _CONTENT_LENGTH_TOO_LARGE
-cdef bytes HEADERS_END
+cdef bytes _HEADERS_END
 
 
 @cython.final

@@ -24,12 +24,12 @@ if not cython.compiled:
     from proxy.sip.grammar import slice_bytes
 
 KEEPALIVE_PING: Final = b"\r\n\r\n"  # the CRLF keepalive ping, returned like a message
-STUN_HEADER_BYTES = 20  # not included in the STUN length field
+_STUN_HEADER_BYTES = 20  # not included in the STUN length field
 MAX_MESSAGE_BYTES = MAX_DATAGRAM_BYTES
 _CONTENT_LENGTH_MISSING = CONTENT_LENGTH_MISSING
 _CONTENT_LENGTH_INVALID = CONTENT_LENGTH_INVALID
 _CONTENT_LENGTH_TOO_LARGE = CONTENT_LENGTH_TOO_LARGE
-HEADERS_END = b"\r\n\r\n"
+_HEADERS_END = b"\r\n\r\n"
 
 
 class SipStreamFramer:
@@ -80,7 +80,7 @@ class SipStreamFramer:
         """Return True if the buffered bytes may now hold a complete message or an error."""
         if self.expected_size > 0:
             return len(buffered) >= self.expected_size
-        offset = buffered.find(HEADERS_END, self.header_end_search_offset)
+        offset = buffered.find(_HEADERS_END, self.header_end_search_offset)
         self.header_end_search_offset = max(len(buffered) - 3, 0)
         return offset >= 0 or len(buffered) > MAX_MESSAGE_BYTES or buffered[0] < 32
 
@@ -116,7 +116,7 @@ class SipStreamFramer:
         """
         p = data
         if p[start] < 2:  # STUN; a SIP message never starts like this (RFC 5389 §6)
-            return STUN_HEADER_BYTES + p[start + 2] * 256 + p[start + 3] if end - start >= 4 else 0
+            return _STUN_HEADER_BYTES + p[start + 2] * 256 + p[start + 3] if end - start >= 4 else 0
         if p[start] < 32:
             if p[start] == ord("\r") and start + 1 == end:
                 return 0

@@ -4,8 +4,8 @@ from proxy.sip.grammar cimport Bytes, ranges_equal, word_at
 from proxy.streams.header_scan cimport HeaderScan
 from proxy.transaction.timers cimport TimerQueue, TimerOwner, Timers
 
-cdef double FIRST_RETRANSMIT_INTERVAL_S, MAX_RETRANSMIT_INTERVAL_S, _RETRANSMIT_TIMEOUT_S
-cdef int CANCEL_METHOD_FIRST_BYTE, HASH_BUCKET_COUNT, MAX_REUSABLE_REQUEST_OBJECTS
+cdef double _FIRST_RETRANSMIT_INTERVAL_S, _MAX_RETRANSMIT_INTERVAL_S, _RETRANSMIT_TIMEOUT_S
+cdef int CANCEL_METHOD_FIRST_BYTE, _HASH_BUCKET_COUNT, _MAX_REUSABLE_REQUEST_OBJECTS
 cdef unsigned long long _BUCKET_INDEX_MASK, _HASH_MULTIPLIER, _MASK64, _BRANCH_HASH_SEED
 
 

@@ -18,14 +18,14 @@ from proxy.transaction.timers import TimerOwner, Timers
 if not cython.compiled:
     from proxy.sip.grammar import ranges_equal, word_at
 
-FIRST_RETRANSMIT_INTERVAL_S: Final = 0.5
-MAX_RETRANSMIT_INTERVAL_S: Final = 4.0
+_FIRST_RETRANSMIT_INTERVAL_S: Final = 0.5
+_MAX_RETRANSMIT_INTERVAL_S: Final = 4.0
 RETRANSMIT_TIMEOUT_S: Final = 32.0  # 64*T1: the sender has timed out by then
 CANCEL_METHOD_FIRST_BYTE: Final = ord("C")  # the `HeaderScan.ack_or_cancel_marker` of a CANCEL
-HASH_BUCKET_COUNT: Final = 4_096
-MAX_REUSABLE_REQUEST_OBJECTS: Final = 65_536
+_HASH_BUCKET_COUNT: Final = 4_096
+_MAX_REUSABLE_REQUEST_OBJECTS: Final = 65_536
 _RETRANSMIT_TIMEOUT_S = RETRANSMIT_TIMEOUT_S
-_BUCKET_INDEX_MASK = HASH_BUCKET_COUNT - 1
+_BUCKET_INDEX_MASK = _HASH_BUCKET_COUNT - 1
 _HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 _MASK64 = 0xFFFFFFFFFFFFFFFF
 # Differs per process, so a sender cannot choose branches that collide in the hash table.
@@ -83,7 +83,7 @@ class StreamRetransmitter:
         timers: Timers,
         max_pending_bytes: int,
         resend_callback: Callable[[Any, bytes], bool],
-        first_retransmit_interval_s: float = FIRST_RETRANSMIT_INTERVAL_S,
+        first_retransmit_interval_s: float = _FIRST_RETRANSMIT_INTERVAL_S,
     ) -> None:
         self.timers = timers
         self.first_retransmit_interval_s = first_retransmit_interval_s
@@ -93,7 +93,7 @@ class StreamRetransmitter:
         self.max_pending_bytes = max_pending_bytes
         self.resend_callback = resend_callback
         # hash chains, keyed by branch
-        self.hash_buckets: list[PendingStreamRequest | None] = [None] * HASH_BUCKET_COUNT
+        self.hash_buckets: list[PendingStreamRequest | None] = [None] * _HASH_BUCKET_COUNT
         self.request_object_pool: list[PendingStreamRequest] = []
         self.pending_count = 0
         self.pending_cancel_count = 0  # while there are none, the branch alone identifies a request
@@ -191,12 +191,12 @@ class StreamRetransmitter:
             ):
                 self.retransmission_count += 1
                 request.retransmit_interval_s = min(
-                    2 * request.retransmit_interval_s, MAX_RETRANSMIT_INTERVAL_S
+                    2 * request.retransmit_interval_s, _MAX_RETRANSMIT_INTERVAL_S
                 )
                 self.timers.start(now, request.retransmit_interval_s, request, 0)
                 return
             self.stop_tracking_request(request)
-        if len(self.request_object_pool) < MAX_REUSABLE_REQUEST_OBJECTS:
+        if len(self.request_object_pool) < _MAX_REUSABLE_REQUEST_OBJECTS:
             self.request_object_pool.append(request)
 
     def has_pending_request(self, connection: Any) -> bool:

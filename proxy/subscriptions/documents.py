@@ -15,18 +15,18 @@ from proxy.registrar.lookup import Target
 from proxy.sip.uri import parse_uri
 from proxy.subscriptions.user_calls import UserRoleInCall
 
-DIALOG_INFO_TEMPLATE: Final = (
+_DIALOG_INFO_TEMPLATE: Final = (
     '<?xml version="1.0"?>\n<dialog-info xmlns="urn:ietf:params:xml:ns:dialog-info" '
     'version="{}" state="full" entity={}>\n{}</dialog-info>\n'
 )
-IDLE_DIALOG_XML: Final = '<dialog id="0"><state>terminated</state></dialog>\n'
-PIDF_TEMPLATE: Final = (
+_IDLE_DIALOG_XML: Final = '<dialog id="0"><state>terminated</state></dialog>\n'
+_PIDF_TEMPLATE: Final = (
     '<?xml version="1.0"?>\n<presence xmlns="urn:ietf:params:xml:ns:pidf" '
     'xmlns:dm="urn:ietf:params:xml:ns:pidf:data-model" '
     'xmlns:rpid="urn:ietf:params:xml:ns:pidf:rpid" entity={}>\n{}</presence>\n'
 )
-PIDF_TUPLE_TEMPLATE: Final = '<tuple id="phone"><status><basic>{}</basic></status>{}</tuple>\n'
-ON_THE_PHONE_ACTIVITY: Final = (
+_PIDF_TUPLE_TEMPLATE: Final = '<tuple id="phone"><status><basic>{}</basic></status>{}</tuple>\n'
+_ON_THE_PHONE_ACTIVITY: Final = (
     '<dm:person id="person"><rpid:activities><rpid:on-the-phone/></rpid:activities></dm:person>\n'
 )
 
@@ -36,7 +36,7 @@ def dialog_info_document(watched_uri: bytes, version: int, dialog: str) -> bytes
     state. `watched_uri` is the user's URI, `version` is the document's version, and `dialog` is its
     `<dialog>` element.
     """
-    return DIALOG_INFO_TEMPLATE.format(version, xml_attribute(watched_uri), dialog).encode()
+    return _DIALOG_INFO_TEMPLATE.format(version, _xml_attribute(watched_uri), dialog).encode()
 
 
 def dialog_element(
@@ -51,7 +51,7 @@ def dialog_element(
     callee answers, and adding it would change the document and cause another NOTIFY.
     """
     if call_role is None:
-        return IDLE_DIALOG_XML
+        return _IDLE_DIALOG_XML
     call, leg = call_role
     state = "early" if call_role.is_ringing else "confirmed"
     if not shows_callers:
@@ -64,10 +64,10 @@ def dialog_element(
         tag, remote, direction = call.caller.tag, call.to_uri, 'direction="initiator"'
     else:
         tag, remote = leg.tag, call.mangled_from_uri or call.from_uri  # as the callee sees it
-        direction = f'remote-tag={xml_attribute(call.caller.tag)} direction="recipient"'
+        direction = f'remote-tag={_xml_attribute(call.caller.tag)} direction="recipient"'
     return (
-        f'<dialog id="{call.did}" call-id={xml_attribute(call.call_id)} '
-        f"local-tag={xml_attribute(tag)} {direction}>\n<state>{state}</state>\n"
+        f'<dialog id="{call.did}" call-id={_xml_attribute(call.call_id)} '
+        f"local-tag={_xml_attribute(tag)} {direction}>\n<state>{state}</state>\n"
         f"<local>{identity_and_target_xml(user)}</local>\n<remote>"
         f"{identity_and_target_xml(remote)}</remote>\n</dialog>\n"
     )
@@ -77,7 +77,7 @@ def presence_document(watched_uri: bytes, state: str) -> bytes:
     """Build the `application/pidf+xml` body of a presence NOTIFY, with RPID (RFC 4480).
     `watched_uri` is the user's URI, and `state` is the XML fragment from `presence_state`.
     """
-    return PIDF_TEMPLATE.format(xml_attribute(watched_uri), state).encode()
+    return _PIDF_TEMPLATE.format(_xml_attribute(watched_uri), state).encode()
 
 
 def presence_state(phones: list[Target], calls: list[UserRoleInCall]) -> str:
@@ -86,11 +86,12 @@ def presence_state(phones: list[Target], calls: list[UserRoleInCall]) -> str:
     """
     if any(not role.is_ringing for role in calls):
         return (
-            PIDF_TUPLE_TEMPLATE.format("open", "<note>On the phone</note>") + ON_THE_PHONE_ACTIVITY
+            _PIDF_TUPLE_TEMPLATE.format("open", "<note>On the phone</note>")
+            + _ON_THE_PHONE_ACTIVITY
         )
     # a negative q means that it fails its NAT pings
     is_registered = any(phone.q >= 0 for phone in phones)
-    return PIDF_TUPLE_TEMPLATE.format("open" if is_registered else "closed", "")
+    return _PIDF_TUPLE_TEMPLATE.format("open" if is_registered else "closed", "")
 
 
 def identity_and_target_xml(uri: bytes) -> str:
@@ -102,17 +103,17 @@ def identity_and_target_xml(uri: bytes) -> str:
     except BadMessage:  # possibly truncated
         user = b""
     return (
-        f"<identity display={xml_attribute(user)}>{escape(xml_text(uri))}</identity>"
-        f"<target uri={xml_attribute(uri)}/>"
+        f"<identity display={_xml_attribute(user)}>{escape(_xml_text(uri))}</identity>"
+        f"<target uri={_xml_attribute(uri)}/>"
     )
 
 
-def xml_attribute(value: bytes) -> str:
+def _xml_attribute(value: bytes) -> str:
     """Return a value as a quoted XML attribute."""
-    return quoteattr(xml_text(value))
+    return quoteattr(_xml_text(value))
 
 
-def xml_text(value: bytes) -> str:
+def _xml_text(value: bytes) -> str:
     """Decode bytes from a SIP message for XML, dropping unprintable characters."""
     text = value.decode("utf-8", "replace")
     return text if text.isprintable() else "".join(filter(str.isprintable, text))

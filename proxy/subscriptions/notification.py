@@ -19,7 +19,7 @@ from proxy.subscriptions.subscriptions import (
     subscription_event_package,
 )
 
-CONTENT_TYPE_BY_EVENT_PACKAGE: Final = {
+_CONTENT_TYPE_BY_EVENT_PACKAGE: Final = {
     DIALOG_PACKAGE: b"application/dialog-info+xml",
     PRESENCE_PACKAGE: b"application/pidf+xml",
 }
@@ -83,7 +83,7 @@ class Notification(NamedTuple):
             b"Contact: <sip:%b@%b>\r\n" % (self.aor.partition(b"@")[0], local_address),
             b"Event: %b\r\nSubscription-State: %b\r\n" % (fields[EVENT_FIELD], state),
             b"Content-Type: %b\r\nContent-Length: %d\r\n\r\n"
-            % (CONTENT_TYPE_BY_EVENT_PACKAGE[subscription_event_package(watcher)], len(self.body)),
+            % (_CONTENT_TYPE_BY_EVENT_PACKAGE[subscription_event_package(watcher)], len(self.body)),
             self.body,
         )
         return b"".join(lines)

@@ -39,12 +39,12 @@ from proxy.subscriptions.subscriptions import (
 from proxy.subscriptions.user_calls import UserCallIndex
 
 MIN_NOTIFY_INTERVAL_S: Final = 1.0  # minimum interval between NOTIFYs to one watcher
-WATCHED_USER_RECHECK_INTERVAL_S: Final = 60.0  # every watched user is checked at least this often
+_WATCHED_USER_RECHECK_INTERVAL_S: Final = 60.0  # every watched user is checked at least this often
 MAX_USERS_CHECKED_PER_TICK: Final = 2_000
 # a NOTIFY may wait 32 s for its predecessor, then be retransmitted for 32 s
-LONGEST_NOTIFY_DELIVERY_TIME_S: Final = 64.0
-NOTIFY_RETRY_DELAY_S: Final = 0.1  # retry delay when a worker's inbox is full
-LOST_CONNECTION_CHECK_INTERVAL_S: Final = 2.0  # interval between checks for lost connections
+_LONGEST_NOTIFY_DELIVERY_TIME_S: Final = 64.0
+_NOTIFY_RETRY_DELAY_S: Final = 0.1  # retry delay when a worker's inbox is full
+_LOST_CONNECTION_CHECK_INTERVAL_S: Final = 2.0  # interval between checks for lost connections
 MAX_CALL_LIVENESS_CHECKS_PER_TICK: Final = 200
 
 
@@ -131,14 +131,14 @@ class Notifier:
 
         The update is due at once if the user has a recent subscription or is already known to this
         notifier. Otherwise the watchers have been notified before, so the update is not urgent.
-        Such updates are spread over `WATCHED_USER_RECHECK_INTERVAL_S` to avoid a burst of NOTIFYs.
+        Such updates are spread over `_WATCHED_USER_RECHECK_INTERVAL_S` to avoid a burst of NOTIFYs.
         """
         is_new = any(
-            subscription.modified_at >= wall_s - LONGEST_NOTIFY_DELIVERY_TIME_S
+            subscription.modified_at >= wall_s - _LONGEST_NOTIFY_DELIVERY_TIME_S
             for subscription in self._subscriptions.list_subscriptions(aor)
         )
         jitter_s = 0 if is_new or aor in self._watched_users else crc32(aor) % 1_000 / 1_000
-        self.on_subscription_change(aor, now + jitter_s * WATCHED_USER_RECHECK_INTERVAL_S)
+        self.on_subscription_change(aor, now + jitter_s * _WATCHED_USER_RECHECK_INTERVAL_S)
 
     def on_subscription_change(self, aor: bytes, now: float) -> None:
         """Schedule NOTIFYs as needed for a user whose watchers have subscribed or unsubscribed."""
@@ -186,7 +186,7 @@ class Notifier:
         """
         for aor, user in self._watched_users.items():
             is_recent = any(
-                notified.sent_at >= now - LONGEST_NOTIFY_DELIVERY_TIME_S
+                notified.sent_at >= now - _LONGEST_NOTIFY_DELIVERY_TIME_S
                 for notified in user.notified_states.values()
             )
             if is_recent:
@@ -222,7 +222,7 @@ class Notifier:
                 break
             self._possibly_ended_call_keys.pop()
         if now >= self._next_connection_check_at:
-            self._next_connection_check_at = now + LOST_CONNECTION_CHECK_INTERVAL_S
+            self._next_connection_check_at = now + _LOST_CONNECTION_CHECK_INTERVAL_S
             for aor, (phones, was_connected) in self._connected_phones_by_aor.items():
                 if any(map(self._is_phone_connected, phones)) != was_connected:
                     self._schedule_check(aor, now)
@@ -251,7 +251,7 @@ class Notifier:
         self._connected_phones_by_aor.pop(aor, None)
         if not watchers:
             return
-        self._schedule_check(aor, now + WATCHED_USER_RECHECK_INTERVAL_S)
+        self._schedule_check(aor, now + _WATCHED_USER_RECHECK_INTERVAL_S)
         packages = [subscription_event_package(watcher) for watcher in watchers]
         state_by_package = self._state_by_event_package(
             aor, phones_by_id, PRESENCE_PACKAGE in packages
@@ -271,7 +271,7 @@ class Notifier:
                 elif self._send_notify(aor, watcher, state_xml, wall_ms):
                     notified, retry_at = notified_state, 0.0
                 else:
-                    retry_at = now + NOTIFY_RETRY_DELAY_S
+                    retry_at = now + _NOTIFY_RETRY_DELAY_S
                 if retry_at:
                     is_up_to_date = False
                     self._schedule_check(aor, retry_at)

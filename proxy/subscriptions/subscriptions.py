@@ -38,9 +38,9 @@ WATCHER_AOR_FIELD: Final = b"account"  # the watcher's address of record
 DIALOG_PACKAGE: Final = b"dialog"
 PRESENCE_PACKAGE: Final = b"presence"
 
-MAX_TABLE_WRITE_ATTEMPTS: Final = 64
+_MAX_TABLE_WRITE_ATTEMPTS: Final = 64
 # key suffixes of a user's records
-AOR_SUFFIXES_FOR_TABLE_KEYS: Final = (b"", *(b"\0%d" % number for number in range(1, 12)))
+_AOR_SUFFIXES_FOR_TABLE_KEYS: Final = (b"", *(b"\0%d" % number for number in range(1, 12)))
 MAX_SUBSCRIPTION_RECORD_BYTES: Final = 60_000  # slightly less than a table page can hold
 
 
@@ -66,7 +66,7 @@ def parse_event_package(header: bytes) -> bytes:
 
 def subscription_keys(aor: bytes) -> list[bytes]:
     """Return all table keys under which a user's subscriptions may be stored."""
-    return [aor + suffix for suffix in AOR_SUFFIXES_FOR_TABLE_KEYS]
+    return [aor + suffix for suffix in _AOR_SUFFIXES_FOR_TABLE_KEYS]
 
 
 def watched_aor(key: bytes) -> bytes:
@@ -161,7 +161,7 @@ class Subscriptions:
             self.sharing_tag,
             now_ms // 1_000,
         )
-        for _ in range(MAX_TABLE_WRITE_ATTEMPTS):
+        for _ in range(_MAX_TABLE_WRITE_ATTEMPTS):
             record_slot = self._find_record(aor, watcher, now_ms // 1_000)
             if record_slot is None:
                 return False

@@ -26,14 +26,14 @@ from proxy.shm.named_values import decode_pairs
 from proxy.shm.table import SharedHashTable
 from proxy.sip.uri import parse_uri
 
-NO_CALL_PARTIES: Final[frozenset[bytes]] = frozenset()
-CALLER_ADDRESS_FIELDS: Final = (
+_NO_CALL_PARTIES: Final[frozenset[bytes]] = frozenset()
+_CALLER_ADDRESS_FIELDS: Final = (
     at.CALLER_CONTACT_INDEX,
     at.CALLER_NAT_ADDRESS_INDEX,
     at.CALLER_ROUTES_INDEX,
     at.SOURCE_ADDRESS_INDEX,
 )
-CALLEE_ADDRESS_FIELDS: Final = (
+_CALLEE_ADDRESS_FIELDS: Final = (
     at.LEG_CONTACT_INDEX,
     at.LEG_NAT_ADDRESS_INDEX,
     at.LEG_ROUTES_INDEX,
@@ -127,11 +127,11 @@ class UserCallIndex:
         BLF state may have changed.
         """
         is_known = payload is not None and is_record_well_formed(payload)
-        parties = frozenset(self._parties_of(payload)) if is_known and payload else NO_CALL_PARTIES
+        parties = frozenset(self._parties_of(payload)) if is_known and payload else _NO_CALL_PARTIES
         is_live = (
             is_known and payload is not None and payload[at.STATE_OFFSET] != DialogState.DELETED
         )
-        old_parties = self._parties_by_call_key.pop(key, NO_CALL_PARTIES)
+        old_parties = self._parties_by_call_key.pop(key, _NO_CALL_PARTIES)
         for party in old_parties - parties if is_live else old_parties:
             self._call_keys_by_party[party].discard(key)
             if not self._call_keys_by_party[party]:
@@ -186,12 +186,12 @@ class UserCallIndex:
             b"account", b""
         )
         yield from phone_match_keys_for_call_party(
-            *(read_dialog_string(payload, field) for field in CALLER_ADDRESS_FIELDS)
+            *(read_dialog_string(payload, field) for field in _CALLER_ADDRESS_FIELDS)
         )
         for leg in range(payload[at.LEG_COUNT_OFFSET]):
             leg_offset = at.RECORD_HEADER_BYTES + leg * at.LEG_HEADER_BYTES
             yield from phone_match_keys_for_call_party(
-                *(read_leg_string(payload, leg_offset, field) for field in CALLEE_ADDRESS_FIELDS)
+                *(read_leg_string(payload, leg_offset, field) for field in _CALLEE_ADDRESS_FIELDS)
             )
 
     def _aor_for_uri(self, uri: bytes) -> bytes:

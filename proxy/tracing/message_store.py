@@ -12,10 +12,10 @@ from proxy.shm.event_file import EventFile, split_text_fields
 from proxy.shm.event_ring import bucket_for_search_key, normalize_search_key
 from proxy.sip.message import Message, parse
 
-MESSAGE_RECORD_HEADER_STRUCT: Final = Struct("<QBBHI")
+_MESSAGE_RECORD_HEADER_STRUCT: Final = Struct("<QBBHI")
 MAX_CALL_ID_BYTES: Final = 255
 MAX_MESSAGE_BYTES: Final = 8_192  # longer messages are truncated
-MAX_MESSAGES_SEARCHED_PER_BUCKET: Final = 10_000  # maximum entries searched per bucket
+_MAX_MESSAGES_SEARCHED_PER_BUCKET: Final = 10_000  # maximum entries searched per bucket
 
 
 class TracedMessage(NamedTuple):
@@ -36,16 +36,16 @@ class TracedMessage(NamedTuple):
             self.data[:MAX_MESSAGE_BYTES],
         )
         return b"".join(
-            (MESSAGE_RECORD_HEADER_STRUCT.pack(self.timestamp_us, *map(len, texts)), *texts)
+            (_MESSAGE_RECORD_HEADER_STRUCT.pack(self.timestamp_us, *map(len, texts)), *texts)
         )
 
     @classmethod
     def decode(cls, body: bytes) -> Self:
         """Parse a stored message; raise ShmError if it is truncated."""
-        if len(body) < MESSAGE_RECORD_HEADER_STRUCT.size:
+        if len(body) < _MESSAGE_RECORD_HEADER_STRUCT.size:
             raise ShmError("truncated message")
-        at_us, *sizes = MESSAGE_RECORD_HEADER_STRUCT.unpack_from(body)
-        return cls(at_us, *split_text_fields(body, MESSAGE_RECORD_HEADER_STRUCT.size, sizes))
+        at_us, *sizes = _MESSAGE_RECORD_HEADER_STRUCT.unpack_from(body)
+        return cls(at_us, *split_text_fields(body, _MESSAGE_RECORD_HEADER_STRUCT.size, sizes))
 
 
 class TracedMessageStore(EventFile):
@@ -86,7 +86,7 @@ class TracedMessageStore(EventFile):
         return [
             TracedMessage.decode(body)
             for _, body in islice(
-                self.events_in_index_bucket(bucket), MAX_MESSAGES_SEARCHED_PER_BUCKET
+                self.events_in_index_bucket(bucket), _MAX_MESSAGES_SEARCHED_PER_BUCKET
             )
         ]
 

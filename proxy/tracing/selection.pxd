@@ -8,10 +8,10 @@ from proxy.sip.message cimport Message, parse
 from proxy.sip.scanner cimport datagram_call_id_hash
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef Py_ssize_t MAX_CALLS_BEING_TRACED
+cdef Py_ssize_t _MAX_CALLS_BEING_TRACED
 
 @cython.final
-cdef class CallerOrCalleePattern:
+cdef class _CallerOrCalleePattern:
     cdef readonly bytes user
     cdef readonly bytes host
     @cython.locals(parsed=Uri)
@@ -22,8 +22,8 @@ cdef class CallerOrCalleePattern:
 @cython.final
 cdef class TraceFilter:
     cdef readonly int trace_mask_bit
-    cdef readonly CallerOrCalleePattern caller
-    cdef readonly CallerOrCalleePattern callee
+    cdef readonly _CallerOrCalleePattern caller
+    cdef readonly _CallerOrCalleePattern callee
     cdef readonly bytes host
     cpdef bint may_match_before_parsing(self, bytes data, bytes host) except -1
     cpdef bint matches(self, Message message) except -1

@@ -25,10 +25,10 @@ from proxy.tracing.traces import Trace
 if not cython.compiled:
     from proxy.sip.grammar import contains_text
 
-MAX_CALLS_BEING_TRACED = bounds.MAX_TRACED_CALLS
+_MAX_CALLS_BEING_TRACED = bounds.MAX_TRACED_CALLS
 
 
-class CallerOrCalleePattern:
+class _CallerOrCalleePattern:
     """The caller or callee that a SIP trace filters on: a user and, optionally, a domain. A leading
     "+" in the user is ignored.
     """
@@ -75,8 +75,8 @@ class TraceFilter:
 
     def __init__(self, trace: Trace) -> None:
         self.trace_mask_bit = 1 << trace.number
-        self.caller = CallerOrCalleePattern(trace.caller) if trace.caller else None
-        self.callee = CallerOrCalleePattern(trace.callee) if trace.callee else None
+        self.caller = _CallerOrCalleePattern(trace.caller) if trace.caller else None
+        self.callee = _CallerOrCalleePattern(trace.callee) if trace.callee else None
         self.host = parse_address(trace.ip.encode(), 0).host if trace.ip else b""
 
     def may_match_before_parsing(self, data: bytes, host: bytes) -> bool:
@@ -154,7 +154,7 @@ class TraceSelector:
         `call_id_hash` is the hash of the Call-ID. If too many calls are being traced, the oldest is
         dropped.
         """
-        if len(self.trace_mask_by_call_id_hash) >= MAX_CALLS_BEING_TRACED:
+        if len(self.trace_mask_by_call_id_hash) >= _MAX_CALLS_BEING_TRACED:
             del self.trace_mask_by_call_id_hash[next(iter(self.trace_mask_by_call_id_hash))]
         self.trace_mask_by_call_id_hash[call_id_hash] = trace_mask
 

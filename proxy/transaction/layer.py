@@ -42,9 +42,9 @@ STRAY_ACK = int(TransactionMatchResult.STRAY_ACK)
 STRAY_RESPONSE = int(TransactionMatchResult.STRAY_RESPONSE)
 RESPONSE_AFTER_FINAL = int(TransactionMatchResult.RESPONSE_AFTER_FINAL)
 
-STATE_COMPLETED = int(TransactionState.COMPLETED)
-STATE_ACCEPTED = int(TransactionState.ACCEPTED)
-STATE_TERMINATED = int(TransactionState.TERMINATED)
+_STATE_COMPLETED = int(TransactionState.COMPLETED)
+_STATE_ACCEPTED = int(TransactionState.ACCEPTED)
+_STATE_TERMINATED = int(TransactionState.TERMINATED)
 REQUEST_RECEIVED_AGAIN = int(Stimulus.REQUEST_RECEIVED_AGAIN)
 ACK_RECEIVED = int(Stimulus.ACK_RECEIVED)
 TU_SENDS_1XX = int(Stimulus.TU_SENDS_1XX)
@@ -57,10 +57,10 @@ TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 RETRANSMIT_TIMER_FIRED = int(Stimulus.RETRANSMIT_TIMER_FIRED)
 TIMEOUT_TIMER_FIRED = int(Stimulus.TIMEOUT_TIMER_FIRED)
 CLEANUP_TIMER_FIRED = int(Stimulus.CLEANUP_TIMER_FIRED)
-STIMULUS_COUNT = len(Stimulus)
-STATE_COUNT = len(TransactionState)
-STIMULUS_IGNORED = -1  # next-state value for an ignored stimulus
-NO_ACTION = -1  # marks an unused action slot
+_STIMULUS_COUNT = len(Stimulus)
+_STATE_COUNT = len(TransactionState)
+_STIMULUS_IGNORED = -1  # next-state value for an ignored stimulus
+_NO_ACTION = -1  # marks an unused action slot
 SEND_RESPONSE = int(TransactionAction.SEND_RESPONSE)
 RESEND_RESPONSE = int(TransactionAction.RESEND_RESPONSE)
 SEND_REQUEST = int(TransactionAction.SEND_REQUEST)
@@ -78,34 +78,34 @@ CLIENT_INVITE = int(TransactionMachine.CLIENT_INVITE)
 CLIENT_NON_INVITE = int(TransactionMachine.CLIENT_NON_INVITE)
 SERVER_INVITE = int(TransactionMachine.SERVER_INVITE)
 SERVER_NON_INVITE = int(TransactionMachine.SERVER_NON_INVITE)
-MAX_ACTIONS_PER_TRANSITION = 3
+_MAX_ACTIONS_PER_TRANSITION = 3
 if not cython.compiled:
     NEXT_STATE, ACTIONS = (
-        [0] * (4 * STATE_COUNT * STIMULUS_COUNT),
-        [0] * (4 * STATE_COUNT * STIMULUS_COUNT * MAX_ACTIONS_PER_TRANSITION),
+        [0] * (4 * _STATE_COUNT * _STIMULUS_COUNT),
+        [0] * (4 * _STATE_COUNT * _STIMULUS_COUNT * _MAX_ACTIONS_PER_TRANSITION),
     )
 for row, entry in enumerate(
     step for machine in TransactionMachine for step in flatten_transition_table(machine)
 ):
-    NEXT_STATE[row] = STIMULUS_IGNORED if entry is None else entry[0]
-    for column in range(MAX_ACTIONS_PER_TRANSITION):
+    NEXT_STATE[row] = _STIMULUS_IGNORED if entry is None else entry[0]
+    for column in range(_MAX_ACTIONS_PER_TRANSITION):
         done = () if entry is None else entry[1]
-        ACTIONS[row * MAX_ACTIONS_PER_TRANSITION + column] = (
-            done[column] if column < len(done) else NO_ACTION
+        ACTIONS[row * _MAX_ACTIONS_PER_TRANSITION + column] = (
+            done[column] if column < len(done) else _NO_ACTION
         )
-INITIAL_STATE_BY_TRANSACTION_TYPE = tuple(
+_INITIAL_STATE_BY_TRANSACTION_TYPE = tuple(
     int(INITIAL_TRANSITIONS[machine][0]) for machine in TransactionMachine
 )
-INITIAL_ACTIONS_BY_TRANSACTION_TYPE = tuple(
+_INITIAL_ACTIONS_BY_TRANSACTION_TYPE = tuple(
     tuple(int(action) for action in INITIAL_TRANSITIONS[machine][1])
     for machine in TransactionMachine
 )
-STAT_FINAL_RESPONSES_BY_CLASS = int(TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS)
-STAT_FIRST_REQUEST_RETRANSMISSIONS = int(TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS)
-STAT_LATER_REQUEST_RETRANSMISSIONS = int(TransactionStatisticIndex.LATER_REQUEST_RETRANSMISSIONS)
-STAT_RESPONSE_RESENT = int(TransactionStatisticIndex.RESPONSE_RESENT)
-STAT_CLIENT_TIMEOUTS = int(TransactionStatisticIndex.CLIENT_TIMEOUTS)
-TRANSACTION_STAT_COUNT = 1 + max(TransactionStatisticIndex)
+_STAT_FINAL_RESPONSES_BY_CLASS = int(TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS)
+_STAT_FIRST_REQUEST_RETRANSMISSIONS = int(TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS)
+_STAT_LATER_REQUEST_RETRANSMISSIONS = int(TransactionStatisticIndex.LATER_REQUEST_RETRANSMISSIONS)
+_STAT_RESPONSE_RESENT = int(TransactionStatisticIndex.RESPONSE_RESENT)
+_STAT_CLIENT_TIMEOUTS = int(TransactionStatisticIndex.CLIENT_TIMEOUTS)
+_TRANSACTION_STAT_COUNT = 1 + max(TransactionStatisticIndex)
 
 
 class TransactionUser(TimerOwner):
@@ -163,7 +163,7 @@ class Transaction(TransactionEntry):
         self.transaction_user: TransactionUser | None = transaction_user
         self.address = address
         self.listener = listener
-        self.state: int = INITIAL_STATE_BY_TRANSACTION_TYPE[transaction_type]
+        self.state: int = _INITIAL_STATE_BY_TRANSACTION_TYPE[transaction_type]
         self.retransmit_interval_s = 0.0
         self.datagram = b""
         self.capacity_slots_used = 0  # share of the layer's capacity
@@ -172,17 +172,17 @@ class Transaction(TransactionEntry):
         """Handle an expired timer of the transaction's state machine, or of its transaction
         user.
         """
-        if timer >= STIMULUS_COUNT:
+        if timer >= _STIMULUS_COUNT:
             if self.transaction_user is not None:
-                self.transaction_user.on_timer(timer - STIMULUS_COUNT, now)
-        elif self.state != STATE_TERMINATED:
+                self.transaction_user.on_timer(timer - _STIMULUS_COUNT, now)
+        elif self.state != _STATE_TERMINATED:
             has_transition = self.layer.run_transition(self, timer, None, now)
             if (
                 has_transition
                 and timer == RETRANSMIT_TIMER_FIRED
                 and self.transaction_type >= SERVER_INVITE
             ):
-                self.layer.stats[STAT_RESPONSE_RESENT] += 1
+                self.layer.stats[_STAT_RESPONSE_RESENT] += 1
 
     def start_transaction_user_timer(self, now: float, duration: float, timer: int) -> None:
         """Start a timer that calls the transaction user's `on_timer` after `duration` seconds.
@@ -191,7 +191,7 @@ class Transaction(TransactionEntry):
         then. The timer refers only to the transaction, so it does not keep the TU in memory after
         the final response. A timer that the TU started directly would do so.
         """
-        self.layer.timers.start(now, duration, self, STIMULUS_COUNT + timer)
+        self.layer.timers.start(now, duration, self, _STIMULUS_COUNT + timer)
 
     def send_response(self, status: int, datagram: bytes, now: float) -> bool:
         """Send the transaction user's response; return False if the state does not allow it."""
@@ -202,15 +202,15 @@ class Transaction(TransactionEntry):
             stimulus = TU_SENDS_2XX
         if (
             NEXT_STATE[
-                (self.transaction_type * STATE_COUNT + self.state) * STIMULUS_COUNT + stimulus
+                (self.transaction_type * _STATE_COUNT + self.state) * _STIMULUS_COUNT + stimulus
             ]
-            == STIMULUS_IGNORED
+            == _STIMULUS_IGNORED
         ):
             return False
         self.datagram = datagram
         self.layer.reserve_capacity(self, len(datagram))
-        if 200 <= status < 700 and self.state < STATE_COMPLETED:
-            self.layer.stats[STAT_FINAL_RESPONSES_BY_CLASS + status // 100] += 1
+        if 200 <= status < 700 and self.state < _STATE_COMPLETED:
+            self.layer.stats[_STAT_FINAL_RESPONSES_BY_CLASS + status // 100] += 1
         return self.layer.run_transition(self, stimulus, None, now)
 
 
@@ -240,11 +240,11 @@ class TransactionLayer:
         # receives responses to locally generated requests
         self.on_response_to_local_request: Callable[[bytes], None] | None = None
         if not cython.compiled:
-            self.stats = [0] * TRANSACTION_STAT_COUNT
+            self.stats = [0] * _TRANSACTION_STAT_COUNT
 
     def get_stats(self) -> list[int]:
         """Return the cumulative transaction statistics, indexed by `TransactionStatisticIndex`."""
-        return [self.stats[column] for column in range(TRANSACTION_STAT_COUNT)]
+        return [self.stats[column] for column in range(_TRANSACTION_STAT_COUNT)]
 
     def is_full(self) -> bool:
         """Return True if one more transaction would exceed the capacity."""
@@ -296,7 +296,7 @@ class TransactionLayer:
         if server is None:
             return STRAY_ACK
         self.run_transition(server, ACK_RECEIVED, ack, now)
-        return STRAY_ACK if server.state == STATE_ACCEPTED else ABSORBED_BY_TRANSACTION
+        return STRAY_ACK if server.state == _STATE_ACCEPTED else ABSORBED_BY_TRANSACTION
 
     def _receive_response(self, response: Message, now: float) -> int:
         """Pass a response to its client transaction (§17.1.3) and return a
@@ -360,7 +360,7 @@ class TransactionLayer:
 
     def count_pending_transactions(self) -> int:
         """Return the number of transactions without a final response."""
-        return sum(transaction.state < STATE_COMPLETED for transaction in self.all_transactions())
+        return sum(transaction.state < _STATE_COMPLETED for transaction in self.all_transactions())
 
     def create_server_transaction(
         self, request: Message, address: Address, listener: int, user: TransactionUser
@@ -393,7 +393,7 @@ class TransactionLayer:
         client.datagram = datagram
         self.client_transactions.add(method, branch, client)
         self.reserve_capacity(client, len(datagram))
-        for action in INITIAL_ACTIONS_BY_TRANSACTION_TYPE[machine]:
+        for action in _INITIAL_ACTIONS_BY_TRANSACTION_TYPE[machine]:
             self._perform_action(client, action, None, now)
         return client
 
@@ -438,20 +438,20 @@ class TransactionLayer:
         transaction's state machine. Return False if the current state ignores that event.
         """
         row = (
-            transaction.transaction_type * STATE_COUNT + transaction.state
-        ) * STIMULUS_COUNT + stimulus
+            transaction.transaction_type * _STATE_COUNT + transaction.state
+        ) * _STIMULUS_COUNT + stimulus
         state = NEXT_STATE[row]
-        if state == STIMULUS_IGNORED:
+        if state == _STIMULUS_IGNORED:
             return False
         transaction.state = state
         for column in range(
-            row * MAX_ACTIONS_PER_TRANSITION,
-            row * MAX_ACTIONS_PER_TRANSITION + MAX_ACTIONS_PER_TRANSITION,
+            row * _MAX_ACTIONS_PER_TRANSITION,
+            row * _MAX_ACTIONS_PER_TRANSITION + _MAX_ACTIONS_PER_TRANSITION,
         ):
-            if ACTIONS[column] == NO_ACTION:
+            if ACTIONS[column] == _NO_ACTION:
                 break
             self._perform_action(transaction, ACTIONS[column], message, now)
-        if state >= STATE_COMPLETED:
+        if state >= _STATE_COMPLETED:
             self._clean_up(transaction)
         return True
 
@@ -488,7 +488,7 @@ class TransactionLayer:
                     return
                 if transaction.transaction_type == CLIENT_INVITE:
                     self._report_slow_response(transaction, now)
-                    if transaction.state == STATE_TERMINATED:
+                    if transaction.state == _STATE_TERMINATED:
                         return
                 self.stats[self._retransmit_stat_index(transaction.retransmit_interval_s)] += 1
             self._queue_datagram(transaction)
@@ -530,9 +530,9 @@ class TransactionLayer:
         seconds.
         """
         if interval >= 8 * self.t1:
-            return STAT_LATER_REQUEST_RETRANSMISSIONS
+            return _STAT_LATER_REQUEST_RETRANSMISSIONS
         return (
-            STAT_FIRST_REQUEST_RETRANSMISSIONS
+            _STAT_FIRST_REQUEST_RETRANSMISSIONS
             + (interval >= 2 * self.t1)
             + (interval >= 4 * self.t1)
         )
@@ -570,7 +570,7 @@ class TransactionLayer:
         """Report a timeout or transport error to the transaction user."""
         user = transaction.transaction_user
         if action == REPORT_TIMEOUT and transaction.transaction_type < SERVER_INVITE:
-            self.stats[STAT_CLIENT_TIMEOUTS] += 1
+            self.stats[_STAT_CLIENT_TIMEOUTS] += 1
         if user is None:
             return
         if action == REPORT_TIMEOUT:
@@ -582,13 +582,13 @@ class TransactionLayer:
         """Terminate a transaction at once, without sending anything. This is for a request that
         will never get a final response (RFC 4320 §4.2, RFC 3261 §9.1).
         """
-        transaction.state = STATE_TERMINATED
+        transaction.state = _STATE_TERMINATED
         self._clean_up(transaction)
 
     def _clean_up(self, transaction: Transaction) -> None:
         """Free what a completed transaction no longer needs, and remove a terminated one."""
         machine = transaction.transaction_type
-        if transaction.state == STATE_TERMINATED:
+        if transaction.state == _STATE_TERMINATED:
             table = (
                 self.client_transactions if machine < SERVER_INVITE else self.server_transactions
             )
@@ -597,7 +597,7 @@ class TransactionLayer:
             transaction.capacity_slots_used = 0
             self._detach_transaction_user(transaction)
             transaction.datagram = b""
-        elif transaction.state == STATE_ACCEPTED:
+        elif transaction.state == _STATE_ACCEPTED:
             transaction.datagram = b""  # no more retransmissions
             if machine == SERVER_INVITE:
                 self._detach_transaction_user(transaction)

@@ -19,7 +19,7 @@ cdef inline void prefetch_bucket(list buckets, Py_ssize_t offset) noexcept:
     """Prefetch a hash bucket into the CPU cache."""
     __builtin_prefetch(&(<PyListObject *>buckets).ob_item[offset])
 
-cdef int OWN_VIA_BRANCH_LENGTH, MAGIC_COOKIE_LENGTH
+cdef int OWN_VIA_BRANCH_LENGTH, _MAGIC_COOKIE_LENGTH
 cdef unsigned long long HASH_MULTIPLIER
 
 cdef inline Py_hash_t hash_random_bytes(const unsigned char *key, int offset) noexcept:

@@ -26,10 +26,10 @@ if not cython.compiled:
         )
 
 
-MAGIC_COOKIE_LENGTH = len(VIA_BRANCH_MAGIC_COOKIE)
+_MAGIC_COOKIE_LENGTH = len(VIA_BRANCH_MAGIC_COOKIE)
 HASH_MULTIPLIER = 0x9E3779B97F4A7C15
-MIN_BUCKETS = 64
-MAX_BUCKETS = 1 << 22
+_MIN_BUCKETS = 64
+_MAX_BUCKETS = 1 << 22
 
 
 class TransactionEntry(TimerOwner):
@@ -52,7 +52,7 @@ class TransactionTable:
     """
 
     def __init__(self, capacity: int, is_keyed_by_own_via_branch: bool = False) -> None:
-        size = min(max(1 << (capacity // 2).bit_length(), MIN_BUCKETS), MAX_BUCKETS)
+        size = min(max(1 << (capacity // 2).bit_length(), _MIN_BUCKETS), _MAX_BUCKETS)
         self.buckets: list[TransactionEntry | None] = [None] * size
         self.bucket_mask = size - 1
         self.transaction_count = 0
@@ -63,7 +63,7 @@ class TransactionTable:
         no hashing.
         """
         if self.is_keyed_by_own_via_branch and len(key) == OWN_VIA_BRANCH_LENGTH:
-            return hash_random_bytes(key, MAGIC_COOKIE_LENGTH)
+            return hash_random_bytes(key, _MAGIC_COOKIE_LENGTH)
         return hash(key)
 
     def prefetch(self, key: bytes) -> None:

@@ -103,7 +103,7 @@ NO_TRANSITION = None
 _State, _Stimulus, _Action = TransactionState, Stimulus, TransactionAction
 
 # RFC 3261 figure 5, RFC 6026 §7.2 (ACCEPTED, timer M)
-CLIENT_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
+_CLIENT_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.CALLING: {
         _Stimulus.RETRANSMIT_TIMER_FIRED: (
             _State.CALLING,
@@ -160,7 +160,7 @@ CLIENT_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
 }
 
 # RFC 3261 figure 6
-CLIENT_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
+_CLIENT_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.TRYING: {
         _Stimulus.RETRANSMIT_TIMER_FIRED: (
             _State.TRYING,
@@ -209,7 +209,7 @@ CLIENT_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
 }
 
 # RFC 3261 figure 7, RFC 6026 §7.1 (ACCEPTED, timer L; a transport error does not change the state)
-SERVER_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
+_SERVER_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.PROCEEDING: {
         _Stimulus.REQUEST_RECEIVED_AGAIN: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
         _Stimulus.ACK_RECEIVED: NO_TRANSITION,
@@ -267,7 +267,7 @@ SERVER_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
 }
 
 # RFC 3261 figure 8
-SERVER_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
+_SERVER_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.TRYING: {
         _Stimulus.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
         _Stimulus.ACK_RECEIVED: NO_TRANSITION,
@@ -316,10 +316,10 @@ SERVER_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
 }
 
 TRANSITION_TABLES: dict[TransactionMachine, dict[TransactionState, TransitionsByStimulus]] = {
-    TransactionMachine.CLIENT_INVITE: CLIENT_INVITE_TRANSITIONS,
-    TransactionMachine.CLIENT_NON_INVITE: CLIENT_NON_INVITE_TRANSITIONS,
-    TransactionMachine.SERVER_INVITE: SERVER_INVITE_TRANSITIONS,
-    TransactionMachine.SERVER_NON_INVITE: SERVER_NON_INVITE_TRANSITIONS,
+    TransactionMachine.CLIENT_INVITE: _CLIENT_INVITE_TRANSITIONS,
+    TransactionMachine.CLIENT_NON_INVITE: _CLIENT_NON_INVITE_TRANSITIONS,
+    TransactionMachine.SERVER_INVITE: _SERVER_INVITE_TRANSITIONS,
+    TransactionMachine.SERVER_NON_INVITE: _SERVER_NON_INVITE_TRANSITIONS,
 }
 # The initial state and actions. A server transaction waits for its user's response.
 INITIAL_TRANSITIONS: dict[

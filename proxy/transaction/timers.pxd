@@ -5,7 +5,7 @@ cdef extern from *:
     void __builtin_prefetch(const void *) noexcept
 
 cdef double NO_DEADLINE
-cdef int TIMERS_PER_BLOCK, TIMERS_TO_PREFETCH_AHEAD
+cdef int _TIMERS_PER_BLOCK, _TIMERS_TO_PREFETCH_AHEAD
 
 cdef inline void prefetch_item(list items, Py_ssize_t index) noexcept:
     """Prefetch the first two cache lines of the object at an index."""

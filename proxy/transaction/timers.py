@@ -18,12 +18,12 @@ if not cython.compiled:
 
 
 # in timers; a timer's owner has usually left the CPU cache by the time it fires
-TIMERS_TO_PREFETCH_AHEAD = 4
+_TIMERS_TO_PREFETCH_AHEAD = 4
 NO_DEADLINE = float("inf")
-TIMERS_PER_BLOCK = 128
+_TIMERS_PER_BLOCK = 128
 # A queue that has just fired may wait this share of its duration, to fire its next timers together.
-TIMER_BATCHING_DELAY_FRACTION = 0.02
-MAX_BATCHING_DELAY_S = 0.2
+_TIMER_BATCHING_DELAY_FRACTION = 0.02
+_MAX_BATCHING_DELAY_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +47,9 @@ class TimerStorageBlock:
     """Storage for consecutive timers of one queue, so that starting a timer allocates nothing."""
 
     def __init__(self) -> None:
-        self.timer_owners: list[TimerOwner | None] = [None] * TIMERS_PER_BLOCK
+        self.timer_owners: list[TimerOwner | None] = [None] * _TIMERS_PER_BLOCK
         if not cython.compiled:
-            self.deadlines, self.timer_ids = [0.0] * TIMERS_PER_BLOCK, [0] * TIMERS_PER_BLOCK
+            self.deadlines, self.timer_ids = [0.0] * _TIMERS_PER_BLOCK, [0] * _TIMERS_PER_BLOCK
         # the range of the timers that have not fired yet
         self.first_pending_index = self.next_free_index = 0
 
@@ -62,13 +62,15 @@ class TimerQueue:
         self.oldest_block = self.newest_block = TimerStorageBlock()
         self.blocks_after_oldest: deque[TimerStorageBlock] = deque()
         self.first_deadline = NO_DEADLINE
-        self.batching_delay_s = min(duration * TIMER_BATCHING_DELAY_FRACTION, MAX_BATCHING_DELAY_S)
+        self.batching_delay_s = min(
+            duration * _TIMER_BATCHING_DELAY_FRACTION, _MAX_BATCHING_DELAY_S
+        )
         self.last_fired_at = -NO_DEADLINE
 
     def start(self, deadline: float, owner: TimerOwner, timer: int) -> int:
         """Schedule `owner.on_timer(timer, now)` for `deadline`."""
         block = self.newest_block
-        if block.next_free_index == TIMERS_PER_BLOCK:
+        if block.next_free_index == _TIMERS_PER_BLOCK:
             block = TimerStorageBlock()
             self.blocks_after_oldest.append(block)
             self.newest_block = block
@@ -90,8 +92,8 @@ class TimerQueue:
             block = self.oldest_block
             index = block.first_pending_index
             owner, timer = block.timer_owners[index], block.timer_ids[index]
-            if index + TIMERS_TO_PREFETCH_AHEAD < block.next_free_index:
-                prefetch_item(block.timer_owners, index + TIMERS_TO_PREFETCH_AHEAD)
+            if index + _TIMERS_TO_PREFETCH_AHEAD < block.next_free_index:
+                prefetch_item(block.timer_owners, index + _TIMERS_TO_PREFETCH_AHEAD)
             self._remove_first()
             assert owner is not None
             owner.on_timer(timer, now)
@@ -113,7 +115,7 @@ class TimerQueue:
 
     def __len__(self) -> int:
         return (
-            len(self.blocks_after_oldest) * TIMERS_PER_BLOCK
+            len(self.blocks_after_oldest) * _TIMERS_PER_BLOCK
             + self.newest_block.next_free_index
             - self.oldest_block.first_pending_index
         )

@@ -1,9 +1,9 @@
 cimport cython
 
-cdef int LOGICAL_COUNTER_BITS
-cdef unsigned long long LOGICAL_COUNTER_MASK
-cdef unsigned long long MILLISECONDS_MASK
-cdef unsigned long long MAX_VERSION
+cdef int _LOGICAL_COUNTER_BITS
+cdef unsigned long long _LOGICAL_COUNTER_MASK
+cdef unsigned long long _MILLISECONDS_MASK
+cdef unsigned long long _MAX_VERSION
 
 
 @cython.final

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from proxy.errors import RecordVersionsExhausted
 
-LOGICAL_COUNTER_BITS = 16
-LOGICAL_COUNTER_MASK = 0xFFFF
-MILLISECONDS_MASK = 0xFFFF_FFFF_FFFF
-MAX_VERSION = 0xFFFF_FFFF_FFFF_FFFF
+_LOGICAL_COUNTER_BITS = 16
+_LOGICAL_COUNTER_MASK = 0xFFFF
+_MILLISECONDS_MASK = 0xFFFF_FFFF_FFFF
+_MAX_VERSION = 0xFFFF_FFFF_FFFF_FFFF
 
 
 class HybridClock:
@@ -32,11 +32,11 @@ class HybridClock:
         """Return a new version that is higher than `previous_version` and than any issued or
         received so far.
         """
-        wall_version = (now_ms & MILLISECONDS_MASK) << LOGICAL_COUNTER_BITS
+        wall_version = (now_ms & _MILLISECONDS_MASK) << _LOGICAL_COUNTER_BITS
         last = self.last_version if self.last_version > previous_version else previous_version
         if wall_version > last:
             self.last_version = wall_version
-        elif last == MAX_VERSION:
+        elif last == _MAX_VERSION:
             raise RecordVersionsExhausted("the hybrid clock has reached its last version")
         else:
             # A counter overflow carries into the milliseconds, so the version still increases.
@@ -45,8 +45,8 @@ class HybridClock:
 
     def observe_peer_version(self, version: int, now_ms: int) -> bool:
         """Advance the clock to a peer's version; return False if it is too far in the future."""
-        if (version >> LOGICAL_COUNTER_BITS) > (
-            now_ms & MILLISECONDS_MASK
+        if (version >> _LOGICAL_COUNTER_BITS) > (
+            now_ms & _MILLISECONDS_MASK
         ) + self.max_peer_clock_lead_ms:
             return False
         if version > self.last_version:
@@ -56,11 +56,11 @@ class HybridClock:
 
 def version_timestamp_ms(version: int) -> int:
     """Return the wall clock part of a version, in milliseconds."""
-    return version >> LOGICAL_COUNTER_BITS
+    return version >> _LOGICAL_COUNTER_BITS
 
 
 def version_counter(version: int) -> int:
     """Return the low 16 bits of a record version. This counter orders the changes that have the
     same millisecond timestamp.
     """
-    return version & LOGICAL_COUNTER_MASK
+    return version & _LOGICAL_COUNTER_MASK

@@ -26,10 +26,10 @@ from workers.cli.cdr_reader import (
 )
 from workers.system.terminal_json import terminal_safe_json
 
-MAX_PROBLEMS_SHOWN: Final = 20  # per file
-STANDARD_INPUT: Final = "-"
+_MAX_PROBLEMS_SHOWN: Final = 20  # per file
+_STANDARD_INPUT: Final = "-"
 # Among CDRs of equal rank, the longer line wins, because it has more fields filled in.
-SELECT_DEDUPLICATED_CDRS_SQL: Final = """
+_SELECT_DEDUPLICATED_CDRS_SQL: Final = """
     SELECT line, versions FROM (
         SELECT line, ended, call, count(*) OVER (PARTITION BY call) AS versions, row_number()
             OVER (PARTITION BY call ORDER BY rank DESC, length(line) DESC, line) AS place
@@ -38,7 +38,7 @@ SELECT_DEDUPLICATED_CDRS_SQL: Final = """
 """
 
 
-class CdrMerger:
+class _CdrMerger:
     """Collects CDRs from files and writes one per call, dropping duplicate and superseded ones."""
 
     def __init__(self, encoding: str | None, messages: TextIO) -> None:
@@ -57,7 +57,7 @@ class CdrMerger:
             for name in files:
                 database.executemany("INSERT INTO cdrs VALUES (?, ?, ?, ?)", self._read_rows(name))
             calls = superseded = 0
-            for line, versions in database.execute(SELECT_DEDUPLICATED_CDRS_SQL):
+            for line, versions in database.execute(_SELECT_DEDUPLICATED_CDRS_SQL):
                 output.write(line + b"\n")
                 calls += 1
                 superseded += versions - 1
@@ -74,7 +74,7 @@ class CdrMerger:
         )
         report = partial(self._report_problem, name)
         try:
-            with open(os.dup(0) if name == STANDARD_INPUT else name, "rb") as file:
+            with open(os.dup(0) if name == _STANDARD_INPUT else name, "rb") as file:
                 for cdr in CdrReader(file, self._encoding, report):
                     try:
                         line = terminal_safe_json(orjson.dumps(cdr))
@@ -106,9 +106,9 @@ class CdrMerger:
         self._has_non_cdr_text |= problem.kind == PROBLEM_NON_CDR_TEXT
         self._problem_count += 1
         location = f"{name}:{problem.line}" if problem.line else name
-        if self._problem_count <= MAX_PROBLEMS_SHOWN:
+        if self._problem_count <= _MAX_PROBLEMS_SHOWN:
             print(f"{location}: {problem.text}.", file=self._diagnostics_stream)
-        elif self._problem_count == MAX_PROBLEMS_SHOWN + 1:
+        elif self._problem_count == _MAX_PROBLEMS_SHOWN + 1:
             print(f"{name}: further problems are not shown.", file=self._diagnostics_stream)
 
 
@@ -118,7 +118,7 @@ def merge_files(files: list[str], encoding: str | None) -> int:
         codecs.lookup(encoding or "utf-8")
     except LookupError:
         raise SipherdError(f"unknown encoding {encoding}") from None
-    merger = CdrMerger(encoding, sys.stderr)
+    merger = _CdrMerger(encoding, sys.stderr)
     try:
         merger.merge(files, sys.stdout.buffer)
     except sqlite3.Error as error:

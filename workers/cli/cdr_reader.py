@@ -18,17 +18,17 @@ from typing import Any, Final, NamedTuple
 from proxy.dialog.supersession import CdrFields, is_cdr
 
 MAX_CDR_CHARS: Final = 1 << 20
-DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
+_DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ\0": lzma.open,
 }
-UNSUPPORTED_FORMAT_BY_MAGIC_BYTES: Final = {
+_UNSUPPORTED_FORMAT_BY_MAGIC_BYTES: Final = {
     b"\x28\xb5\x2f\xfd": "zstd",
     b"PK\3\4": "ZIP",
     b"\4\x22\x4d\x18": "LZ4",
 }
-TAR_MAGIC_OFFSET: Final = 257
+_TAR_MAGIC_OFFSET: Final = 257
 # between CDRs: white space, the punctuation of a JSON array, BOMs of joined files, the zeros that a
 # power failure leaves, and the end-of-file character of DOS
 _CDR_SEPARATOR_PATTERN: Final = re.compile("[\\s,\\[\\]\ufeff\0\x1a]*")
@@ -181,20 +181,20 @@ class CdrReader:
         """Return the decompressed stream, or None if the file's format is not supported."""
         head = file.peek(8)
         opener = next(
-            (decompress for magic, decompress in DECOMPRESSORS.items() if head.startswith(magic)),
+            (decompress for magic, decompress in _DECOMPRESSORS.items() if head.startswith(magic)),
             None,
         )
         stream: io.BufferedReader = file if opener is None else opener(file)
-        head = stream.peek(TAR_MAGIC_OFFSET + 5)
+        head = stream.peek(_TAR_MAGIC_OFFSET + 5)
         name = next(
             (
                 name
-                for magic, name in UNSUPPORTED_FORMAT_BY_MAGIC_BYTES.items()
+                for magic, name in _UNSUPPORTED_FORMAT_BY_MAGIC_BYTES.items()
                 if head.startswith(magic)
             ),
             "",
         )
-        if name or head.startswith(b"ustar", TAR_MAGIC_OFFSET):
+        if name or head.startswith(b"ustar", _TAR_MAGIC_OFFSET):
             self._report_problem(
                 SkippedInput(1, f"a {name or 'tar'} file; unpack it first", PROBLEM_DAMAGED_DATA)
             )

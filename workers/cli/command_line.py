@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from workers.settings.sections import Config
 
 CommandFunctionT = TypeVar("CommandFunctionT", bound=Callable[..., int | None])
-EXIT_USAGE: Final = 2  # same exit status as argparse
-MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = (
+_EXIT_USAGE: Final = 2  # same exit status as argparse
+_MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = (
     20  # an import of more users clears the whole credential cache
 )
-HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
-COMMAND_GROUP_HELP: Final = {
+_HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
+_COMMAND_GROUP_HELP: Final = {
     "table": "Inspect shared table files.",
     "db": "Manage databases and users.",
     "cdr": "Process CDR files.",
@@ -69,22 +69,24 @@ def register_subcommand(
     return register
 
 
-def declare_argument(*names: str, **options: Any) -> SubcommandArgument:
+def _declare_argument(*names: str, **options: Any) -> SubcommandArgument:
     """Declare a subcommand argument, with the signature of `add_argument`."""
     return SubcommandArgument(names, options)
 
 
-CONFIG_ARGUMENT: Final = declare_argument(
+CONFIG_ARGUMENT: Final = _declare_argument(
     *("-c", "--config"),
     type=Path,
     metavar="FILE",
     default=DEFAULT_CONFIG_PATH,
     help="configuration file (default: %(default)s)",
 )
-SIP_USER_ARGUMENT: Final = declare_argument("user", help="USER@DOMAIN, or USER in the first domain")
+_SIP_USER_ARGUMENT: Final = _declare_argument(
+    "user", help="USER@DOMAIN, or USER in the first domain"
+)
 
 
-class PrintVersionAction(Action):
+class _PrintVersionAction(Action):
     """The argparse action for `--version`; ignores any arguments that follow."""
 
     def __call__(self, parser: ArgumentParser, *_: Any) -> None:
@@ -105,14 +107,14 @@ def run_command(argv: list[str]) -> int | None:
     handler: Callable[..., int | None] | None = values.pop("handler", None)
     if handler is None:
         parser.print_help(sys.stderr)
-        return EXIT_USAGE
+        return _EXIT_USAGE
     if "words" in values:
         if "--" in extra_args:
             extra_args.remove("--")
         values["words"] = extra_args
     elif "config" in values and (files := [word for word in extra_args if Path(word).is_file()]):
         print(f"sipherd: did you mean `{parser.prog} -c {files[0]}`?", file=sys.stderr)
-        return EXIT_USAGE
+        return _EXIT_USAGE
     elif extra_args:
         parser.error(f"unknown arguments: {' '.join(extra_args)}")
     return handler(**values)
@@ -124,7 +126,7 @@ def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
     )
     main_parser.add_argument(
         "--version",
-        action=PrintVersionAction,
+        action=_PrintVersionAction,
         nargs=0,
         default=SUPPRESS,
         help="print the version and exit",
@@ -133,7 +135,7 @@ def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
     for command in commands:
         group, _, name = command.name.rpartition(" ")
         if group not in groups:
-            group_help = COMMAND_GROUP_HELP[group]
+            group_help = _COMMAND_GROUP_HELP[group]
             parser = _make_parser(groups[""].add_parser, group_help, name=group, help=group_help)
             groups[group] = parser.add_subparsers(title="commands", metavar="COMMAND")
         group_help = command.handler.__doc__ or ""
@@ -152,7 +154,7 @@ def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
 def _make_parser(
     parser_factory: Callable[..., ArgumentParser], description: str, **options: Any
 ) -> ArgumentParser:
-    formatter_class = partial(HelpFormatter, max_help_position=30, width=HELP_WIDTH)
+    formatter_class = partial(HelpFormatter, max_help_position=30, width=_HELP_WIDTH)
     parser = parser_factory(
         description=description,
         formatter_class=formatter_class,
@@ -224,14 +226,14 @@ def check(config: Path) -> None:
 
 @register_subcommand(
     "keygen",
-    declare_argument(
+    _declare_argument(
         "file",
         nargs="?",
         type=Path,
         default="cluster.key",
         help="secret key file (default: %(default)s)",
     ),
-    declare_argument(
+    _declare_argument(
         "--node",
         metavar="ID",
         default="ID",
@@ -256,8 +258,8 @@ def keygen(file: Path, node: str) -> None:
 
 @register_subcommand(
     "convert",
-    declare_argument("script", type=Path, help="opensips.cfg or kamailio.cfg"),
-    declare_argument(
+    _declare_argument("script", type=Path, help="opensips.cfg or kamailio.cfg"),
+    _declare_argument(
         *("-o", "--output"),
         dest="directory",
         type=Path,
@@ -265,7 +267,7 @@ def keygen(file: Path, node: str) -> None:
         default="converted",
         help="output directory (default: %(default)s)",
     ),
-    declare_argument(
+    _declare_argument(
         *("-A", "--define"),
         dest="names",
         action="append",
@@ -273,7 +275,7 @@ def keygen(file: Path, node: str) -> None:
         default=[],
         help="define a preprocessor name, like Kamailio's -A",
     ),
-    declare_argument(
+    _declare_argument(
         "--compare",
         metavar="PROGRAM",
         help="write no files: run test calls through kamailio or opensips and through sipherd, "
@@ -297,14 +299,14 @@ def ctl(config: Path, words: list[str]) -> int:
     """
     if not words:
         print("sipherd: missing method: `sipherd ctl help` lists the methods.", file=sys.stderr)
-        return EXIT_USAGE
+        return _EXIT_USAGE
     return quick_commands.run_control_command(config, words[0], words[1:])
 
 
 @register_subcommand(
     "health",
     CONFIG_ARGUMENT,
-    declare_argument(
+    _declare_argument(
         "--watch", action="store_true", help="keep running and print a line for each change"
     ),
 )
@@ -367,7 +369,7 @@ def db_check(config: Path) -> None:
         raise SystemExit(1)
 
 
-@register_subcommand("db add-user", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
+@register_subcommand("db add-user", _SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_add_user(user: str, config: Path) -> None:
     """Add a user or change a password. The password is prompted for, or read from stdin."""
     from workers.storage import subscribers
@@ -388,7 +390,7 @@ def db_add_user(user: str, config: Path) -> None:
             _invalidate_server_cache(config, "auth_drop", {"user": name, "realm": domain})
 
 
-@register_subcommand("db remove-user", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
+@register_subcommand("db remove-user", _SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_remove_user(user: str, config: Path) -> None:
     """Remove a user, including aliases and registrations. Exit status 1 if not found."""
     from workers.storage import subscribers
@@ -424,8 +426,8 @@ def db_users(config: Path) -> None:
 
 @register_subcommand(
     "db import",
-    declare_argument("file", help="a CSV file, or - for standard input"),
-    declare_argument(
+    _declare_argument("file", help="a CSV file, or - for standard input"),
+    _declare_argument(
         "--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"
     ),
     CONFIG_ARGUMENT,
@@ -467,7 +469,7 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
     finally:  # even if a later database is unreachable
         invalidations = [{"user": name, "realm": domain} for name, domain in written_users]
         for params in (
-            invalidations if len(invalidations) <= MAX_USERS_BEFORE_FULL_CACHE_FLUSH else [{}]
+            invalidations if len(invalidations) <= _MAX_USERS_BEFORE_FULL_CACHE_FLUSH else [{}]
         ):
             _invalidate_server_cache(config, "auth_drop", params)
 
@@ -533,7 +535,7 @@ def db_list_rows(config: Path) -> None:
 
 @register_subcommand(
     "db diff",
-    declare_argument(
+    _declare_argument(
         "file",
         nargs="?",
         type=Path,
@@ -601,10 +603,10 @@ def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -
 
 @register_subcommand(
     "cdr merge",
-    declare_argument(
+    _declare_argument(
         "files", nargs="+", metavar="FILE", help="a CDR file, also compressed; - is standard input"
     ),
-    declare_argument(
+    _declare_argument(
         "--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"
     ),
 )
@@ -620,7 +622,9 @@ def cdr_merge(files: list[str], encoding: str | None) -> int:
 
 @register_subcommand(
     "table check",
-    declare_argument("file", nargs="?", type=Path, help="table file (default: the location table)"),
+    _declare_argument(
+        "file", nargs="?", type=Path, help="table file (default: the location table)"
+    ),
     CONFIG_ARGUMENT,
 )
 def table_check(file: Path | None, config: Path) -> None:

@@ -124,10 +124,10 @@ def run_control_command(config: Path, method: str, params: list[str]) -> int:
 
         result = humanize_command_result(response["result"])
         columns = os.get_terminal_size(1).columns or DEFAULT_TERMINAL_WIDTH
-        if method in UL_DUMP_COMMANDS:
+        if method in _UL_DUMP_COMMANDS:
             result = fit_rows_to_width(flatten_ul_dump(result), columns)
         elif method == "phone_list":
-            result["Phones"] = fit_rows_to_width(result["Phones"], columns - len(INDENT))
+            result["Phones"] = fit_rows_to_width(result["Phones"], columns - len(_INDENT))
         print(*format_result_lines(result), sep="\n")
     else:
         print(_format_indented_json(response["result"]))
@@ -163,14 +163,14 @@ def format_help_by_topic(texts: dict[str, str], width: int) -> Iterator[str]:
         if number:
             yield ""
         yield f"{topic}:"
-        yield from format_help_lines({COLUMN_GAP + name: texts[name] for name in names}, width)
+        yield from format_help_lines({_COLUMN_GAP + name: texts[name] for name in names}, width)
 
 
 def format_help_lines(texts: dict[str, str], width: int) -> Iterator[str]:
     """Yield lines that show each text next to its name, wrapped to `width`."""
     from textwrap import wrap
 
-    margin = max(map(len, texts)) + len(COLUMN_GAP)
+    margin = max(map(len, texts)) + len(_COLUMN_GAP)
     for name, text in texts.items():
         for line in wrap(
             text, max(width - margin, DEFAULT_TERMINAL_WIDTH // 4), break_long_words=False
@@ -231,9 +231,9 @@ def _parse_param_value(text: str) -> Any:
     return text
 
 
-UL_DUMP_COMMANDS: Final = ("ul_dump", "usrloc:dump")
+_UL_DUMP_COMMANDS: Final = ("ul_dump", "usrloc:dump")
 DEFAULT_TERMINAL_WIDTH: Final = 80  # fallback if the terminal reports no width
-ELLIPSIS: Final = ".."
+_ELLIPSIS: Final = ".."
 TableRows = list[dict[str, Any]]
 
 
@@ -265,9 +265,9 @@ def fit_rows_to_width(rows: TableRows, width: int) -> TableRows:
         for name in names
     }
     while (
-        sum(sizes.values()) + len(COLUMN_GAP) * (len(names) - 1)
+        sum(sizes.values()) + len(_COLUMN_GAP) * (len(names) - 1)
         > width
-        > len(ELLIPSIS) * len(names)
+        > len(_ELLIPSIS) * len(names)
     ):
         sizes[max(names, key=lambda name: sizes[name])] -= 1
     return [{name: _truncate(item[name], sizes[name]) for name in names} for item in rows]
@@ -275,13 +275,13 @@ def fit_rows_to_width(rows: TableRows, width: int) -> TableRows:
 
 def _truncate(value: Any, size: int) -> Any:
     text = _format_table_cell(value)
-    return value if len(text) <= size else text[: size - len(ELLIPSIS)] + ELLIPSIS
+    return value if len(text) <= size else text[: size - len(_ELLIPSIS)] + _ELLIPSIS
 
 
-NUMERIC_TYPES: Final = (int, float, type(None))
-COLUMN_GAP: Final = "  "
-INDENT: Final = "    "
-EMPTY_CELL: Final = "-"
+_NUMERIC_TYPES: Final = (int, float, type(None))
+_COLUMN_GAP: Final = "  "
+_INDENT: Final = "    "
+_EMPTY_CELL: Final = "-"
 
 
 def format_result_lines(value: Any, indent: str = "") -> Iterator[str]:
@@ -314,13 +314,13 @@ def _format_field_lines(fields: dict[str, Any], indent: str) -> Iterator[str]:
     width = max((len(_format_table_cell(name)) for name, _ in single_line_fields), default=0)
     for name, value in single_line_fields:
         label = _format_table_cell(name).ljust(width)
-        yield f"{indent}{label}{COLUMN_GAP}{_format_table_cell(value)}"
+        yield f"{indent}{label}{_COLUMN_GAP}{_format_table_cell(value)}"
     for name, value in fields.items():
         if len(fields) == 1 and not single_line_fields:
             yield from format_result_lines(value, indent)
         elif not _is_single_line(value):
             yield f"{indent}{_format_table_cell(name)}:"
-            yield from format_result_lines(value, indent + INDENT)
+            yield from format_result_lines(value, indent + _INDENT)
 
 
 def _is_single_line(value: Any) -> bool:
@@ -336,10 +336,10 @@ def _format_table_lines(rows: list[list[Any]], indent: str) -> Iterator[str]:
     for cells in zip(*rows, strict=True):
         texts = [_format_table_cell(item) for item in cells]
         width = max(map(len, texts))
-        is_number = all(type(item) in NUMERIC_TYPES for item in cells[1:])
+        is_number = all(type(item) in _NUMERIC_TYPES for item in cells[1:])
         columns.append([item.rjust(width) if is_number else item.ljust(width) for item in texts])
     for line in zip(*columns, strict=True):
-        yield (indent + COLUMN_GAP.join(line)).rstrip()
+        yield (indent + _COLUMN_GAP.join(line)).rstrip()
 
 
 def _format_table_cell(value: Any) -> str:
@@ -347,6 +347,6 @@ def _format_table_cell(value: Any) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, list | dict):
-        return ", ".join(map(_format_table_cell, value)) or EMPTY_CELL
-    text = EMPTY_CELL if value is None or value == "" else str(value)
+        return ", ".join(map(_format_table_cell, value)) or _EMPTY_CELL
+    text = _EMPTY_CELL if value is None or value == "" else str(value)
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

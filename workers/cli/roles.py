@@ -8,11 +8,11 @@ from workers.settings.sections import Config
 from workers.system.stream_listeners import stream_endpoints
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
-STORAGE_SHUTDOWN_GRACE_S = 10.0  # the last changes have to be written
+_STORAGE_SHUTDOWN_GRACE_S = 10.0  # the last changes have to be written
 
-CLUSTERER_SHUTDOWN_GRACE_S = 4.0  # the last changes must be replicated to other nodes
+_CLUSTERER_SHUTDOWN_GRACE_S = 4.0  # the last changes must be replicated to other nodes
 
-MAX_COMMAND_DURATION_S = 30.0  # ds_reload waits for a read that began after it
+_MAX_COMMAND_DURATION_S = 30.0  # ds_reload waits for a read that began after it
 
 
 def build_child_specs(config: Config) -> list[ChildSpec]:
@@ -27,7 +27,7 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
             ChildSpec("lookups", "workers.lookups.process", shutdown_grace_s=grace_s)
         )
     if config.needs_storage_process:
-        storage_grace_s = grace_s + STORAGE_SHUTDOWN_GRACE_S
+        storage_grace_s = grace_s + _STORAGE_SHUTDOWN_GRACE_S
         optional_specs.append(
             ChildSpec(
                 "storage", storage.run, shutdown_grace_s=storage_grace_s, starts_before_workers=True
@@ -40,7 +40,7 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
     if config.cluster.is_clustering_enabled:
         optional_specs.append(
             ChildSpec(
-                "clusterer", clusterer.run, shutdown_grace_s=grace_s + CLUSTERER_SHUTDOWN_GRACE_S
+                "clusterer", clusterer.run, shutdown_grace_s=grace_s + _CLUSTERER_SHUTDOWN_GRACE_S
             )
         )
     if stream_endpoints(config):
@@ -60,7 +60,7 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
             "control",
             "workers.control.process",
             shutdown_grace_s=grace_s,
-            upgrade_grace_s=MAX_COMMAND_DURATION_S,
+            upgrade_grace_s=_MAX_COMMAND_DURATION_S,
         ),
         ChildSpec(
             "udp worker",

@@ -23,25 +23,25 @@ from workers.clusterer.poller import ZmqEpollPoller, has_message
 from workers.settings.value_types import Endpoint
 
 # in the order in which they are read
-CHANNELS_IN_READ_ORDER: Final = (HEARTBEAT_SOCKET_ID, DATA_SOCKET_ID)
+_CHANNELS_IN_READ_ORDER: Final = (HEARTBEAT_SOCKET_ID, DATA_SOCKET_ID)
 # Queue sizes per peer. The data queue holds a full send window plus a busy second of history
 # events, because a lost change delays all later ones. A queued heartbeat is obsolete once the next
 # one is due.
 QUEUE_SIZE_BY_CHANNEL: Final = {DATA_SOCKET_ID: 400, HEARTBEAT_SOCKET_ID: 4}
-RECONNECT_INTERVAL_MS: Final = 100
-MAX_RECONNECT_INTERVAL_MS: Final = 200  # short, so that a returning node is connected at once
+_RECONNECT_INTERVAL_MS: Final = 100
+_MAX_RECONNECT_INTERVAL_MS: Final = 200  # short, so that a returning node is connected at once
 # Connect timeout. TCP's own backoff doubles up to minutes, which would hide that a link has
 # recovered.
-CONNECT_TIMEOUT_MS: Final = 1_000
-TCP_ACK_TIMEOUT_MS: Final = 3_000  # a connection is dead if data stays unacknowledged this long
-HANDSHAKE_TIMEOUT_MS: Final = 3_000  # a connection that has not authenticated by then is closed
-TCP_KEEPALIVE_OPTIONS: Final = (10, 3, 3)  # idle seconds, probe interval in seconds, probe count
+_CONNECT_TIMEOUT_MS: Final = 1_000
+_TCP_ACK_TIMEOUT_MS: Final = 3_000  # a connection is dead if data stays unacknowledged this long
+_HANDSHAKE_TIMEOUT_MS: Final = 3_000  # a connection that has not authenticated by then is closed
+_TCP_KEEPALIVE_OPTIONS: Final = (10, 3, 3)  # idle seconds, probe interval in seconds, probe count
 LISTEN_BACKLOG: Final = 128
 CLOSE_LINGER_MS: Final = 200
 MAX_LOGGED_REJECTED_ADDRESSES: Final = 16
 REOPEN_FAILED_CONNECTION_AFTER_MS: Final = 2_000
-SEND_FAILURE_TIME_UNSET: Final = -1
-MONITORED_SOCKET_EVENTS: Final = (
+_SEND_FAILURE_TIME_UNSET: Final = -1
+_MONITORED_SOCKET_EVENTS: Final = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
@@ -50,12 +50,12 @@ MONITORED_SOCKET_EVENTS: Final = (
 ZmqSocket = zmq.Socket[bytes]
 
 
-ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
+_ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
 ZAP_DOMAIN: Final = "sipherd"
-CURVE_MECHANISM: Final = b"CURVE"
-NULL_MECHANISM: Final = b"NULL"
+_CURVE_MECHANISM: Final = b"CURVE"
+_NULL_MECHANISM: Final = b"NULL"
 _ZAP_VERSION: Final = b"1.0"
-ZAP_REJECTION: Final = [b"400", b"not on the list"]
+_ZAP_REJECTION: Final = [b"400", b"not on the list"]
 _EMPTY_NODE_ID_SET: Final[frozenset[int]] = frozenset()
 
 
@@ -103,7 +103,7 @@ class ZapAuthenticator:
         request_id, _domain, address, _identity, mechanism = fields[1:6]
         address = address.removeprefix(b"::ffff:")
         user = self._user_id_of_client(mechanism, address, fields[6:])
-        status = [b"200", b"OK"] if self.node_ids_for_zap_user_id(user) else ZAP_REJECTION
+        status = [b"200", b"OK"] if self.node_ids_for_zap_user_id(user) else _ZAP_REJECTION
         reply = [
             *envelope,
             _ZAP_VERSION,
@@ -120,10 +120,14 @@ class ZapAuthenticator:
         self, mechanism: bytes, address: bytes, credentials: list[bytes]
     ) -> bytes:
         if self.uses_curve:
-            if mechanism == CURVE_MECHANISM and len(credentials) == 1 and len(credentials[0]) == 32:
+            if (
+                mechanism == _CURVE_MECHANISM
+                and len(credentials) == 1
+                and len(credentials[0]) == 32
+            ):
                 return z85.encode(credentials[0])
             return b""
-        return address if mechanism == NULL_MECHANISM else b""
+        return address if mechanism == _NULL_MECHANISM else b""
 
 
 class PeerAddress(NamedTuple):
@@ -134,7 +138,7 @@ class PeerAddress(NamedTuple):
     public_key: str | None
 
 
-def channel_url(endpoint: Endpoint, channel: int) -> str:
+def _channel_url(endpoint: Endpoint, channel: int) -> str:
     """Return a node's ZeroMQ URL for a channel; heartbeats use the port after the data port."""
     return f"tcp://{Endpoint(endpoint.host, endpoint.port + channel)}"
 
@@ -158,7 +162,7 @@ class ClusterBus:
         self._context = zmq.Context(io_threads=1)
         self._zap_socket = self._context.socket(zmq.ROUTER)
         self._zap_socket.linger = 0
-        self._zap_socket.bind(ZAP_ENDPOINT)
+        self._zap_socket.bind(_ZAP_ENDPOINT)
         self.poller.register(self._zap_socket)
         self._router_sockets: dict[int, ZmqSocket] = {}
         self._socket_monitors: list[ZmqSocket] = []
@@ -167,12 +171,12 @@ class ClusterBus:
         self._peers_rejecting_our_auth: set[int] = set()
         self._created_socket_monitor_count = 0
         try:
-            for channel in CHANNELS_IN_READ_ORDER:
+            for channel in _CHANNELS_IN_READ_ORDER:
                 self._open_router(channel)
         except zmq.ZMQError as error:
             self._context.destroy(linger=0)
             raise SipherdError(
-                f"[cluster] cannot bind {channel_url(bind_endpoint, DATA_SOCKET_ID)} "
+                f"[cluster] cannot bind {_channel_url(bind_endpoint, DATA_SOCKET_ID)} "
                 "and the next port: "
                 f"{error.strerror}."
             ) from None
@@ -191,10 +195,10 @@ class ClusterBus:
         if self._secret_key is not None:
             socket.curve_server = True
             socket.curve_secretkey = self._secret_key.encode()
-        monitor = socket.get_monitor_socket(MONITORED_SOCKET_EVENTS)
+        monitor = socket.get_monitor_socket(_MONITORED_SOCKET_EVENTS)
         self._socket_monitors.append(monitor)
         self.poller.register(monitor)
-        socket.bind(channel_url(self.bind_endpoint, channel))
+        socket.bind(_channel_url(self.bind_endpoint, channel))
         self.poller.register(socket)
 
     def _open_dealer(self, peer: PeerAddress, channel: int) -> ZmqSocket:
@@ -204,9 +208,9 @@ class ClusterBus:
         )
         socket.setsockopt(zmq.ROUTING_ID, str(self.own_node_id).encode())
         socket.setsockopt(zmq.IMMEDIATE, 1)  # queue nothing for a disconnected node
-        socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_INTERVAL_MS)
-        socket.setsockopt(zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_INTERVAL_MS)
-        socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
+        socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_INTERVAL_MS)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, _MAX_RECONNECT_INTERVAL_MS)
+        socket.setsockopt(zmq.CONNECT_TIMEOUT, _CONNECT_TIMEOUT_MS)
         if self._secret_key is not None and peer.public_key is not None:
             socket.curve_serverkey = peer.public_key.encode()
             socket.curve_publickey = self._public_key.encode()
@@ -219,7 +223,7 @@ class ClusterBus:
         self._auth_monitors[monitor] = peer.node_id
         self.poller.register(monitor)
         source = Endpoint(self.bind_endpoint.host, 0)
-        socket.connect(f"tcp://{source};{channel_url(peer.url, channel).removeprefix('tcp://')}")
+        socket.connect(f"tcp://{source};{_channel_url(peer.url, channel).removeprefix('tcp://')}")
         return socket
 
     def _close_dealer(self, node_and_channel: tuple[int, int], linger_ms: int) -> None:
@@ -240,11 +244,11 @@ class ClusterBus:
         }
         self._authenticator.set_peers(urls, keys)
         for node in [n for n, peer in self._peers.items() if peers.get(n) != peer]:
-            for channel in CHANNELS_IN_READ_ORDER:
+            for channel in _CHANNELS_IN_READ_ORDER:
                 self._close_dealer((node, channel), 0)
         for node, peer in peers.items():
             if self._peers.get(node) != peer:
-                for channel in CHANNELS_IN_READ_ORDER:
+                for channel in _CHANNELS_IN_READ_ORDER:
                     self._dealer_sockets[node, channel] = self._open_dealer(peer, channel)
         self._peers = peers
 
@@ -263,7 +267,7 @@ class ClusterBus:
             node, channel = node_and_channel
             if node not in self._peers:
                 del self._send_failing_since[node_and_channel]
-            elif failing_since == SEND_FAILURE_TIME_UNSET:
+            elif failing_since == _SEND_FAILURE_TIME_UNSET:
                 self._send_failing_since[node_and_channel] = now
             elif now - failing_since >= REOPEN_FAILED_CONNECTION_AFTER_MS:
                 del self._send_failing_since[node_and_channel]
@@ -299,7 +303,7 @@ class ClusterBus:
             self.traffic_counters[
                 "dropped_beats" if channel == HEARTBEAT_SOCKET_ID else "dropped_frames"
             ] += 1
-            self._send_failing_since.setdefault(node_and_channel, SEND_FAILURE_TIME_UNSET)
+            self._send_failing_since.setdefault(node_and_channel, _SEND_FAILURE_TIME_UNSET)
             return False
         if self._send_failing_since:
             self._send_failing_since.pop(node_and_channel, None)
@@ -312,7 +316,7 @@ class ClusterBus:
         socket. Heartbeats come first.
         """
         frames: list[bytes] = []
-        for channel in CHANNELS_IN_READ_ORDER:
+        for channel in _CHANNELS_IN_READ_ORDER:
             socket = self._router_sockets[channel]
             if socket not in ready_sockets:
                 continue
@@ -389,15 +393,15 @@ def _zap_user_id(message_part: zmq.Frame) -> bytes:
 
 def _set_common_options(socket: ZmqSocket, receive_queue_size: int, send_queue_size: int) -> None:
     """Set the socket options common to all cluster sockets."""
-    idle, interval, count = TCP_KEEPALIVE_OPTIONS
+    idle, interval, count = _TCP_KEEPALIVE_OPTIONS
     for option, value in (
         (zmq.IPV6, 1),
         (zmq.LINGER, 0),
         (zmq.RCVHWM, receive_queue_size),
         (zmq.SNDHWM, send_queue_size),
         (zmq.MAXMSGSIZE, bounds.MAX_CLUSTER_FRAME_BYTES),
-        (zmq.HANDSHAKE_IVL, HANDSHAKE_TIMEOUT_MS),
-        (zmq.TCP_MAXRT, TCP_ACK_TIMEOUT_MS),
+        (zmq.HANDSHAKE_IVL, _HANDSHAKE_TIMEOUT_MS),
+        (zmq.TCP_MAXRT, _TCP_ACK_TIMEOUT_MS),
         (zmq.TCP_KEEPALIVE, 1),
         (zmq.TCP_KEEPALIVE_IDLE, idle),
         (zmq.TCP_KEEPALIVE_INTVL, interval),

@@ -30,8 +30,8 @@ from workers.settings.contents import CLUSTER_CONTENTS_DIALOGS, CLUSTER_CONTENTS
 COUNTS_FROM_PEERS_PER_BATCH: Final = 500  # peer counts applied per iteration, about 2 ms of work
 PROFILED_DIALOGS_PER_SCAN_BATCH: Final = 2_000
 # fraction of the groups available to peers; the rest is for local calls
-MAX_PROFILE_TABLE_FRACTION_FOR_PEERS: Final = 0.7
-PLACEHOLDER_PEER_START_EPOCH: Final = (
+_MAX_PROFILE_TABLE_FRACTION_FOR_PEERS: Final = 0.7
+_PLACEHOLDER_PEER_START_EPOCH: Final = (
     1  # constant epoch for the tables; the cluster handles peer restarts
 )
 
@@ -109,7 +109,7 @@ class ClusterCountExchange:
         for node, kind, name, count in updates:
             if kind == COUNT_KIND_RATE_LIMIT:
                 pipe_view.store_peer_request_count(
-                    self._rate_limit_table, name, node, PLACEHOLDER_PEER_START_EPOCH, count, now
+                    self._rate_limit_table, name, node, _PLACEHOLDER_PEER_START_EPOCH, count, now
                 )
             elif (
                 kind == COUNT_KIND_DIALOG_PROFILE
@@ -148,7 +148,7 @@ class ClusterCountExchange:
                 node, COUNT_KIND_RATE_LIMIT, name, now
             ):
                 pipe_view.store_peer_request_count(
-                    self._rate_limit_table, name, node, PLACEHOLDER_PEER_START_EPOCH, count, now
+                    self._rate_limit_table, name, node, _PLACEHOLDER_PEER_START_EPOCH, count, now
                 )
 
     def _publish_profile_counts(self, profile_counts: LocalDialogProfileCounts) -> None:
@@ -201,7 +201,7 @@ class ClusterCountExchange:
             can_store = profile_counts.can_store_peer_count(
                 key
             ) and profile_counts.profile_table.store_peer_count(
-                key, node, PLACEHOLDER_PEER_START_EPOCH, count, expires_at, now_s
+                key, node, _PLACEHOLDER_PEER_START_EPOCH, count, expires_at, now_s
             )
         except ShmError:  # the peer sends the count again
             can_store = False
@@ -239,7 +239,7 @@ class LocalDialogProfileCounts:
         if (
             self._profile_change_tracker.used_profile_entry_count
             + self._entries_added_for_peers_since_poll
-            >= MAX_PROFILE_TABLE_FRACTION_FOR_PEERS * self.profile_table.profile_entry_capacity
+            >= _MAX_PROFILE_TABLE_FRACTION_FOR_PEERS * self.profile_table.profile_entry_capacity
         ):
             return False
         self._entries_added_for_peers_since_poll += 1

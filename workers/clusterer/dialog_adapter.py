@@ -47,8 +47,8 @@ if not cython.compiled:
     from proxy.sip.grammar import find_byte
 
 DIALOG_STATE_DELETED = int(DialogState.DELETED)
-MIN_STALE_CALL_AGE_MS = 1_000  # a younger call cannot have ended and been forgotten
-EMPTY_RECORD = b""
+_MIN_STALE_CALL_AGE_MS = 1_000  # a younger call cannot have ended and been forgotten
+_EMPTY_RECORD = b""
 
 
 class DialogReplicationAdapter(ReplicationAdapter):
@@ -95,7 +95,7 @@ class DialogReplicationAdapter(ReplicationAdapter):
             self._end_stale_call(key, body)
             return False  # the tombstone counts as a local change, and is sent to the peer
         if payload is None or not is_record_well_formed(payload):
-            payload = EMPTY_RECORD
+            payload = _EMPTY_RECORD
         if _profile_membership_key(payload) == _profile_membership_key(body):
             return self.table.commit(key, commit_stamp, body, next_check_at, gauge_increment)
         old_memberships, new_memberships = (
@@ -116,7 +116,7 @@ class DialogReplicationAdapter(ReplicationAdapter):
         """Return True if a dialog that a peer has sent, and that has no record on this node,
         belongs to a call that has already ended. This is inferred from the dialog's creation time.
         """
-        is_new = get_u64(body, CREATED_MS_OFFSET) + MIN_STALE_CALL_AGE_MS > wall_ms()
+        is_new = get_u64(body, CREATED_MS_OFFSET) + _MIN_STALE_CALL_AGE_MS > wall_ms()
         return not is_new and is_stale_peer_call(key, body, self.get_stale_call_cutoff_ms())
 
     def _end_stale_call(self, key: bytes, body: bytes) -> None:
@@ -183,5 +183,5 @@ def _profile_membership_key(payload: bytes) -> bytes:
         or payload[STATE_OFFSET] == DIALOG_STATE_DELETED
         or not payload[PROFILE_COUNT_OFFSET]
     ):
-        return EMPTY_RECORD
+        return _EMPTY_RECORD
     return read_dialog_id(payload) + read_dialog_string(payload, PROFILES_INDEX)

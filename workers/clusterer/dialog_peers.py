@@ -19,8 +19,8 @@ from workers.clusterer.dialog_adapter import DialogReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 from workers.clusterer.topology import ClusterTopology
 
-PEER_STATE_PUBLISH_INTERVAL_MS: Final = 500
-HEARTBEAT_CHECK_INTERVAL_MS: Final = 50
+_PEER_STATE_PUBLISH_INTERVAL_MS: Final = 500
+_HEARTBEAT_CHECK_INTERVAL_MS: Final = 50
 
 
 class DialogPeerStatePublisher:
@@ -55,14 +55,14 @@ class DialogPeerStatePublisher:
         tables = self._process_context.tables
         if now < self._next_heartbeat_check_at or not self._sync_trackers:
             return
-        self._next_heartbeat_check_at = now + HEARTBEAT_CHECK_INTERVAL_MS
+        self._next_heartbeat_check_at = now + _HEARTBEAT_CHECK_INTERVAL_MS
         assert tables.cluster_state is not None
         previous_state = tables.cluster_state.peer_sync_state()
         is_late = any(watch.is_heartbeat_late(now) for watch in self._sync_trackers)
         if now < self._next_publish_at and not (is_late and previous_state == PEERS_IN_SYNC):
             return
         assert tables.dialogs is not None
-        self._next_publish_at = now + PEER_STATE_PUBLISH_INTERVAL_MS
+        self._next_publish_at = now + _PEER_STATE_PUBLISH_INTERVAL_MS
         messages = sum(
             map(tables.process_table.counter_total, (REQUESTS_RECEIVED, RESPONSES_RECEIVED))
         )

@@ -33,8 +33,8 @@ from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_ent
 OTHER_NODES_PLACEHOLDER_NODE_ID: Final = 1
 NEVER_EXPIRES: Final = 0xFFFF_FFFF
 UNLIMITED_QUOTA: Final = COUNT_WHEN_QUOTA_IS_FULL - 1
-PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS: Final = GATEWAY_CALLS_PROFILE + b"\0"
-NODE_ID_OFFSET_IN_DIALOG_ID: Final = 12
+_PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS: Final = GATEWAY_CALLS_PROFILE + b"\0"
+_NODE_ID_OFFSET_IN_DIALOG_ID: Final = 12
 
 
 class GatewayChannelCounters:
@@ -211,8 +211,8 @@ class GatewayCallCountScanner:
         )
         for _, key, did, dialog_hash, _ in rows:
             if (
-                key.startswith(PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS)
-                and key[len(PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS) :] in gateway_names
+                key.startswith(_PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS)
+                and key[len(_PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS) :] in gateway_names
             ):
                 self._assign_channel_or_count_dead_node_call(key, did, dialog_hash)
         if self._cursor == 0:
@@ -233,7 +233,7 @@ class GatewayCallCountScanner:
     def _assign_channel_or_count_dead_node_call(
         self, key: bytes, did: bytes, dialog_hash: int
     ) -> None:
-        node = get_u16(did, NODE_ID_OFFSET_IN_DIALOG_ID)
+        node = get_u16(did, _NODE_ID_OFFSET_IN_DIALOG_ID)
         if node == self._own_node_id:
             try:
                 self._profile_table.add_dialog_within_limit(
@@ -243,5 +243,5 @@ class GatewayCallCountScanner:
                 self._needs_rescan = True
         elif node in self._gateways_and_dead_nodes_of_scan[1]:
             self._orphan_counts_of_current_scan[
-                key[len(PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS) :]
+                key[len(_PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS) :]
             ] += 1

@@ -21,11 +21,11 @@ from workers.runtime.impairments import NodeImpairmentSeverity, list_impairments
 
 FAILOVER_DELAY_MS: Final = 3_000  # time for a peer to notice a fault that both nodes have
 PEER_TAKEOVER_TIMEOUT_MS: Final = 10_000  # time for a peer to take the virtual IP
-PEER_HEALTH_REPORT_TTL_MS: Final = 3_000  # an impaired node repeats its severity every second
+_PEER_HEALTH_REPORT_TTL_MS: Final = 3_000  # an impaired node repeats its severity every second
 FAILOVER_RETRY_DELAY_MS: Final = 600_000  # delay after a handover that no peer accepted
 
 
-def local_impairment_severity(process_context: ChildProcessContext) -> NodeImpairmentSeverity:
+def _local_impairment_severity(process_context: ChildProcessContext) -> NodeImpairmentSeverity:
     """Return the severity of this node's worst fault, which is compared with the peers' to decide
     on a failover.
     """
@@ -111,7 +111,7 @@ class NodeHealthExchange:
         if frame.body:
             self._severity_and_expiry_by_peer[link.peer_node_id] = (
                 frame.body[0],
-                now + PEER_HEALTH_REPORT_TTL_MS,
+                now + _PEER_HEALTH_REPORT_TTL_MS,
             )
 
     def tick(self, now: int) -> int:
@@ -123,7 +123,7 @@ class NodeHealthExchange:
         cluster = self._clusters_by_id.get(settings.id)
         if cluster is None:
             return 0
-        local_severity_level, peers = local_impairment_severity(self._process_context), {}
+        local_severity_level, peers = _local_impairment_severity(self._process_context), {}
         for node, link in cluster.link_by_peer.items():
             if local_severity_level:
                 cluster.outbox.send_frame(link, FrameKind.HEALTH, 0, bytes((local_severity_level,)))

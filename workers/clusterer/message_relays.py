@@ -17,12 +17,12 @@ from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
 from workers.runtime.storage_client import mailbox_for_storage_queries
 
-PROVISIONED_ROWS_MESSAGE_PREFIX: Final = bytes((InternalMessage.PROVISIONED_ROWS,))
+_PROVISIONED_ROWS_MESSAGE_PREFIX: Final = bytes((InternalMessage.PROVISIONED_ROWS,))
 BROADCAST_NODE_ID: Final = 0
-HISTORY_EVENT_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
-HISTORY_BATCH_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT_BATCH,))
+_HISTORY_EVENT_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
+_HISTORY_BATCH_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT_BATCH,))
 MAX_QUEUED_HISTORY_EVENTS: Final = 10_000
-HISTORY_EVENTS_PER_BATCH: Final = (
+_HISTORY_EVENTS_PER_BATCH: Final = (
     100  # events sent per call, because a socket drops what exceeds its queue
 )
 
@@ -59,7 +59,7 @@ class ProvisioningSyncRelay:
 
         Return False if `message` is of another kind.
         """
-        if message[:1] != PROVISIONED_ROWS_MESSAGE_PREFIX:
+        if message[:1] != _PROVISIONED_ROWS_MESSAGE_PREFIX:
             return False
         node, body = int.from_bytes(message[1:3], "little"), message[3:]
         for cluster, link in links_to_reachable_peers(self._topology.clusters.values()):
@@ -103,9 +103,9 @@ class HistoryEventRelay:
 
     def send(self, message: bytes) -> bool:
         """Queue history events for all peers; return False if the message is of another kind."""
-        if message[:1] == HISTORY_EVENT_MESSAGE_PREFIX:
+        if message[:1] == _HISTORY_EVENT_MESSAGE_PREFIX:
             self._queue_for_peers([message[1:]])
-        elif message[:1] != HISTORY_BATCH_MESSAGE_PREFIX:
+        elif message[:1] != _HISTORY_BATCH_MESSAGE_PREFIX:
             return False
         elif not self._send_batch(message[1:]):
             self._queue_for_peers(split_events(message[1:]))
@@ -134,7 +134,7 @@ class HistoryEventRelay:
         self._queued_events.extend(bodies)
         self.send_queued_events(len(bodies))
 
-    def send_queued_events(self, limit: int = HISTORY_EVENTS_PER_BATCH) -> None:
+    def send_queued_events(self, limit: int = _HISTORY_EVENTS_PER_BATCH) -> None:
         """Send up to `limit` of the oldest queued history events to the peers, if any is
         reachable.
         """

@@ -13,10 +13,10 @@ from workers.settings.cluster import parse_cluster_url
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 
-DEFAULT_PING_RETRIES: Final = 3  # the default, as in OpenSIPS' table
+_DEFAULT_PING_RETRIES: Final = 3  # the default, as in OpenSIPS' table
 DB_ID_OF_NODE_NOT_IN_TABLE: Final = -1
-SEED_NODE_FLAG: Final = "seed"
-CLUSTERER_COLUMN_COUNT: Final = 10
+_SEED_NODE_FLAG: Final = "seed"
+_CLUSTERER_COLUMN_COUNT: Final = 10
 
 
 class ClusterNode(NamedTuple):
@@ -28,7 +28,7 @@ class ClusterNode(NamedTuple):
     node_id: int
     url: Endpoint
     enabled: bool = True
-    ping_retry_count: int = DEFAULT_PING_RETRIES
+    ping_retry_count: int = _DEFAULT_PING_RETRIES
     priority: int = DEFAULT_NODE_PRIORITY
     sip_addr: str = ""
     is_seed_node: bool = False
@@ -76,7 +76,7 @@ def links_to_reachable_peers(clusters: Iterable[Cluster]) -> Collection[tuple[Cl
 
 
 def _node_from_row(row: list[str | None]) -> ClusterNode:
-    if len(row) != CLUSTERER_COLUMN_COUNT:
+    if len(row) != _CLUSTERER_COLUMN_COUNT:
         raise ValueError("does not have the columns of the clusterer table")
     db_id, cluster, node = (_int_or_zero(item) for item in row[:3])
     state, retries, priority = (_int_or_zero(item) for item in row[4:7])
@@ -92,7 +92,7 @@ def _node_from_row(row: list[str | None]) -> ClusterNode:
         ping_retry_count=retries,
         priority=priority,
         sip_addr=row[7] or "",
-        is_seed_node=SEED_NODE_FLAG in (row[8] or "").replace(",", " ").split(),
+        is_seed_node=_SEED_NODE_FLAG in (row[8] or "").replace(",", " ").split(),
         description=row[9] or "",
         db_id=db_id,
     )
@@ -110,4 +110,4 @@ def node_failure_timeout_ms(config: Config, local_node: ClusterNode) -> int:
     """
     if local_node.db_id == DB_ID_OF_NODE_NOT_IN_TABLE:
         return config.cluster.silence_ms
-    return config.cluster.silence_ms * local_node.ping_retry_count // DEFAULT_PING_RETRIES
+    return config.cluster.silence_ms * local_node.ping_retry_count // _DEFAULT_PING_RETRIES

@@ -19,12 +19,12 @@ from workers.settings.contents import (
 )
 
 MAX_STORED_COMMAND_RESULTS: Final = 32
-NO_ERROR: Final = ""
-REMOVE_NODE_COMMAND: Final = "remove_node"
+_NO_ERROR: Final = ""
+_REMOVE_NODE_COMMAND: Final = "remove_node"
 # Commands that persist until the server stops, even across clusterer restarts. A later command
-# replaces an earlier one whose arguments are equal apart from `ENABLE_OR_DISABLE_ARGUMENT_NAME`.
-COMMANDS_REPLAYED_AFTER_RESTART: Final = {"set_status", "set_cap_status", REMOVE_NODE_COMMAND}
-ENABLE_OR_DISABLE_ARGUMENT_NAME: Final = "status"
+# replaces an earlier one whose arguments are equal apart from `_ENABLE_OR_DISABLE_ARGUMENT_NAME`.
+_COMMANDS_REPLAYED_AFTER_RESTART: Final = {"set_status", "set_cap_status", _REMOVE_NODE_COMMAND}
+_ENABLE_OR_DISABLE_ARGUMENT_NAME: Final = "status"
 
 
 class ClusterCommandError(Exception):
@@ -52,7 +52,7 @@ class ClusterCommandExecutor:
         self._handler_by_command_name: dict[str, Callable[..., None]] = {
             "set_status": self._set_node_enabled,
             "set_cap_status": self._set_capability_enabled,
-            REMOVE_NODE_COMMAND: self._remove_node,
+            _REMOVE_NODE_COMMAND: self._remove_node,
             "activate": self._activate_sharing_tag,
             "synchronize": self._resync_table,
         }
@@ -79,7 +79,7 @@ class ClusterCommandExecutor:
             self.publish_command_result(request_id)
 
     def _save_command_for_replay(self, name: str, arguments: dict[str, Any]) -> None:
-        if name not in COMMANDS_REPLAYED_AFTER_RESTART:
+        if name not in _COMMANDS_REPLAYED_AFTER_RESTART:
             return
         saved_state = self._topology.saved_state
         other_commands = [
@@ -97,7 +97,7 @@ class ClusterCommandExecutor:
         This covers commands with a lasting effect, such as disabling or removing a node.
         """
         for name, arguments in self._topology.saved_state.operator_commands_in_effect:
-            if name in COMMANDS_REPLAYED_AFTER_RESTART:
+            if name in _COMMANDS_REPLAYED_AFTER_RESTART:
                 with suppress(ClusterCommandError, TypeError):
                     self._handler_by_command_name[name](**arguments)
 
@@ -109,13 +109,13 @@ class ClusterCommandExecutor:
         remaining = [
             persistent_command
             for persistent_command in saved_state.operator_commands_in_effect
-            if persistent_command[0] != REMOVE_NODE_COMMAND
+            if persistent_command[0] != _REMOVE_NODE_COMMAND
         ]
         if remaining != saved_state.operator_commands_in_effect:
             saved_state.operator_commands_in_effect = remaining
             saved_state.write()
 
-    def publish_command_result(self, command_id: int, failure: str = NO_ERROR) -> None:
+    def publish_command_result(self, command_id: int, failure: str = _NO_ERROR) -> None:
         """Add the result of an operator command to the clusterer's status report, where the control
         process waits for it. `failure` is the error message, or empty on success.
         """
@@ -195,5 +195,5 @@ class ClusterCommandExecutor:
 
 def _command_without_status(name: str, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
     return name, {
-        key: value for key, value in arguments.items() if key != ENABLE_OR_DISABLE_ARGUMENT_NAME
+        key: value for key, value in arguments.items() if key != _ENABLE_OR_DISABLE_ARGUMENT_NAME
     }

@@ -31,15 +31,15 @@ from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS, read_cluster_secret
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.system.priority import yield_cpu
 
-FRAME_RECEIVE_BATCH_SIZE: Final = 8  # frames received between two clock checks
+_FRAME_RECEIVE_BATCH_SIZE: Final = 8  # frames received between two clock checks
 # maximum time spent receiving before heartbeats and timers run
-MAX_RECEIVE_TIME_PER_ITERATION_MS: Final = 20
-IDLE_TICK_INTERVAL_MS: Final = 250
+_MAX_RECEIVE_TIME_PER_ITERATION_MS: Final = 20
+_IDLE_TICK_INTERVAL_MS: Final = 250
 MAILBOX_BATCH_SIZE: Final = 64
 STATUS_REPORT_INTERVAL_MS: Final = 250  # status report interval while there is activity
-IDLE_PERIODIC_CHECK_INTERVAL_MS: Final = 1_000  # interval of the periodic checks while idle
+_IDLE_PERIODIC_CHECK_INTERVAL_MS: Final = 1_000  # interval of the periodic checks while idle
 # interval between checks of sharing tags that may need a takeover
-SHARING_TAG_CHECK_INTERVAL_MS: Final = 200
+_SHARING_TAG_CHECK_INTERVAL_MS: Final = 200
 # at shutdown, how long to keep replicating the workers' changes
 SHUTDOWN_REPLICATION_TIMEOUT_S: Final = 2.0
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # at shutdown, how long to wait for the peers' ACKs
@@ -250,7 +250,7 @@ class ClustererProcess:
             + self.max_delay_of_periodic_work_ms
         )
         wait_ms = max(
-            0, min(self.next_tick_at, other_timers_at, now + IDLE_PERIODIC_CHECK_INTERVAL_MS) - now
+            0, min(self.next_tick_at, other_timers_at, now + _IDLE_PERIODIC_CHECK_INTERVAL_MS) - now
         )
         if wait_ms > MIN_TICK_INTERVAL_MS and not self._request_wakeup_on_change():
             self.next_tick_at = self.replication_loop_pacer.next_tick_at
@@ -294,7 +294,7 @@ class ClustererProcess:
             self.has_no_pending_tag_failover = self.sharing_tag_manager.has_no_pending_tag_failover
             if not self.has_no_pending_tag_failover:
                 self.next_sharing_tag_check_at = min(
-                    self.next_sharing_tag_check_at, now + SHARING_TAG_CHECK_INTERVAL_MS
+                    self.next_sharing_tag_check_at, now + _SHARING_TAG_CHECK_INTERVAL_MS
                 )
         now = monotonic_ms()
         if now >= self.next_tick_at:
@@ -304,7 +304,7 @@ class ClustererProcess:
         self.process_context.waker_for_table_change_readers.wake()
         is_idle = self.is_idle
         self.max_delay_of_periodic_work_ms = (
-            IDLE_TICK_INTERVAL_MS if is_idle and self.has_no_pending_tag_failover else 0
+            _IDLE_TICK_INTERVAL_MS if is_idle and self.has_no_pending_tag_failover else 0
         )
         if not is_idle:
             self.next_status_report_at = min(
@@ -313,7 +313,7 @@ class ClustererProcess:
         if now >= self.next_status_report_at:
             self.last_status_report_at, self.next_status_report_at = (
                 now,
-                now + IDLE_PERIODIC_CHECK_INTERVAL_MS,
+                now + _IDLE_PERIODIC_CHECK_INTERVAL_MS,
             )
             self.replicated_count_at_last_status_report = self.replicated_record_count
             self.node_list_loader.tick(now)
@@ -342,9 +342,9 @@ class ClustererProcess:
     def receive_frames(self, now: int, ready_sockets: Container[object]) -> bool:
         """Pass the received frames to their clusters; return True if there were any."""
         has_frames = False
-        deadline = now + MAX_RECEIVE_TIME_PER_ITERATION_MS
+        deadline = now + _MAX_RECEIVE_TIME_PER_ITERATION_MS
         while True:
-            frames = self.bus.receive(FRAME_RECEIVE_BATCH_SIZE, ready_sockets)
+            frames = self.bus.receive(_FRAME_RECEIVE_BATCH_SIZE, ready_sockets)
             wall = wall_ms()
             for frame in frames:
                 cluster = self.clusters_by_id.get(frame[6] | frame[7] << 8)
@@ -356,7 +356,7 @@ class ClustererProcess:
                         yield_cpu()
             has_frames |= bool(frames)
             now = monotonic_ms()
-            if len(frames) < FRAME_RECEIVE_BATCH_SIZE or now >= deadline:
+            if len(frames) < _FRAME_RECEIVE_BATCH_SIZE or now >= deadline:
                 return has_frames
 
     def tick(self, now: int) -> None:
@@ -374,7 +374,7 @@ class ClustererProcess:
         has_more = self.syncer_of_profile_and_rate_counts.apply_peer_counts(now, wall)
         due_at = min(
             (cluster.tick(now, wall) for cluster in self.clusters_by_id.values()),
-            default=now + IDLE_TICK_INTERVAL_MS,
+            default=now + _IDLE_TICK_INTERVAL_MS,
         )
         if due_at > now:  # otherwise work is pending now
             due_at = (
@@ -402,7 +402,7 @@ class ClustererProcess:
         """Make the main loop publish the clusterer's status at once. A control command is waiting
         for its result, which is part of that status.
         """
-        self.next_status_report_at = -IDLE_TICK_INTERVAL_MS
+        self.next_status_report_at = -_IDLE_TICK_INTERVAL_MS
         # so that the counts reflect every command, even one that is soon undone
         self.next_tick_at = self.next_profile_and_rate_sync_at = 0
 
@@ -421,9 +421,9 @@ class ClustererProcess:
             self.next_tick_at = 0
         self.has_no_pending_tag_failover = self.sharing_tag_manager.has_no_pending_tag_failover
         self.next_sharing_tag_check_at = now + (
-            IDLE_PERIODIC_CHECK_INTERVAL_MS
+            _IDLE_PERIODIC_CHECK_INTERVAL_MS
             if self.has_no_pending_tag_failover
-            else SHARING_TAG_CHECK_INTERVAL_MS
+            else _SHARING_TAG_CHECK_INTERVAL_MS
         )
 
     def _on_message(self, message: bytes) -> None:

@@ -29,7 +29,7 @@ from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.contents import REPLICATED_DATA_KINDS
 
 # above any table's bucket count, so that a cursor can also encode the table
-SCAN_CURSOR_VALUES_PER_TABLE: Final = 1 << 32
+_SCAN_CURSOR_VALUES_PER_TABLE: Final = 1 << 32
 
 
 class BindingsReplicationAdapter(ReplicationAdapter):
@@ -55,7 +55,7 @@ class BindingsReplicationAdapter(ReplicationAdapter):
         return commit_location_record(self.table, key, commit_stamp, body)
 
 
-class RegistrarReplicationAdapter(BindingsReplicationAdapter):
+class _RegistrarReplicationAdapter(BindingsReplicationAdapter):
     """Replication adapter for the location table, which also enforces `max_contacts`."""
 
     def __init__(self, process_context: ChildProcessContext) -> None:
@@ -114,11 +114,11 @@ class ScriptTableReplicationAdapter(ReplicationAdapter):
         """Return the next batch of records in a scan of all script tables, and the cursor at which
         to continue.
         """
-        table_index, bucket = divmod(cursor, SCAN_CURSOR_VALUES_PER_TABLE)
+        table_index, bucket = divmod(cursor, _SCAN_CURSOR_VALUES_PER_TABLE)
         rows, next_bucket = self._tables[table_index].scan(bucket, limit)
         if next_bucket:
-            return rows, table_index * SCAN_CURSOR_VALUES_PER_TABLE + next_bucket
-        return rows, (table_index + 1) % len(self._tables) * SCAN_CURSOR_VALUES_PER_TABLE
+            return rows, table_index * _SCAN_CURSOR_VALUES_PER_TABLE + next_bucket
+        return rows, (table_index + 1) % len(self._tables) * _SCAN_CURSOR_VALUES_PER_TABLE
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the script table record to send to peers, or None if the record is invalid.
@@ -189,10 +189,10 @@ def create_dialog_adapter(process_context: ChildProcessContext) -> DialogReplica
     )
 
 
-ADAPTER_FACTORY_BY_TABLE: Final[
+_ADAPTER_FACTORY_BY_TABLE: Final[
     dict[int, Callable[[ChildProcessContext], ReplicationAdapter | None]]
 ] = {
-    table_ids.LOCATION_TABLE_ID: RegistrarReplicationAdapter,
+    table_ids.LOCATION_TABLE_ID: _RegistrarReplicationAdapter,
     table_ids.DIALOGS_TABLE_ID: create_dialog_adapter,
     table_ids.SUBSCRIPTIONS_TABLE_ID: _create_subscription_adapter,
     table_ids.STORED_REQUESTS_TABLE_ID: lambda process_context: BindingsReplicationAdapter(
@@ -212,7 +212,7 @@ def open_replicated_table_store(
     table_ids = [
         kind.table_id for kind in REPLICATED_DATA_KINDS if kind.table_id and kind.name in data_kinds
     ]
-    adapters = [ADAPTER_FACTORY_BY_TABLE[table](process_context) for table in table_ids]
+    adapters = [_ADAPTER_FACTORY_BY_TABLE[table](process_context) for table in table_ids]
     return ReplicatedTableStore(
         process_context.tables.change_ring, [kind for kind in adapters if kind is not None]
     )

@@ -21,7 +21,7 @@ from workers.runtime.impairments import STATUS_KEY_FOR_HEALTHIER_NODE_ID
 from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
-STAT_ID_BY_CLUSTER_LINK_COUNTER: Final = {
+_STAT_ID_BY_CLUSTER_LINK_COUNTER: Final = {
     "sent": ids.CLUSTER_FRAMES_SENT,
     "sent_bytes": ids.CLUSTER_BYTES_SENT,
     "received": ids.CLUSTER_FRAMES_RECEIVED,
@@ -32,7 +32,7 @@ STAT_ID_BY_CLUSTER_LINK_COUNTER: Final = {
     "impostors": ids.CLUSTER_FRAMES_WITH_SPOOFED_NODE_ID,
     "refused_connections": ids.CLUSTER_CONNECTIONS_REFUSED,
 }
-STAT_ID_BY_CLUSTER_COUNTER: Final = {
+_STAT_ID_BY_CLUSTER_COUNTER: Final = {
     "bad_frames": ids.CLUSTER_BAD_FRAMES,
     "stale_frames": ids.CLUSTER_FRAMES_FROM_BEFORE_RESTART,
     "unknown_frames": ids.CLUSTER_UNKNOWN_FRAMES,
@@ -51,9 +51,9 @@ STAT_ID_BY_CLUSTER_COUNTER: Final = {
     "repaired": ids.CLUSTER_RECORDS_REPAIRED,
 }
 # Events by log level: error, warning and notice. All others are logged as info.
-EVENTS_LOGGED_AS_ERROR: Final = {"node rejected"}
-EVENTS_LOGGED_AS_WARNING: Final = {"node down", "clock leads", "changes lost", "bad frame"}
-EVENTS_LOGGED_AS_NOTICE: Final = {"node up", "node removed", "synced", "sharing tag changed"}
+_EVENTS_LOGGED_AS_ERROR: Final = {"node rejected"}
+_EVENTS_LOGGED_AS_WARNING: Final = {"node down", "clock leads", "changes lost", "bad frame"}
+_EVENTS_LOGGED_AS_NOTICE: Final = {"node up", "node removed", "synced", "sharing tag changed"}
 REPEATED_WARNING_INTERVAL_MS: Final = 60_000
 PEER_DISCOVERY_GRACE_MS: Final = 5_000  # time after startup for peers to be seen
 
@@ -82,10 +82,10 @@ class ClusterStatusReporter:
         """
         topology = self._topology
         self._update_counters(
-            0, topology.peer_connections.traffic_counters, STAT_ID_BY_CLUSTER_LINK_COUNTER
+            0, topology.peer_connections.traffic_counters, _STAT_ID_BY_CLUSTER_LINK_COUNTER
         )
         for cluster_id, cluster in topology.clusters.items():
-            self._update_counters(cluster_id, cluster.outbox.counters, STAT_ID_BY_CLUSTER_COUNTER)
+            self._update_counters(cluster_id, cluster.outbox.counters, _STAT_ID_BY_CLUSTER_COUNTER)
             self._log_cluster_events(cluster_id, cluster)
         for address in topology.peer_connections.pop_rejected_client_addresses():
             self._warn_rate_limited(now, "cluster connection rejected", source=address)
@@ -116,11 +116,11 @@ class ClusterStatusReporter:
     def _log_cluster_events(self, cluster_id: int, cluster: Cluster) -> None:
         log = self._topology.process_context.log
         for event, detail in cluster.drain_log_events():
-            if event in EVENTS_LOGGED_AS_ERROR:
+            if event in _EVENTS_LOGGED_AS_ERROR:
                 log.error(event, cluster=cluster_id, what=detail)
-            elif event in EVENTS_LOGGED_AS_WARNING:
+            elif event in _EVENTS_LOGGED_AS_WARNING:
                 log.warning(event, cluster=cluster_id, what=detail)
-            elif event in EVENTS_LOGGED_AS_NOTICE:
+            elif event in _EVENTS_LOGGED_AS_NOTICE:
                 log.notice(event, cluster=cluster_id, what=detail)
             else:
                 log.info(event, cluster=cluster_id, what=detail)

@@ -29,7 +29,7 @@ from workers.settings.contents import (
     REPLICATED_DATA_KINDS,
 )
 
-STATE_FILE_NAME: Final = "cluster.json"
+_STATE_FILE_NAME: Final = "cluster.json"
 
 MAX_START_EPOCH: Final = 1 << 62  # upper limit, so that an epoch always fits into a frame
 WRITE_RETRY_DELAY_MS: Final = 5_000  # retry interval after a failed write
@@ -95,7 +95,7 @@ def load_saved_state(process_context: ChildProcessContext, wall: int) -> Cluster
     The state is then saved again with a higher epoch, the number that identifies this run of the
     process to its peers.
     """
-    file = process_context.config.node.runtime_dir / STATE_FILE_NAME
+    file = process_context.config.node.runtime_dir / _STATE_FILE_NAME
     saved = _read_state_file(file)
     epoch, cluster_state = saved.get("epoch"), process_context.tables.cluster_state
     saved_epoch = epoch if isinstance(epoch, int) and epoch < MAX_START_EPOCH else 0

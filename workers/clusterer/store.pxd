@@ -8,10 +8,11 @@ from proxy.shm.changes cimport TableChangeRing
 from proxy.shm.table cimport SharedHashTable
 from workers.clusterer.adapter cimport ReplicationAdapter
 
-cdef int MAX_COMMIT_ATTEMPTS, PREFETCH_BATCH_SIZE, SCAN_CURSOR_POSITION_BITS, _CHANGES_LOST_SENTINEL
+cdef int MAX_COMMIT_ATTEMPTS, _PREFETCH_BATCH_SIZE, _SCAN_CURSOR_POSITION_BITS
+cdef int _CHANGES_LOST_SENTINEL
 cdef int _RING_ENTRY_OVERWRITTEN
 cdef int _RING_ENTRY_CHANGED_KEYS_UNKNOWN, _RING_NO_ENTRY_YET
-cdef long long SCAN_CURSOR_POSITION_MASK
+cdef long long _SCAN_CURSOR_POSITION_MASK
 
 
 @cython.final

@@ -20,9 +20,9 @@ from proxy.versions.record_codec import RecordCodec, merge_peer_record
 from workers.clusterer.adapter import ReplicationAdapter
 
 MAX_COMMIT_ATTEMPTS = 64  # high, so that a peer's change wins against a busy phone
-PREFETCH_BATCH_SIZE = 32  # records prefetched together
-SCAN_CURSOR_POSITION_BITS = 40  # the bits above these hold the table index
-SCAN_CURSOR_POSITION_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be computed as a C int
+_PREFETCH_BATCH_SIZE = 32  # records prefetched together
+_SCAN_CURSOR_POSITION_BITS = 40  # the bits above these hold the table index
+_SCAN_CURSOR_POSITION_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be computed as a C int
 _CHANGES_LOST_SENTINEL = CHANGES_LOST_SENTINEL
 _RING_ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
 _RING_ENTRY_CHANGED_KEYS_UNKNOWN = ENTRY_ANY_RECORD_IN_STRIPE_CHANGED
@@ -95,7 +95,7 @@ class ReplicatedTableStore:
             ):
                 self._skip_to_ring_head()
                 return _CHANGES_LOST_SENTINEL
-            if adapter is None or adapter.table_id != table or len(keys) == PREFETCH_BATCH_SIZE:
+            if adapter is None or adapter.table_id != table or len(keys) == _PREFETCH_BATCH_SIZE:
                 self._encode_records(adapter, keys, encoder)
                 adapter = self.adapters.get(table)
             if (
@@ -189,13 +189,13 @@ class ReplicatedTableStore:
         """Return about `limit` records from a scan of all replicated tables, and the next cursor.
 
         Pass cursor 0 to start a scan. A returned cursor of 0 means that the scan is complete. The
-        cursor's bits above `SCAN_CURSOR_POSITION_BITS` select the table.
+        cursor's bits above `_SCAN_CURSOR_POSITION_BITS` select the table.
         """
-        table_index = cursor >> SCAN_CURSOR_POSITION_BITS
+        table_index = cursor >> _SCAN_CURSOR_POSITION_BITS
         if table_index >= len(self.tables):  # tables have been excluded since the scan began
             return [], 0
         adapter = self.adapters[self.tables[table_index]]
-        rows, next_position = adapter.scan(cursor & SCAN_CURSOR_POSITION_MASK, limit)
+        rows, next_position = adapter.scan(cursor & _SCAN_CURSOR_POSITION_MASK, limit)
         records: list[ReplicatedRecord] = []
         for key, payload in rows:
             body = adapter.body_to_replicate(key, payload)
@@ -203,4 +203,4 @@ class ReplicatedTableStore:
                 records.append((adapter.table_id, key, body))
         if next_position == 0:
             table_index = (table_index + 1) % len(self.tables)
-        return records, table_index << SCAN_CURSOR_POSITION_BITS | next_position
+        return records, table_index << _SCAN_CURSOR_POSITION_BITS | next_position

@@ -23,7 +23,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.tables.dialogs import opensips_hash_size
 
-DELETION_CUTOFF_UPDATE_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
+_DELETION_CUTOFF_UPDATE_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
 
 
 class SharingTagManager:
@@ -88,7 +88,7 @@ class SharingTagManager:
         self._take_over_tags(now, wall)
         changed = self.publish_tag_states()
         if now >= self._next_deletion_cutoff_update_ms:
-            self._next_deletion_cutoff_update_ms = now + DELETION_CUTOFF_UPDATE_INTERVAL_MS
+            self._next_deletion_cutoff_update_ms = now + _DELETION_CUTOFF_UPDATE_INTERVAL_MS
             self._publish_record_deletion_cutoffs(wall)
         return changed
 

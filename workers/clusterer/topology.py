@@ -67,7 +67,7 @@ class ClusterTopology:
         urls: dict[int, Endpoint] = {}
         for member in self.process_context.config.cluster.clusters:
             cluster_node = self.find_node(member.id, node_id)
-            peers = self.enabled_peers(member.id)
+            peers = self._enabled_peers(member.id)
             urls |= {peer.node_id: peer.url for peer in peers}
             cluster = self._get_or_create_cluster(member, tuple(peer.node_id for peer in peers))
             cluster.set_is_seed_node(cluster_node is not None and cluster_node.is_seed_node)
@@ -90,7 +90,7 @@ class ClusterTopology:
                 self.process_context.log.error("no public key for node", node=node)
         self.wake_main_loop()
 
-    def enabled_peers(self, cluster: int) -> list[ClusterNode]:
+    def _enabled_peers(self, cluster: int) -> list[ClusterNode]:
         """Return the enabled peers of a cluster."""
         return [
             node

@@ -21,7 +21,7 @@ COMMAND_TIMEOUT_S: Final = 60.0
 # interval between liveness checks while waiting for a response
 LIVENESS_CHECK_INTERVAL_S: Final = 0.5
 # time allowed from the start of SIP service, or an upgrade, until commands are accepted
-SERVER_STARTUP_GRACE_S: Final = 10.0
+_SERVER_STARTUP_GRACE_S: Final = 10.0
 CONNECT_RETRY_DELAY_S: Final = 0.02
 READ_CHUNK_BYTES: Final = 1 << 20
 
@@ -85,7 +85,7 @@ def _connect_and_send(directory: Path, request: bytes, deadline: float) -> socke
     it has received the request.
     """
     while True:
-        server = _connect(directory, min(deadline, time.monotonic() + SERVER_STARTUP_GRACE_S))
+        server = _connect(directory, min(deadline, time.monotonic() + _SERVER_STARTUP_GRACE_S))
         try:
             _send_request(server, request, directory, deadline)
             return server

@@ -33,10 +33,10 @@ from proxy.shm.event_ring import normalize_search_key
 from proxy.shm.history import EventKind, HistoryEvent
 from workers.control.commands.command import decode_for_json
 
-REQUEST_TERMINATED_STATUS: Final = 487
+_REQUEST_TERMINATED_STATUS: Final = 487
 # prefix of the commands that originate calls; a user would have a domain
-B2B_COMMAND_PREFIX: Final = b"b2b_"
-TEMPLATE_BY_REJECTION_SOURCE: Final = {
+_B2B_COMMAND_PREFIX: Final = b"b2b_"
+_TEMPLATE_BY_REJECTION_SOURCE: Final = {
     REJECTED_BY_PHONE: "the callee responded {said}",
     REJECTED_NO_ANSWER: "no answer",
     REJECTED_NO_REGISTERED_PHONE: "not reached: no phone is registered",
@@ -53,7 +53,7 @@ TEMPLATE_BY_REJECTION_SOURCE: Final = {
     REJECTED_BY_POLICY: "rejected locally: {said}",
     REJECTED_BY_CALL_LIMIT + PARKED_CALLS_PROFILE: "rejected locally: the parking slot is occupied",
 }
-TEMPLATE_WITH_NAME_BY_REJECTION_SOURCE: Final = {
+_TEMPLATE_WITH_NAME_BY_REJECTION_SOURCE: Final = {
     REJECTED_BY_GATEWAY: "rejected by gateway {name}: {said}",
     REJECTED_BY_REMOTE_SERVER: "rejected by {name}: {said}",
     REJECTED_BY_CALL_LIMIT: 'rejected locally: the limit "{name}" was reached',
@@ -146,7 +146,7 @@ def _describe_call(
         action = f"called {other_party}"
     else:
         action = f"{subject} called {other_party}"
-    if event.transferred_by.startswith(B2B_COMMAND_PREFIX):
+    if event.transferred_by.startswith(_B2B_COMMAND_PREFIX):
         action += f", by the command {formatter.format_text(event.transferred_by)}"
     elif event.transferred_by and not is_transferor:
         action += f", transferred by {formatter.format_name(event.transferred_by)}"
@@ -172,12 +172,12 @@ def format_rejection_sentence(
     if not event.rejected_by:
         return (
             "the caller cancelled"
-            if event.code == REQUEST_TERMINATED_STATUS
+            if event.code == _REQUEST_TERMINATED_STATUS
             else f"ended with {response}"
         )
-    if event.rejected_by in TEMPLATE_BY_REJECTION_SOURCE:
-        return TEMPLATE_BY_REJECTION_SOURCE[event.rejected_by].format(said=response)
-    for kind, template in TEMPLATE_WITH_NAME_BY_REJECTION_SOURCE.items():
+    if event.rejected_by in _TEMPLATE_BY_REJECTION_SOURCE:
+        return _TEMPLATE_BY_REJECTION_SOURCE[event.rejected_by].format(said=response)
+    for kind, template in _TEMPLATE_WITH_NAME_BY_REJECTION_SOURCE.items():
         if event.rejected_by.startswith(kind):
             name = event.rejected_by[len(kind) :]
             formatted_name = (

@@ -17,7 +17,7 @@ from workers.runtime.child import ChildProcessContext
 
 MAX_FORKED_PROCESSES: Final = 4  # further commands wait for a free slot
 FORKED_PROCESS_TIMEOUT_S: Final = 60.0
-FORKED_PROCESS_NICENESS: Final = 5  # gives `/health` priority over the forks
+_FORKED_PROCESS_NICENESS: Final = 5  # gives `/health` priority over the forks
 
 CommandResponseBody = bytes | mmap  # an mmap lets a large result be paged in as it is sent
 
@@ -53,7 +53,7 @@ class ForkedProcessRunner:
         """Run `function` in the forked child, write its output to the memfd and exit."""
         status = 1
         try:
-            os.nice(FORKED_PROCESS_NICENESS)
+            os.nice(_FORKED_PROCESS_NICENESS)
             self._process_context.disable_heartbeat()
             for inherited_server in self.servers_to_close_in_child:
                 inherited_server.close_sockets_after_fork()

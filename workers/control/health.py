@@ -34,25 +34,25 @@ if TYPE_CHECKING:
 FIRST_WORKER_PROCESS_TABLE_ROW: Final = (
     16  # of the process table, as in workers/runtime/log_levels.py
 )
-ALL_WORKERS_FROZEN_AFTER_MS: Final = 1_000  # time without a heartbeat from any worker
+_ALL_WORKERS_FROZEN_AFTER_MS: Final = 1_000  # time without a heartbeat from any worker
 # shorter limit if the supervisor is silent too; all beat twice a second
-ALL_PROCESSES_FROZEN_AFTER_MS: Final = 700
+_ALL_PROCESSES_FROZEN_AFTER_MS: Final = 700
 # time without a heartbeat from one worker while others are alive
-WORKER_HUNG_AFTER_MS: Final = 2_000
+_WORKER_HUNG_AFTER_MS: Final = 2_000
 # time without a supervisor heartbeat; an upgrade takes seconds to load
 SUPERVISOR_HUNG_AFTER_MS: Final = 10_000
-CLUSTER_STATUS_STALE_MS: Final = 5_000  # time without a status update from the clusterer
+_CLUSTER_STATUS_STALE_MS: Final = 5_000  # time without a status update from the clusterer
 # a heartbeat age this large means that the peer left cleanly
-MIN_HEARTBEAT_AGE_OF_DEPARTED_PEER_MS: Final = 10**11
+_MIN_HEARTBEAT_AGE_OF_DEPARTED_PEER_MS: Final = 10**11
 # A process that is being replaced or was suspended must reappear within this many checks. The
 # checks take longer on a machine that is too busy to schedule this process in time.
-MAX_CHECK_ATTEMPTS: Final = 15
-CHECK_RETRY_DELAY_S: Final = 0.02
-CHECK_TIMEOUT_S: Final = 1.0
-HEALTH_POLL_INTERVAL_S: Final = 0.05  # polling interval when watching for a status change
-STARTING_REASON: Final = "the server is starting"
-PROCESS_STATE_RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
-PROCESS_STATE_STOPPED: Final = b"T"
+_MAX_CHECK_ATTEMPTS: Final = 15
+_CHECK_RETRY_DELAY_S: Final = 0.02
+_CHECK_TIMEOUT_S: Final = 1.0
+_HEALTH_POLL_INTERVAL_S: Final = 0.05  # polling interval when watching for a status change
+_STARTING_REASON: Final = "the server is starting"
+_PROCESS_STATE_RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
+_PROCESS_STATE_STOPPED: Final = b"T"
 
 
 class HealthStatus(enum.IntEnum):
@@ -159,17 +159,17 @@ def check_health(directory: Path) -> HealthCheckResult:
     """Check the health of the server that uses this runtime directory, retrying briefly on
     failure.
     """
-    deadline = time.monotonic() + CHECK_TIMEOUT_S
+    deadline = time.monotonic() + _CHECK_TIMEOUT_S
     try:
         if not is_runtime_dir_in_use(directory):
             return HealthCheckResult(
                 HealthStatus.NOT_SERVING, f"not serving: no server is running in {directory}"
             )
-        for _ in range(MAX_CHECK_ATTEMPTS):
+        for _ in range(_MAX_CHECK_ATTEMPTS):
             health = _check_health_once(directory)
             if health.status is not HealthStatus.NOT_SERVING or time.monotonic() >= deadline:
                 break
-            time.sleep(CHECK_RETRY_DELAY_S)
+            time.sleep(_CHECK_RETRY_DELAY_S)
         return health
     except PermissionError:
         reason = (
@@ -187,9 +187,9 @@ def watch_health(directory: Path) -> Iterator[HealthCheckResult]:
             last_status = health.status
             yield health
         time.sleep(
-            CHECK_RETRY_DELAY_S
+            _CHECK_RETRY_DELAY_S
             if health.status is HealthStatus.NOT_SERVING
-            else HEALTH_POLL_INTERVAL_S
+            else _HEALTH_POLL_INTERVAL_S
         )
 
 
@@ -199,7 +199,7 @@ def _check_health_once(directory: Path) -> HealthCheckResult:
     except PermissionError:
         raise
     except (ShmError, OSError):  # the shared files do not exist yet
-        return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {STARTING_REASON}")
+        return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {_STARTING_REASON}")
 
 
 def is_server_frozen(directory: Path) -> bool:
@@ -221,8 +221,8 @@ def is_server_frozen(directory: Path) -> bool:
         _has_heartbeat(supervisor)
         and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS
     )
-    return state == PROCESS_STATE_STOPPED or (
-        is_supervisor_silent and state != PROCESS_STATE_RUNNABLE
+    return state == _PROCESS_STATE_STOPPED or (
+        is_supervisor_silent and state != _PROCESS_STATE_RUNNABLE
     )
 
 
@@ -266,11 +266,11 @@ def _not_serving_reason(sources: HealthCheckInputs, now_ms: int) -> str:
         return "the server is stopping"
     heartbeat_ages = _heartbeat_ages_ms(sources, now_ms)
     if not heartbeat_ages:
-        return STARTING_REASON
+        return _STARTING_REASON
     if frozen_ms := _workers_frozen_for_ms(sources, now_ms):
         return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
     worker_slot, longest_age_ms = max(heartbeat_ages.items(), key=lambda item: item[1])
-    if longest_age_ms >= WORKER_HUNG_AFTER_MS:
+    if longest_age_ms >= _WORKER_HUNG_AFTER_MS:
         role = sources.process_table.read_row(FIRST_WORKER_PROCESS_TABLE_ROW + worker_slot).role
         return f"no heartbeat from {role} for {longest_age_ms / 1_000:.1f} s"
     supervisor = sources.process_table.read_row(0)
@@ -308,12 +308,12 @@ def _workers_frozen_for_ms(sources: HealthCheckInputs, now_ms: int) -> int:
     supervisor = sources.process_table.read_row(0)
     is_quiet = (
         _has_heartbeat(supervisor)
-        and now_ms - supervisor.last_heartbeat_at >= ALL_PROCESSES_FROZEN_AFTER_MS
+        and now_ms - supervisor.last_heartbeat_at >= _ALL_PROCESSES_FROZEN_AFTER_MS
     )
     return (
         workers_ms
         if workers_ms
-        >= (ALL_PROCESSES_FROZEN_AFTER_MS if is_quiet else ALL_WORKERS_FROZEN_AFTER_MS)
+        >= (_ALL_PROCESSES_FROZEN_AFTER_MS if is_quiet else _ALL_WORKERS_FROZEN_AFTER_MS)
         else 0
     )
 
@@ -342,7 +342,7 @@ def _has_heartbeat(row: ProcessRow) -> bool:
 
 
 def _is_cluster_status_stale(cluster_status: dict[str, Any], wall_ms: int) -> bool:
-    return bool(wall_ms - cluster_status["at"] > CLUSTER_STATUS_STALE_MS)
+    return bool(wall_ms - cluster_status["at"] > _CLUSTER_STATUS_STALE_MS)
 
 
 def _not_synced_reason(
@@ -376,7 +376,7 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
     for peer in cluster["peers"]:
         last_heard_ms = peer["heard_ms_ago"]
         if not peer["next_hop"] and (
-            last_heard_ms is None or last_heard_ms < MIN_HEARTBEAT_AGE_OF_DEPARTED_PEER_MS
+            last_heard_ms is None or last_heard_ms < _MIN_HEARTBEAT_AGE_OF_DEPARTED_PEER_MS
         ):
             duration = "" if last_heard_ms is None else f" for {last_heard_ms / 1_000:.0f} s"
             active_tags = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")

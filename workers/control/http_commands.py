@@ -40,14 +40,14 @@ from workers.settings.value_types import Endpoint
 
 # the request handler that also serves `sipherd ctl`
 RpcHandler = Callable[[bytes], Awaitable[CommandResponseBody]]
-OPENSIPS_MI_URL_PATHS: Final = {b"/mi", b"/mi/"}
-STATUS_PAGE_PATH: Final = b"/"
+_OPENSIPS_MI_URL_PATHS: Final = {b"/mi", b"/mi/"}
+_STATUS_PAGE_PATH: Final = b"/"
 JSON_CONTENT_TYPE: Final = "application/json"
-HTML_CONTENT_TYPE: Final = "text/html; charset=utf-8"
+_HTML_CONTENT_TYPE: Final = "text/html; charset=utf-8"
 _STYLESHEET_CSP_HASH: Final = base64.b64encode(
     hashlib.sha256(STYLESHEET.encode()).digest()
 ).decode()
-SECURITY_HEADERS: Final = (
+_SECURITY_HEADERS: Final = (
     (
         "Content-Security-Policy",
         f"default-src 'none'; style-src 'sha256-{_STYLESHEET_CSP_HASH}'; form-action 'self'; "
@@ -59,7 +59,7 @@ SECURITY_HEADERS: Final = (
     ("Referrer-Policy", "same-origin"),
     ("Cache-Control", "no-store"),
 )
-MAX_FORM_FIELDS: Final = 20
+_MAX_FORM_FIELDS: Final = 20
 
 
 class HttpCommandEndpoint(HttpEndpoint):
@@ -92,9 +92,9 @@ class HttpCommandEndpoint(HttpEndpoint):
     def reject_if_not_allowed(self, request: h11.Request) -> None:
         """Reject requests with a wrong path, method or credentials, and cross-site requests."""
         headers = dict(request.headers)
-        if request_path(request) == STATUS_PAGE_PATH:
+        if request_path(request) == _STATUS_PAGE_PATH:
             self._check_browser_request(request.method, headers)
-        elif request_path(request) not in OPENSIPS_MI_URL_PATHS:
+        elif request_path(request) not in _OPENSIPS_MI_URL_PATHS:
             raise HttpRejection(HTTPStatus.NOT_FOUND)
         elif request.method != b"POST":
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow="POST")
@@ -126,10 +126,10 @@ class HttpCommandEndpoint(HttpEndpoint):
         self, path: bytes, body: bytes, method: bytes = b"POST"
     ) -> HttpResponse:
         """Return the status page or a command's result. A JSON-RPC notification gets 202."""
-        if path == STATUS_PAGE_PATH:
+        if path == _STATUS_PAGE_PATH:
             try:
                 pairs = parse_qsl(
-                    body.decode("utf-8", "replace"), True, max_num_fields=MAX_FORM_FIELDS
+                    body.decode("utf-8", "replace"), True, max_num_fields=_MAX_FORM_FIELDS
                 )
             except ValueError:
                 raise HttpRejection(HTTPStatus.BAD_REQUEST, "Too many form fields.") from None
@@ -150,7 +150,7 @@ class HttpCommandEndpoint(HttpEndpoint):
         commands, run_in_fork = self._commands, self._forked_process_runner.run_in_child_process
         if is_post:
             outcome = bytes(await run_in_fork(partial(run_button_action, commands, fields)))
-            if not outcome.startswith(STATUS_PAGE_PATH):
+            if not outcome.startswith(_STATUS_PAGE_PATH):
                 raise HttpRejection(HTTPStatus.CONFLICT, outcome.decode())
             return HttpResponse(
                 HTTPStatus.SEE_OTHER, b"", headers=(("Location", outcome.decode()),)
@@ -161,7 +161,7 @@ class HttpCommandEndpoint(HttpEndpoint):
             return StatusPage(self._process_context, commands, health).render(fields)
 
         return HttpResponse(
-            HTTPStatus.OK, await run_in_fork(render), HTML_CONTENT_TYPE, SECURITY_HEADERS
+            HTTPStatus.OK, await run_in_fork(render), _HTML_CONTENT_TYPE, _SECURITY_HEADERS
         )
 
 

@@ -28,14 +28,14 @@ from workers.settings.value_types import Endpoint
 MAX_HEADER_BYTES: Final = 16_384
 MAX_BODY_BYTES: Final = 1 << 20
 REQUEST_READ_TIMEOUT_S: Final = 5.0  # time allowed for receiving a request
-DISCARD_BODY_TIMEOUT_S: Final = 2.0  # time allowed for sending the rest of a rejected request
-TEXT_PLAIN: Final = "text/plain; charset=utf-8"
-STATUS_CONTINUE: Final = HTTPStatus.CONTINUE
+_DISCARD_BODY_TIMEOUT_S: Final = 2.0  # time allowed for sending the rest of a rejected request
+_TEXT_PLAIN: Final = "text/plain; charset=utf-8"
+_STATUS_CONTINUE: Final = HTTPStatus.CONTINUE
 READ_ONLY_HTTP_METHODS: Final = (b"GET", b"HEAD")
 END_OF_HEADERS: Final = re.compile(rb"\n\r?\n")
-HOST_HEADER_PATTERN: Final = re.compile(rb"\nhost:", re.IGNORECASE)
+_HOST_HEADER_PATTERN: Final = re.compile(rb"\nhost:", re.IGNORECASE)
 MAX_BODY_CHUNKS: Final = 2_048  # chunks in one request body
-BODY_CHUNKS_PER_LOOP_YIELD: Final = 32  # yield to the event loop after this many chunks
+_BODY_CHUNKS_PER_LOOP_YIELD: Final = 32  # yield to the event loop after this many chunks
 BASIC_CHALLENGE: Final = 'Basic realm="sipherd"'
 AUTH_FAILURE_DELAY_S: Final = 1.0  # delay after a wrong password
 # concurrent delays per source; at this limit its passwords are not checked
@@ -83,7 +83,7 @@ class HttpResponse(NamedTuple):
 
     status: HTTPStatus
     body: CommandResponseBody
-    content_type: str = TEXT_PLAIN
+    content_type: str = _TEXT_PLAIN
     headers: tuple[tuple[str, str], ...] = ()
     # the client may still be sending a body, which is discarded
     must_discard_request_body: bool = False
@@ -256,7 +256,7 @@ async def _read_request(stream: BufferedSocketStream, http: h11.Connection) -> h
         head += chunk
     if end is None or end.end() > MAX_HEADER_BYTES:
         raise HttpRejection(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
-    if not HOST_HEADER_PATTERN.search(head, 0, end.end()):
+    if not _HOST_HEADER_PATTERN.search(head, 0, end.end()):
         line_end = head.index(b"\n") + 1
         head[line_end:line_end] = b"Host:\r\n"
     http.receive_data(bytes(head))
@@ -274,12 +274,12 @@ async def _read_body(stream: BufferedSocketStream, http: h11.Connection) -> byte
             chunk_count += 1
             if len(body) > MAX_BODY_BYTES or chunk_count > MAX_BODY_CHUNKS:
                 raise HttpRejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
-            if chunk_count % BODY_CHUNKS_PER_LOOP_YIELD == 0:
+            if chunk_count % _BODY_CHUNKS_PER_LOOP_YIELD == 0:
                 await asyncio.sleep(0)  # let other connections run
         elif event is h11.NEED_DATA:
             if http.they_are_waiting_for_100_continue:
                 continue_response = h11.InformationalResponse(
-                    status_code=STATUS_CONTINUE, headers=[]
+                    status_code=_STATUS_CONTINUE, headers=[]
                 )
                 await stream.send(http.send(continue_response) or b"")
             http.receive_data(await stream.read())
@@ -296,7 +296,7 @@ async def _discard_rest_of_request(stream: BufferedSocketStream) -> None:
     """
     with suppress(OSError):  # includes the timeout
         stream.connection.shutdown(socket.SHUT_WR)
-        async with asyncio.timeout(DISCARD_BODY_TIMEOUT_S):
+        async with asyncio.timeout(_DISCARD_BODY_TIMEOUT_S):
             while await stream.read():
                 await asyncio.sleep(0)  # let other connections run
 

@@ -58,11 +58,11 @@ pre{text-align:left;font-size:.8rem;white-space:pre-wrap;margin:.4rem 0;color:va
 .past td:first-child{color:var(--dim);font-size:.875rem}}
 """
 HtmlTableRow = Sequence[str]  # each cell is HTML
-CHART_WIDTH, CHART_HEIGHT = 288, 40
+_CHART_WIDTH, _CHART_HEIGHT = 288, 40
 # a longer interval between samples is drawn as a gap
 MAX_CHART_SAMPLE_GAP_S: Final = 3 * METRIC_SAMPLE_INTERVAL_S
-CHART_SERIES: Final = (("Calls", 1, ""), ("Phones", 2, ""), ("Failures", 3, " class=bad"))
-FAILURE_STATUS_FIRST_DIGITS: Final = b"456"  # first digits of failure status codes
+_CHART_SERIES: Final = (("Calls", 1, ""), ("Phones", 2, ""), ("Failures", 3, " class=bad"))
+_FAILURE_STATUS_FIRST_DIGITS: Final = b"456"  # first digits of failure status codes
 
 
 def escape_html(value: object) -> str:
@@ -148,15 +148,15 @@ def render_charts(samples: Sequence[MetricSample], now: int) -> str:
     if not recent:
         return ""
     charts = []
-    for name, column, kind in CHART_SERIES:
+    for name, column, kind in _CHART_SERIES:
         values = [item[column] for item in recent]
         maximum, last = max(values), values[-1]
         number, caption = (sum(values), "in 24 hours") if kind else (last, f"now, peak {maximum:,}")
         caption = f"<figcaption>{name} <b>{number:,}</b> {caption}</figcaption>"
         path = render_svg_path([(item[0] - now + DAY_S, item[column]) for item in recent], maximum)
         charts.append(
-            f"<figure>{caption}<svg{kind} viewBox='0 0 {CHART_WIDTH} "
-            f"{CHART_HEIGHT}' preserveAspectRatio=none "
+            f"<figure>{caption}<svg{kind} viewBox='0 0 {_CHART_WIDTH} "
+            f"{_CHART_HEIGHT}' preserveAspectRatio=none "
             f"aria-hidden=true><path d='{path}' fill=none stroke=currentColor stroke-width=1.5 "
             "vector-effect=non-scaling-stroke /></svg></figure>"
         )
@@ -167,8 +167,8 @@ def render_svg_path(points: list[tuple[int, int]], maximum: int) -> str:
     """Return an SVG path through (second, value) points, with gaps for missing samples."""
     steps, previous_second = [], -DAY_S
     for second, value in points:
-        x = second * CHART_WIDTH / DAY_S
-        y = CHART_HEIGHT - 1 - value * (CHART_HEIGHT - 3) / max(maximum, 1)
+        x = second * _CHART_WIDTH / DAY_S
+        y = _CHART_HEIGHT - 1 - value * (_CHART_HEIGHT - 3) / max(maximum, 1)
         if second - previous_second > MAX_CHART_SAMPLE_GAP_S:
             steps.append(f"M{max(0, x - 1):.1f} {y:.1f}")
         steps.append(f"L{x:.1f} {y:.1f}")
@@ -208,18 +208,18 @@ def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], st
     arrow = (
         f"{decode_for_json(label)} →" if source <= destination else f"← {decode_for_json(label)}"
     )
-    kind = " bad" if is_response and line[8:9] in FAILURE_STATUS_FIRST_DIGITS else ""
+    kind = " bad" if is_response and line[8:9] in _FAILURE_STATUS_FIRST_DIGITS else ""
     raw = "\n".join(escape_html(item) for item in decode_for_json(message.data).splitlines())
     left_padding = f"<td colspan={2 * left + 1}>"
     right_padding = f"<td colspan={2 * (len(column_addresses) - right) - 1}>"
     return (
-        f"<tr><td>{format_message_time(message.timestamp_us, start_us)}{left_padding}"
+        f"<tr><td>{_format_message_time(message.timestamp_us, start_us)}{left_padding}"
         f"<td class='way{kind}' colspan={max(1, 2 * (right - left))}>"
         f"<details><summary>{escape_html(arrow)}</summary><pre>{raw}</pre></details>{right_padding}"
     )
 
 
-def format_message_time(at_us: int, start_us: int) -> str:
+def _format_message_time(at_us: int, start_us: int) -> str:
     """Format the time of a SIP message for a ladder diagram.
 
     The call's first message shows the time of day. Later messages show the seconds since the first,

@@ -68,21 +68,21 @@ from workers.system.kernel_sockets import (
 )
 from workers.system.version import VERSION
 
-MetricSampleValue = float | bool | None  # None: no sample at the moment
-StatusRow = dict[str, Any]
-GaugeDefinition = tuple[str, str, Callable[[StatusRow], MetricSampleValue]]
+_MetricSampleValue = float | bool | None  # None: no sample at the moment
+_StatusRow = dict[str, Any]
+_GaugeDefinition = tuple[str, str, Callable[[_StatusRow], _MetricSampleValue]]
 
-METRIC_NAME_PREFIX: Final = "sipherd"
-INVALID_METRIC_NAME_CHARS: Final = re.compile(r"[^a-zA-Z0-9_]")
+_METRIC_NAME_PREFIX: Final = "sipherd"
+_INVALID_METRIC_NAME_CHARS: Final = re.compile(r"[^a-zA-Z0-9_]")
 
 # Metrics for one database of `db_status`, one cluster of `cluster_status` and one peer.
-DATABASE_METRICS: Final[tuple[GaugeDefinition, ...]] = (
+_DATABASE_METRICS: Final[tuple[_GaugeDefinition, ...]] = (
     ("up", "1 if the database is reachable.", lambda row: row["state"] == "up"),
     ("in_use", "1 if the database is being written to.", lambda row: row["in_use"]),
     ("current", "1 if all changes have been written to the database.", lambda row: row["current"]),
     ("pending", "Records waiting to be written to the database.", lambda row: row["pending"]),
 )
-CLUSTER_METRICS: Final[tuple[GaugeDefinition, ...]] = (
+_CLUSTER_METRICS: Final[tuple[_GaugeDefinition, ...]] = (
     ("synced", "1 if this node is synchronised with the cluster.", lambda row: row["synced"]),
     ("records", "Replicated records.", lambda row: row["records"]),
     (
@@ -91,7 +91,7 @@ CLUSTER_METRICS: Final[tuple[GaugeDefinition, ...]] = (
         lambda row: row["tombstones"],
     ),
 )
-PEER_METRICS: Final[tuple[GaugeDefinition, ...]] = (
+_PEER_METRICS: Final[tuple[_GaugeDefinition, ...]] = (
     (
         "up",
         "1 if the peer is reachable, directly or through another node.",
@@ -123,7 +123,7 @@ PEER_METRICS: Final[tuple[GaugeDefinition, ...]] = (
 
 GatewayRowPredicate = Callable[[int], bool]
 
-GATEWAY_COUNTER_DEFINITIONS: Final = {
+_GATEWAY_COUNTER_DEFINITIONS: Final = {
     "attempts": (CALLS_ATTEMPTED_COUNTER, "Calls sent to the gateway."),
     "answered": (
         CALLS_ANSWERED_COUNTER,
@@ -145,7 +145,7 @@ GATEWAY_COUNTER_DEFINITIONS: Final = {
 }
 
 
-class GatewayMetricsCollector:
+class _GatewayMetricsCollector:
     """A collector of per-gateway metrics from the shared gateway state table."""
 
     def __init__(self, process_context: ChildProcessContext) -> None:
@@ -182,7 +182,7 @@ class GatewayMetricsCollector:
             )
         yield calls
         yield self._call_limit_metric(rows)
-        for metric_name, (count, help_text) in GATEWAY_COUNTER_DEFINITIONS.items():
+        for metric_name, (count, help_text) in _GATEWAY_COUNTER_DEFINITIONS.items():
             family = CounterMetricFamily(
                 f"sipherd_gateway_{metric_name}", help_text, labels=["gateway"]
             )
@@ -248,7 +248,7 @@ def _unix_time_s() -> int:
     return int(time.time())
 
 
-MICROSECONDS_PER_SECOND: Final = 1_000_000
+_MICROSECONDS_PER_SECOND: Final = 1_000_000
 
 
 def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
@@ -315,7 +315,7 @@ def _read_histogram(
     for bucket, upper_bound in enumerate(
         (
             *(
-                bound_us / MICROSECONDS_PER_SECOND
+                bound_us / _MICROSECONDS_PER_SECOND
                 for bound_us in measures.HISTOGRAM_BUCKET_BOUNDS_US
             ),
             "+Inf",
@@ -325,7 +325,7 @@ def _read_histogram(
         buckets.append((str(upper_bound), total))
     return buckets, process_table.counter_total(
         first_counter + measures.HISTOGRAM_BUCKET_COUNT
-    ) / MICROSECONDS_PER_SECOND
+    ) / _MICROSECONDS_PER_SECOND
 
 
 def collect_kernel_drops(listeners: Iterable[Endpoint]) -> Metric:
@@ -360,11 +360,11 @@ def to_prometheus_name(statistic: str) -> str:
     """Convert a statistic's name to a Prometheus metric name, without the `_total` suffix."""
     group, _, name = statistic.partition(":")
     words = (
-        (METRIC_NAME_PREFIX, name)
-        if group == METRIC_NAME_PREFIX
-        else (METRIC_NAME_PREFIX, group, name)
+        (_METRIC_NAME_PREFIX, name)
+        if group == _METRIC_NAME_PREFIX
+        else (_METRIC_NAME_PREFIX, group, name)
     )
-    return INVALID_METRIC_NAME_CHARS.sub("_", "_".join(words))
+    return _INVALID_METRIC_NAME_CHARS.sub("_", "_".join(words))
 
 
 class NodePrometheusCollector(Collector):
@@ -373,7 +373,7 @@ class NodePrometheusCollector(Collector):
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
         self._statistics = NodeStatistics(process_context)
-        self._gateway_collector = GatewayMetricsCollector(process_context)
+        self._gateway_collector = _GatewayMetricsCollector(process_context)
         self._registry = CollectorRegistry()
         self._registry.register(self)
 
@@ -514,7 +514,7 @@ class NodePrometheusCollector(Collector):
         if not self._process_context.config.needs_storage_process or not text:
             return
         rows = [({"database": row["url"]}, row) for row in orjson.loads(text)["databases"]]
-        yield from _build_gauge_families("database", DATABASE_METRICS, rows)
+        yield from _build_gauge_families("database", _DATABASE_METRICS, rows)
 
     def _cluster_metrics(self) -> Iterator[Metric]:
         page = self._process_context.tables.cluster_status
@@ -532,19 +532,19 @@ class NodePrometheusCollector(Collector):
             ({"cluster": str(item["status"]["cluster_id"])}, item["status"])
             for item in status["clusters"]
         ]
-        yield from _build_gauge_families("cluster", CLUSTER_METRICS, rows)
+        yield from _build_gauge_families("cluster", _CLUSTER_METRICS, rows)
         peers = [
             ({**label, "node": str(peer["node_id"])}, peer)
             for label, row in rows
             for peer in row["peers"]
         ]
-        yield from _build_gauge_families("peer", PEER_METRICS, peers)
+        yield from _build_gauge_families("peer", _PEER_METRICS, peers)
 
 
 def _build_gauge_families(
     group: str,
-    definitions: tuple[GaugeDefinition, ...],
-    rows: list[tuple[dict[str, str], StatusRow]],
+    definitions: tuple[_GaugeDefinition, ...],
+    rows: list[tuple[dict[str, str], _StatusRow]],
 ) -> Iterator[Metric]:
     for name, help_text, value_of in definitions:
         yield _build_gauge(
@@ -553,9 +553,9 @@ def _build_gauge_families(
 
 
 def _build_gauge(
-    name: str, help_text: str, samples: Iterable[tuple[dict[str, str], MetricSampleValue]]
+    name: str, help_text: str, samples: Iterable[tuple[dict[str, str], _MetricSampleValue]]
 ) -> Metric:
-    family = Metric(f"{METRIC_NAME_PREFIX}_{name}", help_text, "gauge")
+    family = Metric(f"{_METRIC_NAME_PREFIX}_{name}", help_text, "gauge")
     for labels, value in samples:
         if value is not None:
             family.add_sample(family.name, labels, float(value))
@@ -567,13 +567,13 @@ def _ms_to_seconds(milliseconds: float | None) -> float | None:
 
 
 METRICS_CACHE_TTL_S: Final = 1.0
-METRICS_PATH: Final = b"/metrics"
-HEALTH_PATH: Final = b"/health"
-LIVENESS_PATH: Final = b"/live"  # fails only if a restart could help
-ALLOWED_HTTP_METHODS_BY_PATH: Final = {
-    METRICS_PATH: (b"GET", b"HEAD"),
-    HEALTH_PATH: (b"GET", b"HEAD", b"OPTIONS"),
-    LIVENESS_PATH: (b"GET", b"HEAD"),
+_METRICS_PATH: Final = b"/metrics"
+_HEALTH_PATH: Final = b"/health"
+_LIVENESS_PATH: Final = b"/live"  # fails only if a restart could help
+_ALLOWED_HTTP_METHODS_BY_PATH: Final = {
+    _METRICS_PATH: (b"GET", b"HEAD"),
+    _HEALTH_PATH: (b"GET", b"HEAD", b"OPTIONS"),
+    _LIVENESS_PATH: (b"GET", b"HEAD"),
     b"/": (b"OPTIONS",),  # the default request of HAProxy's `option httpchk`
 }
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -613,11 +613,11 @@ class MetricsEndpoint(HttpEndpoint):
         """Raise `HttpRejection` unless the HTTP request is for the metrics or health paths and uses
         a read-only method that its path allows.
         """
-        if request.method not in ALLOWED_HTTP_METHODS_BY_PATH.get(request_path(request), ()):
+        if request.method not in _ALLOWED_HTTP_METHODS_BY_PATH.get(request_path(request), ()):
             raise HttpRejection(
                 HTTPStatus.NOT_FOUND, "Only GET /metrics, /health and /live are available here."
             )
-        if request_path(request) == METRICS_PATH:
+        if request_path(request) == _METRICS_PATH:
             host = dict(request.headers).get(b"host", b"")
             check_host_header(host, own_host_names(self._process_context.config))
 
@@ -625,10 +625,10 @@ class MetricsEndpoint(HttpEndpoint):
         self, path: bytes, body: bytes = b"", method: bytes = b"GET"
     ) -> HttpResponse:
         """Return the metrics for `/metrics`, and the health status for the other paths."""
-        if path != METRICS_PATH:
+        if path != _METRICS_PATH:
             health = current_health(self._health_check_inputs)
             is_alive = health.status is not HealthStatus.NOT_SERVING
-            is_ok = is_alive if path == LIVENESS_PATH else health.is_ready
+            is_ok = is_alive if path == _LIVENESS_PATH else health.is_ready
             status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
             return HttpResponse(status, f"{health.reason}\n".encode())
         now = self._clock()

@@ -8,21 +8,21 @@ from typing import Final
 
 from proxy.shm.event_ring import normalize_search_key
 
-PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[\d\s()/.\-]+")
-MIN_SEARCH_DIGITS: Final = 3  # minimum digits in a search term
+_PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[\d\s()/.\-]+")
+_MIN_SEARCH_DIGITS: Final = 3  # minimum digits in a search term
 # minimum digits that must match if the username is shorter than the search term
 MIN_DIGITS_FOR_SUFFIX_MATCH: Final = 6
 
 
 def normalize_phone_number(text: str) -> str:
     """Return a phone number's digits without leading zeros, or "" if it is not a number."""
-    if not PHONE_NUMBER_PATTERN.fullmatch(text):
+    if not _PHONE_NUMBER_PATTERN.fullmatch(text):
         return ""
     try:
         ip_address(text)
     except ValueError:
         digits = re.sub(r"\D", "", text).lstrip("0")
-        return digits if len(digits) >= MIN_SEARCH_DIGITS else ""
+        return digits if len(digits) >= _MIN_SEARCH_DIGITS else ""
     return ""
 
 

@@ -37,13 +37,13 @@ MAX_JSON_RPC_LINE_BYTES: Final = 1 << 20
 MAX_CONNECTIONS: Final = 64
 LISTEN_BACKLOG: Final = 100
 MAX_BATCH_REQUESTS: Final = 100  # requests in one JSON-RPC batch
-MAX_REQUEST_BYTES_WITHOUT_FORK: Final = 4_096  # longer request lines are parsed in a fork
-MAX_LOGGED_REQUEST_BYTES: Final = 80
+_MAX_REQUEST_BYTES_WITHOUT_FORK: Final = 4_096  # longer request lines are parsed in a fork
+_MAX_LOGGED_REQUEST_BYTES: Final = 80
 MAX_RESPONSE_BYTES: Final = 64 << 20  # a batch is aborted once its responses exceed this size
 CONNECTION_IDLE_TIMEOUT_S: Final = 300.0
 SHUTDOWN_GRACE_S: Final = 2.0  # time to finish pending requests at shutdown
-PARSE_ERROR: Final = -32_700
-INVALID_REQUEST: Final = -32_600
+_PARSE_ERROR: Final = -32_700
+_INVALID_REQUEST: Final = -32_600
 INTERNAL_ERROR: Final = -32_603
 
 
@@ -188,7 +188,7 @@ class JsonRpcServer:
                     line = await stream.read_until(b"\n", MAX_JSON_RPC_LINE_BYTES)
             except ReadLimitExceeded:
                 await stream.send(
-                    _encode_line(_error_response(None, INVALID_REQUEST, "Request too long"))
+                    _encode_line(_error_response(None, _INVALID_REQUEST, "Request too long"))
                 )
                 return
             self.connections.mark_recently_used(stream)
@@ -206,14 +206,14 @@ class JsonRpcServer:
             )
         except (OSError, TimeoutError) as error:
             reason = str(error) or "timed out"
-            self._log.error("command failed", asked=line[:MAX_LOGGED_REQUEST_BYTES], error=reason)
+            self._log.error("command failed", asked=line[:_MAX_LOGGED_REQUEST_BYTES], error=reason)
             return _encode_line(
                 _error_response(_request_id(line), INTERNAL_ERROR, f"Internal error: {reason}")
             )
 
     def _can_run_without_fork(self, line: bytes) -> bool:
         """Return True if a request is cheap enough to handle without forking."""
-        if len(line) > MAX_REQUEST_BYTES_WITHOUT_FORK:
+        if len(line) > _MAX_REQUEST_BYTES_WITHOUT_FORK:
             return False
         try:
             request = orjson.loads(line)
@@ -230,15 +230,15 @@ class JsonRpcServer:
             request = orjson.loads(line)
         except orjson.JSONDecodeError as error:  # also raised when out of memory
             self._log.warning("invalid JSON-RPC request", reason=str(error))
-            return _encode_line(_error_response(None, PARSE_ERROR, "Parse error"))
+            return _encode_line(_error_response(None, _PARSE_ERROR, "Parse error"))
         if not isinstance(request, list):
             return self._execute_request(request)
         if not request:
-            return _encode_line(_error_response(None, INVALID_REQUEST, "Invalid Request"))
+            return _encode_line(_error_response(None, _INVALID_REQUEST, "Invalid Request"))
         if len(request) > MAX_BATCH_REQUESTS:
             return _encode_line(
                 _error_response(
-                    None, INVALID_REQUEST, f"More than {MAX_BATCH_REQUESTS} requests in one batch"
+                    None, _INVALID_REQUEST, f"More than {MAX_BATCH_REQUESTS} requests in one batch"
                 )
             )
         responses: list[bytes] = []
@@ -258,7 +258,7 @@ class JsonRpcServer:
     def _execute_request(self, request: Any) -> bytes:
         """Run one JSON-RPC request and return its response, or b"" for a notification."""
         if not _is_request(request):
-            return _encode_line(_error_response(None, INVALID_REQUEST, "Invalid Request"))
+            return _encode_line(_error_response(None, _INVALID_REQUEST, "Invalid Request"))
         request_id = request.get("id")
         try:
             result = self.commands.call(request["method"], request.get("params", {}))

@@ -16,7 +16,7 @@ from workers.runtime.reload_outcome import RELOAD_STATE_FILE, ReloadOutcome
 from workers.tables.runtime_dir import is_runtime_dir_in_use, supervisor_pid
 
 RELOAD_TIMEOUT_S: Final = 60.0  # the trial run may take 30 s, and starting new workers another 10 s
-RELOAD_RESULT_POLL_INTERVAL_S: Final = 0.02
+_RELOAD_RESULT_POLL_INTERVAL_S: Final = 0.02
 
 
 def reload_server(directory: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> ReloadOutcome:
@@ -48,5 +48,5 @@ def reload_server(directory: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> Reloa
             raise ServerNotResponding(
                 f"the server has not responded for {timeout_s:.0f} s: check its log"
             )
-        time.sleep(RELOAD_RESULT_POLL_INTERVAL_S)
+        time.sleep(_RELOAD_RESULT_POLL_INTERVAL_S)
     return outcome

@@ -20,12 +20,12 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import get_worker_inbox
 from workers.system.kernel_sockets import read_proc_file
 
-STAT_TYPE_INCREMENTAL: Final = "incremental"
-STAT_TYPE_NON_INCREMENTAL: Final = "non-incremental"
-ALL_STATISTICS_SELECTOR: Final = "all"
+_STAT_TYPE_INCREMENTAL: Final = "incremental"
+_STAT_TYPE_NON_INCREMENTAL: Final = "non-incremental"
+_ALL_STATISTICS_SELECTOR: Final = "all"
 PKMEM_GROUP_PREFIX: Final = "pkmem:"
-POLICY_COUNTER_PREFIX: Final = "policy:"  # prefix of the counters that the policy defines
-KIB: Final = 1_024
+_POLICY_COUNTER_PREFIX: Final = "policy:"  # prefix of the counters that the policy defines
+_KIB: Final = 1_024
 
 # Statistics computed on demand from tables and settings, with their descriptions.
 COMPUTED_STATISTICS: Final = {
@@ -60,7 +60,7 @@ COMPUTED_STATISTICS: Final = {
     "pkmem:N-used_size": "Private memory that process N has written to (resident or swapped).",
     "pkmem:N-fragments": "Always 0, because there is no memory pool that could fragment.",
 }
-COMPUTED_COUNTER_NAMES: Final = {"core:slow_messages", "dns:dns_total_queries"}
+_COMPUTED_COUNTER_NAMES: Final = {"core:slow_messages", "dns:dns_total_queries"}
 
 
 @cache
@@ -97,7 +97,9 @@ class NodeStatistics:
     def select_statistic_types(self, selectors: list[str]) -> dict[str, str]:
         """Return "incremental" or "non-incremental" for each matching statistic."""
         return {
-            name: STAT_TYPE_INCREMENTAL if is_monotonic_counter(name) else STAT_TYPE_NON_INCREMENTAL
+            name: _STAT_TYPE_INCREMENTAL
+            if is_monotonic_counter(name)
+            else _STAT_TYPE_NON_INCREMENTAL
             for name in self.select_values(selectors)
         }
 
@@ -113,7 +115,7 @@ class NodeStatistics:
                 self._process_table.reset_counter(column)
         policy_counters = self._policy_counters()
         for name in policy_counters.values():
-            if _matches_selector(f"{POLICY_COUNTER_PREFIX}{name}", selectors):
+            if _matches_selector(f"{_POLICY_COUNTER_PREFIX}{name}", selectors):
                 policy_counters.reset(name)
         return bool(columns or self.select_values(selectors))
 
@@ -124,7 +126,7 @@ class NodeStatistics:
             for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items()
         }
         policy_values = {
-            f"{POLICY_COUNTER_PREFIX}{name}": value
+            f"{_POLICY_COUNTER_PREFIX}{name}": value
             for name, value in self._policy_counters().values().items()
         }
         values = {**counter_values, **self._computed_statistic_values(), **policy_values}
@@ -189,7 +191,7 @@ class NodeStatistics:
         Return {} without reading them if none of the requested statistic names in `selectors` could
         match.
         """
-        prefixes = (ALL_STATISTICS_SELECTOR, PKMEM_GROUP_PREFIX, *"0123456789")
+        prefixes = (_ALL_STATISTICS_SELECTOR, PKMEM_GROUP_PREFIX, *"0123456789")
         if not any(selector.startswith(prefixes) for selector in selectors):
             return {}
         return {
@@ -243,7 +245,7 @@ class NodeStatistics:
 def _matches_selector(name: str, selectors: list[str]) -> bool:
     group, _, rest = name.partition(":")
     return any(
-        selector in {ALL_STATISTICS_SELECTOR, f"{group}:", name, rest} for selector in selectors
+        selector in {_ALL_STATISTICS_SELECTOR, f"{group}:", name, rest} for selector in selectors
     )
 
 
@@ -251,7 +253,7 @@ def is_monotonic_counter(name: str) -> bool:
     """Return True if a statistic is a monotonic counter rather than a gauge."""
     column = counters.SHM_COLUMN_BY_COUNTER_NAME.get(name)
     if column is None:
-        return name in COMPUTED_COUNTER_NAMES or name.startswith(POLICY_COUNTER_PREFIX)
+        return name in _COMPUTED_COUNTER_NAMES or name.startswith(_POLICY_COUNTER_PREFIX)
     return column not in counters.SHM_COLUMNS_OF_GAUGES
 
 
@@ -261,7 +263,7 @@ def read_private_memory_stats(pid: int) -> dict[str, int]:
         line.partition(":") for line in read_proc_file(Path(f"/proc/{pid}/status")).splitlines()
     )
     sizes = {
-        name: int(size.split()[0]) * KIB
+        name: int(size.split()[0]) * _KIB
         for name, _, size in lines
         if name.startswith(("Vm", "Rss"))
     }

@@ -49,7 +49,7 @@ from workers.tables.runtime_dir import DAILY_STATS_FILE, TRACED_MESSAGES_FILE
 MAX_EVENTS_SHOWN: Final = 60
 MAX_FAILURES_SHOWN: Final = 12  # distinct causes of failure to show
 MAX_EVENTS_SCANNED: Final = 3_000  # recent failures or calls to scan
-GATEWAY_REJECTIONS_BEFORE_ALERT: Final = (
+_GATEWAY_REJECTIONS_BEFORE_ALERT: Final = (
     3  # consecutive rejected calls that indicate a gateway problem
 )
 HOUR_MS: Final = 3_600_000
@@ -59,12 +59,12 @@ MAX_TRACED_CALLS_SHOWN: Final = 20
 MAX_PHONES_SHOWN: Final = 500
 MAX_GATEWAYS_SHOWN: Final = 100
 # CSS class by phone state; any other state is "bad"
-STATE_CSS_CLASSES: Final = {
+_STATE_CSS_CLASSES: Final = {
     PHONE_STATE_REACHABLE: "good",
     PHONE_STATE_PUSH_ONLY: "wait",
     PHONE_STATE_OFFLINE: "dim",
 }
-PHONE_REACHABILITY_LABELS: Final = {
+_PHONE_REACHABILITY_LABELS: Final = {
     PHONE_STATE_REACHABLE: "online",
     PHONE_STATE_PUSH_ONLY: "reachable by push",
     PHONE_STATE_OFFLINE: "offline",
@@ -283,14 +283,14 @@ class StatusPage:
     def _render_phones(self, aor_filter: str) -> str:
         result = self._run_command("phone_list", aor_filter, MAX_PHONES_SHOWN)
         counts = " ".join(
-            f"<span class={STATE_CSS_CLASSES.get(state, 'bad')}>"
-            f"● {result[state]} {PHONE_REACHABILITY_LABELS.get(state, state)}</span>"
+            f"<span class={_STATE_CSS_CLASSES.get(state, 'bad')}>"
+            f"● {result[state]} {_PHONE_REACHABILITY_LABELS.get(state, state)}</span>"
             for state in reversed(PHONE_STATE_ORDER)
         )
         rows = [
             (
-                f"<span class={STATE_CSS_CLASSES.get(item['state'], 'bad')}>"
-                f"● {PHONE_REACHABILITY_LABELS.get(item['state'], item['state'])}</span>",
+                f"<span class={_STATE_CSS_CLASSES.get(item['state'], 'bad')}>"
+                f"● {_PHONE_REACHABILITY_LABELS.get(item['state'], item['state'])}</span>",
                 render_search_link(item["phone"]),
                 escape_html(item["since"]),
                 escape_html(item["from"]),
@@ -450,9 +450,9 @@ def _find_gateways_rejecting_calls(history: History, now_ms: int) -> dict[str, s
                     failures.setdefault(name, event)
     return {
         name.decode(): f"rejected the last {count} calls"
-        + format_sip_status_suffix(failures.get(name))
+        + _format_sip_status_suffix(failures.get(name))
         for name, count in rejections.items()
-        if count >= GATEWAY_REJECTIONS_BEFORE_ALERT
+        if count >= _GATEWAY_REJECTIONS_BEFORE_ALERT
     }
 
 
@@ -465,7 +465,7 @@ def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
     return event.gateways.split() if event.rejected_by.startswith(REJECTED_BY_GATEWAY) else []
 
 
-def format_sip_status_suffix(event: HistoryEvent | None) -> str:
+def _format_sip_status_suffix(event: HistoryEvent | None) -> str:
     """Return an event's SIP status as text to append to a sentence, such as ": 486 Busy Here".
 
     Return "" if the event is None.

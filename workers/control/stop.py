@@ -12,11 +12,11 @@ from typing import Final
 from workers.control.health import is_server_frozen, is_server_stopping
 from workers.tables.runtime_dir import is_runtime_dir_in_use, supervisor_pid
 
-STOP_TIMEOUT_S: Final = 15.0  # slightly less than Pacemaker's timeout
+_STOP_TIMEOUT_S: Final = 15.0  # slightly less than Pacemaker's timeout
 POLL_INTERVAL_S: Final = 0.01
 
 
-def stop_server(directory: Path, timeout_s: float = STOP_TIMEOUT_S) -> None:
+def stop_server(directory: Path, timeout_s: float = _STOP_TIMEOUT_S) -> None:
     """Stop the server with SIGTERM, or with SIGKILL if it is frozen or exceeds the timeout."""
     deadline = time.monotonic() + timeout_s
     stopping_pid = supervisor_pid(directory) if is_server_stopping(directory) else 0

@@ -18,7 +18,7 @@ from workers.settings.stir import StirSettings
 from workers.settings.stir_trust import TrustStore, failed_certificate_result
 
 MAX_CONCURRENT_DOWNLOADS: Final = 256
-MAX_WAITERS_PER_DOWNLOAD: Final = 10_000
+_MAX_WAITERS_PER_DOWNLOAD: Final = 10_000
 # Longer than a call waits by default, so that later calls benefit from a slow download.
 DOWNLOAD_TIMEOUT_S: Final = 5.0
 
@@ -84,7 +84,7 @@ class CertificateCache:
             self.download_tasks.add(task)
             task.add_done_callback(self.download_tasks.discard)
         waiters = self._waiters_by_url.get(url)
-        if waiters is not None and len(waiters) < MAX_WAITERS_PER_DOWNLOAD:
+        if waiters is not None and len(waiters) < _MAX_WAITERS_PER_DOWNLOAD:
             waiters.append(waiter)
         else:
             waiter(_build_fetch_failure_result("too many downloads are in progress"))

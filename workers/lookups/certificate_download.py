@@ -23,10 +23,10 @@ from workers.lookups.certificate_urls import (
     parse_certificate_url,
 )
 
-MAX_CERTIFICATE_BYTES: Final = 65_536
-MAX_ADDRESSES_PER_HOST: Final = 4
+_MAX_CERTIFICATE_BYTES: Final = 65_536
+_MAX_ADDRESSES_PER_HOST: Final = 4
 CONNECT_TIMEOUT_S: Final = 1.5  # then the host's next address is tried
-DNS_THREADS: Final = 32
+_DNS_THREADS: Final = 32
 
 HostResolver = Callable[[str], Awaitable[list[str]]]
 HttpGetFunction = Callable[[CertificateUrl, str], Awaitable[bytes]]
@@ -51,7 +51,7 @@ async def download_certificate(
     ]
     if not allowed:
         raise FetchError("the host has only private or special-purpose addresses")
-    for address in allowed[:MAX_ADDRESSES_PER_HOST]:
+    for address in allowed[:_MAX_ADDRESSES_PER_HOST]:
         try:
             return await get(parsed, address)
         except aiohttp.ClientSSLError:
@@ -90,7 +90,7 @@ class CertificateRepositoryClient:
     """
 
     def __init__(self) -> None:
-        self._dns_threads = ThreadPoolExecutor(DNS_THREADS)
+        self._dns_threads = ThreadPoolExecutor(_DNS_THREADS)
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(
                 limit=0, force_close=True, ssl=ssl.create_default_context()
@@ -126,8 +126,8 @@ class CertificateRepositoryClient:
             body = bytearray()
             async for chunk in response.content.iter_any():
                 body += chunk
-                if len(body) > MAX_CERTIFICATE_BYTES:
-                    raise FetchError(f"the file is larger than {MAX_CERTIFICATE_BYTES:,} bytes")
+                if len(body) > _MAX_CERTIFICATE_BYTES:
+                    raise FetchError(f"the file is larger than {_MAX_CERTIFICATE_BYTES:,} bytes")
             return bytes(body)
 
     async def close(self) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from ipaddress import ip_address, ip_network
 from typing import Final, NamedTuple
 
-ALLOWED_PORTS: Final = (443, 8443)
+_ALLOWED_PORTS: Final = (443, 8443)
 
 # IANA's special-purpose address registries (RFC 6890), and multicast. `is_global` is not used,
 # because its results differ between Python versions.
@@ -64,7 +64,7 @@ def parse_certificate_url(url: str, repositories: Collection[str]) -> Certificat
     is_exempt = host in repositories or f"{host}:{port}" in repositories
     if scheme != "https" and not is_exempt:
         raise FetchError("the URL is not https")
-    if not (0 < port < 65_536 if is_exempt else port in ALLOWED_PORTS):
+    if not (0 < port < 65_536 if is_exempt else port in _ALLOWED_PORTS):
         raise FetchError("the URL has another port than 443 or 8443")
     host_header = f"{host}:{port}" if match[3] else host
     return CertificateUrl(scheme, host.strip("[]"), port, path, host_header, is_exempt)

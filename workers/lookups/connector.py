@@ -17,10 +17,10 @@ from functools import cache
 from itertools import chain, zip_longest
 from typing import Any, Final
 
-ADDRESS_CACHE_TTL_S: Final = 10.0  # how long a host name is not resolved again
+_ADDRESS_CACHE_TTL_S: Final = 10.0  # how long a host name is not resolved again
 MAX_CACHED_ADDRESSES: Final = 1_000
 HAPPY_EYEBALLS_DELAY_S: Final = 0.25  # RFC 8305 §5
-CACHED_ADDRESS_CONNECT_TIMEOUT_S: Final = 1.0  # then the host name is resolved again
+_CACHED_ADDRESS_CONNECT_TIMEOUT_S: Final = 1.0  # then the host name is resolved again
 
 SocketAddress = tuple[int, Any]  # an address family, and an argument for `connect`
 
@@ -52,14 +52,14 @@ class CachingTcpConnector:
         cached = self._cached_addresses.get((host, port))
         if cached is not None and now < cached[1]:
             with suppress(OSError):
-                async with asyncio.timeout(CACHED_ADDRESS_CONNECT_TIMEOUT_S):
+                async with asyncio.timeout(_CACHED_ADDRESS_CONNECT_TIMEOUT_S):
                     return (await connect_to_first([cached[0]]))[0]
         self._cached_addresses.pop((host, port), None)
         sock, address = await connect_to_first(await _resolve(host, port))
         if len(self._cached_addresses) >= MAX_CACHED_ADDRESSES:
             self._cached_addresses.clear()
         if address[1][0] != host:
-            self._cached_addresses[host, port] = address, now + ADDRESS_CACHE_TTL_S
+            self._cached_addresses[host, port] = address, now + _ADDRESS_CACHE_TTL_S
         return sock
 
 

@@ -24,12 +24,12 @@ from workers.lookups.connector import MAX_CACHED_ADDRESSES, CachingTcpConnector
 from workers.lookups.http_response import HttpResponseParser
 
 # idle connection lifetime: some web servers close theirs after 2 s
-IDLE_CONNECTION_TIMEOUT_S: Final = 1.5
-MAX_IDLE_CONNECTIONS: Final = 1_000
-MIN_TIMEOUT_CHECK_INTERVAL_S: Final = 0.01  # requests that expire within this time share one check
+_IDLE_CONNECTION_TIMEOUT_S: Final = 1.5
+_MAX_IDLE_CONNECTIONS: Final = 1_000
+_MIN_TIMEOUT_CHECK_INTERVAL_S: Final = 0.01  # requests that expire within this time share one check
 # more than a TLS record, so that OpenSSL holds back no decrypted bytes
 READ_CHUNK_BYTES: Final = 65_536
-COMMON_HEADERS: Final = "User-Agent: sipherd\r\nAccept: */*\r\nAccept-Encoding: identity\r\n"
+_COMMON_HEADERS: Final = "User-Agent: sipherd\r\nAccept: */*\r\nAccept-Encoding: identity\r\n"
 _URL_PATTERN: Final = re.compile(r"(?is)(https?://[^/?#]*)([^#]*)")
 _UNSAFE_URL_CHAR_PATTERN: Final = re.compile(
     r"[^A-Za-z0-9%/?:@!$&'()*+,;=._~-]|%(?![0-9A-Fa-f]{2})"
@@ -100,9 +100,9 @@ class HttpConnection:
         self.exchange, self.parser, exchange.connection = exchange, None, self
         self._write(exchange.request)
         if self.unsent_request_data:
-            asyncio.get_running_loop().add_writer(self.sock.fileno(), self.on_writable)
+            asyncio.get_running_loop().add_writer(self.sock.fileno(), self._on_writable)
 
-    def on_writable(self) -> None:
+    def _on_writable(self) -> None:
         """Send more of a request that did not fit into the socket's buffer."""
         self._write(self.unsent_request_data)
         if self.is_open and not self.unsent_request_data:
@@ -254,7 +254,7 @@ class HttpClient:
         # even if all have expired, because a callback may raise an exception
         if self._active_exchanges:
             self._schedule_timeout_check(
-                now + MIN_TIMEOUT_CHECK_INTERVAL_S if expired else earliest
+                now + _MIN_TIMEOUT_CHECK_INTERVAL_S if expired else earliest
             )
         for exchange in expired:
             exchange.abort()
@@ -285,14 +285,14 @@ class HttpClient:
         """Put a connection into the pool for reuse by the next request to the same server. If the
         pool is full, close the connection instead.
         """
-        if self._idle_connection_count >= MAX_IDLE_CONNECTIONS:
+        if self._idle_connection_count >= _MAX_IDLE_CONNECTIONS:
             connection.close()
             return
         connection.idle_since = time.monotonic()
         self._idle_connections.setdefault(connection.origin, []).append(connection)
         self._idle_connection_count += 1
 
-    def close_idle_connections(self, idle_s: float = IDLE_CONNECTION_TIMEOUT_S) -> None:
+    def close_idle_connections(self, idle_s: float = _IDLE_CONNECTION_TIMEOUT_S) -> None:
         """Close the connections that have been idle for `idle_s`; call this regularly."""
         cutoff = time.monotonic() - idle_s
         for origin, idle in list(self._idle_connections.items()):
@@ -351,7 +351,7 @@ def _parse_origin(text: str) -> Origin:
     authority = f"[{host}]" if ":" in host else host
     if port != default_port:
         authority += f":{port}"
-    headers = f"Host: {authority}\r\n{COMMON_HEADERS}"
+    headers = f"Host: {authority}\r\n{_COMMON_HEADERS}"
     if url.username or url.password:
         credentials = unquote_to_bytes(f"{url.username}:{url.password or ''}")
         headers += f"Authorization: Basic {b64encode(credentials).decode()}\r\n"

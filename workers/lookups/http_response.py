@@ -15,14 +15,14 @@ _CHUNK_SIZE_PATTERN: Final = re.compile(rb"([0-9a-fA-F]{1,8})[ \t]*(?:;.*)?\r?")
 _STATUSES_WITHOUT_BODY: Final = (204, 304)
 # What the parser expects next.
 (
-    STATE_READING_HEADERS,
-    STATE_READING_BODY,
-    STATE_READING_BODY_UNTIL_CLOSE,
-    STATE_READING_CHUNK_SIZE,
-    STATE_READING_CHUNK_DATA,
-    STATE_READING_CHUNK_END,
-    STATE_READING_TRAILERS,
-    STATE_COMPLETE,
+    _STATE_READING_HEADERS,
+    _STATE_READING_BODY,
+    _STATE_READING_BODY_UNTIL_CLOSE,
+    _STATE_READING_CHUNK_SIZE,
+    _STATE_READING_CHUNK_DATA,
+    _STATE_READING_CHUNK_END,
+    _STATE_READING_TRAILERS,
+    _STATE_COMPLETE,
 ) = range(8)
 
 
@@ -40,7 +40,7 @@ class HttpResponseParser:
         self.is_connection_reusable = (
             False  # whether the connection can carry another request afterwards
         )
-        self._parser_state = STATE_READING_HEADERS
+        self._parser_state = _STATE_READING_HEADERS
         self._unparsed = b""
         self._remaining_bytes = 0  # bytes of the body, of the chunk, or allowed for trailers
 
@@ -50,7 +50,7 @@ class HttpResponseParser:
         Raise ValueError if it is malformed.
         """
         self._unparsed += data
-        while self._parser_state != STATE_COMPLETE:
+        while self._parser_state != _STATE_COMPLETE:
             if not self._parse_next_part():
                 if len(self._unparsed) > MAX_HEAD_BYTES:
                     raise ValueError("the response has too long a head or line")
@@ -64,21 +64,21 @@ class HttpResponseParser:
         """True if the body being read has no declared length, and so ends when the server closes
         the connection.
         """
-        return self._parser_state == STATE_READING_BODY_UNTIL_CLOSE
+        return self._parser_state == _STATE_READING_BODY_UNTIL_CLOSE
 
     def _parse_next_part(self) -> bool:
         """Parse the next part of the response (headers, body bytes or a chunk line); return False
         if more bytes are needed.
         """
-        if self._parser_state == STATE_READING_HEADERS:
+        if self._parser_state == _STATE_READING_HEADERS:
             end = _END_OF_HEAD.search(self._unparsed)
             if end is not None:
                 self._parse_head(self._consume_bytes(end.end()))
             return end is not None
         if self._parser_state in (
-            STATE_READING_BODY,
-            STATE_READING_BODY_UNTIL_CLOSE,
-            STATE_READING_CHUNK_DATA,
+            _STATE_READING_BODY,
+            _STATE_READING_BODY_UNTIL_CLOSE,
+            _STATE_READING_CHUNK_DATA,
         ):
             return self._parse_body_bytes()
         line_end = self._unparsed.find(b"\n")
@@ -106,18 +106,18 @@ class HttpResponseParser:
         self.is_connection_reusable = is_persistent and b"close" not in connection
         length, coding = values.get(b"content-length"), values.get(b"transfer-encoding")
         if self.status in _STATUSES_WITHOUT_BODY:
-            self._parser_state = STATE_COMPLETE
+            self._parser_state = _STATE_COMPLETE
         elif coding is not None:
             if coding != b"chunked" or length is not None:
                 raise ValueError("the response has an unsupported Transfer-Encoding")
-            self._parser_state = STATE_READING_CHUNK_SIZE
+            self._parser_state = _STATE_READING_CHUNK_SIZE
         elif length is not None:
             if not length.isdigit():
                 raise ValueError("the response has an invalid Content-Length")
             self._remaining_bytes = int(length)
-            self._parser_state = STATE_READING_BODY if self._remaining_bytes else STATE_COMPLETE
+            self._parser_state = _STATE_READING_BODY if self._remaining_bytes else _STATE_COMPLETE
         else:
-            self._parser_state, self.is_connection_reusable = STATE_READING_BODY_UNTIL_CLOSE, False
+            self._parser_state, self.is_connection_reusable = _STATE_READING_BODY_UNTIL_CLOSE, False
             self._remaining_bytes = self.max_body_bytes + 1
 
     def _parse_body_bytes(self) -> bool:
@@ -127,33 +127,33 @@ class HttpResponseParser:
         self.body += data
         self._remaining_bytes -= len(data)
         if len(self.body) > self.max_body_bytes:
-            self._parser_state, self.is_connection_reusable = STATE_COMPLETE, False
+            self._parser_state, self.is_connection_reusable = _STATE_COMPLETE, False
         elif not self._remaining_bytes:
             self._parser_state = (
-                STATE_READING_CHUNK_END
-                if self._parser_state == STATE_READING_CHUNK_DATA
-                else STATE_COMPLETE
+                _STATE_READING_CHUNK_END
+                if self._parser_state == _STATE_READING_CHUNK_DATA
+                else _STATE_COMPLETE
             )
         return len(data) > 0
 
     def _parse_chunk_line(self, line: bytes) -> None:
         """Parse a line of the chunked coding (RFC 9112 §7.1)."""
         is_empty = line in (b"", b"\r")
-        if self._parser_state == STATE_READING_TRAILERS:
+        if self._parser_state == _STATE_READING_TRAILERS:
             self._remaining_bytes -= len(line)
             if self._remaining_bytes < 0:
                 raise ValueError("the response has too many trailers")
-            self._parser_state = STATE_COMPLETE if is_empty else STATE_READING_TRAILERS
-        elif self._parser_state == STATE_READING_CHUNK_END and is_empty:
-            self._parser_state = STATE_READING_CHUNK_SIZE
-        elif self._parser_state == STATE_READING_CHUNK_SIZE and (
+            self._parser_state = _STATE_COMPLETE if is_empty else _STATE_READING_TRAILERS
+        elif self._parser_state == _STATE_READING_CHUNK_END and is_empty:
+            self._parser_state = _STATE_READING_CHUNK_SIZE
+        elif self._parser_state == _STATE_READING_CHUNK_SIZE and (
             match := _CHUNK_SIZE_PATTERN.fullmatch(line)
         ):
             size = int(match[1], 16)
             self._parser_state, self._remaining_bytes = (
-                (STATE_READING_CHUNK_DATA, size)
+                (_STATE_READING_CHUNK_DATA, size)
                 if size
-                else (STATE_READING_TRAILERS, MAX_HEAD_BYTES)
+                else (_STATE_READING_TRAILERS, MAX_HEAD_BYTES)
             )
         else:
             raise ValueError("the response has an invalid chunk")

@@ -46,12 +46,12 @@ if TYPE_CHECKING:
     from workers.lookups.certificate_service import CertificateService
     from workers.lookups.push_services import PushServiceClient
 
-QUERIES_PER_QUEUE_READ: Final = 64
+_QUERIES_PER_QUEUE_READ: Final = 64
 HEARTBEAT_INTERVAL_S: Final = 0.2  # heartbeat interval; also catches queries whose wake-up was lost
-RESULT_RESEND_INTERVAL_S: Final = 0.005  # retry interval for delivering a result to a busy worker
+_RESULT_RESEND_INTERVAL_S: Final = 0.005  # retry interval for delivering a result to a busy worker
 # minimum interval between warnings about one push service
 PUSH_FAILURE_WARNING_INTERVAL_S: Final = 60.0
-PUSH_TOKEN_ERROR_STATUSES: Final = (UNKNOWN_DEVICE_TOKEN_STATUS, VOIP_TOKEN_NOT_ALLOWED_STATUS)
+_PUSH_TOKEN_ERROR_STATUSES: Final = (UNKNOWN_DEVICE_TOKEN_STATUS, VOIP_TOKEN_NOT_ALLOWED_STATUS)
 
 
 def run(process_context: ChildProcessContext) -> int:
@@ -129,7 +129,7 @@ class HttpLookupService:
         """Start an HTTP request for every query that the workers have queued for this process."""
         self.query_queue.clear_wakeup()
         while True:
-            for data in self.query_queue.pop_messages(QUERIES_PER_QUEUE_READ):
+            for data in self.query_queue.pop_messages(_QUERIES_PER_QUEUE_READ):
                 self.start_query(HttpLookupRequest.decode(data))
             if self.query_queue.prepare_to_sleep():
                 return
@@ -146,18 +146,18 @@ class HttpLookupService:
             self._certificate_service = CertificateService(self.process_context)
         return self._certificate_service
 
-    def send_certificate(self, query: HttpLookupRequest, result: CertificateResult) -> None:
+    def _send_certificate(self, query: HttpLookupRequest, result: CertificateResult) -> None:
         """Send the result of a certificate lookup to its worker."""
         self.send_result(query, 200, LOOKUP_OK, result.encode())
 
-    def start_certificate_lookup(self, query: HttpLookupRequest) -> None:
+    def _start_certificate_lookup(self, query: HttpLookupRequest) -> None:
         """Get a certificate from the cache or from its repository."""
         self.process_context.heartbeat()  # applies a reload that the worker has already applied
         if self.process_context.config.stir.authorities is None:
             self.send_result(query, 0, LOOKUP_UNREACHABLE)
         else:
             url = query.url.removeprefix(CERTIFICATE_LOOKUP_URL_PREFIX)
-            self.certificate_service().get(url, partial(self.send_certificate, query))
+            self.certificate_service().get(url, partial(self._send_certificate, query))
 
     def start_query(self, query: HttpLookupRequest) -> None:
         """Start the HTTP request that a worker has asked for.
@@ -166,7 +166,7 @@ class HttpLookupService:
         `LOOKUP_LIMIT_EXCEEDED` instead. The time limit covers everything from DNS to the last byte.
         """
         if query.url.startswith(CERTIFICATE_LOOKUP_URL_PREFIX):
-            self.start_certificate_lookup(query)
+            self._start_certificate_lookup(query)
         elif (
             query.url == PUSH_NOTIFICATION_URL_MARKER
             and len(self.push_tasks) < self.process_context.config.push.at_once
@@ -184,19 +184,19 @@ class HttpLookupService:
                 query.body,
                 query.content_type,
                 query.timeout_ms / 1_000,
-                partial(self.on_lookup_response, query),
+                partial(self._on_lookup_response, query),
                 may_retry=query.body is None,
             )
         else:
             self.send_result(query, 0, LOOKUP_LIMIT_EXCEEDED)
 
-    def on_lookup_response(
+    def _on_lookup_response(
         self, query: HttpLookupRequest, status: int, body: bytes, error: Exception | None
     ) -> None:
         """Send the outcome of a policy's HTTP request to its worker."""
         self.active_lookup_count -= 1
         if error is not None:
-            self.send_failure(query, error)
+            self._send_failure(query, error)
         elif len(body) > self.settings.answer_bytes:
             self.send_result(query, 0, LOOKUP_RESPONSE_TOO_LARGE)
             self.process_context.log.warning(
@@ -213,7 +213,7 @@ class HttpLookupService:
             async with asyncio.timeout(query.timeout_ms / 1_000):
                 status = await self.send_push(query)
         except (OSError, ValueError) as error:
-            self.send_failure(query, error)
+            self._send_failure(query, error)
         else:
             self.send_result(query, status, LOOKUP_OK)
 
@@ -236,7 +236,7 @@ class HttpLookupService:
             raise error
         return UNKNOWN_DEVICE_TOKEN_STATUS if is_device_token_unknown(status, body) else status
 
-    def send_failure(self, query: HttpLookupRequest, error: Exception) -> None:
+    def _send_failure(self, query: HttpLookupRequest, error: Exception) -> None:
         """Tell the worker that its request has timed out or that the server is unreachable."""
         if isinstance(error, TimeoutError):
             self.send_result(query, 0, LOOKUP_TIMED_OUT)
@@ -264,7 +264,7 @@ class HttpLookupService:
         """Log a failed push, at most once a minute per service; token errors are not logged."""
         provider, now = orjson.loads(query.body or b"")["provider"], time.monotonic()
         if (
-            status not in PUSH_TOKEN_ERROR_STATUSES
+            status not in _PUSH_TOKEN_ERROR_STATUSES
             and now >= self.next_warning_at_by_push_service.get(provider, 0.0)
         ):
             self.next_warning_at_by_push_service[provider] = now + PUSH_FAILURE_WARNING_INTERVAL_S
@@ -278,5 +278,5 @@ class HttpLookupService:
         self.is_result_resend_scheduled = len(self.result_sender.pending_messages) > 0
         if self.is_result_resend_scheduled:
             asyncio.get_running_loop().call_later(
-                RESULT_RESEND_INTERVAL_S, self._resend_undelivered_results
+                _RESULT_RESEND_INTERVAL_S, self._resend_undelivered_results
             )

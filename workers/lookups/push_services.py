@@ -32,21 +32,21 @@ PUSH_SERVICE_URLS: Final = {
     "apns.dev": "https://api.sandbox.push.apple.com",
     "fcm": "https://fcm.googleapis.com",
 }
-FCM_OAUTH_SCOPE: Final = "https://www.googleapis.com/auth/firebase.messaging"
-JWT_BEARER_GRANT_TYPE: Final = "urn:ietf:params:oauth:grant-type:jwt-bearer"
-AUTH_TOKEN_RETRY_DELAY_S: Final = 2.0  # retry delay after failing to obtain an auth token
+_FCM_OAUTH_SCOPE: Final = "https://www.googleapis.com/auth/firebase.messaging"
+_JWT_BEARER_GRANT_TYPE: Final = "urn:ietf:params:oauth:grant-type:jwt-bearer"
+_AUTH_TOKEN_RETRY_DELAY_S: Final = 2.0  # retry delay after failing to obtain an auth token
 # Apple accepts a token for 20 to 60 minutes, Google for an hour
 AUTH_TOKEN_LIFETIME_S: Final = 2_400
 # the app belongs to another team, for which the key is not valid
-APNS_TEAM_ID_MISMATCH_STATUS: Final = 403
-APNS_PN_PARAM_PATTERN: Final = re.compile(
+_APNS_TEAM_ID_MISMATCH_STATUS: Final = 403
+_APNS_PN_PARAM_PATTERN: Final = re.compile(
     r"(?:([A-Z0-9]{10})\.)?([A-Za-z0-9.-]+)"
 )  # team ID and bundle ID
 
 # Connections are multiplexed and kept open: Apple treats frequent reconnects as an attack.
-HTTP_CONNECTION_POOL_LIMITS: Final = httpx2.Limits(max_connections=16, keepalive_expiry=None)
+_HTTP_CONNECTION_POOL_LIMITS: Final = httpx2.Limits(max_connections=16, keepalive_expiry=None)
 # keeps firewall state alive, and detects quickly when it is lost
-TCP_KEEPALIVE_SOCKET_OPTIONS: Final = (
+_TCP_KEEPALIVE_SOCKET_OPTIONS: Final = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60),
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
@@ -59,8 +59,8 @@ def _create_http2_client() -> httpx2.AsyncClient:
     transport = httpx2.AsyncHTTPTransport(
         http1=False,
         http2=True,
-        limits=HTTP_CONNECTION_POOL_LIMITS,
-        socket_options=TCP_KEEPALIVE_SOCKET_OPTIONS,
+        limits=_HTTP_CONNECTION_POOL_LIMITS,
+        socket_options=_TCP_KEEPALIVE_SOCKET_OPTIONS,
     )
     return httpx2.AsyncClient(transport=transport)
 
@@ -94,7 +94,7 @@ class PushAuthToken:
                 try:
                     self.token, self.created_at = await self.token_factory(int(now)), now
                 except BaseException:  # includes the cancellation of a push that has timed out
-                    self.retry_renewal_at = time.monotonic() + AUTH_TOKEN_RETRY_DELAY_S
+                    self.retry_renewal_at = time.monotonic() + _AUTH_TOKEN_RETRY_DELAY_S
                     raise
                 self.renewal_backoff_s = (
                     min(max(1.0, 2 * self.renewal_backoff_s), AUTH_TOKEN_LIFETIME_S)
@@ -154,12 +154,12 @@ class PushServiceClient:
         For a `cancel` event, nothing is sent and 200 is returned. The app stops ringing by itself
         when the call that an earlier push announced does not arrive.
         """
-        app = APNS_PN_PARAM_PATTERN.fullmatch(push["param"])
+        app = _APNS_PN_PARAM_PATTERN.fullmatch(push["param"])
         if app is None:
             return UNKNOWN_DEVICE_TOKEN_STATUS
         team, topic = app[1] or self.apple_team_id, app[2]
         if not team or team != (self.apple_team_id or team):
-            return APNS_TEAM_ID_MISMATCH_STATUS
+            return _APNS_TEAM_ID_MISMATCH_STATUS
         is_call, is_voip = push["event"] == "call", topic.endswith(".voip")
         if push["event"] == "cancel":
             return 200
@@ -214,14 +214,14 @@ class PushServiceClient:
         uri, email = self.google_account["token_uri"], self.google_account["client_email"]
         claims = {
             "iss": email,
-            "scope": FCM_OAUTH_SCOPE,
+            "scope": _FCM_OAUTH_SCOPE,
             "aud": uri,
             "iat": now,
             "exp": now + 3_600,
         }
         assertion = jwt.encode(claims, self.google_account["private_key"], "RS256")
         response = await self.client.post(
-            uri, data={"grant_type": JWT_BEARER_GRANT_TYPE, "assertion": assertion}
+            uri, data={"grant_type": _JWT_BEARER_GRANT_TYPE, "assertion": assertion}
         )
         response.raise_for_status()
         return f"Bearer {response.json()['access_token']}"

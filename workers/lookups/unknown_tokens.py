@@ -11,7 +11,7 @@ UNKNOWN_DEVICE_TOKEN_STATUS: Final = 410  # the push service no longer knows the
 VOIP_TOKEN_NOT_ALLOWED_STATUS: Final = 405
 
 # Found in APNs and FCM responses when a device token is expired or invalid.
-BAD_DEVICE_TOKEN_ERROR_TEXTS: Final = (
+_BAD_DEVICE_TOKEN_ERROR_TEXTS: Final = (
     b"BadDeviceToken",
     b"DeviceTokenNotForTopic",
     b"UNREGISTERED",
@@ -25,5 +25,5 @@ def is_device_token_unknown(status: int, body: bytes) -> bool:
     A bare 404 does not count, because it may only mean a wrong URL.
     """
     return status == UNKNOWN_DEVICE_TOKEN_STATUS or (
-        status >= 400 and any(word in body for word in BAD_DEVICE_TOKEN_ERROR_TEXTS)
+        status >= 400 and any(word in body for word in _BAD_DEVICE_TOKEN_ERROR_TEXTS)
     )

@@ -31,13 +31,13 @@ if TYPE_CHECKING:
 
 OUTBOX_POLL_INTERVAL_S: Final = 0.2  # polling interval for new events
 MIN_RETRY_BACKOFF_S: Final = 1.0  # first backoff after a failure; doubles on each further one
-MAX_RETRY_BACKOFF_S: Final = 60.0
+_MAX_RETRY_BACKOFF_S: Final = 60.0
 RESPONSE_TIMEOUT_S: Final = 10.0  # HTTP response timeout
-MAX_EVENT_BATCH_BYTES: Final = 1 << 20
+_MAX_EVENT_BATCH_BYTES: Final = 1 << 20
 # statuses that may mean an event itself is invalid
-INVALID_EVENT_HTTP_STATUSES: Final = {400, 413, 422}
+_INVALID_EVENT_HTTP_STATUSES: Final = {400, 413, 422}
 # later events to try after a rejected one, before trying the newest
-MAX_LATER_EVENTS_TO_PROBE_SERVER: Final = 9
+_MAX_LATER_EVENTS_TO_PROBE_SERVER: Final = 9
 
 
 class WebhookSender:
@@ -100,10 +100,12 @@ class WebhookSender:
         batch = self.next_batch(self.outbox)
         if not batch:
             return False
-        status = await self.post_batch(session, batch)
-        if status in INVALID_EVENT_HTTP_STATUSES and len(batch) > 1:
+        status = await self._post_batch(session, batch)
+        if status in _INVALID_EVENT_HTTP_STATUSES and len(batch) > 1:
             self.batch_size = len(batch) // 2  # bisect to find the rejected event
-        elif status in INVALID_EVENT_HTTP_STATUSES and await self._is_event_invalid(session, batch):
+        elif status in _INVALID_EVENT_HTTP_STATUSES and await self._is_event_invalid(
+            session, batch
+        ):
             self.outbox.last_delivered_sequence = batch[0].sequence_number
             self.counters.add(WEBHOOK_EVENTS_DROPPED)
             self.process_context.log.error("webhook rejected event", id=batch[0].id, code=status)
@@ -122,7 +124,7 @@ class WebhookSender:
                 self.process_context.log.warning(
                     "webhook delivery failed", code=status or "no answer"
                 )
-            self.backoff_s = min(max(MIN_RETRY_BACKOFF_S, 2 * self.backoff_s), MAX_RETRY_BACKOFF_S)
+            self.backoff_s = min(max(MIN_RETRY_BACKOFF_S, 2 * self.backoff_s), _MAX_RETRY_BACKOFF_S)
             self.retry_at = time.monotonic() + self.backoff_s
         return True
 
@@ -140,7 +142,7 @@ class WebhookSender:
         size = 0
         for index, event in enumerate(events):
             size += len(event.text)
-            if size > MAX_EVENT_BATCH_BYTES and index:
+            if size > _MAX_EVENT_BATCH_BYTES and index:
                 return events[:index]
         return events
 
@@ -156,19 +158,21 @@ class WebhookSender:
         assert self.outbox is not None
         probe_events = (
             *self.accepted_probe_events,
-            *self.outbox.pending_events(MAX_LATER_EVENTS_TO_PROBE_SERVER + 1),
+            *self.outbox.pending_events(_MAX_LATER_EVENTS_TO_PROBE_SERVER + 1),
             *self.outbox.newest_event_or_empty_list(),
         )
         for probe_event in dict.fromkeys(probe_events):
             if (
                 probe_event.sequence_number > rejected_event[0].sequence_number
-                and 200 <= await self.post_batch(session, [probe_event]) < 300
+                and 200 <= await self._post_batch(session, [probe_event]) < 300
             ):
                 self.accepted_probe_events = [probe_event]
-                return await self.post_batch(session, rejected_event) in INVALID_EVENT_HTTP_STATUSES
+                return (
+                    await self._post_batch(session, rejected_event) in _INVALID_EVENT_HTTP_STATUSES
+                )
         return False
 
-    async def post_batch(self, session: ClientSession, batch: list[UndeliveredEvent]) -> int:
+    async def _post_batch(self, session: ClientSession, batch: list[UndeliveredEvent]) -> int:
         """POST a batch of events; return the HTTP status, or 0 if there was no response."""
         from aiohttp import ClientError
 

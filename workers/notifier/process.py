@@ -49,10 +49,10 @@ if TYPE_CHECKING:
 
 TABLE_CHANGES_POLL_INTERVAL_MS: Final = 100
 IDLE_SLEEP_MS: Final = 2_000  # sleep time without subscriptions or changes; the next change ends it
-SIBLING_EXIT_CHECK_INTERVAL_S: Final = 1.0  # interval for checking which processes are alive
-MAX_TABLE_CHANGES_PER_ITERATION: Final = 10_000  # change ring entries per iteration
+_SIBLING_EXIT_CHECK_INTERVAL_S: Final = 1.0  # interval for checking which processes are alive
+_MAX_TABLE_CHANGES_PER_ITERATION: Final = 10_000  # change ring entries per iteration
 RECORDS_PER_TABLE_SCAN_BATCH: Final = 500  # records per scan batch
-TABLES_WATCHED_FOR_CHANGES: Final = (DIALOGS_TABLE_ID, SUBSCRIPTIONS_TABLE_ID, LOCATION_TABLE_ID)
+_TABLES_WATCHED_FOR_CHANGES: Final = (DIALOGS_TABLE_ID, SUBSCRIPTIONS_TABLE_ID, LOCATION_TABLE_ID)
 
 
 def run(process_context: ChildProcessContext) -> int:
@@ -128,7 +128,7 @@ class NotifierProcess:
             return
         try:
             if now >= self._next_sibling_exit_check_at:
-                self._next_sibling_exit_check_at = now + SIBLING_EXIT_CHECK_INTERVAL_S
+                self._next_sibling_exit_check_at = now + _SIBLING_EXIT_CHECK_INTERVAL_S
                 self._check_if_notifies_must_be_resent(now)
             if self._notifier is None:
                 self._notifier, self._is_call_index_complete = self._create_notifier(), False
@@ -243,9 +243,9 @@ class NotifierProcess:
         """
         ring = self._table_change_reader.ring
         changed: dict[int, set[bytes]] = {
-            followed_table: set() for followed_table in TABLES_WATCHED_FOR_CHANGES
+            followed_table: set() for followed_table in _TABLES_WATCHED_FOR_CHANGES
         }
-        for _ in range(MAX_TABLE_CHANGES_PER_ITERATION):
+        for _ in range(_MAX_TABLE_CHANGES_PER_ITERATION):
             state = self._table_change_reader.read_next_entry(int(now * 1_000))
             if state == ENTRY_NOT_YET_WRITTEN:
                 break

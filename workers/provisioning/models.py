@@ -18,33 +18,34 @@ from workers.settings.gateways import validate_sip_uri
 from workers.storage.gateway_rows import UnknownSocketError, resolve_socket_to_listener
 
 MAX_RECORDS_PER_BATCH_REQUEST: Final = 1_000
-MAX_ADDRESSES_PER_GROUP: Final = 1_000  # in one group
-MAX_RULES_PER_ROUTE: Final = 100  # for one prefix
-MAX_INTEGER_VALUE: Final = 1_000_000
+_MAX_ADDRESSES_PER_GROUP: Final = 1_000  # in one group
+_MAX_RULES_PER_ROUTE: Final = 100  # for one prefix
+_MAX_INTEGER_VALUE: Final = 1_000_000
 
 HOST_REGEX: Final = r"(?:[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.?|\[[0-9A-Fa-f]*:[0-9A-Fa-f:.]+\])"
-GATEWAY_NAME_REGEX: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
-ROUTE_GROUP_REGEX: Final = r"(?:0|[1-9][0-9]{0,8})"
-ROUTE_PREFIX_REGEX: Final = r"(?:-|\+|\+?[0-9*#]{1,62}|[A-Za-z][0-9A-Za-z+*#._-]{0,62})"
-IPV4_OCTET_REGEX: Final = r"(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
-IP_ADDRESS_REGEX: Final = (
-    rf"(?:(?:{IPV4_OCTET_REGEX}\.){{3}}{IPV4_OCTET_REGEX}|[0-9A-Fa-f]{{0,4}}:[0-9A-Fa-f:.]{{1,40}})"
+_GATEWAY_NAME_REGEX: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
+_ROUTE_GROUP_REGEX: Final = r"(?:0|[1-9][0-9]{0,8})"
+_ROUTE_PREFIX_REGEX: Final = r"(?:-|\+|\+?[0-9*#]{1,62}|[A-Za-z][0-9A-Za-z+*#._-]{0,62})"
+_IPV4_OCTET_REGEX: Final = r"(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_IP_ADDRESS_REGEX: Final = (
+    rf"(?:(?:{_IPV4_OCTET_REGEX}\.){{3}}{_IPV4_OCTET_REGEX}"
+    r"|[0-9A-Fa-f]{0,4}:[0-9A-Fa-f:.]{1,40})"
 )
 # stands for the empty prefix, which a URL path cannot express
 EMPTY_ROUTE_PREFIX_IN_URL: Final = "-"
-PRINTABLE_REGEX: Final = r"^[^\x00-\x1f\x7f]*$"
+_PRINTABLE_REGEX: Final = r"^[^\x00-\x1f\x7f]*$"
 
 UserId = Annotated[
     str, Field(pattern=rf'^[^\x00-\x20\x7f"\\@]{{1,64}}@{HOST_REGEX}$', max_length=129)
 ]
 DomainId = Annotated[str, Field(pattern=f"^{HOST_REGEX}$", max_length=64)]
-GatewayId = Annotated[str, Field(pattern=f"^{GATEWAY_NAME_REGEX}$")]
+GatewayId = Annotated[str, Field(pattern=f"^{_GATEWAY_NAME_REGEX}$")]
 AddressGroupId = Annotated[str, Field(pattern="^(?:0|[1-9][0-9]{0,4})$")]
-RouteGroup = Annotated[str, Field(pattern=f"^{ROUTE_GROUP_REGEX}$")]
-RoutePrefix = Annotated[str, Field(pattern=f"^{ROUTE_PREFIX_REGEX}$")]
-RouteId = Annotated[str, Field(pattern=f"^{ROUTE_GROUP_REGEX}/{ROUTE_PREFIX_REGEX}$")]
+RouteGroup = Annotated[str, Field(pattern=f"^{_ROUTE_GROUP_REGEX}$")]
+RoutePrefix = Annotated[str, Field(pattern=f"^{_ROUTE_PREFIX_REGEX}$")]
+RouteId = Annotated[str, Field(pattern=f"^{_ROUTE_GROUP_REGEX}/{_ROUTE_PREFIX_REGEX}$")]
 # MySQL drops trailing spaces from CHAR columns, and the server strips them when it loads a row.
-PrintableText = Annotated[str, Field(pattern=PRINTABLE_REGEX), AfterValidator(str.strip)]
+PrintableText = Annotated[str, Field(pattern=_PRINTABLE_REGEX), AfterValidator(str.strip)]
 
 
 def _validate_ip(value: str) -> str:
@@ -76,7 +77,7 @@ class User(RequestBody):
     """A subscriber's credentials. A new user needs `password` or `ha1`."""
 
     password: Annotated[
-        str, Field(min_length=1, max_length=MAX_PASSWORD_BYTES, pattern=PRINTABLE_REGEX)
+        str, Field(min_length=1, max_length=MAX_PASSWORD_BYTES, pattern=_PRINTABLE_REGEX)
     ] = Field(
         default_factory=str, json_schema_extra={"writeOnly": True}, examples=["correct horse"]
     )
@@ -109,7 +110,7 @@ class Address(RequestBody):
     """A trusted source address or network."""
 
     ip: Annotated[
-        str, Field(pattern=f"^{IP_ADDRESS_REGEX}(?:/[0-9]{{1,3}})?$"), AfterValidator(_validate_ip)
+        str, Field(pattern=f"^{_IP_ADDRESS_REGEX}(?:/[0-9]{{1,3}})?$"), AfterValidator(_validate_ip)
     ] = Field(examples=["192.0.2.0/24"])
     """An IPv4 or IPv6 address, or a network in CIDR notation."""
 
@@ -129,7 +130,7 @@ class Address(RequestBody):
 class AddressGroup(RequestBody):
     """All addresses of one group."""
 
-    addresses: list[Address] = Field(min_length=1, max_length=MAX_ADDRESSES_PER_GROUP)
+    addresses: list[Address] = Field(min_length=1, max_length=_MAX_ADDRESSES_PER_GROUP)
 
 
 class Gateway(RequestBody):
@@ -165,10 +166,10 @@ class Gateway(RequestBody):
 class Destination(RequestBody):
     """A gateway or carrier to which a routing rule sends calls."""
 
-    name: str = Field(pattern=f"^#?{GATEWAY_NAME_REGEX}$", examples=["north"])
+    name: str = Field(pattern=f"^#?{_GATEWAY_NAME_REGEX}$", examples=["north"])
     """An existing gateway, or `#` and a carrier of the table `dr_carriers`."""
 
-    weight: int = Field(1, ge=0, le=MAX_INTEGER_VALUE)
+    weight: int = Field(1, ge=0, le=_MAX_INTEGER_VALUE)
     """Its share of the calls if the rule's `order` is `weight`."""
 
 
@@ -181,7 +182,7 @@ class Rule(RequestBody):
     order: Literal["listed", "weight"] = "listed"
     """Try the gateways as listed, or in weighted random order."""
 
-    priority: int = Field(0, ge=-MAX_INTEGER_VALUE, le=MAX_INTEGER_VALUE)
+    priority: int = Field(0, ge=-_MAX_INTEGER_VALUE, le=_MAX_INTEGER_VALUE)
     """Among the rules that apply at the time of the call, the highest priority wins."""
 
     timerec: Annotated[PrintableText, AfterValidator(_validate_time_recurrence)] = Field(
@@ -199,4 +200,4 @@ class Rule(RequestBody):
 class Route(RequestBody):
     """All rules of one routing group for one prefix."""
 
-    rules: list[Rule] = Field(min_length=1, max_length=MAX_RULES_PER_ROUTE)
+    rules: list[Rule] = Field(min_length=1, max_length=_MAX_RULES_PER_ROUTE)

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
-MAX_INVALID_FIELDS_REPORTED: Final = 20
-MAX_FIELD_NAME_CHARS: Final = 100  # the name of an unknown field comes from the client
+_MAX_INVALID_FIELDS_REPORTED: Final = 20
+_MAX_FIELD_NAME_CHARS: Final = 100  # the name of an unknown field comes from the client
 
 # Replacements for pydantic's messages that mention regular expressions or Python classes.
 _REASON_BY_ERROR_TYPE: Final = {
@@ -29,7 +29,7 @@ class Problem(Exception):
     ) -> None:
         self.status = status
         self.errors = [(_format_field_path(path), reason) for path, reason in errors][
-            :MAX_INVALID_FIELDS_REPORTED
+            :_MAX_INVALID_FIELDS_REPORTED
         ]
         super().__init__(detail or "; ".join(map(": ".join, self.errors)) or status.phrase)
 
@@ -75,4 +75,4 @@ def problem_from_validation_error(error: ValidationError) -> Problem:
 def _format_field_path(path: Sequence[str | int]) -> str:
     """Format a field path, such as put[2].password. The empty path is the whole body."""
     text = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path)
-    return text.removeprefix(".")[:MAX_FIELD_NAME_CHARS] or "body"
+    return text.removeprefix(".")[:_MAX_FIELD_NAME_CHARS] or "body"

@@ -13,10 +13,10 @@ from typing import Final, NamedTuple, TextIO
 
 from proxy.errors import SipherdError
 
-CSV_DELIMITERS: Final = ",;\t|"
-MAX_LINES_ABOVE_HEADER: Final = 50
-EXCEL_DEFAULT_CSV_ENCODING: Final = "cp1252"  # what Excel saves as "CSV" in western locales
-WORKBOOK_FILE_MAGIC_BYTES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # .xlsx and .ods; .xls
+_CSV_DELIMITERS: Final = ",;\t|"
+_MAX_LINES_ABOVE_HEADER: Final = 50
+_EXCEL_DEFAULT_CSV_ENCODING: Final = "cp1252"  # what Excel saves as "CSV" in western locales
+_WORKBOOK_FILE_MAGIC_BYTES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # .xlsx and .ods; .xls
 
 # A spreadsheet evaluates a cell that starts with one of these characters. It may also start a new
 # cell at a semicolon or tab, whatever delimiter the file has. An apostrophe in front prevents the
@@ -96,7 +96,7 @@ class Sheet:
             raise SipherdError(f"line {line}: check the quotation marks ({error})") from None
 
     def _decode(self, data: bytes, encoding: str | None) -> str:
-        if data.startswith(WORKBOOK_FILE_MAGIC_BYTES):
+        if data.startswith(_WORKBOOK_FILE_MAGIC_BYTES):
             raise SipherdError("this is a workbook; save it as CSV UTF-8")
         try:
             return data.decode(encoding or detect_encoding(data)).lstrip("\ufeff").rstrip("\x1a")
@@ -106,7 +106,7 @@ class Sheet:
             line = data.count(b"\n", 0, getattr(error, "start", 0)) + 1
         if not encoding and detect_encoding(data) == "utf-8":
             with suppress(UnicodeError):
-                text = data.decode(EXCEL_DEFAULT_CSV_ENCODING)
+                text = data.decode(_EXCEL_DEFAULT_CSV_ENCODING)
                 self.warnings.append(
                     f"line {line} is not UTF-8, so the file was read as Windows-1252; "
                     "if that is wrong, import it again with --encoding"
@@ -119,8 +119,8 @@ class Sheet:
 
         A row counts as the header if it names the `required` column and another known one.
         """
-        for index, line in enumerate(self._lines[: MAX_LINES_ABOVE_HEADER + 1]):
-            for delimiter in CSV_DELIMITERS:
+        for index, line in enumerate(self._lines[: _MAX_LINES_ABOVE_HEADER + 1]):
+            for delimiter in _CSV_DELIMITERS:
                 with suppress(csv.Error):
                     cells = next(csv.reader([line], delimiter=delimiter), [])
                     known_columns = {self._column_of(cell) for cell in cells} - {""}

@@ -53,10 +53,10 @@ from workers.storage.gateway_rows import read_text_column
 from workers.storage.query_handlers import ADDRESS_COLUMNS, DOMAIN_COLUMNS
 from workers.storage.row_writer import split_into_write_chunks
 
-MAX_ADDRESS_GROUP_ID: Final = 65_535
-MAX_URI_CHARS: Final = 128  # the width of `dr_gateways_table.address`
-MAX_GWLIST_CHARS: Final = 255  # the width of `dr_rules_table.gwlist`
-GATEWAY_PROBE_MODES: Final = ("never", "while_down", "always")  # indexed by `probe_mode`
+_MAX_ADDRESS_GROUP_ID: Final = 65_535
+_MAX_URI_CHARS: Final = 128  # the width of `dr_gateways_table.address`
+_MAX_GWLIST_CHARS: Final = 255  # the width of `dr_rules_table.gwlist`
+_GATEWAY_PROBE_MODES: Final = ("never", "while_down", "always")  # indexed by `probe_mode`
 
 Row = dict[str, Any]
 
@@ -247,8 +247,8 @@ class AddressStore(TableStore[AddressGroup]):
         """Return the id of an address group after checking that this group number fits its database
         column.
         """
-        if int(record_id) > MAX_ADDRESS_GROUP_ID:
-            raise ValueError(f"the highest group number is {MAX_ADDRESS_GROUP_ID}")
+        if int(record_id) > _MAX_ADDRESS_GROUP_ID:
+            raise ValueError(f"the highest group number is {_MAX_ADDRESS_GROUP_ID}")
         return record_id
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
@@ -310,7 +310,7 @@ class GatewayStore(TableStore[Gateway]):
             != str(gateway_rows.OPENSIPS_GATEWAY_STATE_INACTIVE),
             "strip": row.get("strip") or 0,
             "prefix": read_text_column(row, "pri_prefix"),
-            "probe": GATEWAY_PROBE_MODES[int(mode)] if mode in ("0", "1") else "always",
+            "probe": _GATEWAY_PROBE_MODES[int(mode)] if mode in ("0", "1") else "always",
             **{name: read_text_column(row, name) for name in ("socket", "attrs", "description")},
         }
 
@@ -319,10 +319,10 @@ class GatewayStore(TableStore[Gateway]):
         list.
         """
         body = entry.body
-        if len(body.address) > MAX_URI_CHARS:
+        if len(body.address) > _MAX_URI_CHARS:
             raise invalid_value_problem(
                 (*entry.location_in_batch, "address"),
-                f"exceeds {MAX_URI_CHARS} characters with sip:",
+                f"exceeds {_MAX_URI_CHARS} characters with sip:",
             )
         row = body.model_dump(include={"address", "strip", "socket", "attrs", "description"})
         return [
@@ -331,7 +331,7 @@ class GatewayStore(TableStore[Gateway]):
                 "gwid": entry.id,
                 "state": 0 if body.enabled else gateway_rows.OPENSIPS_GATEWAY_STATE_INACTIVE,
                 "pri_prefix": body.prefix,
-                "probe_mode": GATEWAY_PROBE_MODES.index(body.probe),
+                "probe_mode": _GATEWAY_PROBE_MODES.index(body.probe),
             }
         ]
 
@@ -449,9 +449,9 @@ class RouteStore(TableStore[Route]):
             else f"{destination.name}={destination.weight}"
             for destination in rule.gateways
         )
-        if len(gwlist) > MAX_GWLIST_CHARS:
+        if len(gwlist) > _MAX_GWLIST_CHARS:
             raise invalid_value_problem(
-                path, f"the names and weights exceed {MAX_GWLIST_CHARS} characters"
+                path, f"the names and weights exceed {_MAX_GWLIST_CHARS} characters"
             )
         return gwlist
 

@@ -30,10 +30,10 @@ from workers.storage.subscribers import (
     WriteOutcome,
 )
 
-USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN)
-NO_CREDENTIALS_CELL_VALUE: Final = "none"  # in the column `ha1`: a user who cannot authenticate
-MAX_REPORTED_PROBLEMS: Final = 20  # errors or unserved domains
-PROGRESS_INTERVAL_S: Final = 0.1
+_USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN)
+_NO_CREDENTIALS_CELL_VALUE: Final = "none"  # in the column `ha1`: a user who cannot authenticate
+_MAX_REPORTED_PROBLEMS: Final = 20  # errors or unserved domains
+_PROGRESS_INTERVAL_S: Final = 0.1
 
 _HOST_PATTERN: Final = re.compile(HOST_REGEX)
 _HEX_PATTERN: Final = re.compile(r"[0-9a-fA-F]+")
@@ -41,7 +41,7 @@ _CONTROL_CHAR_PATTERN: Final = re.compile(r"[\x00-\x1f\x7f]")
 _SCIENTIFIC_NOTATION_PATTERN: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+")  # such as 4.93012E+11
 
 
-class TerminalProgressLine:
+class _TerminalProgressLine:
     """A progress line on standard error, shown only if that is a terminal."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class TerminalProgressLine:
     def show(self, activity: str, completed: int, total: int) -> None:
         """Update the progress line on the terminal, at most ten times a second."""
         if self._is_terminal and (now := time.monotonic()) >= self._next_update_at:
-            self._next_update_at = now + PROGRESS_INTERVAL_S
+            self._next_update_at = now + _PROGRESS_INTERVAL_S
             percent = 100 * completed // max(total, 1)
             line = f"\r\x1b[K{activity}: {completed:,} of {total:,} ({percent}%)"
             print(line, end="", file=sys.stderr, flush=True)
@@ -69,7 +69,7 @@ class UserImport:
     """
 
     def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
-        self._config, self._progress = config, TerminalProgressLine()
+        self._config, self._progress = config, _TerminalProgressLine()
         self._configured_domains = subscribers.local_domains(config)
         self._served_domains = Domains(
             own_domain.encode() for own_domain in self._configured_domains
@@ -79,7 +79,7 @@ class UserImport:
         self._line_numbers_by_warning: dict[str, list[int]] = {}
         self._line_number_by_user: dict[tuple[str, str], int] = {}
         self._users: dict[tuple[str, str], UserWrite] = {}
-        self._csv_sheet = Sheet(data, USER_CSV_COLUMNS, encoding)
+        self._csv_sheet = Sheet(data, _USER_CSV_COLUMNS, encoding)
         if not {"password", *DIGEST_HEX_LENGTH_BY_COLUMN} & {*self._csv_sheet.columns}:
             raise SipherdError("the header has no column password or ha1")
         run_in_db_transaction(config.storage.sql_urls[0], self._read_domains_and_domainless_users)
@@ -105,9 +105,9 @@ class UserImport:
         warnings += [
             f"domain {item} is not served (users: {counts[item]:,}); "
             "add it to [node] domains or to the table domain"
-            for item in unserved[:MAX_REPORTED_PROBLEMS]
+            for item in unserved[:_MAX_REPORTED_PROBLEMS]
         ]
-        if omitted := len(unserved[MAX_REPORTED_PROBLEMS:]):
+        if omitted := len(unserved[_MAX_REPORTED_PROBLEMS:]):
             warnings.append(f"{omitted:,} more domains are not served")
         return warnings
 
@@ -155,8 +155,8 @@ class UserImport:
                 self._add_user_record(record)
             except SipherdError as error:
                 errors.append(f"line {record.line_number}: {error}")
-        if omitted := len(errors[MAX_REPORTED_PROBLEMS:]):
-            errors[MAX_REPORTED_PROBLEMS:] = [f"{omitted:,} more lines have errors"]
+        if omitted := len(errors[_MAX_REPORTED_PROBLEMS:]):
+            errors[_MAX_REPORTED_PROBLEMS:] = [f"{omitted:,} more lines have errors"]
         if errors:
             raise SipherdError("\n".join(errors))
 
@@ -232,7 +232,7 @@ class UserImport:
             for column in DIGEST_HEX_LENGTH_BY_COLUMN
             if (value := record.cells.get(column, "").strip().lower())
         }
-        if hashes == {"ha1": NO_CREDENTIALS_CELL_VALUE}:
+        if hashes == {"ha1": _NO_CREDENTIALS_CELL_VALUE}:
             return UserWrite(
                 name, domain, dict.fromkeys(("password", *DIGEST_HEX_LENGTH_BY_COLUMN), "")
             )
@@ -267,7 +267,7 @@ def export_users(url: str, config: Config) -> str:
     used_columns = {"username", "domain", "password" if config.auth.calculate_ha1 else "ha1"}.union(
         *users
     )
-    header = [column for column in USER_CSV_COLUMNS if column in used_columns]
+    header = [column for column in _USER_CSV_COLUMNS if column in used_columns]
     file = io.StringIO()
     write_csv(file, [header])
     write_csv(file, ([cells.get(column, "") for column in header] for cells in users))
@@ -283,7 +283,7 @@ def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, st
         for column in DIGEST_HEX_LENGTH_BY_COLUMN
         if _is_hash(column, value := str(row.get(column) or "").strip().lower())
     }
-    credentials = hashes or {"ha1": NO_CREDENTIALS_CELL_VALUE}
+    credentials = hashes or {"ha1": _NO_CREDENTIALS_CELL_VALUE}
     if row.get("password") and (calculate_ha1 or not hashes):
         credentials = {"password": row["password"]}
     return {

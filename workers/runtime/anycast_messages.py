@@ -20,7 +20,7 @@ from workers.runtime.internal_messages import InternalMessage
 
 ANYCAST_DATAGRAM_MESSAGE_TYPE: Final = int(InternalMessage.ANYCAST_DATAGRAM)
 ANYCAST_BROADCAST_MESSAGE_TYPE: Final = int(InternalMessage.ANYCAST_BROADCAST)
-SOCKADDR_BYTES: Final = (16, 28)  # of IPv4 and IPv6
+_SOCKADDR_BYTES: Final = (16, 28)  # of IPv4 and IPv6
 
 
 class AnycastDatagram(NamedTuple):
@@ -39,7 +39,7 @@ class AnycastDatagram(NamedTuple):
         """Parse a datagram passed on by another node; raise `BadClusterFrame` if it is
         malformed.
         """
-        if len(body) < 2 or body[1] not in SOCKADDR_BYTES or len(body) <= 2 + body[1]:
+        if len(body) < 2 or body[1] not in _SOCKADDR_BYTES or len(body) <= 2 + body[1]:
             raise BadClusterFrame(f"invalid forwarded SIP message of {len(body)} bytes")
         end = 2 + body[1]
         return cls(body[0], body[2:end], body[end:])

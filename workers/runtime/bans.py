@@ -16,10 +16,10 @@ from workers.runtime.logs import Log
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.script_tables import BANS_TABLE_NAME
 
-MAX_BAN_DURATION_S: Final = 315_360_000  # ten years
-WRONG_PASSWORD_WINDOW_S: Final = 60  # window for counting wrong passwords
+_MAX_BAN_DURATION_S: Final = 315_360_000  # ten years
+_WRONG_PASSWORD_WINDOW_S: Final = 60  # window for counting wrong passwords
 # key prefix of the per-address count of wrong passwords
-WRONG_PASSWORD_COUNT_KEY_PREFIX: Final = "wrong"
+_WRONG_PASSWORD_COUNT_KEY_PREFIX: Final = "wrong"
 
 
 class SourceBanManager:
@@ -59,10 +59,10 @@ class SourceBanManager:
     def ban(self, address: str, seconds: float, reason: str = "policy") -> bool:
         """Ban an address on all nodes. Return False if it is trusted or the ban was not added."""
         source = parse_source_key(address)
-        if not 0 < seconds <= MAX_BAN_DURATION_S:
+        if not 0 < seconds <= _MAX_BAN_DURATION_S:
             raise ValueError(
                 "ban duration must be positive and at most "
-                f"{MAX_BAN_DURATION_S} seconds, not {seconds}"
+                f"{_MAX_BAN_DURATION_S} seconds, not {seconds}"
             )
         if source in self._trusted_networks:
             return False
@@ -93,7 +93,7 @@ class SourceBanManager:
         source = parse_source_key(address)
         if source in self._trusted_networks:
             return
-        name = f"{WRONG_PASSWORD_COUNT_KEY_PREFIX} {format_source_key(source)}"
+        name = f"{_WRONG_PASSWORD_COUNT_KEY_PREFIX} {format_source_key(source)}"
         if self._cluster_ban_table.increment(name) >= self._max_wrong_passwords:
             self._cluster_ban_table.remove(name)
             self.ban(address, self._ban_duration_s, "wrong passwords")
@@ -132,7 +132,7 @@ def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager
         ScriptTable(
             BANS_TABLE_NAME,
             process_context.tables.script_tables[BANS_TABLE_NAME],
-            WRONG_PASSWORD_WINDOW_S,
+            _WRONG_PASSWORD_WINDOW_S,
             table_context,
         ),
         settings.wrong_passwords,

@@ -26,7 +26,7 @@ from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
 from workers.tables.dialogs import make_dialog_timer_settings
 
-EARLY_DIALOG_TIME_BEYOND_TIMER_C_S: Final = (
+_EARLY_DIALOG_TIME_BEYOND_TIMER_C_S: Final = (
     120  # added to Timer C: the wait after a CANCEL, plus a margin
 )
 
@@ -85,7 +85,7 @@ def build_dialog_rules(
         default_max_call_duration_s=settings.default_timeout,
         timer_settings=make_dialog_timer_settings(settings),
         rejects_requests_after_end=settings.late_requests == "refuse",
-        setup_timeout_s=timer_c + EARLY_DIALOG_TIME_BEYOND_TIMER_C_S,
+        setup_timeout_s=timer_c + _EARLY_DIALOG_TIME_BEYOND_TIMER_C_S,
         replicated=replicated,
         is_anycast_cluster=anycast,
         default_sharing_tag=settings.sharing_tag.encode(),

@@ -42,7 +42,7 @@ TABLES_WITH_ONE_GATEWAY_SET: Final = {
     "registrant",
 }  # tables that form a single gateway set
 # Fields that have the same name in `GatewaySettings` and `GatewayEntry`.
-SETTINGS_COPIED_TO_GATEWAY_ENTRY: Final = settings.GatewaySettings.model_fields.keys() & {
+_SETTINGS_COPIED_TO_GATEWAY_ENTRY: Final = settings.GatewaySettings.model_fields.keys() & {
     *GatewayEntry._fields
 }
 
@@ -197,7 +197,7 @@ def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayE
     default_aor = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
     aor = member.aor or (f"sip:{user}" if "@" in user else default_aor)
     entry = GatewayEntry(
-        name, **{field: getattr(member, field) for field in SETTINGS_COPIED_TO_GATEWAY_ENTRY}
+        name, **{field: getattr(member, field) for field in _SETTINGS_COPIED_TO_GATEWAY_ENTRY}
     )
     return entry._replace(
         socket="" if member.listener is None else str(member.listener),

@@ -24,7 +24,7 @@ from workers.tables.shared_files import draining_calls_file_name, inbox_file_nam
 
 CLUSTERER_PSEUDO_WORKER_INDEX: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
 MAX_MESSAGES_AWAITING_RETRY: Final = 10_000
-MESSAGE_RETRY_TIMEOUT_S: Final = 2.0  # after this, the message is no longer awaited
+_MESSAGE_RETRY_TIMEOUT_S: Final = 2.0  # after this, the message is no longer awaited
 
 
 @enum.unique
@@ -185,7 +185,7 @@ class RetryingInboxSender:
                 self.process_context, worker, message, data
             ):
                 self.pending_messages.append(
-                    (time.monotonic() + MESSAGE_RETRY_TIMEOUT_S, worker, message, data)
+                    (time.monotonic() + _MESSAGE_RETRY_TIMEOUT_S, worker, message, data)
                 )
                 if len(self.pending_messages) > MAX_MESSAGES_AWAITING_RETRY:
                     self.pending_messages.popleft()

@@ -31,10 +31,16 @@ MAX_LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this size is atomic
 RATE_LIMIT_LINES_PER_PERIOD: Final = 20  # lines per cause and period
 RATE_LIMIT_PERIOD_S: Final = 10.0
 MAX_EVENT_NAMES_IN_RATE_LIMITER: Final = 1_024
-PIPE_CAPACITY_BYTES: Final = 1 << 20
+_PIPE_CAPACITY_BYTES: Final = 1 << 20
 MAX_UNWRITTEN_LOG_BYTES: Final = 1 << 20
 # Disk full or out of memory: probably temporary, and the lines from that period matter most.
-TRANSIENT_WRITE_ERRNOS: Final = {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.ENOBUFS}
+_TRANSIENT_WRITE_ERRNOS: Final = {
+    errno.ENOSPC,
+    errno.EDQUOT,
+    errno.EIO,
+    errno.ENOMEM,
+    errno.ENOBUFS,
+}
 
 LogLineWriter = Callable[[bytes], bool]
 
@@ -269,7 +275,7 @@ class LogPipe:
         self.fds = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC) if fds is None else fds
         self.reader, self._writer = self.fds
         with contextlib.suppress(OSError):  # the kernel's limit for pipes may be lower
-            fcntl.fcntl(self._writer, fcntl.F_SETPIPE_SZ, PIPE_CAPACITY_BYTES)
+            fcntl.fcntl(self._writer, fcntl.F_SETPIPE_SZ, _PIPE_CAPACITY_BYTES)
 
     def write(self, line: bytes) -> bool:
         """Write a line to the pipe; return False if it was dropped."""
@@ -281,7 +287,7 @@ class LogPipe:
     def read(self) -> bytes:
         """Return the pending log data, at most one pipe buffer."""
         try:
-            return os.read(self.reader, PIPE_CAPACITY_BYTES)
+            return os.read(self.reader, _PIPE_CAPACITY_BYTES)
         except BlockingIOError:
             return b""
 
@@ -346,7 +352,7 @@ class LogSink:
                 except BlockingIOError:
                     raise
                 except OSError as error:
-                    if error.errno in TRANSIENT_WRITE_ERRNOS:
+                    if error.errno in _TRANSIENT_WRITE_ERRNOS:
                         return
                     written = len(chunk)  # the reader is gone, so the error cannot be reported
                     self.dropped_line_count += chunk.count(b"\n")

@@ -26,13 +26,13 @@ from proxy.gateways.route_table import RouteTable
 
 TimePredicate = Callable[[datetime], bool]
 
-RRULE_FREQUENCIES: Final[dict[str, Any]] = {
+_RRULE_FREQUENCIES: Final[dict[str, Any]] = {
     "DAILY": DAILY,
     "WEEKLY": WEEKLY,
     "MONTHLY": MONTHLY,
     "YEARLY": YEARLY,
 }
-WEEKDAY_NUMBERS: Final = {
+_WEEKDAY_NUMBERS: Final = {
     name: number for number, name in enumerate(("MO", "TU", "WE", "TH", "FR", "SA", "SU"))
 }
 _DURATION_PATTERN: Final = re.compile(
@@ -269,9 +269,9 @@ def _make_latest_occurrence_finder(
 
 
 def _parse_frequency(name: str) -> Any:
-    if name.upper() not in RRULE_FREQUENCIES:
+    if name.upper() not in _RRULE_FREQUENCIES:
         raise ValueError(f"{name!r} is not a valid frequency: use DAILY, WEEKLY, MONTHLY or YEARLY")
-    return RRULE_FREQUENCIES[name.upper()]
+    return _RRULE_FREQUENCIES[name.upper()]
 
 
 def _build_rrule(start: datetime, parts: list[str]) -> rrule:
@@ -304,11 +304,11 @@ def _parse_int_list(text: str) -> list[int] | None:
 
 def _parse_weekday(text: str, period_name: str) -> weekday:
     match = _BYDAY_PATTERN.fullmatch(text.strip().upper())
-    if match is None or match[2] not in WEEKDAY_NUMBERS:
+    if match is None or match[2] not in _WEEKDAY_NUMBERS:
         raise ValueError(f"{text!r} is not a day of the week: use MO, TU, ... or 1MO, -1FR")
     if abs(int(match[1] or 0)) > _MAX_BYDAY_ORDINAL_BY_PERIOD[period_name]:
         raise ValueError(f"no {period_name} has a {match[0]}")
-    return weekday(WEEKDAY_NUMBERS[match[2]], int(match[1]) if match[1] else None)
+    return weekday(_WEEKDAY_NUMBERS[match[2]], int(match[1]) if match[1] else None)
 
 
 def _parse_time_zone(name: str) -> tzinfo:

@@ -33,12 +33,12 @@ from workers.runtime.internal_messages import InternalMessage, count_lost_messag
 from workers.runtime.mailbox import Mailbox, push_and_wake
 
 QUERY_ID_MASK: Final = 0xFFFF_FFFF
-QUERY_RESEND_DELAY_S: Final = 0.1
+_QUERY_RESEND_DELAY_S: Final = 0.1
 # queries whose results are still accepted
 MAX_IN_FLIGHT_QUERIES: Final = 2 * MAX_PENDING_POLICY_LOOKUPS
 LATE_QUERY_RESULT_WAIT_S: Final = 60.0
-STORAGE_READY_TIMEOUT_S: Final = 10.0
-STORAGE_READY_POLL_INTERVAL_MS: Final = 5
+_STORAGE_READY_TIMEOUT_S: Final = 10.0
+_STORAGE_READY_POLL_INTERVAL_MS: Final = 5
 
 
 class StorageResult(NamedTuple):
@@ -61,7 +61,7 @@ STORAGE_UNAVAILABLE_RESULT: Final = StorageResult(int(QueryStatus.UNAVAILABLE), 
 
 
 def wait_for_storage_ready(
-    process_context: ChildProcessContext, seconds: float = STORAGE_READY_TIMEOUT_S
+    process_context: ChildProcessContext, seconds: float = _STORAGE_READY_TIMEOUT_S
 ) -> None:
     """Delay a worker's startup until the storage process is ready to answer queries.
 
@@ -83,7 +83,7 @@ def wait_for_storage_ready(
         and not _is_storage_ready(process_context)
         and time.monotonic() < deadline
     ):
-        if stop_poller.poll(STORAGE_READY_POLL_INTERVAL_MS):
+        if stop_poller.poll(_STORAGE_READY_POLL_INTERVAL_MS):
             return
 
 
@@ -104,7 +104,7 @@ def mailbox_for_storage_queries(process_context: ChildProcessContext) -> Mailbox
     )
 
 
-class StorageQueryRetryTimer(TimerOwner):
+class _StorageQueryRetryTimer(TimerOwner):
     """Timer that resends a database query which the storage process's mailbox could not accept,
     until the query times out.
     """
@@ -173,9 +173,9 @@ class StorageClient:
         """
         wake_fd = self.process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE]
         if not push_and_wake(self.process_context.tables.storage_query_inbox, wake_fd, message):
-            retry_timer = StorageQueryRetryTimer(self, message, pending)
+            retry_timer = _StorageQueryRetryTimer(self, message, pending)
             self.worker.transaction_layer.timers.start(
-                self.worker.now, QUERY_RESEND_DELAY_S, retry_timer, 0
+                self.worker.now, _QUERY_RESEND_DELAY_S, retry_timer, 0
             )
 
     def on_result_part(self, data: bytes) -> None:

@@ -29,14 +29,14 @@ from workers.tables.users import (
     build_query_cache,
 )
 
-CACHE_ENTRIES_PER_SCAN_BATCH: Final = 500
+_CACHE_ENTRIES_PER_SCAN_BATCH: Final = 500
 CACHED_TABLE_ID_BY_NAME: Final = {
     "domain": DOMAIN_CACHED_TABLE_ID,
     "address": ADDRESS_CACHED_TABLE_ID,
 }
 # How long a peer denies a removed user without asking its own copy of the table `subscriber`.
 # Replication can hold a deletion back for a minute (workers/storage/provisioning.py).
-REMOVED_USER_NEGATIVE_CACHE_S: Final = 90
+_REMOVED_USER_NEGATIVE_CACHE_S: Final = 90
 
 
 class CredentialInvalidation(NamedTuple):
@@ -79,7 +79,7 @@ def get_subscriber_cache(
 
 def clear_subscriber_cache(process_context: ChildProcessContext, cache: UserCache) -> None:
     """Clear the subscriber cache, so that the next request queries the database."""
-    for rows in iter_batches(cache.table.scan, CACHE_ENTRIES_PER_SCAN_BATCH):
+    for rows in iter_batches(cache.table.scan, _CACHE_ENTRIES_PER_SCAN_BATCH):
         for key, _ in rows:
             cache.invalidate(key)
         process_context.heartbeat()
@@ -129,7 +129,7 @@ def apply_credential_invalidation(
                 key,
                 RESULT_NOT_FOUND,
                 b"",
-                invalidation.issued_at_ms // 1_000 + REMOVED_USER_NEGATIVE_CACHE_S,
+                invalidation.issued_at_ms // 1_000 + _REMOVED_USER_NEGATIVE_CACHE_S,
             )
 
 

@@ -16,8 +16,8 @@ from typing import Final
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 
-WORKER_CONFIRMATION_TIMEOUT_S: Final = 5.0
-SYNC_REQUEST_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
+_WORKER_CONFIRMATION_TIMEOUT_S: Final = 5.0
+_SYNC_REQUEST_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
 
 
 def make_workers_apply_latest_data(
@@ -32,10 +32,10 @@ def make_workers_apply_latest_data(
     periodic check finds the new tables before the timeout.
     """
     waiting = set(process_context.tables.worker_table.active_slots())
-    deadline = time.monotonic() + WORKER_CONFIRMATION_TIMEOUT_S
+    deadline = time.monotonic() + _WORKER_CONFIRMATION_TIMEOUT_S
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("")  # the kernel assigns an abstract address
-        receiver.settimeout(SYNC_REQUEST_RESEND_INTERVAL_S)
+        receiver.settimeout(_SYNC_REQUEST_RESEND_INTERVAL_S)
         while waiting and time.monotonic() < deadline:
             for slot in waiting:
                 send_internal_message(process_context, slot, message, receiver.getsockname())

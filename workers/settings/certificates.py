@@ -26,16 +26,16 @@ if TYPE_CHECKING:
     from workers.settings.streams import TlsSettings
 
 # Flags from OpenSSL's x509_vfy.h: trust the certificate itself, even if it has expired.
-X509_V_FLAG_PARTIAL_CHAIN: Final = 0x80000
-X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
-TLS_VERSIONS: Final = {
+_X509_V_FLAG_PARTIAL_CHAIN: Final = 0x80000
+_X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
+_TLS_VERSIONS: Final = {
     "1.0": ssl.TLSVersion.TLSv1,
     "1.1": ssl.TLSVersion.TLSv1_1,
     "1.2": ssl.TLSVersion.TLSv1_2,
     "1.3": ssl.TLSVersion.TLSv1_3,
 }
 DAY_S: Final = 86_400
-EXPIRY_WARNING_DAYS: Final = 14
+_EXPIRY_WARNING_DAYS: Final = 14
 
 
 class CertificateError(SipherdError):
@@ -43,15 +43,15 @@ class CertificateError(SipherdError):
 
 
 # PEM labels of certificates, and of files often mistaken for certificates (RFC 7468).
-CERTIFICATE_PEM_LABELS: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
-ERROR_HINT_BY_WRONG_PEM_LABEL: Final = {
+_CERTIFICATE_PEM_LABELS: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
+_ERROR_HINT_BY_WRONG_PEM_LABEL: Final = {
     "CERTIFICATE REQUEST": "a certificate signing request (CSR): use the certificate that the "
     "CA issued",
     "PKCS7": "a PKCS#7 bundle: convert it to PEM with `openssl pkcs7 -print_certs`",
     "PKCS12": "a PKCS#12 bundle: convert it to PEM with `openssl pkcs12 -nodes`",
 }
-PRIVATE_KEY_PEM_LABEL: Final = "PRIVATE KEY"
-ENCRYPTED_KEY_PEM_LABEL: Final = "ENCRYPTED PRIVATE KEY"
+_PRIVATE_KEY_PEM_LABEL: Final = "PRIVATE KEY"
+_ENCRYPTED_KEY_PEM_LABEL: Final = "ENCRYPTED PRIVATE KEY"
 _PEM_BLOCK_PATTERN: Final = re.compile(
     r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL
 )
@@ -64,11 +64,11 @@ _DER_FILE_PREFIXES_WITH_PEM_LABELS: Final = [
     (re.compile(rb"\x30" + _DER_LENGTH_REGEX + inside, re.DOTALL), label)
     for inside, label in (
         (rb"\x02\x01\x03\x30", "PKCS12"),
-        (rb"\x02\x01[\x00\x01]\x30", PRIVATE_KEY_PEM_LABEL),
+        (rb"\x02\x01[\x00\x01]\x30", _PRIVATE_KEY_PEM_LABEL),
         (rb"\x02\x01\x00\x02", "RSA PRIVATE KEY"),
         (rb"\x02\x01\x01\x04", "EC PRIVATE KEY"),
         (rb"\x06", "PKCS7"),
-        (rb"\x30" + _DER_LENGTH_REGEX + rb"\x06", ENCRYPTED_KEY_PEM_LABEL),
+        (rb"\x30" + _DER_LENGTH_REGEX + rb"\x06", _ENCRYPTED_KEY_PEM_LABEL),
         (rb"\x30" + _DER_LENGTH_REGEX + rb"\x02\x01\x00\x30", "CERTIFICATE REQUEST"),
         (rb"\x30", "CERTIFICATE"),
     )
@@ -96,7 +96,7 @@ def _read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
     blocks = []
     for label, body in _PEM_BLOCK_PATTERN.findall(text):
         if ":" in body:  # headers mean that the block is encrypted (RFC 1421)
-            blocks.append((ENCRYPTED_KEY_PEM_LABEL, b""))
+            blocks.append((_ENCRYPTED_KEY_PEM_LABEL, b""))
             continue
         try:
             der = b64decode(_PEM_WHITESPACE_PATTERN.sub("", body), validate=True)
@@ -106,7 +106,7 @@ def _read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
             ) from None
         blocks.append(
             ("CERTIFICATE", _first_der_element(der))
-            if label in CERTIFICATE_PEM_LABELS
+            if label in _CERTIFICATE_PEM_LABELS
             else (label, der)
         )
     if text.count("-----BEGIN ") > len(blocks):
@@ -137,8 +137,8 @@ def _read_certificates(path: Path) -> list[bytes]:
     if certificates:
         return list(certificates)
     for label, _ in blocks:
-        if label in ERROR_HINT_BY_WRONG_PEM_LABEL:
-            raise CertificateError(f"{path} is {ERROR_HINT_BY_WRONG_PEM_LABEL[label]}.")
+        if label in _ERROR_HINT_BY_WRONG_PEM_LABEL:
+            raise CertificateError(f"{path} is {_ERROR_HINT_BY_WRONG_PEM_LABEL[label]}.")
     key_note = ", but a private key" if any("KEY" in label for label, _ in blocks) else ""
     raise CertificateError(f"{path} is not a PEM certificate{key_note}.")
 
@@ -161,7 +161,7 @@ class CertificateKeyPair:
         keys = [
             block
             for block in _read_pem_blocks(key or certificate)
-            if PRIVATE_KEY_PEM_LABEL in block[0]
+            if _PRIVATE_KEY_PEM_LABEL in block[0]
         ]
         if not keys and key is None:
             raise CertificateError(
@@ -171,7 +171,7 @@ class CertificateKeyPair:
             raise CertificateError(f"{key} is not a PEM private key.")
         failure = None
         for label, data in keys:
-            if label == ENCRYPTED_KEY_PEM_LABEL:
+            if label == _ENCRYPTED_KEY_PEM_LABEL:
                 failure = (
                     f"{key or certificate} is protected by a passphrase: store the key without one."
                 )
@@ -245,7 +245,7 @@ def _in_memory_file(data: bytes) -> Iterator[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class CertificateInfo:
+class _CertificateInfo:
     """A certificate's host names, validity period, key type and issuer."""
 
     host_names: tuple[str, ...]
@@ -255,7 +255,7 @@ class CertificateInfo:
     issuer: Any
 
 
-def _inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
+def _inspect_certificate(pair: CertificateKeyPair) -> _CertificateInfo:
     """Test a key pair with an in-memory handshake and return the certificate's details.
 
     Raise CertificateError if the handshake fails.
@@ -264,7 +264,7 @@ def _inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
     pair.load_into_context(server)
     client = _permissive_context(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
-    client.verify_flags = ssl.VerifyFlags(X509_V_FLAG_PARTIAL_CHAIN | X509_V_FLAG_NO_CHECK_TIME)
+    client.verify_flags = ssl.VerifyFlags(_X509_V_FLAG_PARTIAL_CHAIN | _X509_V_FLAG_NO_CHECK_TIME)
     client.maximum_version = ssl.TLSVersion.TLSv1_2  # TLS 1.2 cipher names reveal the key type
     try:
         client.load_verify_locations(cadata=b"".join(pair.chain))
@@ -281,7 +281,7 @@ def _inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
     not_before, not_after = (
         ssl.cert_time_to_seconds(details[key]) for key in ("notBefore", "notAfter")
     )
-    return CertificateInfo(
+    return _CertificateInfo(
         tuple(map(str.lower, names)), not_before, not_after, is_rsa, details["issuer"]
     )
 
@@ -402,7 +402,7 @@ class TlsContexts:
                 )
             elif now >= info.not_after:
                 yield f"{pair.certificate_path} expired on {valid_until}: clients reject it"
-            elif info.not_after - now < EXPIRY_WARNING_DAYS * DAY_S:
+            elif info.not_after - now < _EXPIRY_WARNING_DAYS * DAY_S:
                 yield f"{pair.certificate_path} expires on {valid_until}"
 
 
@@ -438,4 +438,4 @@ def _set_ciphers_and_version(context: ssl.SSLContext, settings: TlsSettings) -> 
         raise CertificateError(
             f'ciphers "{settings.ciphers}" matches no cipher that OpenSSL supports.'
         ) from None
-    context.minimum_version = TLS_VERSIONS[settings.minimum_version]
+    context.minimum_version = _TLS_VERSIONS[settings.minimum_version]

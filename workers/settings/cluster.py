@@ -36,7 +36,7 @@ CLUSTER_URL_HINT: Final = (
 )
 
 DEFAULT_CLUSTER_TIMERS: Final = ClusterTimers()
-REPLICATED_DATA_NAMES: Final = tuple(each.name for each in REPLICATED_DATA_KINDS)
+_REPLICATED_DATA_NAMES: Final = tuple(each.name for each in REPLICATED_DATA_KINDS)
 
 
 def parse_cluster_url(value: object) -> Endpoint:
@@ -94,8 +94,8 @@ def _parse_node_id(value: object) -> int:
 
 
 def _validate_replicated_data_name(value: str) -> str:
-    if value not in REPLICATED_DATA_NAMES:
-        raise ValueError(f"is not one of {', '.join(REPLICATED_DATA_NAMES)}")
+    if value not in _REPLICATED_DATA_NAMES:
+        raise ValueError(f"is not one of {', '.join(_REPLICATED_DATA_NAMES)}")
     return value
 
 
@@ -157,7 +157,7 @@ def _parse_sharing_tag_setting(value: object) -> object:
 ReplicatedDataName = Annotated[
     StrictStr,
     AfterValidator(_validate_replicated_data_name),
-    SettingUnitAnnotation(", ".join(f'`"{name}"`' for name in REPLICATED_DATA_NAMES)),
+    SettingUnitAnnotation(", ".join(f'`"{name}"`' for name in _REPLICATED_DATA_NAMES)),
 ]
 ValidatedNodeId = Annotated[int, BeforeValidator(_parse_node_id)]
 NodeUrl = Annotated[Endpoint, BeforeValidator(_parse_config_url), SettingUnitAnnotation("tcp URL")]
@@ -185,7 +185,7 @@ class ClusterMembershipSettings(SettingsSection):
     """The other nodes: each node ID with that node's `bind` URL."""
 
     contents: Annotated[
-        tuple[ReplicatedDataName, ...] | None, Field(examples=[REPLICATED_DATA_NAMES])
+        tuple[ReplicatedDataName, ...] | None, Field(examples=[_REPLICATED_DATA_NAMES])
     ] = None
     """Data to replicate; use the same list on all nodes. If omitted, everything that is enabled:
     location unless the storage mode is `sql-only`, dialogs and profiles only with `[dialog]

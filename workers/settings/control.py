@@ -15,11 +15,11 @@ from workers.settings.value_types import (
     parse_endpoint,
 )
 
-CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
+_CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
 
 
 def _parse_control_address(value: object) -> object:
-    return parse_endpoint(value, CONTROL_PORT)
+    return parse_endpoint(value, _CONTROL_PORT)
 
 
 class ControlSettings(SettingsSection):

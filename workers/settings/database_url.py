@@ -13,7 +13,7 @@ from workers.settings.extras import missing_packages_hint
 from workers.settings.text_files import read_text
 
 
-class SqlDriver(NamedTuple):
+class _SqlDriver(NamedTuple):
     """An SQL driver: its SQLAlchemy name, Python package name and PyPI project name."""
 
     sqlalchemy_name: str
@@ -22,28 +22,28 @@ class SqlDriver(NamedTuple):
     pip_extra: str  # the sipherd extra that installs it
 
 
-_MYSQL_DRIVER: Final = SqlDriver("mysql+mysqldb", "MySQLdb", "mysqlclient", "mysql")
-_POSTGRESQL_DRIVER: Final = SqlDriver("postgresql+psycopg", "psycopg", "psycopg", "postgresql")
+_MYSQL_DRIVER: Final = _SqlDriver("mysql+mysqldb", "MySQLdb", "mysqlclient", "mysql")
+_POSTGRESQL_DRIVER: Final = _SqlDriver("postgresql+psycopg", "psycopg", "psycopg", "postgresql")
 DRIVERS: Final = {
     **dict.fromkeys(("mysql", "mysql+mysqldb", "mariadb", "mariadb+mysqldb"), _MYSQL_DRIVER),
     **dict.fromkeys(("postgresql", "postgres", "postgresql+psycopg"), _POSTGRESQL_DRIVER),
 }
-SECRET_FROM_ENV_PREFIX: Final = "env:"
-SECRET_FROM_FILE_PREFIX: Final = "file:"
+_SECRET_FROM_ENV_PREFIX: Final = "env:"
+_SECRET_FROM_FILE_PREFIX: Final = "file:"
 HOST_PATTERN: Final = re.compile(r"[\w.:-]+")
 # as in SQLAlchemy, the password may contain # ? /
 USERINFO_PATTERN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")
-TIMEOUT_OPTIONS: Final = ("socket_timeout", "socket_connect_timeout")
-TLS_FILE_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
-POSTGRESQL_FILE_OPTIONS: Final = (
+_TIMEOUT_OPTIONS: Final = ("socket_timeout", "socket_connect_timeout")
+_TLS_FILE_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
+_POSTGRESQL_FILE_OPTIONS: Final = (
     *("sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir", "passfile"),
 )
-MYSQL_TLS_FILE_OPTION_PATTERN: Final = re.compile(r"(?<=[?&])(ssl_(?:ca|capath|cert|key))=([^&]+)")
+_MYSQL_TLS_FILE_OPTION_PATTERN: Final = re.compile(r"(?<=[?&])(ssl_(?:ca|capath|cert|key))=([^&]+)")
 # An @ in an option, as in host:5432/db?user=name@server, does not end a password.
-OPTION_WITH_AT_SIGN_PATTERN: Final = re.compile(
+_OPTION_WITH_AT_SIGN_PATTERN: Final = re.compile(
     r"://[^:/?]*(?::\d+(?:,[^/?]*)?)?(?:/[^?]*)?\?\w+=.*@"
 )
-POSTGRESQL_HOST_PATTERN: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(\d*))?")
+_POSTGRESQL_HOST_PATTERN: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(\d*))?")
 
 
 def parse_database_url(value: str, directory: Path) -> str:
@@ -79,14 +79,14 @@ def parse_database_url(value: str, directory: Path) -> str:
         raise ValueError(f'must name a host and a database: "{example_url}"')
     _require_driver(driver)
     start = credentials.end() if credentials else len(parts.scheme)
-    location = MYSQL_TLS_FILE_OPTION_PATTERN.sub(
+    location = _MYSQL_TLS_FILE_OPTION_PATTERN.sub(
         lambda match: f"{match[1]}={quote(os.path.normpath(directory / unquote(match[2])))}",
         url[start:],
     )
     return driver.sqlalchemy_name + url[len(parts.scheme) : start] + location
 
 
-def _require_driver(driver: SqlDriver) -> None:
+def _require_driver(driver: _SqlDriver) -> None:
     if hint := missing_packages_hint(driver.pip_extra, **{driver.import_name: driver.pypi_name}):
         raise ValueError(hint)
 
@@ -97,7 +97,7 @@ def _parse_postgresql_url(url: str, directory: Path) -> str:
     SQLAlchemy accepts several hosts and socket directories only as `host` and `port` options.
     """
     credentials = USERINFO_PATTERN.match(url)
-    if credentials and OPTION_WITH_AT_SIGN_PATTERN.fullmatch(credentials[0]):
+    if credentials and _OPTION_WITH_AT_SIGN_PATTERN.fullmatch(credentials[0]):
         credentials = None
     prefix = credentials[0] if credentials else "://"
     location, _, query = url.removeprefix(prefix).partition("?")
@@ -129,7 +129,7 @@ def _parse_postgresql_url(url: str, directory: Path) -> str:
 
 def _parse_postgresql_host(text: str) -> tuple[str, str]:
     """Split one item of a URL's host list into host and port, either of which may be empty."""
-    match = POSTGRESQL_HOST_PATTERN.fullmatch(text)
+    match = _POSTGRESQL_HOST_PATTERN.fullmatch(text)
     if match is None or (match[3] and not 0 < int(match[3]) < 1 << 16):
         raise ValueError('has an invalid host or port: "postgresql://user:password@host:5432/name"')
     return unquote(match[1] or match[2]), match[3] or ""
@@ -142,7 +142,7 @@ def _parse_postgresql_option(text: str, directory: Path) -> tuple[str, str]:
     value = unquote(value.replace("+", " ") if name == "options" else value)
     if (name, value) == ("ssl", "true"):
         return "sslmode", "require"
-    if name in POSTGRESQL_FILE_OPTIONS and value and (name, value) != ("sslrootcert", "system"):
+    if name in _POSTGRESQL_FILE_OPTIONS and value and (name, value) != ("sslrootcert", "system"):
         value = os.path.normpath(directory / value)
     return name, value
 
@@ -166,10 +166,10 @@ def _parse_key_value_url(parts: SplitResult, backend: KeyValueBackend, directory
         raise ValueError('must name one host, and a database by number: "redis://host:6379/0"')
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
     for name, value in options.items():
-        if name in TLS_FILE_OPTIONS and parts.scheme == "rediss":
+        if name in _TLS_FILE_OPTIONS and parts.scheme == "rediss":
             options[name] = os.path.normpath(directory / value)
-        elif name not in TIMEOUT_OPTIONS or not value.replace(".", "", 1).isdecimal():
-            option_names = ", ".join((*TIMEOUT_OPTIONS, *TLS_FILE_OPTIONS))
+        elif name not in _TIMEOUT_OPTIONS or not value.replace(".", "", 1).isdecimal():
+            option_names = ", ".join((*_TIMEOUT_OPTIONS, *_TLS_FILE_OPTIONS))
             raise ValueError(f"has unknown options after the ?; valid options are {option_names}")
     if hint := missing_packages_hint(
         backend.pip_extra, **{backend.required_package_name: backend.required_package_name}
@@ -193,13 +193,13 @@ def _has_valid_port(parts: SplitResult) -> bool:
 
 def resolve_secret(value: str, directory: Path) -> str:
     """Resolve a secret: read `env:NAME` or `file:NAME`, or else return the value itself."""
-    if value.startswith(SECRET_FROM_ENV_PREFIX):
-        name = value.removeprefix(SECRET_FROM_ENV_PREFIX)
+    if value.startswith(_SECRET_FROM_ENV_PREFIX):
+        name = value.removeprefix(_SECRET_FROM_ENV_PREFIX)
         if name not in os.environ:
             raise ValueError(f"needs the environment variable {name}, which is not set")
         return os.environ[name].strip()
-    if value.startswith(SECRET_FROM_FILE_PREFIX):
-        path = directory / value.removeprefix(SECRET_FROM_FILE_PREFIX)
+    if value.startswith(_SECRET_FROM_FILE_PREFIX):
+        path = directory / value.removeprefix(_SECRET_FROM_FILE_PREFIX)
         try:
             return read_text(path).strip()
         except (OSError, UnicodeDecodeError):

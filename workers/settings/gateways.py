@@ -26,7 +26,7 @@ _HOST_PATTERN = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
 _URI_USER_PATTERN = re.compile(
     r"(?:[A-Za-z0-9_.!~*'()&=+$,;?/-]|%[0-9A-Fa-f]{2})*"
 )  # RFC 3261 §25.1
-MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT = 1_000_000
+_MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT = 1_000_000
 
 
 def _validate_name(value: str) -> str:
@@ -108,18 +108,18 @@ class GatewaySettings(SettingsSection):
     run time.
     """
 
-    weight: Annotated[WholeNumber, Field(ge=0, le=MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 1
+    weight: Annotated[WholeNumber, Field(ge=0, le=_MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 1
     """Relative share of calls: a gateway with twice the weight gets twice as many."""
 
-    priority: Annotated[WholeNumber, Field(ge=0, le=MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 1
+    priority: Annotated[WholeNumber, Field(ge=0, le=_MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 1
     """Gateways with the lowest value are tried first; the others are used when those fail or are at
     capacity.
     """
 
-    calls: Annotated[WholeNumber, Field(ge=0, le=MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 0
+    calls: Annotated[WholeNumber, Field(ge=0, le=_MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 0
     """Maximum number of concurrent calls. 0: unlimited."""
 
-    per_second: Annotated[WholeNumber, Field(ge=0, le=MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 0
+    per_second: Annotated[WholeNumber, Field(ge=0, le=_MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 0
     """Maximum number of calls per second (CPS). 0: unlimited."""
 
     prefix: Annotated[StrictStr, Field(max_length=32), AfterValidator(_validate_prefix)] = ""

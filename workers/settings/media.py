@@ -9,10 +9,10 @@ from workers.settings.value_types import SettingsSection, parse_endpoint
 
 DEFAULT_RTPENGINE_NG_PORT: Final = 2223
 OPENSIPS_DEFAULT_RTPENGINE_PORT: Final = 22222  # the port that OpenSIPS assumes if none is given
-MAX_RELAY_WEIGHT: Final = 1_000
+_MAX_RELAY_WEIGHT: Final = 1_000
 MAX_MEDIA_RELAYS: Final = 64
 RELAY_SET_SEPARATOR: Final = " == "  # separates the set number from the relay's address
-MAX_RELAY_SET_ID: Final = 2**31 - 1
+_MAX_RELAY_SET_ID: Final = 2**31 - 1
 
 
 def normalize_relay_address(value: object, port: int = DEFAULT_RTPENGINE_NG_PORT) -> object:
@@ -23,11 +23,11 @@ def normalize_relay_address(value: object, port: int = DEFAULT_RTPENGINE_NG_PORT
     if not isinstance(value, str):
         return value
     set_id, has_set_id, spec = value.rpartition("==")
-    if has_set_id and not (set_id.strip().isdecimal() and int(set_id) <= MAX_RELAY_SET_ID):
-        raise ValueError(f"has a set ID outside 0 to {MAX_RELAY_SET_ID}")
+    if has_set_id and not (set_id.strip().isdecimal() and int(set_id) <= _MAX_RELAY_SET_ID):
+        raise ValueError(f"has a set ID outside 0 to {_MAX_RELAY_SET_ID}")
     address, has_weight, weight = spec.strip().removeprefix("udp:").partition("=")
-    if has_weight and not (weight.strip().isdecimal() and 0 < int(weight) <= MAX_RELAY_WEIGHT):
-        raise ValueError(f"has a weight outside 1 to {MAX_RELAY_WEIGHT}")
+    if has_weight and not (weight.strip().isdecimal() and 0 < int(weight) <= _MAX_RELAY_WEIGHT):
+        raise ValueError(f"has a weight outside 1 to {_MAX_RELAY_WEIGHT}")
     endpoint = parse_endpoint(address.strip(), port)
     relay = f"{endpoint}={int(weight)}" if has_weight else str(endpoint)
     return f"{int(set_id)}{RELAY_SET_SEPARATOR}{relay}" if has_set_id and int(set_id) else relay

@@ -27,7 +27,7 @@ from workers.settings.value_types import (
     validate_directory_path,
 )
 
-METRICS_PORT = 9090
+_METRICS_PORT = 9090
 # Every secret that the manual or the examples show, or showed in a released version.
 PUBLIC_EXAMPLE_SECRETS = (
     "change me to something long and random",
@@ -180,7 +180,7 @@ class LogSettings(SettingsSection):
 
 
 def _parse_metrics_address(value: object) -> object:
-    return parse_endpoint(value, METRICS_PORT)
+    return parse_endpoint(value, _METRICS_PORT)
 
 
 def _validate_counter_name(value: str) -> str:

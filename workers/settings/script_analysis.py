@@ -31,7 +31,7 @@ HANDLER_PARAMETER_TYPES: Final = {
 }
 # for handlers whose parameter names do not follow from their types
 HANDLER_PARAMETER_NAMES: Final = {"find_password": "server, name, realm"}
-POLICY_API_CLASS_BY_NAME: Final = {each.__name__: each for each in (Server, Request, Reply)}
+_POLICY_API_CLASS_BY_NAME: Final = {each.__name__: each for each in (Server, Request, Reply)}
 # the classes of both APIs whose methods may need `await` or a setting
 API_REQUEST_CLASSES: Final = (Request, public_request.Request)
 API_SERVER_AND_REQUEST_CLASSES: Final = (Server, public_server.Server, *API_REQUEST_CLASSES)
@@ -382,6 +382,6 @@ def _parameter_types_by_handler_name(function: FunctionNode, is_top_level: bool)
     types: dict[str, type] = {}
     for parameter in (*arguments, *function.args.kwonlyargs):
         name = getattr(parameter.annotation, "id", getattr(parameter.annotation, "value", None))
-        if isinstance(name, str) and name in POLICY_API_CLASS_BY_NAME:
-            types[parameter.arg] = POLICY_API_CLASS_BY_NAME[name]
+        if isinstance(name, str) and name in _POLICY_API_CLASS_BY_NAME:
+            types[parameter.arg] = _POLICY_API_CLASS_BY_NAME[name]
     return types

@@ -13,31 +13,31 @@ from typing import Final
 from workers.settings.script_analysis import ScriptAnalysis
 from workers.settings.script_modules import defining_module_name
 
-BLOCKING_HTTP_LINT_HINT: Final = "write `await request.http_get(...)`"
-BLOCKING_SQL_LINT_HINT: Final = "write `await request.sql_query(...)`"
-BLOCKING_SUBPROCESS_LINT_HINT: Final = (
+_BLOCKING_HTTP_LINT_HINT: Final = "write `await request.http_get(...)`"
+_BLOCKING_SQL_LINT_HINT: Final = "write `await request.sql_query(...)`"
+_BLOCKING_SUBPROCESS_LINT_HINT: Final = (
     "move it to an HTTP service and call `await request.http_post(...)`"
 )
-BLOCKING_FILE_IO_LINT_HINT: Final = "read files at module level"
-BLOCKING_HTTP_FUNCTION_NAMES: Final = ("get", "post", "put", "patch", "delete", "head", "request")
-LINT_HINT_BY_BLOCKING_FUNCTION: Final = {  # advice by (package, function name)
+_BLOCKING_FILE_IO_LINT_HINT: Final = "read files at module level"
+_BLOCKING_HTTP_FUNCTION_NAMES: Final = ("get", "post", "put", "patch", "delete", "head", "request")
+_LINT_HINT_BY_BLOCKING_FUNCTION: Final = {  # advice by (package, function name)
     **{
-        (package, verb): BLOCKING_HTTP_LINT_HINT
+        (package, verb): _BLOCKING_HTTP_LINT_HINT
         for package in ("requests", "httpx")
-        for verb in BLOCKING_HTTP_FUNCTION_NAMES
+        for verb in _BLOCKING_HTTP_FUNCTION_NAMES
     },
     **{
-        (package, "connect"): BLOCKING_SQL_LINT_HINT
+        (package, "connect"): _BLOCKING_SQL_LINT_HINT
         for package in ("sqlite3", "psycopg", "psycopg2", "pymysql", "MySQLdb")
     },
     **{
-        ("subprocess", name): BLOCKING_SUBPROCESS_LINT_HINT
+        ("subprocess", name): _BLOCKING_SUBPROCESS_LINT_HINT
         for name in ("run", "call", "check_call", "check_output", "getoutput", "Popen")
     },
-    ("urllib", "urlopen"): BLOCKING_HTTP_LINT_HINT,
-    ("posix", "system"): BLOCKING_SUBPROCESS_LINT_HINT,
-    ("os", "popen"): BLOCKING_SUBPROCESS_LINT_HINT,
-    ("io", "open"): BLOCKING_FILE_IO_LINT_HINT,
+    ("urllib", "urlopen"): _BLOCKING_HTTP_LINT_HINT,
+    ("posix", "system"): _BLOCKING_SUBPROCESS_LINT_HINT,
+    ("os", "popen"): _BLOCKING_SUBPROCESS_LINT_HINT,
+    ("io", "open"): _BLOCKING_FILE_IO_LINT_HINT,
 }
 
 
@@ -57,7 +57,7 @@ def blocking_call_warnings(
         hint = sleep_hint if name.endswith("sleep") else "await only the request's methods"
         yield call, f"policies do not run under asyncio, so {name}() never returns: {hint}"
         return
-    hint = LINT_HINT_BY_BLOCKING_FUNCTION.get((package, getattr(callee, "__name__", "")), "")
+    hint = _LINT_HINT_BY_BLOCKING_FUNCTION.get((package, getattr(callee, "__name__", "")), "")
     if callee is time.sleep and [*map(analysis.static_value, call.args)] != [0]:
         hint = sleep_hint
     if hint:

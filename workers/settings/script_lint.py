@@ -39,11 +39,11 @@ if TYPE_CHECKING:
     from workers.settings.sections import Config
 
 # Methods that may be awaited but also do their work if they are not.
-OPTIONAL_AWAIT_METHODS: Final = {"http_post", "relay", "send_request", "sql_execute"}
+_OPTIONAL_AWAIT_METHODS: Final = {"http_post", "relay", "send_request", "sql_execute"}
 # used by tests that drive a coroutine manually
-COROUTINE_METHODS: Final = {"__await__", "close", "send", "throw"}
+_COROUTINE_METHODS: Final = {"__await__", "close", "send", "throw"}
 # the method that changes a read-only property
-CHANGE_METHOD_BY_READ_ONLY_PROPERTY: Final = {
+_CHANGE_METHOD_BY_READ_ONLY_PROPERTY: Final = {
     "uri": "change_uri",
     "from_uri": "change_from",
     "from_name": "change_from",
@@ -199,7 +199,7 @@ def _find_read_only_assignments(analysis: ScriptAnalysis) -> Iterator[LintError]
             member = analysis.resolve_api_member(node)
             if member is not None and member.is_read_only:
                 hint = (
-                    f": use {CHANGE_METHOD_BY_READ_ONLY_PROPERTY[name]}()"
+                    f": use {_CHANGE_METHOD_BY_READ_ONLY_PROPERTY[name]}()"
                     if (name := _property_with_setter(node))
                     else ""
                 )
@@ -217,7 +217,7 @@ def _property_with_setter(node: ast.Attribute) -> str:
         (
             name
             for name in ast.unparse(node).split(".")
-            if name in CHANGE_METHOD_BY_READ_ONLY_PROPERTY
+            if name in _CHANGE_METHOD_BY_READ_ONLY_PROPERTY
         ),
         "",
     )
@@ -237,7 +237,7 @@ def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
         if member is None or member.signature is None:
             continue
         signature = member.signature
-        is_done = not member.is_awaitable and call.func.attr not in OPTIONAL_AWAIT_METHODS
+        is_done = not member.is_awaitable and call.func.attr not in _OPTIONAL_AWAIT_METHODS
         if is_done and isinstance(analysis.parent_node(call), ast.Await):
             message = f"`{call.func.attr}` is not awaitable: remove `await`."
             yield LintError(analysis.source_file_of_node(call).path, call.lineno, message)
@@ -273,7 +273,7 @@ def _find_missing_awaits(analysis: ScriptAnalysis) -> Iterator[LintError]:
     for call in analysis.call_nodes:
         awaitable_name = _awaitable_call_name(analysis, call, wrappers)
         if awaitable_name and _is_await_missing(
-            analysis, call, await_optional=awaitable_name in OPTIONAL_AWAIT_METHODS
+            analysis, call, await_optional=awaitable_name in _OPTIONAL_AWAIT_METHODS
         ):
             name = ast.unparse(call.func)
             is_in_async = isinstance(analysis.enclosing_function(call), ast.AsyncFunctionDef)
@@ -318,7 +318,7 @@ def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set
         analysis, function.value
     ):
         member = analysis.resolve_api_member(function)
-        is_awaitable = function.attr in OPTIONAL_AWAIT_METHODS or (
+        is_awaitable = function.attr in _OPTIONAL_AWAIT_METHODS or (
             member is not None and member.is_awaitable
         )
         return function.attr if is_awaitable else ""
@@ -398,7 +398,7 @@ def _parent_operates_on_child_value(node: ast.AST | None, child: ast.AST) -> boo
     a comparison or an `if` does, rather than just passing it on.
     """
     if isinstance(node, ast.Attribute):
-        return node.attr not in COROUTINE_METHODS
+        return node.attr not in _COROUTINE_METHODS
     if isinstance(node, ast.Subscript | ast.For | ast.comprehension):
         return child is not getattr(node, "slice", None)
     consuming_nodes = ast.Compare | ast.UnaryOp | ast.BinOp | ast.BoolOp | ast.FormattedValue
@@ -420,7 +420,7 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
         ):
             continue
         name = call.func.attr
-        if name not in CONFIG_CHECK_BY_API_METHOD or any(
+        if name not in _CONFIG_CHECK_BY_API_METHOD or any(
             item.arg is None for item in call.keywords
         ):
             continue
@@ -432,7 +432,7 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
         parameters = member.signature.parameters
         argument_nodes = dict(zip(parameters, call.args, strict=False))
         argument_nodes |= {str(item.arg): item.value for item in call.keywords}
-        if message := CONFIG_CHECK_BY_API_METHOD[name](
+        if message := _CONFIG_CHECK_BY_API_METHOD[name](
             {key: analysis.static_value(item) for key, item in argument_nodes.items()}, config
         ):
             yield LintError(
@@ -488,7 +488,7 @@ def _find_unknown_sharing_tags(
             yield LintError(path, inspect.unwrap(task).__code__.co_firstlineno, message)
 
 
-CallArguments = dict[str, object]  # a call's arguments by name; None if not statically known
+_CallArguments = dict[str, object]  # a call's arguments by name; None if not statically known
 
 
 def _argument_to_str_or_empty(value: object) -> str:
@@ -498,7 +498,7 @@ def _argument_to_str_or_empty(value: object) -> str:
     return value if isinstance(value, str) else ""
 
 
-def _check_gateway_set(arguments: CallArguments, config: Config) -> str:
+def _check_gateway_set(arguments: _CallArguments, config: Config) -> str:
     name = _argument_to_str_or_empty(arguments.get("gateways"))
     tables = {
         set_name
@@ -511,7 +511,7 @@ def _check_gateway_set(arguments: CallArguments, config: Config) -> str:
     return f"there is no [gateways.{name}]{_did_you_mean(name, names)}"
 
 
-def _check_routing_table(arguments: CallArguments, config: Config) -> str:
+def _check_routing_table(arguments: _CallArguments, config: Config) -> str:
     tables = {gateway.table for gateway in config.gateways.values()}
     return (
         ""
@@ -520,15 +520,15 @@ def _check_routing_table(arguments: CallArguments, config: Config) -> str:
     )
 
 
-def _check_auth_enabled(arguments: CallArguments, config: Config) -> str:
+def _check_auth_enabled(arguments: _CallArguments, config: Config) -> str:
     return "" if config.auth.enabled else "[auth] is not enabled"
 
 
-def _check_dialogs_enabled(arguments: CallArguments, config: Config) -> str:
+def _check_dialogs_enabled(arguments: _CallArguments, config: Config) -> str:
     return "" if config.dialog.enabled else "[dialog] is not enabled"
 
 
-def _check_dialog_profile(arguments: CallArguments, config: Config) -> str:
+def _check_dialog_profile(arguments: _CallArguments, config: Config) -> str:
     name, dialog = _argument_to_str_or_empty(arguments.get("name")), config.dialog
     names = {*dialog.profiles, *dialog.profiles_no_value}
     if not dialog.enabled or not name or name in names or name.encode() in BUILTIN_PROFILES:
@@ -536,7 +536,7 @@ def _check_dialog_profile(arguments: CallArguments, config: Config) -> str:
     return f"[dialog] does not declare the profile {name}{_did_you_mean(name, names)}"
 
 
-def _check_dialog_profile_value(arguments: CallArguments, config: Config) -> str:
+def _check_dialog_profile_value(arguments: _CallArguments, config: Config) -> str:
     needs_value = (
         _argument_to_str_or_empty(arguments.get("name")) in config.dialog.profiles
         and "value" not in arguments
@@ -544,7 +544,7 @@ def _check_dialog_profile_value(arguments: CallArguments, config: Config) -> str
     return "the profile needs a value" if needs_value else _check_dialog_profile(arguments, config)
 
 
-def _check_rate_limit_pipe(arguments: CallArguments, config: Config) -> str:
+def _check_rate_limit_pipe(arguments: _CallArguments, config: Config) -> str:
     name, names = (
         _argument_to_str_or_empty(arguments.get("name")),
         {pipe.name for pipe in config.ratelimit.pipes},
@@ -556,7 +556,7 @@ def _check_rate_limit_pipe(arguments: CallArguments, config: Config) -> str:
     )
 
 
-def _check_script_table_declared(arguments: CallArguments, config: Config) -> str:
+def _check_script_table_declared(arguments: _CallArguments, config: Config) -> str:
     name, names = _argument_to_str_or_empty(arguments.get("name")), set(config.tables)
     return (
         f"there is no [tables.{name}]{_did_you_mean(name, names)}"
@@ -565,39 +565,39 @@ def _check_script_table_declared(arguments: CallArguments, config: Config) -> st
     )
 
 
-def _check_flood_protection_enabled(arguments: CallArguments, config: Config) -> str:
+def _check_flood_protection_enabled(arguments: _CallArguments, config: Config) -> str:
     return "" if config.flood.can_ban else "[flood] is not enabled"
 
 
-def _check_counter_declared(arguments: CallArguments, config: Config) -> str:
+def _check_counter_declared(arguments: _CallArguments, config: Config) -> str:
     name, names = _argument_to_str_or_empty(arguments.get("name")), set(config.metrics.counters)
     if not name or name in names:
         return ""
     return f"[metrics] counters does not list {name}{_did_you_mean(name, names)}"
 
 
-def _check_stir_key(arguments: CallArguments, config: Config) -> str:
+def _check_stir_key(arguments: _CallArguments, config: Config) -> str:
     return "" if config.stir.key else "[stir] key is not set"
 
 
-def _check_stir_authorities(arguments: CallArguments, config: Config) -> str:
+def _check_stir_authorities(arguments: _CallArguments, config: Config) -> str:
     return "" if config.stir.authorities else "[stir] authorities is not set"
 
 
-def _check_http_lookups_enabled(arguments: CallArguments, config: Config) -> str:
+def _check_http_lookups_enabled(arguments: _CallArguments, config: Config) -> str:
     return "" if config.needs_lookup_process else "[lookups] is not enabled"
 
 
-def _check_sql_query(arguments: CallArguments, config: Config) -> str:
+def _check_sql_query(arguments: _CallArguments, config: Config) -> str:
     return _check_sql_statement(arguments, encode_sql_query)
 
 
-def _check_sql_execute(arguments: CallArguments, config: Config) -> str:
+def _check_sql_execute(arguments: _CallArguments, config: Config) -> str:
     return _check_sql_statement(arguments, encode_sql_write)
 
 
 def _check_sql_statement(
-    arguments: CallArguments, encode: Callable[[str, dict[str, SqlParameterValue], float], object]
+    arguments: _CallArguments, encode: Callable[[str, dict[str, SqlParameterValue], float], object]
 ) -> str:
     statement = _argument_to_str_or_empty(arguments.get("statement"))
     values: dict[str, SqlParameterValue] = dict.fromkeys(set(arguments) - {"statement", "timeout"})
@@ -609,7 +609,7 @@ def _check_sql_statement(
     return ""
 
 
-CONFIG_CHECK_BY_API_METHOD: Final[dict[str, Callable[[CallArguments, Config], str]]] = {
+_CONFIG_CHECK_BY_API_METHOD: Final[dict[str, Callable[[_CallArguments, Config], str]]] = {
     "authorize": _check_auth_enabled,
     "ban": _check_flood_protection_enabled,
     "challenge": _check_auth_enabled,

@@ -53,7 +53,7 @@ _FUNCTION_BY_COMPARISON_OPERATOR: Final[dict[type, Callable[[Any, Any], object]]
     ast.GtE: operator.ge,
 }
 
-ValuesByVariableName = dict[str, object]
+_ValuesByVariableName = dict[str, object]
 
 
 def find_open_relays(analysis: ScriptAnalysis) -> list[ast.Call]:
@@ -112,13 +112,13 @@ class _RelayPathTracer:
             )
         return self._return_values_by_function[function]
 
-    def _trace_block(self, block: list[ast.stmt], variables: ValuesByVariableName) -> bool:
+    def _trace_block(self, block: list[ast.stmt], variables: _ValuesByVariableName) -> bool:
         """Simulate a block of policy statements. Return True if execution can reach the end of the
         block.
         """
         return all(self._trace_statement(statement, variables) for statement in block)
 
-    def _trace_statement(self, statement: ast.stmt, variables: ValuesByVariableName) -> bool:
+    def _trace_statement(self, statement: ast.stmt, variables: _ValuesByVariableName) -> bool:
         match statement:
             case ast.If(test=test, body=body, orelse=orelse):
                 truth = _static_truth_value(self._evaluate(test, variables))
@@ -142,7 +142,7 @@ class _RelayPathTracer:
                 self._trace_compound_statement(statement, variables)
         return True
 
-    def _trace_compound_statement(self, node: ast.AST, variables: ValuesByVariableName) -> None:
+    def _trace_compound_statement(self, node: ast.AST, variables: _ValuesByVariableName) -> None:
         """Simulate a loop, `try`, `match` or other compound statement of the policy, assuming that
         each of its blocks may or may not run.
         """
@@ -158,7 +158,7 @@ class _RelayPathTracer:
                     self._trace_compound_statement(part, variables)
 
     def _trace_alternatives(
-        self, blocks: list[list[ast.stmt]], variables: ValuesByVariableName
+        self, blocks: list[list[ast.stmt]], variables: _ValuesByVariableName
     ) -> bool:
         """Simulate alternative blocks, such as the branches of an `if`. Afterwards, a variable has
         a known value only if all blocks that continue agree on it.
@@ -175,7 +175,7 @@ class _RelayPathTracer:
             )
         return bool(continuing)
 
-    def _evaluate(self, node: ast.expr, variables: ValuesByVariableName) -> object:
+    def _evaluate(self, node: ast.expr, variables: _ValuesByVariableName) -> object:
         match node:
             case ast.Constant(value=constant):
                 return constant
@@ -210,7 +210,7 @@ class _RelayPathTracer:
                 self._trace_compound_statement(node, variables)
         return _UNKNOWN_VALUE
 
-    def _evaluate_bool_op(self, node: ast.BoolOp, variables: ValuesByVariableName) -> object:
+    def _evaluate_bool_op(self, node: ast.BoolOp, variables: _ValuesByVariableName) -> object:
         short_circuit_value = isinstance(node.op, ast.Or)
         is_certain, value = True, _UNKNOWN_VALUE
         for operand in node.values:
@@ -220,7 +220,7 @@ class _RelayPathTracer:
             is_certain &= value is not _UNKNOWN_VALUE
         return value if is_certain else _UNKNOWN_VALUE
 
-    def _evaluate_call(self, call: ast.Call, variables: ValuesByVariableName) -> object:
+    def _evaluate_call(self, call: ast.Call, variables: _ValuesByVariableName) -> object:
         for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
             self._evaluate(argument, variables)
         if function := self._policy_analysis.resolve_called_function(call):

@@ -17,18 +17,18 @@ from workers.system.pure_python import SOURCE_ROOT_DIRECTORY
 
 FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef
 SIPHERD_MODULE_PREFIXES: Final = ("proxy.", "workers.")
-AWAITABLE_TYPES: Final = {"Awaitable", "Coroutine"}
-BUILTIN_TYPES: Final[dict[str, type]] = {
+_AWAITABLE_TYPES: Final = {"Awaitable", "Coroutine"}
+_BUILTIN_TYPES: Final[dict[str, type]] = {
     each.__name__: each for each in (bool, bytes, dict, float, int, list, str, tuple)
 } | {"bint": bool, "double": float, "long": int, "Py_ssize_t": int}
-TYPE_PRESERVING_METHODS: Final = {  # str and bytes methods that return the same type
+_TYPE_PRESERVING_METHODS: Final = {  # str and bytes methods that return the same type
     *("lower", "upper", "strip", "lstrip", "rstrip", "replace", "removeprefix", "removesuffix"),
     *("translate", "zfill"),
 }
-PXD_FIELD_PATTERN: Final = re.compile(
+_PXD_FIELD_PATTERN: Final = re.compile(
     r"^    cdef (?:readonly|public) (?:unsigned )?(\w+) ([\w, ]+)", re.M
 )
-CIMPORT_PATTERN: Final = re.compile(r"^from ([\w.]+) cimport (?:\(([^)]*)\)|(.*))", re.M)
+_CIMPORT_PATTERN: Final = re.compile(r"^from ([\w.]+) cimport (?:\(([^)]*)\)|(.*))", re.M)
 _NO_DEFAULT: Final = Parameter.empty
 
 
@@ -48,7 +48,7 @@ def describe_class_members(cls: type) -> dict[str, ClassMember]:
     """
     members: dict[str, ClassMember] = {}
     if cls in (bytes, str):
-        changed = {"decode": str, "encode": bytes} | dict.fromkeys(TYPE_PRESERVING_METHODS, cls)
+        changed = {"decode": str, "encode": bytes} | dict.fromkeys(_TYPE_PRESERVING_METHODS, cls)
         methods = (name for name in dir(cls) if callable(getattr(cls, name)))
         return {name: ClassMember(changed.get(name), Signature()) for name in methods}
     if not cls.__module__.startswith(SIPHERD_MODULE_PREFIXES):
@@ -65,7 +65,7 @@ def describe_class_members(cls: type) -> dict[str, ClassMember]:
         text = pxd_path.read_text(encoding="utf-8")
         names |= {
             name.strip(): module
-            for module, name_list, single_name in CIMPORT_PATTERN.findall(text)
+            for module, name_list, single_name in _CIMPORT_PATTERN.findall(text)
             for name in (name_list or single_name).split(",")
         }
         members |= _parse_public_fields_from_pxd(text, cls, names)
@@ -91,7 +91,7 @@ def _parse_public_fields_from_pxd(
     _, _, body = text.partition(f"cdef class {owner.__name__}")
     return {
         name.strip(): ClassMember(_find_class_by_name(kind, owner, names))
-        for kind, name_list in PXD_FIELD_PATTERN.findall(body.partition("\ncdef class ")[0])
+        for kind, name_list in _PXD_FIELD_PATTERN.findall(body.partition("\ncdef class ")[0])
         for name in name_list.split(",")
     }
 
@@ -147,7 +147,7 @@ def _resolve_annotation(
         parts = [item for item in (node.left, node.right) if not isinstance(item, ast.Constant)]
         return _resolve_annotation(parts[0], owner, names) if len(parts) == 1 else (None, False)
     if isinstance(node, ast.Subscript) and isinstance(node.value, ast.Name):
-        if node.value.id not in AWAITABLE_TYPES:
+        if node.value.id not in _AWAITABLE_TYPES:
             return _resolve_annotation(node.value, owner, names)
         last = node.slice.elts[-1] if isinstance(node.slice, ast.Tuple) else node.slice
         return _resolve_annotation(last, owner, names)[0], True
@@ -158,8 +158,8 @@ def _resolve_annotation(
 
 def _find_class_by_name(name: str, owner: type, names: Mapping[str, str]) -> type | None:
     """Resolve a class name in the module of `owner`. Return None if it is unknown."""
-    if name in BUILTIN_TYPES:
-        return BUILTIN_TYPES[name]
+    if name in _BUILTIN_TYPES:
+        return _BUILTIN_TYPES[name]
     module = names.get(name, owner.__module__)
     resolved = (
         getattr(import_module(module), name, None)

@@ -13,16 +13,16 @@ from typing import Final
 from workers.settings.script_analysis import ScriptAnalysis
 from workers.settings.script_blocking import blocking_call_warnings
 
-STRING_TYPES: Final[tuple[type, ...]] = (str, bytes)
-TYPE_DESCRIPTIONS: Final[dict[type, str]] = {str: "str", bytes: "bytes", int: "an int"}
-DESCRIPTION_BY_PARAMETER_TYPE: Final[dict[object, str]] = {
+_STRING_TYPES: Final[tuple[type, ...]] = (str, bytes)
+_TYPE_DESCRIPTIONS: Final[dict[type, str]] = {str: "str", bytes: "bytes", int: "an int"}
+_DESCRIPTION_BY_PARAMETER_TYPE: Final[dict[object, str]] = {
     int: "a number",
     float: "a number",
     list: "a list",
 }
 # types that are not callable
-NON_CALLABLE_TYPES: Final = {bool, bytes, dict, float, int, list, str, tuple}
-BYTES_METHODS_TAKING_STR: Final = {"decode", "hex"}  # bytes methods that take str arguments
+_NON_CALLABLE_TYPES: Final = {bool, bytes, dict, float, int, list, str, tuple}
+_BYTES_METHODS_TAKING_STR: Final = {"decode", "hex"}  # bytes methods that take str arguments
 LintWarning = tuple[ast.expr, str]
 
 
@@ -66,7 +66,7 @@ def _check_str_bytes_mix_in_comparison(
         analysis.infer_expression_type(left),
         _values_known_without_running(analysis, right),
     )
-    if kind in TYPE_DESCRIPTIONS and _are_all_of_opposite_string_type(values, kind):
+    if kind in _TYPE_DESCRIPTIONS and _are_all_of_opposite_string_type(values, kind):
         if kind is int and isinstance(left, ast.Subscript):
             explanation, suggestion = (
                 "an element of bytes is an int,",
@@ -152,14 +152,14 @@ def _is_collection_never_modified(analysis: ScriptAnalysis, node: ast.expr) -> b
 
 def _are_all_of_opposite_string_type(values: list[object], kind: type) -> bool:
     """Return True if `kind` is str and all values are bytes, or the other way round."""
-    return bool(values) and {type(value) for value in values} <= {*STRING_TYPES} - {kind}
+    return bool(values) and {type(value) for value in values} <= {*_STRING_TYPES} - {kind}
 
 
 def _check_str_bytes_mix_in_concatenation(
     analysis: ScriptAnalysis, node: ast.expr, left: ast.expr, right: ast.expr
 ) -> Iterator[LintWarning]:
     kind, values = analysis.infer_expression_type(left), [analysis.static_value(right)]
-    if kind in STRING_TYPES and _are_all_of_opposite_string_type(values, kind):
+    if kind in _STRING_TYPES and _are_all_of_opposite_string_type(values, kind):
         yield (
             node,
             f"{_describe_type(left, kind)}: "
@@ -171,10 +171,10 @@ def _check_str_bytes_mix_in_arguments(
     analysis: ScriptAnalysis, call: ast.Call
 ) -> Iterator[LintWarning]:
     function = call.func
-    if not isinstance(function, ast.Attribute) or function.attr in BYTES_METHODS_TAKING_STR:
+    if not isinstance(function, ast.Attribute) or function.attr in _BYTES_METHODS_TAKING_STR:
         return
     kind = analysis.infer_expression_type(function.value)
-    if kind is None or kind not in STRING_TYPES:
+    if kind is None or kind not in _STRING_TYPES:
         return
     for argument in call.args:
         values = _values_known_without_running(analysis, argument)
@@ -211,19 +211,23 @@ def _check_argument_types(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[
     ]
     for name, node in pairs:
         kind, value = parameters[name].annotation, analysis.static_value(node)
-        if kind in DESCRIPTION_BY_PARAMETER_TYPE and isinstance(value, STRING_TYPES):
+        if kind in _DESCRIPTION_BY_PARAMETER_TYPE and isinstance(value, _STRING_TYPES):
             text = _format_as_str_or_bytes_literal(int, value)
             hint = f"write {text}" if text.isdigit() else f"{value!r} is not one"
             yield (
                 call,
-                f"`{ast.unparse(call.func)}` takes {DESCRIPTION_BY_PARAMETER_TYPE[kind]} as "
+                f"`{ast.unparse(call.func)}` takes {_DESCRIPTION_BY_PARAMETER_TYPE[kind]} as "
                 f"`{name}`: {hint}",
             )
 
 
 def _check_called_property(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
     member = analysis.resolve_api_member(call.func)
-    if member is not None and member.signature is None and member.result_type in NON_CALLABLE_TYPES:
+    if (
+        member is not None
+        and member.signature is None
+        and member.result_type in _NON_CALLABLE_TYPES
+    ):
         name = ast.unparse(call.func)
         yield call, f"`{name}` is not a method: remove the `()`"
 
@@ -234,7 +238,7 @@ def is_starred_argument(node: ast.expr) -> bool:
 
 
 def _describe_type(node: ast.expr, kind: type) -> str:
-    return f"`{ast.unparse(node)}` is {TYPE_DESCRIPTIONS[kind]}"
+    return f"`{ast.unparse(node)}` is {_TYPE_DESCRIPTIONS[kind]}"
 
 
 def _format_as_str_or_bytes_literal(string_type: type, literal: object) -> str:

@@ -13,8 +13,8 @@ from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.extras import missing_packages_hint
 from workers.settings.value_types import FilePath, Seconds, SettingsSection, WholeSeconds
 
-FILE_PATH_SETTING_NAMES: Final = ("key", "authorities", "revoked")
-MAX_KEY_OR_CERTIFICATE_FILE_BYTES: Final = (
+_FILE_PATH_SETTING_NAMES: Final = ("key", "authorities", "revoked")
+_MAX_KEY_OR_CERTIFICATE_FILE_BYTES: Final = (
     1 << 20
 )  # a reload passes the contents to all processes in shared memory
 
@@ -84,7 +84,7 @@ class StirSettings(SettingsSection):
         They are read once, when the configuration is validated, and are passed to the child
         processes with it. A restarted worker therefore never sees a file that was not validated.
         """
-        paths = {name: getattr(self, name) for name in FILE_PATH_SETTING_NAMES}
+        paths = {name: getattr(self, name) for name in _FILE_PATH_SETTING_NAMES}
         return {
             name: _read_size_limited_file(path) for name, path in paths.items() if path is not None
         }
@@ -101,7 +101,7 @@ class StirSettings(SettingsSection):
 
 def _read_size_limited_file(path: Path) -> bytes:
     with path.open("rb") as file:
-        return file.read(MAX_KEY_OR_CERTIFICATE_FILE_BYTES + 1)
+        return file.read(_MAX_KEY_OR_CERTIFICATE_FILE_BYTES + 1)
 
 
 def stir_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -113,7 +113,7 @@ def stir_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]
     ):
         if getattr(settings, name) and not getattr(settings, needed):
             yield ("stir", name), f"[stir] {name} needs [stir] {needed}"
-    paths = {name: path for name in FILE_PATH_SETTING_NAMES if (path := getattr(settings, name))}
+    paths = {name: path for name in _FILE_PATH_SETTING_NAMES if (path := getattr(settings, name))}
     if not paths:
         return
     packages = ("cryptography", "aiohttp") if settings.authorities else ("cryptography",)
@@ -135,8 +135,8 @@ def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[t
         yield name, f"cannot be read: {error.strerror}"
         return
     for name, data in contents.items():
-        if len(data) > MAX_KEY_OR_CERTIFICATE_FILE_BYTES:
-            yield name, f"is larger than {MAX_KEY_OR_CERTIFICATE_FILE_BYTES:,} bytes"
+        if len(data) > _MAX_KEY_OR_CERTIFICATE_FILE_BYTES:
+            yield name, f"is larger than {_MAX_KEY_OR_CERTIFICATE_FILE_BYTES:,} bytes"
             continue
         try:
             stir_files.LOADERS_BY_SETTING[name](data)

@@ -27,10 +27,10 @@ from workers.settings.stir_files import (
     revoked_certificate_ids,
 )
 
-VALID_CERTIFICATE_CACHE_S: Final = 86_400
-FAILED_CERTIFICATE_CACHE_S: Final = 10
+_VALID_CERTIFICATE_CACHE_S: Final = 86_400
+_FAILED_CERTIFICATE_CACHE_S: Final = 10
 MAX_CHAIN_LENGTH: Final = 6
-TN_AUTH_LIST_OID: Final = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")  # RFC 8226 §9
+_TN_AUTH_LIST_OID: Final = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")  # RFC 8226 §9
 _PROVIDER_CODE_PATTERN: Final = re.compile(rb"[ -~]{1,64}")
 
 
@@ -40,9 +40,9 @@ class _CertificateRejected(Exception):
 
 def failed_certificate_result(status: int, detail: str, now: float) -> CertificateResult:
     """Return the `CertificateResult` for a STIR/SHAKEN certificate that cannot be fetched or used.
-    It expires after `FAILED_CERTIFICATE_CACHE_S` seconds, so that the download is tried again.
+    It expires after `_FAILED_CERTIFICATE_CACHE_S` seconds, so that the download is tried again.
     """
-    return CertificateResult(status, now + FAILED_CERTIFICATE_CACHE_S, detail)
+    return CertificateResult(status, now + _FAILED_CERTIFICATE_CACHE_S, detail)
 
 
 class TrustStore:
@@ -79,7 +79,7 @@ class TrustStore:
                 STATUS_UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now
             )
         expiry_times = [item.not_valid_after_utc.timestamp() for item in chain]
-        expires_at = min(now + VALID_CERTIFICATE_CACHE_S, *expiry_times)
+        expires_at = min(now + _VALID_CERTIFICATE_CACHE_S, *expiry_times)
         return CertificateResult(
             STATUS_VERIFIED, expires_at, "", public_key, provider, self.trust_settings_id
         )
@@ -125,7 +125,7 @@ def _public_key_of(leaf: x509.Certificate) -> str:
 def _service_provider_code(leaf: x509.Certificate) -> str:
     """Return the service provider code, which must be the only entry of the TNAuthList."""
     try:
-        der = leaf.extensions.get_extension_for_oid(TN_AUTH_LIST_OID).value.public_bytes()
+        der = leaf.extensions.get_extension_for_oid(_TN_AUTH_LIST_OID).value.public_bytes()
     except x509.ExtensionNotFound:
         raise _CertificateRejected("has no TNAuthList") from None
     code = der[6:]

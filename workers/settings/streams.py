@@ -22,7 +22,7 @@ FDS_RESERVED_BESIDES_CONNECTIONS = (
 )
 MAX_CONNECTIONS = 131_072  # per process
 
-DEFAULT_PORTS = {"http": 80, "https": 443}  # browsers omit these in Origin
+_DEFAULT_PORTS = {"http": 80, "https": 443}  # browsers omit these in Origin
 
 
 def _normalize_websocket_origin(value: str) -> str:
@@ -44,7 +44,7 @@ def _normalize_websocket_origin(value: str) -> str:
         raise ValueError('is not a web origin: write "https://phone.example.com"')
     host = f"[{host}]" if ":" in host else host
     http_scheme = {"ws": "http", "wss": "https"}.get(parts.scheme, parts.scheme)
-    is_default_port = not port or port == DEFAULT_PORTS.get(http_scheme)
+    is_default_port = not port or port == _DEFAULT_PORTS.get(http_scheme)
     return f"{http_scheme}://{host}" if is_default_port else f"{http_scheme}://{host}:{port}"
 
 

@@ -15,12 +15,12 @@ from workers.settings.text_files import read_text
 from workers.settings.toml_lines import find_key_lines, line_of_key
 
 DEFAULT_RUNTIME_DIR: Final = "var"
-HINT_FOR_INVALID_TOML_LINE: Final = (
+_HINT_FOR_INVALID_TOML_LINE: Final = (
     "each line must be a [section], a name = value pair or a # comment"
 )
-SYNTAX_ERROR_HINTS: Final = {
-    "Invalid statement": HINT_FOR_INVALID_TOML_LINE,
-    "Expected '=' after a key in a key/value pair": HINT_FOR_INVALID_TOML_LINE,
+_SYNTAX_ERROR_HINTS: Final = {
+    "Invalid statement": _HINT_FOR_INVALID_TOML_LINE,
+    "Expected '=' after a key in a key/value pair": _HINT_FOR_INVALID_TOML_LINE,
     "Invalid value": "strings need quotes, and booleans are true or false",
     "Cannot overwrite a value": "the setting appears twice",
     "Expected newline or end of document after a statement": "only a # comment may follow a value",
@@ -94,7 +94,7 @@ def _format_syntax_error(path: Path, reason: str, text: str) -> str:
     elif match[1].startswith("Cannot declare"):
         hint = "merge the two sections"
     else:
-        hint = SYNTAX_ERROR_HINTS.get(match[1], "")
+        hint = _SYNTAX_ERROR_HINTS.get(match[1], "")
     return f"{path}:{match[2]}: invalid TOML: {match[1]}{hint and f'; {hint}'}."
 
 

@@ -7,16 +7,16 @@ from pydantic import AfterValidator, Field, StrictStr
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import SettingsSection, WholeSeconds, parse_endpoint
 
-HEP_PORT: Final = 9060
-HEP_TRANSPORTS: Final = ("udp", "tcp")
+_HEP_PORT: Final = 9060
+_HEP_TRANSPORTS: Final = ("udp", "tcp")
 
 
 def normalize_hep_collector(value: str) -> str:
     """Normalize a HEP collector to "transport:address:port". Raise ValueError if invalid."""
     transport, _, address = value.partition(":")
-    if transport not in HEP_TRANSPORTS:
+    if transport not in _HEP_TRANSPORTS:
         raise ValueError('must have the form "udp:192.0.2.70:9060" or "tcp:192.0.2.70:9060"')
-    return f"{transport}:{parse_endpoint(address, HEP_PORT)}"
+    return f"{transport}:{parse_endpoint(address, _HEP_PORT)}"
 
 
 class TraceSettings(SettingsSection):

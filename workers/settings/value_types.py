@@ -29,9 +29,9 @@ SIP_PORT = 5060
 SIPS_PORT = 5061
 WS_PORT = 80
 WSS_PORT = 443
-SIP_LISTENER_PORTS = frozenset({SIP_PORT, SIPS_PORT, WS_PORT, WSS_PORT})
+_SIP_LISTENER_PORTS = frozenset({SIP_PORT, SIPS_PORT, WS_PORT, WSS_PORT})
 DNS_PORT = 53
-IPV4_BROADCAST_ADDRESS = ipaddress.ip_address("255.255.255.255")
+_IPV4_BROADCAST_ADDRESS = ipaddress.ip_address("255.255.255.255")
 _DOMAIN_PATTERN = re.compile(
     r"[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?)*\.?"
 )
@@ -68,9 +68,9 @@ def parse_endpoint(value: object, default_port: int = SIP_PORT) -> Endpoint:
             f'is not an IP address: write "192.0.2.1:{default_port}" or '
             f'"[2001:db8::1]:{default_port}", not a host name'
         ) from None
-    if address.is_unspecified and default_port in SIP_LISTENER_PORTS:
+    if address.is_unspecified and default_port in _SIP_LISTENER_PORTS:
         raise ValueError("is a wildcard address, but Via needs a specific one: list each address")
-    if address.is_multicast or address == IPV4_BROADCAST_ADDRESS or "%" in host:
+    if address.is_multicast or address == _IPV4_BROADCAST_ADDRESS or "%" in host:
         raise ValueError("must be a unicast address without a zone")
     return Endpoint(str(address), port)
 

@@ -84,16 +84,16 @@ EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
     ),
 }
 WEBHOOK_EVENT_NAMES: Final[tuple[EventName, ...]] = tuple(EVENT_DESCRIPTIONS)
-WEBHOOK_SECRET_PREFIX: Final = "whsec_"
+_WEBHOOK_SECRET_PREFIX: Final = "whsec_"
 
 
 def decode_webhook_secret(secret: str) -> bytes:
     """Decode a "whsec_" secret into the signing key. Raise ValueError if it is invalid."""
     try:
-        key = base64.b64decode(secret.removeprefix(WEBHOOK_SECRET_PREFIX), validate=True)
+        key = base64.b64decode(secret.removeprefix(_WEBHOOK_SECRET_PREFIX), validate=True)
     except binascii.Error:
         key = b""
-    if not secret.startswith(WEBHOOK_SECRET_PREFIX) or len(key) < 16:
+    if not secret.startswith(_WEBHOOK_SECRET_PREFIX) or len(key) < 16:
         raise ValueError(
             "must be whsec_ followed by at least 16 bytes in base64: `openssl rand -base64 32`"
         )

@@ -23,7 +23,7 @@ from proxy.dialog.supersession import CdrFields, call_key_of_cdr, cdr_precedence
 from proxy.storage import schema
 
 CDR_INDEX_RETENTION_S: Final = 7 * 86_400
-COLUMNS_IDENTIFYING_A_CDR: Final = ("callid", "from_tag", "to_tag", "sip_code", "time")
+_COLUMNS_IDENTIFYING_A_CDR: Final = ("callid", "from_tag", "to_tag", "sip_code", "time")
 _cdr_index_table: Final = schema.cdr_index_table
 
 
@@ -75,7 +75,7 @@ def _call_identity_hash(cdr: CdrFields) -> int:
 
 
 def _index_entry(call_hash: int, row: CdrRow) -> dict[str, Any]:
-    key = {name: row.values[name] for name in COLUMNS_IDENTIFYING_A_CDR if name in row.values}
+    key = {name: row.values[name] for name in _COLUMNS_IDENTIFYING_A_CDR if name in row.values}
     return {
         "id": call_hash,
         "cdr_rank": cdr_precedence(row.cdr),

@@ -15,7 +15,7 @@ from workers.system.rotated_files import list_recent_rotated_files
 
 CDRS_PER_SQL_TRANSACTION: Final = 500
 MAX_LINE_BYTES: Final = 1 << 20
-DAMAGED_GZIP_ERRORS: Final = (EOFError, gzip.BadGzipFile, zlib.error)
+_DAMAGED_GZIP_ERRORS: Final = (EOFError, gzip.BadGzipFile, zlib.error)
 
 
 class CdrFilePosition(NamedTuple):
@@ -142,7 +142,7 @@ def _start_position(file: BufferedIOBase) -> CdrFilePosition | None:
 
 def _read_lines(file: BufferedIOBase, position: int) -> Iterator[bytes]:
     """Yield a batch of complete lines, up to the end of the file or of its readable part."""
-    with suppress(*DAMAGED_GZIP_ERRORS):
+    with suppress(*_DAMAGED_GZIP_ERRORS):
         file.seek(position)
         for _ in range(CDRS_PER_SQL_TRANSACTION):
             line = file.readline(MAX_LINE_BYTES)

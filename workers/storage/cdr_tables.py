@@ -26,11 +26,11 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
 
-CDR_FILE_POLL_INTERVAL_S: Final = 1.0
+_CDR_FILE_POLL_INTERVAL_S: Final = 1.0
 # delay before retrying a database that rejected the rows
-REJECTED_WRITE_RETRY_DELAY_S: Final = 30.0
+_REJECTED_WRITE_RETRY_DELAY_S: Final = 30.0
 # added to the node id for the row that stores `end_time_of_first_cdr_ms`
-ROW_ID_BASE_FOR_CALL_END_TIME: Final = 1 << 30
+_ROW_ID_BASE_FOR_CALL_END_TIME: Final = 1 << 30
 _export_progress_columns: Final = schema.cdr_export_progress_table.c
 
 
@@ -111,7 +111,7 @@ class CdrTableWriter:
         for database, next_copy_at in self._next_copy_at_by_database.items():
             if self._cdr_file_path is None or now < next_copy_at or not database.is_available():
                 continue
-            self._next_copy_at_by_database[database] = now + CDR_FILE_POLL_INTERVAL_S
+            self._next_copy_at_by_database[database] = now + _CDR_FILE_POLL_INTERVAL_S
             try:
                 state = _file_stat_signature(self._cdr_file_path)
                 if self._file_stat_when_db_caught_up.get(database) == state:
@@ -126,7 +126,7 @@ class CdrTableWriter:
                 else:
                     self._file_stat_when_db_caught_up[database] = state
             except SqlStatementRejected as error:
-                self._next_copy_at_by_database[database] = now + REJECTED_WRITE_RETRY_DELAY_S
+                self._next_copy_at_by_database[database] = now + _REJECTED_WRITE_RETRY_DELAY_S
                 self.write_error_by_database[database] = str(error)
                 self._process_context.log.error(
                     "cannot write CDRs, will retry", database=database.name, reason=error
@@ -156,7 +156,7 @@ class CdrTableWriter:
         node = self._process_context.config.node.id
         schema.cdr_export_progress_table.create(connection, checkfirst=True)
         is_local_node = _export_progress_columns.id.in_(
-            (node, node + ROW_ID_BASE_FOR_CALL_END_TIME)
+            (node, node + _ROW_ID_BASE_FOR_CALL_END_TIME)
         )
         query = (
             select(_export_progress_columns.first, _export_progress_columns.position)
@@ -183,7 +183,7 @@ class CdrTableWriter:
         connection.execute(delete(schema.cdr_export_progress_table).where(is_local_node))
         new_progress = [
             (node, next_position.dialog_id_of_first_cdr, next_position.byte_offset),
-            (node + ROW_ID_BASE_FOR_CALL_END_TIME, "", next_position.end_time_of_first_cdr_ms),
+            (node + _ROW_ID_BASE_FOR_CALL_END_TIME, "", next_position.end_time_of_first_cdr_ms),
         ]
         connection.execute(insert(schema.cdr_export_progress_table).values(new_progress))
         return True

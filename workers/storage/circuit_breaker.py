@@ -11,9 +11,9 @@ from typing import Final
 from workers.runtime.logs import Log
 
 INITIAL_BACKOFF_S: Final = 0.25
-MAX_BACKOFF_S: Final = 5.0
+_MAX_BACKOFF_S: Final = 5.0
 # failures this close together extend one backoff, despite successes between
-BACKOFF_RESET_AFTER_S: Final = 60.0
+_BACKOFF_RESET_AFTER_S: Final = 60.0
 
 
 class DatabaseUnavailable(Exception):
@@ -58,11 +58,11 @@ class CircuitBreaker:
         """Record a failure and schedule the next attempt with exponential backoff."""
         self.failure_count_for_backoff = (
             self.failure_count_for_backoff + 1
-            if now - self.failed_at < BACKOFF_RESET_AFTER_S
+            if now - self.failed_at < _BACKOFF_RESET_AFTER_S
             else 1
         )
         delay = min(
-            MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.failure_count_for_backoff - 1, 10)
+            _MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.failure_count_for_backoff - 1, 10)
         )
         self.consecutive_failure_count += 1
         self.failed_at = now

@@ -35,21 +35,21 @@ from workers.storage.row_writer import dialect_family
 
 CONNECT_TIMEOUT_S: Final = 2
 # below [workers] hang_seconds, so a hung database does not get the process killed
-STATEMENT_TIMEOUT_S: Final = 4
-MAX_TRANSACTION_ATTEMPTS: Final = 5
+_STATEMENT_TIMEOUT_S: Final = 4
+_MAX_TRANSACTION_ATTEMPTS: Final = 5
 # no retries after this long, so that the heartbeat stays current
 MAX_TRANSACTION_RETRY_TIME_S: Final = 2.0
 # a firewall may have dropped a connection that was idle for longer
 MAX_CONNECTION_IDLE_S: Final = 30.0
 # idle time within a transaction before the database rolls it back
 IDLE_TRANSACTION_TIMEOUT_S: Final = 5
-LOCK_WAIT_TIMEOUT_S: Final = 1  # wait for rows locked by another transaction
-SQLITE_BUSY_TIMEOUT_MS: Final = 1_000
+_LOCK_WAIT_TIMEOUT_S: Final = 1  # wait for rows locked by another transaction
+_SQLITE_BUSY_TIMEOUT_MS: Final = 1_000
 SQLITE_VM_STEPS_PER_TIMEOUT_CHECK: Final = 10_000  # SQLite VM steps between deadline checks
-SQL_WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
+_SQL_WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 SLOW_QUERY_S: Final = SLOW_OPERATION_THRESHOLD_US / 1_000_000
-READ_ONLY_CHECK_INTERVAL_S: Final = 1.0  # interval between checks whether a server is read-only
-READ_ONLY_ERROR_MESSAGE: Final = "the server is read-only"
+_READ_ONLY_CHECK_INTERVAL_S: Final = 1.0  # interval between checks whether a server is read-only
+_READ_ONLY_ERROR_MESSAGE: Final = "the server is read-only"
 # MySQL lets privileged users write despite `read_only`, so a failing write is not a reliable sign.
 _READ_ONLY_QUERIES: Final = {
     "mysql": "SELECT @@global.read_only",
@@ -79,7 +79,7 @@ class UnsupportedCharacters(SqlStatementRejected):
     """
 
 
-EXCEPTION_BY_ERROR_KIND: Final = {
+_EXCEPTION_BY_ERROR_KIND: Final = {
     DatabaseErrorKind.INVALID_STATEMENT: SqlStatementRejected,
     DatabaseErrorKind.SCHEMA: SqlSchemaMismatch,
     DatabaseErrorKind.CHARSET: UnsupportedCharacters,
@@ -141,7 +141,7 @@ class Database(MonitoredDatabase):
             raise DatabaseUnavailable(self.last_error)
         deadline = time.monotonic() + MAX_TRANSACTION_RETRY_TIME_S
         self._transaction_has_writes = False
-        for attempt in range(1, MAX_TRANSACTION_ATTEMPTS + 1):
+        for attempt in range(1, _MAX_TRANSACTION_ATTEMPTS + 1):
             try:
                 result = self._run_with_reconnect(operation)
             # SQLite cannot store integers above 64 bits; a stored text may be invalid
@@ -155,12 +155,12 @@ class Database(MonitoredDatabase):
                     raise DatabaseReadOnlyError(self.last_error) from None
                 error_kind = self._classify_error(error, read_only)
                 self.last_error = database_error_text(error)
-                if error_kind in EXCEPTION_BY_ERROR_KIND:
+                if error_kind in _EXCEPTION_BY_ERROR_KIND:
                     self._roll_back()
-                    raise EXCEPTION_BY_ERROR_KIND[error_kind](self.last_error) from None
+                    raise _EXCEPTION_BY_ERROR_KIND[error_kind](self.last_error) from None
                 if (
                     error_kind is DatabaseErrorKind.UNAVAILABLE
-                    or attempt == MAX_TRANSACTION_ATTEMPTS
+                    or attempt == _MAX_TRANSACTION_ATTEMPTS
                     or time.monotonic() > deadline
                 ):
                     break
@@ -202,7 +202,7 @@ class Database(MonitoredDatabase):
         return not self.is_writable() and self.is_read_only  # is_writable() updates the role
 
     def _apply_read_only_check_result(self, is_read_only: bool) -> None:
-        self._next_read_only_check_at = time.monotonic() + READ_ONLY_CHECK_INTERVAL_S
+        self._next_read_only_check_at = time.monotonic() + _READ_ONLY_CHECK_INTERVAL_S
         if is_read_only and not self._is_opened_read_only:
             # Behind a load balancer or a virtual IP, a new connection may reach the new primary.
             self.drop_connection()
@@ -213,7 +213,7 @@ class Database(MonitoredDatabase):
             event = "database is read-only" if is_read_only else "database accepts writes again"
             self.log.notice(event, database=self.name)
         if is_read_only:
-            self.last_error = READ_ONLY_ERROR_MESSAGE
+            self.last_error = _READ_ONLY_ERROR_MESSAGE
         self.is_read_only = is_read_only
 
     def _watch_for_promotion_to_primary(self) -> None:
@@ -228,7 +228,7 @@ class Database(MonitoredDatabase):
         else:
             self.on_success()
         finally:
-            self._next_read_only_check_at = time.monotonic() + READ_ONLY_CHECK_INTERVAL_S
+            self._next_read_only_check_at = time.monotonic() + _READ_ONLY_CHECK_INTERVAL_S
 
     def probe(self) -> str:
         """Probe the database with SELECT 1. Return the error message, or "" on success."""
@@ -292,7 +292,7 @@ class Database(MonitoredDatabase):
         return error_kind
 
     def _on_statement(self, _: Any, __: Any, statement: str, *___: Any) -> None:
-        self._transaction_has_writes |= statement.startswith(SQL_WRITE_KEYWORDS)
+        self._transaction_has_writes |= statement.startswith(_SQL_WRITE_KEYWORDS)
 
     def _run_with_reconnect(self, operation: Callable[[Connection], ResultT]) -> ResultT:
         """Run `operation` and commit, reconnecting if the connection was closed while idle."""
@@ -363,10 +363,10 @@ def is_read_only_server(connection: Connection) -> bool:
 
 
 def make_engine(
-    url: URL, is_read_only: bool = False, timeout_s: int = STATEMENT_TIMEOUT_S
+    url: URL, is_read_only: bool = False, timeout_s: int = _STATEMENT_TIMEOUT_S
 ) -> Engine:
     """Create an unpooled SQLAlchemy engine whose calls all have a timeout."""
-    factory = ENGINE_FACTORY_BY_DIALECT.get(url.get_backend_name(), _mysql_engine)
+    factory = _ENGINE_FACTORY_BY_DIALECT.get(url.get_backend_name(), _mysql_engine)
     return factory(url, is_read_only, timeout_s)
 
 
@@ -387,7 +387,7 @@ def _postgresql_engine(url: URL, is_read_only: bool, timeout_s: int) -> Engine:
         timeout_s,
         connect_timeout_s=CONNECT_TIMEOUT_S,
         idle_transaction_s=IDLE_TRANSACTION_TIMEOUT_S,
-        lock_wait_s=LOCK_WAIT_TIMEOUT_S,
+        lock_wait_s=_LOCK_WAIT_TIMEOUT_S,
     )
 
 
@@ -408,7 +408,7 @@ def _mysql_engine(url: URL, is_read_only: bool, timeout_s: int) -> Engine:
     return engine
 
 
-ENGINE_FACTORY_BY_DIALECT: Final = {"sqlite": _sqlite_engine, "postgresql": _postgresql_engine}
+_ENGINE_FACTORY_BY_DIALECT: Final = {"sqlite": _sqlite_engine, "postgresql": _postgresql_engine}
 
 
 def _prepare_mysql_reader(connection: Any, _record: Any) -> None:
@@ -425,7 +425,7 @@ def _prepare_mysql_writer(connection: Any, _record: Any) -> None:
         idle_limit_sql = f"idle_transaction_timeout = {IDLE_TRANSACTION_TIMEOUT_S}"
     with connection.cursor() as cursor:
         cursor.execute(
-            f"SET SESSION {idle_limit_sql}, innodb_lock_wait_timeout = {LOCK_WAIT_TIMEOUT_S}"
+            f"SET SESSION {idle_limit_sql}, innodb_lock_wait_timeout = {_LOCK_WAIT_TIMEOUT_S}"
         )
 
 
@@ -435,7 +435,7 @@ def _prepare_sqlite(connection: Any, _record: Any) -> None:
     for pragma in (
         "journal_mode=WAL",
         "synchronous=FULL",
-        f"busy_timeout={SQLITE_BUSY_TIMEOUT_MS}",
+        f"busy_timeout={_SQLITE_BUSY_TIMEOUT_MS}",
     ):
         connection.execute(f"PRAGMA {pragma}")
 
@@ -443,7 +443,7 @@ def _prepare_sqlite(connection: Any, _record: Any) -> None:
 def _prepare_sqlite_reader(connection: Any, _record: Any) -> None:
     connection.isolation_level = None
     connection.text_factory = _decode_leniently
-    for pragma in ("query_only=1", f"busy_timeout={SQLITE_BUSY_TIMEOUT_MS}"):
+    for pragma in ("query_only=1", f"busy_timeout={_SQLITE_BUSY_TIMEOUT_MS}"):
         connection.execute(f"PRAGMA {pragma}")
 
 

@@ -19,22 +19,22 @@ from sqlalchemy import Connection, Dialect, text
 
 from workers.storage.row_writer import dialect_family
 
-MYSQL_TIME_QUERY: Final = (
+_MYSQL_TIME_QUERY: Final = (
     "SELECT UNIX_TIMESTAMP(), TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), "
     "CONVERT_TZ(UTC_TIMESTAMP(), '+00:00', @@global.time_zone))"
 )
-SQLITE_TIME_QUERY: Final = (
+_SQLITE_TIME_QUERY: Final = (
     "SELECT CAST(strftime('%s', 'now') AS INTEGER), "
     "CAST(strftime('%s', 'now', 'localtime') AS INTEGER) - CAST(strftime('%s', 'now') AS INTEGER)"
 )
-POSTGRESQL_TIME_QUERY: Final = (
+_POSTGRESQL_TIME_QUERY: Final = (
     "SELECT CAST(EXTRACT(EPOCH FROM now()) AS BIGINT), "
     "CAST(EXTRACT(TIMEZONE FROM now()) AS INTEGER)"
 )
-CURRENT_TIME_SQL_BY_DIALECT: Final = {
-    "mysql": MYSQL_TIME_QUERY,
-    "sqlite": SQLITE_TIME_QUERY,
-    "postgresql": POSTGRESQL_TIME_QUERY,
+_CURRENT_TIME_SQL_BY_DIALECT: Final = {
+    "mysql": _MYSQL_TIME_QUERY,
+    "sqlite": _SQLITE_TIME_QUERY,
+    "postgresql": _POSTGRESQL_TIME_QUERY,
 }
 
 
@@ -42,7 +42,7 @@ class DatabaseClock:
     """Converts between Unix time and DATETIME values, using one database's UTC offset."""
 
     def __init__(self, dialect: Dialect) -> None:
-        self._time_query = text(CURRENT_TIME_SQL_BY_DIALECT[dialect_family(dialect)])
+        self._time_query = text(_CURRENT_TIME_SQL_BY_DIALECT[dialect_family(dialect)])
         self._utc_offset_s = 0  # seconds east of UTC
         self.uses_local_time = False  # True: DATETIME values use this machine's local time
 

@@ -27,8 +27,8 @@ BINDINGS_CODEC: Final = BindingsCodec()
 DOCUMENT_JSON_PREFIX: Final = b'{"version":"'
 # hex digits: the newest contact version, then a checksum of all contacts
 DOCUMENT_VERSION_HEX_DIGITS: Final = 32
-CONTACT_VERSION_HEX_DIGITS: Final = 16
-MASK_64: Final = 0xFFFF_FFFF_FFFF_FFFF
+_CONTACT_VERSION_HEX_DIGITS: Final = 16
+_MASK_64: Final = 0xFFFF_FFFF_FFFF_FFFF
 DOCUMENT_TTL_MARGIN_S: Final = 60  # allows for clock skew; a document may outlive its contacts
 
 
@@ -51,7 +51,8 @@ def compute_document_version(record: bytes) -> bytes:
     BINDINGS_CODEC.compute_hashes_for_sync_check(record)
     return b"%016x%016x" % (
         BINDINGS_CODEC.highest_replication_version(record),
-        (BINDINGS_CODEC.live_data_fingerprint + 3 * BINDINGS_CODEC.tombstone_fingerprint) & MASK_64,
+        (BINDINGS_CODEC.live_data_fingerprint + 3 * BINDINGS_CODEC.tombstone_fingerprint)
+        & _MASK_64,
     )
 
 
@@ -62,7 +63,7 @@ def has_newer_contact_change(version: bytes, known_version: bytes) -> bool:
     Both are version strings of an AoR's JSON document, which start with the version of its newest
     contact.
     """
-    return version[:CONTACT_VERSION_HEX_DIGITS] > known_version[:CONTACT_VERSION_HEX_DIGITS]
+    return version[:_CONTACT_VERSION_HEX_DIGITS] > known_version[:_CONTACT_VERSION_HEX_DIGITS]
 
 
 def read_document_version(document: bytes) -> bytes:

@@ -41,16 +41,16 @@ GroupId = int
 ListenEndpointsByTransport = Mapping[str, Sequence[Endpoint]]  # by transport
 
 OPENSIPS_GATEWAY_STATE_INACTIVE: Final = 1  # an OpenSIPS `state` value
-KAMAILIO_GATEWAY_INACTIVE_FLAG, KAMAILIO_GATEWAY_DISABLED_FLAG, KAMAILIO_GATEWAY_PROBING_FLAG = (
+_KAMAILIO_GATEWAY_INACTIVE_FLAG, _KAMAILIO_GATEWAY_DISABLED_FLAG, _KAMAILIO_GATEWAY_PROBING_FLAG = (
     1,
     4,
     8,
 )  # bits of Kamailio's `flags`
-DEFAULT_REGISTER_EXPIRY_S: Final = 3_600  # the OpenSIPS default
-FREESWITCH_SCHEME: Final = "fs://"
-PROBE_MODE_BY_COLUMN_VALUE: Final = {0: PROBE_NEVER, 1: PROBE_WHILE_DOWN, 2: PROBE_ALWAYS}
-NUMERIC_COLUMN_VALUE_LIMIT: Final = 1 << 30  # exclusive limit for numeric columns
-MAX_GROUP_ID: Final = 1 << 32
+_DEFAULT_REGISTER_EXPIRY_S: Final = 3_600  # the OpenSIPS default
+_FREESWITCH_SCHEME: Final = "fs://"
+_PROBE_MODE_BY_COLUMN_VALUE: Final = {0: PROBE_NEVER, 1: PROBE_WHILE_DOWN, 2: PROBE_ALWAYS}
+_NUMERIC_COLUMN_VALUE_LIMIT: Final = 1 << 30  # exclusive limit for numeric columns
+_MAX_GROUP_ID: Final = 1 << 32
 # separators that people write between digits
 _PHONE_NUMBER_SEPARATOR_PATTERN: Final = re.compile(r"[\s()/'-]")
 _DIGIT_PREFIX_PATTERN: Final = re.compile(r"\+?[0-9*#]*")
@@ -106,7 +106,7 @@ class GatewayRowParser:
         self, table: str, rows: Iterable[Row]
     ) -> dict[GroupId, list[GatewayEntry]]:
         """Parse a gateway table and return its gateways by set id."""
-        parse_row = self._parse_uacreg_row if table == "uacreg" else ROW_PARSER_BY_TABLE[table]
+        parse_row = self._parse_uacreg_row if table == "uacreg" else _ROW_PARSER_BY_TABLE[table]
         gateways_by_set: defaultdict[GroupId, list[GatewayEntry]] = defaultdict(list)
         names: set[str] = set()
 
@@ -273,10 +273,10 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     if "flags" in row:  # Kamailio keeps in attrs what OpenSIPS has columns for
         flags = _int_column(row, "flags")
         if (
-            flags & KAMAILIO_GATEWAY_PROBING_FLAG
+            flags & _KAMAILIO_GATEWAY_PROBING_FLAG
         ):  # Kamailio activates it at the first successful ping
-            flags &= ~KAMAILIO_GATEWAY_INACTIVE_FLAG
-        enabled = not flags & (KAMAILIO_GATEWAY_INACTIVE_FLAG | KAMAILIO_GATEWAY_DISABLED_FLAG)
+            flags &= ~_KAMAILIO_GATEWAY_INACTIVE_FLAG
+        enabled = not flags & (_KAMAILIO_GATEWAY_INACTIVE_FLAG | _KAMAILIO_GATEWAY_DISABLED_FLAG)
         name = attributes.get("duid") or f"ds{row['id']}"
     else:
         enabled = _int_column(row, "state") != OPENSIPS_GATEWAY_STATE_INACTIVE
@@ -284,7 +284,7 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
         name = f"ds{row['id']}"
     # like sipherd's weights, rweight is relative to the gateways that are up
     weight = attributes.get("rweight") or attributes.get("weight")
-    if str(weight).startswith(FREESWITCH_SCHEME):
+    if str(weight).startswith(_FREESWITCH_SCHEME):
         raise ValueError("weights reported by FreeSWITCH are not supported: use a number")
     return _int_column(row, "setid"), GatewayEntry(
         _validate_gateway_name(name),
@@ -305,7 +305,7 @@ def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     capacities, such as "pstn=30;transc=10". The smallest becomes the gateway's call limit.
     """
     resources = read_text_column(row, "resources")
-    if FREESWITCH_SCHEME in resources:
+    if _FREESWITCH_SCHEME in resources:
         raise ValueError(
             "capacities reported by FreeSWITCH are not supported: use a number of calls"
         )
@@ -356,7 +356,7 @@ def _parse_registrant_row(row: Row) -> tuple[GroupId, GatewayEntry]:
         number=int(row["id"]),
         username=_username_column(row, "username"),
         password=read_text_column(row, "password"),
-        register=_non_negative_column(row, "expiry") or DEFAULT_REGISTER_EXPIRY_S,
+        register=_non_negative_column(row, "expiry") or _DEFAULT_REGISTER_EXPIRY_S,
         registrar=registrar,
         aor=_uri_column(row, "aor"),
         contact=_uri_column(row, "binding_URI"),
@@ -366,7 +366,7 @@ def _parse_registrant_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     )
 
 
-ROW_PARSER_BY_TABLE: Final = {
+_ROW_PARSER_BY_TABLE: Final = {
     "dispatcher": _parse_dispatcher_row,
     "load_balancer": _parse_load_balancer_row,
     "dr_gateways": _parse_dr_gateways_row,
@@ -383,11 +383,11 @@ def _parse_probe_mode(row: Row) -> int:
     if "probe_mode" not in row:
         return PROBE_ALWAYS
     mode = _int_column(row, "probe_mode")
-    if mode not in PROBE_MODE_BY_COLUMN_VALUE:
+    if mode not in _PROBE_MODE_BY_COLUMN_VALUE:
         raise ValueError(
             f"probe_mode {mode} is invalid: use 0 (never), 1 (while down) or 2 (always)"
         )
-    return PROBE_MODE_BY_COLUMN_VALUE[mode]
+    return _PROBE_MODE_BY_COLUMN_VALUE[mode]
 
 
 def _parse_gwlist(text: Any, known_names: set[str]) -> tuple[WeightedDestinationNames, list[str]]:
@@ -409,7 +409,7 @@ def _parse_gwlist(text: Any, known_names: set[str]) -> tuple[WeightedDestination
 def _parse_group_ids(row: Row) -> list[GroupId]:
     """Parse the `groupid` column of a rule or user into a list of group ids."""
     groups = [
-        _parse_integer(item, 0, "groupid", MAX_GROUP_ID) for item in _split_list(row["groupid"])
+        _parse_integer(item, 0, "groupid", _MAX_GROUP_ID) for item in _split_list(row["groupid"])
     ]
     if not groups:
         raise ValueError("groupid is empty")
@@ -507,7 +507,7 @@ def _non_negative_column(row: Row, column: str) -> int:
 
 
 def _parse_integer(
-    value: Any, default: int, column: str, limit: int = NUMERIC_COLUMN_VALUE_LIMIT
+    value: Any, default: int, column: str, limit: int = _NUMERIC_COLUMN_VALUE_LIMIT
 ) -> int:
     """Parse a column value such as 10, "10" or 10.0 as an integer, with a default if empty."""
     text = "" if value is None else str(value).strip().removesuffix(".0")

@@ -43,8 +43,8 @@ from workers.storage.setup import run_in_db_transaction
 LOAD_RETRY_DELAY_S: Final = 5.0
 # how long a reload waits for the tables that it adds
 CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S: Final = 5.0
-FETCH_BATCH_ROWS: Final = 1_000
-MAX_LOGGED_ROW_ERRORS: Final = 20  # row errors that are logged individually
+_FETCH_BATCH_ROWS: Final = 1_000
+_MAX_LOGGED_ROW_ERRORS: Final = 20  # row errors that are logged individually
 # a process that has just read the generation may still open the previous snapshot
 MAX_SNAPSHOT_FILES: Final = 2
 _KAMAILIO_ROUTING_TABLES: Final = {
@@ -226,9 +226,9 @@ class GatewayTableLoader:
     def _publish(self, loaded_tables: LoadedGatewayTables) -> None:
         self._write_snapshot(loaded_tables.encoded_routing_rules, loaded_tables.snapshot_metadata)
         parser = loaded_tables.row_parser
-        for row_error in parser.errors[:MAX_LOGGED_ROW_ERRORS]:
+        for row_error in parser.errors[:_MAX_LOGGED_ROW_ERRORS]:
             self._process_context.log.error("gateway row ignored", **row_error._asdict())
-        for row_warning in parser.warnings[:MAX_LOGGED_ROW_ERRORS]:
+        for row_warning in parser.warnings[:_MAX_LOGGED_ROW_ERRORS]:
             self._process_context.log.warning("gateway row used in part", **row_warning._asdict())
         self._process_context.log.info(
             "gateways loaded",
@@ -437,7 +437,7 @@ def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
 def _iter_table_rows(connection: Connection, table: str) -> Iterator[Row]:
     """Yield all rows of a table as dicts, whichever columns the table has."""
     result = connection.execute(
-        text(f"SELECT * FROM {table}"), execution_options={"yield_per": FETCH_BATCH_ROWS}
+        text(f"SELECT * FROM {table}"), execution_options={"yield_per": _FETCH_BATCH_ROWS}
     )
     columns = tuple(result.keys())
     for row in result:

@@ -15,11 +15,11 @@ from proxy.features.policy_tools.dialplan import MATCH_EQUAL, MATCH_REGEX
 Row = Mapping[str, Any]
 
 SHA256_HEX_DIGITS: Final = 64
-DIALPLAN_MATCH_OP_FNMATCH: Final = 2  # dialplan.match_op
+_DIALPLAN_MATCH_OP_FNMATCH: Final = 2  # dialplan.match_op
 # Kamailio tries the rules for the number's length before all others, whatever their priority.
-PRIORITY_OFFSET_FOR_MATCH_LEN_RULES: Final = -(1 << 32)
-UACREG_DISABLED_FLAG: Final = 1  # a bit of uacreg.flags
-UNIX_EPOCH_JULIAN_DAY: Final = 2_440_587.5
+_PRIORITY_OFFSET_FOR_MATCH_LEN_RULES: Final = -(1 << 32)
+_UACREG_DISABLED_FLAG: Final = 1  # a bit of uacreg.flags
+_UNIX_EPOCH_JULIAN_DAY: Final = 2_440_587.5
 _LEADING_REGEX_FLAGS: Final = re.compile(r"(\(\?[a-z]+\))?(.*)", re.DOTALL)
 
 
@@ -54,11 +54,11 @@ def convert_dialplan(row: Row) -> Row:
     if "match_len" not in row:
         return row
     operator, expression, length = row["match_op"], str(row["match_exp"]), row["match_len"]
-    if operator == DIALPLAN_MATCH_OP_FNMATCH:
+    if operator == _DIALPLAN_MATCH_OP_FNMATCH:
         operator, expression = MATCH_REGEX, _shell_pattern_to_regex(expression)
     priority = row["pr"]
     if length and isinstance(length, int) and isinstance(priority, int):
-        priority += PRIORITY_OFFSET_FOR_MATCH_LEN_RULES
+        priority += _PRIORITY_OFFSET_FOR_MATCH_LEN_RULES
         if operator == MATCH_EQUAL and len(expression) != length:
             return {**row, "disabled": 1}  # no number can satisfy both
         if operator == MATCH_REGEX:
@@ -98,7 +98,7 @@ def convert_uacreg(row: Row, default_contact_address: str) -> Row:
         "binding_URI": f"sip:{row['l_uuid']}@{contact_address}",
         "expiry": row["expires"],
         "forced_socket": row.get("socket"),
-        "state": int(row.get("flags") or 0) & UACREG_DISABLED_FLAG,
+        "state": int(row.get("flags") or 0) & _UACREG_DISABLED_FLAG,
     }
 
 
@@ -147,7 +147,7 @@ def _to_unix_time(value: Any) -> int:
     """
     try:
         if isinstance(value, int | float):
-            return max(round((value - UNIX_EPOCH_JULIAN_DAY) * 86_400), 1)
+            return max(round((value - _UNIX_EPOCH_JULIAN_DAY) * 86_400), 1)
         timestamp = value if isinstance(value, datetime) else datetime.fromisoformat(value)
         return max(int(timestamp.timestamp()), 1)
     except (ValueError, TypeError, OverflowError, OSError):

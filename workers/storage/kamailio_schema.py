@@ -33,7 +33,7 @@ KAMAILIO_TABLE_VERSIONS: Final = {
     "uri": 1,
 }
 # A column that only Kamailio's form of a table has.
-KAMAILIO_ONLY_COLUMN_BY_TABLE: Final = {
+_KAMAILIO_ONLY_COLUMN_BY_TABLE: Final = {
     "address": "ip_addr",
     "dialog": "iflags",
     "dialplan": "match_len",
@@ -43,13 +43,13 @@ KAMAILIO_ONLY_COLUMN_BY_TABLE: Final = {
     "rtpengine": "url",
 }
 # Tables that Kamailio can use in OpenSIPS' form too. They belong to the owner of the database.
-TABLES_SHARED_WITH_OPENSIPS: Final = frozenset(
+_TABLES_SHARED_WITH_OPENSIPS: Final = frozenset(
     {"acc", "dbaliases", "dr_groups", "missed_calls", "uri"}
 )
-KAMAILIO_ONLY_TABLES: Final = frozenset(
+_KAMAILIO_ONLY_TABLES: Final = frozenset(
     {"acc_cdrs", "domain_attrs", "lcr_gw", "location_attrs", "trusted", "uacreg"}
 )
-OPENSIPS_PASSWORD_COLUMN_WIDTH: Final = 25
+_OPENSIPS_PASSWORD_COLUMN_WIDTH: Final = 25
 
 
 class KamailioSchemaDetector:
@@ -67,7 +67,7 @@ class KamailioSchemaDetector:
         }
         self.kamailio_table_names = {
             name
-            for name, marker in KAMAILIO_ONLY_COLUMN_BY_TABLE.items()
+            for name, marker in _KAMAILIO_ONLY_COLUMN_BY_TABLE.items()
             if self._has_column(name, marker)
         }
         if self._column_names("dr_gateways")[:1] == ["gwid"]:  # OpenSIPS starts with `id`
@@ -76,13 +76,13 @@ class KamailioSchemaDetector:
         self.is_kamailio_database = self._detect_kamailio_database(
             has_other_kamailio_tables=bool(
                 self.kamailio_table_names - {"dispatcher"}
-                or self.existing_tables & KAMAILIO_ONLY_TABLES
+                or self.existing_tables & _KAMAILIO_ONLY_TABLES
             )
         )
         if self.is_kamailio_database:
             self.kamailio_table_names |= self.existing_tables & {
                 "subscriber",
-                *TABLES_SHARED_WITH_OPENSIPS,
+                *_TABLES_SHARED_WITH_OPENSIPS,
             }
 
     def _detect_kamailio_database(self, has_other_kamailio_tables: bool) -> bool:
@@ -101,7 +101,7 @@ class KamailioSchemaDetector:
             item["name"]: getattr(item["type"], "length", None)
             for item in self._columns_by_table["subscriber"]
         }
-        is_narrow = widths.get("password") == OPENSIPS_PASSWORD_COLUMN_WIDTH
+        is_narrow = widths.get("password") == _OPENSIPS_PASSWORD_COLUMN_WIDTH
         return has_other_kamailio_tables or not (is_narrow or "rpid" in columns)
 
     def _column_names(self, table: str) -> list[str]:
@@ -164,6 +164,6 @@ def has_kamailio_location_table(connection: Connection) -> bool:
     """Return True if the `location` table exists and is Kamailio's."""
     inspector = inspect(connection)
     return inspector.has_table("location") and any(
-        column["name"] == KAMAILIO_ONLY_COLUMN_BY_TABLE["location"]
+        column["name"] == _KAMAILIO_ONLY_COLUMN_BY_TABLE["location"]
         for column in inspector.get_columns("location")
     )

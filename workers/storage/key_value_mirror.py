@@ -35,7 +35,7 @@ from workers.storage.store_group import DatabaseFailoverGroup, MirroredDatabase
 
 DOCUMENTS_PER_REQUEST: Final = 500  # documents per request
 MAX_WRITE_ATTEMPTS: Final = 50  # write conflicts before the rest is left for the next flush
-MAX_CHANGE_FEED_BATCHES_PER_POLL: Final = 10
+_MAX_CHANGE_FEED_BATCHES_PER_POLL: Final = 10
 MAX_TIMESTAMP_AHEAD_OF_CLOCK_S: Final = 86_400  # documents further in the future are ignored
 
 ResultT = TypeVar("ResultT")
@@ -270,7 +270,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         if self.store_generation_at_last_scan != self.store.possible_data_loss_count:
             self.start_rescan()
-        for _ in range(MAX_CHANGE_FEED_BATCHES_PER_POLL if self.change_feed_position else 0):
+        for _ in range(_MAX_CHANGE_FEED_BATCHES_PER_POLL if self.change_feed_position else 0):
             versions, self.change_feed_position, is_complete = self._run_store_operation(
                 self.store.read_change_feed, self.change_feed_position
             )

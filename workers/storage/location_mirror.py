@@ -68,14 +68,14 @@ from workers.storage.row_writer import (
 )
 
 BINDINGS_CODEC: Final = BindingsCodec()
-MAX_TOMBSTONE_FUTURE_TIMESTAMP_S: Final = 60  # tombstones further in the future are ignored
+_MAX_TOMBSTONE_FUTURE_TIMESTAMP_S: Final = 60  # tombstones further in the future are ignored
 # how long whole rows are written after another writer was detected
-FULL_ROW_WRITES_AFTER_CONFLICT_S: Final = 15.0
-MAX_FUTURE_TIMESTAMP_S: Final = 86_400  # a row further in the future comes from a wrong clock
+_FULL_ROW_WRITES_AFTER_CONFLICT_S: Final = 15.0
+_MAX_FUTURE_TIMESTAMP_S: Final = 86_400  # a row further in the future comes from a wrong clock
 LoadedBinding = tuple[int, int, Binding]  # row id, version and binding
 # a tombstone is timestamped before its commit makes it visible
-MAX_TOMBSTONE_COMMIT_DELAY_S: Final = 30
-TOMBSTONE_PURGE_INTERVAL_S: Final = 60
+_MAX_TOMBSTONE_COMMIT_DELAY_S: Final = 30
+_TOMBSTONE_PURGE_INTERVAL_S: Final = 60
 TOMBSTONE_TABLE_RETRY_S: Final = 60.0
 _SELECT_KAMAILIO_LOCATION_BATCH: Final = text(
     f"SELECT * FROM location WHERE id > :after ORDER BY id LIMIT {statements.ROWS_PER_PAGE}"
@@ -84,7 +84,7 @@ _SELECT_KAMAILIO_LOCATION_BATCH: Final = text(
 Tombstone = tuple[bytes, Binding]  # AoR and removed binding
 
 
-class ContactTombstoneTable:
+class _ContactTombstoneTable:
     """The database table in which nodes record removed contacts (tombstones) for each other.
 
     A node that was disconnected or stopped may still have a contact in memory that another node has
@@ -180,8 +180,8 @@ class ContactTombstoneTable:
         if now >= self._next_purge_at and not self.database.is_read_only:
             purge_before = now - self.process_context.config.max_registration_seconds
             connection.execute(statements.delete_old_tombstones(), {"before": purge_before})
-            self._next_purge_at = now + TOMBSTONE_PURGE_INTERVAL_S
-        since = max(self._last_read_db_time - MAX_TOMBSTONE_COMMIT_DELAY_S, 0)
+            self._next_purge_at = now + _TOMBSTONE_PURGE_INTERVAL_S
+        since = max(self._last_read_db_time - _MAX_TOMBSTONE_COMMIT_DELAY_S, 0)
         return now, connection.execute(statements.select_tombstones(), {"since": since}).all()
 
 
@@ -207,10 +207,10 @@ class LocationSqlMirror(SqlMirror):
         self._apply_domain_settings()
         replicated = process_context.config.is_data_kind_replicated("location")
         # With replication, a loaded row must not get a version that beats a peer's later change.
-        self.max_future_timestamp_s = 0 if replicated else MAX_FUTURE_TIMESTAMP_S
+        self.max_future_timestamp_s = 0 if replicated else _MAX_FUTURE_TIMESTAMP_S
         self.full_row_writes_end_at = 0.0  # until then, whole rows are written instead of refreshes
         self._contact_refresh_writer = BulkContactRefresher(database.engine.dialect)
-        self.tombstone_table = ContactTombstoneTable(process_context, database, self.clock)
+        self.tombstone_table = _ContactTombstoneTable(process_context, database, self.clock)
         self.has_username_index = False  # whether `username` has an index
         self.is_kamailio_table = False  # such a table is read once and never written
         self.count_of_rows_not_fitting_in_memory = (
@@ -340,7 +340,7 @@ class LocationSqlMirror(SqlMirror):
         if batch.refresh_only_updates and not self._contact_refresh_writer.refresh_rows(
             connection, batch.refresh_only_updates
         ):
-            self.full_row_writes_end_at = time.monotonic() + FULL_ROW_WRITES_AFTER_CONFLICT_S
+            self.full_row_writes_end_at = time.monotonic() + _FULL_ROW_WRITES_AFTER_CONFLICT_S
             raise RowChangedExternally
         if batch.tombstones:
             self._delete_rows_by_contact(connection, batch.tombstones)
@@ -528,7 +528,7 @@ class LocationSqlMirror(SqlMirror):
         """
         if self.is_kamailio_table:
             return
-        max_version = record_version_for_time(int(time.time()) + MAX_TOMBSTONE_FUTURE_TIMESTAMP_S)
+        max_version = record_version_for_time(int(time.time()) + _MAX_TOMBSTONE_FUTURE_TIMESTAMP_S)
         for key, record in self.tombstone_table.read_new_tombstones():
             if (
                 BINDINGS_CODEC.is_valid_body(record)

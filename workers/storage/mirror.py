@@ -36,7 +36,7 @@ from workers.storage.row_writer import (
 from workers.storage.shutdown_marker import consume_shutdown_marker
 from workers.system.clocks import wall_ms
 
-RECORD_VERSION_COUNTER_BITS: Final = 16
+_RECORD_VERSION_COUNTER_BITS: Final = 16
 ROWS_PER_RESCAN_STEP: Final = 500  # rows read per rescan step
 MEMORY_RECORDS_PER_RESCAN_STEP: Final = 2_000  # records checked per rescan step
 
@@ -206,7 +206,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         delayed.
         """
         self.database_rescan_iterator = _rescan_database(
-            self, wall_ms() << RECORD_VERSION_COUNTER_BITS
+            self, wall_ms() << _RECORD_VERSION_COUNTER_BITS
         )
 
     # -- Writing to the database -----------------------------------------------------------------
@@ -378,7 +378,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
 def record_version_for_time(seconds: int) -> int:
     """Return the record version (a timestamp) that a change made at this Unix time would have."""
-    return seconds * 1_000 << RECORD_VERSION_COUNTER_BITS
+    return seconds * 1_000 << _RECORD_VERSION_COUNTER_BITS
 
 
 def default_sip_domain(process_context: ChildProcessContext) -> bytes:

@@ -22,13 +22,13 @@ from workers.settings.sections import Config
 from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.setup import run_in_db_transaction
 
-MAX_SAMPLED_ROWS: Final = 100_000  # rows examined per table
+_MAX_SAMPLED_ROWS: Final = 100_000  # rows examined per table
 # a DATETIME has no zone, and zones differ by multiples of 15 minutes
-UTC_OFFSET_GRANULARITY_S: Final = 900
-MAX_DIALOG_HASH_SIZE_LOG2: Final = 24
-OPENSIPS_DEFAULT_DIALOG_HASH_SIZE: Final = 4_096
+_UTC_OFFSET_GRANULARITY_S: Final = 900
+_MAX_DIALOG_HASH_SIZE_LOG2: Final = 24
+_OPENSIPS_DEFAULT_DIALOG_HASH_SIZE: Final = 4_096
 
-CompatibilityCheck = Callable[[Connection, Config], Iterator[str]]
+_CompatibilityCheck = Callable[[Connection, Config], Iterator[str]]
 
 
 def find_opensips_differences(url: str, config: Config) -> list[str]:
@@ -43,7 +43,7 @@ def find_opensips_differences(url: str, config: Config) -> list[str]:
         )
         return [
             message
-            for table, check in COMPATIBILITY_CHECKS
+            for table, check in _COMPATIBILITY_CHECKS
             if table.name in tables
             for message in check(connection, config)
         ]
@@ -52,7 +52,7 @@ def find_opensips_differences(url: str, config: Config) -> list[str]:
 
 
 def _sample_rows(connection: Connection, *columns: Any) -> Sequence[Any]:
-    return connection.execute(select(*columns).limit(MAX_SAMPLED_ROWS)).all()
+    return connection.execute(select(*columns).limit(_MAX_SAMPLED_ROWS)).all()
 
 
 def _check_location_rows(connection: Connection, config: Config) -> Iterator[str]:
@@ -79,7 +79,7 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
     if max_contacts > settings.max_contacts:
         yield f"a user has {max_contacts} contacts: set [registrar] max_contacts = {max_contacts}"
     short = sum(
-        0 < _registration_lifetime_s(row) % UTC_OFFSET_GRANULARITY_S < settings.min_expires
+        0 < _registration_lifetime_s(row) % _UTC_OFFSET_GRANULARITY_S < settings.min_expires
         for row in rows
     )
     if short and settings.short_expires == "refuse":
@@ -120,7 +120,7 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
         )
     hash_sizes = [
         1 << bits
-        for bits in range(MAX_DIALOG_HASH_SIZE_LOG2 + 1)
+        for bits in range(_MAX_DIALOG_HASH_SIZE_LOG2 + 1)
         if all(
             opensips_hash(_to_bytes(row.callid)) & (1 << bits) - 1 == row.dlg_id >> 32
             for row in rows
@@ -128,8 +128,8 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
     ]
     if rows and hash_sizes and settings.hash_size not in hash_sizes:
         size = (
-            OPENSIPS_DEFAULT_DIALOG_HASH_SIZE
-            if OPENSIPS_DEFAULT_DIALOG_HASH_SIZE in hash_sizes
+            _OPENSIPS_DEFAULT_DIALOG_HASH_SIZE
+            if _OPENSIPS_DEFAULT_DIALOG_HASH_SIZE in hash_sizes
             else hash_sizes[0]
         )
         yield f"OpenSIPS uses a different dialog hash size: set [dialog] hash_size = {size}"
@@ -164,7 +164,7 @@ def _to_bytes(value: Any) -> bytes:
     return value if isinstance(value, bytes) else str(value).encode()
 
 
-COMPATIBILITY_CHECKS: Final[tuple[tuple[Any, CompatibilityCheck], ...]] = (
+_COMPATIBILITY_CHECKS: Final[tuple[tuple[Any, _CompatibilityCheck], ...]] = (
     (schema.location_table, _check_location_rows),
     (schema.dialog_table, _check_dialog_rows),
     (schema.subscriber_table, _check_subscriber_rows),

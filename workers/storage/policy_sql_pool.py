@@ -42,11 +42,11 @@ MAX_JOBS_PER_BATCH: Final = 32
 MAX_BATCH_WAIT_S: Final = 0.005  # how long a batch may wait for the previous one of its query
 # a query that takes longer, alone or as a batch, is not batched
 MAX_BATCHABLE_QUERY_DURATION_S: Final = 0.1
-NO_BATCHING_AFTER_SLOW_QUERY_S: Final = 10.0  # for this long
-MAX_STATEMENTS_TRACKED_FOR_BATCHING: Final = 1_000
-FAILED_DATABASE_PROBE_INTERVAL_S: Final = 0.25
+_NO_BATCHING_AFTER_SLOW_QUERY_S: Final = 10.0  # for this long
+_MAX_STATEMENTS_TRACKED_FOR_BATCHING: Final = 1_000
+_FAILED_DATABASE_PROBE_INTERVAL_S: Final = 0.25
 # The time limit is rounded up to this, so that it seldom has to be sent to the database again.
-QUERY_TIMEOUT_GRANULARITY_S: Final = 0.1
+_QUERY_TIMEOUT_GRANULARITY_S: Final = 0.1
 
 
 class PolicySqlJob(NamedTuple):
@@ -174,8 +174,8 @@ class PolicySqlPool:
             results = [self.run_write(writers, jobs[0], jobs[0].monotonic_deadline_s - started_at)]
         else:
             seconds = (
-                ceil((jobs[-1].monotonic_deadline_s - started_at) / QUERY_TIMEOUT_GRANULARITY_S)
-                * QUERY_TIMEOUT_GRANULARITY_S
+                ceil((jobs[-1].monotonic_deadline_s - started_at) / _QUERY_TIMEOUT_GRANULARITY_S)
+                * _QUERY_TIMEOUT_GRANULARITY_S
             )
             results = self.run_queries(readers, jobs, seconds)
             self._record_duration(jobs[0].statement, started_at)
@@ -204,7 +204,7 @@ class PolicySqlPool:
                     thread_database.is_available()
             with suppress(queue.Empty):
                 return self.batch_queue.get(
-                    timeout=FAILED_DATABASE_PROBE_INTERVAL_S if failed else None
+                    timeout=_FAILED_DATABASE_PROBE_INTERVAL_S if failed else None
                 )
 
     def stop_adding_to_batch(self, batch: PolicySqlBatch) -> None:
@@ -224,11 +224,11 @@ class PolicySqlPool:
         before becomes eligible for batching if its first run is fast.
         """
         now = time.monotonic()
-        if len(self._batching_state_by_statement) >= MAX_STATEMENTS_TRACKED_FOR_BATCHING:
+        if len(self._batching_state_by_statement) >= _MAX_STATEMENTS_TRACKED_FOR_BATCHING:
             self._batching_state_by_statement.clear()
         if now - started_at > MAX_BATCHABLE_QUERY_DURATION_S:
             self._batching_state_by_statement[statement] = StatementBatchingState(
-                now + NO_BATCHING_AFTER_SLOW_QUERY_S
+                now + _NO_BATCHING_AFTER_SLOW_QUERY_S
             )
         elif statement not in self._batching_state_by_statement:
             self._batching_state_by_statement[statement] = StatementBatchingState(now)

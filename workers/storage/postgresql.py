@@ -17,14 +17,14 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL
 from sqlalchemy.pool import NullPool
 
-SIGNAL_CHECK_INTERVAL_S: Final = 0.1  # interval between checks for signals
-READ_TIMEOUT_OPTION: Final = "read_timeout"  # URL query parameter, as for MySQL
-TARGET_SESSION_ATTRS_OPTION: Final = "target_session_attrs"
+_SIGNAL_CHECK_INTERVAL_S: Final = 0.1  # interval between checks for signals
+_READ_TIMEOUT_OPTION: Final = "read_timeout"  # URL query parameter, as for MySQL
+_TARGET_SESSION_ATTRS_OPTION: Final = "target_session_attrs"
 # OID 0 stands for every type without a loader of its own.
-POSTGRESQL_TEXT_TYPES: Final = (0, "text", "varchar", "bpchar", "name", '"char"')
+_POSTGRESQL_TEXT_TYPES: Final = (0, "text", "varchar", "bpchar", "name", '"char"')
 
 
-class Utf8Loader(Loader):
+class _Utf8Loader(Loader):
     """Decodes text from an SQL_ASCII database, for which psycopg would return bytes."""
 
     def load(self, data: Buffer) -> str:
@@ -40,7 +40,7 @@ class ConnectionWithReadTimeout(psycopg.Connection[Any]):
     def wait(
         self,
         gen: PQGen[RV],
-        interval: float = SIGNAL_CHECK_INTERVAL_S,
+        interval: float = _SIGNAL_CHECK_INTERVAL_S,
         timeout: float | None = None,
     ) -> RV:
         """Wait for the server's response, and close the connection on timeout."""
@@ -67,13 +67,13 @@ def make_postgresql_engine(
     `idle_transaction_s` limits how long a disconnected node can keep rows locked, and `lock_wait_s`
     how long this node waits for a lock.
     """
-    read_timeout_s = float(str(url.query.get(READ_TIMEOUT_OPTION, timeout_s)))
+    read_timeout_s = float(str(url.query.get(_READ_TIMEOUT_OPTION, timeout_s)))
     options: dict[str, Any] = {
         "connect_timeout": connect_timeout_s,
         "prepare_threshold": None,  # pgbouncer may run the next transaction in another session
     }
     engine = create_engine(
-        url.difference_update_query([READ_TIMEOUT_OPTION]),
+        url.difference_update_query([_READ_TIMEOUT_OPTION]),
         connect_args={name: value for name, value in options.items() if name not in url.query},
         paramstyle="format",
         poolclass=NullPool,
@@ -101,8 +101,8 @@ def _connect(
 ) -> Any:
     connection = _connect_to_primary(connection_class, connect_args, connect_kwargs)
     if connection.info.encoding == "ascii":
-        for text_type in POSTGRESQL_TEXT_TYPES:
-            connection.adapters.register_loader(text_type, Utf8Loader)
+        for text_type in _POSTGRESQL_TEXT_TYPES:
+            connection.adapters.register_loader(text_type, _Utf8Loader)
     return connection
 
 
@@ -112,12 +112,12 @@ def _connect_to_primary(
     """Connect to the primary among a URL's hosts, or else to a standby, which can serve queries."""
     if (
         "," in connect_kwargs.get("host", "") + connect_kwargs.get("hostaddr", "")
-        and TARGET_SESSION_ATTRS_OPTION not in connect_kwargs
+        and _TARGET_SESSION_ATTRS_OPTION not in connect_kwargs
     ):
         deadline = time.monotonic() + float(connect_kwargs["connect_timeout"])
         try:
             return connection_class.connect(
-                *connect_args, **connect_kwargs | {TARGET_SESSION_ATTRS_OPTION: "read-write"}
+                *connect_args, **connect_kwargs | {_TARGET_SESSION_ATTRS_OPTION: "read-write"}
             )
         except psycopg.OperationalError:
             if time.monotonic() >= deadline:  # do not wait for an unresponsive host twice

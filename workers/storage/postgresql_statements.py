@@ -25,19 +25,19 @@ from proxy.features.lookups.sql_query import PLACEHOLDER_PATTERN, SqlParameterVa
 from proxy.limits.bounds import MAX_SQL_ROWS
 from workers.storage.driver_statements import ResultSets
 
-MAX_CACHED_STATEMENTS: Final = 1_000
+_MAX_CACHED_STATEMENTS: Final = 1_000
 _PARAMETER_NUMBER_PATTERN: Final = re.compile(r"\$(\d+)")
 _UNKNOWN_TYPE_SQLSTATES: Final = ("42P08", "42P18")  # ambiguous parameter, indeterminate type
 # OID 0 stands for every type that psycopg does not know.
 _ALL_TYPE_OIDS: Final = {0, *(oid for each in types for oid in (each.oid, each.array_oid))}
 
-ConverterByTypeOid = dict[int, Callable[[bytes], object]]  # by type OID
+_ConverterByTypeOid = dict[int, Callable[[bytes], object]]  # by type OID
 # Booleans are 1 and 0, as with MariaDB and SQLite.
-_TEXT_RESULT_CONVERTERS: Final[ConverterByTypeOid] = {
+_TEXT_RESULT_CONVERTERS: Final[_ConverterByTypeOid] = {
     types["bool"].oid: lambda data: int(data == b"t"),
     types["bytea"].oid: psycopg.pq.Escaping().unescape_bytea,
 }
-_PYTHON_TYPE_RESULT_CONVERTERS: Final[ConverterByTypeOid] = {
+_PYTHON_TYPE_RESULT_CONVERTERS: Final[_ConverterByTypeOid] = {
     **_TEXT_RESULT_CONVERTERS,
     types["bool"].oid: lambda data: data == b"t",
     types["numeric"].oid: lambda data: Decimal(data.decode()),
@@ -182,7 +182,7 @@ class PostgresqlStatements:
                     connection.dispatch.after_cursor_execute(*arguments)
 
     def _cast_untyped_parameter_to_text(self, statement: str, message: str) -> None:
-        if len(self._parameters_cast_to_text) >= MAX_CACHED_STATEMENTS:
+        if len(self._parameters_cast_to_text) >= _MAX_CACHED_STATEMENTS:
             self._parameters_cast_to_text.clear()
         cast_parameters = self._parameters_cast_to_text.setdefault(statement, set())
         match = _PARAMETER_NUMBER_PATTERN.search(message)

@@ -77,12 +77,12 @@ MAX_IDLE_SLEEP_S: Final = 0.2  # the ring holds only a few seconds of changes
 DATABASE_RETRY_INTERVAL_S: Final = 0.25
 QUERY_RESULT_RESEND_INTERVAL_S: Final = 0.005
 MIN_BACKGROUND_TASK_INTERVAL_S: Final = 0.02  # while only the SQL of policies wakes the process
-STATUS_PUBLISH_INTERVAL_S: Final = 1.0
+_STATUS_PUBLISH_INTERVAL_S: Final = 1.0
 SHUTDOWN_GRACE_S: Final = 2.0  # how long to keep writing the changes of stopping workers
-POLICY_SQL_QUERY_KINDS: Final = frozenset(
+_POLICY_SQL_QUERY_KINDS: Final = frozenset(
     {QueryKind.POLICY_SQL_QUERY, QueryKind.POLICY_SQL_QUERY_WITH_TYPES, QueryKind.POLICY_SQL_WRITE}
 )
-VIRTUAL_IP_POLL_INTERVAL_S: Final = 0.1
+_VIRTUAL_IP_POLL_INTERVAL_S: Final = 0.1
 
 
 class VirtualIpTakeoverWatcher:
@@ -113,7 +113,7 @@ class VirtualIpTakeoverWatcher:
         """
         if self._address_watcher is None or now < self._next_poll_at:
             return
-        self._next_poll_at = now + VIRTUAL_IP_POLL_INTERVAL_S
+        self._next_poll_at = now + _VIRTUAL_IP_POLL_INTERVAL_S
         self._address_watcher.read_pending_messages()
         if not self._address_watcher.table.has_all_addresses:
             return
@@ -340,7 +340,7 @@ class StorageProcess:
             self.required_table_checker.tick(now, self.query_handler.schema_errors)
             or now >= self.next_status_publish_at
         ):
-            self.next_status_publish_at = now + STATUS_PUBLISH_INTERVAL_S
+            self.next_status_publish_at = now + _STATUS_PUBLISH_INTERVAL_S
             for store in self.database_set.mirrored_databases:
                 if store not in self.database_set.active_databases:
                     # probe it, so that recovery is noticed without a failed query
@@ -445,7 +445,7 @@ class StorageProcess:
                 query = decode_storage_query(data)
             except ValueError:
                 continue
-            if query.kind in POLICY_SQL_QUERY_KINDS:
+            if query.kind in _POLICY_SQL_QUERY_KINDS:
                 policy_sql_count += 1
                 self.policy_sql_pool.submit(query)
             elif (

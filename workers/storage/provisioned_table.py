@@ -35,7 +35,7 @@ from proxy.storage.schema import BINDING_URI_COLUMN_NAME
 
 ROWS_PER_PAGE: Final = 1_000  # rows read per query
 # prefix of bind parameters that hold a column's current value, not its new one
-CURRENT_VALUE_BIND_PARAM_PREFIX: Final = "row "
+_CURRENT_VALUE_BIND_PARAM_PREFIX: Final = "row "
 
 ColumnValues = tuple[Any, ...]
 
@@ -108,7 +108,10 @@ class ProvisionedTable:
         c = self._table.c
         self._all_rows_query = select(*(c[item] for item in (*identity, *self.columns)))
         self._row_match_condition = and_(
-            *(c[item] == bindparam(f"{CURRENT_VALUE_BIND_PARAM_PREFIX}{item}") for item in identity)
+            *(
+                c[item] == bindparam(f"{_CURRENT_VALUE_BIND_PARAM_PREFIX}{item}")
+                for item in identity
+            )
         )
 
     def record_key_of_row(self, values: Sequence[Any]) -> list[str]:
@@ -266,7 +269,7 @@ class ProvisionedTable:
             inserts = [{name: row[index] for index, name in common_columns} for row in peer_rows]
             names = [
                 {
-                    CURRENT_VALUE_BIND_PARAM_PREFIX + name: value
+                    _CURRENT_VALUE_BIND_PARAM_PREFIX + name: value
                     for name, value in zip(self.primary_key, item.primary_key, strict=True)
                 }
                 for item in local_rows

@@ -40,14 +40,14 @@ from workers.storage.row_caches import RowCacheInvalidator
 from workers.system.clocks import wall_ms
 from workers.system.wakeups import signal_eventfd
 
-MIN_TABLE_SCAN_INTERVAL_S: Final = 1.0  # minimum interval between table scans
+_MIN_TABLE_SCAN_INTERVAL_S: Final = 1.0  # minimum interval between table scans
 # the interval is at least this multiple of the last scan's duration
-SCAN_INTERVAL_TO_DURATION_RATIO: Final = 4
-DATA_HASH_BROADCAST_INTERVAL_S: Final = 2.0
-PEER_SYNC_RESPONSE_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
+_SCAN_INTERVAL_TO_DURATION_RATIO: Final = 4
+_DATA_HASH_BROADCAST_INTERVAL_S: Final = 2.0
+_PEER_SYNC_RESPONSE_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
 # delay before querying a peer again that had nothing new
-BACKOFF_AFTER_EMPTY_SYNC_S: Final = 60.0
-RETRY_DELAY_AFTER_ERROR_S: Final = 5.0
+_BACKOFF_AFTER_EMPTY_SYNC_S: Final = 60.0
+_RETRY_DELAY_AFTER_ERROR_S: Final = 5.0
 MAX_QUEUED_PEER_MESSAGES: Final = 64  # further messages are dropped and requested again later
 BROADCAST_NODE_ID: Final = 0
 
@@ -172,20 +172,20 @@ class ProvisioningSyncThread:
                     self._replication_state_factory(next(self._database_url_cycle)),
                     False,
                 )
-                self._pause(RETRY_DELAY_AFTER_ERROR_S)
+                self._pause(_RETRY_DELAY_AFTER_ERROR_S)
             except DatabaseUnavailable as error:
                 self.failure_reason = self._last_error = str(error)
-                self._pause(RETRY_DELAY_AFTER_ERROR_S)
+                self._pause(_RETRY_DELAY_AFTER_ERROR_S)
             except SqlStatementRejected as error:
                 self._log.error("table replication failed", reason=error)
                 self.failure_reason = self._last_error = str(error)
-                self._pause(BACKOFF_AFTER_EMPTY_SYNC_S)
+                self._pause(_BACKOFF_AFTER_EMPTY_SYNC_S)
             except Exception as error:  # noqa: BLE001 - nothing would restart this thread
                 self._log.error("table replication failed", reason=repr(error))
                 self.failure_reason = self._last_error = repr(error)
                 self._row_replication_state.writable_database.drop_connection()
                 self._row_replication_state.read_only_database.drop_connection()
-                self._pause(RETRY_DELAY_AFTER_ERROR_S)
+                self._pause(_RETRY_DELAY_AFTER_ERROR_S)
 
     def _replication_failure_reason(self) -> str:
         """Return why this node may lack rows that its peers have, or "" if there is no reason."""
@@ -226,10 +226,10 @@ class ProvisioningSyncThread:
                 self._has_caught_up_with_peer = False
             scan_duration_s = time.monotonic() - now
             self._next_table_scan_at = now + max(
-                MIN_TABLE_SCAN_INTERVAL_S, SCAN_INTERVAL_TO_DURATION_RATIO * scan_duration_s
+                _MIN_TABLE_SCAN_INTERVAL_S, _SCAN_INTERVAL_TO_DURATION_RATIO * scan_duration_s
             )
         if now >= self._next_data_hash_broadcast_at:
-            self._next_data_hash_broadcast_at = now + DATA_HASH_BROADCAST_INTERVAL_S
+            self._next_data_hash_broadcast_at = now + _DATA_HASH_BROADCAST_INTERVAL_S
             self._post_to_main_loop(
                 (
                     BROADCAST_NODE_ID,
@@ -285,7 +285,7 @@ class ProvisioningSyncThread:
             self._has_caught_up_with_peer, self._last_error = True, ""
         if (
             root_hashes[0] == root_hashes[1]
-            or now < self._sync_requested_at_by_peer.get(node, 0.0) + PEER_SYNC_RESPONSE_TIMEOUT_S
+            or now < self._sync_requested_at_by_peer.get(node, 0.0) + _PEER_SYNC_RESPONSE_TIMEOUT_S
         ):
             return
         if (
@@ -311,7 +311,7 @@ class ProvisioningSyncThread:
             return
         self._has_caught_up_with_peer, self._last_error = True, ""
         # Any remaining difference is for the peer to fetch, or was rejected here.
-        backoff_until = time.monotonic() + BACKOFF_AFTER_EMPTY_SYNC_S
+        backoff_until = time.monotonic() + _BACKOFF_AFTER_EMPTY_SYNC_S
         self._sync_backoff_by_peer[node] = (
             self._data_hash_by_peer.get(node, 0),
             self._row_replication_state.record_index.root_hash,

@@ -44,12 +44,12 @@ from workers.storage.provisioned_table import (
 from workers.storage.row_writer import dialect_family, split_into_write_chunks
 
 # how long a deletion is remembered for nodes that are down
-TOMBSTONE_LIFETIME_MS: Final = 90 * 86_400_000
+_TOMBSTONE_LIFETIME_MS: Final = 90 * 86_400_000
 # a mass deletion is replicated only after it has lasted this long
-MASS_DELETE_REPLICATION_DELAY_MS: Final = 60_000
+_MASS_DELETE_REPLICATION_DELAY_MS: Final = 60_000
 RECORDS_PER_QUERY: Final = 128
-MAX_RECORD_BYTES: Final = 131_072  # per record, because its message must pass between processes
-STATE_OF_UNKNOWN_RECORD: Final = ProvisionedRecordState(0, 0, 0)
+_MAX_RECORD_BYTES: Final = 131_072  # per record, because its message must pass between processes
+_STATE_OF_UNKNOWN_RECORD: Final = ProvisionedRecordState(0, 0, 0)
 
 _TABLE_UPDATE_TIMES_QUERY: Final = text(
     "SELECT table_name, update_time, update_time > NOW() - INTERVAL 2 SECOND AS is_new"
@@ -240,7 +240,7 @@ class ProvisioningSyncState:
         if (
             now_ms
             < self._mass_delete_time_by_table.setdefault(name, now_ms)
-            + MASS_DELETE_REPLICATION_DELAY_MS
+            + _MASS_DELETE_REPLICATION_DELAY_MS
         ):
             return True
         del self._mass_delete_time_by_table[name]
@@ -275,7 +275,7 @@ class ProvisioningSyncState:
         changed_records: list[tuple[list[str], int, int]] = []
         restored: dict[int, ProvisionedRecordState] = {}
         for record_id in record_ids:
-            key, state = stored_states.get(record_id, ([], STATE_OF_UNKNOWN_RECORD))
+            key, state = stored_states.get(record_id, ([], _STATE_OF_UNKNOWN_RECORD))
             key = scan_result.keys_by_record_id.get(record_id, key)
             local_checksum = scan_result.checksum_by_record_id.get(record_id, 0)
             keys.append(key)
@@ -342,7 +342,7 @@ class ProvisioningSyncState:
                 if size >= SYNC_RESPONSE_TARGET_BYTES:
                     return self._make_sync_response(records, bucket)
                 for record in bucket_records[bucket]:
-                    if (length := encoded_record_size(record)) > MAX_RECORD_BYTES:
+                    if (length := encoded_record_size(record)) > _MAX_RECORD_BYTES:
                         reason = f"the rows of {record.key} are too large to replicate"
                         self._log_not_replicated(
                             record.table, record_id_for_key(record.table, record.key), reason
@@ -541,7 +541,7 @@ def _prepare_replication_state_table(connection: Connection, now_ms: int) -> Non
     """Create the replication state table if it is missing, and purge old deletions."""
     if not inspect(connection).has_table(_replication_state_table.name):
         _replication_state_table.create(connection)
-    purge_version = max(now_ms - TOMBSTONE_LIFETIME_MS, 0) << NODE_ID_BITS_IN_VERSION
+    purge_version = max(now_ms - _TOMBSTONE_LIFETIME_MS, 0) << NODE_ID_BITS_IN_VERSION
     connection.execute(
         delete(_replication_state_table).where(
             _replication_state_columns.told == 0, _replication_state_columns.version < purge_version

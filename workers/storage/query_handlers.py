@@ -36,7 +36,7 @@ from workers.storage.kamailio_rows import (
     convert_subscriber,
 )
 
-ROWS_PER_RESULT_MESSAGE: Final = 200
+_ROWS_PER_RESULT_MESSAGE: Final = 200
 FIELD_COUNT_OF_USER_QUERY: Final = 2  # username and domain
 
 _subscriber_table_columns, _uri_table_columns, _alias_table_columns = (
@@ -54,21 +54,21 @@ def _user_conditions(username: Any, domain: Any, fields: FieldValues) -> list[An
     return conditions
 
 
-class CaseInsensitiveLike(FunctionElement[bool]):
+class _CaseInsensitiveLike(FunctionElement[bool]):
     """A case-insensitive SQL LIKE."""
 
     inherit_cache = True
     type = Boolean()
 
 
-@compiles(CaseInsensitiveLike)
-def _compile_like(element: CaseInsensitiveLike, compiler: SQLCompiler, **options: Any) -> str:
+@compiles(_CaseInsensitiveLike)
+def _compile_like(element: _CaseInsensitiveLike, compiler: SQLCompiler, **options: Any) -> str:
     column, pattern = (compiler.process(clause, **options) for clause in element.clauses)
     return f"{column} LIKE {pattern} ESCAPE '/'"
 
 
-@compiles(CaseInsensitiveLike, schema.POSTGRESQL)
-def _compile_ilike(element: CaseInsensitiveLike, compiler: SQLCompiler, **options: Any) -> str:
+@compiles(_CaseInsensitiveLike, schema.POSTGRESQL)
+def _compile_ilike(element: _CaseInsensitiveLike, compiler: SQLCompiler, **options: Any) -> str:
     return _compile_like(element, compiler, **options).replace(" LIKE ", " ILIKE ", 1)
 
 
@@ -78,7 +78,7 @@ def domain_sql_condition(column: ColumnElement[str], name: str) -> ColumnElement
     It uses LIKE, because applying a function to the column would keep MySQL from using its index.
     """
     escaped = re.sub(r"([%_/])", r"/\1", name)
-    return or_(CaseInsensitiveLike(column, escaped), CaseInsensitiveLike(column, escaped + "."))
+    return or_(_CaseInsensitiveLike(column, escaped), _CaseInsensitiveLike(column, escaped + "."))
 
 
 def _decode_field(field: bytes | None) -> str:
@@ -195,10 +195,10 @@ BUILTIN_QUERIES: Final[dict[int, tuple[int, Callable[[FieldValues], Executable]]
 }
 
 # queries whose tables or columns are optional
-QUERIES_ON_OPTIONAL_TABLES: Final = {QueryKind.DIALPLAN, QueryKind.READ_STORED_HA1_ALGORITHMS}
+_QUERIES_ON_OPTIONAL_TABLES: Final = {QueryKind.DIALPLAN, QueryKind.READ_STORED_HA1_ALGORITHMS}
 
 # the `kind` field of the "query refused" log line, where it is not the member's name
-LOGGED_NAME_BY_QUERY_KIND: Final = {
+_LOGGED_NAME_BY_QUERY_KIND: Final = {
     QueryKind.READ_URI_TABLE: "URIS",
     QueryKind.READ_ADDRESS_TABLE: "ADDRESSES",
     QueryKind.READ_CLUSTER_NODES: "NODES",
@@ -236,7 +236,7 @@ class StorageQueryHandler:
         except UnsupportedCharacters:  # no row can contain these characters, such as an emoji
             self.send_result(storage_query, QueryStatus.ANSWERED, [])
         except SqlStatementRejected as error:
-            if storage_query.kind in QUERIES_ON_OPTIONAL_TABLES and isinstance(
+            if storage_query.kind in _QUERIES_ON_OPTIONAL_TABLES and isinstance(
                 error, SqlSchemaMismatch
             ):
                 self.send_result(storage_query, QueryStatus.ANSWERED, [])
@@ -246,7 +246,7 @@ class StorageQueryHandler:
             if self.logged_errors.get(storage_query.kind) != str(error):
                 self.logged_errors[storage_query.kind] = str(error)
                 kind = QueryKind(storage_query.kind)
-                logged_kind = LOGGED_NAME_BY_QUERY_KIND.get(kind, kind.name)
+                logged_kind = _LOGGED_NAME_BY_QUERY_KIND.get(kind, kind.name)
                 self.process_context.log.error("query refused", kind=logged_kind, error=error)
             self.send_result(storage_query, QueryStatus.FAILED, [])
         else:
@@ -303,12 +303,12 @@ class StorageQueryHandler:
 
 def encode_result_messages(query_id: int, status: int, rows: list[FieldValues]) -> Iterator[bytes]:
     """Encode a query's result as inter-process messages for a worker, and yield them. Each holds at
-    most `ROWS_PER_RESULT_MESSAGE` rows.
+    most `_ROWS_PER_RESULT_MESSAGE` rows.
     """
-    for start in range(0, max(len(rows), 1), ROWS_PER_RESULT_MESSAGE):
-        chunk = rows[start : start + ROWS_PER_RESULT_MESSAGE]
+    for start in range(0, max(len(rows), 1), _ROWS_PER_RESULT_MESSAGE):
+        chunk = rows[start : start + _ROWS_PER_RESULT_MESSAGE]
         yield encode_result_part(
-            QueryResultPart(query_id, status, start + ROWS_PER_RESULT_MESSAGE < len(rows), chunk)
+            QueryResultPart(query_id, status, start + _ROWS_PER_RESULT_MESSAGE < len(rows), chunk)
         )
 
 

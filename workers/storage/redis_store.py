@@ -28,17 +28,17 @@ from workers.storage.record_store import (
 )
 
 LOCATION_KEY_PREFIX: Final = b"sipherd:location:"
-CHANGE_STREAM_KEY: Final = "sipherd:changes"
+_CHANGE_STREAM_KEY: Final = "sipherd:changes"
 # a node that misses more changes than this re-reads everything
-MAX_CHANGE_STREAM_ENTRIES: Final = 100_000
+_MAX_CHANGE_STREAM_ENTRIES: Final = 100_000
 REDIS_READ_BATCH_SIZE: Final = 1_000  # stream entries or keys per request
-STREAM_START_ID: Final = "0-0"
-NOEVICTION_MEMORY_POLICY: Final = "noeviction"
+_STREAM_START_ID: Final = "0-0"
+_NOEVICTION_MEMORY_POLICY: Final = "noeviction"
 
 # KEYS: the stream, then one key per change. ARGV: the maximum stream length, then for each change
 # the AoR, the expected version, the new version, the expiry time (0: never) and the document.
 # Returns the index of each change that found another version, followed by the stored document.
-COMPARE_AND_SET_SCRIPT: Final = f"""
+_COMPARE_AND_SET_SCRIPT: Final = f"""
 local others = {{}}
 for i = 2, #KEYS do
   local at = 2 + (i - 2) * 5
@@ -73,7 +73,7 @@ class Store(KeyValueLocationStore):
         Raise ConnectionError if the server is a replica.
         """
         self._client = open_redis_client(self.url)
-        self._compare_and_set_script = self._client.register_script(COMPARE_AND_SET_SCRIPT)
+        self._compare_and_set_script = self._client.register_script(_COMPARE_AND_SET_SCRIPT)
         return _master_run_id(self._client)
 
     def disconnect(self) -> None:
@@ -98,8 +98,8 @@ class Store(KeyValueLocationStore):
         One Lua script call handles all writes atomically. Return the stored documents of the AoRs
         whose version differed.
         """
-        keys: list[Any] = [CHANGE_STREAM_KEY]
-        values: list[Any] = [MAX_CHANGE_STREAM_ENTRIES]
+        keys: list[Any] = [_CHANGE_STREAM_KEY]
+        values: list[Any] = [_MAX_CHANGE_STREAM_ENTRIES]
         for aor, old_version, (version, text, expires_at) in changes:
             keys.append(LOCATION_KEY_PREFIX + aor)
             values += (aor, old_version, version, expires_at, text)
@@ -128,8 +128,8 @@ class Store(KeyValueLocationStore):
 
     def change_feed_end_position(self) -> str:
         """Return the id of the last entry in the change stream."""
-        last_entries = self._client.xrevrange(CHANGE_STREAM_KEY, count=1)
-        return last_entries[0][0].decode() if last_entries else STREAM_START_ID
+        last_entries = self._client.xrevrange(_CHANGE_STREAM_KEY, count=1)
+        return last_entries[0][0].decode() if last_entries else _STREAM_START_ID
 
     def last_write_time(self) -> int:
         """Return the time of the last registration write in Redis, in Unix ms; 0 if there was none.
@@ -146,9 +146,9 @@ class Store(KeyValueLocationStore):
         so the batch is marked as incomplete.
         """
         entries = self._client.xrange(
-            CHANGE_STREAM_KEY, min=feed_position, count=REDIS_READ_BATCH_SIZE + 1
+            _CHANGE_STREAM_KEY, min=feed_position, count=REDIS_READ_BATCH_SIZE + 1
         )
-        is_complete = feed_position == STREAM_START_ID or bool(
+        is_complete = feed_position == _STREAM_START_ID or bool(
             entries and entries[0][0].decode() == feed_position
         )
         versions: dict[bytes, bytes] = {}
@@ -156,7 +156,7 @@ class Store(KeyValueLocationStore):
             if entry_id.decode() != feed_position:
                 versions.update(fields)
         return ChangeFeedBatch(
-            versions, entries[-1][0].decode() if entries else STREAM_START_ID, is_complete
+            versions, entries[-1][0].decode() if entries else _STREAM_START_ID, is_complete
         )
 
     @classmethod
@@ -191,11 +191,11 @@ def _master_run_id(client: Any) -> str:
 def find_unsafe_redis_settings(info: dict[str, Any]) -> list[str]:
     """Return a message for each setting in the INFO output that is unsafe for registrations."""
     messages = []
-    policy = str(info.get("maxmemory_policy", NOEVICTION_MEMORY_POLICY))
-    if policy != NOEVICTION_MEMORY_POLICY:
+    policy = str(info.get("maxmemory_policy", _NOEVICTION_MEMORY_POLICY))
+    if policy != _NOEVICTION_MEMORY_POLICY:
         messages.append(
             f"maxmemory-policy is {policy}, which can evict registrations: "
-            f"it must be {NOEVICTION_MEMORY_POLICY}"
+            f"it must be {_NOEVICTION_MEMORY_POLICY}"
         )
     if info.get("cluster_enabled"):
         messages.append("Redis Cluster is not supported: use a primary with replicas")

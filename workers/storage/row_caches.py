@@ -31,7 +31,7 @@ CACHED_TABLE_ID_BY_NAME: Final = {
     "dialplan": DIALPLAN_CACHED_TABLE_ID,
 }
 # number of columns in each table's standard key
-KEY_COLUMN_COUNT_BY_TABLE: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
+_KEY_COLUMN_COUNT_BY_TABLE: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
 # with more changed users, the whole cache is flushed
 MAX_CHANGED_USERS_BEFORE_FULL_FLUSH: Final = 200
 
@@ -66,7 +66,7 @@ class RowCacheInvalidator:
             DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes
         }:
             self._gateway_loader.request_load(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
-        if KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
+        if _KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
             self._invalidate_users(changes)
 
     def _invalidate_users(self, changes: ChangedKeysByTable) -> None:
@@ -75,8 +75,8 @@ class RowCacheInvalidator:
             return
         user_cache = get_subscriber_cache(self._process_context, tables)
         is_standard_key = [
-            len(key) == KEY_COLUMN_COUNT_BY_TABLE[name]
-            for name in KEY_COLUMN_COUNT_BY_TABLE
+            len(key) == _KEY_COLUMN_COUNT_BY_TABLE[name]
+            for name in _KEY_COLUMN_COUNT_BY_TABLE
             for key in changes.get(name, ())
         ]
         # a non-standard key does not identify the user

@@ -38,13 +38,13 @@ from workers.storage.record_store import store_class_for_url
 from workers.storage.record_store import store_error_text as store_sentence
 from workers.storage.row_writer import dialect_family
 
-MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
+_MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
 MIN_TEXT_COLUMN_WIDTH: Final = COLUMN_WIDTHS["contact"]
 _version_table_columns: Final = schema.version_table.c
 
 
-PASSWORD_TRIGGER_NAME: Final = "sipherd_one_password"
-NON_HA1_DIGEST_HASH_COLUMNS: Final = ("ha1_sha256", "ha1_sha512t256", "ha1b")
+_PASSWORD_TRIGGER_NAME: Final = "sipherd_one_password"
+_NON_HA1_DIGEST_HASH_COLUMNS: Final = ("ha1_sha256", "ha1_sha512t256", "ha1b")
 _TRIGGER_EXISTS_SQL: Final = {
     "sqlite": "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name = '{name}'",
     "mysql": "SELECT 1 FROM information_schema.triggers"
@@ -69,25 +69,25 @@ def _create_password_trigger(connection: Connection) -> list[str]:
         return []
     kind = dialect_family(connection.dialect)
     if connection.exec_driver_sql(
-        _TRIGGER_EXISTS_SQL[kind].format(name=PASSWORD_TRIGGER_NAME)
+        _TRIGGER_EXISTS_SQL[kind].format(name=_PASSWORD_TRIGGER_NAME)
     ).first():
         return []
     columns = {column["name"].lower() for column in inspect(connection).get_columns("subscriber")}
     # the trigger would make every password change fail
-    if missing := [name for name in NON_HA1_DIGEST_HASH_COLUMNS if name not in columns]:
+    if missing := [name for name in _NON_HA1_DIGEST_HASH_COLUMNS if name not in columns]:
         return [
-            f"trigger {PASSWORD_TRIGGER_NAME} not created, because subscriber lacks {missing[0]}: "
+            f"trigger {_PASSWORD_TRIGGER_NAME} not created, because subscriber lacks {missing[0]}: "
             "`sipherd db upgrade` adds both"
         ]
     try:
         connection.exec_driver_sql(password_trigger_sql(kind))
     except SQLAlchemyError as error:
         return [
-            f"trigger {PASSWORD_TRIGGER_NAME} not created, so after OpenSIPS' tools change a "
+            f"trigger {_PASSWORD_TRIGGER_NAME} not created, so after OpenSIPS' tools change a "
             "password, the old one "
             f"remains valid with the SHA hashes: {database_error_text(error)}"
         ]
-    return [f"trigger {PASSWORD_TRIGGER_NAME} created"]
+    return [f"trigger {_PASSWORD_TRIGGER_NAME} created"]
 
 
 def password_trigger_sql(dialect_name: str) -> str:
@@ -100,31 +100,31 @@ def password_trigger_sql(dialect_name: str) -> str:
     if dialect_name == "sqlite":
         assignments = ", ".join(
             f"{name} = CASE WHEN NEW.{name} = OLD.{name} THEN '' ELSE {name} END"
-            for name in NON_HA1_DIGEST_HASH_COLUMNS
+            for name in _NON_HA1_DIGEST_HASH_COLUMNS
         )
         return (
-            f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} AFTER UPDATE OF "
+            f"CREATE TRIGGER {_PASSWORD_TRIGGER_NAME} AFTER UPDATE OF "
             f"ha1 ON {table} WHEN NEW.ha1 <> OLD.ha1 "
             f"BEGIN UPDATE {table} SET {assignments} WHERE id = NEW.id; END"
         )
     if dialect_name == "postgresql":
         assignments = " ".join(
             f"IF NEW.{name} = OLD.{name} THEN NEW.{name} := ''; END IF;"
-            for name in NON_HA1_DIGEST_HASH_COLUMNS
+            for name in _NON_HA1_DIGEST_HASH_COLUMNS
         )
         return (
-            f"CREATE OR REPLACE FUNCTION {PASSWORD_TRIGGER_NAME}() "
+            f"CREATE OR REPLACE FUNCTION {_PASSWORD_TRIGGER_NAME}() "
             "RETURNS trigger LANGUAGE plpgsql AS $$ "
             f"BEGIN IF NEW.ha1 <> OLD.ha1 THEN {assignments} END IF; RETURN NEW; END $$; "
-            f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} BEFORE UPDATE ON {table} "
-            f"FOR EACH ROW EXECUTE FUNCTION {PASSWORD_TRIGGER_NAME}()"
+            f"CREATE TRIGGER {_PASSWORD_TRIGGER_NAME} BEFORE UPDATE ON {table} "
+            f"FOR EACH ROW EXECUTE FUNCTION {_PASSWORD_TRIGGER_NAME}()"
         )
     assignments = ", ".join(
         f"NEW.{name} = IF(NEW.ha1 <> OLD.ha1 AND NEW.{name} = OLD.{name}, '', NEW.{name})"
-        for name in NON_HA1_DIGEST_HASH_COLUMNS
+        for name in _NON_HA1_DIGEST_HASH_COLUMNS
     )
     return (
-        f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} BEFORE UPDATE "
+        f"CREATE TRIGGER {_PASSWORD_TRIGGER_NAME} BEFORE UPDATE "
         f"ON {table} FOR EACH ROW SET {assignments}"
     )
 
@@ -187,7 +187,7 @@ def run_in_db_transaction(url: str, operation: Callable[[Connection], list[str]]
     """Run `operation` in one transaction, converting database errors to SipherdError."""
     if (file := _sqlite_file(url)) and not file.exists():
         raise SipherdError(f"{file} does not exist: create it with `sipherd db create`")
-    engine = make_engine(make_url(url), timeout_s=MIGRATION_TIMEOUT_S)
+    engine = make_engine(make_url(url), timeout_s=_MIGRATION_TIMEOUT_S)
     try:
         with engine.begin() as connection:
             return operation(connection)

@@ -25,7 +25,7 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 
 NEVER_EXPIRES: Final = 0xFFFF_FFFF  # tombstones expire, but the marker does not
-MS_TO_RECORD_VERSION_FACTOR: Final = 1 << 16
+_MS_TO_RECORD_VERSION_FACTOR: Final = 1 << 16
 
 _shutdown_marker_table: Final = schema.removed_contacts_table
 
@@ -78,4 +78,4 @@ def consume_shutdown_marker(database: Database, node: int, table: SharedHashTabl
     except (SqlStatementRejected, DatabaseUnavailable):
         return 0
     is_same = [bytes(row.record) for row in rows] == [marker.to_bytes(8, "big")]
-    return shutdown_at * 1_000 * MS_TO_RECORD_VERSION_FACTOR if is_same else 0
+    return shutdown_at * 1_000 * _MS_TO_RECORD_VERSION_FACTOR if is_same else 0

@@ -47,7 +47,7 @@ from workers.system.clocks import wall_ms
 from workers.tables.location import create_private_location_table
 from workers.tables.users import DOMAIN_CACHED_TABLE_ID
 
-CONTACT_EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
+_CONTACT_EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
 
 
 class SqlOnlyRegistrar:
@@ -267,7 +267,7 @@ class SqlOnlyRegistrar:
         """Delete expired rows periodically. Any number of servers may do this concurrently."""
         if now < self.next_expiry_sweep_at:
             return
-        self.next_expiry_sweep_at = now + CONTACT_EXPIRY_SWEEP_INTERVAL_S
+        self.next_expiry_sweep_at = now + _CONTACT_EXPIRY_SWEEP_INTERVAL_S
         try:
             for aor, binding in self.database_set.run_in_transaction(self._delete_expired):
                 self.process_context.log.add_to_event_history(expiry_event(aor, binding))

@@ -29,9 +29,9 @@ LOOKUP_COUNT_TRIGGERING_PRELOAD: Final = 500
 LOOKUP_COUNT_WINDOW_S: Final = 10.0
 ROWS_PER_PAGE: Final = 1_000
 # share of the cache for users; the rest is for aliases and negative entries
-MAX_PRELOADED_SHARE_OF_CACHE: Final = 3 / 4
+_MAX_PRELOADED_SHARE_OF_CACHE: Final = 3 / 4
 # minimum interval between preloads, as a share of the cache TTL
-PRELOAD_INTERVAL_AS_FRACTION_OF_TTL: Final = 3 / 4
+_PRELOAD_INTERVAL_AS_FRACTION_OF_TTL: Final = 3 / 4
 
 _subscriber_id_column: Final = schema.subscriber_table.c.id
 _SELECT_SUBSCRIBER_BATCH: Final = (
@@ -77,14 +77,14 @@ class SubscriberPreloader:
             self.process_context.config.auth,
             self.process_context.tables.access_control_tables,
         )
-        self.next_preload_at = now + auth.cache_ttl * PRELOAD_INTERVAL_AS_FRACTION_OF_TTL
+        self.next_preload_at = now + auth.cache_ttl * _PRELOAD_INTERVAL_AS_FRACTION_OF_TTL
         if tables is None or not auth.enabled or not auth.use_domain:
             return
         self.cache: UserCache = build_query_cache(auth, tables)
         try:
             if not self.databases.fetch_rows(
                 _SELECT_ROW_BEYOND_CACHE_CAPACITY,
-                room=int(tables.query_cache.capacity * MAX_PRELOADED_SHARE_OF_CACHE),
+                room=int(tables.query_cache.capacity * _MAX_PRELOADED_SHARE_OF_CACHE),
             ):
                 self.last_row_id = 0
         except (DatabaseUnavailable, SqlStatementRejected):

@@ -15,10 +15,10 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
 
-TABLE_CHECK_INTERVAL_S: Final = 10.0
-CHECK_INTERVAL_AFTER_FAILURE_S: Final = 1.0  # while a table is missing or a query has failed
+_TABLE_CHECK_INTERVAL_S: Final = 10.0
+_CHECK_INTERVAL_AFTER_FAILURE_S: Final = 1.0  # while a table is missing or a query has failed
 # Only some policies use these tables, so they are checked after a query has failed.
-OPTIONAL_TABLE_BY_QUERY_KIND: Final[dict[int, Table]] = {
+_OPTIONAL_TABLE_BY_QUERY_KIND: Final[dict[int, Table]] = {
     QueryKind.SUBSCRIBER: schema.subscriber_table,
     QueryKind.READ_URI_TABLE: schema.uri_table,
     QueryKind.ALIASES: schema.dbaliases_table,
@@ -44,8 +44,8 @@ class RequiredSqlTableChecker:
         from it once its table can be read.
         """
         failed = {
-            kind: OPTIONAL_TABLE_BY_QUERY_KIND[kind]
-            for kind in failed_queries & OPTIONAL_TABLE_BY_QUERY_KIND.keys()
+            kind: _OPTIONAL_TABLE_BY_QUERY_KIND[kind]
+            for kind in failed_queries & _OPTIONAL_TABLE_BY_QUERY_KIND.keys()
         }
         tables = {item.name: item for item in (*self._required_tables(), *failed.values())}
         is_known = [*tables] == self._table_names_in_last_check
@@ -53,11 +53,11 @@ class RequiredSqlTableChecker:
         delay = (
             0.0
             if failed or self.missing_tables
-            else TABLE_CHECK_INTERVAL_S - CHECK_INTERVAL_AFTER_FAILURE_S
+            else _TABLE_CHECK_INTERVAL_S - _CHECK_INTERVAL_AFTER_FAILURE_S
         )
         if is_known and now < self._next_check_at + delay:
             return False
-        self._next_check_at = now + CHECK_INTERVAL_AFTER_FAILURE_S
+        self._next_check_at = now + _CHECK_INTERVAL_AFTER_FAILURE_S
         previously_missing = self.missing_tables
         try:
             self.missing_tables = [

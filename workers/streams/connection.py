@@ -24,7 +24,7 @@ STATE_OPEN: Final = 4
 STATE_CLOSED: Final = 5
 CRLF_KEEPALIVE_PONG: Final = b"\r\n"
 # ringing calls tracked per connection; more would make no difference
-MAX_RINGING_CALLS_PER_CONNECTION: Final = 1_024
+_MAX_RINGING_CALLS_PER_CONNECTION: Final = 1_024
 
 
 class ConnectionCallbacks:
@@ -112,7 +112,7 @@ class StreamConnection(TimerOwner):
         """Record a call as ringing on this connection until its final response or `deadline`."""
         if self.ringing_deadline_by_branch is None:
             self.ringing_deadline_by_branch = {}
-        if len(self.ringing_deadline_by_branch) < MAX_RINGING_CALLS_PER_CONNECTION:
+        if len(self.ringing_deadline_by_branch) < _MAX_RINGING_CALLS_PER_CONNECTION:
             self.ringing_deadline_by_branch[branch] = deadline
 
     def has_ringing_call(self, now: float) -> bool:

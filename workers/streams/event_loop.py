@@ -61,19 +61,19 @@ if TYPE_CHECKING:
     from workers.streams.worker_dispatch import WorkerDispatcher
     from workers.system.stream_listeners import StreamListener
 
-EPOLL_WRITABLE: Final = select.EPOLLOUT
-FD_MASK_IN_PACKED_EPOLL_EVENT: Final = 0x7FFFFFFF
+_EPOLL_WRITABLE: Final = select.EPOLLOUT
+_FD_MASK_IN_PACKED_EPOLL_EVENT: Final = 0x7FFFFFFF
 # `HeaderScan.ack_or_cancel_marker` of an ACK, which gets no response
-ACK_METHOD_FIRST_BYTE: Final = ord("A")
+_ACK_METHOD_FIRST_BYTE: Final = ord("A")
 CANCEL_METHOD_FIRST_BYTE: Final = ord("C")
-STATUS_CODE_OFFSET: Final = len("SIP/2.0 ")  # offset of the status code in a response
-PROVISIONAL_STATUS_FIRST_DIGIT: Final = ord("1")  # first digit of a provisional response
-MAX_EVENTS_PER_ITERATION: Final = 256  # worker messages, and events, processed per iteration
+_STATUS_CODE_OFFSET: Final = len("SIP/2.0 ")  # offset of the status code in a response
+_PROVISIONAL_STATUS_FIRST_DIGIT: Final = ord("1")  # first digit of a provisional response
+_MAX_EVENTS_PER_ITERATION: Final = 256  # worker messages, and events, processed per iteration
 # accepts, and handshakes, per iteration; limits the delay for others
-ACCEPTS_PER_ITERATION: Final = 16
-FIRST_MESSAGE_TIMEOUT_S: Final = 32.0  # idle timeout before the first message
-PARTIAL_MESSAGE_TIMEOUT_S: Final = 4.0  # timeout for completing a partial message
-HANDSHAKE_TIMEOUT_S: Final = 10.0  # handshake timeout
+_ACCEPTS_PER_ITERATION: Final = 16
+_FIRST_MESSAGE_TIMEOUT_S: Final = 32.0  # idle timeout before the first message
+_PARTIAL_MESSAGE_TIMEOUT_S: Final = 4.0  # timeout for completing a partial message
+_HANDSHAKE_TIMEOUT_S: Final = 10.0  # handshake timeout
 
 
 class StreamLoop(OpenConnections):
@@ -128,12 +128,12 @@ class StreamLoop(OpenConnections):
         ready_listeners: list[StreamListener] = []
         connections: list[StreamConnection] = []
         for event in events:
-            fd, mask = event & FD_MASK_IN_PACKED_EPOLL_EVENT, event >> 32
+            fd, mask = event & _FD_MASK_IN_PACKED_EPOLL_EVENT, event >> 32
             connection = self.connections.get(fd)
             if connection is not None:
-                if mask & EPOLL_WRITABLE:
+                if mask & _EPOLL_WRITABLE:
                     self._on_writable(connection)
-                if mask != EPOLL_WRITABLE and self._on_readable(connection):
+                if mask != _EPOLL_WRITABLE and self._on_readable(connection):
                     connections.append(connection)
             elif fd in self.listeners:
                 ready_listeners.append(self.listeners[fd])
@@ -148,7 +148,7 @@ class StreamLoop(OpenConnections):
         self.flush()
         for listener in ready_listeners:
             self.accept_connections(listener)
-        for _ in range(min(len(self.pending_handshakes), ACCEPTS_PER_ITERATION)):
+        for _ in range(min(len(self.pending_handshakes), _ACCEPTS_PER_ITERATION)):
             self._continue_handshake(self.pending_handshakes.popleft())
         is_busy = (
             len(self.connections_in_handshake) > 0 and self.connection_limiter.is_at_handshake_limit
@@ -179,7 +179,7 @@ class StreamLoop(OpenConnections):
 
     def accept_connections(self, listener: StreamListener) -> None:
         """Accept new connections within the limits; others stay in the backlog or are rejected."""
-        for _ in range(ACCEPTS_PER_ITERATION):
+        for _ in range(_ACCEPTS_PER_ITERATION):
             if self.connection_limiter.is_at_handshake_limit:
                 return
             accepted = accept_connection(listener.fd)
@@ -192,7 +192,7 @@ class StreamLoop(OpenConnections):
                     connection, listener
                 )
                 if connection.state != STATE_OPEN:
-                    self.begin_handshake(connection, HANDSHAKE_TIMEOUT_S)
+                    self.begin_handshake(connection, _HANDSHAKE_TIMEOUT_S)
                     # the client's first bytes have arrived (see `open_socket`)
                     self._on_readable(connection)
 
@@ -294,7 +294,7 @@ class StreamLoop(OpenConnections):
         elif messages or not connection.partial_message_since:  # a new partial message has started
             connection.partial_message_since = self.now
             self.timers.start(
-                self.now, PARTIAL_MESSAGE_TIMEOUT_S, connection, PARTIAL_MESSAGE_TIMER_ID
+                self.now, _PARTIAL_MESSAGE_TIMEOUT_S, connection, PARTIAL_MESSAGE_TIMER_ID
             )
 
     def _on_message(self, connection: StreamConnection, message: bytes) -> None:
@@ -311,7 +311,7 @@ class StreamLoop(OpenConnections):
         connection.has_received_message = True
         scan = scan_headers(message)
         call = scan.call_id_hash
-        if scan.branch_start and scan.ack_or_cancel_marker != ACK_METHOD_FIRST_BYTE:
+        if scan.branch_start and scan.ack_or_cancel_marker != _ACK_METHOD_FIRST_BYTE:
             if not is_response(message):
                 self.pending_received_sip_requests.track_request(
                     connection, scan, message, self.now
@@ -346,7 +346,7 @@ class StreamLoop(OpenConnections):
     def _queue_messages_from_workers(self) -> None:
         """Queue the outgoing messages from workers on their connections."""
         inbox = self.inbox
-        for _ in range(MAX_EVENTS_PER_ITERATION):
+        for _ in range(_MAX_EVENTS_PER_ITERATION):
             data = inbox.pop_next()
             if data is None:
                 return
@@ -389,7 +389,7 @@ class StreamLoop(OpenConnections):
         scan = scan_branch_and_method(
             data, self.pending_received_sip_requests.pending_cancel_count > 0
         )
-        if scan.branch_start == 0 or scan.ack_or_cancel_marker == ACK_METHOD_FIRST_BYTE:
+        if scan.branch_start == 0 or scan.ack_or_cancel_marker == _ACK_METHOD_FIRST_BYTE:
             return
         if is_response(data):
             self.pending_received_sip_requests.on_response(connection, scan, data)
@@ -406,7 +406,7 @@ class StreamLoop(OpenConnections):
         A provisional response starts the ringing state and a final one ends it. It is tracked
         because such a connection may be silent for minutes and must not be closed as idle.
         """
-        if data[STATUS_CODE_OFFSET] == PROVISIONAL_STATUS_FIRST_DIGIT:
+        if data[_STATUS_CODE_OFFSET] == _PROVISIONAL_STATUS_FIRST_DIGIT:
             deadline = self.now + self.connection_limiter.limits.ringing_call_idle_timeout_s
             connection.track_ringing_call(data[scan.branch_start : scan.branch_end], deadline)
         elif (
@@ -505,7 +505,7 @@ class StreamLoop(OpenConnections):
             mask = 0 if connection.is_half_closed else select.EPOLLIN
             self.poller.modify(
                 connection.fd,
-                mask | (EPOLL_WRITABLE if connection.bytes_awaiting_writable_socket else 0),
+                mask | (_EPOLL_WRITABLE if connection.bytes_awaiting_writable_socket else 0),
             )
 
     # -- closing -------------------------------------------------------------------------------
@@ -539,7 +539,7 @@ class StreamLoop(OpenConnections):
         if timer_id == PARTIAL_MESSAGE_TIMER_ID:
             if (
                 connection.partial_message_since
-                and now - connection.partial_message_since >= PARTIAL_MESSAGE_TIMEOUT_S
+                and now - connection.partial_message_since >= _PARTIAL_MESSAGE_TIMEOUT_S
             ):
                 self.close(connection, "timeout on incomplete message")
             return
@@ -560,7 +560,7 @@ class StreamLoop(OpenConnections):
             timeout_s = (
                 self.connection_limiter.limits.idle_timeout_s
                 if connection.has_received_message or connection.is_outbound
-                else FIRST_MESSAGE_TIMEOUT_S
+                else _FIRST_MESSAGE_TIMEOUT_S
             )
         is_used = self.awaits_response(connection, now) or connection.has_ringing_call(now)
         if idle_s >= timeout_s and not is_used:

@@ -11,7 +11,7 @@ from workers.streams.connection cimport StreamConnection, ConnectionCallbacks
 from workers.streams.worker_dispatch cimport WorkerDispatcher
 from workers.streams.socket_calls cimport transmit
 
-cdef int IPV4_FAMILY
+cdef int _IPV4_FAMILY
 cdef double RETRANSMIT_TIMEOUT_S
 
 

@@ -52,12 +52,12 @@ HANDSHAKE_STALLED_AFTER_S: Final = 0.05
 IDLE_CHECK_TIMER_ID: Final = 0  # connection timer IDs
 PARTIAL_MESSAGE_TIMER_ID: Final = 1
 HANDSHAKE_TIMER_ID: Final = 2
-IPV4_FAMILY: Final = int(socket.AF_INET)
+_IPV4_FAMILY: Final = int(socket.AF_INET)
 # minimum interval between log lines about the same failure
-CONNECT_FAILURE_LOG_INTERVAL_S: Final = 300.0
-MAX_TRACKED_CONNECT_FAILURES: Final = 1_000
-EPOLL_READ_MASK: Final = select.EPOLLIN
-EPOLL_READ_WRITE_MASK: Final = select.EPOLLIN | select.EPOLLOUT
+_CONNECT_FAILURE_LOG_INTERVAL_S: Final = 300.0
+_MAX_TRACKED_CONNECT_FAILURES: Final = 1_000
+_EPOLL_READ_MASK: Final = select.EPOLLIN
+_EPOLL_READ_WRITE_MASK: Final = select.EPOLLIN | select.EPOLLOUT
 
 
 class OpenConnections(ConnectionCallbacks):
@@ -157,7 +157,7 @@ class OpenConnections(ConnectionCallbacks):
             sockaddr_with_transport(peer, listener.transport), connection
         )
         self.poller.register(
-            connection.fd, EPOLL_READ_WRITE_MASK if is_outbound else EPOLL_READ_MASK
+            connection.fd, _EPOLL_READ_WRITE_MASK if is_outbound else _EPOLL_READ_MASK
         )
         self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
         self.counters.add(ids.CONNECTIONS_OPENED, 1)
@@ -301,9 +301,9 @@ class OpenConnections(ConnectionCallbacks):
         A gateway that is down is retried every second, which would flood the log.
         """
         last_reason, logged_at = self.logged_connect_failures.get(destination.sockaddr, ("", 0.0))
-        if reason == last_reason and self.now - logged_at < CONNECT_FAILURE_LOG_INTERVAL_S:
+        if reason == last_reason and self.now - logged_at < _CONNECT_FAILURE_LOG_INTERVAL_S:
             return
-        if len(self.logged_connect_failures) >= MAX_TRACKED_CONNECT_FAILURES:
+        if len(self.logged_connect_failures) >= _MAX_TRACKED_CONNECT_FAILURES:
             self.logged_connect_failures.clear()
         self.logged_connect_failures[destination.sockaddr] = reason, self.now
         self.log.warning("connection failed", to=destination.hostport, reason=reason)
@@ -380,5 +380,5 @@ class OpenConnections(ConnectionCallbacks):
 def _flow_id_from_sockaddr(sockaddr: bytes) -> int:
     """Return the flow ID appended to a sockaddr (see `Address`), or 0 if there is none."""
     p = sockaddr
-    offset = 17 if p[0] == IPV4_FAMILY else 29
+    offset = 17 if p[0] == _IPV4_FAMILY else 29
     return word_at(p, offset) if len(sockaddr) >= offset + 8 else 0

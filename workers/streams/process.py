@@ -28,13 +28,13 @@ from workers.system import memory, priority
 from workers.system.descriptors import raise_open_file_limit
 
 HEARTBEAT_INTERVAL_S = 0.1
-ALLOCATIONS_BETWEEN_GC_RUNS = (
+_ALLOCATIONS_BETWEEN_GC_RUNS = (
     50_000  # net allocations between GC runs; freed objects leave no cycles
 )
-BAN_CHECK_INTERVAL_S = 1.0
-CERT_CHECK_INTERVAL_S = 60.0  # interval between checks for renewed certificates
-IDLE_GRACE_AFTER_MAX_EXPIRES_S = 60.0  # grace beyond the longest registration, for late refreshes
-MAX_PENDING_REQUEST_BYTES = 8 << 20
+_BAN_CHECK_INTERVAL_S = 1.0
+_CERT_CHECK_INTERVAL_S = 60.0  # interval between checks for renewed certificates
+_IDLE_GRACE_AFTER_MAX_EXPIRES_S = 60.0  # grace beyond the longest registration, for late refreshes
+_MAX_PENDING_REQUEST_BYTES = 8 << 20
 
 
 def run(process_context: ChildProcessContext) -> int:
@@ -43,7 +43,7 @@ def run(process_context: ChildProcessContext) -> int:
     raise_open_file_limit()
     process = StreamTransportProcess(process_context)
     gc.freeze()
-    gc.set_threshold(ALLOCATIONS_BETWEEN_GC_RUNS)
+    gc.set_threshold(_ALLOCATIONS_BETWEEN_GC_RUNS)
     priority.use_batch_scheduling()
     return process.serve()
 
@@ -161,10 +161,10 @@ class StreamTransportProcess:
                 heartbeat_at = loop.now
                 process_context.heartbeat()
                 self.dispatcher_to_workers.refresh_draining_workers()
-            if loop.now - bans_checked_at >= BAN_CHECK_INTERVAL_S:
+            if loop.now - bans_checked_at >= _BAN_CHECK_INTERVAL_S:
                 bans_checked_at = loop.now
                 self.enforce_bans()
-            if loop.now - certs_checked_at >= CERT_CHECK_INTERVAL_S:
+            if loop.now - certs_checked_at >= _CERT_CHECK_INTERVAL_S:
                 certs_checked_at = loop.now
                 self.reload_certificates()
             if other_fds:
@@ -201,9 +201,9 @@ def build_stream_limits(config: Config) -> StreamLimits:
         max_connections_per_source=settings.per_source,
         max_pending_handshakes=settings.handshakes,
         is_source_exempt=exempt.__contains__,
-        max_pending_request_bytes=MAX_PENDING_REQUEST_BYTES,
+        max_pending_request_bytes=_MAX_PENDING_REQUEST_BYTES,
         max_unsent_bytes=settings.unsent_bytes,
-        registered_idle_timeout_s=config.registrar.max_expires + IDLE_GRACE_AFTER_MAX_EXPIRES_S,
+        registered_idle_timeout_s=config.registrar.max_expires + _IDLE_GRACE_AFTER_MAX_EXPIRES_S,
         ringing_call_idle_timeout_s=config.limits.timer_c_seconds + RETRANSMIT_TIMEOUT_S,
         idle_timeout_s=settings.idle_seconds,
     )

@@ -14,10 +14,10 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
-SSL_CTRL_SET_TICKET_KEYS: Final = 59  # SSL_CTRL_SET_TLSEXT_TICKET_KEYS in openssl/ssl.h
+_SSL_CTRL_SET_TICKET_KEYS: Final = 59  # SSL_CTRL_SET_TLSEXT_TICKET_KEYS in openssl/ssl.h
 # Python versions whose SSLContext is known to start with its SSL_CTX (PySSLContext in
 # Modules/_ssl.c).
-PYTHON_VERSIONS_WITH_SSL_CTX_ACCESS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
+_PYTHON_VERSIONS_WITH_SSL_CTX_ACCESS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
 
 
 def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bool:
@@ -32,7 +32,7 @@ def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bo
     if (
         file is None
         or sys.implementation.name != "cpython"
-        or sys.version_info[:2] not in PYTHON_VERSIONS_WITH_SSL_CTX_ACCESS
+        or sys.version_info[:2] not in _PYTHON_VERSIONS_WITH_SSL_CTX_ACCESS
     ):
         return False
     ssl_ctx_ctrl = getattr(ctypes.CDLL(file), "SSL_CTX_ctrl", None)
@@ -43,5 +43,5 @@ def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bo
     for context in contexts:
         if context.verify_mode == ssl.CERT_NONE:
             ssl_ctx = ctypes.c_void_p.from_address(id(context) + object.__basicsize__)
-            ssl_ctx_ctrl(ssl_ctx.value, SSL_CTRL_SET_TICKET_KEYS, len(key), key)
+            ssl_ctx_ctrl(ssl_ctx.value, _SSL_CTRL_SET_TICKET_KEYS, len(key), key)
     return True

@@ -9,10 +9,10 @@ from typing import Final
 
 import h11
 
-MAX_REQUEST_BYTES: Final = 16_384
-WEBSOCKET_GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
-WEBSOCKET_VERSION: Final = b"13"
-SIP_SUBPROTOCOL: Final = b"sip"
+_MAX_REQUEST_BYTES: Final = 16_384
+_WEBSOCKET_GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+_WEBSOCKET_VERSION: Final = b"13"
+_SIP_SUBPROTOCOL: Final = b"sip"
 # An IPv4 or IPv6 address with an optional port: "[2001:db8::1]:443", "192.0.2.1:443".
 HOST_PATTERN: Final = re.compile(rb"\[([^]]*)\](?::\d+)?|([^:]*)(?::\d+)?|(.*)")
 IPV4_MAPPED_PREFIX: Final = re.compile(rb"::ffff:(?=\d+\.)")
@@ -28,7 +28,7 @@ class WebSocketUpgrade:
     def __init__(self, allowed_origins: tuple[str, ...]) -> None:
         self.allowed_origins = {origin.lower().encode() for origin in allowed_origins}
         self.http_connection = h11.Connection(
-            h11.SERVER, max_incomplete_event_size=MAX_REQUEST_BYTES
+            h11.SERVER, max_incomplete_event_size=_MAX_REQUEST_BYTES
         )
         self.response = b""
         self.trailing_data = b""
@@ -49,23 +49,23 @@ class WebSocketUpgrade:
         key = headers.get(b"sec-websocket-key", b"")
         if b"websocket" not in _header_values(event, b"upgrade") or not key:
             return self.reject(426)
-        if headers.get(b"sec-websocket-version") != WEBSOCKET_VERSION:
+        if headers.get(b"sec-websocket-version") != _WEBSOCKET_VERSION:
             return self.reject(426)  # the 426 lists our version (§4.4)
-        if SIP_SUBPROTOCOL not in _header_values(event, b"sec-websocket-protocol"):
+        if _SIP_SUBPROTOCOL not in _header_values(event, b"sec-websocket-protocol"):
             return self.reject(400)
         if self.allowed_origins and headers.get(b"origin", b"").lower() not in self.allowed_origins:
             return self.reject(403)
         self.forwarded_for = list(
             map(_parse_forwarded_host, _header_values(event, b"x-forwarded-for"))
         )
-        accept = b64encode(sha1(key + WEBSOCKET_GUID, usedforsecurity=False).digest())
+        accept = b64encode(sha1(key + _WEBSOCKET_GUID, usedforsecurity=False).digest())
         self.response = self._format_response(
             101,
             [
                 (b"Upgrade", b"websocket"),
                 (b"Connection", b"Upgrade"),
                 (b"Sec-WebSocket-Accept", accept),
-                (b"Sec-WebSocket-Protocol", SIP_SUBPROTOCOL),
+                (b"Sec-WebSocket-Protocol", _SIP_SUBPROTOCOL),
             ],
         )
         self.trailing_data = self.http_connection.trailing_data[0]
@@ -75,13 +75,13 @@ class WebSocketUpgrade:
         """Prepare an HTTP error response with this status, and return False."""
         headers = [(b"Content-Length", b"0"), (b"Connection", b"close")]
         if status == 426:
-            headers += [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", WEBSOCKET_VERSION)]
+            headers += [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", _WEBSOCKET_VERSION)]
         self.response = self._format_response(status, headers)
         return False
 
     def _format_response(self, status: int, headers: list[tuple[bytes, bytes]]) -> bytes:
         lines = b"".join(name + b": " + value + b"\r\n" for name, value in headers)
-        return b"HTTP/1.1 %d %b\r\n%b\r\n" % (status, HTTP_REASON_PHRASES[status], lines)
+        return b"HTTP/1.1 %d %b\r\n%b\r\n" % (status, _HTTP_REASON_PHRASES[status], lines)
 
 
 def _header_values(request: h11.Request, name: bytes) -> list[bytes]:
@@ -97,7 +97,7 @@ def _parse_forwarded_host(forwarded: bytes) -> bytes:
     return IPV4_MAPPED_PREFIX.sub(b"", host)
 
 
-HTTP_REASON_PHRASES: Final = {
+_HTTP_REASON_PHRASES: Final = {
     101: b"Switching Protocols",
     400: b"Bad Request",
     403: b"Forbidden",

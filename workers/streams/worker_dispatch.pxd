@@ -10,7 +10,7 @@ from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
 cdef int LISTENER_ID_FOR_IPC_MESSAGES, DATAGRAMS_TO_OTHER_WORKERS, IPC_MESSAGES_LOST_TO_FULL_INBOX
-cdef bytes SIP_STATUS_LINE_PREFIX, PREFIX_OF_SEND_FAILURE_REPORT
+cdef bytes SIP_STATUS_LINE_PREFIX, _PREFIX_OF_SEND_FAILURE_REPORT
 
 
 @cython.final

@@ -19,7 +19,7 @@ from workers.runtime.internal_messages import (
 from workers.system.wakeups import wake_inbox_owners
 
 SIP_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
-PREFIX_OF_SEND_FAILURE_REPORT: Final = bytes([InternalMessage.REQUEST_SEND_FAILED])
+_PREFIX_OF_SEND_FAILURE_REPORT: Final = bytes([InternalMessage.REQUEST_SEND_FAILED])
 
 
 class WorkerDispatcher:
@@ -67,7 +67,7 @@ class WorkerDispatcher:
                 LISTENER_ID_FOR_IPC_MESSAGES,
                 b"",
                 0,
-                PREFIX_OF_SEND_FAILURE_REPORT + data,
+                _PREFIX_OF_SEND_FAILURE_REPORT + data,
             )
 
     def _push_to_worker_inbox(

@@ -31,15 +31,15 @@ if TYPE_CHECKING:
     from workers.supervisor.resources import SupervisorResources
     from workers.supervisor.system import SystemCalls
 
-MAX_WORKERS: Final = 64  # per generation, the maximum of [workers] udp
+_MAX_WORKERS: Final = 64  # per generation, the maximum of [workers] udp
 MAX_DRAINING_GENERATIONS: Final = 8  # draining generations; each may take minutes to finish
 # time for old workers to publish their calls before the switch is forced
-WORKER_HANDOVER_TIMEOUT_S: Final = 1.0
+_WORKER_HANDOVER_TIMEOUT_S: Final = 1.0
 # time for all processes to stop sending to a closing generation
-GENERATION_CLOSE_TIMEOUT_S: Final = 2.0
+_GENERATION_CLOSE_TIMEOUT_S: Final = 2.0
 # added to Timer C: time an answered or cancelled call still needs
-DRAIN_TIME_BEYOND_TIMER_C_S: Final = 60.0
-WORKER_HANDOVER_POLL_INTERVAL_S: Final = 0.002
+_DRAIN_TIME_BEYOND_TIMER_C_S: Final = 60.0
+_WORKER_HANDOVER_POLL_INTERVAL_S: Final = 0.002
 WORKER_DRAIN_POLL_INTERVAL_S: Final = 0.1
 
 
@@ -94,7 +94,7 @@ class WorkerGenerations:
         has_free_slots = (
             MAX_WORKER_SLOTS
             - sum(len(all_generation.slots) for all_generation in self.all_generations)
-            >= MAX_WORKERS
+            >= _MAX_WORKERS
         )
         return (
             self.starting_generation is None
@@ -133,7 +133,7 @@ class WorkerGenerations:
     def next_deadline(self, now: float) -> float:
         """Return the latest time at which `tick` must be called again."""
         if self.starting_generation is not None:
-            return now + WORKER_HANDOVER_POLL_INTERVAL_S
+            return now + _WORKER_HANDOVER_POLL_INTERVAL_S
         return now + WORKER_DRAIN_POLL_INTERVAL_S if self.draining_generations else NO_DEADLINE
 
     # -- starting a generation ---------------------------------------------------------------------
@@ -249,7 +249,7 @@ class WorkerGenerations:
             slot.was_ever_ready = True  # no way back now: a worker that exits is restarted
         incoming.version = self.publish_worker_commands()
         incoming.state = WorkerGenerationState.REPLACING_OLD_WORKERS
-        incoming.deadline = self._os_interface.now() + WORKER_HANDOVER_TIMEOUT_S
+        incoming.deadline = self._os_interface.now() + _WORKER_HANDOVER_TIMEOUT_S
 
     def _complete_handover(self, now: float, command: WorkerCommand = WorkerCommand.SERVE) -> None:
         """Finish the hand-over: the new workers read the sockets and the old ones drain."""
@@ -264,7 +264,7 @@ class WorkerGenerations:
         self.publish_worker_commands()
         self._supervisor_resources.store_sockets_in_systemd()
         ringing_s = self._supervisor_resources.config.limits.timer_c_seconds
-        deadline = now + ringing_s + DRAIN_TIME_BEYOND_TIMER_C_S
+        deadline = now + ringing_s + _DRAIN_TIME_BEYOND_TIMER_C_S
         self.draining_generations.append(old)
         old.state, old.deadline = WorkerGenerationState.DRAINING, deadline
         new.state, new.deadline = WorkerGenerationState.SERVING, NO_DEADLINE
@@ -307,8 +307,8 @@ class WorkerGenerations:
             )
 
     def adjust_target_worker_count(self, delta: int) -> None:
-        """Change the requested worker count by `delta`, within 1 and `MAX_WORKERS`."""
-        self.target_worker_count = max(1, min(self.target_worker_count + delta, MAX_WORKERS))
+        """Change the requested worker count by `delta`, within 1 and `_MAX_WORKERS`."""
+        self.target_worker_count = max(1, min(self.target_worker_count + delta, _MAX_WORKERS))
 
     def _advance_new_generation(self, generation: WorkerGeneration, now: float) -> None:
         if generation.state is WorkerGenerationState.REPLACING_OLD_WORKERS:
@@ -348,7 +348,7 @@ class WorkerGenerations:
         generation.version = self.publish_worker_commands()
         generation.state, generation.deadline = (
             WorkerGenerationState.STOPPING_MESSAGE_DELIVERY,
-            now + GENERATION_CLOSE_TIMEOUT_S,
+            now + _GENERATION_CLOSE_TIMEOUT_S,
         )
         if active_calls:
             self._log.warning(

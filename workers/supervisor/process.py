@@ -43,10 +43,10 @@ if TYPE_CHECKING:
     from workers.supervisor.resources import SupervisorResources
     from workers.supervisor.system import SystemCalls
 
-HUNG_CHILD_TRACEBACK_GRACE_S: Final = 1.0  # time for a hung process to write its traceback
+_HUNG_CHILD_TRACEBACK_GRACE_S: Final = 1.0  # time for a hung process to write its traceback
 HEARTBEAT_CHECK_INTERVAL_S: Final = 0.5
 LOG_FLUSH_INTERVAL_S: Final = 0.05
-FORK_RETRY_DELAY_S: Final = 0.1
+_FORK_RETRY_DELAY_S: Final = 0.1
 PAUSE_AFTER_LOOP_ERROR_S: Final = 0.05  # delay after a failed loop iteration
 # failed iterations before the pending signals and exits are dropped
 MAX_FAILED_LOOP_ITERATIONS: Final = 5
@@ -165,11 +165,11 @@ class SupervisorStage(enum.Enum):
     STOPPED = "stopped"
 
 
-SHUTDOWN_STAGES: Final = frozenset({SupervisorStage.DRAINING, SupervisorStage.STOPPING})
+_SHUTDOWN_STAGES: Final = frozenset({SupervisorStage.DRAINING, SupervisorStage.STOPPING})
 
 
 @dataclass(slots=True)
-class SupervisorState:
+class _SupervisorState:
     """The supervisor's current lifecycle stage, its deadline and the exit status."""
 
     stage: SupervisorStage = SupervisorStage.STARTING
@@ -193,11 +193,11 @@ class Supervisor:
         # inherited from the previous version in an upgrade
         has_children = any(slot.pid for slot in self.child_process_slots)
         self.lifecycle_state = (
-            SupervisorState(
+            _SupervisorState(
                 SupervisorStage.RUNNING, last_announced_lifecycle_stage=SupervisorStage.RUNNING
             )
             if has_children
-            else SupervisorState()
+            else _SupervisorState()
         )
         self._os_interface = system
         self.worker_generations = WorkerGenerations(resources, system, children, self._spawn)
@@ -335,7 +335,7 @@ class Supervisor:
 
     def _on_stop_signal(self, signal_number: int) -> None:
         name = signal.Signals(signal_number).name
-        if self.lifecycle_state.stage in SHUTDOWN_STAGES:
+        if self.lifecycle_state.stage in _SHUTDOWN_STAGES:
             self.log.notice("stopping immediately on second signal", signal=name)
             self._enter_stopping_stage(0.0)
             return
@@ -400,7 +400,7 @@ class Supervisor:
         self.reload_scheduler.on_process_exit(exit)
         if slot is None:  # an inherited process that is not one of the supervised children
             return
-        if slot.exit_deadline is not None and self.lifecycle_state.stage not in SHUTDOWN_STAGES:
+        if slot.exit_deadline is not None and self.lifecycle_state.stage not in _SHUTDOWN_STAGES:
             self._restart_after_upgrade(slot, exit)
             return
         stopping = (
@@ -438,7 +438,7 @@ class Supervisor:
         elif isinstance(decision, ExpectedExit):
             slot.respawn_at = None
             self.lifecycle_state.is_clean_shutdown &= (
-                exit.signal is None or self.lifecycle_state.stage not in SHUTDOWN_STAGES
+                exit.signal is None or self.lifecycle_state.stage not in _SHUTDOWN_STAGES
             )
             self._clear_gauges(slot)
             if slot.is_expected_to_exit:
@@ -474,7 +474,7 @@ class Supervisor:
 
     def _spawn(self, slot: ChildSlot) -> None:
         now = self._os_interface.now()
-        slot.respawn_at = now + FORK_RETRY_DELAY_S  # remains in effect if the code below fails
+        slot.respawn_at = now + _FORK_RETRY_DELAY_S  # remains in effect if the code below fails
         slot.ready_at = slot.sigabrt_sent_at = slot.exit_deadline = None
         try:
             if slot.generation:
@@ -573,7 +573,7 @@ class Supervisor:
         if slot.exit_deadline is not None and now >= slot.exit_deadline:
             self._os_interface.kill(slot.pid, signal.SIGKILL)
         elif slot.sigabrt_sent_at is not None:
-            if now - slot.sigabrt_sent_at >= HUNG_CHILD_TRACEBACK_GRACE_S:
+            if now - slot.sigabrt_sent_at >= _HUNG_CHILD_TRACEBACK_GRACE_S:
                 self._os_interface.kill(slot.pid, signal.SIGKILL)
         elif now - slot.heartbeat_at > hang_timeout_s:
             slot.sigabrt_sent_at = now

@@ -37,15 +37,15 @@ if TYPE_CHECKING:
     from workers.supervisor.generations import WorkerGenerations
     from workers.supervisor.resources import SupervisorResources
 
-VALIDATION_TIMEOUT_S: Final = 30.0  # time limit of the validation process
+_VALIDATION_TIMEOUT_S: Final = 30.0  # time limit of the validation process
 # part of that time during which it runs at idle priority
 VALIDATION_TIME_AT_IDLE_PRIORITY_S: Final = 3.0
 RELOAD_PREPARE_TIMEOUT_S: Final = 10.0  # time limit for all processes to prepare
-RELOAD_PROGRESS_POLL_INTERVAL_S: Final = 0.02
+_RELOAD_PROGRESS_POLL_INTERVAL_S: Final = 0.02
 MAX_REPORTED_ERRORS: Final = 10
 MAX_ERROR_MESSAGE_CHARS: Final = 400
 # each gateway set counts as one, and the outcome page is limited
-MAX_REPORTED_SETTING_CHANGES: Final = 50
+_MAX_REPORTED_SETTING_CHANGES: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ class ReloadProcedure:
             resources.child_nice_value,
         )
         exit, lines = yield from self.validation_process.run(
-            validate, VALIDATION_TIMEOUT_S, VALIDATION_TIME_AT_IDLE_PRIORITY_S
+            validate, _VALIDATION_TIMEOUT_S, VALIDATION_TIME_AT_IDLE_PRIORITY_S
         )
         if exit.code == EXIT_OUT_OF_MEMORY:
             raise SipherdError("not enough memory to validate the configuration")
@@ -130,7 +130,7 @@ class ReloadProcedure:
                 or not self._unprepared_process_names(replaces_workers)
             ),
             RELOAD_PREPARE_TIMEOUT_S,
-            RELOAD_PROGRESS_POLL_INTERVAL_S,
+            _RELOAD_PROGRESS_POLL_INTERVAL_S,
         )
         if reason := self._rejection_reason(replaces_workers):
             raise SipherdError(reason)
@@ -191,8 +191,8 @@ class ReloadProcedure:
         changed = [
             f"{section}.{name}" for section, name in changed_settings(old_config, revision.config)
         ]
-        if omitted := changed[MAX_REPORTED_SETTING_CHANGES:]:
-            changed[MAX_REPORTED_SETTING_CHANGES:] = [f"{len(omitted)} more"]
+        if omitted := changed[_MAX_REPORTED_SETTING_CHANGES:]:
+            changed[_MAX_REPORTED_SETTING_CHANGES:] = [f"{len(omitted)} more"]
         summary = ",".join([*changed, *(["policy"] if changes_policy else [])]) or "nothing"
         resources.log.notice(
             "reloaded",
@@ -297,7 +297,7 @@ def validate_config_files(
     """
     try:
         priority.use_idle_scheduling(nice_value)
-        signal.alarm(int(VALIDATION_TIMEOUT_S))
+        signal.alarm(int(_VALIDATION_TIMEOUT_S))
         memory.set_memory_limit(running_config.workers.memory_mb)
         config_reload_state.store_revision(load_config_revision(running_config, running_bytecode))
     except ConfigError as error:

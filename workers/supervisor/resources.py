@@ -51,10 +51,10 @@ from workers.tables.runtime_dir import (
 from workers.tables.shared_files import SharedTables, open_shared_tables
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME, SharedStreamTransportResources
 
-SUPERVISOR_PROCESS_TITLE: Final = "supervisor"
-LOOKUPS_MAILBOX_BYTES: Final = 1 << 20  # mailbox size for HTTP queries
+_SUPERVISOR_PROCESS_TITLE: Final = "supervisor"
+_LOOKUPS_MAILBOX_BYTES: Final = 1 << 20  # mailbox size for HTTP queries
 # mailbox size for the clusterer: operator commands and table rows
-CLUSTERER_MAILBOX_BYTES: Final = 1 << 18
+_CLUSTERER_MAILBOX_BYTES: Final = 1 << 18
 _PID_STRUCT: Final = struct.Struct("=i")
 
 
@@ -83,7 +83,7 @@ class LogOutput:
     def create_supervisor_log(self) -> Log:
         """Create the supervisor's logger, which writes directly to stderr or the log file."""
         return Log(
-            LoggerSettings(SUPERVISOR_PROCESS_TITLE, 0, self.is_json),
+            LoggerSettings(_SUPERVISOR_PROCESS_TITLE, 0, self.is_json),
             self.log_levels,
             self.sink.write,
         )
@@ -158,7 +158,7 @@ class SupervisorResources:
         tables.process_table.claim_row(
             0,
             os.getpid(),
-            SUPERVISOR_PROCESS_TITLE,
+            _SUPERVISOR_PROCESS_TITLE,
             int(time.time()),
             VERSION,
             INSTALLATION_DIRECTORY,
@@ -170,10 +170,10 @@ class SupervisorResources:
             runtime_dir_lock_fd=lock_fd,
             reuseport_groups_by_endpoint=groups,
             inbox_eventfds=[_create_eventfd() for _ in range(MAX_WORKER_SLOTS)],
-            lookups_mailbox=Mailbox.open(LOOKUPS_MAILBOX_BYTES)
+            lookups_mailbox=Mailbox.open(_LOOKUPS_MAILBOX_BYTES)
             if config.needs_lookup_process
             else None,
-            clusterer_mailbox=Mailbox.open(CLUSTERER_MAILBOX_BYTES)
+            clusterer_mailbox=Mailbox.open(_CLUSTERER_MAILBOX_BYTES)
             if config.cluster.is_clustering_enabled
             else None,
             stream_tables=SharedStreamTransportResources.open(config),

@@ -9,12 +9,14 @@ from typing import Final
 from workers.runtime.child import BOOT_DEADLINE_S, ExitCode
 from workers.supervisor.slots import ChildSlot, ProcessExit
 
-MAX_RESTARTS_BEFORE_BACKOFF: Final = 5  # crashes within the window that are restarted without delay
+_MAX_RESTARTS_BEFORE_BACKOFF: Final = (
+    5  # crashes within the window that are restarted without delay
+)
 # the same limit for external kills before the child was ready
-MAX_STARTUP_KILLS_BEFORE_BACKOFF: Final = 20
-CRASH_COUNT_WINDOW_S: Final = 10.0
-FIRST_RESTART_DELAY_S: Final = 0.1
-MAX_RESTART_DELAY_S: Final = 30.0
+_MAX_STARTUP_KILLS_BEFORE_BACKOFF: Final = 20
+_CRASH_COUNT_WINDOW_S: Final = 10.0
+_FIRST_RESTART_DELAY_S: Final = 0.1
+_MAX_RESTART_DELAY_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,7 @@ _FATAL_STARTUP_EXIT_CODES: Final = {
     ExitCode.CONFIG_ERROR,
     ExitCode.SHM_CORRUPT,
 }
-EXTERNAL_KILL_SIGNALS: Final = {signal.SIGKILL, signal.SIGTERM}
+_EXTERNAL_KILL_SIGNALS: Final = {signal.SIGKILL, signal.SIGTERM}
 
 
 def decide_restart(
@@ -66,9 +68,9 @@ def decide_restart(
         # an external kill does not suggest that the next process will fail
         return RestartChildDecision(0.0)
     recent_failures = 1 + sum(
-        1 for failed_at in slot.failures if now - failed_at <= CRASH_COUNT_WINDOW_S
+        1 for failed_at in slot.failures if now - failed_at <= _CRASH_COUNT_WINDOW_S
     )
-    if not slot.was_ever_ready and recent_failures > MAX_RESTARTS_BEFORE_BACKOFF:
+    if not slot.was_ever_ready and recent_failures > _MAX_RESTARTS_BEFORE_BACKOFF:
         return StopServerDecision(
             f"{slot.process_title} exited {recent_failures} times during startup: {exit}"
         )
@@ -77,15 +79,15 @@ def decide_restart(
         return RestartChildDecision(0.0)
     return RestartChildDecision(
         min(
-            MAX_RESTART_DELAY_S,
-            FIRST_RESTART_DELAY_S * 2.0 ** (_consecutive_failure_count(slot, now) - max_immediate),
+            _MAX_RESTART_DELAY_S,
+            _FIRST_RESTART_DELAY_S * 2.0 ** (_consecutive_failure_count(slot, now) - max_immediate),
         )
     )
 
 
 def _was_killed_externally(exit: ProcessExit, slot: ChildSlot) -> bool:
     """Return True if the process was killed externally, not by the supervisor for hanging."""
-    return exit.signal in EXTERNAL_KILL_SIGNALS and slot.sigabrt_sent_at is None
+    return exit.signal in _EXTERNAL_KILL_SIGNALS and slot.sigabrt_sent_at is None
 
 
 def _max_restarts_before_backoff(exit: ProcessExit, slot: ChildSlot) -> int:
@@ -95,8 +97,8 @@ def _max_restarts_before_backoff(exit: ProcessExit, slot: ChildSlot) -> int:
     failure if it had not finished starting.
     """
     if _was_killed_externally(exit, slot):
-        return MAX_STARTUP_KILLS_BEFORE_BACKOFF  # limited, because it may be the OOM killer
-    return MAX_RESTARTS_BEFORE_BACKOFF if slot.ready_at is not None else 1
+        return _MAX_STARTUP_KILLS_BEFORE_BACKOFF  # limited, because it may be the OOM killer
+    return _MAX_RESTARTS_BEFORE_BACKOFF if slot.ready_at is not None else 1
 
 
 def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None:
@@ -114,7 +116,7 @@ def _consecutive_failure_count(slot: ChildSlot, now: float) -> int:
     """
     streak, next_failure_at = 1, now
     for failed_at in reversed(slot.failures):
-        if next_failure_at - failed_at > CRASH_COUNT_WINDOW_S + MAX_RESTART_DELAY_S:
+        if next_failure_at - failed_at > _CRASH_COUNT_WINDOW_S + _MAX_RESTART_DELAY_S:
             break
         streak, next_failure_at = streak + 1, failed_at
     return streak

@@ -35,7 +35,7 @@ OPERATOR_COMMAND_SIGNALS: Final = (
 SUPERVISOR_SIGNALS: Final = OPERATOR_COMMAND_SIGNALS | {signal.SIGCHLD}
 # A child is stopped only through its stop_fd: signals that a terminal or init system sends to the
 # whole process group must not kill a worker that the supervisor wants to stop gracefully.
-SIGNALS_IGNORED_BY_CHILDREN: Final = OPERATOR_COMMAND_SIGNALS
+_SIGNALS_IGNORED_BY_CHILDREN: Final = OPERATOR_COMMAND_SIGNALS
 
 # Makes a child dump its stack and continue; no sipherd timer uses this signal.
 DUMP_STACK_SIGNAL: Final = signal.SIGVTALRM
@@ -56,7 +56,7 @@ def block_signals() -> None:
 
 def init_child_signals() -> None:
     """Set a child's signal dispositions, then unblock the signals."""
-    for number in SIGNALS_IGNORED_BY_CHILDREN:
+    for number in _SIGNALS_IGNORED_BY_CHILDREN:
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SUPERVISOR_SIGNALS)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from workers.runtime.logs import Log
     from workers.supervisor.sockets import ReuseportSocketGroup
 
-InstructionOrLabel = tuple[int, int | str, int, int | str] | str  # an instruction or a label
+_InstructionOrLabel = tuple[int, int | str, int, int | str] | str  # an instruction or a label
 
 
 class BpfCallIdSearchLimits(NamedTuple):
@@ -45,20 +45,20 @@ CALL_ID_SEARCH_LIMITS_TO_TRY: Final = (
     BpfCallIdSearchLimits(1_024, 512, 96),
     BpfCallIdSearchLimits(576, 128, 56),
 )
-CALL_ID_HEADER_PREFIX: Final = b"\r\nCall-ID: "
-CALL_ID_SEARCH_START_OFFSET: Final = 64  # bytes skipped: the start line and the first Via
+_CALL_ID_HEADER_PREFIX: Final = b"\r\nCall-ID: "
+_CALL_ID_SEARCH_START_OFFSET: Final = 64  # bytes skipped: the start line and the first Via
 # one of any 8 consecutive offsets has four bytes of the header name
-CALL_ID_SEARCH_STRIDE_BYTES: Final = 8
-BYTES_SEARCHED_PER_LENGTH_CHECK: Final = 8 * CALL_ID_SEARCH_STRIDE_BYTES
-BPF_WORD_BYTES: Final = 4
+_CALL_ID_SEARCH_STRIDE_BYTES: Final = 8
+_BYTES_SEARCHED_PER_LENGTH_CHECK: Final = 8 * _CALL_ID_SEARCH_STRIDE_BYTES
+_BPF_WORD_BYTES: Final = 4
 # BPF scratch memory cells
-BPF_SLOT_FOR_CALL_ID_HASH, BPF_SLOT_FOR_HEADER_OFFSET, BPF_SLOT_FOR_CALL_ID_LENGTH = range(3)
-INVALID_SOCKET_INDEX: Final = 0xFFFF_FFFF  # not a valid socket index, so the kernel chooses
+_BPF_SLOT_FOR_CALL_ID_HASH, _BPF_SLOT_FOR_HEADER_OFFSET, _BPF_SLOT_FOR_CALL_ID_LENGTH = range(3)
+_INVALID_SOCKET_INDEX: Final = 0xFFFF_FFFF  # not a valid socket index, so the kernel chooses
 
-BPF_LET_KERNEL_CHOOSE_SOCKET: Final = (bpf.OP_RETURN_CONSTANT, 0, 0, INVALID_SOCKET_INDEX)
-CALL_ID_HEADER_AS_32_BIT_WORDS: Final = tuple(
-    bpf.bytes_to_bpf_word(CALL_ID_HEADER_PREFIX[at : at + BPF_WORD_BYTES])
-    for at in range(CALL_ID_SEARCH_STRIDE_BYTES)
+_BPF_LET_KERNEL_CHOOSE_SOCKET: Final = (bpf.OP_RETURN_CONSTANT, 0, 0, _INVALID_SOCKET_INDEX)
+_CALL_ID_HEADER_AS_32_BIT_WORDS: Final = tuple(
+    bpf.bytes_to_bpf_word(_CALL_ID_HEADER_PREFIX[at : at + _BPF_WORD_BYTES])
+    for at in range(_CALL_ID_SEARCH_STRIDE_BYTES)
 )
 
 
@@ -69,65 +69,70 @@ def build_steering_program(
     that owns the call.
     """
     if worker_count == 1:
-        return [BPF_LET_KERNEL_CHOOSE_SOCKET]  # only one worker to choose from
-    code: list[InstructionOrLabel] = [
+        return [_BPF_LET_KERNEL_CHOOSE_SOCKET]  # only one worker to choose from
+    code: list[_InstructionOrLabel] = [
         (bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0),
-        (bpf.OP_JUMP_IF_AT_LEAST, 1, 0, CALL_ID_SEARCH_START_OFFSET),
+        (bpf.OP_JUMP_IF_AT_LEAST, 1, 0, _CALL_ID_SEARCH_START_OFFSET),
     ]
-    code += [BPF_LET_KERNEL_CHOOSE_SOCKET, (bpf.OP_LOAD_PACKET_WORD, 0, 0, 0)]
+    code += [_BPF_LET_KERNEL_CHOOSE_SOCKET, (bpf.OP_LOAD_PACKET_WORD, 0, 0, 0)]
     for method_prefix in (b"REGI", b"OPTI"):
         code += [
             (bpf.OP_JUMP_IF_EQUAL, 0, 1, bpf.bytes_to_bpf_word(method_prefix)),
-            BPF_LET_KERNEL_CHOOSE_SOCKET,
+            _BPF_LET_KERNEL_CHOOSE_SOCKET,
         ]
     code += [
-        (bpf.OP_SET_INDEX_REGISTER, 0, 0, CALL_ID_SEARCH_START_OFFSET - CALL_ID_SEARCH_STRIDE_BYTES)
+        (
+            bpf.OP_SET_INDEX_REGISTER,
+            0,
+            0,
+            _CALL_ID_SEARCH_START_OFFSET - _CALL_ID_SEARCH_STRIDE_BYTES,
+        )
     ]
     for search, search_bytes in (
-        ("first", limits.max_bytes_from_message_start - CALL_ID_SEARCH_START_OFFSET),
+        ("first", limits.max_bytes_from_message_start - _CALL_ID_SEARCH_START_OFFSET),
         ("second", limits.max_bytes_after_partial_name_match),
     ):
         code += [
             *_bpf_search_call_id_header(search, search_bytes),
             *_bpf_check_call_id_header_name(),
         ]
-    code += [BPF_LET_KERNEL_CHOOSE_SOCKET, "hash", *_bpf_hash_call_id(limits.max_call_id_bytes)]
+    code += [_BPF_LET_KERNEL_CHOOSE_SOCKET, "hash", *_bpf_hash_call_id(limits.max_call_id_bytes)]
     code += [(bpf.OP_AND, 0, 0, SHARD_COUNT - 1), (bpf.OP_MODULO, 0, 0, worker_count)]
     return _resolve_bpf_jump_labels([*code, (bpf.OP_RETURN_ACCUMULATOR, 0, 0, 0)])
 
 
-def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[InstructionOrLabel]:
+def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[_InstructionOrLabel]:
     """Return BPF instructions that search a datagram for a four-byte fragment of the header name
     "Call-ID".
 
     They leave the position of the match in the BPF index register.
     """
-    code: list[InstructionOrLabel] = []
-    for block in range(search_bytes // BYTES_SEARCHED_PER_LENGTH_CHECK):
+    code: list[_InstructionOrLabel] = []
+    for block in range(search_bytes // _BYTES_SEARCHED_PER_LENGTH_CHECK):
         code += [(bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0), (bpf.OP_SUBTRACT_INDEX_REGISTER, 0, 0, 0)]
         # a load past the end makes the program return 0
         min_length = (
-            CALL_ID_SEARCH_STRIDE_BYTES
-            + BYTES_SEARCHED_PER_LENGTH_CHECK
-            + len(CALL_ID_HEADER_PREFIX)
+            _CALL_ID_SEARCH_STRIDE_BYTES
+            + _BYTES_SEARCHED_PER_LENGTH_CHECK
+            + len(_CALL_ID_HEADER_PREFIX)
         )
-        code += [(bpf.OP_JUMP_IF_AT_LEAST, 1, 0, min_length), BPF_LET_KERNEL_CHOOSE_SOCKET]
+        code += [(bpf.OP_JUMP_IF_AT_LEAST, 1, 0, min_length), _BPF_LET_KERNEL_CHOOSE_SOCKET]
         match_label = f"{label} {block}"
-        for _ in range(BYTES_SEARCHED_PER_LENGTH_CHECK // CALL_ID_SEARCH_STRIDE_BYTES):
+        for _ in range(_BYTES_SEARCHED_PER_LENGTH_CHECK // _CALL_ID_SEARCH_STRIDE_BYTES):
             code += [
-                *_bpf_advance_offset(CALL_ID_SEARCH_STRIDE_BYTES),
+                *_bpf_advance_offset(_CALL_ID_SEARCH_STRIDE_BYTES),
                 (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, 0),
             ]
             code += [
                 (bpf.OP_JUMP_IF_EQUAL, match_label, 0, word)
-                for word in CALL_ID_HEADER_AS_32_BIT_WORDS
+                for word in _CALL_ID_HEADER_AS_32_BIT_WORDS
             ]
         # conditional jumps reach at most 255 instructions
         code += [(bpf.OP_JUMP, 0, 0, 1), match_label, (bpf.OP_JUMP, 0, 0, label)]
-    return [*code, BPF_LET_KERNEL_CHOOSE_SOCKET, label]
+    return [*code, _BPF_LET_KERNEL_CHOOSE_SOCKET, label]
 
 
-def _bpf_advance_offset(byte_count: int) -> list[InstructionOrLabel]:
+def _bpf_advance_offset(byte_count: int) -> list[_InstructionOrLabel]:
     """Return BPF instructions that advance the read position (the index register) by `byte_count`
     bytes.
     """
@@ -138,23 +143,23 @@ def _bpf_advance_offset(byte_count: int) -> list[InstructionOrLabel]:
     ]
 
 
-def _bpf_check_call_id_header_name() -> list[InstructionOrLabel]:
+def _bpf_check_call_id_header_name() -> list[_InstructionOrLabel]:
     """Return BPF instructions that check whether a partial match is really the Call-ID header.
 
     They move back to the start of the header name and, if the whole name matches, jump to the label
     "hash".
     """
-    code: list[InstructionOrLabel] = []
-    for offset, word in enumerate(CALL_ID_HEADER_AS_32_BIT_WORDS):
-        skip_count = 5 * (len(CALL_ID_HEADER_AS_32_BIT_WORDS) - offset - 1)
+    code: list[_InstructionOrLabel] = []
+    for offset, word in enumerate(_CALL_ID_HEADER_AS_32_BIT_WORDS):
+        skip_count = 5 * (len(_CALL_ID_HEADER_AS_32_BIT_WORDS) - offset - 1)
         code += [
             (bpf.OP_JUMP_IF_EQUAL, 0, 4, word),
             *_bpf_advance_offset(-offset),
             (bpf.OP_JUMP, 0, 0, skip_count),
         ]
-    parts = (0, 4, len(CALL_ID_HEADER_PREFIX) - BPF_WORD_BYTES)
+    parts = (0, 4, len(_CALL_ID_HEADER_PREFIX) - _BPF_WORD_BYTES)
     for remaining_instructions, offset in zip((4, 2, 0), parts, strict=True):
-        part = bpf.bytes_to_bpf_word(CALL_ID_HEADER_PREFIX[offset : offset + BPF_WORD_BYTES])
+        part = bpf.bytes_to_bpf_word(_CALL_ID_HEADER_PREFIX[offset : offset + _BPF_WORD_BYTES])
         code += [
             (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, offset),
             (bpf.OP_JUMP_IF_EQUAL, 0, remaining_instructions + 1, part),
@@ -162,25 +167,25 @@ def _bpf_check_call_id_header_name() -> list[InstructionOrLabel]:
     return [*code, (bpf.OP_JUMP, 0, 0, "hash")]
 
 
-def _bpf_hash_call_id(max_bytes: int) -> list[InstructionOrLabel]:
+def _bpf_hash_call_id(max_bytes: int) -> list[_InstructionOrLabel]:
     """Return BPF instructions that hash the Call-ID value, up to a space or the end of the line."""
-    code: list[InstructionOrLabel] = [
-        (bpf.OP_STORE_INDEX_REGISTER, 0, 0, BPF_SLOT_FOR_HEADER_OFFSET),
+    code: list[_InstructionOrLabel] = [
+        (bpf.OP_STORE_INDEX_REGISTER, 0, 0, _BPF_SLOT_FOR_HEADER_OFFSET),
         (bpf.OP_SET_INDEX_REGISTER, 0, 0, FNV_OFFSET_BASIS),
     ]
-    for offset in range(0, max_bytes, BPF_WORD_BYTES):
+    for offset in range(0, max_bytes, _BPF_WORD_BYTES):
         code += [
-            (bpf.OP_STORE_INDEX_REGISTER, 0, 0, BPF_SLOT_FOR_CALL_ID_HASH),
-            (bpf.OP_LOAD_INDEX_REGISTER, 0, 0, BPF_SLOT_FOR_HEADER_OFFSET),
+            (bpf.OP_STORE_INDEX_REGISTER, 0, 0, _BPF_SLOT_FOR_CALL_ID_HASH),
+            (bpf.OP_LOAD_INDEX_REGISTER, 0, 0, _BPF_SLOT_FOR_HEADER_OFFSET),
         ]
         code += [
-            (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, len(CALL_ID_HEADER_PREFIX) + offset),
-            (bpf.OP_STORE_SCRATCH, 0, 0, BPF_SLOT_FOR_CALL_ID_LENGTH),
+            (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, len(_CALL_ID_HEADER_PREFIX) + offset),
+            (bpf.OP_STORE_SCRATCH, 0, 0, _BPF_SLOT_FOR_CALL_ID_LENGTH),
         ]
-        code += [(bpf.OP_LOAD_INDEX_REGISTER, 0, 0, BPF_SLOT_FOR_CALL_ID_HASH)]
+        code += [(bpf.OP_LOAD_INDEX_REGISTER, 0, 0, _BPF_SLOT_FOR_CALL_ID_HASH)]
         for shift in (24, 16, 8, 0):
             code += [
-                (bpf.OP_LOAD_SCRATCH, 0, 0, BPF_SLOT_FOR_CALL_ID_LENGTH),
+                (bpf.OP_LOAD_SCRATCH, 0, 0, _BPF_SLOT_FOR_CALL_ID_LENGTH),
                 (bpf.OP_SHIFT_RIGHT, 0, 0, shift),
             ]
             code += [(bpf.OP_AND, 0, 0, 0xFF), (bpf.OP_JUMP_IF_ABOVE, 1, 0, ord(" "))]
@@ -188,14 +193,14 @@ def _bpf_hash_call_id(max_bytes: int) -> list[InstructionOrLabel]:
             code += [(bpf.OP_MULTIPLY, 0, 0, FNV_PRIME), (bpf.OP_COPY_TO_INDEX_REGISTER, 0, 0, 0)]
     return [
         *code,
-        BPF_LET_KERNEL_CHOOSE_SOCKET,
+        _BPF_LET_KERNEL_CHOOSE_SOCKET,
         "hashed",
         (bpf.OP_LOAD_IMMEDIATE, 0, 0, 0),
         (bpf.OP_ADD_INDEX_REGISTER, 0, 0, 0),
     ]
 
 
-def _resolve_bpf_jump_labels(code: Sequence[InstructionOrLabel]) -> list[bpf.Instruction]:
+def _resolve_bpf_jump_labels(code: Sequence[_InstructionOrLabel]) -> list[bpf.Instruction]:
     """Replace the jump labels in a BPF program with relative offsets, and return the plain
     instructions.
     """

@@ -15,7 +15,7 @@ from collections.abc import Mapping, MutableMapping
 from typing import Final
 
 SD_LISTEN_FDS_START: Final = 3
-PINGS_PER_WATCHDOG_TIMEOUT: Final = 2
+_PINGS_PER_WATCHDOG_TIMEOUT: Final = 2
 MAX_FDS_PER_MESSAGE: Final = 253  # in one message: the kernel's SCM_MAX_FD
 
 
@@ -28,7 +28,7 @@ class SystemdNotifier:
             if address
             else {}
         )
-        self.watchdog_ping_interval_s = watchdog_ping_interval_s / PINGS_PER_WATCHDOG_TIMEOUT
+        self.watchdog_ping_interval_s = watchdog_ping_interval_s / _PINGS_PER_WATCHDOG_TIMEOUT
         self._socket: socket.socket | None = None
         if address:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)

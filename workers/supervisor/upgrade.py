@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from workers.supervisor.generations import WorkerGenerations
     from workers.supervisor.resources import SupervisorResources
 
-DRY_RUN_TIMEOUT_S: Final = 120.0  # dry run timeout; it can be slow on a busy machine
+_DRY_RUN_TIMEOUT_S: Final = 120.0  # dry run timeout; it can be slow on a busy machine
 # generous, because there is no alternative to the rollback
-ROLLBACK_DRY_RUN_TIMEOUT_S: Final = 600.0
+_ROLLBACK_DRY_RUN_TIMEOUT_S: Final = 600.0
 MAX_ERROR_MESSAGE_CHARS: Final = 600
 
 
@@ -74,7 +74,7 @@ class LiveUpgradeProcedure:
             version = yield from self._dry_run(
                 resources.live_upgrade_history.start_command,
                 self._build_upgrade_state(),
-                DRY_RUN_TIMEOUT_S,
+                _DRY_RUN_TIMEOUT_S,
             )
             log.notice("upgrading", version=VERSION, to=version)
             exec_with_state(
@@ -235,7 +235,7 @@ class LiveUpgradeProcedure:
             log.error("rolling back upgrade", reason=reason, version=VERSION)
             program = previous.command
             state = build_rollback_state(self._build_upgrade_state(), received_state, failure)
-            version = yield from self._dry_run(program, state, ROLLBACK_DRY_RUN_TIMEOUT_S)
+            version = yield from self._dry_run(program, state, _ROLLBACK_DRY_RUN_TIMEOUT_S)
             if version != program.version:
                 raise SipherdError(f"{program} has been replaced by version {version}")
             previous_roles = {child.role for child in received_state.children}

@@ -40,11 +40,11 @@ from workers.tables.inherited import inherit_tables, mapped_files
 from workers.tables.runtime_dir import load_or_create_node_secret
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME, SharedStreamTransportResources
 
-STATE_KEY_FOR_LOG_LEVELS_FD: Final = "levels"
-STATE_KEY_FOR_LOOKUPS_MAILBOX: Final = "lookups"
-STATE_KEY_FOR_CLUSTERER_MAILBOX: Final = "orders"
-STATE_KEY_FOR_INBOX_EVENTFDS: Final = "inboxes"
-STATE_KEY_FOR_CHANGE_READER_EVENTFDS: Final = "readers"
+_STATE_KEY_FOR_LOG_LEVELS_FD: Final = "levels"
+_STATE_KEY_FOR_LOOKUPS_MAILBOX: Final = "lookups"
+_STATE_KEY_FOR_CLUSTERER_MAILBOX: Final = "orders"
+_STATE_KEY_FOR_INBOX_EVENTFDS: Final = "inboxes"
+_STATE_KEY_FOR_CHANGE_READER_EVENTFDS: Final = "readers"
 
 
 def build_rollback_target(resources: SupervisorResources) -> PreviousServerVersion:
@@ -68,12 +68,12 @@ def build_upgrade_state(
     """Build the `UpgradeState` to hand over to the next program version."""
     files = {name: arena.descriptor for name, arena in mapped_files(resources.tables).items()}
     events = {
-        STATE_KEY_FOR_INBOX_EVENTFDS: tuple(resources.inbox_eventfds),
-        STATE_KEY_FOR_CHANGE_READER_EVENTFDS: tuple(resources.eventfds_of_change_readers),
+        _STATE_KEY_FOR_INBOX_EVENTFDS: tuple(resources.inbox_eventfds),
+        _STATE_KEY_FOR_CHANGE_READER_EVENTFDS: tuple(resources.eventfds_of_change_readers),
     }
     for name, mailbox in (
-        (STATE_KEY_FOR_LOOKUPS_MAILBOX, resources.lookups_mailbox),
-        (STATE_KEY_FOR_CLUSTERER_MAILBOX, resources.clusterer_mailbox),
+        (_STATE_KEY_FOR_LOOKUPS_MAILBOX, resources.lookups_mailbox),
+        (_STATE_KEY_FOR_CLUSTERER_MAILBOX, resources.clusterer_mailbox),
     ):
         if mailbox is not None:
             files[name], eventfd = mailbox.fds
@@ -101,7 +101,7 @@ def build_upgrade_state(
         revision_number=resources.config_reload_state.committed_revision_number,
         nice=resources.child_nice_value,
         lock_fd=resources.runtime_dir_lock_fd,
-        files={**files, STATE_KEY_FOR_LOG_LEVELS_FD: log_output.log_levels.fd},
+        files={**files, _STATE_KEY_FOR_LOG_LEVELS_FD: log_output.log_levels.fd},
         sockets={
             str(item): tuple(group.fds)
             for item, group in resources.reuseport_groups_by_endpoint.items()
@@ -138,12 +138,12 @@ def adopt_inherited_resources(
         log=log,
         runtime_dir_lock_fd=upgrade_state.lock_fd,
         reuseport_groups_by_endpoint=_adopt_socket_groups(upgrade_state),
-        inbox_eventfds=list(upgrade_state.eventfds[STATE_KEY_FOR_INBOX_EVENTFDS]),
-        lookups_mailbox=_restore_ipc_mailbox(upgrade_state, STATE_KEY_FOR_LOOKUPS_MAILBOX),
-        clusterer_mailbox=_restore_ipc_mailbox(upgrade_state, STATE_KEY_FOR_CLUSTERER_MAILBOX),
+        inbox_eventfds=list(upgrade_state.eventfds[_STATE_KEY_FOR_INBOX_EVENTFDS]),
+        lookups_mailbox=_restore_ipc_mailbox(upgrade_state, _STATE_KEY_FOR_LOOKUPS_MAILBOX),
+        clusterer_mailbox=_restore_ipc_mailbox(upgrade_state, _STATE_KEY_FOR_CLUSTERER_MAILBOX),
         stream_tables=_restore_tcp_listeners_and_tables(config, upgrade_state),
         eventfds_of_change_readers=list(
-            upgrade_state.eventfds[STATE_KEY_FOR_CHANGE_READER_EVENTFDS]
+            upgrade_state.eventfds[_STATE_KEY_FOR_CHANGE_READER_EVENTFDS]
         ),
         tables=inherit_tables(upgrade_state.files, SharedFileOpenContext(directory, config, log)),
         node_secret=load_or_create_node_secret(config),
@@ -192,7 +192,7 @@ def decode_config_saved_for_rollback(program: PreviousServerVersion) -> ConfigRe
 
 
 def _restore_log_pipe_and_sink(config: Config, upgrade_state: UpgradeState) -> LogOutput:
-    log_levels = SharedLogLevels(fd=upgrade_state.files[STATE_KEY_FOR_LOG_LEVELS_FD])
+    log_levels = SharedLogLevels(fd=upgrade_state.files[_STATE_KEY_FOR_LOG_LEVELS_FD])
     sink = LogSink(config.log.file, upgrade_state.log_backlog.encode("latin-1"))
     return LogOutput(
         log_levels, LogPipe(upgrade_state.pipes["log"]), sink, config.log.format == "json"

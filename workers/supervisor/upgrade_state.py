@@ -26,7 +26,7 @@ UPGRADE_STATE_FORMAT_VERSION: Final = 1
 # Version of the communication between a node's processes, apart from file layouts: messages,
 # queries, mailboxes. Increment it when old and new processes would be incompatible.
 IPC_VERSION: Final = 2
-MAX_STATE_BYTES: Final = 64 << 20
+_MAX_STATE_BYTES: Final = 64 << 20
 # The counters of version 0.1.0. A version refuses to take over if the state names a counter that it
 # lacks.
 COUNTER_NAMES_IN_V0_1: Final = counters.COUNTER_NAMES[:163]
@@ -263,7 +263,7 @@ def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
     """Read the upgrade state passed to this process, checking only its format and PID."""
     try:
         fd = int(environment[UPGRADE_STATE_FD_ENV_VAR])
-        data = os.pread(fd, MAX_STATE_BYTES, 0)
+        data = os.pread(fd, _MAX_STATE_BYTES, 0)
         state = UpgradeState.model_validate_json(data)
     except (OSError, ValueError) as error:
         detail = error.title if isinstance(error, ValidationError) else str(error)

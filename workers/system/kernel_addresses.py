@@ -15,7 +15,7 @@ from typing import Final
 
 # linux/netlink.h, linux/rtnetlink.h, linux/if_addr.h, linux/if.h
 NETLINK_ROUTE: Final = 0
-RTNETLINK_GROUPS: Final = 0x1 | 0x10 | 0x100  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR
+_RTNETLINK_GROUPS: Final = 0x1 | 0x10 | 0x100  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR
 NLMSG_ERROR: Final = 2
 NLMSG_DONE: Final = 3
 NLM_F_REQUEST: Final = 0x1
@@ -30,7 +30,7 @@ RTM_GETADDR: Final = 22
 IFA_ADDRESS: Final = 1
 IFA_LOCAL: Final = 2
 IFA_FLAGS: Final = 8
-UNUSABLE_ADDRESS_FLAGS: Final = 0x08 | 0x40  # IFA_F_DADFAILED, IFA_F_TENTATIVE
+_UNUSABLE_ADDRESS_FLAGS: Final = 0x08 | 0x40  # IFA_F_DADFAILED, IFA_F_TENTATIVE
 IFF_UP_AND_RUNNING: Final = 0x1 | 0x40  # IFF_UP, IFF_RUNNING
 
 _NLMSGHDR: Final = struct.Struct("=IHHII")  # length, type, flags, sequence, port
@@ -39,9 +39,9 @@ _IFINFOMSG: Final = struct.Struct("=BBHiII")  # family, -, type, interface, flag
 _RTATTR: Final = struct.Struct("=HH")  # length, type
 _DUMP_REQUEST_TYPES: Final = (RTM_GETLINK, RTM_GETADDR)
 RECEIVE_BUFFER_BYTES: Final = 65_536
-MAX_NETLINK_MESSAGES_PER_READ: Final = 64  # maximum read per loop iteration
+_MAX_NETLINK_MESSAGES_PER_READ: Final = 64  # maximum read per loop iteration
 # maximum number of messages discarded before a dump
-MAX_MESSAGES_DISCARDED_BEFORE_DUMP: Final = 10_000
+_MAX_MESSAGES_DISCARDED_BEFORE_DUMP: Final = 10_000
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -165,7 +165,7 @@ class LocalAddressTable:
             (flags,) = struct.unpack("=I", values[IFA_FLAGS])
         addresses = self._addresses_by_interface.setdefault(interface, {})
         other_prefixes = addresses.pop(address, set()) - {prefix}
-        if is_new and not flags & UNUSABLE_ADDRESS_FLAGS:
+        if is_new and not flags & _UNUSABLE_ADDRESS_FLAGS:
             addresses[address] = {prefix, *other_prefixes}
         elif other_prefixes:
             addresses[address] = other_prefixes
@@ -204,7 +204,7 @@ class NetlinkAddressWatcher:
         kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
         self.table = LocalAddressTable()
         self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE)
-        self._socket.bind((0, RTNETLINK_GROUPS))
+        self._socket.bind((0, _RTNETLINK_GROUPS))
         self._request_dump()
 
     @property
@@ -216,7 +216,7 @@ class NetlinkAddressWatcher:
         """Read pending netlink messages into the address table."""
         if self.table.has_netlink_dump_failed:
             self._request_dump()
-        for _ in range(MAX_NETLINK_MESSAGES_PER_READ):
+        for _ in range(_MAX_NETLINK_MESSAGES_PER_READ):
             try:
                 data, flags, port = self._receive()
             except BlockingIOError:
@@ -237,7 +237,7 @@ class NetlinkAddressWatcher:
         """Read netlink messages until the table has all local addresses. This does not take long,
         because the kernel responds immediately.
         """
-        for _ in range(MAX_NETLINK_MESSAGES_PER_READ):
+        for _ in range(_MAX_NETLINK_MESSAGES_PER_READ):
             self.read_pending_messages()
             if self.table.has_all_addresses:
                 return
@@ -251,7 +251,7 @@ class NetlinkAddressWatcher:
 
         Queued change notifications are discarded first, because some of them may have been lost.
         """
-        for _ in range(MAX_MESSAGES_DISCARDED_BEFORE_DUMP):
+        for _ in range(_MAX_MESSAGES_DISCARDED_BEFORE_DUMP):
             try:
                 self._receive()
             except BlockingIOError:

@@ -13,10 +13,10 @@ from typing import Final
 
 from workers.system import allocator
 
-MIB: Final = 1 << 20
+_MIB: Final = 1 << 20
 MIN_PEAK_TRANSACTIONS_FOR_TRIM: Final = 5_000  # transactions, about 2 kB each
 # a flood is over when usage drops below a quarter of the peak
-USAGE_DROP_FACTOR_TRIGGERING_TRIM: Final = 4
+_USAGE_DROP_FACTOR_TRIGGERING_TRIM: Final = 4
 
 _malloc_trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)  # glibc
 
@@ -24,7 +24,7 @@ _malloc_trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_t
 def set_memory_limit(megabytes: int) -> None:
     """Limit this process's private memory (RLIMIT_DATA); shared files do not count."""
     hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
-    limit_bytes = megabytes * MIB
+    limit_bytes = megabytes * _MIB
     soft = limit_bytes if hard == resource.RLIM_INFINITY else min(limit_bytes, hard)
     resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
 
@@ -55,7 +55,8 @@ class MemoryTrimmer:
             self._peak_transaction_count = transaction_count
         elif (
             self._peak_transaction_count >= MIN_PEAK_TRANSACTIONS_FOR_TRIM
-            and transaction_count * USAGE_DROP_FACTOR_TRIGGERING_TRIM < self._peak_transaction_count
+            and transaction_count * _USAGE_DROP_FACTOR_TRIGGERING_TRIM
+            < self._peak_transaction_count
         ):
             self._peak_transaction_count = transaction_count
             self._trim_function(0)

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-MAX_ROTATED_FILES: Final = 3  # rotated files to include besides the current one
+_MAX_ROTATED_FILES: Final = 3  # rotated files to include besides the current one
 
 
 def list_recent_rotated_files(path: Path) -> list[Path]:
@@ -17,4 +17,4 @@ def list_recent_rotated_files(path: Path) -> list[Path]:
         if item.is_file() and os.access(item, os.R_OK, effective_ids=True)
     ]
     paths.sort(key=lambda item: (item.stat().st_mtime_ns, item))
-    return [*paths[-MAX_ROTATED_FILES:], path]
+    return [*paths[-_MAX_ROTATED_FILES:], path]

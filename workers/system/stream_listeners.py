@@ -58,11 +58,11 @@ class StreamListener:
         _set_options(sock)
         if ":" in self.endpoint.host:
             sock.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
-        sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
+        sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
         sock.bind((self.endpoint.host, 0))
 
 
-IP_BIND_ADDRESS_NO_PORT: Final = 24  # linux/in.h
+_IP_BIND_ADDRESS_NO_PORT: Final = 24  # linux/in.h
 
 
 def stream_endpoints(config: Config) -> list[tuple[int, Endpoint]]:

@@ -14,7 +14,7 @@ from typing import Final
 NEXT_RELEASE_VERSION: Final = "0.2.0"
 # the commit of the previous release
 LAST_RELEASE_COMMIT: Final = "3722b72abb9e1cac051dffa4ab369ce73370a49f"
-SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
+_SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 def git_clone_version(clone: Path) -> str:
@@ -45,7 +45,7 @@ def _installed_package_version() -> str:
         return "not installed"
 
 
-VERSION: Final = git_clone_version(SOURCE_ROOT) or _installed_package_version()
+VERSION: Final = git_clone_version(_SOURCE_ROOT) or _installed_package_version()
 INSTALLATION_DIRECTORY: Final = (
-    sys.prefix if SOURCE_ROOT.is_relative_to(sys.prefix) else str(SOURCE_ROOT)
+    sys.prefix if _SOURCE_ROOT.is_relative_to(sys.prefix) else str(_SOURCE_ROOT)
 )

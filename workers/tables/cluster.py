@@ -15,8 +15,8 @@ from workers.tables.file_specs import (
     make_inherited_table_opener,
 )
 
-CLUSTER_STATE_FILE: Final = "cluster.state"
-CLUSTER_STATUS_FILE: Final = "cluster.status"
+_CLUSTER_STATE_FILE: Final = "cluster.state"
+_CLUSTER_STATUS_FILE: Final = "cluster.status"
 CLUSTER_STATUS_BYTES: Final = (
     1 << 20
 )  # enough for all peers of all clusters; unused space costs nothing
@@ -32,7 +32,7 @@ def _create_tag_and_sync_state_file(context: SharedFileOpenContext) -> SharedClu
         return None
     # Until the clocks have been compared, assume the maximum allowed skew.
     grace_s = DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 2 * cluster.max_clock_lead_seconds
-    path = context.delete_old_file_and_get_path(CLUSTER_STATE_FILE)
+    path = context.delete_old_file_and_get_path(_CLUSTER_STATE_FILE)
     return SharedClusterState.create(
         path, node, cluster.sharing_tag_names, cluster.cluster_ids, grace_s
     )
@@ -51,17 +51,17 @@ def _create_status_report_file(context: SharedFileOpenContext) -> SharedByteStri
     if not context.config.cluster.is_clustering_enabled:
         return None
     return SharedByteString.create(
-        context.delete_old_file_and_get_path(CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES
+        context.delete_old_file_and_get_path(_CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES
     )
 
 
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
-        "cluster_state", CLUSTER_STATE_FILE, _create_tag_and_sync_state_file, inherit_cluster_state
+        "cluster_state", _CLUSTER_STATE_FILE, _create_tag_and_sync_state_file, inherit_cluster_state
     ),
     SharedFileSpec(
         "cluster_status",
-        CLUSTER_STATUS_FILE,
+        _CLUSTER_STATUS_FILE,
         _create_status_report_file,
         make_inherited_table_opener(SharedByteString),
     ),

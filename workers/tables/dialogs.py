@@ -34,8 +34,8 @@ from workers.tables.file_specs import (
 )
 from workers.tables.persistent import open_persistent_table
 
-DIALOGS_FILE: Final = "dialogs.table"
-DIALOG_PROFILES_FILE: Final = "profiles.table"  # its name in an in-place upgrade
+_DIALOGS_FILE: Final = "dialogs.table"
+_DIALOG_PROFILES_FILE: Final = "profiles.table"  # its name in an in-place upgrade
 DIALOGS_PER_SCAN_BATCH: Final = 1_000
 
 
@@ -57,7 +57,7 @@ def _open_dialogs(context: SharedFileOpenContext) -> DialogTable | None:
     if not settings.enabled:
         return None
     table = open_persistent_table(
-        context, DIALOGS_FILE, DialogTable, settings.capacity, _dialog_count_increment
+        context, _DIALOGS_FILE, DialogTable, settings.capacity, _dialog_count_increment
     )
     table.arena.cache_as_single_pages()
     table.begin_dialog_id_epoch(int(time.time()))
@@ -161,13 +161,13 @@ def add_dialog_to_profiles(
 
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
-        *("dialogs", DIALOGS_FILE, _open_dialogs, make_inherited_table_opener(DialogTable)),
+        *("dialogs", _DIALOGS_FILE, _open_dialogs, make_inherited_table_opener(DialogTable)),
         is_persistent=True,
         table_id_in_change_log=table_ids.DIALOGS_TABLE_ID,
     ),
     SharedFileSpec(
         "dialog_profiles",
-        DIALOG_PROFILES_FILE,
+        _DIALOG_PROFILES_FILE,
         _create_dialog_profile_table,
         make_inherited_table_opener(ProfileTable),
     ),

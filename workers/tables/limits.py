@@ -19,10 +19,10 @@ from workers.tables.file_specs import (
     make_inherited_table_opener,
 )
 
-RATE_LIMIT_TABLE_FILE: Final = "limits.table"
-FLOOD_SOURCE_TABLE_FILE: Final = "sources.table"
+_RATE_LIMIT_TABLE_FILE: Final = "limits.table"
+_FLOOD_SOURCE_TABLE_FILE: Final = "sources.table"
 # a request count that is never reached in one time unit
-UNLIMITED_REQUEST_COUNT: Final = 0xFFFF_FFFF
+_UNLIMITED_REQUEST_COUNT: Final = 0xFFFF_FFFF
 
 
 def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
@@ -31,7 +31,7 @@ def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
     """
     settings = context.config.ratelimit
     path, timing = (
-        context.delete_old_file_and_get_path(RATE_LIMIT_TABLE_FILE),
+        context.delete_old_file_and_get_path(_RATE_LIMIT_TABLE_FILE),
         build_rate_limit_timing(settings),
     )
     pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
@@ -67,12 +67,12 @@ def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable
     if not settings.can_ban:
         return None
     return FloodSourceTable.create(
-        context.delete_old_file_and_get_path(FLOOD_SOURCE_TABLE_FILE),
+        context.delete_old_file_and_get_path(_FLOOD_SOURCE_TABLE_FILE),
         settings.capacity,
         sampling_interval_ms=settings.sampling_time_unit * 1_000,
         max_datagrams_per_interval=settings.reqs_density_per_unit
         if settings.enabled
-        else UNLIMITED_REQUEST_COUNT,
+        else _UNLIMITED_REQUEST_COUNT,
         seed=secrets.randbits(63),
     )
 
@@ -80,13 +80,13 @@ def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
         "rate_limits",
-        RATE_LIMIT_TABLE_FILE,
+        _RATE_LIMIT_TABLE_FILE,
         _open_rate_limit_table,
         make_inherited_table_opener(RateLimitTable),
     ),
     SharedFileSpec(
         "flood_sources",
-        FLOOD_SOURCE_TABLE_FILE,
+        _FLOOD_SOURCE_TABLE_FILE,
         _open_flood_source_table,
         make_inherited_table_opener(FloodSourceTable),
     ),

@@ -14,10 +14,10 @@ from workers.tables.persistent import make_persistent_file_spec
 
 LOCATION_FILE: Final = "location.table"
 # a stored request needs the space of this many registrations
-TABLE_SLOTS_PER_PENDING_SIP_REQUEST: Final = 4
+_TABLE_SLOTS_PER_PENDING_SIP_REQUEST: Final = 4
 # ringing calls stored for worker recovery if push is not used
-DEFAULT_MAX_RINGING_CALLS: Final = 2_500
-PRIVATE_LOCATION_TABLE_CAPACITY: Final = 4_096
+_DEFAULT_MAX_RINGING_CALLS: Final = 2_500
+_PRIVATE_LOCATION_TABLE_CAPACITY: Final = 4_096
 
 
 def _count_contacts(payload: bytes) -> int:
@@ -29,7 +29,9 @@ def create_private_location_table(config: Config, name: str) -> LocationTable:
     """Create a small process-private location table for records fetched from a database."""
     path = config.node.runtime_dir / f"{name}.private"
     path.unlink(missing_ok=True)
-    table = LocationTable.create(str(path), PRIVATE_LOCATION_TABLE_CAPACITY, bytes_per_record=2_048)
+    table = LocationTable.create(
+        str(path), _PRIVATE_LOCATION_TABLE_CAPACITY, bytes_per_record=2_048
+    )
     path.unlink()
     return table
 
@@ -45,8 +47,8 @@ def _pending_sip_request_table_capacity(config: Config) -> int:
     A request is stored there while a push notification wakes the phone, and while a call rings, so
     that the call survives a worker crash.
     """
-    return TABLE_SLOTS_PER_PENDING_SIP_REQUEST * (
-        config.push.calls if config.push.supported_providers else DEFAULT_MAX_RINGING_CALLS
+    return _TABLE_SLOTS_PER_PENDING_SIP_REQUEST * (
+        config.push.calls if config.push.supported_providers else _DEFAULT_MAX_RINGING_CALLS
     )
 
 

@@ -20,8 +20,8 @@ from workers.tables.file_specs import (
     make_inherited_table_opener,
 )
 
-MAX_QUARANTINED_FILES: Final = 3
-RECORDS_PER_COPY_BATCH: Final = 1_000
+_MAX_QUARANTINED_FILES: Final = 3
+_RECORDS_PER_COPY_BATCH: Final = 1_000
 FileT = TypeVar("FileT")
 TableType = TypeVar("TableType", bound=FileBackedHashTable)
 UnitsPerRecordFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
@@ -103,7 +103,7 @@ def open_and_resize_table(
     new_path.unlink(missing_ok=True)
     resized = create_table_file(context, table_class, capacity, str(new_path))
     try:
-        for records in iter_batches(table.scan, RECORDS_PER_COPY_BATCH):
+        for records in iter_batches(table.scan, _RECORDS_PER_COPY_BATCH):
             for key, payload in records:
                 resized.commit(key, 0, payload, table.expires_at(key), units_per_record(payload))
     except TableFull:
@@ -150,7 +150,7 @@ def attach_existing_file(
 
 def quarantine_file(path: Path) -> Path:
     """Rename a corrupt file to `.bad-1`, moving older ones to `.bad-2` and `.bad-3`."""
-    for number in range(MAX_QUARANTINED_FILES, 1, -1):
+    for number in range(_MAX_QUARANTINED_FILES, 1, -1):
         older = Path(f"{path}.bad-{number - 1}")
         if older.exists():
             older.rename(f"{path}.bad-{number}")

@@ -61,9 +61,9 @@ from workers.tables.script_tables import declare_script_table_files, restore_ban
 from workers.tables.users import AccessControlTables
 
 CHANGE_RING_CAPACITY_UNITS: Final = 65_536
-STORAGE_QUERY_QUEUE_BYTES: Final = 4 << 20
+_STORAGE_QUERY_QUEUE_BYTES: Final = 4 << 20
 # queue of traced messages; unused space takes no memory
-TRACED_MESSAGE_QUEUE_BYTES: Final = 8 << 20
+_TRACED_MESSAGE_QUEUE_BYTES: Final = 8 << 20
 HISTORY_EVENT_QUEUE_BYTES: Final = 1 << 23
 HISTORY_EVENT_QUEUE_FILE: Final = "events.ring"
 PROCESS_TABLE_FILE: Final = "processes.table"
@@ -119,13 +119,13 @@ SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
         "change_ring", "changes.ring", TableChangeRing, CHANGE_RING_CAPACITY_UNITS
     ),
     declare_transient_file(
-        "storage_query_inbox", "questions.ring", Inbox, STORAGE_QUERY_QUEUE_BYTES
+        "storage_query_inbox", "questions.ring", Inbox, _STORAGE_QUERY_QUEUE_BYTES
     ),
     declare_transient_file("storage_status", "storage.state", SharedByteString),
     declare_transient_file("registrations_rejected_by_db", "refusals.state", SharedByteString),
     declare_transient_file("reload_outcome", RELOAD_STATE_FILE, SharedByteString),
     declare_transient_file("traces", "traces.state", SharedByteString),
-    declare_transient_file("tracer_inbox", "traced.ring", Inbox, TRACED_MESSAGE_QUEUE_BYTES),
+    declare_transient_file("tracer_inbox", "traced.ring", Inbox, _TRACED_MESSAGE_QUEUE_BYTES),
     declare_transient_file("hep_disabled_in_config_revision", "trace-off.state", SharedByteString),
     SharedFileSpec(
         "history_event_inbox",
@@ -135,7 +135,7 @@ SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
         is_persistent=True,
     ),
 )
-PER_WORKER_FILE_PATTERNS: Final = ("inbox-*.ring", "kept-*.set", "processes-*.table")
+_PER_WORKER_FILE_PATTERNS: Final = ("inbox-*.ring", "kept-*.set", "processes-*.table")
 
 
 @dataclass(slots=True)
@@ -258,7 +258,7 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
     """
     context = SharedFileOpenContext(config.node.runtime_dir, config, log)
     worker_files = [
-        path for pattern in PER_WORKER_FILE_PATTERNS for path in context.directory.glob(pattern)
+        path for pattern in _PER_WORKER_FILE_PATTERNS for path in context.directory.glob(pattern)
     ]
     for path in [
         *worker_files,

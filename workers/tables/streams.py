@@ -18,7 +18,7 @@ from workers.system.stream_listeners import StreamListener, open_stream_listener
 STREAMS_PROCESS_ROLE_NAME: Final = "streams"  # role name of the streams processes
 MAX_STREAMS_PROCESSES: Final = 8  # slots for streams processes, both serving and exiting
 TLS_TICKET_KEY_BYTES: Final = 80  # OpenSSL's format: key name, HMAC key and AES key
-OUTGOING_QUEUE_BYTES: Final = 16 << 20  # queue of outgoing messages per streams process
+_OUTGOING_QUEUE_BYTES: Final = 16 << 20  # queue of outgoing messages per streams process
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class SharedStreamTransportResources:
             return None
         return cls(
             tuple(listeners),
-            tuple(Mailbox.open(OUTGOING_QUEUE_BYTES) for _ in range(MAX_STREAMS_PROCESSES)),
+            tuple(Mailbox.open(_OUTGOING_QUEUE_BYTES) for _ in range(MAX_STREAMS_PROCESSES)),
             FlowTables(
                 [
                     FlowTable.create(index, secrets.randbits(32))

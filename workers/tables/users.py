@@ -23,15 +23,15 @@ from workers.tables.file_specs import (
 )
 from workers.tables.persistent import attach_existing_file, create_table_file
 
-DB_QUERY_CACHE_FILE: Final = "answers.table"
-NONCES_FILE: Final = "nonces.table"
+_DB_QUERY_CACHE_FILE: Final = "answers.table"
+_NONCES_FILE: Final = "nonces.table"
 DOMAIN_AND_ADDRESS_LISTS_FILE: Final = "lists.page"
 DIALPLAN_LIST_FILE: Final = "dialplan.page"  # lists added in later versions
 DOMAIN_CACHED_TABLE_ID: Final = 0
 ADDRESS_CACHED_TABLE_ID: Final = 1
 TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE: Final = 2
 DIALPLAN_CACHED_TABLE_ID: Final = 2
-TABLE_COUNT_IN_DIALPLAN_FILE: Final = 1
+_TABLE_COUNT_IN_DIALPLAN_FILE: Final = 1
 
 FileT = TypeVar("FileT", QueryCacheTable, NonceTable, SharedRowLists)
 
@@ -74,7 +74,7 @@ def _open_query_cache(context: SharedFileOpenContext) -> QueryCacheTable | None:
     attach = partial(QueryCacheTable.open_and_recover, boot_id=context.boot_id)
     create = partial(create_table_file, context, QueryCacheTable, capacity)
     return _reuse_or_create_file(
-        context, DB_QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity
+        context, _DB_QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity
     )
 
 
@@ -113,7 +113,7 @@ def _open_used_nonce_table(context: SharedFileOpenContext) -> NonceTable | None:
         return None
     return _reuse_or_create_file(
         context,
-        NONCES_FILE,
+        _NONCES_FILE,
         NonceTable.open_and_recover,
         create,
         lambda table: _nonce_table_matches_settings(table, auth),
@@ -151,7 +151,7 @@ def _reuse_or_create_file(
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
         "query_cache",
-        DB_QUERY_CACHE_FILE,
+        _DB_QUERY_CACHE_FILE,
         _open_query_cache,
         make_inherited_table_opener(QueryCacheTable),
         is_persistent=True,
@@ -169,14 +169,14 @@ SHARED_FILE_SPECS: Final = (
         *(
             "dialplan_rows",
             DIALPLAN_LIST_FILE,
-            partial(_open_db_table_copies, DIALPLAN_LIST_FILE, TABLE_COUNT_IN_DIALPLAN_FILE),
+            partial(_open_db_table_copies, DIALPLAN_LIST_FILE, _TABLE_COUNT_IN_DIALPLAN_FILE),
             make_inherited_table_opener(SharedRowLists),
         ),
         is_persistent=True,
     ),
     SharedFileSpec(
         "nonces",
-        NONCES_FILE,
+        _NONCES_FILE,
         _open_used_nonce_table,
         make_inherited_table_opener(NonceTable),
         is_persistent=True,

@@ -45,12 +45,12 @@ from workers.tables.limits import build_rate_limit_timing
 from workers.testing.fake_certificates import enable_stir_shaken
 from workers.testing.fake_worker import FakeWorker
 
-MAX_REQUESTS_AWAITING_PUSH: Final = 100  # capacity for requests that wait for a push notification
-RATE_LIMIT_PIPE_CAPACITY: Final = 1_000
-MAX_TABLE_ENTRIES: Final = 1_000  # maximum entries per script table
-SDP_CONNECTION_PATTERN: Final = re.compile(rb"c=IN IP[46] [^\r\n ]+")
+_MAX_REQUESTS_AWAITING_PUSH: Final = 100  # capacity for requests that wait for a push notification
+_RATE_LIMIT_PIPE_CAPACITY: Final = 1_000
+_MAX_TABLE_ENTRIES: Final = 1_000  # maximum entries per script table
+_SDP_CONNECTION_PATTERN: Final = re.compile(rb"c=IN IP[46] [^\r\n ]+")
 # substitute for media relays defined in a database
-DEFAULT_MEDIA_SETTINGS: Final = MediaSettings(rtpengine=("192.0.2.200:2223",))
+_DEFAULT_MEDIA_SETTINGS: Final = MediaSettings(rtpengine=("192.0.2.200:2223",))
 
 
 def fake_worker_options(config: Config) -> dict[str, Any]:
@@ -77,12 +77,12 @@ def apply_config(
     worker = fake_worker.worker
     apply_worker_limits(config, worker)
     pipes = RateLimitTable.create(
-        None, RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_timing(config.ratelimit)
+        None, _RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_timing(config.ratelimit)
     )
     worker.features[Ratelimit] = build_rate_limiter(config, pipes, worker.counters)
     files = {
         name: ScriptRecordStore.create(
-            str(directory / f"table-{name}.table"), min(table_settings.capacity, MAX_TABLE_ENTRIES)
+            str(directory / f"table-{name}.table"), min(table_settings.capacity, _MAX_TABLE_ENTRIES)
         )
         for name, table_settings in config.tables.items()
     }
@@ -90,13 +90,13 @@ def apply_config(
     enable_stir_shaken(config.stir, worker)
     if not config.flood.can_ban:
         worker.features[PolicyServices].bans = None
-    table = LocationTable.create(str(directory / "waking.table"), MAX_REQUESTS_AWAITING_PUSH)
+    table = LocationTable.create(str(directory / "waking.table"), _MAX_REQUESTS_AWAITING_PUSH)
     worker.features[RequestStore] = RequestStore(worker, table, os.getpid())
     if config.push.supported_providers:
         web[PUSH_NOTIFICATION_URL_MARKER] = (200, b"")
         worker.features[PushNotifier] = PushNotifier(worker, worker.features[RequestStore])
     if CallTracker in worker.features and (config.media.rtpengine or config.media.table):
-        FakeMediaRelays(fake_worker, config.media)
+        _FakeMediaRelays(fake_worker, config.media)
 
 
 def start_periodic_tasks(fake_worker: FakeWorker) -> None:
@@ -107,10 +107,10 @@ def start_periodic_tasks(fake_worker: FakeWorker) -> None:
     jobs = PeriodicJobs(fake_worker.worker, coordinator, lambda row: True, lambda tag: True)
     jobs.set_jobs(fake_worker.script.periodic_tasks)
     if fake_worker.script.periodic_tasks:
-        PeriodicTaskTimer(fake_worker.worker, jobs).on_timer(0, fake_worker.now)
+        _PeriodicTaskTimer(fake_worker.worker, jobs).on_timer(0, fake_worker.now)
 
 
-class PeriodicTaskTimer(TimerOwner):
+class _PeriodicTaskTimer(TimerOwner):
     """Timer that runs a policy's due periodic tasks once per simulated second."""
 
     def __init__(self, worker: WorkerContext, jobs: PeriodicJobs) -> None:
@@ -139,7 +139,7 @@ class AutoCreatedScriptTables(dict[str, ScriptTable]):
     def __missing__(self, name: str) -> ScriptTable:
         """Create the script table `name` on first access."""
         file = self._directory / f"table-{name}.table"
-        records = ScriptRecordStore.create(str(file), MAX_TABLE_ENTRIES)
+        records = ScriptRecordStore.create(str(file), _MAX_TABLE_ENTRIES)
         config = Config(tables={name: TableSettings()})
         self.update(build_script_tables(config, {name: records}, self._worker))
         return self[name]
@@ -174,13 +174,13 @@ class FakeBans(dict[str, float]):
         """Do nothing: wrong passwords cause no bans in policy tests."""
 
 
-class FakeMediaRelays:
+class _FakeMediaRelays:
     """Fake rtpengine for policy tests: rewrites the SDP connection address to its own."""
 
     def __init__(self, fake_worker: FakeWorker, settings: MediaSettings) -> None:
         worker = fake_worker.worker
         sets = build_media_relay_sets(settings, {}) or build_media_relay_sets(
-            DEFAULT_MEDIA_SETTINGS, {}
+            _DEFAULT_MEDIA_SETTINGS, {}
         )
         table = GatewayTable.create(None, sum(map(len, sets.values())))
         self._relay_client = MediaRelayClient(worker, table, self._respond_to_ng_command, "kit")
@@ -197,5 +197,5 @@ class FakeMediaRelays:
         connection_line = f"c=IN IP{6 if ':' in host else 4} {host}".encode()
         response: dict[str, BencodeValue] = {"result": "ok"}
         if text:
-            response["sdp"] = SDP_CONNECTION_PATTERN.sub(connection_line, text)
+            response["sdp"] = _SDP_CONNECTION_PATTERN.sub(connection_line, text)
         self._relay_client.on_datagram(cookie + b" " + bencode_dumps(response))

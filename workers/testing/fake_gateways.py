@@ -29,7 +29,7 @@ from workers.settings.gateways import GatewaySetSettings
 if TYPE_CHECKING:
     from workers.testing.fake_worker import FakeWorker
 
-OTHER_NODE_ID: Final = 2  # ID of the fictitious node that carries a gateway's simulated calls
+_OTHER_NODE_ID: Final = 2  # ID of the fictitious node that carries a gateway's simulated calls
 NEVER_EXPIRES: Final = 2**31 - 1
 
 
@@ -81,7 +81,7 @@ class FakeGateways:
         profile_table, wall = tracker.store.profiles.table, self._fake_worker.worker.wall
         profile_table.store_peer_count(
             GATEWAY_CALLS_PROFILE + b"\0" + name.encode(),
-            OTHER_NODE_ID,
+            _OTHER_NODE_ID,
             1,
             calls,
             NEVER_EXPIRES,

@@ -23,7 +23,7 @@ from workers.settings.policy_script import (
 )
 
 # the name of the `BytesStrMixChecker` in the policy
-BYTES_STR_CHECKER_GLOBAL_NAME: Final = "__sipherd_mixed_text__"
+_BYTES_STR_CHECKER_GLOBAL_NAME: Final = "__sipherd_mixed_text__"
 _COMPARISON_OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "Eq": operator.eq,
     "NotEq": operator.ne,
@@ -116,7 +116,7 @@ def _build_checker_call(
     method: Callable[..., object], original: ast.expr, *arguments: ast.expr
 ) -> ast.expr:
     function = ast.Attribute(
-        ast.Name(BYTES_STR_CHECKER_GLOBAL_NAME, ast.Load()), method.__name__, ast.Load()
+        ast.Name(_BYTES_STR_CHECKER_GLOBAL_NAME, ast.Load()), method.__name__, ast.Load()
     )
     call = ast.Call(function, [ast.Constant(original.lineno), *arguments], [])
     return ast.copy_location(call, original)
@@ -136,4 +136,4 @@ def load_policy_with_bytes_str_checks(path: Path) -> tuple[RoutingScript, BytesS
     _BytesStrCheckInserter().visit(tree)
     ast.fix_missing_locations(tree)
     code = marshal.dumps(compile(tree, str(path), "exec", dont_inherit=True))
-    return run_script(code, path, {BYTES_STR_CHECKER_GLOBAL_NAME: checker}), checker
+    return run_script(code, path, {_BYTES_STR_CHECKER_GLOBAL_NAME: checker}), checker

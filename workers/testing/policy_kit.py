@@ -92,7 +92,7 @@ CALLER = "192.0.2.1:5060"
 Headers = Mapping[str, str]
 
 
-class FakeDatabase:
+class _FakeDatabase:
     """In-memory database behind a policy's `sql_query`.
 
     Fill it with `script`; set `away` to simulate an outage.
@@ -149,7 +149,7 @@ class FakeDatabase:
 
 
 DIALOG_CAPACITY: Final = 1_000  # dialog capacity in tests, regardless of the configured one
-AUTH_TABLE_CAPACITY: Final = 1_000
+_AUTH_TABLE_CAPACITY: Final = 1_000
 _DIGEST_PARAM_PATTERN: Final = re.compile(rb'(\w+)=("[^"]*"|[^,]*)')
 
 
@@ -192,7 +192,7 @@ def enable_authentication(
     settings = config.auth.model_copy(update={"calculate_ha1": True})
     config = config.model_copy(update={"auth": settings})
     worker = fake_worker.worker
-    table = QueryCacheTable.create(str(directory / "answers.table"), AUTH_TABLE_CAPACITY)
+    table = QueryCacheTable.create(str(directory / "answers.table"), _AUTH_TABLE_CAPACITY)
     user_cache = UserCache(table, ttl=600, negative_ttl=30, max_age_while_db_down_s=86_400)
     worker.features[PolicyServices].find_password = fake_worker.script.find_password
     send_query = PolicyPasswordSource(worker, users.ask).send_user_query
@@ -203,7 +203,9 @@ def enable_authentication(
         DigestNonceIssuer(
             SIGNING_SECRET, 1, lifetime_ms=lifetime_ms, binds_nonce_to_source=settings.bind_source
         ),
-        NonceTable.create(None, AUTH_TABLE_CAPACITY, lifetime_ms, START_UNIX_TIME_MS - lifetime_ms),
+        NonceTable.create(
+            None, _AUTH_TABLE_CAPACITY, lifetime_ms, START_UNIX_TIME_MS - lifetime_ms
+        ),
         worker.features[UserLookup],
     )
 
@@ -368,7 +370,7 @@ class PolicyKit:
         """Replace the web servers, the database, bans, counters and tables by fakes."""
         worker = self.world.worker
         self.web = worker.features[HttpLookupClient] = FakeWebServers()
-        self.database = FakeDatabase()
+        self.database = _FakeDatabase()
         worker.features[PolicySqlClient] = PolicySqlClient(
             self.database.ask, worker.counters, worker.log
         )

@@ -20,7 +20,7 @@ if not cython.compiled:
 CDR_TAIL_READ_BYTES: Final = 1 << 20  # more than can be written before the dialogs are removed
 MAX_CDRS_IN_DUPLICATE_FILTER: Final = 20_000  # dialog IDs remembered as already written
 READ_CHUNK_BYTES: Final = 65_536
-CDR_FILE_MODE: Final = 0o640
+_CDR_FILE_MODE: Final = 0o640
 
 
 class CdrFile:
@@ -56,7 +56,7 @@ class CdrFile:
             is_first_open = self._fd < 0
             self.close()
             self._fd = os.open(
-                self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, CDR_FILE_MODE
+                self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, _CDR_FILE_MODE
             )
             _truncate_partial_line(self._fd)
             if is_first_open:

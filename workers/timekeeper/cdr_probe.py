@@ -13,7 +13,7 @@ from proxy.limits.counters import CDR_FAILURES, CDR_WRITTEN
 from proxy.shm.node_conditions import CDR_FILE_ERRNO_KEY, publish_health_value
 from workers.runtime.child import ChildProcessContext
 
-MIN_FREE_DISK_BYTES: Final = 65_536
+_MIN_FREE_DISK_BYTES: Final = 65_536
 # How long a failed write counts if no later one shows a recovery. A node that has handed over the
 # virtual IP makes no further attempts.
 UNHEALTHY_AFTER_WRITE_FAILURE_S: Final = 60.0
@@ -33,7 +33,7 @@ def predict_write_error(path: Path) -> int:
     if not os.access(existing, os.W_OK, effective_ids=True):
         return errno.EROFS if disk.f_flag & os.ST_RDONLY else errno.EACCES
     free_blocks = disk.f_bavail if os.geteuid() else disk.f_bfree
-    is_full = disk.f_blocks and free_blocks * disk.f_frsize < MIN_FREE_DISK_BYTES
+    is_full = disk.f_blocks and free_blocks * disk.f_frsize < _MIN_FREE_DISK_BYTES
     lacks_inode = existing != path and disk.f_files and not disk.f_favail
     return errno.ENOSPC if is_full or lacks_inode else 0
 

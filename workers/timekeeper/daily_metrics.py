@@ -12,7 +12,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.day_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, load_metric_samples
 from workers.tables.runtime_dir import DAILY_STATS_FILE
 
-SAMPLE_UPDATE_INTERVAL_S: Final = 10
+_SAMPLE_UPDATE_INTERVAL_S: Final = 10
 
 
 class DailyMetricsSampler:
@@ -31,12 +31,12 @@ class DailyMetricsSampler:
     def tick(self, wall: int) -> None:
         """Write the call, registration and failure counts into the latest five-minute sample.
 
-        This is done every `SAMPLE_UPDATE_INTERVAL_S` seconds. Samples that are older than a day or
+        This is done every `_SAMPLE_UPDATE_INTERVAL_S` seconds. Samples that are older than a day or
         dated in the future are dropped.
         """
-        if self._next_update_at - SAMPLE_UPDATE_INTERVAL_S <= wall < self._next_update_at:
+        if self._next_update_at - _SAMPLE_UPDATE_INTERVAL_S <= wall < self._next_update_at:
             return
-        self._next_update_at = wall + SAMPLE_UPDATE_INTERVAL_S
+        self._next_update_at = wall + _SAMPLE_UPDATE_INTERVAL_S
         tables = self._process_context.tables
         calls = 0 if tables.dialogs is None else sum(tables.dialogs.count_early_and_active())
         now = [calls, tables.location.count_aors_and_bindings()[0]]

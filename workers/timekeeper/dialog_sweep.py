@@ -25,8 +25,8 @@ from workers.runtime.internal_messages import InternalMessage, send_to_worker_of
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.history import EventHistoryWriter
 
-CDR_WRITE_RETRY_DELAY_S: Final = 5  # retry delay after a failed CDR write
-ENDED_DIALOG_BYTES_PER_CDR_WRITE: Final = 1 << 17  # some 300 calls
+_CDR_WRITE_RETRY_DELAY_S: Final = 5  # retry delay after a failed CDR write
+_ENDED_DIALOG_BYTES_PER_CDR_WRITE: Final = 1 << 17  # some 300 calls
 
 
 class DialogExpirySweep(DialogSweep):
@@ -93,7 +93,7 @@ class DialogExpirySweep(DialogSweep):
         """
         if self._event_history_writer is not None:
             self._event_history_writer.replicate_answered_call_events()
-        if self._queued_ended_dialog_bytes >= ENDED_DIALOG_BYTES_PER_CDR_WRITE:
+        if self._queued_ended_dialog_bytes >= _ENDED_DIALOG_BYTES_PER_CDR_WRITE:
             self.on_sweep_done()
         self._process_context.heartbeat_and_yield_cpu()
 
@@ -101,9 +101,9 @@ class DialogExpirySweep(DialogSweep):
         """Write the CDRs of the ended dialogs that the scan has found, and remove those dialogs."""
         ended, self._ended_dialogs, self._queued_ended_dialog_bytes = self._ended_dialogs, [], 0
         now = self._dialog_store.wall
-        is_waiting = now < self._cdr_retry_at <= now + CDR_WRITE_RETRY_DELAY_S
+        is_waiting = now < self._cdr_retry_at <= now + _CDR_WRITE_RETRY_DELAY_S
         if ended and not is_waiting and not self._finalize_dialogs(ended):
-            self._cdr_retry_at = now + CDR_WRITE_RETRY_DELAY_S
+            self._cdr_retry_at = now + _CDR_WRITE_RETRY_DELAY_S
 
     def _finalize_dialogs(self, ended: list[Dialog]) -> bool:
         """Write the CDRs of ended dialogs, then remove those dialogs from the table.

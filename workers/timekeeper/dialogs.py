@@ -23,12 +23,12 @@ from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 from workers.timekeeper.webhook import AnsweredCallReporter
 
 # sweep rate: a large table is swept less often than a small one
-DIALOGS_SCANNED_PER_SECOND: Final = 20_000
+_DIALOGS_SCANNED_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 5.0
-SHM_SLOTS_CHECKED_FOR_LEAKS_PER_TICK: Final = 1_000
-MAX_CLEANUP_BATCHES_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
+_SHM_SLOTS_CHECKED_FOR_LEAKS_PER_TICK: Final = 1_000
+_MAX_CLEANUP_BATCHES_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
 # time for changes begun by the previously active node to replicate
-REPLICATION_WAIT_AFTER_FAILOVER_S: Final = 1.0
+_REPLICATION_WAIT_AFTER_FAILOVER_S: Final = 1.0
 
 
 class DialogMaintenance:
@@ -97,15 +97,15 @@ class DialogMaintenance:
         store = self._dialog_tracker.store
         store.set_time(wall_ms, now)
         SteadyClock(store.table).save_system_clock_adjustment(wall_ms, int(now * 1_000))
-        recovered = reclaim_leaked_slots(store.table, SHM_SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
+        recovered = reclaim_leaked_slots(store.table, _SHM_SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
         self._process_context.heartbeat_and_yield_cpu()
         if recovered:
             store.counters.add(LEAKED_SHM_SLOTS_RECLAIMED, recovered)
         self._check_sharing_tags(now)
         is_sweep_due = self._sweep_schedule.is_sweep_needed(store.wall)
-        chunk_count = MAX_CLEANUP_BATCHES_PER_SECOND if is_sweep_due else 1
+        chunk_count = _MAX_CLEANUP_BATCHES_PER_SECOND if is_sweep_due else 1
         if is_sweep_due and now >= self._next_sweep_at:
-            period_s = min(MAX_SWEEP_INTERVAL_S, store.table.count / DIALOGS_SCANNED_PER_SECOND)
+            period_s = min(MAX_SWEEP_INTERVAL_S, store.table.count / _DIALOGS_SCANNED_PER_SECOND)
             self._next_sweep_at = now + period_s
             self._expiry_sweep.process_due_dialogs()
         if self._cluster_state is not None and store.rules.replicated and store.table.count:
@@ -121,7 +121,7 @@ class DialogMaintenance:
                         self._process_context.tables.storage_status.read(), DIALOGS_TABLE_ID
                     ),
                 )
-            max_batches = DIALOGS_SCANNED_PER_SECOND // TOMBSTONE_BATCH_SIZE
+            max_batches = _DIALOGS_SCANNED_PER_SECOND // TOMBSTONE_BATCH_SIZE
             for _ in range(
                 max_batches if self._expiry_sweep.is_dialog_table_nearly_full else chunk_count
             ):
@@ -149,4 +149,4 @@ class DialogMaintenance:
             and self._cluster_state.sharing_tag_change_count() != self._sharing_tag_change_count
         ):
             self._sharing_tag_change_count = self._cluster_state.sharing_tag_change_count()
-            self._next_sweep_at = now + REPLICATION_WAIT_AFTER_FAILOVER_S
+            self._next_sweep_at = now + _REPLICATION_WAIT_AFTER_FAILOVER_S

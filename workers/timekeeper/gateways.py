@@ -44,14 +44,14 @@ from workers.runtime.recurrence import TimeBasedRuleActivator
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.registrations import OutboundRegisterScheduler
 
-HEALTH_REPLICATION_INTERVAL_S: Final = 1.0
-PING_INTERVAL_WHILE_UNRESPONSIVE_S: Final = (
+_HEALTH_REPLICATION_INTERVAL_S: Final = 1.0
+_PING_INTERVAL_WHILE_UNRESPONSIVE_S: Final = (
     1.0  # ping interval for a gateway that has not responded
 )
-PING_INTERVAL_IN_LONG_OUTAGE_S: Final = (
+_PING_INTERVAL_IN_LONG_OUTAGE_S: Final = (
     10.0  # ping interval for a gateway that has been down for long
 )
-FAILED_PINGS_BEFORE_LONG_OUTAGE: Final = 60  # unanswered pings before the slower interval applies
+_FAILED_PINGS_BEFORE_LONG_OUTAGE: Final = 60  # unanswered pings before the slower interval applies
 MAX_PINGS_PER_TICK: Final = 100  # maximum pings per loop iteration
 
 
@@ -100,7 +100,7 @@ class GatewayHealthMonitor:
             return
         self._gateway_definitions.reload_if_changed(self._process_context.config.gateways)
         if now >= self._next_health_replication_at:
-            self._next_health_replication_at = now + HEALTH_REPLICATION_INTERVAL_S
+            self._next_health_replication_at = now + _HEALTH_REPLICATION_INTERVAL_S
             try:
                 self._sync_health_with_cluster(wall_ms)
             except ShmError:  # retried in the next iteration
@@ -157,12 +157,12 @@ class GatewayHealthMonitor:
         if entry.probing == PROBE_NEVER or (entry.probing == PROBE_WHILE_DOWN and not is_suspect):
             return False
         if is_suspect:
-            is_long_outage = self._unanswered_pings[entry.name] >= FAILED_PINGS_BEFORE_LONG_OUTAGE
+            is_long_outage = self._unanswered_pings[entry.name] >= _FAILED_PINGS_BEFORE_LONG_OUTAGE
             return now - last_ping_at >= min(
                 interval,
-                PING_INTERVAL_IN_LONG_OUTAGE_S
+                _PING_INTERVAL_IN_LONG_OUTAGE_S
                 if is_long_outage
-                else PING_INTERVAL_WHILE_UNRESPONSIVE_S,
+                else _PING_INTERVAL_WHILE_UNRESPONSIVE_S,
             )
         if entry.our_name:  # such a gateway expects pings even while calls are flowing
             return now - last_ping_at >= interval

@@ -41,16 +41,16 @@ from workers.timekeeper.webhook import MAX_OUTBOX_OPEN_FAILURES, WebhookOutboxWr
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
-FILE_OPEN_RETRY_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
-EXPIRED_EVENTS_PER_BATCH: Final = 1_000
-MAX_EVENTS_PER_TICK: Final = 20_000
-EVENTS_PER_CPU_YIELD: Final = 64
+_FILE_OPEN_RETRY_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
+_EXPIRED_EVENTS_PER_BATCH: Final = 1_000
+_MAX_EVENTS_PER_TICK: Final = 20_000
+_EVENTS_PER_CPU_YIELD: Final = 64
 # rejections may fill at most 1/4 of the file per retention period
-FILE_SIZE_TO_REJECTION_QUOTA_RATIO: Final = 4
-TYPICAL_EVENT_BYTES: Final = 160
-SIP_STATUS_OK: Final = 200
+_FILE_SIZE_TO_REJECTION_QUOTA_RATIO: Final = 4
+_TYPICAL_EVENT_BYTES: Final = 160
+_SIP_STATUS_OK: Final = 200
 MAX_CALLS_IN_DUPLICATE_FILTER: Final = 20_000  # ended calls remembered as already recorded
-CALL_EVENTS_PER_REPLICATION_BATCH: Final = 40  # the longest events then stay below 64 KiB
+_CALL_EVENTS_PER_REPLICATION_BATCH: Final = 40  # the longest events then stay below 64 KiB
 HOUR_MS: Final = 3_600_000
 HISTORY_BYTES_PER_PHONE: Final = 640  # four events per day
 
@@ -84,7 +84,7 @@ class EventHistoryWriter:
         self._call_events_to_replicate: list[bytes] = []
         # A flood of rejected requests with made-up user names must not displace useful events.
         self._bytes_left_for_rejection_events = (
-            self._file_size_bytes / FILE_SIZE_TO_REJECTION_QUOTA_RATIO
+            self._file_size_bytes / _FILE_SIZE_TO_REJECTION_QUOTA_RATIO
         )
 
     def tick(self, now: float, wall_ms: int) -> None:
@@ -94,7 +94,7 @@ class EventHistoryWriter:
         if self._retention_hours == 0:
             self._path.unlink(missing_ok=True)
         elif self._history is None and now >= self._next_file_open_attempt_at:
-            self._next_file_open_attempt_at = now + FILE_OPEN_RETRY_DELAY_S
+            self._next_file_open_attempt_at = now + _FILE_OPEN_RETRY_DELAY_S
             try:
                 log_error = self._process_context.log.error
                 self._history = open_event_file(
@@ -105,14 +105,14 @@ class EventHistoryWriter:
                 self._process_context.log.warning("cannot write history", reason=error)
         self._drain_event_queue()
         if self._history is not None:
-            quota_bytes = self._file_size_bytes / FILE_SIZE_TO_REJECTION_QUOTA_RATIO
+            quota_bytes = self._file_size_bytes / _FILE_SIZE_TO_REJECTION_QUOTA_RATIO
             refill = quota_bytes * (now - self._last_tick_at) / (self._retention_hours * 3_600)
             self._bytes_left_for_rejection_events = min(
                 quota_bytes, self._bytes_left_for_rejection_events + refill
             )
             self._last_tick_at = now
             self._history.delete_older_than(
-                wall_ms - self._retention_hours * HOUR_MS, EXPIRED_EVENTS_PER_BATCH
+                wall_ms - self._retention_hours * HOUR_MS, _EXPIRED_EVENTS_PER_BATCH
             )
 
     @property
@@ -140,7 +140,7 @@ class EventHistoryWriter:
             return
         if not self._can_record_events and events.used_bytes < events.capacity_bytes // 2:
             return
-        for index in range(MAX_EVENTS_PER_TICK):
+        for index in range(_MAX_EVENTS_PER_TICK):
             body = events.peek()
             if body is None:
                 break
@@ -157,7 +157,7 @@ class EventHistoryWriter:
                 continue
             finally:
                 events.consume_peeked()
-            if index % EVENTS_PER_CPU_YIELD == 0:
+            if index % _EVENTS_PER_CPU_YIELD == 0:
                 self._process_context.heartbeat_and_yield_cpu()
 
     def close(self) -> None:
@@ -187,7 +187,7 @@ class EventHistoryWriter:
         """Return True unless the event is a duplicate of a rejected-request event that is already
         in the history.
         """
-        is_rejection = event.code not in (0, SIP_STATUS_OK)
+        is_rejection = event.code not in (0, _SIP_STATUS_OK)
         return (
             not is_rejection
             or self._history is None
@@ -199,14 +199,14 @@ class EventHistoryWriter:
             self.daily_metrics_sampler.failure_events_since_update += event.occurrences
         if self._history is None:
             return
-        is_rejection = event.code not in (0, SIP_STATUS_OK)
+        is_rejection = event.code not in (0, _SIP_STATUS_OK)
         if is_rejection and self._bytes_left_for_rejection_events <= 0:
             return
         if event.node == 0:
             event = event._replace(node=self._process_context.config.node.id)
             self._replicate_event(event.encode())
         if self._history.add(event) and is_rejection:
-            self._bytes_left_for_rejection_events -= TYPICAL_EVENT_BYTES
+            self._bytes_left_for_rejection_events -= _TYPICAL_EVENT_BYTES
 
     def _replicate_event(self, body: bytes) -> None:
         mailbox = self._process_context.clusterer_mailbox
@@ -238,8 +238,8 @@ class EventHistoryWriter:
         mailbox = self._process_context.clusterer_mailbox
         if mailbox is None:
             return
-        for start in range(0, len(calls), CALL_EVENTS_PER_REPLICATION_BATCH):
-            batch = calls[start : start + CALL_EVENTS_PER_REPLICATION_BATCH]
+        for start in range(0, len(calls), _CALL_EVENTS_PER_REPLICATION_BATCH):
+            batch = calls[start : start + _CALL_EVENTS_PER_REPLICATION_BATCH]
             if not mailbox.put(bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + join_events(batch)):
                 self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST, len(batch))
 

@@ -25,13 +25,13 @@ from workers.system.kernel_sockets import (
 )
 
 SOCKET_QUEUE_SAMPLE_INTERVAL_S: Final = 0.2  # queues fill and empty in less than a second
-CPU_SAMPLE_INTERVAL_S: Final = 1.0
+_CPU_SAMPLE_INTERVAL_S: Final = 1.0
 # the pipe algorithms that use these samples
-LOAD_BASED_RATE_LIMIT_ALGORITHMS: Final = (
+_LOAD_BASED_RATE_LIMIT_ALGORITHMS: Final = (
     algorithms.ALGORITHM_NETWORK_LOAD,
     algorithms.ALGORITHM_CPU_FEEDBACK,
 )
-IDLE_RATE_LIMIT_CLEANUP_INTERVAL_S: Final = 10.0
+_IDLE_RATE_LIMIT_CLEANUP_INTERVAL_S: Final = 10.0
 PROC_STAT_PATH: Final = Path("/proc/stat")
 
 
@@ -79,15 +79,15 @@ class SystemLoadSampler:
         depends on them.
         """
         if now >= self._next_idle_rate_limit_cleanup_at:
-            self._next_idle_rate_limit_cleanup_at = now + IDLE_RATE_LIMIT_CLEANUP_INTERVAL_S
+            self._next_idle_rate_limit_cleanup_at = now + _IDLE_RATE_LIMIT_CLEANUP_INTERVAL_S
             self._rate_limit_table.remove_idle_pipes(int(now * 1_000))
         if now >= self._next_cpu_sample_at:
             self.has_load_based_rate_limits = any(
                 pipe_view.has_pipe_with_algorithm(self._rate_limit_table, algorithm)
-                for algorithm in LOAD_BASED_RATE_LIMIT_ALGORITHMS
+                for algorithm in _LOAD_BASED_RATE_LIMIT_ALGORITHMS
             )
             if not self.has_load_based_rate_limits:
-                self._next_cpu_sample_at = now + CPU_SAMPLE_INTERVAL_S
+                self._next_cpu_sample_at = now + _CPU_SAMPLE_INTERVAL_S
         if self.has_load_based_rate_limits:
             self._sample(now)
 
@@ -100,7 +100,7 @@ class SystemLoadSampler:
             sum_udp_receive_queue_bytes(read_proc_file(path), names) for path in PROC_NET_UDP_FILES
         )
         if now >= self._next_cpu_sample_at:
-            self._next_cpu_sample_at = now + CPU_SAMPLE_INTERVAL_S
+            self._next_cpu_sample_at = now + _CPU_SAMPLE_INTERVAL_S
             ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
             self._cpu_load = cpu_load_between(self._last_cpu_ticks, ticks)
             self._last_cpu_ticks = ticks
@@ -127,9 +127,9 @@ class SystemLoadSampler:
         self._pid_controller_states = pid_states
 
 
-PROCESS_SAMPLE_INTERVAL_S: Final = 1.0
-SAMPLES_PER_TEN_MINUTES: Final = 600  # one per second
-SAMPLES_PER_MINUTE: Final = 60
+_PROCESS_SAMPLE_INTERVAL_S: Final = 1.0
+_SAMPLES_PER_TEN_MINUTES: Final = 600  # one per second
+_SAMPLES_PER_MINUTE: Final = 60
 
 
 class CpuUsage(NamedTuple):
@@ -139,7 +139,7 @@ class CpuUsage(NamedTuple):
     all_processes_percent: float
 
 
-class CpuUsageAverage:
+class _CpuUsageAverage:
     """Moving average of CPU usage over a fixed number of samples."""
 
     def __init__(self, window_size: int, workers: int, all_processes: int) -> None:
@@ -194,14 +194,14 @@ class ProcessCpuSampler:
         self._published_metrics = self._process_table.counters(process_context.process_table_row)
         self._cpu_ns_by_pid: dict[int, int] = {}  # CPU time by PID
         self._cpu_usage_averages = (
-            CpuUsageAverage(1, counters.WORKER_LOAD_PERCENT, counters.TOTAL_LOAD_PERCENT),
-            CpuUsageAverage(
-                SAMPLES_PER_MINUTE,
+            _CpuUsageAverage(1, counters.WORKER_LOAD_PERCENT, counters.TOTAL_LOAD_PERCENT),
+            _CpuUsageAverage(
+                _SAMPLES_PER_MINUTE,
                 counters.WORKER_LOAD_PERCENT_1_MIN,
                 counters.TOTAL_LOAD_PERCENT_1_MIN,
             ),
-            CpuUsageAverage(
-                SAMPLES_PER_TEN_MINUTES,
+            _CpuUsageAverage(
+                _SAMPLES_PER_TEN_MINUTES,
                 counters.WORKER_LOAD_PERCENT_10_MIN,
                 counters.TOTAL_LOAD_PERCENT_10_MIN,
             ),
@@ -211,7 +211,7 @@ class ProcessCpuSampler:
     def tick(self, now: float) -> None:
         """Take a sample and update the load gauges, at most once a second."""
         elapsed_s = now - self._last_sample_at
-        if elapsed_s < PROCESS_SAMPLE_INTERVAL_S:
+        if elapsed_s < _PROCESS_SAMPLE_INTERVAL_S:
             return
         self._last_sample_at = now
         self._sample(elapsed_s)

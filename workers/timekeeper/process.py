@@ -50,14 +50,14 @@ from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 TICK_INTERVAL_S: Final = 1.0
 EXPIRED_KEYS_PER_BATCH: Final = 64  # keys per chunk
 # records per chunk; they must be copied to be inspected
-RECORDS_PER_TOMBSTONE_SCAN_BATCH: Final = 200
+_RECORDS_PER_TOMBSTONE_SCAN_BATCH: Final = 200
 # sweep rate: a large table is swept less often than a small one
-SWEEP_RECORDS_PER_SECOND: Final = 20_000
+_SWEEP_RECORDS_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 10.0
 SLOTS_CHECKED_FOR_LEAKS_PER_TICK: Final = 1_000
 # version horizon when nothing has to be replicated
-MAX_RECORD_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
-ERROR_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines about the same condition
+_MAX_RECORD_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
+_ERROR_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines about the same condition
 
 
 def run(process_context: ChildProcessContext) -> int:
@@ -135,7 +135,7 @@ class TableSweeper:
         self._process_context.heartbeat_and_yield_cpu()
         if now >= self._next_sweep_at:
             period_s = min(
-                MAX_SWEEP_INTERVAL_S, self._location_table.count / SWEEP_RECORDS_PER_SECOND
+                MAX_SWEEP_INTERVAL_S, self._location_table.count / _SWEEP_RECORDS_PER_SECOND
             )
             self._next_sweep_at = now + max(TICK_INTERVAL_S, period_s) - TICK_INTERVAL_S / 2
             is_sweep_due = self._sweep_schedule.is_sweep_needed(now_wall)
@@ -153,8 +153,8 @@ class TableSweeper:
         of the location table.
         """
         cutoff = self._binding_expiry_cutoffs(now_wall).tombstone_cutoff
-        for _ in range(SWEEP_RECORDS_PER_SECOND // RECORDS_PER_TOMBSTONE_SCAN_BATCH):
-            self._tombstone_collector.scan_next_batch(cutoff, RECORDS_PER_TOMBSTONE_SCAN_BATCH)
+        for _ in range(_SWEEP_RECORDS_PER_SECOND // _RECORDS_PER_TOMBSTONE_SCAN_BATCH):
+            self._tombstone_collector.scan_next_batch(cutoff, _RECORDS_PER_TOMBSTONE_SCAN_BATCH)
             self._process_context.heartbeat_and_yield_cpu()
             if not self._tombstone_collector.is_scanning:
                 break
@@ -205,7 +205,7 @@ class TableSweeper:
         """
         nodes = self._process_context.tables.cluster_state
         if nodes is None or not self._process_context.config.is_data_kind_replicated(data_kind):
-            return MAX_RECORD_VERSION
+            return _MAX_RECORD_VERSION
         return min(nodes.replication_watermark(), nodes.expiry_cutoffs()[2])
 
     def expire_lookup_cache(self, now_wall: int) -> None:
@@ -287,7 +287,7 @@ class ErrorCounterLogger:
         self._location_table: LocationTable = process_context.tables.location
         self._log = process_context.log
         self._last_logged_by_counter: dict[int, tuple[int, float]] = {
-            column: (self._process_table.counter_total(column), -ERROR_LOG_INTERVAL_S)
+            column: (self._process_table.counter_total(column), -_ERROR_LOG_INTERVAL_S)
             for column in (
                 counters.LOCATION_TABLE_FULL_ERRORS,
                 counters.REJECTED_AT_TRANSACTION_LIMIT,
@@ -334,7 +334,7 @@ class ErrorCounterLogger:
         if total < logged_total:  # it was reset
             logged_total = 0
             self._last_logged_by_counter[column] = logged_total, logged_at
-        if total == logged_total or now - logged_at < ERROR_LOG_INTERVAL_S:
+        if total == logged_total or now - logged_at < _ERROR_LOG_INTERVAL_S:
             return 0
         self._last_logged_by_counter[column] = total, now
         return total - logged_total

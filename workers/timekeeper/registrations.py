@@ -34,11 +34,11 @@ from workers.runtime.gateways import GatewaySetsByName, unique_gateway_entries
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 
 # fraction of the lifetime left when a registration is refreshed
-LIFETIME_FRACTION_LEFT_AT_REFRESH: Final = 0.1
-REGISTER_RETRY_DELAY_S: Final = 60  # retry delay after a failure
+_LIFETIME_FRACTION_LEFT_AT_REFRESH: Final = 0.1
+_REGISTER_RETRY_DELAY_S: Final = 60  # retry delay after a failure
 # longer than two transactions, so the sending worker must have died
-PENDING_REGISTER_TIMEOUT_S: Final = 80
-MAX_REGISTERS_PER_TICK: Final = 50
+_PENDING_REGISTER_TIMEOUT_S: Final = 80
+_MAX_REGISTERS_PER_TICK: Final = 50
 
 
 class OutboundRegisterScheduler:
@@ -62,7 +62,7 @@ class OutboundRegisterScheduler:
         }
         for name in self._sent_registrations.keys() - entries.keys():
             self._unregister_old_account(self._sent_registrations.pop(name))
-        register_budget = MAX_REGISTERS_PER_TICK
+        register_budget = _MAX_REGISTERS_PER_TICK
         for entry in entries.values():
             row = self._gateway_table.find_row(entry.name.encode())
             if row < 0 or not register_budget:
@@ -123,12 +123,12 @@ class OutboundRegisterScheduler:
             registered_until = self._gateway_table.read_u64(row, REGISTERED_UNTIL_FIELD)
             lifetime = registered_until - sent_at
             return wall >= registered_until - max(
-                int(LIFETIME_FRACTION_LEFT_AT_REFRESH * lifetime), min(2, lifetime // 2)
+                int(_LIFETIME_FRACTION_LEFT_AT_REFRESH * lifetime), min(2, lifetime // 2)
             )
         return wall >= sent_at + (
-            REGISTER_RETRY_DELAY_S
+            _REGISTER_RETRY_DELAY_S
             if state in FAILED_REGISTRATION_STATES
-            else PENDING_REGISTER_TIMEOUT_S
+            else _PENDING_REGISTER_TIMEOUT_S
         )
 
     def _unregister(self, entry: GatewayEntry, row: int, wall: int) -> bool:
@@ -138,9 +138,9 @@ class OutboundRegisterScheduler:
             return False
         if state != STATE_REGISTERED:
             wait_s = (
-                REGISTER_RETRY_DELAY_S
+                _REGISTER_RETRY_DELAY_S
                 if state in FAILED_REGISTRATION_STATES
-                else PENDING_REGISTER_TIMEOUT_S
+                else _PENDING_REGISTER_TIMEOUT_S
             )
             if wall < self._gateway_table.read_u64(row, REGISTERED_AT_FIELD) + wait_s:
                 return False

@@ -44,30 +44,30 @@ MAX_TABLE_CHANGES_PER_TICK: Final = 100_000
 DIALOGS_PER_SCAN_BATCH: Final = 500  # records read per chunk
 # per tick, so that floods of rejected requests do not displace other events
 MAX_REJECTED_REQUEST_EVENTS_PER_TICK: Final = 200
-MAX_EVENTS_IN_DUPLICATE_FILTER: Final = 20_000  # IDs of the events already sent to the policy
+_MAX_EVENTS_IN_DUPLICATE_FILTER: Final = 20_000  # IDs of the events already sent to the policy
 # maximum delay between a call's answer and its detection
 MAX_ANSWER_DETECTION_DELAY_MS: Final = 10_000
 
-REGISTRATION_EVENT_FIELDS: Final = {"aor": "user", "source": "source", "user_agent": "phrase"}
-EVENT_FIELDS_FOR_SIP_RESPONSE: Final = {
+_REGISTRATION_EVENT_FIELDS: Final = {"aor": "user", "source": "source", "user_agent": "phrase"}
+_EVENT_FIELDS_FOR_SIP_RESPONSE: Final = {
     "code": "code",
     "refused_by": "rejected_by",
     "phrase": "phrase",
 }
 # Per event kind: the webhook event name, and its fields mapped to `HistoryEvent` attributes.
 NAME_AND_FIELDS_BY_EVENT_KIND: Final[dict[int, tuple[str, dict[str, str]]]] = {
-    EventKind.REGISTERED: ("registered", REGISTRATION_EVENT_FIELDS),
-    EventKind.MOVED: ("moved", REGISTRATION_EVENT_FIELDS),
-    EventKind.UNREGISTERED: ("unregistered", REGISTRATION_EVENT_FIELDS),
-    EventKind.EXPIRED: ("expired", REGISTRATION_EVENT_FIELDS),
+    EventKind.REGISTERED: ("registered", _REGISTRATION_EVENT_FIELDS),
+    EventKind.MOVED: ("moved", _REGISTRATION_EVENT_FIELDS),
+    EventKind.UNREGISTERED: ("unregistered", _REGISTRATION_EVENT_FIELDS),
+    EventKind.EXPIRED: ("expired", _REGISTRATION_EVENT_FIELDS),
     EventKind.REFUSED: (
         "registration_refused",
-        {"aor": "user", "source": "source"} | EVENT_FIELDS_FOR_SIP_RESPONSE,
+        {"aor": "user", "source": "source"} | _EVENT_FIELDS_FOR_SIP_RESPONSE,
     ),
     EventKind.CALL: (
         "call_failed",
         {"call_id": "call_id", "caller": "caller", "callee": "callee", "source": "source"}
-        | EVENT_FIELDS_FOR_SIP_RESPONSE
+        | _EVENT_FIELDS_FOR_SIP_RESPONSE
         | {"gateways": "gateways", "number": "number"},
     ),
     EventKind.GATEWAY_DOWN: ("gateway_down", {"gateway": "user", "reason": "phrase"}),
@@ -76,8 +76,8 @@ NAME_AND_FIELDS_BY_EVENT_KIND: Final[dict[int, tuple[str, dict[str, str]]]] = {
     EventKind.NODE_LOST: ("node_lost", {"peer": "user"}),
     EventKind.NODE_BACK: ("node_back", {"peer": "user"}),
 }
-CALL_EVENTS: Final = {"call_started", "call_ended", "call_failed"}
-CALL_STARTED_FIELDS: Final = (
+_CALL_EVENTS: Final = {"call_started", "call_ended", "call_failed"}
+_CALL_STARTED_FIELDS: Final = (
     *("did", "call_id", "caller", "callee", "source", "destination", "start", "answer"),
     *("setup_time", "gateways", "number", "profiles", "variables", "billed_to"),
 )
@@ -165,7 +165,7 @@ class WebhookOutboxWriter:
     @property
     def is_subscribed_to_call_events(self) -> bool:
         """True if the webhook or the policy subscribes to any call event."""
-        return any(map(self.is_subscribed_to_event, CALL_EVENTS))
+        return any(map(self.is_subscribed_to_event, _CALL_EVENTS))
 
     def queue_event(self, event: HistoryEvent) -> None:
         """Queue one of this node's history events for the webhook, if the webhook subscribes to
@@ -193,7 +193,7 @@ class WebhookOutboxWriter:
 
     def queue_call_started(self, cdr: CallDetailRecord, at_ms: int) -> None:
         """Queue a `call_started` event for an answered call."""
-        data = {name: cdr[name] for name in CALL_STARTED_FIELDS}
+        data = {name: cdr[name] for name in _CALL_STARTED_FIELDS}
         self._publish_event("call_started", str(cdr["did"]).encode(), at_ms, data)
 
     def queue_call_ended(self, cdr: CallDetailRecord, answered_ms: int, at_ms: int) -> None:
@@ -226,7 +226,7 @@ class WebhookOutboxWriter:
             and event_id not in self._event_ids_sent_to_policy
         ):
             self._event_ids_sent_to_policy[event_id] = None
-            if len(self._event_ids_sent_to_policy) > MAX_EVENTS_IN_DUPLICATE_FILTER:
+            if len(self._event_ids_sent_to_policy) > _MAX_EVENTS_IN_DUPLICATE_FILTER:
                 del self._event_ids_sent_to_policy[next(iter(self._event_ids_sent_to_policy))]
             # One worker gets all events of a call or a user, and so gets them in order.
             key = str(data.get("call_id") or data.get("aor") or "").encode()

@@ -19,11 +19,11 @@ from typing import Final
 from proxy.tracing.traces import STATUS_PAGE_AS_TRACE_DESTINATION, Trace
 
 MAX_BUFFERED_BYTES: Final = 4 << 20  # buffer for a collector that is slow or not yet connected
-ON_DEMAND_TRACE_RECONNECT_DELAY_S: Final = 0.1  # connect retry interval for an on-demand trace
-ON_DEMAND_TRACE_CONNECT_TIMEOUT_S: Final = 5.0  # how long those retries continue
+_ON_DEMAND_TRACE_RECONNECT_DELAY_S: Final = 0.1  # connect retry interval for an on-demand trace
+_ON_DEMAND_TRACE_CONNECT_TIMEOUT_S: Final = 5.0  # how long those retries continue
 RECONNECT_INTERVAL_S: Final = 5.0  # reconnect interval for the configured collector
-CONNECT_IN_PROGRESS_ERRNOS: Final = {errno.EINPROGRESS, errno.EALREADY}
-ERRNOS_MEANING_CONNECTED: Final = {0, errno.EISCONN}
+_CONNECT_IN_PROGRESS_ERRNOS: Final = {errno.EINPROGRESS, errno.EALREADY}
+_ERRNOS_MEANING_CONNECTED: Final = {0, errno.EISCONN}
 
 
 class TraceCollector:
@@ -53,7 +53,7 @@ class TraceCollector:
     def poll(self, now: float) -> None:
         """Maintain the connection and flush queued packets; the base class does nothing."""
 
-    def create_socket(self) -> socket.socket:
+    def _create_socket(self) -> socket.socket:
         """Create a non-blocking socket for this collector."""
         sock = socket.socket(*self.socket_family_and_type)
         sock.setblocking(False)
@@ -66,7 +66,7 @@ class TraceCollector:
             self.sock = None
 
 
-class UdpHepCollector(TraceCollector):
+class _UdpHepCollector(TraceCollector):
     """Sends a trace's HEP packets over UDP to a collector such as Homer."""
 
     def __init__(self, trace: Trace) -> None:
@@ -80,7 +80,7 @@ class UdpHepCollector(TraceCollector):
         for _ in range(2):
             try:
                 if self.sock is None:
-                    self.sock = self.create_socket()
+                    self.sock = self._create_socket()
                     self.sock.connect(self.address)
                 self.sock.send(packet)
                 return
@@ -95,7 +95,7 @@ class UdpHepCollector(TraceCollector):
                 return
 
 
-class TcpHepCollector(TraceCollector):
+class _TcpHepCollector(TraceCollector):
     """Sends a trace's HEP packets over TCP to a collector, buffering them while it is slow."""
 
     def __init__(self, trace: Trace, now: float) -> None:
@@ -106,7 +106,7 @@ class TcpHepCollector(TraceCollector):
         self.buffered_bytes = 0  # total buffered bytes
         self.is_connected = False
         self.next_connect_at = now
-        self.connect_deadline = now + ON_DEMAND_TRACE_CONNECT_TIMEOUT_S
+        self.connect_deadline = now + _ON_DEMAND_TRACE_CONNECT_TIMEOUT_S
 
     def send(self, packet: bytes) -> None:
         """Queue a HEP packet until `poll()`, or drop it if the buffer is full."""
@@ -133,11 +133,11 @@ class TcpHepCollector(TraceCollector):
         if now < self.next_connect_at:
             return
         if self.sock is None:
-            self.sock = self.create_socket()
+            self.sock = self._create_socket()
         error_code = self.sock.connect_ex(self.address)
-        if error_code in ERRNOS_MEANING_CONNECTED:
+        if error_code in _ERRNOS_MEANING_CONNECTED:
             self.is_connected = True
-        elif error_code not in CONNECT_IN_PROGRESS_ERRNOS:
+        elif error_code not in _CONNECT_IN_PROGRESS_ERRNOS:
             raise OSError(error_code, os.strerror(error_code))
 
     def _check_peer_closed(self) -> None:
@@ -170,7 +170,7 @@ class TcpHepCollector(TraceCollector):
             self.trace_end_reason = reason
         self.is_connected = False
         self.next_connect_at = now + (
-            ON_DEMAND_TRACE_RECONNECT_DELAY_S if self.sip_trace.ends_at else RECONNECT_INTERVAL_S
+            _ON_DEMAND_TRACE_RECONNECT_DELAY_S if self.sip_trace.ends_at else RECONNECT_INTERVAL_S
         )
 
 
@@ -180,9 +180,9 @@ def create_trace_collector(trace: Trace, now: float) -> TraceCollector:
     nothing.
     """
     if trace.collector.startswith("tcp:"):
-        return TcpHepCollector(trace, now)
+        return _TcpHepCollector(trace, now)
     return (
         TraceCollector(trace)
         if trace.collector == STATUS_PAGE_AS_TRACE_DESTINATION
-        else UdpHepCollector(trace)
+        else _UdpHepCollector(trace)
     )

@@ -36,17 +36,17 @@ if TYPE_CHECKING:
 MESSAGES_PER_BATCH: Final = 500  # messages per loop iteration
 MESSAGE_BATCH_INTERVAL_MS: Final = 20  # time for messages to accumulate
 IDLE_SLEEP_MS: Final = 2_000  # sleep while no trace is active; starting one wakes the process
-TRACER_NICE_VALUE: Final = 5  # call processing has priority
+_TRACER_NICE_VALUE: Final = 5  # call processing has priority
 TRACE_MASK_BIT_COUNT: Final = 14  # bits available for traces; a new trace gets a long-unused one
-MASK_BIT_OF_CONFIGURED_HEP_TRACE: Final = 0  # the bit of [trace] hep
-IPV6_FAMILY_BYTE: Final = 10  # first byte of an IPv6 sockaddr (AF_INET6)
+_MASK_BIT_OF_CONFIGURED_HEP_TRACE: Final = 0  # the bit of [trace] hep
+_IPV6_FAMILY_BYTE: Final = 10  # first byte of an IPv6 sockaddr (AF_INET6)
 
 
 def run(process_context: ChildProcessContext) -> int:
     """Run the tracer until told to stop; return the exit code."""
     tracer = Tracer(process_context)
     process_context.heartbeat()
-    os.nice(TRACER_NICE_VALUE)
+    os.nice(_TRACER_NICE_VALUE)
     return run_periodic_loop(process_context, tracer.run_iteration)
 
 
@@ -65,7 +65,7 @@ class Tracer:
             process_context.tables.hep_disabled_in_config_revision.read() != self._config_revision
         )  # [trace] hep
         # the bit of the last trace that began
-        self._last_allocated_trace_mask_bit = MASK_BIT_OF_CONFIGURED_HEP_TRACE
+        self._last_allocated_trace_mask_bit = _MASK_BIT_OF_CONFIGURED_HEP_TRACE
         # left by a previous tracer, whose TCP connections are gone
         for trace in decode_traces(self._shared_active_trace_list.read()):
             if trace.ends_at and trace.collector.startswith(
@@ -129,7 +129,7 @@ class Tracer:
         ]
         if not collectors:
             return
-        size = 28 if addresses[0] == IPV6_FAMILY_BYTE else 16
+        size = 28 if addresses[0] == _IPV6_FAMILY_BYTE else 16
         local, remote = addresses[:size], addresses[size:]
         source, destination = (
             (local, remote) if trace_mask & OUTGOING_MESSAGE_FLAG else (remote, local)
@@ -171,7 +171,7 @@ class Tracer:
         bit = self._last_allocated_trace_mask_bit
         while bit in {
             *self._collectors,
-            MASK_BIT_OF_CONFIGURED_HEP_TRACE,
+            _MASK_BIT_OF_CONFIGURED_HEP_TRACE,
             self._last_allocated_trace_mask_bit,
         }:
             bit = bit % TRACE_MASK_BIT_COUNT + 1
@@ -198,19 +198,19 @@ class Tracer:
         self._process_context.tables.hep_disabled_in_config_revision.write(
             b"" if self._is_configured_hep_trace_enabled else self._config_revision
         )
-        previous = self._collectors.get(MASK_BIT_OF_CONFIGURED_HEP_TRACE)
+        previous = self._collectors.get(_MASK_BIT_OF_CONFIGURED_HEP_TRACE)
         if previous is not None and (
             not self._is_configured_hep_trace_enabled or previous.sip_trace.collector != hep_address
         ):
             previous.close()
-            del self._collectors[MASK_BIT_OF_CONFIGURED_HEP_TRACE]
+            del self._collectors[_MASK_BIT_OF_CONFIGURED_HEP_TRACE]
         if (
             hep_address is not None
             and self._is_configured_hep_trace_enabled
-            and MASK_BIT_OF_CONFIGURED_HEP_TRACE not in self._collectors
+            and _MASK_BIT_OF_CONFIGURED_HEP_TRACE not in self._collectors
         ):
-            trace = Trace(MASK_BIT_OF_CONFIGURED_HEP_TRACE, CONFIG_FILE_TRACE_NAME, hep_address)
-            self._collectors[MASK_BIT_OF_CONFIGURED_HEP_TRACE] = create_trace_collector(
+            trace = Trace(_MASK_BIT_OF_CONFIGURED_HEP_TRACE, CONFIG_FILE_TRACE_NAME, hep_address)
+            self._collectors[_MASK_BIT_OF_CONFIGURED_HEP_TRACE] = create_trace_collector(
                 trace, time.monotonic()
             )
         self._publish_active_traces()

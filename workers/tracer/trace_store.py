@@ -11,10 +11,10 @@ from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from workers.runtime.child import ChildProcessContext
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 
-TRACE_FILE_BYTES: Final = 16 << 20
-MESSAGE_EXPIRY_CHECK_INTERVAL_S: Final = 10.0  # interval between expiry checks
-EXPIRED_MESSAGES_PER_BATCH: Final = 1_000
-HOUR_US: Final = 3_600_000_000
+_TRACE_FILE_BYTES: Final = 16 << 20
+_MESSAGE_EXPIRY_CHECK_INTERVAL_S: Final = 10.0  # interval between expiry checks
+_EXPIRED_MESSAGES_PER_BATCH: Final = 1_000
+_HOUR_US: Final = 3_600_000_000
 
 
 class TracedMessageRecorder:
@@ -54,7 +54,7 @@ class TracedMessageRecorder:
         """Remove the stored messages that are older than `[control] history_hours`."""
         if now < self._next_expiry_check_at:
             return
-        self._next_expiry_check_at = now + MESSAGE_EXPIRY_CHECK_INTERVAL_S
+        self._next_expiry_check_at = now + _MESSAGE_EXPIRY_CHECK_INTERVAL_S
         self._has_file_error = False
         hours = self._process_context.config.control.history_hours
         if self._file is not None and hours == 0:
@@ -63,13 +63,13 @@ class TracedMessageRecorder:
             self._trace_file_path.unlink(missing_ok=True)
         elif self._file is not None:
             self._file.delete_older_than(
-                wall_s * 1_000_000 - hours * HOUR_US, EXPIRED_MESSAGES_PER_BATCH
+                wall_s * 1_000_000 - hours * _HOUR_US, _EXPIRED_MESSAGES_PER_BATCH
             )
 
     def _open_trace_file(self) -> None:
         try:
             if not self._trace_file_path.exists():
-                TracedMessageStore.create(str(self._trace_file_path), TRACE_FILE_BYTES).close()
+                TracedMessageStore.create(str(self._trace_file_path), _TRACE_FILE_BYTES).close()
             self._file = TracedMessageStore.open_exclusive(str(self._trace_file_path))
         except (ShmError, OSError) as error:
             self._has_file_error = True

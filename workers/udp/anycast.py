@@ -50,19 +50,19 @@ if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
 
 SIP_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
-INVITE_ACK_CANCEL_PREFIXES: Final = (b"CANCEL ", b"ACK ", b"INVITE ")
+_INVITE_ACK_CANCEL_PREFIXES: Final = (b"CANCEL ", b"ACK ", b"INVITE ")
 DIALOG_ID_PARAM: Final = b";did="  # in this server's Route header
-TOPOLOGY_HIDING_PARAM: Final = b";th="  # in a Contact rewritten by topology hiding
-BRANCH_PARAM: Final = b";branch="
+_TOPOLOGY_HIDING_PARAM: Final = b";th="  # in a Contact rewritten by topology hiding
+_BRANCH_PARAM: Final = b";branch="
 STATUS_REQUEST_TERMINATED: Final = 487
-OWNER_NODE_UNKNOWN: Final = -1  # pseudo node ID: the owner is not known yet
-DIALOG_REPLICATION_POLL_INTERVAL_S: Final = 0.02
-MAX_DIALOG_REPLICATION_POLLS: Final = 15  # polls; covers the replication delay
+_OWNER_NODE_UNKNOWN: Final = -1  # pseudo node ID: the owner is not known yet
+_DIALOG_REPLICATION_POLL_INTERVAL_S: Final = 0.02
+_MAX_DIALOG_REPLICATION_POLLS: Final = 15  # polls; covers the replication delay
 MAX_REQUESTS_AWAITING_DIALOG: Final = 1_000
 MAX_REMEMBERED_INVITE_OWNERS: Final = 10_000
-MAX_NODE_ID_DIGITS: Final = 5  # maximum digits of a node ID
+_MAX_NODE_ID_DIGITS: Final = 5  # maximum digits of a node ID
 # Matches the node ID in a nonce (proxy/features/auth/nonce.py), but not in a cnonce.
-NODE_ID_IN_NONCE_PATTERN: Final = re.compile(
+_NODE_ID_IN_NONCE_PATTERN: Final = re.compile(
     rb'nonce(?<!cnonce)\s*=\s*"[0-9a-f]{12}([0-9a-f]{4})[0-9a-f]{28}"'
 )
 
@@ -88,7 +88,7 @@ class AnycastRouter:
         ID, so it matches the Via of every node. Call this after the worker's addresses have been
         set or changed.
         """
-        suffix_length = len(b"%d" % self.node_id + BRANCH_PARAM)
+        suffix_length = len(b"%d" % self.node_id + _BRANCH_PARAM)
         self.via_prefixes_without_node_id = [
             via[5:-suffix_length] for via in self.worker.server_identity.via_prefixes
         ]
@@ -108,8 +108,8 @@ class AnycastRouter:
         if node in (0, self.node_id):
             return False
         datagram = AnycastDatagram(listener, sockaddr, data)
-        if node == OWNER_NODE_UNKNOWN:
-            return RequestAwaitingDialog(self, datagram).start_waiting()
+        if node == _OWNER_NODE_UNKNOWN:
+            return _RequestAwaitingDialog(self, datagram).start_waiting()
         return self.send_to_node(node, datagram)
 
     def send_to_node(self, node: int, datagram: AnycastDatagram) -> bool:
@@ -185,20 +185,20 @@ class AnycastRouter:
         if position < 0:
             return 0
         digits = response[
-            position + len(via) : position + len(via) + MAX_NODE_ID_DIGITS + 1
+            position + len(via) : position + len(via) + _MAX_NODE_ID_DIGITS + 1
         ].partition(b";")[0]
-        return int(digits) if digits.isdigit() and len(digits) <= MAX_NODE_ID_DIGITS else 0
+        return int(digits) if digits.isdigit() and len(digits) <= _MAX_NODE_ID_DIGITS else 0
 
     def find_request_owner_node(self, request: bytes) -> int:
         """Return the ID of the anycast node that must handle a request.
 
-        Return 0 if any node can handle it, and `OWNER_NODE_UNKNOWN` if its dialog has not been
+        Return 0 if any node can handle it, and `_OWNER_NODE_UNKNOWN` if its dialog has not been
         replicated to this node yet.
         """
         try:
             node = (
                 self._invite_owner_node(request)
-                if request.startswith(INVITE_ACK_CANCEL_PREFIXES)
+                if request.startswith(_INVITE_ACK_CANCEL_PREFIXES)
                 else 0
             )
             if (
@@ -206,7 +206,7 @@ class AnycastRouter:
                 and self.worker.features[TopologyHiding].policy_uses_topology_hiding
                 and self._is_topology_hiding_dialog_missing(request)
             ):
-                return OWNER_NODE_UNKNOWN
+                return _OWNER_NODE_UNKNOWN
         except SipherdError:  # the core reports the error; raising here would crash the worker
             node = 0
         return node or _nonce_issuer_node_id(request)
@@ -218,7 +218,7 @@ class AnycastRouter:
         message = parse(request)
         if not message.to_tag:
             return False
-        has_hiding_param = TOPOLOGY_HIDING_PARAM in move_user_part_to_parameters(
+        has_hiding_param = _TOPOLOGY_HIDING_PARAM in move_user_part_to_parameters(
             message.request_uri
         ) or decode_b2bua_tag(self.worker.branch_and_route_signer, message.to_tag)
         return bool(has_hiding_param) and unhide_request(self.worker, message) is None
@@ -226,7 +226,7 @@ class AnycastRouter:
     def _invite_owner_node(self, request: bytes) -> int:
         """Return the ID of the node that has the INVITE transaction for an INVITE, CANCEL or ACK.
 
-        Return 0 if any node can handle the request, and `OWNER_NODE_UNKNOWN` if its dialog has not
+        Return 0 if any node can handle the request, and `_OWNER_NODE_UNKNOWN` if its dialog has not
         been replicated to this node yet.
         """
         tracker = self.worker.dialog_tracker
@@ -245,7 +245,7 @@ class AnycastRouter:
                 else 0
             )
             return node or (
-                OWNER_NODE_UNKNOWN if self._is_dialog_not_yet_replicated(message) else 0
+                _OWNER_NODE_UNKNOWN if self._is_dialog_not_yet_replicated(message) else 0
             )
         by_owner = dialog.state in (DialogState.EARLY, DialogState.DELETED)
         return get_u16(
@@ -263,19 +263,19 @@ class AnycastRouter:
         )
 
 
-class RequestAwaitingDialog(TimerOwner):
+class _RequestAwaitingDialog(TimerOwner):
     """A request that arrived before its dialog was replicated, held until that happens."""
 
     def __init__(self, router: AnycastRouter, datagram: AnycastDatagram) -> None:
         self.router = router
         self.datagram = datagram
         self.dialog_lookup_count = 0
-        self.max_dialog_lookups = MAX_DIALOG_REPLICATION_POLLS
+        self.max_dialog_lookups = _MAX_DIALOG_REPLICATION_POLLS
         if datagram.data.startswith(
             b"CANCEL "
         ):  # an INVITE is only announced after waiting this long
             self.max_dialog_lookups += round(
-                router.worker.trying_delay_s / DIALOG_REPLICATION_POLL_INTERVAL_S
+                router.worker.trying_delay_s / _DIALOG_REPLICATION_POLL_INTERVAL_S
             )
 
     def start_waiting(self) -> bool:
@@ -292,7 +292,7 @@ class RequestAwaitingDialog(TimerOwner):
         """Start the timer for the next check of which anycast node owns the held request."""
         self.dialog_lookup_count += 1
         self.router.worker.transaction_layer.timers.start(
-            now, DIALOG_REPLICATION_POLL_INTERVAL_S, self, 0
+            now, _DIALOG_REPLICATION_POLL_INTERVAL_S, self, 0
         )
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -302,7 +302,7 @@ class RequestAwaitingDialog(TimerOwner):
         If the owner is still unknown after the last attempt, this node handles the request itself.
         """
         node = self.router.find_request_owner_node(self.datagram.data)
-        if node == OWNER_NODE_UNKNOWN and self.dialog_lookup_count < self.max_dialog_lookups:
+        if node == _OWNER_NODE_UNKNOWN and self.dialog_lookup_count < self.max_dialog_lookups:
             self._schedule_check(now)
             return
         self.router.requests_awaiting_dialog_count -= 1
@@ -317,7 +317,7 @@ def _is_ack_for_initial_invite(message: Message, call: Dialog) -> bool:
 
 def _nonce_issuer_node_id(request: bytes) -> int:
     """Return the ID of the node that issued the nonce in a request's credentials, or 0."""
-    match = None if request.startswith(b"ACK ") else NODE_ID_IN_NONCE_PATTERN.search(request)
+    match = None if request.startswith(b"ACK ") else _NODE_ID_IN_NONCE_PATTERN.search(request)
     return 0 if match is None else int(match[1], 16)
 
 

@@ -46,29 +46,31 @@ from workers.tables.users import (
     build_query_cache,
 )
 
-WORKER_IDS_PER_NODE: Final = 1_024  # spacing of worker IDs, so that two nodes' nonces never collide
+_WORKER_IDS_PER_NODE: Final = (
+    1_024  # spacing of worker IDs, so that two nodes' nonces never collide
+)
 QUERY_KIND_BY_CACHED_TABLE_ID: Final = {
     DOMAIN_CACHED_TABLE_ID: QueryKind.DOMAINS,
     ADDRESS_CACHED_TABLE_ID: QueryKind.READ_ADDRESS_TABLE,
     DIALPLAN_CACHED_TABLE_ID: QueryKind.DIALPLAN,
 }
-USER_QUERY_KINDS: Final = {
+_USER_QUERY_KINDS: Final = {
     SUBSCRIBER_QUERY_KIND: QueryKind.SUBSCRIBER,
     ALIAS_QUERY_KIND: QueryKind.ALIASES,
     ALLOWED_URIS_QUERY_KIND: QueryKind.READ_URI_TABLE,
 }
-TABLE_NAME_BY_CACHED_TABLE_ID: Final = {
+_TABLE_NAME_BY_CACHED_TABLE_ID: Final = {
     ADDRESS_CACHED_TABLE_ID: "address",
     DIALPLAN_CACHED_TABLE_ID: "dialplan",
 }
-QUERY_RETRY_DELAY_S: Final = 5.0
+_QUERY_RETRY_DELAY_S: Final = 5.0
 # retry delay after a timeout; the late result is still accepted
-TIMED_OUT_QUERY_RETRY_DELAY_S: Final = 60.0
-INCREMENTAL_TASK_STEP_INTERVAL_S: Final = 0.01
+_TIMED_OUT_QUERY_RETRY_DELAY_S: Final = 60.0
+_INCREMENTAL_TASK_STEP_INTERVAL_S: Final = 0.01
 ROWS_SERIALIZED_PER_BATCH: Final = 500
-MISSING_TABLE_RETRY_S: Final = 300.0  # a missing table will not appear within five seconds
+_MISSING_TABLE_RETRY_S: Final = 300.0  # a missing table will not appear within five seconds
 # interval between checks of which digest hashes the users have
-STORED_HA1_TYPES_QUERY_INTERVAL_S: Final = 300.0
+_STORED_HA1_TYPES_QUERY_INTERVAL_S: Final = 300.0
 
 StorageQueryFunction = Callable[[int, list[ColumnValue], PendingResult], None]
 
@@ -147,13 +149,13 @@ class DatabaseTableCacheLoader:
         Only those algorithms are offered in challenges. The query is skipped if the policy supplies
         the passwords, because the `subscriber` table need not exist then.
         """
-        self.next_digest_algorithm_query_at = self.worker.now + STORED_HA1_TYPES_QUERY_INTERVAL_S
+        self.next_digest_algorithm_query_at = self.worker.now + _STORED_HA1_TYPES_QUERY_INTERVAL_S
         auth = self.worker.features.get(Authentication)
         if auth is not None and auth.uses_policy_passwords:
             self.are_digest_algorithms_known = True
             return
         pending = PendingResult()
-        pending.waiter = QueryCallbackAdapter(self.on_digest_algorithm_query_result)
+        pending.waiter = _QueryCallbackAdapter(self.on_digest_algorithm_query_result)
         self.query_sender(QueryKind.READ_STORED_HA1_ALGORITHMS, [], pending)
 
     def on_digest_algorithm_query_result(self, pending: PendingResult) -> None:
@@ -162,7 +164,7 @@ class DatabaseTableCacheLoader:
         """
         result = pending.result
         if not result or result.status == QueryStatus.UNAVAILABLE:
-            self.next_digest_algorithm_query_at = self.worker.now + QUERY_RETRY_DELAY_S
+            self.next_digest_algorithm_query_at = self.worker.now + _QUERY_RETRY_DELAY_S
             return
         self.are_digest_algorithms_known = True
         if result.rows:
@@ -198,11 +200,11 @@ class DatabaseTableCacheLoader:
         """
 
         def on_result(_result: Any) -> None:
-            IncrementalTaskTimer(
+            _IncrementalTaskTimer(
                 self.worker, self._reply_when_tables_up_to_date(reply_address)
             ).on_timer(0, self.worker.now)
 
-        self.query_sender(QueryKind.SUBSCRIBER, [b"", b""], PendingTableQuery(on_result))
+        self.query_sender(QueryKind.SUBSCRIBER, [b"", b""], _PendingTableQuery(on_result))
 
     def _reply_when_tables_up_to_date(self, reply_address: bytes) -> Iterator[None]:
         self.apply_updates_from_shared_memory()
@@ -218,7 +220,7 @@ class DatabaseTableCacheLoader:
         to completion at once.
         """
         if self.is_worker_serving:
-            IncrementalTaskTimer(self.worker, steps).on_timer(0, self.worker.now)
+            _IncrementalTaskTimer(self.worker, steps).on_timer(0, self.worker.now)
         else:
             for _ in steps:
                 pass
@@ -241,11 +243,11 @@ class DatabaseTableCacheLoader:
         """Query the database for the domain, address or dialplan list, and schedule a retry in case
         no result arrives.
         """
-        self.next_query_at_by_table[list_id] = self.worker.now + QUERY_RETRY_DELAY_S
+        self.next_query_at_by_table[list_id] = self.worker.now + _QUERY_RETRY_DELAY_S
         self.query_sender(
             QUERY_KIND_BY_CACHED_TABLE_ID[list_id],
             [],
-            PendingTableQuery(partial(self.on_table_loaded, list_id)),
+            _PendingTableQuery(partial(self.on_table_loaded, list_id)),
         )
 
     def on_table_loaded(self, list_id: int, result: Any) -> None:
@@ -253,9 +255,9 @@ class DatabaseTableCacheLoader:
         a timeout.
         """
         if isinstance(result, TimedOutResult):
-            self.next_query_at_by_table[list_id] = self.worker.now + TIMED_OUT_QUERY_RETRY_DELAY_S
+            self.next_query_at_by_table[list_id] = self.worker.now + _TIMED_OUT_QUERY_RETRY_DELAY_S
         if result and result.status == QueryStatus.FAILED:
-            self.next_query_at_by_table[list_id] = self.worker.now + MISSING_TABLE_RETRY_S
+            self.next_query_at_by_table[list_id] = self.worker.now + _MISSING_TABLE_RETRY_S
             shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
             if not shared_lists.generation(list_index):
                 shared_lists.publish_rows(list_index, [])  # a missing table counts as an empty list
@@ -308,7 +310,7 @@ class DatabaseTableCacheLoader:
             self.table_ids_loading_from_shm.discard(list_id)
             self.content_hash_by_table[list_id] = hash(data)
             if self.process_context.is_first_process_of_role:
-                self._log_invalid_rows(TABLE_NAME_BY_CACHED_TABLE_ID[list_id], rules)
+                self._log_invalid_rows(_TABLE_NAME_BY_CACHED_TABLE_ID[list_id], rules)
         self.applied_version_by_table[list_id] = generation
 
     def _log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
@@ -320,7 +322,7 @@ class DatabaseTableCacheLoader:
             log.warning("rows ignored", table=table, rows=rules.bad_row_count)
 
 
-class IncrementalTaskTimer(TimerOwner):
+class _IncrementalTaskTimer(TimerOwner):
     """Timer that runs a long task one step at a time, so the worker can handle messages."""
 
     def __init__(self, worker: WorkerContext, remaining_steps: Iterator[None]) -> None:
@@ -333,12 +335,12 @@ class IncrementalTaskTimer(TimerOwner):
         """
         for _ in self.remaining_steps:
             self.worker.transaction_layer.timers.start(
-                now, INCREMENTAL_TASK_STEP_INTERVAL_S, self, timer
+                now, _INCREMENTAL_TASK_STEP_INTERVAL_S, self, timer
             )
             return
 
 
-class PendingTableQuery(PendingResult):
+class _PendingTableQuery(PendingResult):
     """A pending database query for the domain, address or dialplan list, whose result is used even
     if it arrives after the timeout.
     """
@@ -355,7 +357,7 @@ class PendingTableQuery(PendingResult):
         self.callback(result)
 
 
-class QueryCallbackAdapter:
+class _QueryCallbackAdapter:
     """Lets a plain callback wait for a `PendingResult`, the worker's kind of future. The future
     calls `resume` when it finishes, which calls the callback.
     """
@@ -383,7 +385,7 @@ def setup_database_access(
     user_cache = build_query_cache(process_context.config.auth, tables)
 
     def ask_kind(kind: bytes, fields: list[ColumnValue], pending: PendingResult) -> None:
-        send_query(USER_QUERY_KINDS[kind], fields, pending)
+        send_query(_USER_QUERY_KINDS[kind], fields, pending)
 
     ask_policy = PolicyPasswordSource(worker, ask_kind).send_user_query
     worker.features[UserLookup] = UserLookup(
@@ -437,7 +439,7 @@ def create_nonce_issuer(
     """
     return DigestNonceIssuer(
         process_context.secret,
-        process_context.config.node.id * WORKER_IDS_PER_NODE + process_context.index,
+        process_context.config.node.id * _WORKER_IDS_PER_NODE + process_context.index,
         lifetime_ms=settings.nonce_lifetime * 1_000,
         binds_nonce_to_source=settings.bind_source,
         node_id=process_context.config.node.id if process_context.config.cluster.anycast else 0,

@@ -43,7 +43,7 @@ TRANSACTION_COUNTERS: Final = (
     (TransactionStatisticIndex.RESPONSE_RESENT, ids.RESPONSE_RETRANSMISSIONS),
     (TransactionStatisticIndex.CLIENT_TIMEOUTS, ids.CLIENT_TRANSACTION_TIMEOUTS),
 )
-DNS_AND_LOCATION_TABLE_COUNTER_IDS: Final = (
+_DNS_AND_LOCATION_TABLE_COUNTER_IDS: Final = (
     ids.DNS_QUERIES,
     ids.DNS_SLOW_QUERIES,
     ids.DNS_FAILURES,
@@ -54,9 +54,9 @@ DNS_AND_LOCATION_TABLE_COUNTER_IDS: Final = (
 )
 PUBLISHED_COUNTERS: Final = (
     *(counter for _, counter in TRANSACTION_COUNTERS),
-    *DNS_AND_LOCATION_TABLE_COUNTER_IDS,
+    *_DNS_AND_LOCATION_TABLE_COUNTER_IDS,
 )
-KERNEL_DROP_COUNTER_MODULUS: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
+_KERNEL_DROP_COUNTER_MODULUS: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
 
 
 class WorkerCounterPublisher:
@@ -111,8 +111,8 @@ class WorkerCounterPublisher:
             )
             counters.add(
                 ids.DATAGRAMS_DROPPED_BY_KERNEL,
-                (columns + KERNEL_DROP_COUNTER_MODULUS // 2) % KERNEL_DROP_COUNTER_MODULUS
-                - KERNEL_DROP_COUNTER_MODULUS // 2,
+                (columns + _KERNEL_DROP_COUNTER_MODULUS // 2) % _KERNEL_DROP_COUNTER_MODULUS
+                - _KERNEL_DROP_COUNTER_MODULUS // 2,
             )
 
     def start_counting_kernel_drops(self, drop_baseline: int | None) -> int:

@@ -36,7 +36,7 @@ SO_MEMINFO: Final = 55
 SO_MEMINFO_STRUCT: Final = struct.Struct("9I")  # linux/sock_diag.h; the last is SK_MEMINFO_DROPS
 TIMESPEC_STRUCT: Final = struct.Struct("qq")
 # Harmless receive errors: nothing to read, or an ICMP error for an earlier datagram.
-HARMLESS_RECEIVE_ERRORS: Final = (BlockingIOError, InterruptedError, ConnectionRefusedError)
+_HARMLESS_RECEIVE_ERRORS: Final = (BlockingIOError, InterruptedError, ConnectionRefusedError)
 
 
 def is_dropped_by_flood_guard(guard: FloodGuard, sockaddr: bytes, data: bytes) -> bool:
@@ -143,7 +143,7 @@ class DatagramSocket(BatchSocket):
                 data, ancillary, _, name = self._socket.recvmsg(
                     MAX_DATAGRAM_BYTES, 64, socket.MSG_DONTWAIT
                 )
-            except HARMLESS_RECEIVE_ERRORS:
+            except _HARMLESS_RECEIVE_ERRORS:
                 break
             timespec = ancillary[0][2] if ancillary else b""
             seconds, ns = (

@@ -8,7 +8,7 @@ from proxy.shm.process_table cimport Counters
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int FIRST_STREAM_LISTENER_ID, PASSED_TO_OTHER_WORKER_COUNTER_ID, INBOX_FULL_COUNTER_ID
+cdef int FIRST_STREAM_LISTENER_ID, _PASSED_TO_OTHER_WORKER_COUNTER_ID, _INBOX_FULL_COUNTER_ID
 
 
 @cython.final
@@ -40,7 +40,7 @@ cdef class CallDispatcher:
     cpdef bint pass_to_draining_worker(
         self, uint32_t call_id_hash, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
-    cdef push_to_inbox(
+    cdef _push_to_inbox(
         self, int worker_index, Inbox inbox, int listener, bytes sockaddr, uint64_t received_ns,
         bytes data
     )

@@ -20,8 +20,8 @@ from proxy.shm.shards import ShardTable
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from workers.system.wakeups import wake_inbox_owners
 
-PASSED_TO_OTHER_WORKER_COUNTER_ID = ids.DATAGRAMS_TO_OTHER_WORKERS
-INBOX_FULL_COUNTER_ID = ids.IPC_MESSAGES_LOST_TO_FULL_INBOX
+_PASSED_TO_OTHER_WORKER_COUNTER_ID = ids.DATAGRAMS_TO_OTHER_WORKERS
+_INBOX_FULL_COUNTER_ID = ids.IPC_MESSAGES_LOST_TO_FULL_INBOX
 FIRST_STREAM_LISTENER_ID = constants.FIRST_STREAM_LISTENER_ID
 
 
@@ -107,7 +107,7 @@ class CallDispatcher:
         inbox = self.inboxes[owner]
         if inbox is None:
             return False
-        self.push_to_inbox(owner, inbox, listener, sockaddr, received_ns, data)
+        self._push_to_inbox(owner, inbox, listener, sockaddr, received_ns, data)
         return True
 
     def pass_to_draining_worker(
@@ -122,7 +122,7 @@ class CallDispatcher:
                     else draining.old_listener_id_by_current_id[listener]
                 )
                 if old_listener >= 0:
-                    self.push_to_inbox(
+                    self._push_to_inbox(
                         draining.worker_index,
                         draining.inbox,
                         old_listener,
@@ -133,7 +133,7 @@ class CallDispatcher:
                     return True
         return False
 
-    def push_to_inbox(
+    def _push_to_inbox(
         self,
         worker_index: int,
         inbox: Inbox,
@@ -144,10 +144,10 @@ class CallDispatcher:
     ) -> None:
         """Put a datagram into another worker's inbox; drop and count it if the inbox is full."""
         if inbox.push(listener, sockaddr, received_ns, data):
-            self.counters.add(PASSED_TO_OTHER_WORKER_COUNTER_ID, 1)
+            self.counters.add(_PASSED_TO_OTHER_WORKER_COUNTER_ID, 1)
             self.workers_to_wake[worker_index] = inbox
         else:
-            self.counters.add(INBOX_FULL_COUNTER_ID, 1)
+            self.counters.add(_INBOX_FULL_COUNTER_ID, 1)
 
     def wake_sleeping_workers(self) -> None:
         """Wake the workers whose inboxes have received datagrams, if they are asleep."""

@@ -45,22 +45,22 @@ if TYPE_CHECKING:
 
 EpollEvent = tuple[int, int]  # a descriptor and its epoll event mask
 
-MAX_DATAGRAMS_PER_BATCH = 64
-MIN_DATAGRAMS_PER_BATCH = 8  # minimum batch size, however slow each message is
-MAX_PROCESSING_TIME_BEFORE_SEND_S = 0.002  # seconds of work after which responses should be sent
+_MAX_DATAGRAMS_PER_BATCH = 64
+_MIN_DATAGRAMS_PER_BATCH = 8  # minimum batch size, however slow each message is
+_MAX_PROCESSING_TIME_BEFORE_SEND_S = 0.002  # seconds of work after which responses should be sent
 HEARTBEAT_INTERVAL_S = 0.1  # maximum sleep between heartbeats while the worker is busy
 _HEARTBEAT_INTERVAL_S = HEARTBEAT_INTERVAL_S  # a C constant for compiled code
 # after a stall this long, queued datagrams are considered stale
-DISCARD_QUEUE_AFTER_STALL_S = 2.0
-PERIODIC_TASK_INTERVAL_S = 1.0
+_DISCARD_QUEUE_AFTER_STALL_S = 2.0
+_PERIODIC_TASK_INTERVAL_S = 1.0
 # seconds to let NAT keepalive responses accumulate, saving wake-ups
-SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S = 0.002
-TIMEOUT_CALLBACK_INTERVAL_S = 0.05  # seconds between timeout checks
-TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
+_SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S = 0.002
+_TIMEOUT_CALLBACK_INTERVAL_S = 0.05  # seconds between timeout checks
+_TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
 # poll interval for DNS and media relay sockets under constant load
-EPOLL_INTERVAL_UNDER_LOAD_S = 0.005
-EVENT_COUNT_IF_NOT_POLLED = -1
-MAX_MESSAGE_BYTES_IN_LOG = 80  # bytes of a message shown in the log
+_EPOLL_INTERVAL_UNDER_LOAD_S = 0.005
+_EVENT_COUNT_IF_NOT_POLLED = -1
+_MAX_MESSAGE_BYTES_IN_LOG = 80  # bytes of a message shown in the log
 TRANSPORT_ERROR_STIMULUS = int(Stimulus.TRANSPORT_ERROR)
 
 
@@ -88,7 +88,7 @@ class WorkerEventLoop:
         self.sockets_being_read: list[DatagramSocket] = []  # the sockets currently being read
         self.poller = poller
         # events in the poller that the next iteration is to handle
-        self.ready_epoll_event_count = EVENT_COUNT_IF_NOT_POLLED
+        self.ready_epoll_event_count = _EVENT_COUNT_IF_NOT_POLLED
         self.socket_by_listener = {sock.listener: sock for sock in reversed(sockets)}
         self.call_dispatcher = call_dispatcher
         self.ipc_inbox = ipc_inbox
@@ -127,7 +127,7 @@ class WorkerEventLoop:
         self.call_id_publisher_while_draining: RetiringWorkerCallIdPublisher | None = None
         self.has_unread_datagrams = False  # the last iteration left datagrams in a socket
         self.next_epoll_under_load_at = 0.0
-        self.batch_size = MAX_DATAGRAMS_PER_BATCH  # current batch size
+        self.batch_size = _MAX_DATAGRAMS_PER_BATCH  # current batch size
         self.cpu_seconds_after_last_full_batch = 0.0  # CPU time after the last full batch
 
     def run_until_unhandled_event_or_heartbeat(self, last_heartbeat_at: float) -> list[EpollEvent]:
@@ -142,11 +142,11 @@ class WorkerEventLoop:
             other_events = None if self.has_unread_datagrams else self.wait_for_events()
             now = self.worker.now
             if (
-                self.ready_epoll_event_count == EVENT_COUNT_IF_NOT_POLLED
+                self.ready_epoll_event_count == _EVENT_COUNT_IF_NOT_POLLED
                 and now >= self.next_epoll_under_load_at
             ):
                 # Under overload the queues never empty, so epoll would never be polled.
-                self.next_epoll_under_load_at = now + EPOLL_INTERVAL_UNDER_LOAD_S
+                self.next_epoll_under_load_at = now + _EPOLL_INTERVAL_UNDER_LOAD_S
                 other_events = self._poll(0.0)
             if other_events is not None:
                 return other_events
@@ -160,7 +160,7 @@ class WorkerEventLoop:
         """
         received_ns = self._update_clocks()
         stalled_s = self.worker.now - self.last_iteration_at
-        if stalled_s > DISCARD_QUEUE_AFTER_STALL_S and self.last_iteration_at > 0:
+        if stalled_s > _DISCARD_QUEUE_AFTER_STALL_S and self.last_iteration_at > 0:
             self._discard_stale_datagrams(stalled_s)
         if self.sockets_emptied_at <= 0:
             self.sockets_emptied_at = (
@@ -182,7 +182,7 @@ class WorkerEventLoop:
         if (
             count
             and not (batch or inbox_batch or self.ready_read_handlers)
-            and self.worker.now < self.last_timers_run_at + TIMER_SLACK_S
+            and self.worker.now < self.last_timers_run_at + _TIMER_SLACK_S
         ):
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
@@ -237,7 +237,7 @@ class WorkerEventLoop:
         starts. SIP datagrams in the same queue are not processed, but returned to the caller.
         """
         self._update_clocks()
-        messages = self.ipc_inbox.pop_batch(MAX_DATAGRAMS_PER_BATCH)
+        messages = self.ipc_inbox.pop_batch(_MAX_DATAGRAMS_PER_BATCH)
         self.proxy_core.receive_batch(
             [item for item in messages if item[0] == LISTENER_ID_FOR_IPC_MESSAGES]
         )
@@ -252,10 +252,10 @@ class WorkerEventLoop:
         previous = self.cpu_seconds_after_last_full_batch
         self.cpu_seconds_after_last_full_batch = time.thread_time() if is_full else 0.0
         cpu_s = self.cpu_seconds_after_last_full_batch - previous if previous > 0 else 0.0
-        if cpu_s > MAX_PROCESSING_TIME_BEFORE_SEND_S:
-            self.batch_size = max(self.batch_size // 2, MIN_DATAGRAMS_PER_BATCH)
-        elif cpu_s < MAX_PROCESSING_TIME_BEFORE_SEND_S / 4:
-            self.batch_size = min(self.batch_size * 2, MAX_DATAGRAMS_PER_BATCH)
+        if cpu_s > _MAX_PROCESSING_TIME_BEFORE_SEND_S:
+            self.batch_size = max(self.batch_size // 2, _MIN_DATAGRAMS_PER_BATCH)
+        elif cpu_s < _MAX_PROCESSING_TIME_BEFORE_SEND_S / 4:
+            self.batch_size = min(self.batch_size * 2, _MAX_DATAGRAMS_PER_BATCH)
 
     def receive_batch(self, now_ns: int, batch: list[IncomingDatagram]) -> int:
         """Read datagrams from the readable sockets, and append to `batch` those that this worker
@@ -279,7 +279,7 @@ class WorkerEventLoop:
                 self._record_queue_delay(
                     sock.last_batch_queue_delay_ns, received == self.batch_size
                 )
-        self.ready_epoll_event_count = EVENT_COUNT_IF_NOT_POLLED
+        self.ready_epoll_event_count = _EVENT_COUNT_IF_NOT_POLLED
         if self.oldest_backlog_wait_ns == 0:
             self.sockets_emptied_at = now
         if self.readable_other_worker_sockets:
@@ -295,7 +295,7 @@ class WorkerEventLoop:
         for index in range(self.ready_epoll_event_count):
             if self.poller.ready_fds[index] == sock.fd:
                 return True
-        return self.ready_epoll_event_count == EVENT_COUNT_IF_NOT_POLLED
+        return self.ready_epoll_event_count == _EVENT_COUNT_IF_NOT_POLLED
 
     def _record_queue_delay(self, waited_ns: int, is_full: bool) -> None:
         """Record how long the oldest message of a received batch had been queued.
@@ -330,7 +330,7 @@ class WorkerEventLoop:
         count = 0
         for sock in self.readable_other_worker_sockets:
             count += sock.receive(
-                self.call_dispatcher, now_ns, max_wait_ns, batch, MAX_DATAGRAMS_PER_BATCH
+                self.call_dispatcher, now_ns, max_wait_ns, batch, _MAX_DATAGRAMS_PER_BATCH
             )
         self.readable_other_worker_sockets = []
         self.counters.add(DATAGRAMS_READ_FOR_OTHER_WORKER, count)
@@ -373,13 +373,13 @@ class WorkerEventLoop:
             if self.active_dns_lookups or self.waiting_lookups_by_dns_query:
                 self.resolver.process_timeouts()
             if now >= self.next_timeout_check_at:
-                self.next_timeout_check_at = now + TIMEOUT_CALLBACK_INTERVAL_S
+                self.next_timeout_check_at = now + _TIMEOUT_CALLBACK_INTERVAL_S
                 for check_timeouts in self.timeout_check_callbacks:
                     check_timeouts(now)
         except Exception as error:  # noqa: BLE001 - one transaction must not end a worker
             self.proxy_core.log_internal_error(error)
         if now >= self.next_once_per_second_run_at:
-            self.next_once_per_second_run_at = now + PERIODIC_TASK_INTERVAL_S
+            self.next_once_per_second_run_at = now + _PERIODIC_TASK_INTERVAL_S
             for task in self.once_per_second_tasks:
                 task()
 
@@ -416,7 +416,7 @@ class WorkerEventLoop:
         for data, address, listener, transaction in failed:
             self.worker.log.warning(
                 "send failed",
-                message=data[:MAX_MESSAGE_BYTES_IN_LOG].partition(b"\r\n")[0],
+                message=data[:_MAX_MESSAGE_BYTES_IN_LOG].partition(b"\r\n")[0],
                 address=address.hostport,
                 transport=TRANSPORT_NAMES[address.transport],
                 reason=self.describe_send_failure(address, listener),
@@ -440,7 +440,7 @@ class WorkerEventLoop:
         """Sleep until an event arrives; return the events this loop does not handle, if any."""
         if self.may_wait_for_more_keepalive_responses:
             self.may_wait_for_more_keepalive_responses = False
-            time.sleep(SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S)
+            time.sleep(_SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S)
         if not self.ipc_inbox.request_wakeup():
             return None
         other_events = self._poll(self.poll_timeout_s())
@@ -485,6 +485,6 @@ class WorkerEventLoop:
             wait_s = min(wait_s, self.next_once_per_second_run_at - now)
         # delay timers slightly: a message will probably wake the worker anyway
         wait_s = min(
-            wait_s, max(self.transaction_layer.timers.next_wakeup_time() - now, TIMER_SLACK_S)
+            wait_s, max(self.transaction_layer.timers.next_wakeup_time() - now, _TIMER_SLACK_S)
         )
         return max(wait_s, 0.0)

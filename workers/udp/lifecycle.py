@@ -31,16 +31,16 @@ if TYPE_CHECKING:
     from workers.udp.dispatch import DrainingWorker
     from workers.udp.event_loop import WorkerEventLoop
 
-HEARTBEAT_INTERVAL_MS: Final = 100
+_HEARTBEAT_INTERVAL_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere
 SHUTDOWN_RESPONSE_WAIT_S: Final = 3.0
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
-RETRY_AFTER_RANGE_S: Final = (
+_RETRY_AFTER_RANGE_S: Final = (
     5,
     15,
 )  # seconds; by then another node has the address, or this one is back
 TIMESPEC_STRUCT: Final = struct.Struct("qq")
-COMMANDS_THAT_START_DRAINING: Final = frozenset(
+_COMMANDS_THAT_START_DRAINING: Final = frozenset(
     {WorkerCommand.DRAIN, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES}
 )
 
@@ -90,7 +90,7 @@ class WorkerLifecycle:
             self.process_context.heartbeat()
             if command is not WorkerCommand.INITIALIZE:
                 return command is not WorkerCommand.EXIT
-            if not self.wait_for_supervisor(HEARTBEAT_INTERVAL_MS):
+            if not self.wait_for_supervisor(_HEARTBEAT_INTERVAL_MS):
                 return False
 
     def wait_for_supervisor(self, timeout_ms: int) -> bool:
@@ -119,8 +119,8 @@ class WorkerLifecycle:
             if previous is WorkerCommand.INITIALIZE and command is not WorkerCommand.EXIT:
                 self._start_serving()
             if (
-                command in COMMANDS_THAT_START_DRAINING
-                and previous not in COMMANDS_THAT_START_DRAINING
+                command in _COMMANDS_THAT_START_DRAINING
+                and previous not in _COMMANDS_THAT_START_DRAINING
             ):
                 self._drain()
             elif command is WorkerCommand.REJECT_NEW_REQUESTS:
@@ -201,7 +201,7 @@ class WorkerLifecycle:
                 and worker_table.generation(item.worker_index) < generation
             ]
         )
-        if self.current_supervisor_command in COMMANDS_THAT_START_DRAINING:
+        if self.current_supervisor_command in _COMMANDS_THAT_START_DRAINING:
             retained_listeners = worker_table.listeners_kept_while_draining(self.worker_index)
             self._set_sockets_to_read(
                 [
@@ -270,7 +270,7 @@ class WorkerLifecycle:
         if self.current_supervisor_command is WorkerCommand.REJECT_NEW_REQUESTS:
             return reject_new_requests(policy, None, self.worker.counters)
         if (
-            self.current_supervisor_command in COMMANDS_THAT_START_DRAINING
+            self.current_supervisor_command in _COMMANDS_THAT_START_DRAINING
             and self.event_loop.sockets_being_read
         ):
             closing = frozenset(item.listener for item in self.event_loop.sockets_being_read)
@@ -300,6 +300,6 @@ def reject_new_requests(
             await policy(request)
             return
         counters.add(REJECTED_DURING_SHUTDOWN, 1)
-        request.reply(503, headers=b"Retry-After: %d\r\n" % random.randint(*RETRY_AFTER_RANGE_S))
+        request.reply(503, headers=b"Retry-After: %d\r\n" % random.randint(*_RETRY_AFTER_RANGE_S))
 
     return decide

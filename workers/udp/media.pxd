@@ -1,6 +1,6 @@
 cimport cython
 
-cdef int MAX_RESPONSES_PER_READ
+cdef int _MAX_RESPONSES_PER_READ
 
 @cython.final
 cdef class MediaRelaySockets:

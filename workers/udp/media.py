@@ -27,7 +27,7 @@ from workers.settings.media import DEFAULT_RTPENGINE_NG_PORT
 from workers.settings.value_types import parse_endpoint
 from workers.udp.datagrams import receive_datagram, send_datagram
 
-MAX_RESPONSES_PER_READ: Final = 64  # maximum responses read in one go
+_MAX_RESPONSES_PER_READ: Final = 64  # maximum responses read in one go
 RECEIVE_BUFFER_BYTES: Final = 1 << 20  # the kernel caps it at net.core.rmem_max
 
 
@@ -69,7 +69,7 @@ class MediaRelaySockets:
         raises an exception, it is logged through `core`, and the remaining responses are still
         processed.
         """
-        for _ in range(MAX_RESPONSES_PER_READ):
+        for _ in range(_MAX_RESPONSES_PER_READ):
             datagram = receive_datagram(fd)
             if datagram is None:  # nothing more to read, or the relay is unreachable
                 return

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 TICK_INTERVAL_S: Final = 0.2
 PING_RESPONSES_PER_IPC_MESSAGE: Final = 4_096  # ping numbers per internal message
 # each try succeeds with probability 1 / number of workers
-MAX_CALL_ID_GENERATION_ATTEMPTS: Final = 1_000
+_MAX_CALL_ID_GENERATION_ATTEMPTS: Final = 1_000
 
 
 class NatPinger:
@@ -120,7 +120,7 @@ class NatPinger:
         Random Call-IDs are tried until one hashes to this worker. Return b"" if none is found.
         """
         shards = self.process_context.tables.worker_by_call_id_shard
-        for _ in range(MAX_CALL_ID_GENERATION_ATTEMPTS):
+        for _ in range(_MAX_CALL_ID_GENERATION_ATTEMPTS):
             if (
                 self.call_id_of_pings
                 and shards.owning_worker(hash_call_id(self.call_id_of_pings))

@@ -71,14 +71,14 @@ from workers.udp.socket_filter import LoadSheddingSocketFilter
 from workers.udp.stream_sender import StreamSender, on_request_unsent
 from workers.udp.tracing import TraceTapInstaller
 
-MAX_SHUTDOWN_ITERATIONS = 1_000
-IDLE_TIME_BEFORE_LONG_SLEEP_S = 1.0  # idle time after which the worker sleeps longer
+_MAX_SHUTDOWN_ITERATIONS = 1_000
+_IDLE_TIME_BEFORE_LONG_SLEEP_S = 1.0  # idle time after which the worker sleeps longer
 # that longer sleep; one second without a heartbeat counts as frozen (health.py)
-LONG_IDLE_SLEEP_S = 0.5
+_LONG_IDLE_SLEEP_S = 0.5
 # database wait at start-up; less than the supervisor's boot deadline
-INITIAL_DATA_LOAD_TIMEOUT_S = 20.0
+_INITIAL_DATA_LOAD_TIMEOUT_S = 20.0
 RESTART_DATA_LOAD_TIMEOUT_S = 1.0  # the same wait for a restarted worker, whose calls are waiting
-STARTUP_POLL_INTERVAL_MS = 5
+_STARTUP_POLL_INTERVAL_MS = 5
 MAX_DATAGRAMS_BUFFERED_AT_STARTUP = 1_000  # datagrams from other workers buffered during start-up
 
 
@@ -401,7 +401,7 @@ class UdpWorker:
             worker.features.get(DelayedRegisterResponses),
         )
         is_busy = (
-            worker.now - self.loop.last_received_at < IDLE_TIME_BEFORE_LONG_SLEEP_S
+            worker.now - self.loop.last_received_at < _IDLE_TIME_BEFORE_LONG_SLEEP_S
             or self.lifecycle.current_supervisor_command is not WorkerCommand.SERVE
             or worker.pending_policy_operations.count
             or self.resolver.active_lookups
@@ -414,7 +414,7 @@ class UdpWorker:
         )
         if is_busy:
             return HEARTBEAT_INTERVAL_S
-        return min(LONG_IDLE_SLEEP_S, config.workers.slow_seconds / 4)
+        return min(_LONG_IDLE_SLEEP_S, config.workers.slow_seconds / 4)
 
     def on_socket_event(self, fd: int, events: int) -> None:
         """Handle an epoll event on a DNS socket."""
@@ -433,7 +433,7 @@ class UdpWorker:
         timeout_s = (
             RESTART_DATA_LOAD_TIMEOUT_S
             if self.process_context.predecessor_last_heartbeat_at
-            else INITIAL_DATA_LOAD_TIMEOUT_S
+            else _INITIAL_DATA_LOAD_TIMEOUT_S
         )
         deadline = time.monotonic() + timeout_s
         buffered: list[tuple[int, bytes, int, bytes]] = []
@@ -449,7 +449,7 @@ class UdpWorker:
                     len(buffered) - MAX_DATAGRAMS_BUFFERED_AT_STARTUP,
                 )
                 del buffered[MAX_DATAGRAMS_BUFFERED_AT_STARTUP:]
-            if not self.lifecycle.wait_for_supervisor(STARTUP_POLL_INTERVAL_MS):
+            if not self.lifecycle.wait_for_supervisor(_STARTUP_POLL_INTERVAL_MS):
                 return
             if (
                 self.lifecycle.worker_table.get_command(self.lifecycle.worker_index)
@@ -467,7 +467,7 @@ class UdpWorker:
 
     def finish_and_exit(self) -> int:
         """Process the remaining queued messages and return the exit code 0."""
-        for _ in range(MAX_SHUTDOWN_ITERATIONS):
+        for _ in range(_MAX_SHUTDOWN_ITERATIONS):
             if not self.loop.run_iteration() and self.loop.ipc_inbox.is_empty:
                 break
         self.counter_publisher.copy_counters_to_shared_memory()

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
 
 EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
-MAX_CLUSTER_SYNC_WAIT_S: Final = 10.0  # a node whose peers are down may never become synced
+_MAX_CLUSTER_SYNC_WAIT_S: Final = 10.0  # a node whose peers are down may never become synced
 
 
 class StoredRequestRecovery:
@@ -93,7 +93,7 @@ class StoredRequestRecovery:
         Each worker takes those whose Call-ID it owns.
         """
         self.proxy_core.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
-        self.cluster_sync_deadline = self.proxy_core.worker.now + MAX_CLUSTER_SYNC_WAIT_S
+        self.cluster_sync_deadline = self.proxy_core.worker.now + _MAX_CLUSTER_SYNC_WAIT_S
         self._on_sharing_tag_change()
 
     def _on_sharing_tag_change(self) -> None:

@@ -43,11 +43,11 @@ from proxy.limits.measures import SLOW_OPERATION_THRESHOLD_US
 from workers.settings.hosts_file import HOSTS_FILE, read_hosts_file
 
 DNS_PORT = 53
-DEFAULT_TTL_S = 60  # c-ares does not report a TTL for every record type
-NO_SOCKET_FD = -1
-MAX_SEARCH_DOMAINS = 16  # maximum search domains tried for a short name
-FILE_CHECK_INTERVAL_S = 1.0  # interval between checks for file changes
-SLOW_QUERY_THRESHOLD_S = SLOW_OPERATION_THRESHOLD_US / 1_000_000
+_DEFAULT_TTL_S = 60  # c-ares does not report a TTL for every record type
+_NO_SOCKET_FD = -1
+_MAX_SEARCH_DOMAINS = 16  # maximum search domains tried for a short name
+_FILE_CHECK_INTERVAL_S = 1.0  # interval between checks for file changes
+_SLOW_QUERY_THRESHOLD_S = SLOW_OPERATION_THRESHOLD_US / 1_000_000
 _CARES_QUERY_TYPES = {
     "A": pycares.QUERY_TYPE_A,
     "AAAA": pycares.QUERY_TYPE_AAAA,
@@ -95,7 +95,7 @@ class WatchedFile:
         """Return True if the file changed since the last check; a missing file is unchanged."""
         if now < self._next_check_at:
             return False
-        self._next_check_at = now + FILE_CHECK_INTERVAL_S
+        self._next_check_at = now + _FILE_CHECK_INTERVAL_S
         previous, metadata = self._last_metadata, self._read_metadata()
         if metadata is None or metadata == previous:
             return False
@@ -243,14 +243,14 @@ class DnsResolver:
         """Process a ready c-ares socket and deliver any completed lookups."""
         if self._cares_channel is not None and fd in self._watched_fds:
             self._cares_channel.process_fd(
-                fd if readable else NO_SOCKET_FD, fd if writable else NO_SOCKET_FD
+                fd if readable else _NO_SOCKET_FD, fd if writable else _NO_SOCKET_FD
             )
             self._deliver_results()
 
     def process_timeouts(self) -> None:
         """Run c-ares's retries and timeouts, and fail lookups that are past their deadline."""
         if self._cares_channel is not None:
-            self._cares_channel.process_fd(NO_SOCKET_FD, NO_SOCKET_FD)
+            self._cares_channel.process_fd(_NO_SOCKET_FD, _NO_SOCKET_FD)
             self._deliver_results()
         now = self._clock()
         overdue = [lookup for lookup in self.active_lookups.values() if lookup.deadline <= now]
@@ -376,7 +376,7 @@ class DnsResolver:
             dns_result = make_dns_result(query.record_type, result, error)
             now = self._clock()
             self.slow_query_count += (
-                now - self._query_sent_at.pop(query, now) > SLOW_QUERY_THRESHOLD_S
+                now - self._query_sent_at.pop(query, now) > _SLOW_QUERY_THRESHOLD_S
             )
             self.failure_count += dns_result.failed
             self._cache.put(query, dns_result, now)
@@ -415,7 +415,7 @@ def read_search_list(path: str) -> DnsSearchList:
     for line in lines:
         keyword, *values = line.split() or [b""]
         if keyword in (b"search", b"domain"):  # the last line wins
-            names = [value.lower().strip(b".") for value in values[:MAX_SEARCH_DOMAINS]]
+            names = [value.lower().strip(b".") for value in values[:_MAX_SEARCH_DOMAINS]]
             domains = tuple(name for name in names if is_dns_name(name))
         elif keyword == b"options":
             ndots_values = [value[6:] for value in values if value.startswith(b"ndots:")]
@@ -427,7 +427,7 @@ def make_dns_result(kind: str, result: Any, error: int | None) -> DnsResult:
     """Convert a c-ares result or error into a `DnsResult`."""
     if error is not None or not result:
         return DnsResult(failed=error is not None and error not in _NO_RECORDS_ERRORS)
-    ttl = min(record.ttl if record.ttl >= 0 else DEFAULT_TTL_S for record in result)
+    ttl = min(record.ttl if record.ttl >= 0 else _DEFAULT_TTL_S for record in result)
     if kind == "SRV":
         return DnsResult(
             tuple(Srv(r.priority, r.weight, r.port, _normalize_dns_name(r.host)) for r in result),

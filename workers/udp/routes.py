@@ -23,18 +23,18 @@ from workers.system.kernel_addresses import (
 )
 
 # linux/rtnetlink.h
-RTM_NEWROUTE: Final = 24
-RTM_GETROUTE: Final = 26
+_RTM_NEWROUTE: Final = 24
+_RTM_GETROUTE: Final = 26
 NLM_F_REQUEST: Final = 0x1
-RTA_DST: Final = 1
-RTA_OIF: Final = 4
-RTA_PREFSRC: Final = 7
+_RTA_DST: Final = 1
+_RTA_OIF: Final = 4
+_RTA_PREFSRC: Final = 7
 _NETLINK_HEADER: Final = struct.Struct("=IHHII")
 _RTMSG: Final = struct.Struct("=BBBBBBBBI")
-NETLINK_BUFFER_BYTES: Final = 4_096
+_NETLINK_BUFFER_BYTES: Final = 4_096
 
 # cache lifetime; routes rarely change, and changes are not monitored
-KERNEL_ROUTE_CACHE_TTL_S: Final = 10.0
+_KERNEL_ROUTE_CACHE_TTL_S: Final = 10.0
 MAX_CACHED_KERNEL_ROUTES: Final = 10_000
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -83,7 +83,7 @@ class ListenerSelector:
         ):
             self._local_addresses = self._local_address_reader()
             self._listener_bitmask_by_destination.clear()
-            self._cache_expires_at = now + KERNEL_ROUTE_CACHE_TTL_S
+            self._cache_expires_at = now + _KERNEL_ROUTE_CACHE_TTL_S
         bitmask = self._listener_bitmask_by_destination.get(address.host)
         if bitmask is None:
             bitmask = self._listener_bitmask_by_destination[address.host] = (
@@ -132,15 +132,15 @@ def query_kernel_route(host: bytes) -> KernelRoute:
     ip = _parse_ip_address(host)
     family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
     body = _RTMSG.pack(family, ip.max_prefixlen, 0, 0, 0, 0, 0, 0, 0)
-    body += struct.pack("=HH", 4 + len(ip.packed), RTA_DST) + ip.packed
+    body += struct.pack("=HH", 4 + len(ip.packed), _RTA_DST) + ip.packed
     header = _NETLINK_HEADER.pack(
-        _NETLINK_HEADER.size + len(body), RTM_GETROUTE, NLM_F_REQUEST, 0, 0
+        _NETLINK_HEADER.size + len(body), _RTM_GETROUTE, NLM_F_REQUEST, 0, 0
     )
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
     try:
         with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as netlink:
             netlink.send(header + body)  # the response is ready when send() returns
-            return parse_netlink_route(netlink.recv(NETLINK_BUFFER_BYTES))
+            return parse_netlink_route(netlink.recv(_NETLINK_BUFFER_BYTES))
     except OSError:
         return KernelRoute()
 
@@ -161,12 +161,12 @@ def parse_netlink_route(response: bytes) -> KernelRoute:
     if len(response) < _NETLINK_HEADER.size + _RTMSG.size:
         return KernelRoute()
     length, kind, _, _, _ = _NETLINK_HEADER.unpack_from(response)
-    if kind != RTM_NEWROUTE:
+    if kind != _RTM_NEWROUTE:
         return KernelRoute()
     attributes = dict(
         parse_netlink_attributes(response[_NETLINK_HEADER.size + _RTMSG.size : length])
     )
-    interface, source = attributes.get(RTA_OIF, b""), attributes.get(RTA_PREFSRC, b"")
+    interface, source = attributes.get(_RTA_OIF, b""), attributes.get(_RTA_PREFSRC, b"")
     return KernelRoute(
         int(struct.unpack("=I", interface)[0]) if len(interface) == 4 else 0,
         ipaddress.ip_address(source) if len(source) in (4, 16) else None,

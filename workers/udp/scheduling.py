@@ -18,8 +18,8 @@ from proxy.limits.counters import (
 from proxy.shm.process_table import Counters
 
 # Average messages per loop iteration. The second is lower, so that the policy does not flap.
-HIGH_LOAD_MESSAGES_PER_ITERATION: Final = 6
-LOW_LOAD_MESSAGES_PER_ITERATION: Final = 5
+_HIGH_LOAD_MESSAGES_PER_ITERATION: Final = 6
+_LOW_LOAD_MESSAGES_PER_ITERATION: Final = 5
 
 
 class CpuSchedulingPolicySwitch:
@@ -40,9 +40,9 @@ class CpuSchedulingPolicySwitch:
         """
         messages, iterations = self._read_counters()
         limit = (
-            LOW_LOAD_MESSAGES_PER_ITERATION
+            _LOW_LOAD_MESSAGES_PER_ITERATION
             if self._uses_sched_batch
-            else HIGH_LOAD_MESSAGES_PER_ITERATION
+            else _HIGH_LOAD_MESSAGES_PER_ITERATION
         )
         is_high = messages - self._previous_message_count > limit * (
             iterations - self._previous_loop_iteration_count

@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from workers.runtime.logs import Log
     from workers.udp.datagrams import DatagramSocket
 
-ACCEPT_PACKET: Final = 0xFFFFFFFF
-UDP_PAYLOAD_OFFSET: Final = 8  # offset after the UDP header
-REGISTER_METHOD_AS_32_BIT_WORDS: Final = tuple(map(bpf.bytes_to_bpf_word, (b"REGI", b"STER")))
-FILTER_UPDATE_INTERVAL_S: Final = 0.1
+_ACCEPT_PACKET: Final = 0xFFFFFFFF
+_UDP_PAYLOAD_OFFSET: Final = 8  # offset after the UDP header
+_REGISTER_METHOD_AS_32_BIT_WORDS: Final = tuple(map(bpf.bytes_to_bpf_word, (b"REGI", b"STER")))
+_FILTER_UPDATE_INTERVAL_S: Final = 0.1
 # out of 65,536; below this the filter costs more than it saves
-MIN_DROP_THRESHOLD_FOR_BPF_FILTER: Final = 1_024
+_MIN_DROP_THRESHOLD_FOR_BPF_FILTER: Final = 1_024
 
 
 def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instruction]:
@@ -42,20 +42,20 @@ def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instructio
     It hashes the start of each REGISTER and drops it if the hash is less than `drop_threshold`.
     Other datagrams, and those too short to hash, are accepted.
     """
-    accept = (bpf.OP_RETURN_CONSTANT, 0, 0, ACCEPT_PACKET)
+    accept = (bpf.OP_RETURN_CONSTANT, 0, 0, _ACCEPT_PACKET)
     code: list[bpf.Instruction] = [
         (bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0),
-        (bpf.OP_JUMP_IF_AT_LEAST, 1, 0, UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES),
+        (bpf.OP_JUMP_IF_AT_LEAST, 1, 0, _UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES),
         accept,
     ]
-    for index, part in enumerate(REGISTER_METHOD_AS_32_BIT_WORDS):
+    for index, part in enumerate(_REGISTER_METHOD_AS_32_BIT_WORDS):
         code += [
-            (bpf.OP_LOAD_PACKET_WORD, 0, 0, UDP_PAYLOAD_OFFSET + 4 * index),
+            (bpf.OP_LOAD_PACKET_WORD, 0, 0, _UDP_PAYLOAD_OFFSET + 4 * index),
             (bpf.OP_JUMP_IF_EQUAL, 1, 0, part),
             accept,
         ]
     code.append((bpf.OP_SET_INDEX_REGISTER, 0, 0, salt))
-    for offset in range(UDP_PAYLOAD_OFFSET, UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES, 4):
+    for offset in range(_UDP_PAYLOAD_OFFSET, _UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES, 4):
         code += [
             (bpf.OP_LOAD_PACKET_WORD, 0, 0, offset),
             (bpf.OP_XOR_INDEX_REGISTER, 0, 0, 0),
@@ -121,7 +121,7 @@ class LoadSheddingSocketFilter:
         """Adjust the sockets' BPF filters so that the kernel drops the share of REGISTERs that
         overload control currently requires. Also count the datagrams that the filters have dropped.
         """
-        if now < self._updated_at + FILTER_UPDATE_INTERVAL_S:
+        if now < self._updated_at + _FILTER_UPDATE_INTERVAL_S:
             return
         self._updated_at = now
         self._count_filtered_drops()
@@ -130,13 +130,13 @@ class LoadSheddingSocketFilter:
             shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH)
             * shedder.silent_drop_fraction
         )
-        if drop_threshold < MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
+        if drop_threshold < _MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
             if (
                 self._drop_threshold
                 or self._active_sockets_getter() is not self._unfiltered_sockets
             ):
                 self.remove_filters()
-        elif abs(drop_threshold - self._drop_threshold) >= MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
+        elif abs(drop_threshold - self._drop_threshold) >= _MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
             self._attach_filters(drop_threshold)
 
     def remove_filters(self) -> None:

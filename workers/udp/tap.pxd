@@ -5,9 +5,9 @@ from proxy.shm.process_table cimport Counters
 from proxy.sip.address cimport Address
 from proxy.tracing.selection cimport TraceSelector
 
-cdef int LOWEST_FIRST_BYTE_OF_SIP_MESSAGE, LISTENER_ID_FOR_IPC_MESSAGES, OUTGOING_MESSAGE_FLAG
-cdef int TRACE_DROPS_COUNTER_ID
-cdef long long SECOND_NS, MIN_TIMESTAMP_INCREMENT_NS
+cdef int _LOWEST_FIRST_BYTE_OF_SIP_MESSAGE, LISTENER_ID_FOR_IPC_MESSAGES, OUTGOING_MESSAGE_FLAG
+cdef int _TRACE_DROPS_COUNTER_ID
+cdef long long _SECOND_NS, _MIN_TIMESTAMP_INCREMENT_NS
 
 @cython.final
 cdef class TraceTap:
@@ -23,6 +23,6 @@ cdef class TraceTap:
     @cython.locals(address=Address, listener=int, now_ns="long long", data=bytes, trace_mask=int,
                    dropped=int)
     cpdef trace_sent(self, list outbox)
-    cpdef bint queue_copy_for_tracer(self, int trace_mask, int listener, bytes remote_sockaddr,
+    cpdef bint _queue_copy_for_tracer(self, int trace_mask, int listener, bytes remote_sockaddr,
         long long timestamp_ns,
                     bytes data) except -1

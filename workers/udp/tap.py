@@ -14,10 +14,10 @@ from proxy.tracing.selection import TraceSelector
 from proxy.transaction.layer import Transaction
 
 OUTGOING_MESSAGE_FLAG = traces.OUTGOING_MESSAGE_FLAG
-TRACE_DROPS_COUNTER_ID = ids.TRACED_MESSAGES_LOST
-LOWEST_FIRST_BYTE_OF_SIP_MESSAGE = ord("A")  # below it: keep-alives, STUN
-MIN_TIMESTAMP_INCREMENT_NS = 1_000
-SECOND_NS = 1_000_000_000
+_TRACE_DROPS_COUNTER_ID = ids.TRACED_MESSAGES_LOST
+_LOWEST_FIRST_BYTE_OF_SIP_MESSAGE = ord("A")  # below it: keep-alives, STUN
+_MIN_TIMESTAMP_INCREMENT_NS = 1_000
+_SECOND_NS = 1_000_000_000
 
 
 class TraceTap:
@@ -50,35 +50,35 @@ class TraceTap:
             if (
                 listener == LISTENER_ID_FOR_IPC_MESSAGES
                 or len(data) == 0
-                or data[0] < LOWEST_FIRST_BYTE_OF_SIP_MESSAGE
+                or data[0] < _LOWEST_FIRST_BYTE_OF_SIP_MESSAGE
             ):
                 continue
             trace_mask = self.trace_selector.matching_trace_mask(data, sockaddr)
             if trace_mask == 0 or received_ns == 0:
                 continue
-            if dropped or not self.queue_copy_for_tracer(
+            if dropped or not self._queue_copy_for_tracer(
                 trace_mask, listener, sockaddr, received_ns, data
             ):
                 dropped += 1
-        self.counters.add(TRACE_DROPS_COUNTER_ID, dropped)
+        self.counters.add(_TRACE_DROPS_COUNTER_ID, dropped)
 
     def trace_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Copy the matching outgoing messages to the tracer."""
         dropped = 0
         now_ns = time.time_ns()
         for data, address, listener, _ in outbox:
-            if data[0] < LOWEST_FIRST_BYTE_OF_SIP_MESSAGE:
+            if data[0] < _LOWEST_FIRST_BYTE_OF_SIP_MESSAGE:
                 continue
             trace_mask = self.trace_selector.matching_trace_mask(data, address.sockaddr)
             if trace_mask == 0:
                 continue
-            if dropped or not self.queue_copy_for_tracer(
+            if dropped or not self._queue_copy_for_tracer(
                 trace_mask | OUTGOING_MESSAGE_FLAG, listener, address.sockaddr, now_ns, data
             ):
                 dropped += 1
-        self.counters.add(TRACE_DROPS_COUNTER_ID, dropped)
+        self.counters.add(_TRACE_DROPS_COUNTER_ID, dropped)
 
-    def queue_copy_for_tracer(
+    def _queue_copy_for_tracer(
         self, trace_mask: int, listener: int, remote_sockaddr: bytes, timestamp_ns: int, data: bytes
     ) -> bool:
         """Queue a copy of a SIP message for the tracer; return False if its queue is full.
@@ -87,8 +87,8 @@ class TraceTap:
         Without that, all messages of a batch would have the same time, and a response could appear
         to precede its request.
         """
-        if 0 <= self.last_timestamp_ns - timestamp_ns < SECOND_NS:
-            timestamp_ns = self.last_timestamp_ns + MIN_TIMESTAMP_INCREMENT_NS
+        if 0 <= self.last_timestamp_ns - timestamp_ns < _SECOND_NS:
+            timestamp_ns = self.last_timestamp_ns + _MIN_TIMESTAMP_INCREMENT_NS
         self.last_timestamp_ns = timestamp_ns
         return self.tracer_inbox.push(
             trace_mask, self.listener_sockaddrs[listener] + remote_sockaddr, timestamp_ns, data

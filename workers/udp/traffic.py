@@ -15,12 +15,12 @@ from proxy.sip.address import Address
 from proxy.transaction.layer import Transaction
 from workers.udp.tap import TraceTap
 
-RECEIVED_REQUEST_COUNTERS_BASE = measures.BASE_COLUMN_OF_REQUESTS_RECEIVED
-SENT_REQUEST_COUNTERS_BASE = measures.BASE_COLUMN_OF_REQUESTS_SENT
-RECEIVED_RESPONSE_COUNTERS_BASE = (
+_RECEIVED_REQUEST_COUNTERS_BASE = measures.BASE_COLUMN_OF_REQUESTS_RECEIVED
+_SENT_REQUEST_COUNTERS_BASE = measures.BASE_COLUMN_OF_REQUESTS_SENT
+_RECEIVED_RESPONSE_COUNTERS_BASE = (
     measures.BASE_COLUMN_OF_RESPONSES_RECEIVED - measures.LOWEST_SIP_STATUS_CODE
 )
-SENT_RESPONSE_COUNTERS_BASE = (
+_SENT_RESPONSE_COUNTERS_BASE = (
     measures.BASE_COLUMN_OF_RESPONSES_SENT - measures.LOWEST_SIP_STATUS_CODE
 )
 BASE_COLUMN_OF_QUEUE_TIMES = measures.BASE_COLUMN_OF_QUEUE_TIMES
@@ -28,22 +28,22 @@ BASE_COLUMN_OF_PROCESSING_TIMES = measures.BASE_COLUMN_OF_PROCESSING_TIMES
 PROCESSING_TIME_HISTOGRAM_COUNT = measures.PROCESSING_TIME_HISTOGRAM_COUNT
 SHM_COLUMNS_PER_HISTOGRAM = measures.SHM_COLUMNS_PER_HISTOGRAM
 HISTOGRAM_BUCKET_COUNT = measures.HISTOGRAM_BUCKET_COUNT
-OTHER_METHOD_INDEX = measures.SIP_METHOD_COUNT - 1
-LATENCY_CATEGORY_OTHER_REQUEST = measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("other request")
-LATENCY_CATEGORY_RESPONSE = measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("response")
-MAX_METHOD_NAME_BYTES = 12  # longest method name in bytes, plus a margin
+_OTHER_METHOD_INDEX = measures.SIP_METHOD_COUNT - 1
+_LATENCY_CATEGORY_OTHER_REQUEST = measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("other request")
+_LATENCY_CATEGORY_RESPONSE = measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("response")
+_MAX_METHOD_NAME_BYTES = 12  # longest method name in bytes, plus a margin
 BYTE_VALUE_COUNT = 256
 if not cython.compiled:
-    METHOD_BY_FIRST_BYTE = [OTHER_METHOD_INDEX] * BYTE_VALUE_COUNT
-    NAME_LENGTHS = [0] * OTHER_METHOD_INDEX
-    FIRST_BYTES = [0] * OTHER_METHOD_INDEX
-    SECOND_BYTES = [0] * OTHER_METHOD_INDEX
-    THIRD_BYTES = [0] * OTHER_METHOD_INDEX
-    LATENCY_CATEGORY_BY_METHOD = [LATENCY_CATEGORY_OTHER_REQUEST] * (OTHER_METHOD_INDEX + 1)
+    METHOD_BY_FIRST_BYTE = [_OTHER_METHOD_INDEX] * BYTE_VALUE_COUNT
+    NAME_LENGTHS = [0] * _OTHER_METHOD_INDEX
+    FIRST_BYTES = [0] * _OTHER_METHOD_INDEX
+    SECOND_BYTES = [0] * _OTHER_METHOD_INDEX
+    THIRD_BYTES = [0] * _OTHER_METHOD_INDEX
+    LATENCY_CATEGORY_BY_METHOD = [_LATENCY_CATEGORY_OTHER_REQUEST] * (_OTHER_METHOD_INDEX + 1)
     BUCKET_BOUNDS_US = [0] * HISTOGRAM_BUCKET_COUNT
 for byte in range(BYTE_VALUE_COUNT):
-    METHOD_BY_FIRST_BYTE[byte] = OTHER_METHOD_INDEX
-for position in range(OTHER_METHOD_INDEX - 1, -1, -1):
+    METHOD_BY_FIRST_BYTE[byte] = _OTHER_METHOD_INDEX
+for position in range(_OTHER_METHOD_INDEX - 1, -1, -1):
     name = measures.COUNTED_SIP_METHODS[position].encode()
     METHOD_BY_FIRST_BYTE[name[0]], NAME_LENGTHS[position] = position, len(name)
     FIRST_BYTES[position] = name[0]
@@ -54,7 +54,7 @@ for position, method in enumerate(measures.COUNTED_SIP_METHODS):
     LATENCY_CATEGORY_BY_METHOD[position] = (
         measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index(method)
         if has_own_class
-        else LATENCY_CATEGORY_OTHER_REQUEST
+        else _LATENCY_CATEGORY_OTHER_REQUEST
     )
 for position, bound_us in enumerate(measures.HISTOGRAM_BUCKET_BOUNDS_US):
     BUCKET_BOUNDS_US[position] = bound_us
@@ -66,10 +66,10 @@ def method_index(data: bytes) -> int:
     The method is recognized by its first three letters and its length.
     """
     p = data
-    if len(data) < MAX_METHOD_NAME_BYTES:
-        return OTHER_METHOD_INDEX
+    if len(data) < _MAX_METHOD_NAME_BYTES:
+        return _OTHER_METHOD_INDEX
     index = METHOD_BY_FIRST_BYTE[p[0]]
-    while index < OTHER_METHOD_INDEX and FIRST_BYTES[index] == p[0]:
+    while index < _OTHER_METHOD_INDEX and FIRST_BYTES[index] == p[0]:
         if (
             p[1] == SECOND_BYTES[index]
             and p[2] == THIRD_BYTES[index]
@@ -77,7 +77,7 @@ def method_index(data: bytes) -> int:
         ):
             return index
         index += 1
-    return OTHER_METHOD_INDEX
+    return _OTHER_METHOD_INDEX
 
 
 def status_code_of(data: bytes) -> int:
@@ -117,11 +117,11 @@ class TrafficStats:
         for listener, _, _, data in batch:
             code = status_code_of(data)
             if code:
-                self.counters.add(RECEIVED_RESPONSE_COUNTERS_BASE + code, 1)
-                self.received_count_by_latency_category[LATENCY_CATEGORY_RESPONSE] += 1
+                self.counters.add(_RECEIVED_RESPONSE_COUNTERS_BASE + code, 1)
+                self.received_count_by_latency_category[_LATENCY_CATEGORY_RESPONSE] += 1
             elif listener != LISTENER_ID_FOR_IPC_MESSAGES:
                 method = method_index(data)
-                self.counters.add(RECEIVED_REQUEST_COUNTERS_BASE + method, 1)
+                self.counters.add(_RECEIVED_REQUEST_COUNTERS_BASE + method, 1)
                 self.received_count_by_latency_category[LATENCY_CATEGORY_BY_METHOD[method]] += 1
         if self.sip_trace_tap is not None:
             self.sip_trace_tap.trace_received(batch)
@@ -131,16 +131,16 @@ class TrafficStats:
         `status << 32 | ping ID`.
         """
         for response in responses:
-            self.counters.add(RECEIVED_RESPONSE_COUNTERS_BASE + (response >> 32), 1)
+            self.counters.add(_RECEIVED_RESPONSE_COUNTERS_BASE + (response >> 32), 1)
 
     def count_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Count the outgoing SIP messages, and copy them to the tracer if a trace is active."""
         for data, _, _, _ in outbox:
             code = status_code_of(data)
             if code:
-                self.counters.add(SENT_RESPONSE_COUNTERS_BASE + code, 1)
+                self.counters.add(_SENT_RESPONSE_COUNTERS_BASE + code, 1)
             else:
-                self.counters.add(SENT_REQUEST_COUNTERS_BASE + method_index(data), 1)
+                self.counters.add(_SENT_REQUEST_COUNTERS_BASE + method_index(data), 1)
         if self.sip_trace_tap is not None:
             self.sip_trace_tap.trace_sent(outbox)
 

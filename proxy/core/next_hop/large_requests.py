@@ -15,7 +15,7 @@ from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-TCP_UNAVAILABLE_TTL_S: Final = 600.0
+_TCP_UNAVAILABLE_TTL_S: Final = 600.0
 TCP_UNAVAILABLE_CACHE_SIZE: Final = 4_096
 
 
@@ -46,4 +46,4 @@ class LargeRequestTcpSelector:
         """Remember that a next hop did not respond over TCP."""
         if len(self._tcp_unavailable_until) >= TCP_UNAVAILABLE_CACHE_SIZE:
             self._tcp_unavailable_until.clear()
-        self._tcp_unavailable_until[address] = now + TCP_UNAVAILABLE_TTL_S
+        self._tcp_unavailable_until[address] = now + _TCP_UNAVAILABLE_TTL_S

@@ -19,7 +19,7 @@ from proxy.limits.bounds import MAX_DNS_NAME_BYTES, MAX_DNS_RECORDS, MAX_RESOLVE
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.uri import Uri, parse_uri
 
-MAX_DNS_LABEL_BYTES = 63
+_MAX_DNS_LABEL_BYTES = 63
 _DNS_NAME_CHARACTERS = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789-_.")
 _RECORD_TYPE_BY_IP_VERSION = {4: "A", 6: "AAAA"}
 
@@ -66,7 +66,7 @@ RandomFloatFunction: TypeAlias = Callable[[], float]
 NextHopLookupGenerator: TypeAlias = Generator[
     tuple[DnsQuery, ...], tuple[DnsResult, ...], NextHopResult
 ]
-SrvLookupGenerator: TypeAlias = Generator[
+_SrvLookupGenerator: TypeAlias = Generator[
     tuple[DnsQuery, ...], tuple[DnsResult, ...], tuple[int, list[Srv]]
 ]
 
@@ -191,12 +191,12 @@ def is_dns_name(name: bytes) -> bool:
     # an IP address that `address_if_ip_literal` rejected, or an unusual spelling of one
     if labels[-1].isdigit():
         return False
-    return all(0 < len(label) <= MAX_DNS_LABEL_BYTES for label in labels)
+    return all(0 < len(label) <= _MAX_DNS_LABEL_BYTES for label in labels)
 
 
 def _select_srv_targets(
     name: bytes, hop: NextHop, random_float: RandomFloatFunction, transports: Sequence[int]
-) -> SrvLookupGenerator:
+) -> _SrvLookupGenerator:
     """Choose the transport for a host name (RFC 3263 §4.1), and the servers to try (§4.2).
 
     This is a generator that yields the NAPTR and SRV queries. It returns the transport and the SRV

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from proxy.core.request import ServerRequest
 
-DNS_TIMEOUT_S: Final = 2.0
+_DNS_TIMEOUT_S: Final = 2.0
 MAX_PENDING_DNS_LOOKUPS: Final = (
     32  # limit on pending lookups, because any sender can choose the names
 )
@@ -98,7 +98,7 @@ async def resolve_routes_then_run_policy(
     """Resolve and remove Route entries that name this server, then run the policy."""
     worker = request.worker
     while (lookup := pop_own_routes_using_dns_cache(request)) is not None:
-        worker.pending_policy_operations.try_add_with_timeout(lookup, DNS_TIMEOUT_S, worker.now)
+        worker.pending_policy_operations.try_add_with_timeout(lookup, _DNS_TIMEOUT_S, worker.now)
         if not _pop_route_if_local(request, await lookup):
             break
     await policy(request)

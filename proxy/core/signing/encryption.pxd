@@ -5,10 +5,10 @@ from proxy.shm.packed cimport immutable_copy, mutable_copy, zeroed_buffer
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
-cdef int TOKEN_CACHE_SIZE, MAC_BYTES
-cdef bytes UNCOMPRESSED_MARKER, URLSAFE_TO_STANDARD_BASE64, ZEROED_MAC_FIELD, BASE64_DIGITS
-cdef bytes IS_DICTIONARY_WORD_START_BY_BYTE
-cdef tuple COMPRESSION_DICTIONARY
+cdef int _TOKEN_CACHE_SIZE, _MAC_BYTES
+cdef bytes _UNCOMPRESSED_MARKER, _URLSAFE_TO_STANDARD_BASE64, _ZEROED_MAC_FIELD, _BASE64_DIGITS
+cdef bytes _IS_DICTIONARY_WORD_START_BY_BYTE
+cdef tuple _COMPRESSION_DICTIONARY
 cdef BytesBuilder _token_buffer
 
 @cython.locals(text=bytes, mac="unsigned long long", buffer=bytearray, token=bytes)

@@ -18,15 +18,15 @@ if not cython.compiled:
     from proxy.shm.little_endian import immutable_copy, mutable_copy, zeroed_buffer
     from proxy.sip.grammar import slice_equals
 
-MAC_BYTES = 8
-ZEROED_MAC_FIELD = bytes(MAC_BYTES)
+_MAC_BYTES = 8
+_ZEROED_MAC_FIELD = bytes(_MAC_BYTES)
 # a ringing call's responses bring its tokens back, so the cache saves decrypting them
-TOKEN_CACHE_SIZE = 16_384
+_TOKEN_CACHE_SIZE = 16_384
 # RFC 4648 §5: characters that are allowed in a URI parameter
-BASE64_DIGITS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
-URLSAFE_TO_STANDARD_BASE64 = bytes.maketrans(b"-_", b"+/")
+_BASE64_DIGITS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+_URLSAFE_TO_STANDARD_BASE64 = bytes.maketrans(b"-_", b"+/")
 # Compression dictionary for Via and Route. Other nodes decode with it, so it must not change.
-COMPRESSION_DICTIONARY = (
+_COMPRESSION_DICTIONARY = (
     (b"SIP/2.0/UDP ", b"\x80"),
     (b"SIP/2.0/T", b"\x81"),
     (b"<sip:", b"\x82"),
@@ -37,10 +37,10 @@ COMPRESSION_DICTIONARY = (
     (b";lr;did=", b"\x87"),
     (b";k=", b"\x88"),
 )
-IS_DICTIONARY_WORD_START_BY_BYTE = bytes(
-    any(word[0] == byte for word, _ in COMPRESSION_DICTIONARY) for byte in range(256)
+_IS_DICTIONARY_WORD_START_BY_BYTE = bytes(
+    any(word[0] == byte for word, _ in _COMPRESSION_DICTIONARY) for byte in range(256)
 )
-UNCOMPRESSED_MARKER = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
+_UNCOMPRESSED_MARKER = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
 _token_buffer = BytesBuilder()
 
 
@@ -57,7 +57,7 @@ def encrypt_token(
     if compress:
         text = _compress_headers(text)
     mac = signer.token_mac(context, text)
-    buffer = mutable_copy(ZEROED_MAC_FIELD + text)
+    buffer = mutable_copy(_ZEROED_MAC_FIELD + text)
     _xor_word(buffer, 0, mac)
     _apply_keystream(signer, mac, buffer)
     token = _encode_base64(buffer)
@@ -75,14 +75,14 @@ def decrypt_token(
     if cached is not None and cached[0] == context:
         return cached[1]
     try:
-        buffer = mutable_copy(a2b_base64(token.translate(URLSAFE_TO_STANDARD_BASE64) + b"=="))
+        buffer = mutable_copy(a2b_base64(token.translate(_URLSAFE_TO_STANDARD_BASE64) + b"=="))
     except ValueError:
         return []
-    if len(buffer) <= MAC_BYTES:
+    if len(buffer) <= _MAC_BYTES:
         return []
-    mac = int.from_bytes(buffer[:MAC_BYTES], "big")
+    mac = int.from_bytes(buffer[:_MAC_BYTES], "big")
     _apply_keystream(signer, mac, buffer)
-    plaintext = immutable_copy(buffer)[MAC_BYTES:]
+    plaintext = immutable_copy(buffer)[_MAC_BYTES:]
     if signer.token_mac(context, plaintext) != mac:
         return []
     texts = (_decompress_headers(plaintext) if is_compressed else plaintext).split(b"\0")
@@ -95,7 +95,7 @@ def put_in_bounded_cache(cache: dict[bytes, Any], key: bytes, value: Any) -> int
 
     A full cache is cleared first. The cache saves work for later messages of the same call.
     """
-    if len(cache) >= TOKEN_CACHE_SIZE:
+    if len(cache) >= _TOKEN_CACHE_SIZE:
         cache.clear()
     cache[key] = value
     return 0
@@ -107,7 +107,7 @@ def _encode_base64(raw: bytearray) -> bytes:
     """
     size = len(raw)
     text = zeroed_buffer((size + 2) // 3 * 4)
-    p, q, digits = raw, text, BASE64_DIGITS
+    p, q, digits = raw, text, _BASE64_DIGITS
     offset = 0
     for i in range(0, size, 3):
         group = p[i] << 16
@@ -121,7 +121,7 @@ def _encode_base64(raw: bytearray) -> bytes:
 
 def _apply_keystream(signer: Signer, mac: int, token: bytearray) -> int:
     """Encrypt or decrypt the bytes after the MAC in place, by XOR with the keystream."""
-    for offset in range(MAC_BYTES, len(token), 8):
+    for offset in range(_MAC_BYTES, len(token), 8):
         _xor_word(token, offset, signer.token_keystream(mac, offset // 8 - 1))
     return 0
 
@@ -137,15 +137,15 @@ def _xor_word(token: bytearray, offset: int, word: int) -> int:
 def _compress_headers(text: bytes) -> bytes:
     """Compress text by replacing common Via and Route substrings with single bytes."""
     if not text.isascii():
-        return UNCOMPRESSED_MARKER + text
+        return _UNCOMPRESSED_MARKER + text
     p = text
     draft = _token_buffer
     draft.reset()
     start = offset = 0
-    end, first_byte_flags = len(text), IS_DICTIONARY_WORD_START_BY_BYTE
+    end, first_byte_flags = len(text), _IS_DICTIONARY_WORD_START_BY_BYTE
     while offset < end:
         if first_byte_flags[p[offset]]:
-            for phrase, byte in COMPRESSION_DICTIONARY:
+            for phrase, byte in _COMPRESSION_DICTIONARY:
                 phrase_end = offset + len(phrase)
                 if (
                     phrase_end <= end
@@ -164,8 +164,8 @@ def _compress_headers(text: bytes) -> bytes:
 
 def _decompress_headers(text: bytes) -> bytes:
     """Decompress text that `_compress_headers` has compressed."""
-    if text.startswith(UNCOMPRESSED_MARKER):
+    if text.startswith(_UNCOMPRESSED_MARKER):
         return text[1:]
-    for phrase, byte in COMPRESSION_DICTIONARY:
+    for phrase, byte in _COMPRESSION_DICTIONARY:
         text = text.replace(byte, phrase)
     return text

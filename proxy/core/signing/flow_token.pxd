@@ -7,7 +7,7 @@ from proxy.sip.grammar cimport Bytes, slice_bytes, find_byte, find_text, slice_e
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
-cdef int MAC_HEX_DIGITS, RECORD_ROUTE, SIP_PORT
+cdef int _MAC_HEX_DIGITS, RECORD_ROUTE, SIP_PORT
 cdef bytes ROUTE_SIGNATURE_PARAM
 
 cdef inline char *put_flow_address(char *out, Bytes p, Py_ssize_t size, bint unescape) noexcept:

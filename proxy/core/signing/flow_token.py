@@ -42,8 +42,8 @@ CALLER_FLOW_TOKEN_PARAM = b";caller="
 CALLEE_FLOW_TOKEN_PARAM = b";callee="
 CALLEE_CONTACT_TOKEN_PARAM = b";callee-contact="
 ROUTE_SIGNATURE_PARAM = b";k="
-MAC_HEX_DIGITS = 16
-TRANSPORT_PARAMS_PATTERN = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
+_MAC_HEX_DIGITS = 16
+_TRANSPORT_PARAMS_PATTERN = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
 
 
 def flow_token(
@@ -71,11 +71,11 @@ def nat_address_from_flow_tokens(
         end = find_byte(tokens, start, len(tokens), ord(";"))
         if end < 0:
             end = len(tokens)
-        if end - start > MAC_HEX_DIGITS and tokens[end - MAC_HEX_DIGITS - 1] == ord("~"):
-            real_address = _unescape_flow_address(tokens, start, end - MAC_HEX_DIGITS - 1)
+        if end - start > _MAC_HEX_DIGITS and tokens[end - _MAC_HEX_DIGITS - 1] == ord("~"):
+            real_address = _unescape_flow_address(tokens, start, end - _MAC_HEX_DIGITS - 1)
             if matches_hex16(
                 tokens,
-                end - MAC_HEX_DIGITS,
+                end - _MAC_HEX_DIGITS,
                 _flow_token_mac(signer, call_id, contact, real_address),
             ):
                 return real_address
@@ -151,5 +151,5 @@ def contact_with_address(contact: bytes, real_address: bytes) -> bytes:
     host, _, port = hostport.rpartition(b":")
     uri = uri_with(parse_uri(contact), None, host, int(port))
     if params:  # a parameter must not occur twice (RFC 3261 §19.1.1)
-        uri = TRANSPORT_PARAMS_PATTERN.sub(b"", uri) + b";" + params
+        uri = _TRANSPORT_PARAMS_PATTERN.sub(b"", uri) + b";" + params
     return b"<" + uri + b">"

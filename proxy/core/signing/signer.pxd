@@ -34,13 +34,13 @@ cdef inline bint matches_hex16(
     put_hex16(digits, number)
     return memcmp(p + offset, digits, 16) == 0
 
-cdef unsigned long long LOW_32_BITS, ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR
-cdef unsigned long long FLOW_TOKEN_MAC_DOMAIN_SEPARATOR
-cdef unsigned long long TOKEN_MAC_DOMAIN_SEPARATOR, KEYSTREAM_DOMAIN_SEPARATOR
-cdef unsigned long long TO_TAG_MAC_DOMAIN_SEPARATOR
-cdef unsigned long long OWN_BRANCH_MAC_DOMAIN_SEPARATOR
+cdef unsigned long long _LOW_32_BITS, _ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR
+cdef unsigned long long _FLOW_TOKEN_MAC_DOMAIN_SEPARATOR
+cdef unsigned long long _TOKEN_MAC_DOMAIN_SEPARATOR, _KEYSTREAM_DOMAIN_SEPARATOR
+cdef unsigned long long _TO_TAG_MAC_DOMAIN_SEPARATOR
+cdef unsigned long long _OWN_BRANCH_MAC_DOMAIN_SEPARATOR
 cdef Py_ssize_t OWN_VIA_BRANCH_LENGTH
-cdef bytes MAGIC_COOKIE
+cdef bytes _MAGIC_COOKIE
 cdef SipHash _shared_hasher
 
 cdef inline bytes _format_branch(unsigned long long mac, unsigned long long suffix):

@@ -35,15 +35,15 @@ if not cython.compiled:
 
 
 # When compiled, a literal of more than 31 bits would be a slow Python integer.
-LOW_32_BITS = 0xFFFFFFFF
+_LOW_32_BITS = 0xFFFFFFFF
 # Domain separation bits, placed above the length fields; a branch MAC has none of them.
-ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR = 1 << 62
-FLOW_TOKEN_MAC_DOMAIN_SEPARATOR = 1 << 62 | 1 << 61
-TOKEN_MAC_DOMAIN_SEPARATOR = 2 << 62 | 1 << 61
-KEYSTREAM_DOMAIN_SEPARATOR = 3 << 62 | 1 << 61
-TO_TAG_MAC_DOMAIN_SEPARATOR = 2 << 62
-OWN_BRANCH_MAC_DOMAIN_SEPARATOR = 3 << 62
-MAGIC_COOKIE = VIA_BRANCH_MAGIC_COOKIE
+_ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR = 1 << 62
+_FLOW_TOKEN_MAC_DOMAIN_SEPARATOR = 1 << 62 | 1 << 61
+_TOKEN_MAC_DOMAIN_SEPARATOR = 2 << 62 | 1 << 61
+_KEYSTREAM_DOMAIN_SEPARATOR = 3 << 62 | 1 << 61
+_TO_TAG_MAC_DOMAIN_SEPARATOR = 2 << 62
+_OWN_BRANCH_MAC_DOMAIN_SEPARATOR = 3 << 62
+_MAGIC_COOKIE = VIA_BRANCH_MAGIC_COOKIE
 _shared_hasher = SipHash()
 
 
@@ -88,7 +88,7 @@ class Signer:
             hasher.add_bytes(routes)
         hasher.add_bytes(request.from_tag)
         hasher.add_bytes(request.call_id)
-        return hasher.finalize() & LOW_32_BITS
+        return hasher.finalize() & _LOW_32_BITS
 
     def target_hash(self, uri: bytes, received: bytes, path: bytes, attempt: int) -> int:
         """Return the 32-bit hash that makes the Via branch differ for each target and attempt.
@@ -104,7 +104,7 @@ class Signer:
             hasher.add_number(len(received))
             hasher.add_bytes(received)
             hasher.add_bytes(path)
-        return hasher.finalize() & LOW_32_BITS
+        return hasher.finalize() & _LOW_32_BITS
 
     def make_via_branch(
         self, request: Message, origin: bytes, loop_hash: int, target_hash: int
@@ -135,7 +135,7 @@ class Signer:
         except (ValueError, OverflowError):  # when compiled, a minus sign raises OverflowError
             return False
         return matches_hex16(
-            branch, len(MAGIC_COOKIE), self._branch_mac(next_branch, origin, response, suffix)
+            branch, len(_MAGIC_COOKIE), self._branch_mac(next_branch, origin, response, suffix)
         )
 
     def _branch_mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
@@ -168,7 +168,7 @@ class Signer:
     def _route_cookie_mac(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
-        hasher.add_number(ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR | len(call_id) | len(caller_tag) << 24)
+        hasher.add_number(_ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR | len(call_id) | len(caller_tag) << 24)
         hasher.add_bytes(call_id)
         hasher.add_bytes(caller_tag)
         if did:
@@ -184,7 +184,7 @@ class Signer:
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
         hasher.add_number(
-            FLOW_TOKEN_MAC_DOMAIN_SEPARATOR | port | len(call_id) << 16 | len(host) << 40
+            _FLOW_TOKEN_MAC_DOMAIN_SEPARATOR | port | len(call_id) << 16 | len(host) << 40
         )
         hasher.add_bytes(call_id)
         hasher.add_bytes(host)
@@ -198,7 +198,7 @@ class Signer:
         """
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
-        hasher.add_number(TOKEN_MAC_DOMAIN_SEPARATOR | len(call_id) | len(plaintext) << 24)
+        hasher.add_number(_TOKEN_MAC_DOMAIN_SEPARATOR | len(call_id) | len(plaintext) << 24)
         hasher.add_bytes(call_id)
         hasher.add_bytes(plaintext)
         return hasher.finalize()
@@ -210,7 +210,7 @@ class Signer:
         """
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
-        hasher.add_number(KEYSTREAM_DOMAIN_SEPARATOR | block_index)
+        hasher.add_number(_KEYSTREAM_DOMAIN_SEPARATOR | block_index)
         hasher.add_number(mac)
         return hasher.finalize()
 
@@ -223,12 +223,12 @@ class Signer:
         hasher = _shared_hasher
         if request.data[request.start] != ord("I") and request.data[request.start] != ord("A"):
             hasher.reset_with_key(self.hash_key_first_half, self.hash_key_second_half, True)
-            hasher.add_number(TO_TAG_MAC_DOMAIN_SEPARATOR | len(request.call_id))
+            hasher.add_number(_TO_TAG_MAC_DOMAIN_SEPARATOR | len(request.call_id))
             hasher.add_bytes(request.call_id)
             return _hex16(hasher.finalize())
         hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
         hasher.add_number(
-            TO_TAG_MAC_DOMAIN_SEPARATOR | len(request.call_id) | len(request.from_tag) << 24
+            _TO_TAG_MAC_DOMAIN_SEPARATOR | len(request.call_id) | len(request.from_tag) << 24
         )
         hasher.add_bytes(request.call_id)
         hasher.add_bytes(request.from_tag)
@@ -241,11 +241,11 @@ class Signer:
         It is derived from `request_id`, a string that identifies the request. A request that is
         resent after a crash thus looks like a retransmission.
         """
-        return MAGIC_COOKIE + _hex16(
+        return _MAGIC_COOKIE + _hex16(
             siphash(
                 self.mac_key_first_half,
                 self.mac_key_second_half,
-                OWN_BRANCH_MAC_DOMAIN_SEPARATOR,
+                _OWN_BRANCH_MAC_DOMAIN_SEPARATOR,
                 request_id,
             )
         )

@@ -4,7 +4,7 @@ cimport cython
 from libc.string cimport memcpy
 from proxy.sip.grammar cimport word_at
 
-cdef unsigned long long SIPHASH_INIT_0, SIPHASH_INIT_1, SIPHASH_INIT_2, SIPHASH_INIT_3
+cdef unsigned long long _SIPHASH_INIT_0, _SIPHASH_INIT_1, _SIPHASH_INIT_2, _SIPHASH_INIT_3
 
 cdef inline unsigned long long _last_word(
     const unsigned char *p, Py_ssize_t start, Py_ssize_t size

@@ -46,10 +46,10 @@ if not cython.compiled:
 
 
 # When compiled, a literal of more than 31 bits would be a Python integer.
-SIPHASH_INIT_0 = 0x736F6D6570736575
-SIPHASH_INIT_1 = 0x646F72616E646F6D
-SIPHASH_INIT_2 = 0x6C7967656E657261
-SIPHASH_INIT_3 = 0x7465646279746573
+_SIPHASH_INIT_0 = 0x736F6D6570736575
+_SIPHASH_INIT_1 = 0x646F72616E646F6D
+_SIPHASH_INIT_2 = 0x6C7967656E657261
+_SIPHASH_INIT_3 = 0x7465646279746573
 
 
 class SipHash:
@@ -67,10 +67,10 @@ class SipHash:
         `fewer_rounds`, the faster SipHash-1-3 is used, which must not serve as a MAC.
         """
         v = self.state
-        v[0] = key0 ^ SIPHASH_INIT_0
-        v[1] = key1 ^ SIPHASH_INIT_1
-        v[2] = key0 ^ SIPHASH_INIT_2
-        v[3] = key1 ^ SIPHASH_INIT_3
+        v[0] = key0 ^ _SIPHASH_INIT_0
+        v[1] = key1 ^ _SIPHASH_INIT_1
+        v[2] = key0 ^ _SIPHASH_INIT_2
+        v[3] = key1 ^ _SIPHASH_INIT_3
         self.uses_fewer_rounds = fewer_rounds
         return 0
 

@@ -17,8 +17,8 @@ from proxy.core.request import ServerRequest
 from proxy.sip.address import Address
 
 ANY_GROUP = 0
-ANY_PORT = 0
-ANY_PROTO = "any"
+_ANY_PORT = 0
+_ANY_PROTO = "any"
 _VALID_PROTO_VALUES = frozenset({"any", "udp", "tcp", "tls", "sctp", "ws", "wss"})
 _TRANSPORT_NAMES = tuple(name.decode() for name in TRANSPORT_NAMES)
 IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"  # the prefix of RFC 4291 §2.5.5.2
@@ -94,7 +94,7 @@ class AddressGroups(Feature):
         ]
 
     def find_matching_entry(
-        self, group: int, ip: str, port: int = ANY_PORT, proto: str = ANY_PROTO, pattern: str = ""
+        self, group: int, ip: str, port: int = _ANY_PORT, proto: str = _ANY_PROTO, pattern: str = ""
     ) -> AddressRow | None:
         """Return the `address` table entry in `group` that matches an IP address, port, transport
         (`proto`) and pattern, or None. A `group` or `port` of 0 matches any.
@@ -152,8 +152,8 @@ def _first_matching_entry(
     for entry in entries:
         if (
             (group in (ANY_GROUP, entry.group) or entry.group == ANY_GROUP)
-            and (port == ANY_PORT or entry.port in (ANY_PORT, port))
-            and (proto == ANY_PROTO or entry.proto in (ANY_PROTO, proto))
+            and (port == _ANY_PORT or entry.port in (_ANY_PORT, port))
+            and (proto == _ANY_PROTO or entry.proto in (_ANY_PROTO, proto))
             and (not pattern or not entry.pattern or fnmatchcase(pattern, entry.pattern))
         ):
             return entry
@@ -165,7 +165,7 @@ def _first_group_id_for_port(entries: list[AddressRow], port: int) -> int:
     does.
     """
     for entry in entries:
-        if entry.port in (ANY_PORT, port):
+        if entry.port in (_ANY_PORT, port):
             return entry.group
     return -1
 
@@ -206,7 +206,7 @@ def parse_address_row(row: DatabaseRow) -> tuple[AddressRow, int, int]:
         mask = prefix
     group = _parse_int_column(texts[0], 0, "grp", 0xFFFFFFFF)
     port = _parse_int_column(texts[3], 0, "port", 65_535)
-    proto = texts[4].lower() or ANY_PROTO
+    proto = texts[4].lower() or _ANY_PROTO
     if proto not in _VALID_PROTO_VALUES:
         raise ValueError(
             f"{ip} has an invalid proto {texts[4]!r}: use {', '.join(sorted(_VALID_PROTO_VALUES))}"

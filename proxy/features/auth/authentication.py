@@ -54,7 +54,7 @@ from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal
 RETRY_AFTER_HEADER = b"Retry-After: 5\r\n"
 MAX_AUTH_HEADERS = bounds.MAX_AUTH_HEADERS
 # baresip before 3.12 (Debian 12 has 1.0) and PJSIP before 2.11, by their User-Agent.
-MD5_ONLY_USER_AGENTS = re.compile(
+_MD5_ONLY_USER_AGENTS = re.compile(
     rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d|10)(\D|$))"
 )
 
@@ -547,7 +547,7 @@ def _supports_only_md5(message: Message) -> bool:
     """Return True if the User-Agent is known to fail when offered any algorithm besides MD5."""
     user_agent = message.header(USER_AGENT) or b""
     return user_agent.startswith((b"baresip", b"PJSUA")) and bool(
-        MD5_ONLY_USER_AGENTS.match(user_agent)
+        _MD5_ONLY_USER_AGENTS.match(user_agent)
     )
 
 

@@ -29,8 +29,8 @@ _RESULT_PENDING = RESULT_PENDING
 _HEADER_BYTES = 9
 USER_QUERY_RETRY_INTERVAL_S = 3  # a query without a result is retried after this time
 _QUERY_RETRY_SECONDS = USER_QUERY_RETRY_INTERVAL_S
-CACHE_SLOTS_PER_NEGATIVE_RESULT = 4  # at most one record in this many may be a negative result
-MAX_CACHE_WRITE_ATTEMPTS = 5
+_CACHE_SLOTS_PER_NEGATIVE_RESULT = 4  # at most one record in this many may be a negative result
+_MAX_CACHE_WRITE_ATTEMPTS = 5
 
 
 @cython.freelist(16)
@@ -162,7 +162,7 @@ class UserCache:
             self.invalidate(key)
             return False
         try:
-            for _ in range(MAX_CACHE_WRITE_ATTEMPTS):
+            for _ in range(_MAX_CACHE_WRITE_ATTEMPTS):
                 commit_stamp = self.table.read_with_commit_stamp(key)[1]
                 if self._write_entry_if_unchanged(key, commit_stamp, state, now, now, body):
                     return True
@@ -173,7 +173,7 @@ class UserCache:
     def invalidate(self, key: bytes) -> bool:
         """Remove a cached result, forcing a new query; return True if one was removed."""
         try:
-            for _ in range(MAX_CACHE_WRITE_ATTEMPTS):
+            for _ in range(_MAX_CACHE_WRITE_ATTEMPTS):
                 payload, commit_stamp = self.table.read_with_commit_stamp(key)
                 if payload is None:
                     return False
@@ -191,7 +191,7 @@ class UserCache:
         if now != self._negative_result_count_updated_at:
             self._negative_result_count_updated_at = now
             self._negative_result_count = self.table.statistics_total
-        return self._negative_result_count * CACHE_SLOTS_PER_NEGATIVE_RESULT >= self.table.capacity
+        return self._negative_result_count * _CACHE_SLOTS_PER_NEGATIVE_RESULT >= self.table.capacity
 
     def _write_entry_if_unchanged(
         self,

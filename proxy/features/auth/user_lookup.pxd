@@ -4,8 +4,8 @@ from proxy.features.auth.user_queries cimport UserQuery
 from proxy.core.context cimport WorkerContext
 from proxy.core.pending cimport PendingResult
 
-cdef double USER_DB_LOOKUP_TIMEOUT_SECONDS, QUERY_PAUSE_WHILE_DB_DOWN_S
-cdef int MAX_WAITERS_PER_QUERY, MAX_FORCED_REFRESHES_PER_S, USER_QUERY_RETRY_INTERVAL_S
+cdef double USER_DB_LOOKUP_TIMEOUT_SECONDS, _QUERY_PAUSE_WHILE_DB_DOWN_S
+cdef int _MAX_WAITERS_PER_QUERY, _MAX_FORCED_REFRESHES_PER_S, USER_QUERY_RETRY_INTERVAL_S
 
 
 cdef class PendingUserQuery(PendingResult):

@@ -32,11 +32,13 @@ from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user
 from proxy.storage.queries import QueryStatus
 
 USER_DB_LOOKUP_TIMEOUT_SECONDS = bounds.USER_DB_LOOKUP_TIMEOUT_SECONDS
-MAX_WAITERS_PER_QUERY = bounds.MAX_REQUESTS_AWAITING_USER_LOOKUP
-MAX_FORCED_REFRESHES_PER_S = 20
-QUERY_PAUSE_WHILE_DB_DOWN_S = 1.0  # pause before querying an unresponsive database again
-FAILURE_QUERY_REJECTED = 4  # status for other workers: the database rejected the query
-FAILURE_QUERY_TIMED_OUT = 5  # status for other workers: the query timed out, but the database is up
+_MAX_WAITERS_PER_QUERY = bounds.MAX_REQUESTS_AWAITING_USER_LOOKUP
+_MAX_FORCED_REFRESHES_PER_S = 20
+_QUERY_PAUSE_WHILE_DB_DOWN_S = 1.0  # pause before querying an unresponsive database again
+_FAILURE_QUERY_REJECTED = 4  # status for other workers: the database rejected the query
+_FAILURE_QUERY_TIMED_OUT = (
+    5  # status for other workers: the query timed out, but the database is up
+)
 
 
 class UserQueryResult(Protocol):
@@ -74,7 +76,7 @@ class PendingUserQuery(PendingResult):
         if isinstance(result, TimedOutResult):
             self.user_lookup.on_query_failed(
                 key,
-                FAILURE_QUERY_TIMED_OUT
+                _FAILURE_QUERY_TIMED_OUT
                 if self.user_lookup.has_db_responded_recently()
                 else RESULT_PENDING,
             )
@@ -83,7 +85,7 @@ class PendingUserQuery(PendingResult):
         elif not was_late:
             self.user_lookup.on_query_failed(
                 key,
-                FAILURE_QUERY_REJECTED if result.status == QueryStatus.FAILED else RESULT_PENDING,
+                _FAILURE_QUERY_REJECTED if result.status == QueryStatus.FAILED else RESULT_PENDING,
             )
 
 
@@ -153,7 +155,7 @@ class UserLookup:
             self.second_of_forced_refresh_count = now
             self.forced_refresh_count = 0
         self.forced_refresh_count += 1
-        return self.forced_refresh_count <= MAX_FORCED_REFRESHES_PER_S and not self.is_db_down
+        return self.forced_refresh_count <= _MAX_FORCED_REFRESHES_PER_S and not self.is_db_down
 
     async def lookup(self, query: UserQuery, refresh: bool = False) -> CachedUserQueryResult | None:
         """Return the result of a user query, from the cache or else from the database. Return None
@@ -191,7 +193,7 @@ class UserLookup:
         """
         key = query.cache_key
         waiters = self.waiters_by_cache_key.get(key)
-        if waiters is not None and len(waiters) >= MAX_WAITERS_PER_QUERY:
+        if waiters is not None and len(waiters) >= _MAX_WAITERS_PER_QUERY:
             return None
         pending = PendingResult()
         if not self.worker.pending_policy_operations.try_add_with_timeout(
@@ -279,7 +281,7 @@ class UserLookup:
         """
         if failure_code == RESULT_PENDING:
             self.mark_db_down()
-        elif failure_code == FAILURE_QUERY_REJECTED:
+        elif failure_code == _FAILURE_QUERY_REJECTED:
             self.mark_db_up()
         self._resume_waiters(key, None)
 
@@ -288,7 +290,7 @@ class UserLookup:
         `notification` is a result code byte followed by the cache key.
         """
         state, key = notification[0], notification[1:]
-        if state in (RESULT_PENDING, FAILURE_QUERY_REJECTED, FAILURE_QUERY_TIMED_OUT):
+        if state in (RESULT_PENDING, _FAILURE_QUERY_REJECTED, _FAILURE_QUERY_TIMED_OUT):
             self._fail_waiters(key, state)
             return
         self.mark_db_up()
@@ -307,7 +309,7 @@ class UserLookup:
     def mark_db_down(self) -> None:
         """Mark the database as down and pause queries briefly."""
         self.is_db_down = True
-        self.queries_paused_until = self.worker.now + QUERY_PAUSE_WHILE_DB_DOWN_S
+        self.queries_paused_until = self.worker.now + _QUERY_PAUSE_WHILE_DB_DOWN_S
 
     def mark_db_up(self) -> None:
         """Mark the database as up after it has responded to any worker."""

@@ -38,10 +38,10 @@ from proxy.subscriptions.user_calls import normalize_contact
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-OFFER_WAIT_AS_MULTIPLE_OF_64_T1: Final = 2  # in units of 64*T1
+_OFFER_WAIT_AS_MULTIPLE_OF_64_T1: Final = 2  # in units of 64*T1
 SDP_DIRECTION_PATTERN: Final = re.compile(rb"(?m)^a=(sendrecv|sendonly|recvonly|inactive)\r?\n")
 # an m= section up to its attributes
-SDP_MEDIA_SECTION_START_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
+_SDP_MEDIA_SECTION_START_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
 
 
 def find_consultation_call(
@@ -169,7 +169,7 @@ class ReinviteForTransferTargetSdp(Reinvite):
         layer = transfer.worker.transaction_layer
         layer.timers.start(
             transfer.worker.now,
-            OFFER_WAIT_AS_MULTIPLE_OF_64_T1 * layer.transaction_timeout_s,
+            _OFFER_WAIT_AS_MULTIPLE_OF_64_T1 * layer.transaction_timeout_s,
             self,
             1,
         )
@@ -381,6 +381,6 @@ def is_hold_offer(offer: bytes) -> bool:
 
 def inactive_sdp(offer: bytes) -> bytes:
     """Return a copy of an SDP with all streams inactive, usable as a hold answer."""
-    return SDP_MEDIA_SECTION_START_PATTERN.sub(
+    return _SDP_MEDIA_SECTION_START_PATTERN.sub(
         rb"\1\r\na=inactive", SDP_DIRECTION_PATTERN.sub(b"", offer)
     )

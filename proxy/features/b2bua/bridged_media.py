@@ -39,7 +39,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp, with_sdp
 
 # steps that send one party the other's SDP
-TRANSFER_STEPS_THAT_EXCHANGE_SDP: Final = (
+_TRANSFER_STEPS_THAT_EXCHANGE_SDP: Final = (
     STEP_REQUESTING_SDP_OFFER,
     STEP_REINVITING_TRANSFEREE,
     STEP_REINVITING_TARGET,
@@ -92,7 +92,7 @@ def _find_dialog_about_to_be_bridged(worker: WorkerContext, dialog: Dialog) -> D
     bridge_manager = worker.features[CallTracker].bridge_manager
     for item in (dialog, bridge_manager.find_bridged_dialog(dialog)):
         transfer_state = None if item is None else read_transfer_state(item.encoded_record)
-        if transfer_state is not None and transfer_state.step in TRANSFER_STEPS_THAT_EXCHANGE_SDP:
+        if transfer_state is not None and transfer_state.step in _TRANSFER_STEPS_THAT_EXCHANGE_SDP:
             target_call: Dialog | None = bridge_manager.load_dialog(transfer_state.target_call_key)
             return target_call and (bridge_manager.find_bridged_dialog(target_call) or target_call)
     return None

@@ -74,20 +74,20 @@ from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REASON, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
 
-VERDICT_FORWARD_IN_SAME_DIALOG: Final = 1  # instead of a status: forward the request normally
-VERDICT_FORWARD_TO_OTHER_LEG: Final = 0
-STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
+_VERDICT_FORWARD_IN_SAME_DIALOG: Final = 1  # instead of a status: forward the request normally
+_VERDICT_FORWARD_TO_OTHER_LEG: Final = 0
+_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
 # limit on resuming a transfer, which may itself be crashing the workers
-MAX_TRANSFER_RESUME_ATTEMPTS: Final = 3
-MAX_REASON_HEADER_BYTES: Final = 512
+_MAX_TRANSFER_RESUME_ATTEMPTS: Final = 3
+_MAX_REASON_HEADER_BYTES: Final = 512
 SESSION_UPDATE_METHODS: Final = ("INVITE", "UPDATE")
-METHODS_GIVEN_200_IF_NO_OTHER_PARTY: Final = (
+_METHODS_GIVEN_200_IF_NO_OTHER_PARTY: Final = (
     "INFO",
     "OPTIONS",
 )  # safe to acknowledge without forwarding
-CALL_ORPHANED_AFTER_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
+_CALL_ORPHANED_AFTER_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
 # steps that exchange SDP between the parties
-SDP_RENEGOTIATION_STEPS: Final = (
+_SDP_RENEGOTIATION_STEPS: Final = (
     STEP_REINVITING_TRANSFEREE,
     STEP_REINVITING_TARGET,
     STEP_BRIDGING_CALLS,
@@ -122,8 +122,8 @@ class BridgeManager(BridgedCalls):
     def on_in_dialog_request(self, relay: Relay, dialog: Dialog) -> int:
         """Handle an in-dialog request of a bridged call.
 
-        Return `VERDICT_FORWARD_IN_SAME_DIALOG` if the request needs no special routing,
-        `VERDICT_FORWARD_TO_OTHER_LEG` if it was rewritten for the other leg, or else the status
+        Return `_VERDICT_FORWARD_IN_SAME_DIALOG` if the request needs no special routing,
+        `_VERDICT_FORWARD_TO_OTHER_LEG` if it was rewritten for the other leg, or else the status
         code to reply with.
         """
         bridge = read_bridge(dialog.encoded_record)
@@ -145,7 +145,7 @@ class BridgeManager(BridgedCalls):
         partner = self.find_bridged_dialog(dialog)
         if partner is None:
             is_renegotiating = transfer_state is not None and (
-                transfer_state.step in SDP_RENEGOTIATION_STEPS
+                transfer_state.step in _SDP_RENEGOTIATION_STEPS
                 or transfer_state.moh_reinvite_cseq > 0
                 or transfer_state.interim_ack_cseq > 0
             )
@@ -162,13 +162,13 @@ class BridgeManager(BridgedCalls):
                 has_no_other_party or (is_renegotiating and method in SESSION_UPDATE_METHODS)
             ):
                 # 491 does not end the dialog (RFC 5057 §5.1)
-                return 200 if method in METHODS_GIVEN_200_IF_NO_OTHER_PARTY else 491
-            return VERDICT_FORWARD_IN_SAME_DIALOG
+                return 200 if method in _METHODS_GIVEN_200_IF_NO_OTHER_PARTY else 491
+            return _VERDICT_FORWARD_IN_SAME_DIALOG
         if not partner.is_live:
             return 481
         dialog.on_in_dialog_request(relay.message)
         self._rewrite_request_for_other_leg(relay, partner)
-        return VERDICT_FORWARD_TO_OTHER_LEG
+        return _VERDICT_FORWARD_TO_OTHER_LEG
 
     def _on_request_from_removed_party(self, dialog: Dialog, method: str) -> int:
         """Handle a request from a party that a transfer has removed from the call.
@@ -185,7 +185,7 @@ class BridgeManager(BridgedCalls):
 
         Normally the other leg is ended too. A transfer in progress may instead continue without the
         transferor, and a parked caller may be recalled. Return the status code to reply with, or
-        `VERDICT_FORWARD_IN_SAME_DIALOG` if the BYE is to be forwarded.
+        `_VERDICT_FORWARD_IN_SAME_DIALOG` if the BYE is to be forwarded.
         """
         parking_state = (
             None
@@ -202,7 +202,7 @@ class BridgeManager(BridgedCalls):
         if transfer_state is not None and transfer_state.step in (
             STEP_CALLING_TARGET,
             STEP_AWAITING_TARGET_OFFER,
-            *SDP_RENEGOTIATION_STEPS,
+            *_SDP_RENEGOTIATION_STEPS,
         ):
             is_transferor = bool(transfer_state.transferor_is_caller) == dialog.from_caller
             if is_transferor and not transfer_state.cancels_on_transferor_hangup:
@@ -226,7 +226,7 @@ class BridgeManager(BridgedCalls):
         if not is_bridged_or_parked and (
             transfer_state is None or not transfer_state.has_transferor_left
         ):
-            return VERDICT_FORWARD_IN_SAME_DIALOG
+            return _VERDICT_FORWARD_IN_SAME_DIALOG
         partner = self._mark_other_leg_ended(dialog, headers=_reason_header_lines(bye))
         dialog.on_bye_response(bye.cseq, 200)
         if partner is not None:
@@ -416,7 +416,7 @@ class BridgeManager(BridgedCalls):
         dialog = self.load_dialog(key)
         partner = None if dialog is None else self.find_bridged_dialog(dialog)
         transfer_state = None if partner is None else read_transfer_state(partner.encoded_record)
-        return transfer_state is not None and transfer_state.step in SDP_RENEGOTIATION_STEPS
+        return transfer_state is not None and transfer_state.step in _SDP_RENEGOTIATION_STEPS
 
     # -- server-initiated actions -----------------------------------------------------------------
 
@@ -459,7 +459,7 @@ class BridgeManager(BridgedCalls):
             return
         if (
             has_to_call
-            and transfer_state.internal_start_attempt_count < MAX_TRANSFER_RESUME_ATTEMPTS
+            and transfer_state.internal_start_attempt_count < _MAX_TRANSFER_RESUME_ATTEMPTS
         ):
             if self.resume_transfer_callback is None:
                 return  # this worker is still starting; the timekeeper will retry
@@ -524,7 +524,7 @@ class BridgeManager(BridgedCalls):
         that this worker sent.
         """
         remainder = data.split(b"\r\n", 3)[3]
-        if remainder.startswith(STATUS_LINE_PREFIX):
+        if remainder.startswith(_STATUS_LINE_PREFIX):
             self.worker.transaction_layer.match_received_message(parse(remainder), self.worker.now)
         else:
             self.in_dialog_sender.run_pending_dialog_actions(remainder)
@@ -620,7 +620,7 @@ class BridgeManager(BridgedCalls):
         if self.is_transfer_active(dialog.key, bridge.transfer_dialog_key):
             return False
         since_ms = self.worker.wall_ms - dialog.record().answered_ms
-        is_waiting = dialog.state == DialogState.CONFIRMED_NA and since_ms > CALL_ORPHANED_AFTER_MS
+        is_waiting = dialog.state == DialogState.CONFIRMED_NA and since_ms > _CALL_ORPHANED_AFTER_MS
         return is_waiting and 200 <= response.status < 300
 
     def is_transfer_active(self, key: bytes, transfer_call_key: bytes) -> bool:
@@ -669,7 +669,7 @@ def _should_call_transferor_back_after_bye(dialog: Dialog, transfer_state: Trans
 def _reason_header_lines(bye: Message) -> bytes:
     """Return the Reason header lines of a BYE (RFC 3326); none if they are too long to store."""
     lines = b"".join(header_line(b"Reason", value) for value in bye.headers(REASON))
-    return lines if len(lines) <= MAX_REASON_HEADER_BYTES else b""
+    return lines if len(lines) <= _MAX_REASON_HEADER_BYTES else b""
 
 
 def _is_late_2xx(response: Message, dialog: Dialog, bridge: Bridge) -> bool:

@@ -25,10 +25,10 @@ from proxy.features.b2bua.states import TransferEvent
 from proxy.features.b2bua.stored_transfer import TransferStateAccessor, apply_transfer_event
 from proxy.features.media.anchoring import is_media_anchored
 
-LastCseqsOfBridgedCalls = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
+_LastCseqsOfBridgedCalls = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
 
 
-class CallToBridge(NamedTuple):
+class _CallToBridge(NamedTuple):
     """One of the two calls that a transfer is about to bridge.
 
     `transferor_endpoint` is the transferor's side of the call: caller or callee. `cdr_call_id` is
@@ -65,8 +65,8 @@ def bridge_dialog_records(
     )
     is_anchored = is_media_anchored(target_call) or is_media_anchored(transferee_call)
     flags = FLAG_USES_MEDIA_RELAY if is_anchored else 0
-    target_leg = CallToBridge(replaced_end, target_call.record().unique_dialog_id.encode(), flags)
-    transferee_leg = CallToBridge(
+    target_leg = _CallToBridge(replaced_end, target_call.record().unique_dialog_id.encode(), flags)
+    transferee_leg = _CallToBridge(
         transferee.other_party_endpoint, transferee_call.record().unique_dialog_id.encode(), flags
     )
     link = partial(_store_bridge_partner, transfer)
@@ -106,8 +106,8 @@ def _store_bridge_partner(
     transfer: TransferStateAccessor,
     record: DialogRecord,
     call_end: CallEndpoint,
-    partner: CallToBridge,
-    cseq_pairs: LastCseqsOfBridgedCalls,
+    partner: _CallToBridge,
+    cseq_pairs: _LastCseqsOfBridgedCalls,
 ) -> bool:
     """Store in one call's dialog `record` that a transfer has bridged it to the call `partner`.
 

@@ -44,11 +44,11 @@ from proxy.sip.uri import parse_uri, unescape_user
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
-HEARTBEAT_TIMER_ID: Final = WATCHDOG_TIMER_ID + 1  # timer ID, following those of `Transfer`
-WORKER_HEARTBEAT_INTERVAL_S: Final = 1.0
+_HEARTBEAT_TIMER_ID: Final = WATCHDOG_TIMER_ID + 1  # timer ID, following those of `Transfer`
+_WORKER_HEARTBEAT_INTERVAL_S: Final = 1.0
 
 
-class ClickToCall(Transfer):
+class _ClickToCall(Transfer):
     """The first stage of a click-to-call, in which the server calls the first of the two parties.
 
     Once that party has answered, it is connected to the second party by a transfer.
@@ -78,14 +78,14 @@ class ClickToCall(Transfer):
             and self.set_fields_in_transfer_state()
         ):
             self.worker.transaction_layer.timers.start(
-                self.worker.now, WORKER_HEARTBEAT_INTERVAL_S, self, HEARTBEAT_TIMER_ID
+                self.worker.now, _WORKER_HEARTBEAT_INTERVAL_S, self, _HEARTBEAT_TIMER_ID
             )
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle a timer. The periodic heartbeat timer records that this worker still handles the
         call, and all others are passed to `Transfer`.
         """
-        if timer == HEARTBEAT_TIMER_ID:
+        if timer == _HEARTBEAT_TIMER_ID:
             self.confirm_still_in_progress()
             self.write_worker_heartbeat_to_dialog()
         else:
@@ -177,7 +177,7 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
         message, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (local_address, message.branch)}
     )
     user, address = _local_user_in_ruri_or_from(worker, message), parse_address(b"127.0.0.1", 0)
-    click_to_call = ClickToCall(bridge_manager, dialog.key)
+    click_to_call = _ClickToCall(bridge_manager, dialog.key)
     click_to_call.add_to_running_transfers()
     call = make_request_billed_to_user(worker, invite, address, 0, user)
     AcceptedTransfer(

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 # most phones hold before a transfer, or hang up right after it
-TRANSFEROR_HOLD_DELAY_S: Final = 1.0
+_TRANSFEROR_HOLD_DELAY_S: Final = 1.0
 
 
 class MusicOnHold(TimerOwner):
@@ -174,7 +174,7 @@ class MusicOnHold(TimerOwner):
             self.media_server_ack = self.bridge_manager.send_ack(end, cseq[0], sdp_answer)
             self.transferee_sdp = raw_sdp
             self.worker.transaction_layer.timers.start(
-                self.worker.now, TRANSFEROR_HOLD_DELAY_S, self, 0
+                self.worker.now, _TRANSFEROR_HOLD_DELAY_S, self, 0
             )
 
     def skip_media_server(self) -> None:
@@ -275,7 +275,7 @@ class MusicOnHold(TimerOwner):
         return resume
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Put the transferor on hold with a re-INVITE, `TRANSFEROR_HOLD_DELAY_S` after the music
+        """Put the transferor on hold with a re-INVITE, `_TRANSFEROR_HOLD_DELAY_S` after the music
         has been connected. Do nothing if the transferor has hung up or the transfer target is no
         longer being called.
         """

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.features.b2bua.bridged_calls import BridgedCalls
 
-METHODS_REJECTED_BY_LOCAL_UAS: Final = ("REFER", "SUBSCRIBE")
+_METHODS_REJECTED_BY_LOCAL_UAS: Final = ("REFER", "SUBSCRIBE")
 SendResponseCallback = Callable[[Message], None]
 ResponseHandler = Callable[[Message], bool]
 
@@ -100,7 +100,7 @@ class LocalCallee:
         request arrived, is either that dialog or one bridged to it.
         """
         message = relay.message
-        if message.method in METHODS_REJECTED_BY_LOCAL_UAS:
+        if message.method in _METHODS_REJECTED_BY_LOCAL_UAS:
             return 405
         if message.method not in ("INVITE", "UPDATE"):
             return 200

@@ -14,7 +14,7 @@ from proxy.sip.message import Message, parse
 from proxy.transaction.states import Stimulus
 from proxy.transaction.timers import TimerOwner
 
-TRANSACTION_EVENT_ACK_RECEIVED = int(Stimulus.ACK_RECEIVED)
+_TRANSACTION_EVENT_ACK_RECEIVED = int(Stimulus.ACK_RECEIVED)
 LoopbackHandler = Callable[[Message], None]
 
 
@@ -69,5 +69,5 @@ class SipRequestLoopback(TimerOwner):
         """Acknowledge a non-2xx final response to an injected INVITE."""
         if request.server_transaction is not None:
             self.worker.transaction_layer.run_transition(
-                request.server_transaction, TRANSACTION_EVENT_ACK_RECEIVED, None, self.worker.now
+                request.server_transaction, _TRANSACTION_EVENT_ACK_RECEIVED, None, self.worker.now
             )

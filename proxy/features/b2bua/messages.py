@@ -18,7 +18,7 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 
 GLARE_BACKOFF_S: Final = 2.1  # delay before retrying a re-INVITE after glare (§14.1)
-DUMMY_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
+_DUMMY_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
 
 
 def dummy_request_for_media_relay(
@@ -29,7 +29,7 @@ def dummy_request_for_media_relay(
     content = RequestContent(b"", body)
     return parse(
         build_in_dialog_request(
-            record, leg, to_caller, method, cseq, routing_to_party(party), DUMMY_VIA, content
+            record, leg, to_caller, method, cseq, routing_to_party(party), _DUMMY_VIA, content
         )
     )
 

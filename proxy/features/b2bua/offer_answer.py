@@ -38,13 +38,15 @@ from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-SRTP_ICE_ATTRIBUTE_PATTERN: Final = re.compile(
+_SRTP_ICE_ATTRIBUTE_PATTERN: Final = re.compile(
     rb"(?m)^a=(?:crypto|fingerprint|ice-ufrag|candidate):"
 )
-RTPMAP_PATTERN: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
+_RTPMAP_PATTERN: Final = re.compile(
+    rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)"
+)  # payload type and codec name
 STATUS_REQUEST_PENDING: Final = 491
 # two parties could each change their port in every answer, endlessly
-MAX_SDP_RENEGOTIATIONS: Final = 4
+_MAX_SDP_RENEGOTIATIONS: Final = 4
 
 
 def reusable_sdp_offer(dialog: Dialog, call_end: CallEndpoint) -> bytes:
@@ -59,7 +61,7 @@ def reusable_sdp_offer(dialog: Dialog, call_end: CallEndpoint) -> bytes:
     addresses = parse_sdp(text).addresses
     if (
         not addresses
-        or SRTP_ICE_ATTRIBUTE_PATTERN.search(text)
+        or _SRTP_ICE_ATTRIBUTE_PATTERN.search(text)
         or not set(addresses).isdisjoint(NULL_ADDRESSES)
     ):
         return b""
@@ -104,8 +106,8 @@ def is_valid_sdp_answer(sdp: bytes, offer: bytes) -> bool:
         ]
         for parsed in map(parse_sdp, (sdp, offer))
     )
-    return answer_streams == offer_streams != [] and {*RTPMAP_PATTERN.findall(sdp)} == {
-        *RTPMAP_PATTERN.findall(offer)
+    return answer_streams == offer_streams != [] and {*_RTPMAP_PATTERN.findall(sdp)} == {
+        *_RTPMAP_PATTERN.findall(offer)
     }
 
 
@@ -283,7 +285,7 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
     _, transfer_state = transfer.load_dialog_and_state()
     if (
         transfer_state is not None
-        and transfer_state.sdp_renegotiation_count >= MAX_SDP_RENEGOTIATIONS
+        and transfer_state.sdp_renegotiation_count >= _MAX_SDP_RENEGOTIATIONS
     ):
         transfer.set_fields_in_transfer_state(
             moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq

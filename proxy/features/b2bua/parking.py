@@ -50,10 +50,10 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
     from proxy.features.b2bua.bridges import BridgeManager
 
-STATUS_BUSY_HERE: Final = 486
-REDIRECT_ON_CALLEE_HANG_UP_LABEL: Final = b"on_hang_up"  # recorded instead of the transferor
-MAX_PARK_SECONDS: Final = 86_400
-INFINITE_RECALL_TIMEOUT_S: Final = 10 * 365 * MAX_PARK_SECONDS
+_STATUS_BUSY_HERE: Final = 486
+_REDIRECT_ON_CALLEE_HANG_UP_LABEL: Final = b"on_hang_up"  # recorded instead of the transferor
+_MAX_PARK_SECONDS: Final = 86_400
+_INFINITE_RECALL_TIMEOUT_S: Final = 10 * 365 * _MAX_PARK_SECONDS
 
 
 def park(
@@ -63,9 +63,9 @@ def park(
     After `seconds`, the call is sent to `recall_uri`, by default the user who parked it. `music` is
     the URI of a music-on-hold server, if any.
     """
-    if not 1 <= seconds <= MAX_PARK_SECONDS:
+    if not 1 <= seconds <= _MAX_PARK_SECONDS:
         raise ValueError(
-            f"the parking time must be 1 to {MAX_PARK_SECONDS} seconds, not {seconds!r}"
+            f"the parking time must be 1 to {_MAX_PARK_SECONDS} seconds, not {seconds!r}"
         )
     for item in filter(None, (recall_uri, music)):
         if not is_sip_uri(item):
@@ -75,7 +75,7 @@ def park(
         return True
     aor = _parking_slot_aor(request, slot_name)
     if not dialog.join_profile(PARKED_CALLS_PROFILE, aor, 1):
-        request.fallback_response_status = STATUS_BUSY_HERE
+        request.fallback_response_status = _STATUS_BUSY_HERE
         request.rejected_by = REJECTED_BY_CALL_LIMIT + PARKED_CALLS_PROFILE
         return False
     recall_at = request.worker.wall + seconds
@@ -98,8 +98,8 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
     dialog = _create_dialog_or_reject(request)
     if dialog is not None:
         parking_state = ParkingState(
-            recall_after_s=INFINITE_RECALL_TIMEOUT_S,
-            expires_at=request.worker.wall + INFINITE_RECALL_TIMEOUT_S,
+            recall_after_s=_INFINITE_RECALL_TIMEOUT_S,
+            expires_at=request.worker.wall + _INFINITE_RECALL_TIMEOUT_S,
             recall_uri=uri,
         )
         dialog.edit_record(partial(store_parking_state, parking_state=parking_state))
@@ -266,7 +266,7 @@ def start_parking_recall(
         dialog.key, dialog.did, _callee_tag_of_parked_call(dialog.record(), parking_state), False
     )
     transfer_state = make_server_initiated_transfer(
-        call_end, target, token, parking_state.slot or REDIRECT_ON_CALLEE_HANG_UP_LABEL
+        call_end, target, token, parking_state.slot or _REDIRECT_ON_CALLEE_HANG_UP_LABEL
     )
     parking_state.expires_at = wall + parking_state.recall_after_s
 

@@ -15,7 +15,7 @@ from proxy.features.b2bua.refer import decode_billed_user, make_server_initiated
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
 
-RECALL_AS_TRANSFER_INITIATOR: Final = b"recall"  # recorded instead of the transferor
+_RECALL_AS_TRANSFER_INITIATOR: Final = b"recall"  # recorded instead of the transferor
 
 
 def may_recall_transferor(transfer_state: TransferState) -> bool:
@@ -58,7 +58,7 @@ def build_transfer_back_to_transferor(
         failed_state.transferor_endpoint(key),
         user_uri(user),
         token,
-        RECALL_AS_TRANSFER_INITIATOR,
+        _RECALL_AS_TRANSFER_INITIATOR,
         refer_to_header,
     )
     transfer_state.billed_user, transfer_state.has_transferor_left = failed_state.billed_user, 1

@@ -22,7 +22,7 @@ from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri, escape_user, parse_uri, uri_with
 
-TARGET_INVITE_CSEQ: Final = 1  # can start at 1 because the From tag is new
+_TARGET_INVITE_CSEQ: Final = 1  # can start at 1 because the From tag is new
 VISUAL_SEPARATORS: Final = b"-.()"  # RFC 3966 §5.1.1
 
 
@@ -215,7 +215,7 @@ def build_target_invite(
         b"From: %b;tag=%b\r\n" % (caller, tag),
         b"To: <%b>\r\n" % refer_target.uri,
         b"Call-ID: %b\r\n" % call_id,
-        b"CSeq: %d INVITE\r\n" % TARGET_INVITE_CSEQ,
+        b"CSeq: %d INVITE\r\n" % _TARGET_INVITE_CSEQ,
         b"Contact: <%b>\r\n" % contact,
         ALLOW_HEADER_LINE,
         headers,

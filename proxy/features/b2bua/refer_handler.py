@@ -87,10 +87,10 @@ from proxy.sip.uri import parse_uri, unescape_user
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-INVITE_DELAY_AFTER_CANCEL_S: Final = 0.5
-TRANSFEROR_HANG_UP_MODES: Final = ("go on", "cancel")
-TRANSFER_NOTIFY_MODES: Final = ("progress", "result", "never")
-HOLD_WITHOUT_MUSIC: Final = b"hold"  # instead of a media server URI: put the transferee on hold
+_INVITE_DELAY_AFTER_CANCEL_S: Final = 0.5
+_TRANSFEROR_HANG_UP_MODES: Final = ("go on", "cancel")
+_TRANSFER_NOTIFY_MODES: Final = ("progress", "result", "never")
+_HOLD_WITHOUT_MUSIC: Final = b"hold"  # instead of a media server URI: put the transferee on hold
 Policy = Callable[[Any], Coroutine[Any, Any, None]]
 
 
@@ -124,7 +124,7 @@ class AcceptedTransfer:
         its request.
         """
         self.prepare_invite_for_routing(call)
-        return ResumePolicyWithInvite(refer, call)
+        return _ResumePolicyWithInvite(refer, call)
 
     def prepare_invite_for_routing(self, call: ServerRequest) -> None:
         """Set up the server's own INVITE to the transfer target, so that the policy can route it.
@@ -138,7 +138,7 @@ class AcceptedTransfer:
             call, self.transferee_address, transfer.on_response
         )
         _track_transfer_call(call, self.transfer_state, self.billed_user, transfer.dialog_key)
-        if self.transfer_state.moh_uri == HOLD_WITHOUT_MUSIC:
+        if self.transfer_state.moh_uri == _HOLD_WITHOUT_MUSIC:
             self._hold_transferee()
         elif self.transfer_state.moh_uri:
             self._start_music_on_hold(type(call))
@@ -229,13 +229,13 @@ async def accept_refer(
     """Validate a REFER and start the transfer that it requests. Return None if the REFER was
     rejected or needs no new INVITE. See `Request.transfer` for the options.
     """
-    if on_leave not in TRANSFEROR_HANG_UP_MODES:
+    if on_leave not in _TRANSFEROR_HANG_UP_MODES:
         raise ValueError(
-            f"on_leave must be {' or '.join(TRANSFEROR_HANG_UP_MODES)}, not {on_leave!r}"
+            f"on_leave must be {' or '.join(_TRANSFEROR_HANG_UP_MODES)}, not {on_leave!r}"
         )
-    if notify not in TRANSFER_NOTIFY_MODES:
-        raise ValueError(f"notify must be {' or '.join(TRANSFER_NOTIFY_MODES)}, not {notify!r}")
-    if music not in (b"", HOLD_WITHOUT_MUSIC) and not is_sip_uri(music):
+    if notify not in _TRANSFER_NOTIFY_MODES:
+        raise ValueError(f"notify must be {' or '.join(_TRANSFER_NOTIFY_MODES)}, not {notify!r}")
+    if music not in (b"", _HOLD_WITHOUT_MUSIC) and not is_sip_uri(music):
         raise ValueError(f"music must be a SIP URI or 'hold', not {music!r}")
     worker = request.worker
     if CallTracker not in worker.features:
@@ -276,7 +276,7 @@ async def accept_refer(
         return _start_transfer(request, bridge_manager, refer_target, user, transfer_state, end)
     refer_target = ReferTarget(cancel_early_consultation(bridge_manager, end, record))
     # let the target's phone process the CANCEL first
-    await request.pause(INVITE_DELAY_AFTER_CANCEL_S)
+    await request.pause(_INVITE_DELAY_AFTER_CANCEL_S)
     return _start_transfer(request, bridge_manager, refer_target, user, transfer_state)
 
 
@@ -620,7 +620,7 @@ def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:
     return None if dialog is None else read_transfer_state(dialog.encoded_record)
 
 
-class ResumePolicyWithInvite(PendingResult):
+class _ResumePolicyWithInvite(PendingResult):
     """The awaitable with which a policy continues from a REFER to routing the resulting INVITE.
 
     The policy coroutine is suspended for the REFER and resumed with the INVITE as its request.
@@ -645,10 +645,10 @@ class ResumePolicyWithInvite(PendingResult):
         coroutine, refer.coroutine, refer.awaited_operation = refer.coroutine, None, None
         self.is_done = True
         refer.on_policy_returned()
-        call.run(TransferInvitePolicyFunction(coroutine, refer.policy))
+        call.run(_TransferInvitePolicyFunction(coroutine, refer.policy))
 
 
-class TransferInvitePolicyFunction:
+class _TransferInvitePolicyFunction:
     """The policy function that routes the INVITE of a transfer.
 
     Its first invocation continues the suspended coroutine that handled the REFER. Later invocations

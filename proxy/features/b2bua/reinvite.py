@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 MAX_GLARE_RETRIES: Final = 5  # limit on retries after glare
 # responses that a re-INVITE with an offer would get as well
-STATUSES_UNRELATED_TO_SDP: Final = frozenset({401, 407, 408, 481, 491})
+_STATUSES_UNRELATED_TO_SDP: Final = frozenset({401, 407, 408, 481, 491})
 SdpCallback = Callable[[bytes, bytes], None]
 
 
@@ -83,7 +83,7 @@ class Reinvite(TimerOwner):
         response = self.final_response
         if response is None or self.offer or self.received_sdp:
             return False
-        return response.status not in STATUSES_UNRELATED_TO_SDP
+        return response.status not in _STATUSES_UNRELATED_TO_SDP
 
     def send_reinvite(self) -> None:
         """Send the re-INVITE; after a worker crash, resend it with the stored CSeq."""

@@ -31,15 +31,15 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, with_sdp
 
-SDP_ORIGINS_RECORD_FIELD: Final = b"origins"
+_SDP_ORIGINS_RECORD_FIELD: Final = b"origins"
 MAX_TAG_BYTES: Final = 64  # how much of the callee's tag is used in an entry's name
 # user name and session ID, version, address
-ORIGIN_LINE_PATTERN: Final = re.compile(
+_ORIGIN_LINE_PATTERN: Final = re.compile(
     rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)"
 )
 
 
-class SdpOrigin(NamedTuple):
+class _SdpOrigin(NamedTuple):
     """The o= line that a party received last, with a digest of the rest of that SDP."""
 
     is_rewritten: bool
@@ -57,18 +57,18 @@ class SdpOrigin(NamedTuple):
         return b"%d%b\n%b" % (self.is_rewritten, self.sdp_hash, self.line())
 
 
-def parse_origin(sdp: bytes) -> SdpOrigin | None:
+def _parse_origin(sdp: bytes) -> _SdpOrigin | None:
     """Return the origin of an SDP; None if it has no valid o= line."""
-    match = ORIGIN_LINE_PATTERN.search(sdp)
+    match = _ORIGIN_LINE_PATTERN.search(sdp)
     if match is None:
         return None
     digest = blake2b(sdp[: match.start()] + sdp[match.end() :], digest_size=6).hexdigest()
-    return SdpOrigin(False, digest.encode(), match[1], int(match[2]), match[3])
+    return _SdpOrigin(False, digest.encode(), match[1], int(match[2]), match[3])
 
 
-def _decode_origin(stored: bytes) -> SdpOrigin | None:
+def _decode_origin(stored: bytes) -> _SdpOrigin | None:
     head, _, line = stored.partition(b"\n")
-    origin = parse_origin(line)
+    origin = _parse_origin(line)
     return origin and origin._replace(is_rewritten=head[:1] == b"1", sdp_hash=head[1:])
 
 
@@ -77,14 +77,14 @@ def _party_origin_key(party: CallEndpoint) -> bytes:
 
 
 def _stored_origins(payload: bytes) -> dict[bytes, bytes]:
-    return dict(decode_pairs(read_extension_field(payload, SDP_ORIGINS_RECORD_FIELD)))
+    return dict(decode_pairs(read_extension_field(payload, _SDP_ORIGINS_RECORD_FIELD)))
 
 
 def has_stored_sdp_origins(dialog: Dialog) -> bool:
     """Return True if a dialog's record stores the SDP o= line that was last sent to either
     party.
     """
-    return read_extension_field(dialog.encoded_record, SDP_ORIGINS_RECORD_FIELD) != b""
+    return read_extension_field(dialog.encoded_record, _SDP_ORIGINS_RECORD_FIELD) != b""
 
 
 def rewrite_sdp_origin(tracker: DialogTracker, party: CallEndpoint, sdp: bytes) -> bytes:
@@ -92,7 +92,7 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallEndpoint, sdp: bytes) 
 
     Return the rewritten SDP. Its origin is stored in the dialog record for the next time.
     """
-    origin = parse_origin(sdp)
+    origin = _parse_origin(sdp)
     dialog = None if origin is None else tracker.get_dialog(party.dialog_key)
     if origin is None or dialog is None:
         return sdp
@@ -112,7 +112,7 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallEndpoint, sdp: bytes) 
         if origins.get(party_key) == sent_origin[0].encode():
             return {}
         return {
-            SDP_ORIGINS_RECORD_FIELD: encode_pairs(
+            _SDP_ORIGINS_RECORD_FIELD: encode_pairs(
                 [*(origins | {party_key: sent_origin[0].encode()}).items()]
             )
         }
@@ -120,10 +120,10 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallEndpoint, sdp: bytes) 
     dialog.update_extensions(update)
     if sent_origin[0].line() == origin.line():
         return sdp
-    return ORIGIN_LINE_PATTERN.sub(lambda _: sent_origin[0].line(), sdp, count=1)
+    return _ORIGIN_LINE_PATTERN.sub(lambda _: sent_origin[0].line(), sdp, count=1)
 
 
-def _initial_sdp_origin(dialog: Dialog, party: CallEndpoint) -> SdpOrigin | None:
+def _initial_sdp_origin(dialog: Dialog, party: CallEndpoint) -> _SdpOrigin | None:
     """Return the SDP o= line that a party received during call setup.
 
     The result is None if that line is unknown or a media relay rewrote it.
@@ -132,7 +132,7 @@ def _initial_sdp_origin(dialog: Dialog, party: CallEndpoint) -> SdpOrigin | None
     leg = record.find_callee(party.callee_tag)
     if leg is None or (is_media_anchored(dialog) and load_media_session(dialog).relay_name):
         return None
-    return parse_origin(leg.sdp if party.is_caller else record.caller.sdp)
+    return _parse_origin(leg.sdp if party.is_caller else record.caller.sdp)
 
 
 def store_media_relay_sdp_origins(dialog: Dialog) -> None:
@@ -147,7 +147,9 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
     for leg in record.callees:
         for is_caller, peer_tag in ((True, leg.tag), (False, record.caller.tag)):
             origin = (
-                parse_origin(sdp_by_tag[peer_tag].rewritten_sdp) if peer_tag in sdp_by_tag else None
+                _parse_origin(sdp_by_tag[peer_tag].rewritten_sdp)
+                if peer_tag in sdp_by_tag
+                else None
             )
             if origin is not None and leg.is_confirmed:
                 sent_origins[
@@ -159,7 +161,7 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
         return (
             {}
             if sent_origins.keys() <= origins.keys()
-            else {SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(sent_origins | origins).items()])}
+            else {_SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(sent_origins | origins).items()])}
         )
 
     dialog.update_extensions(update)

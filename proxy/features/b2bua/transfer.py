@@ -89,7 +89,7 @@ if TYPE_CHECKING:
 SDP_OFFER_TIMER_ID, GLARE_TIMER_ID, CLEANUP_TIMER_ID, WATCHDOG_TIMER_ID = range(4)  # timer IDs
 # time to answer an offer; phones hang up after 32 s (§13.3.1.4)
 SDP_ANSWER_TIMEOUT_S: Final = 5.0
-SIPFRAG_200_OK: Final = b"200 OK"
+_SIPFRAG_200_OK: Final = b"200 OK"
 
 
 class Transfer(TransferorDialog):
@@ -492,7 +492,7 @@ class Transfer(TransferorDialog):
         self.end_music_on_hold()
         if self.ack_request is None:  # otherwise the target already has its ACK
             self._ack_target()
-        self.notify_transferor(SIPFRAG_200_OK, self.send_bye_after_final_notify)
+        self.notify_transferor(_SIPFRAG_200_OK, self.send_bye_after_final_notify)
 
     def _ack_target(self) -> None:
         """Send the ACK for the transfer target's 2xx, or resend it for a retransmission."""

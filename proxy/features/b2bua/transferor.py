@@ -26,7 +26,7 @@ from proxy.features.uac.dialog_requests import OneShotCallback
 
 # how long to wait for the response to the final NOTIFY, or to a BYE when parking
 TRANSFEROR_RESPONSE_TIMEOUT_S: Final = 2.0
-SIPFRAG_CONTENT_TYPE: Final = b"message/sipfrag;version=2.0"
+_SIPFRAG_CONTENT_TYPE: Final = b"message/sipfrag;version=2.0"
 
 
 class TransferorDialog(TransferStateAccessor):
@@ -74,7 +74,7 @@ class TransferorDialog(TransferStateAccessor):
             "NOTIFY",
             cseqs[0],
             callback.on_final_status,
-            RequestContent(headers, body, SIPFRAG_CONTENT_TYPE),
+            RequestContent(headers, body, _SIPFRAG_CONTENT_TYPE),
         )
 
     def release_transferor_early(self) -> None:

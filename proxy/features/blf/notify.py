@@ -13,10 +13,13 @@ from proxy.shm.named_values import decode_pairs
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
 
-SUBSCRIPTION_ENDING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
+_SUBSCRIPTION_ENDING_STATUSES = (
+    408,
+    481,
+)  # these end the subscription; any other response keeps it
 MAX_CSEQ_WITH_SHORT_TIMEOUT = 30  # highest CSeq within a subscription's first three seconds
 # initial NOTIFYs are retransmitted only this long, because the subscriber may not exist
-INITIAL_NOTIFY_TIMEOUT_S = 10.0
+_INITIAL_NOTIFY_TIMEOUT_S = 10.0
 
 
 class NotifySender:
@@ -64,12 +67,12 @@ class NotifySender:
         branch_seed = b"%b %d" % (subscription_id, notification.cseq)
         on_result = partial(self._on_notify_result, notification)
         build = partial(notification.build_request, dialog_routing)
-        request = NotifyRequest(self.worker, "NOTIFY", branch_seed, build, on_result)
+        request = _NotifyRequest(self.worker, "NOTIFY", branch_seed, build, on_result)
         self.in_flight_notifies[subscription_id] = request
         request.send_to(dialog_routing.next_hop, dialog_routing.socket)
         if notification.cseq <= MAX_CSEQ_WITH_SHORT_TIMEOUT:
             self.worker.transaction_layer.timers.start(
-                self.worker.now, INITIAL_NOTIFY_TIMEOUT_S, request, 0
+                self.worker.now, _INITIAL_NOTIFY_TIMEOUT_S, request, 0
             )
 
     def _on_notify_result(self, completed_notify: Notification, status: int) -> None:
@@ -77,7 +80,7 @@ class NotifySender:
         subscription_id = completed_notify.watcher.instance
         self.in_flight_notifies.pop(subscription_id, None)
         notification = self.queued_notifies.pop(subscription_id, None)
-        if status not in SUBSCRIPTION_ENDING_STATUSES:
+        if status not in _SUBSCRIPTION_ENDING_STATUSES:
             if notification is not None:
                 self._send_now(notification)
             return
@@ -94,7 +97,7 @@ class NotifySender:
             self.worker.counters.add(LOCK_TIMEOUTS, 1)
 
 
-class NotifyRequest(ClientRequest):
+class _NotifyRequest(ClientRequest):
     """An outgoing BLF or presence NOTIFY. The first NOTIFYs of a subscription have a shorter
     response timeout than later ones.
     """

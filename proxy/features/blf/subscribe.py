@@ -29,7 +29,7 @@ from proxy.subscriptions.user_calls import extract_host
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-MAX_EXPIRES_S: Final = 3_600  # also the default without Expires (RFC 4235 §3.4)
+_MAX_EXPIRES_S: Final = 3_600  # also the default without Expires (RFC 4235 §3.4)
 
 
 async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> bool:
@@ -190,9 +190,9 @@ def _matches_subscription(message: Message, existing: Binding, now: int) -> bool
 
 
 def requested_expires(message: Message) -> int:
-    """Return the request's Expires in seconds, capped at `MAX_EXPIRES_S`; 0 means unsubscribe."""
+    """Return the request's Expires in seconds, capped at `_MAX_EXPIRES_S`; 0 means unsubscribe."""
     expires_text = (message.header(EXPIRES) or b"").strip()
-    return min(int(expires_text[:10]), MAX_EXPIRES_S) if expires_text.isdigit() else MAX_EXPIRES_S
+    return min(int(expires_text[:10]), _MAX_EXPIRES_S) if expires_text.isdigit() else _MAX_EXPIRES_S
 
 
 def _build_subscription(request: ProxyRequest, existing: Binding | None, expires: int) -> Binding:

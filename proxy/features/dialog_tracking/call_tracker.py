@@ -119,9 +119,9 @@ STATE_DELETED = int(DialogState.DELETED)
 EMPTY_BYTES = b""
 END_REASON_FAILED = int(EndReason.FAILED)
 END_REASON_CANCELLED = int(EndReason.CANCELLED)
-SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
+_SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
 # result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
-BRIDGE_RESULT_FORWARD_NORMALLY = 1
+_BRIDGE_RESULT_FORWARD_NORMALLY = 1
 
 
 def set_dialog_tracker(worker: WorkerContext, tracker: DialogTracker | None) -> None:
@@ -284,13 +284,13 @@ class CallTracker(DialogObserver):
             and dialog.callee_leg_offset >= 0
         ):
             status: int = self.bridge_manager.on_in_dialog_request(relay, dialog)
-            if status != BRIDGE_RESULT_FORWARD_NORMALLY:
+            if status != _BRIDGE_RESULT_FORWARD_NORMALLY:
                 return status
         if method == "BYE":
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
         elif (
-            method in SUBSCRIPTION_METHODS
+            method in _SUBSCRIPTION_METHODS
             or dialog.is_live
             or not dialog.store.rules.rejects_requests_after_end
         ):

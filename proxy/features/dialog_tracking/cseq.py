@@ -36,7 +36,7 @@ from proxy.sip.references import METHODS_REFERRING_TO_OWN_REQUEST, shift_cseq_re
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u32
 
-BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the number of pings in several hours
+_BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the number of pings in several hours
 
 
 def translate_in_dialog_request_cseq(relay: Relay, dialog: Dialog) -> None:
@@ -87,7 +87,7 @@ def add_safety_margin_to_bye_cseq(relay: Relay, dialog: Dialog) -> None:
     """
     if dialog.commit_stamp == NOT_YET_REPLICATED_SENTINEL or dialog.store.is_split_brain():
         cseq = outgoing_cseq(relay) if relay.original_cseq else relay.message.cseq
-        increase_cseq(relay, min(cseq + BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - relay.message.cseq)
+        increase_cseq(relay, min(cseq + _BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - relay.message.cseq)
 
 
 def store_cseq_offset_of_initial_invite(

@@ -17,10 +17,10 @@ from proxy.dialog.dialog import Dialog
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.message import Message
 
-DIALOG_FIELD_FOR_CALLER_ID_HEADERS: Final = b"identity"
-MAX_CALLER_ID_HEADERS_BYTES: Final = 1_024  # per party; further lines are not stored
-MAX_STORED_CALLEE_TAG_BYTES: Final = 64  # how much of a callee's tag is used as its entry's name
-PRIVACY_ID: Final = b"Privacy: id\r\n"
+_DIALOG_FIELD_FOR_CALLER_ID_HEADERS: Final = b"identity"
+_MAX_CALLER_ID_HEADERS_BYTES: Final = 1_024  # per party; further lines are not stored
+_MAX_STORED_CALLEE_TAG_BYTES: Final = 64  # how much of a callee's tag is used as its entry's name
+_PRIVACY_ID: Final = b"Privacy: id\r\n"
 
 
 def store_caller_id_headers(relay: Relay) -> None:
@@ -39,7 +39,7 @@ def store_caller_id_headers(relay: Relay) -> None:
         untrusted = [] if is_source_trusted or name not in IDENTITY_HEADERS else message.named(name)
         for value in changes.values_after_changes(name):
             line = header_line(name, value)
-            if value not in untrusted and len(lines) + len(line) <= MAX_CALLER_ID_HEADERS_BYTES:
+            if value not in untrusted and len(lines) + len(line) <= _MAX_CALLER_ID_HEADERS_BYTES:
                 lines += line
     _store_caller_id_lines(dialog, b"", lines)
 
@@ -50,7 +50,7 @@ def store_callee_privacy(dialog: Dialog, response: Message) -> None:
     """
     _store_caller_id_lines(
         dialog,
-        response.to_tag[:MAX_STORED_CALLEE_TAG_BYTES],
+        response.to_tag[:_MAX_STORED_CALLEE_TAG_BYTES],
         _privacy_header_if_requested(HeaderChanges(response)),
     )
 
@@ -59,11 +59,11 @@ def stored_caller_id_headers(dialog: Dialog, party: CallEndpoint) -> bytes:
     """Return the identity and privacy header lines stored for a party of a call; empty if none."""
     stored = dict(
         decode_pairs(
-            read_extension_field(dialog.encoded_record, DIALOG_FIELD_FOR_CALLER_ID_HEADERS)
+            read_extension_field(dialog.encoded_record, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS)
         )
     )
     return stored.get(
-        b"" if party.is_caller else party.callee_tag[:MAX_STORED_CALLEE_TAG_BYTES], b""
+        b"" if party.is_caller else party.callee_tag[:_MAX_STORED_CALLEE_TAG_BYTES], b""
     )
 
 
@@ -87,18 +87,18 @@ def _privacy_header_if_requested(changes: HeaderChanges) -> bytes:
         value for value in changes.values_after_changes(b"Privacy") if value.lower() != b"none"
     ]
     line = header_line(b"Privacy", b";".join(values))
-    return line if values and len(line) <= MAX_CALLER_ID_HEADERS_BYTES else PRIVACY_ID
+    return line if values and len(line) <= _MAX_CALLER_ID_HEADERS_BYTES else _PRIVACY_ID
 
 
 def _store_caller_id_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
     def update(payload: bytes) -> dict[bytes, bytes]:
         stored = dict(
-            decode_pairs(read_extension_field(payload, DIALOG_FIELD_FOR_CALLER_ID_HEADERS))
+            decode_pairs(read_extension_field(payload, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS))
         )
         if stored.get(name, b"") == lines:
             return {}
         return {
-            DIALOG_FIELD_FOR_CALLER_ID_HEADERS: encode_pairs([*(stored | {name: lines}).items()])
+            _DIALOG_FIELD_FOR_CALLER_ID_HEADERS: encode_pairs([*(stored | {name: lines}).items()])
         }
 
     dialog.update_extensions(update)

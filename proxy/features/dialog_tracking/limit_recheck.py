@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
     from proxy.features.dialog_tracking.call_tracker import CallTracker
 
-MAX_INVITE_WAIT_FOR_RECHECK_S: Final = (
+_MAX_INVITE_WAIT_FOR_RECHECK_S: Final = (
     1.2  # the second retransmission, after 1.5 seconds, gets a response
 )
 # minimum interval between a worker's checks, because each scans all members
-MIN_CALL_LIMIT_RECHECK_INTERVAL_S: Final = 0.1
-MAX_CALLS_PINGED_PER_RECHECK: Final = 100
+_MIN_CALL_LIMIT_RECHECK_INTERVAL_S: Final = 0.1
+_MAX_CALLS_PINGED_PER_RECHECK: Final = 100
 
 
 class SplitBrainCallLimitCheck:
@@ -55,12 +55,12 @@ class SplitBrainCallLimitCheck:
             return
         worker, message = request.worker, request.message
         first_seen = self.delayed_invites.add((message.call_id, message.branch), worker.now)
-        if first_seen is None or worker.now - first_seen >= MAX_INVITE_WAIT_FOR_RECHECK_S:
+        if first_seen is None or worker.now - first_seen >= _MAX_INVITE_WAIT_FOR_RECHECK_S:
             return
         request.drop()
         worker.counters.add(REQUESTS_DROPPED, 1)
         if worker.now >= self.next_check_at:
-            self.next_check_at = worker.now + MIN_CALL_LIMIT_RECHECK_INTERVAL_S
+            self.next_check_at = worker.now + _MIN_CALL_LIMIT_RECHECK_INTERVAL_S
             for key in self._dialog_keys_in_profile(name, value):
                 self.call_tracker.bridge_manager.notify_owning_worker(key)
 
@@ -70,7 +70,7 @@ class SplitBrainCallLimitCheck:
         hashes = profiles.table.list_dialog_hashes(profiles.make_table_key(name, value))
         return {
             key
-            for key_hash in hashes[:MAX_CALLS_PINGED_PER_RECHECK]
+            for key_hash in hashes[:_MAX_CALLS_PINGED_PER_RECHECK]
             for key, record, _ in self.dialog_store.table.bucket_records(key_hash)
             if is_record_well_formed(record) and has_profile(record, name, value)
         }

@@ -42,12 +42,12 @@ from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_response
 from proxy.transaction.timers import TimerOwner
 
-REPLAY_POLL_INTERVAL_S: Final = 0.1
+_REPLAY_POLL_INTERVAL_S: Final = 0.1
 # time allowed for the policy's lookups; after that, the call continues without the policy
-POLICY_REPLAY_TIMEOUT_S: Final = 4.0
+_POLICY_REPLAY_TIMEOUT_S: Final = 4.0
 # time for a response to the retransmitted INVITE, which may be a 2xx
 MIN_RESPONSE_TIMEOUT_S: Final = 1.5
-MAX_DEFERRED_MESSAGES: Final = 16  # further ones are dropped, and their senders retransmit them
+_MAX_DEFERRED_MESSAGES: Final = 16  # further ones are dropped, and their senders retransmit them
 
 
 class TakenOverInviteReplay(TimerOwner):
@@ -80,7 +80,7 @@ class TakenOverInviteReplay(TimerOwner):
         }
         self.deferred_messages: list[Callable[[], None]] = []
         worker = request.worker
-        self.policy_rerun_deadline = worker.now + POLICY_REPLAY_TIMEOUT_S
+        self.policy_rerun_deadline = worker.now + _POLICY_REPLAY_TIMEOUT_S
         request.relay_state.dialog, request.relay_state.dialog_id = dialog, dialog.did
         request.is_resumed_after_takeover = True
         worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
@@ -89,7 +89,7 @@ class TakenOverInviteReplay(TimerOwner):
         """Postpone a response or CANCEL until the transactions of a taken-over call have been
         restored. The callback `process_message` then handles it.
         """
-        if len(self.deferred_messages) < MAX_DEFERRED_MESSAGES:
+        if len(self.deferred_messages) < _MAX_DEFERRED_MESSAGES:
             self.deferred_messages.append(process_message)
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -102,7 +102,7 @@ class TakenOverInviteReplay(TimerOwner):
         if request.stored_invite_replay is self or (
             self._waits_for_media() and now < self.policy_rerun_deadline
         ):
-            request.worker.transaction_layer.timers.start(now, REPLAY_POLL_INTERVAL_S, self, 0)
+            request.worker.transaction_layer.timers.start(now, _REPLAY_POLL_INTERVAL_S, self, 0)
             return
         if self.cancel_reason is not None and not request.cancelled:
             request.cancel(self.cancel_reason, now)
@@ -193,7 +193,7 @@ class TakenOverInviteReplay(TimerOwner):
                 self._needs_487_to_confirm_timeout(deadline_ms)
                 and len(ringing_branches(fork)) == fork.open_branch_count
             ):
-                remaining_s = REPLAY_POLL_INTERVAL_S
+                remaining_s = _REPLAY_POLL_INTERVAL_S
             outcome.set_timeout(fork, remaining_s, worker.now)
         fork.final_response_deadline_ms = deadline_ms
         if not (

@@ -22,7 +22,7 @@ from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.transaction.states import TransactionState
 from proxy.transaction.timers import TimerOwner
 
-WAIT_FOR_487_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RFC 3261 §17.2.1)
+_WAIT_FOR_487_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RFC 3261 §17.2.1)
 
 
 def ring_timeout_needs_callee_487(dialog: Dialog) -> bool:
@@ -69,7 +69,7 @@ class StillRingingCheckAtTimeout(TimerOwner):
         """Send CANCEL on the ringing branches, abandon the other pending ones, and start waiting
         for the 487 responses.
         """
-        self.fork.worker.transaction_layer.timers.start(now, WAIT_FOR_487_TIMEOUT_S, self, 0)
+        self.fork.worker.transaction_layer.timers.start(now, _WAIT_FOR_487_TIMEOUT_S, self, 0)
         self.fork.expire_open_branches(now, True)
 
     def on_timer(self, timer: int, now: float) -> None:

@@ -12,9 +12,9 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u
 from proxy.sip.address cimport Address
 from proxy.sip.bytes_builder cimport put_bytes
 
-cdef bytes SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES
-cdef Py_ssize_t MAX_SETUP_STATE_BYTES, ENCODED_CALL_FIXED_PART_BYTES
-cdef Py_ssize_t ENCODED_BRANCH_FIXED_PART_BYTES
+cdef bytes _SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES
+cdef Py_ssize_t _MAX_SETUP_STATE_BYTES, _ENCODED_CALL_FIXED_PART_BYTES
+cdef Py_ssize_t _ENCODED_BRANCH_FIXED_PART_BYTES
 cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE
 cdef bytearray _encode_buffer
 

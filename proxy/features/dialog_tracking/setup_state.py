@@ -37,19 +37,19 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
     from proxy.sip.bytes_builder import put_bytes
 
-SETUP_STATE_EXTENSION_NAME = b"branches"  # the name of the dialog record's extension field
-MAX_SETUP_STATE_BYTES = 16_384  # a call with a larger state is not resumed
-ENCODED_CALL_FIXED_PART_BYTES = 12
-ENCODED_BRANCH_FIXED_PART_BYTES = 34
+_SETUP_STATE_EXTENSION_NAME = b"branches"  # the name of the dialog record's extension field
+_MAX_SETUP_STATE_BYTES = 16_384  # a call with a larger state is not resumed
+_ENCODED_CALL_FIXED_PART_BYTES = 12
+_ENCODED_BRANCH_FIXED_PART_BYTES = 34
 EMPTY_BYTES = b""
-_encode_buffer = bytearray(MAX_SETUP_STATE_BYTES + ENCODED_BRANCH_FIXED_PART_BYTES)
+_encode_buffer = bytearray(_MAX_SETUP_STATE_BYTES + _ENCODED_BRANCH_FIXED_PART_BYTES)
 
 
 class StoredBranch:
     """One branch of an unanswered INVITE, as decoded from the dialog record."""
 
     def __init__(self, block: bytes) -> None:
-        texts = _read_strings(block, ENCODED_BRANCH_FIXED_PART_BYTES, 9)
+        texts = _read_strings(block, _ENCODED_BRANCH_FIXED_PART_BYTES, 9)
         self.forwarding_attempt_number: int = get_u16(block, 2)
         self.failure_status: int = get_u16(block, 4)  # 0 while the branch is open
         self.listener: int = get_u16(block, 6)
@@ -72,7 +72,7 @@ class CallSetupState:
     def __init__(self, encoded: bytes) -> None:
         call, *branches = _split_blocks(encoded)
         source, self.invite, self.cancel_reason = _read_strings(
-            call, ENCODED_CALL_FIXED_PART_BYTES, 3
+            call, _ENCODED_CALL_FIXED_PART_BYTES, 3
         )
         # node and PID
         self.owner_node_and_pid: tuple[int, int] = (get_u16(call, 2), get_u32(call, 4))
@@ -94,7 +94,7 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
     if request is None or request.stored_invite_replay is not None:
         return
     encoded = _encode_setup_state(request, fork, pid)
-    if encoded == read_extension_field_value(dialog.encoded_record, SETUP_STATE_EXTENSION_NAME):
+    if encoded == read_extension_field_value(dialog.encoded_record, _SETUP_STATE_EXTENSION_NAME):
         return
     if fork.relay.gateways_tried is not None and dialog.staged_extension_fields is None:
         last_branch = fork.branches[-1]
@@ -102,7 +102,7 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
         if last_branch.target is not fork.relay.gateways_tried[-1][0]:
             # the number is unknown until a 2xx shows which branch has answered
             dialog.stage_extension_field(b"number", EMPTY_BYTES)
-    dialog.set_extension(SETUP_STATE_EXTENSION_NAME, encoded)
+    dialog.set_extension(_SETUP_STATE_EXTENSION_NAME, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
         dialog.staged_extension_fields = None
         remove_setup_state(dialog)
@@ -116,12 +116,12 @@ def remove_setup_state_on_next_write(dialog: Dialog) -> None:
     them until the ACK, because a transfer that is resumed before then replays its INVITE.
     """
     if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
-        dialog.stage_extension_field(SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
+        dialog.stage_extension_field(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
 
 
 def remove_setup_state(dialog: Dialog) -> None:
     """Remove the stored INVITE and branches from a dialog record at once, if it has any."""
-    dialog.set_extension(SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
+    dialog.set_extension(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
 
 
 def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
@@ -130,13 +130,13 @@ def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
     """
 
     def with_new_owner(record: bytes) -> dict[bytes, bytes]:
-        draft = bytearray(read_extension_field_value(record, SETUP_STATE_EXTENSION_NAME))
-        if len(draft) < ENCODED_CALL_FIXED_PART_BYTES:
+        draft = bytearray(read_extension_field_value(record, _SETUP_STATE_EXTENSION_NAME))
+        if len(draft) < _ENCODED_CALL_FIXED_PART_BYTES:
             return {}
         put_u16(draft, 2, node)
         put_u32(draft, 4, pid)
         draft[11] = min(draft[11] + 1, 0xFF)
-        return {SETUP_STATE_EXTENSION_NAME: bytes(draft)}
+        return {_SETUP_STATE_EXTENSION_NAME: bytes(draft)}
 
     dialog.update_extensions(with_new_owner)
 
@@ -145,7 +145,7 @@ def load_setup_state(record: bytes) -> CallSetupState | None:
     """Decode the unanswered INVITE and its branches from an encoded dialog record. Return None if
     they are absent or unusable.
     """
-    encoded = read_extension_field_value(record, SETUP_STATE_EXTENSION_NAME)
+    encoded = read_extension_field_value(record, _SETUP_STATE_EXTENSION_NAME)
     try:
         return CallSetupState(encoded) if encoded else None
     except ValueError:
@@ -168,7 +168,7 @@ def restore_relay_state(worker: WorkerContext, dialog: Dialog) -> Relay:
 
     Its `gateways_tried` field is rebuilt from the stored branches.
     """
-    state = CallSetupState(dialog.extension(SETUP_STATE_EXTENSION_NAME))
+    state = CallSetupState(dialog.extension(_SETUP_STATE_EXTENSION_NAME))
     relay = Relay.__new__(Relay)
     relay.init_relay(worker, parse(state.invite), state.source, state.listener)
     # A gateway has several branches after a challenge or with several addresses.
@@ -195,16 +195,18 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
     # `LISTENER_ID_FOR_OWN_REQUESTS` for the INVITE of a transfer
     put_u16(p, 8, fork.server_transaction.listener)
     p[10], p[11] = fork.cancelled, 0
-    offset = _put_string(p, ENCODED_CALL_FIXED_PART_BYTES, request.source.sockaddr)
+    offset = _put_string(p, _ENCODED_CALL_FIXED_PART_BYTES, request.source.sockaddr)
     offset = _put_string(p, offset, request.datagram)
     offset = call_end = _put_string(
         p, offset, fork.cancel_reason_headers if fork.cancelled else EMPTY_BYTES
     )
     put_u16(p, 0, offset)
     for branch in fork.branches:
-        if offset < MAX_SETUP_STATE_BYTES and (branch.failure_status or len(branch.via_branch) > 0):
+        if offset < _MAX_SETUP_STATE_BYTES and (
+            branch.failure_status or len(branch.via_branch) > 0
+        ):
             offset = _put_branch(p, offset, branch, _gateway_name(fork.relay, branch.target))
-    if offset >= MAX_SETUP_STATE_BYTES or offset == call_end:
+    if offset >= _MAX_SETUP_STATE_BYTES or offset == call_end:
         return EMPTY_BYTES
     text = p[:offset]
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
@@ -223,7 +225,7 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     put_u32(buffer, start + 14, target.methods)
     put_u64(buffer, start + 18, branch.sent_at_ms)
     put_u64(buffer, start + 26, branch.final_response_deadline_ms)
-    offset = _put_string(buffer, start + ENCODED_BRANCH_FIXED_PART_BYTES, branch.via_branch)
+    offset = _put_string(buffer, start + _ENCODED_BRANCH_FIXED_PART_BYTES, branch.via_branch)
     offset = _put_string(
         buffer, offset, EMPTY_BYTES if destination is None else destination.sockaddr
     )
@@ -235,7 +237,7 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     offset = _put_string(buffer, offset, gateway)
     # The status alone is enough to continue, so responses are omitted to leave space for further
     # branches.
-    fits = offset + len(branch.failure_response) < MAX_SETUP_STATE_BYTES // 2
+    fits = offset + len(branch.failure_response) < _MAX_SETUP_STATE_BYTES // 2
     offset = _put_string(buffer, offset, branch.failure_response if fits else EMPTY_BYTES)
     put_u16(buffer, start, offset - start)
     return offset
@@ -244,11 +246,11 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
 def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
     """Write `text` with a length prefix into `buffer`, and return the offset after it.
 
-    If `text` does not fit, nothing is written and the result is `MAX_SETUP_STATE_BYTES`.
+    If `text` does not fit, nothing is written and the result is `_MAX_SETUP_STATE_BYTES`.
     """
     size = len(text)
-    if offset + 2 + size >= MAX_SETUP_STATE_BYTES:
-        return MAX_SETUP_STATE_BYTES
+    if offset + 2 + size >= _MAX_SETUP_STATE_BYTES:
+        return _MAX_SETUP_STATE_BYTES
     put_u16(buffer, offset, size)
     put_bytes(buffer, offset + 2, text, 0, size)
     return offset + 2 + size
@@ -275,7 +277,7 @@ def _split_blocks(encoded: bytes) -> list[bytes]:
     blocks, offset = [], 0
     while offset < len(encoded):
         size = get_u16(encoded, offset) if offset + 2 <= len(encoded) else 0
-        if size < ENCODED_CALL_FIXED_PART_BYTES or offset + size > len(encoded):
+        if size < _ENCODED_CALL_FIXED_PART_BYTES or offset + size > len(encoded):
             raise ValueError("a block of the setup state is cut off")
         blocks.append(encoded[offset : offset + size])
         offset += size

@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from proxy.features.dialog_tracking.call_tracker import CallTracker
 
 EMPTY_BYTES = b""
-MAX_DIALOG_IDS_PER_RESPONSE = 4  # limited, because the callee could add any number of them
+_MAX_DIALOG_IDS_PER_RESPONSE = 4  # limited, because the callee could add any number of them
 
 
 def track_stateless_response(
@@ -207,7 +207,7 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
     contact = remote_target(response)
     real_address = real_address_for_contact(contact, EMPTY_BYTES, source)
     for did in dict.fromkeys(
-        _dialog_ids(response)[:MAX_DIALOG_IDS_PER_RESPONSE] if contact else ()
+        _dialog_ids(response)[:_MAX_DIALOG_IDS_PER_RESPONSE] if contact else ()
     ):
         callee = CalleeAddressesFrom2xx(
             source.hostport_with_uri_params,

@@ -77,17 +77,17 @@ from proxy.sip.scanner import hash_call_id
 DIALOGS_PER_SCAN_BATCH: Final = 500
 STATE_EARLY: Final = int(DialogState.EARLY)
 # this long after the ring timeout, the caller is assumed to have given up
-MAX_RING_TIMEOUT_OVERRUN_MS: Final = 32_000
+_MAX_RING_TIMEOUT_OVERRUN_MS: Final = 32_000
 # limit for a call that makes no progress, whose replay may be what crashes the workers
 MAX_TAKEOVERS_PER_CALL: Final = 8
 # a node that was cut off for this long may have missed the end of its own calls
-LONG_OUTAGE_THRESHOLD_S: Final = 2.0
+_LONG_OUTAGE_THRESHOLD_S: Final = 2.0
 # how long such a node waits for its peer before it resumes its calls
-MAX_PEER_RESYNC_WAIT_S: Final = 5.0
+_MAX_PEER_RESYNC_WAIT_S: Final = 5.0
 # a call that began this recently is the traffic that ended the outage
-OUTAGE_END_BACKDATING_MS: Final = 1_000
+_OUTAGE_END_BACKDATING_MS: Final = 1_000
 # the former owner's last records may arrive after the tag has moved
-DIALOG_SCAN_DELAY_AFTER_FAILOVER_S: Final = 1.3
+_DIALOG_SCAN_DELAY_AFTER_FAILOVER_S: Final = 1.3
 
 
 def resume_stored_request(
@@ -302,9 +302,9 @@ class CallTakeover:
         if self.peer_replication_state == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC:
             self.network_outage_started_at = min(self.network_outage_started_at, now)
         elif self.network_outage_started_at < inf:
-            if now - self.network_outage_started_at >= LONG_OUTAGE_THRESHOLD_S:
-                self.peer_resync_deadline = now + MAX_PEER_RESYNC_WAIT_S
-                self.outage_ended_at_unix_ms = self.worker.wall_ms - OUTAGE_END_BACKDATING_MS
+            if now - self.network_outage_started_at >= _LONG_OUTAGE_THRESHOLD_S:
+                self.peer_resync_deadline = now + _MAX_PEER_RESYNC_WAIT_S
+                self.outage_ended_at_unix_ms = self.worker.wall_ms - _OUTAGE_END_BACKDATING_MS
             self.network_outage_started_at = inf
         if self.peer_replication_state == PEERS_IN_SYNC and previous != PEERS_IN_SYNC:
             self._apply_deferred_dialog_events()
@@ -336,7 +336,7 @@ class CallTakeover:
     def resume_orphaned_calls(self) -> None:
         """Take over this node's unanswered calls that no worker handles."""
         if self.dialog_store.rules.replicated:
-            self.next_dialog_scan_at = self.worker.now + DIALOG_SCAN_DELAY_AFTER_FAILOVER_S
+            self.next_dialog_scan_at = self.worker.now + _DIALOG_SCAN_DELAY_AFTER_FAILOVER_S
         self._resume_calls(self._keys_of_unanswered_calls())
 
     def _is_awaiting_peer_resync(self) -> bool:
@@ -515,7 +515,7 @@ class CallTakeover:
         if get_u32(record, NEXT_TIMER_CHECK_AT_S_OFFSET) <= worker.wall:
             return None
         is_overdue = (
-            0 < state.branches[-1].ring_deadline_ms < worker.wall_ms - MAX_RING_TIMEOUT_OVERRUN_MS
+            0 < state.branches[-1].ring_deadline_ms < worker.wall_ms - _MAX_RING_TIMEOUT_OVERRUN_MS
         )
         if is_overdue or state.owner_changes_since_last_update >= MAX_TAKEOVERS_PER_CALL:
             return None

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from proxy.sip.message import Message
 
 # with more gateways, a CANCEL waits for the node that knows its call
-MAX_GATEWAYS_FOR_CANCEL_OF_UNKNOWN_CALL: Final = 16
+_MAX_GATEWAYS_FOR_CANCEL_OF_UNKNOWN_CALL: Final = 16
 
 
 class UnreplicatedCallMessageFilter(Feature):
@@ -129,7 +129,7 @@ def guess_branches_to_cancel(
     ):
         return []
     members = {member.name: member for group in gateways.sets.values() for member in group.members}
-    if len(members) > MAX_GATEWAYS_FOR_CANCEL_OF_UNKNOWN_CALL:
+    if len(members) > _MAX_GATEWAYS_FOR_CANCEL_OF_UNKNOWN_CALL:
         return []
     number = parse_uri(cancel.request_uri).user
     return [

@@ -13,8 +13,8 @@ from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
 from proxy.sip.uri import parse_uri
 
-DNS_REFRESH_S = 30.0
-MAX_LOOKUPS_PER_S = 100  # DNS lookups per second
+_DNS_REFRESH_S = 30.0
+_MAX_LOOKUPS_PER_S = 100  # DNS lookups per second
 
 
 class GatewayAddresses:
@@ -38,11 +38,11 @@ class GatewayAddresses:
         if gateways is not self._gateways:
             self._load_gateways(gateways)
         now = self._worker.now
-        for _ in range(MAX_LOOKUPS_PER_S):
+        for _ in range(_MAX_LOOKUPS_PER_S):
             if not self._lookup_queue or self._lookup_queue[0][0] > now:
                 return
             _, gateway, hop = self._lookup_queue.popleft()
-            self._lookup_queue.append((now + DNS_REFRESH_S, gateway, hop))
+            self._lookup_queue.append((now + _DNS_REFRESH_S, gateway, hop))
             on_resolved = partial(self._on_resolved, gateways, gateway)
             self._worker.next_hop_resolver(hop.host, hop.port, hop.transport, on_resolved)
 

@@ -15,7 +15,7 @@ from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, unescape_user
 
-MAX_CHALLENGED_CALL_IDS: Final = 10_000  # challenges that a worker remembers
+_MAX_CHALLENGED_CALL_IDS: Final = 10_000  # challenges that a worker remembers
 
 
 def has_user_affinity(gateway_set: GatewaySet, method: str) -> bool:
@@ -70,7 +70,7 @@ class DigestChallengeAffinity:
 
     def record_challenge(self, call_id: bytes, gateway: Gateway) -> None:
         """Record that a gateway has challenged a request; a full table is cleared first."""
-        if len(self._gateway_by_call_id_hash) >= MAX_CHALLENGED_CALL_IDS:
+        if len(self._gateway_by_call_id_hash) >= _MAX_CHALLENGED_CALL_IDS:
             self._gateway_by_call_id_hash.clear()
         self._gateway_by_call_id_hash[hash(call_id)] = gateway.name
 

@@ -7,7 +7,7 @@ from proxy.gateways.gateway cimport Gateway
 from proxy.shm.gateway_table cimport GatewayTable
 
 cdef bytes GATEWAY_CALLS_PROFILE
-cdef long long UNLIMITED_CALLS
+cdef long long _UNLIMITED_CALLS
 cdef size_t CALL_LIMIT_OVERRIDE_FIELD
 
 cdef bytes _gateway_profile_value(Gateway gateway, str resource)

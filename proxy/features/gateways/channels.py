@@ -15,7 +15,7 @@ from proxy.shm.gateway_table import (
     GatewayTable,
 )
 
-UNLIMITED_CALLS = -1
+_UNLIMITED_CALLS = -1
 
 
 def _gateway_profile_value(gateway: Gateway, resource: str) -> bytes:
@@ -52,10 +52,10 @@ def _call_limit_row_index(table: GatewayTable, gateway: Gateway, resource: str) 
 
 
 def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int:
-    """Return a gateway's concurrent call limit, or `UNLIMITED_CALLS`."""
+    """Return a gateway's concurrent call limit, or `_UNLIMITED_CALLS`."""
     row = _call_limit_row_index(table, gateway, resource)
     override = table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
-    return override - 1 if override else gateway.max_concurrent_calls or UNLIMITED_CALLS
+    return override - 1 if override else gateway.max_concurrent_calls or _UNLIMITED_CALLS
 
 
 def is_channel_free(
@@ -78,7 +78,7 @@ def is_below_call_limit(
     emergency call. No channel is reserved, so another call may still take the last one.
     """
     limit = _call_limit(table, gateway, resource)
-    if limit == UNLIMITED_CALLS or request.is_emergency:
+    if limit == _UNLIMITED_CALLS or request.is_emergency:
         return True
     return active_call_count(request.worker, gateway, resource) < limit
 
@@ -95,7 +95,7 @@ def is_node_quota_exhausted(
     profiles = worker.dialog_tracker.store.profiles
     for gateway in gateway_set.members if profiles.uses_gateway_quotas else ():
         limit = _call_limit(table, gateway, resource)
-        if limit == UNLIMITED_CALLS or table.is_disabled(gateway.state_table_row):
+        if limit == _UNLIMITED_CALLS or table.is_disabled(gateway.state_table_row):
             continue
         if active_call_count(worker, gateway, resource) >= limit:
             continue
@@ -121,9 +121,9 @@ def acquire_channel(
     if not request.relay_state.is_invite:
         return True
     if worker.dialog_tracker is not None:
-        limit = _call_limit(table, gateway, resource) if enforces_limits else UNLIMITED_CALLS
+        limit = _call_limit(table, gateway, resource) if enforces_limits else _UNLIMITED_CALLS
         value = _gateway_profile_value(gateway, resource)
-        if limit == UNLIMITED_CALLS:
+        if limit == _UNLIMITED_CALLS:
             add_to_profile(request, GATEWAY_CALLS_PROFILE, value, None)
         elif (
             not add_to_profile(request, GATEWAY_CALLS_PROFILE, value, limit)

@@ -22,8 +22,8 @@ from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri
 
-PREFIX_ROUTING_SET_NAME = ""  # used as the set name in prefix-based routing
-ACTIVE_CALLS_RECOUNT_INTERVAL_MS = (
+_PREFIX_ROUTING_SET_NAME = ""  # used as the set name in prefix-based routing
+_ACTIVE_CALLS_RECOUNT_INTERVAL_MS = (
     200  # interval between recounts of a gateway's calls for load balancing
 )
 
@@ -106,7 +106,7 @@ class Gateways(Feature):
             timeouts = FailoverTimeouts(item.silence, item.ringing_within, item.next_after_183)
             self.timeouts_by_set_name[set_name] = timeouts
             if item.table == "dr_gateways":
-                self.timeouts_by_set_name[PREFIX_ROUTING_SET_NAME] = timeouts
+                self.timeouts_by_set_name[_PREFIX_ROUTING_SET_NAME] = timeouts
 
     def get_gateway_set(self, name: str) -> GatewaySet:
         """Return the gateway set with this name.
@@ -177,7 +177,7 @@ class Gateways(Feature):
         estimate = self.active_call_estimates.get((gateway.state_table_row, resource))
         if (
             estimate is None
-            or not 0 <= worker.wall_ms - estimate.counted_at_ms < ACTIVE_CALLS_RECOUNT_INTERVAL_MS
+            or not 0 <= worker.wall_ms - estimate.counted_at_ms < _ACTIVE_CALLS_RECOUNT_INTERVAL_MS
         ):
             estimate = GatewayCallEstimate(
                 active_call_count(worker, gateway, resource), worker.wall_ms

@@ -20,7 +20,7 @@ from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.address import Address
 from proxy.transaction.timers import TimerOwner
 
-PROBE_TIMEOUT_S = 2.0  # seconds after which an OPTIONS counts as lost
+_PROBE_TIMEOUT_S = 2.0  # seconds after which an OPTIONS counts as lost
 
 
 class GatewayProber:
@@ -41,10 +41,10 @@ class GatewayProber:
         gateway = None if gateways is None else gateways.gateway(name.decode())
         if gateway is None:
             return
-        GatewayProbe(self.worker, gateway.name, call_id).send_options_ping(gateway)
+        _GatewayProbe(self.worker, gateway.name, call_id).send_options_ping(gateway)
 
 
-class GatewayProbe(TimerOwner):
+class _GatewayProbe(TimerOwner):
     """One health check of a gateway: OPTIONS to each of its addresses until one responds."""
 
     def __init__(self, worker: WorkerContext, gateway_name: str, call_id: bytes) -> None:
@@ -64,7 +64,7 @@ class GatewayProbe(TimerOwner):
         self.request = ClientRequest(self.worker, "OPTIONS", branch_seed, build, report)
         self.request.addresses, self.request.address_index = addresses, address_index
         self.worker.transaction_layer.timers.start(
-            self.worker.now, PROBE_TIMEOUT_S, self, address_index
+            self.worker.now, _PROBE_TIMEOUT_S, self, address_index
         )
         self.request.send_to(gateway.uri, gateway.socket, gateway.advertised_hostport)
 

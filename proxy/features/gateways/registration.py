@@ -54,8 +54,8 @@ FAILED_REGISTRATION_STATES: Final = frozenset(
     {STATE_REGISTER_TIMEOUT, STATE_INTERNAL_ERROR, STATE_WRONG_CREDENTIALS, STATE_REGISTRAR_ERROR}
 )
 UNREGISTERING_STATES: Final = frozenset({STATE_UNREGISTERING, STATE_AUTHENTICATING_UNREGISTER})
-AUTH_FAILURE_STATUSES: Final = frozenset({401, 403, 407})
-STATUS_INTERVAL_TOO_BRIEF: Final = 423
+_AUTH_FAILURE_STATUSES: Final = frozenset({401, 403, 407})
+_STATUS_INTERVAL_TOO_BRIEF: Final = 423
 # CSeq numbers reserved per registration, for retries after 401, 407 or 423
 CSEQS_RESERVED_PER_REGISTRATION: Final = 8
 
@@ -139,7 +139,7 @@ class TrunkRegistration:
                 else STATE_UNREGISTERING
             )
         branch_seed = f"{self.timekeeper_request.call_id} {self.current_cseq}".encode()
-        request = RegisterRequest(
+        request = _RegisterRequest(
             self.worker, "REGISTER", branch_seed, self.build_register, ignore_status
         )
         request.registration = self
@@ -157,7 +157,7 @@ class TrunkRegistration:
     def build_register(self, method: str, via: bytes, local_hostport: bytes) -> bytes:
         """Build the REGISTER request."""
         entry, call_id = self.gateway, self.timekeeper_request.call_id
-        self.contact = entry.contact or f"sip:{aor_user_part(entry.aor)}@{local_hostport.decode()}"
+        self.contact = entry.contact or f"sip:{_aor_user_part(entry.aor)}@{local_hostport.decode()}"
         registrar, tag = entry.registrar.encode(), call_id.partition("@")[0]
         cnonce = new_cnonce(self.worker.features[Gateways].random_float_function)
         lines = (
@@ -192,7 +192,7 @@ class TrunkRegistration:
         else:
             self.on_failure(
                 STATE_WRONG_CREDENTIALS
-                if status in AUTH_FAILURE_STATUSES
+                if status in _AUTH_FAILURE_STATUSES
                 else STATE_REGISTRAR_ERROR,
                 status,
             )
@@ -205,7 +205,7 @@ class TrunkRegistration:
         """
         if response.status in AUTH_HEADERS_BY_STATUS:
             return self.gateway.username != "" and self.digest_client.accept_challenge(response)
-        if response.status != STATUS_INTERVAL_TOO_BRIEF:
+        if response.status != _STATUS_INTERVAL_TOO_BRIEF:
             return False
         min_expires = max(map(_parse_delta_seconds, response.named(b"Min-Expires")), default=0)
         is_too_brief = 0 < self.requested_expires_s < min_expires
@@ -259,7 +259,7 @@ class TrunkRegistration:
             )
 
 
-class RegisterRequest(ClientRequest):
+class _RegisterRequest(ClientRequest):
     """An outbound REGISTER that passes the whole final response to its `TrunkRegistration`."""
 
     registration: TrunkRegistration
@@ -319,6 +319,6 @@ def _parse_delta_seconds(value: bytes) -> int:
     return int(value) if value.isdigit() and len(value) <= 10 else 0
 
 
-def aor_user_part(aor: str) -> str:
+def _aor_user_part(aor: str) -> str:
     """Return the user part of an address of record."""
     return aor.partition(":")[2].rpartition("@")[0]

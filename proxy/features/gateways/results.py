@@ -58,7 +58,7 @@ def record_gateway_result(
         return  # the caller cancelled before the timeout
     else:
         table.increment_counter(row, RESPONSE_TIMEOUTS_COUNTER)
-        is_up_again = record_gateway_failure(table, row, no_response_reason(branch), wall_ms)
+        is_up_again = record_gateway_failure(table, row, _no_response_reason(branch), wall_ms)
     if response is not None and status == STATUS_UNAVAILABLE:
         for value in response.named(b"Retry-After"):
             suspend_gateway(table, row, parse_retry_after(value), wall_ms)
@@ -84,7 +84,7 @@ def _count_gateway_call(
         table.increment_counter(row, POST_DIAL_DELAY_MS_COUNTER, delay_ms)
 
 
-def no_response_reason(branch: Branch) -> bytes:
+def _no_response_reason(branch: Branch) -> bytes:
     """Return the failure reason for a branch that got no response from its gateway."""
     if branch.status != STATUS_UNAVAILABLE:
         return REASON_NO_RESPONSE

@@ -35,7 +35,7 @@ from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 
 # these create a dialog, so later CSeq numbers follow
-DIALOG_CREATING_METHODS = ("INVITE", "SUBSCRIBE", "REFER")
+_DIALOG_CREATING_METHODS = ("INVITE", "SUBSCRIBE", "REFER")
 
 
 def is_challenged(gateway: Gateway, branch: Branch) -> bool:
@@ -98,14 +98,14 @@ class TrunkAuthentication:
         if dialog is not None and dialog.callee_leg_offset >= 0:
             return _allocate_retry_cseq(dialog, message.cseq) or message.cseq
         is_last = message.to_tag and message.method == "BYE"
-        is_standalone = not message.to_tag and message.method not in DIALOG_CREATING_METHODS
+        is_standalone = not message.to_tag and message.method not in _DIALOG_CREATING_METHODS
         has_dialog = dialog is not None
         return message.cseq + self.digest_client.challenge_count * bool(
             is_last or is_standalone or has_dialog
         )
 
 
-class InDialogAuthRetry(ForkOwner):
+class _InDialogAuthRetry(ForkOwner):
     """The handler that resends an in-dialog request with trunk credentials after a challenge.
 
     It temporarily receives the results of the request's fork in place of the original `ForkOwner`,
@@ -166,7 +166,7 @@ def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now:
     gateway = find_gateway_of_call_leg(gateways, profiles, client.address, listener.hostport)
     if gateway is None or not gateway.username:
         return False
-    fork.owner = InDialogAuthRetry(
+    fork.owner = _InDialogAuthRetry(
         fork_owner, TrunkAuthentication(gateways, fork.relay, gateway, branch.target)
     )
     fork.owner.on_all_branches_failed(fork, now)

@@ -8,8 +8,8 @@ from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 
 cdef int RECORD_ROUTE, ROUTE
-cdef bytes HOME_NODE_ROUTE_PARAM, PUSH_TOKEN_HASH_URI_PARAM
-cdef double HOME_NODE_RESPONSE_TIMEOUT_S
+cdef bytes _HOME_NODE_ROUTE_PARAM, _PUSH_TOKEN_HASH_URI_PARAM
+cdef double _HOME_NODE_RESPONSE_TIMEOUT_S
 
 
 @cython.locals(phone=Target)

@@ -24,12 +24,12 @@ from proxy.sip.message import Message
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-HOME_NODE_ROUTE_PARAM = b";home="
-PUSH_TOKEN_HASH_URI_PARAM = (
+_HOME_NODE_ROUTE_PARAM = b";home="
+_PUSH_TOKEN_HASH_URI_PARAM = (
     b";woken="  # Request-URI parameter that selects a single push-woken phone
 )
 PLACEHOLDER_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not tracked here
-HOME_NODE_RESPONSE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
+_HOME_NODE_RESPONSE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
 
 
 class HomeNodeRouter(Feature):
@@ -93,7 +93,7 @@ class HomeNodeRouter(Feature):
             home_address,
             phone.q,
             message,
-            called_uri + PUSH_TOKEN_HASH_URI_PARAM + phone.push_notification_data.token_hash,
+            called_uri + _PUSH_TOKEN_HASH_URI_PARAM + phone.push_notification_data.token_hash,
         )
 
     def _target_via_home_node(
@@ -104,18 +104,18 @@ class HomeNodeRouter(Feature):
             b"<sip:"
             + home_address
             + b";lr"
-            + HOME_NODE_ROUTE_PARAM
+            + _HOME_NODE_ROUTE_PARAM
             + self._route_signature(message, home_address)
             + b">"
         )
         target.q = q
-        target.response_timeout_s = HOME_NODE_RESPONSE_TIMEOUT_S
+        target.response_timeout_s = _HOME_NODE_RESPONSE_TIMEOUT_S
         return target
 
     def is_from_peer(self, message: Message) -> bool:
         """Return True if a request has a valid signed Route from another node of the cluster."""
         route_suffix = (
-            HOME_NODE_ROUTE_PARAM + self._route_signature(message, self.own_address) + b">"
+            _HOME_NODE_ROUTE_PARAM + self._route_signature(message, self.own_address) + b">"
         )
         return route_suffix in b",".join(message.values(ROUTE))
 

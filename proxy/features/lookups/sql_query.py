@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 SqlParameterValue = str | bytes | int | float | None
 StorageRequestSender = Callable[[int, FieldValues, PendingResult, float], None]
 
-QUERY_STATUS_OK: Final = int(QueryStatus.ANSWERED)
-QUERY_KIND_WITH_BYTES_VALUES: Final = int(QueryKind.POLICY_SQL_QUERY)
-QUERY_KIND_WITH_TYPED_VALUES: Final = int(QueryKind.POLICY_SQL_QUERY_WITH_TYPES)
+_QUERY_STATUS_OK: Final = int(QueryStatus.ANSWERED)
+_QUERY_KIND_WITH_BYTES_VALUES: Final = int(QueryKind.POLICY_SQL_QUERY)
+_QUERY_KIND_WITH_TYPED_VALUES: Final = int(QueryKind.POLICY_SQL_QUERY_WITH_TYPES)
 FAILURE_TEXT_BY_QUERY_STATUS: Final = {
     QueryStatus.ANSWERED: "",
     QueryStatus.UNAVAILABLE: "no database can be asked",
@@ -150,7 +150,7 @@ class PolicySqlClient:
         self.counters.add(POLICY_SQL_QUERIES, 1)
         pending = PendingSqlQuery(self)
         self.storage_request_sender(
-            QUERY_KIND_WITH_TYPED_VALUES if is_typed else QUERY_KIND_WITH_BYTES_VALUES,
+            _QUERY_KIND_WITH_TYPED_VALUES if is_typed else _QUERY_KIND_WITH_BYTES_VALUES,
             fields,
             pending,
             seconds,
@@ -172,7 +172,7 @@ def to_sql_result(result: Any) -> SqlResult:
     """Convert a query result from the storage process, or `TIMED_OUT`, to an `SqlResult`."""
     if result is TIMED_OUT:
         return SqlResult(failure=FAILURE_TEXT_BY_QUERY_STATUS[QueryStatus.TIMED_OUT])
-    if result.status != QUERY_STATUS_OK or not result.rows:
+    if result.status != _QUERY_STATUS_OK or not result.rows:
         return SqlResult(failure=FAILURE_TEXT_BY_QUERY_STATUS[result.status])
     columns = [(name or b"").decode() for name in result.rows[0]]
     rows = [

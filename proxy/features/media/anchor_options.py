@@ -14,7 +14,7 @@ from proxy.features.media.session import MediaSession
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-CODEC_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9.\-]{1,32}(/[0-9]{1,6}){0,2}")
+_CODEC_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9.\-]{1,32}(/[0-9]{1,6}){0,2}")
 CallerAndCalleeRelayInterfaces = (
     tuple[str, str] | None
 )  # the relay's interface names for caller and callee
@@ -41,7 +41,7 @@ def anchor_request_media(
     names = " ".join(networks) if networks else ""
     if networks is not None and len(names.split()) != 2:
         raise ValueError("networks must be two interface names: the caller's and the callee's")
-    if isinstance(codecs, str) or (codecs and not all(map(CODEC_NAME_PATTERN.fullmatch, codecs))):
+    if isinstance(codecs, str) or (codecs and not all(map(_CODEC_NAME_PATTERN.fullmatch, codecs))):
         raise ValueError('codecs must be a sequence of names such as ("PCMA", "PCMU")')
     if request.fork is not None:
         raise RuntimeError("anchor_media() must be called before the first relay()")

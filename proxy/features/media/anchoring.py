@@ -51,8 +51,8 @@ if not cython.compiled:
 SdpRewriteCallback = Callable[[Message | None], None]
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
 # extension fields of the dialog record
-DIALOG_FIELD_FOR_MEDIA_SESSION: Final = b"media"
-DIALOG_FIELD_FOR_CALL_QUALITY: Final = b"heard"
+_DIALOG_FIELD_FOR_MEDIA_SESSION: Final = b"media"
+_DIALOG_FIELD_FOR_CALL_QUALITY: Final = b"heard"
 SIP_METHODS_WITH_SDP: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 
@@ -255,7 +255,7 @@ class MediaAnchor:
         if current_dialog is None or ng_response is None or current_dialog.is_live:
             return
         stats = stats_including_earlier_relays(
-            current_dialog.extension(DIALOG_FIELD_FOR_CALL_QUALITY),
+            current_dialog.extension(_DIALOG_FIELD_FOR_CALL_QUALITY),
             parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog)),
         )
         silent_parties = [party for party, received in stats.items() if not received["packets"]]
@@ -351,7 +351,7 @@ class SdpRewrite:
         self.sent_command_count += 1
         self.session = session
         self.encoded_stored_session = read_extension_field_value(
-            self.dialog.encoded_record, DIALOG_FIELD_FOR_MEDIA_SESSION
+            self.dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION
         )
         self.media_anchor.relay_client.send_command(
             self.relay_name, self._build_command(session), self._on_relay_response
@@ -411,7 +411,7 @@ class SdpRewrite:
             self.dialog = current_dialog
             session = self.session
             stored = read_extension_field_value(
-                current_dialog.encoded_record, DIALOG_FIELD_FOR_MEDIA_SESSION
+                current_dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION
             )
             if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
@@ -553,20 +553,22 @@ def dialog_caller_tag(dialog: Dialog) -> bytes:
 def load_media_session(dialog: Dialog) -> MediaSession:
     """Decode the media session stored in a dialog's record."""
     return decode_media_session(
-        read_extension_field_value(dialog.encoded_record, DIALOG_FIELD_FOR_MEDIA_SESSION)
+        read_extension_field_value(dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION)
     )
 
 
 def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
     """Store a media session in its dialog's record."""
-    dialog.set_extension(DIALOG_FIELD_FOR_MEDIA_SESSION, session.encode())
+    dialog.set_extension(_DIALOG_FIELD_FOR_MEDIA_SESSION, session.encode())
 
 
 def _copy_with_media_session(session: bytes, record: bytes) -> bytearray:
     """Return a copy of a dialog record with the media anchoring flag set and the encoded media
     `session` stored in it.
     """
-    draft = mutable_copy(copy_with_extension_field(record, DIALOG_FIELD_FOR_MEDIA_SESSION, session))
+    draft = mutable_copy(
+        copy_with_extension_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, session)
+    )
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | FLAG_USES_MEDIA_RELAY)
     return draft
 
@@ -578,9 +580,9 @@ def copy_record_with_quality_stats(new_stats: CallQualityStatsDict, record: byte
     """
     if not new_stats or get_u32(record, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:
         return record
-    stored = read_extension_field_value(record, DIALOG_FIELD_FOR_CALL_QUALITY)
+    stored = read_extension_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY)
     merged = merge_quality_stats(stored, stats_including_earlier_relays(stored, new_stats))
-    return copy_with_extension_field(record, DIALOG_FIELD_FOR_CALL_QUALITY, merged)
+    return copy_with_extension_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged)
 
 
 def _copy_without_media_session(new_stats: CallQualityStatsDict, record: bytes) -> bytearray:
@@ -588,9 +590,9 @@ def _copy_without_media_session(new_stats: CallQualityStatsDict, record: bytes) 
     `new_stats`.
     """
     merged = merge_quality_stats(
-        read_extension_field_value(record, DIALOG_FIELD_FOR_CALL_QUALITY), new_stats
+        read_extension_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY), new_stats
     )
-    record = copy_with_extension_field(record, DIALOG_FIELD_FOR_MEDIA_SESSION, b"")
-    draft = mutable_copy(copy_with_extension_field(record, DIALOG_FIELD_FOR_CALL_QUALITY, merged))
+    record = copy_with_extension_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, b"")
+    draft = mutable_copy(copy_with_extension_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged))
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) & ~FLAG_USES_MEDIA_RELAY)
     return draft

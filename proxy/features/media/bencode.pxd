@@ -1,7 +1,7 @@
 cimport cython
 from proxy.sip.bytes_builder cimport BytesBuilder
 
-cdef int MAX_NESTING_DEPTH
+cdef int _MAX_NESTING_DEPTH
 
 cpdef bytes bencode_dumps(object value)
 @cython.locals(text=str, data=bytes, pairs=dict)

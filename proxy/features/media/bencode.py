@@ -8,7 +8,7 @@ from typing import Any
 from proxy.sip.bytes_builder import BytesBuilder
 
 BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
-MAX_NESTING_DEPTH = 32  # rtpengine's statistics nest eight levels deep
+_MAX_NESTING_DEPTH = 32  # rtpengine's statistics nest eight levels deep
 
 
 def bencode_dumps(value: BencodeValue) -> bytes:
@@ -69,7 +69,7 @@ class BencodeReader:
             return self._read_integer()
         if kind != ord("l") and kind != ord("d"):
             return self._read_string()
-        if depth >= MAX_NESTING_DEPTH:
+        if depth >= _MAX_NESTING_DEPTH:
             raise ValueError("bencode is nested too deeply")
         self.offset += 1
         if kind == ord("l"):

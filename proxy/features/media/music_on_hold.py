@@ -10,7 +10,7 @@ from proxy.features.media.anchoring import MediaAnchor, call_id_at_media_relay, 
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.relays import NgResponse, ignore_response
 
-MUSIC_REPEAT_COUNT: Final = 100_000  # so that even a short file plays for long enough
+_MUSIC_REPEAT_COUNT: Final = 100_000  # so that even a short file plays for long enough
 
 
 def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
@@ -18,7 +18,7 @@ def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     session = load_media_session(dialog)
     if media.music_on_hold_path and session.relay_name:
         command = _playback_command(dialog, tag, "play media")
-        command |= {"file": media.music_on_hold_path, "repeat-times": MUSIC_REPEAT_COUNT}
+        command |= {"file": media.music_on_hold_path, "repeat-times": _MUSIC_REPEAT_COUNT}
         media.relay_client.send_command(
             session.relay_name, command, partial(on_play_response, media, session.relay_name), True
         )

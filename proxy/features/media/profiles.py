@@ -8,10 +8,10 @@ from proxy.constants import WS, WSS
 from proxy.features.media.bencode import BencodeValue
 from proxy.sip.sdp import parse_sdp
 
-WEBRTC_PROFILE: Final = "webrtc"
-DTMF_CODEC: Final = "telephone-event"
+_WEBRTC_PROFILE: Final = "webrtc"
+_DTMF_CODEC: Final = "telephone-event"
 # Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
-SDES_FLAGS: Final[BencodeValue] = ["pad"]
+_SDES_FLAGS: Final[BencodeValue] = ["pad"]
 MEDIA_PROFILES: Final[dict[str, dict[str, BencodeValue]]] = {
     "rtp": {"transport-protocol": "RTP/AVP", "ICE": "remove", "rtcp-mux": ["demux"]},
     "srtp": {
@@ -19,10 +19,10 @@ MEDIA_PROFILES: Final[dict[str, dict[str, BencodeValue]]] = {
         "ICE": "remove",
         "rtcp-mux": ["demux"],
         "DTLS": "off",
-        "SDES": SDES_FLAGS,
+        "SDES": _SDES_FLAGS,
     },
     # rtpengine 10.5 lacks the WebRTC shorthand flag for these options
-    WEBRTC_PROFILE: {
+    _WEBRTC_PROFILE: {
         "transport-protocol": "UDP/TLS/RTP/SAVPF",
         "ICE": "force",
         "rtcp-mux": ["offer", "require"],
@@ -31,9 +31,9 @@ MEDIA_PROFILES: Final[dict[str, dict[str, BencodeValue]]] = {
 }
 # A replaced party may keep sending RTP briefly. rtpengine 10.5 accepts the value only as a list.
 ENDPOINT_LEARNING_OFF_OPTION: Final[dict[str, BencodeValue]] = {"endpoint-learning": ["off"]}
-PASSTHROUGH_PROFILE: Final[dict[str, BencodeValue]] = {  # keeps the sender's RTP or SRTP
+_PASSTHROUGH_PROFILE: Final[dict[str, BencodeValue]] = {  # keeps the sender's RTP or SRTP
     "ICE": "remove",
-    "SDES": SDES_FLAGS,
+    "SDES": _SDES_FLAGS,
 }
 
 
@@ -46,7 +46,7 @@ def callee_codec_options(codecs: str) -> dict[str, BencodeValue]:
     """Return relay options that offer the callee only `codecs`, plus unchanged DTMF events."""
     codec_options: BencodeValue = {
         "mask": ["all"],
-        "except": [DTMF_CODEC],
+        "except": [_DTMF_CODEC],
         "transcode": codecs.split(),
     }
     return {"codec": codec_options}
@@ -59,7 +59,7 @@ def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeVal
     `caller_sdp`, has none of them, the caller's first codec is added to the offer by transcoding.
     Otherwise the result is empty.
     """
-    offered = [name for name in parse_sdp(caller_sdp).codecs if name != DTMF_CODEC.upper()]
+    offered = [name for name in parse_sdp(caller_sdp).codecs if name != _DTMF_CODEC.upper()]
     is_supported = not offered or any(name.upper() in offered for name in codecs.split())
     return {} if is_supported else {"codec": {"transcode": offered[:1]}}
 
@@ -71,7 +71,7 @@ def media_profile_options(profile: str, transport: int, sdp: bytes) -> dict[str,
     WebSocket, and only they need the WebRTC options.
     """
     if not profile and is_websocket(transport):
-        profile = WEBRTC_PROFILE
+        profile = _WEBRTC_PROFILE
     elif not profile and b"RTP/SAVPF" in sdp:
         profile = "rtp"
-    return MEDIA_PROFILES.get(profile, PASSTHROUGH_PROFILE)
+    return MEDIA_PROFILES.get(profile, _PASSTHROUGH_PROFILE)

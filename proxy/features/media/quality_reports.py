@@ -25,11 +25,11 @@ from proxy.sip.message import Message
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-DIALOG_ID_PATTERN: Final = re.compile(
+_DIALOG_ID_PATTERN: Final = re.compile(
     rb"^DialogID *[:=] *([^;\s]+);to-tag=([^;\s]+);from-tag=([^;\s]+)", re.M
 )
-RTCP_XR_PARAM_PATTERN: Final = re.compile(rb"\b(NLR|IAJ|MOSLQ)=(\d{1,5}(?:\.\d{1,3})?)\b")
-STAT_NAME_BY_RTCP_XR_PARAM: Final = {b"NLR": "lost_percent", b"IAJ": "jitter_ms", b"MOSLQ": "mos"}
+_RTCP_XR_PARAM_PATTERN: Final = re.compile(rb"\b(NLR|IAJ|MOSLQ)=(\d{1,5}(?:\.\d{1,3})?)\b")
+_STAT_NAME_BY_RTCP_XR_PARAM: Final = {b"NLR": "lost_percent", b"IAJ": "jitter_ms", b"MOSLQ": "mos"}
 
 
 def accept_quality_report(request: ProxyRequest) -> bool:
@@ -48,7 +48,7 @@ def accept_quality_report(request: ProxyRequest) -> bool:
 
 def _store_quality_report(tracker: DialogTracker, signer: Signer, message: Message) -> None:
     """Add a quality report to its call's dialog record, unless the CDR is already written."""
-    match, metrics = DIALOG_ID_PATTERN.search(message.body), _parse_local_metrics(message.body)
+    match, metrics = _DIALOG_ID_PATTERN.search(message.body), _parse_local_metrics(message.body)
     if match is None or not metrics:
         return
     call_id = internal_call_id(signer, match[1])
@@ -74,8 +74,8 @@ def _parse_local_metrics(report: bytes) -> CallQualityStatsDict:
     """Extract loss, jitter and MOS from the LocalMetrics section of a report."""
     received = report.partition(b"LocalMetrics")[2].partition(b"RemoteMetrics")[0]
     metrics: CallQualityStatsDict = {
-        STAT_NAME_BY_RTCP_XR_PARAM[name]: float(value)
-        for name, value in RTCP_XR_PARAM_PATTERN.findall(received)
+        _STAT_NAME_BY_RTCP_XR_PARAM[name]: float(value)
+        for name, value in _RTCP_XR_PARAM_PATTERN.findall(received)
     }
     if not 1 <= metrics.get("mos", 1) <= 5:  # MOS is unavailable
         del metrics["mos"]

@@ -40,8 +40,8 @@ SESSION_BYTES_FIELDS_BY_RECORD_KEY: Final = {
     b"before": "rollback_sdp",
     b"branches": "branches",
 }
-FAX_MEDIA_LINE: Final = b"m=image "
-ADDRESS_FAMILY_PATTERN: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
+_FAX_MEDIA_LINE: Final = b"m=image "
+_ADDRESS_FAMILY_PATTERN: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
 
 
 class PartySdp:
@@ -122,7 +122,7 @@ class MediaSession:
         "".
         """
         match = (
-            ADDRESS_FAMILY_PATTERN.search(self.sdp_by_tag[tag].received_sdp)
+            _ADDRESS_FAMILY_PATTERN.search(self.sdp_by_tag[tag].received_sdp)
             if tag in self.sdp_by_tag
             else None
         )
@@ -140,8 +140,8 @@ class MediaSession:
         uses_srtp = b"RTP/SAVP" in self.sdp_by_tag[receiver_tag].received_sdp
         return (
             uses_srtp
-            and FAX_MEDIA_LINE in sdp
-            and FAX_MEDIA_LINE not in self.sdp_by_tag[sender_tag].received_sdp
+            and _FAX_MEDIA_LINE in sdp
+            and _FAX_MEDIA_LINE not in self.sdp_by_tag[sender_tag].received_sdp
         )
 
     def move_to_relay(self, relay_name: str, session_number: int) -> None:

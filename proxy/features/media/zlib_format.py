@@ -19,20 +19,20 @@ if not cython.compiled:
 # Up to this size, a text is written as one stored block (RFC 1951 §3.2.4), which is faster to read.
 MAX_UNCOMPRESSED_BYTES: Final = 768
 # the zlib header, and the flags of a final block
-UNCOMPRESSED_STREAM_PREFIX: Final = b"\x78\x01\x01"
-STORED_BLOCK_HEADER_BYTES: Final = 7  # the prefix, the length and its complement
+_UNCOMPRESSED_STREAM_PREFIX: Final = b"\x78\x01\x01"
+_STORED_BLOCK_HEADER_BYTES: Final = 7  # the prefix, the length and its complement
 # the zlib header, and the flags of a final block with the fixed Huffman code
-FIXED_HUFFMAN_PREFIX: Final = 0x03_01_78
-FIXED_HUFFMAN_PREFIX_BITS: Final = 19
-ADLER_MODULUS: Final = 65_521
-CHECKSUM_BYTES: Final = 4
-MIN_MATCH_BYTES: Final = 4
-MAX_MATCH_BYTES: Final = 257
-MAX_MATCH_DISTANCE: Final = 32_768
-END_OF_BLOCK: Final = 256  # the symbols above it are match lengths
-MATCH_TABLE_HASH_BITS: Final = 11
+_FIXED_HUFFMAN_PREFIX: Final = 0x03_01_78
+_FIXED_HUFFMAN_PREFIX_BITS: Final = 19
+_ADLER_MODULUS: Final = 65_521
+_CHECKSUM_BYTES: Final = 4
+_MIN_MATCH_BYTES: Final = 4
+_MAX_MATCH_BYTES: Final = 257
+_MAX_MATCH_DISTANCE: Final = 32_768
+_END_OF_BLOCK: Final = 256  # the symbols above it are match lengths
+_MATCH_TABLE_HASH_BITS: Final = 11
 HASH_MULTIPLIER: Final = 2_654_435_761
-MASK_32_BITS: Final = 0xFFFF_FFFF
+_MASK_32_BITS: Final = 0xFFFF_FFFF
 
 
 def _reverse_bits(code: int, width: int) -> int:
@@ -67,8 +67,8 @@ def decompress(data: bytes, max_bytes: int) -> bytes:
     """Decompress the zlib `data` and return at most `max_bytes` of it; raise `zlib.error` if it is
     invalid.
     """
-    if not data or data.startswith(UNCOMPRESSED_STREAM_PREFIX):
-        return data[STORED_BLOCK_HEADER_BYTES:-CHECKSUM_BYTES]
+    if not data or data.startswith(_UNCOMPRESSED_STREAM_PREFIX):
+        return data[_STORED_BLOCK_HEADER_BYTES:-_CHECKSUM_BYTES]
     return zlib.decompressobj(0).decompress(data, max_bytes)
 
 
@@ -77,12 +77,12 @@ def _build_stored_block(text: bytes) -> bytearray:
     left free for the checksum.
     """
     size = len(text)
-    block = zeroed_buffer(STORED_BLOCK_HEADER_BYTES + size + CHECKSUM_BYTES)
+    block = zeroed_buffer(_STORED_BLOCK_HEADER_BYTES + size + _CHECKSUM_BYTES)
     q = block
-    put_bytes(q, 0, UNCOMPRESSED_STREAM_PREFIX, 0, 3)
+    put_bytes(q, 0, _UNCOMPRESSED_STREAM_PREFIX, 0, 3)
     put_u16(q, 3, size)
     put_u16(q, 5, size ^ 0xFFFF)
-    put_bytes(q, STORED_BLOCK_HEADER_BYTES, text, 0, size)
+    put_bytes(q, _STORED_BLOCK_HEADER_BYTES, text, 0, size)
     return block
 
 
@@ -91,31 +91,31 @@ def _build_compressed_block(text: bytes) -> bytearray:
     size = len(text)
     block = zeroed_buffer(size + size // 8 + 16)  # a byte takes at most nine bits
     # where each four-byte string last occurred in the text, by its hash
-    last_offsets = zeroed_buffer(4 << MATCH_TABLE_HASH_BITS)
+    last_offsets = zeroed_buffer(4 << _MATCH_TABLE_HASH_BITS)
     p, q, table = text, block, last_offsets
-    bit = _put_bits(q, 0, FIXED_HUFFMAN_PREFIX, FIXED_HUFFMAN_PREFIX_BITS)
+    bit = _put_bits(q, 0, _FIXED_HUFFMAN_PREFIX, _FIXED_HUFFMAN_PREFIX_BITS)
     offset = 0
     while offset < size:
         length = match_start = 0
-        if offset + MIN_MATCH_BYTES <= size:
+        if offset + _MIN_MATCH_BYTES <= size:
             slot = 4 * (
-                (get_u32(p, offset) * HASH_MULTIPLIER & MASK_32_BITS)
-                >> (32 - MATCH_TABLE_HASH_BITS)
+                (get_u32(p, offset) * HASH_MULTIPLIER & _MASK_32_BITS)
+                >> (32 - _MATCH_TABLE_HASH_BITS)
             )
             match_start = get_u32(table, slot)
             put_u32(table, slot, offset)
-            max_length = min(size - offset, MAX_MATCH_BYTES)
-            if 0 < offset - match_start <= MAX_MATCH_DISTANCE:
+            max_length = min(size - offset, _MAX_MATCH_BYTES)
+            if 0 < offset - match_start <= _MAX_MATCH_DISTANCE:
                 while length < max_length and p[match_start + length] == p[offset + length]:
                     length += 1
-        if length >= MIN_MATCH_BYTES:
+        if length >= _MIN_MATCH_BYTES:
             bit = _put_match(q, bit, length, offset - match_start)
             offset += length
         else:
             bit = _put_symbol(q, bit, p[offset])
             offset += 1
-    bit = _put_symbol(q, bit, END_OF_BLOCK)
-    return block[: (bit + 7) // 8 + CHECKSUM_BYTES]
+    bit = _put_symbol(q, bit, _END_OF_BLOCK)
+    return block[: (bit + 7) // 8 + _CHECKSUM_BYTES]
 
 
 def _put_match(q: bytearray, bit: int, length: int, distance: int) -> int:
@@ -123,7 +123,7 @@ def _put_match(q: bytearray, bit: int, length: int, distance: int) -> int:
     value, extra_bits = length - 3, 0
     while value >> extra_bits >= 8:
         extra_bits += 1
-    bit = _put_symbol(q, bit, END_OF_BLOCK + 1 + 4 * extra_bits + (value >> extra_bits))
+    bit = _put_symbol(q, bit, _END_OF_BLOCK + 1 + 4 * extra_bits + (value >> extra_bits))
     bit = _put_bits(q, bit, value & ((1 << extra_bits) - 1), extra_bits)
     value, extra_bits = distance - 1, 0
     while value >> extra_bits >= 4:
@@ -153,7 +153,7 @@ def _append_checksum(block: bytearray, text: bytes) -> bytes:
     for offset in range(len(text)):
         low += p[offset]
         high += low
-    low, high = low % ADLER_MODULUS, high % ADLER_MODULUS
-    end = len(block) - CHECKSUM_BYTES
+    low, high = low % _ADLER_MODULUS, high % _ADLER_MODULUS
+    end = len(block) - _CHECKSUM_BYTES
     q[end], q[end + 1], q[end + 2], q[end + 3] = high >> 8, high & 0xFF, low >> 8, low & 0xFF
     return immutable_copy(block)

@@ -45,14 +45,14 @@ from proxy.sip.headers import parse_contacts, parse_name_addr
 from proxy.sip.message import parse
 from proxy.sip.uri import Uri, parse_uri
 
-FLOW_TOKEN_PATH_PARAM: Final = b";phone="
-CONTACT_PATH_PARAM: Final = b";contact="
-SOCKET_PATH_PARAM: Final = b";socket="
+_FLOW_TOKEN_PATH_PARAM: Final = b";phone="
+_CONTACT_PATH_PARAM: Final = b";contact="
+_SOCKET_PATH_PARAM: Final = b";socket="
 # signed instead of a Call-ID, because the token is also used outside the REGISTER
-PATH_TOKEN_ENCRYPTION_CONTEXT: Final = b"path"
+_PATH_TOKEN_ENCRYPTION_CONTEXT: Final = b"path"
 # host and port, then the transport
-HOSTPORT_TRANSPORT_PATTERN: Final = rb"([\w.:\[\]-]+)(?:~([a-z]+))?"
-TRANSPORT_PARAM_PATTERN: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
+_HOSTPORT_TRANSPORT_PATTERN: Final = rb"([\w.:\[\]-]+)(?:~([a-z]+))?"
+_TRANSPORT_PARAM_PATTERN: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
 
 
 def add_path(relay: Relay) -> None:
@@ -75,15 +75,15 @@ def add_path(relay: Relay) -> None:
             params.append(
                 flow_token(
                     signer,
-                    FLOW_TOKEN_PATH_PARAM,
-                    PATH_TOKEN_ENCRYPTION_CONTEXT,
+                    _FLOW_TOKEN_PATH_PARAM,
+                    _PATH_TOKEN_ENCRYPTION_CONTEXT,
                     contact.uri,
                     real_address,
                 )
             )
-            params.append(_build_hostport_path_param(CONTACT_PATH_PARAM, parse_uri(contact.uri)))
+            params.append(_build_hostport_path_param(_CONTACT_PATH_PARAM, parse_uri(contact.uri)))
     listener = relay.worker.server_identity.contact_address(relay.listener, b"")
-    params.append(_build_hostport_path_param(SOCKET_PATH_PARAM, parse_uri(b"sip:" + listener)))
+    params.append(_build_hostport_path_param(_SOCKET_PATH_PARAM, parse_uri(b"sip:" + listener)))
     if message.via_count == 1:  # only the first hop has a flow to the phone (RFC 5626 §5.1)
         params.append(b";ob")
     relay.path_flow_tokens = b"".join(dict.fromkeys(params))
@@ -109,7 +109,7 @@ class EdgeProxy(Feature):
             RequestRejected: With 430 Flow Failed (RFC 5626 §5.3), if the phone has no open
                 connection, or if the token is invalid and the Request-URI leads back to us.
         """
-        if FLOW_TOKEN_PATH_PARAM not in relay.flow_tokens:
+        if _FLOW_TOKEN_PATH_PARAM not in relay.flow_tokens:
             return None
         target = _build_target_from_flow_token(relay)
         if target.received == relay.source.hostport_with_uri_params:
@@ -160,9 +160,9 @@ def _build_target_from_flow_token(relay: Relay) -> Target:
     for uri in (relay.request_uri, *_rebuild_contact_uris_from_path(relay)):
         with suppress(BadMessage):
             if real_address := nat_address_from_flow_tokens(
-                signer, tokens, FLOW_TOKEN_PATH_PARAM, PATH_TOKEN_ENCRYPTION_CONTEXT, uri
+                signer, tokens, _FLOW_TOKEN_PATH_PARAM, _PATH_TOKEN_ENCRYPTION_CONTEXT, uri
             ):
-                for endpoint in _parse_hostports_in_path_param(tokens, SOCKET_PATH_PARAM)[:1]:
+                for endpoint in _parse_hostports_in_path_param(tokens, _SOCKET_PATH_PARAM)[:1]:
                     relay.outgoing_listener = relay.worker.server_identity.listener_for_route_uri(
                         parse_uri(b"sip:" + endpoint), relay.outgoing_listener
                     )
@@ -195,10 +195,10 @@ def _rebuild_contact_uris_from_path(relay: Relay) -> list[bytes]:
     scheme, _, rest = relay.request_uri.partition(b":")
     user, at_sign, rest = rest.rpartition(b"@")
     _, semicolon, params = rest.partition(b";")
-    params = TRANSPORT_PARAM_PATTERN.sub(b"", semicolon + params)
+    params = _TRANSPORT_PARAM_PATTERN.sub(b"", semicolon + params)
     return [
         scheme + b":" + user + at_sign + endpoint + params
-        for endpoint in _parse_hostports_in_path_param(relay.flow_tokens, CONTACT_PATH_PARAM)
+        for endpoint in _parse_hostports_in_path_param(relay.flow_tokens, _CONTACT_PATH_PARAM)
     ]
 
 
@@ -207,7 +207,7 @@ def _build_hostport_path_param(name: bytes, uri: Uri) -> bytes:
     result is empty if they cannot be written as a parameter.
     """
     value = uri.hostport + (b"~" + uri.transport if uri.transport else b"")
-    return name + value if re.fullmatch(HOSTPORT_TRANSPORT_PATTERN, value) else b""
+    return name + value if re.fullmatch(_HOSTPORT_TRANSPORT_PATTERN, value) else b""
 
 
 def _parse_hostports_in_path_param(tokens: bytes, name: bytes) -> list[bytes]:
@@ -217,5 +217,5 @@ def _parse_hostports_in_path_param(tokens: bytes, name: bytes) -> list[bytes]:
     """
     return [
         hostport + (b";transport=" + transport if transport else b"")
-        for hostport, transport in re.findall(name + HOSTPORT_TRANSPORT_PATTERN, tokens)
+        for hostport, transport in re.findall(name + _HOSTPORT_TRANSPORT_PATTERN, tokens)
     ]

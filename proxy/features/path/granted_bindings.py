@@ -31,7 +31,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri, uri_equal
 
 # The headers of a REGISTER that a binding is made from, apart from Contact and Expires.
-REGISTER_HEADERS_NEEDED_FOR_BINDING: Final = (
+_REGISTER_HEADERS_NEEDED_FOR_BINDING: Final = (
     (b"Via", VIA),
     (b"From", FROM),
     (b"To", TO),
@@ -77,7 +77,7 @@ def copy_register_with_granted_expiry(request: Message, response: Message) -> Me
     The edge proxy saves this copy, so that its bindings last as long as those at the registrar.
     """
     lines = [b"REGISTER %b SIP/2.0" % request.to_uri]
-    for name, header in REGISTER_HEADERS_NEEDED_FOR_BINDING:
+    for name, header in _REGISTER_HEADERS_NEEDED_FOR_BINDING:
         lines += [b"%b: %b" % (name, value) for value in request.headers(header)]
     requested = _expires_header(request)
     if requested >= 0:

@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 DIALOGS_PER_SCAN_BATCH: Final = 5_000  # dialog records scanned before yielding to the event loop
-PAUSE_DURING_PICKUP_S: Final = 0.1
-PICKUP_TIMEOUT_S: Final = 5.0  # a phone that supports Replaces has cancelled its own call by then
-REPLACES_HEADERS_TEMPLATE: Final = (
+_PAUSE_DURING_PICKUP_S: Final = 0.1
+_PICKUP_TIMEOUT_S: Final = 5.0  # a phone that supports Replaces has cancelled its own call by then
+_REPLACES_HEADERS_TEMPLATE: Final = (
     b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
 )
 
@@ -129,7 +129,7 @@ async def _scan_early_dialogs(
                 calls.update_call(key, payload)
         if cursor == 0:
             return
-        await request.pause(PAUSE_DURING_PICKUP_S)
+        await request.pause(_PAUSE_DURING_PICKUP_S)
 
 
 def _find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
@@ -157,7 +157,7 @@ async def _pick_up_by_forking_invite(
     lines += [b"Record-Route: %b\r\n" % value for value in message.values(RECORD_ROUTE)]
     request.reply(180, headers=b"".join(lines))
     tag = worker.branch_and_route_signer.local_to_tag(message)
-    replaces_headers = REPLACES_HEADERS_TEMPLATE % (message.call_id, message.from_tag, tag)
+    replaces_headers = _REPLACES_HEADERS_TEMPLATE % (message.call_id, message.from_tag, tag)
     contact = remote_target(message)
     real_address = caller_real_address(message, request.source)
     # a PBX may be called at its address
@@ -168,7 +168,7 @@ async def _pick_up_by_forking_invite(
             else b""
         )
     # the phone must have its early dialog before it is replaced
-    await request.pause(PAUSE_DURING_PICKUP_S)
+    await request.pause(_PAUSE_DURING_PICKUP_S)
     # It is routed to the call's worker by Call-ID, like a datagram (rule R3 in ARCHITECTURE.md).
     socket = worker.server_identity.listeners[request.listener].hostport_with_uri_params
     fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
@@ -178,7 +178,7 @@ async def _pick_up_by_forking_invite(
         LISTENER_ID_FOR_IPC_MESSAGES, b"", data
     ):
         add_pickup_branch(worker, data[1:])
-    await request.pause(PICKUP_TIMEOUT_S)
+    await request.pause(_PICKUP_TIMEOUT_S)
     request.reply(480)  # no effect if the phone has cancelled its call
 
 

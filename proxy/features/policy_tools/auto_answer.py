@@ -11,21 +11,21 @@ import re
 from proxy.core.header_changes import HeaderChanges
 from proxy.sip.headers import split_commas
 
-AUTO_ANSWER_HEADERS = (b"Answer-Mode", b"Priv-Answer-Mode", b"P-Auto-Answer")
-ALERT_AND_CALL_INFO_HEADERS = (b"Alert-Info", b"Call-Info")
-AUTO_ANSWER_PATTERN = re.compile(rb"answer|intercom", re.IGNORECASE)
+_AUTO_ANSWER_HEADERS = (b"Answer-Mode", b"Priv-Answer-Mode", b"P-Auto-Answer")
+_ALERT_AND_CALL_INFO_HEADERS = (b"Alert-Info", b"Call-Info")
+_AUTO_ANSWER_PATTERN = re.compile(rb"answer|intercom", re.IGNORECASE)
 
 
 def remove_auto_answer(changes: HeaderChanges) -> int:
     """Remove the header values that ask a phone to answer automatically, but keep icons and ring
     tones. Return the number of header lines changed.
     """
-    removed = sum(changes.remove(name) for name in AUTO_ANSWER_HEADERS)
+    removed = sum(changes.remove(name) for name in _AUTO_ANSWER_HEADERS)
     edits = dict(changes.line_edits)
-    for name in ALERT_AND_CALL_INFO_HEADERS:
+    for name in _ALERT_AND_CALL_INFO_HEADERS:
         for index in changes.message.header_indexes_by_name(name):
             values = split_commas(edits.get(index, changes.message.value(index)) or b"")
-            remaining = [value for value in values if not AUTO_ANSWER_PATTERN.search(value)]
+            remaining = [value for value in values if not _AUTO_ANSWER_PATTERN.search(value)]
             if len(remaining) < len(values):
                 changes.set_line_value(index, b", ".join(remaining) or None)
                 removed += 1

@@ -23,7 +23,7 @@ ROWS_PER_LOAD_BATCH: Final = 200  # takes a few milliseconds
 MAX_REPORTED_BAD_ROWS: Final = 20  # at most this many invalid rows are reported individually
 _BACKREFERENCE_PATTERN: Final = re.compile(r"\\([0-9])")
 _POSIX_CLASS_PATTERN: Final = re.compile(r"\[:(\^?[a-z]+):\]")
-POSIX_CLASSES: Final = {  # POSIX classes inside [ ], which Python would read as literal characters
+_POSIX_CLASSES: Final = {  # POSIX classes inside [ ], which Python would read as literal characters
     "digit": "0-9",
     "alpha": "a-zA-Z",
     "alnum": "a-zA-Z0-9",
@@ -209,11 +209,11 @@ def _parse_int_column(text: str, column: str) -> int:
 
 def _compile_regex(expression: str, is_case_sensitive: bool) -> re.Pattern[str]:
     unknown = [
-        name for name in _POSIX_CLASS_PATTERN.findall(expression) if name not in POSIX_CLASSES
+        name for name in _POSIX_CLASS_PATTERN.findall(expression) if name not in _POSIX_CLASSES
     ]
     if unknown:
         raise ValueError(f"{expression!r} uses the unsupported character class [:{unknown[0]}:]")
-    translated = _POSIX_CLASS_PATTERN.sub(lambda match: POSIX_CLASSES[match[1]], expression)
+    translated = _POSIX_CLASS_PATTERN.sub(lambda match: _POSIX_CLASSES[match[1]], expression)
     try:
         return re.compile(translated, re.ASCII if is_case_sensitive else re.ASCII | re.IGNORECASE)
     except (re.error, OverflowError) as error:

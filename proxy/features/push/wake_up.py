@@ -47,19 +47,21 @@ if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.sip.message import Message
 
-PUSH_EVENT_BY_METHOD: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
-FAST_REGISTRATION_POLL_INTERVAL_S: Final = 0.2  # interval for polling the location record
-SLOW_REGISTRATION_POLL_INTERVAL_S: Final = (
+_PUSH_EVENT_BY_METHOD: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
+_FAST_REGISTRATION_POLL_INTERVAL_S: Final = 0.2  # interval for polling the location record
+_SLOW_REGISTRATION_POLL_INTERVAL_S: Final = (
     1.0  # the interval used later, when most phones have registered
 )
-DURATION_OF_FAST_POLLING_S: Final = 6.0
-RESPONSE_TIMEOUT_BEFORE_PUSH_S: Final = 1.0  # response timeout before a reachable phone gets a push
-PUSH_SERVICE_TIMEOUT_S: Final = 10.0  # timeout for the push service
+_DURATION_OF_FAST_POLLING_S: Final = 6.0
+_RESPONSE_TIMEOUT_BEFORE_PUSH_S: Final = (
+    1.0  # response timeout before a reachable phone gets a push
+)
+_PUSH_SERVICE_TIMEOUT_S: Final = 10.0  # timeout for the push service
 STATUS_REQUEST_TIMEOUT: Final = 408  # after a transaction timeout the caller is gone
 # status of a branch whose phone did not wake; ranks below other 4xx
-STATUS_NO_REGISTER_AFTER_PUSH: Final = 430
-STATUS_PUSH_TOKEN_INVALID: Final = 410
-MAX_CALLER_ID_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
+_STATUS_NO_REGISTER_AFTER_PUSH: Final = 430
+_STATUS_PUSH_TOKEN_INVALID: Final = 410
+_MAX_CALLER_ID_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
 
 
 class BranchAwaitingPush(TimerOwner):
@@ -93,9 +95,9 @@ class BranchAwaitingPush(TimerOwner):
         """Poll for the phone's registration and schedule the next poll."""
         if not self.is_done_waiting:
             interval = (
-                FAST_REGISTRATION_POLL_INTERVAL_S
-                if now < self.waiting_since + DURATION_OF_FAST_POLLING_S
-                else SLOW_REGISTRATION_POLL_INTERVAL_S
+                _FAST_REGISTRATION_POLL_INTERVAL_S
+                if now < self.waiting_since + _DURATION_OF_FAST_POLLING_S
+                else _SLOW_REGISTRATION_POLL_INTERVAL_S
             )
             # restart the timer first, because the poll may raise
             self.notifier.worker.transaction_layer.timers.start(now, interval, self, 0)
@@ -116,7 +118,7 @@ class PushNotifier(Feature):
 
     def triggers_push(self, method: str) -> bool:
         """Return True if push is enabled and requests of this method trigger it."""
-        return method in PUSH_EVENT_BY_METHOD and self.worker.registrar.rules.push is not None
+        return method in _PUSH_EVENT_BY_METHOD and self.worker.registrar.rules.push is not None
 
     # -- sending pushes ----------------------------------------------------------------------
 
@@ -136,7 +138,7 @@ class PushNotifier(Feature):
             self._close_waiting_branch(waiting_branch, now)
             return True
         self.worker.transaction_layer.timers.start(
-            now, FAST_REGISTRATION_POLL_INTERVAL_S, waiting_branch, 0
+            now, _FAST_REGISTRATION_POLL_INTERVAL_S, waiting_branch, 0
         )
         return not is_awake
 
@@ -180,7 +182,7 @@ class PushNotifier(Feature):
         waiting_branch.stored_request_key, waiting_branch.deadline = key, now + expires_at - now_s
         waiting_branch.caller_id_for_push = push_caller_fields(relay)
         if not stored_expiry:
-            self._send_push(waiting_branch, PUSH_EVENT_BY_METHOD[waiting_branch.request.method])
+            self._send_push(waiting_branch, _PUSH_EVENT_BY_METHOD[waiting_branch.request.method])
         return True
 
     def _send_push(self, waiting_branch: BranchAwaitingPush, event: str) -> None:
@@ -202,7 +204,7 @@ class PushNotifier(Feature):
             PUSH_NOTIFICATION_URL_MARKER,
             body,
             "application/json",
-            PUSH_SERVICE_TIMEOUT_S,
+            _PUSH_SERVICE_TIMEOUT_S,
             worker.now,
         )
         if lookup.is_done:
@@ -218,7 +220,7 @@ class PushNotifier(Feature):
             return
         worker = self.worker
         worker.counters.add(ids.PUSH_NOTIFICATIONS_FAILED, 1)
-        if result.status == STATUS_PUSH_TOKEN_INVALID and not waiting_branch.is_done_waiting:
+        if result.status == _STATUS_PUSH_TOKEN_INVALID and not waiting_branch.is_done_waiting:
             waiting_branch.is_done_waiting = True
             self._remove_stored_request(waiting_branch)
             if waiting_branch.branch.state == RESOLVING_DNS:
@@ -271,7 +273,7 @@ class PushNotifier(Feature):
             return self._remove_stored_request(waiting_branch)
         if (
             not waiting_branch.stored_request_key
-            and now >= waiting_branch.waiting_since + RESPONSE_TIMEOUT_BEFORE_PUSH_S
+            and now >= waiting_branch.waiting_since + _RESPONSE_TIMEOUT_BEFORE_PUSH_S
         ):
             return self._store_and_push(waiting_branch, now)
         return True
@@ -339,7 +341,7 @@ class PushNotifier(Feature):
         # the earlier request may still arrive and must then be cancelled
         branch.is_failover_stopped = True
         fork.on_response_timeout(branch, now)
-        branch.status = STATUS_NO_REGISTER_AFTER_PUSH
+        branch.status = _STATUS_NO_REGISTER_AFTER_PUSH
 
     def _close_waiting_branch(self, waiting_branch: BranchAwaitingPush, now: float) -> None:
         """Close a branch that was waiting for a push notification to wake its phone.
@@ -348,7 +350,7 @@ class PushNotifier(Feature):
         """
         fork = cast("Fork", waiting_branch.branch.fork)
         waiting_branch.branch.target.push_notification_data = None
-        fork.close_branch(waiting_branch.branch, STATUS_NO_REGISTER_AFTER_PUSH, None, now)
+        fork.close_branch(waiting_branch.branch, _STATUS_NO_REGISTER_AFTER_PUSH, None, now)
 
     def _send_cancel_push(self, waiting_branch: BranchAwaitingPush) -> None:
         """Send a "cancel" push for an INVITE that is no longer ringing."""
@@ -374,7 +376,7 @@ def push_caller_fields(relay: Relay) -> dict[str, str]:
     if asks_for_identity_privacy(message, changes) or is_anonymous_uri(parse_uri(address.uri)):
         return {"caller": "", "name": ""}
     caller, name = (
-        part.decode("utf-8", "replace")[:MAX_CALLER_ID_CHARS]
+        part.decode("utf-8", "replace")[:_MAX_CALLER_ID_CHARS]
         for part in (address.uri, address.display)
     )
     return {"caller": caller, "name": name}

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from proxy.features.gateways.failover import GatewayResult
 
 DEFAULT_Q = 1_000  # q of a Contact without a q parameter, in thousandths
-REASON_PARAM_PATTERN = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IGNORECASE)
+_REASON_PARAM_PATTERN = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IGNORECASE)
 
 
 async def follow_redirect(
@@ -146,7 +146,7 @@ def _next_redirect_uri(
 
 def _diversion_for_redirect(called_uri: Uri, response: Message) -> bytes:
     """Build the Diversion header value (RFC 5806) with the forwarding user and the reason."""
-    match = REASON_PARAM_PATTERN.search(b",".join(response.named(b"Diversion")))
+    match = _REASON_PARAM_PATTERN.search(b",".join(response.named(b"Diversion")))
     return diversion_value(called_uri.raw, match[1].lower() if match else b"unconditional")
 
 

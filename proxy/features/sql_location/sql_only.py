@@ -26,10 +26,12 @@ if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
 StorageRequestSender = Callable[[int, FieldValues, PendingResult], None]
-LOCATION_RECORD_CACHE_TTL_S = 5.0  # a suspended policy may still look the record up this much later
+_LOCATION_RECORD_CACHE_TTL_S = (
+    5.0  # a suspended policy may still look the record up this much later
+)
 
 
-class PendingRegisterSave:
+class _PendingRegisterSave:
     """A REGISTER that is waiting for the storage process to save it."""
 
     def __init__(self, location_client: SqlOnlyLocationClient, request: ServerRequest) -> None:
@@ -46,7 +48,7 @@ class PendingRegisterSave:
             self.location_client.reply_unavailable(request)
 
 
-class PendingLocationFetch:
+class _PendingLocationFetch:
     """A request that is waiting for its Request-URI's bindings from the database."""
 
     def __init__(
@@ -109,7 +111,7 @@ class SqlOnlyLocationClient(Feature):
             return
         request.is_response_deferred = True
         pending = PendingResult()
-        pending.waiter = PendingRegisterSave(self, request)
+        pending.waiter = _PendingRegisterSave(self, request)
         message, source = request.message, request.source
         listener = self.worker.server_identity.listeners[request.listener].hostport_with_uri_params
         fields: FieldValues = [message.data, source.sockaddr, listener]
@@ -131,7 +133,7 @@ class SqlOnlyLocationClient(Feature):
         if not request.ensure_transaction():
             return True  # already rejected
         pending = PendingResult()
-        pending.waiter = PendingLocationFetch(self, request, policy, key)
+        pending.waiter = _PendingLocationFetch(self, request, policy, key)
         self.storage_request_sender(int(QueryKind.LOOK_UP_BINDINGS), [key], pending)
         return True
 
@@ -142,7 +144,7 @@ class SqlOnlyLocationClient(Feature):
         if count <= 0:
             payload = None
         else:
-            self.cache_expiry_by_key[key] = self.worker.now + LOCATION_RECORD_CACHE_TTL_S
+            self.cache_expiry_by_key[key] = self.worker.now + _LOCATION_RECORD_CACHE_TTL_S
             self.cache_expiry_by_key.move_to_end(key)
         try:
             commit_location_record(table, key, table.read_with_commit_stamp(key)[1], payload)

@@ -24,9 +24,9 @@ from proxy.limits.counters import (
 from proxy.registrar.lookup import Target
 from proxy.transaction.timers import TimerOwner
 
-PASSPORT_REUSE_WINDOW_S: Final = 10  # a later attempt, such as a failover, gets a fresh iat
-CALL_STATE_CLEANUP_INTERVAL_S: Final = 1.0
-MAX_POLLS_FOR_FINAL_RESPONSE: Final = 3_600
+_PASSPORT_REUSE_WINDOW_S: Final = 10  # a later attempt, such as a failover, gets a fresh iat
+_CALL_STATE_CLEANUP_INTERVAL_S: Final = 1.0
+_MAX_POLLS_FOR_FINAL_RESPONSE: Final = 3_600
 
 
 def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool:
@@ -120,11 +120,11 @@ class StirShakenCallState(TimerOwner):
         request = self.request
         fork = request.fork
         is_finished = request.final_status or request.dropped or (fork and fork.final_status)
-        if is_finished or timer >= MAX_POLLS_FOR_FINAL_RESPONSE:
+        if is_finished or timer >= _MAX_POLLS_FOR_FINAL_RESPONSE:
             del self.call_states_by_invite[request.relay_state]
         else:
             request.worker.transaction_layer.timers.start(
-                now, CALL_STATE_CLEANUP_INTERVAL_S, self, timer + 1
+                now, _CALL_STATE_CLEANUP_INTERVAL_S, self, timer + 1
             )
 
     def sign(self, signer: AuthenticationService) -> bool:
@@ -151,7 +151,7 @@ class StirShakenCallState(TimerOwner):
         """Return True if the request has changed or aged since it was signed."""
         if not self.attestation_level:
             return False
-        is_recent = self.request.worker.wall - self.signed_at_unix_s < PASSPORT_REUSE_WINDOW_S
+        is_recent = self.request.worker.wall - self.signed_at_unix_s < _PASSPORT_REUSE_WINDOW_S
         if is_recent and self.signed_uri_and_headers == self._current_uri_and_headers():
             return False
         # A policy may remove our Identity header on purpose, for a carrier that rejects it.
@@ -212,7 +212,7 @@ class StirShaken(Feature):
             )
             worker = request.worker
             worker.transaction_layer.timers.start(
-                worker.now, CALL_STATE_CLEANUP_INTERVAL_S, call, 0
+                worker.now, _CALL_STATE_CLEANUP_INTERVAL_S, call, 0
             )
         return call
 

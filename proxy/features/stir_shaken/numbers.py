@@ -54,7 +54,7 @@ def number_in_name_addr(value: bytes) -> str:
         return ""
 
 
-def split_addresses(lines: list[bytes]) -> list[bytes]:
+def _split_addresses(lines: list[bytes]) -> list[bytes]:
     """Split header values such as P-Asserted-Identity at their commas into single addresses,
     skipping malformed values.
     """
@@ -74,7 +74,7 @@ def asserted_identities(relay: Relay) -> list[bytes]:
         lines = relay.message.headers(P_ASSERTED_IDENTITY)
     else:
         lines = changes.values_after_changes(ASSERTED_IDENTITY_HEADER_NAME)
-    return split_addresses(lines) if lines else lines
+    return _split_addresses(lines) if lines else lines
 
 
 def calling_number(relay: Relay) -> str:
@@ -92,7 +92,7 @@ def calling_number(relay: Relay) -> str:
 
 def received_calling_number(relay: Relay) -> str:
     """Return the number in P-Asserted-Identity, else in From, as the request was received."""
-    for value in split_addresses(relay.message.headers(P_ASSERTED_IDENTITY)):
+    for value in _split_addresses(relay.message.headers(P_ASSERTED_IDENTITY)):
         if number := number_in_name_addr(value):
             return number
     return number_in_uri(relay.message.from_uri)

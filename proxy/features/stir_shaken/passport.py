@@ -24,8 +24,10 @@ from proxy.features.stir_shaken.verdict import (
 PPT_SHAKEN: Final = "shaken"
 PPT_DIV: Final = "div"
 ATTESTATION_LEVELS: Final = ("A", "B", "C")
-MAX_IDENTITY_HEADER_VALUES: Final = 10  # each can cost a certificate download and a signature check
-CERTIFICATE_URL_PATTERN: Final = re.compile(r"[!#-;=?-~]{1,512}")  # printable ASCII without " < >
+_MAX_IDENTITY_HEADER_VALUES: Final = (
+    10  # each can cost a certificate download and a signature check
+)
+_CERTIFICATE_URL_PATTERN: Final = re.compile(r"[!#-;=?-~]{1,512}")  # printable ASCII without " < >
 ORIGID_PATTERN: Final = re.compile(r"[ -~]{1,128}")
 
 _MAX_CACHED_HEADER_BYTES: Final = 1_024
@@ -88,9 +90,9 @@ def parse_identity_headers(
     values: list[bytes] = []
     for line in lines:
         values += _IDENTITY_VALUE_PATTERN.findall(line) if b"," in line else (line,)
-    for value in values[:MAX_IDENTITY_HEADER_VALUES]:
+    for value in values[:_MAX_IDENTITY_HEADER_VALUES]:
         try:
-            passport = parse_identity(value)
+            passport = _parse_identity(value)
         except VerificationError as error:
             # The traceback would form a reference cycle, which workers never collect.
             errors.append(VerificationError(error.status, error.detail))
@@ -100,7 +102,7 @@ def parse_identity_headers(
     return passports, errors
 
 
-def parse_identity(value: bytes) -> Passport | None:
+def _parse_identity(value: bytes) -> Passport | None:
     """Parse one Identity value; return None if its PASSporT type is not supported.
 
     Raises:
@@ -143,7 +145,7 @@ def _parse_passport_header(encoded_header: bytes, parameter_text: bytes) -> tupl
     if header.get("typ") != "passport" or "crit" in header:
         raise _invalid_identity_error("the token is not a plain PASSporT")
     url = parameters.get(b"info", "")
-    if not CERTIFICATE_URL_PATTERN.fullmatch(url):
+    if not _CERTIFICATE_URL_PATTERN.fullmatch(url):
         raise VerificationError(
             STATUS_BAD_IDENTITY_INFO, "the info parameter is missing or malformed"
         )

@@ -49,15 +49,15 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
     current = changes.changed_value(FROM) or message.value(message.first_header_index(FROM))
     sender = current
     if changes.lines_to_insert or changes.line_edits or _may_contain_verstat(message.data):
-        sender = without_verstat(current)
+        sender = _without_verstat(current)
         for name in _CALLER_IDENTITY_HEADER_NAMES:
             lines = changes.values_after_changes(name)
-            cleaned = [without_verstat(line) for line in lines]
+            cleaned = [_without_verstat(line) for line in lines]
             if cleaned != lines:
                 _replace_header(changes, name, cleaned)
     identities = asserted_identities(relay)
     marked = [
-        with_verstat(identity, verstat)
+        _with_verstat(identity, verstat)
         if number and number_in_name_addr(identity) == number
         else identity
         for identity in identities
@@ -65,12 +65,12 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
     if marked != identities:
         _replace_header(changes, ASSERTED_IDENTITY_HEADER_NAME, marked)
     else:
-        sender = with_verstat(sender, verstat)
+        sender = _with_verstat(sender, verstat)
     if sender != current:
         relay.rewrite_dialog_header(FROM, sender)
 
 
-def without_verstat(value: bytes) -> bytes:
+def _without_verstat(value: bytes) -> bytes:
     """Return a header value without `verstat` user, URI and header parameters."""
     if not _may_contain_verstat(value):
         return value
@@ -80,7 +80,7 @@ def without_verstat(value: bytes) -> bytes:
     )
 
 
-def with_verstat(value: bytes, verstat: str) -> bytes:
+def _with_verstat(value: bytes, verstat: str) -> bytes:
     """Return a name-addr whose URI also has the given `verstat` parameter.
 
     `verstat` is a tel URI parameter, so it belongs in the user part if the URI has `user=phone`

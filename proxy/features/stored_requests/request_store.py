@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.sip.message import Message
 
-DUMMY_CONTACT_FOR_STORED_REQUESTS: Final = b"waiting"  # dummy contact of every row
+_DUMMY_CONTACT_FOR_STORED_REQUESTS: Final = b"waiting"  # dummy contact of every row
 ROWS_PER_SCAN_BATCH: Final = 500  # rows per scan step
 
 
@@ -49,7 +49,7 @@ class StoredRequest(NamedTuple):
         """Encode the request as a `Binding`, because the table of stored requests uses the location
         table's format.
         """
-        binding = Binding(DUMMY_CONTACT_FOR_STORED_REQUESTS)
+        binding = Binding(_DUMMY_CONTACT_FOR_STORED_REQUESTS)
         binding.expires_at, binding.origin_node = self.expires_at, self.owner_node
         binding.extension_fields = {
             b"by": b"%d %d" % (self.owner_pid, self.listener),
@@ -121,7 +121,7 @@ class RequestStore(Feature):
     def remove(self, key: bytes) -> None:
         """Expire a stored request now, so that its removal is replicated to other nodes."""
         if self.shared_request_table.read_with_commit_stamp(key)[0] is not None:
-            tombstone = Binding(DUMMY_CONTACT_FOR_STORED_REQUESTS)
+            tombstone = Binding(_DUMMY_CONTACT_FOR_STORED_REQUESTS)
             tombstone.expires_at, tombstone.origin_node = (
                 self.worker.wall,
                 self.worker.registrar.rules.node,

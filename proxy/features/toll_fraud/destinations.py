@@ -63,11 +63,11 @@ if not cython.compiled:
 
 STATUS_FORBIDDEN: Final = 403
 STATUS_UNAVAILABLE: Final = 480
-CHARGEABLE_METHODS: Final = ("INVITE", "REFER", "MESSAGE")
+_CHARGEABLE_METHODS: Final = ("INVITE", "REFER", "MESSAGE")
 # Record-Route parameters of an untracked dialog; route.py collects those that start with "calle".
-TRUSTED_CALLER_ROUTE_PARAM: Final = b";caller-trusted="
-TRUSTED_CALLEE_ROUTE_PARAM: Final = b";callee-trusted="
-DIALLED_NUMBER_PATTERN: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
+_TRUSTED_CALLER_ROUTE_PARAM: Final = b";caller-trusted="
+_TRUSTED_CALLEE_ROUTE_PARAM: Final = b";callee-trusted="
+_DIALLED_NUMBER_PATTERN: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
 
 
 def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bool:
@@ -92,7 +92,7 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
         )
     elif target.uri_source_flags == TARGET_FROM_UNSIGNED_ROUTE_FLAG:
         is_known = bool(relay.authenticated_caller) or is_trusted_source(worker, relay.source)
-        is_allowed = is_known or relay.message.method not in CHARGEABLE_METHODS
+        is_allowed = is_known or relay.message.method not in _CHARGEABLE_METHODS
         origin = "in-dialog target"
     else:
         is_allowed, origin = False, "redirect or transfer target"
@@ -287,7 +287,7 @@ def _is_address_allowed_for_dialog(relay: Relay, target: Target, address: Addres
             if not is_party and not _route_proves_recipient_is_trusted(relay):
                 return False
             return method != "INVITE" or not _reinvite_dials_new_number(dialog, target.uri)
-    if method not in CHARGEABLE_METHODS:
+    if method not in _CHARGEABLE_METHODS:
         return True
     if (
         relay.get_remaining_routes()
@@ -334,7 +334,7 @@ def _route_proves_recipient_is_trusted(relay: Relay) -> bool:
     Record-Route.
     """
     param_prefix = (
-        TRUSTED_CALLEE_ROUTE_PARAM if relay.is_sent_by_caller else TRUSTED_CALLER_ROUTE_PARAM
+        _TRUSTED_CALLEE_ROUTE_PARAM if relay.is_sent_by_caller else _TRUSTED_CALLER_ROUTE_PARAM
     )
     message = relay.message
     caller_tag = message.from_tag if relay.is_sent_by_caller else message.to_tag
@@ -375,13 +375,13 @@ def _is_address_allowed_for_party(
         return True
     seen_address = address_in_uri(b"sip:" + party_address)
     if seen_address is None:
-        return method not in CHARGEABLE_METHODS
+        return method not in _CHARGEABLE_METHODS
     host = canonical_address_host(seen_address)
     if host == canonical_address_host(address):
         return True
     if not is_toll_fraud_protected_address(worker, seen_address):
         return False
-    return method not in CHARGEABLE_METHODS or _is_allowed_alternate_host(
+    return method not in _CHARGEABLE_METHODS or _is_allowed_alternate_host(
         worker, host, canonical_address_host(address)
     )
 
@@ -412,7 +412,7 @@ def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool
     gateways treat an INVITE with an unknown To tag as a new call (RFC 3261 §12.2.2).
     """
     user = parse_uri(request_uri).user
-    if user == number or DIALLED_NUMBER_PATTERN.search(unescape_user(user)) is None:
+    if user == number or _DIALLED_NUMBER_PATTERN.search(unescape_user(user)) is None:
         return False
     return not contact or user != parse_uri(contact).user
 
@@ -428,13 +428,13 @@ def trusted_party_route_params(relay: Relay, caller: bool, callee: bool) -> byte
     if message.to_tag:
         return b""
     tokens = (
-        _signed_trusted_host_route_param(relay, TRUSTED_CALLER_ROUTE_PARAM, message.from_tag)
+        _signed_trusted_host_route_param(relay, _TRUSTED_CALLER_ROUTE_PARAM, message.from_tag)
         if caller
         else b""
     )
     return (
         tokens
-        + _signed_trusted_host_route_param(relay, TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag)
+        + _signed_trusted_host_route_param(relay, _TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag)
         if callee
         else tokens
     )

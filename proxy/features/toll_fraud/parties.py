@@ -78,7 +78,9 @@ def find_dialog_party(
     binding = _find_binding_at_host(worker, account or claimed, record.caller.contact, host, True)
     # the user has authenticated, so the phone's address does not matter
     if account and binding is None:
-        binding = find_binding_by_contact(get_live_bindings(worker, account), record.caller.contact)
+        binding = _find_binding_by_contact(
+            get_live_bindings(worker, account), record.caller.contact
+        )
     return DialogParty(
         account if account or Authentication in worker.features else claimed,
         host,
@@ -95,7 +97,7 @@ def _find_binding_at_host(
         for binding in get_live_bindings(worker, aor)
         if _is_reached_at(worker, binding, host)
     ]
-    target = find_binding_by_contact(targets, contact)
+    target = _find_binding_by_contact(targets, contact)
     return target if target is not None or contact_must_match else next(iter(targets), None)
 
 
@@ -109,7 +111,7 @@ def get_live_bindings(worker: WorkerContext, aor: bytes) -> list[Target]:
     )
 
 
-def find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target | None:
+def _find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target | None:
     """Return the binding that has this Contact."""
     return next(
         (

@@ -21,7 +21,7 @@ from proxy.sip.address import Address, parse_address
 from proxy.sip.uri import parse_uri
 
 # IPv6 prefixes whose last 32 bits are an IPv4 address: mapped (RFC 4291) and NAT64 (RFC 6052).
-IPV4_IN_IPV6_PREFIXES = (bytes(10) + b"\xff\xff", b"\x00\x64\xff\x9b" + bytes(8))
+_IPV4_IN_IPV6_PREFIXES = (bytes(10) + b"\xff\xff", b"\x00\x64\xff\x9b" + bytes(8))
 
 
 class ProtectedAddresses:
@@ -106,7 +106,7 @@ class ProtectedAddresses:
 
 def canonical_address_host(address: Address) -> bytes:
     """Return the host of an address, as IPv4 if it is an IPv4 address embedded in IPv6."""
-    if address.is_v6 and address.sockaddr[8:20] in IPV4_IN_IPV6_PREFIXES:
+    if address.is_v6 and address.sockaddr[8:20] in _IPV4_IN_IPV6_PREFIXES:
         return b"%d.%d.%d.%d" % tuple(address.sockaddr[20:24])
     return address.host
 

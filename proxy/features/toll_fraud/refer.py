@@ -30,8 +30,8 @@ from proxy.registrar.lookup import Target
 
 STATUS_FORBIDDEN: Final = 403
 REASON_UNKNOWN_SENDER: Final = b"the sender is neither a local user nor trusted"
-REASON_UNKNOWN_DIALOG: Final = b"the dialog is not known"
-REASON_OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
+_REASON_UNKNOWN_DIALOG: Final = b"the dialog is not known"
+_REASON_OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
 
 
 async def identify_refer_sender(
@@ -116,7 +116,7 @@ def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
         return REASON_UNKNOWN_SENDER
     parties = _sender_and_recipient_in_dialog(relay)
     if parties is None and is_dialog_record_missing(relay):
-        return REASON_UNKNOWN_DIALOG
+        return _REASON_UNKNOWN_DIALOG
     recipients = [target.aor for target in targets or ()] + ([parties[1].aor] if parties else [])
     if all(
         are_in_same_tenant(relay.worker, relay.authenticated_caller, aor)
@@ -124,7 +124,7 @@ def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
         if aor
     ):
         return b""
-    return REASON_OTHER_DOMAIN
+    return _REASON_OTHER_DOMAIN
 
 
 def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | None) -> None:

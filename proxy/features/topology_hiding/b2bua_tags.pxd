@@ -8,7 +8,7 @@ from proxy.core.signing.signer cimport Signer
 from proxy.sip.grammar cimport slice_bytes, contains_text
 from proxy.sip.message cimport Message, parse
 
-cdef bytes B2BUA_TAG_PREFIX, TAG_ENCRYPTION_CONTEXT
+cdef bytes _B2BUA_TAG_PREFIX, _TAG_ENCRYPTION_CONTEXT
 cdef int CALL_ID, CSEQ, FROM, REPLACES, MAX_FROM_TO_TAG_BYTES, TO
 
 

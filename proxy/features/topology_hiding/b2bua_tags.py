@@ -41,13 +41,13 @@ if not cython.compiled:
     from proxy.sip.grammar import contains_text, slice_bytes
 
 B2BUA_CALL_ID_PREFIX = b"B2B"  # as in OpenSIPS' b2b modules
-B2BUA_TAG_PREFIX = B2BUA_CALL_ID_PREFIX + b"."
-TAG_ENCRYPTION_CONTEXT = b"a tag"  # encryption context; differs from any Call-ID
+_B2BUA_TAG_PREFIX = B2BUA_CALL_ID_PREFIX + b"."
+_TAG_ENCRYPTION_CONTEXT = b"a tag"  # encryption context; differs from any Call-ID
 FLAG_TRANSLATE_CALL_ID = b"c"  # translation flag: the Call-ID is replaced
 FLAG_TRANSLATE_TAGS = b"t"  # translation flag: the other party's tag is replaced
-TAG_PARAM_PATTERN = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
+_TAG_PARAM_PATTERN = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
 # the receiver's own tag in Replaces, Join or Target-Dialog
-PARAM_NAMES_FOR_RECIPIENT_OWN_TAG = (b"to", b"local")
+_PARAM_NAMES_FOR_RECIPIENT_OWN_TAG = (b"to", b"local")
 
 
 class DecodedB2buaTag:
@@ -63,9 +63,9 @@ class DecodedB2buaTag:
 
 def decode_b2bua_tag(signer: Signer, tag: bytes) -> DecodedB2buaTag | None:
     """Decrypt a B2BUA tag; return None if this server did not generate it."""
-    if not tag.startswith(B2BUA_TAG_PREFIX):
+    if not tag.startswith(_B2BUA_TAG_PREFIX):
         return None
-    texts = decrypt_token(signer, TAG_ENCRYPTION_CONTEXT, tag[len(B2BUA_TAG_PREFIX) :])
+    texts = decrypt_token(signer, _TAG_ENCRYPTION_CONTEXT, tag[len(_B2BUA_TAG_PREFIX) :])
     return DecodedB2buaTag(*texts) if texts else None
 
 
@@ -87,7 +87,9 @@ def external_tag(
     cache_key = party + b"\0" + did + b"\0" + tag
     cached = signer.encrypted_call_id_and_tag_cache.get(cache_key)
     if cached is None:
-        cached = B2BUA_TAG_PREFIX + encrypt_token(signer, TAG_ENCRYPTION_CONTEXT, [party, did, tag])
+        cached = _B2BUA_TAG_PREFIX + encrypt_token(
+            signer, _TAG_ENCRYPTION_CONTEXT, [party, did, tag]
+        )
         if len(cached) > MAX_FROM_TO_TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
         put_in_bounded_cache(signer.encrypted_call_id_and_tag_cache, cache_key, cached)
@@ -184,7 +186,7 @@ def unmask_tags_in_response(signer: Signer, response: Message) -> Message:
     """
     changes: HeaderLineChanges = {}
     for header, tag in ((FROM, response.from_tag), (TO, response.to_tag)):
-        if tag.startswith(B2BUA_TAG_PREFIX):
+        if tag.startswith(_B2BUA_TAG_PREFIX):
             changes |= header_changes_for_tag(response, header, internal_tag(signer, tag))
     return parse(rewrite_message(response, changes)) if changes else response
 
@@ -204,7 +206,7 @@ def header_changes_for_tag(message: Message, header: int, tag: bytes) -> HeaderL
 def _with_tag(value: bytes, tag: bytes) -> bytes:
     """Return a From or To value with its tag replaced, wherever the tag parameter is."""
     params = value.rfind(b">") + 1
-    return value[:params] + TAG_PARAM_PATTERN.sub(lambda match: match[1] + tag, value[params:])
+    return value[:params] + _TAG_PARAM_PATTERN.sub(lambda match: match[1] + tag, value[params:])
 
 
 def header_changes_for_cseq_shift(message: Message, shift: int) -> HeaderLineChanges:
@@ -247,7 +249,7 @@ def with_external_dialog_ids(
     sender = DIRECTION_TO_CALLER if to_callee else DIRECTION_TO_CALLEE
 
     def translate_tag(match: re.Match[bytes]) -> bytes:
-        is_own = match[1].lower() in PARAM_NAMES_FOR_RECIPIENT_OWN_TAG
+        is_own = match[1].lower() in _PARAM_NAMES_FOR_RECIPIENT_OWN_TAG
         tag = match[3] if is_own else external_tag(signer, hiding_state, sender, match[3])
         return match[1] + match[2] + tag
 
@@ -256,7 +258,7 @@ def with_external_dialog_ids(
         other_tags = (
             match[3]
             for match in DIALOG_TAG_PARAM_PATTERN.finditer(tags)
-            if match[1].lower() not in PARAM_NAMES_FOR_RECIPIENT_OWN_TAG
+            if match[1].lower() not in _PARAM_NAMES_FOR_RECIPIENT_OWN_TAG
         )
         call_id = external_call_id(
             signer, hiding_state.call_id_prefix, call_id, next(other_tags, b"")
@@ -270,6 +272,6 @@ def to_tag_from_replaces(request: Message) -> bytes:
     """
     value = request.header(REPLACES)
     for match in DIALOG_TAG_PARAM_PATTERN.finditer(value) if value else ():
-        if match[1].lower() in PARAM_NAMES_FOR_RECIPIENT_OWN_TAG:
+        if match[1].lower() in _PARAM_NAMES_FOR_RECIPIENT_OWN_TAG:
             return match[3]
     return b""

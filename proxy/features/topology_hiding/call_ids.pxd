@@ -5,9 +5,9 @@ from proxy.core.signing.signer cimport Signer
 from proxy.sip.grammar cimport Bytes, find_byte
 from proxy.sip.scanner cimport hash_call_id
 
-cdef bytes CALL_ID_ENCRYPTION_CONTEXT, WORKER_AFFINITY_SUFFIX_ALPHABET
-cdef int MAX_CALL_ID_BYTES, FIRST_NON_ASCII_CODE
-cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARD_COUNT
+cdef bytes _CALL_ID_ENCRYPTION_CONTEXT, _WORKER_AFFINITY_SUFFIX_ALPHABET
+cdef int MAX_CALL_ID_BYTES, _FIRST_NON_ASCII_CODE
+cdef unsigned int _FNV_PRIME_INVERSE, FNV_PRIME, SHARD_COUNT
 
 @cython.locals(cache_key=bytes, cached=bytes, texts=list)
 cpdef bytes external_call_id(Signer signer, bytes prefix, bytes call_id, bytes caller_tag)

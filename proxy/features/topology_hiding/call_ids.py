@@ -24,10 +24,10 @@ from proxy.sip.scanner import hash_call_id
 if not cython.compiled:
     from proxy.sip.grammar import find_byte
 
-WORKER_AFFINITY_SUFFIX_ALPHABET = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
-FNV_PRIME_INVERSE = pow(FNV_PRIME, -1, SHARD_COUNT)
-FIRST_NON_ASCII_CODE = 128  # upper bound of an ASCII character
-CALL_ID_ENCRYPTION_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
+_WORKER_AFFINITY_SUFFIX_ALPHABET = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
+_FNV_PRIME_INVERSE = pow(FNV_PRIME, -1, SHARD_COUNT)
+_FIRST_NON_ASCII_CODE = 128  # upper bound of an ASCII character
+_CALL_ID_ENCRYPTION_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
 
 
 def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller_tag: bytes) -> bytes:
@@ -42,7 +42,7 @@ def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller_tag: 
     cached = signer.encrypted_call_id_and_tag_cache.get(cache_key)
     if cached is None:
         texts = [call_id, b"%08x" % hash_call_id(caller_tag)]
-        cached = prefix + b"." + encrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, texts)
+        cached = prefix + b"." + encrypt_token(signer, _CALL_ID_ENCRYPTION_CONTEXT, texts)
         if len(cached) + 3 > MAX_CALL_ID_BYTES:
             return call_id
         cached += _worker_affinity_suffix(hash_call_id(cached), hash_call_id(call_id))
@@ -64,10 +64,10 @@ def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:
     `prefix_hash` is the hash of the masked Call-ID without the suffix, and `target_hash` is the
     hash of the original Call-ID.
     """
-    letters = WORKER_AFFINITY_SUFFIX_ALPHABET
-    count = len(WORKER_AFFINITY_SUFFIX_ALPHABET)
+    letters = _WORKER_AFFINITY_SUFFIX_ALPHABET
+    count = len(_WORKER_AFFINITY_SUFFIX_ALPHABET)
     # required hash state before the last multiplication
-    before_last = target_hash % SHARD_COUNT * FNV_PRIME_INVERSE % SHARD_COUNT
+    before_last = target_hash % SHARD_COUNT * _FNV_PRIME_INVERSE % SHARD_COUNT
     for i in range(count):
         partial_hash = (prefix_hash ^ letters[i]) % SHARD_COUNT * FNV_PRIME % SHARD_COUNT
         for j in range(count):
@@ -75,7 +75,7 @@ def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:
                 (partial_hash ^ letters[j]) % SHARD_COUNT * FNV_PRIME ^ before_last
             ) % SHARD_COUNT
             if (
-                third_letter < FIRST_NON_ASCII_CODE
+                third_letter < _FIRST_NON_ASCII_CODE
                 and find_byte(letters, 0, count, third_letter) >= 0
             ):
                 return bytes((letters[i], letters[j], third_letter))
@@ -86,7 +86,7 @@ def internal_call_id(signer: Signer, call_id: bytes) -> bytes:
     """Return the original of a masked Call-ID; any other Call-ID is returned unchanged."""
     offset = call_id.rfind(b".")
     texts = (
-        decrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, call_id[offset + 1 : -3])
+        decrypt_token(signer, _CALL_ID_ENCRYPTION_CONTEXT, call_id[offset + 1 : -3])
         if offset >= 0
         else []
     )

@@ -20,7 +20,7 @@ from proxy.sip.header_ids import REPLACES
 from proxy.sip.message import Message, parse
 from proxy.sip.references import DIALOG_TAG_PARAM_PATTERN, split_replaces_value
 
-HEADERS_REFERENCING_A_DIALOG: Final = (b"Replaces", b"Target-Dialog", b"Join")
+_HEADERS_REFERENCING_A_DIALOG: Final = (b"Replaces", b"Target-Dialog", b"Join")
 
 
 def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog | None:
@@ -94,6 +94,6 @@ def _indexes_of_headers_naming_a_dialog(request: Message) -> list[int]:
     """Return the indexes of all Replaces, Target-Dialog and Join lines."""
     return [
         index
-        for name in HEADERS_REFERENCING_A_DIALOG
+        for name in _HEADERS_REFERENCING_A_DIALOG
         for index in request.header_indexes_by_name(name)
     ]

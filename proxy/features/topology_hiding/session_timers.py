@@ -42,8 +42,8 @@ from proxy.sip.headers import parse_expires, split_commas
 from proxy.sip.message import Message
 
 Relay = Any  # avoids a circular import
-MIN_SESSION_EXPIRES_S: Final = 90  # §5
-TIMER_OPTION_TAG: Final = b"timer"
+_MIN_SESSION_EXPIRES_S: Final = 90  # §5
+_TIMER_OPTION_TAG: Final = b"timer"
 SESSION_REFRESH_METHODS: Final = ("INVITE", "UPDATE")
 
 
@@ -57,10 +57,10 @@ def parse_session_timer(message: Message, local_refresher: bytes) -> SessionTime
         return None
     refresher = params.lower().replace(b" ", b"").partition(b"refresher=")[2][:3]
     options = [value.lower() for value in message.values(SUPPORTED)]
-    supports_timers = not message.is_request or TIMER_OPTION_TAG in options
+    supports_timers = not message.is_request or _TIMER_OPTION_TAG in options
     refresh_method = b"UPDATE" if b"UPDATE" in message.values(ALLOW) else b"INVITE"
     # a shorter request gets 422; a response cannot be rejected
-    min_interval_s = 0 if message.is_request else MIN_SESSION_EXPIRES_S
+    min_interval_s = 0 if message.is_request else _MIN_SESSION_EXPIRES_S
     interval = max(parse_expires(seconds.strip()), min_interval_s)
     return SessionTimer(
         interval, 0, refresh_method if refresher == local_refresher or not supports_timers else b""
@@ -77,7 +77,7 @@ def strip_timer_headers(message: Message) -> HeaderLineChanges:
             other_options = [
                 option
                 for option in split_commas(message.value(index))
-                if option.lower() != TIMER_OPTION_TAG
+                if option.lower() != _TIMER_OPTION_TAG
             ]
             changes[index] = b", ".join(other_options) or None
     return changes
@@ -125,9 +125,9 @@ def check_session_interval(request: Message) -> None:
     The rejection is raised as `RequestRejected`.
     """
     timer = parse_session_timer(request, b"uas")
-    if timer is not None and timer.interval_s < MIN_SESSION_EXPIRES_S:
+    if timer is not None and timer.interval_s < _MIN_SESSION_EXPIRES_S:
         raise RequestRejected(
-            "Session Interval Too Small", 422, b"Min-SE: %d\r\n" % MIN_SESSION_EXPIRES_S
+            "Session Interval Too Small", 422, b"Min-SE: %d\r\n" % _MIN_SESSION_EXPIRES_S
         )
 
 

@@ -6,7 +6,7 @@ from proxy.dialog.topology_hiding cimport TopologyHidingState, find_parameter_va
 from proxy.sip.grammar cimport slice_bytes
 from proxy.sip.message cimport Message
 
-cdef int VIA_TOKEN_FIELD_COUNT
+cdef int _VIA_TOKEN_FIELD_COUNT
 
 
 @cython.final

@@ -18,7 +18,7 @@ from proxy.sip.message import Message
 if not cython.compiled:
     from proxy.sip.grammar import slice_bytes
 
-VIA_TOKEN_FIELD_COUNT = 4 + HIDING_STATE_FIELD_COUNT
+_VIA_TOKEN_FIELD_COUNT = 4 + HIDING_STATE_FIELD_COUNT
 
 
 class ViaToken:
@@ -44,7 +44,7 @@ def read_via_token(signer: Signer, response: Message) -> ViaToken | None:
     texts = decrypt_token(signer, response.branch, text, True)
     if response.status >= 200:  # rarely needed again, and a small cache stays in the CPU cache
         signer.decrypted_token_cache.pop(text, None)
-    if len(texts) != VIA_TOKEN_FIELD_COUNT:
+    if len(texts) != _VIA_TOKEN_FIELD_COUNT:
         return None
     token = ViaToken.__new__(ViaToken)
     first_field = texts[0]

@@ -80,22 +80,22 @@ DIALOG_VARIABLE_FOR_BYE_HEADERS = b"end_headers"
 DIALOG_GONE_STATUSES = frozenset({408, 481})
 STATUS_NO_SUCH_DIALOG = 481
 STATUS_OK = 200
-BYE_TO_LOCAL_UAS_DELAY_S = 0.1
+_BYE_TO_LOCAL_UAS_DELAY_S = 0.1
 STATUS_REQUEST_PENDING = 491
 GLARE_STATUSES = frozenset({STATUS_REQUEST_PENDING, 500})  # glare, RFC 3261 §14.2
 GLARE_RETRY_S = 5
 # a node that runs a transfer changes its record every two or three seconds
-PEER_TRANSFER_IDLE_TIMEOUT_MS = 5_000
+_PEER_TRANSFER_IDLE_TIMEOUT_MS = 5_000
 SESSION_UPDATE_METHODS = ("INVITE", "UPDATE")
 STATUS_REQUEST_TERMINATED = 487
-END_REASON_BY_PING_METHOD = {
+_END_REASON_BY_PING_METHOD = {
     "OPTIONS": EndReason.PING_TIMEOUT,
     "UPDATE": EndReason.PING_TIMEOUT,
     "INVITE": EndReason.REINVITE_PING_TIMEOUT,
 }
 TIMEOUT_END_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
 ResponseHandler = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
-PENDING_BYE_FLAGS = ((at.FLAG_BYE_TO_CALLEE_PENDING, False), (at.FLAG_BYE_TO_CALLER_PENDING, True))
+_PENDING_BYE_FLAGS = ((at.FLAG_BYE_TO_CALLEE_PENDING, False), (at.FLAG_BYE_TO_CALLER_PENDING, True))
 
 
 class InDialogSender:
@@ -186,7 +186,7 @@ class InDialogSender:
         activated_ms = store.sharing_tag_epoch(payload) >> NODE_ID_BITS_IN_TAG_EPOCH
         is_recent = (
             0 < activated_ms < changed_ms
-            and abs(store.wall_ms - changed_ms) < PEER_TRANSFER_IDLE_TIMEOUT_MS
+            and abs(store.wall_ms - changed_ms) < _PEER_TRANSFER_IDLE_TIMEOUT_MS
         )
         return is_recent and store.peer_replication_state() != PEERS_IN_SYNC
 
@@ -243,7 +243,7 @@ class InDialogSender:
         if not HEADER_LINES_PATTERN.fullmatch(headers):  # the value may come from a cluster peer
             headers = b""
         for leg in record.callees:
-            for bit, to_caller in PENDING_BYE_FLAGS:
+            for bit, to_caller in _PENDING_BYE_FLAGS:
                 if leg.flags & bit:
                     cseq = leg.proxy_cseq_to_caller if to_caller else leg.proxy_cseq_to_callee
                     report = partial(self._on_bye_result, record.key, leg.tag, bit)
@@ -359,7 +359,7 @@ class InDialogSender:
             self._on_ping_result,
             record.key,
             ping.to_caller,
-            END_REASON_BY_PING_METHOD[ping.method],
+            _END_REASON_BY_PING_METHOD[ping.method],
             sent_epoch,
         )
         if timer is not None and headers:
@@ -529,7 +529,7 @@ class InDialogSender:
                 self.worker.branch_and_route_signer, record, leg, to_caller, datagram
             )
 
-        request = InDialogRequest(self.worker, method, branch_seed, build, on_status)
+        request = _InDialogRequest(self.worker, method, branch_seed, build, on_status)
         request.on_response, request.cseq_in_dialog_record = on_response, cseq
         request.is_destination_allowed = partial(
             may_originate_in_dialog_request, self.worker, record, leg, to_caller, method
@@ -597,7 +597,7 @@ class InDialogSender:
         # sent.
         if method == "BYE":
             self.worker.transaction_layer.timers.start(
-                self.worker.now, BYE_TO_LOCAL_UAS_DELAY_S, OneShotCallback(deliver), 0
+                self.worker.now, _BYE_TO_LOCAL_UAS_DELAY_S, OneShotCallback(deliver), 0
             )
         else:
             deliver()
@@ -681,7 +681,7 @@ class OneShotCallback(TimerOwner):
         self.on_final_status(0)
 
 
-class InDialogRequest(ClientRequest):
+class _InDialogRequest(ClientRequest):
     """A server-generated in-dialog request that can respond to a digest challenge."""
 
     on_challenge: Callable[[Message, Transaction], bool]
@@ -766,7 +766,7 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
     for leg in record.callees:
         if not leg.is_confirmed:
             continue
-        for bit, to_caller in PENDING_BYE_FLAGS:
+        for bit, to_caller in _PENDING_BYE_FLAGS:
             if leg.flags & bit or not is_party_present(record, to_caller):
                 continue
             if allocate_cseq(leg, to_caller):
@@ -798,7 +798,7 @@ def clear_pending_bye(
     leg.flags &= ~pending_bye_flag
     if status == STATUS_OK:
         # The call lasted until this BYE, unless a ping had already shown that a party was gone.
-        is_end_time_exact = record.end_reason not in END_REASON_BY_PING_METHOD.values()
+        is_end_time_exact = record.end_reason not in _END_REASON_BY_PING_METHOD.values()
         record.flags &= ~(
             at.ENDED_ONLY_BY_TIMEOUT_FLAGS
             if is_end_time_exact

@@ -31,7 +31,7 @@ from proxy.transaction.layer import Transaction
 
 # Methods that set up, modify or end calls; only a B2BUA may generate them.
 CALL_CONTROL_METHODS: Final = frozenset({"INVITE", "ACK", "CANCEL", "BYE", "PRACK", "UPDATE"})
-STATUS_TEMPORARILY_UNAVAILABLE: Final = 480
+_STATUS_TEMPORARILY_UNAVAILABLE: Final = 480
 _METHOD_PATTERN: Final = re.compile(r"[A-Z]+")
 _RESERVED_HEADERS_PATTERN: Final = re.compile(
     rb"^(?:Via|v|From|f|To|t|Call-ID|i|CSeq|Max-Forwards|Route|Record-Route|"
@@ -106,7 +106,7 @@ class PolicyRequestSender(PendingResult):
             number += 1
             self.call_id = self._derive_unique_token(b"call %d %b" % (number, cause))
         self.pending_branches = 0
-        self.best_result = SendResult(STATUS_TEMPORARILY_UNAVAILABLE)
+        self.best_result = SendResult(_STATUS_TEMPORARILY_UNAVAILABLE)
 
     @property
     def is_from_peer_node(self) -> bool:
@@ -140,7 +140,7 @@ class PolicyRequestSender(PendingResult):
             self.worker.counters.add(REQUESTS_ORIGINATED_BY_POLICY, 1)
             branch_seed = self.call_id + b" " + target.uri + b" " + target.received + target.path
             build = partial(self._build_request, target)
-            branch = PolicyRequestBranch(
+            branch = _PolicyRequestBranch(
                 self.worker, self.request_spec.method, branch_seed, build, self
             )
             branch.is_destination_allowed = partial(
@@ -183,7 +183,7 @@ class PolicyRequestSender(PendingResult):
             request_spec.headers,
             b""
             if not request_spec.body or _CONTENT_TYPE_HEADER.search(request_spec.headers)
-            else TEXT_PLAIN_HEADER,
+            else _TEXT_PLAIN_HEADER,
             b"Content-Length: %d\r\n\r\n" % len(request_spec.body),
             request_spec.body,
         ]
@@ -210,10 +210,10 @@ class PolicyRequestSender(PendingResult):
         return SendResult(STATUS_TIMEOUT) if self.result is TIMED_OUT else self.result
 
 
-TEXT_PLAIN_HEADER: Final = b"Content-Type: text/plain\r\n"
+_TEXT_PLAIN_HEADER: Final = b"Content-Type: text/plain\r\n"
 
 
-class PolicyRequestBranch(ClientRequest):
+class _PolicyRequestBranch(ClientRequest):
     """One branch of a policy-generated request, which stores its final response."""
 
     def __init__(
@@ -248,7 +248,7 @@ def _result_rank(result: SendResult) -> int:
     """
     if result.response is None or result.status == STATUS_TIMEOUT:
         return 0
-    if result.status == STATUS_TEMPORARILY_UNAVAILABLE:
+    if result.status == _STATUS_TEMPORARILY_UNAVAILABLE:
         return 1
     return 3 if result.status < 300 else 2
 

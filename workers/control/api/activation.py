@@ -19,7 +19,7 @@ from workers.runtime.user_cache import (
 )
 from workers.runtime.worker_sync import make_workers_apply_latest_data
 
-RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address_reload"}
+_RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address_reload"}
 CLUSTERER_TIMEOUT_S: Final = 5.0
 
 
@@ -55,8 +55,8 @@ class ProvisioningChangeActivator(CommandGroup):
     def _reload_table(self, table: str) -> None:
         process_context = self._process_context
         self._notify_peers("", "", False, table)
-        if table in RELOAD_COMMAND_BY_TABLE:
-            self._control_command_registry.call(RELOAD_COMMAND_BY_TABLE[table], {})
+        if table in _RELOAD_COMMAND_BY_TABLE:
+            self._control_command_registry.call(_RELOAD_COMMAND_BY_TABLE[table], {})
             # The command can return for an older load. After the first round the first worker has
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):

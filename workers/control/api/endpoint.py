@@ -37,10 +37,10 @@ from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
 from workers.storage.database import make_engine
 
-OPENAPI_DOCUMENT_PATH: Final = f"{BASE_PATH}/openapi.json"
-BEARER_CHALLENGE: Final = 'Bearer realm="sipherd"'
+_OPENAPI_DOCUMENT_PATH: Final = f"{BASE_PATH}/openapi.json"
+_BEARER_CHALLENGE: Final = 'Bearer realm="sipherd"'
 # half of the endpoint's connections; the rest is left for `/mi`
-MAX_CONCURRENT_REQUESTS: Final = 32
+_MAX_CONCURRENT_REQUESTS: Final = 32
 
 
 class ApiEndpoint(HttpCommandEndpoint):
@@ -79,7 +79,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         headers, path = dict(request.headers), request_path(request).decode()
         if b"origin" in headers:
             raise HttpRejection(HTTPStatus.FORBIDDEN, "Requests from web pages are not accepted.")
-        if path == OPENAPI_DOCUMENT_PATH:
+        if path == _OPENAPI_DOCUMENT_PATH:
             methods = tuple(read_method.decode() for read_method in READ_ONLY_HTTP_METHODS)
         else:
             self._authenticate(headers.get(b"authorization", b""))
@@ -91,9 +91,9 @@ class ApiEndpoint(HttpCommandEndpoint):
         scheme, _, token = authorization.partition(b" ")
         if scheme.lower() != b"bearer":
             reason = "Send [control] api_token in the header Authorization: Bearer TOKEN."
-            raise HttpRejection(HTTPStatus.UNAUTHORIZED, reason, WWW_Authenticate=BEARER_CHALLENGE)
+            raise HttpRejection(HTTPStatus.UNAUTHORIZED, reason, WWW_Authenticate=_BEARER_CHALLENGE)
         if not hmac.compare_digest(token.strip(), self._bearer_token):
-            raise HttpWrongPassword("", BEARER_CHALLENGE)
+            raise HttpWrongPassword("", _BEARER_CHALLENGE)
 
     def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:
         """Return `application/problem+json` for a rejected API request."""
@@ -113,10 +113,10 @@ class ApiEndpoint(HttpCommandEndpoint):
         """Return the response to a complete request that `reject_if_not_allowed` has accepted."""
         if not _is_api_request(request):
             return await super().respond(request, body)
-        if request_path(request).decode() == OPENAPI_DOCUMENT_PATH:
+        if request_path(request).decode() == _OPENAPI_DOCUMENT_PATH:
             return _json_response(HTTPStatus.OK, self._openapi_document)
-        if len(self._requests_in_progress) >= MAX_CONCURRENT_REQUESTS:
-            reason = f"More than {MAX_CONCURRENT_REQUESTS} requests are in progress."
+        if len(self._requests_in_progress) >= _MAX_CONCURRENT_REQUESTS:
+            reason = f"More than {_MAX_CONCURRENT_REQUESTS} requests are in progress."
             raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, reason, Retry_After="1")
         task = asyncio.create_task(self._respond_from_child_process(request, body))
         self._requests_in_progress.add(task)
@@ -154,7 +154,7 @@ def _resolve_api_path_or_raise_404(request: h11.Request) -> ResolvedApiPath:
     target = resolve_api_path(request_path(request).decode())
     if target is None:
         raise HttpRejection(
-            HTTPStatus.NOT_FOUND, f"Unknown path. {OPENAPI_DOCUMENT_PATH} lists all paths."
+            HTTPStatus.NOT_FOUND, f"Unknown path. {_OPENAPI_DOCUMENT_PATH} lists all paths."
         )
     return target
 

@@ -22,7 +22,7 @@ from workers.system.version import VERSION
 
 JSON_CONTENT_TYPE: Final = "application/json"
 PROBLEM_CONTENT_TYPE: Final = "application/problem+json"
-SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
+_SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
 
 JsonObject = dict[str, Any]
 
@@ -38,29 +38,29 @@ ERROR_DESCRIPTIONS: Final = {
     429: "Too many requests are in progress, or too many had a wrong token.",
     503: "A database or the server is unavailable. Repeat the request.",
 }
-COMMON_ERROR_STATUSES: Final = (401, 403, 409, 422, 429, 503)
-STRING_SCHEMA: Final = {"type": "string"}
-INTEGER_SCHEMA: Final = {"type": "integer"}
-PAGING_PARAMETERS: Final = (
+_COMMON_ERROR_STATUSES: Final = (401, 403, 409, 422, 429, 503)
+_STRING_SCHEMA: Final = {"type": "string"}
+_INTEGER_SCHEMA: Final = {"type": "integer"}
+_PAGING_PARAMETERS: Final = (
     {
         "name": "limit",
         "in": "query",
         "description": "The maximum number of records.",
-        "schema": INTEGER_SCHEMA
+        "schema": _INTEGER_SCHEMA
         | {"minimum": 1, "maximum": MAX_PAGE_SIZE, "default": DEFAULT_PAGE_SIZE},
     },
     {
         "name": "after",
         "in": "query",
         "description": "The value of `next` from the previous page.",
-        "schema": STRING_SCHEMA | {"maxLength": MAX_CURSOR_CHARS, "pattern": r"^[^\x00]*$"},
+        "schema": _STRING_SCHEMA | {"maxLength": MAX_CURSOR_CHARS, "pattern": r"^[^\x00]*$"},
     },
 )
-IF_NONE_MATCH_PARAMETER: Final = {
+_IF_NONE_MATCH_PARAMETER: Final = {
     "name": "If-None-Match",
     "in": "header",
     "description": "`*` creates the record only if it does not exist.",
-    "schema": STRING_SCHEMA | {"pattern": r"^\*$"},
+    "schema": _STRING_SCHEMA | {"pattern": r"^\*$"},
 }
 
 
@@ -106,27 +106,27 @@ def _build_schemas(resources: Collection[ApiResource]) -> JsonObject:
             for resource in resources
             for model in (resource.body_model, resource.batch_model)
         ],
-        ref_template=SCHEMA_REF_PREFIX + "{model}",
+        ref_template=_SCHEMA_REF_PREFIX + "{model}",
         schema_generator=_SchemaGeneratorWithoutTitles,
     )
     algorithms = {
         "type": "array",
-        "items": STRING_SCHEMA | {"enum": list(DIGEST_ALGORITHM_BY_COLUMN.values())},
+        "items": _STRING_SCHEMA | {"enum": list(DIGEST_ALGORITHM_BY_COLUMN.values())},
     }
     field_errors = {"type": "array", "items": _schema_ref("FieldError")}
     schemas: JsonObject = generated["$defs"] | {
         "UserInfo": _object_schema(
-            id=STRING_SCHEMA, username=STRING_SCHEMA, domain=STRING_SCHEMA, algorithms=algorithms
+            id=_STRING_SCHEMA, username=_STRING_SCHEMA, domain=_STRING_SCHEMA, algorithms=algorithms
         ),
         "BatchResult": _object_schema(
-            created=INTEGER_SCHEMA, updated=INTEGER_SCHEMA, deleted=INTEGER_SCHEMA
+            created=_INTEGER_SCHEMA, updated=_INTEGER_SCHEMA, deleted=_INTEGER_SCHEMA
         ),
-        "FieldError": _object_schema(field=STRING_SCHEMA, detail=STRING_SCHEMA),
+        "FieldError": _object_schema(field=_STRING_SCHEMA, detail=_STRING_SCHEMA),
         "Problem": _object_schema(
-            type=STRING_SCHEMA,
-            title=STRING_SCHEMA,
-            status=INTEGER_SCHEMA,
-            detail=STRING_SCHEMA,
+            type=_STRING_SCHEMA,
+            title=_STRING_SCHEMA,
+            status=_INTEGER_SCHEMA,
+            detail=_STRING_SCHEMA,
             errors=field_errors,
         ),
     }
@@ -146,7 +146,7 @@ def _operations_for_collection(resource: ApiResource) -> JsonObject:
     counts = _build_response("All changes are stored and in effect.", "BatchResult")
     return {
         "get": _build_operation(resource, f"list_{name}", {200: page})
-        | {"parameters": list(PAGING_PARAMETERS)},
+        | {"parameters": list(_PAGING_PARAMETERS)},
         "patch": _build_operation(resource, f"change_{name}", {200: counts}, 400, 413)
         | {"requestBody": _request_body(resource.batch_model)},
     }
@@ -175,7 +175,7 @@ def _operations_for_one_record(resource: ApiResource) -> JsonObject:
         ),
         "put": _build_operation(resource, f"put_{name}", put_responses, 400, 404, 412, 413)
         | {
-            "parameters": [IF_NONE_MATCH_PARAMETER],
+            "parameters": [_IF_NONE_MATCH_PARAMETER],
             "requestBody": _request_body(resource.body_model),
         },
         "delete": _build_operation(
@@ -189,7 +189,7 @@ def _build_operation(
 ) -> JsonObject:
     failures = {
         status: _build_response(ERROR_DESCRIPTIONS[status], "Problem", PROBLEM_CONTENT_TYPE)
-        for status in (*COMMON_ERROR_STATUSES, *errors)
+        for status in (*_COMMON_ERROR_STATUSES, *errors)
     }
     return {
         "operationId": operation_id,
@@ -228,4 +228,4 @@ def _object_schema(**properties: JsonObject) -> JsonObject:
 
 
 def _schema_ref(name: str) -> JsonObject:
-    return {"$ref": SCHEMA_REF_PREFIX + name}
+    return {"$ref": _SCHEMA_REF_PREFIX + name}

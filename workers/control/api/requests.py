@@ -23,8 +23,8 @@ from workers.provisioning.store import RecordToWrite
 from workers.settings.sections import Config
 
 BASE_PATH: Final = "/api/v1"
-HTTP_METHODS_FOR_COLLECTION: Final = ("GET", "HEAD", "PATCH")
-HTTP_METHODS_FOR_ONE_RECORD: Final = ("GET", "HEAD", "PUT", "DELETE")
+_HTTP_METHODS_FOR_COLLECTION: Final = ("GET", "HEAD", "PATCH")
+_HTTP_METHODS_FOR_ONE_RECORD: Final = ("GET", "HEAD", "PUT", "DELETE")
 DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
 MAX_CURSOR_CHARS: Final = 256
@@ -45,7 +45,7 @@ class ResolvedApiPath(NamedTuple):
     @property
     def allowed_http_methods(self) -> tuple[str, ...]:
         """The HTTP methods that the path supports."""
-        return HTTP_METHODS_FOR_ONE_RECORD if self.path_segments else HTTP_METHODS_FOR_COLLECTION
+        return _HTTP_METHODS_FOR_ONE_RECORD if self.path_segments else _HTTP_METHODS_FOR_COLLECTION
 
 
 @dataclass

@@ -31,9 +31,9 @@ from workers.tables.users import (
     AccessControlTables,
 )
 
-CACHE_NAME_BY_KEY_PREFIX: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}
-UNAVAILABLE_ERROR_CODE: Final = 500
-DB_TABLE_RELOAD_EXTRA_WAIT_S: Final = 1.0
+_CACHE_NAME_BY_KEY_PREFIX: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}
+_UNAVAILABLE_ERROR_CODE: Final = 500
+_DB_TABLE_RELOAD_EXTRA_WAIT_S: Final = 1.0
 
 
 class AccessCommands(CommandGroup):
@@ -45,11 +45,11 @@ class AccessCommands(CommandGroup):
     def auth_cache(self) -> dict[str, Any]:
         """Show the number of cached user lookups and of nonces in use."""
         tables = self._require_access_control_tables()
-        counts = {f"{name}": 0 for name in CACHE_NAME_BY_KEY_PREFIX.values()}
+        counts = {f"{name}": 0 for name in _CACHE_NAME_BY_KEY_PREFIX.values()}
         not_found_count = 0
         for key, payload in self._scan_records(tables.query_cache):
             if payload[:1] == bytes((RESULT_FOUND,)):
-                counts[CACHE_NAME_BY_KEY_PREFIX.get(key[:1], "subscribers")] += 1
+                counts[_CACHE_NAME_BY_KEY_PREFIX.get(key[:1], "subscribers")] += 1
             elif payload[:1] == bytes((RESULT_NOT_FOUND,)):
                 not_found_count += 1
         nonces = tables.nonces
@@ -101,7 +101,7 @@ class AccessCommands(CommandGroup):
         deny the user without waiting for the deletion to be replicated.
         """
         if not invalidate_peer_credentials(self._process_context, user, realm, bool(removed)):
-            raise CommandError(UNAVAILABLE_ERROR_CODE, "The clusterer's inbox is full: try again")
+            raise CommandError(_UNAVAILABLE_ERROR_CODE, "The clusterer's inbox is full: try again")
         if user:
             if not sum(
                 [
@@ -198,7 +198,7 @@ class AccessCommands(CommandGroup):
             self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((list_id,))
         ):
             raise CommandError(
-                UNAVAILABLE_ERROR_CODE, "The first worker's inbox is full: try again"
+                _UNAVAILABLE_ERROR_CODE, "The first worker's inbox is full: try again"
             )
 
         def check_published() -> str | None:
@@ -206,11 +206,11 @@ class AccessCommands(CommandGroup):
 
         result = self._poll_until(
             check_published,
-            self._process_context.config.storage.wait_seconds + DB_TABLE_RELOAD_EXTRA_WAIT_S,
+            self._process_context.config.storage.wait_seconds + _DB_TABLE_RELOAD_EXTRA_WAIT_S,
         )
         if result is None:
             raise CommandError(
-                UNAVAILABLE_ERROR_CODE,
+                _UNAVAILABLE_ERROR_CODE,
                 "The table was not reloaded, so the old rows remain in use: see the log",
             )
         return result
@@ -223,12 +223,12 @@ class AccessCommands(CommandGroup):
             published = shared_lists.read_rows(list_index)
             if published is not None:
                 return published[1]
-        raise CommandError(UNAVAILABLE_ERROR_CODE, "The list is being reloaded: try again")
+        raise CommandError(_UNAVAILABLE_ERROR_CODE, "The list is being reloaded: try again")
 
     def _require_access_control_tables(self) -> AccessControlTables:
         tables = self._process_context.tables.access_control_tables
         if tables is None:
-            raise CommandError(UNAVAILABLE_ERROR_CODE, "No database is in use: set [storage] urls")
+            raise CommandError(_UNAVAILABLE_ERROR_CODE, "No database is in use: set [storage] urls")
         return tables
 
     def _get_subscriber_cache(self) -> UserCache:

@@ -36,12 +36,12 @@ from workers.control.commands.command import (
 from workers.control.commands.dialog_base import DialogCommandBase
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 
-BAD_REQUEST_ERROR_CODE: Final = 400
-CONFLICT_ERROR_CODE: Final = 409
-BRIDGE_COMMAND_NAME, CLICK_TO_DIAL_COMMAND_NAME = b"b2b_bridge", b"b2b_trigger_scenario"
+_BAD_REQUEST_ERROR_CODE: Final = 400
+_CONFLICT_ERROR_CODE: Final = 409
+_BRIDGE_COMMAND_NAME, _CLICK_TO_DIAL_COMMAND_NAME = b"b2b_bridge", b"b2b_trigger_scenario"
 SESSION_NOT_FOUND_MESSAGE: Final = "B2B session not found"
 SESSION_STATE_BRIDGING, SESSION_STATE_BRIDGED = 3, 4  # OpenSIPS session states
-LEG_STATE_CONFIRMED: Final = 1  # OpenSIPS leg state
+_LEG_STATE_CONFIRMED: Final = 1  # OpenSIPS leg state
 LEG_TYPE_SERVER, LEG_TYPE_CLIENT = (
     0,
     1,
@@ -92,10 +92,10 @@ class B2bCommands(DialogCommandBase):
         dialog = self._find_session(dialog_id)
         session_parties = self._connected_parties(dialog)
         if not session_parties:
-            raise CommandError(CONFLICT_ERROR_CODE, "The call is not established yet")
+            raise CommandError(_CONFLICT_ERROR_CODE, "The call is not established yet")
         if any(party.dialog_record.transfer_state for party in session_parties):
             raise CommandError(
-                CONFLICT_ERROR_CODE, "A transfer of this call is already in progress"
+                _CONFLICT_ERROR_CODE, "A transfer of this call is already in progress"
             )
         session_party = session_parties[0 if flag else 1]
         if (
@@ -127,7 +127,7 @@ class B2bCommands(DialogCommandBase):
         for item in context or []:
             name, equals_sign, value = item.partition("=")
             if not equals_sign or not name:
-                raise CommandError(BAD_REQUEST_ERROR_CODE, "Bad format for context value")
+                raise CommandError(_BAD_REQUEST_ERROR_CODE, "Bad format for context value")
             variables[name.encode()] = value.encode()
         self._originate_call(first, second, variables)
         return "OK"
@@ -240,7 +240,7 @@ class B2bCommands(DialogCommandBase):
             self._require_dialog_tracker().store.wall,
         )
         transfer = make_server_initiated_transfer(
-            replaced_party, target, secrets.token_hex(8).encode(), BRIDGE_COMMAND_NAME
+            replaced_party, target, secrets.token_hex(8).encode(), _BRIDGE_COMMAND_NAME
         )
         transfer.moh_uri, transfer.needs_transferee_offer = (
             media_uri,
@@ -256,7 +256,7 @@ class B2bCommands(DialogCommandBase):
 
         if dialog is None or not dialog.is_live or not dialog.edit_record(store_transfer):
             raise CommandError(
-                CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress"
+                _CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress"
             )
         send_to_worker_of_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
@@ -307,7 +307,7 @@ def create_originated_call(
         end,
         second.uri,
         tokens[1],
-        CLICK_TO_DIAL_COMMAND_NAME,
+        _CLICK_TO_DIAL_COMMAND_NAME,
         second.from_header_for_caller(first.uri),
     )
     transfer_state.has_transferor_left = 1
@@ -315,7 +315,7 @@ def create_originated_call(
         STEP_TRANSFEREE_NOT_YET_CALLED,
         invite,
         suppress_notify=1,
-        control_command=CLICK_TO_DIAL_COMMAND_NAME,
+        control_command=_CLICK_TO_DIAL_COMMAND_NAME,
         follow_up_transfer=transfer_state.encode(),
     )
     initial_state.needs_transferee_offer = int(renegotiate)
@@ -341,11 +341,11 @@ def parse_click_to_dial_party(parameter: str, value: str) -> ClickToDialParty:
     name, _, rest = value.partition(",")
     uri, _, display_name = rest.partition(",")
     if not name.strip():
-        raise CommandError(BAD_REQUEST_ERROR_CODE, f"Missing ID for {parameter}")
+        raise CommandError(_BAD_REQUEST_ERROR_CODE, f"Missing ID for {parameter}")
     if not uri.strip():
-        raise CommandError(BAD_REQUEST_ERROR_CODE, f"Missing destination URI for {parameter}")
+        raise CommandError(_BAD_REQUEST_ERROR_CODE, f"Missing destination URI for {parameter}")
     if not display_name.isprintable() or set(display_name) & set('"\\'):
-        raise CommandError(BAD_REQUEST_ERROR_CODE, f"Bad format for {parameter}")
+        raise CommandError(_BAD_REQUEST_ERROR_CODE, f"Bad format for {parameter}")
     return ClickToDialParty(_validate_target_uri(uri.strip()), display_name.strip().encode())
 
 
@@ -410,7 +410,7 @@ def _format_session_party(
         "index": index,
         "key": party.dialog_id,
         "disconnected": 0,
-        "state": LEG_STATE_CONFIRMED,
+        "state": _LEG_STATE_CONFIRMED,
         "no": index,
         "type": LEG_TYPE_SERVER if party.call_endpoint.is_caller else LEG_TYPE_CLIENT,
         "peer": peer.dialog_id,

@@ -22,9 +22,9 @@ from workers.runtime.internal_messages import InternalMessage
 
 CLUSTERER_TIMEOUT_S: Final = 8.0
 # below this the clusterer may just be slow; above it, it is hung and gets replaced
-STATUS_STALE_AFTER_S: Final = 10.0
-NO_CLUSTER_MESSAGE: Final = "This node is not in a cluster: set [cluster] bind and peers"
-CLUSTERER_NOT_RESPONDING: Final = "The clusterer process is not responding"
+_STATUS_STALE_AFTER_S: Final = 10.0
+_NO_CLUSTER_MESSAGE: Final = "This node is not in a cluster: set [cluster] bind and peers"
+_CLUSTERER_NOT_RESPONDING: Final = "The clusterer process is not responding"
 
 
 class ClusterCommands(CommandGroup):
@@ -126,11 +126,11 @@ class ClusterCommands(CommandGroup):
     def _read_status(self) -> dict[str, Any]:
         page = self._process_context.tables.cluster_status
         if page is None:
-            raise CommandError(SERVER_ERROR, NO_CLUSTER_MESSAGE)
+            raise CommandError(SERVER_ERROR, _NO_CLUSTER_MESSAGE)
         text = page.read()
         status: dict[str, Any] = orjson.loads(text) if text else {"at": 0}
-        if time.time() - status["at"] / 1_000 > STATUS_STALE_AFTER_S:
-            raise CommandError(SERVER_ERROR, CLUSTERER_NOT_RESPONDING)
+        if time.time() - status["at"] / 1_000 > _STATUS_STALE_AFTER_S:
+            raise CommandError(SERVER_ERROR, _CLUSTERER_NOT_RESPONDING)
         return status
 
     def _send_to_clusterer(self, name: str, **arguments: Any) -> str:
@@ -152,7 +152,7 @@ class ClusterCommands(CommandGroup):
 
         error = self._poll_until(read_result, CLUSTERER_TIMEOUT_S)
         if error is None:
-            raise CommandError(SERVER_ERROR, CLUSTERER_NOT_RESPONDING)
+            raise CommandError(SERVER_ERROR, _CLUSTERER_NOT_RESPONDING)
         if error:
             raise CommandError(_error_code(error), error)
         return "OK"

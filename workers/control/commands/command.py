@@ -23,13 +23,13 @@ METHOD_NOT_FOUND: Final = -32_601
 NOT_FOUND: Final = 404
 SERVER_ERROR: Final = 500
 SERVICE_UNAVAILABLE: Final = 503
-POLL_INTERVAL_MS: Final = 5
+_POLL_INTERVAL_MS: Final = 5
 RECORDS_PER_TABLE_SCAN_BATCH: Final = 200
 HELP_COMMAND_HINT: Final = "`help` lists the commands, `help NAME` explains one."
 
 # OpenSIPS uses 2 for gateways
-STRINGS_PARSED_AS_TRUE: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}
-STRINGS_PARSED_AS_FALSE: Final = {"0", "no", "n", "off", "false", ""}
+_STRINGS_PARSED_AS_TRUE: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}
+_STRINGS_PARSED_AS_FALSE: Final = {"0", "no", "n", "off", "false", ""}
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 ResultT = TypeVar("ResultT")
@@ -96,7 +96,7 @@ class CommandGroup:
             if result is not None:
                 return result
             self._process_context.heartbeat()
-            select.poll().poll(POLL_INTERVAL_MS)
+            select.poll().poll(_POLL_INTERVAL_MS)
         return None
 
 
@@ -181,9 +181,9 @@ def _parse_float(value: Any) -> float:
 
 def _parse_bool(value: Any) -> bool:
     word = str(value).strip().lower()
-    if word not in STRINGS_PARSED_AS_TRUE | STRINGS_PARSED_AS_FALSE:
+    if word not in _STRINGS_PARSED_AS_TRUE | _STRINGS_PARSED_AS_FALSE:
         raise ValueError
-    return word in STRINGS_PARSED_AS_TRUE
+    return word in _STRINGS_PARSED_AS_TRUE
 
 
 def _parse_text(value: Any) -> str:

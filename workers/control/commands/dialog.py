@@ -28,8 +28,8 @@ from workers.control.commands.command import (
 )
 from workers.control.commands.dialog_base import DIALOGS_DISABLED_MESSAGE, DialogCommandBase
 
-NO_DIALOG_MESSAGE: Final = "No such dialog"
-NO_PROFILE_MESSAGE: Final = "Profile not found"
+_NO_DIALOG_MESSAGE: Final = "No such dialog"
+_NO_PROFILE_MESSAGE: Final = "Profile not found"
 
 
 def _format_dialog(record: DialogRecord) -> dict[str, Any]:
@@ -278,7 +278,7 @@ class DialogCommands(DialogCommandBase):
         if not self._run_profile_operation(
             lambda: dialog.leave_profile(profile.encode(), value.encode())
         ):
-            raise CommandError(NOT_FOUND, NO_PROFILE_MESSAGE)
+            raise CommandError(NOT_FOUND, _NO_PROFILE_MESSAGE)
         return "OK"
 
     # -- Lookup -------------------------------------------------------------------------------
@@ -287,7 +287,7 @@ class DialogCommands(DialogCommandBase):
         try:
             return operation()
         except UnknownDialogProfile as error:
-            raise CommandError(NOT_FOUND, f"{NO_PROFILE_MESSAGE}: {error}") from None
+            raise CommandError(NOT_FOUND, f"{_NO_PROFILE_MESSAGE}: {error}") from None
 
     def _list_dialogs(
         self,
@@ -306,7 +306,7 @@ class DialogCommands(DialogCommandBase):
                 and from_tag in {"", decode_for_json(record.caller.tag)}
             ]
             if not dialog_records:
-                raise CommandError(NOT_FOUND, NO_DIALOG_MESSAGE)
+                raise CommandError(NOT_FOUND, _NO_DIALOG_MESSAGE)
             return {"Dialog": formatter(min(dialog_records, key=lambda record: record.state))}
         if index < 0 or counter < 0:
             raise CommandError(
@@ -329,7 +329,7 @@ class DialogCommands(DialogCommandBase):
         profiles = self._require_dialog_tracker().store.profiles
         name = profile.encode()
         if name not in profiles.takes_value_by_profile_name:
-            raise CommandError(NOT_FOUND, NO_PROFILE_MESSAGE)
+            raise CommandError(NOT_FOUND, _NO_PROFILE_MESSAGE)
         if value:
             members = self._run_profile_operation(
                 lambda: profiles.local_dialog_ids(name, value.encode())

@@ -30,8 +30,8 @@ from workers.system.clocks import wall_ms
 
 # enough retries that a command does not lose the race against a busy dialog
 MAX_WRITE_ATTEMPTS: Final = 64
-EARLY_STATES: Final = (DialogState.UNCONFIRMED, DialogState.EARLY)
-DIALOG_NOT_FOUND: Final = "Requested Dialog not found"
+_EARLY_STATES: Final = (DialogState.UNCONFIRMED, DialogState.EARLY)
+_DIALOG_NOT_FOUND: Final = "Requested Dialog not found"
 DIALOGS_DISABLED_MESSAGE: Final = "Dialog tracking is disabled: [dialog] enabled is false"
 
 
@@ -92,7 +92,7 @@ class DialogCommandBase(CommandGroup):
     def _require_dialog(self, dialog_id: str) -> Dialog:
         dialog = self._find_dialog(dialog_id)
         if dialog is None:
-            raise CommandError(NOT_FOUND, DIALOG_NOT_FOUND)
+            raise CommandError(NOT_FOUND, _DIALOG_NOT_FOUND)
         return dialog
 
     # -- Termination --------------------------------------------------------------------------
@@ -103,7 +103,7 @@ class DialogCommandBase(CommandGroup):
         If the notification is lost, the timekeeper process repeats it.
         """
         owner = dialog.record().owner_node
-        if dialog.state in EARLY_STATES and owner not in {0, self._process_context.config.node.id}:
+        if dialog.state in _EARLY_STATES and owner not in {0, self._process_context.config.node.id}:
             self._terminate_via_owner(dialog)
             return
         if headers and not dialog.set_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers):

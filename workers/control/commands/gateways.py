@@ -63,13 +63,13 @@ from workers.runtime.gateways import (
 from workers.runtime.storage_client import mailbox_for_storage_queries
 from workers.system.clocks import wall_ms
 
-GATEWAY_RELOAD_TIMEOUT_S: Final = 30.0
-MAX_GATEWAY_CALL_CAPACITY: Final = 0xFFFF_FFFE  # the table stores capacity + 1 in 32 bits
-IS_ENABLED_BY_DS_STATE: Final = {  # ds_set_state value -> enabled
+_GATEWAY_RELOAD_TIMEOUT_S: Final = 30.0
+_MAX_GATEWAY_CALL_CAPACITY: Final = 0xFFFF_FFFE  # the table stores capacity + 1 in 32 bits
+_IS_ENABLED_BY_DS_STATE: Final = {  # ds_set_state value -> enabled
     **dict.fromkeys(("a", "active", "1", "p", "probing", "2"), True),
     **dict.fromkeys(("i", "inactive", "0"), False),
 }
-INVALID_GATEWAY_STATE_HINT: Final = "state must be a (active), i (inactive) or p (probing)"
+_INVALID_GATEWAY_STATE_HINT: Final = "state must be a (active), i (inactive) or p (probing)"
 
 
 class GatewayTableCommands(CommandGroup):
@@ -104,7 +104,8 @@ class GatewayTableCommands(CommandGroup):
         """Make the storage process reload the gateway tables, and wait until it has."""
         # A load already in progress may have missed the operator's latest changes.
         self._poll_until(
-            lambda: None if self._state_table.is_loading_from_db else True, GATEWAY_RELOAD_TIMEOUT_S
+            lambda: None if self._state_table.is_loading_from_db else True,
+            _GATEWAY_RELOAD_TIMEOUT_S,
         )
         old_generation = self._state_table.db_gateway_list_version
         load_attempts = self._state_table.db_load_attempts
@@ -114,7 +115,7 @@ class GatewayTableCommands(CommandGroup):
         if (
             self._poll_until(
                 lambda: self._state_table.db_load_attempts != load_attempts or None,
-                GATEWAY_RELOAD_TIMEOUT_S,
+                _GATEWAY_RELOAD_TIMEOUT_S,
             )
             is None
         ):
@@ -155,9 +156,9 @@ class GatewayCommands(GatewayTableCommands):
     @command
     def ds_set_state(self, state: str, group: str, address: str) -> str:
         """Enable (a: active, p: probing) or disable (i: inactive) a gateway by URI or name."""
-        enabled = IS_ENABLED_BY_DS_STATE.get(state.strip().lower())
+        enabled = _IS_ENABLED_BY_DS_STATE.get(state.strip().lower())
         if enabled is None:
-            raise CommandError(SERVER_ERROR, "Bad state value", INVALID_GATEWAY_STATE_HINT)
+            raise CommandError(SERVER_ERROR, "Bad state value", _INVALID_GATEWAY_STATE_HINT)
         for gateway_set in self._find_sets(group):
             for entry in gateway_set.members:
                 if address in {entry.uri, entry.name}:
@@ -211,7 +212,7 @@ class GatewayCommands(GatewayTableCommands):
         }
         if res_name not in capacities:
             raise CommandError(NOT_FOUND, "Destination has no such resource")
-        if new_capacity > MAX_GATEWAY_CALL_CAPACITY:
+        if new_capacity > _MAX_GATEWAY_CALL_CAPACITY:
             raise CommandError(INVALID_PARAMS, "Invalid params: new_capacity is too large")
         capacities[res_name] = max(0, new_capacity)
         name = gateway_dialog_profile_value(entry.name, res_name).encode()

@@ -9,13 +9,13 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-HELP_FILE: Final = Path(__file__).with_name("help.toml")
+_HELP_FILE: Final = Path(__file__).with_name("help.toml")
 
 
 @cache
 def load_help() -> dict[str, dict[str, Any]]:
     """Return the sections of help.toml by name."""
-    return tomllib.loads(HELP_FILE.read_text(encoding="utf-8"))
+    return tomllib.loads(_HELP_FILE.read_text(encoding="utf-8"))
 
 
 def describe_parameters(method: Callable[..., Any]) -> dict[str, str]:

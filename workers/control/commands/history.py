@@ -44,7 +44,7 @@ from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
 MAX_LISTED_EVENTS: Final = 1_000
 # how many recent events are scanned for phones that are not registered
-MAX_EVENTS_SCANNED_FOR_PHONE_LIST: Final = 20_000
+_MAX_EVENTS_SCANNED_FOR_PHONE_LIST: Final = 20_000
 # The names under which `history` shows these fields of a `HistoryEvent`.
 OUTPUT_NAME_BY_EVENT_FIELD: Final = {
     "user": "who",
@@ -157,7 +157,7 @@ class HistoryCommands(CommandGroup):
         history, last_event_by_aor = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
             for event in islice(
-                history.newest_events_in_category(thread), MAX_EVENTS_SCANNED_FOR_PHONE_LIST
+                history.newest_events_in_category(thread), _MAX_EVENTS_SCANNED_FOR_PHONE_LIST
             ):
                 if event.kind in UNREGISTRATION_EVENT_KINDS or _is_wrong_password(event):
                     previous = last_event_by_aor.get(event.user)

@@ -22,7 +22,7 @@ from workers.runtime.bans import create_ban_manager
 from workers.runtime.child import ChildProcessContext
 from workers.system.clocks import monotonic_ms
 
-MAX_PID_CONTROLLER_GAIN = 1e6
+_MAX_PID_CONTROLLER_GAIN = 1e6
 
 
 class LimitCommands(CommandGroup):
@@ -99,7 +99,7 @@ class LimitCommands(CommandGroup):
             gains = PidGains(float(ki), float(kp), float(kd))
         except ValueError:
             raise CommandError(INVALID_PARAMS, "Invalid params: gains must be numbers") from None
-        if not all(-MAX_PID_CONTROLLER_GAIN <= gain <= MAX_PID_CONTROLLER_GAIN for gain in gains):
+        if not all(-_MAX_PID_CONTROLLER_GAIN <= gain <= _MAX_PID_CONTROLLER_GAIN for gain in gains):
             raise CommandError(INVALID_PARAMS, "Invalid params: gains are too large")
         pipe_view.set_pid_controller_gains(self._pipes, gains)
         return "OK"

@@ -37,10 +37,10 @@ from workers.settings.registrar_rules import build_registrar_rules
 from workers.system.clocks import wall_ms
 from workers.system.version import VERSION
 
-LOCATION_TABLE_NAME: Final = "location"
-MANUAL_BINDING_CALL_ID: Final = b"added-by-sipherd-ctl"
-NAT_CFLAG_NAME: Final = "NAT"  # the cflag's name in OpenSIPS' default script
-MAX_USER_FLAGS: Final = (TOMBSTONE_FLAG >> FIRST_USER_DEFINED_FLAG_BIT) - 1
+_LOCATION_TABLE_NAME: Final = "location"
+_MANUAL_BINDING_CALL_ID: Final = b"added-by-sipherd-ctl"
+_NAT_CFLAG_NAME: Final = "NAT"  # the cflag's name in OpenSIPS' default script
+_MAX_USER_FLAGS: Final = (TOMBSTONE_FLAG >> FIRST_USER_DEFINED_FLAG_BIT) - 1
 
 _URI_SCHEME_PATTERN: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
 
@@ -67,7 +67,7 @@ class LocationCommands(CommandGroup):
                 if not brief:
                     entry["Contacts"] = [_format_contact(key, binding, now) for binding in bindings]
                 phones.append(entry)
-        domain = {"name": LOCATION_TABLE_NAME, "hash_size": self._table.capacity, "AORs": phones}
+        domain = {"name": _LOCATION_TABLE_NAME, "hash_size": self._table.capacity, "AORs": phones}
         paging = {"count": self._table.count_aors_and_bindings()[0]} if index or counter else {}
         return {**paging, "Domains": [domain]}
 
@@ -103,7 +103,7 @@ class LocationCommands(CommandGroup):
         key, now = self._aor_key(table_name, aor), int(time.time())
         if not 0 <= expires <= bounds.MAX_EXPIRES_SECONDS - now or not 0 <= methods <= 0xFFFF_FFFF:
             raise CommandError(INVALID_PARAMS, "Invalid params: expires or methods out of range")
-        binding = Binding(_contact_uri(contact), MANUAL_BINDING_CALL_ID, 1)
+        binding = Binding(_contact_uri(contact), _MANUAL_BINDING_CALL_ID, 1)
         binding.expires_at = now + expires if expires else 0
         binding.modified_at, binding.allowed_methods_mask, binding.q = (
             now,
@@ -150,7 +150,7 @@ class LocationCommands(CommandGroup):
         The AoR may be user@host, a URI, or a bare username, to which the first local domain is
         added.
         """
-        if table_name != LOCATION_TABLE_NAME:
+        if table_name != _LOCATION_TABLE_NAME:
             raise CommandError(NOT_FOUND, "Table not found", "The only table is location.")
         uri = aor if _URI_SCHEME_PATTERN.match(aor) else f"sip:{aor}"
         if "@" not in uri and uri[:4].lower() in {"sip:", "sips"}:
@@ -211,7 +211,7 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
         fields["Path"] = decode_for_json(binding.path)
     fields["State"] = "CS_NEW"
     fields["Flags"] = binding.flags >> FIRST_USER_DEFINED_FLAG_BIT
-    fields["Cflags"] = NAT_CFLAG_NAME if binding.flags & FLAG_BEHIND_NAT else ""
+    fields["Cflags"] = _NAT_CFLAG_NAME if binding.flags & FLAG_BEHIND_NAT else ""
     fields["Socket"] = decode_for_json(to_opensips_socket(binding.socket)) if binding.socket else ""
     fields["Methods"] = binding.allowed_methods_mask
     if REGISTERED_SINCE_FIELD in binding.extension_fields:
@@ -237,12 +237,12 @@ def _binding_flags(flags: int, cflags: str) -> int:
     The operator's flags are stored in the bits above sipherd's own. The only supported cflag is
     NAT.
     """
-    if not 0 <= flags <= MAX_USER_FLAGS:
-        raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {MAX_USER_FLAGS}")
-    if cflags.strip() not in {"", "0", NAT_CFLAG_NAME}:
-        raise CommandError(INVALID_PARAMS, f"Invalid params: the only cflag is {NAT_CFLAG_NAME}")
+    if not 0 <= flags <= _MAX_USER_FLAGS:
+        raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {_MAX_USER_FLAGS}")
+    if cflags.strip() not in {"", "0", _NAT_CFLAG_NAME}:
+        raise CommandError(INVALID_PARAMS, f"Invalid params: the only cflag is {_NAT_CFLAG_NAME}")
     return flags << FIRST_USER_DEFINED_FLAG_BIT | (
-        FLAG_BEHIND_NAT if cflags.strip() == NAT_CFLAG_NAME else 0
+        FLAG_BEHIND_NAT if cflags.strip() == _NAT_CFLAG_NAME else 0
     )
 
 

@@ -26,7 +26,7 @@ from workers.runtime.media_relays import (
 )
 from workers.system.clocks import wall_ms
 
-ENABLE_AFTER_PROBE_ARGUMENT: Final = "2"
+_ENABLE_AFTER_PROBE_ARGUMENT: Final = "2"
 
 
 class MediaCommands(GatewayTableCommands):
@@ -48,7 +48,7 @@ class MediaCommands(GatewayTableCommands):
         """Enable (1), enable after a successful probe (2) or disable (0) an rtpengine instance for
         new calls, in all sets or in `setid`.
         """
-        is_enabled = enable == ENABLE_AFTER_PROBE_ARGUMENT or convert_parameter(
+        is_enabled = enable == _ENABLE_AFTER_PROBE_ARGUMENT or convert_parameter(
             "enable", enable, bool
         )
         sets, now_ms = self._relay_sets(), wall_ms()
@@ -66,7 +66,7 @@ class MediaCommands(GatewayTableCommands):
         else:
             set_relay_enabled(setid, entry, is_enabled, self._cluster_wide_gateway_states, now_ms)
         row = self._state_row(entry)
-        if enable == ENABLE_AFTER_PROBE_ARGUMENT:
+        if enable == _ENABLE_AFTER_PROBE_ARGUMENT:
             health.set_gateway_health(self._state_table, row, True, b"to be probed", now_ms)
         self._state_table.write_u32(
             row,

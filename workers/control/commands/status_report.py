@@ -22,16 +22,16 @@ from workers.control.commands.storage import DatabaseCommands
 from workers.control.health import HealthStatus, current_health, get_health_sources
 from workers.runtime.child import ChildProcessContext
 
-STATUS_NOT_READY: Final = -1
-STATUS_READY: Final = 1
-STATUS_READY_AND_LOADING: Final = 2
-OPENSIPS_STATUS_BY_HEALTH_STATUS: Final = {
-    HealthStatus.SERVING: STATUS_READY,
-    HealthStatus.NOT_SYNCED: STATUS_READY_AND_LOADING,
-    HealthStatus.NOT_SERVING: STATUS_NOT_READY,
-    HealthStatus.HANDING_OVER: STATUS_NOT_READY,
+_STATUS_NOT_READY: Final = -1
+_STATUS_READY: Final = 1
+_STATUS_READY_AND_LOADING: Final = 2
+_OPENSIPS_STATUS_BY_HEALTH_STATUS: Final = {
+    HealthStatus.SERVING: _STATUS_READY,
+    HealthStatus.NOT_SYNCED: _STATUS_READY_AND_LOADING,
+    HealthStatus.NOT_SERVING: _STATUS_NOT_READY,
+    HealthStatus.HANDING_OVER: _STATUS_NOT_READY,
 }
-WILDCARD_IDENTIFIER: Final = "all"
+_WILDCARD_IDENTIFIER: Final = "all"
 
 
 class StatusReportEntry(NamedTuple):
@@ -65,12 +65,12 @@ class StatusReportCommands(CommandGroup):
     def sr_get_status(self, group: str, identifier: str = "") -> dict[str, Any]:
         """Show whether a component (`identifier`) of a status group is ready; "all" checks each."""
         parts = self._component_statuses(group)
-        if identifier.lower() == WILDCARD_IDENTIFIER or (not identifier and len(parts) != 1):
+        if identifier.lower() == _WILDCARD_IDENTIFIER or (not identifier and len(parts) != 1):
             is_ready = all(part.status > 0 for part in parts)
             return _format_status(
                 StatusReportEntry(
-                    WILDCARD_IDENTIFIER,
-                    STATUS_READY if is_ready else STATUS_NOT_READY,
+                    _WILDCARD_IDENTIFIER,
+                    _STATUS_READY if is_ready else _STATUS_NOT_READY,
                     "aggregated",
                 )
             )
@@ -137,7 +137,7 @@ class StatusReportCommands(CommandGroup):
             for row in self._process_context.tables.process_table.occupied_rows()
         )
         yield StatusReportEntry(
-            "main", OPENSIPS_STATUS_BY_HEALTH_STATUS[health.status], health.reason, start_events
+            "main", _OPENSIPS_STATUS_BY_HEALTH_STATUS[health.status], health.reason, start_events
         )
 
     def _gateway_statuses(self) -> Iterator[StatusReportEntry]:
@@ -147,7 +147,7 @@ class StatusReportCommands(CommandGroup):
             details = state if gateway["enabled"] else "disabled by an operator"
             changes = ((gateway["since"], state),) if gateway["since"] else ()
             yield StatusReportEntry(
-                gateway["name"], STATUS_READY if is_ready else STATUS_NOT_READY, details, changes
+                gateway["name"], _STATUS_READY if is_ready else _STATUS_NOT_READY, details, changes
             )
 
     def _database_statuses(self) -> Iterator[StatusReportEntry]:
@@ -157,12 +157,12 @@ class StatusReportCommands(CommandGroup):
             is_up = database["state"] == "up"
             details = database["url"] if is_up else f"{database['url']}: {database['error']}"
             yield StatusReportEntry(
-                str(index), STATUS_READY if is_up else STATUS_NOT_READY, details
+                str(index), _STATUS_READY if is_up else _STATUS_NOT_READY, details
             )
 
     def _cluster_statuses(self) -> Iterator[StatusReportEntry]:
         for cluster in ClusterCommands(self._process_context).cluster_status()["Clusters"]:
-            status = STATUS_READY if cluster["synced"] else STATUS_NOT_READY
+            status = _STATUS_READY if cluster["synced"] else _STATUS_NOT_READY
             yield StatusReportEntry(str(cluster["cluster_id"]), status, cluster["why"])
 
 

@@ -26,12 +26,12 @@ from workers.control.commands.command import (
 from workers.settings.tracing import normalize_hep_collector
 from workers.system.wakeups import signal_eventfd
 
-TRACE_FILTER_NAMES: Final = ("caller", "callee", "ip")
+_TRACE_FILTER_NAMES: Final = ("caller", "callee", "ip")
 # the tracer polls ten times a second; this allows for a busy machine
-TRACER_TIMEOUT_S: Final = 10.0
-BAD_VALUE_ERROR_CODE: Final = 400  # OpenSIPS error codes
-TRACE_COMMAND_ERROR_CODE: Final = 500
-MAX_PARAMETER_VALUE_LENGTH: Final = 256
+_TRACER_TIMEOUT_S: Final = 10.0
+_BAD_VALUE_ERROR_CODE: Final = 400  # OpenSIPS error codes
+_TRACE_COMMAND_ERROR_CODE: Final = 500
+_MAX_PARAMETER_VALUE_LENGTH: Final = 256
 
 
 class TraceCommands(CommandGroup):
@@ -50,11 +50,11 @@ class TraceCommands(CommandGroup):
         traces = self._traces()
         if id in {CONFIG_FILE_TRACE_NAME, *(trace.name for trace in traces)}:
             raise CommandError(
-                TRACE_COMMAND_ERROR_CODE, "Bad parameter value", "This id is in use."
+                _TRACE_COMMAND_ERROR_CODE, "Bad parameter value", "This id is in use."
             )
         if len(traces) >= bounds.MAX_CONCURRENT_SIP_TRACES:
             raise CommandError(
-                TRACE_COMMAND_ERROR_CODE,
+                _TRACE_COMMAND_ERROR_CODE,
                 f"The limit of {len(traces)} traces is reached: stop one with trace_stop",
             )
         ends_at = int(time.time()) + self._process_context.config.trace.longest_seconds
@@ -69,7 +69,7 @@ class TraceCommands(CommandGroup):
         trace = self._find_trace(id)
         if trace is None or not trace.ends_at:
             raise CommandError(
-                BAD_VALUE_ERROR_CODE, "Bad parameter value", "`trace` lists the traces."
+                _BAD_VALUE_ERROR_CODE, "Bad parameter value", "`trace` lists the traces."
             )
         self._send_to_tracer({"end": id}, lambda: self._find_trace(id) is None)
         return "OK"
@@ -84,13 +84,13 @@ class TraceCommands(CommandGroup):
         hep_address = self._process_context.config.trace.hep
         if mode.lower() not in {"on", "off"} or id not in {"", CONFIG_FILE_TRACE_NAME}:
             raise CommandError(
-                TRACE_COMMAND_ERROR_CODE,
+                _TRACE_COMMAND_ERROR_CODE,
                 "Bad parameter value",
                 "trace mode should be 'on' or 'off'",
             )
         if hep_address is None:
             raise CommandError(
-                TRACE_COMMAND_ERROR_CODE, "[trace] hep is not set", "`trace_start` starts a trace."
+                _TRACE_COMMAND_ERROR_CODE, "[trace] hep is not set", "`trace_start` starts a trace."
             )
         is_on = mode.lower() == "on"
         self._send_to_tracer(
@@ -111,7 +111,7 @@ class TraceCommands(CommandGroup):
             return {"global": state, "trace destinations": [*traces.values()]}
         if name not in traces:
             raise CommandError(
-                BAD_VALUE_ERROR_CODE, "Bad trace id value", "`trace` lists the traces."
+                _BAD_VALUE_ERROR_CODE, "Bad trace id value", "`trace` lists the traces."
             )
         return {"trace destinations": [traces[name]]}
 
@@ -130,8 +130,8 @@ class TraceCommands(CommandGroup):
         ring = self._process_context.tables.tracer_inbox
         is_queued = ring.push(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, orjson.dumps(tracer_command))
         signal_eventfd(self._process_context.wakeup_fd)
-        if not is_queued or not self._poll_until(lambda: is_done() or None, TRACER_TIMEOUT_S):
-            raise CommandError(TRACE_COMMAND_ERROR_CODE, "The tracer is busy: try again")
+        if not is_queued or not self._poll_until(lambda: is_done() or None, _TRACER_TIMEOUT_S):
+            raise CommandError(_TRACE_COMMAND_ERROR_CODE, "The tracer is busy: try again")
 
 
 def _format_trace(trace: Trace) -> dict[str, Any]:
@@ -139,13 +139,13 @@ def _format_trace(trace: Trace) -> dict[str, Any]:
     fields = {"name": trace.name, "type": "HEP", "uri": trace.collector}
     if not trace.ends_at:
         return {**fields, "state": "on"}
-    filters = [{name: value} for name in TRACE_FILTER_NAMES if (value := getattr(trace, name))]
+    filters = [{name: value} for name in _TRACE_FILTER_NAMES if (value := getattr(trace, name))]
     remaining_s = max(0, trace.ends_at - int(time.time()))
     return {**fields, "state": "dynamic", "seconds left": remaining_s, "filters": filters}
 
 
 def _check_length(name: str, value: str) -> str:
-    if not 0 < len(value) <= MAX_PARAMETER_VALUE_LENGTH:
+    if not 0 < len(value) <= _MAX_PARAMETER_VALUE_LENGTH:
         raise CommandError(INVALID_PARAMS, f"Invalid params: {name} is empty or too long")
     return value
 
@@ -173,9 +173,9 @@ def _parse_filters(filters: list[str]) -> dict[str, str]:
     for item in filters:
         name, _, value = item.partition("=")
         name = name.strip().lower()
-        if name not in TRACE_FILTER_NAMES:
+        if name not in _TRACE_FILTER_NAMES:
             raise CommandError(
-                INVALID_PARAMS, f"Invalid params: filter takes {', '.join(TRACE_FILTER_NAMES)}"
+                INVALID_PARAMS, f"Invalid params: filter takes {', '.join(_TRACE_FILTER_NAMES)}"
             )
         if value:
             values[name] = (
