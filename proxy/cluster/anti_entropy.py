@@ -60,9 +60,8 @@ class AntiEntropy:
         self.outbox = outbox
         self.membership = membership
         self.link_by_peer = link_by_peer
-        self.has_completed_initial_sync = (
-            has_completed_initial_sync  # True once this node has had a complete copy
-        )
+        # True once this node has had a complete copy
+        self.has_completed_initial_sync = has_completed_initial_sync
         self.unsynced_reason = "" if has_completed_initial_sync else "just started"
         self.incoming_snapshot: IncomingSnapshot | None = None
         self.outgoing_snapshot: OutgoingSnapshot | None = None

@@ -89,9 +89,8 @@ class Cluster:
         )
         self.replication.this_node_supports_gateway_quotas = channel_counters is not None
         self.enabled = True
-        self.dialog_clock_minus_monotonic_ms = (
-            0  # see proxy/dialog/clock_steps.py; 0 without dialogs
-        )
+        # see proxy/dialog/clock_steps.py; 0 without dialogs
+        self.dialog_clock_minus_monotonic_ms = 0
         self.is_idle = False  # at the last check, only heartbeats were due
         self._heartbeat_sequence = 0
         self._usage_report_sequence = 0

@@ -33,9 +33,8 @@ class GatewayUsage(NamedTuple):
     max_calls: int
     active_calls: int  # active calls that this node routed to the gateway
     rejected_calls: int = 0  # calls that found no free channel since the last poll
-    active_calls_of_down_nodes: int = (
-        0  # calls still active that were routed by nodes that are gone
-    )
+    # calls still active that were routed by nodes that are gone
+    active_calls_of_down_nodes: int = 0
 
 
 @dataclass(slots=True)

@@ -26,9 +26,8 @@ class ClusterTimers:
     first_resync_delay_ms: int = 5_000  # delay of the first comparison after a link recovers
     # how long a seed node waits for a peer's snapshot (seed_fallback_interval)
     seed_node_snapshot_wait_ms: int = 5_000
-    changed_limit_counts_interval_ms: int = (
-        200  # interval for sending changed counts (repl_prof_update)
-    )
+    # interval for sending changed counts (repl_prof_update)
+    changed_limit_counts_interval_ms: int = 200
     all_limit_counts_interval_ms: int = 5_000  # interval for sending all counts
     # lifetime of a peer's count without a refresh (repl_prof_timeout)
     received_limit_count_ttl_ms: int = 10_000

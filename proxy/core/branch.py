@@ -121,9 +121,8 @@ class Branch(TransactionUser):
         self.is_timed_out = False  # timed out: no longer counted as open
         self.timer_c_deadline = 0.0
         self.response_deadline = 0.0  # deadline for the first response
-        self.address_without_dns_lookup: Address | None = (
-            None  # the destination if no DNS lookup was needed
-        )
+        # the destination if no DNS lookup was needed
+        self.address_without_dns_lookup: Address | None = None
         self.resolved_addresses: tuple[Address, ...] = ()
         self.resolved_address_index = 0
         # What another worker needs to continue the branch after a takeover:

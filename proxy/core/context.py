@@ -90,9 +90,8 @@ class WorkerContext:
         self.counters = counters
         self.log = log
         self.next_hop_resolver = next_hop_resolver
-        self.proxy_request_subclass = (
-            proxy_request_subclass  # the subclass of ProxyRequest that policies receive
-        )
+        # the subclass of ProxyRequest that policies receive
+        self.proxy_request_subclass = proxy_request_subclass
         self.features = FeatureRegistry()
         self.ip_literal_address_cache: dict[bytes, Address] = {}  # cache of IP literal targets
         # handlers for messages from this node's other processes, by first byte

@@ -57,9 +57,8 @@ DIALOG_ID_OFFSET: Final = 16
 DIALOG_ID_EPOCH_OFFSET: Final = 24
 DIALOG_ID_NODE_OFFSET: Final = 28
 OFFSET_AFTER_DIALOG_ID: Final = 32
-DIALOG_ID_OPENSIPS_FORMAT_BIT: Final = (
-    1 << 63
-)  # bit in a dialog ID's number that marks OpenSIPS' format
+# bit in a dialog ID's number that marks OpenSIPS' format
+DIALOG_ID_OPENSIPS_FORMAT_BIT: Final = 1 << 63
 CREATED_MS_OFFSET: Final = 32
 ANSWERED_MS_OFFSET: Final = 40
 ENDED_MS_OFFSET: Final = 48
@@ -150,9 +149,8 @@ FLAG_STORE_CALLER_SDP: Final = 1 << 21  # the caller's SDP is stored, starting w
 FLAG_CALLER_TLS_VERIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
 # no 2xx or ACK was seen, so the BYE's time is used as the answer time
 FLAG_ANSWER_INFERRED_FROM_BYE: Final = 1 << 23
-FLAG_END_INFERRED_FROM_TIMEOUT: Final = (
-    1 << 24
-)  # a timeout ended the call, and no party has confirmed that
+# a timeout ended the call, and no party has confirmed that
+FLAG_END_INFERRED_FROM_TIMEOUT: Final = 1 << 24
 # the timeout occurred while the node received nothing from peers or user agents
 FLAG_TIMED_OUT_WHILE_NODE_ISOLATED: Final = 1 << 25
 # the INVITE had failed, and its retransmission was routed again

@@ -14,9 +14,8 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
 _IS_CALLER_BY_PARTY_NAME: Final = {b"caller": True, b"callee": False}
-_BYE_BEFORE_EXPIRY_S: Final = (
-    32  # an unrefreshed session is ended this long before it expires (§10)
-)
+# an unrefreshed session is ended this long before it expires (§10)
+_BYE_BEFORE_EXPIRY_S: Final = 32
 
 
 class SessionTimer(NamedTuple):

@@ -13,9 +13,8 @@ from proxy.shm.hash_functions import fnv1a, mix64
 PROBE_ALWAYS: Final = 0
 PROBE_WHILE_DOWN: Final = 1
 PROBE_NEVER: Final = 2
-_FIELD_COUNT_IN_OLD_VERSIONS: Final = (
-    21  # number of `GatewayEntry` fields that earlier versions know
-)
+# number of `GatewayEntry` fields that earlier versions know
+_FIELD_COUNT_IN_OLD_VERSIONS: Final = 21
 # fields for outbound registration, in the order used by messages and checksums
 REGISTRATION_FIELDS: Final = (
     *("registrar", "uri", "aor", "contact", "contact_params", "third_party_registrant"),

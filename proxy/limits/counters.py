@@ -596,6 +596,5 @@ SHM_COLUMNS_OF_GAUGES: Final = frozenset(
     }
 )
 BASE_COLUMN_OF_STATELESS_NXX_SENT: Final = STATELESS_1XX_SENT - 1  # + first digit of the status
-BASE_COLUMN_OF_NXX_TRANSACTIONS: Final = (
-    TRANSACTIONS_ENDED_WITH_2XX - 2
-)  # + first digit of the status (2..6)
+# + first digit of the status (2..6)
+BASE_COLUMN_OF_NXX_TRANSACTIONS: Final = TRANSACTIONS_ENDED_WITH_2XX - 2

@@ -52,9 +52,8 @@ HISTOGRAM_BUCKET_BOUNDS_US: Final = (
 # a bucket bound; messages and queries that take longer count as slow
 SLOW_OPERATION_THRESHOLD_US: Final = 100_000
 HISTOGRAM_BUCKET_COUNT: Final = len(HISTOGRAM_BUCKET_BOUNDS_US) + 1
-SHM_COLUMNS_PER_HISTOGRAM: Final = (
-    HISTOGRAM_BUCKET_COUNT + 1
-)  # buckets plus the sum in microseconds
+# buckets plus the sum in microseconds
+SHM_COLUMNS_PER_HISTOGRAM: Final = HISTOGRAM_BUCKET_COUNT + 1
 
 BASE_COLUMN_OF_REQUESTS_RECEIVED: Final = counters.BASE_COLUMN_OF_SIP_METRICS
 BASE_COLUMN_OF_REQUESTS_SENT: Final = BASE_COLUMN_OF_REQUESTS_RECEIVED + SIP_METHOD_COUNT

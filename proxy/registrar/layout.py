@@ -70,9 +70,8 @@ REGISTERED_FROM_HOSTS_FIELD: Final = b"registered_from"
 # the operator did, or if the URI leads to where the user agent was seen. proxy/features/toll_fraud
 # checks all other targets.
 TARGET_FROM_REGISTRATION_FLAG: Final = 1  # the Contact or Path of a REGISTER
-TARGET_FROM_3XX_OR_REFER_FLAG: Final = (
-    2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
-)
+# a 3xx Contact, a Refer-To, or the Contact of a call pickup
+TARGET_FROM_3XX_OR_REFER_FLAG: Final = 2
 # Request-URI and Route of an in-dialog request with our signed Route
 TARGET_FROM_SIGNED_ROUTE_FLAG: Final = 4
 # Request-URI and Route of a request that has a To tag but not our signed Route

@@ -45,9 +45,8 @@ if not cython.compiled:
 
 _PING_VIA_BRANCH_PREFIX = b"z9hG4bKnat"
 _BRANCH_PARAMETER = b";branch=" + _PING_VIA_BRANCH_PREFIX
-_MIN_PING_RESPONSE_BYTES = (
-    80  # minimum response size, and search limit for the status line and the Via
-)
+# minimum response size, and search limit for the status line and the Via
+_MIN_PING_RESPONSE_BYTES = 80
 _PING_VIA_BRANCH_BYTES = len(_PING_VIA_BRANCH_PREFIX) + 8
 _MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried last
 # fraction of the granted expiry; some phones refresh only 30 s before it ends

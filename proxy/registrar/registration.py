@@ -31,9 +31,8 @@ if not cython.compiled:
 _MAX_EXPIRY_TIME = 0xFFFF_FFFF  # the latest expiry time that a record can store
 _EMPTY_PUSH_TOKEN_DICT: dict[bytes, bytes] = {}
 
-_URI_START_INDEX_IN_TO_OFFSETS = (
-    2  # index into `Message.to_offsets`, as defined in proxy/sip/values.py
-)
+# index into `Message.to_offsets`, as defined in proxy/sip/values.py
+_URI_START_INDEX_IN_TO_OFFSETS = 2
 
 
 @cython.freelist(16)

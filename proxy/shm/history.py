@@ -37,9 +37,8 @@ MAX_BYTES_PER_TEXT_FIELD: Final = history_codec.MAX_TEXT_BYTES
 MAX_PHONE_NUMBER_DIGITS: Final = 15
 _ASCII_DIGITS: Final = b"0123456789"
 SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
-MAX_EVENTS_TO_CHECK_FOR_DUPLICATES: Final = (
-    16  # recent events of a user that are checked for duplicates
-)
+# recent events of a user that are checked for duplicates
+MAX_EVENTS_TO_CHECK_FOR_DUPLICATES: Final = 16
 _REPEAT_MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
 # A repeated call replaces the stored event, so that the event has the newest Call-ID. After this
 # many repeats, calls that follow each other within _MAX_MS_BETWEEN_CALLS_IN_FLOOD only increase the

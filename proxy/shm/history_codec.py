@@ -61,9 +61,8 @@ _TEXT_LENGTH_OFFSETS = bytes((*range(28, 36), 1, 6, 7))  # in the order of the t
 ) = 0, 1, 2, 3, 6, 9, 10, 11
 _MAX_U32 = 0xFFFFFFFF
 _STATUS_OK = 200
-_MAX_EVENTS_CHECKED_FOR_DUPLICATE = (
-    4  # how many events of a Call-ID's bucket are checked for a duplicate
-)
+# how many events of a Call-ID's bucket are checked for a duplicate
+_MAX_EVENTS_CHECKED_FOR_DUPLICATE = 4
 _COLON, _LEFT_SQUARE_BRACKET, _RIGHT_SQUARE_BRACKET, _PLUS_SIGN, _AT_SIGN = list(b":[]+@")
 
 

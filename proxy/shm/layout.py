@@ -72,9 +72,8 @@ SLOT_STATE_FREE: Final = 0  # zero, so that the slots of a new page are free
 SLOT_STATE_CLAIMED: Final = 0x434C4149
 SLOT_STATE_LIVE: Final = 0x4C495645
 
-COUNT_INCREMENT_PER_UNREGISTERED_AOR: Final = (
-    1 << 24
-)  # gauge value of a location record that has only tombstones
+# gauge value of a location record that has only tombstones
+COUNT_INCREMENT_PER_UNREGISTERED_AOR: Final = 1 << 24
 
 SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET: Final = 5  # a reference is a file offset in units of 32 bytes
 PAGE_BYTES: Final = 65_536

@@ -60,9 +60,8 @@ _MASK64 = 0xFFFFFFFFFFFFFFFF
 _MASK32 = 0xFFFFFFFF
 _U64_ONE = 1
 _MAX_CLOCK_SKEW_S = 12  # a peer's nonce that is dated further ahead than this is rejected as stale
-_TYPICAL_NONCE_AGE_AT_FIRST_USE_S = (
-    2  # a nonce is usually used within this time after it was issued
-)
+# a nonce is usually used within this time after it was issued
+_TYPICAL_NONCE_AGE_AT_FIRST_USE_S = 2
 _RETRANSMISSION_WINDOW_S = RETRANSMISSION_WINDOW_S
 _NONCE_ACCEPTED = NONCE_ACCEPTED
 _NONCE_REPLAYED = NONCE_REPLAYED

@@ -44,9 +44,8 @@ FILE_TYPE_TAG: Final = b"pipes"
 CPU_LOAD_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET
 RECEIVE_QUEUE_BYTES_OFFSET: Final = CPU_LOAD_OFFSET + 8  # u64 bytes waiting in receive queues
 LOAD_SAMPLE_TIME_OFFSET: Final = CPU_LOAD_OFFSET + 16  # u64 ms; 0 = never
-PID_CONTROLLER_GAINS_OFFSET: Final = (
-    CPU_LOAD_OFFSET + 24
-)  # ki, kp, kd: u64 each, millionths, two's complement
+# ki, kp, kd: u64 each, millionths, two's complement
+PID_CONTROLLER_GAINS_OFFSET: Final = CPU_LOAD_OFFSET + 24
 PIPE_COUNT_OFFSET: Final = CPU_LOAD_OFFSET + 48  # u32 number of pipes
 NEXT_FREE_ENTRY_HINT_OFFSET: Final = CPU_LOAD_OFFSET + 52  # u32 entry to try first for a new pipe
 

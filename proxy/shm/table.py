@@ -96,9 +96,8 @@ class SharedHashTable(HashChains):
         super().__init__(arena, geometry, seed)
         self.crash_recovery_result: layout.RecoveryResult | None = None
         self.leaked_slot_scan_cursor = 0
-        self.stamp_of_last_written_record = (
-            0  # commit stamp of the record written by the last commit
-        )
+        # commit stamp of the record written by the last commit
+        self.stamp_of_last_written_record = 0
         self.stamp_of_last_read_record = 0  # commit stamp of the record returned by the last `read`
 
     # -- records ---------------------------------------------------------------------------------

@@ -56,9 +56,8 @@ class QueryKind(enum.IntEnum):
     POLICY_SQL_QUERY_WITH_TYPES = 40  # each value of the result starts with its type
     POLICY_SQL_WRITE = 31  # like POLICY_SQL_QUERY; the result is the number of affected rows
     RELOAD_GATEWAYS = 18  # reload the gateway tables
-    PROVISIONING_SYNC_FROM_PEER = (
-        30  # provisioning sync message from a peer; the query id holds the peer's node id
-    )
+    # provisioning sync message from a peer; the query id holds the peer's node id
+    PROVISIONING_SYNC_FROM_PEER = 30
     REGISTER = 20  # sql-only: [datagram, source, listener]
     LOOK_UP_BINDINGS = 21  # sql-only: [AoR]
 

@@ -74,9 +74,8 @@ class WatchedUser:
 
     def __init__(self) -> None:
         self.notified_states: dict[bytes, StateLastSentToWatcher] = {}  # by subscription ID
-        self.registered_contact_ids: frozenset[bytes] = (
-            frozenset()
-        )  # the user's phones, as identified in calls
+        # the user's phones, as identified in calls
+        self.registered_contact_ids: frozenset[bytes] = frozenset()
         # the watchers' accounts; None if stored by an older version
         self.watchers: list[bytes | None] = []
 

@@ -8,9 +8,8 @@ from typing import Final
 import orjson
 
 CONFIG_FILE_TRACE_NAME: Final = "hep"  # name of the trace configured by [trace] hep
-STATUS_PAGE_AS_TRACE_DESTINATION: Final = (
-    "page"  # collector value for a trace shown only on the status page
-)
+# collector value for a trace shown only on the status page
+STATUS_PAGE_AS_TRACE_DESTINATION: Final = "page"
 OUTGOING_MESSAGE_FLAG: Final = 1 << 15  # flag in the trace mask: the message is outgoing
 
 

@@ -25,9 +25,8 @@ if TYPE_CHECKING:
 
 CommandFunctionT = TypeVar("CommandFunctionT", bound=Callable[..., int | None])
 _EXIT_USAGE: Final = 2  # same exit status as argparse
-_MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = (
-    20  # an import of more users clears the whole credential cache
-)
+# an import of more users clears the whole credential cache
+_MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = 20
 _HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
 _COMMAND_GROUP_HELP: Final = {
     "table": "Inspect shared table files.",

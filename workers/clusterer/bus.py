@@ -215,9 +215,8 @@ class ClusterBus:
             socket.curve_serverkey = peer.public_key.encode()
             socket.curve_publickey = self._public_key.encode()
             socket.curve_secretkey = self._secret_key.encode()
-        self._created_socket_monitor_count += (
-            1  # a unique name, because that of a just closed monitor is still in use
-        )
+        # a unique name, because that of a just closed monitor is still in use
+        self._created_socket_monitor_count += 1
         name = f"inproc://door-{self._created_socket_monitor_count}"
         monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH, name)
         self._auth_monitors[monitor] = peer.node_id

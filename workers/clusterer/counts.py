@@ -31,9 +31,8 @@ COUNTS_FROM_PEERS_PER_BATCH: Final = 500  # peer counts applied per iteration, a
 PROFILED_DIALOGS_PER_SCAN_BATCH: Final = 2_000
 # fraction of the groups available to peers; the rest is for local calls
 _MAX_PROFILE_TABLE_FRACTION_FOR_PEERS: Final = 0.7
-_PLACEHOLDER_PEER_START_EPOCH: Final = (
-    1  # constant epoch for the tables; the cluster handles peer restarts
-)
+# constant epoch for the tables; the cluster handles peer restarts
+_PLACEHOLDER_PEER_START_EPOCH: Final = 1
 
 
 class ClusterCountExchange:
@@ -222,12 +221,10 @@ class LocalDialogProfileCounts:
         self._active_call_counter = active_call_counter  # None if all calls in the table are local
         self._profile_change_tracker = ProfileCountTracker(profile_table)
         self._dialog_count_by_profile_key: dict[bytes, int] = {}
-        self._entries_added_for_peers_since_poll = (
-            0  # groups created for peers since the last count
-        )
-        self._was_active_for_all_calls = (
-            active_call_counter is None
-        )  # the published counts covered all calls at the last poll
+        # groups created for peers since the last count
+        self._entries_added_for_peers_since_poll = 0
+        # the published counts covered all calls at the last poll
+        self._was_active_for_all_calls = active_call_counter is None
 
     def can_store_peer_count(self, key: bytes) -> bool:
         """Return True if the profile table has room for a peer's count of this profile value.

@@ -22,9 +22,8 @@ BROADCAST_NODE_ID: Final = 0
 _HISTORY_EVENT_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
 _HISTORY_BATCH_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT_BATCH,))
 MAX_QUEUED_HISTORY_EVENTS: Final = 10_000
-_HISTORY_EVENTS_PER_BATCH: Final = (
-    100  # events sent per call, because a socket drops what exceeds its queue
-)
+# events sent per call, because a socket drops what exceeds its queue
+_HISTORY_EVENTS_PER_BATCH: Final = 100
 
 
 class ProvisioningSyncRelay:

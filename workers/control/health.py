@@ -31,9 +31,8 @@ from workers.tables.runtime_dir import is_runtime_dir_in_use
 if TYPE_CHECKING:
     from workers.tables.shared_files import SharedTables
 
-FIRST_WORKER_PROCESS_TABLE_ROW: Final = (
-    16  # of the process table, as in workers/runtime/log_levels.py
-)
+# of the process table, as in workers/runtime/log_levels.py
+FIRST_WORKER_PROCESS_TABLE_ROW: Final = 16
 _ALL_WORKERS_FROZEN_AFTER_MS: Final = 1_000  # time without a heartbeat from any worker
 # shorter limit if the supervisor is silent too; all beat twice a second
 _ALL_PROCESSES_FROZEN_AFTER_MS: Final = 700

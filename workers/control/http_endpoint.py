@@ -142,9 +142,8 @@ class HttpEndpoint(ABC):
         self.connections = LimitedConnectionServer(
             str(address), self.max_connections, self.handle_connection, log
         )
-        self._auth_delays_by_source: Counter[int] = (
-            Counter()
-        )  # active wrong-password delays, by source
+        # active wrong-password delays, by source
+        self._auth_delays_by_source: Counter[int] = Counter()
 
     @abstractmethod
     def reject_if_not_allowed(self, request: h11.Request) -> None:

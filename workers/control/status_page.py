@@ -49,9 +49,8 @@ from workers.tables.runtime_dir import DAILY_STATS_FILE, TRACED_MESSAGES_FILE
 MAX_EVENTS_SHOWN: Final = 60
 MAX_FAILURES_SHOWN: Final = 12  # distinct causes of failure to show
 MAX_EVENTS_SCANNED: Final = 3_000  # recent failures or calls to scan
-_GATEWAY_REJECTIONS_BEFORE_ALERT: Final = (
-    3  # consecutive rejected calls that indicate a gateway problem
-)
+# consecutive rejected calls that indicate a gateway problem
+_GATEWAY_REJECTIONS_BEFORE_ALERT: Final = 3
 HOUR_MS: Final = 3_600_000
 MAX_MESSAGES_SHOWN: Final = 200  # per call
 MAX_PROFILE_VALUES_SHOWN: Final = 20  # per profile; the values with the most calls are shown

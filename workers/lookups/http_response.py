@@ -37,9 +37,8 @@ class HttpResponseParser:
         self.max_body_bytes = max_body_bytes
         self.status = 0
         self.body = b""
-        self.is_connection_reusable = (
-            False  # whether the connection can carry another request afterwards
-        )
+        # whether the connection can carry another request afterwards
+        self.is_connection_reusable = False
         self._parser_state = _STATE_READING_HEADERS
         self._unparsed = b""
         self._remaining_bytes = 0  # bytes of the body, of the chunk, or allowed for trailers

@@ -26,9 +26,8 @@ from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
 from workers.tables.dialogs import make_dialog_timer_settings
 
-_EARLY_DIALOG_TIME_BEYOND_TIMER_C_S: Final = (
-    120  # added to Timer C: the wait after a CANCEL, plus a margin
-)
+# added to Timer C: the wait after a CANCEL, plus a margin
+_EARLY_DIALOG_TIME_BEYOND_TIMER_C_S: Final = 120
 
 
 def create_dialog_tracker(

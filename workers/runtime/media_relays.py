@@ -14,9 +14,8 @@ from proxy.shm.gateway_table import GatewayTable
 from workers.runtime.gateways import is_gateway_enabled, set_enabled_override
 from workers.settings.media import RELAY_SET_SEPARATOR, MediaSettings
 
-TABLE_DATA_KEY_FOR_RTPENGINE_ROWS: Final = (
-    "engines"  # snapshot key for the rows of the rtpengine table
-)
+# snapshot key for the rows of the rtpengine table
+TABLE_DATA_KEY_FOR_RTPENGINE_ROWS: Final = "engines"
 
 MediaRelaySets = dict[int, list[GatewayEntry]]
 

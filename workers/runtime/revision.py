@@ -26,9 +26,8 @@ _INDEX_OF_COMMITTED_REVISION: Final = 2  # the number of the committed revision
 _INDEX_OF_CONFIG_LENGTH: Final = 3
 # per row from here: 2 * the last revision voted on, plus 1 for yes
 _INDEX_OF_VOTES_BY_PROCESS: Final = 4
-_INDEX_OF_REVISIONS_BY_PROCESS: Final = (
-    _INDEX_OF_VOTES_BY_PROCESS + MAX_PROCESS_TABLE_ROWS
-)  # per row: the revision that the process runs
+# per row: the revision that the process runs
+_INDEX_OF_REVISIONS_BY_PROCESS: Final = _INDEX_OF_VOTES_BY_PROCESS + MAX_PROCESS_TABLE_ROWS
 _HEADER_U32_COUNT: Final = _INDEX_OF_REVISIONS_BY_PROCESS + MAX_PROCESS_TABLE_ROWS
 SUPERVISOR_PROCESS_TABLE_ROW: Final = 0
 _REVISION_DATA_OFFSET: Final = 4 * _HEADER_U32_COUNT

@@ -90,9 +90,8 @@ class ReplicatedDataKind:
     is_replicated_by_default: Callable[[ReplicationConfig], bool]
     table_id: int = 0  # table id in the change ring and in frames; never reused
     counter_type_on_wire: int = 0  # counter type in frames
-    is_newer_than_release_0_1: bool = (
-        False  # added after 0.1.0, so it must be hidden from 0.1.0 nodes
-    )
+    # added after 0.1.0, so it must be hidden from 0.1.0 nodes
+    is_newer_than_release_0_1: bool = False
 
 
 REPLICATED_DATA_KINDS: Final = (

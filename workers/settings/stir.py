@@ -14,9 +14,8 @@ from workers.settings.extras import missing_packages_hint
 from workers.settings.value_types import FilePath, Seconds, SettingsSection, WholeSeconds
 
 _FILE_PATH_SETTING_NAMES: Final = ("key", "authorities", "revoked")
-_MAX_KEY_OR_CERTIFICATE_FILE_BYTES: Final = (
-    1 << 20
-)  # a reload passes the contents to all processes in shared memory
+# a reload passes the contents to all processes in shared memory
+_MAX_KEY_OR_CERTIFICATE_FILE_BYTES: Final = 1 << 20
 
 _CERTIFICATE_URL_PATTERN: Final = re.compile(r"https?://[!#-;=?-~]{1,500}")
 _HOST_PORT_PATTERN: Final = re.compile(r"(?:[a-z0-9_.-]+|\[[0-9a-f:.]+\])(?::\d{1,5})?")

@@ -17,9 +17,8 @@ from workers.settings.value_types import (
     require_readable_file,
 )
 
-FDS_RESERVED_BESIDES_CONNECTIONS = (
-    1_000  # file descriptors that a process needs besides its connections
-)
+# file descriptors that a process needs besides its connections
+FDS_RESERVED_BESIDES_CONNECTIONS = 1_000
 MAX_CONNECTIONS = 131_072  # per process
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}  # browsers omit these in Origin

@@ -164,9 +164,8 @@ class CdrTableWriter:
             .order_by(_export_progress_columns.id)
         )
         progress_rows = connection.execute(query).all()
-        first_ms = (
-            progress_rows[1].position if len(progress_rows) > 1 else 0
-        )  # earlier versions wrote only one row
+        # earlier versions wrote only one row
+        first_ms = progress_rows[1].position if len(progress_rows) > 1 else 0
         stored_position = (
             CdrFilePosition(progress_rows[0].first, progress_rows[0].position, first_ms)
             if progress_rows

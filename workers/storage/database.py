@@ -418,9 +418,8 @@ def _prepare_mysql_reader(connection: Any, _record: Any) -> None:
 
 def _prepare_mysql_writer(connection: Any, _record: Any) -> None:
     """Set MySQL timeouts so that a disconnected node holds no locks and lock waits are short."""
-    idle_limit_sql = (
-        f"wait_timeout = {MAX_CONNECTION_IDLE_S:.0f}"  # MySQL has no idle transaction timeout
-    )
+    # MySQL has no idle transaction timeout
+    idle_limit_sql = f"wait_timeout = {MAX_CONNECTION_IDLE_S:.0f}"
     if "MariaDB" in connection.get_server_info():
         idle_limit_sql = f"idle_transaction_timeout = {IDLE_TRANSACTION_TIMEOUT_S}"
     with connection.cursor() as cursor:

@@ -76,9 +76,8 @@ class DatabaseSet:
             )
             if stores
         ]
-        self.changes_queued_until_unix_time = (
-            0  # Unix time up to which all changes have been queued
-        )
+        # Unix time up to which all changes have been queued
+        self.changes_queued_until_unix_time = 0
         self._round_robin_index = 0
         # In the other modes, the mirror of `location` imports Kamailio's contacts.
         self._needs_kamailio_import = settings.mode == NO_DB

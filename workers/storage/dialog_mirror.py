@@ -188,9 +188,8 @@ class DialogSqlMirror(SqlMirror):
         rows = self.db_state_by_key.get(record.key, NO_KNOWN_ROWS).versions_by_row_id | dict(
             _row_id_and_version(row)
         )
-        digest = (
-            0 if record.db_id in rows else COMMIT_OUTCOME_UNKNOWN_SENTINEL
-        )  # version 0.1.0 used its own row ids
+        # version 0.1.0 used its own row ids
+        digest = 0 if record.db_id in rows else COMMIT_OUTCOME_UNKNOWN_SENTINEL
         known_rows = make_known_rows(rows.items(), digest)
         if known_rows != self.db_state_by_key.get(record.key):
             self.db_state_by_key[record.key] = known_rows

@@ -213,9 +213,8 @@ class LocationSqlMirror(SqlMirror):
         self.tombstone_table = _ContactTombstoneTable(process_context, database, self.clock)
         self.has_username_index = False  # whether `username` has an index
         self.is_kamailio_table = False  # such a table is read once and never written
-        self.count_of_rows_not_fitting_in_memory = (
-            0  # rows that did not fit into the in-memory table
-        )
+        # rows that did not fit into the in-memory table
+        self.count_of_rows_not_fitting_in_memory = 0
         self.preserved_opensips_column_values = OpensipsOnlyFieldsCache()
         self.startup_time_as_record_version = record_version_for_time(
             int(process_context.tables.process_table.read_row(0).started_at)

@@ -74,9 +74,8 @@ class SqlOnlyRegistrar:
         self.contacts_query_with_row_lock = statements.select_user_contacts(for_update=True)
         self.row_upserter_by_sql_dialect: dict[str, BulkRowUpserter] = {}
         self.time_converter_by_sql_dialect: dict[str, DatabaseClock] = {}
-        self.preserved_opensips_column_values = (
-            OpensipsOnlyFieldsCache()
-        )  # for the rows that were read last
+        # for the rows that were read last
+        self.preserved_opensips_column_values = OpensipsOnlyFieldsCache()
         self.next_expiry_sweep_at = 0.0
 
     def apply_settings(self) -> None:

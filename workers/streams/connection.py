@@ -67,9 +67,8 @@ class StreamConnection(TimerOwner):
         self.framer = SipStreamFramer()
         self.input_buffer = b""  # received but not yet processed
         self.is_queued_for_handshake_step = False  # queued for handshake processing
-        self.outbound_connect_address: Address | None = (
-            None  # destination of an outbound connection
-        )
+        # destination of an outbound connection
+        self.outbound_connect_address: Address | None = None
         self.last_received_at = now  # time of the last received bytes
         self.partial_message_since = 0.0  # start time of an incomplete message; 0: none
         self.has_received_message = False  # a complete message has been received

@@ -28,9 +28,8 @@ from workers.system import memory, priority
 from workers.system.descriptors import raise_open_file_limit
 
 HEARTBEAT_INTERVAL_S = 0.1
-_ALLOCATIONS_BETWEEN_GC_RUNS = (
-    50_000  # net allocations between GC runs; freed objects leave no cycles
-)
+# net allocations between GC runs; freed objects leave no cycles
+_ALLOCATIONS_BETWEEN_GC_RUNS = 50_000
 _BAN_CHECK_INTERVAL_S = 1.0
 _CERT_CHECK_INTERVAL_S = 60.0  # interval between checks for renewed certificates
 _IDLE_GRACE_AFTER_MAX_EXPIRES_S = 60.0  # grace beyond the longest registration, for late refreshes

@@ -9,9 +9,8 @@ from typing import Final
 from workers.runtime.child import BOOT_DEADLINE_S, ExitCode
 from workers.supervisor.slots import ChildSlot, ProcessExit
 
-_MAX_RESTARTS_BEFORE_BACKOFF: Final = (
-    5  # crashes within the window that are restarted without delay
-)
+# crashes within the window that are restarted without delay
+_MAX_RESTARTS_BEFORE_BACKOFF: Final = 5
 # the same limit for external kills before the child was ready
 _MAX_STARTUP_KILLS_BEFORE_BACKOFF: Final = 20
 _CRASH_COUNT_WINDOW_S: Final = 10.0

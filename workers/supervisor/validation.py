@@ -20,9 +20,8 @@ if TYPE_CHECKING:
 # one pipe buffer; a process that writes more blocks until its timeout
 MAX_OUTPUT_BYTES: Final = 65_536
 
-EXIT_OUT_OF_MEMORY: Final = (
-    os.EX_OSERR
-)  # exit status when there is no memory even for an error message
+# exit status when there is no memory even for an error message
+EXIT_OUT_OF_MEMORY: Final = os.EX_OSERR
 
 
 class ValidationProcess:

@@ -17,9 +17,8 @@ from workers.tables.file_specs import (
 
 _CLUSTER_STATE_FILE: Final = "cluster.state"
 _CLUSTER_STATUS_FILE: Final = "cluster.status"
-CLUSTER_STATUS_BYTES: Final = (
-    1 << 20
-)  # enough for all peers of all clusters; unused space costs nothing
+# enough for all peers of all clusters; unused space costs nothing
+CLUSTER_STATUS_BYTES: Final = 1 << 20
 
 
 def _create_tag_and_sync_state_file(context: SharedFileOpenContext) -> SharedClusterState | None:

@@ -45,12 +45,10 @@ from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.registrations import OutboundRegisterScheduler
 
 _HEALTH_REPLICATION_INTERVAL_S: Final = 1.0
-_PING_INTERVAL_WHILE_UNRESPONSIVE_S: Final = (
-    1.0  # ping interval for a gateway that has not responded
-)
-_PING_INTERVAL_IN_LONG_OUTAGE_S: Final = (
-    10.0  # ping interval for a gateway that has been down for long
-)
+# ping interval for a gateway that has not responded
+_PING_INTERVAL_WHILE_UNRESPONSIVE_S: Final = 1.0
+# ping interval for a gateway that has been down for long
+_PING_INTERVAL_IN_LONG_OUTAGE_S: Final = 10.0
 _FAILED_PINGS_BEFORE_LONG_OUTAGE: Final = 60  # unanswered pings before the slower interval applies
 MAX_PINGS_PER_TICK: Final = 100  # maximum pings per loop iteration
 

@@ -46,9 +46,8 @@ from workers.tables.users import (
     build_query_cache,
 )
 
-_WORKER_IDS_PER_NODE: Final = (
-    1_024  # spacing of worker IDs, so that two nodes' nonces never collide
-)
+# spacing of worker IDs, so that two nodes' nonces never collide
+_WORKER_IDS_PER_NODE: Final = 1_024
 QUERY_KIND_BY_CACHED_TABLE_ID: Final = {
     DOMAIN_CACHED_TABLE_ID: QueryKind.DOMAINS,
     ADDRESS_CACHED_TABLE_ID: QueryKind.READ_ADDRESS_TABLE,

@@ -65,9 +65,8 @@ class GatewayUpdater:
         table_sets = {
             name for name, item in self._process_context.config.gateways.items() if item.table
         }
-        table_data = (
-            self._gateway_definitions.data_from_database
-        )  # an old snapshot lacks newly configured sets
+        # an old snapshot lacks newly configured sets
+        table_data = self._gateway_definitions.data_from_database
         has_relays = (
             TABLE_DATA_KEY_FOR_RTPENGINE_ROWS in table_data
             or not self._process_context.config.media.table

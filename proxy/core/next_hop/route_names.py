@@ -21,9 +21,8 @@ if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
 _DNS_TIMEOUT_S: Final = 2.0
-MAX_PENDING_DNS_LOOKUPS: Final = (
-    32  # limit on pending lookups, because any sender can choose the names
-)
+# limit on pending lookups, because any sender can choose the names
+MAX_PENDING_DNS_LOOKUPS: Final = 32
 
 
 class RouteHostDnsLookup(PendingResult):

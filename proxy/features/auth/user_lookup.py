@@ -36,9 +36,8 @@ _MAX_WAITERS_PER_QUERY = bounds.MAX_REQUESTS_AWAITING_USER_LOOKUP
 _MAX_FORCED_REFRESHES_PER_S = 20
 _QUERY_PAUSE_WHILE_DB_DOWN_S = 1.0  # pause before querying an unresponsive database again
 _FAILURE_QUERY_REJECTED = 4  # status for other workers: the database rejected the query
-_FAILURE_QUERY_TIMED_OUT = (
-    5  # status for other workers: the query timed out, but the database is up
-)
+# status for other workers: the query timed out, but the database is up
+_FAILURE_QUERY_TIMED_OUT = 5
 
 
 class UserQueryResult(Protocol):

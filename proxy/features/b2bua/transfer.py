@@ -101,9 +101,8 @@ class Transfer(TransferorDialog):
 
     def __init__(self, bridge_manager: BridgedCalls, key: bytes) -> None:
         super().__init__(bridge_manager, key)
-        self.target_invite_server_request: ServerRequest | None = (
-            None  # the INVITE to the transfer target
-        )
+        # the INVITE to the transfer target
+        self.target_invite_server_request: ServerRequest | None = None
         # that INVITE as injected; its responses can outlive the stored state
         self.target_invite: Message | None = None
         # the last 18x with SDP; some UAs send SDP only there

@@ -142,9 +142,8 @@ class CallTracker(DialogObserver):
         self.toll_fraud_protected_addresses = worker.features[ProtectedAddresses]
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
         self.bridge_manager: Any = None  # the manager of bridged (transferred or parked) calls
-        self.call_setup_takeover: Any = (
-            None  # the `CallTakeover`, if this worker resumes calls in setup
-        )
+        # the `CallTakeover`, if this worker resumes calls in setup
+        self.call_setup_takeover: Any = None
         self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
 
     # -- requests ---------------------------------------------------------------------------------

@@ -20,9 +20,8 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
     from proxy.features.dialog_tracking.call_tracker import CallTracker
 
-_MAX_INVITE_WAIT_FOR_RECHECK_S: Final = (
-    1.2  # the second retransmission, after 1.5 seconds, gets a response
-)
+# the second retransmission, after 1.5 seconds, gets a response
+_MAX_INVITE_WAIT_FOR_RECHECK_S: Final = 1.2
 # minimum interval between a worker's checks, because each scans all members
 _MIN_CALL_LIMIT_RECHECK_INTERVAL_S: Final = 0.1
 _MAX_CALLS_PINGED_PER_RECHECK: Final = 100

@@ -145,9 +145,8 @@ class CallTakeover:
         ] = {}  # replays in progress
         # calls that this node may have to resume again
         self.dialog_keys_to_resume: set[bytes] = set()
-        self.keys_of_calls_resumed_as_probe: set[bytes] = (
-            set()
-        )  # calls that were resumed again as a probe
+        # calls that were resumed again as a probe
+        self.keys_of_calls_resumed_as_probe: set[bytes] = set()
         self.filter_for_unknown_call_messages = UnreplicatedCallMessageFilter(
             self.worker, self.dialog_store
         )

@@ -194,9 +194,8 @@ class GatewayFailover:
         self.max_attempts = max_attempts
         self.failover_statuses = failover_statuses
         self.ring_timeout = timeout
-        self.load_balancer_resource = (
-            resource  # the load_balancer resource that the call needs; "" for none
-        )
+        # the load_balancer resource that the call needs; "" for none
+        self.load_balancer_resource = resource
         self.result = GatewayResult()
         self.tried_targets: list[Target] = []  # the targets of the gateways in `result.tried`
         self.first_branch_index = -1  # index in the fork of the first branch to a gateway
@@ -208,9 +207,8 @@ class GatewayFailover:
         self.started_at = 0.0
         self.trunk_auth: TrunkAuthentication | None = None
         self.post_dial_delay_timer: PostDialDelayTimer | None = None
-        self.has_failed_on_previous_worker = (
-            False  # the attempt had failed before the call was taken over
-        )
+        # the attempt had failed before the call was taken over
+        self.has_failed_on_previous_worker = False
 
     def _select_gateway_set(self) -> None:
         """Look up the members and the failover timeouts of the gateway set that the policy has

@@ -23,9 +23,8 @@ from proxy.sip.address import Address
 from proxy.sip.uri import Uri
 
 _PREFIX_ROUTING_SET_NAME = ""  # used as the set name in prefix-based routing
-_ACTIVE_CALLS_RECOUNT_INTERVAL_MS = (
-    200  # interval between recounts of a gateway's calls for load balancing
-)
+# interval between recounts of a gateway's calls for load balancing
+_ACTIVE_CALLS_RECOUNT_INTERVAL_MS = 200
 
 
 class GatewayCallEstimate:
@@ -49,9 +48,8 @@ class FailoverTimeouts:
     ) -> None:
         self.response_timeout = response_timeout  # seconds until the first response
         self.max_post_dial_delay = max_post_dial_delay  # seconds until ringing; 0: no limit
-        self.is_183_ignored_as_ringing = (
-            is_183_ignored_as_ringing  # a 183 does not count as ringing
-        )
+        # a 183 does not count as ringing
+        self.is_183_ignored_as_ringing = is_183_ignored_as_ringing
 
 
 class Gateways(Feature):

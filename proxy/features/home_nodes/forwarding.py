@@ -25,9 +25,8 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 _HOME_NODE_ROUTE_PARAM = b";home="
-_PUSH_TOKEN_HASH_URI_PARAM = (
-    b";woken="  # Request-URI parameter that selects a single push-woken phone
-)
+# Request-URI parameter that selects a single push-woken phone
+_PUSH_TOKEN_HASH_URI_PARAM = b";woken="
 PLACEHOLDER_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not tracked here
 _HOME_NODE_RESPONSE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
 

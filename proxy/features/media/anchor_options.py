@@ -15,9 +15,8 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 _CODEC_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9.\-]{1,32}(/[0-9]{1,6}){0,2}")
-CallerAndCalleeRelayInterfaces = (
-    tuple[str, str] | None
-)  # the relay's interface names for caller and callee
+# the relay's interface names for caller and callee
+CallerAndCalleeRelayInterfaces = tuple[str, str] | None
 
 
 def anchor_request_media(

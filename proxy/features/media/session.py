@@ -57,17 +57,15 @@ class MediaSession:
 
     def __init__(self) -> None:
         self.relay_name = ""  # the media relay
-        self.relay_call_id_suffix = (
-            ""  # suffix of the call's ID at the relay, if the session has moved
-        )
+        # suffix of the call's ID at the relay, if the session has moved
+        self.relay_call_id_suffix = ""
         # previous relay and number, kept while the last offer may be rejected
         self.previous_relay = ""
         self.relay_set_number = ""  # number of the relay set, unless it is 0
         self.caller_media_profile = ""  # media profiles of both parties, if set by the policy
         self.callee_media_profile = ""
-        self.relay_interface_names = (
-            ""  # the relay's interface names for caller and callee, space-separated
-        )
+        # the relay's interface names for caller and callee, space-separated
+        self.relay_interface_names = ""
         self.codecs = ""  # the only codecs offered to the callee, space-separated
         self.is_recorded = ""  # "yes": the relay records the call
         self.recording_files = ""  # the recording files, space-separated

@@ -120,9 +120,8 @@ class EdgeProxy(Feature):
             if relay.worker.server_identity.is_ours(parse_uri(target.uri)):
                 raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
             return None
-        target.methods = (
-            ALL_METHODS_MASK  # like a local contact, so a large request does not try TCP
-        )
+        # like a local contact, so a large request does not try TCP
+        target.methods = ALL_METHODS_MASK
         retarget_if_flow_closed(relay, target)
         if not is_reachable(relay.worker, target):
             raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)

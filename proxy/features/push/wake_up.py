@@ -49,13 +49,11 @@ if TYPE_CHECKING:
 
 _PUSH_EVENT_BY_METHOD: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
 _FAST_REGISTRATION_POLL_INTERVAL_S: Final = 0.2  # interval for polling the location record
-_SLOW_REGISTRATION_POLL_INTERVAL_S: Final = (
-    1.0  # the interval used later, when most phones have registered
-)
+# the interval used later, when most phones have registered
+_SLOW_REGISTRATION_POLL_INTERVAL_S: Final = 1.0
 _DURATION_OF_FAST_POLLING_S: Final = 6.0
-_RESPONSE_TIMEOUT_BEFORE_PUSH_S: Final = (
-    1.0  # response timeout before a reachable phone gets a push
-)
+# response timeout before a reachable phone gets a push
+_RESPONSE_TIMEOUT_BEFORE_PUSH_S: Final = 1.0
 _PUSH_SERVICE_TIMEOUT_S: Final = 10.0  # timeout for the push service
 STATUS_REQUEST_TIMEOUT: Final = 408  # after a transaction timeout the caller is gone
 # status of a branch whose phone did not wake; ranks below other 4xx

@@ -26,9 +26,8 @@ if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
 StorageRequestSender = Callable[[int, FieldValues, PendingResult], None]
-_LOCATION_RECORD_CACHE_TTL_S = (
-    5.0  # a suspended policy may still look the record up this much later
-)
+# a suspended policy may still look the record up this much later
+_LOCATION_RECORD_CACHE_TTL_S = 5.0
 
 
 class _PendingRegisterSave:

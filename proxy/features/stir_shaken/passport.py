@@ -24,9 +24,8 @@ from proxy.features.stir_shaken.verdict import (
 PPT_SHAKEN: Final = "shaken"
 PPT_DIV: Final = "div"
 ATTESTATION_LEVELS: Final = ("A", "B", "C")
-_MAX_IDENTITY_HEADER_VALUES: Final = (
-    10  # each can cost a certificate download and a signature check
-)
+# each can cost a certificate download and a signature check
+_MAX_IDENTITY_HEADER_VALUES: Final = 10
 _CERTIFICATE_URL_PATTERN: Final = re.compile(r"[!#-;=?-~]{1,512}")  # printable ASCII without " < >
 ORIGID_PATTERN: Final = re.compile(r"[ -~]{1,128}")
 

@@ -30,9 +30,8 @@ class TopologyHiding(TopologyFilter):
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
-        self.policy_uses_topology_hiding = (
-            False  # the policy calls hide() or stand_between() somewhere
-        )
+        # the policy calls hide() or stand_between() somewhere
+        self.policy_uses_topology_hiding = False
         # the response that was restored last, which is usually rewritten next, and its token
         self._last_restored_response: Message | None = None
         self._last_via_token: ViaToken | None = None

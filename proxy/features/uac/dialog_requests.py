@@ -105,9 +105,8 @@ class InDialogSender:
         self.worker = worker
         self.tracker = tracker
         self.timer_settings = tracker.store.rules.timer_settings
-        self.recent_481_responses = (
-            RecentlySeenMessages()
-        )  # 481 responses, by dialog key and `to_caller`
+        # 481 responses, by dialog key and `to_caller`
+        self.recent_481_responses = RecentlySeenMessages()
 
     @property
     def bridge_manager(self) -> Any:
