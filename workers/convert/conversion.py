@@ -26,6 +26,7 @@ from workers.convert.output.report import (
     summarize_verdicts,
 )
 from workers.convert.script.grammar import ParsedScript
+from workers.convert.script.index import ScriptIndex
 from workers.convert.script.preprocessor import Preprocessor, unmet_ifdef_conditions
 from workers.convert.script.tokens import TokenizedSource
 from workers.convert.settings.builder import SettingsBuilder
@@ -133,17 +134,19 @@ def _convert(
     preprocessor = Preprocessor(script, defines)
     source = TokenizedSource(preprocessor.lines, preprocessor.defines)
     parsed = ParsedScript(source, preprocessor.is_kamailio)
+    script_index = ScriptIndex(parsed)
     report = ReportCollector(preprocessor.lines)
     settings = SettingsBuilder(
         report, preprocessor.defines, script.parent, preprocessor.is_kamailio, interfaces
     )
+    settings.script = script_index
     routes = (preprocessor.lines[block.first_line : block.last_line + 1] for block in parsed.blocks)
     routes_text = searchable_text([line for lines in routes for line in lines], {})
     settings.convert_global_settings(parsed.settings, routes_text)
     translator, route_report = translate_routes(
         parsed.blocks,
         preprocessor.lines,
-        preprocessor.defines,
+        script_index,
         settings.constants_for_route_translation,
     )
     report.verdicts_with_line_ranges += route_report.verdicts_with_line_ranges
@@ -151,7 +154,7 @@ def _convert(
     title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
     periodic = find_periodic_routes(parsed.blocks, parsed.settings)
     clock = build_periodic_functions(
-        periodic, parsed.blocks, preprocessor.lines, preprocessor.defines, translator, report
+        periodic, parsed.blocks, preprocessor.lines, script_index, translator, report
     )
     policy_builder = PolicyBuilder(translator, title, clock)
     policy = policy_builder.build_source_text()

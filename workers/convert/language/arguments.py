@@ -10,14 +10,13 @@ from workers.convert.language.scope import ROUTING_PHASE_REPLY, TranslationScope
 from workers.convert.language.variables import translate_format_string
 from workers.convert.output.code import PythonExpression, as_str, str_literal_value
 from workers.convert.script.grammar import (
-    BinaryOperation,
     Call,
     Expression,
     Literal,
     Variable,
     format_expression,
 )
-from workers.convert.script.tokens import NUMBER_TOKEN, unquote_string_literal
+from workers.convert.script.index import expression_text
 from workers.convert.script.tokens import STRING_TOKEN as QUOTED
 from workers.convert.tables.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
 
@@ -86,34 +85,7 @@ def literal_text(scope: TranslationScope, value: Expression) -> str:
 
     A name defined by the preprocessor (`#!define`) is replaced by its value.
     """
-    if (
-        isinstance(value, BinaryOperation)
-        and (text := _flatten_concatenation(scope, value)) is not None
-    ):
-        return text
-    if not isinstance(value, Literal):
-        return value.text if isinstance(value, Variable) else format_expression(value)
-    text = scope.defines.get(value.text, value.text) if value.kind != QUOTED else value.text
-    return unquote_string_literal(text.strip())
-
-
-def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | None:
-    """Rewrite a string concatenation in the script as one string with embedded variables.
-
-    For example, `"a" + $rU + "b"` becomes `a$(rU)b`. Return None if the expression contains
-    anything but strings, variables and `+`.
-    """
-    if isinstance(value, Variable):
-        return re.sub(r"^\$([\w.]+)$", r"$(\1)", value.text)
-    if isinstance(value, Literal):
-        return None if value.kind == NUMBER_TOKEN else literal_text(scope, value)
-    if not isinstance(value, BinaryOperation) or value.operator != "+":
-        return None
-    left = _flatten_concatenation(scope, value.left)
-    right = _flatten_concatenation(scope, value.right)
-    if isinstance(value.right, Literal) and not isinstance(value.left, Variable):
-        right = literal_text(scope, value.right)  # a number is appended to a string
-    return None if left is None or right is None else left + right
+    return expression_text(value, scope.defines)
 
 
 def argument_text(scope: TranslationScope, call: Call, index: int = 0) -> str:

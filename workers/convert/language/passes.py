@@ -30,6 +30,7 @@ from workers.convert.output.report import (
     ReportEntry,
 )
 from workers.convert.script.grammar import RouteBlock, Variable, WhileStatement
+from workers.convert.script.index import ScriptIndex
 from workers.convert.script.reading import SourceLine
 from workers.convert.script.tokens import STRING_TOKEN, TokenizedSource
 
@@ -43,7 +44,7 @@ INITIAL_PASSES_WITHOUT_REUSE: Final = 1  # initial passes in which every route i
 def translate_routes(
     blocks: list[RouteBlock],
     lines: list[SourceLine],
-    defines: dict[str, str],
+    script: ScriptIndex,
     constants: dict[str, str],
 ) -> tuple[RouteTranslator, ReportCollector]:
     """Translate all routes of a script, repeating until a pass changes nothing.
@@ -56,9 +57,9 @@ def translate_routes(
     locations = [line.location for line in lines]
     last: TranslationPass | None = None
     for _ in range(MAX_PASSES):
-        now = TranslationPass(by_name, defines, locations, ReportCollector(lines), last)
+        now = TranslationPass(by_name, script, locations, ReportCollector(lines), last)
         if last is None:
-            now.script_text = searchable_text(lines, defines)
+            now.script_text = searchable_text(lines, dict(script.defines))
             now.constants = dict(constants)
             now.python_name_by_script_name = resolve_name_collisions(
                 searchable_text(lines, {}), _route_function_names(now)

@@ -44,6 +44,8 @@ from workers.convert.script.grammar import (
     format_expression,
     walk_expression,
 )
+from workers.convert.script.index import LOG_FUNCTIONS as LOG_FUNCTIONS
+from workers.convert.script.index import ScriptIndex
 from workers.convert.script.tokens import STRING_TOKEN as QUOTED
 from workers.convert.script.tokens import unquote_string_literal
 from workers.convert.tables.mappings import SEVERITY_ROUTING, split_words
@@ -66,9 +68,6 @@ ROUTING_PHASE_BY_ROUTE_TYPE: Final = {
     "branch_route": ROUTING_PHASE_BRANCH,
     **{kind: context for context, kind in SUBROUTE_TYPES.items()},
 }
-LOG_FUNCTIONS: Final = split_words(
-    "xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml"
-)
 # What a route does: it only sets flags, only logs or changes the response, or anything else.
 SIDE_EFFECT_SETS_FLAG = "flag"
 SIDE_EFFECT_LOGS_OR_EDITS_REPLY = "message"
@@ -203,13 +202,14 @@ class TranslationScope:
     def __init__(
         self,
         route_blocks: Mapping[tuple[str, str], RouteBlock],
-        defines: Mapping[str, str],
+        script: ScriptIndex,
         source_location_by_line: list[str],
         report: ReportCollector,
         last: TranslationScope | None = None,
     ) -> None:
         self.route_blocks = route_blocks
-        self.defines = defines
+        self.script = script
+        self.defines = script.defines
         self.source_location_by_line = source_location_by_line
         self.report = report
         self.function_name_by_route: dict[tuple[str, str], str] = (

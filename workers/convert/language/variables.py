@@ -1,11 +1,11 @@
-"""The syntax of script `$variables`, their Python names, and strings that contain them."""
+"""The Python names of script `$variables`, and the translation of strings that contain them."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import cache
-from typing import Final, NamedTuple
+from typing import Final
 
 from workers.convert.language.scope import RESERVED_PYTHON_NAMES, TranslationScope
 from workers.convert.output.code import (
@@ -31,10 +31,12 @@ from workers.convert.script.grammar import (
 from workers.convert.script.tokens import (
     NUMBER_TOKEN,
     STRING_TOKEN,
-    _offset_after_closing_bracket,
     parse_script_number,
     unquote_string_literal,
 )
+from workers.convert.script.variable_syntax import ParsedVariable as ParsedVariable
+from workers.convert.script.variable_syntax import parse_variable as parse_variable
+from workers.convert.script.variable_syntax import split_format_string as split_format_string
 
 PER_PROCESS_VARIABLE_CLASSES: Final = ("var", "vz", "vn")
 SCRIPT_VARIABLE_CLASSES: Final = frozenset(
@@ -42,46 +44,7 @@ SCRIPT_VARIABLE_CLASSES: Final = frozenset(
 )
 # a transformation of our own: null prints as nothing, as with `+`
 NULL_AS_EMPTY_TRANSFORMATION: Final = "joined"
-# a regular expression may contain braces itself
-_TRANSFORMATION_PATTERN: Final = re.compile(r"\{((?:\\.|[^{}\\]|\{[^{}]*\})*)\}")
-# Only these names contain a dot; after any other, a dot is text.
-_VARIABLE_NAME_PATTERN: Final = re.compile(
-    r"\$(?:(?:ct|err|from|to|ruri|ouri|auth|src|msg)\.\w+|\w+|[?$(])"
-)
 _SET_OR_TEST_FLAG_PATTERN: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")
-
-
-class ParsedVariable(NamedTuple):
-    """A parsed variable such as `$(avp(s:x)[1]{s.len})`: class, name, index, transformations."""
-
-    variable_class: str
-    argument: str
-    subscript: str
-    transformations: tuple[str, ...]
-
-
-@cache
-def parse_variable(text: str) -> ParsedVariable:
-    """Split a script variable into class, name, subscript and transformations. Text that cannot be
-    parsed is left in the subscript.
-    """
-    inner = text.lstrip("$")
-    if inner.startswith("(") and inner.endswith(")"):
-        inner = inner[1:-1].lstrip("$")
-    at = 0
-    while at < len(inner) and inner[at] != "{":
-        at = _offset_after_closing_bracket(inner, at) if inner[at] in "([" else at + 1
-    match = re.match(r"@?[\w.:?]+", inner)
-    base = match[0] if match else inner[:at]
-    argument, rest = "", inner[len(base) : at]
-    if rest.startswith("("):
-        end = _offset_after_closing_bracket(rest, 0)
-        argument, rest = rest[1 : end - 1], rest[end:]
-    subscript = rest[1:-1].strip() if rest[:1] + rest[-1:] == "[]" else rest
-    subscript += _TRANSFORMATION_PATTERN.sub("", inner[at:])
-    return ParsedVariable(
-        base, argument, subscript, tuple(_TRANSFORMATION_PATTERN.findall(inner[at:]))
-    )
 
 
 def script_constant_value(scope: TranslationScope, value: Expression) -> str | int | None:
@@ -172,21 +135,6 @@ def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) ->
 def translate_variable(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a read of a variable, including its transformations."""
     return scope.translate_as_value(Variable(text))
-
-
-def split_format_string(text: str) -> Iterator[str | Variable]:
-    """Yield the literal texts and the variables of a string such as "sip:$rU@$(rd{s.trim})"."""
-    start = 0
-    while match := _VARIABLE_NAME_PATTERN.search(text, start):
-        end = match.end() - match[0].endswith("(")
-        if match[0] != "$$" and text[end : end + 1] == "(":
-            end = _offset_after_closing_bracket(text, end)
-        if match.start() > start:
-            yield text[start : match.start()]
-        yield "$" if match[0] == "$$" else Variable(text[match.start() : end])
-        start = end
-    if text[start:]:
-        yield text[start:]
 
 
 def avoid_number_reformatting(value: Expression) -> Expression:

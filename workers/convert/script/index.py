@@ -1,0 +1,232 @@
+"""An index of a parsed script: its calls, variables, strings, modules and parameters."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+from workers.convert.script.grammar import (
+    AssignStatement,
+    BinaryOperation,
+    Call,
+    Expression,
+    GlobalSetting,
+    Literal,
+    ParsedScript,
+    RouteBlock,
+    Statement,
+    UnaryOperation,
+    Variable,
+    format_expression,
+)
+from workers.convert.script.tokens import NUMBER_TOKEN, STRING_TOKEN, unquote_string_literal
+from workers.convert.script.variable_syntax import (
+    ParsedVariable,
+    parse_variable,
+    split_format_string,
+)
+from workers.convert.tables.mappings import split_words
+
+LOG_FUNCTIONS: Final = split_words(
+    "xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml"
+)
+
+
+class IndexedCall(NamedTuple):
+    """A call of a function or route, with each argument as `expression_text` returns it."""
+
+    name: str
+    arguments: tuple[str, ...]
+    route: RouteBlock
+    node: Call
+
+    def argument(self, index: int = 0) -> str:
+        """Return an argument's text, which may contain variables; "" if it is omitted."""
+        return self.arguments[index] if index < len(self.arguments) else ""
+
+    def constant(self, index: int = 0) -> str | None:
+        """Return an argument's text, or None if it is computed at run time."""
+        return None if contains_variable(self.argument(index)) else self.argument(index)
+
+
+class IndexedAssignment(NamedTuple):
+    """An assignment to a variable, with the right-hand side as `expression_text` returns it."""
+
+    variable: ParsedVariable
+    text: str
+    route: RouteBlock
+    node: AssignStatement
+
+
+class ScriptIndex:
+    """Answers questions about a script as a whole, such as "does it call save() anywhere?".
+
+    All route blocks count, including unreachable ones. Comments and skipped `#!ifdef` blocks do
+    not. Names defined with `#!define` are replaced by their values.
+
+    Attributes:
+        modules: The names of the loaded modules, without directory and ".so".
+        strings: The string literals in the routes, except log messages and the regular expressions
+            of `=~` and `!~`.
+    """
+
+    def __init__(self, parsed: ParsedScript) -> None:
+        self.defines = parsed.source.defines
+        self.modules: set[str] = set()
+        self.strings: list[str] = []
+        self._values_by_parameter: dict[str, list[str]] = {}
+        self._calls_by_name: dict[str, list[IndexedCall]] = {}
+        self._assignments: list[IndexedAssignment] = []
+        self._reads: dict[ParsedVariable, None] = {}
+        self._reads_in_logs: dict[ParsedVariable, None] = {}
+        for setting in parsed.settings:
+            self._add_setting(setting)
+        for route in parsed.blocks:
+            for statement in _nested_statements(route.body):
+                self._add_statement(statement, route)
+
+    def calls(self, *names: str) -> list[IndexedCall]:
+        """Return all calls of these functions."""
+        return [call for name in names for call in self._calls_by_name.get(name, ())]
+
+    def calls_matching(self, name_regex: str) -> list[IndexedCall]:
+        """Return all calls of the functions whose whole name matches a regular expression."""
+        return self.calls(*(name for name in self._calls_by_name if re.fullmatch(name_regex, name)))
+
+    def loads(self, *modules: str) -> bool:
+        """Return True if the script loads any of these modules."""
+        return not self.modules.isdisjoint(modules)
+
+    def parameter_values(self, name: str) -> list[str]:
+        """Return all values of a core setting or of the parameter MODULE.NAME, in script order."""
+        return self._values_by_parameter.get(name, [])
+
+    def reads(self, *variable_classes: str, with_logs: bool = True) -> list[ParsedVariable]:
+        """Return the distinct variables of these classes, such as "avp" or "rU", that occur in an
+        expression, a string, or another variable's name, index or transformation.
+
+        A variable that a function takes as its output argument counts as well. With
+        `with_logs=False`, variables that only log messages contain are left out.
+        """
+        found = self._reads | self._reads_in_logs if with_logs else self._reads
+        return [variable for variable in found if variable.variable_class in variable_classes]
+
+    def assignments(self, *variable_classes: str) -> list[IndexedAssignment]:
+        """Return all assignments to variables of these classes."""
+        return [
+            each for each in self._assignments if each.variable.variable_class in variable_classes
+        ]
+
+    def assignments_to(self, variable: str) -> list[IndexedAssignment]:
+        """Return all assignments to one variable, such as "$var(flags)", with any index."""
+        wanted = self._parse_variable(variable)
+        return [each for each in self._assignments if each.variable[:2] == wanted[:2]]
+
+    def _resolve(self, text: str) -> str:
+        return self.defines[text].strip().strip("\"'") if text in self.defines else text
+
+    def _parse_variable(self, text: str) -> ParsedVariable:
+        """Parse a variable and normalize its name, so that `$avp(s:x)` equals `$avp(x)`."""
+        variable = parse_variable(text)
+        name = variable.argument.strip()
+        if variable.variable_class == "avp":
+            name = self._resolve(name).removeprefix("s:")
+        return variable._replace(argument=name)
+
+    def _add_setting(self, setting: GlobalSetting) -> None:
+        values = [self._resolve(value).strip("\"'") for value in setting.values]
+        if setting.name.startswith("loadmodule"):
+            self.modules.add(values[0].rpartition("/")[2].removesuffix(".so"))
+        elif setting.name.startswith("modparam") and len(values) > 2:
+            for module in values[0].split("|"):
+                name = f"{module.strip()}.{values[1]}"
+                self._values_by_parameter.setdefault(name, []).append(values[2])
+        else:
+            self._values_by_parameter.setdefault(setting.name, []).append(values[0])
+
+    def _add_statement(self, statement: Statement, route: RouteBlock) -> None:
+        if isinstance(statement, AssignStatement):
+            target = self._parse_variable(format_expression(statement.target))
+            text = expression_text(statement.value, self.defines)
+            self._assignments.append(IndexedAssignment(target, text, route, statement))
+            self._add_reads(f"{target.argument} {target.subscript}", self._reads)
+        labels = [label for labels, _ in getattr(statement, "cases", ()) for label in labels]
+        for value in getattr(statement, "test", None), getattr(statement, "value", None), *labels:
+            if value:
+                self._add_expression(value, route)
+
+    def _add_expression(self, value: Expression, route: RouteBlock) -> None:
+        if isinstance(value, Call):
+            texts = tuple(expression_text(each, self.defines) for each in value.arguments)
+            call = IndexedCall(value.name, texts, route, value)
+            self._calls_by_name.setdefault(value.name, []).append(call)
+            if value.name in LOG_FUNCTIONS:
+                self._add_reads(" ".join(texts), self._reads_in_logs)
+                return
+            for argument in value.arguments:
+                self._add_expression(argument, route)
+        elif isinstance(value, UnaryOperation):
+            self._add_expression(value.operand, route)
+        elif isinstance(value, BinaryOperation):
+            self._add_expression(value.left, route)
+            if value.operator not in ("=~", "!~") or not isinstance(value.right, Literal):
+                self._add_expression(value.right, route)
+        else:
+            text = expression_text(value, self.defines)
+            self._add_reads(text, self._reads)
+            if self.defines.get(value.text, value.text).lstrip()[:1] in ("'", '"'):
+                self.strings.append(text)
+
+    def _add_reads(self, text: str, reads: dict[ParsedVariable, None]) -> None:
+        for part in split_format_string(text):
+            if isinstance(part, Variable):
+                variable = self._parse_variable(part.text)
+                reads[variable] = None
+                inner = variable.argument, variable.subscript, *variable.transformations
+                self._add_reads(" ".join(inner), reads)
+
+
+def _nested_statements(statements: list[Statement]) -> Iterator[Statement]:
+    """Yield the statements and those in their blocks, in script order."""
+    waiting = statements[::-1]
+    while waiting:
+        yield (current := waiting.pop())
+        blocks = [getattr(current, name, []) for name in ("then_body", "else_body", "body")]
+        blocks += [body for _, body in getattr(current, "cases", ())]
+        waiting += [inner for block in blocks for inner in block][::-1]
+
+
+def contains_variable(text: str) -> bool:
+    """Return True if a string contains a script variable."""
+    return any(isinstance(part, Variable) for part in split_format_string(text))
+
+
+def expression_text(value: Expression, defines: Mapping[str, str]) -> str:
+    """Return an expression as text: a string without its quotes, a defined name as its value, and
+    a concatenation such as `"a" + $rU` as `a$(rU)`. Anything else keeps the script's syntax.
+    """
+    if isinstance(value, Literal):
+        text = value.text if value.kind == STRING_TOKEN else defines.get(value.text, value.text)
+        return unquote_string_literal(text.strip())
+    if isinstance(value, Variable):
+        return value.text
+    joined = _flatten_concatenation(value, defines)
+    return format_expression(value) if joined is None else joined
+
+
+def _flatten_concatenation(value: Expression, defines: Mapping[str, str]) -> str | None:
+    """Rewrite a concatenation as one string with embedded variables. Return None if the expression
+    contains anything but strings, variables and `+`.
+    """
+    if isinstance(value, Variable):
+        return re.sub(r"^\$([\w.]+)$", r"$(\1)", value.text)
+    if isinstance(value, Literal):
+        return None if value.kind == NUMBER_TOKEN else expression_text(value, defines)
+    if not isinstance(value, BinaryOperation) or value.operator != "+":
+        return None
+    left = _flatten_concatenation(value.left, defines)
+    right = _flatten_concatenation(value.right, defines)
+    if isinstance(value.right, Literal) and not isinstance(value.left, Variable):
+        right = expression_text(value.right, defines)  # a number is appended to a string
+    return None if left is None or right is None else left + right
