@@ -325,3 +325,79 @@ def failure_status(request: sipherd.Request) -> int:
     """Return the status code that triggered the failure_route."""
     result: sipherd.RelayResult = request.values["failure"]
     return 408 if is_timeout(result) else (result.response or result).status
+
+
+def select_gateways(
+    request: sipherd.Request, name: Any, limit: int = 0, in_uri: bool = False, **options: Any
+) -> bool:
+    """Implement `ds_select_dst()`: route to a set's first gateway and keep the rest for
+    failover.
+    """
+    try:
+        selected = request.select_gateways(name, **options)[: limit or None]
+    except ValueError:  # there is no such set
+        return False
+    if not selected:
+        return False
+    values = request.values
+    if IS_KAMAILIO and limit != 1 and values.get("gateway"):  # an earlier selection follows
+        selected += [values["gateway"], *values.get("gateways", ())]
+    values["gateways"], values["resource"] = selected, options.get("resource", "")
+    return next_gateway(request, in_uri)
+
+
+def next_turn(request: sipherd.Request, name: str) -> int:
+    """Increment the round robin counter of a gateway set and return its previous value. All workers
+    share the counter.
+    """
+    return request.table("round_robin").increment(name) - 1
+
+
+def is_gateway(request: sipherd.Request, host: str, port: int, gateways: str = "") -> bool:
+    """Implement `ds_is_from_list()`, for which a gateway whose URI has no port matches any port."""
+    gateway = request.find_gateway(host, 5060, gateways) or request.find_gateway(host, 0, gateways)
+    return bool(gateway and (not gateway.uri.port or request.find_gateway(host, port, gateways)))
+
+
+def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
+    """Implement `ds_next_dst()`: fail over to the next gateway; return False if none is left."""
+    remaining = request.values.get("gateways")
+    gateway = request.values["gateway"] = remaining.pop(0) if remaining else None
+    if gateway is None:
+        return False
+    if not (in_uri and isinstance(request.values.get("destination"), str)):  # else $du stays
+        request.values["destination"] = gateway
+    if in_uri and IS_KAMAILIO:  # it also replaces the parameters
+        request.uri = gateway.uri.replace(user=request.uri.user)
+    elif in_uri:
+        request.change_uri(host=gateway.uri.host, port=gateway.uri.port)
+    return True
+
+
+def do_routing(request: sipherd.Request, routes: sipherd.Routes, **options: Any) -> bool:
+    """Implement `do_routing()`: route to a rule's first gateway and keep the rest for failover."""
+    request.values["gateways"] = request.select_gateways(routes, **options)
+    request.values["dialled_uri"] = request.uri
+    return use_next_gateway(request)
+
+
+def use_next_gateway(request: sipherd.Request, keeps_params: bool = True) -> bool:
+    """Implement `use_next_gw()` and `next_gw()`: put the next gateway into the Request-URI. That
+    gateway's strip and prefix are applied to the originally dialled number, not to the number sent
+    to the previous gateway.
+    """
+    dialled = request.values.setdefault("dialled_uri", request.uri)
+    if not next_gateway(request, in_uri=True):
+        return False
+    gateway = request.values["gateway"]
+    uri = gateway.uri.replace(user=gateway.prefix + dialled.user[gateway.strip :])
+    params = keeps_params and uri_part(str(dialled), "params")
+    request.uri = f"{uri};{params}" if params else uri
+    return True
+
+
+def mark_gateway_down(request: sipherd.Request) -> bool:
+    """Implement `ds_mark_dst()` for the selected gateway; return False if there is none."""
+    if gateway := request.values.get("gateway"):
+        request.mark_down(gateway)
+    return gateway is not None

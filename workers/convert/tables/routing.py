@@ -129,6 +129,28 @@ request.send_request("NOTIFY", uri) | send_request
     uac_req_send
 use the command ul_rm | missing calls
     unregister ul_rm reg_send_reply_contacts
+request.select_gateways("dispatcher:1") | dispatch
+    ds_select_dst ds_select_domain (\d+|\$.*, \d|11, \d+|f|f? ?M ?\d+, default, \d+) $rc
+request.select_gateways("load_balancer:1") | load_balance
+    load_balance lb_start lb_start_or_next (*, [^;]*) $rc
+request.select_gateways(request.routes()) | do_routing
+    do_routing (\d+|\$.*) $rc
+request.select_gateways(request.routes()) | load_gws
+    load_gws (\d+|\$.*, *, \$fu)
+request.relay_to(gateway) | next_gateway
+    ds_next_dst ds_next_domain lb_next use_next_gw next_gw $rc
+call request.select_gateways() for each set in turn | missing calls
+    ds_select_routes ds_select
+request.routes() selects gateways by dr_rules only | missing calls
+    route_to_carrier route_to_gw
+request.mark_down(gateway) | mark_gateway
+    ds_mark_dst (i?p|[ti]p?)
+    lb_disable_dst lb_disable dr_disable
+request.find_gateway(host, port) | find_gateway safety
+    ds_is_from_list (*, [0-3])
+    ds_is_in_list lb_is_destination (*, *, -?\d+|\$.*)
+    is_from_gw (-1, n)
+    dr_is_gw (\$si, -1, n)
 ENUM and DNS queries are not supported | missing calls
     enum_query enum_pv_query isn_query dns_query
 """
