@@ -116,6 +116,11 @@ def is_first_hop(request: sipherd.Request, reply: sipherd.Reply) -> bool:
     return route is None or is_myself(request, name_addr(route, "uri") or "")
 
 
+def branch_flags_key(user: str, contact: sipherd.Uri) -> str:
+    """Return the key under which the table `branch_flags` stores the flags of a user's contact."""
+    return f"{user.lower()} {contact.host} {contact.port}"
+
+
 def save_with_flags(request: sipherd.Request, **flags: Any) -> bool:
     """Implement the registrar's `save()`, and also store the branch flags that are set. They are
     kept for the registered contact in the script table `branch_flags`.
@@ -124,7 +129,7 @@ def save_with_flags(request: sipherd.Request, **flags: Any) -> bool:
     if not request.save():
         return False
     if contact:
-        key = f"{request.received.to_uri.user.lower()} {contact.host} {contact.port}"
+        key = branch_flags_key(request.received.to_uri.user, contact)
         if names := " ".join(name for name, is_set in flags.items() if is_set):
             request.table("branch_flags").set(key, names, seconds=7 * 86_400)
         else:
@@ -157,7 +162,7 @@ def has_stored_flag(request: sipherd.Request, name: str, target: Any = None) -> 
     """
     if not (contact := registered_contact(request, target)):
         return False
-    key = f"{contact.aor.partition('@')[0].lower()} {contact.uri.host} {contact.uri.port}"
+    key = branch_flags_key(contact.aor.partition("@")[0], contact.uri)
     return name in str(request.table("branch_flags").get(key, "")).split()
 
 
