@@ -34,8 +34,8 @@ class CallEndpoint(NamedTuple):
 
     @property
     def other_party_endpoint(self) -> CallEndpoint:
-        """The same reference for the other party of the call: the callee instead of the caller, or
-        the reverse.
+        """The `CallEndpoint` of the other party in this call: the callee if this one is the caller,
+        and the caller otherwise.
         """
         return self._replace(is_caller=not self.is_caller)
 
@@ -75,10 +75,11 @@ class SerializableState:
 
 @dataclass(slots=True)
 class Bridge(SerializableState):
-    """The stored state that links two calls, each of which has lost one party.
+    """The stored link from one call to the call that it is bridged with, for example by a transfer.
 
-    It names the end of this call whose party has left (the vacant end), and the vacant end of the
-    other call. Messages are then passed between the two remaining parties.
+    One party has left each of the two calls, and messages are passed between the two parties that
+    remain. The fields identify the other call, and say for both calls whether the caller or the
+    callee has left.
     """
 
     callee_tag: bytes = b""  # callee tag of the dialog that a party has left
@@ -103,9 +104,9 @@ class Bridge(SerializableState):
 
     @property
     def bridged_endpoint(self) -> CallEndpoint | None:
-        """The vacant end of the other call that is bridged to this one; None if there is none.
+        """A reference to the call that this one is bridged to, or None if there is none.
 
-        A vacant end is the end of a call whose party has left.
+        The reference identifies the party that has left that call, not the party that remains.
         """
         if not self.bridged_dialog_key:
             return None
@@ -240,12 +241,12 @@ class TransferState(SerializableState):
         return not self.has_transferor_left and not self.is_call_ending
 
     def is_caller_replaced(self, consultation_call_key: bytes) -> bool:
-        """Return True if this attended transfer has replaced the caller of a consultation call.
+        """Return True if this attended transfer has succeeded and the transferor was the caller in
+        the consultation call.
 
-        The consultation call is the call between the transferor and the transfer target.
-        `consultation_call_key` is the key of its dialog record. The result is True once the calls
-        are bridged, if the transferor was the caller in that call. The transferor then only has to
-        hang up.
+        The consultation call is the call between the transferor and the transfer target, and
+        `consultation_call_key` is its dialog key. The transferee has then replaced that call's
+        caller, who only has to hang up.
         """
         return (
             self.step == STEP_CALLS_BRIDGED
@@ -351,9 +352,10 @@ def is_leg_answered_by_server(record: DialogRecord, leg: Leg) -> bool:
 
 
 def is_departed_party_caller(record: DialogRecord) -> bool | None:
-    """Return which party has left the call or has been transferred away.
+    """Return True if the caller has left the call, False if the callee has, and None if neither
+    has.
 
-    The result is True for the caller, False for the callee, and None if both are still present.
+    A party leaves by hanging up or by being transferred away.
     """
     return bool(Bridge.decode(record.bridge_state).has_caller_left) if record.bridge_state else None
 
@@ -380,14 +382,17 @@ def mark_party_as_departed(
     partner_unique_did: bytes = b"",
     transfer_call_key: bytes = b"",
 ) -> None:
-    """Record that one party has left a call, and optionally bridge the call to another.
+    """Store in a dialog record that one party has left the call, and optionally bridge the call to
+    another call.
 
     Args:
         record: The call's dialog record.
-        departed_end: Identifies the party that has left this call: the caller or a callee.
-        partner: Identifies the call to bridge to, if any, and the party that has left it.
-        partner_unique_did: The CDR ID of that call, or of the call that was bridged last.
-        transfer_call_key: The key of the call whose transfer involves this call.
+        departed_end: The party, caller or callee, that has left this call.
+        partner: The party that has left the other call, or None if there is no call to bridge to.
+        partner_unique_did: The ID under which CDRs name the other call. Without `partner`, it is
+            the ID of the call that this one was last bridged to.
+        transfer_call_key: If this call takes part in a transfer, the key of the dialog in which
+            that transfer was requested.
     """
     bridge = Bridge(
         departed_end.callee_tag,

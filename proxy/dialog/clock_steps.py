@@ -65,8 +65,10 @@ class SteadyClock:
         return self._read_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE)
 
     def start(self, wall_ms: int, monotonic_ms: int) -> None:
-        """Initialise the call duration clock at server start, so that it continues where it was
-        before a reboot.
+        """Start this clock, which measures call durations, when the server starts.
+
+        The clock is set to the wall clock time minus the system clock adjustments that were saved
+        earlier. The durations of calls that span a reboot thus stay correct.
         """
         self._write_header_word(
             HEADER_OFFSET_OF_STEADY_CLOCK_BASE,
@@ -77,10 +79,10 @@ class SteadyClock:
         )
 
     def save_system_clock_adjustment(self, wall_ms: int, monotonic_ms: int) -> None:
-        """Store how far the system clock has been adjusted, so that call durations still exclude
-        the adjustment after a restart.
+        """Save the total of all system clock adjustments (such as NTP steps) in the dialog table.
 
-        After an in-place upgrade the steady clock may not be running yet; it is then started.
+        `start` reads it after a restart, so that call durations still exclude these adjustments. If
+        this clock is not running yet, as after an in-place upgrade, it is started instead.
         """
         if self._read_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE):
             self._write_header_word(

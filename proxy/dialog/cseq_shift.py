@@ -98,13 +98,14 @@ def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: i
 
 
 def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
-    """Return the next CSeq number for a request that this server sends within a dialog.
+    """Allocate and return the CSeq number for an in-dialog request that this server sends.
 
-    `leg` is updated so that later forwarded requests get higher numbers. The result is 0 if the
-    CSeq would exceed its maximum.
+    The request goes to the caller if `to_caller` is True, and otherwise to the callee. `leg` is
+    updated so that requests forwarded later get higher numbers. Return 0 if the CSeq would exceed
+    its maximum.
 
-    To resend a received request under a new CSeq, pass its original CSeq as `resent_cseq`. The ACK
-    for that request is then renumbered by the same amount.
+    If the request is a received one that is being sent again under a new CSeq, pass its original
+    CSeq as `resent_cseq`. Its ACK then gets the new CSeq too.
     """
     if to_caller:
         last_cseq = max(leg.cseq, resent_cseq)

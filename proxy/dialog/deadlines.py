@@ -95,11 +95,14 @@ def _must_end_after_cancel_2xx_race(record: DialogRecord) -> bool:
 
 
 def _ack_deadline(record: DialogRecord) -> int:
-    """Return the deadline for the ACK of an answered call, or 0 if no ACK is outstanding.
+    """Return the Unix time by which an answered call must receive its ACK, or 0 if no ACK is
+    outstanding.
 
-    See RFC 3261 §13.2.2.4. The deadline also applies to a forked call if the callee that got its
-    ACK has hung up and the only remaining callee never got one. A callee that has not crashed stops
-    waiting for the ACK after 64*T1 (§13.3.1.4).
+    The ACK is required by RFC 3261 §13.2.2.4, and a callee stops waiting for it after 64*T1 (RFC
+    3261 §13.3.1.4).
+
+    A forked call that several callees have answered has no deadline while one of them has its ACK
+    and is still in the call.
     """
     states = {leg.state for leg in record.callees}
     if DialogState.CONFIRMED in states or DialogState.CONFIRMED_NA not in {*states, record.state}:

@@ -386,10 +386,16 @@ class Dialog:
     # -- changes by timers, commands and the policy -------------------------------------------
 
     def end(self, event: int, reason: int, code: int, flags: int = 0) -> bool:
-        """End the dialog and all its callee legs, and add `flags` to its record in the same write.
+        """End the dialog and all its callee legs.
 
-        Return True if this invocation ended the dialog, and False otherwise, for example if it had
-        already ended.
+        Return False if the dialog was not ended now, for example because it had already ended.
+
+        Args:
+            event: The `DialogEvent` that ends the dialog. Nothing happens if the current state does
+                not end on this event.
+            reason: The `EndReason` to record.
+            code: The SIP status code to record, or 0 for none.
+            flags: Record flags to set in the same write.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.encoded_record
@@ -637,12 +643,12 @@ class Dialog:
         )
 
     def _with_system_clock_adjustment(self, draft: bytearray) -> bytearray:
-        """Return the modified record `draft`, with the system clock's total adjustment stored
-        beside its new answer time or end time.
+        """Return the changed dialog record `draft` with the data that keeps its call duration
+        correct if the system clock is adjusted.
 
-        The clock step is the total adjustment of the system clock (clock_steps.py). It is needed to
-        correct the call's duration. It is stored for the answer time and for the end time, if
-        `draft` changes them. A clock step that `draft` has already changed is kept.
+        If `draft` has a new answer time or end time, the total of all clock adjustments so far is
+        stored beside that time (see clock_steps.py). A total that `draft` has already changed is
+        kept.
         """
         old_record = self.encoded_record
         for offset in (ANSWERED_MS_OFFSET, ENDED_MS_OFFSET):

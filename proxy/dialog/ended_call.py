@@ -83,7 +83,9 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
 
 
 def call_history_event(record: DialogRecord) -> HistoryEvent:
-    """Return the history event of a call."""
+    """Return the entry for the call history that describes the call in the dialog record
+    `record`.
+    """
     return HistoryEvent.decode(encode_call_event(record.key, encode_dialog_record(record), 0))
 
 

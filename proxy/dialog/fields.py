@@ -1,8 +1,8 @@
-"""Access to the optional named fields (extension fields) and the dialog profiles in an encoded
-dialog record.
+"""Access to two lists in an encoded dialog record: its extension fields and its dialog profiles.
 
-`declare_extension_field` in decoded.py declares the names. An absent field and an empty one are the
-same. For fields with a fixed position, use record.py and the offsets in layout.py.
+Extension fields are optional values that are stored by name; `declare_extension_field` in
+decoded.py declares them. A missing extension field reads as empty. For fields with a fixed
+position, use record.py and the offsets in layout.py.
 """
 
 from __future__ import annotations

@@ -83,11 +83,13 @@ class CalleeAddressesFrom2xx(NamedTuple):
 
 
 class UnmatchedMessage(NamedTuple):
-    """An ACK, BYE or final response that could not yet be applied to its call's dialog record.
+    """A summary of a SIP message that this node could not apply to a dialog record when it arrived.
 
-    The message is an ACK, the response to a BYE, or the final response to an INVITE. It proves that
-    the call was answered or has ended. It is kept until it can be applied to the call's record,
-    which may be on another node.
+    This happens in a cluster if the call's record, or the callee's 2xx in it, has not been
+    replicated here yet. The summary is kept and applied later, possibly by another node.
+
+    The message is an ACK, a BYE with its response status, or the final response to an INVITE. Each
+    of them proves that the call was answered or has ended.
     """
 
     dialog_event: int  # `DialogEvent.ACK`, `BYE`, `INVITE_2XX` or `INVITE_FAILED`
@@ -357,10 +359,12 @@ def _copy_updated_for_peer_2xx(
 def _copy_with_callee_address(
     payload: bytes, answer: UnmatchedMessage, address: CalleeAddressesFrom2xx
 ) -> bytes | None:
-    """Return a copy of a dialog record with the callee's `address` from the 2xx `answer` added.
+    """Return a copy of the dialog record `payload` that has the callee's address, Contact and route
+    set.
 
-    The result is None if the call has ended or the leg already has an address. The leg is not
-    marked as answered here; that happens when its ACK is applied.
+    These values are in `address`, and come from the callee's 2xx, which `answer` describes. Return
+    None if the call has ended or the callee's leg already has an address. The leg is marked as
+    answered only later, when the ACK is applied.
     """
     record = decode_dialog_record(dialog_key(answer.call_id, answer.caller_tag), payload)
     leg = record.find_callee(answer.callee_tag)
@@ -473,10 +477,10 @@ def _proves_ended_call_was_answered(payload: bytes, unmatched: UnmatchedMessage)
 def _copy_with_leg_marked_answered(
     store: DialogStore, unmatched: UnmatchedMessage, payload: bytes, leg_offset: int
 ) -> bytes:
-    """Return a copy of a dialog record in which a callee's leg is marked as answered. This node did
-    not see the 2xx, but the ACK or BYE `unmatched` proves that there was one.
+    """Return a copy of a dialog record in which a callee's leg is marked as answered.
 
-    This applies even if this node has already ended that leg.
+    This node did not see the 2xx, but the ACK or BYE `unmatched` proves that there was one. The leg
+    is marked even if this node has already ended it.
     """
     draft, answered_ms = bytearray(payload), get_u64(payload, at.ANSWERED_MS_OFFSET)
     # the leg's BYE is applied again

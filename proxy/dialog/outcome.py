@@ -92,13 +92,14 @@ def is_outcome_inferred(payload: bytes) -> bool:
 
 
 def compare_outcome_certainty(first: bytes, second: bytes) -> int:
-    """Compare two nodes' records of one call by how certain their answer and end are.
+    """Compare two nodes' dialog records of one call, to find the more reliable one.
 
-    The result is positive if `first` is more certain, negative if `second` is, and otherwise 0. The
-    certainty of the answer is compared first, and then the certainty of the end.
+    Return a positive number if `first` is more reliable, a negative one if `second` is, and
+    otherwise 0. An event seen in a SIP message is more reliable than an inferred one. The call's
+    answer is compared first, and then its end.
 
-    The result is also 0 if the call was answered and has ended in only one of the records. In that
-    case the merge ends the call leg by leg.
+    The result is also 0 for an answered call that has ended in only one of the records. Replication
+    then merges the two records leg by leg.
     """
     answer_rank = certainty_of_call_answer(first)
     if answer_rank != certainty_of_call_answer(second):
@@ -120,8 +121,9 @@ def compare_outcome_certainty(first: bytes, second: bytes) -> int:
 
 
 def _is_ended_by_party(payload: bytes) -> bool:
-    """Return True if the caller or callee sent the BYE that ended the call.
+    """Return True if a BYE from the caller or the callee ended the call.
 
-    A node that has missed that BYE generates its own later.
+    Such a record is preferred to that of a node which missed the BYE and later ended the call with
+    a BYE of its own.
     """
     return get_u16(payload, END_REASON_OFFSET) in _BYE_END_REASONS

@@ -73,13 +73,13 @@ class DialogReplicationTimestamps:
         return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + _OUTAGE_DETECTION_DELAY_MS
 
     def may_be_ringing_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
-        """Return True if a call has ended unanswered on this node, but a peer's copy of its dialog
-        record may still say that it is ringing.
+        """Return True if a call has failed on this node, but a cluster peer may still record it as
+        ringing.
 
-        That happens if contact with the peer was lost before the failure was replicated. If the
-        peer then takes the call over, it receives the callee's failure response again and writes a
-        CDR with a later end time. The peer does not delay that CDR, because it is the only CDR if
-        this node has crashed.
+        That is possible if the nodes lost contact after the call began and before its failure was
+        replicated. The peer may then take the call over, receive the callee's failure response
+        again, and write a second CDR with a later end time. The peer writes that CDR at once,
+        because it cannot tell whether this node has crashed.
 
         With anycast the result is always False, because anycast nodes do not take over ringing
         calls.
@@ -107,8 +107,10 @@ class DialogReplicationTimestamps:
         return synced_at + _OUTAGE_DETECTION_DELAY_MS < wall_ms
 
     def record_split_brain_evidence(self, wall_ms: int) -> None:
-        """Record evidence that an unreachable node is still setting up calls, to detect split
-        brain.
+        """Store `wall_ms` as the time of the latest sign of a split brain.
+
+        Such a sign is a SIP message which shows that an unreachable cluster peer is still setting
+        up calls.
         """
         self._dialog_table_memory.put_u64(_SPLIT_BRAIN_SEEN_AT_OFFSET, wall_ms)
 
@@ -121,7 +123,12 @@ class DialogReplicationTimestamps:
 
 
 def is_stale_peer_call(key: bytes, payload: bytes, replicated_until_ms: int) -> bool:
-    """Return True if a peer's dialog record is stale: the call has ended and was deleted here."""
+    """Return True if a dialog record from a cluster peer is for a call that has long ended.
+
+    Call this only if this node has no record under `key`. This node has received all calls created
+    before `replicated_until_ms`, so an older call without a record must have ended and been
+    deleted.
+    """
     if get_u64(payload, at.CREATED_MS_OFFSET) >= replicated_until_ms or is_dialog_tombstone(
         payload
     ):

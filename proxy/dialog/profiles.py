@@ -68,9 +68,12 @@ class DialogProfiles:
         return name + b"\0" + value
 
     def add_dialog(self, key: bytes, did: bytes, dialog_hash: int, limit: int, now: int) -> bool:
-        """Add a dialog to the profile and value given by `key`; return False if `limit` is reached.
+        """Add a dialog to a profile, unless the profile already has `limit` members (0 =
+        unlimited).
 
-        A `limit` of 0 means unlimited.
+        Return False if the limit, or this node's share of a gateway's limit, is reached. `key`
+        comes from `make_table_key`. `did` is the dialog ID, and `dialog_hash` is the hash of the
+        dialog's key in the dialog table.
         """
         table = self.table
         if not self.uses_gateway_quotas or not key.startswith(_GATEWAY_CALLS_KEY_PREFIX):
@@ -136,7 +139,11 @@ def gateway_quota_key(gateway: bytes) -> bytes:
 
 
 def gateway_quota(table: ProfileTable, gateway: bytes, now: int) -> int | None:
-    """Return this node's share of a gateway's call limit, or None if the limit is not divided."""
+    """Return how many concurrent calls this node may send to `gateway`.
+
+    In a cluster, a gateway's call limit is divided among the nodes. Return None if this node has
+    been given no share, for example because the gateway has no limit.
+    """
     profile_key = gateway_quota_key(gateway)
     if not table.has_profile_entry(profile_key):
         return None

@@ -227,7 +227,12 @@ def _is_same_call(remote: bytes, local: bytes) -> bool:
 
 
 def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
-    """Return True if two nodes' records are for the same INVITE, and only `answered` has a 2xx."""
+    """Return True if two nodes have each created a dialog record for the same INVITE, and only the
+    record `answered` shows a 2xx.
+
+    The INVITE is recognised by its Via branch and CSeq. The record `other` must have been created
+    no later than a retransmission of that INVITE could arrive.
+    """
     p, q = answered, other
     if (
         not get_u64(p, ANSWERED_MS_OFFSET)

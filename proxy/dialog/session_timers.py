@@ -35,9 +35,11 @@ class SessionTimer(NamedTuple):
         return self.refreshed_at + self.interval_s - min(_BYE_BEFORE_EXPIRY_S, self.interval_s // 3)
 
     def session_expires_line(self, our_role: bytes, remote_role: bytes) -> bytes:
-        """Return the Session-Expires header line.
+        """Return the Session-Expires header line for this timer.
 
-        Its `refresher` parameter is `our_role` if this server refreshes, otherwise `remote_role`.
+        `our_role` and `remote_role` are `uac` and `uas`, in either order: the roles of this server
+        and of the remote party in the transaction. The `refresher` parameter gets the role of the
+        side that refreshes.
         """
         refresher = our_role if self.refresh_method else remote_role
         return b"Session-Expires: %d;refresher=%b\r\n" % (self.interval_s, refresher)

@@ -284,8 +284,10 @@ class DialogStore:
         self.commit_retry_queue.append(apply_change)
 
     def retry_until_replicated(self, apply_change: Callable[[], object]) -> None:
-        """Queue a change to a dialog that has not yet been replicated to this node.
-        `retry_failed_commits` calls `apply_change` later, when the dialog may have arrived.
+        """Queue the function `apply_change`, which changes a dialog record that this node has not
+        yet received from its cluster peer.
+
+        `retry_failed_commits` calls the function later, when the record may have arrived.
         """
         self.changes_awaiting_replication.append(apply_change)
 

@@ -99,8 +99,10 @@ class TopologyHidingState:
         return find_parameter_value(self.server_routes, b";did=")
 
     def needs_callee_cseq_offset(self) -> bool:
-        """Return True if the offset for renumbering the callee's CSeq in a B2BUA call is still
-        unknown, because the callee has sent no request yet.
+        """Return True if a call in B2BUA mode has no CSeq offset for the callee's requests yet.
+
+        The offset is set by the callee's first request, so that this request reaches the caller
+        with CSeq 1.
         """
         return self.has_session_timers and not contains_text(self.flags, b"/")
 
@@ -169,10 +171,10 @@ def _parse_hiding_state(
 
 
 def hiding_state_after_transfer(hiding: TopologyHidingState) -> TopologyHidingState:
-    """Return the topology hiding state to use for a party after a transfer has bridged it to
-    another call.
+    """Return the topology hiding state for a party that had none before a transfer bridged it to a
+    call with the state `hiding`.
 
-    The routes stay hidden, but the party keeps its own Call-ID, tags and CSeq numbers.
+    The result hides the routes, but does not change the party's Call-ID, tags or CSeq numbers.
     """
     return TopologyHidingState(
         FLAG_HAS_DIALOG_RECORD,
@@ -184,8 +186,11 @@ def hiding_state_after_transfer(hiding: TopologyHidingState) -> TopologyHidingSt
 
 
 def are_server_routes_stored(payload: bytes, tag: bytes, hiding: TopologyHidingState) -> bool:
-    """Return True if this server's Route values in `hiding` are already stored for a callee.
-    `payload` is the encoded dialog record, and `tag` is the callee's To tag.
+    """Return True if the dialog record `payload` already has `hiding.server_routes` for the callee
+    with the To tag `tag`.
+
+    These routes are this server's own Record-Route entries, which topology hiding removes from
+    messages.
     """
     return find_pair_value(_read_hiding_field(payload), tag) == hiding.server_routes
 
@@ -193,10 +198,11 @@ def are_server_routes_stored(payload: bytes, tag: bytes, hiding: TopologyHidingS
 def build_hiding_state_fields(
     tag: bytes, hiding: TopologyHidingState, call_id: bytes, payload: bytes
 ) -> dict[bytes, bytes]:
-    """Return the dialog record fields that store the topology hiding state for one callee.
+    """Return the named fields to add to the dialog record `payload` to store a callee's topology
+    hiding state.
 
-    They include the Call-ID that the callee sees. The dict is empty if the record already contains
-    them.
+    `tag` is the callee's To tag. `call_id` is the masked Call-ID that the callee sees, or empty if
+    there is none to store. The result is empty if the record already has the state for this callee.
     """
     if are_server_routes_stored(payload, tag, hiding):
         return {}

@@ -162,9 +162,10 @@ class DialogTracker:
     def find_dialog_created_by_invite(
         self, message: Message, branch: bytes, did: bytes = EMPTY_BYTES
     ) -> Dialog | None:
-        """Return the dialog created by the INVITE with this `branch` or dialog ID, or None.
+        """Return the dialog that an initial INVITE has created, or None.
 
-        `message` is a response to that INVITE, or the INVITE itself in a spiral.
+        `message` is the INVITE or a response to it. The dialog must have the dialog ID `did` or, if
+        `did` is empty, belong to the INVITE with the Via branch `branch`.
         """
         key = dialog_key(message.call_id, message.from_tag)
         payload, commit_stamp = self.store.read_record(key)
@@ -218,7 +219,11 @@ class DialogTracker:
         return self.store.remove_record(key, commit_stamp)
 
     def is_dialog_live(self, did: bytes, key_hash: int) -> bool:
-        """Return True if the dialog with this 16-byte ID and key hash exists and has not ended."""
+        """Return True if the dialog with the 16-byte ID `did` exists and has not ended.
+
+        `key_hash` is the hash of the dialog's key, which selects the bucket of the dialog table to
+        search.
+        """
         for _, payload, _ in self.store.table.bucket_records(key_hash):
             if read_dialog_id(payload) == did and payload[STATE_OFFSET] != STATE_DELETED:
                 return True

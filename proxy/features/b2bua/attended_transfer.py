@@ -105,10 +105,16 @@ def request_target_offer(
     offer: bytes,
     connected_line: bytes,
 ) -> bool:
-    """Ask the consultation call's worker to get the SDP of the transfer target.
+    """Have the transfer target of an attended transfer asked for its SDP.
 
-    `offer` is the transferee's SDP, for a target that makes no usable offer itself.
-    Return False if the consultation call has ended or is used by another transfer.
+    The re-INVITE for that belongs to the consultation call, between transferor and target. The
+    request is therefore stored in that call's dialog record, and its worker is notified. Return
+    False if that call has ended or is used by another transfer.
+
+    Args:
+        key: The key of the dialog in which the transfer was requested.
+        offer: The transferee's SDP, which is offered if the target makes no usable offer itself.
+        connected_line: The P-Asserted-Identity line for the re-INVITE, or empty.
     """
     target_call = bridge_manager.load_dialog(transfer_state.target_call_key)
 
@@ -288,11 +294,11 @@ class ReinviteForTransferTargetSdp(Reinvite):
             _release_transfer_target(self.bridge_manager, dialog)
 
     def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
-        """Pass the transfer target's SDP, or a failure status, to the worker that runs the
-        transfer.
+        """Report the result of this re-INVITE to the worker that runs the attended transfer.
 
-        The result is stored in the transfer state of the original call, whose worker is then
-        notified.
+        `offer` is the transfer target's SDP. `outcome` is the failure status, or empty on success.
+        Both are stored in the dialog record of the call between transferor and transferee, and that
+        call's worker is notified.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
         transfer_call = (

@@ -110,9 +110,10 @@ class BridgedCalls:
         )
 
     def find_bridged_dialog(self, dialog: Dialog) -> Dialog | None:
-        """Return the dialog of the other leg that the B2BUA has bridged with `dialog`, or None.
+        """Return the dialog that `dialog` is bridged to, or None if there is none.
 
-        The result's `from_caller` is set as if the message being handled had arrived in that call.
+        The `from_caller` of the result is set as if the current message had arrived in that other
+        dialog.
         """
         return bridged_dialog(self.dialog_tracker, dialog)
 
@@ -127,7 +128,11 @@ class BridgedCalls:
             self.in_dialog_sender.run_pending_dialog_actions(key)
 
     def send_to_owning_worker(self, key: bytes, payload: bytes) -> bool:
-        """Send `payload` to the worker that owns a dialog; return False if that is this worker."""
+        """Send an internal message to the worker that handles the Call-ID of the dialog `key`.
+
+        `payload` is a dialog key or a SIP response; see `BridgeManager.on_worker_message`. Return
+        False, without sending, if this worker handles that Call-ID itself.
+        """
         call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over_to_call_id_owner
         data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", payload])
         kind = BRIDGED_LEG_ACTION_DUE_IPC_TYPE.to_bytes(1, "little")

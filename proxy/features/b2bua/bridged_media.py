@@ -50,11 +50,13 @@ RewrittenMessageCallback = Callable[[Message], None]
 def rewrite_sdp_for_leg(
     worker: WorkerContext, dialog: Dialog, message: Message, callback: RewrittenMessageCallback
 ) -> None:
-    """Rewrite a message's SDP at the media relay of `dialog`, then call `callback` with the
-    resulting message. If the call has no media relay, `callback` gets the message unchanged.
+    """Rewrite a message's SDP at the media relay of `dialog`, and pass the resulting message to
+    `callback`.
 
-    If `message` is a request, this server has generated it, and its SDP comes from a party in
-    another call.
+    Without a media relay, `callback` gets the message unchanged.
+
+    Use this for a response, or for a request that this server has generated. The SDP of such a
+    request is taken to come from the call that a transfer is about to bridge with `dialog`, if any.
     """
     store_media_relay_sdp_origins(dialog)
     if message.is_request:
@@ -106,9 +108,12 @@ def _rewrite_sdp_at_media_relay(
     source_dialog: Dialog | None,
     receiver: Address | None = None,
 ) -> None:
-    """Rewrite a message's SDP at a call's media relay, if any, and pass the result to `callback`.
+    """Rewrite a message's SDP at the media relay of `dialog`, and pass the resulting message to
+    `callback`.
 
-    If the SDP comes from a party in another call, `source_dialog` is that call's dialog.
+    Without a media relay, `callback` gets the message unchanged. If the SDP comes from a party in
+    another call, `source_dialog` is that call's dialog. `receiver` is the address of the message's
+    recipient, if known.
     """
     media = worker.features.get(MediaAnchor) if has_media_relay(dialog) else None
     is_exact = source_dialog is not None and has_media_relay(source_dialog)

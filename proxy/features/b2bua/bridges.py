@@ -242,12 +242,11 @@ class BridgeManager(BridgedCalls):
     def _mark_other_leg_ended(
         self, dialog: Dialog, reason: EndReason | None = None, headers: bytes = b""
     ) -> Dialog | None:
-        """Record in the dialog that is bridged with `dialog` that it has ended and that a BYE must
-        still be sent in it. Return that other dialog.
+        """Mark the other call of a bridged pair as ended, with its BYE still to be sent.
 
-        The result is None if there is no such live dialog. If no `reason` is given, the call is
-        recorded as ended by a party's BYE. `headers` are extra header lines for the BYE that is to
-        be sent.
+        Return the dialog of that other call, or None if `dialog` is not bridged to a live call.
+        `reason` is the end reason to record, by default a party's hang-up. `headers` are extra
+        header lines for the BYE.
         """
         partner = self.find_bridged_dialog(dialog)
         if partner is None or not partner.is_live:
@@ -362,11 +361,15 @@ class BridgeManager(BridgedCalls):
         return message
 
     def sdp_rewriter_for(self, dialog: Dialog, may_be_transferred: bool) -> Any:
-        """Return the SDP rewriter for a call's in-dialog messages, or None if their SDP needs no
-        change.
+        """Return the object that rewrites the SDP of a call's in-dialog messages, or None if no
+        rewriting is needed.
 
-        It has the interface of `MediaAnchor`, and covers the media relays and the o= line. `dialog`
-        is the sender's leg, or the receiving leg as returned by `find_bridged_dialog`.
+        The object has the interface of `MediaAnchor`. It passes the SDP through the call's media
+        relays. It also rewrites the o= line if the call has been transferred or parked, or if
+        `may_be_transferred` is set.
+
+        `dialog` is the dialog in which the request arrived, or the bridged dialog that
+        `find_bridged_dialog` returned for it.
         """
         media: Any = self.worker.features.get(MediaAnchor)
         if not (
@@ -386,10 +389,11 @@ class BridgeManager(BridgedCalls):
         return SdpOriginRewriter(self.dialog_tracker, rewriter, sender, receiver)
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, real_address: bytes) -> None:
-        """Store the new Contact of a party whose re-INVITE or UPDATE went to the other bridged leg.
+        """Store the new Contact of a party that has sent a re-INVITE or UPDATE in a bridged call.
 
-        `dialog` is the leg to which the request was forwarded. `contact` and `real_address` are
-        stored in the sender's own dialog, which is bridged to `dialog`.
+        `dialog` is the dialog in which the request was forwarded. The sender belongs to the dialog
+        bridged to it, so the values are stored there. `real_address` is the sender's public address
+        if it is behind NAT.
         """
         partner = self.find_bridged_dialog(dialog)
         if partner is not None:
@@ -488,7 +492,12 @@ class BridgeManager(BridgedCalls):
             )
 
     def _negotiate_with_target(self, key: bytes, transfer_state: TransferState) -> None:
-        """Send the re-INVITE that an attended transfer needs in the consultation call `key`."""
+        """Send the transfer target of an attended transfer a re-INVITE that asks for its SDP.
+
+        `key` identifies the consultation call, between transferor and transfer target. Nothing is
+        sent if this re-INVITE is already in progress. If the transfer has failed, the consultation
+        call is cleaned up instead.
+        """
         reinvite = self.reinvites_for_target_sdp_offer.get(key)
         if transfer_state.failure_reason:
             (
@@ -624,10 +633,12 @@ class BridgeManager(BridgedCalls):
         return is_waiting and 200 <= response.status < 300
 
     def is_transfer_active(self, key: bytes, transfer_call_key: bytes) -> bool:
-        """Return True if a transfer is still running and the dialog `key` takes part in it.
-        `transfer_call_key` identifies the transfer: it is the key of the dialog in which the
-        transfer was requested. That dialog, the call to the transfer target and the music on hold
-        call take part.
+        """Return True if the dialog `key` takes part in a certain transfer that is still in
+        progress.
+
+        That transfer is the one requested in the dialog `transfer_call_key`. Three calls take part
+        in it: that dialog, the call to the transfer target and the call to the music-on-hold
+        server.
         """
         dialog = self.load_dialog(transfer_call_key) if transfer_call_key else None
         transfer_state = (
@@ -653,10 +664,11 @@ class BridgeManager(BridgedCalls):
 
 
 def _should_call_transferor_back_after_bye(dialog: Dialog, transfer_state: TransferState) -> bool:
-    """Return True if this BYE comes from the transferor, the transfer has just failed, and the
-    server may call the transferor back.
+    """Return True if the BYE being handled means that the transferor must be called back.
 
-    Its BYE has then crossed the NOTIFY that reports the failure.
+    That is so if the transferor hangs up just after the transfer has failed, and
+    `may_recall_transferor` allows a recall. The BYE has then crossed the NOTIFY that reports the
+    failure.
     """
     is_transferor = bool(transfer_state.transferor_is_caller) == dialog.from_caller
     return (

@@ -31,9 +31,9 @@ _LastCseqsOfBridgedCalls = tuple[tuple[int, int], tuple[int, int]]  # two result
 class _CallToBridge(NamedTuple):
     """One of the two calls that a transfer is about to bridge.
 
-    `transferor_endpoint` is the transferor's side of the call: caller or callee. `cdr_call_id` is
-    the call's ID in CDRs, and `flags_to_copy_to_other_call` are the dialog flags that are copied to
-    the other call.
+    `transferor_endpoint` identifies the party that leaves this call, and `cdr_call_id` is the ID
+    under which CDRs name the call. The other call's dialog record gets the flags in
+    `flags_to_copy_to_other_call`.
     """
 
     transferor_endpoint: CallEndpoint
@@ -109,13 +109,13 @@ def _store_bridge_partner(
     partner: _CallToBridge,
     cseq_pairs: _LastCseqsOfBridgedCalls,
 ) -> bool:
-    """Store in one call's dialog `record` that a transfer has bridged it to the call `partner`.
+    """Store in a call's dialog `record` that a transfer has bridged the call to the call `partner`.
 
-    `call_end` is the transferor's side of this call: caller or callee. `cseq_pairs`
-    has two entries. The first holds the last CSeq numbers of the party that stays in this call. The
-    second holds the same numbers for the party in the other call.
+    Return False if the call's callee leg no longer exists.
 
-    Return False if the leg no longer exists.
+    `call_end` identifies the transferor, who leaves this call. `cseq_pairs` holds two pairs of
+    (last CSeq sent to a party, last CSeq received from it). The first pair is for the party that
+    stays in this call, and the second for the party that stays in `partner`.
     """
     leg = record.find_callee(call_end.callee_tag)
     if leg is None:
@@ -132,9 +132,11 @@ def _store_bridge_partner(
 
 
 def _finish_consultation_transfer(record: DialogRecord, transfer_state: TransferState) -> bool:
-    """Record in the consultation call's dialog record that its attended transfer has succeeded.
+    """Mark an attended transfer as successful in the dialog record of its consultation call.
 
-    That call's worker then sends the ACK to the transfer target and ends the transferor's leg.
+    The consultation call is the call between the transferor and the transfer target. When its
+    worker reads the record, it sends the ACK to the target and ends the transferor's leg. Always
+    return True, meaning that the record has changed.
     """
     bridged_state = TransferState(
         STEP_CALLS_BRIDGED,

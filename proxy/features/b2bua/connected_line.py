@@ -22,12 +22,14 @@ from proxy.sip.message import parse
 
 
 def connected_line_header(tracker: DialogTracker, party: CallEndpoint, refer: bytes = b"") -> bytes:
-    """Return the P-Asserted-Identity line that identifies `party` to the phone it talks to.
+    """Return a P-Asserted-Identity header line that names `party`, for display on the phone at the
+    other end of the call.
 
-    The result is empty if the party's call is gone. If a transfer has replaced `party`, the line
-    names the party of the bridged call instead.
+    If `party` has been transferred away, the line names the party that has replaced it. The result
+    is empty if the call no longer exists.
 
-    `refer` is the REFER that transfers `party`, if any. Its To header may supply the display name.
+    `refer` is the REFER that transfers `party`, if any. The REFER's To header may supply the
+    display name.
     """
     dialog: Dialog | None = tracker.get_dialog(party.dialog_key)
     if dialog is not None and not is_party_present(dialog.record(), party.is_caller):

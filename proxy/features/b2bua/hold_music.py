@@ -258,10 +258,11 @@ class MusicOnHold(TimerOwner):
         ).send_reinvite()
 
     def _pause_transfer_during_reinvite(self, on_sdp: SdpCallback) -> SdpCallback:
-        """Pause the transfer until the pending re-INVITE to the transferee has completed.
+        """Mark a re-INVITE to the transferee as pending, so that `defer_if_reinvite_pending`
+        postpones the transfer's next steps.
 
-        Return the result callback for that re-INVITE. It calls `on_sdp`, and afterwards runs the
-        postponed steps.
+        Return the callback to run when that re-INVITE has completed. The callback calls `on_sdp`
+        and then runs the postponed steps.
         """
 
         def resume(raw_sdp: bytes, answer: bytes) -> None:
@@ -275,9 +276,12 @@ class MusicOnHold(TimerOwner):
         return resume
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Put the transferor on hold with a re-INVITE, `_TRANSFEROR_HOLD_DELAY_S` after the music
-        has been connected. Do nothing if the transferor has hung up or the transfer target is no
-        longer being called.
+        """Put the transferor on hold with a re-INVITE, so that its audio does not mix with the
+        music.
+
+        The timer fires `_TRANSFEROR_HOLD_DELAY_S` seconds after the transferee was connected to the
+        music. Nothing is sent if the transferor or the transferee has hung up, or if the transfer
+        target is no longer being called.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
         if (

@@ -123,7 +123,11 @@ class LocalCallee:
         media: MediaAnchor | None,
         respond: SendResponseCallback,
     ) -> None:
-        """Accept an INVITE or UPDATE for the built-in UAS, and pass the 200 response to `respond`.
+        """Build the 200 with which this server itself accepts an INVITE or UPDATE, and pass it to
+        `respond`.
+
+        `local_dialog` is the dialog in which this server is the callee. The request arrived in
+        `dialog`, which is either that dialog or one bridged to it.
 
         The SDP of request and response goes through the call's media relay, if any. An offer
         without audio is rejected with 488.
@@ -324,7 +328,7 @@ def store_parking_state(record: DialogRecord, parking_state: ParkingState | None
 
 
 def free_parking_slot(dialog: Dialog) -> None:
-    """Clear a dialog's parking state and free its slot."""
+    """Mark a call as no longer parked, so that its parking slot can be used again."""
     dialog.edit_record(partial(store_parking_state, parking_state=None))
     for name, value in dialog.profiles():
         if name == PARKED_CALLS_PROFILE:
@@ -332,7 +336,11 @@ def free_parking_slot(dialog: Dialog) -> None:
 
 
 def has_local_callee(dialog: Dialog) -> bool:
-    """Return True if the caller's in-dialog requests are addressed to the built-in UAS."""
+    """Return True if the current request comes from the caller of a call that this server itself
+    has answered, such as a parked call.
+
+    The result is False once a transfer has replaced this server as the callee.
+    """
     parking_state = read_parking_state(dialog.encoded_record) if dialog.from_caller else None
     if (
         parking_state is None

@@ -52,10 +52,11 @@ class SipRequestLoopback(TimerOwner):
     def inject_request(
         self, request: ServerRequest, receiver: Address, handler: LoopbackHandler
     ) -> None:
-        """Set up a server-generated request as if it had been received, with a server transaction.
+        """Create a server transaction for a request that this server has generated, so that the
+        policy can route it like a received one.
 
-        Its responses go to the callback `handler`. They are built as if they were going to be sent
-        to a party at the address `receiver`.
+        Responses to the request are not sent, but passed to the callback `handler`. The transaction
+        treats `receiver` as the address of the request's sender.
         """
         message, relay = request.message, request.relay_state
         relay.top_via = message.value(message.first_header_index(VIA))
@@ -66,7 +67,10 @@ class SipRequestLoopback(TimerOwner):
         self.handlers_by_via_branch[message.branch] = handler
 
     def ack_non_2xx_response(self, request: ServerRequest) -> None:
-        """Acknowledge a non-2xx final response to an injected INVITE."""
+        """Acknowledge a non-2xx final response to an INVITE that this worker has sent to itself.
+
+        No ACK message is built; the INVITE's server transaction is only told that one has arrived.
+        """
         if request.server_transaction is not None:
             self.worker.transaction_layer.run_transition(
                 request.server_transaction, _TRANSACTION_EVENT_ACK_RECEIVED, None, self.worker.now

@@ -134,13 +134,14 @@ def has_transferee_accepted_target_sdp(transfer_state: TransferState) -> bool:
 
 
 class TransfereeOfferReinvite(Reinvite):
-    """A re-INVITE without SDP, which makes the transferee send an SDP offer in its 2xx. This server
-    delays the ACK until it has the SDP answer to put in it.
+    """A re-INVITE without SDP, which makes the transferee send an SDP offer in its 2xx.
 
-    While the offer is unanswered, `TransferState.interim_ack_cseq` is set and
-    `TransferState.interim_answer_sdp` is empty. The answer comes from the transfer target or the
-    music-on-hold server. Otherwise this server generates an answer that puts the transferee on
-    hold.
+    The ACK must carry the SDP answer, so it is delayed until the transfer target or the
+    music-on-hold server has supplied one. If neither does, this server generates an answer that
+    puts the transferee on hold.
+
+    While the ACK is delayed, the stored `TransferState` has an `interim_ack_cseq` but no
+    `interim_answer_sdp`.
     """
 
     def __init__(self, transfer: Transfer, transferee: CallEndpoint, on_sdp: SdpCallback) -> None:
@@ -148,9 +149,10 @@ class TransfereeOfferReinvite(Reinvite):
         self.has_sdp_answer = False
 
     def send_answer(self, sdp: bytes, on_done: Callable[[], None]) -> bool:
-        """Send the ACK that answers the transferee's SDP offer with `sdp`.
+        """Send the ACK that answers the transferee's SDP offer with `sdp`, and then call `on_done`.
 
-        Return False if no offer is waiting for an answer or the call is gone.
+        If `sdp` is empty, the answer puts the transferee on hold. Return False if no offer is
+        waiting for an answer or the call is gone.
         """
         party = self.transfer.bridge_manager.find_party(self.recipient)
         is_rejected = self.final_response is not None and not self.received_sdp

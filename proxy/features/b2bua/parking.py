@@ -92,7 +92,12 @@ def park(
 
 
 def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
-    """Arrange to connect the caller to `uri` when the callee hangs up."""
+    """Store in a call's dialog record that the caller is to be transferred to `uri` when the callee
+    hangs up.
+
+    This reuses the recall of parked calls, with a timeout that never expires. Raise ValueError if
+    `uri` is not a SIP URI.
+    """
     if not is_sip_uri(uri):
         raise ValueError(f"{uri!r} is not a SIP URI that can be called")
     dialog = _create_dialog_or_reject(request)

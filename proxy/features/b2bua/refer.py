@@ -233,10 +233,17 @@ def make_server_initiated_transfer(
     command: bytes,
     transferee_from: bytes = b"",
 ) -> TransferState:
-    """Build the state of a transfer that the server starts itself, as if it had received a REFER.
+    """Build the state of a transfer that this server starts itself. The state includes a synthetic
+    REFER.
 
-    `token` is a unique string for the tag and Via branch of that synthetic REFER. `transferee_from`
-    overrides the name and URI under which the transfer target sees the transferee.
+    Args:
+        transferor: The party that the transfer target replaces.
+        target: The URI of the transfer target.
+        token: A unique string for the From tag and the Via branch of the REFER.
+        command: Identifies what has started the transfer; stored as
+            `TransferState.control_command`.
+        transferee_from: The name and URI under which the target sees the transferee, if they are to
+            be overridden.
     """
     call_id = transferor.dialog_key.split(b"\0")[0]
     lines = [
@@ -272,8 +279,11 @@ def refer_notify_content(cseq: int, status: bytes, is_last: bool) -> tuple[bytes
 
 
 def find_leg_of_call_endpoint(record: DialogRecord, call_end: CallEndpoint) -> Leg | None:
-    """Return the dialog's caller leg or callee leg, whichever `call_end` refers to. Return None if
-    the callee leg with that To tag no longer exists.
+    """Return the `Leg` of the party, caller or callee, that `call_end` identifies in the dialog
+    record.
+
+    Return None, even for the caller, if the record has no callee with the To tag
+    `call_end.callee_tag`.
     """
     leg = record.find_callee(call_end.callee_tag)
     return record.caller if leg is not None and call_end.is_caller else leg

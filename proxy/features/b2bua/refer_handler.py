@@ -162,8 +162,10 @@ class AcceptedTransfer:
             )
 
     def _start_music_on_hold(self, request_class: type[ServerRequest]) -> None:
-        """Call the music-on-hold server on behalf of the transferee. If an earlier call to that
-        server for the same transfer has ended, no new one is made.
+        """Send an INVITE to the music-on-hold server on behalf of the transferee.
+
+        The INVITE is handled as an instance of `request_class`. Nothing is sent if this transfer
+        has already made such a call and that call has ended.
         """
         bridge_manager = self.transfer_handler.bridge_manager
         transfer_state = self.transfer_state
@@ -226,8 +228,13 @@ class AcceptedTransfer:
 async def accept_refer(
     request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool
 ) -> AcceptedTransfer | None:
-    """Validate a REFER and start the transfer that it requests. Return None if the REFER was
-    rejected or needs no new INVITE. See `Request.transfer` for the options.
+    """Validate a REFER and start the transfer that it requests.
+
+    Return the transfer, with the INVITE to the transfer target ready to be routed. Return None if
+    the REFER was rejected, or if no INVITE is needed, as in an attended transfer.
+
+    This implements `Request.transfer`, which documents `on_leave`, `notify`, `music` and
+    `renegotiate`.
     """
     if on_leave not in _TRANSFEROR_HANG_UP_MODES:
         raise ValueError(
@@ -334,10 +341,12 @@ def _start_transfer(
     transfer_state: TransferState,
     call_end: CallEndpoint | None = None,
 ) -> AcceptedTransfer | None:
-    """Store the state of a new transfer, reply 202 and build the INVITE to the transfer target.
+    """Start a transfer: store its state, reply 202 to the REFER and build the INVITE to the target.
 
-    In an attended transfer, `call_end` is the transferor's end of the consultation call, and no
-    INVITE is needed.
+    Return None if the REFER is rejected or no INVITE is needed. `user` is billed for the new call.
+
+    An attended transfer needs no INVITE, because the transferor already has a consultation call
+    with the transfer target. `call_end` then identifies the transferor in that call.
     """
     refer, worker = request.message, request.worker
     dialog = (
@@ -513,7 +522,11 @@ def _build_transfer_invite(
     offer: bytes,
     headers: bytes = b"",
 ) -> Message:
-    """Build an INVITE on behalf of the transferee in `dialog`; `key` is the new dialog's key."""
+    """Build the INVITE from the transferee to the transfer target or the music-on-hold server.
+
+    `dialog` is the transferee's existing call, and `key` is the dialog key of the new call. `offer`
+    is the SDP, which may be empty, and `headers` are extra header lines.
+    """
     refer, record = parse(transfer_state.refer_request), dialog.record()
     identity = stored_caller_id_headers(dialog, transferee)
     # Otherwise a transferor could learn a restricted number at a server of its own choice.
@@ -621,9 +634,11 @@ def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:
 
 
 class _ResumePolicyWithInvite(PendingResult):
-    """The awaitable with which a policy continues from a REFER to routing the resulting INVITE.
+    """An awaitable that switches a running policy from a REFER to the INVITE for the transfer
+    target.
 
-    The policy coroutine is suspended for the REFER and resumed with the INVITE as its request.
+    The policy coroutine awaits this object while it handles the REFER. When the coroutine resumes,
+    the request that it routes is the INVITE.
     """
 
     def __init__(self, refer: ServerRequest, invite: ServerRequest) -> None:

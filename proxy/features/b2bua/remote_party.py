@@ -30,18 +30,21 @@ class InDialogRequestRecipient:
         self.relay = relay
 
     def takes(self, method: str) -> bool:
-        """Return True if an in-dialog request with `method` should be relayed, because its
-        recipient supports that method. False means that the server should handle the request
-        itself.
+        """Return True if a request with `method` should be relayed to this party, and False if this
+        server should handle it.
 
-        The Allow header of the recipient's REGISTER decides. An unregistered party, such as a
-        carrier, gives False, because it may advertise a method and then ignore it. Without dialog
-        tracking the result is True, because the server could not handle the request in the
-        recipient's place.
+        Normally the result is True if the Allow header of the party's REGISTER lists the method.
+        The exceptions are:
 
-        For a phone's REFER that transfers a call, the result is False, so that `transfer()` carries
-        out the transfer. If the REFER were relayed, the transferee's new INVITE would look like an
-        unrelated call.
+        - An unregistered party, such as a carrier, gives False, because it may advertise a method
+          and then ignore it.
+
+        - A REFER with which a phone transfers a call gives False, so that `transfer()` carries out
+          the transfer. If the REFER were relayed, the transferee's new INVITE would look like an
+          unrelated call.
+
+        - Without dialog tracking the result is True, because the server could not act in the
+          party's place.
         """
         dialog = self.dialog
         if dialog is None or dialog.callee_leg_offset < 0:

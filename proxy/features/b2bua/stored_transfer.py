@@ -74,9 +74,10 @@ class TransferStateAccessor(TimerOwner):
         )
 
     def set_fields_in_transfer_state(self, **values: bytes | int) -> bool:
-        """Set fields of the `TransferState` that is stored in the dialog record.
+        """Set the fields given as keyword arguments in the `TransferState` in the dialog record.
 
-        With no `values`, the state is stored again to show that a worker still handles it.
+        Return False if nothing was stored. Without arguments the state is rewritten unchanged,
+        which shows other workers that the transfer is still being handled.
         """
 
         def set_fields(record: DialogRecord, transfer_state: TransferState) -> bool:

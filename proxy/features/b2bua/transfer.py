@@ -338,9 +338,10 @@ class Transfer(TransferorDialog):
         return self.offerless_reinvite_to_transferee.send_answer(sdp_answer, on_done)
 
     def answer_pending_offer_with_hold(self, on_done: Callable[[], None]) -> bool:
-        """Answer the transferee's pending SDP offer with hold, because the target still rings.
+        """Put the transferee on hold while the transfer target is still ringing.
 
-        Return False if no offer is waiting for an answer.
+        The hold SDP is sent in the ACK, as the answer to the transferee's pending SDP offer. Return
+        False if there is no such offer or the target is no longer being called.
         """
         _, transfer_state = self.load_dialog_and_state()
         return (
@@ -430,11 +431,12 @@ class Transfer(TransferorDialog):
         )
 
     def let_target_reinvite_win_glare(self, key: bytes) -> bool:
-        """Give the transfer target's re-INVITE precedence after re-INVITE glare (RFC 3261 §14.1).
+        """Resolve re-INVITE glare (RFC 3261 §14.1) in favour of a re-INVITE from the transfer
+        target.
 
-        `key` is the dialog key of the call in which the target's re-INVITE arrived. If the transfer
-        is waiting to retry its own re-INVITE, it gives up the retry and bridges the calls at once.
-        Return True in that case.
+        If this server is waiting to retry its own re-INVITE, it drops the retry and bridges the two
+        calls at once. Return True in that case. `key` is the key of the dialog in which the
+        target's re-INVITE arrived.
         """
         _, transfer_state = self.load_dialog_and_state()
         if (
@@ -451,9 +453,10 @@ class Transfer(TransferorDialog):
     # -- bridging ---------------------------------------------------------------------------------
 
     def start_bridging(self, cseq: int, sdp_answer: bytes) -> None:
-        """Record that the SDP is agreed, and bridge the transferee's call to the target's.
+        """Bridge the transferee's call to the transfer target's call, now that their SDP
+        offer/answer exchange is complete.
 
-        `cseq` and `sdp_answer` are the CSeq and the SDP for the ACK to the transfer target.
+        `cseq` and `sdp_answer` are stored for the ACK to the transfer target.
         """
         if self.advance_state_machine(
             TransferEvent.SDP_AGREED, transferee_sdp=sdp_answer, target_ack_cseq=cseq
@@ -679,9 +682,11 @@ class Transfer(TransferorDialog):
     # -- lifetime and timers ----------------------------------------------------------------------
 
     def confirm_still_in_progress(self) -> None:
-        """Record that the transfer is still in progress, so that no other worker restarts it.
+        """Rewrite the stored transfer state as a heartbeat, so that no other worker restarts the
+        transfer.
 
-        This also resets the count of times it was restarted, and sends a session refresh if due.
+        The transfer's count of restarts is reset. If the transferee's session timer (RFC 4028) is
+        due, a refresh re-INVITE is sent too.
         """
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:

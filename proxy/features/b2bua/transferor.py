@@ -136,7 +136,11 @@ class TransferorDialog(TransferStateAccessor):
         return True
 
     def on_transferor_hung_up(self) -> None:
-        """Continue the transfer after the transferor's BYE, with music for the transferee."""
+        """Record that the transferor has hung up during the transfer, which continues without it.
+
+        If the transferee is still waiting for the transfer target and no music-on-hold server is
+        used, the call's media relay starts to play music to the transferee.
+        """
         self.set_fields_in_transfer_state(has_transferor_left=1)
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:

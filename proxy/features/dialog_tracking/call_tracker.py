@@ -149,8 +149,11 @@ class CallTracker(DialogObserver):
     # -- requests ---------------------------------------------------------------------------------
 
     def on_initial_invite(self, request: Any) -> None:
-        """Check whether another worker or node has already forwarded this INVITE. If so, arrange to
-        restore its branches from the dialog record instead of creating new ones.
+        """Prepare to take the call over if another worker or node has already forwarded this
+        INVITE.
+
+        The policy's `relay()` calls then restore the branches that are stored in the dialog record,
+        instead of creating new ones.
         """
         if self.call_setup_takeover is not None:
             invite = request
@@ -254,7 +257,7 @@ class CallTracker(DialogObserver):
 
     def find_dialog(self, relay: Relay) -> Dialog | None:
         """Return the dialog that a request belongs to, or None if there is none. If the request
-        carries this server's ID for the dialog (`relay.did`), only the dialog with that ID matches.
+        carries this server's dialog ID (`relay.dialog_id`), only the dialog with that ID matches.
         """
         if relay.dialog is None:
             dialog = self.dialog_tracker.match_dialog(relay.message, relay.dialog_id)
@@ -437,10 +440,11 @@ class CallTracker(DialogObserver):
         )
 
     def take_over_orphaned_invite(self, invite: Message) -> None:
-        """Take over an INVITE from a crashed worker or node.
+        """Flag the callee legs of an INVITE that this worker takes over from a crashed worker or
+        node.
 
-        The callee legs in its dialog record are marked as lost, because the worker that tracked
-        them is gone.
+        The transactions of these legs no longer exist, so each leg in the dialog record gets
+        `LEG_FLAG_LOST_IN_CRASH`.
         """
         dialog = self.dialog_tracker.find_dialog_created_by_invite(invite, invite.branch)
         if dialog is not None:
@@ -564,10 +568,10 @@ class CallTracker(DialogObserver):
             self.bridge_manager.on_target_refresh(dialog, sender_contact, sender_address)
 
     def on_fork_succeeded(self, fork: BranchOwner) -> None:
-        """Store the dialog's key and ID in a fork after its first 2xx, so that the dialog object
-        can be freed.
+        """Remember in `fork` which dialog it belongs to, after the first 2xx to its INVITE.
 
-        They are enough to find the dialog again for further 2xx responses within 64*T1.
+        Only the dialog's key and ID are kept, so that the `Dialog` object can be freed. They are
+        enough to find the dialog again if further 2xx responses arrive within 64*T1.
         """
         dialog = fork.relay.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:

@@ -22,8 +22,12 @@ def set_callee_cdr_fields(
     callee_address: Address,
     flags: int,
 ) -> None:
-    """Set the CDR fields that say where an answered call went and which user answered. They are
-    saved with the next write of the dialog record.
+    """Set the CDR fields that say where an answered call went and which user answered.
+
+    The fields are saved with the next write of the dialog record. The gateway and the dialled
+    number are set if the callee leg has any `flags`. They are also set if the callee is not a
+    registered contact and its address is in `protected`, the addresses that are guarded against
+    toll fraud.
     """
     if _is_gateway_already_stored(dialog, relay, target):
         return
@@ -67,7 +71,11 @@ def _is_gateway_already_stored(dialog: Dialog, relay: Relay, target: Target) -> 
 
 
 def is_gateway_or_retargeted_uri(relay: Relay | None, target: Target) -> bool:
-    """Return True if a call went to a gateway or was retargeted to an unregistered URI."""
+    """Return True if a branch's `target` is a gateway, or a URI that the policy has put in place of
+    the Request-URI.
+
+    A registered contact does not count as such a URI. The result is False if `relay` is None.
+    """
     if relay is None or relay.gateways_tried is not None:
         return relay is not None
     return target.methods == 0 and target.uri != relay.message.request_uri

@@ -15,7 +15,11 @@ from proxy.subscriptions.user_calls import normalize_contact
 
 
 def branch_contact_and_destination(branch: Branch) -> tuple[bytes, bytes]:
-    """Return a branch's contact and destination address, as stored in a dialog leg."""
+    """Return the Request-URI of a branch and the address to which it was sent.
+
+    Both are in the form that a dialog record uses for a callee's Contact and destination, so that a
+    branch can be matched to its leg. The address is empty if the branch has no client transaction.
+    """
     client = branch.client_transaction
     return normalize_contact(
         branch.target.uri
@@ -36,7 +40,11 @@ def is_ringing_via_another_node(record: DialogRecord, unresponsive_branches: lis
 
 
 def mark_legs_lost_in_worker_crash(record: DialogRecord) -> bool:
-    """Mark all callee legs as lost, because the worker that tracked them has crashed."""
+    """Set `LEG_FLAG_LOST_IN_CRASH` on all callee legs of a dialog record, because the worker that
+    had their transactions has crashed.
+
+    Always return True, which tells `Dialog.edit_record` to store the change.
+    """
     for leg in record.callees:
         leg.flags |= LEG_FLAG_LOST_IN_CRASH
     return True

@@ -39,12 +39,15 @@ class SplitBrainCallLimitCheck:
         self.next_check_at = 0.0
 
     def on_limit_reached(self, request: ProxyRequest, name: bytes, value: bytes) -> None:
-        """Ping the calls of a dialog profile that is at its limit, to find those that have ended.
+        """Recheck a concurrent call limit that the INVITE `request` has reached during a split
+        brain.
 
-        This happens only in a split brain. `name` and `value` identify the profile. The new INVITE
-        is dropped meanwhile, so that its retransmission is checked against the corrected count.
+        Some of the counted calls may have ended through the unreachable peer, so all calls in the
+        dialog profile `name` with the value `value` are pinged. The INVITE is dropped meanwhile,
+        and its retransmission is checked against the corrected count.
 
-        A gateway's call limit is not rechecked, because the call can use the next gateway.
+        Nothing happens outside a split brain. A gateway's call limit is not rechecked, because the
+        call can use the next gateway.
         """
         if (
             name in BUILTIN_PROFILES

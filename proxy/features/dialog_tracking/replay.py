@@ -135,7 +135,13 @@ class TakenOverInviteReplay(TimerOwner):
         self.cancel_reason = reason
 
     def restore_branches_instead_of_forwarding(self, targets: list[Target] | None) -> None:
-        """Restore the stored branches of one `relay()` call, instead of creating new ones."""
+        """Carry out a policy's `relay()` call for an INVITE that was taken over from another
+        worker.
+
+        No new branches are created for `targets`. Instead, the branches that the same `relay()`
+        call created on the previous worker are restored from the dialog record. After the last
+        stored branch, any targets that were never tried are added.
+        """
         request, fork = self.request, self.request.fork
         assert fork is not None
         if targets is None:

@@ -26,12 +26,15 @@ _WAIT_FOR_487_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (R
 
 
 def ring_timeout_needs_callee_487(dialog: Dialog) -> bool:
-    """Return True if, after a ring timeout, the policy must wait for the callee's 487 before it
-    continues. The 487 proves that the callee has not answered through another node.
+    """Return True if a ring timeout may take effect only after the callee has responded 487 to our
+    CANCEL.
 
-    That is needed if an unreachable cluster peer may have received messages of the call. A call
-    without a sharing tag uses this node's own address, so it needs the confirmation only in a split
-    brain. The result is always False in an anycast cluster, which has its own rules.
+    The 487 proves that the callee was still ringing. That proof is needed if an unreachable cluster
+    peer may have received the callee's 2xx.
+
+    A peer can receive the messages of a call that uses a virtual IP, that is, a call with a sharing
+    tag. Any other call needs the proof only in a split brain. The result is always False in an
+    anycast cluster, which has its own rules.
     """
     store = dialog.store
     if store.peer_replication_state() == PEERS_IN_SYNC or store.rules.is_anycast_cluster:
@@ -73,10 +76,11 @@ class StillRingingCheckAtTimeout(TimerOwner):
         self.fork.expire_open_branches(now, True)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle the end of the wait for 487 responses.
+        """Stop waiting for the callees' 487 responses.
 
-        If a 487 is missing, the callback decides. If it returns True, the fork is dropped
-        silently and the peer node keeps the call. If not, the policy continues with a ring timeout.
+        If one is missing, `should_leave_call_to_peer` is called. If it returns True, the fork is
+        dropped silently and the cluster peer keeps the call. Otherwise the open branches fail with
+        a ring timeout, and the policy continues.
         """
         fork = self.fork
         unconfirmed = [
@@ -97,14 +101,13 @@ class StillRingingCheckAtTimeout(TimerOwner):
 
 
 def on_487_without_caller_cancel(fork: Any, branch: Branch, is_peer_unreachable: bool) -> bool:
-    """Handle a 487 for an INVITE whose caller has sent no CANCEL to this node. Return True if a
-    ring timeout explains the 487.
+    """Handle a 487 to an INVITE for which this node has received no CANCEL from the caller.
 
-    If the branch's ring timeout has expired, this node or its cluster peer sent the CANCEL because
-    of that timeout. The result is then True.
+    Return True if the branch's ring timeout has expired. The 487 then results from the CANCEL that
+    this node or its cluster peer sent at that timeout.
 
-    Otherwise the result is False. If the peer is unreachable, such a 487 means that the peer
-    has forwarded the caller's CANCEL, so the call is cancelled here too.
+    If the timeout has not expired and the peer is unreachable, the peer must have forwarded a
+    CANCEL from the caller. The call is then cancelled on this node too, and the result is False.
     """
     if fork.final_status or fork.is_in_dialog or branch.is_timed_out:
         return False

@@ -84,10 +84,14 @@ class CallSetupState:
 
 
 def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
-    """Store an unanswered INVITE and its branches in the dialog record, if they have changed.
+    """Store an unanswered INVITE and its branches in the dialog record, so that another worker can
+    take the call over.
 
-    The CDR fields of the latest gateway are stored too, because another node may learn of the
-    answer only from the ACK, which does not identify the gateway.
+    Nothing is written if they are unchanged. `pid` is this worker's PID, which is stored as the
+    call's owner.
+
+    The CDR fields of the gateway that was tried last are stored too. Another node may see only the
+    ACK of the call, and the ACK does not identify the gateway.
     """
     request = fork.owner
     # a replay has only some of the branches
@@ -109,11 +113,14 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
 
 
 def remove_setup_state_on_next_write(dialog: Dialog) -> None:
-    """Mark the stored INVITE and branches for removal when the dialog record is next written.
-    Nothing is marked if the dialog has B2BUA bridge state.
+    """Have the next write of the dialog record remove the stored INVITE and its branches.
 
-    They are not needed once the INVITE has its final response. The call to a transfer target keeps
-    them until the ACK, because a transfer that is resumed before then replays its INVITE.
+    They serve only to take over an unanswered call, so they are not needed after the final
+    response.
+
+    Do nothing for a call with bridge, transfer or parking state. The call to a transfer target
+    needs its stored INVITE until the ACK, because a transfer that is restarted after a crash sends
+    that INVITE again.
     """
     if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
         dialog.stage_extension_field(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)

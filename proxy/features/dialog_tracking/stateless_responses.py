@@ -136,13 +136,15 @@ def _store_branch_cdr_fields(
 def _store_inferred_cdr_fields(
     call_tracker: CallTracker, dialog: Dialog, response: Message, source: Address
 ) -> int:
-    """Store the gateway and called number for the CDR, as deduced from a response.
+    """Set the CDR's gateway and called number for a call whose INVITE another cluster node has
+    forwarded.
 
-    Another cluster node has forwarded the INVITE, so this node does not know how it was routed. The
-    response's source identifies the gateway. The number is stored only if the Via branch shows that
-    the policy did not change the number.
+    This node does not know how the INVITE was routed, so it identifies the gateway by the
+    response's source address. The number is set only if the response's Via branch shows that the
+    policy did not change the number.
 
-    Return the flags for the callee leg in the dialog record.
+    Return the flags for the callee leg: `LEG_FLAG_CALLEE_IS_EXTERNAL`, or 0 if the source is not a
+    gateway.
     """
     protected = call_tracker.worker.features[ProtectedAddresses]
     gateway = protected.gateways and protected.gateways.index_by_source_address.find_gateway(

@@ -162,10 +162,12 @@ class CallTakeover:
     # -- losing calls -----------------------------------------------------------------------------
 
     def is_taken_over(self, fork: Fork) -> bool:
-        """Return True if this worker must drop a pending fork without changing the call's state.
+        """Return True if this worker must silently stop handling the unanswered INVITE of `fork`.
 
-        That is so if another worker or node owns or has finished the call, or if responses may be
-        getting lost in a network partition.
+        That is so if another worker or node has taken the call over or has sent its final response.
+
+        It is also so if the call's responses may be getting lost in a network partition. The call
+        is then queued, to be restored from its dialog record later.
         """
         dialog = self._dialog_subject_to_takeover(fork)
         if dialog is None:
@@ -207,11 +209,11 @@ class CallTakeover:
         return True
 
     def _may_peer_have_finished_call(self, fork: Fork, dialog: Dialog, is_callee_up: bool) -> bool:
-        """Return True if a cluster peer may have seen the call answered or cancelled. This is asked
-        when the CANCEL sent at the ring timeout has not produced a 487.
+        """Return True if this worker should drop its fork, because a cluster peer may have seen the
+        call answered or cancelled.
 
-        This worker should then drop its fork. `is_callee_up` is True if the callee has responded to
-        the CANCEL itself.
+        Call this when the CANCEL that was sent at the ring timeout has produced no 487.
+        `is_callee_up` is True if the callee has at least responded to the CANCEL.
         """
         if self._is_handled_by_other_worker(fork, dialog):
             return True
@@ -220,10 +222,11 @@ class CallTakeover:
         )
 
     def _dialog_subject_to_takeover(self, fork: Fork) -> Dialog | None:
-        """Return the dialog that a fork's initial INVITE creates, if one worker owns that call.
+        """Return the dialog of a fork if its call is of a kind that another worker can take over,
+        or else None.
 
-        Return None for an in-dialog request. Also return None in an anycast cluster, where a call
-        has no single owner: whichever node receives a response handles it.
+        Only an initial INVITE can be taken over. In an anycast cluster the result is always None,
+        because a call has no single owner: whichever node receives a response handles it.
         """
         return (
             None
@@ -250,12 +253,13 @@ class CallTakeover:
         return True
 
     def _may_peer_receive_call_messages(self, dialog: Dialog) -> bool:
-        """Return True if the call's SIP messages may be arriving at a cluster peer that this node
-        cannot reach, instead of here.
+        """Return True if a call's SIP messages may be going to an unreachable cluster peer instead
+        of this node.
 
-        A call without a sharing tag uses this node's own address, which no peer takes over. Except
-        in a split brain, such a call gives False. Its timeouts therefore take effect even if this
-        node may be cut off from the network.
+        That is possible for a call that uses a virtual IP, that is, a call with a sharing tag. For
+        any other call the result is True only in a split brain, because no peer takes over this
+        node's own address. The timeouts of such a call therefore take effect even if this node may
+        be cut off from the network.
         """
         return ring_timeout_needs_callee_487(dialog) and self._may_responses_miss_this_node()
 
@@ -310,14 +314,15 @@ class CallTakeover:
             self.peer_resync_deadline, self.next_dialog_scan_at = 0.0, now
 
     def _apply_deferred_dialog_events(self) -> None:
-        """Apply stored dialog events, such as a BYE, to this worker's calls.
+        """Apply to this worker's calls the ACKs, BYEs and responses that are waiting in the dialog
+        table.
 
-        A node stores such an event if it receives the message before it has the dialog record. The
-        events must be applied before any timeout can fire. Applying them also stops ended calls
-        from counting against limits.
+        A node stores such a message if it arrives before the call's dialog record has been
+        replicated to that node. The messages must be applied before any timeout can fire. Applying
+        them also stops ended calls from counting against limits.
 
-        The `timekeeper` process applies and removes all stored events too, but only some seconds
-        later.
+        The periodic scan of the dialog table (`DialogSweep`) applies and removes them too, but only
+        some seconds later.
         """
         batches = iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH)
         stored = [
@@ -372,14 +377,15 @@ class CallTakeover:
     def take_over_on_response_or_cancel(
         self, message: Message, data: bytes, source: Address, listener: int
     ) -> bool:
-        """Take over an unanswered call because a response or CANCEL for it has arrived here.
+        """Take over an unanswered call because a response or CANCEL for it matches no transaction
+        of this worker.
 
-        `message` matches no transaction of this worker. Its raw bytes, `data`, are processed again
-        once the call's transactions exist. Return True if the message was queued or dropped, and
-        False if there is no call to take over.
+        The message's raw bytes, `data`, are queued and processed again once the call's transactions
+        have been restored. Return True if the message was queued or dropped, and False if there is
+        no call to take over.
 
-        It is not checked whether this node is active for the call's sharing tag. The tag becomes
-        active only some time after the virtual IP has moved.
+        The call is taken over even if this node is not yet marked as active for the call's virtual
+        IP (its sharing tag). That mark is set only some time after the address has moved.
         """
         dialog = self.call_tracker.dialog_tracker.get_dialog(
             dialog_key(message.call_id, message.from_tag)
@@ -420,12 +426,15 @@ class CallTakeover:
         return self.dialog_store.peer_replication_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
-        """Restart a call transfer that was interrupted while it was calling the transfer target.
-        `target_call` is the dialog of the call to that target.
+        """Restart a transfer that was interrupted while its INVITE to the transfer target was
+        pending.
 
-        Return False if that transfer is still running or does not need to resend its INVITE. True
-        does not mean that the restart has already happened, because another worker may own the
-        transfer. When the INVITE is resent, the target retransmits its response.
+        `target_call` is the dialog of that INVITE. The restart resends the INVITE, so that the
+        target retransmits its response.
+
+        Return True if the transfer needs a restart, even if that is left to another worker because
+        it owns the transfer. Return False if the transfer is still running or need not resend the
+        INVITE.
         """
         bridge_manager = self.call_tracker.bridge_manager
         bridge = read_bridge(target_call.encoded_record)

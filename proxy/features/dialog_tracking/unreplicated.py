@@ -74,18 +74,18 @@ class UnreplicatedCallMessageFilter(Feature):
             request.dropped = True
 
     def must_drop(self, message: Message, source: Address) -> bool:
-        """Return True if a response must be dropped, because its call is handled by a cluster peer
-        that this node cannot reach.
+        """Return True if a response must be dropped, because an unreachable cluster peer handles
+        its call.
 
-        `message` is a response or CANCEL that matches no known branch. A CANCEL is only remembered,
-        and the result for it is False.
+        `message` is a response or a CANCEL that matches no known branch. A CANCEL is never dropped;
+        its call is only remembered as cancelled.
 
-        A failure response to an INVITE may be dropped, because the peer might not pass it on to the
-        caller. The peer might instead authenticate, fail over or call voicemail. It would do none
-        of that after the caller's CANCEL, so the failure of a cancelled call is not dropped.
+        A failure response to an INVITE may be dropped rather than forwarded to the caller, because
+        the peer might react to it with authentication, failover or voicemail. The peer does none of
+        that for a cancelled call, so the failure of such a call is forwarded.
 
-        A 481 to a CANCEL is dropped, because it may result from a wrong guess by
-        `guess_branches_to_cancel`.
+        A 481 to a CANCEL is dropped, because `guess_branches_to_cancel` may have sent that CANCEL
+        to the wrong gateway.
         """
         if self.dialog_store.peer_replication_state() == PEERS_IN_SYNC:
             return False
@@ -203,12 +203,12 @@ def cseq_offset_from_record_route(response: Message) -> int:
 
 
 def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
-    """Store the amount that this server adds to the CSeq of requests to a callee. This is needed
-    after the callee's leg was missing from the dialog record and has been rebuilt.
+    """Restore the CSeq offset of a callee leg that was missing from the dialog record and has been
+    rebuilt.
 
-    `tag` is the callee's tag, and `shift` is the offset given in the request's Route. If `shift` is
-    0 and the INVITE has exactly one pending branch, the offset is derived from the CSeq of that
-    branch.
+    The offset is the amount that this server adds to the CSeq of requests to the callee with the To
+    tag `tag`. `shift` is the offset as found in a request's Route header. If `shift` is 0 and the
+    INVITE has exactly one pending branch, the offset is derived from that branch's CSeq.
     """
     state = load_setup_state(dialog.encoded_record)
     sent_cseqs = (
@@ -222,7 +222,11 @@ def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
 
 
 def _placeholder_dialog_for_request(tracker: DialogTracker, relay: Relay) -> Dialog:
-    """Return a placeholder dialog for a call that another node has not replicated yet."""
+    """Return a stand-in `Dialog` for an in-dialog request whose dialog record has not yet arrived
+    from another cluster node.
+
+    The stand-in is built from the request's Call-ID, tags and Route header.
+    """
     message = relay.message
     tags = message.from_tag, message.to_tag
     caller, callee = tags if relay.is_sent_by_caller else tags[::-1]

@@ -267,8 +267,11 @@ def with_external_dialog_ids(
 
 
 def to_tag_from_replaces(request: Message) -> bytes:
-    """Return the to-tag in a request's Replaces header. In B2BUA mode, only this tag tells to which
-    party the request must go.
+    """Return the `to-tag` parameter of a request's Replaces header, or empty bytes if there is
+    none.
+
+    B2BUA mode needs it to route an INVITE with Replaces. Such an INVITE has no To tag, and only
+    this parameter says whether it is meant for the caller or the callee.
     """
     value = request.header(REPLACES)
     for match in DIALOG_TAG_PARAM_PATTERN.finditer(value) if value else ():

@@ -41,9 +41,12 @@ def _external_contact(
 def external_contact_changes(
     signer: Signer, hiding_state: TopologyHidingState, party: bytes, message: Message
 ) -> HeaderLineChanges:
-    """Return the header changes that replace a message's Contacts with this server's.
+    """Return the header changes that replace each Contact of a message with one that has this
+    server's address.
 
-    If this server has no Record-Route entry in the dialog, the Contacts are removed instead.
+    `party` says whether the message comes from the caller or the callee. The new Contact is built
+    from this server's Record-Route entry, so without such an entry the Contacts are removed
+    instead.
     """
     changes: HeaderLineChanges = {}
     index = message.first_header_index(CONTACT)

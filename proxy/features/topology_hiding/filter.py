@@ -64,8 +64,8 @@ class TopologyHiding(TopologyFilter):
     def hiding_state_of_invite(self, request: Message) -> TopologyHidingState | None:
         """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
 
-        It is read from the dialog record. Without one, default hiding options apply if the policy
-        uses topology hiding.
+        The state is read from the dialog record. If none is stored, the result is a state with
+        default options, or None if the policy never uses topology hiding.
         """
         hiding_state = find_invite_hiding_state(self.worker, request)
         return (

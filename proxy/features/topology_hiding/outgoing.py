@@ -126,8 +126,10 @@ def build_hidden_request(
 def _outgoing_leg_hiding_state(
     dialog: Dialog, hiding_state: TopologyHidingState
 ) -> TopologyHidingState:
-    """Return the topology hiding state of the leg on which a request is sent out. After a transfer,
-    that leg belongs to a different dialog from the one in which the request arrived.
+    """Return the topology hiding state to apply to an outgoing in-dialog request.
+
+    Normally that is `hiding_state`, the state of the dialog in which the request arrived. In a
+    bridged call the request leaves in another dialog, `dialog`, and that dialog's state applies.
     """
     if (
         not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
@@ -142,8 +144,11 @@ def _outgoing_leg_hiding_state(
 def _hiding_state_from_request(
     request: Message, hiding_state: TopologyHidingState, relay: Relay
 ) -> TopologyHidingState:
-    """Build the topology hiding state for an initial request whose top Record-Route is this
-    server's.
+    """Return `hiding_state` completed with the data of an outgoing initial request.
+
+    The request's top Record-Route entry, or the top two with double Record-Route, are this server's
+    own. The others become the route set to the caller. In B2BUA mode the caller's CSeq offset is
+    added too.
     """
     routes, flags = request.values(RECORD_ROUTE), hiding_state.flags
     own_count = 2 if routes and contains_text(routes[0], b";r2=on") else 1

@@ -149,7 +149,11 @@ def _is_response_minus_top_via(datagram: bytes, response: Message) -> bool:
 def _find_response_dialog(
     worker: WorkerContext, response: Message, hiding_state: TopologyHidingState, is_new: bool
 ) -> Dialog | None:
-    """Return the tracked dialog that a response belongs to, or None."""
+    """Return the tracked dialog that a response belongs to, or None.
+
+    `is_new` is True for a response to the initial INVITE, and False for a response to an in-dialog
+    request.
+    """
     if worker.dialog_tracker is None:
         return None
     if is_new:
@@ -168,9 +172,11 @@ def _find_response_dialog(
 
 
 def store_contact_from_stateless_2xx(worker: WorkerContext, response: Message) -> None:
-    """Store a party's new Contact on the 2xx to a re-INVITE or UPDATE that this worker never saw.
+    """Store the new Contact of the sender of a re-INVITE or UPDATE, when the 2xx is forwarded
+    statelessly.
 
-    The Contact of the request's sender is taken from the encrypted data in this server's Via.
+    This worker has no transaction for the request, so the Contact is read from the encrypted token
+    in this server's Via.
     """
     token = (
         read_via_token(worker.branch_and_route_signer, response)

@@ -153,7 +153,11 @@ def reply_to_session_refresh(relay: Relay, dialog: Dialog) -> None:
 
 
 def _granted_timer_headers(timer: SessionTimer) -> bytes:
-    """Return the session timer header lines for a 2xx to the party that asked for a timer."""
+    """Return the header lines with which a 2xx accepts the session timer that the request asked for
+    (RFC 4028 §9).
+
+    They are Session-Expires and, if the request's sender is the refresher, `Require: timer`.
+    """
     return timer.session_expires_line(b"uas", b"uac") + (
         b"" if timer.refresh_method else b"Require: timer\r\n"
     )
@@ -162,10 +166,14 @@ def _granted_timer_headers(timer: SessionTimer) -> bytes:
 def store_and_adapt_timers_in_2xx(
     worker: Any, dialog: Dialog | None, response: Message, requested_timer: bytes, from_caller: bool
 ) -> tuple[HeaderLineChanges, bytes]:
-    """Store the session timers of both legs from a 2xx, and adapt its timer headers for forwarding.
+    """Handle the session timer headers (RFC 4028) of a 2xx that is forwarded in B2BUA mode.
 
-    Return the header changes and the new header lines. `requested_timer` is the timer that the
-    request's sender asked for, as carried in this server's Via.
+    Each leg has its own timer, and both timers are stored in the dialog record. The responder's
+    timer is read from the 2xx. `requested_timer` is the encoded timer that the request's sender
+    asked for, taken from this server's Via.
+
+    Return a pair: the changes that remove the responder's timer headers, and the header lines that
+    grant `requested_timer`.
     """
     session_timer = decode_session_timer(requested_timer) if requested_timer else None
     responder_timer = parse_session_timer(response, b"uac")
@@ -204,8 +212,10 @@ def on_2xx_to_own_reinvite(worker: Any, dialog: Dialog, to_caller: bool, respons
 def _store_bridged_leg_session_timer(
     worker: Any, dialog: Dialog | None, timer: SessionTimer | None
 ) -> None:
-    """Store the session timer of the party that remains in `dialog` after a transfer has bridged it
-    to another call.
+    """Store `timer` as the session timer of the one party that is left in the bridged call
+    `dialog`.
+
+    Do nothing unless the call is bridged and in B2BUA mode.
     """
     bridge = None if dialog is None else read_bridge(dialog.encoded_record)
     if dialog is not None and bridge is not None and is_dialog_in_b2bua_mode(dialog.encoded_record):
