@@ -542,10 +542,9 @@ class AntiEntropy:
         )
 
     def count_snapshots_to_serve(self, now: int) -> int:
-        """Return how many peers are receiving a copy (snapshot) of this node's replicated data or
-        are waiting for one.
+        """Return how many peers are receiving or waiting for a snapshot of this node's data.
 
-        A node that joins the cluster requests its snapshot from the peer with the lowest number.
+        Nodes announce this count so that a joining node can copy the data from the least busy one.
         """
         waiting = sum(until > now for until in self.snapshot_deferred_until_by_peer.values())
         return waiting + (self.outgoing_snapshot is not None)

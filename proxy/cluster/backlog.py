@@ -119,9 +119,9 @@ def append_backlog_entry(buffer: BytesBuilder, table: int, key: bytes) -> int:
 def decode_backlog_entries(
     encoded_entries: bytes, skip_count: int, limit: int
 ) -> list[BacklogEntry]:
-    """Decode up to `limit` (table, key) entries of the replication backlog.
+    """Decode up to `limit` entries of the replication backlog, the log of recently changed records.
 
-    The first `skip_count` entries are skipped.
+    Each entry is the (table ID, key) of one record. The first `skip_count` entries are skipped.
     """
     p = encoded_entries
     size = len(encoded_entries)

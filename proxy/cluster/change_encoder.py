@@ -76,8 +76,8 @@ class ChangeEncoder:
     def select_record_to_encode(self, table: int, key: bytes) -> int:
         """Set the table and key of the record that `add_record_if_changed` will encode next.
 
-        Its anti-entropy checksum is prefetched into the CPU cache while the calling code reads the
-        record's body.
+        This is a separate step for speed: the record's previous content hash is prefetched into the
+        CPU cache while the calling code reads the record's body.
         """
         if self._current_table_codec is None or table != self._current_table_id:
             self._current_table_codec = self.codecs[table]
@@ -88,12 +88,13 @@ class ChangeEncoder:
         return 0
 
     def add_record_if_changed(self, body: bytes | None) -> int:
-        """Add the record chosen with `select_record_to_encode` to the outgoing batch if it has
-        changed.
+        """Add a record to the batch for the peers if its content has changed.
 
-        `body` is the record's current content, or None if the record no longer exists. The record's
-        anti-entropy checksum is always updated. Expiry is not replicated, because each node expires
-        records by its own clock.
+        Call `select_record_to_encode` first to set the table and key. `body` is the record's
+        current content, or None if the record no longer exists.
+
+        The checksum by which nodes compare the record is always updated. Expiry is not replicated,
+        because each node expires records by its own clock.
         """
         codec = self._current_table_codec
         assert codec is not None

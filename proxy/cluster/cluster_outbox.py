@@ -33,7 +33,11 @@ class ClusterOutbox:
     def send_frame(
         self, link: PeerLink, kind: FrameKind, sequence: int, body: bytes, body_crc: int = -1
     ) -> None:
-        """Queue a cluster frame for a peer; drop the frame if there is no route to that peer."""
+        """Queue a cluster frame for the peer of `link`; drop it if there is no route to that peer.
+
+        The meaning of `sequence` depends on the frame type `kind`. Pass `body_crc` if the body's
+        CRC-32 is already known.
+        """
         if link.next_hop_node_id:
             self._queue_frame(
                 link.next_hop_node_id,

@@ -143,11 +143,11 @@ def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
 def commit_state_record(
     table: DestinationHealthTable, key: bytes, commit_stamp: int, body: bytes | None
 ) -> bool:
-    """Replace a gateway state record with `body`, or delete it if `body` is None. This is a
-    compare-and-swap: `commit_stamp` is the value that the table returned when the record was read.
+    """Replace a gateway state record with `body`, or delete it if `body` is None.
 
-    `commit_stamp` is the commit stamp obtained when the record was read. Return False without
-    writing if another process has changed the record since (see `SharedHashTable.commit`).
+    Return False without writing if another process has changed the record since it was read.
+    `commit_stamp` is the number that the table returned with that read (see
+    `SharedHashTable.commit`).
     """
     if body is None:
         return table.commit(key, commit_stamp, None, 0, 0)

@@ -67,7 +67,8 @@ def fingerprint_of_record_part(identity: int, version: int, origin: int) -> int:
     """Return a 64-bit hash of one part of a replicated record, such as one binding of an AoR.
 
     The hash changes whenever the part gets a new version, so nodes can use it to compare their
-    data.
+    data. `identity` is a hash that identifies the part, and `origin` is the ID of the node that
+    wrote this version.
     """
     return mix64(mix64(version ^ identity) ^ origin ^ identity)
 
@@ -131,8 +132,11 @@ class AntiEntropyDigests:
     ) -> int:
         """Store the hashes of a replicated record's content and update the checksum of its bucket.
 
-        The record is identified by the hash of its key. The other arguments and the result are
-        those of `AntiEntropyDigests.update_record`.
+        `key_hash` identifies the record. `live_hash` covers its live data, `tombstone_hash` its
+        deletion markers and `static_hash` the fields that rarely change.
+
+        Return 0 if nothing changed. See `AntiEntropyDigests.update_record` for the other results
+        and for when to pass `static_hash`.
         """
         live_table = self._live_record_fingerprints
         offset = live_table.find_entry_offset(key_hash)
@@ -179,11 +183,12 @@ class AntiEntropyDigests:
     def update_records(
         self, codecs: Mapping[int, RecordCodec], records: Sequence[ReplicatedRecord]
     ) -> None:
-        """Add records to the checksums that this node compares with its peers, without sending the
-        records.
+        """Include `records` in the checksums that this node compares with its peers.
 
-        The peers are not assumed to have these records, so the next change to one of them is sent
-        as a full record rather than a delta.
+        `codecs` maps each table ID to the object that hashes its records.
+
+        The records are not sent, so the peers may not have them. The next change to one of them is
+        therefore sent as a full record rather than a delta.
         """
         for record in records:
             table, key, body = record
@@ -200,7 +205,9 @@ class AntiEntropyDigests:
 
     @property
     def live_record_count(self) -> int:
-        """The number of replicated records that hold data other than tombstones."""
+        """The number of replicated records that hold live data, not only deletion markers
+        (tombstones).
+        """
         return self._live_record_fingerprints.used_entry_count
 
     @property

@@ -104,9 +104,10 @@ class LinkReceiver:
     def check_batch_order(self, start_position: int, end_position: int) -> int:
         """Check whether a batch of replicated changes from the peer is the next one expected.
 
-        The batch covers the backlog positions above `start_position`, up to and including
-        `end_position`. Return 1 if it is the next batch to apply, 0 if it is a duplicate, or -1 if
-        earlier changes are missing.
+        Return 1 if it is, 0 if it is a duplicate, or -1 if earlier changes are missing.
+
+        The peer numbers its changes consecutively. The batch covers the numbers above
+        `start_position`, up to and including `end_position`.
         """
         if start_position > self.applied_change_position or start_position > end_position:
             return -1
@@ -133,7 +134,11 @@ class LinkSender:
         self._unacked_batch_end_positions: deque[int] = deque()
 
     def start_sending(self, position: int, now: int) -> None:
-        """Start sending this node's record changes to the peer from a backlog position."""
+        """Start sending this node's record changes to the peer.
+
+        Changes are numbered in the order in which they were made. `position` is the number of
+        changes to skip; sending starts with the next one.
+        """
         self.is_sending_changes = True
         self.sent_backlog_position = self.acked_backlog_position = position
         self.is_peer_synced = False
@@ -150,8 +155,10 @@ class LinkSender:
         self._unacked_batch_end_positions.clear()
 
     def may_send(self, backlog_head: int) -> bool:
-        """Return True if there are record changes to send to the peer and the limit on
-        unacknowledged frames allows another frame.
+        """Return True if another batch of record changes can be sent to the peer now.
+
+        That requires unsent changes, and fewer unacknowledged frames than the limit. `backlog_head`
+        is the position after this node's newest change.
         """
         return (
             self.is_sending_changes
@@ -165,7 +172,12 @@ class LinkSender:
         return len(self._unacked_batch_end_positions)
 
     def on_frame_sent(self, end_position: int, now: int) -> None:
-        """Record that the changes up to backlog position `end_position` were sent to the peer."""
+        """Record that a batch of record changes was sent to the peer and awaits its
+        acknowledgement.
+
+        `end_position` is the position after the batch in the backlog, this node's log of recent
+        changes.
+        """
         if not self._unacked_batch_end_positions:
             self.last_progress_at = now
         if self.ack_wait_started_at == _NOT_WAITING_FOR_ACK:
@@ -206,9 +218,10 @@ class LinkSender:
         )
 
     def rewind_for_retransmit(self, position: int, now: int) -> bool:
-        """Arrange to send the peer all record changes after backlog position `position` again.
+        """Arrange to retransmit record changes to the peer.
 
-        Return False and do nothing if the same retransmission was started very recently.
+        Sending restarts after `position` in the backlog, this node's log of recent changes. Return
+        False and do nothing if the same retransmission was started very recently.
         """
         if (
             self._unacked_batch_end_positions

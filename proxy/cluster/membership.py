@@ -117,9 +117,10 @@ class Membership:
     def allowed_clock_lead_ms(self, node: int, max_lead_ms: int) -> int:
         """Return how many milliseconds ahead of the local clock a peer's record timestamp may be.
 
-        The normal limit is `max_lead_ms`. It is raised for a peer whose clock was ahead earlier but
-        is correct now. The records that the peer wrote back then keep their future timestamps.
-        Rejecting those records would block all later changes from that peer.
+        The result is `max_lead_ms` if the peer's clock is unknown or is now more than that far
+        ahead. Otherwise a higher limit applies, because the peer may have written records before
+        its clock was corrected. Those records keep their future timestamps, and rejecting them
+        would block all later changes from that peer.
         """
         peer = self.peers[node]
         is_clock_plausible = peer.last_heartbeat is not None and peer.clock_offset_ms <= max_lead_ms

@@ -306,7 +306,9 @@ class SnapshotRequest(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> SnapshotRequest:
-        """Parse a SNAPSHOT_REQUEST frame body."""
+        """Parse the body of a SNAPSHOT_REQUEST frame, in which a peer asks for the records that
+        differ from its own.
+        """
         request_id, buckets = unpack(_SNAPSHOT_REQUEST_STRUCT, body, 0)
         if buckets != CHECKSUM_BUCKET_COUNT:
             raise BadClusterFrame(
@@ -330,7 +332,7 @@ class SnapshotEnd(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> SnapshotEnd:
-        """Parse a SNAPSHOT_END frame body."""
+        """Parse the body of a SNAPSHOT_END frame, which ends a bulk copy of a peer's records."""
         return cls(*unpack(_SNAPSHOT_END_STRUCT, body, 0))
 
 
@@ -349,7 +351,9 @@ class SnapshotAck(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> SnapshotAck:
-        """Parse a SNAPSHOT_ACK frame body."""
+        """Parse the body of a SNAPSHOT_ACK frame, in which a peer acknowledges part of a bulk copy
+        of this node's records.
+        """
         request_id, has_gap = unpack(_SNAPSHOT_ACK_STRUCT, body, 0)
         return cls(request_id, bool(has_gap))
 
@@ -494,7 +498,10 @@ class ProfileAndRateCountsReport(NamedTuple):
 
 
 def decode_snapshot_request_id(body: bytes) -> int:
-    """Return the snapshot request ID in a SNAPSHOT_DEFERRED or SNAPSHOT body."""
+    """Return the ID of the request for a bulk copy of records (snapshot) that a frame responds to.
+
+    `body` is the body of a SNAPSHOT or SNAPSHOT_DEFERRED frame.
+    """
     request_id: int = unpack(SNAPSHOT_HEADER_STRUCT, body, 0)[0]
     return request_id
 

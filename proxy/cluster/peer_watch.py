@@ -157,14 +157,14 @@ class PeerDialogSyncTracker:
             del self._reconnect_times_by_peer[link.peer_node_id]
 
     def dialog_clock_correction_ms(self, sharing_tag: str, now: int) -> int:
-        """Return how many ms to add to this node's steady clock so that it matches that of the
-        cluster's reference node. The result is negative if this node is ahead.
+        """Return the correction in ms that aligns this node's dialog clock with the cluster's.
 
-        The steady clock drives dialog timers and ignores wall clock steps
-        (proxy/dialog/clock_steps.py). The reference node is the active node for `sharing_tag`.
-        Without a tag, it is the running node with the lowest ID.
+        The result is negative if this node is ahead, and 0 if no correction is needed. Call this
+        every second.
 
-        The result is 0 if no correction is needed. Call this every second.
+        The dialog clock drives dialog timers and ignores wall clock steps (the "steady clock" of
+        proxy/dialog/clock_steps.py). All nodes follow the clock of the node that is active for
+        `sharing_tag`. Without a tag, they follow the running node with the lowest ID.
         """
         cluster, membership = self.cluster, self.cluster.membership
         live_nodes = [node for node, _ in membership.list_live_peers(now)]

@@ -63,9 +63,11 @@ def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) ->
 
 
 def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
-    """Return True if a node's quota of gateway channels should be raised to `quota`. It should if
-    that more than doubles the node's free channels, or if it adds any and the node has recently
-    rejected more calls than it has free channels.
+    """Return True if a node's share of a gateway's call limit should be raised to `quota`.
+
+    `demand` holds the node's current share and usage. The raise is worthwhile if it more than
+    doubles the number of further calls that the node may send (its free channels). Any raise is
+    worthwhile if the node has recently rejected more calls than it has free channels.
     """
     free = quota - demand.active_calls
     return free > demand.free_channels and (

@@ -162,10 +162,15 @@ class QuotaAllocator:
         local_quotas: dict[bytes, LocalGatewayQuota],
         apply_local_quota: Callable[[bytes, LocalGatewayQuota, int], None],
     ) -> None:
-        """Redistribute the channels of the named gateways among the nodes of the cluster.
+        """Divide the concurrent call limits of the named gateways among the cluster nodes again.
 
-        Changed quotas are sent to the peers. The callback `apply_local_quota` applies a new quota
-        on this node.
+        Changed quotas are sent to the peers.
+
+        Args:
+            gateway_names: The gateways whose limits are divided.
+            peer_groups: The peers, grouped by whether this node can reach them.
+            local_quotas: This node's current share of each limit, by gateway name.
+            apply_local_quota: The callback that applies a new share on this node.
         """
         assignments_by_peer: dict[int, list[QuotaAssignment]] = {}
         for name in sorted(gateway_names):
@@ -190,9 +195,13 @@ class QuotaAllocator:
         local_quota: LocalGatewayQuota | None,
         apply_local_quota: Callable[[bytes, LocalGatewayQuota, int], None],
     ) -> dict[int, int]:
-        """Recompute the division of one gateway's channels; return the changed quotas by peer ID.
+        """Divide one gateway's concurrent call limit among the nodes again.
 
-        A change to this node's own quota is applied at once with `apply_local_quota`.
+        Return the changed quotas by peer ID. Nothing changes while a reachable peer has not
+        confirmed its previous quota.
+
+        `local_quota` is this node's current share, or None if it has none for this gateway. A
+        change to it is applied at once with the callback `apply_local_quota`.
         """
         peer_reports = {
             p: self.quota_state_by_peer[p].report_by_gateway[gateway_name]

@@ -543,8 +543,10 @@ class Replication:
     ) -> None:
         """Update the record checksums after a peer's record was merged into the local one.
 
-        If the local record had a change that was not yet sent to the peers, queue it now. The
-        normal change detection would skip it later, because the checksums then already include it.
+        `old` and `new` are the local record before and after the merge. If `old` held a local
+        change that the peers have not been sent, that change is queued now. Local changes are
+        normally detected by comparing a record with its checksum, which would miss this one after
+        the update.
         """
         if codec.last_merge_mixed_local_and_peer and old is not None:
             codec.compute_hashes_for_sync_check(old)
@@ -558,9 +560,10 @@ class Replication:
         )
 
     def _is_clock_lead_allowed(self, link: PeerLink, version: int, wall_ms: int) -> bool:
-        """Return True if a peer's record is acceptable although its timestamp is in the future. The
-        timestamp may be further ahead than usual if the peer's clock is correct now, because the
-        record was then written before that clock was corrected.
+        """Return True if the timestamp in a peer's record version is not too far in the future.
+
+        The usual limit is `max_clock_lead_ms`. A higher limit applies if the peer's clock is
+        correct now, because the record must then have been written before that clock was corrected.
         """
         max_lead_ms = self.settings.max_clock_lead_ms
         # on an indirect link, the peer's heartbeats do not reach this node

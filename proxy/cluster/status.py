@@ -17,7 +17,7 @@ def link_state(cluster: Cluster, link: PeerLink, now: int) -> str:
 
 
 def peer_links_report(cluster: Cluster, now: int) -> StatusDict:
-    """Return one cluster's entry in the output of the `peer_links_report` command.
+    """Return one cluster's entry in the output of the `clusterer_list` command.
 
     It lists the link state of each peer, but not this node.
     """
@@ -36,7 +36,10 @@ def peer_links_report(cluster: Cluster, now: int) -> StatusDict:
 
 
 def node_neighbours_report(cluster: Cluster, now: int) -> StatusDict:
-    """Return one cluster's entry for clusterer_list_topology, with this node first."""
+    """Return one cluster's entry in the output of the `clusterer_list_topology` command.
+
+    It lists every node, starting with this one, and the nodes to which each has a two-way link.
+    """
     nodes: list[StatusDict] = [
         {
             "node_id": cluster.settings.node,
@@ -58,10 +61,10 @@ def node_neighbours_report(cluster: Cluster, now: int) -> StatusDict:
 
 
 def replicated_tables_report(cluster: Cluster) -> StatusDict:
-    """Return one cluster's entry in the output of the `replicated_tables_report` command.
+    """Return one cluster's entry in the output of the `clusterer_list_cap` command.
 
-    The entry lists each replicated table (an OpenSIPS capability), whether it is synced and whether
-    it is enabled.
+    The entry lists each replicated table (a "capability" in OpenSIPS), whether it is synced and
+    whether it is enabled.
     """
     synced = cluster.anti_entropy.is_synced()
     return {
@@ -79,7 +82,9 @@ def replicated_tables_report(cluster: Cluster) -> StatusDict:
 
 
 def sharing_tags_report(cluster: Cluster) -> list[StatusDict]:
-    """Return the sharing tags and their states for clusterer_list_shtags."""
+    """Return each sharing tag's state (active or backup) for the `clusterer_list_shtags`
+    command.
+    """
     return [
         {
             "Tag": name,

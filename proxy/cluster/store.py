@@ -55,11 +55,13 @@ class ReplicatedTables(Protocol):
     def merge_peer_record(
         self, table: int, key: bytes, body: bytes, cutoffs: ExpiryCutoffs
     ) -> bytes | None:
-        """Merge a peer's copy of a record (`body`) into the local one and return the stored result.
+        """Merge a peer's copy of a record (`body`) into the local one.
 
-        Return None if nothing changed. `cutoffs` decides what counts as expired for records and
-        tombstones. `TableFull`, `LockTimeout` and `RecordVersionForDeltaMissing` leave the record
-        unchanged.
+        Return the stored result, or None if nothing changed. `cutoffs` holds the limits that decide
+        which records and deletion markers (tombstones) count as expired.
+
+        If `TableFull`, `LockTimeout` or `RecordVersionForDeltaMissing` is raised, the local record
+        is unchanged.
         """
 
     def scan_records(self, cursor: int, limit: int) -> tuple[list[ReplicatedRecord], int]:

@@ -221,7 +221,10 @@ class OutgoingSnapshot:
 
     @property
     def are_records_acked(self) -> bool:
-        """True if the peer has acknowledged all records and only SNAPSHOT_END may remain."""
+        """True if the peer has acknowledged every record of this snapshot.
+
+        The SNAPSHOT_END frame, which follows the records, may still be unacknowledged.
+        """
         return self.end_message is not None and not self.frames_in_flight
 
 
@@ -234,10 +237,12 @@ def choose_snapshot_source(
 ) -> int:
     """Return the peer from which to request the next data snapshot, or 0 if there is none.
 
-    A node that has no complete copy of the data yet prefers the synced peer with the fewest
-    snapshots to serve. Ties depend on the node ID, which spreads nodes that join together.
+    A node without a complete copy of the data (`has_baseline` is False) chooses among
+    `synced_peers`, if there are any. Otherwise the candidates are `peers_due_for_sync`, the peers
+    with which a data comparison is due.
 
-    Any other node chooses among the peers with which it is due to compare its data.
+    The candidate with the fewest snapshots to serve is chosen. Ties are broken by this node's ID,
+    `node`, so that nodes that join together choose different peers.
     """
     candidates = (
         sorted(synced_peers) if not has_baseline and synced_peers else sorted(peers_due_for_sync)

@@ -104,13 +104,13 @@ class SharingTags:
     def on_peer_tag_state(
         self, name: str, epoch: int, active_node: int, wall_ms: int, lead_ms: int = 0
     ) -> bool:
-        """Adopt a sharing tag's state from a peer's heartbeat if it is newer than ours.
+        """Adopt a sharing tag's state from a peer's heartbeat if it is newer than the local state.
 
         Return True if the local state changed.
 
-        `epoch` contains a timestamp. The state is ignored if that timestamp is more than
-        `max_clock_lead_ms` ahead of the wall clock time `wall_ms`. `lead_ms` is the limit for
-        this particular peer, and applies instead if it is larger.
+        `epoch` is the version of the peer's state and contains a timestamp. The state is ignored if
+        that timestamp is too far ahead of the wall clock time `wall_ms`. The allowed lead is the
+        larger of the setting `max_clock_lead_ms` and `lead_ms`, the limit for this particular peer.
         """
         tag = self._tags.get(name)
         if tag is None or not self.is_newer_epoch(epoch, tag.activation_epoch):

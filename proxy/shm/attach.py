@@ -188,8 +188,9 @@ def _repair_chains_and_mark_linked_slots(
 ) -> int:
     """Repair all hash chains of a table and return the number of corrupt records dropped.
 
-    The slots still in a chain are marked in `linked_slots`. For each damaged bucket, its entry in
-    `damaged_buckets` is set to 1 plus the number of records dropped from it.
+    Two arrays are filled for the next recovery step. `linked_slots` marks the slots that are still
+    in a chain. `damaged_buckets` has one byte per bucket: 1 plus the number of records dropped from
+    it (at most 255), or 0 if none was dropped.
     """
     dropped = 0
     for bucket in range(table.bucket_mask + 1):

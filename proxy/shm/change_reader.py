@@ -55,8 +55,12 @@ class TableChange:
 def make_table_change(
     table: int, key: bytes, stripe: int = -1, end_position: int = 0
 ) -> TableChange:
-    """Create a `TableChange`, bypassing its constructor for speed because every REGISTER needs
-    one.
+    """Create a `TableChange`, the notification that a record in a shared table was written.
+
+    The constructor is bypassed for speed, because every REGISTER needs such an object.
+
+    If `stripe` is 0 or more, any record under the lock with that index may have changed.
+    `end_position` is the position after this change in the shared change log.
     """
     change = TableChange.__new__(TableChange)
     change.table = table
@@ -125,7 +129,7 @@ class ChangeReader:
         - `ENTRY_NOT_YET_WRITTEN`: there is no new entry.
         - `ENTRY_OVERWRITTEN`: entries were lost before this reader could read them.
 
-        The entry's table and key are left in the ring's `table` and `key` attributes.
+        The entry's table and key are left in `ring.last_read_table_id` and `ring.last_read_key`.
         """
         ring = self.ring
         if ring.lost_change_count != self._last_seen_count_of_lost_changes:

@@ -181,7 +181,11 @@ class TableChangeRing:
         return 0
 
     def _record_lost_change(self) -> int:
-        """Count a table write that could not be logged, so that readers reread all tables."""
+        """Record that a table write could not be entered into this change log.
+
+        Readers see the count of lost changes increase and then reread all tables. Return the new
+        end position of the log.
+        """
         self.arena.add_u64(_LOST_CHANGE_COUNT_OFFSET, 1)
         self.last_appended_position = self.arena.fetch_add_u64(_RING_HEAD_OFFSET, 1) + 1
         return self.last_appended_position
@@ -203,7 +207,7 @@ class TableChangeRing:
     def read_entry(self, position: int) -> int:
         """Read the change ring entry at `position` and return one of these codes.
 
-        - `ENTRY_RECORD_CHANGED`: sets the attributes `last_read_table_id`, `key` and
+        - `ENTRY_RECORD_CHANGED`: sets the attributes `last_read_table_id`, `last_read_key` and
         `next_read_position`.
         - `ENTRY_ANY_RECORD_IN_STRIPE_CHANGED`: sets the same attributes. The key is the number of a
           stripe (the buckets that share one lock) in which any record may have changed.
@@ -311,15 +315,19 @@ class TableChangeRing:
         return self.arena.u32(self._reader_state_offset(reader)) != 0
 
     def set_processed_position(self, reader: int, position: int) -> int:
-        """Record that the reading process `reader` has written to the database, or replicated, all
-        table changes before `position`.
+        """Record that a reader has processed all changes before `position` in this change log.
+
+        `reader` is the index of the reading process. Depending on the reader, a change is processed
+        once it has been written to the database or replicated.
         """
         self.arena.put_u64(self._reader_state_offset(reader) + _PROCESSED_POSITION_OFFSET, position)
         return 0
 
     def processed_position(self, reader: int) -> int:
-        """Return the ring position up to which the reading process `reader` has written the table
-        changes to the database, or replicated them.
+        """Return the position in this change log up to which a reader has processed all changes.
+
+        `reader` is the index of the reading process. Depending on the reader, a change is processed
+        once it has been written to the database or replicated.
         """
         return self.arena.u64(self._reader_state_offset(reader) + _PROCESSED_POSITION_OFFSET)
 

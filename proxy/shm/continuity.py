@@ -1,7 +1,8 @@
-"""Tracking of the time since which a table has lost no records.
+"""Tracking of the time since which a shared memory table has lost no records.
 
-A record that was created after that time and is missing from the table must have been removed on
-purpose.
+A power cut or corruption can lose records. That time tells such a loss from a deliberate removal: a
+missing record that was created after it must have been removed on purpose. For example, a dialog
+that is in the database but not in the table has then ended.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ _NO_LOSS_SINCE_MILLISECONDS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET +
 
 
 def no_records_lost_since_ms(table: SharedHashTable) -> int:
-    """Return the wall-clock ms since which a table has lost no records; 0 if unknown."""
+    """Return the time since which a table has lost no records to a power cut or corruption.
+
+    The time is in Unix ms, or 0 if it is unknown.
+    """
     since_s = table.arena.u64(_NO_LOSS_SINCE_SECONDS_OFFSET)
     exact_ms = table.arena.u64(_NO_LOSS_SINCE_MILLISECONDS_OFFSET)
     since_ms: int = exact_ms if exact_ms // 1_000 + 1 == since_s else since_s * 1_000
@@ -27,9 +31,9 @@ def no_records_lost_since_ms(table: SharedHashTable) -> int:
 
 
 def mark_no_records_lost_since(table: SharedHashTable, now: float) -> None:
-    """Record that a table has lost no records from `now` on.
+    """Store `now` as the time since which a table has lost no records to a power cut or corruption.
 
-    An earlier such time is kept if the table already has one.
+    If the table already has such a time, that time is kept.
     """
     if no_records_lost_since_ms(table) == 0:
         now_ms = int(now * 1_000)

@@ -72,7 +72,10 @@ class DrainingWorkerCalls:
         self.used_slot_count = 0
 
     def contains_call(self, call_id_hash: int) -> bool:
-        """Return True if the draining worker still handles the call with this hash."""
+        """Return True if the draining worker still handles the call with this Call-ID hash.
+
+        A draining worker takes no new calls and finishes its current ones before it exits.
+        """
         call_id_hash = _slot_value_for_hash(call_id_hash)
         return self.arena.u32(self._find_slot(call_id_hash)) == call_id_hash
 

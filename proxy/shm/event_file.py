@@ -26,19 +26,29 @@ def split_text_fields(body: bytes, offset: int, sizes: Iterable[int]) -> list[by
 
 
 class EventFile:
-    """A file that holds a ring of events, opened for writing or reading."""
+    """Base class for a file that stores recent events in a ring buffer.
+
+    Subclasses hold the history of calls and registrations, and the queue of webhook events. One
+    process writes the file, and others may read it.
+    """
 
     def __init__(self, ring_buffer: EventRing) -> None:
         self.ring_buffer = ring_buffer
 
     @classmethod
     def create(cls, path: str | None, size: int) -> Self:
-        """Create an empty event file of `size` bytes."""
+        """Create an empty file for a ring buffer of events, such as the call history.
+
+        The file has `size` bytes, but at least `MIN_FILE_BYTES`.
+        """
         return cls(EventRing.create(path, max(size, MIN_FILE_BYTES)))
 
     @classmethod
     def open_exclusive(cls, path: str) -> Self:
-        """Open an event file for writing; raise ShmError if it is invalid or has a writer."""
+        """Open an existing event file as its only writer.
+
+        Raise ShmError if the file is invalid or another process has it open for writing.
+        """
         ring = EventRing.from_arena(Arena.open_exclusive(path))
         ring.repair_index_after_crash()
         return cls(ring)
@@ -84,7 +94,9 @@ class EventFile:
             )
 
     def copy_from(self, old_file: Self) -> None:
-        """Copy the events from the file that this one replaces."""
+        """Copy the events of `old_file`, which this file replaces. Subclasses must implement
+        this.
+        """
         raise NotImplementedError
 
     def close(self) -> None:

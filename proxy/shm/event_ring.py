@@ -59,7 +59,10 @@ class EventRing:
 
     @staticmethod
     def create(path: str | None, size: int) -> EventRing:
-        """Create an empty ring in a file of `size` bytes."""
+        """Create an empty ring buffer for events in a file of `size` bytes.
+
+        It is in anonymous shared memory if `path` is None.
+        """
         ring = EventRing(layout.allocate_shared_file(path, size))
         ring.arena.cache_as_single_pages()
         ring.arena.put_u64(

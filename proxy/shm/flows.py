@@ -51,9 +51,10 @@ class Flow(NamedTuple):
 
 
 class FlowTable:
-    """The shared table of the TCP, TLS and WebSocket connections of one streams process.
+    """The shared table of the TCP, TLS and WebSocket connections that one process handles.
 
-    It lets every process check whether a connection (flow) is still open.
+    Only that process, called a streams process, opens and closes them. The table lets every other
+    process check whether a connection (flow) is still open.
     """
 
     def __init__(self, arena: Arena, process_index: int) -> None:
@@ -62,10 +63,11 @@ class FlowTable:
 
     @staticmethod
     def create(process_index: int, serial: int) -> FlowTable:
-        """Create an empty connection table in anonymous shared memory.
+        """Create an empty table of TCP, TLS and WebSocket connections in anonymous shared memory.
 
-        `process_index` is the index of the streams process that owns it. `serial` is the arbitrary
-        start value of the serial numbers in its flow IDs.
+        Args:
+            process_index: The index of the streams process, which handles these connections.
+            serial: An arbitrary start value for the serial number that makes each flow ID unique.
         """
         arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + _MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
         layout.write_header(
@@ -90,8 +92,10 @@ class FlowTable:
     # -- used by the owning process ------------------------------------------------------------
 
     def reset(self) -> None:
-        """Empty the connection table when its streams process starts, and record that the process
-        accepts connections.
+        """Empty the table and mark its owner as accepting connections.
+
+        The owner is a streams process, which handles TCP, TLS and WebSocket connections. It calls
+        this when it starts.
         """
         self.set_streams_process_state(STREAMS_PROCESS_STATE_STOPPED)
         self.arena.zero(
@@ -101,9 +105,9 @@ class FlowTable:
         self.set_streams_process_state(STREAMS_PROCESS_STATE_ACCEPTING)
 
     def set_streams_process_state(self, state: int) -> None:
-        """Set the state of the streams process that owns this table.
+        """Set the state of the streams process, which handles the connections in this table.
 
-        In state `STREAMS_PROCESS_STATE_ACCEPTING` it accepts connections.
+        `STREAMS_PROCESS_STATE_ACCEPTING` means that the process accepts connections.
         `STREAMS_PROCESS_STATE_STOPPED` marks all its connections as closed.
         """
         self.arena.put_u32(_STREAMS_PROCESS_STATE_OFFSET, state)
@@ -111,7 +115,11 @@ class FlowTable:
     def add_connection(
         self, slot: int, listener: int, transport: int, is_outbound: bool, now: int, sockaddr: bytes
     ) -> int:
-        """Store a new connection in `slot` and return its flow ID."""
+        """Store a new TCP, TLS or WebSocket connection in `slot` and return its flow ID.
+
+        `listener` is the ID of the local listener, `now` the time in Unix seconds and `sockaddr`
+        the remote socket address.
+        """
         arena, offset = self.arena, _slot_offset(slot)
         serial = (arena.u32(_LAST_FLOW_SERIAL_OFFSET) + 1) & _MASK32 or 1
         arena.put_u32(_LAST_FLOW_SERIAL_OFFSET, serial)
@@ -145,8 +153,9 @@ class FlowTable:
 
     @property
     def streams_process_state(self) -> int:
-        """The state of the streams process that owns this table: `STREAMS_PROCESS_STATE_ACCEPTING`
-        or `STREAMS_PROCESS_STATE_STOPPED`.
+        """The state of the streams process, which handles the connections in this table.
+
+        It is `STREAMS_PROCESS_STATE_ACCEPTING` or `STREAMS_PROCESS_STATE_STOPPED`.
         """
         return self.arena.u32(_STREAMS_PROCESS_STATE_OFFSET)
 

@@ -211,11 +211,12 @@ class HistoryEvent(NamedTuple):
         )
 
     def should_replace(self, earlier: HistoryEvent) -> bool:
-        """Return True if this call event should overwrite the stored event `earlier`.
+        """Return True if this event should overwrite `earlier`, a previous attempt at the same
+        call.
 
-        `earlier` describes a previous attempt at the same call. Replacing it keeps the newest
-        Call-ID in the history. The result is False if the Call-ID is empty or unchanged. It is also
-        False during a flood of rapid repeats, so that only the repeat count is increased.
+        Overwriting keeps the Call-ID of the latest attempt in the history. Return False if this
+        event has no Call-ID or the same one. Also return False during a flood of rapid attempts, so
+        that only the repeat count of `earlier` is increased.
         """
         gap_ms = self.at_ms - earlier.last_occurrence_ms
         return self.call_id not in (b"", earlier.call_id) and gap_ms >= (

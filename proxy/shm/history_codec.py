@@ -185,11 +185,13 @@ def add_answered_call_to_history(ring: EventRing, body: bytes) -> bool:
 def list_repeats_and_copies_of_event(
     ring: EventRing, body: bytes, depth: int
 ) -> list[tuple[int, bytes]]:
-    """Return (position, encoded event) for recent history events that the encoded event `body`
-    repeats or duplicates. They have the same kind and parties, and either the same timestamp or the
-    same status code other than 200.
+    """Find recent history events that the encoded event `body` repeats or duplicates.
 
-    The newest `depth` events of the user's index bucket are searched.
+    Return a list of (position, encoded event). A match has the same kind and parties as `body`. A
+    duplicate also has the same timestamp, and a repeat has the same status code, which must not be
+    200.
+
+    Only the newest `depth` events in the user's bucket of the search index are examined.
     """
     p = body
     bucket = _search_bucket_for_text_field(p, _USER_TEXT_INDEX)

@@ -111,9 +111,13 @@ class Inbox:
         self.arena.put_u64(_READ_POSITION_OFFSET, self.arena.u64(_WRITE_POSITION_OFFSET))
 
     def push(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
-        """Append a message; return False if there is no space, or if the lock is stuck.
+        """Append a message to the inbox; return False if it is full or its lock timed out.
 
-        Afterwards the caller wakes the owner, with `workers.system.wakeups.wake_inbox_owner`.
+        Afterwards, wake the reading process with `workers.system.wakeups.wake_inbox_owner`.
+
+        `data` is the message. For a received SIP message, `listener` is the ID of the listener,
+        `sockaddr` the source address and `received_ns` the wall-clock time of arrival (0 if not
+        recorded).
         """
         total_bytes = (_MESSAGE_HEADER_BYTES + len(sockaddr) + len(data) + 7) & ~7
         if not self._lock():
@@ -174,8 +178,8 @@ class Inbox:
     def pop_batch(self, limit: int) -> list[tuple[int, bytes, int, bytes]]:
         """Remove and return up to `limit` messages from the inbox.
 
-        Each is a tuple (listener, sockaddr, received_ns, data). Only the process that owns the
-        inbox may call this.
+        Each is a tuple (listener ID, socket address, receive time in ns, data). Only the process
+        that owns the inbox may call this.
         """
         messages: list[tuple[int, bytes, int, bytes]] = []
         while len(messages) < limit:
@@ -190,7 +194,8 @@ class Inbox:
     def pop_next(self) -> bytes | None:
         """Remove and return the next message, or None if the inbox is empty.
 
-        Its metadata is left in `listener`, `sockaddr` and `last_read_received_ns`.
+        Its metadata is left in the attributes `last_read_listener`, `last_read_sockaddr` and
+        `last_read_received_ns`.
         """
         data = self.peek()
         self.consume_peeked()

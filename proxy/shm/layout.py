@@ -200,8 +200,18 @@ def write_header(
     boot_id: bytes = b"",
     created_at: int = 0,
 ) -> None:
-    """Write the header of a new shared memory file. The magic number is written last, so that an
-    incomplete file is rejected.
+    """Write the header of a new shared memory file.
+
+    The magic number and the checksum are written last, so that an incomplete file is rejected.
+
+    Args:
+        arena: The mapped file.
+        kind: The type of the file, such as b"location".
+        layout: A description of the file format. Its hash is stored to detect a format change.
+        geometry: The counts, sizes and offsets that a reader needs to find the file's parts.
+        seed: The seed for hashing keys.
+        boot_id: The machine's current boot ID.
+        created_at: The creation time.
     """
     arena.put_u32(8, _HEADER_VERSION)
     arena.put(_FILE_KIND_OFFSET, kind.ljust(16, b"\0"))

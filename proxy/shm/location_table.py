@@ -11,10 +11,11 @@ _COUNT_INCREMENT_PER_UNREGISTERED_AOR = layout.COUNT_INCREMENT_PER_UNREGISTERED_
 
 
 class LocationTable(FileBackedHashTable):
-    """The shared memory table of registrations, keyed by AoR, with expiry in Unix seconds. For
-    statistics, each record stores its number of live bindings. A record whose bindings were all
-    removed stores a large constant instead, so that one sum yields both the number of bindings and
-    the number of such AoRs.
+    """The shared memory table of registrations, keyed by AoR, with expiry in Unix seconds.
+
+    Each record also stores a number for statistics: its count of live bindings, or a large constant
+    if all its bindings were removed. Dividing the sum of these numbers by the constant gives the
+    number of AoRs without bindings, and the remainder is the number of bindings.
     """
 
     FILE_TYPE_TAG = b"location"

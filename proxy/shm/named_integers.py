@@ -37,7 +37,9 @@ class NamedSharedIntegers:
 
     @staticmethod
     def from_arena(arena: Arena) -> NamedSharedIntegers:
-        """Return the table in an existing mapping, without modifying it."""
+        """Attach to the named integers in an existing shared memory mapping, without modifying
+        it.
+        """
         capacity = layout.read_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
         ).sizes_and_offsets[0]
@@ -45,8 +47,8 @@ class NamedSharedIntegers:
         return NamedSharedIntegers(arena, capacity)
 
     def integer_offsets(self) -> list[int]:
-        """Return the memory offset of the integer in every slot of the table, including slots that
-        are not in use.
+        """Return the memory offsets of all integers in the table, including those without a name
+        yet.
         """
         return [offset + 8 for offset in self._slot_offsets]
 
@@ -60,8 +62,8 @@ class NamedSharedIntegers:
     def find_or_allocate_integer(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
         """Return the memory offset of the shared integer called `name`, creating it if needed.
 
-        If the table is full, the integer with the smallest value whose name is not in
-        `is_file_in_use` is replaced.
+        If the table is full, the integer with the smallest value is evicted. Integers whose names
+        are in `in_use` are never evicted.
         """
         arena = self.arena
         while not (existing := self.find_integer_offset(name)):

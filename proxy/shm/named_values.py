@@ -72,7 +72,10 @@ def encode_pairs(items: NameValuePairs) -> bytes:
 def count_valid_pairs(
     payload: bytes, offset: int, end: int, max_name_bytes: int, max_value_bytes: int
 ) -> int:
-    """Count the pairs in an encoded list; return -1 if it is malformed or a field is too long."""
+    """Validate the encoded name-value list in `payload[offset:end]` and count its pairs.
+
+    Return -1 if the list is malformed, or if a name or value exceeds its maximum length.
+    """
     p = payload
     count = 0
     while offset < end:

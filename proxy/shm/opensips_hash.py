@@ -32,12 +32,13 @@ def opensips_hash(data: bytes) -> int:
 
 
 def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
-    """Return a 16-byte dialog ID whose first 8 bytes are a valid OpenSIPS `dlg_id`.
+    """Convert the dialog ID `did` to a 16-byte ID whose first 8 bytes are an OpenSIPS `dlg_id`.
 
-    The `dlg_id` consists of the Call-ID's bucket in an OpenSIPS hash table with `size` buckets, and
-    31 bits derived from the original ID `did`. Those bits are a hash rather than a plain counter
-    value. Otherwise two nodes, each with its own counter, could write the same ID to one table. The
-    top bit is set, to distinguish this format from the format of sipherd 0.1.0.
+    One half of the `dlg_id` is the Call-ID's bucket in an OpenSIPS hash table with `size` buckets.
+    Its top bit is set, to distinguish this format from that of sipherd 0.1.0.
+
+    The other half is a 31-bit hash of `did`. A plain counter would not do, because two nodes with
+    their own counters could write the same ID to one database table.
     """
     low = fnv1a_slice(did, 8, 14, 0) + get_u64(did, 0) * HASH_MULTIPLIER & _MASK31
     dialog_id = mutable_copy(did)

@@ -1,8 +1,9 @@
-"""A persistent ring of events that await in-order delivery to a receiver that may be down.
+"""A persistent queue of webhook events, for in-order delivery to a server that may be down.
 
-The writer numbers the events. The delivering process stores the last accepted number in the same
-file, so either process can be killed at any time. An event that is overwritten before it is
-accepted is lost, and the gap in the numbers shows how many were lost.
+The queue is a ring buffer in a file. One process numbers and appends the events. Another delivers
+them and stores the last accepted number in the same file, so either process can be killed at any
+time. An event that is overwritten before it is accepted is lost, and the gap in the numbers shows
+how many were lost.
 
 Header fields: at byte 600, the last accepted number; at 608, `events_queued_until_ms`; at 616, the
 newest number (all u64). An event consists of its u64 number, its ID and its text.
@@ -28,7 +29,7 @@ _SEQUENCE_NUMBER_BYTES: Final = 8
 
 
 class UndeliveredEvent(NamedTuple):
-    """An outbox event that the receiver has not accepted yet."""
+    """A queued webhook event that the receiving server has not accepted yet."""
 
     sequence_number: int
     id: bytes
@@ -70,16 +71,17 @@ class EventOutbox(EventFile):
 
     @property
     def pending_event_count(self) -> int:
-        """The number of queued events that have not been delivered to their receiver yet."""
+        """The number of queued events that the webhook's server has not accepted yet."""
         return max(
             0, self.ring_buffer.arena.u64(_NEWEST_SEQUENCE_OFFSET) - self.last_delivered_sequence
         )
 
     @property
     def events_queued_until_ms(self) -> int:
-        """The wall-clock time in ms up to which this outbox's writer has handled all events.
+        """The wall-clock time in ms up to which events for answered calls have been queued.
 
-        It is stored in the file, so that it survives a restart of the writing process.
+        The process that appends the events stores this time in the file, so that the time survives
+        a restart of that process.
         """
         return self.ring_buffer.arena.u64(_EVENTS_QUEUED_UNTIL_MS_OFFSET)
 
@@ -88,7 +90,10 @@ class EventOutbox(EventFile):
         self.ring_buffer.arena.put_u64(_EVENTS_QUEUED_UNTIL_MS_OFFSET, wall_ms)
 
     def add(self, event_id: bytes, text: bytes) -> bool:
-        """Append an event; return False if the outbox already has one with this ID."""
+        """Queue an event for delivery; return False if one with the same ID is already stored.
+
+        `text` is the event's content.
+        """
         ring, bucket = self.ring_buffer, bucket_for_search_key(event_id)
         position = ring.newest_position_in_bucket(bucket)
         while ring.has_event(position):
@@ -154,7 +159,10 @@ class EventOutbox(EventFile):
         ]
 
     def _iter_events_from(self, position: int) -> Iterator[tuple[int, UndeliveredEvent]]:
-        """Yield (position, event) from `position` on, stopping if the writer overwrites them."""
+        """Yield (position, event) for the stored events, starting at the ring buffer's `position`.
+
+        Iteration stops early if the writing process overwrites the event that is being read.
+        """
         ring = self.ring_buffer
         while position and (body := ring.read_body(position)):
             number = int.from_bytes(body[:_SEQUENCE_NUMBER_BYTES], "little")

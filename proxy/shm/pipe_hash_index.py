@@ -29,10 +29,12 @@ class RateLimitHashIndex:
         self._hash_seed = seed
 
     def clear_deletion_markers(self, index: int) -> int:
-        """Free the hash index slots that deleted pipes still occupy at and before `index`.
+        """Remove the markers that deleted rate limiters (pipes) have left in the hash index.
 
-        The index uses open addressing, so a deleted rate limit pipe leaves a marker that lookups
-        must step over. Clearing the markers keeps failed lookups short. A marker stays if a lookup
+        The index uses open addressing, so a deleted pipe leaves a marker that lookups must step
+        over. Removing the markers keeps failed lookups short.
+
+        Slots are examined from `index` backwards to the first empty one. A marker stays if a lookup
         of an existing pipe passes through it. No entry moves, so concurrent lookups still succeed.
         """
         tags_on_path = 0  # index entries, from `index` backwards, that are on a probe path

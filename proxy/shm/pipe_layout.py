@@ -101,11 +101,11 @@ class PipeTiming(NamedTuple):
 
     @property
     def time_slots_per_pipe(self) -> int:
-        """The number of request counters that each rate limit (pipe) stores for its sliding window.
-        The window is divided into short time slots, each with one counter.
+        """The number of request counters that each rate limiter (pipe) stores for its sliding
+        window.
 
-        It exceeds the sliding window by a few slots, so that a process that stalled briefly still
-        finds its whole window.
+        The window is divided into short time slots, each with one counter. A few extra counters are
+        kept, so that a process that stalled briefly still finds the counts for its whole window.
         """
         return self.time_slots_per_window + _TIME_SLOTS_KEPT_BEYOND_WINDOW
 

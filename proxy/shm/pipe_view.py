@@ -117,8 +117,9 @@ def _window_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> list[int]:
 
 
 def reset_pipe(pipes: RateLimitTable, name: bytes) -> bool:
-    """Reset a rate limit pipe's local counts, keeping the peers'; return False if it does not
-    exist.
+    """Reset this node's request counts for the rate limiter (pipe) called `name`.
+
+    The counts that peer nodes have reported are kept. Return False if there is no such pipe.
     """
     entry = pipes.find_pipe_offset(name)
     if not entry:

@@ -310,7 +310,11 @@ class RateLimitTable:
     # -- counting -----------------------------------------------------------------------------
 
     def _increment_interval_counter(self, counters_offset: int, epoch: int) -> int:
-        """Count a request in a rate limit pipe's current interval and return the new count."""
+        """Count a request in a rate limiter's current time interval and return the new count.
+
+        `epoch` is the number of that interval. `counters_offset` is the offset of the two counters
+        for the current and the previous interval.
+        """
         return self._increment_counter(counters_offset + 8 * (epoch & 1), epoch & _MASK32)
 
     def _sliding_window_count(self, counters_offset: int, now_ms: int) -> int:
@@ -361,7 +365,10 @@ class RateLimitTable:
     def _update_limit_and_last_use(
         self, offset: int, limit: int, algorithm: int, now_ms: int
     ) -> int:
-        """Update a pipe's limit, algorithm and last-use time, writing only what has changed."""
+        """Store the limit, algorithm and time of last use of a rate limiter (pipe).
+
+        `offset` is the offset of its table entry. Only values that have changed are written.
+        """
         if self.arena.u64(offset + _LAST_USE_TIME_OFFSET) + _LAST_USE_TIME_RESOLUTION_MS <= now_ms:
             self.arena.put_u64(offset + _LAST_USE_TIME_OFFSET, now_ms)
         if self.arena.u64(offset + _RATE_LIMIT_OFFSET) != limit:
@@ -494,7 +501,10 @@ class RateLimitTable:
         )
 
     def _remove_pipe(self, entry_index: int) -> int:
-        """Remove the pipe in entry `entry_index`. The lock must be held."""
+        """Remove a rate limiter (pipe) from the table and from the index of names.
+
+        `entry_index` is its index in the table. The table's lock must be held.
+        """
         offset = self._entry_offset(entry_index)
         length = self.arena.u32(offset + _PIPE_NAME_LENGTH_OFFSET)
         name = self.arena.copy(offset + _PIPE_NAME_OFFSET, min(length, _MAX_PIPE_NAME_BYTES))

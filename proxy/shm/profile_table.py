@@ -129,13 +129,19 @@ class ProfileTable:
         now: int,
         may_be_member: bool = False,
     ) -> bool:
-        """Add a dialog to a dialog profile, unless that would exceed the profile's call limit.
+        """Add a dialog to a dialog profile; return False if the profile's call limit is reached.
 
-        `key` is the profile name and value. Return False if it already has `limit` dialogs,
-        including those that peers have reported. A limit of 0 means unlimited.
+        If TableFull or LockTimeout is raised, the table is unchanged.
 
-        Call this once per dialog, or set `may_be_member` so that an existing member is not added
-        twice. If TableFull or LockTimeout is raised, the table is unchanged.
+        Args:
+            key: The profile name and value.
+            dialog_id: The ID of the dialog to add.
+            dialog_hash: The hash that locates the dialog in the dialog table.
+            limit: The maximum number of dialogs, including those that peers have reported. 0 means
+                unlimited.
+            now: The current time in Unix seconds.
+            may_be_member: Set this if the dialog may have been added before, so that it is not
+                counted twice.
         """
         hash32 = self.hash_profile_key(key)
         stripe_offset = self._lock_stripe(hash32)

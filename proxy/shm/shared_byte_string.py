@@ -1,4 +1,7 @@
-"""A short byte string in shared memory, replaced atomically by one writer and read by all."""
+"""A short byte string in shared memory that one process replaces atomically and all others read.
+
+The clusterer process uses it to publish its status report.
+"""
 
 from __future__ import annotations
 

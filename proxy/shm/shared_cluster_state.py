@@ -129,10 +129,11 @@ class SharedClusterState:
         return self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0
 
     def is_responsible_for_record(self, tag: bytes, owner: int) -> bool:
-        """Return True if this node is responsible for a replicated record.
+        """Return True if this node, rather than a peer, must act on a replicated record.
 
-        If the record's sharing tag is configured here, the node that is active for that tag is
-        responsible. Otherwise the node `owner` is.
+        An example is sending NAT keepalives for a binding. If the record's sharing tag `tag` is
+        configured here, the node that is active for that tag is responsible. Otherwise the node
+        with the ID `owner` is.
         """
         offset = self.offset_by_sharing_tag.get(tag)
         if offset is None:
@@ -169,16 +170,16 @@ class SharedClusterState:
     # -- expiry horizon ----------------------------------------------------------------------------
 
     def expiry_cutoffs(self, tag: bytes = b"") -> tuple[int, int, int]:
-        """Return the values that decide when expired records and tombstones (markers of deleted
-        records) may be removed from a replicated table.
+        """Return the limits for removing expired records and tombstones from a replicated table.
 
-        The result is (this node's ID, grace period in seconds, tombstone cutoff). A record created
-        by another node is kept for the grace period after it expires, because its expiry time
-        refers to that node's clock. Tombstones with a version below the cutoff can be dropped.
+        The result is (node ID, grace period in seconds, tombstone cutoff). Records created by that
+        node expire on time. All other records are kept for the grace period after they expire,
+        because their expiry times refer to another node's clock. Tombstones (markers of deleted
+        records) with a version below the cutoff can be dropped.
 
-        If `tag` names a sharing tag, the tag's state decides instead of the record's creator. On
-        the active node the grace period is 0, so all records expire on time. On a backup node the
-        node ID is 0, so all records get the grace period.
+        The node ID is normally this node's. If `tag` names a sharing tag, all records are treated
+        alike instead. On the tag's active node the grace period is 0, so all records expire on
+        time. On a backup node the node ID is 0, so all records get the grace period.
         """
         local_node = self.local_node_id
         grace_s = self.arena.u64(_EXPIRY_GRACE_SECONDS_OFFSET)

@@ -58,7 +58,7 @@ class SharedRowLists:
 
     @staticmethod
     def open_and_recover(path: str) -> SharedRowLists:
-        """Open an existing file exclusively and reinitialise its locks."""
+        """Open an existing file of database table copies exclusively and reinitialise its locks."""
         row_lists = SharedRowLists.from_arena(Arena.open_exclusive(path))
         row_lists._init_locks()
         return row_lists
@@ -169,7 +169,10 @@ def pack_rows(rows: DatabaseRows) -> bytes:
 
 
 def pack_row_chunk(rows: Iterable[DatabaseRow]) -> bytes:
-    """Encode rows as bytes without the row count, as a piece of the `pack_rows` format."""
+    """Encode a batch of database rows, so that a long list can be serialized in several steps.
+
+    The result of `pack_rows` is the row count followed by such chunks.
+    """
     pieces = []
     for row in rows:
         pieces.append(len(row).to_bytes(4, "little"))

@@ -213,10 +213,11 @@ class SlabAllocator:
     def _allocate_from_list(
         self, size_class: int, free_list: int, hash32: int, alloc_flags: int
     ) -> int:
-        """Take a slot from one free list and return its offset.
+        """Take a slot from one list of free slots and return its offset; 0 if none is available.
 
-        Return 0 if the list is empty, or `_FREE_LIST_LOCKED_SENTINEL` if another process holds its
-        lock.
+        `hash32` is the key hash of the record that will be stored in the slot. `alloc_flags` is a
+        combination of the `_ALLOC_*` flags. Without `_ALLOC_WAIT_FOR_LOCK`, return
+        `_FREE_LIST_LOCKED_SENTINEL` if another process holds the list's lock.
         """
         lock_at = self.free_list_lock_offset(size_class, free_list)
         if alloc_flags & _ALLOC_WAIT_FOR_LOCK == 0:

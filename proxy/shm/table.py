@@ -103,19 +103,18 @@ class SharedHashTable(HashChains):
     # -- records ---------------------------------------------------------------------------------
 
     def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-        """Return a record's payload and commit stamp, or (None, 0) if the key is absent. The commit
-        stamp is a number that changes whenever the record is written.
+        """Return a record's payload and commit stamp, or (None, 0) if the key is absent.
 
-        The stamp identifies this state of the record. `commit` uses it to detect a concurrent
-        change.
+        The commit stamp is a number that changes whenever the record is written. Pass it to
+        `commit`, which uses it to detect a concurrent change.
         """
         return self.read(key), self.stamp_of_last_read_record
 
     def read(self, key: bytes) -> bytes | None:
         """Return the payload stored under a key, or None if it is absent.
 
-        The record's stamp, which `commit` needs to detect a concurrent change, is left in
-        `stamp_of_last_read_record`.
+        This also sets `stamp_of_last_read_record` to a number that changes whenever the record is
+        written. `commit` needs that number to detect a concurrent change.
         """
         hash32 = self.hash_key(key)
         epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_CHANGE_COUNT_OFFSET
@@ -190,9 +189,15 @@ class SharedHashTable(HashChains):
     ) -> bool:
         """Write a record, provided that no other process has changed it since it was read.
 
-        `commit_stamp` is the change marker that the read returned, or 0 to insert a new record.
-        Return False without writing if the record has changed. A payload of None deletes the
-        record. TableFull and LockTimeout leave the table unchanged.
+        Return False without writing if it has changed. If TableFull or LockTimeout is raised, the
+        table is unchanged.
+
+        Args:
+            key: The record's key.
+            commit_stamp: The number from `read_with_commit_stamp`, or 0 to insert a new record.
+            payload: The new content, or None to delete the record.
+            expires_at: The expiry time. Its unit depends on the table.
+            gauge_value: What the record adds to `statistics_total`, such as its number of bindings.
         """
         hash32 = self.hash_key(key)
         stripe_offset = self.stripe_lock_offset(hash32)
@@ -310,10 +315,9 @@ class SharedHashTable(HashChains):
         return self.arena.u64(_RECOVERED_SLOT_COUNT_OFFSET)
 
     def set_legacy_no_loss_until_time(self, now: int) -> int:
-        """Record in the file header that the table has lost no records up to the time `now`. Only
-        older sipherd releases read this timestamp.
+        """Store in the file header the time (`now`) up to which the table has lost no records.
 
-        They take it as the time up to which the table has lost no records.
+        Only older sipherd releases read this timestamp.
         """
         self.arena.put_u64(_LEGACY_NO_LOSS_UNTIL_TIME_OFFSET, now)
         return 0
@@ -433,6 +437,9 @@ class SharedHashTable(HashChains):
         """Write a record into a newly allocated slot and return the slot's offset.
 
         The slot is not in a hash chain yet, so readers cannot see the record.
+
+        `gauge_value` is what the record adds to `statistics_total`. `replaced_slot_size` is the
+        slot size of the record that this one replaces, or 0 for a new key.
         """
         key_length = len(key)
         length = len(payload)

@@ -127,10 +127,10 @@ class WorkerTable:
         return version
 
     def init_slot(self, worker_slot: int, generation: int, command: WorkerCommand) -> None:
-        """Initialise the slot with the index `worker_slot` for a new worker and set its first
-        command.
+        """Initialise a slot of the table for a new worker and set the worker's first command.
 
-        `generation` identifies the set of workers that it belongs to.
+        `generation` is a number shared by all workers that were started together. It distinguishes
+        them from the workers that they replace.
         """
         offset = _slot_offset(worker_slot)
         self.arena.put_u32(offset + _WORKER_GENERATION_OFFSET, generation)
@@ -141,10 +141,10 @@ class WorkerTable:
         self.set_command(worker_slot, command)
 
     def reset_phase(self, worker_slot: int) -> None:
-        """Reset the state that a worker reports to the supervisor when a new process starts.
+        """Reset a worker's slot for a newly started worker process.
 
-        Its lifecycle phase becomes `BEGINNING`, and all changes to the table so far count as
-        acknowledged.
+        The lifecycle phase becomes `BEGINNING`, and all of the supervisor's commands so far count
+        as acknowledged.
         """
         offset = _slot_offset(worker_slot)
         self.arena.put_u32(offset + _WORKER_PHASE_OFFSET, WorkerPhase.BEGINNING)
@@ -170,7 +170,9 @@ class WorkerTable:
     # -- written by the worker ---------------------------------------------------------------------
 
     def report_phase(self, worker_slot: int, phase: WorkerPhase, active_calls: int = 0) -> None:
-        """Report a worker's phase and its number of active calls."""
+        """Tell the supervisor a worker's lifecycle phase, such as serving or draining, and its
+        number of active calls.
+        """
         self.arena.put_u32(
             _slot_offset(worker_slot) + _ACTIVE_CALLS_OFFSET, min(active_calls, 0xFFFFFFFF)
         )
@@ -219,7 +221,10 @@ class WorkerTable:
         return WorkerPhase(self.arena.u32(_slot_offset(worker_slot) + _WORKER_PHASE_OFFSET))
 
     def acked_commands_version(self, worker_slot: int) -> int:
-        """Return the version of the worker table up to which a worker has applied all changes."""
+        """Return the last `commands_version` that a worker has acknowledged.
+
+        The worker has applied all of the supervisor's commands up to that version.
+        """
         return self.arena.u32(_slot_offset(worker_slot) + _ACKED_COMMANDS_VERSION_OFFSET)
 
     def active_calls(self, worker_slot: int) -> int:

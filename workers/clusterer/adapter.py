@@ -34,11 +34,16 @@ class ReplicationAdapter:
         return payload
 
     def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Write a record received from a peer to the table; return False on a write conflict.
+        """Write a record received from a peer to the table.
 
-        `body` is the new record and `payload` the stored one that it replaces. `commit_stamp`
-        identifies the version that was read (see `SharedHashTable.commit`). `TableFull` and
-        `LockTimeout` leave the record unchanged.
+        Return False if another process has changed the local record since it was read. If
+        `TableFull` or `LockTimeout` is raised, the record is unchanged.
+
+        Args:
+            key: The record's key.
+            commit_stamp: Identifies the version that was read (see `SharedHashTable.commit`).
+            payload: The stored record that is being replaced, or None if there is none.
+            body: The new record.
         """
         raise NotImplementedError
 

@@ -253,7 +253,7 @@ class ClusterBus:
 
     @property
     def has_failed_send(self) -> bool:
-        """True if the last send on any connection failed."""
+        """True if there is at least one peer connection whose most recent send failed."""
         return len(self._send_failing_since) > 0
 
     def reopen_failed_connections(self, now: int) -> None:

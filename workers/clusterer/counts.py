@@ -191,8 +191,10 @@ class ClusterCountExchange:
         expires_at: int,
         now_s: int,
     ) -> None:
-        """Store a peer node's dialog count for one profile value, unless the profile is unknown
-        here.
+        """Store the number of dialogs that the peer `node` reports for one dialog profile value.
+
+        `key` is the profile name and value. The count is valid until `expires_at`. It is ignored if
+        the profile is not configured on this node.
         """
         if key.partition(b"\0")[0] not in self._profile_names:
             return
@@ -294,11 +296,10 @@ class ActiveCallCounter:
         self._counts_of_scan_in_progress: Counter[bytes] = Counter()
 
     def is_active_node_for_all_calls(self) -> bool | None:
-        """Return whether this node is responsible for all replicated calls. A node is responsible
-        for a call if it is active for the call's sharing tag.
+        """Return True if this node is responsible for all replicated calls, and False if for none.
 
-        True means that it is active for all calls, and False that it is active for none. None means
-        that each call must be checked individually.
+        Return None if each call must be checked individually. A node is responsible for a call if
+        it is the active node for the call's sharing tag.
         """
         if not self._all_calls_have_sharing_tags:
             return None

@@ -105,14 +105,13 @@ class DialogPeerStatePublisher:
         return max(0, min(replicated_ms, wall - cluster.settings.max_clock_lead_ms))
 
     def _stale_call_cutoff_ms(self) -> int:
-        """Return the cutoff time for recognising a peer's outdated dialogs, or 0 for no cutoff.
+        """Return the time before which all dialogs are known to have been replicated to this node.
 
-        A peer that returns after an outage may send dialogs that have ended in the meantime. All
-        dialogs created before the cutoff were replicated to this node. If such a dialog is no
-        longer known here, it has therefore ended.
+        A peer that returns after an outage may send dialogs that have ended in the meantime. If
+        such a dialog was created before this time and is no longer stored here, it has ended.
 
-        The result is 0 while all peers are in sync, so that a clock that is set back cannot make
-        new calls look old.
+        Return 0, which disables that check, while all peers are in sync. Otherwise a clock that is
+        set back could make new calls look old.
         """
         table = self._process_context.tables.dialogs
         if table is None or all(watch.has_all_peer_changes for watch in self._sync_trackers):

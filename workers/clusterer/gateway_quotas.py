@@ -1,11 +1,11 @@
-"""Storage of this node's gateway channel quotas and usage in the shared profile table.
+"""Storage of this node's share (quota) of each gateway's concurrent call limit, and of its usage.
 
-Each gateway has a dedicated entry in the dialog profile table. A call holds one of the gateway's
-channels for as long as it is listed in that entry. This is as crash-safe as any other profile.
+Each gateway has a dedicated entry in the shared dialog profile table, which lists the calls through
+that gateway. This is as crash-safe as any other dialog profile.
 
-The quota is stored indirectly, as the number of channels that the other nodes hold. The table
-includes that number in its limit check. A worker therefore checks the current quota and acquires a
-channel in one atomic step.
+The quota is stored indirectly: all capacity outside the quota is entered as the call count of a
+placeholder peer node. The table includes peer counts in its limit check. A worker therefore checks
+the current quota and adds its call in one atomic step.
 """
 
 from __future__ import annotations
@@ -62,8 +62,11 @@ class GatewayChannelCounters:
         )
 
     def gateway_usage(self, departed_nodes: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
-        """Return the usage of each gateway that has a call limit. Return None until the calls have
-        been scanned once for the current gateways and `departed_nodes`.
+        """Return this node's usage of each gateway that has a concurrent call limit, by name.
+
+        `departed_nodes` are the nodes that no longer route calls; their remaining calls are counted
+        separately. A background scan counts them, and the result is None until that scan has
+        completed for the current gateways and departed nodes.
         """
         if self._gateway_definitions.reload_if_changed(self._process_context.config.gateways):
             gateway_entries = list(unique_gateway_entries(self._gateway_definitions.gateway_sets))

@@ -56,12 +56,14 @@ class FailoverDecider:
         is_peer_active: bool | None,
         now: int,
     ) -> int:
-        """Decide on a failover: return the ID of the peer that should take over, or 0 for none.
+        """Return the ID of the healthier peer that should take over from this node, or 0 for none.
 
         Args:
-            local_severity_level: This node's `NodeImpairmentSeverity`.
+            local_severity_level: The severity of this node's worst fault, a
+                `NodeImpairmentSeverity`.
             severity_by_peer: The severities of the reachable, synchronised peers, by node ID.
-            is_peer_active: Whether a peer has the virtual IP; None if no sharing tag follows one.
+            is_peer_active: Whether a peer has the virtual IP. None if that is unknown because no
+                sharing tag is tied to a virtual IP.
             now: Monotonic time in milliseconds.
         """
         severity, healthiest_node = min(

@@ -42,8 +42,10 @@ class ProvisioningSyncRelay:
             cluster.register_frame_handler(FrameKind.PROVISIONED_ROWS, self._on_rows_frame)
 
     def _on_rows_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
-        """Pass a peer's provisioning replication message (a ROWS frame) to the storage process. A
-        message that is dropped here is requested again later.
+        """Pass a peer's message about provisioned database rows to this node's storage process.
+
+        The message arrives in a PROVISIONED_ROWS frame. If it is dropped here, it is requested
+        again later.
         """
         query = StorageQuery(
             QueryKind.PROVISIONING_SYNC_FROM_PEER,

@@ -13,7 +13,10 @@ POLLIN: Final = int(zmq.POLLIN)  # a plain int, because enum operators are slow
 
 
 class ZmqEpollPoller:
-    """A faster replacement for zmq.Poller, which queries each socket twice per wait."""
+    """A poller for ZeroMQ sockets and file descriptors, based on epoll.
+
+    It is faster than `zmq.Poller`, because that class queries each socket twice per wait.
+    """
 
     def __init__(self) -> None:
         self._epoll = select.epoll()

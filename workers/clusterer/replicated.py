@@ -111,8 +111,10 @@ class ScriptTableReplicationAdapter(ReplicationAdapter):
         return self._tables_by_name.get(key.partition(b"\0")[0])
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
-        """Return the next batch of records in a scan of all script tables, and the cursor at which
-        to continue.
+        """Return about `limit` records of the policy's key-value tables, and the next cursor.
+
+        The tables are scanned one after another. Cursor 0 marks both the start and the end of the
+        scan.
         """
         table_index, bucket = divmod(cursor, _SCAN_CURSOR_VALUES_PER_TABLE)
         rows, next_bucket = self._tables[table_index].scan(bucket, limit)
@@ -121,7 +123,8 @@ class ScriptTableReplicationAdapter(ReplicationAdapter):
         return rows, (table_index + 1) % len(self._tables) * _SCAN_CURSOR_VALUES_PER_TABLE
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
-        """Return the script table record to send to peers, or None if the record is invalid.
+        """Return a record of a policy's key-value table for sending to peers; None if it is
+        invalid.
 
         An invalid record would make a peer reject the whole frame.
         """
@@ -208,7 +211,10 @@ _ADAPTER_FACTORY_BY_TABLE: Final[
 def open_replicated_table_store(
     process_context: ChildProcessContext, data_kinds: Collection[str]
 ) -> ReplicatedTableStore:
-    """Return a `ReplicatedTableStore` for the tables named in `data_kinds`."""
+    """Create the object through which one cluster reads and writes the tables that it replicates.
+
+    `data_kinds` names those tables, using the names in `REPLICATED_DATA_KINDS`.
+    """
     table_ids = [
         kind.table_id for kind in REPLICATED_DATA_KINDS if kind.table_id and kind.name in data_kinds
     ]

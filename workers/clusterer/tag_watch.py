@@ -94,9 +94,11 @@ class SharingTagManager:
 
     @property
     def has_no_pending_tag_failover(self) -> bool:
-        """True if every node that holds a sharing tag is reachable and still in the cluster.
+        """True if no sharing tag is about to need a new active node.
 
-        Otherwise this node may have to take a tag over, so the tags are checked more often.
+        False if a tag's active node is unreachable or has left the cluster, or if this node has the
+        virtual IP of a tag that no node holds. It is also False until the tag states have been
+        restored after a restart. The tags are checked more often while this is False.
         """
         if self._clusters.keys() - self._clusters_with_restored_tags:
             return False
@@ -218,11 +220,13 @@ class SharingTagManager:
         return changed
 
     def _publish_record_deletion_cutoffs(self, wall: int) -> None:
-        """Write to shared memory the time limits (expiry cutoffs) from which the other processes
-        decide whether a replicated record may be deleted.
+        """Tell the other processes, through shared memory, which replicated records may be deleted.
 
-        The most conservative expiry cutoffs of all clusters are used. The dialog ID format is also
-        updated, because OpenSIPS-style IDs can be used only while all reachable peers support them.
+        Each cluster computes time limits for deleting expired records and tombstones (deletion
+        markers). The limits that keep records longest are published.
+
+        This also selects the dialog ID format, because OpenSIPS-style IDs can be used only while
+        all reachable peers support them.
         """
         if self._dialog_table is not None:
             links = [
@@ -258,14 +262,17 @@ class SharingTagManager:
 def decide_tag_state(
     tag: SharingTagState, node: int, is_ip_local: bool, was_ip_local: bool | None
 ) -> bool | None:
-    """Decide whether this node activates a sharing tag that follows a virtual IP address.
+    """Decide whether this node activates or releases a sharing tag that is tied to a virtual IP.
 
-    Return True to activate the tag, False to release it and None for no change. `is_ip_local` and
-    `was_ip_local` say whether the address is on this node now and at the previous check.
+    Return True to activate the tag, False to release it and None for no change. `node` is this
+    node's ID. `is_ip_local` and `was_ip_local` say whether the address is on this node now and at
+    the previous check (None at startup).
 
     The tag is activated when the address appears, is present at startup, or is present while no
-    node holds the tag. It is released when the address is gone. If a peer takes the tag while the
-    address is still here, because it got the address too or by command, the peer keeps the tag.
+    node holds the tag. It is released when the address is gone.
+
+    A peer may take the tag while the address is still here, because the peer also has the address
+    or an operator activated it. This node then does not take the tag back.
     """
     is_active = tag.active_node == node
     if not is_ip_local:
@@ -276,10 +283,10 @@ def decide_tag_state(
 
 
 def is_successor_node(cluster: Cluster, departed_node: int, now: int) -> bool:
-    """Return True if this node takes over the sharing tags of `departed_node`.
+    """Return True if this node should take over the sharing tags of `departed_node`.
 
-    That is the case if `departed_node` shut down cleanly and this node has the lowest remaining
-    node ID.
+    That is the case if `departed_node` shut down cleanly, and this node has the lowest ID among the
+    enabled nodes that it has a two-way link with.
     """
     peer = cluster.membership.peers.get(departed_node)
     if (

@@ -111,8 +111,10 @@ class ClusterTopology:
         return next(matches, None)
 
     def replicated_counter_types(self, cluster: int) -> list[int]:
-        """Return the kinds of counts (dialog profiles, rate limits) that a cluster's nodes
-        share.
+        """Return the kinds of counts that the nodes of the cluster with the ID `cluster` exchange.
+
+        The kinds are dialog profile counts and rate-limit counts. Each is returned as the number
+        that identifies it in cluster messages.
         """
         config = self.process_context.config
         member = next(item for item in config.cluster.clusters if item.id == cluster)
