@@ -6,11 +6,13 @@ import cython
 
 from proxy.core.fork import Fork
 from proxy.core.pending import PendingResult, rounded_timeout_s
+from proxy.core.ring_timeout_restart import RingTimeoutRestart
 from proxy.sip.message import Message
 
 _RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of an `Outcome`
 _INVITE_BACKUP_TIMER_ID = 1
 _DELAY_BEFORE_INVITE_BACKUP_S = 1.0  # calls that are answered sooner are never stored
+_MIN_TIMEOUT_EXTENSION_S = 0.05  # the timers count in tenths of a second
 
 
 class Outcome(PendingResult):
@@ -78,8 +80,30 @@ class Outcome(PendingResult):
         fork = self.fork
         if fork is not None and timer == _INVITE_BACKUP_TIMER_ID:
             self._store_invite_for_recovery(fork)
-        elif fork is not None:
+        elif fork is not None and not self._extend_ring_timeout(fork, now):
             fork.time_out_open_branches(now)
+
+    def _extend_ring_timeout(self, fork: Fork, now: float) -> bool:
+        """Keep waiting if a provisional response has restarted the ring timeout. Return False if
+        the timeout has expired.
+        """
+        worker = fork.worker
+        rule = worker.features.get(RingTimeoutRestart)
+        restarted_at = rule.last_restart_time(fork) if rule is not None and fork.is_invite else None
+        if restarted_at is None or restarted_at + self.timeout < now + _MIN_TIMEOUT_EXTENSION_S:
+            return False
+        remaining_s = rounded_timeout_s(restarted_at + self.timeout - now)
+        worker.transaction_layer.timers.start(now, remaining_s, self, _RELAY_TIMEOUT_TIMER_ID)
+        # A worker or node that takes the call over needs the new deadline.
+        fork.final_response_deadline_ms = worker.wall_ms + round(remaining_s * 1_000)
+        for branch in fork.branches:
+            if branch.forwarding_attempt_number == fork.forwarding_attempt_number:
+                branch.final_response_deadline_ms = fork.final_response_deadline_ms
+        if fork.dialog_observer is not None:
+            fork.dialog_observer.on_branches_changed(fork)
+        if self.stored_invite_key:
+            self._store_invite_for_recovery(fork)
+        return True
 
     def _store_invite_for_recovery(self, fork: Fork) -> None:
         """Store a ringing INVITE for crash recovery, by calling each feature's

@@ -1,7 +1,7 @@
 """Settings for the routing policy, DNS resolution and HTTP lookups."""
 
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field, StrictBool, model_validator
 
@@ -37,6 +37,16 @@ class RoutingSettings(SettingsSection):
     answer_seconds: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 0
     """Ring timeout for calls for which the policy sets no `timeout`; the caller then gets 408. 0:
     only timer C applies.
+    """
+
+    ring_timeout_restart: Annotated[Literal["never", "first_18x", "every_1xx"], RELOADABLE] = (
+        "never"
+    )
+    """When a ring timeout (`answer_seconds`, or the policy's `timeout`) starts again. "never": it
+    counts from the relay. "first_18x": when the callee starts to ring, so that the post-dial delay
+    does not count. "every_1xx": at each provisional response above 100, as in Kamailio and
+    OpenSIPS, so that a call can wait in a queue. Parallel branches time out together. After a
+    failover, the timeout restarts with only the time that was left.
     """
 
     emergency: Annotated[tuple[EmergencyDestination, ...], Field(max_length=64), RELOADABLE] = (

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 from proxy.core.context import WorkerContext
 from proxy.core.emergency import EmergencyMatcher
+from proxy.core.ring_timeout_restart import RingTimeoutRestart
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
 from proxy.limits.algorithms import rate_limit_algorithm_id
@@ -25,6 +26,10 @@ def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
     worker.timer_c_s = float(config.limits.timer_c_seconds)
     worker.dns_failover_timeout_s = config.resolver.failover_seconds
     worker.invite_timeout_s = float(config.routing.answer_seconds)
+    restart = config.routing.ring_timeout_restart
+    worker.features[RingTimeoutRestart] = (
+        None if restart == "never" else RingTimeoutRestart(at_every_1xx=restart == "every_1xx")
+    )
     worker.transaction_layer.capacity = config.limits.transactions
 
 

@@ -94,6 +94,10 @@ SETTING_TABLE_TEXT: Final = """
     auth.algorithm=SHA-256
 [routing] answer_seconds | number
     tm.fr_inv_timeout tm.fr_inv_timer
+[routing] ring_timeout_restart = "every_1xx" | set
+    tm.restart_fr_on_each_reply=1
+[routing] ring_timeout_restart = "first_18x" | set
+    tm.restart_fr_on_each_reply=0
 [limits] timer_c_seconds | number
     tm.max_inv_lifetime
 [resolver] failover_seconds | number
@@ -279,8 +283,6 @@ sipherd pings each contact behind NAT with OPTIONS | nothing
     nathelper.sipping_bflag
 it limits how long pike remembers an idle address, not how long it blocks one | nothing
     pike.remove_latency
-sipherd counts the ring timeout from the relay, without restarts | nothing
-    tm.restart_fr_on_each_reply=0
 wherever calls get a CDR, failed and cancelled calls get one too | nothing
     acc.failed_transaction_flag acc.report_cancels
 only affects functions, flags or tables that are reported wherever they are used | nothing
@@ -314,7 +316,7 @@ sipherd caches DNS records for their TTL, so it finds a changed address later | 
 sipherd hands out no GRUUs | missing comfort
     registrar.gruu_enabled registrar.disable_gruu
 sipherd has its own rules for this | missing comfort
-    dns_* *_dns_* mhomed auto_aliases tcp_*_timeout sip_warning tm.restart_fr_on_each_reply
+    dns_* *_dns_* mhomed auto_aliases tcp_*_timeout sip_warning
     tm.T?_timer tm.retr_timer? rr.enable_double_rr maxfwd.max_limit nathelper.*ping* *.*probing_*
     nathelper.remove_on_timeout_bflag dispatcher.ds_ping_* dispatcher.ds_inactive_threshold
     dispatcher.options_reply_codes auth.disable_nonce_check rtpengine.rtpengine_*tout
@@ -379,6 +381,7 @@ KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS: Final = {
     "tm.fr_inv_timer": ("120000", None),
     "tm.fr_timeout": (None, "30"),
     "tm.fr_inv_timeout": (None, "120"),
+    "tm.restart_fr_on_each_reply": ("1", "1"),
     "registrar.max_expires": ("0", "0"),
     "registrar.max_contacts": ("0", "0"),
     "registrar.use_path": ("0", "0"),

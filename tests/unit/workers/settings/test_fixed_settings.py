@@ -245,7 +245,7 @@ def test_pipe_uses_its_own_algorithm_or_the_default(config, context, is_listed):
 
 
 def test_timeouts_and_transaction_limit_reach_worker():
-    worker: Any = SimpleNamespace(transaction_layer=SimpleNamespace())
+    worker: Any = SimpleNamespace(transaction_layer=SimpleNamespace(), features={})
     limits = {"timer_c_seconds": 99, "transactions": 77}
     settings = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
     apply_worker_limits(Config.model_validate(settings), worker)

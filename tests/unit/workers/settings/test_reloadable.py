@@ -119,6 +119,7 @@ TESTED_ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere
     ("dialog", "race_condition_timeout"): "the timekeeper",
     ("dialog", "renegotiate"): "control, which transfers calls",
     ("ratelimit", "pipes"): "test_flood_guard.py",
+    ("routing", "ring_timeout_restart"): "test_ring_timeout_restart.py",
     ("routing", "script"): "test_reload.py",
 }
 SECTIONS = {section for section, _, _ in APPLIED_BY_WORKER}
