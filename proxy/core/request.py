@@ -33,7 +33,7 @@ from proxy.dialog.rejection_sources import (
 )
 from proxy.errors import BadMessage, BadUri, PolicyAborted, RequestRejected
 from proxy.limits import bounds
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.counters import (
     LOOPS_DETECTED,
     REJECTED_AT_TRANSACTION_LIMIT,
@@ -187,7 +187,7 @@ class ServerRequest(PolicyRunner):
         for a malformed header. The exception supplies the status code and reason phrase.
         """
         if isinstance(error, BadUri):
-            self.worker.counters.add(ids.MESSAGES_WITH_BAD_URI, 1)
+            self.worker.counters.add(counter_ids.MESSAGES_WITH_BAD_URI, 1)
         headers = error.headers if isinstance(error, RequestRejected) else b""
         self._reply_with_error(error.status, error.reason, headers)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.bridge import ParkingState, is_party_present
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.session_timers import active_session_timers
@@ -25,18 +25,18 @@ TRANSFER_RECHECK_INTERVAL_S = 2  # interval for checking that a transfer is stil
 ANYCAST_TAKEOVER_DELAY_S = 10
 # a dialog overdue for this long is assumed to be abandoned by its node
 DIALOG_ABANDONED_AFTER_S = 600
-OPTIONS_PING_FLAGS = at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE
-REINVITE_PING_FLAGS = at.FLAG_REINVITE_PING_CALLER | at.FLAG_REINVITE_PING_CALLEE
+OPTIONS_PING_FLAGS = layout.FLAG_OPTIONS_PING_CALLER | layout.FLAG_OPTIONS_PING_CALLEE
+REINVITE_PING_FLAGS = layout.FLAG_REINVITE_PING_CALLER | layout.FLAG_REINVITE_PING_CALLEE
 # these flags may require us to send a re-INVITE
-FLAGS_NEEDING_STORED_SDP = REINVITE_PING_FLAGS | at.FLAG_HAS_SESSION_TIMER
+FLAGS_NEEDING_STORED_SDP = REINVITE_PING_FLAGS | layout.FLAG_HAS_SESSION_TIMER
 # Flags that require a check of the dialog before its lifetime expires.
 FLAGS_NEEDING_CHECK_BEFORE_EXPIRY = (
     OPTIONS_PING_FLAGS
     | REINVITE_PING_FLAGS
-    | at.FLAG_END_IF_CANCEL_CROSSES_2XX
-    | at.FLAG_END_REQUESTED
-    | at.FLAG_HAS_BRIDGE_STATE
-    | at.FLAG_HAS_SESSION_TIMER
+    | layout.FLAG_END_IF_CANCEL_CROSSES_2XX
+    | layout.FLAG_END_REQUESTED
+    | layout.FLAG_HAS_BRIDGE_STATE
+    | layout.FLAG_HAS_SESSION_TIMER
 )
 
 
@@ -64,7 +64,7 @@ def reason_to_end_call_now(
     """Return the reason for which a call must be ended now, or `EndReason.NONE` if it may go on."""
     if record.state == DialogState.DELETED:
         return EndReason.NONE
-    if record.flags & at.FLAG_END_REQUESTED:
+    if record.flags & layout.FLAG_END_REQUESTED:
         return EndReason(record.end_reason)
     if record.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
         return EndReason.NONE
@@ -89,8 +89,8 @@ def _must_end_after_cancel_2xx_race(record: DialogRecord) -> bool:
     """Return True if a call must be ended because its CANCEL and its 2xx crossed each other. This
     applies only if the policy has asked for such calls to be ended.
     """
-    return bool(record.flags & at.FLAG_CANCEL_CROSSED_2XX) and bool(
-        record.flags & at.FLAG_END_IF_CANCEL_CROSSES_2XX
+    return bool(record.flags & layout.FLAG_CANCEL_CROSSED_2XX) and bool(
+        record.flags & layout.FLAG_END_IF_CANCEL_CROSSES_2XX
     )
 
 
@@ -141,10 +141,10 @@ def pings_due(
         if timer.refresh_method and timer.refresh_or_bye_due_at <= now
     }
     for bit, to_caller, method, interval in (
-        (at.FLAG_OPTIONS_PING_CALLER, True, "OPTIONS", intervals.options_ping_interval_s),
-        (at.FLAG_OPTIONS_PING_CALLEE, False, "OPTIONS", intervals.options_ping_interval_s),
-        (at.FLAG_REINVITE_PING_CALLER, True, "INVITE", intervals.reinvite_ping_interval_s),
-        (at.FLAG_REINVITE_PING_CALLEE, False, "INVITE", intervals.reinvite_ping_interval_s),
+        (layout.FLAG_OPTIONS_PING_CALLER, True, "OPTIONS", intervals.options_ping_interval_s),
+        (layout.FLAG_OPTIONS_PING_CALLEE, False, "OPTIONS", intervals.options_ping_interval_s),
+        (layout.FLAG_REINVITE_PING_CALLER, True, "INVITE", intervals.reinvite_ping_interval_s),
+        (layout.FLAG_REINVITE_PING_CALLEE, False, "INVITE", intervals.reinvite_ping_interval_s),
     ):
         rounds = (now - answered_at) // interval
         is_due = rounds > 0 and answered_at + rounds * interval >= record.next_check_at
@@ -185,10 +185,10 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettin
     The periodic sweep then looks at the dialog, for example to ping, end or remove it.
     """
     if record.state == DialogState.DELETED:
-        if record.flags & at.CLEANUP_PENDING_FLAGS:
+        if record.flags & layout.CLEANUP_PENDING_FLAGS:
             return now + BYE_RECHECK_INTERVAL_S
         return record.ended_ms // 1000 + intervals.ended_dialog_retention_s
-    if record.flags & at.FLAG_END_REQUESTED:
+    if record.flags & layout.FLAG_END_REQUESTED:
         return now
     deadlines = [record.timeout_at] if record.timeout_at else []
     if record.transfer_state:

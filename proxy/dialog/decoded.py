@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields
 from hashlib import blake2b
 from typing import Any, Final
 
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_string
 from proxy.dialog.states import END_REASON_TEXTS, DialogState, EndReason
 from proxy.errors import CorruptRecord
@@ -52,49 +52,51 @@ class Leg:
     The leg of a callee also holds the CSeq numbers that the caller uses towards that callee.
     """
 
-    tag: bytes = _declare_string_field(at.LEG_TAG_INDEX)
-    contact: bytes = _declare_string_field(at.LEG_CONTACT_INDEX)  # remote target (RFC 3261 §12.1)
+    tag: bytes = _declare_string_field(layout.LEG_TAG_INDEX)
+    contact: bytes = _declare_string_field(
+        layout.LEG_CONTACT_INDEX
+    )  # remote target (RFC 3261 §12.1)
     # route set to this party, in sending order, without our own entry
-    route_set: bytes = _declare_string_field(at.LEG_ROUTES_INDEX)
+    route_set: bytes = _declare_string_field(layout.LEG_ROUTES_INDEX)
     socket: bytes = _declare_string_field(
-        at.LEG_SOCKET_INDEX
+        layout.LEG_SOCKET_INDEX
     )  # our listening socket facing this party
-    state: int = _declare_int_field(at.LEG_STATE_OFFSET, 1, DialogState.UNCONFIRMED)
-    flags: int = _declare_int_field(at.LEG_FLAGS_OFFSET, 1)
+    state: int = _declare_int_field(layout.LEG_STATE_OFFSET, 1, DialogState.UNCONFIRMED)
+    flags: int = _declare_int_field(layout.LEG_FLAGS_OFFSET, 1)
     cseq: int = _declare_int_field(
-        at.LEG_CALLEE_CSEQ_OFFSET, 4
+        layout.LEG_CALLEE_CSEQ_OFFSET, 4
     )  # last CSeq that this party sent, or 0
     # last CSeq that the caller sent to this callee
-    caller_cseq: int = _declare_int_field(at.LEG_CALLER_CSEQ_OFFSET, 4)
+    caller_cseq: int = _declare_int_field(layout.LEG_CALLER_CSEQ_OFFSET, 4)
     # CSeq of our last own request to this callee
-    proxy_cseq_to_callee: int = _declare_int_field(at.LEG_OWN_CSEQ_TO_CALLEE_OFFSET, 4)
+    proxy_cseq_to_callee: int = _declare_int_field(layout.LEG_OWN_CSEQ_TO_CALLEE_OFFSET, 4)
     # CSeq of our last own request to the caller on this callee's behalf
-    proxy_cseq_to_caller: int = _declare_int_field(at.LEG_OWN_CSEQ_TO_CALLER_OFFSET, 4)
-    answered_at_ms: int = _declare_int_field(at.LEG_ANSWERED_MS_OFFSET, 8)
-    ended_at_ms: int = _declare_int_field(at.LEG_ENDED_MS_OFFSET, 8)
-    end_reason: int = _declare_int_field(at.LEG_END_REASON_OFFSET, 2, EndReason.NONE)
-    end_code: int = _declare_int_field(at.LEG_END_STATUS_CODE_OFFSET, 2)
+    proxy_cseq_to_caller: int = _declare_int_field(layout.LEG_OWN_CSEQ_TO_CALLER_OFFSET, 4)
+    answered_at_ms: int = _declare_int_field(layout.LEG_ANSWERED_MS_OFFSET, 8)
+    ended_at_ms: int = _declare_int_field(layout.LEG_ENDED_MS_OFFSET, 8)
+    end_reason: int = _declare_int_field(layout.LEG_END_REASON_OFFSET, 2, EndReason.NONE)
+    end_code: int = _declare_int_field(layout.LEG_END_STATUS_CODE_OFFSET, 2)
     # value of `caller_cseq` when `proxy_cseq_to_callee` was assigned
     caller_cseq_at_last_proxy_request: int = _declare_int_field(
-        at.LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, 4
+        layout.LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, 4
     )
     # offset added to the caller's CSeqs up to `caller_cseq_at_last_proxy_request`
     previous_cseq_offset_to_callee: int = _declare_int_field(
-        at.LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, 4
+        layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, 4
     )
     # value of `cseq` when `proxy_cseq_to_caller` was assigned
     callee_cseq_at_last_proxy_request: int = _declare_int_field(
-        at.LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET, 4
+        layout.LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET, 4
     )
     previous_cseq_offset_to_caller: int = _declare_int_field(
-        at.LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET, 4
+        layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET, 4
     )
     # the address to which the INVITE was sent
-    destination: bytes = _declare_string_field(at.LEG_DESTINATION_INDEX)
+    destination: bytes = _declare_string_field(layout.LEG_DESTINATION_INDEX)
     # its real address, if it differs from its Contact (NAT)
-    real_address: bytes = _declare_string_field(at.LEG_NAT_ADDRESS_INDEX)
+    real_address: bytes = _declare_string_field(layout.LEG_NAT_ADDRESS_INDEX)
     sdp: bytes = _declare_string_field(
-        at.LEG_SDP_INDEX
+        layout.LEG_SDP_INDEX
     )  # its latest SDP, stored only if it may be needed
     # extension fields of later versions
     unknown_extension_fields: NameValuePairs = field(default_factory=list)
@@ -110,32 +112,34 @@ class DialogRecord:
     """Decoded state of all dialogs created by one INVITE, with one leg per forked callee."""
 
     key: bytes
-    node: int = _declare_int_field(at.DIALOG_ID_NODE_OFFSET, 2)
-    dialog_id_epoch: int = _declare_int_field(at.DIALOG_ID_EPOCH_OFFSET, 4)
-    dialog_id_serial_number: int = _declare_int_field(at.DIALOG_ID_OFFSET, 8)
-    state: int = _declare_int_field(at.STATE_OFFSET, 1, DialogState.UNCONFIRMED)
-    version: int = _declare_int_field(at.REPLICATION_VERSION_OFFSET, 8)
-    owner_node: int = _declare_int_field(at.OWNER_NODE_OFFSET, 2)
-    created_ms: int = _declare_int_field(at.CREATED_MS_OFFSET, 8)
-    answered_ms: int = _declare_int_field(at.ANSWERED_MS_OFFSET, 8)
-    ended_ms: int = _declare_int_field(at.ENDED_MS_OFFSET, 8)
-    timeout_at: int = _declare_int_field(at.TIMEOUT_AT_S_OFFSET, 4)
-    lifetime_s: int = _declare_int_field(at.LIFETIME_S_OFFSET, 4)
-    next_check_at: int = _declare_int_field(at.NEXT_TIMER_CHECK_AT_S_OFFSET, 4)
-    flags: int = _declare_int_field(at.FLAGS_OFFSET, 4)
-    user_flags: int = _declare_int_field(at.USER_FLAGS_OFFSET, 4)
+    node: int = _declare_int_field(layout.DIALOG_ID_NODE_OFFSET, 2)
+    dialog_id_epoch: int = _declare_int_field(layout.DIALOG_ID_EPOCH_OFFSET, 4)
+    dialog_id_serial_number: int = _declare_int_field(layout.DIALOG_ID_OFFSET, 8)
+    state: int = _declare_int_field(layout.STATE_OFFSET, 1, DialogState.UNCONFIRMED)
+    version: int = _declare_int_field(layout.REPLICATION_VERSION_OFFSET, 8)
+    owner_node: int = _declare_int_field(layout.OWNER_NODE_OFFSET, 2)
+    created_ms: int = _declare_int_field(layout.CREATED_MS_OFFSET, 8)
+    answered_ms: int = _declare_int_field(layout.ANSWERED_MS_OFFSET, 8)
+    ended_ms: int = _declare_int_field(layout.ENDED_MS_OFFSET, 8)
+    timeout_at: int = _declare_int_field(layout.TIMEOUT_AT_S_OFFSET, 4)
+    lifetime_s: int = _declare_int_field(layout.LIFETIME_S_OFFSET, 4)
+    next_check_at: int = _declare_int_field(layout.NEXT_TIMER_CHECK_AT_S_OFFSET, 4)
+    flags: int = _declare_int_field(layout.FLAGS_OFFSET, 4)
+    user_flags: int = _declare_int_field(layout.USER_FLAGS_OFFSET, 4)
     # hash of the INVITE's Via branch
-    invite_branch_hash: int = _declare_int_field(at.INVITE_BRANCH_HASH_OFFSET, 4)
-    invite_cseq: int = _declare_int_field(at.INVITE_CSEQ_OFFSET, 4)
-    end_reason: int = _declare_int_field(at.END_REASON_OFFSET, 2, EndReason.NONE)
-    end_code: int = _declare_int_field(at.END_STATUS_CODE_OFFSET, 2)
-    from_uri: bytes = _declare_string_field(at.FROM_URI_INDEX)
-    to_uri: bytes = _declare_string_field(at.TO_URI_INDEX)
-    sharing_tag: bytes = _declare_string_field(at.SHARING_TAG_INDEX)
-    source: bytes = _declare_string_field(at.SOURCE_ADDRESS_INDEX)  # source address of the INVITE
+    invite_branch_hash: int = _declare_int_field(layout.INVITE_BRANCH_HASH_OFFSET, 4)
+    invite_cseq: int = _declare_int_field(layout.INVITE_CSEQ_OFFSET, 4)
+    end_reason: int = _declare_int_field(layout.END_REASON_OFFSET, 2, EndReason.NONE)
+    end_code: int = _declare_int_field(layout.END_STATUS_CODE_OFFSET, 2)
+    from_uri: bytes = _declare_string_field(layout.FROM_URI_INDEX)
+    to_uri: bytes = _declare_string_field(layout.TO_URI_INDEX)
+    sharing_tag: bytes = _declare_string_field(layout.SHARING_TAG_INDEX)
+    source: bytes = _declare_string_field(
+        layout.SOURCE_ADDRESS_INDEX
+    )  # source address of the INVITE
     # From and To URIs as forwarded, if they were rewritten
-    mangled_from_uri: bytes = _declare_string_field(at.REWRITTEN_FROM_URI_INDEX)
-    mangled_to_uri: bytes = _declare_string_field(at.REWRITTEN_TO_URI_INDEX)
+    mangled_from_uri: bytes = _declare_string_field(layout.REWRITTEN_FROM_URI_INDEX)
+    mangled_to_uri: bytes = _declare_string_field(layout.REWRITTEN_TO_URI_INDEX)
     # media relay state of the call (proxy/features/media)
     media_relay_state: bytes = declare_extension_field(b"media")
     # JSON: RTP statistics per party, set when the call has ended
@@ -208,8 +212,8 @@ class DialogRecord:
         sipherd 0.1.0 contains no such index, so the index is computed for OpenSIPS' default table
         size. OpenSIPS would crash on an index beyond the end of its table.
         """
-        if self.dialog_id_serial_number & at.DIALOG_ID_OPENSIPS_FORMAT_BIT:
-            return self.dialog_id_serial_number ^ at.DIALOG_ID_OPENSIPS_FORMAT_BIT
+        if self.dialog_id_serial_number & layout.DIALOG_ID_OPENSIPS_FORMAT_BIT:
+            return self.dialog_id_serial_number ^ layout.DIALOG_ID_OPENSIPS_FORMAT_BIT
         low = blake2b(self.did.encode(), digest_size=4).digest()
         return (opensips_hash(self.call_id) & 0xFFF) << 32 | int.from_bytes(low, "big") >> 1
 
@@ -227,9 +231,9 @@ def _format_did(node: int, epoch: int, counter: int) -> str:
     """Return the text form of a dialog ID, as carried in Record-Route, from its three numbers.
     `format_dialog_id` returns the same text from an encoded record.
     """
-    if not counter & at.DIALOG_ID_OPENSIPS_FORMAT_BIT:
+    if not counter & layout.DIALOG_ID_OPENSIPS_FORMAT_BIT:
         return f"{node:x}.{epoch:x}.{counter:x}"
-    opensips_id = counter ^ at.DIALOG_ID_OPENSIPS_FORMAT_BIT
+    opensips_id = counter ^ layout.DIALOG_ID_OPENSIPS_FORMAT_BIT
     return f"{opensips_id >> 32:x}"[::-1] + "." + f"{opensips_id & 0xFFFF_FFFF:x}"[::-1]
 
 
@@ -291,15 +295,15 @@ class DialogRecordLayout:
         return strings
 
 
-DIALOG_LAYOUT: Final = DialogRecordLayout(DialogRecord, at.STRING_FIELD_COUNT)
-_LEG_LAYOUT: Final = DialogRecordLayout(Leg, at.LEG_STRING_FIELD_COUNT)
+DIALOG_LAYOUT: Final = DialogRecordLayout(DialogRecord, layout.STRING_FIELD_COUNT)
+_LEG_LAYOUT: Final = DialogRecordLayout(Leg, layout.LEG_STRING_FIELD_COUNT)
 # the caller's strings are stored among those of the dialog
 _STRING_INDEX_BY_CALLER_FIELD: Final = {
-    "contact": at.CALLER_CONTACT_INDEX,
-    "route_set": at.CALLER_ROUTES_INDEX,
-    "socket": at.CALLER_SOCKET_INDEX,
-    "sdp": at.CALLER_SDP_INDEX,
-    "real_address": at.CALLER_NAT_ADDRESS_INDEX,
+    "contact": layout.CALLER_CONTACT_INDEX,
+    "route_set": layout.CALLER_ROUTES_INDEX,
+    "socket": layout.CALLER_SOCKET_INDEX,
+    "sdp": layout.CALLER_SDP_INDEX,
+    "real_address": layout.CALLER_NAT_ADDRESS_INDEX,
 }
 
 
@@ -308,17 +312,17 @@ def decode_dialog_record(key: bytes, payload: bytes) -> DialogRecord:
     if not is_record_well_formed(payload):
         raise CorruptRecord(f"corrupt dialog record of {len(payload)} bytes")
     p = payload
-    caller = Leg([*key.split(b"\0", 2), b""][1], state=p[at.STATE_OFFSET])
+    caller = Leg([*key.split(b"\0", 2), b""][1], state=p[layout.STATE_OFFSET])
     for name, index in _STRING_INDEX_BY_CALLER_FIELD.items():
         setattr(caller, name, read_dialog_string(p, index))
     return DialogRecord(
         key=key,
-        variables=dict(decode_pairs(read_dialog_string(p, at.VARIABLES_INDEX))),
-        profiles=decode_pairs(read_dialog_string(p, at.PROFILES_INDEX)),
+        variables=dict(decode_pairs(read_dialog_string(p, layout.VARIABLES_INDEX))),
+        profiles=decode_pairs(read_dialog_string(p, layout.PROFILES_INDEX)),
         caller=caller,
         callees=[
-            _decode_leg(p, at.RECORD_HEADER_BYTES + index * at.LEG_HEADER_BYTES)
-            for index in range(p[at.LEG_COUNT_OFFSET])
+            _decode_leg(p, layout.RECORD_HEADER_BYTES + index * layout.LEG_HEADER_BYTES)
+            for index in range(p[layout.LEG_COUNT_OFFSET])
         ],
         **DIALOG_LAYOUT.decode_fields(p, lambda index: read_dialog_string(p, index)),
     )
@@ -327,7 +331,7 @@ def decode_dialog_record(key: bytes, payload: bytes) -> DialogRecord:
 def _decode_leg(record: bytes, leg_offset: int) -> Leg:
     return Leg(
         **_LEG_LAYOUT.decode_fields(
-            record[leg_offset : leg_offset + at.LEG_HEADER_BYTES],
+            record[leg_offset : leg_offset + layout.LEG_HEADER_BYTES],
             lambda index: read_leg_string(record, leg_offset, index),
         )
     )
@@ -337,28 +341,28 @@ def encode_dialog_record(record: DialogRecord) -> bytes:
     """Serialize a dialog record to its stored binary form."""
     if len(record.callees) > 0xFF or len(record.profiles) > 0xFF:
         raise CorruptRecord("a dialog has more than 255 legs or profiles")
-    head = bytearray(at.RECORD_HEADER_BYTES)
+    head = bytearray(layout.RECORD_HEADER_BYTES)
     strings = DIALOG_LAYOUT.encode_fields(head, record)
     for name, index in _STRING_INDEX_BY_CALLER_FIELD.items():
         strings[index] = getattr(record.caller, name)
-    strings[at.VARIABLES_INDEX] = encode_pairs(list(record.variables.items()))
-    strings[at.PROFILES_INDEX] = encode_pairs(record.profiles)
-    head[0] = at.FORMAT_VERSION
-    head[at.LEG_COUNT_OFFSET] = len(record.callees)
-    head[at.PROFILE_COUNT_OFFSET] = len(record.profiles)
-    _write_string_lengths(head, at.STRING_LENGTHS_OFFSET, strings)
+    strings[layout.VARIABLES_INDEX] = encode_pairs(list(record.variables.items()))
+    strings[layout.PROFILES_INDEX] = encode_pairs(record.profiles)
+    head[0] = layout.FORMAT_VERSION
+    head[layout.LEG_COUNT_OFFSET] = len(record.callees)
+    head[layout.PROFILE_COUNT_OFFSET] = len(record.profiles)
+    _write_string_lengths(head, layout.STRING_LENGTHS_OFFSET, strings)
     legs = []
     for callee in record.callees:
-        leg = bytearray(at.LEG_HEADER_BYTES)
-        put_u32(leg, at.LEG_STRINGS_OFFSET, sum(map(len, strings)))
+        leg = bytearray(layout.LEG_HEADER_BYTES)
+        put_u32(leg, layout.LEG_STRINGS_OFFSET, sum(map(len, strings)))
         texts = _LEG_LAYOUT.encode_fields(leg, callee)
-        _write_string_lengths(leg, at.LEG_STRING_LENGTHS_OFFSET, texts)
+        _write_string_lengths(leg, layout.LEG_STRING_LENGTHS_OFFSET, texts)
         legs.append(leg)
         strings += texts
     put_u32(
         head,
-        at.RECORD_LENGTH_OFFSET,
-        at.RECORD_HEADER_BYTES + at.LEG_HEADER_BYTES * len(legs) + sum(map(len, strings)),
+        layout.RECORD_LENGTH_OFFSET,
+        layout.RECORD_HEADER_BYTES + layout.LEG_HEADER_BYTES * len(legs) + sum(map(len, strings)),
     )
     return b"".join([head, *legs, *strings])
 

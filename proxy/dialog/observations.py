@@ -32,7 +32,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
@@ -125,7 +125,7 @@ def is_unmatched_message_record(payload: bytes) -> bool:
     """Return True if a dialog table entry is not a call, but an ACK, BYE or response that waits to
     be applied to one.
     """
-    return get_u32(payload, at.FLAGS_OFFSET) & at.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL != 0
+    return get_u32(payload, layout.FLAGS_OFFSET) & layout.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL != 0
 
 
 def read_unmatched_message(key: bytes, payload: bytes) -> UnmatchedMessage | None:
@@ -140,7 +140,7 @@ def read_unmatched_message(key: bytes, payload: bytes) -> UnmatchedMessage | Non
         call_id, caller_tag = call.split(b"\0")
         event, from_caller, did, callee_tag, *address = name.split(b" ", 7)
         parties = call_id, caller_tag, callee_tag, from_caller == b"1", did
-        timestamp = record.created_ms, decode_clock_step(payload[at.TIMEOUT_AT_S_OFFSET :])
+        timestamp = record.created_ms, decode_clock_step(payload[layout.TIMEOUT_AT_S_OFFSET :])
         details = record.invite_cseq, record.end_code, record.invite_branch_hash
         callee = CalleeAddressesFrom2xx(*address) if address else None
         return UnmatchedMessage(DialogEvent(int(event)), *parties, *timestamp, *details, callee)
@@ -155,7 +155,9 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     """
     store = dialog.store
     call_id, caller_tag = dialog.key.split(b"\0")[:2]
-    callee_tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, at.LEG_TAG_INDEX)
+    callee_tag = read_leg_string(
+        dialog.encoded_record, dialog.callee_leg_offset, layout.LEG_TAG_INDEX
+    )
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
     timestamp = dialog.bye_received_ms or store.wall_ms, store.clock_step_ms()
     if event == DialogEvent.ACK and store.peer_replication_state() != PEERS_IN_SYNC:
@@ -221,16 +223,16 @@ def _store_unmatched_message(store: DialogStore, unmatched: UnmatchedMessage) ->
         node=store.rules.node_id,
         state=DialogState.DELETED,
         created_ms=unmatched.time_ms,
-        next_check_at=at.NO_DEADLINE,
-        flags=at.FLAG_CDR_WRITE_STARTED
-        | at.FLAG_CDR_WRITTEN
-        | at.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
+        next_check_at=layout.NO_DEADLINE,
+        flags=layout.FLAG_CDR_WRITE_STARTED
+        | layout.FLAG_CDR_WRITTEN
+        | layout.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
         invite_cseq=unmatched.cseq,
         invite_branch_hash=unmatched.branch_hash,
         end_code=unmatched.status,
     )
     draft = bytearray(encode_dialog_record(record))
-    draft[at.TIMEOUT_AT_S_OFFSET : at.NEXT_TIMER_CHECK_AT_S_OFFSET] = encode_clock_step(
+    draft[layout.TIMEOUT_AT_S_OFFSET : layout.NEXT_TIMER_CHECK_AT_S_OFFSET] = encode_clock_step(
         unmatched.wall_clock_adjustment_ms
     )
     with suppress(ShmError):
@@ -276,15 +278,15 @@ def _belongs_to_call(unmatched: UnmatchedMessage, payload: bytes) -> bool:
     """
     if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
         invite = (
-            get_u32(payload, at.INVITE_CSEQ_OFFSET),
-            get_u32(payload, at.INVITE_BRANCH_HASH_OFFSET),
+            get_u32(payload, layout.INVITE_CSEQ_OFFSET),
+            get_u32(payload, layout.INVITE_BRANCH_HASH_OFFSET),
         )
         return invite == (unmatched.cseq, unmatched.branch_hash)
     if not unmatched.dialog_id or unmatched.dialog_id == format_dialog_id(payload):
         return True
     # If two nodes have forwarded the INVITE, the parties may use the ID of the other record.
     leg = find_leg_offset(payload, unmatched.callee_tag)
-    return leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
+    return leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
 
 
 def _is_message_applied_to_record(payload: bytes, unmatched: UnmatchedMessage) -> bool:
@@ -294,12 +296,15 @@ def _is_message_applied_to_record(payload: bytes, unmatched: UnmatchedMessage) -
     still replace the record `payload` and undo that effect.
     """
     if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
-        return payload[at.STATE_OFFSET] > DialogState.EARLY
-    flags, leg = get_u32(payload, at.FLAGS_OFFSET), find_leg_offset(payload, unmatched.callee_tag)
-    if flags & at.FLAG_CDR_WRITE_STARTED:
-        return get_u64(payload, at.ANSWERED_MS_OFFSET) > 0 and not is_outcome_inferred(payload)
-    is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
-    return is_answered and not flags & at.FLAG_ANSWER_INFERRED_FROM_BYE
+        return payload[layout.STATE_OFFSET] > DialogState.EARLY
+    flags, leg = (
+        get_u32(payload, layout.FLAGS_OFFSET),
+        find_leg_offset(payload, unmatched.callee_tag),
+    )
+    if flags & layout.FLAG_CDR_WRITE_STARTED:
+        return get_u64(payload, layout.ANSWERED_MS_OFFSET) > 0 and not is_outcome_inferred(payload)
+    is_answered = leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
+    return is_answered and not flags & layout.FLAG_ANSWER_INFERRED_FROM_BYE
 
 
 def _copy_updated_for_late_message(
@@ -308,7 +313,7 @@ def _copy_updated_for_late_message(
     """Return the dialog record `payload` updated for an ACK, BYE or response that is applied late;
     None if nothing changes.
     """
-    if get_u32(payload, at.FLAGS_OFFSET) & at.FLAG_CDR_WRITE_STARTED:
+    if get_u32(payload, layout.FLAGS_OFFSET) & layout.FLAG_CDR_WRITE_STARTED:
         return None
     if unmatched.callee_addresses is not None:
         draft = _copy_updated_for_peer_2xx(unmatched, unmatched.callee_addresses, payload)
@@ -320,8 +325,8 @@ def _copy_updated_for_late_message(
         return None
     updated = bytes(draft)
     for name, time_offset in (
-        (CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, at.ANSWERED_MS_OFFSET),
-        (CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, at.ENDED_MS_OFFSET),
+        (CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, layout.ANSWERED_MS_OFFSET),
+        (CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, layout.ENDED_MS_OFFSET),
     ):
         has_clock_step = (
             unmatched.wall_clock_adjustment_ms
@@ -348,9 +353,9 @@ def _copy_updated_for_peer_2xx(
     """
     updated = _copy_with_callee_address(payload, answer, address) or payload
     leg = find_leg_offset(updated, answer.callee_tag)
-    is_answered = leg >= 0 and get_u64(updated, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
+    is_answered = leg >= 0 and get_u64(updated, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
     if is_answered and _is_message_older_than(
-        answer, updated, leg + at.LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+        answer, updated, leg + layout.LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
     ):
         updated = _copy_with_answer_time(updated, leg, answer.time_ms)
     return None if updated is payload else bytearray(updated)
@@ -394,18 +399,19 @@ def _copy_ended_by_failure_response(
     `unmatched` is that response. The result is None if the call was answered or is already known to
     have ended.
     """
-    flags = get_u32(payload, at.FLAGS_OFFSET)
+    flags = get_u32(payload, layout.FLAGS_OFFSET)
     may_be_ended = (
-        payload[at.STATE_OFFSET] != DialogState.DELETED or flags & at.FLAG_END_INFERRED_FROM_TIMEOUT
+        payload[layout.STATE_OFFSET] != DialogState.DELETED
+        or flags & layout.FLAG_END_INFERRED_FROM_TIMEOUT
     )
-    if get_u64(payload, at.ANSWERED_MS_OFFSET) or not may_be_ended:
+    if get_u64(payload, layout.ANSWERED_MS_OFFSET) or not may_be_ended:
         return None
     for name in (b"refuser", b"phrase"):
         payload = copy_with_extension_field(payload, name, b"")
     draft = bytearray(payload)
     is_cancelled = unmatched.status == STATUS_REQUEST_TERMINATED
-    put_u16(draft, at.END_STATUS_CODE_OFFSET, unmatched.status)
-    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.ENDED_ONLY_BY_TIMEOUT_FLAGS)
+    put_u16(draft, layout.END_STATUS_CODE_OFFSET, unmatched.status)
+    put_u32(draft, layout.FLAGS_OFFSET, flags & ~layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
     reason = EndReason.CANCELLED if is_cancelled else EndReason.FAILED
     mark_dialog_ended(draft, store, reason, unmatched.time_ms, is_cancelled)
     return draft
@@ -418,16 +424,16 @@ def _copy_updated_for_ack_or_bye(
     nothing changes. The message could not be applied when it arrived.
     """
     is_ack = unmatched.dialog_event == DialogEvent.ACK
-    has_ended = payload[at.STATE_OFFSET] == DialogState.DELETED
+    has_ended = payload[layout.STATE_OFFSET] == DialogState.DELETED
     leg = find_leg_offset(payload, unmatched.callee_tag)
-    is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
+    is_answered = leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
     if (
         is_answered
         and is_ack
         and _is_message_older_than(
             unmatched,
             payload,
-            leg + at.LEG_ANSWERED_MS_OFFSET,
+            leg + layout.LEG_ANSWERED_MS_OFFSET,
             CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
         )
     ):
@@ -438,10 +444,12 @@ def _copy_updated_for_ack_or_bye(
     if has_ended and not _proves_ended_call_was_answered(payload, unmatched):
         return None
     if leg < 0:
-        if payload[at.LEG_COUNT_OFFSET] >= MAX_DIALOG_LEGS:
+        if payload[layout.LEG_COUNT_OFFSET] >= MAX_DIALOG_LEGS:
             return None
-        leg = at.RECORD_HEADER_BYTES + payload[at.LEG_COUNT_OFFSET] * at.LEG_HEADER_BYTES
-        cseq, strings = get_u32(payload, at.INVITE_CSEQ_OFFSET), (b"",) * 5
+        leg = (
+            layout.RECORD_HEADER_BYTES + payload[layout.LEG_COUNT_OFFSET] * layout.LEG_HEADER_BYTES
+        )
+        cseq, strings = get_u32(payload, layout.INVITE_CSEQ_OFFSET), (b"",) * 5
         payload = copy_with_added_leg(
             payload, DialogState.EARLY, cseq, 0, unmatched.callee_tag, *strings
         )
@@ -467,9 +475,11 @@ def _proves_ended_call_was_answered(payload: bytes, unmatched: UnmatchedMessage)
     """
     if unmatched.dialog_event == DialogEvent.BYE and unmatched.from_caller:
         return False  # it may have ended an early dialog
-    if get_u64(payload, at.ANSWERED_MS_OFFSET):  # another callee, such as voicemail, has answered
+    if get_u64(
+        payload, layout.ANSWERED_MS_OFFSET
+    ):  # another callee, such as voicemail, has answered
         return unmatched.dialog_event == DialogEvent.ACK and _is_message_older_than(
-            unmatched, payload, at.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+            unmatched, payload, layout.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
         )
     return is_outcome_inferred(payload)
 
@@ -482,13 +492,13 @@ def _copy_with_leg_marked_answered(
     This node did not see the 2xx, but the ACK or BYE `unmatched` proves that there was one. The leg
     is marked even if this node has already ended it.
     """
-    draft, answered_ms = bytearray(payload), get_u64(payload, at.ANSWERED_MS_OFFSET)
+    draft, answered_ms = bytearray(payload), get_u64(payload, layout.ANSWERED_MS_OFFSET)
     # the leg's BYE is applied again
-    if payload[leg_offset + at.LEG_STATE_OFFSET] == DialogState.DELETED:
-        draft[leg_offset + at.LEG_FLAGS_OFFSET] &= ~at.LEG_FLAG_BYE_SEEN
+    if payload[leg_offset + layout.LEG_STATE_OFFSET] == DialogState.DELETED:
+        draft[leg_offset + layout.LEG_FLAGS_OFFSET] &= ~layout.LEG_FLAG_BYE_SEEN
     is_ack = unmatched.dialog_event == DialogEvent.ACK
     if is_ack and unmatched.time_ms < answered_ms:
-        put_u64(draft, at.ANSWERED_MS_OFFSET, unmatched.time_ms)
+        put_u64(draft, layout.ANSWERED_MS_OFFSET, unmatched.time_ms)
     return copy_updated_for_missed_2xx(
         bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack
     )
@@ -513,15 +523,15 @@ def _copy_with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> byt
     This corrects an answer time that was estimated from a BYE or a retransmitted 2xx.
     """
     draft = bytearray(payload)
-    if get_u64(payload, at.ANSWERED_MS_OFFSET) == get_u64(
-        payload, leg_offset + at.LEG_ANSWERED_MS_OFFSET
+    if get_u64(payload, layout.ANSWERED_MS_OFFSET) == get_u64(
+        payload, leg_offset + layout.LEG_ANSWERED_MS_OFFSET
     ):
-        put_u64(draft, at.ANSWERED_MS_OFFSET, time_ms)
-    put_u64(draft, leg_offset + at.LEG_ANSWERED_MS_OFFSET, time_ms)
+        put_u64(draft, layout.ANSWERED_MS_OFFSET, time_ms)
+    put_u64(draft, leg_offset + layout.LEG_ANSWERED_MS_OFFSET, time_ms)
     put_u32(
         draft,
-        at.FLAGS_OFFSET,
-        get_u32(payload, at.FLAGS_OFFSET) & ~at.FLAG_ANSWER_INFERRED_FROM_BYE,
+        layout.FLAGS_OFFSET,
+        get_u32(payload, layout.FLAGS_OFFSET) & ~layout.FLAG_ANSWER_INFERRED_FROM_BYE,
     )
     return bytes(draft)
 
@@ -536,22 +546,22 @@ def _copy_with_end_time_of_bye(
     `unmatched` is a BYE older than the recorded end, and the leg at `leg_offset` was the last to
     end.
     """
-    flags = get_u32(payload, at.FLAGS_OFFSET)
-    is_last = get_u64(payload, leg_offset + at.LEG_ENDED_MS_OFFSET) == get_u64(
-        payload, at.ENDED_MS_OFFSET
+    flags = get_u32(payload, layout.FLAGS_OFFSET)
+    is_last = get_u64(payload, leg_offset + layout.LEG_ENDED_MS_OFFSET) == get_u64(
+        payload, layout.ENDED_MS_OFFSET
     )
     if unmatched.dialog_event != DialogEvent.BYE or not (
         is_last
         and _is_message_older_than(
-            unmatched, payload, at.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
+            unmatched, payload, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
         )
     ):
         return None
     reason = EndReason.DOWNSTREAM_BYE if unmatched.from_caller else EndReason.UPSTREAM_BYE
     draft = bytearray(payload)
-    put_u64(draft, at.ENDED_MS_OFFSET, unmatched.time_ms)
-    put_u16(draft, at.END_REASON_OFFSET, reason)
-    put_u64(draft, leg_offset + at.LEG_ENDED_MS_OFFSET, unmatched.time_ms)
-    put_u16(draft, leg_offset + at.LEG_END_REASON_OFFSET, reason)
-    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.ENDED_ONLY_BY_TIMEOUT_FLAGS)
+    put_u64(draft, layout.ENDED_MS_OFFSET, unmatched.time_ms)
+    put_u16(draft, layout.END_REASON_OFFSET, reason)
+    put_u64(draft, leg_offset + layout.LEG_ENDED_MS_OFFSET, unmatched.time_ms)
+    put_u16(draft, leg_offset + layout.LEG_END_REASON_OFFSET, reason)
+    put_u32(draft, layout.FLAGS_OFFSET, flags & ~layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
     return draft

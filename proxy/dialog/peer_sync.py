@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.dialog import layout as at
+from proxy.dialog import layout as dialog_layout
 from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -70,7 +70,10 @@ class DialogReplicationTimestamps:
     def is_call_known_to_peers(self, payload: bytes) -> bool:
         """Return True if a call began before the nodes lost contact, so that peers have a copy."""
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
-        return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + _OUTAGE_DETECTION_DELAY_MS
+        return (
+            get_u64(payload, dialog_layout.CREATED_MS_OFFSET)
+            < synced_at + _OUTAGE_DETECTION_DELAY_MS
+        )
 
     def may_be_ringing_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
         """Return True if a call has failed on this node, but a cluster peer may still record it as
@@ -84,17 +87,17 @@ class DialogReplicationTimestamps:
         With anycast the result is always False, because anycast nodes do not take over ringing
         calls.
         """
-        is_created_here = get_u16(payload, at.DIALOG_ID_NODE_OFFSET) == rules.node_id
+        is_created_here = get_u16(payload, dialog_layout.DIALOG_ID_NODE_OFFSET) == rules.node_id
         if (
             rules.is_anycast_cluster
             or not is_created_here
-            or get_u64(payload, at.ANSWERED_MS_OFFSET)
+            or get_u64(payload, dialog_layout.ANSWERED_MS_OFFSET)
         ):
             return False
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
-        ended_at = get_u64(payload, at.ENDED_MS_OFFSET)
+        ended_at = get_u64(payload, dialog_layout.ENDED_MS_OFFSET)
         return (
-            get_u64(payload, at.CREATED_MS_OFFSET)
+            get_u64(payload, dialog_layout.CREATED_MS_OFFSET)
             < synced_at
             < ended_at + _OUTAGE_DETECTION_DELAY_MS
         )
@@ -129,12 +132,12 @@ def is_stale_peer_call(key: bytes, payload: bytes, replicated_until_ms: int) -> 
     before `replicated_until_ms`, so an older call without a record must have ended and been
     deleted.
     """
-    if get_u64(payload, at.CREATED_MS_OFFSET) >= replicated_until_ms or is_dialog_tombstone(
-        payload
-    ):
+    if get_u64(
+        payload, dialog_layout.CREATED_MS_OFFSET
+    ) >= replicated_until_ms or is_dialog_tombstone(payload):
         return False
     # An ended call moves to a new key when its INVITE is sent again.
-    return payload[at.STATE_OFFSET] != DialogState.DELETED or key.count(b"\0") == 1
+    return payload[dialog_layout.STATE_OFFSET] != DialogState.DELETED or key.count(b"\0") == 1
 
 
 def make_stale_call_tombstone(payload: bytes) -> bytearray:
@@ -142,8 +145,10 @@ def make_stale_call_tombstone(payload: bytes) -> bytearray:
     The calling code assigns its version.
     """
     draft = make_dialog_tombstone(payload)
-    draft[at.STATE_OFFSET] = DialogState.DELETED
+    draft[dialog_layout.STATE_OFFSET] = DialogState.DELETED
     put_u32(
-        draft, at.FLAGS_OFFSET, get_u32(draft, at.FLAGS_OFFSET) & ~at.ENDED_ONLY_BY_TIMEOUT_FLAGS
+        draft,
+        dialog_layout.FLAGS_OFFSET,
+        get_u32(draft, dialog_layout.FLAGS_OFFSET) & ~dialog_layout.ENDED_ONLY_BY_TIMEOUT_FLAGS,
     )
     return draft

@@ -19,7 +19,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.fields import copy_with_extension_field
 from proxy.dialog.opensips_fields import (
@@ -59,14 +59,14 @@ MAX_VARS_COLUMN_BYTES: Final = 65_535  # capacity of a BLOB column
 _U32_MAX: Final = 0xFFFF_FFFF
 STATES_STORED_IN_DATABASE: Final = (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
 _FLAG_BY_OPENSIPS_BIT: Final = {  # OpenSIPS' bit in the `flags` column -> our flag
-    1 << 3: at.FLAG_BYE_ON_TIMEOUT,
-    1 << 5: at.FLAG_OPTIONS_PING_CALLER,
-    1 << 6: at.FLAG_OPTIONS_PING_CALLEE,
-    1 << 11: at.FLAG_REINVITE_PING_CALLER,
-    1 << 12: at.FLAG_REINVITE_PING_CALLEE,
-    1 << 15: at.FLAG_END_IF_CANCEL_CROSSES_2XX,
-    1 << 16: at.FLAG_CANCELLED,
-    1 << 17: at.FLAG_CANCEL_CROSSED_2XX,
+    1 << 3: layout.FLAG_BYE_ON_TIMEOUT,
+    1 << 5: layout.FLAG_OPTIONS_PING_CALLER,
+    1 << 6: layout.FLAG_OPTIONS_PING_CALLEE,
+    1 << 11: layout.FLAG_REINVITE_PING_CALLER,
+    1 << 12: layout.FLAG_REINVITE_PING_CALLEE,
+    1 << 15: layout.FLAG_END_IF_CANCEL_CROSSES_2XX,
+    1 << 16: layout.FLAG_CANCELLED,
+    1 << 17: layout.FLAG_CANCEL_CROSSED_2XX,
 }
 _FLAGS_SHARED_WITH_OPENSIPS: Final = sum(_FLAG_BY_OPENSIPS_BIT.values())
 # OpenSIPS' flags for "started" and "SDP seen". Without them, OpenSIPS looks for SDP in the response
@@ -74,7 +74,7 @@ _FLAGS_SHARED_WITH_OPENSIPS: Final = sum(_FLAG_BY_OPENSIPS_BIT.values())
 OPENSIPS_REQUIRED_FLAGS: Final = 1 << 4 | 1 << 13 | 1 << 14
 KNOWN_OPENSIPS_FLAGS: Final = sum(_FLAG_BY_OPENSIPS_BIT) | OPENSIPS_REQUIRED_FLAGS
 _OPENSIPS_REINVITE_PING: Final = 1 << 11 | 1 << 12
-REINVITE_PING_FLAGS: Final = at.FLAG_REINVITE_PING_CALLER | at.FLAG_REINVITE_PING_CALLEE
+REINVITE_PING_FLAGS: Final = layout.FLAG_REINVITE_PING_CALLER | layout.FLAG_REINVITE_PING_CALLEE
 COLUMN_WIDTHS: Final = {
     "callid": 255,
     "from_uri": 255,
@@ -250,8 +250,8 @@ def _record_from_opensips_row(
     started_ms = _int_from_column(row["start_time"]) * 1_000
     record = DialogRecord(
         key=call_id + b"\0" + tag,
-        dialog_id_serial_number=at.DIALOG_ID_OPENSIPS_FORMAT_BIT
-        | _int_from_column(row["dlg_id"], at.DIALOG_ID_OPENSIPS_FORMAT_BIT - 1),
+        dialog_id_serial_number=layout.DIALOG_ID_OPENSIPS_FORMAT_BIT
+        | _int_from_column(row["dlg_id"], layout.DIALOG_ID_OPENSIPS_FORMAT_BIT - 1),
         created_ms=started_ms,
         answered_ms=started_ms,
         from_uri=_bytes_from_column(row["from_uri"])[: bounds.MAX_DIALOG_URI_BYTES],

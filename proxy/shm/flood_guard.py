@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.shm import flood_sources as answers
+from proxy.shm import flood_sources
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.process_table import Counters
 
-_VERDICT_BIT_OVER_RATE_LIMIT = answers.VERDICT_SOURCE_OVER_LIMIT
-_VERDICT_BIT_SOURCE_BANNED = answers.VERDICT_SOURCE_BANNED
-_VERDICT_BIT_TABLE_ENTRY_EVICTED = answers.VERDICT_FLAG_TABLE_ENTRY_EVICTED
+_VERDICT_BIT_OVER_RATE_LIMIT = flood_sources.VERDICT_SOURCE_OVER_LIMIT
+_VERDICT_BIT_SOURCE_BANNED = flood_sources.VERDICT_SOURCE_BANNED
+_VERDICT_BIT_TABLE_ENTRY_EVICTED = flood_sources.VERDICT_FLAG_TABLE_ENTRY_EVICTED
 _MAX_EMERGENCY_CALL_CHECKS_PER_MS = 4
 _MAX_EMERGENCY_CALLS_PER_S = 50  # per worker: enough for a few calls, but not for a flood
 

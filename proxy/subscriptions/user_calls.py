@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record
 from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_string
@@ -28,16 +28,16 @@ from proxy.sip.uri import parse_uri
 
 _NO_CALL_PARTIES: Final[frozenset[bytes]] = frozenset()
 _CALLER_ADDRESS_FIELDS: Final = (
-    at.CALLER_CONTACT_INDEX,
-    at.CALLER_NAT_ADDRESS_INDEX,
-    at.CALLER_ROUTES_INDEX,
-    at.SOURCE_ADDRESS_INDEX,
+    layout.CALLER_CONTACT_INDEX,
+    layout.CALLER_NAT_ADDRESS_INDEX,
+    layout.CALLER_ROUTES_INDEX,
+    layout.SOURCE_ADDRESS_INDEX,
 )
 _CALLEE_ADDRESS_FIELDS: Final = (
-    at.LEG_CONTACT_INDEX,
-    at.LEG_NAT_ADDRESS_INDEX,
-    at.LEG_ROUTES_INDEX,
-    at.LEG_DESTINATION_INDEX,
+    layout.LEG_CONTACT_INDEX,
+    layout.LEG_NAT_ADDRESS_INDEX,
+    layout.LEG_ROUTES_INDEX,
+    layout.LEG_DESTINATION_INDEX,
 )
 
 
@@ -129,7 +129,7 @@ class UserCallIndex:
         is_known = payload is not None and is_record_well_formed(payload)
         parties = frozenset(self._parties_of(payload)) if is_known and payload else _NO_CALL_PARTIES
         is_live = (
-            is_known and payload is not None and payload[at.STATE_OFFSET] != DialogState.DELETED
+            is_known and payload is not None and payload[layout.STATE_OFFSET] != DialogState.DELETED
         )
         old_parties = self._parties_by_call_key.pop(key, _NO_CALL_PARTIES)
         for party in old_parties - parties if is_live else old_parties:
@@ -180,16 +180,16 @@ class UserCallIndex:
         )
 
     def _parties_of(self, payload: bytes) -> Iterator[bytes]:
-        yield self._aor_for_uri(read_dialog_string(payload, at.FROM_URI_INDEX))
-        yield self._aor_for_uri(read_dialog_string(payload, at.TO_URI_INDEX))
-        yield dict(decode_pairs(read_dialog_string(payload, at.EXTENSION_FIELDS_INDEX))).get(
+        yield self._aor_for_uri(read_dialog_string(payload, layout.FROM_URI_INDEX))
+        yield self._aor_for_uri(read_dialog_string(payload, layout.TO_URI_INDEX))
+        yield dict(decode_pairs(read_dialog_string(payload, layout.EXTENSION_FIELDS_INDEX))).get(
             b"account", b""
         )
         yield from phone_match_keys_for_call_party(
             *(read_dialog_string(payload, field) for field in _CALLER_ADDRESS_FIELDS)
         )
-        for leg in range(payload[at.LEG_COUNT_OFFSET]):
-            leg_offset = at.RECORD_HEADER_BYTES + leg * at.LEG_HEADER_BYTES
+        for leg in range(payload[layout.LEG_COUNT_OFFSET]):
+            leg_offset = layout.RECORD_HEADER_BYTES + leg * layout.LEG_HEADER_BYTES
             yield from phone_match_keys_for_call_party(
                 *(read_leg_string(payload, leg_offset, field) for field in _CALLEE_ADDRESS_FIELDS)
             )
@@ -237,7 +237,7 @@ def is_leg_to_registered_phone_of_user(leg: Leg, phones_by_id: dict[bytes, Targe
     have been lost.
     """
     if not phones_by_id:
-        return not leg.flags & at.LEG_FLAG_CALLEE_IS_EXTERNAL
+        return not leg.flags & layout.LEG_FLAG_CALLEE_IS_EXTERNAL
     destination = leg.destination.removesuffix(b":5060")
     return any(
         destination

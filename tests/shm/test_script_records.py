@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.repair import check_hash_table_consistency, reclaim_leaked_slots
@@ -30,7 +30,7 @@ def test_crash_leaves_the_old_or_the_new_value(tmp_path, change):
     for number, kill in enumerate(crash_points(8)):
         path = str(tmp_path / f"{number}.table")
         records = ScriptRecordStore.create(path, 64, seed=7)
-        counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
+        counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
         writer = ScriptTableContext(1, HybridClock(), lambda: NOW_MS, counters)
         table = ScriptTable("x", records, 60, writer)
         table.set("k", 7)

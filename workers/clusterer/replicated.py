@@ -14,7 +14,7 @@ from proxy.registrar.commit import commit_location_record
 from proxy.registrar.replica import BindingsCodec
 from proxy.script_tables.bans import apply_ban_record
 from proxy.script_tables.codec import ScriptRecordCodec
-from proxy.script_tables.table import write_record_evicting_if_full as commit_script
+from proxy.script_tables.table import write_record_evicting_if_full
 from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.location_table import LocationTable
@@ -136,7 +136,7 @@ class ScriptTableReplicationAdapter(ReplicationAdapter):
         is a ban of a source address, the ban takes effect at once.
         """
         table = self.table_for_key(key)
-        is_committed = table is not None and commit_script(
+        is_committed = table is not None and write_record_evicting_if_full(
             table, key, commit_stamp, body, self._counters
         )
         sources = self._process_context.tables.flood_sources

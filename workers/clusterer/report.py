@@ -12,7 +12,7 @@ import orjson
 from proxy.cluster import status
 from proxy.cluster.cluster import Cluster
 from proxy.errors import ShmError
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.history import EventKind, HistoryEvent
 from workers.clusterer.handover import NodeHealthExchange
 from workers.clusterer.saved_state import WRITE_RETRY_DELAY_MS
@@ -22,33 +22,33 @@ from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
 _STAT_ID_BY_CLUSTER_LINK_COUNTER: Final = {
-    "sent": ids.CLUSTER_FRAMES_SENT,
-    "sent_bytes": ids.CLUSTER_BYTES_SENT,
-    "received": ids.CLUSTER_FRAMES_RECEIVED,
-    "received_bytes": ids.CLUSTER_BYTES_RECEIVED,
-    "dropped_frames": ids.CLUSTER_FRAMES_DROPPED,
-    "dropped_beats": ids.CLUSTER_HEARTBEATS_DROPPED,
-    "bad_frames": ids.CLUSTER_BAD_FRAMES,
-    "impostors": ids.CLUSTER_FRAMES_WITH_SPOOFED_NODE_ID,
-    "refused_connections": ids.CLUSTER_CONNECTIONS_REFUSED,
+    "sent": counter_ids.CLUSTER_FRAMES_SENT,
+    "sent_bytes": counter_ids.CLUSTER_BYTES_SENT,
+    "received": counter_ids.CLUSTER_FRAMES_RECEIVED,
+    "received_bytes": counter_ids.CLUSTER_BYTES_RECEIVED,
+    "dropped_frames": counter_ids.CLUSTER_FRAMES_DROPPED,
+    "dropped_beats": counter_ids.CLUSTER_HEARTBEATS_DROPPED,
+    "bad_frames": counter_ids.CLUSTER_BAD_FRAMES,
+    "impostors": counter_ids.CLUSTER_FRAMES_WITH_SPOOFED_NODE_ID,
+    "refused_connections": counter_ids.CLUSTER_CONNECTIONS_REFUSED,
 }
 _STAT_ID_BY_CLUSTER_COUNTER: Final = {
-    "bad_frames": ids.CLUSTER_BAD_FRAMES,
-    "stale_frames": ids.CLUSTER_FRAMES_FROM_BEFORE_RESTART,
-    "unknown_frames": ids.CLUSTER_UNKNOWN_FRAMES,
-    "relayed": ids.CLUSTER_FRAMES_RELAYED,
-    "resends": ids.REPLICATION_BATCHES_RESENT,
-    "gaps": ids.REPLICATION_BATCHES_MISSED,
-    "records": ids.CLUSTER_RECORDS_SENT,
-    "applied": ids.CLUSTER_RECORDS_APPLIED,
-    "refused": ids.CLUSTER_RECORDS_NOT_APPLIED,
-    "counts_refused": ids.LIMIT_COUNTS_FROM_PEERS_DROPPED,
-    "clock_leads": ids.REPLICATION_BATCHES_WITH_CLOCK_SKEW,
-    "hellos_refused": ids.CLUSTER_HANDSHAKES_REJECTED,
-    "overruns": ids.REPLICATION_RING_BUFFER_OVERRUNS,
-    "snapshots": ids.CLUSTER_SNAPSHOTS_TRANSFERRED,
-    "snapshots_failed": ids.CLUSTER_SNAPSHOTS_FAILED,
-    "repaired": ids.CLUSTER_RECORDS_REPAIRED,
+    "bad_frames": counter_ids.CLUSTER_BAD_FRAMES,
+    "stale_frames": counter_ids.CLUSTER_FRAMES_FROM_BEFORE_RESTART,
+    "unknown_frames": counter_ids.CLUSTER_UNKNOWN_FRAMES,
+    "relayed": counter_ids.CLUSTER_FRAMES_RELAYED,
+    "resends": counter_ids.REPLICATION_BATCHES_RESENT,
+    "gaps": counter_ids.REPLICATION_BATCHES_MISSED,
+    "records": counter_ids.CLUSTER_RECORDS_SENT,
+    "applied": counter_ids.CLUSTER_RECORDS_APPLIED,
+    "refused": counter_ids.CLUSTER_RECORDS_NOT_APPLIED,
+    "counts_refused": counter_ids.LIMIT_COUNTS_FROM_PEERS_DROPPED,
+    "clock_leads": counter_ids.REPLICATION_BATCHES_WITH_CLOCK_SKEW,
+    "hellos_refused": counter_ids.CLUSTER_HANDSHAKES_REJECTED,
+    "overruns": counter_ids.REPLICATION_RING_BUFFER_OVERRUNS,
+    "snapshots": counter_ids.CLUSTER_SNAPSHOTS_TRANSFERRED,
+    "snapshots_failed": counter_ids.CLUSTER_SNAPSHOTS_FAILED,
+    "repaired": counter_ids.CLUSTER_RECORDS_REPAIRED,
 }
 # Events by log level: error, warning and notice. All others are logged as info.
 _EVENTS_LOGGED_AS_ERROR: Final = {"node rejected"}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.source import TrustedNetworks, format_source_key, parse_source_key
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm.flood_sources import FloodSourceTable
@@ -107,7 +107,7 @@ class SourceBanManager:
         )
         if not self._flood_source_table.insert_and_ban(source, now_ms + banned_ms, now_ms):
             return False
-        self._counters.add(ids.FLOOD_BANS, 1)
+        self._counters.add(counter_ids.FLOOD_BANS, 1)
         self._logger.warning("source banned", source=name, **reason, seconds=seconds)
         return True
 

@@ -19,7 +19,7 @@ from proxy.dialog.rows import (
     read_row_version,
     read_version_before_external_edit,
 )
-from proxy.dialog.store import dialog_record_version as stored_version
+from proxy.dialog.store import dialog_record_version
 from proxy.errors import CorruptRecord, ShmError
 from proxy.registrar.row_differences import (
     COMMIT_OUTCOME_UNKNOWN_SENTINEL,
@@ -87,7 +87,7 @@ class DialogSqlMirror(SqlMirror):
         versions = self.db_state_by_key.get(key, NO_KNOWN_ROWS).versions_by_row_id
         if payload is None or not self._should_dialog_have_database_row(payload):
             return RowChanges([], versions, [], None) if versions else None
-        version = stored_version(payload)
+        version = dialog_record_version(payload)
         if version < self.record_version_at_last_shutdown and not versions:
             self._drop_ended_dialog(key, version)
             return None
@@ -115,7 +115,7 @@ class DialogSqlMirror(SqlMirror):
         The missing row shows that the call has ended.
         """
         payload, commit_stamp = self.table.read_with_commit_stamp(key)
-        if payload is not None and stored_version(payload) == version:
+        if payload is not None and dialog_record_version(payload) == version:
             with suppress(ShmError):
                 self.table.commit(key, commit_stamp, None, 0, 0)
 
@@ -203,7 +203,7 @@ class DialogSqlMirror(SqlMirror):
             payload, commit_stamp = self.table.read_with_commit_stamp(record.key)
             version_floor = 0
             if payload is not None and is_record_well_formed(payload):
-                version_floor = stored_version(payload)
+                version_floor = dialog_record_version(payload)
                 if version_floor >= (
                     record.version
                     or max(

@@ -20,8 +20,7 @@ from sqlalchemy import Connection, text
 
 from proxy.errors import ShmError
 from proxy.features.auth.address_groups import parse_address_row
-from proxy.features.policy_tools.dialplan import DIALPLAN_TABLE_COLUMNS as DIALPLAN
-from proxy.features.policy_tools.dialplan import parse_rule_row
+from proxy.features.policy_tools.dialplan import DIALPLAN_TABLE_COLUMNS, parse_rule_row
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.routes import Carrier
@@ -429,7 +428,9 @@ def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
     """Yield an error for each invalid `dialplan` row."""
     for row in map(kamailio_rows.convert_dialplan, rows):
         try:
-            parse_rule_row([read_text_column(row, column).encode() for column in DIALPLAN], 0)
+            parse_rule_row(
+                [read_text_column(row, column).encode() for column in DIALPLAN_TABLE_COLUMNS], 0
+            )
         except ValueError as error:
             yield InvalidRowReport("dialplan", row["id"], str(error))
 

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any, Final, TypeVar
 
 from proxy.errors import ShmError, TableFull
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.record import binding_count
@@ -183,13 +183,13 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         try:
             conflicts = self._run_store_operation(self.store.compare_and_set, changes)
         except DatabaseUnavailable:
-            self.counters.add(ids.STORAGE_FAILURES)
+            self.counters.add(counter_ids.STORAGE_FAILURES)
             raise
         for change in changes:
             if change.aor not in conflicts:
                 self.db_state_by_key[change.aor] = change.document.version
-        self.counters.add(ids.STORAGE_TRANSACTIONS)
-        self.counters.add(ids.STORAGE_ROWS_WRITTEN, len(changes) - len(conflicts))
+        self.counters.add(counter_ids.STORAGE_TRANSACTIONS)
+        self.counters.add(counter_ids.STORAGE_ROWS_WRITTEN, len(changes) - len(conflicts))
         return conflicts
 
     # -- Reading from the store ------------------------------------------------------------------
@@ -365,7 +365,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         if self.rows_not_fitting_in_memory:
             fields = {"rows": self.rows_not_fitting_in_memory, "capacity": self.table.capacity}
             self.process_context.log.error("row not loaded", reason="location table full", **fields)
-        self.counters.add(ids.TABLE_COMPARISONS_WITH_DATABASE)
+        self.counters.add(counter_ids.TABLE_COMPARISONS_WITH_DATABASE)
         for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
             yield True

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.registrar.binding import Binding
 from proxy.registrar.row_differences import (
     KnownDatabaseRows,
@@ -297,7 +297,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
             )
         except BaseException as error:
             if not isinstance(error, RowChangedExternally):
-                self.counters.add(ids.STORAGE_FAILURES)
+                self.counters.add(counter_ids.STORAGE_FAILURES)
             for key, known_rows in batch.expected_rows_by_record_key.items():
                 self.db_state_by_key[key] = union_of_known_rows(
                     self.db_state_by_key.get(key), known_rows
@@ -306,11 +306,12 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
                 raise self.on_bad_schema(error) from None
             raise
         self._remember_written_rows(batch)
-        self.counters.add(ids.STORAGE_TRANSACTIONS)
+        self.counters.add(counter_ids.STORAGE_TRANSACTIONS)
         self.counters.add(
-            ids.STORAGE_ROWS_WRITTEN, len(batch.rows_to_upsert) + len(batch.refresh_only_updates)
+            counter_ids.STORAGE_ROWS_WRITTEN,
+            len(batch.rows_to_upsert) + len(batch.refresh_only_updates),
         )
-        self.counters.add(ids.STORAGE_ROWS_DELETED, len(batch.rows_to_delete))
+        self.counters.add(counter_ids.STORAGE_ROWS_DELETED, len(batch.rows_to_delete))
 
     def _remember_written_rows(self, batch: WriteBatch) -> None:
         """Remember which rows each record has in the database after a batch is written."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import ClassVar, Final, Generic, TypeVar
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.table import SharedHashTable
 from workers.runtime.child import ChildProcessContext
@@ -128,7 +128,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         """Queue every in-memory record to be written to the database if its stored copy is
         outdated.
         """
-        self.counters.add(ids.TABLE_COMPARISONS_WITH_DATABASE)
+        self.counters.add(counter_ids.TABLE_COMPARISONS_WITH_DATABASE)
         for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
         self.queue_changed_keys(list(self.db_state_by_key))
@@ -141,7 +141,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         """Count and log a record that cannot be written to the database or loaded from it. `event`
         is the log message, and `key` identifies the record.
         """
-        self.counters.add(ids.ROWS_REJECTED_BY_DATABASE)
+        self.counters.add(counter_ids.ROWS_REJECTED_BY_DATABASE)
         self.process_context.log.error(event, table=self.table_name, key=key, error=reason)
 
     # -- Known database state --------------------------------------------------------------------

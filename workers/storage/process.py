@@ -20,7 +20,7 @@ from typing import Final
 
 import orjson
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import mark_no_records_lost_since
 from proxy.shm.table import SharedHashTable
@@ -439,7 +439,7 @@ class StorageProcess:
         """
         users: list[StorageQuery] = []
         policy_sql_count = 0
-        self.counters.add(ids.QUERIES_TO_STORAGE_PROCESS, len(messages))
+        self.counters.add(counter_ids.QUERIES_TO_STORAGE_PROCESS, len(messages))
         for data in messages:
             try:
                 query = decode_storage_query(data)

@@ -13,7 +13,7 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import Executable
 from sqlalchemy.sql.functions import FunctionElement
 
-from proxy.features.policy_tools.dialplan import DIALPLAN_TABLE_COLUMNS as DIALPLAN
+from proxy.features.policy_tools.dialplan import DIALPLAN_TABLE_COLUMNS
 from proxy.storage import schema
 from proxy.storage.queries import (
     FieldValues,
@@ -321,7 +321,7 @@ def row_to_fields(row: Any) -> FieldValues:
     columns = row._mapping
     for marker_column, result_kind, convert in (
         ("ha1", SUBSCRIBER_COLUMNS, convert_subscriber),
-        ("dpid", DIALPLAN, convert_dialplan),
+        ("dpid", DIALPLAN_TABLE_COLUMNS, convert_dialplan),
         ("grp", ADDRESS_COLUMNS, convert_address),
         ("attrs", DOMAIN_COLUMNS, dict),
         ("last_modified", DOMAIN_COLUMNS, dict),  # Kamailio's `domain` has no `attrs`

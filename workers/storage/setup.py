@@ -34,8 +34,7 @@ from workers.storage.database import is_read_only_server, make_engine, redact_ur
 from workers.storage.database_errors import database_error_text
 from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.provisioned_table import ProvisionedTable
-from workers.storage.record_store import store_class_for_url
-from workers.storage.record_store import store_error_text as store_sentence
+from workers.storage.record_store import store_class_for_url, store_error_text
 from workers.storage.row_writer import dialect_family
 
 _MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
@@ -178,7 +177,7 @@ def check_database(url: str) -> list[str]:
         try:
             return kind.find_unsafe_server_settings(url)
         except kind.unavailable_exceptions as error:
-            message = store_sentence(error)
+            message = store_error_text(error)
             raise SipherdError(f"{redact_url(make_url(url))}: {message}.") from None
     return run_in_db_transaction(url, _schema_problems)
 

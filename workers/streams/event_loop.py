@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.errors import BadMessage
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.sip.address import uncached_address_from_sockaddr
 from proxy.sip.parse_error_response import build_parse_error_response
 from proxy.sip.stun import stun_binding_response
@@ -229,7 +229,7 @@ class StreamLoop(OpenConnections):
         try:
             rest = self.connection_handshaker.continue_handshake(connection, received)
         except (ssl.SSLError, BadMessage) as error:
-            self.counters.add(ids.TLS_OR_WS_HANDSHAKES_FAILED, 1)
+            self.counters.add(counter_ids.TLS_OR_WS_HANDSHAKES_FAILED, 1)
             self.write(connection, self._pop_pending_output(connection))
             self.close(connection, error.reason or "TLS error")
             return
@@ -300,7 +300,7 @@ class StreamLoop(OpenConnections):
     def _on_message(self, connection: StreamConnection, message: bytes) -> None:
         """Reply to a CRLF or STUN keepalive, or dispatch a complete SIP message to a worker."""
         if message is KEEPALIVE_PING:
-            self.counters.add(ids.CONNECTION_PINGS_SENT, 1)
+            self.counters.add(counter_ids.CONNECTION_PINGS_SENT, 1)
             self._queue_outgoing_message(connection, CRLF_KEEPALIVE_PONG)
             return
         if message[0] < 2:
@@ -337,7 +337,7 @@ class StreamLoop(OpenConnections):
             connection.websocket_reader is None
             or connection.websocket_reader.close_code != CLOSE_NORMAL
         ):
-            self.counters.add(ids.CONNECTIONS_CLOSED_FOR_BAD_SIP, 1)
+            self.counters.add(counter_ids.CONNECTIONS_CLOSED_FOR_BAD_SIP, 1)
         self.write(connection, self._pop_pending_output(connection))
         self.close(connection, framing_error.reason)
 
@@ -359,7 +359,7 @@ class StreamLoop(OpenConnections):
                     data, inbox.last_read_sockaddr, inbox.last_read_listener
                 )
             if connection is None or (connection.is_half_closed and not is_response(data)):
-                self.counters.add(ids.MESSAGES_TO_CLOSED_CONNECTIONS, 1)
+                self.counters.add(counter_ids.MESSAGES_TO_CLOSED_CONNECTIONS, 1)
                 self.dispatcher.report_unsent_request(data)
             else:
                 data = ensure_content_length(data)
@@ -460,7 +460,7 @@ class StreamLoop(OpenConnections):
             and len(connection.bytes_awaiting_writable_socket)
             > self.connection_limiter.limits.max_unsent_bytes
         ):
-            self.counters.add(ids.STALLED_CONNECTIONS_CLOSED, 1)
+            self.counters.add(counter_ids.STALLED_CONNECTIONS_CLOSED, 1)
             self.close(connection, "peer is not reading")
 
     def _write_to_socket(self, connection: StreamConnection, data: bytes) -> bytes:

@@ -13,7 +13,7 @@ import cython
 
 from proxy.constants import UDP
 from proxy.errors import BadMessage
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.source import source_key_from_sockaddr
 from proxy.sip.address import (
     Address,
@@ -116,7 +116,7 @@ class OpenConnections(ConnectionCallbacks):
         """
         if connection.state == STATE_CLOSED:
             return False
-        self.counters.add(ids.TCP_REQUESTS_RESENT_TO_WORKER, 1)
+        self.counters.add(counter_ids.TCP_REQUESTS_RESENT_TO_WORKER, 1)
         call = datagram_call_id_hash(message)
         # Use timestamp 0, because the request was not actually received again.
         self.dispatcher.dispatch(call, connection.listener, connection.peer_address, 0, message)
@@ -128,7 +128,7 @@ class OpenConnections(ConnectionCallbacks):
         """Register a new connection; close it and return None if a limit is exceeded."""
         source_key = source_key_from_sockaddr(peer.sockaddr)
         if self.connection_limiter.is_full or not self.connection_limiter.try_admit(source_key):
-            self.counters.add(ids.CONNECTIONS_REJECTED, 1)
+            self.counters.add(counter_ids.CONNECTIONS_REJECTED, 1)
             self.log.warning(
                 "connection limit reached",
                 source=peer.hostport,
@@ -160,8 +160,10 @@ class OpenConnections(ConnectionCallbacks):
             connection.fd, _EPOLL_READ_WRITE_MASK if is_outbound else _EPOLL_READ_MASK
         )
         self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
-        self.counters.add(ids.CONNECTIONS_OPENED, 1)
-        self.counters.set(ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count)
+        self.counters.add(counter_ids.CONNECTIONS_OPENED, 1)
+        self.counters.set(
+            counter_ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count
+        )
         return connection
 
     def begin_handshake(self, connection: StreamConnection, timeout_s: float) -> None:
@@ -199,7 +201,7 @@ class OpenConnections(ConnectionCallbacks):
         """
         source_key = source_key_from_sockaddr(client_address.sockaddr)
         if not self.connection_limiter.try_admit(source_key):
-            self.counters.add(ids.CONNECTIONS_REJECTED, 1)
+            self.counters.add(counter_ids.CONNECTIONS_REJECTED, 1)
             raise BadMessage("too many connections from this source", 503)
         self.connection_limiter.release_connection(connection.peer_ip_key_for_limits)
         source = connection.peer_address
@@ -373,8 +375,10 @@ class OpenConnections(ConnectionCallbacks):
         self.connection_limiter.release_connection(connection.peer_ip_key_for_limits)
         self.fail_pending_requests(connection)
         connection.free_buffers()
-        self.counters.add(ids.CONNECTIONS_CLOSED, 1)
-        self.counters.set(ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count)
+        self.counters.add(counter_ids.CONNECTIONS_CLOSED, 1)
+        self.counters.set(
+            counter_ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count
+        )
 
 
 def _flow_id_from_sockaddr(sockaddr: bytes) -> int:

@@ -26,7 +26,7 @@ from proxy.features.b2bua.bridges import enable_bridging
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
 from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits import measures
 from proxy.registrar.rules import RegistrarRules
 from proxy.shm.dialog_table import DialogTable
@@ -300,7 +300,7 @@ class FakeWorker:
 
     def count(self, name: str) -> int:
         """Return the value of a statistic, given its OpenSIPS name."""
-        return self.process_table.counter_total(ids.SHM_COLUMN_BY_COUNTER_NAME[name])
+        return self.process_table.counter_total(counter_ids.SHM_COLUMN_BY_COUNTER_NAME[name])
 
 
 class Sent:

@@ -18,7 +18,7 @@ from proxy.dialog.layout import (
 )
 from proxy.errors import ShmError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
-from proxy.registrar.binding import decode as bindings_in
+from proxy.registrar.binding import decode as decode_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.history_events import expiry_event
 from proxy.registrar.layout import TOMBSTONE_FLAG
@@ -267,7 +267,7 @@ def expired_binding_events(
         return []
     return [
         expiry_event(aor, binding)
-        for binding in bindings_in(payload)
+        for binding in decode_bindings(payload)
         if not binding.flags & TOMBSTONE_FLAG
         and cutoffs.is_expired(binding.expires_at, binding.origin_node)
     ]

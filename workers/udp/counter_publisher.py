@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.shm.process_table import Counters
 from proxy.transaction.layer import TransactionLayer
@@ -23,34 +23,37 @@ TRANSACTION_COUNTERS: Final = (
     *(
         (
             TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS + digit,
-            ids.BASE_COLUMN_OF_NXX_TRANSACTIONS + digit,
+            counter_ids.BASE_COLUMN_OF_NXX_TRANSACTIONS + digit,
         )
         for digit in range(2, 7)
     ),
-    (TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS, ids.REQUESTS_RETRANSMITTED_1ST_TIME),
+    (
+        TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS,
+        counter_ids.REQUESTS_RETRANSMITTED_1ST_TIME,
+    ),
     (
         TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS + 1,
-        ids.REQUESTS_RETRANSMITTED_2ND_TIME,
+        counter_ids.REQUESTS_RETRANSMITTED_2ND_TIME,
     ),
     (
         TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS + 2,
-        ids.REQUESTS_RETRANSMITTED_3RD_TIME,
+        counter_ids.REQUESTS_RETRANSMITTED_3RD_TIME,
     ),
     (
         TransactionStatisticIndex.LATER_REQUEST_RETRANSMISSIONS,
-        ids.REQUESTS_RETRANSMITTED_AFTER_3RD_TIME,
+        counter_ids.REQUESTS_RETRANSMITTED_AFTER_3RD_TIME,
     ),
-    (TransactionStatisticIndex.RESPONSE_RESENT, ids.RESPONSE_RETRANSMISSIONS),
-    (TransactionStatisticIndex.CLIENT_TIMEOUTS, ids.CLIENT_TRANSACTION_TIMEOUTS),
+    (TransactionStatisticIndex.RESPONSE_RESENT, counter_ids.RESPONSE_RETRANSMISSIONS),
+    (TransactionStatisticIndex.CLIENT_TIMEOUTS, counter_ids.CLIENT_TRANSACTION_TIMEOUTS),
 )
 _DNS_AND_LOCATION_TABLE_COUNTER_IDS: Final = (
-    ids.DNS_QUERIES,
-    ids.DNS_SLOW_QUERIES,
-    ids.DNS_FAILURES,
-    ids.LOCATION_TABLE_FULL_ERRORS,
-    ids.LOCK_TIMEOUTS,
-    ids.CORRUPT_SHM_RECORDS,
-    ids.SHM_WRITE_CONFLICTS,
+    counter_ids.DNS_QUERIES,
+    counter_ids.DNS_SLOW_QUERIES,
+    counter_ids.DNS_FAILURES,
+    counter_ids.LOCATION_TABLE_FULL_ERRORS,
+    counter_ids.LOCK_TIMEOUTS,
+    counter_ids.CORRUPT_SHM_RECORDS,
+    counter_ids.SHM_WRITE_CONFLICTS,
 )
 PUBLISHED_COUNTERS: Final = (
     *(counter for _, counter in TRANSACTION_COUNTERS),
@@ -96,21 +99,21 @@ class WorkerCounterPublisher:
                 counters.add(counter, count - published)
         self._published_counts = counts
         counters.set(
-            ids.TRANSACTIONS_IN_MEMORY,
+            counter_ids.TRANSACTIONS_IN_MEMORY,
             len(transactions.server_transactions) + len(transactions.client_transactions),
         )
         if self._kernel_drop_count_baseline is not None:
             shed_unread = counters.get(
-                ids.SHED_BY_KERNEL_FILTER
+                counter_ids.SHED_BY_KERNEL_FILTER
             )  # dropped on purpose by the overload filter
             columns = (
                 self._kernel_drop_total()
                 - self._kernel_drop_count_baseline
                 - shed_unread
-                - counters.get(ids.DATAGRAMS_DROPPED_BY_KERNEL)
+                - counters.get(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL)
             )
             counters.add(
-                ids.DATAGRAMS_DROPPED_BY_KERNEL,
+                counter_ids.DATAGRAMS_DROPPED_BY_KERNEL,
                 (columns + _KERNEL_DROP_COUNTER_MODULUS // 2) % _KERNEL_DROP_COUNTER_MODULUS
                 - _KERNEL_DROP_COUNTER_MODULUS // 2,
             )
@@ -126,8 +129,8 @@ class WorkerCounterPublisher:
         """
         if drop_baseline is None:
             counted_drops = self._counters.get(
-                ids.DATAGRAMS_DROPPED_BY_KERNEL
-            ) + self._counters.get(ids.SHED_BY_KERNEL_FILTER)
+                counter_ids.DATAGRAMS_DROPPED_BY_KERNEL
+            ) + self._counters.get(counter_ids.SHED_BY_KERNEL_FILTER)
             drop_baseline = self._kernel_drop_total() - counted_drops
         self._kernel_drop_count_baseline = drop_baseline
         return drop_baseline

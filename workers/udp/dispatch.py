@@ -12,7 +12,7 @@ worker.
 from __future__ import annotations
 
 from proxy import constants
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import Counters
@@ -20,8 +20,8 @@ from proxy.shm.shards import ShardTable
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from workers.system.wakeups import wake_inbox_owners
 
-_PASSED_TO_OTHER_WORKER_COUNTER_ID = ids.DATAGRAMS_TO_OTHER_WORKERS
-_INBOX_FULL_COUNTER_ID = ids.IPC_MESSAGES_LOST_TO_FULL_INBOX
+_PASSED_TO_OTHER_WORKER_COUNTER_ID = counter_ids.DATAGRAMS_TO_OTHER_WORKERS
+_INBOX_FULL_COUNTER_ID = counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX
 FIRST_STREAM_LISTENER_ID = constants.FIRST_STREAM_LISTENER_ID
 
 

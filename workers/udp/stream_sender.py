@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.core.context import WorkerContext
-from proxy.shm import flows as states
+from proxy.shm import flows as flow_states
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
@@ -19,7 +19,7 @@ from workers.system.wakeups import wake_inbox_owners
 if TYPE_CHECKING:
     from workers.tables.streams import SharedStreamTransportResources
 
-STREAMS_PROCESS_STATE_ACCEPTING = states.STREAMS_PROCESS_STATE_ACCEPTING
+STREAMS_PROCESS_STATE_ACCEPTING = flow_states.STREAMS_PROCESS_STATE_ACCEPTING
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 

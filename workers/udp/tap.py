@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import Counters
 from proxy.sip.address import Address
@@ -14,7 +14,7 @@ from proxy.tracing.selection import TraceSelector
 from proxy.transaction.layer import Transaction
 
 OUTGOING_MESSAGE_FLAG = traces.OUTGOING_MESSAGE_FLAG
-_TRACE_DROPS_COUNTER_ID = ids.TRACED_MESSAGES_LOST
+_TRACE_DROPS_COUNTER_ID = counter_ids.TRACED_MESSAGES_LOST
 _LOWEST_FIRST_BYTE_OF_SIP_MESSAGE = ord("A")  # below it: keep-alives, STUN
 _MIN_TIMESTAMP_INCREMENT_NS = 1_000
 _SECOND_NS = 1_000_000_000

@@ -21,7 +21,7 @@ from proxy.features.b2bua.refer import refer_notify_content
 from proxy.features.b2bua.stored_transfer import TransferStateAccessor, endpoint_of_transferee
 from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag
 from proxy.features.media.music_on_hold import start_music
-from proxy.features.topology_hiding.session_timers import store_session_timers as note_timers
+from proxy.features.topology_hiding.session_timers import store_session_timers
 from proxy.features.uac.dialog_requests import OneShotCallback
 
 # how long to wait for the response to the final NOTIFY, or to a BYE when parking
@@ -146,7 +146,7 @@ class TransferorDialog(TransferStateAccessor):
         if dialog is None or transfer_state is None:
             return
         # the transferor's session timer ends
-        note_timers(self.worker, dialog, {bool(transfer_state.transferor_is_caller): None})
+        store_session_timers(self.worker, dialog, {bool(transfer_state.transferor_is_caller): None})
         if (
             transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_TARGET_OFFER)
             and not transfer_state.moh_uri

@@ -22,7 +22,7 @@ from proxy.sip.address import Address
 from proxy.sip.header_ids import EVENT, EXPIRES, RECORD_ROUTE
 from proxy.sip.message import Message
 from proxy.sip.uri import aor_key, parse_uri, unescape_user
-from proxy.subscriptions import subscriptions as fields
+from proxy.subscriptions import subscriptions as subscription_fields
 from proxy.subscriptions.subscriptions import Subscriptions, parse_event_package, subscription_id
 from proxy.subscriptions.user_calls import extract_host
 
@@ -94,7 +94,7 @@ def _store_subscription(
     now_ms = request.worker.wall_ms
     if (
         is_new
-        and watcher.extension_fields[fields.WATCHER_AOR_FIELD]
+        and watcher.extension_fields[subscription_fields.WATCHER_AOR_FIELD]
         in subscriptions.watchers_at_subscription_limit
     ):
         raise TableFull(
@@ -150,16 +150,17 @@ def _is_duplicate_subscription(old: Binding, new: Binding) -> bool:
     return (
         old.is_live(new.allowed_methods_mask)
         and extract_host(old.received) == extract_host(new.received)
-        and old.extension_fields.get(fields.EVENT_FIELD) == new.extension_fields[fields.EVENT_FIELD]
-        and old.extension_fields.get(fields.WATCHER_URI_FIELD)
-        == new.extension_fields[fields.WATCHER_URI_FIELD]
+        and old.extension_fields.get(subscription_fields.EVENT_FIELD)
+        == new.extension_fields[subscription_fields.EVENT_FIELD]
+        and old.extension_fields.get(subscription_fields.WATCHER_URI_FIELD)
+        == new.extension_fields[subscription_fields.WATCHER_URI_FIELD]
         and _watched_user_part(old) == _watched_user_part(new)
     )
 
 
 def _watched_user_part(subscription: Binding) -> bytes:
     """Return the user or alias that a subscription was addressed to, without the domain."""
-    uri = subscription.extension_fields.get(fields.WATCHED_URI_FIELD, b"")
+    uri = subscription.extension_fields.get(subscription_fields.WATCHED_URI_FIELD, b"")
     return unescape_user(uri.partition(b":")[2].partition(b"@")[0])
 
 
@@ -167,7 +168,8 @@ def _is_blf_subscribe(request: ProxyRequest) -> bool:
     """Return True for a dialog or presence SUBSCRIBE that is addressed to a local user."""
     return (
         request.method == "SUBSCRIBE"
-        and event_package(request.message) in (fields.DIALOG_PACKAGE, fields.PRESENCE_PACKAGE)
+        and event_package(request.message)
+        in (subscription_fields.DIALOG_PACKAGE, subscription_fields.PRESENCE_PACKAGE)
         and not (request.came_by_our_route or request.has_route)
         and request.is_for_us
         and len(request.uri.user) > 0
@@ -184,9 +186,9 @@ def _matches_subscription(message: Message, existing: Binding, now: int) -> bool
     subscription is still live or the SUBSCRIBE is a retransmission.
     """
     is_retransmission = message.cseq <= existing.cseq
-    return existing.extension_fields.get(fields.LOCAL_TAG_FIELD) == message.to_tag and (
-        is_retransmission or existing.is_live(now)
-    )
+    return existing.extension_fields.get(
+        subscription_fields.LOCAL_TAG_FIELD
+    ) == message.to_tag and (is_retransmission or existing.is_live(now))
 
 
 def requested_expires(message: Message) -> int:
@@ -214,12 +216,12 @@ def _build_subscription(request: ProxyRequest, existing: Binding | None, expires
         worker.wall if existing is None else existing.allowed_methods_mask
     )
     watcher.extension_fields = {
-        fields.EVENT_FIELD: message.header(EVENT) or b"dialog",
-        fields.LOCAL_TAG_FIELD: message.to_tag
+        subscription_fields.EVENT_FIELD: message.header(EVENT) or b"dialog",
+        subscription_fields.LOCAL_TAG_FIELD: message.to_tag
         or worker.branch_and_route_signer.local_to_tag(message),
-        fields.WATCHED_URI_FIELD: message.to_uri,
-        fields.WATCHER_URI_FIELD: message.from_uri,
-        fields.WATCHER_AOR_FIELD: worker.registrar.rules.domains.aor_key_for_uri(
+        subscription_fields.WATCHED_URI_FIELD: message.to_uri,
+        subscription_fields.WATCHER_URI_FIELD: message.from_uri,
+        subscription_fields.WATCHER_AOR_FIELD: worker.registrar.rules.domains.aor_key_for_uri(
             parse_uri(message.from_uri)
         ),
     }

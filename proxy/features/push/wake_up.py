@@ -30,7 +30,7 @@ from proxy.features.lookups.http_lookup import (
     HttpResult,
 )
 from proxy.features.stored_requests.request_store import RequestStore, stored_request_key
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.lookup import Target, lookup
 from proxy.registrar.push import PushRecipient
@@ -175,7 +175,7 @@ class PushNotifier(Feature):
         stored_expiry = self.request_store.stored_request_expiry(key)
         expires_at = stored_expiry or now_s + int(push.wait_for_register_s if push else 0)
         if not self.request_store.store(key, relay, expires_at):
-            self.worker.counters.add(ids.PUSH_NOTIFICATIONS_FAILED, 1)
+            self.worker.counters.add(counter_ids.PUSH_NOTIFICATIONS_FAILED, 1)
             return False
         waiting_branch.stored_request_key, waiting_branch.deadline = key, now + expires_at - now_s
         waiting_branch.caller_id_for_push = push_caller_fields(relay)
@@ -197,7 +197,7 @@ class PushNotifier(Feature):
             "call_id": call_id,
         }
         body = orjson.dumps(push | waiting_branch.caller_id_for_push)
-        worker.counters.add(ids.PUSH_NOTIFICATIONS_SENT, 1)
+        worker.counters.add(counter_ids.PUSH_NOTIFICATIONS_SENT, 1)
         lookup = worker.features[HttpLookupClient].start_lookup(
             PUSH_NOTIFICATION_URL_MARKER,
             body,
@@ -217,7 +217,7 @@ class PushNotifier(Feature):
         if result.ok:
             return
         worker = self.worker
-        worker.counters.add(ids.PUSH_NOTIFICATIONS_FAILED, 1)
+        worker.counters.add(counter_ids.PUSH_NOTIFICATIONS_FAILED, 1)
         if result.status == _STATUS_PUSH_TOKEN_INVALID and not waiting_branch.is_done_waiting:
             waiting_branch.is_done_waiting = True
             self._remove_stored_request(waiting_branch)
@@ -264,7 +264,7 @@ class PushNotifier(Feature):
             self._call_woken_phone(waiting_branch, phone, now)
             return self._remove_stored_request(waiting_branch)
         if waiting_branch.stored_request_key and now >= waiting_branch.deadline:
-            self.worker.counters.add(ids.PHONES_NOT_REGISTERED_AFTER_PUSH, 1)
+            self.worker.counters.add(counter_ids.PHONES_NOT_REGISTERED_AFTER_PUSH, 1)
             self._send_cancel_push(waiting_branch)
             if branch.state == RESOLVING_DNS:
                 self._close_waiting_branch(waiting_branch, now)
@@ -316,7 +316,7 @@ class PushNotifier(Feature):
         self, waiting_branch: BranchAwaitingPush, phone: Target, now: float
     ) -> None:
         """Replace a waiting branch with one to the re-registered phone."""
-        self.worker.counters.add(ids.PHONES_REGISTERED_AFTER_PUSH, 1)
+        self.worker.counters.add(counter_ids.PHONES_REGISTERED_AFTER_PUSH, 1)
         branch, client = waiting_branch.branch, waiting_branch.branch.client_transaction
         old_target = branch.target
         if client is not None and (phone.uri, phone.received) == (

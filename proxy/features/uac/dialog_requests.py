@@ -17,7 +17,7 @@ from proxy.core.client_request import STATUS_UNREACHABLE, ClientRequest, ignore_
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import party_address_after_reconnect
 from proxy.core.request import ServerRequest
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
     CallEndpoint,
@@ -95,7 +95,10 @@ _END_REASON_BY_PING_METHOD = {
 }
 TIMEOUT_END_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
 ResponseHandler = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
-_PENDING_BYE_FLAGS = ((at.FLAG_BYE_TO_CALLEE_PENDING, False), (at.FLAG_BYE_TO_CALLER_PENDING, True))
+_PENDING_BYE_FLAGS = (
+    (layout.FLAG_BYE_TO_CALLEE_PENDING, False),
+    (layout.FLAG_BYE_TO_CALLER_PENDING, True),
+)
 
 
 class InDialogSender:
@@ -139,7 +142,9 @@ class InDialogSender:
                 return
             confirm_dialog_without_ack(record)
         reason = reason_to_end_call_now(record, self.worker.wall, self.timer_settings)
-        is_unresponsive = reason in TIMEOUT_END_REASONS and not record.flags & at.FLAG_END_REQUESTED
+        is_unresponsive = (
+            reason in TIMEOUT_END_REASONS and not record.flags & layout.FLAG_END_REQUESTED
+        )
         if is_unresponsive and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
         if reason or (record.bridge_state and self._has_bridged_call_ended(dialog)):
@@ -192,14 +197,14 @@ class InDialogSender:
     def _clean_up_ended_call(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs, release its media and notify its bridged call."""
         payload = dialog.encoded_record
-        flags = get_u32(payload, at.FLAGS_OFFSET)
-        if flags & at.BYE_PENDING_FLAGS:
+        flags = get_u32(payload, layout.FLAGS_OFFSET)
+        if flags & layout.BYE_PENDING_FLAGS:
             self._send_byes(dialog.record())
-        if flags & at.FLAG_USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
+        if flags & layout.FLAG_USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
         if read_extension_field_value(payload, b"joined"):
             self.bridge_manager.on_call_ended(
-                dialog, EndReason(get_u16(payload, at.END_REASON_OFFSET))
+                dialog, EndReason(get_u16(payload, layout.END_REASON_OFFSET))
             )
 
     def _load_dialog_owned_by_this_node(self, key: bytes) -> Dialog | None:
@@ -225,7 +230,7 @@ class InDialogSender:
             if reason == EndReason.LIFETIME_TIMEOUT
             else DialogEvent.ENDED_BY_SERVER
         )
-        if dialog.end(event, reason, 0, at.BYE_PENDING_FLAGS):
+        if dialog.end(event, reason, 0, layout.BYE_PENDING_FLAGS):
             record = dialog.record()
             self._send_byes(record)
             if record.bridge_state or record.transfer_state:
@@ -771,8 +776,8 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
             if allocate_cseq(leg, to_caller):
                 leg.flags |= bit
                 is_marked = True
-    if not record.flags & at.FLAG_END_REQUESTED:
-        record.flags |= at.FLAG_END_REQUESTED
+    if not record.flags & layout.FLAG_END_REQUESTED:
+        record.flags |= layout.FLAG_END_REQUESTED
         record.end_reason = reason
         record.next_check_at = now
         is_marked = True
@@ -799,14 +804,14 @@ def clear_pending_bye(
         # The call lasted until this BYE, unless a ping had already shown that a party was gone.
         is_end_time_exact = record.end_reason not in _END_REASON_BY_PING_METHOD.values()
         record.flags &= ~(
-            at.ENDED_ONLY_BY_TIMEOUT_FLAGS
+            layout.ENDED_ONLY_BY_TIMEOUT_FLAGS
             if is_end_time_exact
-            else at.FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
+            else layout.FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
         )
     if not any(
-        callee.flags & (at.FLAG_BYE_TO_CALLEE_PENDING | at.FLAG_BYE_TO_CALLER_PENDING)
+        callee.flags & (layout.FLAG_BYE_TO_CALLEE_PENDING | layout.FLAG_BYE_TO_CALLER_PENDING)
         for callee in record.callees
     ):
-        record.flags &= ~at.BYE_PENDING_FLAGS
+        record.flags &= ~layout.BYE_PENDING_FLAGS
         record.next_check_at = next_check_time(record, now, intervals)
     return True

@@ -13,7 +13,7 @@ from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
@@ -36,7 +36,7 @@ class Node:
         )
         self.table.begin_dialog_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 64, 256, seed=number)
-        self.process_table = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
+        self.process_table = ProcessTable.create(None, 2, counter_ids.COUNTER_COUNT)
         profiles = DialogProfiles(self.members, ("caller",), ("all",))
         rules = DialogTrackingSettings(node_id=number, replicated=True)
         counters = self.process_table.counters(0)

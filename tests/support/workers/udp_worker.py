@@ -7,7 +7,7 @@ import socket
 from contextlib import ExitStack, suppress
 
 from loadtests.phones.wire import build_register
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
@@ -72,8 +72,12 @@ class Harness:
     def statistics(self) -> dict[str, int]:
         """Advance one second and return all non-zero statistics."""
         self.worker.loop.run_timers(self.worker.worker_context.now + 1.0)
-        totals = self.context.tables.process_table.counter_totals(ids.COUNTER_COUNT)
-        return {name: count for name, count in zip(ids.COUNTER_NAMES, totals, strict=True) if count}
+        totals = self.context.tables.process_table.counter_totals(counter_ids.COUNTER_COUNT)
+        return {
+            name: count
+            for name, count in zip(counter_ids.COUNTER_NAMES, totals, strict=True)
+            if count
+        }
 
     def count(self, column: int) -> int:
         return self.context.tables.process_table.counter_total(column)

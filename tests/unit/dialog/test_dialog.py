@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from proxy.dialog import layout
-from proxy.dialog import layout as at
+from proxy.dialog import layout as dialog_layout
 from proxy.dialog.bridge import Bridge, ParkingState, TransferState
 from proxy.dialog.deadlines import (
     DialogKeepalivePing,
@@ -50,7 +50,7 @@ from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import PolicyAborted, TableFull, UnknownDialogProfile
 from proxy.features.dialog_tracking.early_legs import end_early_dialogs_of_callee
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.layout import CACHE_LINE_BYTES, HEADER_BYTES
 from proxy.shm.named_values import encode_pairs
@@ -69,7 +69,7 @@ class TrackerPair:
         self.table = DialogTable.create(str(directory / "dialogs.table"), 100)
         self.table.begin_dialog_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 100, 1_000)
-        self.slots = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
+        self.slots = ProcessTable.create(None, 2, counter_ids.COUNTER_COUNT)
         self.one = self.tracker(0, **rules)
         self.other = self.tracker(1, **rules)
 
@@ -93,7 +93,7 @@ class TrackerPair:
         return dialog
 
     def count(self, name: str) -> int:
-        return self.slots.counter_total(ids.COUNTER_NAMES.index(name))
+        return self.slots.counter_total(counter_ids.COUNTER_NAMES.index(name))
 
 
 @pytest.fixture
@@ -134,7 +134,7 @@ def test_dialog_and_record_format_the_dialog_id_identically(trackers):
 def test_new_record_contains_all_initial_call_data(trackers):
     trackers.one.store.rules = DialogTrackingSettings(default_sharing_tag=b"usual")
     flags, later = (
-        at.FLAG_OPTIONS_PING_CALLER | at.FLAG_STORE_CALLER_SDP,
+        dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_STORE_CALLER_SDP,
         encode_pairs([(b"account", b"a@x")]),
     )
     message = parse(invite(cseq=7).data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
@@ -175,11 +175,11 @@ def test_new_record_contains_all_initial_call_data(trackers):
     assert record.timeout_at == record.next_check_at == WALL_MS // 1_000 + 20
     dialog.update_extensions(lambda payload: {b"phrase": b"Back"})
     assert dialog.end(
-        DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, at.BYE_PENDING_FLAGS
+        DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, dialog_layout.BYE_PENDING_FLAGS
     )
     assert (dialog.record().rejection_phrase, dialog.record().flags) == (
         b"Back",
-        flags | at.BYE_PENDING_FLAGS,
+        flags | dialog_layout.BYE_PENDING_FLAGS,
     )
 
 
@@ -209,7 +209,7 @@ def test_long_uris_and_routes_are_limited_to_what_peers_accept(trackers):
 def test_flag_letters_match_opensips():
     assert (
         parse_dialog_flag_letters("PpP")
-        == at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE
+        == dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_OPTIONS_PING_CALLEE
     )
     with pytest.raises(ValueError, match="not x"):
         parse_dialog_flag_letters("Px")
@@ -218,7 +218,7 @@ def test_flag_letters_match_opensips():
 def test_watcher_is_notified_once_per_state_change(trackers):
     notifications = []
     trackers.one.store.on_dialog_state_change = lambda key, before, now: notifications.append(
-        (before, now[at.STATE_OFFSET])
+        (before, now[dialog_layout.STATE_OFFSET])
     )
     assert trackers.confirmed().set_variable(b"account", b"17")
     matched = trackers.one.match_dialog(in_dialog_request(b"ACK", 1))
@@ -247,7 +247,10 @@ def test_new_call_replaces_one_already_set_aside_by_crashed_worker(trackers):
 
 @pytest.mark.parametrize(
     ("flags", "count"),
-    [(at.FLAG_CDR_WRITE_STARTED, 2), (at.FLAG_CDR_WRITE_STARTED | at.FLAG_CDR_WRITTEN, 1)],
+    [
+        (dialog_layout.FLAG_CDR_WRITE_STARTED, 2),
+        (dialog_layout.FLAG_CDR_WRITE_STARTED | dialog_layout.FLAG_CDR_WRITTEN, 1),
+    ],
 )
 def test_ended_call_is_kept_beside_its_successor_until_cdr_is_written(trackers, flags, count):
     assert trackers.create().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, flags)
@@ -440,7 +443,7 @@ def test_write_blocked_by_busy_lock_is_retried(trackers):
         b"192.0.2.2:5060",
         b"sip:there",
         b"192.0.2.7:1",
-        at.LEG_FLAG_CALLEE_IS_EXTERNAL,
+        dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL,
     )
     blocked(lambda: dialog.on_answer(response(202), *where))
     (leg,) = dialog.record().callees
@@ -472,12 +475,15 @@ def test_write_blocked_by_busy_lock_is_retried(trackers):
     stripe = table.hash_key(dialog.key) & table.lock_stripe_mask
     blocked(
         lambda: dialog.end(
-            DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 487, at.BYE_PENDING_FLAGS
+            DialogEvent.ENDED_BY_SERVER,
+            EndReason.MI_TERMINATION,
+            487,
+            dialog_layout.BYE_PENDING_FLAGS,
         )
     )
     record = dialog.record()
     assert (record.end_reason_text, record.end_code) == ("MI Termination", 487)
-    assert record.flags == at.BYE_PENDING_FLAGS
+    assert record.flags == dialog_layout.BYE_PENDING_FLAGS
     assert trackers.count("sipherd:lock_timeouts") == 12
 
 
@@ -505,9 +511,9 @@ def test_bye_waiting_for_replicated_record_changes_only_that_call(tmp_path):
     assert (leg.tag, leg.cseq, leg.caller_cseq) == (b"b", 2, 7)
     assert store.remove_dialog_if_finished(call.key)
     waiting(call.did).on_bye_response(3, 200)
-    assert len(trackers.one.get_dialog(call.key).encoded_record) == at.RECORD_HEADER_BYTES, (
-        "a tombstone is not revived"
-    )
+    assert (
+        len(trackers.one.get_dialog(call.key).encoded_record) == dialog_layout.RECORD_HEADER_BYTES
+    ), "a tombstone is not revived"
     responses = [
         response(status, number=2).data.replace(b"INVITE", b"BYE") for status in (100, 200)
     ]
@@ -701,7 +707,9 @@ def test_retransmitted_invite_maps_to_same_dialog(trackers, first, second, is_sa
     assert trackers.count("dialog:processed_dialogs") == 2 - is_same
 
 
-@pytest.mark.parametrize(("flags", "is_same"), [(0, True), (at.FLAG_CDR_WRITE_STARTED, False)])
+@pytest.mark.parametrize(
+    ("flags", "is_same"), [(0, True), (dialog_layout.FLAG_CDR_WRITE_STARTED, False)]
+)
 def test_retransmission_of_failed_invite_restarts_under_same_dialog_id(trackers, flags, is_same):
     """A new ID is used if the CDR is already being written."""
     dialog = trackers.create()
@@ -722,7 +730,7 @@ def test_invite_arriving_after_its_cancel_is_not_forwarded(trackers):
         trackers.other.create(invite(), b"s:1")
 
 
-@pytest.mark.parametrize(("cseq", "flags"), [(2, 0), (1, at.FLAG_HAS_BRIDGE_STATE)])
+@pytest.mark.parametrize(("cseq", "flags"), [(2, 0), (1, dialog_layout.FLAG_HAS_BRIDGE_STATE)])
 def test_next_cseq_or_locally_generated_invite_is_not_treated_as_late(trackers, cseq, flags):
     dialog = trackers.create()
     dialog.cancelled = True
@@ -788,7 +796,11 @@ def test_each_response_updates_callee_address(trackers, source, expected):
     dialog = trackers.create()
     where = b"s:2", b"192.0.2.2:5060"
     dialog.on_provisional(
-        response(180), *where, b"sip:here", b"192.0.2.7:1", at.LEG_FLAG_CALLEE_IS_EXTERNAL
+        response(180),
+        *where,
+        b"sip:here",
+        b"192.0.2.7:1",
+        dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL,
     )
     leg = Leg(
         b"b",
@@ -796,7 +808,7 @@ def test_each_response_updates_callee_address(trackers, source, expected):
         b"",
         b"s:2",
         DialogState.EARLY,
-        at.LEG_FLAG_CALLEE_IS_EXTERNAL,
+        dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL,
         caller_cseq=1,
     )
     leg.destination, leg.real_address = b"192.0.2.2:5060", b"192.0.2.7:1"
@@ -806,9 +818,9 @@ def test_each_response_updates_callee_address(trackers, source, expected):
     )
     reply = response(200, routes=record_routes % dialog.did)
     reply = parse(reply.data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
-    dialog.on_answer(reply, *where, b"sip:there", source, at.LEG_FLAG_STORE_SDP)
+    dialog.on_answer(reply, *where, b"sip:there", source, dialog_layout.LEG_FLAG_STORE_SDP)
     leg.contact, leg.route_set, leg.real_address = b"sip:there", b"<sip:p1;lr>", expected
-    leg.flags, leg.sdp = leg.flags | at.LEG_FLAG_STORE_SDP, b"v=0"
+    leg.flags, leg.sdp = leg.flags | dialog_layout.LEG_FLAG_STORE_SDP, b"v=0"
     leg.state, leg.answered_at_ms = DialogState.CONFIRMED_NA, WALL_MS
     assert dialog.record().callees == [leg]
 
@@ -859,7 +871,10 @@ def test_race_between_2xx_and_cancel_is_flagged(trackers):
     dialog = trackers.create()
     dialog.cancelled = True
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-    assert dialog.record().flags == at.FLAG_CANCEL_CROSSED_2XX | at.FLAG_CANCELLED
+    assert (
+        dialog.record().flags
+        == dialog_layout.FLAG_CANCEL_CROSSED_2XX | dialog_layout.FLAG_CANCELLED
+    )
     trackers.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
     with pytest.raises(PolicyAborted):
         trackers.other.create(invite(), b"s:1")
@@ -867,7 +882,7 @@ def test_race_between_2xx_and_cancel_is_flagged(trackers):
     other.cancelled = True
     assert other.on_failure(487)
     record = other.record()
-    assert (record.flags, record.end_reason) == (at.FLAG_CANCELLED, EndReason.CANCELLED)
+    assert (record.flags, record.end_reason) == (dialog_layout.FLAG_CANCELLED, EndReason.CANCELLED)
 
 
 def test_2xx_is_tracked_when_early_legs_exceed_limit(trackers):
@@ -1148,7 +1163,9 @@ def test_dialog_revived_by_late_2xx_rejoins_its_profiles(trackers):
 
 def test_late_2xx_does_not_revive_call_whose_cdr_is_being_written(trackers):
     dialog = trackers.create()
-    assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408, at.FLAG_CDR_WRITE_STARTED)
+    assert dialog.end(
+        DialogEvent.INVITE_FAILED, EndReason.FAILED, 408, dialog_layout.FLAG_CDR_WRITE_STARTED
+    )
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     assert dialog.state == DialogState.DELETED
 
@@ -1167,7 +1184,7 @@ def test_expired_dialog_lifetime_is_counted(trackers):
 
 @pytest.mark.parametrize("plan", [b"", TransferState(b"calling").encode()])
 def test_sweep_leaves_timed_out_local_call_to_its_transfer_plan_if_any(trackers, plan):
-    call = trackers.one.create(invite(), b"s:1", at.FLAG_HAS_BRIDGE_STATE)
+    call = trackers.one.create(invite(), b"s:1", dialog_layout.FLAG_HAS_BRIDGE_STATE)
     assert call.edit_record(lambda record: not setattr(record, "transfer_state", plan))
     trackers.other.store.set_time(WALL_MS + 400_000)
     assert DialogSweep(trackers.other).process_due_dialogs() == 1
@@ -1383,7 +1400,9 @@ def test_one_confirmed_callee_prevents_ack_timeout():
 
 def test_bridged_end_of_dialog_is_not_pinged():
     """The transferor has left the call."""
-    record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE)
+    record = confirmed_record(
+        dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_OPTIONS_PING_CALLEE
+    )
     record.bridge_state = Bridge(has_caller_left=1).encode()
     assert pings_due(record, T0 + 30, TIMER_SETTINGS) == [DialogKeepalivePing(False, "OPTIONS")]
 
@@ -1419,7 +1438,9 @@ def test_missing_session_refresh_ends_call():
 @pytest.mark.parametrize("method", ["UPDATE", "INVITE"])
 def test_options_ping_does_not_replace_session_refresh(method):
     """OPTIONS does not refresh a session (RFC 4028 §2), and both are often due together."""
-    record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE)
+    record = confirmed_record(
+        dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_OPTIONS_PING_CALLEE
+    )
     record.session_timer_state = encode_session_timers(
         {True: SessionTimer(600, T0, method.encode())}
     )
@@ -1471,7 +1492,9 @@ def test_answered_call_ends_when_lifetime_expires(state):
 
 
 def test_due_time_of_zero_means_never():
-    record = replace(confirmed_record(at.FLAG_OPTIONS_PING_CALLER), timeout_at=0, next_check_at=0)
+    record = replace(
+        confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER), timeout_at=0, next_check_at=0
+    )
     assert reason_to_end_call_now(record, T0 + 30, TIMER_SETTINGS) == EndReason.NONE
     assert pings_due(record, T0 + 30, TIMER_SETTINGS) == []
     assert next_check_time(replace(record, flags=0), T0, TIMER_SETTINGS) == 0
@@ -1479,7 +1502,9 @@ def test_due_time_of_zero_means_never():
 
 def test_pings_are_due_at_multiples_of_their_interval():
     record = confirmed_record(
-        at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE | at.FLAG_REINVITE_PING_CALLEE
+        dialog_layout.FLAG_OPTIONS_PING_CALLER
+        | dialog_layout.FLAG_OPTIONS_PING_CALLEE
+        | dialog_layout.FLAG_REINVITE_PING_CALLEE
     )
     pinged = []
     for now in range(T0, T0 + 400):
@@ -1493,14 +1518,14 @@ def test_pings_are_due_at_multiples_of_their_interval():
 
 
 def test_missed_pings_cause_one_ping_and_schedule_is_kept():
-    record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER)
+    record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER)
     assert pings_due(record, T0 + 101, TIMER_SETTINGS) == [DialogKeepalivePing(True, "OPTIONS")]
     assert next_check_time(record, T0 + 101, TIMER_SETTINGS) == T0 + 120
 
 
 @pytest.mark.parametrize("state", [DialogState.CONFIRMED_NA, DialogState.DELETED])
 def test_only_confirmed_dialog_is_pinged(state):
-    record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER)
+    record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER)
     assert pings_due(record, record.next_check_at, TIMER_SETTINGS)
     record.state = state
     assert pings_due(record, record.next_check_at, TIMER_SETTINGS) == []
@@ -1521,7 +1546,7 @@ def test_dialog_timers_use_configured_intervals(tmp_path):
         tmp_path,
         timer_settings=DialogTimerSettings(options_ping_interval_s=17, ended_dialog_retention_s=9),
     )
-    dialog = trackers.one.create(invite(), b"s:1", at.FLAG_OPTIONS_PING_CALLER)
+    dialog = trackers.one.create(invite(), b"s:1", dialog_layout.FLAG_OPTIONS_PING_CALLER)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     matched = trackers.one.match_dialog(in_dialog_request(b"ACK", 1))
     matched.on_ack()
@@ -1532,24 +1557,28 @@ def test_dialog_timers_use_configured_intervals(tmp_path):
 
 @pytest.mark.parametrize("after", [0, 29, 31])
 def test_dialog_due_for_another_reason_is_not_pinged(after):
-    record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER)
+    record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER)
     record.next_check_at = T0 + after if after > 30 else T0
     assert pings_due(record, T0 + after, TIMER_SETTINGS) == []
 
 
 def test_cancel_race_ends_call_only_with_end_on_race_flag():
-    record = confirmed_record(at.FLAG_CANCEL_CROSSED_2XX | at.FLAG_END_IF_CANCEL_CROSSES_2XX)
+    record = confirmed_record(
+        dialog_layout.FLAG_CANCEL_CROSSED_2XX | dialog_layout.FLAG_END_IF_CANCEL_CROSSES_2XX
+    )
     assert record.next_check_at == T0 + 5
     assert reason_to_end_call_now(record, T0 + 4, TIMER_SETTINGS) == EndReason.NONE
     assert reason_to_end_call_now(record, T0 + 5, TIMER_SETTINGS) == EndReason.SIP_RACE_CONDITION
     assert (
-        reason_to_end_call_now(confirmed_record(at.FLAG_CANCEL_CROSSED_2XX), T0 + 5, TIMER_SETTINGS)
+        reason_to_end_call_now(
+            confirmed_record(dialog_layout.FLAG_CANCEL_CROSSED_2XX), T0 + 5, TIMER_SETTINGS
+        )
         == EndReason.NONE
     )
 
 
 def test_requested_termination_is_due_immediately_in_any_state():
-    record = confirmed_record(at.FLAG_END_REQUESTED)
+    record = confirmed_record(dialog_layout.FLAG_END_REQUESTED)
     record.end_reason = EndReason.FAILED
     assert record.next_check_at == T0
     for state in (DialogState.EARLY, DialogState.CONFIRMED):
@@ -1576,9 +1605,9 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     ]
     at_once = DialogTimerSettings(ended_dialog_retention_s=0)
     for flag, due, timeout_s in (
-        (at.BYE_PENDING_FLAGS, 12, 40),
-        (at.FLAG_USES_MEDIA_RELAY, 12, 300),
-        (at.FLAG_HAS_BRIDGE_STATE, 0, 5),
+        (dialog_layout.BYE_PENDING_FLAGS, 12, 40),
+        (dialog_layout.FLAG_USES_MEDIA_RELAY, 12, 300),
+        (dialog_layout.FLAG_HAS_BRIDGE_STATE, 0, 5),
     ):
         record.flags = flag
         assert next_check_time(record, T0 + 9, at_once) == T0 + due

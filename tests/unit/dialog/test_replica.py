@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.cluster.store import ExpiryCutoffs
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
@@ -26,7 +26,7 @@ from proxy.dialog.store import DialogStore, is_dialog_long_overdue
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import bounds
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.little_endian import put_u32
 from proxy.shm.process_table import ProcessTable
@@ -86,7 +86,7 @@ def record_of(
         dialog_id_serial_number=counter,
         answered_ms=CREATED + 9 if answered else 0,
         state=DialogState.DELETED if end else DialogState.CONFIRMED,
-        flags=at.FLAG_CDR_WRITE_STARTED if end > 1 else 0,
+        flags=layout.FLAG_CDR_WRITE_STARTED if end > 1 else 0,
         user_flags=flags,
     )
     return bytes(make_dialog_tombstone(encoded)) if end == 3 else encoded
@@ -144,10 +144,10 @@ def test_different_records_have_different_fingerprints(a, b):
         # a node partitioned during ringing gave up the call after another node saw it answered
         (body(version=1), ended(version=2, answered_ms=0)),
         # the CDR is being written, so updates from a node unaware of that are ignored
-        (ended(version=1, flags=at.FLAG_CDR_WRITE_STARTED), body(version=2)),
+        (ended(version=1, flags=layout.FLAG_CDR_WRITE_STARTED), body(version=2)),
         (
             bytes(make_dialog_tombstone(ended(version=1))),
-            ended(version=2, flags=at.FLAG_CDR_WRITE_STARTED),
+            ended(version=2, flags=layout.FLAG_CDR_WRITE_STARTED),
         ),
         # a new call with the same key
         (body(version=1, created_ms=CREATED + 1), bytes(make_dialog_tombstone(ended(version=2)))),
@@ -156,7 +156,7 @@ def test_different_records_have_different_fingerprints(a, b):
         (body(version=1, dialog_id_serial_number=4, answered_ms=0), body(version=2)),
         (
             body(dialog_id_serial_number=4),
-            ended(callees=[Leg(b"to", state=5, flags=at.LEG_FLAG_BYE_SEEN)]),
+            ended(callees=[Leg(b"to", state=5, flags=layout.LEG_FLAG_BYE_SEEN)]),
         ),
     ],
 )
@@ -172,12 +172,12 @@ def answered_leg(state: DialogState = DialogState.CONFIRMED, **more: Any) -> Leg
     return Leg(b"to", b"sip:b@192.0.2.2", state=state, answered_at_ms=ANSWERED, **more)
 
 
-def ended_leg(flags: int = at.LEG_FLAG_BYE_SEEN, ended_ms: int = HUNG_UP) -> Leg:
+def ended_leg(flags: int = layout.LEG_FLAG_BYE_SEEN, ended_ms: int = HUNG_UP) -> Leg:
     end = {"ended_at_ms": ended_ms, "end_reason": EndReason.UPSTREAM_BYE}
     return answered_leg(DialogState.DELETED, flags=flags, **end)
 
 
-@pytest.mark.parametrize("flags", [at.LEG_FLAG_BYE_SEEN, 0])
+@pytest.mark.parametrize("flags", [layout.LEG_FLAG_BYE_SEEN, 0])
 def test_call_end_survives_merge_with_higher_version(flags):
     ringing = Leg(b"x", state=DialogState.EARLY)
     live = body(version=9, callees=[ringing, answered_leg()], user_flags=7)
@@ -227,7 +227,7 @@ CALLEES = st.builds(
     ),
     st.sampled_from([b"one", b"two"]),
     st.integers(2, 5),
-    st.sampled_from([0, at.LEG_FLAG_BYE_SEEN]),
+    st.sampled_from([0, layout.LEG_FLAG_BYE_SEEN]),
     st.integers(0, 3),
     st.integers(0, 2),
 )
@@ -304,7 +304,9 @@ def test_ack_survives_merge():
 def test_bye_that_overtakes_2xx_survives_merge(known_legs):
     """The node that sees the 2xx last has the higher version because its clock is ahead."""
     over = {"ended_at_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
-    hung_up = Leg(b"to", state=DialogState.EARLY, flags=at.LEG_FLAG_BYE_SEEN, caller_cseq=7, **over)
+    hung_up = Leg(
+        b"to", state=DialogState.EARLY, flags=layout.LEG_FLAG_BYE_SEEN, caller_cseq=7, **over
+    )
     ringing = {"state": DialogState.EARLY, "answered_ms": 0}
     both = CODEC.merge(
         body(version=9, callees=known_legs, **ringing),
@@ -313,7 +315,7 @@ def test_bye_that_overtakes_2xx_survives_merge(known_legs):
     dialog_record = decode_dialog_record(KEY, both)
     assert (dialog_record.version, dialog_record.state) == (9, DialogState.EARLY)
     assert [(leg.state, leg.flags) for leg in dialog_record.callees] == [
-        (DialogState.EARLY, at.LEG_FLAG_BYE_SEEN)
+        (DialogState.EARLY, layout.LEG_FLAG_BYE_SEEN)
     ]
     assert known_legs or dialog_record.callees[0].caller_cseq == 7
     answered = CODEC.merge(both, body(version=10, callees=[answered_leg()]))
@@ -327,7 +329,7 @@ def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
         b"to",
         *routing,
         DialogState.EARLY,
-        at.LEG_FLAG_BYE_SEEN,
+        layout.LEG_FLAG_BYE_SEEN,
         destination=b"d:1",
         real_address=b"r:1",
     )
@@ -357,9 +359,9 @@ def test_codec_reports_record_version():
 
 
 def test_tombstone_keeps_only_identity_and_end_of_call():
-    full = ended(flags=at.FLAG_CANCEL_CROSSED_2XX, invite_branch_hash=77)
+    full = ended(flags=layout.FLAG_CANCEL_CROSSED_2XX, invite_branch_hash=77)
     tombstone = bytes(make_dialog_tombstone(full))
-    assert len(tombstone) == at.RECORD_HEADER_BYTES
+    assert len(tombstone) == layout.RECORD_HEADER_BYTES
     assert CODEC.is_valid_body(tombstone)
     assert is_dialog_tombstone(tombstone)
     assert not is_dialog_tombstone(full)
@@ -367,11 +369,12 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
     assert (left.did, left.version, left.created_ms) == (was.did, was.version, was.created_ms)
     assert (left.answered_ms, left.end_reason, left.invite_branch_hash) == (was.answered_ms, 1, 77)
     assert (
-        left.flags == at.FLAG_CANCEL_CROSSED_2XX | at.FLAG_CDR_WRITE_STARTED | at.FLAG_CDR_WRITTEN
+        left.flags
+        == layout.FLAG_CANCEL_CROSSED_2XX | layout.FLAG_CDR_WRITE_STARTED | layout.FLAG_CDR_WRITTEN
     )
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
-    assert left.next_check_at == at.NO_DEADLINE
-    hung_up = Leg(b"to", state=DialogState.DELETED, flags=at.LEG_FLAG_BYE_SEEN)
+    assert left.next_check_at == layout.NO_DEADLINE
+    hung_up = Leg(b"to", state=DialogState.DELETED, flags=layout.LEG_FLAG_BYE_SEEN)
     assert CODEC.merge(tombstone, ended(callees=[hung_up])) is tombstone
 
 
@@ -387,7 +390,7 @@ def test_tombstone_is_pruned_once_all_nodes_have_it():
     for other in (
         body(version=7),
         ended(version=7),
-        ended(version=7, flags=at.FLAG_CDR_WRITE_STARTED),
+        ended(version=7, flags=layout.FLAG_CDR_WRITE_STARTED),
     ):
         assert CODEC.copy_without_expired_entries(other, 1, 10**9, 0, 8) is other, (
             "kept until its CDR is written"
@@ -408,7 +411,7 @@ def leg_with(**more: Any) -> bytes:
     "hostile",
     [
         b"",
-        bytes(at.RECORD_HEADER_BYTES),
+        bytes(layout.RECORD_HEADER_BYTES),
         body()[:-1],
         body(version=0),
         body(owner_node=0),
@@ -427,16 +430,18 @@ def leg_with(**more: Any) -> bytes:
         body(callees=[Leg(state=DialogState.EARLY)] * (bounds.MAX_DIALOG_LEGS + 1)),
         body(caller=Leg(b"from", b"sip:a@b>\r\n")),
         body(caller=Leg(sdp=b"x" * (bounds.MAX_DIALOG_SDP_BYTES + 1))),
-        corrupt_body(at.PROFILE_COUNT_OFFSET, 1),
-        corrupt_body(at.STATE_OFFSET, 6),
+        corrupt_body(layout.PROFILE_COUNT_OFFSET, 1),
+        corrupt_body(layout.STATE_OFFSET, 6),
         corrupt_body(
-            at.RECORD_HEADER_BYTES
-            + at.LEG_STRING_LENGTHS_OFFSET
-            + 2 * at.LEG_EXTENSION_FIELDS_INDEX,
+            layout.RECORD_HEADER_BYTES
+            + layout.LEG_STRING_LENGTHS_OFFSET
+            + 2 * layout.LEG_EXTENSION_FIELDS_INDEX,
             9_999,
         ),
         # overlaps the strings of other fields
-        corrupt_body(at.RECORD_HEADER_BYTES + at.LEG_HEADER_BYTES + at.LEG_STRINGS_OFFSET, 0),
+        corrupt_body(
+            layout.RECORD_HEADER_BYTES + layout.LEG_HEADER_BYTES + layout.LEG_STRINGS_OFFSET, 0
+        ),
         leg_with(route_set=b"<sip:p;lr>\nRoute: <sip:q>"),
         leg_with(tag=b"t" * (bounds.MAX_FROM_TO_TAG_BYTES + 1)),
         leg_with(destination=b"\x7f"),
@@ -445,9 +450,9 @@ def leg_with(**more: Any) -> bytes:
         leg_with(callee_cseq_at_last_proxy_request=2**32 - 1),
         leg_with(ended_at_ms=2**62),
         leg_with(end_reason=99),
-        body(flags=at.FLAG_CDR_WRITTEN | at.FLAG_CDR_WRITE_STARTED),
-        body(flags=at.FLAG_CDR_WRITE_STARTED),
-        ended(flags=at.FLAG_CDR_WRITTEN | at.FLAG_CDR_WRITE_STARTED),
+        body(flags=layout.FLAG_CDR_WRITTEN | layout.FLAG_CDR_WRITE_STARTED),
+        body(flags=layout.FLAG_CDR_WRITE_STARTED),
+        ended(flags=layout.FLAG_CDR_WRITTEN | layout.FLAG_CDR_WRITE_STARTED),
     ],
 )
 def test_impossible_record_is_rejected(hostile):
@@ -487,14 +492,16 @@ def test_record_with_maximum_values_is_accepted():
 
 def test_unterminated_lists_are_rejected():
     for field, blob in (
-        (at.PROFILES_INDEX, b"\x05n"),
-        (at.VARIABLES_INDEX, b"\x01n\xff\xff"),
+        (layout.PROFILES_INDEX, b"\x05n"),
+        (layout.VARIABLES_INDEX, b"\x01n\xff\xff"),
         (6, b"\x09"),
     ):
         whole = body(variables={b"0123456789": b""}, profiles=[(b"0123456789", b"")])
-        start = at.RECORD_HEADER_BYTES + 2 * at.LEG_HEADER_BYTES
+        start = layout.RECORD_HEADER_BYTES + 2 * layout.LEG_HEADER_BYTES
         for before in range(field):
-            start += int.from_bytes(whole[at.STRING_LENGTHS_OFFSET + 2 * before :][:2], "little")
+            start += int.from_bytes(
+                whole[layout.STRING_LENGTHS_OFFSET + 2 * before :][:2], "little"
+            )
         hostile = bytearray(whole)
         hostile[start : start + len(blob)] = blob
         assert CODEC.is_valid_body(whole)
@@ -505,7 +512,7 @@ def test_leg_overlapping_extension_fields_of_another_is_rejected():
     first = Leg(b"x", unknown_extension_fields=[(b"colour", b"red")])
     whole = bytearray(body(callees=[first, Leg(b"to")]))
     assert CODEC.is_valid_body(bytes(whole))
-    whole[at.RECORD_HEADER_BYTES + at.LEG_HEADER_BYTES + at.LEG_STRINGS_OFFSET] -= 1
+    whole[layout.RECORD_HEADER_BYTES + layout.LEG_HEADER_BYTES + layout.LEG_STRINGS_OFFSET] -= 1
     assert not CODEC.is_valid_body(bytes(whole))
     assert not CODEC.is_valid_body(body(callees=[first]).replace(b"\x06colour", b"\x60colour"))
 
@@ -547,7 +554,7 @@ class TwoNodes:
         self.table = DialogTable.create(str(directory / "dialogs.table"), 100)
         self.table.begin_dialog_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 100, 1_000)
-        self.slots = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
+        self.slots = ProcessTable.create(None, 2, counter_ids.COUNTER_COUNT)
         self.pages = [SharedClusterState.create(None, node, ("vip",)) for node in (1, 2)]
         self.one, self.two = (self.tracker(page, tag) for page in self.pages)
 
@@ -628,7 +635,7 @@ def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
     for store in stores:
         store.rules = DialogTrackingSettings(node_id=store.rules.node_id, is_anycast_cluster=True)
     call = untagged.two.get_dialog(untagged.call().key)
-    call.callee_leg_offset = at.RECORD_HEADER_BYTES
+    call.callee_leg_offset = layout.RECORD_HEADER_BYTES
     assert call.on_bye_response(2, 200)  # on node 2; node 1 may have seen the same BYE
     assert [store.is_responsible_for(call.encoded_record) for store in stores] == [True, False]
     for late, is_responsible in ((9, [True, False]), (10, [False, True])):
@@ -636,7 +643,7 @@ def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
             store.set_time(WALL_MS + (store.rules.ended_dialog_retention_s + late) * 1000)
         assert [store.is_responsible_for(call.encoded_record) for store in stores] == is_responsible
     cdr_started = bytearray(call.encoded_record)
-    put_u32(cdr_started, at.FLAGS_OFFSET, at.FLAG_CDR_WRITE_STARTED)
+    put_u32(cdr_started, layout.FLAGS_OFFSET, layout.FLAG_CDR_WRITE_STARTED)
     stores[0].set_time(WALL_MS)
     assert not stores[0].is_responsible_for(bytes(cdr_started))
 
@@ -686,13 +693,13 @@ def test_call_with_sharing_tag_is_never_adopted(tagged):
 def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, state, due_s):
     """Overdue pings do not count. A call is adopted only to end it and write its CDR."""
     dialog, wall = (
-        untagged.one.create(invite(), b"s:1", at.FLAG_OPTIONS_PING_CALLER),
+        untagged.one.create(invite(), b"s:1", layout.FLAG_OPTIONS_PING_CALLER),
         WALL_MS // 1000,
     )
     if state != "invited":
         dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     if state == "up":
-        dialog.callee_leg_offset = at.RECORD_HEADER_BYTES
+        dialog.callee_leg_offset = layout.RECORD_HEADER_BYTES
         dialog.on_ack()
     elif state == "ended":
         dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)

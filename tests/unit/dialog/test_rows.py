@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.opensips_fields import (
     VARIABLE_NAME_FOR_OPENSIPS_DATA,
@@ -59,7 +59,7 @@ def confirmed_record(**more: Any) -> DialogRecord:
         timeout_at=1_700_040_000,
         lifetime_s=40_000,
         next_check_at=1_700_000_030,
-        flags=at.FLAG_BYE_ON_TIMEOUT | at.FLAG_REINVITE_PING_CALLEE,
+        flags=layout.FLAG_BYE_ON_TIMEOUT | layout.FLAG_REINVITE_PING_CALLEE,
         user_flags=8,
         invite_cseq=9,
         from_uri=b"sip:alice@example.com",
@@ -200,7 +200,7 @@ def test_column_changed_by_opensips_overrides_stored_record():
     )
     record.profiles, record.flags = (
         [(b"caller", b"bob")],
-        at.FLAG_OPTIONS_PING_CALLER | at.FLAG_CANCEL_CROSSED_2XX,
+        layout.FLAG_OPTIONS_PING_CALLER | layout.FLAG_CANCEL_CROSSED_2XX,
     )
     caller, leg = record.caller, record.callees[1]
     caller.contact, caller.route_set = b"sip:a@192.0.2.77", b"<sip:p8;lr>"
@@ -252,13 +252,13 @@ def test_all_fields_of_opensips_row_are_read():
     caller.state = dialog_record.caller.state
     assert dialog_record == DialogRecord(
         confirmed_record().key,
-        dialog_id_serial_number=at.DIALOG_ID_OPENSIPS_FORMAT_BIT | row["dlg_id"],
+        dialog_id_serial_number=layout.DIALOG_ID_OPENSIPS_FORMAT_BIT | row["dlg_id"],
         state=DialogState.CONFIRMED,
         created_ms=started_ms,
         answered_ms=started_ms,
         timeout_at=1,  # without a timeout the dialog would never expire
         lifetime_s=1,
-        flags=at.FLAG_REINVITE_PING_CALLER,
+        flags=layout.FLAG_REINVITE_PING_CALLER,
         invite_cseq=9,
         from_uri=confirmed_record().from_uri,
         to_uri=confirmed_record().to_uri,
@@ -293,7 +293,7 @@ def test_row_values_are_read_up_to_their_limits():
     (leg,) = parsed.callees
     assert (parsed.caller.sdp, leg.sdp) == (longest, b"")
     assert (parsed.dialog_id_serial_number, leg.cseq, leg.caller_cseq) == (
-        2 * at.DIALOG_ID_OPENSIPS_FORMAT_BIT - 1,
+        2 * layout.DIALOG_ID_OPENSIPS_FORMAT_BIT - 1,
         0,
         bounds.MAX_CSEQ,
     )
@@ -509,7 +509,7 @@ def test_columns_cleared_by_opensips_are_restored_from_known_record():
         "flags": 1 << 5,
     }
     dialog_record = dialog_record_from_row(row, deepcopy(record))
-    assert dialog_record.flags == at.FLAG_OPTIONS_PING_CALLER
+    assert dialog_record.flags == layout.FLAG_OPTIONS_PING_CALLER
     assert dialog_record.caller == record.caller
     assert (dialog_record.variables, dialog_record.profiles) == (record.variables, record.profiles)
     assert (dialog_record.did, dialog_record.version, dialog_record.callees[1].cseq) == (

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.cseq_shift import allocate_cseq
@@ -405,4 +405,4 @@ def test_full_table_keeps_the_ends_that_an_absent_peer_needs(pair):
         pair.one.tracker.create(invite(number), b"s:1").on_failure(486)
     pair.wait(8)
     assert pair.one.sweep.sweep_tombstones(0) == 50
-    assert len(pair.one.body()) == at.RECORD_HEADER_BYTES
+    assert len(pair.one.body()) == layout.RECORD_HEADER_BYTES

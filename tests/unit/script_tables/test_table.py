@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.bounds import MAX_SCRIPT_TABLE_KEY_BYTES, MAX_SCRIPT_TABLE_VALUE_BYTES
 from proxy.script_tables.record import (
     NEVER_EXPIRES,
@@ -32,7 +32,7 @@ class Bench:
 
     def __init__(self, directory: Path, capacity: int = 100, seconds: int = 60) -> None:
         self.now_ms = 1_700_000_000_000
-        self.counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
+        self.counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
         self.records = ScriptRecordStore.create(str(directory / "x.table"), capacity, seed=7)
         writer = ScriptTableContext(1, HybridClock(), lambda: self.now_ms, self.counters)
         self.table = ScriptTable("x", self.records, seconds, writer)
@@ -198,7 +198,7 @@ def test_write_lost_to_a_lock_timeout_is_counted(bench):
     records.lock_stripe(hashed & records.lock_stripe_mask)
     bench.table.set("a", 1)
     records.arena.unlock(records.stripe_lock_offset(hashed))
-    assert (bench.table.get("a"), bench.counters.get(ids.LOCK_TIMEOUTS)) == (None, 1)
+    assert (bench.table.get("a"), bench.counters.get(counter_ids.LOCK_TIMEOUTS)) == (None, 1)
 
 
 def test_corrupt_record_is_swept(bench):
@@ -255,7 +255,7 @@ def test_full_table_evicts_the_entry_that_expires_first(tmp_path):
     bench.table.set("new", 1)
     assert bench.records.count == 8
     assert [key for key in map(str, range(8)) if bench.table.get(key) is None] == ["0"]
-    assert bench.counters.get(ids.SCRIPT_TABLE_EVICTIONS) == 1
+    assert bench.counters.get(counter_ids.SCRIPT_TABLE_EVICTIONS) == 1
     assert bench.table.get("new") == 1
 
 

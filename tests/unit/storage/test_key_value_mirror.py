@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.counters import REDIS_SLOW_QUERIES, REDIS_TOTAL_QUERIES
 from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS
 from proxy.registrar.binding import Binding, decode, encode
@@ -142,7 +142,9 @@ def test_document_dated_over_a_day_ahead_is_rejected(ahead_s, is_accepted, make_
     put(server, contact(b"a", -ahead_s, 3_600))
     assert node.write()
     assert node.users() == ({"alice"} if is_accepted else set())
-    assert len(node.errors) == node.counts[ids.ROWS_REJECTED_BY_DATABASE] == (not is_accepted)
+    assert (
+        len(node.errors) == node.counts[counter_ids.ROWS_REJECTED_BY_DATABASE] == (not is_accepted)
+    )
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -257,7 +259,11 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
         one.mirror.flush()
     one.database.is_cut = False
     one.mirror.flush()
-    written = {ids.STORAGE_FAILURES: 1, ids.STORAGE_TRANSACTIONS: 4, ids.STORAGE_ROWS_WRITTEN: 5}
+    written = {
+        counter_ids.STORAGE_FAILURES: 1,
+        counter_ids.STORAGE_TRANSACTIONS: 4,
+        counter_ids.STORAGE_ROWS_WRITTEN: 5,
+    }
     assert (one.counts, one.database.conflict_retry_count) == (
         written | {"heartbeat": 3, "heartbeat_without_reload": 5},
         1,
@@ -267,7 +273,10 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     assert other.users() == {*USERS, "last"}
     other.lose_table()
     assert other.mirror.reconcile_with_database() == 6, "the result counts contacts"
-    assert (other.counts["heartbeat"] >= 3, other.counts[ids.TABLE_COMPARISONS_WITH_DATABASE]) == (
+    assert (
+        other.counts["heartbeat"] >= 3,
+        other.counts[counter_ids.TABLE_COMPARISONS_WITH_DATABASE],
+    ) == (
         True,
         1,
     )

@@ -6,7 +6,7 @@ import secrets
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.bridge import (
     STEP_TRANSFEREE_NOT_YET_CALLED,
     CallEndpoint,
@@ -248,7 +248,7 @@ class B2bCommands(DialogCommandBase):
         )
 
         def store_transfer(record: DialogRecord) -> bool:
-            if record.transfer_state or record.flags & at.FLAG_END_REQUESTED:
+            if record.transfer_state or record.flags & layout.FLAG_END_REQUESTED:
                 return False
             store_transfer_state(record, transfer)
             record.next_check_at = now
@@ -299,7 +299,7 @@ def create_originated_call(
     offer. Return None if there is no capacity for the call.
     """
     invite = _build_first_invite(first, second, tokens[0])
-    dialog = tracker.create(parse(invite), b"", at.FLAG_HAS_BRIDGE_STATE)
+    dialog = tracker.create(parse(invite), b"", layout.FLAG_HAS_BRIDGE_STATE)
     if dialog is None:
         return None
     end = CallEndpoint(dialog.key, dialog.did, b"", True)

@@ -15,7 +15,7 @@ from proxy.dialog.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.dialog.record import read_dialog_id
 from proxy.errors import CorruptRecord, UnknownDialogProfile
-from proxy.registrar.binding import decode as bindings_of
+from proxy.registrar.binding import decode as decode_bindings
 from proxy.shm.event_ring import normalize_search_key
 from proxy.sip.socket_names import to_opensips_socket
 from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, watched_aor
@@ -90,7 +90,7 @@ def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any
                 "callid": decode_for_json(binding.call_id),
                 "node": binding.origin_node,
             }
-            for binding in bindings_of(payload)
+            for binding in decode_bindings(payload)
             if binding.is_live(now)
         ]
     return []

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.removal import is_dialog_removable
@@ -139,9 +139,9 @@ def mark_for_termination(record: DialogRecord, now: int) -> bool:
 
     Return False if the dialog has already ended or is already marked.
     """
-    if record.state == DialogState.DELETED or record.flags & at.FLAG_END_REQUESTED:
+    if record.state == DialogState.DELETED or record.flags & layout.FLAG_END_REQUESTED:
         return False
-    record.flags |= at.FLAG_END_REQUESTED
+    record.flags |= layout.FLAG_END_REQUESTED
     record.end_reason = EndReason.MI_TERMINATION
     record.next_check_at = now
     return True

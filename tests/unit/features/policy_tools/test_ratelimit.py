@@ -9,7 +9,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP, rate_limit_algorithm_id
 from proxy.limits.bounds import MAX_RATE_LIMIT_REQUEST_COUNT
 from proxy.shm import pipe_view
@@ -38,7 +38,7 @@ def statuses(world: World, count: int) -> list[int]:
 def test_pipe_passes_requests_up_to_its_limit(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", 2, "SBT"))
     assert statuses(world, 4) == [200, 200, 503, 503]
-    assert world.counters.get(ids.REQUESTS_OVER_RATE_LIMIT) == 2
+    assert world.counters.get(counter_ids.REQUESTS_OVER_RATE_LIMIT) == 2
     world.now += 10.0
     world.sync_clock()
     assert statuses(world, 3) == [200, 200, 503]
@@ -102,7 +102,7 @@ def test_invalid_pipe_call_yields_500(ask, expected, tmp_path):
     world = world_of(tmp_path, checked_call)
     assert statuses(world, 1) == [500]
     assert expected in errors[0]
-    assert world.counters.get(ids.POLICY_ERRORS) == 1
+    assert world.counters.get(counter_ids.POLICY_ERRORS) == 1
     assert world.rate_limit_table.pipe_count == 0
 
 
@@ -119,5 +119,5 @@ def test_full_pipe_table_rejects_and_is_counted(tmp_path):
             world.rate_limit_table, b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, 0
         )
     assert statuses(world, 2) == [503, 503]
-    assert world.counters.get(ids.RATE_LIMIT_TABLE_FULL_ERRORS) == 2
-    assert world.counters.get(ids.REQUESTS_OVER_RATE_LIMIT) == 0
+    assert world.counters.get(counter_ids.RATE_LIMIT_TABLE_FULL_ERRORS) == 2
+    assert world.counters.get(counter_ids.REQUESTS_OVER_RATE_LIMIT) == 0

@@ -28,7 +28,7 @@ from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, GATEWAY_CALLS_PROFIL
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.gateways.gateway import GatewayEntry
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from proxy.script_tables.record import NEVER_EXPIRES, ScriptTableRecord
 from proxy.script_tables.record import encode_script_table_record as encode_record
@@ -205,7 +205,7 @@ def test_each_counter_is_added_to_its_statistic_once(clusterer, context):
         ):
             for number, names in enumerate((word.split("=") for word in mapping.split()), 1):
                 counts[names[0]] += more * number
-                sums[ids.SHM_COLUMN_BY_COUNTER_NAME[f"sipherd:cluster_{names[-1]}"]] += (
+                sums[counter_ids.SHM_COLUMN_BY_COUNTER_NAME[f"sipherd:cluster_{names[-1]}"]] += (
                     more * number
                 )
         report.tick(now, WALL)
@@ -228,8 +228,8 @@ def test_invalid_peer_frames_are_counted(clusterer, context):
             cluster.on_frame(encode_frame(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     error_counters = (
-        *(ids.CLUSTER_BAD_FRAMES, ids.CLUSTER_UNKNOWN_FRAMES),
-        *(ids.CLUSTER_HANDSHAKES_REJECTED, ids.CLUSTER_FRAMES_FROM_BEFORE_RESTART),
+        *(counter_ids.CLUSTER_BAD_FRAMES, counter_ids.CLUSTER_UNKNOWN_FRAMES),
+        *(counter_ids.CLUSTER_HANDSHAKES_REJECTED, counter_ids.CLUSTER_FRAMES_FROM_BEFORE_RESTART),
     )
     assert [context.tables.process_table.counter_total(counter) for counter in error_counters] == [
         1,

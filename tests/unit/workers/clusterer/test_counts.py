@@ -12,7 +12,7 @@ from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMI
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, gateway_quota_key
 from proxy.dialog.states import DialogState
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAILDROP
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
@@ -40,7 +40,7 @@ class Site:
         with TemporaryDirectory() as directory:
             self.dialogs = DialogTable.create(f"{directory}/dialogs", 1_000, seed=number)
         self.page = SharedClusterState.create(None, number, ("vip", "other"))
-        self.slots = ProcessTable.create(None, 4, ids.COUNTER_COUNT)
+        self.slots = ProcessTable.create(None, 4, counter_ids.COUNTER_COUNT)
         cluster: dict[str, object] = {
             "bind": f"tcp://127.0.0.{number}:6400",
             "tags": {"vip": "backup", "other": "backup"},
@@ -308,7 +308,9 @@ def test_peer_counts_leave_capacity_for_local_values():
         < len(values)
         <= 1 + 0.7 * two.profiles.profile_entry_capacity
     )
-    assert two.slots.counter_total(ids.LIMIT_COUNTS_FROM_PEERS_DROPPED) >= 3_000 - len(values)
+    assert two.slots.counter_total(counter_ids.LIMIT_COUNTS_FROM_PEERS_DROPPED) >= 3_000 - len(
+        values
+    )
     cluster.profile_and_rate_limit_counts.set_local_count(
         COUNT_KIND_DIALOG_PROFILE, values[0][0], 7
     )
@@ -338,13 +340,16 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
     two.profiles.arena.lock(stripe_at)
     sites.run(600)
     two.profiles.arena.unlock(stripe_at)
-    assert (two.size(), two.slots.counter_total(ids.LIMIT_COUNTS_FROM_PEERS_DROPPED)) == (0, 1)
+    assert (two.size(), two.slots.counter_total(counter_ids.LIMIT_COUNTS_FROM_PEERS_DROPPED)) == (
+        0,
+        1,
+    )
     sites.run(5_000)
     assert two.size() == 1
     two.profiles.arena.lock(stripe_at)
     one.hang_up(did), sites.run(400)
     two.profiles.arena.unlock(stripe_at)
-    assert two.slots.counter_total(ids.LIMIT_COUNTS_FROM_PEERS_DROPPED) == 1, (
+    assert two.slots.counter_total(counter_ids.LIMIT_COUNTS_FROM_PEERS_DROPPED) == 1, (
         "the lost count of 0 is counted as refused"
     )
 

@@ -13,7 +13,7 @@ from proxy.cluster.frames import decode_frame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.sip.scanner import hash_call_id
@@ -33,7 +33,7 @@ class Node:
 
     def __init__(self, number: int, peer: int) -> None:
         self.first, self.inbox = Inbox.create(None, 4096), Inbox.create(None, 4096)
-        self.slots = ProcessTable.create(None, 1, ids.COUNTER_COUNT)
+        self.slots = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT)
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
         worker_table = SimpleNamespace(draining_slots=list, active_slots=lambda: [0, 1])
         shards = SimpleNamespace(owning_worker=lambda call: int(call == hash_call_id(b"x")))
@@ -132,7 +132,7 @@ def test_undeliverable_datagram_is_dropped(nodes):
     for _ in range(99):
         one.messenger.relay_to_peers(message())
     assert (
-        one.slots.counter_total(ids.SHM_COLUMN_BY_COUNTER_NAME["sipherd:inbox_full"])
+        one.slots.counter_total(counter_ids.SHM_COLUMN_BY_COUNTER_NAME["sipherd:inbox_full"])
         == 99 - len(one.inbox.pop_batch(99))
         > 0
     )

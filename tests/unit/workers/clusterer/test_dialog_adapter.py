@@ -11,14 +11,14 @@ import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.digests import AntiEntropyDigests
-from proxy.dialog import layout as at
+from proxy.dialog import layout as dialog_layout
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.sweep import DialogSweep
 from proxy.errors import TableFull
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.shm import layout
@@ -169,7 +169,7 @@ def test_worker_change_conflicts_with_replicated_change(pair):
     matched.on_bye_response(2, 200)
     pair.a.replicate_from(pair.b)
     # a worker of the first node still holds the old state of the call
-    dialog.callee_leg_offset, dialog.from_caller = at.RECORD_HEADER_BYTES, True
+    dialog.callee_leg_offset, dialog.from_caller = dialog_layout.RECORD_HEADER_BYTES, True
     assert not dialog.on_bye_response(3, 200)
     assert dialog.state == DialogState.DELETED
     assert dialog.record().version > pair.b.dialog().record().version
@@ -220,7 +220,7 @@ def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
         assert sweep.sweep_tombstones(version) == 0
         assert sweep.sweep_tombstones(version + 1) == 1
         assert node.table.count == 0
-        assert node.process_table.counter_total(ids.DIALOGS_DROPPED_UNREPLICATED) == 0, (
+        assert node.process_table.counter_total(counter_ids.DIALOGS_DROPPED_UNREPLICATED) == 0, (
             "every node has the tombstone"
         )
 
@@ -237,7 +237,7 @@ def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
     assert sweep.sweep_tombstones(0) == 0
     node.pass_time(3_000)
     assert sweep.sweep_tombstones(0) == 50
-    assert node.process_table.counter_total(ids.DIALOGS_DROPPED_UNREPLICATED) == 50
+    assert node.process_table.counter_total(counter_ids.DIALOGS_DROPPED_UNREPLICATED) == 50
 
 
 def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
@@ -300,7 +300,7 @@ def test_record_that_peer_would_reject_is_not_sent(pair):
     assert pair.a.table.commit(KEY, dialog.commit_stamp, payload, invalid.next_check_at, 0)
     assert pair.a.body() is None
     assert pair.a.adapter.body_to_replicate(b"no key of a call", dialog.encoded_record) is None
-    assert pair.a.process_table.counters(1).get(ids.CORRUPT_SHM_RECORDS) == 2
+    assert pair.a.process_table.counters(1).get(counter_ids.CORRUPT_SHM_RECORDS) == 2
 
 
 def test_corrupt_record_is_replaced(pair):
@@ -316,7 +316,9 @@ def test_profile_member_added_before_crash_counts_once(pair):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
-    did = dialog.encoded_record[at.DIALOG_ID_OFFSET : at.OFFSET_AFTER_DIALOG_ID]
+    did = dialog.encoded_record[
+        dialog_layout.DIALOG_ID_OFFSET : dialog_layout.OFFSET_AFTER_DIALOG_ID
+    ]
     pair.b.members.add_dialog_within_limit(ALL, did, pair.b.table.hash_key(KEY), 0, 1)
     assert pair.b.replicate_from(pair.a)
     assert pair.b.profile_size() == 1
@@ -333,7 +335,7 @@ def test_locked_profile_does_not_block_replication(pair):
     assert pair.b.replicate_from(pair.a)
     members.arena.unlock(stripe_at)
     assert pair.b.profile_size(b"caller\0alice") == 0
-    assert pair.b.process_table.counters(1).get(ids.LOCK_TIMEOUTS) == 2, (
+    assert pair.b.process_table.counters(1).get(counter_ids.LOCK_TIMEOUTS) == 2, (
         "one timeout for joining and one for leaving"
     )
 
@@ -351,7 +353,7 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     assert pair.b.replicate_from(pair.a), (
         "the call is replicated, and the full profile table is counted"
     )
-    assert pair.b.process_table.counters(1).get(ids.DIALOG_PROFILE_TABLE_FULL_ERRORS) == 1
+    assert pair.b.process_table.counters(1).get(counter_ids.DIALOG_PROFILE_TABLE_FULL_ERRORS) == 1
 
 
 def test_store_replicates_and_scans_both_tables(pair, tmp_path):

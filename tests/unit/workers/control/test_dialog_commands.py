@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.dialog import layout as at
+from proxy.dialog import layout
 from proxy.dialog.bridge import CallEndpoint, TransferState, mark_party_as_departed, read_bridge
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
@@ -111,7 +111,7 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(control):
     params = {"dialog_id": "call-anna", "extra_hdrs": "X: y\\r\\nReason: Q.850\\r\\n"}
     assert control.call("dlg_end_dlg", **params) == "OK"
     record = control.record(b"anna")
-    assert record.flags & at.FLAG_END_REQUESTED
+    assert record.flags & layout.FLAG_END_REQUESTED
     assert record.end_reason == EndReason.MI_TERMINATION
     # in case the worker misses the notification
     assert abs(record.next_check_at - time.time()) < 60
@@ -192,7 +192,7 @@ def test_early_dialog_is_ended_by_node_that_has_its_invite(control, state, owner
     control.add(b"dora", 4, state, owner)
     assert control.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
     record = control.record(b"dora")
-    assert record.flags & at.FLAG_END_REQUESTED
+    assert record.flags & layout.FLAG_END_REQUESTED
     assert abs(record.next_check_at - time.time()) < 60
     assert (record.owner_node, record.version > 0) == (owner if owner_is_kept else 7, True)
     assert control.internal_messages() == [
@@ -232,7 +232,7 @@ def test_dlg_end_dlg_retries_after_concurrent_change(control, monkeypatch):
 
     monkeypatch.setattr(dialog_base, "mark_for_termination", overtaken)
     assert control.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
-    assert control.record(b"dora").flags & at.FLAG_END_REQUESTED
+    assert control.record(b"dora").flags & layout.FLAG_END_REQUESTED
 
 
 def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(control, monkeypatch):
@@ -264,7 +264,7 @@ def test_ambiguous_call_id_selects_first_call(control):
     assert control.call("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
     for name in ("anna", "zoe", "dora"):
         assert control.call("dlg_end_dlg", dialog_id=f"call-{name}") == "OK"
-        assert control.record(name.encode()).flags & at.FLAG_END_REQUESTED
+        assert control.record(name.encode()).flags & layout.FLAG_END_REQUESTED
 
 
 def test_scenario_with_oversized_context_leaves_no_dialog(control):
@@ -306,7 +306,7 @@ def test_bridged_party_renegotiates_if_configured(context, renegotiates):
     )
     assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer_request
     assert b";branch=z9hG4bK" in plan.refer_request
-    assert record.flags & at.FLAG_HAS_BRIDGE_STATE
+    assert record.flags & layout.FLAG_HAS_BRIDGE_STATE
     assert read_bridge(encode_dialog_record(record)) is not None
     follow_up = TransferState.decode(plan.follow_up_transfer)
     assert (plan.control_command, follow_up.control_command, follow_up.has_transferor_left) == (
@@ -389,7 +389,10 @@ def test_oversized_variable_or_headers_are_rejected_without_change(control):
         -32_602,
         "The extra headers do not fit into the dialog",
     )
-    assert (control.record(b"anna").flags & at.FLAG_END_REQUESTED, control.internal_messages()) == (
+    assert (
+        control.record(b"anna").flags & layout.FLAG_END_REQUESTED,
+        control.internal_messages(),
+    ) == (
         0,
         [],
     )

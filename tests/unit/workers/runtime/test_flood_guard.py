@@ -10,7 +10,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP
 from proxy.limits.source import TrustedNetworks, format_source_key, parse_source_key
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
@@ -46,7 +46,7 @@ class GuardSetup:
         self.sources = FloodSourceTable.create(
             None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
         )
-        self.counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
+        self.counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
         self.bans = SourceBanManager(
             self.sources,
             TrustedNetworks(map(ipaddress.ip_network, trusted)),
@@ -57,8 +57,8 @@ class GuardSetup:
         self.guard = FloodGuard(
             self.sources,
             self.counters,
-            ids.DATAGRAMS_FROM_BANNED_SOURCES,
-            ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
+            counter_ids.DATAGRAMS_FROM_BANNED_SOURCES,
+            counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
             self.bans.on_rate_exceeded,
         )
         self.guard.now_ms = 1_000_500
@@ -89,13 +89,13 @@ def test_source_is_ipv4_address_or_ipv6_network(flood, host, same_source, other_
     assert flood.count_passed(same_source, 3) == 0
     assert flood.count_passed(other_source, 3) == 3
     assert [source for source, _ in flood.sources.list_bans(1_000_500)] == [parse_source_key(host)]
-    assert flood.counters.get(ids.DATAGRAMS_FROM_BANNED_SOURCES) == 7
-    assert flood.counters.get(ids.FLOOD_BANS) == 1
+    assert flood.counters.get(counter_ids.DATAGRAMS_FROM_BANNED_SOURCES) == 7
+    assert flood.counters.get(counter_ids.FLOOD_BANS) == 1
 
 
 def test_new_source_passes_even_if_it_evicts_another(flood):
     assert all(flood.count_passed(f"192.0.2.{number}", 1) for number in range(1, 255))
-    assert flood.counters.get(ids.SOURCES_EVICTED_FROM_FLOOD_TABLE) > 0
+    assert flood.counters.get(counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE) > 0
 
 
 def test_ban_expires(flood):
@@ -119,7 +119,7 @@ def test_trusted_networks_are_never_banned(log):
     for host in ("10.1.2.3", "2001:db8:9::1"):
         assert flood.count_passed(host, 100) == 100
     assert flood.count_passed("11.1.2.3", 100) == 6
-    assert flood.counters.get(ids.FLOOD_BANS) == 1
+    assert flood.counters.get(counter_ids.FLOOD_BANS) == 1
 
 
 def test_each_ban_is_logged_once(flood, lines):
@@ -269,12 +269,15 @@ def test_repeated_ban_restarts_duration(flood, bans, lines):
     assert lines[-1].endswith(" reason=policy seconds=100\n")
     assert bans.ban("192.0.2.1", 900)
     assert banned(flood) == {"192.0.2.1": 900}
-    assert flood.counters.get(ids.FLOOD_BANS) == 1
+    assert flood.counters.get(counter_ids.FLOOD_BANS) == 1
 
 
 def test_some_emergency_calls_get_through_a_ban(flood):
     assert not flood.guard.may_check_for_emergency_call()
-    columns = ids.DATAGRAMS_FROM_BANNED_SOURCES, ids.SOURCES_EVICTED_FROM_FLOOD_TABLE
+    columns = (
+        counter_ids.DATAGRAMS_FROM_BANNED_SOURCES,
+        counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
+    )
     urgent = re.compile(b"112").search
     guard = FloodGuard(flood.sources, flood.counters, *columns, flood.bans.on_rate_exceeded, urgent)
     for _ in range(2):
@@ -289,11 +292,11 @@ def test_some_emergency_calls_get_through_a_ban(flood):
 def test_displaced_sources_are_counted(flood):
     assert (
         flood.count_passed("192.0.2.1", 9),
-        flood.counters.get(ids.SOURCES_EVICTED_FROM_FLOOD_TABLE),
+        flood.counters.get(counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE),
     ) == (6, 0)
     for number in range(200):
         flood.count_passed(f"198.51.100.{number}", 1)
-    assert flood.counters.get(ids.SOURCES_EVICTED_FROM_FLOOD_TABLE) > 100
+    assert flood.counters.get(counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE) > 100
 
 
 def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
@@ -329,8 +332,13 @@ def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
         )
         == 5
     )
-    assert context.tables.process_table.counter_total(ids.DATAGRAMS_FROM_BANNED_SOURCES) == 5
-    assert context.tables.process_table.counters(context.process_table_row).get(ids.FLOOD_BANS) == 1
+    assert (
+        context.tables.process_table.counter_total(counter_ids.DATAGRAMS_FROM_BANNED_SOURCES) == 5
+    )
+    assert (
+        context.tables.process_table.counters(context.process_table_row).get(counter_ids.FLOOD_BANS)
+        == 1
+    )
     bans = create_ban_manager(context)
     assert bans is not None
     bans.count_wrong_password("192.0.2.9")  # a wrong password counts for a minute

@@ -15,7 +15,7 @@ from proxy.dialog.record import dialog_key, packed_dialog_count_increment
 from proxy.dialog.rows import dialog_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.continuity import mark_no_records_lost_since, no_records_lost_since_ms
 from proxy.storage import schema
 from tests.support.storage.sqlite_database import empty_database, execute, rescan
@@ -149,7 +149,7 @@ def test_rows_are_rewritten_once_on_request(mirror):
     for is_requested in (False, True, False):
         mirror.needs_full_table_rewrite |= is_requested
         mirror.reconcile_with_database(), mirror.flush()
-        written.append(mirror.counters.get(ids.STORAGE_ROWS_WRITTEN))
+        written.append(mirror.counters.get(counter_ids.STORAGE_ROWS_WRITTEN))
     assert (written, versions(mirror)) == ([0, 1, 1], [call().version])
 
 
@@ -231,5 +231,5 @@ def test_dialog_too_large_for_row_is_logged(mirror, lines, monkeypatch):
 
     monkeypatch.setattr("workers.storage.dialog_mirror.dialog_row", too_large)
     store(mirror, call()), mirror.reconcile_with_database()
-    assert (versions(mirror), mirror.counters.get(ids.ROWS_REJECTED_BY_DATABASE)) == ([], 1)
+    assert (versions(mirror), mirror.counters.get(counter_ids.ROWS_REJECTED_BY_DATABASE)) == ([], 1)
     assert "row refused table=dialog key=" in lines[-1]

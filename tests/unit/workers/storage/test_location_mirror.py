@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import DBAPIError
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.edit import LocationEditor
@@ -347,7 +347,7 @@ def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, context):
     non_ascii.user_agent = "Büro".encode()
     commit_bindings(table, AOR, 0, [non_ascii])
     assert write(mirror) == write(mirror) == ["sip:a@h1"]
-    assert mirror.counters.get(ids.STORAGE_ROWS_WRITTEN) == 1
+    assert mirror.counters.get(counter_ids.STORAGE_ROWS_WRITTEN) == 1
     table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     mirror.queue_all_records(), mirror.flush()
     assert contacts(mirror) == []
@@ -547,7 +547,11 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
     assert is_written_whole(changed_at(7, make_binding_tombstone(phone(b"sip:a@h"), NOW, 7))), (
         "all bindings have been removed"
     )
-    counted = (ids.STORAGE_ROWS_WRITTEN, ids.STORAGE_FAILURES, ids.TABLE_COMPARISONS_WITH_DATABASE)
+    counted = (
+        counter_ids.STORAGE_ROWS_WRITTEN,
+        counter_ids.STORAGE_FAILURES,
+        counter_ids.TABLE_COMPARISONS_WITH_DATABASE,
+    )
     assert [*map(mirror.counters.get, counted)] == [6 * len(keys), 0, 1]
 
 
@@ -694,7 +698,10 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, context)
     first = [changed_at(-9 + n, phone(b"sip:%d@h" % n)) for n in range(3)]
     put(mirror, *first)
     execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), rescan(mirror)
-    assert (len(contacts(mirror)), mirror.counters.get(ids.STORAGE_ROWS_WRITTEN)) == (3, 3 + 1)
+    assert (len(contacts(mirror)), mirror.counters.get(counter_ids.STORAGE_ROWS_WRITTEN)) == (
+        3,
+        3 + 1,
+    )
     (other := make_mirror()).reconcile_with_database()
     remote, local = changed_at(-2, phone(b"sip:1@h")), changed_at(-1, phone(b"sip:2@h"))
     remote.origin_node = 8
@@ -777,7 +784,9 @@ def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, conte
     commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [moved, stored(context)[1]])
     assert (mirror.reconcile_with_database(), table.count, len(stored(context))) == (0, 1, 2)
     put(mirror), write(mirror)
-    counted = map(mirror.counters.get, (ids.STORAGE_TRANSACTIONS, ids.STORAGE_ROWS_DELETED))
+    counted = map(
+        mirror.counters.get, (counter_ids.STORAGE_TRANSACTIONS, counter_ids.STORAGE_ROWS_DELETED)
+    )
     assert (contacts(mirror), *counted) == ([], 3, 3)
 
 

@@ -30,7 +30,7 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.user_queries import subscriber_cache_key
 from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.bounds import MAX_SQL_RESULT_BYTES, MAX_SQL_ROWS
 from proxy.registrar.binding import decode
 from proxy.registrar.edit import LocationEditor
@@ -338,7 +338,9 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     assert storage.process.idle_sleep_s == 0.1, (
         "short, so that registrations at other servers are seen quickly"
     )
-    assert (context.tables.process_table.counter_total(ids.REDIS_TOTAL_QUERIES) > 0) == has_phones
+    assert (
+        context.tables.process_table.counter_total(counter_ids.REDIS_TOTAL_QUERIES) > 0
+    ) == has_phones
     storage.process.database_set.databases.clear()
     assert storage.process.database_set.fetch_rows(text("SELECT 1")) == [], (
         "without an SQL database there are no rows"
@@ -465,7 +467,7 @@ def test_restored_stale_rows_are_replaced_by_newer_state(storage):
 
 def test_up_to_date_database_gets_no_writes_on_return(storage):
     def written() -> int:
-        return storage.context.tables.process_table.counter_total(ids.STORAGE_ROWS_WRITTEN)
+        return storage.context.tables.process_table.counter_total(counter_ids.STORAGE_ROWS_WRITTEN)
 
     storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 1, 0, 0)
     storage.register("a"), storage.play(1)
@@ -699,7 +701,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     ]
     assert [decode_result_part(data[1:]).rows[0][0].decode() for data in messages] == [*names]
     assert (
-        context.tables.process_table.counter_total(ids.QUERIES_TO_STORAGE_PROCESS),
+        context.tables.process_table.counter_total(counter_ids.QUERIES_TO_STORAGE_PROCESS),
         user_cache.table.count,
     ) == (6, 0)
     storage.query(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
@@ -783,8 +785,8 @@ def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
 def test_storage_statistics_are_counted(storage):
     def counted() -> dict[str, int]:
         totals = zip(
-            ids.COUNTER_NAMES,
-            storage.context.tables.process_table.counter_totals(ids.COUNTER_COUNT),
+            counter_ids.COUNTER_NAMES,
+            storage.context.tables.process_table.counter_totals(counter_ids.COUNTER_COUNT),
             strict=True,
         )
         return {name[8:]: n for name, n in totals if name.startswith("storage:") and n}
@@ -1485,7 +1487,10 @@ def test_register_response_reflects_database_result(storage, lines):
     assert register_result("carol") == (QueryStatus.ANSWERED, [b"500"])
     storage.reject_rows("Büro", "user_agent")  # as if the database supported only ASCII
     assert register_result("dave", agent="Büro") == (QueryStatus.ANSWERED, [b"200"])
-    assert storage.context.tables.process_table.counter_total(ids.ROWS_REJECTED_BY_DATABASE) == 1
+    assert (
+        storage.context.tables.process_table.counter_total(counter_ids.ROWS_REJECTED_BY_DATABASE)
+        == 1
+    )
     storage.execute("ALTER TABLE location RENAME TO gone")
     storage.play(11)  # expired rows cannot be deleted either
     assert register_result("bob", 2) == (QueryStatus.FAILED, [])

@@ -471,7 +471,7 @@ def test_load_is_measured_per_second(context, tmp_path, monkeypatch):
         stat.write_text(f"cpu {busy} 0 0 {tenth - busy} 0")
         gauge.tick(tenth / 10)
     assert steps == [(10_000, 0.0), (11_000, 0.0), (12_000, 0.4), (13_000, 1.0)]
-    assert context.tables.rate_limits.arena.u64(pipe_view.at.CPU_LOAD_OFFSET) == 10_000
+    assert context.tables.rate_limits.arena.u64(pipe_view.pipe_layout.CPU_LOAD_OFFSET) == 10_000
 
 
 @pytest.mark.parametrize("is_followed", [False, True])

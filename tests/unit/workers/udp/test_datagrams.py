@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits.source import parse_source_key
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.flood_guard import FloodGuard
@@ -186,7 +186,7 @@ def dispatch(inboxes: list[Inbox]) -> CallDispatcher:
     """Return the dispatcher of worker 0 of two. Worker 1 never sleeps, so it needs no eventfd."""
     from workers.udp.dispatch import CallDispatcher
 
-    counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
+    counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
     shards = ShardTable.create(None, 2)
     return CallDispatcher(0, shards, list(inboxes), [-1, -1], counters)
 
@@ -234,8 +234,8 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(worker_socket, 
     worker_socket.flood_guard = FloodGuard(
         sources,
         dispatch.counters,
-        ids.DATAGRAMS_FROM_BANNED_SOURCES,
-        ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
+        counter_ids.DATAGRAMS_FROM_BANNED_SOURCES,
+        counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
         int,
     )
     worker_socket.anycast_router = SimpleNamespace(
@@ -265,7 +265,10 @@ def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispat
         [],
     )
     sources.insert_and_ban(parse_source_key("127.0.0.1"), 9_000, 0)
-    columns = ids.DATAGRAMS_FROM_BANNED_SOURCES, ids.SOURCES_EVICTED_FROM_FLOOD_TABLE
+    columns = (
+        counter_ids.DATAGRAMS_FROM_BANNED_SOURCES,
+        counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
+    )
     guard = FloodGuard(sources, dispatch.counters, *columns, int, searched.append)
     assert all(
         is_dropped_by_flood_guard(guard, to(peers[0]).sockaddr, bytes(3_000)) for _ in range(9)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm import layout
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
@@ -42,7 +42,7 @@ class DispatchSetup:
 
     def __init__(self) -> None:
         self.inboxes = [Inbox.create(None, 65_536), Inbox.create(None, 65_536), None]
-        self.slots = ProcessTable.create(None, 1, ids.COUNTER_COUNT)
+        self.slots = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT)
         shards = ShardTable.create(None, 2)
         self.dispatch = CallDispatcher(0, shards, self.inboxes, [-1] * 6, self.slots.counters(0))
         self.draining_calls = DrainingWorkerCalls.create()
@@ -115,7 +115,10 @@ def test_handoffs_and_inbox_overflows_are_counted():
     assert 0 < delivered < 20
     assert [
         post.slots.counter_total(counter)
-        for counter in (ids.DATAGRAMS_TO_OTHER_WORKERS, ids.IPC_MESSAGES_LOST_TO_FULL_INBOX)
+        for counter in (
+            counter_ids.DATAGRAMS_TO_OTHER_WORKERS,
+            counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX,
+        )
     ] == [
         delivered,
         20 - delivered,
@@ -159,7 +162,9 @@ def test_full_inbox_rejects_message(context):
     while send_internal_message(context, 0, 1, b"x" * 60_000):
         sent += 1
     assert 60 < sent < 80
-    assert context.tables.process_table.counter_total(ids.IPC_MESSAGES_LOST_TO_FULL_INBOX) == 1
+    assert (
+        context.tables.process_table.counter_total(counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX) == 1
+    )
 
 
 def test_broadcast_reaches_all_workers(context):
@@ -200,14 +205,17 @@ def test_worker_started_after_sender_receives_messages(context):
     phone = parse_address(b"192.0.2.1", 5060)
     streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER_ID, phone, 9, b"BYE")
     assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER_ID, phone.sockaddr, 9, b"BYE")]
-    assert tables.process_table.counter_total(ids.DATAGRAMS_TO_OTHER_WORKERS) == 1
+    assert tables.process_table.counter_total(counter_ids.DATAGRAMS_TO_OTHER_WORKERS) == 1
     for _ in range(9):
         streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER_ID, phone, 9, bytes(20_000))
     lost = 9 - len(inbox.pop_batch(9))
     assert lost
     counted = [
         tables.process_table.counter_total(counter)
-        for counter in (ids.DATAGRAMS_TO_OTHER_WORKERS, ids.IPC_MESSAGES_LOST_TO_FULL_INBOX)
+        for counter in (
+            counter_ids.DATAGRAMS_TO_OTHER_WORKERS,
+            counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX,
+        )
     ]
     assert counted == [10 - lost, lost]
 
@@ -247,7 +255,7 @@ def test_expired_messages_are_not_retried(context):
     deliveries.retry_pending(time.monotonic() + 3)
     assert not deliveries.pending_messages
     assert [data for *_, data in context.tables.inbox(0).pop_batch(9)] == [b"\3later"]
-    lost = context.tables.process_table.counter_total(ids.IPC_MESSAGES_LOST_TO_FULL_INBOX)
+    lost = context.tables.process_table.counter_total(counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX)
     assert lost == 1 + MAX_MESSAGES_AWAITING_RETRY + 1
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from proxy.constants import TLS
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits import measures
 from proxy.shm.changes import TableChangeRing
 from proxy.shm.flood_guard import FloodGuard
@@ -99,7 +99,10 @@ def test_send_failure_is_logged_with_reason(loop, world):
         closed_flow = address_with_transport(PEER, TLS, 7)
         loop.transaction_layer.outbox = [(OPTIONS_REQUEST, broadcast, 0, None)] * 2
         loop.send_queued_messages()
-        assert (loop.counters.get(ids.SEND_ERRORS), loop.counters.get(ids.SENT_DATAGRAMS)) == (2, 0)
+        assert (
+            loop.counters.get(counter_ids.SEND_ERRORS),
+            loop.counters.get(counter_ids.SENT_DATAGRAMS),
+        ) == (2, 0)
         del world.log.events[1:]
         loop.on_send_failures([(b"SIP/2.0 200 OK\r\nVia: x", closed_flow, 0, None)])
         assert (
@@ -131,7 +134,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
 def test_rest_returns_only_events_of_other_descriptors(loop):
     own_event, *others = ((loop.wake_fd + n, select.EPOLLIN) for n in range(3))
     assert wait_with(loop, lambda timeout, limit: [own_event, *others]) == others
-    assert loop.counters.get(ids.WORKER_WAKEUPS_BY_IPC_MESSAGE) == 1
+    assert loop.counters.get(counter_ids.WORKER_WAKEUPS_BY_IPC_MESSAGE) == 1
 
 
 def test_only_readable_sockets_are_read(loop):
@@ -151,7 +154,11 @@ def test_only_readable_sockets_are_read(loop):
     assert (first.reads, second.reads) == (2, 3), "without a poll, every socket is read"
     wait_with(loop, lambda timeout, limit: [(one, select.EPOLLIN), (other, select.EPOLLIN)])
     loop.run_iteration()
-    assert (first.reads, second.reads, loop.counters.get(ids.RECEIVED_DATAGRAMS)) == (3, 4, 7)
+    assert (first.reads, second.reads, loop.counters.get(counter_ids.RECEIVED_DATAGRAMS)) == (
+        3,
+        4,
+        7,
+    )
 
 
 def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
@@ -167,7 +174,11 @@ def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     loop.run_iteration()
     loop.sockets_being_read = []
     loop.run_iteration()
-    columns = ids.DATAGRAMS_READ_FOR_OTHER_WORKER, ids.RECEIVED_DATAGRAMS, ids.EVENT_LOOP_ITERATIONS
+    columns = (
+        counter_ids.DATAGRAMS_READ_FOR_OTHER_WORKER,
+        counter_ids.RECEIVED_DATAGRAMS,
+        counter_ids.EVENT_LOOP_ITERATIONS,
+    )
     assert [loop.counters.get(column) for column in columns] == [7, 8, 1]
     assert loop.other_worker_sockets_by_fd[fds[0]].max_delay_ns == own.max_delay_ns > 0
 
@@ -210,7 +221,7 @@ def test_datagrams_queued_during_stall_are_dropped(loop, world):
         patch.setattr(time, "monotonic", lambda: later)
         loop.run_iteration()
     assert loop.sockets_being_read[0].waits == neighbour.waits == 0
-    assert counters.get(ids.DATAGRAMS_DROPPED_AFTER_WORKER_STALL) == 6
+    assert counters.get(counter_ids.DATAGRAMS_DROPPED_AFTER_WORKER_STALL) == 6
     _, event, logged = world.log.events[-1]
     assert (event, logged["dropped"], logged["seconds"] >= 2.5) == ("stood still", 6, True)
 
@@ -289,7 +300,7 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
         loop.ipc_inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
     loop.run_iteration()
     assert (
-        loop.counters.get(ids.DATAGRAMS_FROM_OTHER_WORKERS),
+        loop.counters.get(counter_ids.DATAGRAMS_FROM_OTHER_WORKERS),
         loop.oldest_backlog_wait_ns > 0,
     ) == (
         MIN_BATCH,
@@ -323,7 +334,7 @@ def test_lateness_is_judged_by_receive_timestamp(loop, world):
     loop.ipc_inbox.push(0, PEER.sockaddr, came_ns + 200_000_000, b"\r\n")
     loop.sockets_being_read.clear()
     loop.run_iteration()
-    assert loop.counters.get(ids.DATAGRAMS_FROM_OTHER_WORKERS) == 2
+    assert loop.counters.get(counter_ids.DATAGRAMS_FROM_OTHER_WORKERS) == 2
     assert 900_000_000 <= loop.queue_delay_ns <= time.time_ns() - came_ns
     assert (shedder.is_message_too_old_for_503, loop.oldest_backlog_wait_ns) == (True, 0)
     for _ in range(BATCH):
@@ -416,7 +427,10 @@ def test_all_sockets_use_current_flood_guard(loop):
     sources = FloodSourceTable.create(
         None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
     )
-    columns = ids.DATAGRAMS_FROM_BANNED_SOURCES, ids.SOURCES_EVICTED_FROM_FLOOD_TABLE
+    columns = (
+        counter_ids.DATAGRAMS_FROM_BANNED_SOURCES,
+        counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
+    )
     for guard in (FloodGuard(sources, loop.counters, *columns, lambda *_: None), None):
         loop.set_flood_guard(guard)
         loop.run_iteration()
@@ -463,8 +477,8 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     )
     loop.send_queued_messages()
     assert [sender.sent for sender in senders.values()] == [[b"to 0"], [b"to 3"]]
-    assert (caller.failures, loop.counters.get(ids.INTERNAL_ERRORS)) == (1, 1)
-    assert loop.counters.get(ids.SENT_DATAGRAMS) == 2
+    assert (caller.failures, loop.counters.get(counter_ids.INTERNAL_ERRORS)) == (1, 1)
+    assert loop.counters.get(counter_ids.SENT_DATAGRAMS) == 2
     logged = [event[2] for event in world.log.events if event[1] == "send failed"]
     assert (logged[1]["message"], logged[1]["reason"]) == (b"x" * 80, "Message too long")
 
@@ -526,7 +540,7 @@ def test_handler_runs_once_after_its_descriptor_was_readable(loop, world):
     loop.run_iteration()
     assert calls == [loop.worker.now]
     loop.run_iteration()
-    assert len(calls) == loop.counters.get(ids.INTERNAL_ERRORS) == 1
+    assert len(calls) == loop.counters.get(counter_ids.INTERNAL_ERRORS) == 1
 
 
 def test_system_poller_agrees_with_python_and_lets_other_threads_run():

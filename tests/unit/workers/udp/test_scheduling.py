@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.shm.process_table import ProcessTable
 from workers.udp.process import set_batch_scheduling_and_huge_pages
 from workers.udp.scheduling import CpuSchedulingPolicySwitch
 
 
 def test_worker_uses_sched_batch_only_while_its_batches_are_large():
-    counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
-    counters.add(ids.RECEIVED_DATAGRAMS, 1_000)  # by the worker that this one replaces
+    counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
+    counters.add(counter_ids.RECEIVED_DATAGRAMS, 1_000)  # by the worker that this one replaces
     switch, is_batch = CpuSchedulingPolicySwitch(counters, set_batch_scheduling_and_huge_pages), []
     for received, handed_in, iterations in (
         (60, 0, 10),
@@ -22,9 +22,9 @@ def test_worker_uses_sched_batch_only_while_its_batches_are_large():
         (0, 640, 10),
         (0, 0, 0),
     ):
-        counters.add(ids.RECEIVED_DATAGRAMS, received)
-        counters.add(ids.DATAGRAMS_FROM_OTHER_WORKERS, handed_in)
-        counters.add(ids.EVENT_LOOP_ITERATIONS, iterations)
+        counters.add(counter_ids.RECEIVED_DATAGRAMS, received)
+        counters.add(counter_ids.DATAGRAMS_FROM_OTHER_WORKERS, handed_in)
+        counters.add(counter_ids.EVENT_LOOP_ITERATIONS, iterations)
         switch.update()
         is_batch.append(os.sched_getscheduler(0) == os.SCHED_BATCH)
     assert is_batch == [False, True, True, False, True, False]

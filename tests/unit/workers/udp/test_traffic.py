@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits import measures
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.shm.process_table import Counters, ProcessTable
@@ -153,7 +153,9 @@ def test_differences_are_added_and_gauges_set(context):
     tallies.copy_counters_to_shared_memory()
     counts = {
         name: n
-        for name, n in zip(ids.COUNTER_NAMES, slots.counter_totals(ids.COUNTER_COUNT), strict=True)
+        for name, n in zip(
+            counter_ids.COUNTER_NAMES, slots.counter_totals(counter_ids.COUNTER_COUNT), strict=True
+        )
         if n
     }
     assert counts == {
@@ -178,7 +180,7 @@ def test_drop_count_handles_kernel_counter_wraparound(counters):
     tallies.start_counting_kernel_drops(None)
     for counted[:] in ((2**32 - 1, 40), (6, 40), (2**30, 50)):
         tallies.copy_counters_to_shared_memory()
-        counts.append(counters.get(ids.DATAGRAMS_DROPPED_BY_KERNEL))
+        counts.append(counters.get(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL))
     assert counts == [14, 21, 2**30 + 25]
 
 
@@ -199,21 +201,21 @@ def test_receive_drops_are_read_from_socket(context):
         )
         slots, row = context.tables.process_table, context.tables.process_table.counters(3)
         row.set(
-            ids.DATAGRAMS_DROPPED_BY_KERNEL, 7
+            counter_ids.DATAGRAMS_DROPPED_BY_KERNEL, 7
         )  # from the sockets of a previous worker in this row
         assert tallies.start_counting_kernel_drops(None) == -7
         for _ in range(50):
             sender.sendto(b"x" * 1_000, receiver.getsockname())
         tallies.copy_counters_to_shared_memory()
         tallies.copy_counters_to_shared_memory()
-        dropped = slots.counter_total(ids.DATAGRAMS_DROPPED_BY_KERNEL) - 7
+        dropped = slots.counter_total(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL) - 7
         assert 0 < dropped < 50
-        row.set(ids.SHED_BY_KERNEL_FILTER, 2)  # dropped on purpose by the overload filter
+        row.set(counter_ids.SHED_BY_KERNEL_FILTER, 2)  # dropped on purpose by the overload filter
         tallies.stop_counting_kernel_drops()
-        assert slots.counter_total(ids.DATAGRAMS_DROPPED_BY_KERNEL) - 7 == dropped - 2
-        row.set(ids.DATAGRAMS_DROPPED_BY_KERNEL, 0)
+        assert slots.counter_total(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL) - 7 == dropped - 2
+        row.set(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL, 0)
         tallies.copy_counters_to_shared_memory()
-        assert slots.counter_total(ids.DATAGRAMS_DROPPED_BY_KERNEL) == 0, (
+        assert slots.counter_total(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL) == 0, (
             "another worker counts these drops"
         )
         assert tallies.start_counting_kernel_drops(None) == dropped - 2

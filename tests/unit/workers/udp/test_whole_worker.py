@@ -21,7 +21,7 @@ from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding
-from proxy.limits import counters as ids
+from proxy.limits import counters as counter_ids
 from proxy.limits import measures
 from proxy.limits.source import parse_source_key
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
@@ -91,7 +91,7 @@ def test_worker_reads_sockets_once_told_to_serve(harness):
     assert harness.worker_table.acked_commands_version(0) == harness.worker_table.commands_version
     assert harness.worker_table.socket_drop_baseline(0) == 0, "stored for a replacement worker"
     assert [response.status for response in harness.send()] == [200]
-    assert harness.count(ids.RECEIVED_DATAGRAMS) == 1
+    assert harness.count(counter_ids.RECEIVED_DATAGRAMS) == 1
     harness.send()
     assert harness.worker.loop.queue_delay_ns > 0, "the time spent in the socket's queue"
     assert harness.worker.loop.last_received_at == harness.worker.worker_context.now
@@ -131,7 +131,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     assert received == [(server, True, False), (server, False, True)]
     assert (serves[0], serves[-1]) == (True, not is_commanded)
     assert beats or not is_commanded, "each poll for commands updates the heartbeat"
-    results = context.tables.location.count, harness.count(ids.DNS_QUERIES)
+    results = context.tables.location.count, harness.count(counter_ids.DNS_QUERIES)
     assert results == ((200, 2) if is_commanded else (0, 0))
     assert worker.lifecycle.supervisor_fd_poller.poll(0) == [] or not is_commanded, (
         "the wakeup is consumed, or the worker would never sleep"
@@ -203,7 +203,7 @@ def test_exception_in_dns_callback_does_not_end_worker(harness):
     before = time.monotonic()
     harness.worker.on_socket_event(99_999, select.EPOLLIN)
     assert before <= harness.worker.worker_context.now, "the clock is updated after the sleep"
-    assert harness.count(ids.INTERNAL_ERRORS) == 1
+    assert harness.count(counter_ids.INTERNAL_ERRORS) == 1
 
 
 def test_closed_nameserver_port_fails_lookup_at_once(context):
@@ -281,7 +281,7 @@ def test_replacement_worker_drops_datagrams_queued_during_stall(
         harness.worker.loop.run_iteration()
         results = (
             context.tables.location.count,
-            harness.count(ids.DATAGRAMS_DROPPED_AFTER_WORKER_STALL),
+            harness.count(counter_ids.DATAGRAMS_DROPPED_AFTER_WORKER_STALL),
         )
         assert results == (1 - dropped, dropped)
 
@@ -315,7 +315,7 @@ def test_worker_checks_overload_and_traces_each_second(harness):
         encode_traces([Trace(1, "page", STATUS_PAGE_AS_TRACE_DESTINATION)])
     )
     harness.worker.loop.run_timers(1.0)
-    assert harness.count(ids.OVERLOAD_EPISODES) == 1
+    assert harness.count(counter_ids.OVERLOAD_EPISODES) == 1
     assert harness.worker.loop.traffic_stats.sip_trace_tap is not None
 
 
@@ -439,7 +439,7 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     assert 5 <= int(response.named(b"Retry-After")[0]) <= 15
     (response,) = harness.send(BYE)
     assert response.status == 404, "the policy still handles in-dialog requests"
-    assert harness.count(ids.REJECTED_DURING_SHUTDOWN) == 1
+    assert harness.count(counter_ids.REJECTED_DURING_SHUTDOWN) == 1
     assert harness.worker_table.lifecycle_phase(0) is WorkerPhase.EMPTY
     worker, phases = harness.worker.worker_context, []
     harness.worker.transaction_layer.create_server_transaction(
@@ -604,7 +604,9 @@ def test_udp_size_limit_applies_only_with_tcp_listener(context, transport, udp_b
             )
         worker.loop.send_queued_messages()
         byes = measures.BASE_COLUMN_OF_REQUESTS_SENT + measures.COUNTED_SIP_METHODS.index("BYE")
-        assert [worker.loop.counters.get(counter) for counter in (byes, ids.SEND_ERRORS)] == [2, 2]
+        assert [
+            worker.loop.counters.get(counter) for counter in (byes, counter_ids.SEND_ERRORS)
+        ] == [2, 2]
     context.stream_tables.stop_listening()
 
 
@@ -651,7 +653,7 @@ def test_draining_worker_rejects_only_on_removed_listeners(harness):
     for listener in (0, 1):
         request = SimpleNamespace(in_dialog=False, listener=listener, reply=lambda *_, **__: None)
         next(decide(request).__await__(), None)
-    assert (served, harness.count(ids.REJECTED_DURING_SHUTDOWN)) == ([0], 1)
+    assert (served, harness.count(counter_ids.REJECTED_DURING_SHUTDOWN)) == ([0], 1)
 
 
 def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch):
@@ -662,7 +664,10 @@ def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch
         monkeypatch.setattr(time, "monotonic", lambda later=later: now + later)
         harness.phone.send(BYE.replace(b"of-before", b"%d" % other_call))
         harness.send(BYE.replace(b"of-before", b"%d" % other_call))
-    assert (harness.count(ids.RECEIVED_DATAGRAMS), harness.count(ids.EVENT_LOOP_ITERATIONS)) == (
+    assert (
+        harness.count(counter_ids.RECEIVED_DATAGRAMS),
+        harness.count(counter_ids.EVENT_LOOP_ITERATIONS),
+    ) == (
         4,
         2,
     )
@@ -700,8 +705,8 @@ def test_flooding_source_is_dropped_except_emergency_calls(harness):
     assert received[:9] == [1] * 9
     assert received[-1] == 0
     assert (
-        harness.count(ids.DATAGRAMS_FROM_BANNED_SOURCES),
-        harness.count(ids.SOURCES_EVICTED_FROM_FLOOD_TABLE),
+        harness.count(counter_ids.DATAGRAMS_FROM_BANNED_SOURCES),
+        harness.count(counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE),
     ) == (
         received.count(0),
         0,
