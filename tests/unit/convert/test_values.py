@@ -62,7 +62,7 @@ def test_statements_yield_what_opensips_printed(tmp_path):
 def test_log_lines_keep_their_text_values_and_level(tmp_path):
     script = """
         $var(only_logged) = $rU + "!";
-        xlog("L_WARN", "call {1} from=$fU [$var(only_logged)] $hdr(X-None) $mi\\n");
+        xlog("L_WARN", "call {1} from=$fU [$var(only_logged)] $hdr(X-None)\\n");
         xinfo("100$$ plain\\n"); xlog("no level"); log(1, "raw $rU\\n"); xdbg("$rU");
         sl_send_reply("200", "OK");"""
     kit = run(tmp_path, KAMAILIO, script)
@@ -70,12 +70,47 @@ def test_log_lines_keep_their_text_values_and_level(tmp_path):
     assert [
         (level, fields.get("text", event)) for level, event, fields in kit.world.log.events
     ] == [
-        ("warning", "call {1} from=alice [100!] <null> $mi"),
+        ("warning", "call {1} from=alice [100!] <null>"),
         ("info", "100$ plain"),
         ("error", "no level"),
         ("info", "raw $rU"),
         ("debug", "100"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("setting", "function", "is_reported"),
+    [("", "xinfo", True), ("", "xdbg", False), ("debug=3", "xdbg", True)],
+)
+def test_unknown_variable_in_a_printed_log_line_is_reported(
+    tmp_path, setting, function, is_reported
+):
+    found = decisions(tmp_path, KAMAILIO, f'{function}("id $mi");', setting)
+    assert found == "the log line shows $mi, not its value" * is_reported
+
+
+@pytest.mark.parametrize(
+    ("setting", "is_reported"),
+    [("listen=udp:127.0.0.1", True), ("socket=udp:127.0.0.1", False), ("children=2", False)],
+)
+def test_failure_route_that_depends_on_the_opensips_version_is_reported(
+    tmp_path, setting, is_reported
+):
+    script = 't_on_failure("F"); t_relay(); }\nfailure_route[F] { prefix("9"); t_relay();'
+    assert ("IS_OLD_OPENSIPS" in decisions(tmp_path, OPENSIPS, script, setting)) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("use", "is_reported"),
+    [
+        ('if ($var(rc) < 0) exit; xinfo("$var(rc)");', False),
+        ("if (-2 == $var(rc)) exit;", True),
+        ("$var(copy) = $var(rc); if ($var(copy) == -2) exit;", True),
+    ],
+)
+def test_stored_return_code_is_reported_unless_only_its_sign_matters(tmp_path, use, is_reported):
+    found = decisions(tmp_path, KAMAILIO, f"$var(rc) = is_audio_on_hold(); {use}")
+    assert ("no other codes" in found) == is_reported
 
 
 def test_sql_values_are_bound(tmp_path):

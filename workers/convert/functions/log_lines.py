@@ -17,8 +17,9 @@ from workers.convert.output.code import (
     str_literal,
     str_literal_value,
 )
-from workers.convert.output.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION
+from workers.convert.output.report import VERDICT_NEEDS_DECISION
 from workers.convert.script.grammar import Call, Variable
+from workers.convert.tables.mappings import SEVERITY_MINOR
 
 LEVEL_BY_FUNCTION: Final = {
     **dict.fromkeys(("xlog", "xlogl", "xlogm", "xerr", "xcrit", "xalert", "xbug"), "error"),
@@ -37,7 +38,8 @@ def convert_log(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.name == "xlog" and not options and not scope.is_kamailio:
         level = "info"
     parts = [text.strip()] if call.name == "log" else split_format_string(text.strip())
-    message = join_format_parts([_translate_log_part(scope, item) for item in parts])
+    is_printed = level != "debug" or _prints_debug_lines(scope)
+    message = join_format_parts([_translate_log_part(scope, item, is_printed) for item in parts])
     option = "" if level == "info" else f', level="{level}"'
     if str_literal_value(message) is None:  # the log is rate-limited by its constant phrase
         option += f", text={message.text}"
@@ -58,8 +60,18 @@ def _parse_log_level(scope: TranslationScope, text: str) -> str:
     return "info" if int(text) < debug else "debug"
 
 
-def _translate_log_part(scope: TranslationScope, part: str | Variable) -> PythonExpression:
-    """Translate a part of a log text. A variable that has no translation is logged by name."""
+def _prints_debug_lines(scope: TranslationScope) -> bool:
+    """Return True if the script's log level includes debug lines."""
+    level = scope.modparam("xlog_level") or scope.modparam("log_level") or scope.modparam("debug")
+    return level.isdigit() and _parse_log_level(scope, level) == "debug"
+
+
+def _translate_log_part(
+    scope: TranslationScope, part: str | Variable, is_printed: bool
+) -> PythonExpression:
+    """Translate a part of a log text. A variable that has no exact translation is logged by name,
+    which is reported if the old server prints the line.
+    """
     verdict_count = len(scope.report.verdicts_with_line_ranges)
     code = translate_format_part(scope, part)
     is_open = any(
@@ -69,8 +81,6 @@ def _translate_log_part(scope: TranslationScope, part: str | Variable) -> Python
     if not is_open or isinstance(part, str):
         return code
     del scope.report.verdicts_with_line_ranges[verdict_count:]
-    note = f"the log line shows the name {part.text}, whose value is not available"
-    scope.report.record_verdict(
-        scope.statement_first_line, scope.statement_last_line, VERDICT_CONVERTED, note
-    )
+    if is_printed:
+        scope.add_report_note(f"the log line shows {part.text}, not its value", SEVERITY_MINOR)
     return str_literal(part.text)

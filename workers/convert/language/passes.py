@@ -62,7 +62,7 @@ def translate_routes(
             now.script_text = searchable_text(lines, dict(script.defines))
             now.constants = dict(constants)
             now.python_name_by_script_name = resolve_name_collisions(
-                searchable_text(lines, {}), _route_function_names(now)
+                script, _route_function_names(now)
             )
             now.routes_that_may_run_repeatedly = _routes_that_may_run_repeatedly(blocks)
         if now.run(last):

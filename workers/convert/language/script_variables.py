@@ -9,7 +9,6 @@ visible is stored as a list of all its values.
 from __future__ import annotations
 
 import re
-from functools import cache
 from typing import Final
 
 from workers.convert.language.scope import (
@@ -232,21 +231,14 @@ def _may_be_set_outside_converted_code(scope: TranslationScope, variable: Parsed
 
     Calls of unconverted functions are ignored, because the conversion report lists them anyway.
     """
-    name = script_variable_name(variable)
-    if variable.variable_class == "xavp" or (
-        variable.variable_class,
-        name.lower(),
-    ) in _assigned_variables(scope.script_text):
+    name, assignments = script_variable_name(variable), scope.script.assignments
+    assigned = {
+        script_variable_name(each.variable).lower() for each in assignments(variable.variable_class)
+    }
+    if variable.variable_class == "xavp" or name.lower() in assigned:
         return True
-    by_module = _DEFAULT_AVP_NAMES.fullmatch(name) or "lookup_domain" in scope.script_text
+    by_module = _DEFAULT_AVP_NAMES.fullmatch(name) or scope.script.calls("lookup_domain")
     return variable.variable_class == "avp" and bool(by_module)
-
-
-@cache
-def _assigned_variables(script: str) -> set[tuple[str, str]]:
-    """Return the class and lower-case name of each variable that any line of a script assigns."""
-    pairs = re.findall(r"(\w+)\((?:[si]:)?([^()]*)\)(?:\[[^\]]*\]\))?\s*[:+]?=(?![=~])", script)
-    return {(base, name.lower()) for base, name in pairs}
 
 
 def _is_avp_set_in_separate_avp_list(scope: TranslationScope, name: str) -> bool:
@@ -355,9 +347,7 @@ def write_script_variable(
     if (
         "$" in script_variable_name(variable)
         or is_member
-        or (
-            variable.variable_class == "xavu" and f"xavu({variable.argument}=>" in scope.script_text
-        )
+        or (variable.variable_class == "xavu" and _has_fields(scope, variable))
         or (variable.subscript and variable.variable_class != "avp")
     ):
         reason = "only whole variables with a constant name can be assigned"
@@ -397,6 +387,15 @@ def write_script_variable(
             )
             scope.emit_line(f"{target} = {code.text}")
         scope.current_function.assigned_variables.add(name)
+
+
+def _has_fields(scope: TranslationScope, root: ParsedVariable) -> bool:
+    """Return True if the script uses a field of an XAVU, as in `$xavu(root=>field)`."""
+    used = [
+        *scope.script.reads("xavu"),
+        *(each.variable for each in scope.script.assignments("xavu")),
+    ]
+    return any(each.argument.startswith(f"{root.argument}=>") for each in used)
 
 
 def _may_statement_run_repeatedly(scope: TranslationScope) -> bool:

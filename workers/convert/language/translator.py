@@ -93,6 +93,7 @@ from workers.convert.script.grammar import (
     WhileStatement,
     format_expression,
 )
+from workers.convert.script.index import USE_AS_CONDITION, USE_IN_LOG
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 
 _READER_BY_VARIABLE_CLASS: Final = {
@@ -107,6 +108,11 @@ _ASSIGNER_BY_VARIABLE_CLASS: Final = (
     | messages.ASSIGNMENT_TRANSLATORS_BY_VARIABLE
     | relays.ASSIGNMENT_TRANSLATORS_BY_VARIABLE
 )
+# The uses of a stored return code that give the same result for all error codes.
+_SIGN_ONLY_USES: Final = frozenset(
+    {USE_AS_CONDITION, USE_IN_LOG, "> -1", "<= -1"}
+    | {f"{sign} {number}" for sign in ("==", "!=", "<", "<=", ">", ">=") for number in (0, 1)}
+) - {"> 1", "<= 1"}
 
 
 class RouteTranslator(TranslationScope):
@@ -159,6 +165,8 @@ class RouteTranslator(TranslationScope):
             nodes = drop_trailing_returns(nodes, not is_called)
         jumps = collect_jump_kinds(nodes) | (set() if always_ends_in_jump(nodes) else {"return"})
         effects = self._classify_side_effects(nodes)
+        if kind == "failure_route":
+            self._report_dependence_on_opensips_version(block)
         return TranslatedRouteSummary(
             code_nodes=nodes,
             ways_to_leave_route=jumps,
@@ -173,6 +181,21 @@ class RouteTranslator(TranslationScope):
             side_effect_kinds=effects,
             initial_value_by_variable=self.current_function.initial_value_by_variable,
         )
+
+    def _report_dependence_on_opensips_version(self, failure_route: RouteBlock) -> None:
+        """Report a failure route that may relay with the Request-URI that it starts with, unless
+        the script shows which one that is.
+        """
+        is_open = not self.is_kamailio and self.script.is_before_opensips_3_1() is None
+        if not is_open or Fact.REQUEST_RELAYED not in self.current_function.added_request_facts:
+            return
+        assumed = "before" if self.script.parameter_values("listen") else "since"
+        text = (
+            "before OpenSIPS 3.1, this route starts with the last attempt's Request-URI, and since"
+            f" then with the received one. The policy works as {assumed} 3.1: see IS_OLD_OPENSIPS"
+        )
+        row = failure_route.first_line
+        self.report.record_verdict(row, row, VERDICT_NEEDS_DECISION, text)
 
     def _report_lines_as_converted(self, first_line: int, last_line: int) -> None:
         explanation = self.explanation_for_converted_lines
@@ -315,12 +338,12 @@ class RouteTranslator(TranslationScope):
         code = self.translate_as_condition(call)
         if code == IS_AUTHENTICATED_EXPRESSION:
             return self._exit_unless_authenticated()
-        if self.function_with_unknown_error_code and isinstance(self.statement, AssignStatement):
-            target = re.escape(format_expression(self.statement.target))
-            sign_test = r"\s*(?:[<>]=?\s*0|(?:[=!>]=|<)\s*1|[=!]=\s*0)\b"
-            code_test = rf"{target}(?!{sign_test})\s*(?:[=!]=|[<>])|(?:[=!]=|switch\()\s*{target}"
-            if re.search(code_test, self.script_text):
-                report_inexact_return_code(self)
+        if (
+            self.function_with_unknown_error_code
+            and isinstance(self.statement, AssignStatement)
+            and self.script.uses_of(format_expression(self.statement.target)) - _SIGN_ONLY_USES
+        ):
+            report_inexact_return_code(self)
         if code == TRUE_LITERAL and self.return_code in (None, *RETURN_CODES_VALID_ONLY_ON_FAILURE):
             return SUCCESS_RETURN_CODE
         if is_unsupported(code) or self.return_code not in (

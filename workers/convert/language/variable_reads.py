@@ -49,6 +49,12 @@ from workers.convert.script.tokens import WORD_TOKEN
 MSG_APPLY_CHANGES_USED_MARKER: Final = "calls of msg_apply_changes()"
 _CONTACT_HEADER_EXPR: Final = 'MESSAGE.headers.get("Contact", "")'
 _CONTACT_PARAMS_EXPR: Final = f'name_addr({_CONTACT_HEADER_EXPR}, "params") or ""'
+_PPI_HEADER_EXPR: Final = 'MESSAGE.headers.get("P-Preferred-Identity", "")'
+_SCHEME_TRANSPORT_EXPR: Final = '"tls" if request.original_uri.scheme == "sips" else "udp"'
+# The headers whose comma-separated values `$hfl()` splits in some version, and computed names.
+_LIST_HEADER_PATTERN: Final = re.compile(
+    r"(?i)v|via|(?:record-)?route|m|contact|diversion|p-\w+-identity|.*\$.*"
+)
 _SECOND_VIA_HEADER_EXPR: Final = 'item(MESSAGE.headers.get_all("Via", split=True), 1)'
 _PYTHON_FOR_MESSAGE_VARIABLES: Final = f"""
 str(MESSAGE.from_uri) | {STR_TYPE} | fu from from.uri
@@ -74,16 +80,22 @@ MESSAGE.headers.get("Content-Type") | {OPTIONAL_STR_TYPE} | cT
 name_addr({_CONTACT_HEADER_EXPR}, "uri") | {OPTIONAL_STR_TYPE} | ct.fields(uri) sel(contact.uri)
 uri_part(name_addr({_CONTACT_HEADER_EXPR}, "uri") or "", "host") | {OPTIONAL_STR_TYPE} | \
 sel(contact.uri.host)
-param_value({_CONTACT_PARAMS_EXPR}, "expires") | {OPTIONAL_STR_TYPE} | sel(contact.expires)
+param_value({_CONTACT_PARAMS_EXPR}, "expires") | {OPTIONAL_STR_TYPE} | sel(contact.expires) \
+ct.fields(expires)
+name_addr({_CONTACT_HEADER_EXPR}, "name") or None | {OPTIONAL_STR_TYPE} | ct.fields(name)
+name_addr({_CONTACT_HEADER_EXPR}, "params") or None | {OPTIONAL_STR_TYPE} | ct.fields(params)
 param_value(MESSAGE.headers["Via"], "branch") | {OPTIONAL_STR_TYPE} | sel(via[1].branch)
 {_SECOND_VIA_HEADER_EXPR} | {OPTIONAL_STR_TYPE} | sel(via[2])
 param_value({_SECOND_VIA_HEADER_EXPR} or "", "branch") | {OPTIONAL_STR_TYPE} | sel(via[2].branch)
 name_addr(MESSAGE.headers.get("P-Asserted-Identity", ""), "uri") | {OPTIONAL_STR_TYPE} | ai
-name_addr(MESSAGE.headers.get("P-Preferred-Identity", ""), "uri") | {OPTIONAL_STR_TYPE} | pu
+name_addr({_PPI_HEADER_EXPR}, "uri") | {OPTIONAL_STR_TYPE} | pu
+uri_part(name_addr({_PPI_HEADER_EXPR}, "uri") or "", "user") or None | {OPTIONAL_STR_TYPE} | pU
+uri_part(name_addr({_PPI_HEADER_EXPR}, "uri") or "", "host") or None | {OPTIONAL_STR_TYPE} | pd
+name_addr({_PPI_HEADER_EXPR}, "name") or None | {OPTIONAL_STR_TYPE} | pn
 name_addr(MESSAGE.headers.get("Remote-Party-ID", ""), "uri") | {OPTIONAL_STR_TYPE} | re
 name_addr(MESSAGE.headers.get("Diversion", ""), "uri") | {OPTIONAL_STR_TYPE} | di
 name_addr(MESSAGE.headers.get("Refer-To", ""), "uri") | {OPTIONAL_STR_TYPE} | rt
-int(time.time()) | {INT_TYPE} | Ts TS TV(s) TV(sn)
+int(time.time()) | {INT_TYPE} | Ts TV(s) TV(sn)
 time.time_ns() // 1000 % 1_000_000 | {INT_TYPE} | Tsm TV(u) TV(un)
 format(time.time(), ".6f") | {STR_TYPE} | TV(Sn)
 time.ctime() | {STR_TYPE} | Tf TF
@@ -108,6 +120,7 @@ str(request.original_uri) | {STR_TYPE} | ou ouri
 uri_user(request.original_uri) or None | {OPTIONAL_STR_TYPE} | oU
 uri_host(request.original_uri) | {STR_TYPE} | od
 request.source.host | {STR_TYPE} | si src_ip
+str(request.source).rpartition(":")[0] | {STR_TYPE} | siz
 request.source.port | {INT_TYPE} | sp
 source_uri(request.source, omits_udp=True) | {STR_TYPE} | su
 source_uri(request.source, omits_udp=False) | {STR_TYPE} | sut
@@ -133,7 +146,14 @@ getattr(reply.source, "transport", "") | {STR_TYPE} | pr proto socket_in(proto)
 (reply.socket or ":0").rpartition(":")[0].strip("[]") | {STR_TYPE} | Ri socket_in(ip)
 int((reply.socket or ":0").rpartition(":")[2]) | {INT_TYPE} | Rp socket_in(port)
 """
+_PYTHON_FOR_KAMAILIO_VARIABLES: Final = f"""
+int(time.time()) | {INT_TYPE} | TS
+str(port_of(request.original_uri)) | {STR_TYPE} | op
+request.original_uri.params.get("transport", "UDP") | {STR_TYPE} | oP
+"""
 _PYTHON_FOR_OPENSIPS_VARIABLES: Final = f"""
+port_of(request.original_uri) | {INT_TYPE} | op
+request.original_uri.params.get("transport", {_SCHEME_TRANSPORT_EXPR}) | {STR_TYPE} | oP
 decode(MESSAGE.body) or None | {OPTIONAL_STR_TYPE} | rb
 item(MESSAGE.headers.get_all("Contact", split=True)) | {OPTIONAL_STR_TYPE} | ct
 """
@@ -144,12 +164,14 @@ def _message_variables(is_reply: bool, is_kamailio: bool) -> dict[str, PythonExp
     """Return the Python expression for each pseudo-variable that reads the SIP message, by variable
     name. Each line of the source tables has the form `Python code | type | variable names`.
     """
-    table = _PYTHON_FOR_MESSAGE_VARIABLES + _PYTHON_FOR_OPENSIPS_VARIABLES * (not is_kamailio)
+    table = _PYTHON_FOR_MESSAGE_VARIABLES
+    table += _PYTHON_FOR_KAMAILIO_VARIABLES if is_kamailio else _PYTHON_FOR_OPENSIPS_VARIABLES
     table += _PYTHON_FOR_REPLY_VARIABLES if is_reply else _PYTHON_FOR_REQUEST_VARIABLES
     return {
         name: parse_expression(text, kind)
         for text, kind, names in re.findall(r"(.+?) \| (.+) \| (.+)", table)
         for name in names.split()
+        if not (is_reply and "original_uri" in text)
     }
 
 
@@ -183,6 +205,8 @@ def _translate_without_transformations(
 ) -> PythonExpression:
     if variable.variable_class in SCRIPT_VARIABLE_CLASSES:
         return read_script_variable(scope, text, variable)
+    if variable.variable_class == "hfl" and not _LIST_HEADER_PATTERN.fullmatch(variable.argument):
+        variable = variable._replace(variable_class="hdr")
     if variable.variable_class == "hdr":
         return _translate_sip_header_read(scope, variable)
     if variable.variable_class.startswith("@"):  # the other spelling of a select
@@ -319,6 +343,7 @@ def _translate_avp_count(
 _TRANSLATOR_BY_VARIABLE_CLASS: Final[
     dict[str, Callable[[TranslationScope, ParsedVariable], PythonExpression | None]]
 ] = {
+    "rz": lambda scope, named: translate_variable_read(scope, "$(ru{uri.scheme}{s.tolower})"),
     "dbr": _translate_sql_result,
     "env": _translate_environment_variable,
     "cnt": _translate_avp_count,

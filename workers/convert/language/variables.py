@@ -28,6 +28,7 @@ from workers.convert.script.grammar import (
     Variable,
     format_expression,
 )
+from workers.convert.script.index import ScriptIndex
 from workers.convert.script.tokens import (
     NUMBER_TOKEN,
     STRING_TOKEN,
@@ -44,7 +45,6 @@ SCRIPT_VARIABLE_CLASSES: Final = frozenset(
 )
 # a transformation of our own: null prints as nothing, as with `+`
 NULL_AS_EMPTY_TRANSFORMATION: Final = "joined"
-_SET_OR_TEST_FLAG_PATTERN: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")
 
 
 def script_constant_value(scope: TranslationScope, value: Expression) -> str | int | None:
@@ -92,13 +92,18 @@ def python_flag_name(text: str) -> str:
     return _to_python_identifier(text, "flag")
 
 
-def resolve_name_collisions(text: str, routes: Iterable[str]) -> dict[tuple[str, str], str]:
+def resolve_name_collisions(
+    script: ScriptIndex, routes: Iterable[str]
+) -> dict[tuple[str, str], str]:
     """Give each flag of a script a Python name that no route and no other flag has."""
     names = {("taken", route): route for route in routes}
-    for kind, flag in sorted(
-        {(kind, python_flag_name(flag)) for kind, flag in _SET_OR_TEST_FLAG_PATTERN.findall(text)}
-    ):
-        _allocate_python_name(names, (f"{kind}flag", flag), flag)
+    flags = {
+        (re.sub("^(?:is|reset|set)|set$", "", call.name), format_expression(call.node.arguments[0]))
+        for call in script.calls_matching("(?:re)?set[bs]?flag|is[bs]?flagset")
+        if call.arguments
+    }
+    for identity in sorted({(kind, python_flag_name(flag)) for kind, flag in flags}):
+        _allocate_python_name(names, identity, identity[1])
     return names
 
 

@@ -16,7 +16,6 @@ from workers.convert.language.scope import (
     ROUTING_PHASE_BY_ROUTE_TYPE,
     ROUTING_PHASE_REPLY,
     SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE,
-    SCRIPT_PROPERTY_IS_KAMAILIO,
     SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
     TranslatedRouteSummary,
 )
@@ -35,18 +34,11 @@ from workers.convert.output.layout import (
 )
 from workers.convert.runtime.source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
 from workers.convert.script.grammar import RouteBlock
+from workers.convert.script.index import ScriptIndex
 
 _STRING_OR_COMMENT_REGEX: Final = f"{STRING_LITERAL_REGEX}|#.*"
 _IDENTIFIER_PATTERN: Final = re.compile(
     rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])"
-)
-# Core settings that OpenSIPS 3.1 no longer has; it renamed `listen` to `socket`.
-_PRE_OPENSIPS_3_1_SETTING_PATTERN: Final = re.compile(
-    r"(?m)^[ \t]*(?:listen|children|debug|fork|disable_tcp)\s*="
-)
-# Without these functions, a gateway from dispatcher.list is only a next hop that is pinged.
-_GATEWAY_STATE_FEATURES_PATTERN: Final = re.compile(
-    "ds_mark_dst|uac_auth|load_balance|drouting|lcr"
 )
 _ON_REPLY_TEMPLATE: Final = '''
 @sipherd.on_reply
@@ -82,34 +74,11 @@ class PolicyBuilder:
                 "    if route", f"{first}    if route", 1
             )
         body = "\n\n".join([*functions.values(), *self.periodic_function_sources])
-        used = [*_identifiers_in_code(body)]
-        for name in used:  # the list grows by the names that the helpers use
-            if name in SOURCE_BY_HELPER_FUNCTION:
-                nodes = ast.walk(ast.parse(SOURCE_BY_HELPER_FUNCTION[name]))
-                used += {node.id for node in nodes if isinstance(node, ast.Name)}.difference(used)
+        used = names_used_with_helpers(body)
         body += "".join(
             f"\n\n{text}" for name, text in SOURCE_BY_HELPER_FUNCTION.items() if name in used
         )
-        constants = self.translator.constants | {
-            "IS_KAMAILIO": str(
-                is_kamailio := SCRIPT_PROPERTY_IS_KAMAILIO in self.translator.constants
-            ),
-            "IS_OLD_OPENSIPS": str(
-                bool(
-                    not is_kamailio
-                    and _PRE_OPENSIPS_3_1_SETTING_PATTERN.search(self.translator.script_text)
-                )
-            ),
-            "HAS_ESCAPES": str(_has_needless_escapes(self.translator.script_text)),
-            "IS_DOMAIN_IN_AOR": str(self.translator.is_modparam_enabled("usrloc.use_domain")),
-            "STORES_RECEIVED": str("fix_nated_register" in self.translator.script_text),
-            "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
-            "USES_RELAY_TO": str(
-                SCRIPT_PROPERTY_USES_DISPATCHER_FILE not in self.translator.constants
-                or bool(_GATEWAY_STATE_FEATURES_PATTERN.search(self.translator.script_text))
-            ),
-            "RELAY_OPTIONS": repr(default_relay_options(self.translator)).replace("'", '"'),
-        }
+        constants = self._build_constants(any(key.startswith("failure_") for key in functions))
         head = [
             "\n".join(
                 sorted(
@@ -124,6 +93,31 @@ class PolicyBuilder:
         ]
         body = re.sub(r"\n{4,}", "\n\n\n", body.strip())
         return "\n\n".join([f'"""{self.title}\n"""', *filter(None, head)]) + f"\n\n\n{body}\n"
+
+    def _build_constants(self, has_failure_routes: bool) -> dict[str, str]:
+        """Return the source of each constant that the policy and its helpers may use, by name."""
+        scope, script = self.translator, self.translator.script
+        is_old = script.is_before_opensips_3_1()
+        # Without these features, a gateway from dispatcher.list is only a next hop that is pinged.
+        needs_gateway_state = script.calls("ds_mark_dst", "uac_auth") or script.loads(
+            "load_balancer", "drouting", "lcr"
+        )
+        switches = {
+            "IS_KAMAILIO": scope.is_kamailio,
+            "IS_OLD_OPENSIPS": not scope.is_kamailio
+            and (script.parameter_values("listen") if is_old is None else is_old),
+            "HAS_ESCAPES": _has_needless_escapes(script),
+            "IS_DOMAIN_IN_AOR": scope.is_modparam_enabled("usrloc.use_domain"),
+            "STORES_RECEIVED": script.calls("fix_nated_register"),
+            "HAS_FAILURE_ROUTES": has_failure_routes,
+            "USES_RELAY_TO": needs_gateway_state
+            or SCRIPT_PROPERTY_USES_DISPATCHER_FILE not in scope.constants,
+        }
+        return {
+            **scope.constants,
+            **{name: str(bool(value)) for name, value in switches.items()},
+            "RELAY_OPTIONS": repr(default_relay_options(scope)).replace("'", '"'),
+        }
 
     def _add_route_header_checks(self) -> None:
         """Insert the checks that only sipherd needs at the start of the generated main route.
@@ -151,6 +145,14 @@ class PolicyBuilder:
         functions = self._build_functions()
         functions.pop(DEFAULT_ONREPLY_ROUTE_KEY, None)
         return functions[MAIN_ROUTE].partition(":\n")[2] if [*functions] == [MAIN_ROUTE] else None
+
+    def main_body_with_nested_routes(self) -> str:
+        """Return the body of the main route's function, with the routes that it calls defined
+        inside it, and without a docstring.
+        """
+        functions = self._build_functions()
+        body = functions.pop(MAIN_ROUTE).partition('"""\n')[2]
+        return "".join(textwrap.indent(f"{text}\n", "    ") for text in functions.values()) + body
 
     def _build_functions(self) -> dict[str, str]:
         """Return the source of each route that is used: the main route, then in script order."""
@@ -240,11 +242,13 @@ _ROUTE_CALL_PATTERN: Final = re.compile(
 )
 
 
-def _has_needless_escapes(script: str) -> bool:
+def _has_needless_escapes(script: ScriptIndex) -> bool:
     """Return True if a script contains a percent-escape that `Uri.user` would write differently,
     such as `%61` for "a".
     """
-    escapes = re.findall(r"%[2-7][0-9a-fA-F]", script)
+    arguments = (text for each in script.reads(with_logs=False) for text in each.transformations)
+    texts = " ".join([*script.strings, *script.patterns, *arguments])
+    escapes = re.findall(r"%[2-7][0-9a-fA-F]", texts)
     return any(escape_user(bytes.fromhex(escape[1:])) != escape.encode() for escape in escapes)
 
 
@@ -253,6 +257,16 @@ def _identifiers_in_code(code: str) -> set[str]:
     strings or comments are left out.
     """
     return set(_IDENTIFIER_PATTERN.findall(code))
+
+
+def names_used_with_helpers(code: str) -> list[str]:
+    """Return the identifiers in generated code and in all the helpers that it calls."""
+    used = [*_identifiers_in_code(code)]
+    for name in used:  # the list grows by the names that the helpers use
+        if name in SOURCE_BY_HELPER_FUNCTION:
+            nodes = ast.walk(ast.parse(SOURCE_BY_HELPER_FUNCTION[name]))
+            used += {node.id for node in nodes if isinstance(node, ast.Name)}.difference(used)
+    return used
 
 
 def _import_sort_key(line: str) -> tuple[bool, str]:

@@ -25,7 +25,7 @@ SOURCE_BY_HELPER_FUNCTION: Final = {
     for name, function in functions_defined_in_module(module).items()
 }
 _IMPORTABLE_STDLIB_MODULES: Final = (
-    "base64 functools hashlib ipaddress json os random re time urllib.parse uuid"
+    "base64 functools hashlib ipaddress json os random re time types urllib.parse uuid"
 )
 IMPORT_LINE_BY_NAME: Final = {
     name.partition(".")[0]: f"import {name}" for name in _IMPORTABLE_STDLIB_MODULES.split()

@@ -9,6 +9,7 @@ import functools
 import ipaddress
 import json
 import re
+import types
 import urllib.parse
 from typing import TYPE_CHECKING, Any
 
@@ -132,6 +133,12 @@ def var(request: sipherd.Request, name: str, initial: Any = None) -> Any:
 def set_var(request: sipherd.Request, name: str, value: Any) -> None:
     """Implement `$var(name) = value`. The value also persists for this worker's later requests."""
     request.values[name] = worker_variables()[name] = value
+
+
+def with_values(server: sipherd.Server) -> Any:
+    """Return a stand-in for `server` with a `values` dict for the variables of a timer route."""
+    methods = {name: getattr(server, name) for name in dir(server) if name[0] != "_"}
+    return types.SimpleNamespace(**methods, values={})
 
 
 def avps(request: sipherd.Request, name: str) -> list[Any]:

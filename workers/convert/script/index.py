@@ -31,6 +31,14 @@ from workers.convert.tables.mappings import split_words
 LOG_FUNCTIONS: Final = split_words(
     "xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml"
 )
+USE_AS_VALUE, USE_AS_CONDITION, USE_IN_LOG = "value", "condition", "log"
+# Core settings and variables that exist only before OpenSIPS 3.1 (True), or only since (False).
+# `listen` proves nothing, because 3.6 still accepts it.
+_OPENSIPS_VERSION_EVIDENCE: Final = (
+    (False, "socket stderror_enabled syslog_enabled syslog_facility", "socket_in socket_out"),
+    (True, "children tcp_children debug fork disable_tcp disable_tls", "Ri Rp"),
+)
+_COMPARISON_OPERATORS: Final = ("==", "!=", "<", "<=", ">", ">=")
 
 
 class IndexedCall(NamedTuple):
@@ -69,17 +77,18 @@ class ScriptIndex:
         modules: The names of the loaded modules, without directory and ".so".
         strings: The string literals in the routes, except log messages and the regular expressions
             of `=~` and `!~`.
+        patterns: Those regular expressions.
     """
 
     def __init__(self, parsed: ParsedScript) -> None:
         self.defines = parsed.source.defines
         self.modules: set[str] = set()
         self.strings: list[str] = []
+        self.patterns: list[str] = []
         self._values_by_parameter: dict[str, list[str]] = {}
         self._calls_by_name: dict[str, list[IndexedCall]] = {}
         self._assignments: list[IndexedAssignment] = []
-        self._reads: dict[ParsedVariable, None] = {}
-        self._reads_in_logs: dict[ParsedVariable, None] = {}
+        self._uses_by_variable: dict[ParsedVariable, set[str]] = {}
         for setting in parsed.settings:
             self._add_setting(setting)
         for route in parsed.blocks:
@@ -102,15 +111,37 @@ class ScriptIndex:
         """Return all values of a core setting or of the parameter MODULE.NAME, in script order."""
         return self._values_by_parameter.get(name, [])
 
+    def is_before_opensips_3_1(self) -> bool | None:
+        """Return True if an OpenSIPS script has something that version 3.1 no longer accepts, False
+        if it has something that older versions do not accept, and otherwise None.
+        """
+        for is_old, settings, variables in _OPENSIPS_VERSION_EVIDENCE:
+            if any(map(self.parameter_values, settings.split())) or self.reads(*variables.split()):
+                return is_old
+        return None
+
     def reads(self, *variable_classes: str, with_logs: bool = True) -> list[ParsedVariable]:
         """Return the distinct variables of these classes, such as "avp" or "rU", that occur in an
-        expression, a string, or another variable's name, index or transformation.
+        expression, a string, or another variable's name, index or transformation. Without
+        classes, return all variables.
 
         A variable that a function takes as its output argument counts as well. With
         `with_logs=False`, variables that only log messages contain are left out.
         """
-        found = self._reads | self._reads_in_logs if with_logs else self._reads
-        return [variable for variable in found if variable.variable_class in variable_classes]
+        return [
+            variable
+            for variable, uses in self._uses_by_variable.items()
+            if (not variable_classes or variable.variable_class in variable_classes)
+            and (with_logs or uses != {USE_IN_LOG})
+        ]
+
+    def uses_of(self, variable: str) -> set[str]:
+        """Return the ways in which the script reads a variable: a comparison such as "< 0",
+        `USE_AS_CONDITION`, `USE_IN_LOG` or `USE_AS_VALUE`.
+        """
+        wanted = self._parse_variable(variable)
+        found = (uses for each, uses in self._uses_by_variable.items() if each[:2] == wanted[:2])
+        return set[str]().union(*found)
 
     def assignments(self, *variable_classes: str) -> list[IndexedAssignment]:
         """Return all assignments to variables of these classes."""
@@ -150,41 +181,56 @@ class ScriptIndex:
             target = self._parse_variable(format_expression(statement.target))
             text = expression_text(statement.value, self.defines)
             self._assignments.append(IndexedAssignment(target, text, route, statement))
-            self._add_reads(f"{target.argument} {target.subscript}", self._reads)
+            self._add_reads(f"{target.argument} {target.subscript}")
         labels = [label for labels, _ in getattr(statement, "cases", ()) for label in labels]
-        for value in getattr(statement, "test", None), getattr(statement, "value", None), *labels:
+        if test := getattr(statement, "test", None):
+            self._add_expression(test, route, USE_AS_CONDITION)
+        for value in getattr(statement, "value", None), *labels:
             if value:
                 self._add_expression(value, route)
 
-    def _add_expression(self, value: Expression, route: RouteBlock) -> None:
+    def _add_expression(
+        self, value: Expression, route: RouteBlock, use: str = USE_AS_VALUE
+    ) -> None:
         if isinstance(value, Call):
             texts = tuple(expression_text(each, self.defines) for each in value.arguments)
             call = IndexedCall(value.name, texts, route, value)
             self._calls_by_name.setdefault(value.name, []).append(call)
             if value.name in LOG_FUNCTIONS:
-                self._add_reads(" ".join(texts), self._reads_in_logs)
+                self._add_reads(" ".join(texts), USE_IN_LOG)
                 return
             for argument in value.arguments:
                 self._add_expression(argument, route)
         elif isinstance(value, UnaryOperation):
-            self._add_expression(value.operand, route)
+            self._add_expression(value.operand, route, use)
         elif isinstance(value, BinaryOperation):
-            self._add_expression(value.left, route)
-            if value.operator not in ("=~", "!~") or not isinstance(value.right, Literal):
-                self._add_expression(value.right, route)
+            self._add_operands(value, route)
         else:
             text = expression_text(value, self.defines)
-            self._add_reads(text, self._reads)
+            self._add_reads(text, use)
             if self.defines.get(value.text, value.text).lstrip()[:1] in ("'", '"'):
                 self.strings.append(text)
 
-    def _add_reads(self, text: str, reads: dict[ParsedVariable, None]) -> None:
+    def _add_operands(self, operation: BinaryOperation, route: RouteBlock) -> None:
+        operator, right = operation.operator, operation.right
+        use = USE_AS_CONDITION if operator in ("&&", "||") else USE_AS_VALUE
+        if operator in _COMPARISON_OPERATORS:
+            comparison = f"{operator} {expression_text(right, self.defines)}"
+            self._add_expression(operation.left, route, comparison)
+        else:
+            self._add_expression(operation.left, route, use)
+        if operator in ("=~", "!~") and isinstance(right, Literal):
+            self.patterns.append(expression_text(right, self.defines))
+        else:
+            self._add_expression(right, route, use)
+
+    def _add_reads(self, text: str, use: str = USE_AS_VALUE) -> None:
         for part in split_format_string(text):
             if isinstance(part, Variable):
                 variable = self._parse_variable(part.text)
-                reads[variable] = None
+                self._uses_by_variable.setdefault(variable, set()).add(use)
                 inner = variable.argument, variable.subscript, *variable.transformations
-                self._add_reads(" ".join(inner), reads)
+                self._add_reads(" ".join(inner), use if use == USE_IN_LOG else USE_AS_VALUE)
 
 
 def _nested_statements(statements: list[Statement]) -> Iterator[Statement]:
