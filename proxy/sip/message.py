@@ -237,6 +237,12 @@ class Message:
         """Return True if the topmost Via has the rport parameter (RFC 3581 §3)."""
         return self.via_offsets[9] >= 0
 
+    def force_rport(self) -> None:
+        """Treat the topmost Via as if it had the rport parameter. `data` is not changed."""
+        # Offsets that differ make `top_via_with_received` rebuild the parameters.
+        self.via_offsets[9] = self.via_offsets[10] = 0
+        self.via_offsets[11] = -1
+
     @property
     def via_span(self) -> tuple[int, int]:
         """The start and end offsets of the topmost Via value in `data`."""

@@ -168,6 +168,10 @@ class Transaction(TransactionEntry):
         self.datagram = b""
         self.capacity_slots_used = 0  # share of the layer's capacity
 
+    def set_address(self, address: Address) -> None:
+        """Send the transaction's further messages to `address`."""
+        self.address = address
+
     def on_timer(self, timer: int, now: float) -> None:
         """Handle an expired timer of the transaction's state machine, or of its transaction
         user.

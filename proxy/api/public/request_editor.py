@@ -225,6 +225,25 @@ class RequestEditor(RequestFields):
         """
         self._request.record_route()
 
+    def force_rport(self) -> None:
+        """Treat the request as if its Via had `rport` (RFC 3581).
+
+        Responses then go to the source port even if Via has the source IP address with another
+        port, and such a sender counts as behind NAT. Call it before responding or relaying.
+
+        Example:
+            request.force_rport()
+            request.save()
+        """
+        request = self._request
+        if request.message.wants_rport() or request.reply_address() is request.source:
+            return
+        request.message.force_rport()
+        request.relay_state.top_via = b""
+        request.relay_state.top_via_with_received()
+        if request.server_transaction is not None:
+            request.server_transaction.set_address(request.source)
+
     def add_path(self) -> None:
         """Add Path to a REGISTER for another registrar, which then calls via this server.
 

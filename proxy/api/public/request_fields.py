@@ -32,6 +32,7 @@ from proxy.features.gateways.gateway_sets import find_source_gateway
 from proxy.sip.header_ids import FROM, TO
 from proxy.sip.headers import NameAddr, parse_name_addr
 from proxy.sip.message import Message
+from proxy.sip.patching import via_matches_source
 from proxy.sip.uri import parse_uri
 
 
@@ -188,7 +189,8 @@ class RequestFields(Server):
     @property
     def behind_nat(self) -> bool:
         """True if the sender advertises another address than the one it sends from."""
-        return self._request.behind_nat
+        request = self._request
+        return not via_matches_source(request.message, request.source) or request.behind_nat
 
     @property
     def is_from_us(self) -> bool:

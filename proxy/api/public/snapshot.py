@@ -75,7 +75,10 @@ class Snapshot:
     @property
     def via_host(self) -> str:
         """The host in the topmost Via, in lower case and without brackets."""
-        return decode_text(self._message.via.host)
+        message = self._message
+        host = decode_text(message.data[message.via_offsets[2] : message.via_offsets[3]])
+        # Only an IPv6 reference needs the slower parser, which normalizes it.
+        return decode_text(message.via.host) if host.startswith("[") else host.lower()
 
     @property
     def via_port(self) -> int | None:

@@ -402,3 +402,48 @@ def test_drop_after_a_response_keeps_the_transaction(tmp_path):
     kit.request("INVITE", BOB)
     assert lines(kit.advance(0.1)) == ["200 OK"]
     assert kit.world.worker.transaction_layer.server_transactions.transaction_count == 1
+
+
+def request_from_another_port(method: str, via_host: str = "192.0.2.1") -> str:
+    """Return a request without `rport` whose Via and Contact name port 5060."""
+    uri = "sip:example.com" if method == "REGISTER" else BOB
+    return (
+        f"{method} {uri} SIP/2.0\nVia: SIP/2.0/UDP {via_host};branch=z9hG4bK{method}\n"
+        "From: <sip:alice@example.com>;tag=a\nTo: <sip:alice@example.com>\n"
+        f"Call-ID: {method}\nCSeq: 1 {method}\nContact: <sip:alice@192.0.2.1>\n"
+    )
+
+
+@pytest.mark.parametrize(("statement", "port"), [("", 5060), ("request.force_rport()", 7000)])
+def test_force_rport_sends_responses_and_requests_to_the_source_port(tmp_path, statement, port):
+    register = f"""
+        @sipherd.on_request("REGISTER")
+        async def register(request):
+            {statement}
+            request.save()
+    """
+    kit = kit_for(tmp_path, invite_handler(f"{statement}\n{TO_PHONES}"), register)
+    sent = kit.receive(request_from_another_port("REGISTER"), source="192.0.2.1:7000")
+    invite = kit.receive(request_from_another_port("INVITE"), source="192.0.2.1:7000")[-1]
+    assert (b";rport=7000" in invite.data) == (port == 7000)
+    sent += kit.answer(invite, 200)
+    sent.append(kit.request("INVITE", "sip:alice@example.com", source="192.0.2.9:5060")[-1])
+    assert {datagram.destination for datagram in sent} == {f"192.0.2.1:{port}"}
+
+
+def test_force_rport_applies_to_an_existing_transaction(tmp_path):
+    body = "await request.relay(request.lookup())\nrequest.force_rport()\nrequest.reply(480)"
+    kit = kit_for(tmp_path, invite_handler(body))
+    invite = kit.receive(request_from_another_port("INVITE"), source="192.0.2.1:7000")[-1]
+    response = kit.answer(invite, 486)[-1]
+    assert (response.message.status, response.destination) == (480, "192.0.2.1:7000")
+
+
+@pytest.mark.parametrize(
+    ("written", "host"), [("Phone.Example:5070", "phone.example"), ("[2001:DB8::1]", "2001:db8::1")]
+)
+def test_via_host_is_normalized(tmp_path, written, host):
+    body = "request.log('seen', host=request.received.via_host, nat=request.behind_nat)"
+    kit = kit_for(tmp_path, invite_handler(f"{body}\nrequest.reply(404)"))
+    kit.receive(request_from_another_port("INVITE", written))
+    assert logged(kit) == [{"host": host, "nat": True}]
