@@ -138,9 +138,10 @@ class Branch(TransactionUser):
         self.callback_instead_of_resending: Callable[[Branch, float], None] | None = None
 
     def note_provisional_response(self, status: int, now: float) -> int:
-        """Note that the branch has received a provisional response, and when it began to ring.
+        """Record that the branch has received a provisional response; return `status` unchanged.
 
-        Return `status` unchanged.
+        The first 18x also sets `ringing_since`, unless the fork does not count that status code as
+        ringing.
         """
         self.has_provisional_response = True
         fork = self.fork
@@ -182,14 +183,17 @@ class Branch(TransactionUser):
     def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
         """Tell the fork that the branch's client transaction has timed out.
 
-        The fork tries the next address (RFC 3263 §4.3), or else treats the branch as a 408 (§16.8).
+        The fork tries the next address (RFC 3263 §4.3), or else treats the branch as a 408 (RFC
+        3261 §16.8).
         """
         fork = self.fork
         if transaction is self.client_transaction and fork is not None:
             fork.on_branch_failed(self, 408, now)
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
-        """Treat a transport error as 503 (§16.9), or as 430 for a closed flow (RFC 5626 §5.3)."""
+        """Treat a transport error as 503 (RFC 3261 §16.9), or as 430 for a closed flow (RFC 5626
+        §5.3).
+        """
         fork = self.fork
         if transaction is self.client_transaction and fork is not None:
             fork.on_branch_failed(
@@ -231,9 +235,10 @@ class Branch(TransactionUser):
 
 
 def group_by_q(targets: list[Target]) -> list[list[Target]]:
-    """Group targets by q value for serial forking, with the highest q last.
+    """Group targets by q value for serial forking.
 
-    If there are more targets than the limit on branches, those with the lowest q are omitted.
+    The groups are in ascending order of q, so that `pop()` gives the next group to try. If there
+    are more than `MAX_BRANCHES` targets, those with the lowest q are omitted.
     """
     if len(targets) > MAX_BRANCHES:
         targets = sorted(targets, key=_target_q, reverse=True)[:MAX_BRANCHES]
@@ -278,7 +283,7 @@ def best_response_index(statuses: Sequence[int]) -> int:
 def merge_challenge_headers(best_response: Message, other_responses: Sequence[Message]) -> bytes:
     """Return the extra challenge header lines to add to the 401 or 407 that goes upstream.
 
-    They are collected from the 401 and 407 responses of the other branches (§16.7 step 7).
+    They are collected from the 401 and 407 responses of the other branches (RFC 3261 §16.7 step 7).
     """
     if best_response.status not in CHALLENGE_STATUSES:
         return b""
@@ -312,11 +317,11 @@ def responder_nat_address(response: Message, target: Target, destination: Addres
 
 
 def address_after_nat_rebinding(response: Message, target: Target, destination: Address) -> bytes:
-    """Detect that the callee's NAT has assigned a new port to the callee. If so, return
-    `destination`, the address that the request was sent to, as URI text; otherwise return b"".
+    """Return the callee's real address if its NAT has changed the public port; otherwise b"".
 
-    This is detected when the response's Contact has the same host as `destination`, the called
-    address, but a different port. The phone does not know its new port, so its Contact is wrong.
+    The phone does not know about such a change, so the Contact of its response has the right host
+    but the wrong port. The real address is then `destination`, to which the request was sent. It is
+    returned as URI text.
     """
     contact = remote_target(response)
     if (

@@ -36,9 +36,10 @@ def ignore_status(status: int) -> None:
 class ClientRequest(TransactionUser):
     """A request that this server originates as a UAC, with its client transaction.
 
-    The callback `final_status_callback` is called once with the final status code, or with 0 if
-    that is unknown. `via_branch_seed` identifies the request and determines its Via branch. The
-    callback `request_builder` builds the request and its ACK.
+    Args:
+        via_branch_seed: A string that identifies the request; the Via branch is computed from it.
+        request_builder: The function that builds the request and its ACK.
+        final_status_callback: Called once with the final status code, or with 0 if that is unknown.
     """
 
     def __init__(
@@ -81,10 +82,13 @@ class ClientRequest(TransactionUser):
         )
 
     def send_to(self, uri: bytes, socket: bytes, advertised_name: bytes = b"") -> None:
-        """Send the request to the next hop `uri`, preferably from the listener `socket`.
+        """Send the request to the next hop `uri`.
 
-        The flow named in `uri` is used if there is one. If `uri` has no transport, the listener's
-        applies. `advertised_name` replaces the local address in Via and Contact.
+        Args:
+            uri: The next hop. If it has a `flow` parameter, the request goes over that open
+                connection. If it names no transport, the listener's transport applies.
+            socket: The preferred listener to send from.
+            advertised_name: A host name that replaces the local address in Via and Contact.
         """
         identity = self.worker.server_identity
         self.advertised_name = advertised_name

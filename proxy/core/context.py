@@ -129,7 +129,9 @@ class WorkerContext:
 
     @property
     def identity(self) -> ServerIdentity:
-        """The name under which policies from earlier converters read `server_identity`."""
+        """An alias of `server_identity`, for policies that older versions of the OpenSIPS
+        configuration converter have generated.
+        """
         return self.server_identity
 
     def set_time(self, monotonic: float, wall_ms: int) -> None:

@@ -14,14 +14,14 @@ MAX_CSEQ_OFFSET = MAX_CHALLENGES  # each challenge of a gateway adds 1
 
 
 def increase_cseq(relay: Relay, increment: int) -> None:
-    """Increase a forwarded request's CSeq by `increment`, e.g. to resend it with credentials. The
-    original CSeq is restored in the responses before they are forwarded.
+    """Increase a forwarded request's CSeq by `increment`, e.g. to resend it with credentials.
 
-    An `increment` of 0 undoes an earlier increase. Late responses to that attempt still get the
-    original CSeq back.
+    The original CSeq is restored in the responses before they are forwarded. An `increment` of 0
+    undoes an earlier increase, but late responses to the request with the increased CSeq are still
+    corrected.
 
-    The initial INVITE of a tracked call also carries the increment in its Record-Route. A node that
-    lacks the dialog record reads it from there.
+    The initial INVITE of a tracked call also carries the increment in its Record-Route, for nodes
+    that lack the dialog record.
     """
     message = relay.message
     relay.original_cseq = message.cseq

@@ -16,10 +16,11 @@ from proxy.registrar.lookup import Target
 
 
 def default_target(relay: Relay, has_own_route: bool) -> Target:
-    """Return the target of a request that the policy relays without naming a target.
+    """Return the target of a request for which the policy calls `relay()` without targets.
 
-    The request follows its Route or Request-URI. If an in-dialog request asks for privacy and the
-    next hop is untrusted, its identity headers are removed.
+    The request follows its Route or Request-URI. `has_own_route` is True if it arrived with this
+    server's signed Route entry. If an in-dialog request asks for privacy and the next hop is
+    untrusted, headers such as P-Asserted-Identity are removed.
     """
     target = target_for_request_uri(relay)
     for feature in relay.worker.features.hooks_for_on_relay_to_default_target:

@@ -1,7 +1,7 @@
-"""Detection of emergency calls, which bypass overload control, rate limits and flood guard.
+"""Detection of emergency calls, which bypass overload control, rate limits and flood protection.
 
-`[routing] emergency` lists dialled numbers, service URNs (RFC 5031) and Resource-Priority
-namespaces (RFC 4412).
+The setting `[routing] emergency` says what counts as an emergency call. It lists dialled numbers,
+service URNs (RFC 5031) and Resource-Priority namespaces (RFC 4412).
 """
 
 from __future__ import annotations

@@ -117,9 +117,11 @@ class Fork(ResponseContext):
     # -- starting ---------------------------------------------------------------------------
 
     def start(self, targets: list[Target], now: float) -> None:
-        """Forward the request to its targets, in parallel for equal q and serially by descending q.
+        """Fork the request to its targets, starting with those that have the highest q value.
 
-        At most `MAX_BRANCHES` targets are used. A NOTIFY goes to all targets at once.
+        Targets with equal q are tried in parallel, and lower q values only after those have failed.
+        A NOTIFY is the exception: it goes to all targets at once, whatever their q. At most
+        `MAX_BRANCHES` targets are used.
         """
         groups = group_by_q(targets)
         if len(groups) > 1 and self.relay.message.method == "NOTIFY":
@@ -148,10 +150,11 @@ class Fork(ResponseContext):
     def _start_next_q_value_group(self, now: float) -> None:
         """Start a branch to each of the untried targets with the highest q value.
 
-        The request's Max-Breadth (RFC 5393) is divided equally among these branches. If the request
-        has spiralled, Max-Breadth is first divided among all its q value groups. The reason is that
-        bindings that point at each other multiply requests in serial forking just as in parallel
-        forking.
+        The request's Max-Breadth (RFC 5393) is divided equally among these branches.
+
+        If the request has spiralled, Max-Breadth is first divided among all its groups of equal q.
+        Otherwise AoRs whose contacts point at each other could multiply the request through serial
+        forking, just as through parallel forking.
         """
         breadth = self.relay.max_breadth() // self.q_groups_sharing_max_breadth
         if not self.untried_q_value_groups:
@@ -340,7 +343,7 @@ class Fork(ResponseContext):
     # -- responses --------------------------------------------------------------------------
 
     def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
-        """Handle a response on a branch (§16.7).
+        """Handle a response on a branch (RFC 3261 §16.7).
 
         Raises BadMessage, without changing state, if the response has only our Via.
         """
@@ -536,9 +539,10 @@ class Fork(ResponseContext):
     def on_no_response_yet(self, now: float) -> None:
         """Handle a branch that has had no response for some time.
 
-        For a non-INVITE request, send one 100 Trying upstream (RFC 4320 §4.1). An INVITE has
-        already had its 100. Before an INVITE is retransmitted, check whether another anycast node
-        receives its responses, and if so end this fork.
+        For a non-INVITE request, send one 100 Trying upstream (RFC 4320 §4.1).
+
+        An INVITE has already had its 100. Its responses may be arriving at another node that shares
+        this node's anycast address, and in that case this fork is ended.
         """
         if self.is_invite:
             self._end_if_other_worker_has_call(now)
@@ -565,7 +569,7 @@ class Fork(ResponseContext):
     # -- cancelling -------------------------------------------------------------------------
 
     def cancel(self, reason: bytes, now: float) -> None:
-        """Cancel all branches because the caller sent a CANCEL (§16.10).
+        """Cancel all branches because the caller sent a CANCEL (RFC 3261 §16.10).
 
         `reason` holds the Reason header lines to put into the outgoing CANCEL requests.
         """
@@ -633,14 +637,16 @@ class Fork(ResponseContext):
             owner.on_peer_takeover()
 
     def _end_if_other_worker_has_call(self, now: float) -> bool:
-        """End this node's fork and return True if another worker or node handles the call.
+        """End this fork and return True if another worker or node now handles the call.
 
-        That is the case after a takeover, or if another anycast node receives the responses.
+        That is the case after a takeover, or if the responses arrive at another node that shares
+        this node's anycast address.
 
-        Two anycast nodes may both forward one INVITE with the same Via branch. A phone responds to
-        the first copy, and may ring again when the second copy is retransmitted. Each node may
-        therefore get the responses of different phones. If this node has received only failures
-        other than 6xx, it leaves the phones that are still ringing to the other node.
+        With anycast, the responses can also be split between two nodes that have both forwarded the
+        INVITE with the same Via branch. A phone responds to the first copy, and may ring again when
+        the second copy is retransmitted, so each node may get the responses of different phones. If
+        this node has received only failures other than 6xx, the other node continues the call with
+        the phones that are still ringing.
         """
         if self.drop_if_another_worker_took_over():
             return True
@@ -797,7 +803,7 @@ class Fork(ResponseContext):
                 branch.is_failover_stopped = True
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
-        """Handle timer C (§16.8): cancel a ringing branch, or fail it with 408."""
+        """Handle timer C (RFC 3261 §16.8): cancel a ringing branch, or fail it with 408."""
         if self._end_if_other_worker_has_call(now):
             return
         if branch.state == PROCEEDING:
@@ -806,7 +812,7 @@ class Fork(ResponseContext):
             self.close_branch(branch, 408, None, now)
 
     def _cancel_branch(self, branch: Branch, now: float) -> None:
-        """Cancel one branch, now or after its first provisional response (§9.1)."""
+        """Cancel one branch, now or after its first provisional response (RFC 3261 §9.1)."""
         branch.is_failover_stopped = True
         if branch.state == RESOLVING_DNS:
             self.close_branch(branch, 487, None, now)
@@ -833,7 +839,7 @@ class Fork(ResponseContext):
         timer_owner: TimerOwner,
         now: float,
     ) -> None:
-        """Send a CANCEL for a client transaction, unless one was already sent (§9.1).
+        """Send a CANCEL for a client transaction, unless one was already sent (RFC 3261 §9.1).
 
         A timer notifies `timer_owner` after 64*T1, in case the INVITE gets no final response.
         """

@@ -186,7 +186,8 @@ def change_body(
 def contact_uri_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentity) -> bytes:
     """Return the URI that the policy put into Contact, or empty bytes if there is none.
 
-    Also empty if the URI points to this server, because routing to it would need the policy.
+    The result is also empty if the URI is malformed, too long for a dialog record, or points to
+    this server. Only the policy could route a request to a URI of this server.
     """
     value = b"" if changes is None else changes.changed_value(CONTACT)
     if not value:

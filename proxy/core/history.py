@@ -1,7 +1,7 @@
-"""Records rejected registrations, and rejected or failed calls without dialog tracking, in the
-event history.
+"""Recording of rejected registrations and unsuccessful calls in the event history.
 
-Binding changes are recorded by the registrar, and the end of tracked calls by the timekeeper.
+Only calls without dialog tracking are recorded here. The end of a tracked call is recorded by the
+background process `timekeeper`, and binding changes by the registrar.
 """
 
 from __future__ import annotations

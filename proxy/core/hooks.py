@@ -42,9 +42,11 @@ class StoredInviteReplayAfterFailure(Protocol):
         """
 
     def restore_branches_instead_of_forwarding(self, targets: list[Target] | None) -> None:
-        """Restore saved branches when the policy, running again after a crash or failover, calls
-        `relay()`. These are the branches that the same call created in the first run. Their
-        requests are not sent again.
+        """Restore an INVITE's saved branches in place of forwarding the INVITE again.
+
+        After a crash or failover, the policy runs a second time. Each of its `relay()` calls then
+        gets the branches that the corresponding `relay()` call created in the first run. Nothing is
+        sent.
         """
 
     def restore_remaining_branches(self) -> None:
@@ -161,10 +163,11 @@ class Feature:
         return False
 
     def target_encoded_in_own_route_entry(self, relay: Relay) -> Target | None:
-        """Return the destination that this feature has encoded in a token in this server's Route
-        entry, such as a phone's flow.
+        """Return the target of an initial request, if a token in this server's Route entry names
+        it.
 
-        This applies to an initial request. Return None if the entry has no token of this feature.
+        For example, a feature may have put a phone's flow token into a Path entry that now returns
+        as Route. Return None if the entry has no token of this feature.
         """
         return None
 
@@ -195,12 +198,13 @@ class Feature:
         return None
 
     def on_invite_still_ringing(self, relay: Relay, deadline: int) -> bytes:
-        """Handle an INVITE that is still ringing one second after it was forwarded, and will time
-        out at `deadline`.
+        """Handle an INVITE that is still ringing one second after it was forwarded.
 
-        A feature can use it to store the request for crash recovery. To be notified when the
-        ringing is over, return a key; `on_ringing_ended` is then called with that key. Otherwise
-        return empty bytes.
+        A feature can use this hook to store the request for crash recovery. `deadline` is the time
+        at which the INVITE will time out.
+
+        To be notified when the ringing is over, return any bytes that identify the INVITE; they are
+        passed to `on_ringing_ended`. Otherwise return empty bytes.
         """
         return b""
 
@@ -237,10 +241,11 @@ class Feature:
     def delay_stateless_forwarding(
         self, message: Message, resume: Callable[[Message], None], receiver: Address | None
     ) -> bool:
-        """Return True to postpone the stateless forwarding of an ACK or response, for example until
-        its SDP has been rewritten.
+        """Return True to postpone the stateless forwarding of an ACK or response.
 
-        The feature must then call `resume` with the message once it may be forwarded.
+        A feature may do so to rewrite the SDP first, for example. It must then call the function
+        `resume` with the message to forward. `receiver` is the address to which a response will be
+        sent, and None for an ACK.
         """
         return False
 
@@ -270,8 +275,9 @@ class DialogObserver:
     def on_initial_invite(self, request: Any) -> None:
         """Handle an initial INVITE before the policy runs.
 
-        If another worker or node had already started the call, the observer may set
-        `request.stored_invite_replay` to resume it.
+        Another worker or node may have forwarded this INVITE already and then failed. The observer
+        may then set `request.stored_invite_replay`, so that the saved branches are restored and the
+        INVITE is not forwarded twice.
         """
 
     def on_branches_changed(self, fork: BranchOwner) -> None:
@@ -303,7 +309,7 @@ class DialogObserver:
         return False
 
     def guess_cancel_targets_after_node_failure(self, relay: Relay) -> list[tuple[Any, int]]:
-        """Guess where to send a CANCEL whose INVITE an unreachable cluster node has forwarded.
+        """Guess where to send a CANCEL, when the node that forwarded the INVITE is unreachable.
 
         Return a list of (target, challenge count) pairs. The count says how often the INVITE was
         sent to that target again with credentials and a higher CSeq.
@@ -400,10 +406,10 @@ class TopologyFilter:
     def restore_request(
         self, request: Message
     ) -> tuple[Message, TopologyHidingState | None] | None:
-        """Undo topology hiding in a received request.
+        """Undo topology hiding in a received request; return None if there is nothing to undo.
 
-        Return the restored request and the hiding state of its call, or None if the request needs
-        no restoring.
+        Otherwise return a pair: the restored request, and its dialog's `TopologyHidingState`, which
+        holds the hidden route sets and CSeq offsets. The state may be None.
         """
         return None
 

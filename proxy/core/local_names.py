@@ -27,7 +27,7 @@ class ServerIdentity:
         domains: The served domains, in lower case.
         stream_listeners: The addresses of other transports. Their indexes start at
             `FIRST_STREAM_LISTENER_ID`.
-        advertised: The public addresses of all listeners, if they differ from the above.
+        advertised: The public addresses of all listeners, if NAT hides the local ones.
         routable_listener_mask_getter: A function that returns a bitmask of the listeners
             with an IP route to a given address, or 0 if that is unknown.
         local_host_ports: The machine's own host names.
@@ -108,10 +108,10 @@ class ServerIdentity:
         self.domains.add_hosts([host for host, _ in self.advertised_name_by_hostport])
 
     def _add_host_name(self, name: bytes, uri: Uri) -> None:
-        """Register a host name of this server, so that Route entries with it count as local.
+        """Add a host name of this server, so that Route entries with that name count as local.
 
-        This applies to every transport. For UDP the name is tied to no listener; the network route
-        to the destination selects one.
+        The name is valid for every transport. For UDP it selects no particular listener, so
+        requests are sent from a listener that has an IP route to the destination.
         """
         self.advertised_name_by_hostport[uri.host, uri.port] = name
         self.listening_ports.add(uri.port)

@@ -15,13 +15,14 @@ MAX_SPIRALS = bounds.MAX_SPIRALS
 
 
 def has_looped(relay: Relay, source: Address) -> bool:
-    """Return True if a request has come from `source` before, unchanged (RFC 3261 §16.3 step 4).
+    """Return True if a request is in a loop (RFC 3261 §16.3 step 4).
 
-    An application server may send a request back unchanged. The first time, that is not a loop,
-    because the request originally came from another sender.
+    It is in a loop if it has come from `source` before, unchanged. The sender is compared so that
+    an application server can send a request back unchanged once.
 
-    A changed request counts as a loop too once it has spiralled too often, because bindings that
-    point at each other can keep it circulating.
+    A request that was changed on its way is spiralling, which is allowed up to `MAX_SPIRALS` times.
+    Beyond that it counts as a loop, because AoRs whose contacts point at each other could keep it
+    circulating.
     """
     message = relay.message
     if message.via_count == 1:

@@ -72,10 +72,11 @@ class Outcome(PendingResult):
             timers.start(now, _DELAY_BEFORE_INVITE_BACKUP_S, self, _INVITE_BACKUP_TIMER_ID)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle the expiry of one of the two timers of a `relay()` call.
+        """Handle the expiry of the timeout or the backup timer of a `relay()` call.
 
-        At the timeout, branches without a final response time out. When the other timer fires, the
-        INVITE has rung long enough to be stored for crash recovery.
+        At the timeout, the branches without a final response fail, unless a provisional response
+        has restarted the timeout. At the backup timer, the still ringing INVITE is stored for crash
+        recovery.
         """
         fork = self.fork
         if fork is not None and timer == _INVITE_BACKUP_TIMER_ID:

@@ -108,7 +108,11 @@ def classify_for_load_shedding(worker: WorkerContext, message: Message, source: 
 
 
 def _is_known_registrant(worker: WorkerContext, message: Message, source: Address) -> bool:
-    """Return True if a REGISTER is for a registered AoR, or follows a recent digest challenge."""
+    """Return True if a REGISTER deserves priority under overload.
+
+    That is so if its AoR is already registered, or if it carries credentials for a recent digest
+    challenge.
+    """
     try:
         aor = worker.registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_addr.uri))
         if worker.registrar.location_table.expires_at(aor):

@@ -290,7 +290,9 @@ class ProxyCore:
             worker.send_to_anycast_peers(message.data)
 
     def _receive_cancel(self, request: ProxyRequest) -> None:
-        """Reply to a CANCEL and cancel its INVITE, or forward it statelessly (§9.2, §16.10)."""
+        """Reply to a CANCEL and cancel its INVITE, or forward it statelessly (RFC 3261 §9.2,
+        §16.10).
+        """
         worker = self.worker
         server = worker.transaction_layer.find_cancelled_invite(request.message)
         if server is None:
@@ -320,7 +322,7 @@ def _undo_topology_hiding_in_cancel(worker: WorkerContext, cancel: Message) -> M
 
 
 def _cancel_matches_invite(cancel: Message, invite: Message) -> bool:
-    """Return True if a CANCEL has its INVITE's Call-ID, From tag and CSeq (§9.1).
+    """Return True if a CANCEL has its INVITE's Call-ID, From tag and CSeq (RFC 3261 §9.1).
 
     The source address is not compared: mobile phones change it during a call, and carriers send
     from several.

@@ -113,7 +113,10 @@ class ProxyRequest(ServerRequest):
 
     @property
     def is_from_colleague(self) -> bool:
-        """True if the caller claims to be a user of the called domain (the same tenant)."""
+        """True if the caller claims to be a user of the called domain (the same tenant).
+
+        The claim is normally the From URI, and is not authenticated here.
+        """
         return self._is_same_tenant_caller()
 
     def _is_same_tenant_caller(self) -> bool:
@@ -155,8 +158,9 @@ class ProxyRequest(ServerRequest):
     def lookup(self, uri: StrOrBytes | None = None) -> list[Target]:
         """Return the registered contacts of the Request-URI, or of `uri`, ordered by q.
 
-        Only reachable contacts that support this method are returned. An emergency call without
-        contacts of its own gets those registered under any emergency number.
+        Only reachable contacts that support the request's method are returned. If no contact is
+        registered for the Request-URI of an emergency call, the contacts registered for all
+        configured emergency numbers are returned.
         """
         worker = self.worker
         uri = None if uri is None else as_bytes(uri)
@@ -182,7 +186,7 @@ class ProxyRequest(ServerRequest):
         return None if observer is None else observer.find_dialog(self.relay_state)
 
     def record_route(self) -> None:
-        """Add Record-Route, so that in-dialog requests pass this server (§16.6 step 4)."""
+        """Add Record-Route, so that in-dialog requests pass this server (RFC 3261 §16.6 step 4)."""
         self.relay_state.adds_record_route = True
 
     def add_header(self, name: StrOrBytes, value: StrOrBytes, target: Target | None = None) -> None:
@@ -236,14 +240,17 @@ class ProxyRequest(ServerRequest):
         silence: float | None = None,
         ring_on: bool = False,
     ) -> Outcome:
-        """Forward the request (§16) to `targets`, or else along its Route or to its Request-URI.
+        """Forward the request to `targets`, or else along its Route or to its Request-URI.
 
-        After `timeout` seconds without an answer, ringing branches are cancelled and the outcome is
-        408. An address that sends no response at all within `silence` seconds fails over to the
-        host's next address; if there is none, the outcome is also 408.
+        This is stateful forwarding (RFC 3261 §16). If an earlier `relay()` is still running, the
+        targets are added to it.
 
-        With `ring_on`, a 6xx does not cancel the other branches. If an earlier relay is still
-        running, the targets are added to it.
+        Args:
+            timeout: The seconds to wait for an answer. Ringing branches are then cancelled, and the
+                result is 408.
+            silence: The seconds to wait for any response from one address. The host's next address
+                is then tried; if there is none, the result is 408.
+            ring_on: If True, a 6xx does not cancel the other branches.
         """
         if self.has_unawaited_authorize or RECORDED_MISSING_AWAITS:
             raise self.missing_await_error()
@@ -269,12 +276,13 @@ def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
 
 
 def is_same_tenant(worker: WorkerContext, user: Uri, tenant_domain: bytes) -> bool:
-    """Return True if the URI `user` names a local user of the tenant that owns `tenant_domain`.
+    """Return True if the URI `user` names a local user of the same tenant as `tenant_domain`.
 
-    A tenant is one customer. Without the `use_domain` setting, all local domains form one tenant.
+    With the `use_domain` setting, each local domain is a tenant (one customer). Without it, all
+    local domains form one tenant.
 
-    The result is False for a URI that has a local host but a port that is not this server's,
-    because a sender who uses such a URI is never challenged for credentials.
+    A URI with a local host but a port that is not this server's does not count, because a sender
+    who uses such a URI is never challenged for credentials.
     """
     domains = worker.registrar.rules.domains
     user_domain = domains.local_domain_for_host(user.host)

@@ -1,4 +1,6 @@
-"""State shared by all branches of a forwarded request, and how each is built (RFC 3261 §16.6)."""
+"""The state that all branches of a forwarded request share, and the building of the request that is
+sent on each branch (RFC 3261 §16.6).
+"""
 
 from __future__ import annotations
 
@@ -60,14 +62,14 @@ _request_buffer = BytesBuilder()
 @cython.freelist(64)
 @cython.cclass
 class Relay:
-    """The data that all branches of one forwarded request share and are built from.
+    """The forwarding state of one request, from which the request of each branch is built.
 
-    The first `own_route_count` Route values are this server's and are removed. If
-    `drops_last_route_value` is set, the last Route value is removed too, because a strict router
-    put the Request-URI there.
-
-    `pending_header_changes` holds the policy's header changes. `headers_before_rewrite` holds the
-    received values of a rewritten From or To.
+    Attributes:
+        own_route_count: How many Route values at the top are this server's, and are removed.
+        drops_last_route_value: True if the last Route value is removed too, because a strict router
+            put the Request-URI there.
+        pending_header_changes: The policy's header changes.
+        headers_before_rewrite: The received values of a rewritten From or To.
     """
 
     def init_relay(
@@ -214,7 +216,7 @@ class Relay:
         return self.loop_hash
 
     def unsupported_option_tags(self) -> bytes:
-        """Return the unsupported Proxy-Require options, comma-separated (§16.3 step 5).
+        """Return the unsupported Proxy-Require options, comma-separated (RFC 3261 §16.3 step 5).
 
         A policy supports an option by removing it from the header. `privacy` (RFC 3323) is built
         in.
@@ -292,7 +294,7 @@ class Relay:
         return b"%d %b" % (self.outgoing_listener, key)
 
     def next_hop(self, target: Target) -> Uri:
-        """Return the next-hop URI of a branch (§16.6 step 7).
+        """Return the next-hop URI of a branch (RFC 3261 §16.6 step 7).
 
         The first of these that exists is used: the next hop set by the policy, the target's Path,
         the remaining Route, the target's received address, the target's URI.
@@ -475,9 +477,10 @@ class Relay:
         header_buffer.add(b">\r\n")
 
     def _own_host_name_known_to_sender(self) -> bytes:
-        """Return the host name under which the request's sender addresses this server. It is the
-        advertised name for the Request-URI's host and port, or else the name configured for that
-        peer. Return empty bytes if there is none.
+        """Return the host name by which the request's sender knows this server, or b"" if none.
+
+        If the Request-URI has one of this server's advertised host names and its port, that name is
+        used. Otherwise it is the name configured for the sender, such as a gateway.
         """
         worker = self.worker
         uri = parse_uri(self.message.request_uri)
@@ -492,11 +495,12 @@ class Relay:
         return name
 
     def _must_replace_contact(self, target: Target) -> bool:
-        """Return True if the host in the caller's Contact must be replaced by this server's host
-        name in the request to `target`.
+        """Return True if the caller's Contact must be rewritten to name this server.
 
-        The caller's real Contact must then travel in this server's Route entry, so that it can be
-        restored in in-dialog requests.
+        This concerns requests to a gateway that knows this server by a host name. The real Contact
+        travels in a token in this server's Record-Route entry, so that it can be restored in
+        in-dialog requests. The result is False if the request cannot rely on such a token, or if
+        the policy has set its own Contact.
         """
         message = self.message
         contact = message.header(CONTACT)
@@ -516,9 +520,12 @@ class Relay:
         return self.is_sent_by_caller and stored_contact == [contact_uri(contact)]
 
     def restore_caller_contact(self) -> None:
-        """Put the caller's real Contact back into the Request-URI of an in-dialog request.
+        """Put the caller's real Contact into the Request-URI of an in-dialog request from the
+        callee.
 
-        This is needed if the callee was given a Contact with this server's host name instead.
+        Some gateways are given a Contact with this server's host name in place of the caller's, and
+        send their requests to that URI. The real Contact is read from a token in this server's
+        Route entry.
         """
         uri = parse_uri(self.request_uri)
         if (uri.host, uri.port) in self.worker.server_identity.advertised_name_by_hostport:
@@ -612,8 +619,13 @@ class Relay:
         tokens: bytes,
         cookie: bytes,
     ) -> None:
-        """Append one Record-Route entry of this server to `header_buffer`. The entry carries the
-        dialog ID, the flow `tokens` and the signature `cookie`.
+        """Append one Record-Route entry of this server, with the dialog ID, to `header_buffer`.
+
+        Args:
+            route_prefix: The start of the entry, with this server's address.
+            r2_param: The `r2` parameter that marks double Record-Routing (RFC 5658), or b"".
+            tokens: Further URI parameters, such as the flow tokens with the parties' NAT addresses.
+            cookie: The signature of the entry, which becomes its `k` parameter.
         """
         header_buffer.add(route_prefix)
         header_buffer.add(r2_param)
@@ -640,5 +652,5 @@ def _add_route_header(
 
 
 def _is_loose_route(route: bytes) -> bool:
-    """Return True if a Route value names a loose router (§19.1.1)."""
+    """Return True if a Route value names a loose router (RFC 3261 §19.1.1)."""
     return parse_uri(parse_name_addr(route).uri).lr

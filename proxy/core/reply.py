@@ -77,7 +77,11 @@ OnReplyHook = Callable[[Reply], bool]  # calls the policy's on_reply; False if i
 
 
 class ReplyRewriter:
-    """Passes each response to the policy's `on_reply` and restores From and To."""
+    """The rewriter of the responses to one forwarded request.
+
+    It passes each response to the policy's `on_reply` handler. If From or To was changed in the
+    request, it puts the sender's original values back into the response.
+    """
 
     def __init__(
         self, relay: Relay, server_identity: ServerIdentity, on_reply: OnReplyHook | None

@@ -1,7 +1,10 @@
-"""The server side of a request: its state and core handling (RFC 3261 §16.3, §18.2).
+"""`ServerRequest`: the state and core handling of a received request (RFC 3261 §16.3, §18.2).
 
-`Request` adds the policy API but no state; `PolicyRunner` runs the policy. A request the policy
-leaves without a response gets one here. A server transaction is created only when state is needed.
+Its base class `PolicyRunner` runs the policy, and its subclass `Request` adds the policy API but no
+state.
+
+If the policy ends without responding to the request, a response is sent here. A server transaction
+is created only when state is needed.
 """
 
 from __future__ import annotations
@@ -243,7 +246,7 @@ class ServerRequest(PolicyRunner):
         self._uri = None
 
     def preprocess_route(self) -> None:
-        """Remove our own Route entries (§16.4) and undo topology hiding."""
+        """Remove our own Route entries (RFC 3261 §16.4) and undo topology hiding."""
         relay = self.relay_state
         self.has_own_route = remove_own_routes(relay)
         if not self.has_own_route and self.undo_topology_hiding():
@@ -370,9 +373,14 @@ class ServerRequest(PolicyRunner):
         response_timeout: float | None,
         continue_on_6xx: bool = False,
     ) -> Outcome:
-        """Forward the request to `targets` or, with None, along its Route or Request-URI.
+        """Forward the request statefully, and return the awaitable result.
 
-        With `continue_on_6xx`, a 6xx does not cancel the other branches.
+        Args:
+            targets: The destinations; with None, the request follows its Route or Request-URI.
+            timeout: The seconds to wait for a final response. With None, an INVITE gets the
+                configured default.
+            response_timeout: The seconds to wait for the first response from each address.
+            continue_on_6xx: If True, a 6xx does not cancel the other branches.
         """
         self.count_policy_operation()
         outcome = self.ensure_relay_outcome()
@@ -450,11 +458,13 @@ class ServerRequest(PolicyRunner):
         return True
 
     def _reuse_fork(self) -> bool:
-        """Prepare the request's fork for another `relay()` call by the policy. Return False if
-        dialog tracking rejects the request.
+        """Prepare the request's fork for another `relay()` call by the policy.
 
-        The policy's new changes are applied to the dialog, and earlier 3xx responses are no longer
-        forwarded.
+        Dialog tracking checks the request again, because the policy may have changed it. Return
+        False if the check rejects it.
+
+        If all earlier branches have ended, their 3xx responses are replaced by 503, so that the
+        caller is not redirected should the new attempt fail.
         """
         fork, relay, observer = self.fork, self.relay_state, self.worker.features.dialog_observer
         assert fork is not None
@@ -507,7 +517,9 @@ class ServerRequest(PolicyRunner):
         return True
 
     def cancel(self, reason: bytes, now: float) -> None:
-        """Handle a CANCEL for this INVITE (§9.2, §16.10); `reason` has Reason lines to pass on."""
+        """Handle a CANCEL for this INVITE (RFC 3261 §9.2, §16.10); `reason` has Reason lines to
+        pass on.
+        """
         if self.stored_invite_replay is not None:
             self.stored_invite_replay.defer_cancel_until_branches_restored(reason)
             return
@@ -566,7 +578,12 @@ class ServerRequest(PolicyRunner):
             self.worker.transaction_layer.abandon_transaction(self.server_transaction)
 
     def on_all_branches_failed(self, fork: Fork, now: float) -> None:
-        """Resume the policy after all branches have failed, or else forward the best failure."""
+        """Handle the failure of all branches, by completing the result of `relay()`.
+
+        A feature may start a new attempt instead, for example with credentials. A policy that
+        awaits the result continues and decides what happens next. If the policy has already
+        returned, the best failure response is forwarded upstream.
+        """
         if self.is_resumed_after_takeover and _did_other_node_forward_cancel(fork):
             self.cancelled = fork.cancelled = True
             if self.relay_state.dialog is not None:
@@ -626,9 +643,9 @@ class ServerRequest(PolicyRunner):
     def on_timer(self, timer: int, now: float) -> None:
         """Send 100 Trying for an INVITE after 200 ms (RFC 3261 §17.2.1).
 
-        If the INVITE has not been forwarded yet, the 100 is postponed. Without a 100 the caller
-        keeps retransmitting, so another worker gets the INVITE if this worker crashes (rule R20 in
-        ARCHITECTURE.md).
+        The 100 is postponed, a limited number of times, while the INVITE has been neither forwarded
+        nor stored for recovery. The caller then keeps retransmitting, so the call is not lost if
+        this worker crashes (rule R20 in ARCHITECTURE.md).
         """
         server = self.server_transaction
         if server is None or server.datagram or self.final_status or self.dropped:
@@ -658,7 +675,8 @@ class ServerRequest(PolicyRunner):
         return True
 
     def reply_address(self) -> Address:
-        """Return the address for responses, always on the source host (§18.2.2, RFC 3581 §4).
+        """Return the address for responses, always on the source host (RFC 3261 §18.2.2, RFC 3581
+        §4).
 
         Some old phones send from one port and listen on another, so the port in Via is used if the
         host in Via is the source host. Otherwise the source port is used, because a phone behind
@@ -749,11 +767,11 @@ class ServerRequest(PolicyRunner):
 
 
 def _did_other_node_forward_cancel(fork: Fork) -> bool:
-    """Return True if the caller's CANCEL must have been forwarded by another cluster node.
+    """Return True if a branch's 487 shows that the caller has cancelled through another node.
 
-    This applies to an INVITE that this worker took over after a crash or failover. The evidence is
-    a 487 that arrived before the ring timeout, although this worker sent no CANCEL. Such a 487 has
-    no other cause.
+    This applies to an INVITE that this worker took over after a crash or failover. If a 487 arrives
+    before the ring timeout although this worker sent no CANCEL, another cluster node must have
+    forwarded the caller's CANCEL.
     """
     return any(
         branch.status == 487

@@ -46,10 +46,11 @@ class ResponseContext(BranchOwner):
     def store_callee_nat_address(
         self, message: Message, branch: Branch, client_transaction: Transaction
     ) -> None:
-        """Store the public address of a callee behind NAT, which differs from the Contact in its
-        response.
+        """Store the public address of a callee behind NAT in its branch.
 
-        The header edits that pass this address on to the caller are prepared too.
+        The caller's later requests must reach that address, so `branch.response_header_edits` is
+        set too. For an initial request, the edit adds a flow token to the response's Record-Route.
+        For an in-dialog request of an untracked call, it corrects the response's Contact.
         """
         target = branch.target
         real_address = responder_nat_address(message, target, client_transaction.address)
@@ -74,7 +75,7 @@ class ResponseContext(BranchOwner):
     def _forward_response(
         self, status: int, message: Message | None, branch: Branch, now: float
     ) -> None:
-        """Forward a branch's response upstream without our Via (§16.7 steps 3 and 9)."""
+        """Forward a branch's response upstream without our Via (RFC 3261 §16.7 steps 3 and 9)."""
         datagram = branch.forwarded_response
         branch.forwarded_response = b""
         if self.response_rewriter is not None and message is not None:
@@ -98,7 +99,8 @@ class ResponseContext(BranchOwner):
         self.worker.counters.add(STATEFUL_RESPONSES_RELAYED, 1)
 
     def _send_best_failure_response(self, best_branch: Branch, now: float) -> None:
-        """Forward the failure response of `best_branch` to the caller (§16.7 steps 6 to 9).
+        """Forward the failure response of `best_branch` to the caller (RFC 3261 §16.7 steps 6 to
+        9).
 
         A response is generated locally instead if the branch has none, or has one that must not be
         forwarded, such as 503.

@@ -7,9 +7,11 @@ from proxy.core.fork import Fork
 
 
 class RingTimeoutRestart:
-    """The rule for when a ring timeout starts again: at every 1xx above 100, or at the first 18x.
+    """The rule that decides which provisional responses restart the ring timeout.
 
-    It is consulted only when the timeout expires, so it adds no work to the response path.
+    With `at_every_1xx`, every response from 101 to 199 restarts it; otherwise only the first 18x of
+    a branch does. The rule is consulted only when the timeout expires, so it adds no work to the
+    response path.
     """
 
     def __init__(self, at_every_1xx: bool) -> None:

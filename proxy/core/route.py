@@ -23,9 +23,11 @@ _ROUTE_COOKIE_BYTES = 16
 def remove_own_routes(relay: Relay) -> bool:
     """Remove this server's own entries from a request's Route (RFC 3261 §16.4).
 
-    A strict router's rewriting is undone first. Return True if an entry proves that the request
-    belongs to a dialog routed through this server, by its signed cookie or by matching a tracked
-    dialog.
+    Return True if the request belongs to a dialog that was routed through this server. That is so
+    if a removed entry has a valid signature, or else if the request matches a tracked dialog.
+
+    If a strict router has put this server's entry into the Request-URI, the real Request-URI is
+    first restored from the last Route value.
     """
     if try_remove_own_route_fast(relay):
         return True

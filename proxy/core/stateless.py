@@ -128,11 +128,13 @@ def _restore_cseq_from_via_branch(
 ) -> Message:
     """Return `response` with the caller's original CSeq restored.
 
-    A node that is now unreachable may have increased the CSeq to authenticate to a trunk. The
-    signature in our Via branch covers the original CSeq. Lower numbers are therefore tried until
-    the signature verifies. If none does, `response` is returned unchanged.
+    The node that forwarded the request may have increased the CSeq to authenticate to a trunk, and
+    is now unreachable. The original number can still be found, because the signature in our Via
+    branch covers it: the CSeq is decreased until the signature is valid. If it never is, `response`
+    is returned unchanged.
 
-    `next_branch` and `origin` are passed to `Signer.verify_via_branch`.
+    `next_branch` is the branch of the second Via, and `origin` identifies the host from which the
+    request came.
     """
     for shift in range(min(MAX_CSEQ_OFFSET, response.cseq) + 1):
         restored = response_with_cseq(response, response.cseq - shift) if shift else response
@@ -179,9 +181,9 @@ def _with_callee_contact_token(
 ) -> Message:
     """Return the 2xx `response` with a signed token added to this server's Record-Route entry.
 
-    The token vouches for the gateway's Contact, so that toll fraud protection admits the caller's
-    re-INVITEs to that Contact. It is needed if no reachable node has stored the Contact in a dialog
-    record.
+    The token proves that the Contact came from the callee, such as a gateway. Toll fraud protection
+    needs that proof to allow the caller's re-INVITEs to the Contact, if no reachable node has
+    stored it in a dialog record.
     """
     data, contact = response.data, remote_target(response)
     own_route_at = data.find(
@@ -298,7 +300,8 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
 
 
 def handle_unmatched_ack(request: ProxyRequest, may_rewrite_from: bool) -> None:
-    """Handle an ACK that matches no transaction, usually by forwarding it statelessly (§16.11).
+    """Handle an ACK that matches no transaction, usually by forwarding it statelessly (RFC 3261
+    §16.11).
 
     Either the ACK is for a 2xx, or its transaction was lost in a worker crash. The ACK for this
     server's own stateless rejection is absorbed.
@@ -320,22 +323,33 @@ def handle_unmatched_ack(request: ProxyRequest, may_rewrite_from: bool) -> None:
 
 
 def _forward_rewritten_ack(request: ProxyRequest, may_rewrite_from: bool, ack: Message) -> None:
-    """Forward an ACK whose SDP the media relay has rewritten."""
+    """Forward `ack`, the copy of the ACK `request` whose SDP the media relay has rewritten.
+
+    `may_rewrite_from` is passed on to `forward_stateless_request`.
+    """
     ack_request = make_request(request.worker, ack, request.source, request.listener)
     ack_request.relay_state.topology_hiding_state = request.relay_state.topology_hiding_state
     _forward_ack(ack_request, may_rewrite_from)
 
 
 def _forward_ack(request: ProxyRequest, may_rewrite_from: bool) -> None:
-    """Forward an ACK statelessly and record it in its dialog."""
+    """Forward an ACK statelessly, and tell dialog tracking that it was sent.
+
+    `may_rewrite_from` is passed on to `forward_stateless_request`.
+    """
     observer = request.worker.features.dialog_observer
     if forward_stateless_request(request, may_rewrite_from) and observer is not None:
         observer.on_ack_sent(request.relay_state)
 
 
 def forward_stateless_request(request: ProxyRequest, may_rewrite_from: bool) -> bool:
-    """Forward an ACK or CANCEL without a transaction. Return False if it matches no known call and
-    is not forwarded.
+    """Forward an ACK or CANCEL without a transaction.
+
+    Return False if it is not forwarded, for example because it matches no known call.
+
+    `may_rewrite_from` is True if the policy may have changed the From of the INVITE. A request
+    without this server's Route entry then gets an anonymous From, because the From that the callee
+    saw is no longer known.
     """
     observer = request.worker.features.dialog_observer
     if (
@@ -384,9 +398,11 @@ def forward_stateless_request(request: ProxyRequest, may_rewrite_from: bool) -> 
 
 
 def _send_cancel_to_likely_targets(cancel: ProxyRequest, dialog_observer: DialogObserver) -> None:
-    """Send a CANCEL to each target to which an unreachable node may have forwarded its INVITE.
+    """Forward a CANCEL to the targets to which its INVITE was probably sent.
 
-    This is done only for a CANCEL from a registered phone or a trusted host.
+    The targets must be guessed if another cluster node forwarded the INVITE and became unreachable
+    before it replicated the call. This is done only for a CANCEL from a registered phone or a
+    trusted host.
     """
     if cancel.in_dialog or not cancel.is_for_us or not cancel.passes_loop_checks():
         return

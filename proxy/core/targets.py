@@ -46,10 +46,12 @@ def target_for_request_uri(relay: Relay) -> Target:
     """Return the target of a request that is forwarded to its Request-URI (RFC 3261 §16.5).
 
     The Request-URI may be the Contact of a phone behind NAT, with no proxy in between. The phone's
-    real address is then taken from the tracked dialog, or else from the flow token in our Route.
+    real address is then taken from the tracked dialog, or else from the flow token in this server's
+    Route entry.
 
-    The dialog does not always have the address. A call that spirals through another registrar has
-    only one dialog record, but a Route entry for each pass through this server.
+    The token is needed even in a tracked call if the call spirals through another registrar. The
+    single dialog record may then lack the address, whereas each pass through this server has its
+    own Route entry.
     """
     if not relay.message.to_tag:
         if relay.flow_tokens:
@@ -93,8 +95,8 @@ def retarget_if_flow_closed(relay: Relay, target: Target) -> None:
 def _recipient_aor(relay: Relay) -> bytes:
     """Return the address of record of the party to which a request is going.
 
-    This is normally the To URI. After a transfer To still names the former party, so the dialog
-    record is used instead.
+    This is normally the To URI. In a transferred call, the To header still names the party that has
+    left, so the URI is read from the dialog record instead.
     """
     dialog = relay.dialog
     if dialog is None or not relay.message.to_tag or not has_bridge_state(dialog.encoded_record):
@@ -206,7 +208,11 @@ def reachable_targets(
 
 
 def is_secure_target(phone: Target) -> bool:
-    """Return True if a phone is reached over TLS, by its own connection or at its Contact."""
+    """Return True if requests to a registered contact travel over TLS.
+
+    That is so if the phone has registered over a TLS or WSS connection, or if it is reached
+    directly at a sips: Contact.
+    """
     return has_tls_transport(phone.received) or (is_sips(phone.uri) and not phone.received)
 
 

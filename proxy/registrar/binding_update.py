@@ -36,8 +36,9 @@ class BindingUpdate:
     def needs_write(self) -> bool:
         """True if the AoR's location record must be written.
 
-        A retransmitted REGISTER needs no write for its removals, because their tombstones already
-        exist.
+        That is so if a binding has changed, or if the REGISTER removes a contact that this node
+        does not know. Such a removal is stored as a tombstone for the other nodes, unless the
+        REGISTER is a retransmission and has stored it already.
         """
         return self.has_changes or (
             len(self.removals_of_unknown_contacts) > 0 and not self.retransmitted_contact_count
@@ -174,9 +175,10 @@ def _contact_hostport(contact: bytes) -> bytes:
 
 
 def _remove_moved_instance_bindings(update: BindingUpdate, registration: ParsedRegister) -> None:
-    """Remove a phone's bindings at other addresses, matched by +sip.instance.
+    """Remove the old bindings of a phone that has registered from a new address.
 
-    Bindings with a reg-id are flows, which may coexist and are matched separately.
+    The phone is recognised by its +sip.instance. Bindings with a reg-id are left alone, because a
+    phone may have several outbound flows (RFC 5626) at once.
     """
     for new in list(update.changed_bindings):
         if not new.instance or new.reg_id:

@@ -12,8 +12,9 @@ def commit_location_record(
 ) -> bool:
     """Replace an AoR's location record, or delete it if `record` is None.
 
-    `commit_stamp` is the commit stamp obtained when the record was read. Return False without
-    writing if another process has changed the record since (see `SharedHashTable.commit`).
+    Return False without writing if another process has changed the record since it was read. Such a
+    change is detected through `commit_stamp`, which the table returned with the record (see
+    `SharedHashTable.commit`).
     """
     if record is None:
         return table.commit(aor, commit_stamp, None, 0, 0)

@@ -16,9 +16,12 @@ from proxy.sip.uri import Uri, aor_key, aor_key_of_version_0_1_0, canonical_ipv6
 class Domains:
     """The domains that this server is responsible for, checked on every request.
 
-    `load_rows` loads the rows of the `domain` table at runtime. `configured_domains` may include
-    our IP addresses. If `has_per_domain_users` is set, alice in one domain and alice in another are
-    different users. `machine_host_names` are names of this machine, treated like its addresses.
+    Further domains are loaded from the database's `domain` table at runtime, with `load_rows`.
+
+    Args:
+        configured_domains: The domains in the configuration; they may include our IP addresses.
+        has_per_domain_users: If True, alice in one domain and alice in another are different users.
+        machine_host_names: The names of this machine, which are treated like its addresses.
     """
 
     def __init__(
@@ -110,8 +113,10 @@ class Domains:
         return aor_key(uri, self.local_domain_for_host(uri.host) or b"")
 
     def fallback_aors(self, uri: Uri) -> list[bytes]:
-        """Return the alternative AoRs to look up if `uri` has no binding, such as the same user in
-        other local domains.
+        """Return the other AoRs under which to look for a user if `uri` has no binding.
+
+        These are the AoR key in the format of sipherd 0.1.0, and the same user in each of
+        `fallback_domains`. The list is empty if `uri` does not name a local user.
         """
         aors: list[bytes] = []
         if not uri.is_sip or not uri.user or self.local_domain_for_host(uri.host) is None:

@@ -80,8 +80,10 @@ class LocationEditor:
         now_ms: int,
         received: bytes | None = None,
     ) -> bool:
-        """Mark a registered contact as responding or not responding to NAT keepalive pings. Return
-        False if the AoR has no such contact.
+        """Mark a registered contact as responding or not responding to NAT keepalive pings.
+
+        If `received` is given, only the binding with that source address is marked. Return False if
+        the AoR has no such binding.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, commit_stamp = self._read_bindings(aor)
@@ -104,8 +106,10 @@ class LocationEditor:
         raise LockTimeout(f"the record of {aor!r} is changing too fast to mark a binding")
 
     def remove_push_token(self, aor: bytes, token: bytes, now_ms: int) -> None:
-        """Remove a push notification token from an AoR's bindings. Shorten their expiry to at most
-        `max_expires` from now, the limit for bindings without a token.
+        """Remove a push notification token from an AoR's bindings.
+
+        Bindings with a token may be granted a longer expiry than others. The affected bindings are
+        therefore shortened to expire at most `max_expires` seconds from now.
         """
         latest_expiry = now_ms // 1_000 + self.registrar_rules.max_expires
         for _ in range(MAX_COMMIT_ATTEMPTS):
@@ -141,14 +145,14 @@ class LocationEditor:
     def enforce_binding_limit_after_merge(
         self, aor: bytes, max_bindings: int, merged_records: tuple[bytes, bytes], now_ms: int
     ) -> int:
-        """Remove the bindings by which an AoR exceeds `max_bindings` after a replication merge.
+        """Remove an AoR's excess bindings after a merge with a peer's record; return their number.
 
-        Return the number removed. Permanent and recently registered bindings are kept in preference
-        to others. Every node ranks the bindings alike, so all nodes remove the same ones.
+        Permanent and recently registered bindings are kept in preference to others. Every node
+        ranks the bindings alike, so all nodes remove the same ones.
 
-        `merged_records` are the records that were merged. One of them may already exceed the limit,
-        because `ul_add` and an edge proxy are allowed to add more bindings. Its number of bindings
-        is then used as the limit.
+        The limit is normally `max_bindings`. If one of the two `merged_records` had more live
+        bindings even before the merge, that number is the limit, because the `ul_add` command and
+        an edge proxy may exceed `max_bindings`.
         """
         now = now_ms // 1_000
         for source in merged_records:
@@ -165,7 +169,11 @@ class LocationEditor:
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
 
     def move_bindings(self, old_aor: bytes, aor: bytes, now: int, now_ms: int) -> None:
-        """Move the live bindings from `old_aor` to `aor`, keeping contacts already there."""
+        """Move the live bindings from `old_aor` to `aor`.
+
+        If `aor` already has a binding with the same contact, that binding is kept and the old one
+        is discarded.
+        """
         for binding in self._read_bindings(old_aor)[0]:
             contacts = [old.contact for old in self._read_bindings(aor)[0]]
             if binding.is_live(now) and binding.contact not in contacts:

@@ -1,4 +1,7 @@
-"""Removal of expired bindings from the location table, by the `timekeeper` process."""
+"""Removal of expired bindings from the location table.
+
+This runs in `timekeeper`, the background process for periodic work, not in the SIP workers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""History events for registrations that are added, moved, removed or expired."""
+"""Events for the history that operators can query: a contact registers, changes its address,
+unregisters or expires.
+"""
 
 from __future__ import annotations
 

@@ -162,7 +162,11 @@ def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
 
 
 def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
-    """Return the target for the binding at `offset` of a valid location record."""
+    """Build the `Target` through which a request is forwarded to a registered contact.
+
+    `offset` is the binding's offset in the location record `payload`, which must already be
+    validated. `methods` is the bit mask of the SIP methods that the contact allows.
+    """
     target = Target.__new__(Target)
     target.uri = read_binding_text_field(payload, offset, CONTACT_STRING_INDEX)
     target.received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
@@ -193,9 +197,9 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
 def read_register_source_hosts(payload: bytes, offset: int) -> bytes:
     """Return the source and Via hosts of the REGISTER that created a stored binding.
 
-    `offset` is the binding's offset in the location record `payload`. The hosts are stored only for
-    a binding that points somewhere other than the REGISTER's source. For all other bindings the
-    result is empty.
+    The hosts are stored, for toll fraud checks, only if requests for the binding go to a host other
+    than the one that sent the REGISTER. For all other bindings the result is empty. `offset` is the
+    binding's offset in the location record `payload`.
     """
     start = binding_text_field_offset(payload, offset, BINDING_STRING_COUNT)
     end = binding_text_fields_end_offset(payload, offset)

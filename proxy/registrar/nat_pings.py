@@ -58,10 +58,11 @@ NatPing = tuple[bytes, Address, int]  # datagram, destination, listener index
 
 
 def parse_ping_response(data: bytes) -> int:
-    """Return `status << 32 | ping ID` for a response to a NAT ping, or -1 for anything else.
+    """Recognise a response to a NAT keepalive ping without parsing it fully (fast path).
 
-    This fast path expects our Via to be echoed unchanged. `NatPingScheduler.on_response` handles
-    other forms.
+    Return the status code and the ping ID packed as `status << 32 | ping_id`, or -1 for any other
+    datagram. This works only if the phone has copied our Via unchanged. Other responses are parsed
+    and go to `NatPingScheduler.on_response`.
     """
     if len(data) < _MIN_PING_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
         return -1
@@ -180,11 +181,11 @@ class NatPingScheduler:
         """Return True if this node must send NAT keepalive pings to the binding at `offset`.
 
         The binding must be live and behind NAT, and this node must be responsible for it. A binding
-        that was registered for at most one ping `interval` needs no pings, because its refreshes
-        keep the NAT open.
+        whose expiry is at most `interval` seconds needs no pings, because its refreshes keep the
+        NAT open.
 
-        A ping is not skipped just because a REGISTER arrived recently. Pings follow a fixed
-        schedule, so the NAT could then see no traffic for up to two intervals.
+        Any other binding is pinged even right after a REGISTER. Pings follow a fixed schedule, so
+        skipping one could leave the NAT without traffic for up to two intervals.
         """
         return (
             get_u16(payload, offset + FLAGS_OFFSET) & FLAG_BEHIND_NAT != 0
@@ -240,9 +241,11 @@ class NatPingScheduler:
     def _on_unresponsive(
         self, aor: bytes, contact: bytes, payload: bytes, offset: int, missed_pings: int, now: int
     ) -> bool:
-        """Mark a contact as unresponsive, or remove it if its re-registration is overdue too.
+        """Handle a contact that has missed NAT keepalive pings; return True if it was removed.
 
-        Return True if it was removed.
+        The contact is removed if it has missed `_MAX_MISSED_PINGS` pings and is also late in
+        refreshing its registration. Otherwise it is only marked as unresponsive. A contact with a
+        push token is never removed here, because its app may be suspended.
         """
         modified = get_u32(payload, offset + MODIFIED_TIME_OFFSET)
         expires = get_u32(payload, offset + EXPIRES_OFFSET)
@@ -303,10 +306,13 @@ class NatPingScheduler:
         return True
 
     def record_ping_responses(self, ping_ids: list[int], wall_ms: int) -> list[int]:
-        """Record that the NAT keepalive pings with the IDs `ping_ids` got a response.
+        """Record that NAT keepalive pings got a response, so their contacts are alive.
 
-        Only the low 32 bits of each item are used as the ID. Return the IDs for which this worker
-        has no outstanding ping, such as pings that another worker sent.
+        Each item of `ping_ids` holds a ping ID in its low 32 bits. The higher bits, where
+        `parse_ping_response` puts the status code, are ignored.
+
+        Return the IDs for which this worker has no outstanding ping, such as pings that another
+        worker sent.
         """
         foreign_ids: list[int] = []
         for ping_id in ping_ids:

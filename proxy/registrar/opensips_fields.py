@@ -62,9 +62,10 @@ def _restore_opensips_data(row: LocationRow, opensips_data: OpensipsContactData)
 
 
 class OpensipsOnlyFieldsCache:
-    """A cache of the data in `location` rows that only OpenSIPS uses, so that rewriting keeps it.
+    """A cache of the data in `location` rows that only OpenSIPS uses.
 
-    Entries are keyed by AoR and by the text of the `contact` column.
+    The data is put back when sipherd updates a row in the database, so that it is not lost. Entries
+    are keyed by AoR and by the text of the `contact` column.
     """
 
     def __init__(self) -> None:
@@ -81,7 +82,11 @@ class OpensipsOnlyFieldsCache:
             self._data_by_aor[aor].pop(str(row["contact"]), None)
 
     def restore_rows(self, aor: bytes, rows: list[LocationRow]) -> None:
-        """Add the cached OpenSIPS-only data to an AoR's `location` rows before they are written."""
+        """Put back the data that only OpenSIPS uses into an AoR's `location` rows.
+
+        Call this before the rows are written to the database. The data was cached by `store_row`,
+        and would otherwise be lost because sipherd builds the rows from its own bindings.
+        """
         parts = self._data_by_aor.get(aor, {})
         for row in rows:
             if row["contact"] in parts:

@@ -15,10 +15,14 @@ _REQUIRE_OUTBOUND_HEADER: Final = b"Require: outbound\r\n"
 
 
 def outbound_require_header(request: Message, accepts_path: bool) -> bytes:
-    """Return the Require line for the 200 to a REGISTER; empty if Outbound does not apply.
+    """Return `Require: outbound` for the 200 to a REGISTER, or b"" if SIP Outbound is not used.
 
-    It applies if the phone supports it and registers a flow, and the first hop keeps that flow:
-    either this server, or an edge proxy whose Path has the `ob` parameter.
+    Outbound (RFC 5626) is used if all of these hold:
+
+    - The REGISTER has the option tag `outbound`.
+    - One of its contacts has an instance and a reg-id.
+    - The first hop is this server, or an edge proxy whose Path has the `ob` parameter. The Path
+      counts only if `accepts_path` is True.
     """
     if not _has_outbound_option_tag(request, SUPPORTED) and not _has_outbound_option_tag(
         request, REQUIRE

@@ -1,9 +1,11 @@
 """SIP push notifications (RFC 8599): parsing and storing the push parameters of a Contact.
 
-Anyone who knows the push token can wake the phone, and the contact URI is widely visible. The token
-is therefore removed from the URI and stored in an extension field of the binding. The field holds
-the provider, param and prid, separated by spaces. `PUSH_CONTACT_URI_SUFFIX` is appended to the URI,
-so that a lookup can tell that the binding has a token.
+The push token consists of `pn-provider`, `pn-param` and `pn-prid`. Anyone who knows it can wake the
+phone, and the contact URI is widely visible. The token is therefore removed from the URI and stored
+in an extension field of the binding, with spaces between its three parts.
+
+`PUSH_CONTACT_URI_SUFFIX` is appended to the URI, so that a lookup can tell that the binding has a
+token.
 """
 
 from __future__ import annotations
@@ -113,8 +115,10 @@ class PushRecipient(NamedTuple):
         return blake2b(self.token, digest_size=8).hexdigest().encode()
 
     def push_parameters(self, event: str) -> dict[str, str]:
-        """Return the RFC 8599 `pn-provider`, `pn-param` and `pn-prid` to use for a call or a
-        message.
+        """Return the RFC 8599 `pn-provider`, `pn-param` and `pn-prid`, keyed without `pn-`.
+
+        `event` matters only for Apple devices, which can have two tokens: "message" selects the
+        token for messages, and any other value the token for calls.
         """
         parts = (unquote(part.decode("utf-8", "replace")) for part in self.token.split(b" "))
         provider, param, prid = parts
@@ -128,13 +132,17 @@ def _select_apns_destination(
 ) -> tuple[str, str, str]:
     """Return the provider, topic and device token for an Apple push notification.
 
-    The `event` "message" needs a `remote` token, and any other event needs a `voip` token. If the
-    phone has no token of that type, another of its tokens is used.
+    The `event` "message" needs a token of type `remote`, and any other event one of type `voip`. If
+    the phone has no token of that type, another of its tokens is used.
 
-    Linphone puts one or two tokens into `prid`, as `AAAA:remote&BBBB:voip`. It appends their types
-    to the app name in `param`, as `TEAM.org.example.remote&voip`. A token without a type gets the
-    first of those types that no other token has. Before RFC 8599, Linphone sent no team ID and put
-    the environment last: `org.example.voip.dev`.
+    `param` and `prid` are the Contact's `pn-param` and `pn-prid`. Linphone's formats are
+    understood:
+
+    - `prid` has one or two tokens, as in `AAAA:remote&BBBB:voip`.
+    - `param` lists the token types after the app name, as in `TEAM.org.example.remote&voip`. A
+      token without a type gets the first listed type that no other token has.
+    - Before RFC 8599, `param` had no team ID and ended in the environment, as in
+      `org.example.voip.dev`.
     """
     app, _, suffix = param.rpartition(".")
     if suffix in ("prod", "dev") and not _APPLE_TEAM_ID_PATTERN.match(param):

@@ -172,12 +172,14 @@ def _is_tombstone(payload: bytes, offset: int) -> bool:
 
 
 def amount_for_binding_count_gauge(payload: bytes, count: int) -> int:
-    """Return the amount that a location record adds to `statistics_total`, the running sum from
-    which the location table's number of bindings is read.
+    """Return the amount that a location record contributes to the table's binding count.
 
-    This is the record's number of bindings, not counting tombstones. A record that holds only
-    tombstones contributes the large constant `COUNT_INCREMENT_PER_UNREGISTERED_AOR` instead. Both
-    the number of bindings and the number of tombstone-only records can thus be read from one total.
+    This is normally the record's number of bindings, not counting tombstones (removal markers). The
+    table adds up these amounts in `statistics_total`.
+
+    A record that holds only tombstones contributes the large constant
+    `COUNT_INCREMENT_PER_UNREGISTERED_AOR` instead, so that the number of such records can be read
+    from the same total.
     """
     increment = 0
     offset = HEADER_BYTES

@@ -299,9 +299,10 @@ class BindingsCodec(RecordCodec):
     """Codec that validates and merges location records for replication."""
 
     def is_valid_body(self, body: bytes) -> bool:
-        """Return True if `body` is a valid full or delta location record.
+        """Return True if `body`, as received from a peer, is a well-formed location record.
 
-        Each binding needs a version, an origin, and a contact or reg-id.
+        In a full record, each binding needs a version, an origin node, and a contact or reg-id. The
+        short form that `encode_delta` builds for a registration refresh is accepted too.
         """
         if len(body) > 0 and body[0] == FORMAT_VERSION_WITHOUT_STRINGS:
             return _is_valid_delta(body)
@@ -342,8 +343,9 @@ class BindingsCodec(RecordCodec):
     def compute_hashes_for_sync_check(self, body: bytes) -> int:
         """Compute the checksums by which cluster nodes compare their copies of a location record.
 
-        The sum for the live bindings is stored in `live_data_fingerprint`, and that for the
-        tombstones of removed bindings in `tombstone_fingerprint`.
+        The checksum of the live bindings is stored in the attribute `live_data_fingerprint`, and
+        the checksum of the tombstones (removal markers) in `tombstone_fingerprint`. The return
+        value is always 0.
         """
         live_hash = 0
         tombstone_hash = 0

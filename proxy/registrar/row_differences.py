@@ -27,13 +27,14 @@ COMMIT_OUTCOME_UNKNOWN_SENTINEL: Final = -1
 
 
 class KnownDatabaseRows(NamedTuple):
-    """This node's record of which rows the database holds for one AoR. It is based on what this
-    node has read from the database or written to it.
+    """The rows that the database holds for one AoR, as this node last read or wrote them.
 
-    `row_ids_and_versions` alternates row IDs and versions, in one flat tuple to save memory per
-    phone. If the AoR has a single row, `static_fields_digest` is a digest of the fields that a
-    refresh leaves unchanged; it is 0 if unknown. `newest_tombstone_version` is the version of the
-    last removal written to the database.
+    Attributes:
+        row_ids_and_versions: Row IDs alternating with their versions, in one flat tuple to save
+            memory.
+        static_fields_digest: If the AoR has a single row, a digest of the fields that a
+            registration refresh leaves unchanged; 0 if unknown.
+        newest_tombstone_version: The version of the last binding removal written to the database.
     """
 
     row_ids_and_versions: tuple[int, ...]
@@ -51,10 +52,13 @@ class KnownDatabaseRows(NamedTuple):
 class RowChanges(NamedTuple):
     """The database writes that bring the `location` rows of one AoR up to date.
 
-    `rows_to_delete` maps row IDs to versions. A row is deleted only if its version in the database
-    is not higher than the given one. `unwritten_tombstones` are the removals not yet written to the
-    database. `database_rows_after_write` describes the rows after the writes, and is None if
-    nothing is left.
+    Attributes:
+        rows_to_delete: A version for each row ID. The row is deleted unless the database has a
+            higher version of it.
+        unwritten_tombstones: The markers of removed bindings whose removal has not yet been written
+            to the database.
+        database_rows_after_write: What the database will hold afterwards; None if the AoR has
+            neither bindings nor tombstones.
     """
 
     rows_to_write: list[LocationRow]
@@ -69,8 +73,13 @@ NO_KNOWN_ROWS: Final = KnownDatabaseRows(())
 def make_known_rows(
     versions: Iterable[tuple[int, int]], static_fields_digest: int = 0, removal_version: int = 0
 ) -> KnownDatabaseRows:
-    """Build the description of one AoR's database rows (`KnownDatabaseRows`). `versions` holds a
-    (row ID, version) pair for each row.
+    """Build a `KnownDatabaseRows`, which records the rows that the database holds for one AoR.
+
+    Args:
+        versions: A (row ID, version) pair for each row.
+        static_fields_digest: A digest of the fields that a registration refresh leaves unchanged; 0
+            if unknown.
+        removal_version: The version of the last binding removal written to the database.
     """
     return KnownDatabaseRows(
         tuple(item for pair in versions for item in pair), static_fields_digest, removal_version
@@ -85,14 +94,20 @@ def compute_row_changes(
     by_call_id: bool,
     default_domain: bytes = b"",
 ) -> RowChanges | None:
-    """Return the writes that bring an AoR's rows up to date, or None if none are needed.
+    """Return the database writes that bring an AoR's `location` rows up to date, or None if none
+    are needed.
 
-    `key` is the AoR, `known_rows` describes its rows in the database, and `bindings` are its
-    bindings in memory. `by_call_id` makes the Call-ID part of each row's ID. `default_domain` is
-    the domain to omit from rows when OpenSIPS runs without domains.
+    Every change raises a binding's version, so a row with the same version is up to date. A row
+    with a higher version comes from a wrong clock. It is deleted first, because no write would
+    replace it.
 
-    Every change raises a binding's version, so a row with the same version is up to date. A higher
-    version comes from a wrong clock: that row is deleted first, because no write would replace it.
+    Args:
+        key: The AoR.
+        known_rows: The rows that the database holds for the AoR.
+        bindings: The AoR's bindings in memory.
+        to_db_time: Converts a Unix time to the database's format.
+        by_call_id: If True, each row's ID depends on the Call-ID too.
+        default_domain: The domain to omit from rows when OpenSIPS runs without domains.
     """
     known = known_rows or NO_KNOWN_ROWS
     versions = known.versions_by_row_id
@@ -149,9 +164,9 @@ def tombstone_removes_binding(tombstone: Binding, binding: Binding) -> bool:
 def union_of_known_rows(
     before: KnownDatabaseRows | None, after: KnownDatabaseRows | None
 ) -> KnownDatabaseRows:
-    """Return the rows that the database may hold after a transaction with unknown outcome.
+    """Return the rows that the database may hold when it is unknown whether a commit succeeded.
 
-    These are the rows of both states, `before` and `after` the transaction.
+    These are the rows from `before` the SQL transaction together with those expected `after` it.
     """
     old, new = (before or NO_KNOWN_ROWS), (after or NO_KNOWN_ROWS)
     rows = old.versions_by_row_id
@@ -168,11 +183,11 @@ def merge_loaded_bindings(
     now: int,
     is_same_binding: Callable[[Binding, Binding], bool],
 ) -> list[Binding] | None:
-    """Merge bindings loaded from the database into an AoR's in-memory bindings.
+    """Merge the bindings `loaded` from the database into an AoR's in-memory bindings `stored`.
 
-    Return None if nothing changes. A binding that is only in the database is added, unless it was
-    removed later in memory. An expired row is used only if it is a newer state of an in-memory
-    binding.
+    Return the merged list, or None if nothing changes. If both have a binding, the newer version
+    wins, even if it has expired. A binding that is only in the database is added, unless it has
+    expired or this node has a newer record of its removal.
     """
     merged = list(stored)
     has_changed = False

@@ -37,12 +37,14 @@ _MAX_DB_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
 
 
 class LocationWritePlan(NamedTuple):
-    """Changed location records, sorted by how they are written to the database.
+    """The database writes for a batch of changed location records, split into two kinds.
 
-    `sql_parameters_per_refresh` holds the parameters of one short UPDATE for each plain
-    registration refresh. `known_rows_after_write` describes the rows after those updates.
-    `records_needing_full_write` holds (AoR, record) for all other changes, which need a full
-    comparison with the database rows.
+    Attributes:
+        sql_parameters_per_refresh: The parameters of one short UPDATE for each plain registration
+            refresh.
+        known_rows_after_write: For each refreshed AoR, what the database holds after the UPDATE.
+        records_needing_full_write: An (AoR, record) pair for every other change. These records must
+            be compared in full with their database rows.
     """
 
     sql_parameters_per_refresh: list[RefreshUpdateParameters]

@@ -121,8 +121,9 @@ def location_row(
 
 
 def _encode_kv_store(version: int, kv_items: Mapping[str, str]) -> str:
-    """Return the kv_store JSON for a row, with the version first; `kv_store_entries` must not be
-    empty.
+    """Return the JSON for a row's `kv_store` column: the binding's version, then `kv_items`.
+
+    `kv_items` must not be empty.
     """
     texts = orjson.dumps(kv_items).decode()
     if "\\u0000" in texts:
@@ -136,8 +137,8 @@ def _encode_kv_store(version: int, kv_items: Mapping[str, str]) -> str:
 def fit_to_column(column: str, value: bytes, kv_items: dict[str, str]) -> str:
     """Return `value` as text that fits a column of the `location` table.
 
-    If the text had to be cut or altered, the full value is added to `kv_store_entries`, the dict
-    for the `kv_store` column.
+    If the text had to be cut or altered, the full value is added to `kv_items`, the dict that
+    becomes the row's `kv_store` column.
     """
     text = value.decode("utf-8", "replace")
     is_storable = "\0" not in text and "\ufffd" not in text
@@ -315,7 +316,11 @@ def _parse_q(value: Any, kv_items: dict[str, str]) -> int:
 
 
 def _received_address(uri: bytes) -> bytes:
-    """Return the address in a `received` URI such as sip:192.0.2.1:5060;transport=udp."""
+    """Convert the URI in a `location` row's `received` column to a binding's source address.
+
+    For example, `sip:192.0.2.1:5060;transport=udp` becomes `192.0.2.1:5060`. Any other transport
+    parameter is kept.
+    """
     return uri.rpartition(b"@")[2].removeprefix(b"sip:").replace(b";transport=udp", b"")
 
 

@@ -37,9 +37,10 @@ _recent_address_cache: list[Address | None] = [None] * 256
 class Address:
     """An immutable transport address: IP address, port, transport and, if any, connection (flow).
 
-    `hostport_with_uri_params` is the text after `sip:` in a URI that leads to this address, over
-    the same connection if there is one. `via_flow_param` caches how this proxy's Via identifies
-    that connection.
+    Attributes:
+        hostport_with_uri_params: The address as a SIP URI without `sip:`. Its parameters name the
+            transport and the connection.
+        via_flow_param: The cached parameter that names the connection in this proxy's Via.
     """
 
     __slots__ = (

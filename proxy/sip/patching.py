@@ -188,7 +188,7 @@ def _rewrite_top_via(data: bytes, via_offsets: list[int], source: Address) -> by
 
 
 def response_address(via: Via) -> Address | None:
-    """Return the destination of a response with this top Via (§18.2.2, RFC 3581 §4).
+    """Return the destination of a response with this top Via (RFC 3261 §18.2.2, RFC 3581 §4).
 
     Return None for a host name or a broadcast or multicast address (RFC 4475 §3.3.12). maddr is
     ignored, because it would let any sender direct our responses at a third party.
@@ -202,7 +202,7 @@ def response_address(via: Via) -> Address | None:
 
 
 def response_address_for_closed_flow(response: bytes, closed_flow: Address) -> Address | None:
-    """Return the address for sending a response after its connection has closed (§18.2.2).
+    """Return the address for sending a response after its connection has closed (RFC 3261 §18.2.2).
 
     This is the request's source host with the port from the top Via. Return None for UDP, and for
     WebSocket clients, which accept no connections.
@@ -436,7 +436,9 @@ def build_ack(request_sent: Message, response: Message, max_forwards: int = 70) 
 
 
 def build_cancel(request_sent: Message, max_forwards: int = 70, reason: bytes = b"") -> bytes:
-    """Build the CANCEL for a sent request (§9.1); `reason` holds Reason lines (RFC 3326)."""
+    """Build the CANCEL for a sent request (RFC 3261 §9.1); `reason` holds Reason lines (RFC
+    3326).
+    """
     return _build_hop_by_hop_request(
         request_sent, b"CANCEL", _raw_header_lines(request_sent, TO), max_forwards, reason
     )

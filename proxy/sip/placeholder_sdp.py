@@ -1,6 +1,7 @@
-"""Placeholder SDP for a party without media, which accepts every audio codec and sends nothing.
+"""Placeholder SDP that this server sends on behalf of a party that has no media endpoint.
 
-The other party still hears music on hold if a media relay plays it on this party's behalf.
+The SDP accepts every audio codec, although no RTP is sent. The other party still hears music on
+hold if a media relay plays it.
 """
 
 from __future__ import annotations

@@ -170,10 +170,11 @@ def _scan_via_fast(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
 
 
 def _scan_via_param_fast(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
-    """Fast path for scanning the Via parameters `branch`, `rport`, `received` and our own `th`.
+    """Scan one common Via parameter by a fast path, and return the index after it.
 
-    Return the index after the parameter. Return -1 if the full scan is needed, because the
-    parameter has another name or spelling or is a repeat.
+    The common parameters are `branch`, `rport`, `received` and this server's topology hiding token
+    `th`. Return -1 if the full scan is needed, because the parameter has another name or spelling
+    or is a repeat.
     """
     if pos + 8 <= end and word_at(data, pos) == _BRANCH_PARAM_PREFIX:
         slot = 5

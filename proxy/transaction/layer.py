@@ -1,6 +1,6 @@
 """The SIP transaction layer, sans-I/O: it takes messages and time, and queues datagrams.
 
-The caller parses a message, passes it to `TransactionLayer.match_received_message`, fires the due
+The worker parses a message, passes it to `TransactionLayer.match_received_message`, fires the due
 timers, and sends the contents of `outbox`. The layer uses no socket, clock or randomness. Matching
 follows RFC 3261 §17.1.3 and §17.2.3.
 """
@@ -219,12 +219,13 @@ class Transaction(TransactionEntry):
 
 
 class TransactionLayer:
-    """All SIP transactions of one worker. Their memory is limited by counting slots of
-    `BYTES_PER_TRANSACTION_SLOT` bytes; each transaction takes at least one.
+    """The transaction layer of one worker, which holds all of its SIP transactions.
 
-    `capacity` limits their total number of slots (see `is_full`). A large message takes several
-    slots, because it is kept as long as its transaction. `outbox` collects (datagram, address,
-    listener, transaction or None) in sending order.
+    Memory is limited to `capacity` slots of `BYTES_PER_TRANSACTION_SLOT` bytes (see `is_full`).
+    Each transaction takes at least one slot, and several if it stores a large message.
+
+    Messages to send are appended to `outbox`, as (datagram, address, listener, transaction or
+    None).
     """
 
     def __init__(self, config: TimerConfig, capacity: int) -> None:
@@ -303,7 +304,7 @@ class TransactionLayer:
         return STRAY_ACK if server.state == _STATE_ACCEPTED else ABSORBED_BY_TRANSACTION
 
     def _receive_response(self, response: Message, now: float) -> int:
-        """Pass a response to its client transaction (§17.1.3) and return a
+        """Pass a response to its client transaction (RFC 3261 §17.1.3) and return a
         `TransactionMatchResult` value.
         """
         client = self.find_client_transaction(response.branch, response.cseq_method)
@@ -323,7 +324,7 @@ class TransactionLayer:
         return RESPONSE_AFTER_FINAL
 
     def find_cancelled_invite(self, cancel: Message) -> Transaction | None:
-        """Return the INVITE server transaction that a CANCEL targets (§9.2), or None."""
+        """Return the INVITE server transaction that a CANCEL targets (RFC 3261 §9.2), or None."""
         return self.find_server_transaction(cancel, "INVITE")
 
     def find_server_transaction(self, request: Message, method: str) -> Transaction | None:
@@ -530,8 +531,10 @@ class TransactionLayer:
         self.timers.start(now, interval, transaction, RETRANSMIT_TIMER_FIRED)
 
     def _retransmit_stat_index(self, interval: float) -> int:
-        """Return the index of the counter for requests that are retransmitted after `interval`
-        seconds.
+        """Return the index in `stats` of the counter for a request retransmission.
+
+        The first, the second, the third and all later retransmissions are counted separately. They
+        are told apart by `interval`, the retransmission interval in seconds, which doubles from T1.
         """
         if interval >= 8 * self.t1:
             return _STAT_LATER_REQUEST_RETRANSMISSIONS

@@ -7,8 +7,9 @@ Rule 2: every (state, stimulus) pair is listed. Irrelevant pairs are NO_TRANSITI
 Rule 3: timers are never cancelled. A timer that fires in a state that no longer needs it is
 ignored, and the transaction is freed after its last timer.
 
-Rule 4: PASS_TO_TU and the reports come last. They run the transaction user's code, so the
-timer that ends the transaction must already be running.
+Rule 4: PASS_TO_TU and the actions that report a timeout or error come last in a transition. They
+run the code of the transaction user (TU), so the timer that ends the transaction must already be
+running.
 
 The tables assume an unreliable transport: over UDP, timers D, I, J and K are not zero (§17.1.1.2).
 """

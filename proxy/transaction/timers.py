@@ -122,7 +122,10 @@ class TimerQueue:
 
 
 class Timers:
-    """The timer queues of one process, on a monotonic clock that the caller supplies."""
+    """The timer queues of one process.
+
+    This class reads no clock. The calling code passes in the current monotonic time as `now`.
+    """
 
     def __init__(self) -> None:
         self._queues: list[TimerQueue] = []

@@ -1,1 +1,1 @@
-"""Next-hop selection: DNS (RFC 3263), open connections, and the nodes that own them."""
+"""Next-hop selection: DNS lookups (RFC 3263) and routing over open connections (flows)."""

@@ -37,12 +37,11 @@ def is_reachable(worker: WorkerContext, target: Target) -> bool:
 
 
 def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) -> None:
-    """If a target's TCP, TLS or WebSocket connection has closed, point the target to the connection
-    over which the phone has re-registered.
+    """Point a target whose connection has closed to the phone's new connection, if there is one.
 
-    The phone is looked up among the contacts registered for `aor`, by the user part of its Contact,
-    because it may have re-registered from another port or network. Of several candidates, one with
-    the same transport is preferred.
+    The new connection is looked up among the contacts registered for `aor`. Only the user part of
+    the Contact must match, because the phone may have re-registered from another port or network.
+    Of several matches, one with the same transport is preferred.
     """
     old_uri = parse_uri(target.uri)
     user, is_same_transport = old_uri.user, False
@@ -59,11 +58,11 @@ def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) ->
 def party_address_after_reconnect(
     worker: WorkerContext, aor: bytes, contact: bytes, real_address: bytes
 ) -> bytes:
-    """Return the address at which a caller or callee can be reached now, which changes if its phone
-    has reconnected during the call.
+    """Return the current address of a caller or callee whose phone may have reconnected.
 
-    That is the stored address `real_address`, unless its connection has closed and the phone has
-    registered for `aor` over a new one.
+    This is normally `real_address`, the address stored for the call. If that connection has closed
+    and the phone with the Contact URI `contact` has registered again for `aor`, it is the new
+    address.
     """
     target = target_for(contact)
     target.received = real_address

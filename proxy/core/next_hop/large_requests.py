@@ -1,8 +1,9 @@
-"""TCP for requests that may exceed the MTU, if the next hop accepts it (RFC 3261 §18.1.1).
+"""Switching to TCP for requests that may exceed the MTU (RFC 3261 §18.1.1).
 
-Fragmented UDP packets may be lost. Many carriers listen on UDP only, so the request falls back to
-UDP if TCP fails, and that is cached for a while. Requests to phones registered over UDP and
-in-dialog requests always stay on UDP.
+Fragmented UDP packets may be lost. However, many carriers listen on UDP only, so the request falls
+back to UDP if TCP fails. TCP is then not tried for that next hop for ten minutes.
+
+Requests to phones registered over UDP and in-dialog requests always stay on UDP.
 """
 
 from __future__ import annotations

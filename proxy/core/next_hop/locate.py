@@ -248,7 +248,9 @@ def _srv_priority(record: Srv) -> int:
 def _select_naptr_service(
     records: Sequence[Naptr], transports: Sequence[int] = (UDP,)
 ) -> tuple[int, bytes] | None:
-    """Return the transport and SRV name of the best usable NAPTR record (§4.1), or None."""
+    """Return the transport and SRV name of the best usable NAPTR record (RFC 3263 §4.1), or
+    None.
+    """
     services = {TRANSPORT_SPECS[transport].naptr_service: transport for transport in transports}
     usable = [
         record

@@ -107,11 +107,13 @@ def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, real_address
 def edits_adding_callee_flow_token(
     signer: Signer, route: bytes, response: Message, contact: bytes, real_address: bytes
 ) -> tuple[tuple[int, bytes | None], ...]:
-    """Return the edit that adds the callee's flow token to our Record-Route in a response.
+    """Return the header edits that add the callee's flow token to a response's Record-Route.
 
-    `route` is this server's Record-Route entry. The result is empty unless that entry is the top
-    one. The edit is allowed because a proxy may give each party a different Record-Route (RFC 3261
-    §16.7 step 8).
+    The token carries `real_address`, the NAT address of the callee whose Contact URI is `contact`.
+    A proxy may give each party a different Record-Route (RFC 3261 §16.7 step 8).
+
+    `route` is the start of this server's Record-Route entry. The result is one (header index, new
+    value) pair, or empty if that entry is not the top one.
     """
     index = response.first_header_index(RECORD_ROUTE)
     if index < 0 or not contact:
@@ -128,13 +130,16 @@ def edits_adding_callee_flow_token(
 
 
 def callee_contact_token(signer: Signer, message: Message, contact: bytes, host: bytes) -> bytes:
-    """Return a signed Record-Route parameter which proves that a Contact came from the callee. It
-    lets a node without the dialog record check that the Request-URI of an in-dialog request is that
-    Contact, and not a new number that the caller dials.
+    """Return a signed Record-Route parameter which proves that a Contact came from the callee.
 
-    `contact` is the Contact URI in the callee's 2xx, and `host` is the host that sent the 2xx. The
-    signature covers `host` and the user part of `contact`. `message` supplies the Call-ID and From
-    tag; it is the 2xx or a later request from the caller.
+    A caller could dial a new number by putting it into the Request-URI of an in-dialog request.
+    With this parameter, a node can detect that even if it has no record of the dialog.
+
+    Args:
+        message: The callee's 2xx or a later request from the caller; it supplies the Call-ID and
+            From tag.
+        contact: The Contact URI in the 2xx. Only its user part is signed.
+        host: The host that sent the 2xx, which is signed too.
     """
     signed_data = b"%b%b %b" % (CALLEE_CONTACT_TOKEN_PARAM, parse_uri(contact).user, host)
     return CALLEE_CONTACT_TOKEN_PARAM + signer.route_cookie(
