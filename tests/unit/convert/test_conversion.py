@@ -274,6 +274,22 @@ def test_timer_route_becomes_a_periodic_task(tmp_path, settings, head, seconds):
     }
 
 
+def test_timer_route_keeps_variables_and_calls_routes(tmp_path):
+    script = f"""{TABLE_AND_DATABASE}{ROUTE.format("t_relay();")}
+        onreply_route {{ unknown_function(); }}
+        timer_route[clean, 60] {{ $avp(limit) = 5; route(PURGE); $sht(a=>x) = 1; }}
+        route[PURGE] {{
+            sql_query("cb", "DELETE FROM desk WHERE free > $avp(limit)");
+            if ($avp(limit) == 5) exit;
+        }}"""
+    made = convert_text(tmp_path, script, "kamailio.cfg")
+    assert "route[PURGE]" not in made.output_text_by_file_name["convert.txt"]
+    kit = PolicyKit(settings=tmp_path / "sipherd.toml")
+    kit.database.script("CREATE TABLE desk (free); INSERT INTO desk VALUES (1), (9);")
+    kit.advance(61)
+    assert kit.database.connection.execute("SELECT free FROM desk").fetchall() == [(1,)]
+
+
 @pytest.mark.parametrize("needs", ['exec("rm x");', 'if ($si == "192.0.2.1") exit;'])
 def test_unsupported_timer_route_needs_a_manual_decision(tmp_path, needs):
     work = f'{needs}\n\tavp_db_query("DELETE FROM desk WHERE free > 5");'

@@ -10,14 +10,17 @@ from typing import Final, NamedTuple
 from workers.convert.language.passes import translate_routes
 from workers.convert.language.scope import RESERVED_PYTHON_NAMES
 from workers.convert.language.translator import RouteTranslator
-from workers.convert.output.policy import PolicyBuilder
+from workers.convert.output.code import STRING_LITERAL_REGEX
+from workers.convert.output.policy import PolicyBuilder, names_used_with_helpers
 from workers.convert.output.report import (
     VERDICT_CONVERTED,
     VERDICT_NEEDS_DECISION,
     ReportCollector,
     ReportEntry,
 )
+from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
 from workers.convert.script.grammar import GlobalSetting, RouteBlock
+from workers.convert.script.index import ScriptIndex
 from workers.convert.script.reading import SourceLine
 from workers.convert.tables.mappings import SEVERITY_MINOR, split_words
 
@@ -66,37 +69,25 @@ def build_periodic_functions(
     periodic_routes: Iterator[PeriodicRoute],
     blocks: list[RouteBlock],
     lines: list[SourceLine],
-    defines: dict[str, str],
+    script: ScriptIndex,
     main: RouteTranslator,
     report: ReportCollector,
 ) -> Iterator[str]:
     """Yield the source of a policy function for each timer or start-up route of the script.
 
-    Only routes that need no SIP message can be converted. The others are left in the conversion
-    report for the operator to review.
+    A route that needs a SIP message, or has a statement without a translation, is left in the
+    conversion report for the operator to review.
     """
-    route_blocks = [item for item in blocks if (item.route_type, item.name) != ("route", "")]
-    taken = {
-        item
-        for key, item in main.function_name_by_route.items()
-        if "{}[{}]".format(*key) in main.route_summaries
-    }
+    subroutes = [item for item in blocks if item.route_type == "route" and item.name]
+    taken = {main.function_name(key) for key in main.route_summaries}
     for block, seconds, settings in periodic_routes:
         route_block = replace(block, route_type="route", name="")
-        own, timer_report = translate_routes(
-            [route_block, *route_blocks], lines, defines, dict(main.constants)
+        own, own_report = translate_routes(
+            [route_block, *subroutes], lines, script, dict(main.constants)
         )
-        if any(
-            entry.verdict == VERDICT_NEEDS_DECISION
-            for _, _, entry in timer_report.verdicts_with_line_ranges
-        ):
+        body = _adapt_body_to_server(PolicyBuilder(own, "").main_body_with_nested_routes())
+        if body is None:
             continue
-        body = _replace_request_with_server(
-            PolicyBuilder(own, "").main_function_body() or "request"
-        )
-        if not _can_run_without_request(body):
-            continue
-        body = body.replace('"""The main route."""', f'"""{block.route_type}[{block.name}]."""')
         name = re.sub(r"\W+", "_", block.name or block.route_type).strip("_").lower()
         if name in RESERVED_PYTHON_NAMES | taken or not name.isidentifier():
             name = f"timer_{name}"
@@ -104,46 +95,46 @@ def build_periodic_functions(
             name += "_"
         taken.add(name)
         main.constants |= own.constants
-        is_called = block.route_type == "route" and f"route[{block.name}]" in main.route_summaries
-        rows = [(setting.first_line, setting.last_line) for setting in settings]
-        for first, last in rows if is_called else (*rows, (block.first_line, block.last_line)):
-            report.override_verdict(first, last, f"routing.py, {name}", VERDICT_CONVERTED)
+        for setting in settings:
+            rows = setting.first_line, setting.last_line
+            report.override_verdict(*rows, f"routing.py, {name}", VERDICT_CONVERTED)
+        converted = ReportEntry(VERDICT_CONVERTED, f"routing.py, {name}")
+        report.verdicts_with_line_ranges[:0] = [  # in front, so that those of the main route win
+            (first, last, converted if entry.verdict == VERDICT_CONVERTED else entry)
+            for first, last, entry in own_report.verdicts_with_line_ranges
+        ]
         if not seconds and ".table(" in body:
-            note = ReportEntry(VERDICT_NEEDS_DECISION, ON_START_RERUN_WARNING_TEXT, SEVERITY_MINOR)
-            report.forced_verdicts_with_line_ranges.append(
-                (block.first_line, block.first_line, note)
-            )
-        decorator = f"every({seconds})" if seconds else "on_start"
-        yield f"\n@sipherd.{decorator}\nasync def {name}(server: sipherd.Server) -> None:\n{body}"
+            row = block.first_line
+            report.record_verdict(row, row, VERDICT_NEEDS_DECISION, _RERUN_NOTE, SEVERITY_MINOR)
+        yield (
+            f"\n@sipherd.{f'every({seconds})' if seconds else 'on_start'}\n"
+            f"async def {name}(server: sipherd.Server) -> None:\n"
+            f'    """{block.route_type}[{block.name}]."""\n{body}'
+        )
 
 
-ON_START_RERUN_WARNING_TEXT: Final = (
-    "on_start also runs after a reload, and then sets these table entries again"
-)
+_RERUN_NOTE: Final = "on_start also runs after a reload, and then sets these table entries again"
 _REQUEST_IDENTIFIER_PATTERN: Final = re.compile(
-    r"""(b?"(?:\\.|[^"\\\n])*"|b?'(?:\\.|[^'\\\n])*'|\#.*)|\brequest\b"""
+    rf"({STRING_LITERAL_REGEX}|#.*)|(?<![.\w])request\b"
 )
-_SERVER_METHOD_PATTERN: Final = re.compile(r"\bserver\b(?!,\s*await )(?:\.(\w+))?")
-API_CALLS_USABLE_WITHOUT_REQUEST: Final = frozenset(
+_REQUEST_ATTRIBUTES_WITHOUT_MESSAGE: Final = frozenset(
     split_words(
-        "log sql_query sql_execute http_get http_post table ban send_request translate count"
+        "log sql_query sql_execute http_get http_post table ban send_request translate count values"
     )
 )
 
 
-def _can_run_without_request(body: str) -> bool:
-    """Return True if generated code can run without a SIP request, as a timer function must."""
-    code = _REQUEST_IDENTIFIER_PATTERN.sub(lambda match: "" if match[1] else match[0], body)
-    return all(
-        match[1] in API_CALLS_USABLE_WITHOUT_REQUEST
-        for match in _SERVER_METHOD_PATTERN.finditer(code)
-    )
-
-
-def _replace_request_with_server(text: str) -> str:
-    """Adapt a generated function body to run without a SIP request, as a timer function does. The
-    variable `request` becomes `server`, and `request.drop()` becomes `return`.
+def _adapt_body_to_server(body: str) -> str | None:
+    """Rewrite a generated function body so that it uses `server` instead of `request`. Return None
+    if the body, or a helper that it calls, needs a SIP message or has an unconverted statement.
     """
-    text = re.sub(r"request\.drop\(\)(?:\n *return\b)?", "return", text)
-    text = re.sub(r"\n    return\n*$", "\n", text)
-    return _REQUEST_IDENTIFIER_PATTERN.sub(lambda match: match[1] or "server", text)
+    body = re.sub(r"(?m)^ *request\.drop\(\)\n(?= *return\b)", "", body)
+    body = re.sub(r"\n    return\n*$", "\n", body.replace("request.drop()", "return"))
+    names = names_used_with_helpers(body)
+    code = "".join([body, *(SOURCE_BY_HELPER_FUNCTION.get(name, "") for name in names)])
+    attributes = set(re.findall(r"\brequest\.(\w+)", code))
+    if "NotImplementedError" in names or attributes - _REQUEST_ATTRIBUTES_WITHOUT_MESSAGE:
+        return None
+    body = body.replace("request: sipherd.Request", "request: sipherd.Server")
+    body = _REQUEST_IDENTIFIER_PATTERN.sub(lambda match: match[1] or "server", body)
+    return "    server = with_values(server)\n" * ("values" in attributes) + body

@@ -140,12 +140,6 @@ class PolicyBuilder:
                 0, _build_conditional_exit("request.came_by_our_route", "request.relay()")
             )
 
-    def main_function_body(self) -> str | None:
-        """Return the body of the main route's function, or None if it calls other routes."""
-        functions = self._build_functions()
-        functions.pop(DEFAULT_ONREPLY_ROUTE_KEY, None)
-        return functions[MAIN_ROUTE].partition(":\n")[2] if [*functions] == [MAIN_ROUTE] else None
-
     def main_body_with_nested_routes(self) -> str:
         """Return the body of the main route's function, with the routes that it calls defined
         inside it, and without a docstring.
