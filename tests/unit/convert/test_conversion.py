@@ -420,7 +420,7 @@ def test_missing_m4_is_reported(tmp_path, monkeypatch):
 def test_m4_runs_first(tmp_path):
     text = "define(`HOST', `10.0.0.9')dnl\n" + ROUTE.format('$rd = "HOST";\nt_relay();')
     made = convert_text(tmp_path, text)
-    assert 'host="10.0.0.9"' in body(made)
+    assert 'change_host(request, "10.0.0.9"' in body(made)
     assert " was preprocessed with m4." in made.output_text_by_file_name["convert.txt"]
 
 

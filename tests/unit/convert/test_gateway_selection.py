@@ -127,3 +127,64 @@ def test_comments_survive_a_split_condition(tmp_path):
     )
     policy = convert_text(tmp_path, ROUTE.format(lines)).output_text_by_file_name["routing.py"]
     assert [policy.count(f"# {each}") for each in ("Choose", "Ask", "Both")] == [1, 1, 1]
+
+
+# -- gateways in the Request-URI ------------------------------------------------------------------
+
+SOCKETS = "socket=udp:127.0.0.1:5060\nsocket=tcp:127.0.0.1:5060\n"
+
+
+@pytest.mark.parametrize(
+    ("row", "received", "sent", "transport"),  # as OpenSIPS 3.6 sends them, but for one remark
+    [
+        ("192.0.2.7:5062", ":5060;user=phone", ":5062;user=phone", "UDP"),
+        ("192.0.2.7:5062", ";transport=tcp", ":5062;transport=tcp", "TCP"),
+        ("192.0.2.7;transport=tcp", ";user=phone", ";transport=tcp;user=phone", "TCP"),
+        ("gw@192.0.2.7", ":5060;maddr=192.0.2.51;a=b", ";a=b", "UDP"),
+        ("192.0.2.7;transport=tcp", ";transport=udp", ";transport=udp", "UDP"),  # it sends both
+    ],
+)
+def test_opensips_routes_by_the_uri_from_ds_select_domain(tmp_path, row, received, sent, transport):
+    text = SOCKETS + 'route { ds_select_domain(1, 4); append_hf("X-Hop: $du\\r\\n"); t_relay(); }'
+    gateways = {"dispatcher:1": {"members": {"a": {"uri": f"sip:{row}"}}, "keep_uri": True}}
+    kit = converted_kit(tmp_path, text, gateways=gateways)
+    invite = kit.request("INVITE", f"sip:1@127.0.0.1{received}")[-1]
+    assert invite.line == f"INVITE sip:1@192.0.2.7{sent}"
+    assert invite.header("Via").startswith(f"SIP/2.0/{transport} ")
+    assert (invite.to.host, invite.header("X-Hop")) == (b"192.0.2.7", "<null>")
+
+
+@pytest.mark.parametrize(
+    ("change", "second_call"),
+    [("", "503"), ('$du = "sip:192.0.2.9"; $du = NULL;', "503"), ('$rd = "192.0.2.9";', "INVITE")],
+)
+def test_call_limit_applies_while_the_uri_names_the_gateway(tmp_path, change, second_call):
+    members = {"a": {"uri": "sip:192.0.2.7", "calls": 1}}
+    text = ROUTE.format(
+        f"if (ds_select_domain(1, 4)) {{ {change} t_relay(); }} else send_reply(503);"
+    )
+    kit = converted_kit(tmp_path, text, gateways={"dispatcher:1": {"members": members}})
+    assert "INVITE" in call(kit, "sip:1@127.0.0.1")
+    assert second_call in call(kit, "sip:2@127.0.0.1")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "accepted"), [("1", {"7:5060"}), ("2", {"7:5060", "8:5062"}), ("3", {"8:5064"}),
+                                ('3, "n"', {"8:5062", "8:5064"}), ("4", set())]
+)  # fmt: skip
+def test_is_from_gw_tests_the_type(tmp_path, arguments, accepted):
+    rows = [("192.0.2.7", 1), ("sip:192.0.2.7:5060", 2), ("192.0.2.8:5062", 2)]
+    rows += [("192.0.2.8:5064", 3), ("192.0.2.77", 4)]
+    members = {
+        f"g{at}": {"uri": f"sip:{row[0].removeprefix('sip:')}"} for at, row in enumerate(rows)
+    }
+    text = ROUTE.format(f"if (is_from_gw({arguments})) send_reply(486); else send_reply(403);")
+    kit = converted_kit(tmp_path, text, gateways={"dr_gateways": {"members": members}})
+    kit.database.script(
+        "CREATE TABLE dr_gateways (address, type);"
+        f"INSERT INTO dr_gateways VALUES {', '.join(map(str, rows))}"
+    )
+    sources = ("7:5060", "8:5062", "8:5064", "9:5060")
+    assert accepted == {
+        each for each in sources if "486" in call(kit, "sip:1@127.0.0.1", source=f"192.0.2.{each}")
+    }

@@ -46,7 +46,6 @@ from workers.convert.output.code import (
     as_int,
     as_str,
     int_literal_value,
-    negate_expression,
     str_literal_value,
 )
 from workers.convert.runtime.values import number_of
@@ -54,15 +53,10 @@ from workers.convert.script.grammar import Call, format_expression
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
-_FACTS_SET_BY_GATEWAY_SELECTION: Final = (Fact.GATEWAY_SELECTED, Fact.GATEWAY_IN_REQUEST_URI)
-_DESTINATION_IS_GATEWAY_EXPRESSION: Final = PythonExpression(
-    'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL_TYPE
-)
 NOTE_ACK_IGNORES_DESTINATION: Final = (
     "an ACK does not get this destination: it follows its dialog's Route"
 )
 NO_NEW_TARGET_SINCE_RELAY_FACT: Final = "no assignment has named a new target since the last relay"
-_CLEAR_DESTINATION_STATEMENT: Final = 'request.values["destination"] = None'
 _RURI_USER_EXPRESSION: Final = "uri_user(request.uri)"
 
 
@@ -107,14 +101,8 @@ def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> 
         return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
     scope.add_request_facts(Fact.URI_OR_NEXT_HOP_CHANGED, removed=[NO_NEW_TARGET_SINCE_RELAY_FACT])
-    if not changes_host:
-        return TRUE_LITERAL
-    report_that_ack_ignores_destination(scope)
-    if scope.may_have_request_fact(
-        Fact.GATEWAY_IN_REQUEST_URI
-    ):  # the new URI replaces that gateway
-        scope.emit_guarded(_DESTINATION_IS_GATEWAY_EXPRESSION, _CLEAR_DESTINATION_STATEMENT)
-        scope.add_request_facts(removed=[Fact.GATEWAY_IN_REQUEST_URI])
+    if changes_host:
+        report_that_ack_ignores_destination(scope)
     return TRUE_LITERAL
 
 
@@ -135,13 +123,7 @@ def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonE
 
 def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str) -> None:
     """Emit code that changes the Request-URI's host. `port` is used if `host` includes no port."""
-    match = re.fullmatch(r"([\w.-]+)(?::([0-9]+))?", str_literal_value(host) or "")
-    if match:
-        port = str(int(match[2])) if match[2] else port
-        text = f'request.change_uri(host="{match[1]}"{port and f", port={port}"})'
-    else:
-        text = f"change_host(request, {host.text}{port and f', {port}'})"
-    _emit_uri_change(scope, text, True)
+    _emit_uri_change(scope, f"change_host(request, {host.text}{port and f', {port}'})", True)
 
 
 def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -293,7 +275,7 @@ def _report_if_location_table_never_filled(scope: TranslationScope, call: Call) 
     with `save()`. In that case, also add a note to the conversion report.
     """
     table = argument_text(scope, call)
-    saved = re.findall(r"save\(\W*(\w+)", scope.script_text)
+    saved = [each.argument() for each in scope.script.calls_matching(r"\w*save")]
     if not table or table in (saved or ["location"]):
         return False
     text = f"{format_expression(call)}: nothing is saved there; sipherd has one location table"
@@ -305,7 +287,7 @@ def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression
     """Translate `registered()`, which does not change the destination."""
     if _report_if_location_table_never_filled(scope, call):
         return FALSE_LITERAL
-    if call.name == "reg_fetch_contacts" and "ulc(" in scope.script_text:
+    if call.name == "reg_fetch_contacts" and scope.script.reads("ulc"):
         return reject_script_function_call(
             scope, call, "read the contacts from request.lookup(uri)"
         )
@@ -339,17 +321,15 @@ def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     """Emit the code for the assignment `$du = code`. The value replaces any selected contact or
     gateway, and null clears the next hop.
     """
+    keeps_gateway = scope.may_have_request_fact(Fact.GATEWAY_IN_REQUEST_URI)
+    removed: list[str] = [] if keeps_gateway else [Fact.GATEWAY_SELECTED]
     if code.kind == NONE_TYPE or str_literal_value(code) == "":
         _emit_clear_loose_route_next_hop(scope)
-        if not scope.may_have_request_fact(Fact.NEXT_HOP_SET):
-            scope.skip_statement("no next hop is set here")
-        elif scope.may_have_request_fact(Fact.GATEWAY_IN_REQUEST_URI):  # that gateway is not in $du
-            is_in_du = negate_expression(_DESTINATION_IS_GATEWAY_EXPRESSION)
-            scope.emit_guarded(is_in_du, _CLEAR_DESTINATION_STATEMENT)
+        if scope.may_have_request_fact(Fact.NEXT_HOP_SET):
+            scope.emit_line('request.values["destination"] = None')
+            scope.add_request_facts(removed=removed)
         else:
-            scope.emit_line(_CLEAR_DESTINATION_STATEMENT)
-            report_that_ack_ignores_destination(scope)
-            scope.add_request_facts(removed=_FACTS_SET_BY_GATEWAY_SELECTION)
+            scope.skip_statement("no next hop is set here")
         return
     value = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
     if scope.may_have_request_fact(Fact.MULTIPLE_BRANCHES):  # it may follow lookup()
@@ -357,7 +337,7 @@ def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     else:
         scope.emit_line(f'request.values["destination"] = {value}')
     report_that_ack_ignores_destination(scope)
-    removed = [*_FACTS_SET_BY_GATEWAY_SELECTION, NO_NEW_TARGET_SINCE_RELAY_FACT]
+    removed.append(NO_NEW_TARGET_SINCE_RELAY_FACT)
     scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=removed)
 
 
@@ -376,8 +356,6 @@ def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonE
     """Translate `$du` and its parts."""
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return NONE_LITERAL
-    if scope.may_have_request_fact(Fact.GATEWAY_IN_REQUEST_URI):
-        scope.add_report_note(f"${variable.variable_class} is the gateway's here, but was null")
     if variable.variable_class == "du":
         return PythonExpression("destination_uri(request)", OPTIONAL_STR_TYPE)
     if variable.variable_class == "dd":
@@ -432,7 +410,7 @@ def _convert_ruri_alias(scope: TranslationScope, call: Call) -> PythonExpression
     """Translate `handle_ruri_alias()`, which needs no code in sipherd. Add a report note if the
     script writes an `;alias=` parameter itself.
     """
-    if ";alias=" in re.sub(r'[=!]~\s*"[^"]*"', "", scope.script_text):
+    if any(";alias=" in text for text in scope.script.strings):
         scope.add_report_note(
             "sipherd does not decode the ;alias= that the script writes:"
             " leave the Contact as it is, and call request.record_route()"

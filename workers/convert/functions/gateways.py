@@ -59,12 +59,6 @@ _URI_FAILOVER_CODE_BY_FUNCTION: Final = {
     "use_next_gw": "use_next_gateway(request)",
     "next_gw": "use_next_gateway(request, keeps_params=False)",
 }
-_DS_SELECT_ALGORITHM_PATTERN: Final = re.compile(
-    r"""ds_select_(?:dst|domain)\s*\([^,]+,\s*["']?([^"',)\s]+)"""
-)
-_UNCOUNTED_LOAD_FEATURES_PATTERN: Final = re.compile(
-    r"force_send_socket|\$(?:fs|socket_out) *=[^=]|disable_6xx_block"
-)
 _MODULE_BY_FUNCTION_PREFIX: Final = {
     "ds": "dispatcher",
     "lb": "load_balancer",
@@ -96,7 +90,7 @@ def _build_skip_argument(scope: TranslationScope, module: str) -> str:
     if module == "dispatcher":
         is_pinged = scope.is_modparam_enabled("dispatcher.ds_ping_interval") and (
             scope.modparam("dispatcher.ds_probing_mode") in ("1", "3")
-            or "ds_mark_dst" in scope.script_text
+            or bool(scope.script.calls("ds_mark_dst"))
         )
     else:
         is_pinged = not scope.is_kamailio and scope.modparam(f"{module}.probing_interval") != "0"
@@ -149,7 +143,8 @@ def _build_algorithm_argument(scope: TranslationScope, algorithm: str, set_name_
         return f"turn=next_turn(request, {set_name_code})"
     if algorithm == "8" or (algorithm == "9" and not scope.is_kamailio):
         scope.constants[SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY] = ""
-        if set(_DS_SELECT_ALGORITHM_PATTERN.findall(scope.script_text)) - {algorithm, "4"}:
+        selections = scope.script.calls("ds_select_dst", "ds_select_domain")
+        if {each.argument(1) for each in selections} - {algorithm, "4"}:
             text = (
                 "priorities now apply to all dispatcher sets, also to those with other algorithms"
             )
@@ -178,10 +173,11 @@ def _dispatcher_result_variables(
     left out.
     """
     context = scope.modparam("dispatcher.xavp_ctx") or "_dsctx_"
+    reads_context = any(context in each.argument for each in scope.script.reads("xavp"))
     outputs = {
         scope.modparam("dispatcher.grp_avp"): as_int(group),
         scope.modparam("dispatcher.cnt_avp"): count,
-        f"$xavp({context}=>cnt)" if f"({context}=>" in scope.script_text else "": count,
+        f"$xavp({context}=>cnt)" if reads_context else "": count,
     }
     return {
         target: value for target, value in outputs.items() if _script_reads_variable(scope, target)
@@ -199,7 +195,11 @@ def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpressi
     selected for this request, `load_balance()` fails over to the next one instead.
     """
     name = _gateway_set_name(scope, "load_balancer", translate_argument_to_str(scope, call))
-    if _UNCOUNTED_LOAD_FEATURES_PATTERN.search(scope.script_text):
+    if (
+        scope.script.calls("force_send_socket", "set_send_socket")
+        or scope.script.assignments("fs", "socket_out")
+        or scope.is_modparam_enabled("tm.disable_6xx_block")
+    ):
         text = "a call with a send socket or disable_6xx_block is not counted as load"
         scope.add_report_note(text)
     continues = call.name != "lb_start" and scope.may_have_request_fact(Fact.GATEWAY_SELECTED)
@@ -275,19 +275,25 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
         if arguments_code[1] in ("0", "1"):
             scope.add_report_note("the gateway matches on any transport", SEVERITY_MINOR)
     elif module == "drouting":
-        host, port, group = "$si", "0" if "n" in arguments_code else "$sp", ""
+        group, flags = arguments_code[1:] if call.name == "dr_is_gw" else arguments_code[:2]
+        host, port = "$si", "0" if "n" in flags else "$sp"
     else:
         host, port, group = arguments_code
     arguments = [
         as_str(translate_format_string(scope, host)).text,
         as_int(translate_format_string(scope, port or "0")).text,
     ]
+    if module == "drouting" and group not in ("", "-1"):
+        if not scope.can_await:
+            return reject_script_function_call(scope, call, "an on_reply handler cannot wait")
+        arguments.append(as_int(translate_format_string(scope, group)).text)
+        code = f"(await is_gateway_of_type(request, {', '.join(arguments)}))"
+        return PythonExpression(code, BOOL_TYPE)
     if group not in ("", "-1"):
         arguments.append(_gateway_set_name(scope, module, translate_format_string(scope, group)))
     elif module == "dispatcher" and SCRIPT_PROPERTY_USES_DISPATCHER_FILE in scope.constants:
-        if re.search(
-            r"\b(?:load_balancer|drouting|lcr|uac_registrant)\.so|reg_db_url", scope.script_text
-        ):
+        has_other_sets = scope.script.loads("load_balancer", "drouting", "lcr", "uac_registrant")
+        if has_other_sets or scope.modparam("uac.reg_db_url"):
             return reject_script_function_call(
                 scope, call, "name each set in request.find_gateway()", SEVERITY_SECURITY
             )

@@ -348,8 +348,6 @@ def _record_entry_state_of_t_on_routes(scope: TranslationScope, kind: str) -> bo
         *_t_on_routes_cleared_by_relay(scope),
         *[Fact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
     ]
-    if kind == "failure_route" and not scope.is_kamailio:
-        removed.append(Fact.GATEWAY_IN_REQUEST_URI)
     has_effect = False
     added = [Fact.REQUEST_RELAYED, NO_NEW_TARGET_SINCE_RELAY_FACT] * (kind == "failure_route")
     state = scope.flow_state.with_facts(added, removed)
@@ -401,7 +399,7 @@ def _convert_new_transaction(scope: TranslationScope, call: Call) -> PythonExpre
         scope.routing_phase == ROUTING_PHASE_REQUEST
         and "INVITE" in scope.flow_state.possible_sip_methods
     )
-    if scope.is_kamailio and is_call and "t_on_failure" in scope.script_text:
+    if scope.is_kamailio and is_call and scope.script.calls("t_on_failure"):
         scope.emit_line("save_first_target(request)")
     return scope.skip_statement("sipherd creates and ends transactions by itself")
 
@@ -485,6 +483,27 @@ def _convert_response_variable(
     return PythonExpression(status, INT_TYPE) if is_status else PythonExpression(reason, STR_TYPE)
 
 
+def _read_branch_index(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    """Translate `$T_branch_idx`, which numbers the branches of all attempts from 0."""
+    if scope.routing_phase == ROUTING_PHASE_BRANCH:
+        return PythonExpression('request.values.get("branch_count", 0)', INT_TYPE)
+    if scope.routing_phase == ROUTING_PHASE_REQUEST and not scope.is_kamailio:
+        return NONE_LITERAL
+    return scope.report_unsupported("$T_branch_idx", "only a branch route knows its number")
+
+
+def _read_transaction_field(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    """Translate Kamailio's `$T(reply_code)` and similar."""
+    if variable.argument in ("reply_code", "reply_reason"):
+        return translate_variable(scope, f"$T_{variable.argument}")
+    if variable.argument == "branch_index":
+        return _read_branch_index(scope, variable)
+    if variable.argument == "reply_type" and scope.routing_phase == ROUTING_PHASE_FAILURE:
+        return PythonExpression(f"int({_CODE_FOR_FAILED_RELAY_RESULT}.response is None)", INT_TYPE)
+    reason = "a policy keeps its request across `await`, and has no access to other transactions"
+    return scope.report_unsupported(f"$T({variable.argument})", reason)
+
+
 def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_set_fr(ring_ms, response_ms)` and `t_reset_fr()` into the timeout options of the
     next relay. An argument of 0 leaves that timeout unchanged.
@@ -551,15 +570,16 @@ def _convert_b2bua(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `uac_req_send()`, which sends what the script has put into `$uac_req(...)`."""
-    fields = set(re.findall(r"\$uac_req\((\w+)\)\s*=[^=]", scope.script_text)) - {"all"}
+    assignments = scope.script.assignments("uac_req")
+    fields = {each.variable.argument for each in assignments} - {"all"}
     if not {"method", "ruri"} <= fields or fields & {"auser", "apasswd", "evroute"}:
         return reject_script_function_call(
             scope, call, "use request.send_request(), or a gateway with a password"
         )
-    if "hdrs" in fields and re.search(_UAC_HEADER_SET_BY_SIPHERD_REGEX, scope.script_text):
-        scope.add_report_note("send_request() gives 500 for a header that sipherd writes itself")
-    if re.search(_UNSUPPORTED_UAC_METHOD_REGEX, scope.script_text):
-        scope.add_report_note("send_request() gives 500 for this method")
+    for each in assignments:
+        pattern = _REJECTED_VALUE_REGEX_BY_UAC_REQ_FIELD.get(each.variable.argument)
+        if pattern and (match := re.search(pattern, each.text)):
+            scope.add_report_note(f"send_request() gives 500 for '{match[1]}'")
     for name in sorted(fields - {*_UAC_REQ_FIELDS}):
         text = f"{format_expression(call)}: $uac_req({name}) is not converted"
         scope.add_report_note(text, SEVERITY_MINOR if name == "callid" else SEVERITY_ROUTING)
@@ -571,12 +591,11 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
     return TRUE_LITERAL
 
 
-_UNSUPPORTED_UAC_METHOD_REGEX: Final = (
-    rf'\$uac_req\(method\)\s*=\s*"(?:{"|".join(CALL_CONTROL_METHODS)}|[A-Z]*[^A-Z"][^"]*)"'
-)
-_UAC_HEADER_SET_BY_SIPHERD_REGEX: Final = (
-    r'(?i)\$uac_req\(hdrs\)\s*=(?:"[^"]*"|[^;"])*?"(?:[^"]*\\n)?(?:Route|From|To|Via|CSeq|Call-ID):'
-)
+# Methods that `send_request()` does not send, and headers that it writes itself.
+_REJECTED_VALUE_REGEX_BY_UAC_REQ_FIELD: Final = {
+    "method": rf"^({'|'.join(CALL_CONTROL_METHODS)}|[A-Z]*[^A-Z$][^$]*)$",
+    "hdrs": r"(?i)(?:^|[\n)]|\\n)((?:Route|From|To|Via|CSeq|Call-ID):)",
+}
 _UAC_REQ_FIELDS: Final = {
     "method": "{}",
     "ruri": "{}",
@@ -602,9 +621,11 @@ CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "b2bua": _convert_b2bua,
     "send_request": _convert_send_request,
 }
-VARIABLE_READ_TRANSLATORS: Final[dict[str, Callable[..., PythonExpression]]] = dict.fromkeys(
-    ("rs", "rr", "T_reply_code", "T_reply_reason"), _convert_response_variable
-)
+VARIABLE_READ_TRANSLATORS: Final[dict[str, Callable[..., PythonExpression]]] = {
+    **dict.fromkeys(("rs", "rr", "T_reply_code", "T_reply_reason"), _convert_response_variable),
+    "T_branch_idx": _read_branch_index,
+    "T": _read_transaction_field,
+}
 ASSIGNMENT_TRANSLATORS_BY_VARIABLE: Final[dict[str, Callable[..., None]]] = {
     **dict.fromkeys(("T_fr_inv_timeout", "T_fr_timeout"), _convert_timeout_assignment),
     # the relay reads these AVPs

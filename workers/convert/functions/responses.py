@@ -46,7 +46,6 @@ from workers.convert.script.grammar import Call, format_expression
 from workers.convert.tables.mappings import SEVERITY_MINOR
 
 _PYTHON_TO_GET_ADDED_REPLY_HEADERS: Final = 'request.values.get("reply_headers", [])'
-# A script with any of these knows its domains.
 
 
 def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -165,8 +164,7 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
             "the original registers any domain, sipherd only its own:"
             " add the host names and public addresses that phones use to [node] domains"
         )
-    saves = set(re.findall(r"\bsave\s*\(\s*([^;)]*?)\s*\)", scope.script_text))
-    if len(saves) > 1:
+    if len({each.arguments for each in scope.script.calls("save")}) > 1:
         text = "sipherd has one location table, and one set of [registrar] options for all calls"
         scope.add_report_note(text)
     limit = re.search(r"(?:c|max-contacts=)([1-9]\d*)", flags)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
+from workers.convert.runtime.access import checked
 from workers.convert.runtime.values import cell, uri_part
 
 if TYPE_CHECKING:
@@ -91,8 +92,20 @@ def change_host(request: sipherd.Request, text: str, port: int | None = None) ->
     match = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]+)", text)
     if text:
         request.change_uri(host=match[1] if match else text, port=int(match[2]) if match else port)
-    if semicolon:
-        request.uri = re.sub(r"^(?:.*@)?[^;]*", lambda at: f"{at[0]};{added}", str(request.uri))
+    if semicolon or "maddr" in request.uri.params:
+        address = re.sub(r"^((?:.*@)?[^;]*).*", r"\1", str(request.uri))
+        request.uri = append_uri_params(address + semicolon + added, request.uri)
+
+
+def append_uri_params(uri: str, source: sipherd.Uri) -> str:
+    """Return `uri` followed by the parameters of `source`, except `maddr`, with which the caller
+    would choose the destination. Of two different transports, the original uses the last. sipherd
+    rejects such a URI, so the first is removed.
+    """
+    if transport := source.params.get("transport"):
+        uri = re.sub(rf"(?i);transport=(?!{re.escape(transport)}(?:;|$))[^;]*", "", uri)
+    params = (uri_part(str(source), "params") or "").split(";")
+    return ";".join([uri, *(each for each in params if not re.match("(?i)maddr=|$", each))])
 
 
 def has_received(contact: sipherd.Target) -> bool:
@@ -213,6 +226,8 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
     if isinstance(destination, sipherd.Target) or targets or "branches" in values:
         return request.relay(targets or take_targets(request), next_hop=next_hop, **options)
     # Only relay_to() applies a gateway's limits and credentials, and marks it down after failures.
+    if USES_RELAY_TO and not destination and "uri_gateway" in values:
+        destination = gateway_in_uri(request)
     is_plain = USES_RELAY_TO and not (request.in_dialog or request.has_route or socket or next_hop)
     if isinstance(destination, sipherd.Gateway) and is_plain and "continue_on_6xx" not in options:
         return request.relay_to(destination, resource=values.get("resource", ""), **options)
@@ -225,7 +240,9 @@ async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[siphe
     dropped. The changes of each run apply to that target only.
     """
     values, targets = request.values, []
+    first_index = values.get("branch_count", 0)
     for target in take_targets(request):
+        values["branch_count"] = first_index + len(targets)
         saved = request.save_changes()
         request.uri, values["destination"], values["contact"] = target.uri, target, target
         values["socket"] = None if target.aor else target.socket
@@ -236,14 +253,14 @@ async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[siphe
         request.restore_changes(saved, changed)
         if not values.pop("drop_branch", False):
             targets.append(changed)
-    values["drop_branch"] = not targets
+    values["drop_branch"], values["branch_count"] = not targets, first_index
     return targets
 
 
 def can_relay_again(request: sipherd.Request, needs_new_target: bool) -> bool:
     """Return True if the original server would accept `t_relay()` in a failure_route."""
     values, (uri, destination) = request.values, request.values["last_target"]
-    if request.cancelled or len(values["attempts"]) >= 12:  # its limit on branches
+    if request.cancelled or values["branch_count"] >= 12:  # its limit on branches
         return False
     if not IS_KAMAILIO:
         return values["failure"].status < 600 or "continue_on_6xx" in RELAY_OPTIONS
@@ -280,6 +297,8 @@ async def relay_with_routes(
         return False
     values["last_target"] = request.uri, values.get("destination")
     values.setdefault("first_socket", values.get("socket"))
+    added = len(targets) if targets else 1 + len(values.get("branches", ()))
+    values["branch_count"] = values.get("branch_count", 0) + added
     request.discard_failures()  # the caller gets the failure of the last attempt
     on_failure, relaying = values.pop("on_failure", None), relay(request, targets, next_hop)
     if on_failure or not isinstance(relaying, sipherd.RelayResult):
@@ -365,13 +384,29 @@ def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
     gateway = request.values["gateway"] = remaining.pop(0) if remaining else None
     if gateway is None:
         return False
-    if not (in_uri and isinstance(request.values.get("destination"), str)):  # else $du stays
+    if not in_uri:
         request.values["destination"] = gateway
-    if in_uri and IS_KAMAILIO:  # it also replaces the parameters
+        return True
+    request.values["uri_gateway"] = gateway
+    if IS_KAMAILIO:  # it also replaces the parameters
         request.uri = gateway.uri.replace(user=request.uri.user)
-    elif in_uri:
-        request.change_uri(host=gateway.uri.host, port=gateway.uri.port)
+    else:  # the gateway's parameters come before the received ones
+        change_host(request, re.sub(r"^\w+:(?:.*@)?", "", str(gateway.uri)))
     return True
+
+
+def gateway_in_uri(request: sipherd.Request) -> sipherd.Gateway | None:
+    """Return the gateway that `ds_select_domain()` or `do_routing()` has put into the Request-URI.
+    Return None if there is none, or if the URI now selects another host, port or transport.
+    """
+    gateway: sipherd.Gateway | None = request.values.get("uri_gateway")
+    if gateway is None or request.has_route:
+        return None
+    selected, current = (
+        (uri.host, port_of(uri), uri.params.get("transport", "udp").lower())
+        for uri in (gateway.uri, request.uri)
+    )
+    return gateway if selected == current else None
 
 
 def do_routing(request: sipherd.Request, routes: sipherd.Routes, **options: Any) -> bool:
@@ -391,9 +426,25 @@ def use_next_gateway(request: sipherd.Request, keeps_params: bool = True) -> boo
         return False
     gateway = request.values["gateway"]
     uri = gateway.uri.replace(user=gateway.prefix + dialled.user[gateway.strip :])
-    params = keeps_params and uri_part(str(dialled), "params")
-    request.uri = f"{uri};{params}" if params else uri
+    request.uri = append_uri_params(str(uri), dialled) if keeps_params else uri
     return True
+
+
+async def is_gateway_of_type(
+    request: sipherd.Request, host: str, port: int, gateway_type: int
+) -> bool:
+    """Implement `is_from_gw(type)`: True if a gateway at this address has this `type` in the table
+    `dr_gateways`. Port 0 matches any port. Only a gateway's request costs an SQL query.
+    """
+    if not (gateway := request.find_gateway(host, port, "dr_gateways")):
+        return False
+    statement = "SELECT address FROM dr_gateways WHERE type = :type AND address LIKE :host"
+    query = request.sql_query(statement, type=gateway_type, host=f"%{gateway.uri.host}%")
+    for row in checked(request, await query).rows:  # several gateways may share the address
+        uri = sipherd.Uri(re.sub("^(?!sips?:)", "sip:", row["address"]))
+        if uri.host == gateway.uri.host and (not port or port_of(uri) == port_of(gateway.uri)):
+            return True
+    return False
 
 
 def mark_gateway_down(request: sipherd.Request) -> bool:

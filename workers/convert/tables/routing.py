@@ -149,7 +149,7 @@ request.mark_down(gateway) | mark_gateway
 request.find_gateway(host, port) | find_gateway safety
     ds_is_from_list (*, [0-3])
     ds_is_in_list lb_is_destination (*, *, -?\d+|\$.*)
-    is_from_gw (-1, n)
+    is_from_gw (-1|\d+, n)
     dr_is_gw (\$si, -1, n)
 ENUM and DNS queries are not supported | missing calls
     enum_query enum_pv_query isn_query dns_query
