@@ -260,6 +260,25 @@ def options_status_line(phone: Phone) -> str:
     return phone.receive_final_response().start_line
 
 
+@only_on("sqlite")
+def test_requests_get_503_until_required_table_is_read(
+    make_node: MakeNode, url: str, engine: Engine, tmp_path: Path, make_phone: Callable[..., Phone]
+) -> None:
+    def rename_table(old: str, new: str) -> None:
+        with engine.begin() as connection:
+            connection.execute(text(f"ALTER TABLE {old} RENAME TO {new}"))
+
+    rename_table("address", "hidden")
+    (tmp_path / "trunk.py").write_text(TRUNK_POLICY)
+    storage = f'urls = ["{url}"]\nrequired_tables = ["address", "domain"]'
+    node = make_node(storage, TRUNK_SETTINGS.format(tmp_path)).start()
+    phone = make_phone(node)
+    assert {options_status_line(phone) for _ in range(20)} == {"SIP/2.0 503 Service Unavailable"}
+    rename_table("hidden", "address")
+    assert node.ctl("address_reload") == "OK"
+    wait_for(lambda: all("403 False" in options_status_line(phone) for _ in range(20)), 10)
+
+
 def test_policy_sees_new_rows_after_reload(
     trunking: StorageNode, engine: Engine, make_phone: Callable[..., Phone]
 ) -> None:

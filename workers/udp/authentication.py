@@ -21,6 +21,7 @@ from proxy.errors import ShmError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
 from proxy.features.auth.nonce import DigestNonceIssuer
+from proxy.features.auth.required_tables import RequiredTables, mark_table_as_read
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import (
     ALIAS_QUERY_KIND,
@@ -59,6 +60,7 @@ _USER_QUERY_KINDS: Final = {
     ALLOWED_URIS_QUERY_KIND: QueryKind.READ_URI_TABLE,
 }
 _TABLE_NAME_BY_CACHED_TABLE_ID: Final = {
+    DOMAIN_CACHED_TABLE_ID: "domain",
     ADDRESS_CACHED_TABLE_ID: "address",
     DIALPLAN_CACHED_TABLE_ID: "dialplan",
 }
@@ -256,10 +258,12 @@ class DatabaseTableCacheLoader:
         if isinstance(result, TimedOutResult):
             self.next_query_at_by_table[list_id] = self.worker.now + _TIMED_OUT_QUERY_RETRY_DELAY_S
         if result and result.status == QueryStatus.FAILED:
-            self.next_query_at_by_table[list_id] = self.worker.now + _MISSING_TABLE_RETRY_S
+            if RequiredTables not in self.worker.features:  # else the usual, short delay applies
+                self.next_query_at_by_table[list_id] = self.worker.now + _MISSING_TABLE_RETRY_S
             shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
             if not shared_lists.generation(list_index):
-                shared_lists.publish_rows(list_index, [])  # a missing table counts as an empty list
+                # Without even a row count, it is an empty list that does not count as read.
+                shared_lists.publish_encoded_rows(list_index, b"")
         if result and result.status == QueryStatus.ANSWERED:
             self.next_query_at_by_table[list_id] = float("inf")
             self._run_incrementally(self.write_table_to_shared_memory(list_id, result.rows))
@@ -311,6 +315,8 @@ class DatabaseTableCacheLoader:
             if self.process_context.is_first_process_of_role:
                 self._log_invalid_rows(_TABLE_NAME_BY_CACHED_TABLE_ID[list_id], rules)
         self.applied_version_by_table[list_id] = generation
+        if data:
+            mark_table_as_read(self.worker, _TABLE_NAME_BY_CACHED_TABLE_ID[list_id])
 
     def _log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
         """Log the invalid rows of an address or dialplan table."""

@@ -21,6 +21,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.next_hop.large_requests import LargeRequestTcpSelector
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.signer import Signer
+from proxy.features.auth.required_tables import RequiredTables
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.home_nodes.forwarding import HomeNodeRouter
 from proxy.features.lookups.http_lookup import HttpLookupClient
@@ -267,6 +268,9 @@ class UdpWorker:
         worker.features[PolicySqlClient] = PolicySqlClient(
             self.storage_client.query, worker.counters, worker.log
         )
+        storage = process_context.config.storage
+        if storage.required_tables and storage.urls:  # before sql-only, which starts the policy
+            worker.features[RequiredTables] = RequiredTables(storage.required_tables)
         sql_only_client = _setup_sql_only_location_client(
             process_context, worker, self.storage_client
         )

@@ -1,0 +1,35 @@
+"""Rejects initial requests until the tables in `[storage] required_tables` have been read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from proxy.core.context import WorkerContext
+from proxy.core.hooks import Feature, PolicyHandler
+from proxy.dialog.rejection_sources import REJECTED_DATABASE_FAILURE
+
+
+class RequiredTables(Feature):
+    """A feature that is installed only while a required database table is unread."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self.unread_names = set(names)
+
+    def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
+        """Bypass the policy for an initial request. Established calls continue."""
+        return policy if request.in_dialog else _reject_as_unavailable
+
+
+def mark_table_as_read(worker: WorkerContext, name: str) -> None:
+    """Record that a worker has a table's rows. After the last required table, it serves."""
+    required = worker.features.get(RequiredTables)
+    if required is not None:
+        required.unread_names.discard(name)
+        if not required.unread_names:
+            worker.features[RequiredTables] = None
+
+
+async def _reject_as_unavailable(request: Any) -> None:
+    request.rejected_by = REJECTED_DATABASE_FAILURE
+    request.reject(503, b"Retry-After: 5\r\n")
