@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from proxy.limits.bounds import MAX_FALLBACK_LOOKUP_DOMAINS
+from proxy.registrar.any_domain import ANY_HOST
 from proxy.sip.uri import Uri, aor_key, aor_key_of_version_0_1_0, canonical_ipv6
 
 
@@ -66,6 +67,8 @@ class Domains:
             domain_by_host[name] = (
                 self.default_domain if self.default_domain and is_ip_address(name) else name
             )
+        if self.has_per_domain_users and ANY_HOST in domain_by_host:
+            domain_by_host[ANY_HOST] = b""  # the AoR keeps its own host
         self.domain_by_host = domain_by_host
         self.served = frozenset(domain_by_host)  # replaced by a new object on every change
         # Other hosts under which a user may be registered: addresses, and domains unless they have
@@ -110,7 +113,8 @@ class Domains:
 
     def aor_key_for_uri(self, uri: Uri) -> bytes:
         """Return the location table key (AoR) for a URI."""
-        return aor_key(uri, self.local_domain_for_host(uri.host) or b"")
+        domain = self.local_domain_for_host(uri.host) or self.domain_by_host.get(ANY_HOST, b"")
+        return aor_key(uri, domain)
 
     def fallback_aors(self, uri: Uri) -> list[bytes]:
         """Return the other AoRs under which to look for a user if `uri` has no binding.

@@ -13,6 +13,7 @@ from proxy.limits.bounds import (
     MAX_SIP_INSTANCE_BYTES,
     MAX_USER_AGENT_BYTES,
 )
+from proxy.registrar.any_domain import ANY_HOST
 from proxy.registrar.domains import is_ip_address
 from proxy.registrar.methods import ALL_METHODS_MASK
 from proxy.registrar.provenance import is_reached_at_register_source, source_and_via_hosts
@@ -141,13 +142,15 @@ def parse_register_request(
 
 def _read_aor(registration: ParsedRegister, to_uri: Uri) -> None:
     """Set `registration.aor` from the To URI of a REGISTER. Reject the request with 404 if the
-    URI's domain is not local (RFC 3261 §10.3, step 5).
+    URI's domain is not local (RFC 3261 §10.3, step 5), unless `[registrar] any_domain` is set.
     """
     if not to_uri.is_sip or not to_uri.user:
         raise BadMessage("Not Found", 404)
     domain = registration.registrar_rules.domains.local_domain_for_host(to_uri.host)
     if domain is None:
-        raise BadMessage("Domain Not Served Here", 404)
+        domain = registration.registrar_rules.domains.domain_by_host.get(ANY_HOST)
+        if domain is None:
+            raise BadMessage("Domain Not Served Here", 404)
     registration.aor = aor_key(to_uri, domain)
     if to_uri.port or domain != to_uri.host or contains_text(to_uri.user, b"%"):
         legacy_aor = aor_key_of_version_0_1_0(to_uri)
@@ -166,6 +169,7 @@ def _check_request_uri_domain(request_uri: Uri, domain: bytes, rules: RegistrarR
     if (
         not uri_has_host(b"sip:" + request_uri.host, domain)
         and rules.domains.local_domain_for_host(request_uri.host) is None
+        and ANY_HOST not in rules.domains.domain_by_host
     ):
         raise BadMessage("Not the Registrar of This Domain", 404)
 

@@ -82,6 +82,12 @@ class RegistrarSettings(SettingsSection):
     retransmission. After that it gets 500.
     """
 
+    any_domain: Annotated[StrictBool, RELOADABLE] = False
+    """Accept a REGISTER for a domain that is not local, as OpenSIPS and Kamailio do, instead of
+    responding with 404. Without `[auth] use_domain`, its user is that of the first local domain.
+    The domain does not become local for routing or authentication.
+    """
+
     match_call_id: StrictBool = False
     """Match contacts by Call-ID as well as by URI (OpenSIPS' `matching_mode` 1). After a phone
     restarts, its old binding then remains until it expires.

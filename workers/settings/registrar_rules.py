@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import random
 import socket
+from collections.abc import Sequence
 from typing import Any
 
 from proxy.core.next_hop.locate import is_dns_name
+from proxy.registrar.any_domain import ANY_HOST
 from proxy.registrar.push import PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address
@@ -68,18 +70,21 @@ def build_registrar_rules(process_context: ChildProcessContext) -> RegistrarRule
                 for address in (*process_context.listeners, *advertised_addresses(process_context))
             ),
         ],
-        hosts=local_host_names(process_context),
         random_float=random.random,
-        **registrar_options(process_context.config),
+        **registrar_options(process_context.config, local_host_names(process_context)),
     )
 
 
-def registrar_options(config: Config) -> dict[str, Any]:
+def registrar_options(config: Config, host_names: Sequence[bytes] = ()) -> dict[str, Any]:
     """Return the keyword arguments for `RegistrarRules` that can be derived from the configuration
     alone: the `[registrar]` settings, the node ID, and the push and replication options.
+    `host_names` are the machine's names.
     """
+    options = dict(config.registrar)
+    wildcard = [ANY_HOST] if options.pop("any_domain") else []
     return {
-        **dict(config.registrar),
+        **options,
+        "hosts": [*host_names, *wildcard],
         "use_domain": config.is_domain_part_of_user_identity,
         "tag": config.location.sharing_tag.encode(),
         "replicated": config.is_data_kind_replicated("location")

@@ -65,8 +65,9 @@ def test_tombstones_are_kept_when_bindings_are_shared(settings, replicated):
     tags = {"location": {"sharing_tag": "vip"}, "dialog": {"sharing_tag": "other"}}
     config = Config.model_validate({"node": {"id": 9}, **settings, **tags})
     options = registrar_options(config)
-    others = {"use_domain": False, "tag": b"vip", "node": 9, "push": None}
-    assert options == dict(config.registrar) | others | {"replicated": replicated}
+    others = {"use_domain": False, "tag": b"vip", "node": 9, "push": None, "hosts": []}
+    passed_on = config.registrar.model_dump(exclude={"any_domain"})
+    assert options == passed_on | others | {"replicated": replicated}
 
 
 def test_push_rules_follow_settings():
