@@ -58,16 +58,20 @@ class GatewayEntry(NamedTuple):
 
     @property
     def call_limits_by_resource(self) -> dict[str, int]:
-        """The concurrent call limit for each load_balancer resource."""
+        """The gateway's concurrent call limit for each resource that it offers.
+
+        As in OpenSIPS' load_balancer, a resource is a kind of service, such as transcoding. A
+        resource without a limit of its own has the gateway's `calls` limit.
+        """
         parts = [part.partition("=") for part in self.resource.split(";") if part.strip()]
         return {name.strip(): int(limit or self.calls) for name, _, limit in parts}
 
     @property
     def resource_limits(self) -> dict[bytes, int]:
-        """The concurrent call limit of each of the gateway's load_balancer resources.
+        """The gateway's concurrent call limit for each load_balancer resource, such as transcoding.
 
-        The keys are the dialog profile values under which those calls are counted. The result is
-        empty if the gateway has only one resource.
+        Each key combines the gateway's name and the resource (see `gateway_dialog_profile_value`).
+        The result is empty if the `resource` field specifies no limit (`name=limit`).
         """
         if "=" not in self.resource:
             return {}

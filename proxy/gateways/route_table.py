@@ -50,11 +50,14 @@ class RouteTable:
         recurrence_count: int,
         extra_data: bytes,
     ) -> RouteTable:
-        """Create the shared file with the prefix routing `rules`, which are keyed by (group,
-        prefix).
+        """Create the shared file that holds the prefix routing rules, and return it as a table.
 
-        `encoded_metadata` is additional data to store in the file. `recurrence_count` is the number
-        of time windows (recurrences) that the rules refer to; all start as active.
+        Args:
+            path: The file to create, or None to use anonymous memory.
+            rules: The encoded rules by (routing group, number prefix).
+            recurrence_count: The number of time windows that the rules refer to. All start as
+                active.
+            extra_data: Opaque bytes to store in the file; `encoded_metadata` returns them.
         """
         count = 8
         while count < 2 * len(rules):
@@ -136,7 +139,7 @@ class RouteTable:
         """Record whether the time window of a routing rule applies now; `index` is the window's
         index.
 
-        Only the `timekeeper` process calls this.
+        Only one process, `timekeeper`, calls this. The others only read the result.
         """
         self.arena.put_u32(_TIME_WINDOW_FLAGS_OFFSET + 4 * index, is_active)
 

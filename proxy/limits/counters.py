@@ -19,7 +19,11 @@ _counter_names: list[str] = []
 
 
 def shm_column_for_counter(index: int) -> int:
-    """Return the shared memory column of the counter at this index of `COUNTER_NAMES`."""
+    """Return the position (column) of a counter in the shared memory statistics table.
+
+    `index` is the counter's index in `COUNTER_NAMES`. The two differ for later counters, which skip
+    the columns that are reserved for message counts and latency histograms.
+    """
     return index if index < BASE_COLUMN_OF_SIP_METRICS else index + COLUMNS_RESERVED_FOR_SIP_METRICS
 
 

@@ -289,9 +289,10 @@ class LoadShedder:
         )
 
     def hash_threshold_for_shedding(self, request_kind: int) -> int:
-        """Return the threshold that decides how many requests of one class are shed under overload.
+        """Return the threshold that decides how many requests of one kind are shed under overload.
 
-        A request is shed if its 16-bit hash is below the threshold, so 0 means that none is.
+        `request_kind` is a constant such as `REQUEST_KIND_NEW_INVITE`. A request is shed if the
+        16-bit hash of its first bytes is below the threshold, so 0 means that none is.
         """
         return self.shed_thresholds_by_kind[request_kind]
 

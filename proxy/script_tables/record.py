@@ -252,11 +252,12 @@ class ScriptTableRecord:
     def _with_node_value(
         self, new_value: PerNodeValue, unexpired_values: list[PerNodeValue]
     ) -> ScriptTableRecord:
-        """Return a copy of the record in which one node's share of a counter is added or replaced
-        by `new_value`.
+        """Return a copy of the counter record in which `new_value` is added as one node's share of
+        the count, or replaces that share.
 
-        `deleted_up_to_version` advances to drop expired values. It can only cover those that were
-        created before `new_value` and before all `unexpired_values`.
+        Expired shares are dropped by raising `deleted_up_to_version`, the cutoff that invalidates
+        all shares created up to that version. The cutoff must stay below `new_value` and all
+        `unexpired_values`, so an expired share that is newer than one of those is kept.
         """
         first_version, deleted_up_to = new_value.version_at_creation, self.deleted_up_to_version
         for part in unexpired_values:

@@ -131,9 +131,11 @@ class ScriptTable:
         return stored_value if stored is None else stored
 
     def increment(self, key: StrOrBytes, by: int = 1, seconds: float | None = None) -> int:
-        """Add `by` to a counter and return the result.
+        """Add `by` to the counter under `key`, and return the new value.
 
-        An existing counter keeps its expiry. `seconds` sets a new one for this node's increments.
+        Without `seconds`, an existing counter keeps its expiry time. With `seconds`, the amount
+        that this cluster node has added expires that long from now; the amounts added by other
+        nodes keep their own expiry times.
         """
         by, reset_expiry = _validate_number(by), seconds is not None
         now_ms = self._context.now_ms()
@@ -252,14 +254,18 @@ def write_record_evicting_if_full(
     body: bytes | None,
     counters: Counters,
 ) -> bool:
-    """Write the script table record `name`, or delete it if `body` is None.
+    """Write or delete one record of a policy's key-value table (script table).
 
-    `commit_stamp` comes from the earlier read of the record (see `SharedHashTable.commit`). Return
-    False if another process has changed the record since then.
+    Return False if another process has changed the record since it was read. If the table is full,
+    a few records are sampled and the one that expires first is evicted. If several evictions make
+    no room, the new record is dropped and the result is still True.
 
-    If the table is full, a few records are sampled and the one that expires first is evicted. The
-    eviction is counted in `counters`. If several evictions make no room, the new record is dropped
-    and the result is still True.
+    Args:
+        records: The table in shared memory.
+        name: The record's key.
+        commit_stamp: The stamp returned when the record was read (see `SharedHashTable.commit`).
+        body: The encoded record, or None to delete it.
+        counters: The statistics in which evictions are counted.
     """
     if body is None:
         return records.commit(name, commit_stamp, None, 0, 0)

@@ -81,8 +81,10 @@ def presence_document(watched_uri: bytes, state: str) -> bytes:
 
 
 def presence_state(phones: list[Target], calls: list[UserRoleInCall]) -> str:
-    """Return the PIDF content for a user's presence: open, closed, or "on the phone" if the user is
-    in an answered call.
+    """Return the PIDF content that describes a user's presence.
+
+    It is "on the phone" if any of `calls` is not merely ringing at the user. Otherwise it is "open"
+    if one of `phones` is reachable, and "closed" if none is.
     """
     if any(not role.is_ringing for role in calls):
         return (

@@ -35,7 +35,7 @@ class Notification(NamedTuple):
     body: bytes
 
     def encode(self) -> bytes:
-        """Serialize the notification for a worker's inbox."""
+        """Serialize the notification for the worker that will send the NOTIFY."""
         fields = (
             self.aor,
             encode([self.watcher]),

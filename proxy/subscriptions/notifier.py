@@ -210,11 +210,11 @@ class Notifier:
         self._possibly_ended_call_keys = list(call_keys)
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """Send the BLF and presence NOTIFYs that are due, and run the periodic call and connection
-        checks.
+        """Send the BLF and presence NOTIFYs that are due, and run two periodic checks.
 
-        Workers are asked to verify the queued calls that may have ended. NOTIFYs are sent as needed
-        for the watched users whose scheduled update time has come.
+        First, workers are asked to probe the calls whose end may have been missed (see
+        `probe_watched_calls`). Second, a user's presence is updated if the user's phones have lost
+        or regained their connection.
         """
         for _ in range(min(MAX_CALL_LIVENESS_CHECKS_PER_TICK, len(self._possibly_ended_call_keys))):
             if not self._probe_call_liveness(self._possibly_ended_call_keys[-1]):
@@ -313,8 +313,11 @@ class Notifier:
     def _state_by_event_package(
         self, aor: bytes, phones_by_id: dict[bytes, Target], with_presence: bool
     ) -> dict[bytes, str]:
-        """Return a user's current BLF state and presence state as XML fragments, keyed by SIP event
-        package (`dialog` and `presence`).
+        """Return a user's current BLF and presence states as XML fragments, keyed by event package
+        (`dialog` and `presence`).
+
+        `phones_by_id` holds the user's registered contacts. The presence state is empty unless
+        `with_presence` is True.
         """
         calls = self.calls_by_user.find_calls_of_user(aor, phones_by_id)
         first_call = calls[0] if calls else None

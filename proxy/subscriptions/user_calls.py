@@ -203,7 +203,12 @@ class UserCallIndex:
     def _roles_in_call(
         self, call: DialogRecord, aor: bytes, phones_by_id: dict[bytes, Target]
     ) -> Iterator[UserRoleInCall]:
-        """Yield a user's roles in a call, as the caller or as one of the callees."""
+        """Yield each role that the user `aor` has in a call: as the caller, or as a ringing or
+        connected callee.
+
+        `phones_by_id` holds the user's registered contacts, which identify the user even if From
+        and To name another user.
+        """
         if call.state == DialogState.DELETED:
             return
         caller = call.caller

@@ -83,7 +83,9 @@ class RecordCodec:
         """Return a copy of a record without its expired entries, such as the expired bindings of an
         AoR. Return None if no entry is left.
 
-        Tombstones with versions below `tombstone_cutoff` are removed too.
+        An entry from another node than `local_node_id` is kept for `grace_s` seconds after its
+        expiry, because that node's clock may differ. Tombstones (deletion markers) with versions
+        below `tombstone_cutoff` are removed too.
         """
         raise NotImplementedError
 

@@ -218,9 +218,11 @@ class Authentication(Feature):
         stale: bool,
         weaker_than: int = 0,
     ) -> None:
-        """Reply 401 or 407 with one challenge per algorithm, strongest first (RFC 8760).
+        """Reply with one digest challenge per algorithm, strongest first (RFC 8760).
 
-        If `weaker_than` is set, only weaker algorithms than that one are offered.
+        The status is 401 if `as_registrar` is True, and otherwise 407. `stale` adds `stale=true`,
+        which tells the phone to retry with the new nonce. If `weaker_than` names an algorithm, only
+        weaker ones are offered.
         """
         header_prefix = b"WWW-Authenticate: " if as_registrar else b"Proxy-Authenticate: "
         lines = b""
@@ -576,10 +578,11 @@ def challenge_for_credentials(
     as_registrar: bool,
     check_user: bool,
 ) -> None:
-    """Reply with a digest challenge (401 or 407) to a request that has no usable credentials.
+    """Reply with a digest challenge to a request that has no usable credentials: 401 if
+    `as_registrar` is True, otherwise 407.
 
     A REGISTER for a foreign domain gets 404 instead, because after a challenge the phone would
-    report a wrong password.
+    report a wrong password. That applies only if `check_user` is True and no `realm` is given.
     """
     uri, domains = (
         _uri_to_check_for_ownership(request, as_registrar),
@@ -729,7 +732,11 @@ async def _authenticate_user(
 async def _require_alias_owner(
     request: ServerRequest, auth: Authentication, user: User, uri: Uri
 ) -> bool:
-    """Return True if the URI is an alias of the user; otherwise reject the request."""
+    """Return True if `uri` is an alias of `user`.
+
+    Otherwise reject the request with 403, or with 503 if the database lookup failed, and return
+    False.
+    """
     if not request.ensure_transaction():
         return False
     owner = await auth.user_owns_alias(request, user, uri)

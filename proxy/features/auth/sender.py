@@ -26,7 +26,14 @@ async def authenticate(
     """Return the authenticated sender; None if the request was challenged or rejected.
 
     A forwarded or transferred call counts as sent by the user who forwarded or transferred it.
-    With `password`, the credentials are verified against it, and no subscriber is looked up.
+
+    Args:
+        request: The request to authenticate.
+        realm: The digest realm, or None for the default.
+        use_www_authenticate: True to challenge with 401, False with 407. By default only a REGISTER
+            gets 401.
+        must_own_uri: Whether the user must own the From URI (with 401, the To URI).
+        password: The password to verify the credentials against. No subscriber is then looked up.
     """
     auth = request.worker.features.get(Authentication)
     if auth is None:

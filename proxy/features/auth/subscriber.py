@@ -37,7 +37,11 @@ def encode_ha1_record(
 
 
 def pack_ha1s(columns: tuple[bytes | None, bytes | None, bytes | None]) -> bytes:
-    """Pack HA1 columns into a cache record; a malformed hash counts as absent."""
+    """Pack a subscriber's HA1 values into a record for the user cache.
+
+    `columns` holds one HA1 in hex, or None, for each hash function. A malformed value counts as
+    absent.
+    """
     present_mask = 0
     pieces: list[bytes] = []
     for kind, size in enumerate(_HA1_SIZES):
@@ -61,7 +65,11 @@ def has_ha1(record: bytes, hash_index: int) -> bool:
 
 
 def get_ha1(record: bytes, hash_index: int) -> bytes:
-    """Return a record's HA1 for the hash function `hash_index`, or a dummy HA1 if it has none."""
+    """Return one HA1, in hex, from a cached subscriber record.
+
+    `hash_index` selects the hash function. If the record has no such HA1, a dummy is returned, so
+    that verification takes equally long and reveals nothing about the user.
+    """
     if not has_ha1(record, hash_index):
         return DUMMY_HA1S[hash_index]
     start = 1 if hash_index == 0 else 17 if hash_index == 1 else 49

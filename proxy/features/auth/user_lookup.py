@@ -238,7 +238,11 @@ class UserLookup:
     def _query_unless_in_progress(
         self, query: UserQuery, cached_result: CachedUserQueryResult
     ) -> None:
-        """Start a query unless another process on this node is already running it."""
+        """Start a database query unless another process on this node is already running it.
+
+        `cached_result` is the query's current cache entry, which records when the query was last
+        sent.
+        """
         if self.user_cache.try_reserve_database_lookup(
             query.cache_key, cached_result, self.worker.wall
         ):
@@ -260,7 +264,11 @@ class UserLookup:
         self.user_query_sender(query.kind, query.query_parameters(), PendingUserQuery(self, query))
 
     def on_query_result(self, key: bytes, body: bytes | None) -> None:
-        """Cache a query result, resume the waiting requests and notify the other workers."""
+        """Cache a user query's result, pass it to the SIP requests that wait for it, and notify the
+        other workers.
+
+        `key` is the query's cache key. `body` is the encoded result, or None if nothing was found.
+        """
         self.mark_db_up()
         state = RESULT_NOT_FOUND if body is None else RESULT_FOUND
         self.user_cache.store_result(key, state, body or b"", self.worker.wall)
@@ -268,15 +276,20 @@ class UserLookup:
         self.other_workers_notifier(bytes((state,)) + key)
 
     def on_query_failed(self, key: bytes, failure_code: int) -> None:
-        """Resume the requests that wait for a failed query, and notify the other workers."""
+        """Report a failed user query to the SIP requests that wait for it, in this worker and in
+        the others.
+
+        `key` is the query's cache key.
+        """
         self.worker.counters.add(AUTH_DATABASE_LOOKUP_FAILURES, 1)
         self._fail_waiters(key, failure_code)
         self.other_workers_notifier(bytes((failure_code,)) + key)
 
     def _fail_waiters(self, key: bytes, failure_code: int) -> None:
-        """Resume the requests that wait for a failed user query, without giving them a result.
+        """Tell the SIP requests that wait for a user query that it has failed.
 
-        `failure_code` is the code for the cause of the failure.
+        `failure_code` also updates the database's state. `RESULT_PENDING` marks the database as
+        down. A rejected statement marks it as up, because it did respond.
         """
         if failure_code == RESULT_PENDING:
             self.mark_db_down()
@@ -285,8 +298,10 @@ class UserLookup:
         self._resume_waiters(key, None)
 
     def on_worker_notification(self, notification: bytes) -> None:
-        """Resume the requests that wait for a user query which another worker has finished.
-        `notification` is a result code byte followed by the cache key.
+        """Handle another worker's report that a user query has finished or failed.
+
+        The SIP requests that wait for that query in this worker then continue. `notification` is a
+        result code byte followed by the query's cache key.
         """
         state, key = notification[0], notification[1:]
         if state in (RESULT_PENDING, _FAILURE_QUERY_REJECTED, _FAILURE_QUERY_TIMED_OUT):
@@ -317,7 +332,11 @@ class UserLookup:
         self.last_result_at = self.worker.now
 
     def _resume_waiters(self, key: bytes, cached_result: CachedUserQueryResult | None) -> None:
-        """Resume all SIP requests that wait for the user query with the cache key `key`."""
+        """Pass a user query's result to all SIP requests that wait for it, so that their processing
+        continues.
+
+        `key` is the query's cache key. `cached_result` is None if the query failed.
+        """
         self.keys_queried_by_this_worker.discard(key)
         for pending in self.waiters_by_cache_key.pop(key, ()):
             pending.finish(cached_result)

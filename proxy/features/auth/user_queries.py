@@ -42,8 +42,9 @@ class UserQuery:
 class SubscriberQuery(UserQuery):
     """A query for a subscriber's password or HA1 values.
 
-    `domain` is the user's domain if it differs from the realm. `full_name` is set when the digest
-    username is name@domain, which has different HA1 values.
+    `domain` is the user's domain if it differs from the realm. `full_name` is the digest username
+    if that has the form name@domain. It is needed because the HA1 of name@domain differs from that
+    of the bare name.
     """
 
     def __init__(

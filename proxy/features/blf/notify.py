@@ -36,15 +36,21 @@ class NotifySender:
         self.queued_notifies: dict[bytes, Notification] = {}
 
     def store_subscribers_at_limit(self, data: bytes) -> None:
-        """Store which BLF subscribers have reached their subscription limit; `data` is the encoded
-        list of them.
+        """Update this worker's list of the BLF subscribers that already watch the maximum number of
+        users.
+
+        `data` is the encoded list.
         """
         self.subscriptions.watchers_at_subscription_limit = frozenset(
             name for _, name in decode_pairs(data)
         )
 
     def send_or_queue_notify(self, data: bytes) -> None:
-        """Send a NOTIFY, or queue it until the subscription's previous NOTIFY completes."""
+        """Send a NOTIFY, or queue it until the subscription's previous NOTIFY completes.
+
+        `data` is the encoded `Notification`. It replaces any NOTIFY that is already queued for the
+        subscription.
+        """
         notification = Notification.decode(data)
         if notification.watcher.instance in self.in_flight_notifies:
             self.queued_notifies[notification.watcher.instance] = notification
@@ -52,8 +58,8 @@ class NotifySender:
             self._send_now(notification)
 
     def _send_now(self, notification: Notification) -> None:
-        """Build and send the NOTIFY that the `notifier` process has asked for, without queuing
-        it.
+        """Build and send a NOTIFY at once, without checking whether an earlier one still awaits its
+        response.
         """
         watcher, subscription_id = notification.watcher, notification.watcher.instance
         user = watcher.extension_fields.get(WATCHER_URI_FIELD, b"")
@@ -103,7 +109,9 @@ class _NotifyRequest(ClientRequest):
     """
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Abandon an initial NOTIFY that got no response, and report 408."""
+        """Give up on one of a subscription's first NOTIFYs when its shortened response timeout
+        expires, and report 408.
+        """
         if not self.is_finished and self.client_transaction is not None:
             self.worker.transaction_layer.abandon_transaction(self.client_transaction)
             self.report_final_status(STATUS_TIMEOUT)

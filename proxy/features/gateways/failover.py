@@ -132,9 +132,10 @@ def relay_to(
     resource: str = "",
     convert_result: GatewayResultConverter | None = None,
 ) -> Awaitable[Any]:
-    """Return an awaitable that forwards a request to a gateway set.
+    """Return an awaitable that forwards a request to a gateway set, with failover.
 
-    It gives a `GatewayResult`, or what `result_converter` makes of the request and that result.
+    Awaiting it gives a `GatewayResult`. If `convert_result` is given, that function is called with
+    the request and this result, and its return value is given instead.
     """
     failover = GatewayFailover.__new__(GatewayFailover)
     failover.init_failover(request, max_attempts, failover_statuses, timeout, resource)
@@ -320,16 +321,21 @@ class GatewayFailover:
         return True
 
     def _reselect_gateway_of_previous_worker(self) -> PendingResult | None:
-        """Select the gateway that the previous worker used, after this worker has taken over a
-        ringing call and is running the policy for it again.
+        """Repeat the gateway choice of the worker from which this worker has taken over a ringing
+        call.
 
-        The dialog record lists the previous worker's branches. The next one in that list decides:
+        After the takeover the policy runs again, and must produce the same branches. The dialog
+        record lists the previous worker's branches. The next one in that list decides:
 
-        - If it went to an untried gateway of this set, that gateway is used. The call
-          already holds a channel there.
-        - Otherwise, if a gateway of this set has been tried, the set is finished.
-        - Otherwise, if it went to a gateway of another set, this set had no free gateway.
-        - Otherwise it went to no gateway. It is restored first, and the set is tried next.
+        - If it went to an untried gateway of this set, that gateway is used. The call already holds
+          a channel there.
+        - Otherwise, if a gateway of this set has been tried, no further one is tried.
+        - Otherwise, if it went to a gateway of another set, this set had no free gateway, and fails
+          again.
+        - Otherwise it went to a target that is not a gateway. That branch is recreated first, and
+          the set is tried next.
+
+        Return the operation to await, or None if this set has nothing more to try.
         """
         request = self.request
         assert request.stored_invite_replay is not None
@@ -401,9 +407,12 @@ class GatewayFailover:
         return outcome
 
     def on_awaited(self) -> PendingResult | None:
-        """Continue the failover once the current gateway's final result has arrived, or the wait
-        for call quota from peer nodes has ended. Return the next operation to await, or None when
-        finished.
+        """Take the next failover step after the awaited operation has completed.
+
+        That operation is either the attempt at the current gateway, or a wait for cluster peers to
+        give this node part of their share of a gateway's call limit.
+
+        Return the next operation to await, or None when the failover is finished.
         """
         outcome, fork, gateway, result = (
             self.pending_relay_outcome,
@@ -454,7 +463,11 @@ class GatewayFailover:
         return self.trunk_auth.prepare_retry(branch)
 
     def _on_accepted(self, fork: Fork, current_gateway: Gateway) -> None:
-        """Record which gateway responded with 2xx; it may be an earlier one that had timed out."""
+        """Record which gateway responded with 2xx.
+
+        It may be an earlier gateway whose response arrived after the failover to `current_gateway`.
+        The call then counts against that earlier gateway's call limit instead.
+        """
         accepting_gateway = current_gateway
         for index in range(len(self.tried_targets) - 1):
             if 200 <= _decisive_branch_for_gateway(fork, self.tried_targets[index]).status < 300:

@@ -28,7 +28,11 @@ _ACTIVE_CALLS_RECOUNT_INTERVAL_MS = 200
 
 
 class GatewayCallEstimate:
-    """A gateway's estimated call count: the last count plus the calls routed to it since."""
+    """An estimate of a gateway's active calls, which avoids counting them for every request.
+
+    It is the number counted at `counted_at_ms` plus the calls that this worker has routed to the
+    gateway since.
+    """
 
     __slots__ = ("counted_at_ms", "estimated_calls")
 
@@ -171,7 +175,12 @@ class Gateways(Feature):
         )
 
     def estimated_calls(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
-        """Return a gateway's approximate call count, for load balancing but not for limits."""
+        """Return a gateway's approximate number of active calls, which is recounted only
+        periodically.
+
+        It is accurate enough for load balancing, but not for enforcing limits. If `resource` names
+        a load_balancer resource, only the calls that use it are counted.
+        """
         estimate = self.active_call_estimates.get((gateway.state_table_row, resource))
         if (
             estimate is None

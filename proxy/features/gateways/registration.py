@@ -74,18 +74,14 @@ class GatewayRegistration(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> GatewayRegistration:
-        """Decode the JSON message in which the `timekeeper` process tells this worker to register a
-        trunk.
-        """
+        """Decode the JSON message that tells this worker to register a trunk at its carrier."""
         call_id, cseq, name, attempt, *account = orjson.loads(data)
         entry = GatewayEntry(name, **dict(zip(REGISTRATION_FIELDS, account, strict=True)))
         return cls(call_id, cseq, attempt, entry)
 
     @property
     def encoded_message(self) -> bytes:
-        """This trunk registration as the JSON message that the `timekeeper` process sends to a
-        worker.
-        """
+        """This trunk registration, encoded as JSON for the worker that is to send the REGISTER."""
         return orjson.dumps(
             (
                 self.call_id,
@@ -224,7 +220,11 @@ class TrunkRegistration:
         self._store_state(STATE_REGISTERED, self.worker.wall + seconds)
 
     def on_failure(self, state: int, status: int) -> None:
-        """Record and log a failed registration; the timekeeper retries it."""
+        """Record and log a failed registration.
+
+        `state` is the registration state to store, and `status` is the SIP status to log. The retry
+        is not scheduled here, but by the `timekeeper` process.
+        """
         self._store_state(state)
         if should_log_nth_error(self.timekeeper_request.attempt_number):
             self.worker.log.warning(
@@ -235,10 +235,11 @@ class TrunkRegistration:
             )
 
     def _store_state(self, state: int, expires_at: int = 0) -> None:
-        """Store the trunk's registration state in the shared gateway table, where the `timekeeper`
-        process and the `reg_list` command read it.
+        """Store the trunk's registration state in the shared gateway table.
 
-        Nothing is stored if a newer registration of the gateway has started.
+        The `reg_list` command reads it there, and so does the `timekeeper` process, which schedules
+        the REGISTERs. A non-zero `expires_at` means success, which also counts as a passed health
+        check. Nothing is stored if a newer registration of the gateway has started.
         """
         gateways = self.worker.features[Gateways]
         gateway = gateways.gateway(self.gateway.name)

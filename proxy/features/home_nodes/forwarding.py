@@ -48,6 +48,9 @@ class HomeNodeRouter(Feature):
     def on_route_header_without_our_signature(self, request: Any) -> None:
         """Set `request.is_from_peer_node` if another cluster node has forwarded the request for
         delivery to a local phone.
+
+        This hook runs for a request whose Route has no valid Record-Route entry of this server. A
+        peer's Route has a different signature, which is checked here.
         """
         request.is_from_peer_node = self.is_from_peer(request.message)
 
@@ -81,9 +84,11 @@ class HomeNodeRouter(Feature):
     def home_node_target_for_pushed_phone(
         self, message: Message, called_uri: bytes, phone: Target
     ) -> Target | None:
-        """Return the target for a phone that re-registered at another node after a push.
+        """Return a target that reaches a phone through the cluster node at which it registered.
 
-        The result is None if this node can reach the phone itself.
+        This is used when a push notification has woken `phone` and it has re-registered at another
+        node. The target's URI is `called_uri` plus a hash of the phone's push token, which
+        identifies the phone there. The result is None if this node can reach the phone itself.
         """
         home_address = self.peer_addresses.get(phone.origin, b"")
         if not home_address or phone.push_notification_data is None:

@@ -72,7 +72,10 @@ class HttpResult:
 
 
 class HttpLookupRequest(NamedTuple):
-    """An HTTP request for the `lookups` process: GET without a body, else POST."""
+    """An HTTP request that a worker passes to the separate process that performs it (`lookups`).
+
+    It is a GET if `body` is None, and otherwise a POST.
+    """
 
     lookup_id: int
     worker_index: int
@@ -82,7 +85,7 @@ class HttpLookupRequest(NamedTuple):
     body: bytes | None = None
 
     def encode(self) -> bytes:
-        """Encode the HTTP request for the ring buffer that the `lookups` process reads."""
+        """Encode the HTTP request for sending it to the process that performs it (`lookups`)."""
         url, kind = self.url.encode(), self.content_type.encode()
         has_body = self.body is not None
         head = _REQUEST_HEADER_STRUCT.pack(
@@ -92,9 +95,7 @@ class HttpLookupRequest(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> HttpLookupRequest:
-        """Decode an HTTP request that a worker has put into the ring buffer of the `lookups`
-        process.
-        """
+        """Decode an HTTP request that a worker has serialized with `encode`."""
         number, worker, milliseconds, url, kind, has_body = _REQUEST_HEADER_STRUCT.unpack_from(data)
         rest = data[_REQUEST_HEADER_STRUCT.size :]
         body = rest[url + kind :] if has_body else None
@@ -103,8 +104,10 @@ class HttpLookupRequest(NamedTuple):
 
 
 def encode_http_result(lookup_id: int, status: int, failure: int, body: bytes = b"") -> bytes:
-    """Encode the result of an HTTP lookup for sending it from the `lookups` process to the
-    worker.
+    """Encode the result of an HTTP lookup for the worker that requested it.
+
+    `status` is the HTTP status. `failure` is the code that says why there was no response, such as
+    `LOOKUP_TIMED_OUT`.
     """
     return _RESULT_HEADER_STRUCT.pack(lookup_id, status, failure) + body
 
@@ -135,8 +138,9 @@ class HttpLookup(PendingResult):
 class HttpLookupClient:
     """The client through which one worker's policies make HTTP requests without blocking.
 
-    The `lookups` process performs the requests. The callback `send_to_lookups_process` puts one
-    into that process's ring buffer.
+    The worker opens no connection itself. A separate process, named `lookups`, performs the HTTP
+    requests of all workers. The callback `send_to_lookups_process` queues a request for that
+    process, and returns False if it cannot.
     """
 
     def __init__(
@@ -150,7 +154,8 @@ class HttpLookupClient:
     ) -> None:
         """Initialise the client; lookup IDs count up from `initial_id`.
 
-        `initial_id` must exceed every ID that an earlier worker process has used.
+        `initial_id` must exceed every ID that an earlier worker process has used, so that a late
+        result for that process is not mistaken for the result of a new lookup.
         """
         self.worker_index = worker_index
         self.last_lookup_id = initial_id
@@ -163,7 +168,11 @@ class HttpLookupClient:
     def start_lookup(
         self, url: str, body: bytes | None, content_type: str, seconds: float, now: float
     ) -> HttpLookup:
-        """Start an HTTP lookup; the returned object completes within `seconds`."""
+        """Start an HTTP request, and return an awaitable for its `HttpResult`.
+
+        The request is a GET if `body` is None, and otherwise a POST. `seconds` is the timeout. If
+        too many lookups are pending, the result is an immediate failure.
+        """
         self.last_lookup_id += 1
         lookup = HttpLookup(self, self.last_lookup_id, url)
         request = HttpLookupRequest(
@@ -184,8 +193,10 @@ class HttpLookupClient:
         return lookup
 
     def on_result(self, data: bytes) -> None:
-        """Handle an HTTP result from the `lookups` process. It is ignored if the lookup has timed
-        out or was started by this worker's predecessor.
+        """Complete an HTTP lookup with its encoded result, `data`.
+
+        The result is ignored if the lookup has timed out, or was started by an earlier process that
+        this worker has replaced.
         """
         lookup_id, status, failure = _RESULT_HEADER_STRUCT.unpack_from(data)
         lookup = self.lookups_by_id.pop(lookup_id, None)

@@ -145,7 +145,11 @@ class PolicySqlClient:
         seconds: float,
         is_typed: bool = False,
     ) -> PendingSqlQuery:
-        """Start a read-only query; the returned object completes within `seconds`."""
+        """Start a read-only SQL query, and return an awaitable for its result.
+
+        `values` fills the placeholders, and `seconds` is the timeout. With `is_typed`, the result's
+        values carry their types; otherwise they are plain bytes.
+        """
         fields = encode_sql_query(statement, values, seconds)
         self.counters.add(POLICY_SQL_QUERIES, 1)
         pending = PendingSqlQuery(self)
@@ -191,7 +195,11 @@ def encode_sql_write(
 def encode_sql_query(
     statement: str, values: dict[str, SqlParameterValue], seconds: float, is_query: bool = True
 ) -> FieldValues:
-    """Validate and encode a statement for the storage process; raise ValueError if invalid."""
+    """Validate a policy's SQL statement and encode it for the storage process, which runs it.
+
+    `values` fills the placeholders, and `seconds` is the timeout. The statement must be a read if
+    `is_query` is True, and otherwise a write. Raise ValueError if any of these is invalid.
+    """
     if not 0 < seconds <= SQL_TIMEOUT_SECONDS:
         raise ValueError(
             f"the query timeout must be positive and at most {SQL_TIMEOUT_SECONDS} seconds"

@@ -51,8 +51,11 @@ def decode_sql_value_with_type(field: bytes | None) -> object:
 def encode_result_rows(
     names: Sequence[str], rows: Iterable[Sequence[object]], is_typed: bool
 ) -> list[FieldValues] | None:
-    """Encode the column names and rows of an SQL result for the worker that sent the query. Return
-    None if the result exceeds the size limit.
+    """Encode an SQL result for the worker that sent the query: the column `names` first, then the
+    rows.
+
+    With `is_typed`, each value gets a one-letter prefix that gives its type. Return None if the
+    result has too many rows or bytes.
     """
     encoded: list[FieldValues] = [[encode_column_value(name) for name in names]]
     size = encoded_fields_size(encoded[0])

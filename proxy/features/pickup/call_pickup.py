@@ -49,7 +49,12 @@ _REPLACES_HEADERS_TEMPLATE: Final = (
 
 
 async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> bool:
-    """Connect an INVITE's sender to the call ringing at `user`; False if none is ringing."""
+    """Connect the sender of an INVITE to the call that is ringing at `user` (directed call pickup).
+
+    Return True if the request has been handled, which includes a challenge or a rejection. Return
+    False if no call is ringing or dialog tracking is off. Unless `allow_anyone` is True, the sender
+    must be in the same domain as `user`.
+    """
     worker = request.worker
     if worker.dialog_tracker is None:
         return False
@@ -97,7 +102,13 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
 def reject_unauthorized_pickup(
     request: ProxyRequest, pickup_user: User | None, allow_anyone: bool
 ) -> bool:
-    """Return True, after rejecting the request, if its sender may not pick up calls."""
+    """Reject a call pickup request whose sender is not authorized, and return True if the pickup
+    must not proceed.
+
+    `pickup_user` is the authenticated sender, if any. If authentication was required and has
+    failed, the response has already been sent. A sender from another domain gets 403, unless
+    `allow_anyone` is True.
+    """
     if needs_authentication(request) and pickup_user is None:
         return True
     if allow_anyone or _may_pick_up(request, pickup_user):
@@ -120,7 +131,10 @@ def _may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
 async def _scan_early_dialogs(
     request: ProxyRequest, calls: UserCallIndex, table: SharedHashTable
 ) -> None:
-    """Load all early dialogs into `calls`, scanning the table in chunks."""
+    """Add all early (ringing) dialogs in the dialog table `table` to the index `calls`.
+
+    The scan pauses after each batch, so that the worker can handle other messages.
+    """
     cursor = 0
     while True:
         records, cursor = table.scan(cursor, DIALOGS_PER_SCAN_BATCH)

@@ -103,7 +103,9 @@ class BranchAwaitingPush(TimerOwner):
                 self.is_done_waiting = True
 
     def resume(self, pending: PendingResult) -> None:
-        """Handle the push service's response or timeout."""
+        """Handle the response to the HTTP request `pending`, which sent the push notification, or
+        its timeout.
+        """
         self.notifier.on_push_response(self, pending.outcome())
 
 

@@ -29,7 +29,12 @@ _REASON_PARAM_PATTERN = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IG
 async def follow_redirect(
     request: ProxyRequest, outcome: Outcome | GatewayResult, max_redirects: int
 ) -> Outcome | GatewayResult:
-    """Follow a registered phone's 3xx, at most `max_redirects` times (`request.follow()`)."""
+    """Forward a call to the Contact of a registered phone's 3xx response, and return the new
+    outcome. This implements `request.follow()`.
+
+    Any other `outcome` than a 3xx is returned unchanged. The result is 480 if the 3xx did not come
+    from a registered phone, has no untried Contact, or would exceed `max_redirects`.
+    """
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
     domains = request.worker.registrar.rules.domains

@@ -72,8 +72,9 @@ class DelayedRegisterResponses(Feature):
         self.queue: deque[tuple[int, float, ServerRequest, RegisterResult, int]] = deque()
 
     def delay_register_response(self, request: Any, result: RegisterResult) -> bool:
-        """The feature hook that delays the 200 to a REGISTER until the database has stored the
-        bindings. Return False if the 200 can be sent at once.
+        """Delay the 200 to a REGISTER until the database has stored the bindings.
+
+        Return True if this feature will send the response, or False if the 200 can be sent at once.
         """
         worker = request.worker
         return self.queue_until_bindings_stored(
@@ -143,9 +144,12 @@ class DelayedRegisterResponses(Feature):
     def _reject_if_not_stored(
         self, request: ServerRequest, result: RegisterResult, position: int, version: int
     ) -> bool:
-        """Reject a waiting REGISTER if its binding change did not reach the database; True if so.
+        """Reject a waiting REGISTER if its binding change did not reach the database, and return
+        True if it was rejected.
 
         The response is 500 if the database rejected the change, and 503 if the outcome is unknown.
+        `position` is the change's position in the shared log of table writes, and `version` is its
+        record version.
         """
         if position <= self.rejected_writes.complete_from_ring_position:
             self._reply_503(request)

@@ -38,7 +38,10 @@ class _PendingRegisterSave:
         self.request = request
 
     def resume(self, pending: PendingResult) -> None:
-        """Send the response that the storage process built, or 503 if it failed."""
+        """Respond to the REGISTER once the storage process has saved its bindings.
+
+        That process also builds the response. If it failed or timed out, the response is 503.
+        """
         request, result = self.request, pending.result
         if result and result.status == 0 and result.rows:
             status, reason, headers = result.rows[0]
@@ -63,7 +66,10 @@ class _PendingLocationFetch:
         self.aor_key = aor_key
 
     def resume(self, pending: PendingResult) -> None:
-        """Cache the fetched record and start the policy; reply 503 if the query failed."""
+        """Handle the result of the database query for the Request-URI's bindings.
+
+        Cache the bindings and start the policy, or reply 503 if the query failed.
+        """
         result = pending.result
         if not result or result.status != 0:
             self.location_client.reply_unavailable(self.request)
@@ -117,7 +123,11 @@ class SqlOnlyLocationClient(Feature):
         self.storage_request_sender(int(QueryKind.REGISTER), fields, pending)
 
     def _prefetch_location(self, request: ServerRequest, policy: Any) -> bool:
-        """Start fetching the Request-URI's record; return True if the policy must not run yet."""
+        """Start fetching the bindings of the Request-URI's user from the database.
+
+        Return True if the policy must not run now, because it will be started when the bindings
+        arrive or the request has been rejected. Return False if the request needs no bindings.
+        """
         if request.method == "REGISTER" or request.in_dialog:
             return False
         try:

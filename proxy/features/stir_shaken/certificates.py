@@ -1,7 +1,8 @@
-"""A worker's access to signers' certificates, which the `lookups` process fetches and validates.
+"""A worker's access to the certificates of STIR/SHAKEN signers.
 
-That process holds the cache that all workers share. Each worker also keeps the public keys that it
-has used, so verifying a call from a known signer does not leave the worker.
+A separate process, `lookups`, downloads and validates them, and holds the cache that all workers
+share. Each worker also keeps the public keys that it has used, so it can verify a call from a known
+signer without asking that process.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class CertificateResult(NamedTuple):
     trust_settings_id: str = ""  # identifies the settings under which the certificate was accepted
 
     def encode(self) -> bytes:
-        """Encode the result as JSON, for sending it from the `lookups` process to the worker."""
+        """Encode the result as JSON, for the worker that requested the certificate."""
         return orjson.dumps(tuple(self))
 
 
@@ -84,8 +85,10 @@ class SignerCertificateCache:
         return credential
 
     async def fetch(self, request: ProxyRequest, url: str) -> SignerCertificate:
-        """Have the `lookups` process download and validate the signer's certificate at `url`, and
-        return it. Raise VerificationError if that fails.
+        """Return the validated certificate of a STIR/SHAKEN signer, fetched from `url`.
+
+        A separate process, `lookups`, downloads and validates it, so that the worker does not
+        block. Raise VerificationError if that fails.
         """
         request.count_policy_operation()
         response: HttpResult = await self._http_lookup_function(CERTIFICATE_LOOKUP_URL_PREFIX + url)

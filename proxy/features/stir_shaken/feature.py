@@ -229,10 +229,11 @@ class StirShaken(Feature):
             call.update_cdr()
 
     def create_fork(self, relay: Relay) -> None:
-        """Store the STIR/SHAKEN CDR fields in the call's dialog record; never create a fork.
+        """Store the STIR/SHAKEN CDR fields in the call's dialog record.
 
-        The `create_fork` routing hook is used only for its timing. It runs when the INVITE is first
-        forwarded, and automatic dialog tracking does not create the record before then.
+        Despite its name, this method creates no fork. It uses the `create_fork` routing hook only
+        because that runs when the INVITE is first forwarded. Automatic dialog tracking does not
+        create the record before then.
         """
         call = self.call_states_by_invite.get(relay)
         if call is not None:

@@ -70,7 +70,11 @@ class PassportEncoder:
             self._header_and_params_by_ppt[ppt] = _encode_json(header) + b".", parameters.encode()
 
     def encode(self, ppt: str, claims: dict[str, object]) -> bytes:
-        """Return the Identity value, in full form, for a PASSporT of type `ppt`."""
+        """Sign `claims` as a PASSporT of type `ppt`, and return the Identity header value.
+
+        The value is in full form, which includes the PASSporT's header and claims as well as its
+        signature.
+        """
         header, parameters = self._header_and_params_by_ppt[ppt]
         signed_data = header + _encode_json(claims)
         return signed_data + b"." + _encode_base64url(self._sign(signed_data)) + parameters
@@ -124,7 +128,11 @@ def _parse_identity(value: bytes) -> Passport | None:
 
 
 def _parse_passport_header(encoded_header: bytes, parameter_text: bytes) -> tuple[str, str]:
-    """Return a PASSporT's type and certificate URL; both are empty for an unsupported type."""
+    """Validate a PASSporT's header against the Identity header's parameters, and return the
+    PASSporT type and the certificate URL.
+
+    Both are empty for an unsupported type. Raise VerificationError if the header is invalid.
+    """
     parameters = {
         name.lower(): (bracketed or quoted or plain).decode("latin-1")
         for name, bracketed, quoted, plain in _IDENTITY_PARAM_PATTERN.findall(parameter_text)

@@ -98,7 +98,11 @@ class AuthenticationService:
         self._add_diversion(relay, original.orig, diverted_number)
 
     def _add_diversion(self, relay: Relay, caller: str, diverted_number: str) -> None:
-        """Add a `div` PASSporT if the Request-URI has another number than `diverted_number`."""
+        """Add a `div` PASSporT (RFC 8946) for a call that is forwarded from `diverted_number` to
+        the number in the Request-URI.
+
+        Nothing is added if the Request-URI has the same number or none.
+        """
         target = number_in_uri(relay.request_uri)
         if target and target != diverted_number:
             self._add_passport(relay, PPT_DIV, caller, target, {"div": {"tn": diverted_number}})

@@ -1,3 +1,4 @@
-"""Stores requests that have no final response yet in shared memory, so that another worker can
-resume them.
+"""Crash recovery for requests that have no final response yet.
+
+Each is copied to shared memory, so that another worker can run the policy for it again.
 """

@@ -33,7 +33,8 @@ ROWS_PER_SCAN_BATCH: Final = 500  # rows per scan step
 
 
 class StoredRequest(NamedTuple):
-    """A request that is kept in shared memory so that another worker can resume it.
+    """A copy of a pending request in shared memory, from which another worker can run the policy
+    again after a crash.
 
     It is encoded like a registrar binding, so that the same code replicates it.
     """
@@ -83,7 +84,8 @@ def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
 class RequestStore(Feature):
     """One worker's access to the shared table that keeps ringing requests for crash recovery.
 
-    Another worker can resume a stored request. `worker_pid` is this worker's PID.
+    If this worker crashes, another one runs the policy again for the stored requests. `worker_pid`
+    is stored with each request to identify its owner.
     """
 
     def __init__(
@@ -94,8 +96,10 @@ class RequestStore(Feature):
         self.worker_pid = worker_pid
 
     def on_invite_still_ringing(self, relay: Relay, deadline: int) -> bytes:
-        """Store a ringing INVITE, so that another worker can resume its policy after a crash (rule
-        R22 in ARCHITECTURE.md). Return its table key, or empty bytes if it could not be stored.
+        """Store a ringing INVITE until `deadline`, so that another worker can run its policy again
+        after a crash (rule R22 in ARCHITECTURE.md).
+
+        Return the key under which it is stored, or empty bytes if it could not be stored.
         """
         key = stored_request_key(relay.message)
         return key if self.store(key, relay, deadline) else b""

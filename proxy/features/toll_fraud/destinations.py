@@ -220,14 +220,14 @@ def _is_trusted_host_behind_edge_proxy(
     worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool
 ) -> bool:
     """Return True if the edge proxy `edge` would forward a request to a gateway or another trusted
-    host. `uri` is a hop that follows the edge proxy in a binding.
+    host.
 
-    Protected hosts, such as gateways, are those that toll fraud protection guards. A host that is
-    merely inside a trusted network does not count, because a phone's private Contact address may
-    fall into that network.
+    `uri` is a hop after the edge proxy in a binding: a Path entry if `is_path` is True, and
+    otherwise the Contact.
 
-    `uri` is a Path entry if `is_path` is set, and otherwise the Contact. A Path entry may name a
-    second interface of the edge proxy, which does not count either.
+    Two kinds of host do not count. One is a host that is merely inside a trusted network, because a
+    phone's private Contact address may fall into that network. The other is a second interface of
+    the edge proxy in a Path entry.
     """
     address = address_in_uri(uri)
     if address is None:
@@ -344,9 +344,10 @@ def _route_proves_recipient_is_trusted(relay: Relay) -> bool:
 
 
 def is_dialog_record_missing(relay: Relay) -> bool:
-    """Return True if an in-dialog request has no dialog record although it should have one.
+    """Return True if an in-dialog request carries a dialog ID, and so should have a dialog record.
 
-    The call has ended, the request has an invented tag, or the record was lost in a failover.
+    This function does not look the record up. If there is none, the call has ended, the request has
+    an invented tag, or the record was lost in a failover.
     """
     return relay.dialog_id not in (b"", PLACEHOLDER_DIALOG_ID)
 
@@ -365,11 +366,14 @@ def dials_number_at_trusted_host(relay: Relay, target: Target) -> bool:
 def _is_address_allowed_for_party(
     worker: WorkerContext, party_address: bytes, address: Address, method: str
 ) -> bool:
-    """Return True if an in-dialog request for a party may go to `address`, a gateway or trusted
-    host.
+    """Return True if an in-dialog request may go to `address`, a gateway or trusted host.
 
-    The party's location is taken to be `party_address`, the address that the INVITE came from or
-    was sent to. Its Contact is not trusted.
+    The recipient's Contact is not trusted. Instead, `address` is compared with `party_address`,
+    which the initial INVITE came from or was sent to.
+
+    The same host is always allowed. Another host is denied if `party_address` is an IP address that
+    toll fraud protection does not guard. In the remaining cases only INVITE, REFER and MESSAGE are
+    restricted, by `_is_allowed_alternate_host`.
     """
     if party_address == address.hostport_with_uri_params:
         return True
@@ -408,8 +412,9 @@ def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool
     """Return True if the Request-URI of an in-dialog request contains a phone number that the
     dialog has not used before.
 
-    A number is new if it is neither `number` nor the one in `contact`. This matters because some
-    gateways treat an INVITE with an unknown To tag as a new call (RFC 3261 §12.2.2).
+    The known numbers are `number`, which is stored with the dialog, and the one in `contact`, the
+    recipient's Contact URI. Either may be empty. A new number matters because some gateways treat
+    an INVITE with an unknown To tag as a new call (RFC 3261 §12.2.2).
     """
     user = parse_uri(request_uri).user
     if user == number or _DIALLED_NUMBER_PATTERN.search(unescape_user(user)) is None:
@@ -443,6 +448,9 @@ def trusted_party_route_params(relay: Relay, caller: bool, callee: bool) -> byte
 def _signed_trusted_host_route_param(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
     """Return the signed Record-Route parameter which says that a party of the call is a gateway or
     another trusted host.
+
+    `name` is the start of the parameter, and says whether it refers to the caller or to the callee.
+    The signature ties it to this call.
     """
     return name + relay.worker.branch_and_route_signer.route_cookie(
         relay.message.call_id, caller_tag, name + relay.dialog_id

@@ -63,8 +63,11 @@ class TollFraudGuard(Feature):
             reject_refer_if_unauthorized(request, targets)
 
     def on_relay_to_default_target(self, relay: Relay, target: Target, has_own_route: bool) -> None:
-        """Mark a target that a user agent chose, not the policy, so that it is checked for toll
-        fraud.
+        """Mark a target for the toll fraud check if a user agent chose its URI.
+
+        This hook runs when the policy calls `relay()` without targets. The target is marked if its
+        URI came from a 3xx or a REFER. It is also marked for an in-dialog request without a valid
+        Route entry of this server (`has_own_route` is False).
         """
         if relay.uri_from_3xx_or_refer:
             mark_target_as_redirected(relay, target)

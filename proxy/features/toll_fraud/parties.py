@@ -91,7 +91,11 @@ def find_dialog_party(
 def _find_binding_at_host(
     worker: WorkerContext, aor: bytes, contact: bytes, host: bytes, contact_must_match: bool
 ) -> Target | None:
-    """Return the binding of `aor` that is reached at `host`, preferring one with this Contact."""
+    """Return a binding of `aor` that is reached at `host`, or None.
+
+    The one whose Contact is `contact` is preferred. With `contact_must_match`, no other is
+    accepted.
+    """
     targets = [
         binding
         for binding in get_live_bindings(worker, aor)

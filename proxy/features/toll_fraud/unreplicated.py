@@ -62,8 +62,11 @@ def _dialog_has_next_hop_address(tracker: DialogTracker, relay: Relay) -> bool:
 
 
 async def drop_until_retransmitted(request: Any) -> None:
-    """Drop a request and count the drop. This runs instead of the routing policy, and the sender
-    will retransmit the request.
+    """Drop a request whose dialog record has not yet been replicated to this node, and count the
+    drop.
+
+    This runs instead of the routing policy. The sender retransmits the request, and by then the
+    record may have arrived.
     """
     request.worker.counters.add(REQUESTS_DROPPED, 1)
     request.drop()

@@ -113,7 +113,9 @@ class InDialogSender:
 
     @property
     def bridge_manager(self) -> Any:
-        """The manager of bridged (transferred or parked) calls; None without dialog tracking."""
+        """The object that manages transferred and parked calls, whose legs this server bridges as a
+        B2BUA. None if dialog tracking is off.
+        """
         calls = self.worker.features.get(CallTracker)
         return None if calls is None else calls.bridge_manager
 
@@ -242,7 +244,9 @@ class InDialogSender:
             invite.cancel(b"", self.worker.now)
 
     def _send_byes(self, record: DialogRecord) -> None:
-        """Send every pending BYE that is not already in flight."""
+        """Send the BYEs that a dialog record marks as pending, except those that already await a
+        response.
+        """
         headers = record.variables.get(DIALOG_VARIABLE_FOR_BYE_HEADERS, b"")
         if not HEADER_LINES_PATTERN.fullmatch(headers):  # the value may come from a cluster peer
             headers = b""
@@ -258,8 +262,9 @@ class InDialogSender:
     def _on_bye_result(self, key: bytes, tag: bytes, pending_bye_flag: int, status: int) -> None:
         """Record in the dialog that a BYE sent by this server has completed.
 
-        A BYE that could not be sent stays pending, and is retried at the next periodic check of the
-        dialog.
+        `key` identifies the dialog and `tag` its callee leg. `pending_bye_flag` says whether the
+        BYE went to the caller or to the callee. A BYE that could not be sent stays pending, and is
+        retried at the next periodic check of the dialog.
         """
         dialog = self._load_dialog_owned_by_this_node(key) if status != STATUS_UNREACHABLE else None
         if dialog is not None and not dialog.is_live:
@@ -278,7 +283,11 @@ class InDialogSender:
     # -- pings --------------------------------------------------------------------------------
 
     def _send_due_pings(self, dialog: Dialog, pings: list[DialogKeepalivePing]) -> None:
-        """Send the due keepalive pings and schedule the next ones."""
+        """Send the in-dialog keepalive requests in `pings`, and schedule the next ones.
+
+        Their CSeq numbers are written to the dialog record first. A ping other than OPTIONS also
+        restarts the session timer.
+        """
         allocated: list[tuple[DialogKeepalivePing, bytes, int]] = []
 
         def allocate(record: DialogRecord) -> bool:
@@ -380,7 +389,9 @@ class InDialogSender:
     def _on_refresh_result(
         self, key: bytes, to_caller: bool, on_status: Callable[[int], None], status: int
     ) -> None:
-        """Handle the final status of a session refresh. After glare (491 or 500), a retry is
+        """Handle the final status of a session refresh (RFC 4028), and pass it to `on_status`.
+
+        A 491 or 500 means that the refresh collided with another request (glare), so a retry is
         scheduled.
         """
         dialog = self._load_dialog_owned_by_this_node(key) if status in GLARE_STATUSES else None
@@ -401,9 +412,10 @@ class InDialogSender:
 
         If the pinged party is a transferor, the call continues without that party.
 
-        `sent_epoch` is the epoch of the call's sharing tag when the ping was sent. If the epoch has
-        changed, another node has held the virtual IP since then and may have received the response.
-        The result is then ignored.
+        `sent_epoch` detects a failover since the ping was sent. It is the value that the epoch of
+        the call's sharing tag had then; the epoch changes whenever another node becomes active for
+        the call. After a failover the result is ignored, because that node may have received the
+        response.
         """
         dialog = (
             self._load_dialog_owned_by_this_node(key) if status in DIALOG_GONE_STATUSES else None
@@ -505,11 +517,13 @@ class InDialogSender:
         digest_client: DigestClient | None = None,
         on_response: ResponseHandler | None = None,
     ) -> None:
-        """Send an in-dialog request, unless the same request is already in flight.
+        """Send an in-dialog request, unless the same request already awaits a response.
 
-        `on_response` is called first, with the final response. That response has the tags and CSeq
-        of the dialog record, not those of topology hiding. `on_status` is then called with the
-        status code.
+        The request goes to the caller if `to_caller` is True, and otherwise to the callee of `leg`.
+
+        When the final response arrives, it is first passed to `on_response`, with any changes that
+        topology hiding made to its tags and CSeq undone. `on_status` is then called with the status
+        code.
         """
         if not to_caller and is_leg_answered_by_server(record, leg):
             self._deliver_to_local_uas(record, leg, method, cseq, on_status, content, on_response)
@@ -557,8 +571,9 @@ class InDialogSender:
     def _with_credentials(
         self, content: RequestContent, digest_client: DigestClient | None, method: str, uri: bytes
     ) -> RequestContent:
-        """Return a request's headers and body (`content`) with digest authorization headers added.
-        It is unchanged if `digest_client` is None, because there was no challenge.
+        """Return `content`, a request's headers and body, with digest authorization headers added.
+
+        If there was no challenge, `digest_client` is None and `content` is returned unchanged.
         """
         if digest_client is None:
             return content
@@ -587,8 +602,10 @@ class InDialogSender:
         content: RequestContent,
         on_response: ResponseHandler | None,
     ) -> None:
-        """Deliver an in-dialog request internally, because this server itself is the callee, as in
-        a parked call.
+        """Deliver a server-generated in-dialog request without using the network.
+
+        This applies when the server itself answered the call, as it does for a parked call.
+        `on_status` always gets 200.
         """
 
         def deliver() -> None:
@@ -619,9 +636,12 @@ class InDialogSender:
         response: Message,
         client: Transaction,
     ) -> bool:
-        """Resend a challenged request with trunk credentials; return False if it is not resent.
+        """Resend an in-dialog request with trunk credentials after a gateway has challenged it.
+        Return False if it is not resent.
 
-        An OPTIONS ping is not resent, because the challenge already shows that the peer is up.
+        `response` is the challenge, and `client` is the transaction that received it. `key`
+        identifies the dialog and `tag` its callee leg. An OPTIONS ping is not resent, because the
+        challenge already shows that the gateway is up.
         """
         gateways, dialog = (
             self.worker.features.get(Gateways),
@@ -741,7 +761,9 @@ def current_routing_to_party(
 
 
 def find_initial_invites(worker: WorkerContext, key: bytes) -> list[ServerRequest]:
-    """Return the initial INVITEs of the dialog under `key` that this worker received."""
+    """Return this worker's initial INVITE requests that belong to a dialog. `key` is the dialog's
+    key in the dialog table.
+    """
     users = [
         server.transaction_user
         for server in worker.transaction_layer.server_transactions.list_by_method("INVITE")
@@ -792,9 +814,11 @@ def clear_pending_bye(
     intervals: DialogTimerSettings,
     status: int = 0,
 ) -> bool:
-    """Record in a dialog record that a BYE no longer has to be sent. `tag` selects the callee leg,
-    and `pending_bye_flag` the BYE to the caller or to the callee. Return False if that BYE was not
-    pending.
+    """Mark a BYE as no longer pending in a dialog record; return False if it was not pending.
+
+    `tag` identifies the callee leg. `pending_bye_flag` says whether the BYE was for the caller or
+    for the callee. `status` is the BYE's final status, if any; a 200 shows that the call was still
+    up until then.
     """
     leg = record.find_callee(tag)
     if leg is None or not leg.flags & pending_bye_flag:
